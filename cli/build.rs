@@ -10,11 +10,24 @@ fn main() {
     println!("cargo::rerun-if-changed={SOURCE}");
     let from_cargo = |name| env::var_os(name).expect("cargo sets it for build scripts");
     let mut rustc = Command::new(from_cargo("RUSTC"));
-    rustc.args([SOURCE, "--edition=2024", "--target"]).arg(from_cargo("TARGET"));
-    rustc.args(["-Copt-level=s", "-Cpanic=abort", "-Cstrip=symbols", "-Ctarget-feature=+crt-static"]);
+    rustc
+        .args([SOURCE, "--edition=2024", "--target"])
+        .arg(from_cargo("TARGET"));
+    rustc.args([
+        "-Copt-level=s",
+        "-Cpanic=abort",
+        "-Cstrip=symbols",
+        "-Ctarget-feature=+crt-static",
+    ]);
     if let Ok(linker) = env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));
     }
-    let status = rustc.arg("-o").arg(Path::new(&from_cargo("OUT_DIR")).join("pause")).status();
-    assert!(status.is_ok_and(|status| status.success()), "{SOURCE} does not compile; it needs a static C library");
+    let status = rustc
+        .arg("-o")
+        .arg(Path::new(&from_cargo("OUT_DIR")).join("pause"))
+        .status();
+    assert!(
+        status.is_ok_and(|status| status.success()),
+        "{SOURCE} does not compile; it needs a static C library"
+    );
 }

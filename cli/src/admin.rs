@@ -22,7 +22,9 @@ pub(crate) struct Admin {
 impl Admin {
     /// Reads the kubeconfig's current context.
     pub(crate) fn read(&self) -> Result<Kubeconfig> {
-        Ok(skep_kubeconfig::current(skep_kubeconfig::read(find(self.kubeconfig.clone(), &self.name).as_deref())?))
+        Ok(skep_kubeconfig::current(skep_kubeconfig::read(
+            find(self.kubeconfig.clone(), &self.name).as_deref(),
+        )?))
     }
 
     /// Returns a client with admin credentials.
@@ -40,5 +42,7 @@ fn find(kubeconfig: Option<PathBuf>, name: &str) -> Option<PathBuf> {
 
 /// Async because the client starts a task.
 pub(crate) async fn client(kubeconfig: Kubeconfig) -> Result<Client> {
-    Ok(skep_kubeconfig::client(skep_kubeconfig::config(kubeconfig)?)?)
+    Ok(skep_kubeconfig::client(skep_kubeconfig::config(
+        kubeconfig,
+    )?)?)
 }

@@ -16,7 +16,10 @@ const LAB: &str = "skep-lab";
 pub(crate) fn run() -> Result<ExitCode> {
     let skep = env::current_exe().context("find this binary")?;
     let lab = lab(&skep);
-    let error = Command::new(&lab).args(env::args_os().skip(2)).env(SKEP_BINARY, &skep).exec();
+    let error = Command::new(&lab)
+        .args(env::args_os().skip(2))
+        .env(SKEP_BINARY, &skep)
+        .exec();
     ensure!(
         error.kind() != ErrorKind::NotFound,
         "{LAB} is neither next to {} nor on PATH: install Skep's package or archive, or build it with `./x build`",
@@ -39,7 +42,8 @@ mod tests {
     #[test]
     fn the_lab_next_to_the_binary_comes_before_the_one_on_path() {
         let dir = tempfile::tempdir().unwrap();
-        let (skep, beside) = (dir.path().join("skep"), dir.path().join(LAB));
+        let skep = dir.path().join("skep");
+        let beside = dir.path().join(LAB);
         assert_eq!(lab(&skep), Path::new(LAB));
         std::fs::write(&beside, "").unwrap();
         assert_eq!(lab(&skep), beside);

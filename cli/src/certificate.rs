@@ -109,7 +109,9 @@ pub(crate) fn run_certificate(args: &CertificateArgs) -> Result<ExitCode> {
     settings::block_on(async {
         let client = args.admin.client().await?;
         match &args.verb {
-            CertificateVerb::List { output } => Printer::new_plain(output.clone()).rows(&list(&client).await?, text),
+            CertificateVerb::List { output } => {
+                Printer::new_plain(output.clone()).rows(&list(&client).await?, text)
+            }
             CertificateVerb::RotateCa(rotation) => rotate::run(rotation, &args.admin).await,
             CertificateVerb::Revoke(selection) => {
                 let mut records = select(&client, selection).await?;
@@ -117,7 +119,8 @@ pub(crate) fn run_certificate(args: &CertificateArgs) -> Result<ExitCode> {
                 let own = of_kubeconfig(args.admin.read()?).map(|own| own.name_any());
                 records.sort_by_key(|record| record.metadata.name == own);
                 for record in records {
-                    let (id, user) = (record.name_any(), record.spec.user.clone());
+                    let id = record.name_any();
+                    let user = record.spec.user.clone();
                     skep_server::revoke_certificate(&client, record).await?;
                     println!("certificate {id} of {user} revoked");
                 }
@@ -128,7 +131,13 @@ pub(crate) fn run_certificate(args: &CertificateArgs) -> Result<ExitCode> {
 }
 
 pub(crate) fn run_kubeconfig(args: &KubeconfigArgs) -> Result<ExitCode> {
-    let KubeconfigVerb::Create { user, groups, ttl, server, file } = &args.verb;
+    let KubeconfigVerb::Create {
+        user,
+        groups,
+        ttl,
+        server,
+        file,
+    } = &args.verb;
     ensure!(*ttl >= TTL_MIN, "--ttl must be at least 10m");
     ensure!(
         groups.iter().all(|group| group != "system:masters"),
@@ -141,37 +150,64 @@ pub(crate) fn run_kubeconfig(args: &KubeconfigArgs) -> Result<ExitCode> {
             Some(server) => server.clone(),
             None => token::servers(&client).await?,
         };
-        let (cluster, server) = (&args.admin.name, servers.split(',').next().unwrap_or_default());
+        let cluster = &args.admin.name;
+        let server = servers.split(',').next().unwrap_or_default();
         let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
         let identity = skep_server::request_user(&client, user, &groups, *ttl).await?;
         match file {
-            Some(file) => skep_server::write_kubeconfig(file, cluster, server, &ca_bundle, &identity)?,
-            None => print!("{}", skep_server::kubeconfig(cluster, server, &ca_bundle, &identity)?),
+            Some(file) => {
+                skep_server::write_kubeconfig(file, cluster, server, &ca_bundle, &identity)?
+            }
+            None => print!(
+                "{}",
+                skep_server::kubeconfig(cluster, server, &ca_bundle, &identity)?
+            ),
         }
-        let record = IssuedCertificate::of_pem(identity.certificate_pem.as_bytes()).context("parse the certificate")?;
-        eprintln!("certificate {} of {user} expires at {}", record.name_any(), record.spec.not_after.0);
+        let record = IssuedCertificate::of_pem(identity.certificate_pem.as_bytes())
+            .context("parse the certificate")?;
+        eprintln!(
+            "certificate {} of {user} expires at {}",
+            record.name_any(),
+            record.spec.not_after.0
+        );
         Ok(ExitCode::SUCCESS)
     })
 }
 
 async fn list(client: &Client) -> Result<Vec<IssuedCertificate>> {
-    let listed = Api::<IssuedCertificate>::all(client.clone()).list(&ListParams::default()).await;
+    let listed = Api::<IssuedCertificate>::all(client.clone())
+        .list(&ListParams::default())
+        .await;
     let mut records = listed.context("list the certificates")?.items;
-    records.iter_mut().for_each(|record| record.metadata.managed_fields = None);
-    records.sort_by(|a, b| (&a.spec.user, &a.spec.not_after).cmp(&(&b.spec.user, &b.spec.not_after)));
+    records
+        .iter_mut()
+        .for_each(|record| record.metadata.managed_fields = None);
+    records
+        .sort_by(|a, b| (&a.spec.user, &a.spec.not_after).cmp(&(&b.spec.user, &b.spec.not_after)));
     Ok(records)
 }
 
-async fn select(client: &Client, Selection { ids, user, file }: &Selection) -> Result<Vec<IssuedCertificate>> {
+async fn select(
+    client: &Client,
+    Selection { ids, user, file }: &Selection,
+) -> Result<Vec<IssuedCertificate>> {
     if let Some(file) = file {
-        return Ok(vec![read(file).with_context(|| format!("read {}", file.display()))?]);
+        return Ok(vec![
+            read(file).with_context(|| format!("read {}", file.display()))?,
+        ]);
     }
     let mut records = list(client).await?;
-    records.retain(|record| ids.contains(&record.name_any()) || user.as_ref() == Some(&record.spec.user));
-    let unknown = ids.iter().find(|id| records.iter().all(|record| record.name_any() != **id));
+    records.retain(|record| {
+        ids.contains(&record.name_any()) || user.as_ref() == Some(&record.spec.user)
+    });
+    let unknown = ids
+        .iter()
+        .find(|id| records.iter().all(|record| record.name_any() != **id));
     match unknown.or(user.as_ref().filter(|_| records.is_empty())) {
         Some(unknown) => {
-            anyhow::bail!("no certificate is listed for {unknown}: see `skep certificate list`, or use --file")
+            anyhow::bail!(
+                "no certificate is listed for {unknown}: see `skep certificate list`, or use --file"
+            )
         }
         None => Ok(records),
     }
@@ -181,7 +217,9 @@ async fn select(client: &Client, Selection { ids, user, file }: &Selection) -> R
 fn read(file: &Path) -> Result<IssuedCertificate> {
     let record = IssuedCertificate::of_pem(&std::fs::read(file)?)
         .or_else(|| of_kubeconfig(skep_kubeconfig::read(Some(file)).ok()?));
-    record.context("expected a client certificate in PEM, or a kubeconfig with one client certificate")
+    record.context(
+        "expected a client certificate in PEM, or a kubeconfig with one client certificate",
+    )
 }
 
 fn of_kubeconfig(config: Kubeconfig) -> Option<IssuedCertificate> {
@@ -197,7 +235,9 @@ fn only_certificate(config: Kubeconfig) -> Option<Vec<u8>> {
             None => std::fs::read(user.client_certificate?).ok(),
         }
     });
-    certificates.next().filter(|_| certificates.next().is_none())
+    certificates
+        .next()
+        .filter(|_| certificates.next().is_none())
 }
 
 fn text(records: &[IssuedCertificate]) -> Text {
@@ -216,5 +256,8 @@ fn text(records: &[IssuedCertificate]) -> Text {
             status.to_owned(),
         ]
     };
-    table(&["ID", "USER", "GROUPS", "EXPIRES", "STATUS"], records.iter().map(row))
+    table(
+        &["ID", "USER", "GROUPS", "EXPIRES", "STATUS"],
+        records.iter().map(row),
+    )
 }

@@ -21,7 +21,10 @@ pub(crate) struct Args {
 /// Stops the node's containers and its containerd, and removes pinned objects, mounts and cgroups.
 /// Keeps the store.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&args.name));
+    let state_dir = args
+        .state_dir
+        .clone()
+        .unwrap_or_else(|| default_state_dir(&args.name));
     skep_noded::clean(&state_dir, &args.name)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -56,7 +56,9 @@ fn answer(words: &[&str]) -> Vec<String> {
     let mut skep = crate::Args::command();
     skep.build();
     let (word, before) = words.split_last().unwrap_or((&"", &[]));
-    let Some(mut found) = Line::read(&skep, before).candidates(word) else { return vec![FILES.to_owned()] };
+    let Some(mut found) = Line::read(&skep, before).candidates(word) else {
+        return vec![FILES.to_owned()];
+    };
     found.retain(|candidate| candidate.starts_with(*word));
     found.sort();
     found.dedup();
@@ -67,13 +69,26 @@ fn answer(words: &[&str]) -> Vec<String> {
 
 impl<'a> Line<'a> {
     fn read(command: &'a Command, words: &[&'a str]) -> Self {
-        let mut line =
-            Line { command, path: Vec::new(), flags: HashMap::new(), positionals: Vec::new(), pending: None };
+        let mut line = Line {
+            command,
+            path: Vec::new(),
+            flags: HashMap::new(),
+            positionals: Vec::new(),
+            pending: None,
+        };
         for &word in words {
-            let flag = line.pending.take().map(|flag| (flag, Some(word))).or_else(|| line.flag(word));
+            let flag = line
+                .pending
+                .take()
+                .map(|flag| (flag, Some(word)))
+                .or_else(|| line.flag(word));
             match (flag, line.command.find_subcommand(word)) {
-                (Some((flag, Some(value))), _) => line.flags.extend(flag.get_long().map(|name| (name, value))),
-                (Some((flag, None)), _) => line.pending = flag.get_action().takes_values().then_some(flag),
+                (Some((flag, Some(value))), _) => {
+                    line.flags.extend(flag.get_long().map(|name| (name, value)))
+                }
+                (Some((flag, None)), _) => {
+                    line.pending = flag.get_action().takes_values().then_some(flag)
+                }
                 (None, Some(below)) => {
                     line.path.push(below.get_name());
                     line.command = below;
@@ -87,13 +102,27 @@ impl<'a> Line<'a> {
     /// The flag in a word, and the value that is attached to it.
     fn flag(&self, word: &'a str) -> Option<(&'a Arg, Option<&'a str>)> {
         if let Some(long) = word.strip_prefix("--") {
-            let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
-            return Some((self.command.get_arguments().find(|arg| arg.get_long() == Some(name))?, value));
+            let (name, value) = long
+                .split_once('=')
+                .map_or((long, None), |(name, value)| (name, Some(value)));
+            return Some((
+                self.command
+                    .get_arguments()
+                    .find(|arg| arg.get_long() == Some(name))?,
+                value,
+            ));
         }
         let mut rest = word.strip_prefix('-')?.chars();
         let short = rest.next()?;
-        let value = Some(rest.as_str()).filter(|value| !value.is_empty()).map(|value| value.trim_start_matches('='));
-        Some((self.command.get_arguments().find(|arg| arg.get_short() == Some(short))?, value))
+        let value = Some(rest.as_str())
+            .filter(|value| !value.is_empty())
+            .map(|value| value.trim_start_matches('='));
+        Some((
+            self.command
+                .get_arguments()
+                .find(|arg| arg.get_short() == Some(short))?,
+            value,
+        ))
     }
 
     /// `None` if the word is a file's name.
@@ -103,50 +132,98 @@ impl<'a> Line<'a> {
         }
         if let Some((flag, Some(value))) = self.flag(word) {
             let start = word.strip_suffix(value).unwrap_or_default();
-            return Some(self.values(flag, value)?.iter().map(|value| format!("{start}{value}")).collect());
+            return Some(
+                self.values(flag, value)?
+                    .iter()
+                    .map(|value| format!("{start}{value}"))
+                    .collect(),
+            );
         }
         let describe = |name: &str, help: Option<&clap::builder::StyledStr>| {
-            let help = help.map(ToString::to_string).unwrap_or_default().replace('\n', " ");
+            let help = help
+                .map(ToString::to_string)
+                .unwrap_or_default()
+                .replace('\n', " ");
             format!("{name}\t{}", help.split(". ").next().unwrap_or_default())
         };
         if word.starts_with('-') {
-            let flags = self.command.get_arguments().filter(|arg| !arg.is_hide_set());
+            let flags = self
+                .command
+                .get_arguments()
+                .filter(|arg| !arg.is_hide_set());
             return Some(
-                flags.filter_map(|it| Some(describe(&format!("--{}", it.get_long()?), it.get_help()))).collect(),
+                flags
+                    .filter_map(|it| {
+                        Some(describe(&format!("--{}", it.get_long()?), it.get_help()))
+                    })
+                    .collect(),
             );
         }
         if let Some(arg) = self.command.get_positionals().nth(self.positionals.len()) {
             return self.values(arg, word);
         }
-        let commands = self.command.get_subcommands().filter(|below| !below.is_hide_set());
-        Some(commands.map(|below| describe(below.get_name(), below.get_about())).collect())
+        let commands = self
+            .command
+            .get_subcommands()
+            .filter(|below| !below.is_hide_set());
+        Some(
+            commands
+                .map(|below| describe(below.get_name(), below.get_about()))
+                .collect(),
+        )
     }
 
     fn values(&self, arg: &Arg, word: &str) -> Option<Vec<String>> {
         let choices = arg.get_possible_values();
         if !choices.is_empty() {
-            return Some(choices.iter().map(|choice| choice.get_name().to_owned()).collect());
+            return Some(
+                choices
+                    .iter()
+                    .map(|choice| choice.get_name().to_owned())
+                    .collect(),
+            );
         }
         if arg.get_value_hint() == ValueHint::AnyPath {
             return None;
         }
-        let names = match (arg.get_long().unwrap_or(arg.get_id().as_str()), &self.path[..]) {
+        let names = match (
+            arg.get_long().unwrap_or(arg.get_id().as_str()),
+            &self.path[..],
+        ) {
             ("output", ["net", ..]) => {
-                return Some(["table", "wide", "json", "yaml", "jsonpath="].map(String::from).into());
+                return Some(
+                    ["table", "wide", "json", "yaml", "jsonpath="]
+                        .map(String::from)
+                        .into(),
+                );
             }
-            ("map", _) => return Some(skep_abi::MAPS.iter().map(|map| map.name.to_owned()).collect()),
+            ("map", _) => {
+                return Some(
+                    skep_abi::MAPS
+                        .iter()
+                        .map(|map| map.name.to_owned())
+                        .collect(),
+                );
+            }
             ("kind", ["net", "wait"]) if word.contains('/') => Names::Namespaced("services"),
             ("kind", ["net", "wait"]) => {
-                return Some(["service", "policy", "cluster-policy", "node-policy"].map(String::from).into());
+                return Some(
+                    ["service", "policy", "cluster-policy", "node-policy"]
+                        .map(String::from)
+                        .into(),
+                );
             }
             ("context", _) => Names::Contexts,
             ("namespace", _) => Names::Global("namespaces"),
             ("node", _) | ("target", ["net", .., "ipcache", _]) => Names::Global("nodes"),
-            ("pod" | "source", ["net", ..]) | ("target", ["net", .., "endpoint" | "identity" | "fqdn", _]) => {
+            ("pod" | "source", ["net", ..])
+            | ("target", ["net", .., "endpoint" | "identity" | "fqdn", _]) => {
                 Names::Namespaced("pods")
             }
             ("target", ["net", "policy", ..]) => Names::Namespaced("networkpolicies"),
-            ("target", ["net", "wait"]) if self.positionals == ["policy"] => Names::Namespaced("networkpolicies"),
+            ("target", ["net", "wait"]) if self.positionals == ["policy"] => {
+                Names::Namespaced("networkpolicies")
+            }
             ("target", ["net", "wait"]) if !matches!(self.positionals[..], ["service" | "svc"]) => {
                 return Some(Vec::new());
             }

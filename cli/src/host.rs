@@ -61,10 +61,14 @@ struct Record {
 
 impl Record {
     fn find() -> Result<Option<Self>> {
-        ensure!(nix::unistd::geteuid().is_root(), "this command requires root: run it with sudo");
+        ensure!(
+            nix::unistd::geteuid().is_root(),
+            "this command requires root: run it with sudo"
+        );
         load_environment()?;
         let text = if_found(fs::read(RECORD)).with_context(|| format!("read {RECORD}"))?;
-        text.map(|text| serde_json::from_slice(&text).with_context(|| format!("parse {RECORD}"))).transpose()
+        text.map(|text| serde_json::from_slice(&text).with_context(|| format!("parse {RECORD}")))
+            .transpose()
     }
 
     fn read() -> Result<Self> {
@@ -83,27 +87,34 @@ pub(crate) fn admin_kubeconfig() -> Result<Option<PathBuf>> {
     if !nix::unistd::geteuid().is_root() || !Path::new(RECORD).exists() {
         return Ok(None);
     }
-    let server: crate::server::Args = Config::read(Path::new(config::PATH))?.parse("server", &[])?;
+    let server: crate::server::Args =
+        Config::read(Path::new(config::PATH))?.parse("server", &[])?;
     Ok(Some(server.kubeconfig()).filter(|path| path.exists()))
 }
 
 fn user_exists() -> Result<bool> {
-    Ok(nix::unistd::User::from_name(USER).with_context(|| format!("look up the user {USER}"))?.is_some())
+    Ok(nix::unistd::User::from_name(USER)
+        .with_context(|| format!("look up the user {USER}"))?
+        .is_some())
 }
 
 /// Locks the installation against other commands until the guard is dropped.
 fn lock() -> Result<Flock<File>> {
     fs::create_dir_all(DIR).with_context(|| format!("create {DIR}"))?;
     let dir = File::open(DIR).with_context(|| format!("open {DIR}"))?;
-    Flock::lock(dir, FlockArg::LockExclusiveNonblock).ok().context("another command is changing this installation")
+    Flock::lock(dir, FlockArg::LockExclusiveNonblock)
+        .ok()
+        .context("another command is changing this installation")
 }
 
 /// Writes a file atomically.
 fn write(path: impl AsRef<Path>, mut content: impl Read, mode: u32) -> Result<()> {
     let path = path.as_ref();
     let dir = path.parent().map_or(Ok(()), fs::create_dir_all);
-    dir.and_then(|()| skep_durable::write_with(path, mode, |file| io::copy(&mut content, file).map(drop)))
-        .with_context(|| format!("write {}", path.display()))
+    dir.and_then(|()| {
+        skep_durable::write_with(path, mode, |file| io::copy(&mut content, file).map(drop))
+    })
+    .with_context(|| format!("write {}", path.display()))
 }
 
 fn open(path: impl AsRef<Path>) -> Result<File> {
@@ -113,8 +124,14 @@ fn open(path: impl AsRef<Path>) -> Result<File> {
 /// Removes a file or a directory tree. A missing path is not an error.
 fn remove(path: impl AsRef<Path>) -> Result<()> {
     let path = path.as_ref();
-    let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    if_found(removed).map(drop).with_context(|| format!("remove {}", path.display()))
+    let removed = if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    };
+    if_found(removed)
+        .map(drop)
+        .with_context(|| format!("remove {}", path.display()))
 }
 
 fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -126,10 +143,12 @@ fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Whether this file is identical to the installed binary.
 fn is_installed_binary(path: impl AsRef<Path>) -> Result<bool> {
-    let (mut installed, mut other) = (open(BINARY)?, open(path)?);
+    let mut installed = open(BINARY)?;
+    let mut other = open(path)?;
     let mut left = installed.metadata()?.len();
     let mut is_same = left == other.metadata()?.len();
-    let (mut ours, mut theirs) = (vec![0; 1 << 20], vec![0; 1 << 20]);
+    let mut ours = vec![0; 1 << 20];
+    let mut theirs = vec![0; 1 << 20];
     while is_same && left > 0 {
         let len = left.min(1 << 20) as usize;
         installed.read_exact(&mut ours[..len])?;
@@ -142,7 +161,10 @@ fn is_installed_binary(path: impl AsRef<Path>) -> Result<bool> {
 
 fn version(binary: &Path) -> Result<semver::Version> {
     let text = output(std::process::Command::new(binary).arg("--version"))?;
-    let version = text.trim().strip_prefix("skep ").and_then(|version| version.parse().ok());
+    let version = text
+        .trim()
+        .strip_prefix("skep ")
+        .and_then(|version| version.parse().ok());
     version.with_context(|| format!("{} is not a Skep binary", binary.display()))
 }
 

@@ -43,12 +43,22 @@ struct Check {
     output: Format,
 }
 
-pub(crate) fn run(Args { verb: Verb::Check(args) }: &Args) -> Result<ExitCode> {
-    let (mut all, mut services) = (Vec::new(), Vec::new());
+pub(crate) fn run(
+    Args {
+        verb: Verb::Check(args),
+    }: &Args,
+) -> Result<ExitCode> {
+    let mut all = Vec::new();
+    let mut services = Vec::new();
     for file in &args.files {
         let objects = read_objects(file).with_context(|| format!("read {}", file.display()))?;
         for object in objects {
-            let what = format!("read {} {} in {}", object["kind"], object["metadata"]["name"], file.display());
+            let what = format!(
+                "read {} {} in {}",
+                object["kind"],
+                object["metadata"]["name"],
+                file.display()
+            );
             match object["kind"].as_str() {
                 Some("Ingress") => all.push(skep_codec::from_value(object).context(what)?),
                 Some("Service") if object["apiVersion"] == "v1" => {
@@ -61,13 +71,29 @@ pub(crate) fn run(Args { verb: Verb::Check(args) }: &Args) -> Result<ExitCode> {
     let rows = review_ingresses(&all, &services);
     ensure!(!rows.is_empty(), "no object has the kind Ingress");
     Printer::new_plain(args.output.clone()).rows(&rows, describe)?;
-    Ok(if rows.iter().any(|row| row.verdict == Verdict::Refused) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if rows.iter().any(|row| row.verdict == Verdict::Refused) {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
 }
 
 fn describe(rows: &[IngressField]) -> Text {
     let row = |row: &IngressField| {
-        let field = if row.field.is_empty() { "-" } else { &row.field };
-        vec![row.ingress.clone(), field.to_owned(), format!("{:?}", row.verdict).to_lowercase(), row.detail.clone()]
+        let field = if row.field.is_empty() {
+            "-"
+        } else {
+            &row.field
+        };
+        vec![
+            row.ingress.clone(),
+            field.to_owned(),
+            format!("{:?}", row.verdict).to_lowercase(),
+            row.detail.clone(),
+        ]
     };
-    table(&["INGRESS", "FIELD", "VERDICT", "DETAIL"], rows.iter().map(row))
+    table(
+        &["INGRESS", "FIELD", "VERDICT", "DETAIL"],
+        rows.iter().map(row),
+    )
 }

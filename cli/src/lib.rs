@@ -182,9 +182,16 @@ mod tests {
 
     #[test]
     fn api_errors_show_only_the_message() {
-        let status = kube::core::Status { message: "there is none".to_owned(), ..Default::default() };
-        let error = anyhow::Error::from(kube::Error::Api(Box::new(status))).context("remove the server 3");
-        assert_eq!(super::describe(&error), "remove the server 3: there is none");
+        let status = kube::core::Status {
+            message: "there is none".to_owned(),
+            ..Default::default()
+        };
+        let error =
+            anyhow::Error::from(kube::Error::Api(Box::new(status))).context("remove the server 3");
+        assert_eq!(
+            super::describe(&error),
+            "remove the server 3: there is none"
+        );
     }
 
     #[test]

@@ -68,8 +68,17 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 #[derive(Deserialize)]
 #[serde(untagged)]
 enum Line {
-    Text { time: String, namespace: String, pod: String, container: String, text: String },
-    Missing { node: String, error: String },
+    Text {
+        time: String,
+        namespace: String,
+        pod: String,
+        container: String,
+        text: String,
+    },
+    Missing {
+        node: String,
+        error: String,
+    },
 }
 
 /// Fails if a node did not respond, so that scripts know that lines may be missing.
@@ -77,10 +86,16 @@ async fn print(args: &Args) -> Result<ExitCode> {
     let client = client(args.kubeconfig.clone(), &args.name).await?;
     let request = http::Request::get(path(args, Timestamp::now())?).body(Vec::new())?;
     let mut lines = client.request_stream(request).await?.lines();
-    let (mut out, colored) = (std::io::stdout().lock(), std::io::stdout().is_terminal());
+    let mut out = std::io::stdout().lock();
+    let colored = std::io::stdout().is_terminal();
     let mut code = ExitCode::SUCCESS;
-    while let Some(line) = lines.try_next().await.context("the API server closed the connection")? {
-        let parsed: Line = serde_json::from_str(&line).with_context(|| format!("unexpected response {line:?}"))?;
+    while let Some(line) = lines
+        .try_next()
+        .await
+        .context("the API server closed the connection")?
+    {
+        let parsed: Line =
+            serde_json::from_str(&line).with_context(|| format!("unexpected response {line:?}"))?;
         let written = match &parsed {
             Line::Missing { node, error } => {
                 eprintln!("skep: failed to get logs from node {node}: {error}");
@@ -88,8 +103,18 @@ async fn print(args: &Args) -> Result<ExitCode> {
                 continue;
             }
             Line::Text { .. } if args.output == Output::Json => writeln!(out, "{line}"),
-            Line::Text { time, namespace, pod, container, text } => {
-                let time = if args.timestamps { format!("{time} ") } else { String::new() };
+            Line::Text {
+                time,
+                namespace,
+                pod,
+                container,
+                text,
+            } => {
+                let time = if args.timestamps {
+                    format!("{time} ")
+                } else {
+                    String::new()
+                };
                 let source = format!("{namespace}/{pod} {container}");
                 let source = if colored { painted(&source) } else { source };
                 writeln!(out, "{time}{source} | {text}")
@@ -113,10 +138,21 @@ pub(crate) async fn client(kubeconfig: Option<PathBuf>, name: &str) -> Result<Cl
 
 /// Builds the request path: the log of the pod `-`, which stands for all pods.
 fn path(args: &Args, now: Timestamp) -> Result<String> {
-    let scope = args.namespace.as_ref().map(|name| format!("/namespaces/{name}")).unwrap_or_default();
-    let mut query = format!("follow={}&labelSelector={}", args.follow, encoded(&args.selector));
+    let scope = args
+        .namespace
+        .as_ref()
+        .map(|name| format!("/namespaces/{name}"))
+        .unwrap_or_default();
+    let mut query = format!(
+        "follow={}&labelSelector={}",
+        args.follow,
+        encoded(&args.selector)
+    );
     // No log is older than the Unix epoch.
-    let since = now.checked_sub(args.since).ok().filter(|since| *since >= Timestamp::UNIX_EPOCH);
+    let since = now
+        .checked_sub(args.since)
+        .ok()
+        .filter(|since| *since >= Timestamp::UNIX_EPOCH);
     if let Some(since) = since.filter(|_| !args.since.is_zero()) {
         query.push_str(&format!("&sinceTime={}", encoded(&since.to_string())));
     }
@@ -132,7 +168,9 @@ fn encoded(text: &str) -> String {
 
 /// Gives each source its own color.
 fn painted(source: &str) -> String {
-    let sum = source.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
+    let sum = source.bytes().fold(0_u32, |sum, byte| {
+        sum.wrapping_mul(31).wrapping_add(byte.into())
+    });
     format!("\u{1b}[{}m{source}\u{1b}[0m", 31 + sum % 6)
 }
 
@@ -155,8 +193,16 @@ mod tests {
             let args = Command::parse_from(["logs"].iter().chain(options)).args;
             super::path(&args, Timestamp::from_second(3600).unwrap()).unwrap()
         };
-        assert_eq!(path(&[]), "/api/v1/pods/-/log?follow=false&labelSelector=&sinceTime=1970%2D01%2D01T00%3A00%3A00Z");
-        let all = ["-n", "shop", "-l", "app=web", "--grep", "a|b", "--since", "0s", "-f"];
-        assert_eq!(path(&all), "/api/v1/namespaces/shop/pods/-/log?follow=true&labelSelector=app%3Dweb&grep=a%7Cb");
+        assert_eq!(
+            path(&[]),
+            "/api/v1/pods/-/log?follow=false&labelSelector=&sinceTime=1970%2D01%2D01T00%3A00%3A00Z"
+        );
+        let all = [
+            "-n", "shop", "-l", "app=web", "--grep", "a|b", "--since", "0s", "-f",
+        ];
+        assert_eq!(
+            path(&all),
+            "/api/v1/namespaces/shop/pods/-/log?follow=true&labelSelector=app%3Dweb&grep=a%7Cb"
+        );
     }
 }

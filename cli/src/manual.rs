@@ -24,8 +24,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 fn markdown() -> String {
-    let mut text = "# Commands and flags\n\n<!-- `./x docs` writes this file. Change the texts in cli/src. -->\n\n\
-                    Subcommands inherit the flags that are marked with a star.\n"
+    let mut text = "# Commands and flags\n\n<!-- `./x docs` writes this file. Change the texts in \
+                    cli/src. -->\n\nSubcommands inherit the flags that are marked with a star.\n"
         .to_owned();
     for command in shown(&crate::Args::command()) {
         section(&mut text, command, "skep");
@@ -34,16 +34,34 @@ fn markdown() -> String {
 }
 
 fn shown(command: &Command) -> impl Iterator<Item = &Command> {
-    command.get_subcommands().filter(|command| !command.is_hide_set())
+    command
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
 }
 
 fn section(text: &mut String, command: &Command, parent: &str) {
     let name = format!("{parent} {}", command.get_name());
-    let about = command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default();
-    let _ = write!(text, "\n{} {name}\n\n{}\n", if parent == "skep" { "##" } else { "###" }, escape(&about));
-    let rows: String = command.get_arguments().filter(|arg| !arg.is_hide_set()).map(row).collect();
+    let about = command
+        .get_long_about()
+        .or(command.get_about())
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let _ = write!(
+        text,
+        "\n{} {name}\n\n{}\n",
+        if parent == "skep" { "##" } else { "###" },
+        escape(&about)
+    );
+    let rows: String = command
+        .get_arguments()
+        .filter(|arg| !arg.is_hide_set())
+        .map(row)
+        .collect();
     if !rows.is_empty() {
-        let _ = write!(text, "\n| Argument | Default | Description |\n|---|---|---|\n{rows}");
+        let _ = write!(
+            text,
+            "\n| Argument | Default | Description |\n|---|---|---|\n{rows}"
+        );
     }
     if let Some(examples) = command.get_after_help() {
         let _ = write!(text, "\n```text\n{examples}\n```\n");
@@ -55,13 +73,35 @@ fn section(text: &mut String, command: &Command, parent: &str) {
 
 fn row(arg: &Arg) -> String {
     let takes_values = arg.get_action().takes_values();
-    let mut words: Vec<String> = arg.get_short().map(|short| format!("-{short},")).into_iter().collect();
+    let mut words: Vec<String> = arg
+        .get_short()
+        .map(|short| format!("-{short},"))
+        .into_iter()
+        .collect();
     words.extend(arg.get_long().map(|long| format!("--{long}")));
-    words.extend(arg.get_value_names().into_iter().flatten().filter(|_| takes_values).map(ToString::to_string));
-    let defaults: Vec<String> = arg.get_default_values().iter().map(|value| format!("`{}`", value.display())).collect();
-    let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
+    words.extend(
+        arg.get_value_names()
+            .into_iter()
+            .flatten()
+            .filter(|_| takes_values)
+            .map(ToString::to_string),
+    );
+    let defaults: Vec<String> = arg
+        .get_default_values()
+        .iter()
+        .map(|value| format!("`{}`", value.display()))
+        .collect();
+    let help = arg
+        .get_long_help()
+        .or(arg.get_help())
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let mut what = escape(&help).replace('\n', " ");
-    let choices: Vec<String> = arg.get_possible_values().iter().map(|one| format!("`{}`", one.get_name())).collect();
+    let choices: Vec<String> = arg
+        .get_possible_values()
+        .iter()
+        .map(|one| format!("`{}`", one.get_name()))
+        .collect();
     if takes_values && !choices.is_empty() {
         let _ = write!(what, " ({})", choices.join(", "));
     }
@@ -69,8 +109,15 @@ fn row(arg: &Arg) -> String {
         let _ = write!(what, " (or `${}`)", name.display());
     }
     let star = if arg.is_global_set() { "\\*" } else { "" };
-    let cells = [format!("`{}`{star}", words.join(" ")), defaults.join(", "), what];
-    format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))
+    let cells = [
+        format!("`{}`{star}", words.join(" ")),
+        defaults.join(", "),
+        what,
+    ];
+    format!(
+        "| {} |\n",
+        cells.map(|cell| cell.replace('|', "\\|")).join(" | ")
+    )
 }
 
 fn escape(text: &str) -> String {
@@ -95,9 +142,17 @@ mod tests {
     /// The pages at or below a path, except decision records.
     fn pages(path: PathBuf) -> Vec<PathBuf> {
         if path.is_dir() && !path.ends_with("adr") {
-            return path.read_dir().unwrap().flat_map(|entry| pages(entry.unwrap().path())).collect();
+            return path
+                .read_dir()
+                .unwrap()
+                .flat_map(|entry| pages(entry.unwrap().path()))
+                .collect();
         }
-        if path.extension() == Some("md".as_ref()) { vec![path] } else { Vec::new() }
+        if path.extension() == Some("md".as_ref()) {
+            vec![path]
+        } else {
+            Vec::new()
+        }
     }
 
     /// Returns the first word of a command line that is not a known subcommand or flag.
@@ -111,7 +166,10 @@ mod tests {
                 }
             } else if let Some(below) = command.find_subcommand(word) {
                 command = below;
-            } else if command.is_subcommand_required_set() && !is_after_flag && word.starts_with(char::is_lowercase) {
+            } else if command.is_subcommand_required_set()
+                && !is_after_flag
+                && word.starts_with(char::is_lowercase)
+            {
                 return Some(word);
             }
             is_after_flag = word.starts_with('-');
@@ -123,14 +181,29 @@ mod tests {
     fn the_documents_use_only_commands_and_flags_that_exist() {
         let mut command = crate::Args::command();
         command.build();
-        assert_eq!(unknown(&command, "net servise list".split(' ')), Some("servise"));
-        assert_eq!(unknown(&command, "install node --yes --no-node".split(' ')), Some("--no-node"));
+        assert_eq!(
+            unknown(&command, "net servise list".split(' ')),
+            Some("servise")
+        );
+        assert_eq!(
+            unknown(&command, "install node --yes --no-node".split(' ')),
+            Some("--no-node")
+        );
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut count = 0;
-        for path in pages(root.join("docs")).into_iter().chain([root.join("README.md")]) {
+        for path in pages(root.join("docs"))
+            .into_iter()
+            .chain([root.join("README.md")])
+        {
             let text = std::fs::read_to_string(&path).unwrap().replace("\\\n", " ");
-            let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-            for line in blocks.flat_map(str::lines).filter_map(|line| line.split(" #").next()) {
+            let blocks = text
+                .split("```sh\n")
+                .skip(1)
+                .filter_map(|rest| rest.split("```").next());
+            for line in blocks
+                .flat_map(str::lines)
+                .filter_map(|line| line.split(" #").next())
+            {
                 // Helm's release is also called skep.
                 let words = line.split_whitespace().take_while(|word| *word != "helm");
                 let mut words = words.skip_while(|word| *word != "skep");

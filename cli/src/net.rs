@@ -71,7 +71,13 @@ Exit codes: 0 success, 1 failed, not found, different or not forwarded, 2 usage 
 #[command(after_help = EXAMPLES, help_template = command::help_template())]
 pub(crate) struct NetArgs {
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
-    #[arg(short, long, global = true, default_value = "table", value_name = "FORMAT")]
+    #[arg(
+        short,
+        long,
+        global = true,
+        default_value = "table",
+        value_name = "FORMAT"
+    )]
     output: Format,
     /// Poll every second and print changes, until interrupted.
     #[arg(short, long, global = true)]
@@ -92,22 +98,34 @@ pub(crate) struct NetArgs {
 /// # Errors
 /// The node is unreachable or returns an error.
 pub(crate) fn run(args: NetArgs) -> Result<ExitCode> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("start the runtime")?;
     // An error may quote a node or an archive.
-    runtime.block_on(answer(args)).map_err(|error| anyhow!(table::printable_lines(&crate::describe(&error))))
+    runtime
+        .block_on(answer(args))
+        .map_err(|error| anyhow!(table::printable_lines(&crate::describe(&error))))
 }
 
 async fn answer(args: NetArgs) -> Result<ExitCode> {
     if let Some(timeout) = args.place.request_timeout {
         source::REQUEST_TIMEOUT.get_or_init(|| timeout);
     }
-    let mut cx = Context::new(args.place, Printer::new(args.output, args.sort_by, args.watch));
+    let mut cx = Context::new(
+        args.place,
+        Printer::new(args.output, args.sort_by, args.watch),
+    );
     let noun = args.noun.without_aliases();
-    anyhow::ensure!(cx.selector().is_none() || noun.takes_selector(), "this command takes no label selector: omit -l");
+    anyhow::ensure!(
+        cx.selector().is_none() || noun.takes_selector(),
+        "this command takes no label selector: omit -l"
+    );
     cx.open_archive(&noun)?;
     let run = async {
         loop {
-            cx.select(args.filter.clone(), noun.subject(), noun.target()).await?;
+            cx.select(args.filter.clone(), noun.subject(), noun.target())
+                .await?;
             let code = Box::pin(dispatch(&cx, &noun)).await?;
             let code = cx.exit_code(code);
             if !args.watch || matches!(noun, Noun::Top(_) | Noun::Map(command::Map::Browse(_))) {
@@ -138,8 +156,26 @@ async fn dispatch(cx: &Context, noun: &Noun) -> Result<ExitCode> {
         ),
         Noun::Capture(args) => capture::run(&cx.source().await?, cx.out.filter(), args).await,
         Noun::Service(verb) => tables::service(cx, verb).await,
-        Noun::Backend(verb) => tables::lookup(cx, "backend", verb.target(), find::backends, table::backends).await,
-        Noun::Endpoint(verb) => tables::lookup(cx, "endpoint", verb.target(), find::endpoints, table::endpoints).await,
+        Noun::Backend(verb) => {
+            tables::lookup(
+                cx,
+                "backend",
+                verb.target(),
+                find::backends,
+                table::backends,
+            )
+            .await
+        }
+        Noun::Endpoint(verb) => {
+            tables::lookup(
+                cx,
+                "endpoint",
+                verb.target(),
+                find::endpoints,
+                table::endpoints,
+            )
+            .await
+        }
         Noun::Policy(verb) => tables::policy(cx, verb).await,
         Noun::Ct(args) => conntrack::run(cx, args).await,
         Noun::Node(verb) => tables::node(cx, verb).await,

@@ -18,11 +18,16 @@ use crate::systemd::Manager;
 
 const EXAMPLES: &str = "\
 Examples:
-  skep node --server https://192.0.2.10:6443 --token abcdef.0123456789abcdef --ca-cert-hash sha256:…
-  skep node --name n2 --server https://192.0.2.10:6443          after joining, no token or hash is needed
-  skep node --server https://192.0.2.10:6443 --token … --ca-file ca.crt
-  skep node --only service-proxy --kubeconfig /etc/kubernetes/skep.conf    replaces kube-proxy, in any cluster
-  skep node --cleanup-kube-proxy                                           removes kube-proxy's leftover rules
+  skep node --server https://192.0.2.10:6443 --token abcdef.0123456789abcdef \
+                        --ca-cert-hash sha256:…
+  skep node --name n2 --server https://192.0.2.10:6443          \
+                        after joining, no token or hash is needed
+  skep node --server https://192.0.2.10:6443 \
+                        --token … --ca-file ca.crt
+  skep node --only service-proxy --kubeconfig /etc/kubernetes/skep.conf    replaces kube-proxy, in \
+                        any cluster
+  skep node --cleanup-kube-proxy                                           removes kube-proxy's \
+                        leftover rules
 
 `skep token create --print-join-command` prints the first command in full. It needs the admin kubeconfig.
 Under systemd, the node reports its readiness to NOTIFY_SOCKET.";
@@ -69,7 +74,12 @@ pub(crate) struct Args {
     #[arg(long)]
     netns: Option<PathBuf>,
     /// The range of cluster IPs, as configured on the server.
-    #[arg(long, default_value = "10.96.0.0/16", value_delimiter = ',', value_name = "CIDR,…")]
+    #[arg(
+        long,
+        default_value = "10.96.0.0/16",
+        value_delimiter = ',',
+        value_name = "CIDR,…"
+    )]
     service_cidr: Vec<ipnet::IpNet>,
     #[command(flatten)]
     node: settings::Node,
@@ -124,23 +134,38 @@ async fn follow_address(interface: String, own: IpAddr, is_restarted: bool) -> a
             return anyhow!("the address of {interface} changed from {own} to {new}; restarting");
         }
         Ok(new) => {
-            tracing::error!(interface, %own, %new, "the node's address changed; restart the node to use the new one");
+            tracing::error!(
+                interface,
+                %own,
+                %new,
+                "the node's address changed; restart the node to use the new one"
+            );
         }
-        Err(error) => tracing::warn!(error = format!("{error:#}"), "changes of the node's address are not detected"),
+        Err(error) => tracing::warn!(
+            error = format!("{error:#}"),
+            "changes of the node's address are not detected"
+        ),
     }
     std::future::pending().await
 }
 
 async fn join_and_run(args: &Args, name: String, manager: Option<Manager>) -> Result<()> {
     let mut node = args.options()?;
-    let detected =
-        node.interfaces.first().cloned().zip(node.node_ips.first().copied()).filter(|_| args.node.detects_address());
+    let detected = node
+        .interfaces
+        .first()
+        .cloned()
+        .zip(node.node_ips.first().copied())
+        .filter(|_| args.node.detects_address());
     let is_restarted = manager.is_some() && !node.teardown;
-    let renumbered = OptionFuture::from(detected.map(|(interface, own)| follow_address(interface, own, is_restarted)));
+    let renumbered = OptionFuture::from(
+        detected.map(|(interface, own)| follow_address(interface, own, is_restarted)),
+    );
     report_readiness(manager);
     crate::pause::provide(&mut node)?;
     let options = args.identity(&node);
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let identity = tokio::select! {
         _ = interrupt.recv() => return Ok(()),
         _ = terminate.recv() => return Ok(()),
@@ -148,10 +173,16 @@ async fn join_and_run(args: &Args, name: String, manager: Option<Manager>) -> Re
     };
     tracing::info!(node = name, "joined the cluster");
 
-    let (stop, rotation_stop) = (CancellationToken::new(), CancellationToken::new());
+    let stop = CancellationToken::new();
+    let rotation_stop = CancellationToken::new();
     let rotation = tokio::spawn(identity.clone().rotate(rotation_stop.clone()));
     let clients = (identity.client(), identity.transport());
-    let mut running = tokio::spawn(skep_noded::run(node, clients, identity.credentials(), stop.clone()));
+    let mut running = tokio::spawn(skep_noded::run(
+        node,
+        clients,
+        identity.credentials(),
+        stop.clone(),
+    ));
     let outcome = tokio::select! {
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
@@ -170,12 +201,20 @@ impl Args {
     /// The settings of the node. The process must be in the node's network namespace.
     pub(crate) fn options(&self) -> Result<skep_noded::Options> {
         let name = self.name()?;
-        let state_dir = self.state_dir.clone().unwrap_or_else(|| default_state_dir(&name));
+        let state_dir = self
+            .state_dir
+            .clone()
+            .unwrap_or_else(|| default_state_dir(&name));
         let mut options = self.node.options(&name, state_dir, &self.service_cidr)?;
         options.traces.clone_from(&self.log.tracing_config_file);
         // A load balancer may have another port than the servers.
-        let urls = self.servers.iter().filter_map(|server| server.parse::<http::Uri>().ok());
-        options.failsafe_ports.extend(urls.map(|url| url.port_u16().unwrap_or(443)));
+        let urls = self
+            .servers
+            .iter()
+            .filter_map(|server| server.parse::<http::Uri>().ok());
+        options
+            .failsafe_ports
+            .extend(urls.map(|url| url.port_u16().unwrap_or(443)));
         Ok(options)
     }
 
@@ -187,7 +226,11 @@ impl Args {
             (None, hashes) => Some(Trust::Pinned(hashes.to_vec())),
         };
         skep_join::Options {
-            servers: self.servers.iter().map(|server| server.trim_end_matches('/').to_owned()).collect(),
+            servers: self
+                .servers
+                .iter()
+                .map(|server| server.trim_end_matches('/').to_owned())
+                .collect(),
             node: node.name.clone(),
             addresses: node.node_ips.clone(),
             dir: node.state_dir.join("identity"),
@@ -203,6 +246,7 @@ impl Args {
 
 /// Returns the hostname in lower case, as the kubelet does.
 pub(crate) fn host_name() -> Result<String> {
-    let text = std::fs::read_to_string("/proc/sys/kernel/hostname").context("read the hostname (or pass --name)")?;
+    let text = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .context("read the hostname (or pass --name)")?;
     Ok(text.trim().to_ascii_lowercase())
 }

@@ -16,14 +16,26 @@ pub(crate) fn provide(node: &mut skep_noded::Options) -> Result<()> {
     node.validate()?;
     let dir = node.state_dir.join("run");
     std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
-    let layer = Layer::new(vec![Entry::File { path: "pause".to_owned(), bytes: BINARY.to_vec(), mode: 0o755 }])?;
-    let image =
-        Image { name: IMAGE, entrypoint: &["/pause"], user: "65535:65535", layers: &[&layer], ..Image::default() };
+    let layer = Layer::new(vec![Entry::File {
+        path: "pause".to_owned(),
+        bytes: BINARY.to_vec(),
+        mode: 0o755,
+    }])?;
+    let image = Image {
+        name: IMAGE,
+        entrypoint: &["/pause"],
+        user: "65535:65535",
+        layers: &[&layer],
+        ..Image::default()
+    };
     let archive = dir.join("pause.tar");
     match skep_oci::write(&archive, &[image]) {
         // The disk may be full. The node must start in order to free it.
         Err(error) if archive.exists() => {
-            tracing::warn!(error = format!("{error:#}"), "failed to write the pause image; using the previous one");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to write the pause image; using the previous one"
+            );
         }
         written => written?,
     }

@@ -60,7 +60,11 @@ struct Explain {
     name: String,
 }
 
-pub(crate) fn run(Args { verb: Verb::Explain(args) }: &Args) -> Result<ExitCode> {
+pub(crate) fn run(
+    Args {
+        verb: Verb::Explain(args),
+    }: &Args,
+) -> Result<ExitCode> {
     let explanation = settings::block_on(explain(args))?;
     Printer::new_plain(args.output.clone()).one(&explanation, describe)
 }
@@ -68,20 +72,47 @@ pub(crate) fn run(Args { verb: Verb::Explain(args) }: &Args) -> Result<ExitCode>
 async fn explain(args: &Explain) -> Result<Explanation> {
     let options = Options::read(args.config.as_deref()).await?;
     let client = crate::logs::client(args.kubeconfig.clone(), &args.name).await?;
-    let namespace = args.namespace.as_deref().unwrap_or(client.default_namespace());
+    let namespace = args
+        .namespace
+        .as_deref()
+        .unwrap_or(client.default_namespace());
     let (namespace, pod) = args.pod.split_once('/').unwrap_or((namespace, &args.pod));
-    ensure!(!namespace.is_empty() && !pod.is_empty(), "invalid pod {:?}: expected NAME or NAMESPACE/NAME", args.pod);
+    ensure!(
+        !namespace.is_empty() && !pod.is_empty(),
+        "invalid pod {:?}: expected NAME or NAMESPACE/NAME",
+        args.pod
+    );
     // Informers retry forever, so make one request that fails fast.
-    Api::<Pod>::namespaced(client.clone(), namespace).get(pod).await?;
+    Api::<Pod>::namespaced(client.clone(), namespace)
+        .get(pod)
+        .await?;
     let informers = Informers::new(client.clone(), CancellationToken::new());
-    let explained = tokio::time::timeout(args.timeout, explain_pod(&informers, &options, namespace, pod)).await;
-    explained.context("read the cluster; check the permissions listed in --help, or raise --timeout")?
+    let explained = tokio::time::timeout(
+        args.timeout,
+        explain_pod(&informers, &options, namespace, pod),
+    )
+    .await;
+    explained
+        .context("read the cluster; check the permissions listed in --help, or raise --timeout")?
 }
 
 fn describe(explanation: &Explanation) -> Text {
-    let Explanation { scheduler_name, bound_to, gated, unschedulable, preemption, weights, nodes } = explanation;
-    let weighted: Vec<_> = weights.iter().map(|(plugin, weight)| format!("{plugin} {weight}")).collect();
-    let victims = preemption.as_ref().map(|found| format!("{} would leave {}", found.victims.join(", "), found.node));
+    let Explanation {
+        scheduler_name,
+        bound_to,
+        gated,
+        unschedulable,
+        preemption,
+        weights,
+        nodes,
+    } = explanation;
+    let weighted: Vec<_> = weights
+        .iter()
+        .map(|(plugin, weight)| format!("{plugin} {weight}"))
+        .collect();
+    let victims = preemption
+        .as_ref()
+        .map(|found| format!("{} would leave {}", found.victims.join(", "), found.node));
     let mut text = String::new();
     for (label, value) in [
         ("Profile:", Some(scheduler_name)),
@@ -89,19 +120,41 @@ fn describe(explanation: &Explanation) -> Text {
         ("Gated:", gated.as_ref()),
         ("Unschedulable:", unschedulable.as_ref()),
         ("Preemption:", victims.as_ref()),
-        ("Weights:", Some(&weighted.join(", ")).filter(|line| !line.is_empty())),
+        (
+            "Weights:",
+            Some(&weighted.join(", ")).filter(|line| !line.is_empty()),
+        ),
     ] {
         if let Some(value) = value {
             let _ = writeln!(text, "{label:<15}{value}");
         }
     }
     let row = |node: &NodeExplanation| {
-        let refusals: Vec<_> = node.refusals.iter().map(|(plugin, why)| format!("{plugin}: {why}")).collect();
-        let scores = weights.keys().map(|plugin| node.scores.get(plugin).copied());
-        let numbers =
-            [node.total].into_iter().chain(scores).map(|score| score.map_or("-".to_owned(), |n| n.to_string()));
-        [node.name.clone()].into_iter().chain(numbers).chain([refusals.join("; ")]).collect()
+        let refusals: Vec<_> = node
+            .refusals
+            .iter()
+            .map(|(plugin, why)| format!("{plugin}: {why}"))
+            .collect();
+        let scores = weights
+            .keys()
+            .map(|plugin| node.scores.get(plugin).copied());
+        let numbers = [node.total]
+            .into_iter()
+            .chain(scores)
+            .map(|score| score.map_or("-".to_owned(), |n| n.to_string()));
+        [node.name.clone()]
+            .into_iter()
+            .chain(numbers)
+            .chain([refusals.join("; ")])
+            .collect()
     };
-    let columns: Vec<_> = ["NODE", "TOTAL"].into_iter().chain(weights.keys().copied()).chain(["REFUSED BY"]).collect();
-    Text::Plain(format!("{text}\n{}", table(&columns, nodes.iter().map(row)).render(false)))
+    let columns: Vec<_> = ["NODE", "TOTAL"]
+        .into_iter()
+        .chain(weights.keys().copied())
+        .chain(["REFUSED BY"])
+        .collect();
+    Text::Plain(format!(
+        "{text}\n{}",
+        table(&columns, nodes.iter().map(row)).render(false)
+    ))
 }

@@ -25,10 +25,15 @@ const KUBECONFIG_RETRY: Duration = Duration::from_secs(10);
 
 const EXAMPLES: &str = "\
 Examples:
-  skep server                                     at this machine's address, port 6443
-  skep server --advertise 192.0.2.10:6443 --cluster-cidr 10.42.0.0/16,fd00:42::/48
-  skep server --without scheduler,controllers     for upstream's kube-scheduler and kube-controller-manager
-  skep server --store https://192.0.2.1:2379 --store-ca ca.crt --store-cert client.crt --store-key client.key
+  skep server                                     at this machine's \
+                        address, port 6443
+  skep server --advertise 192.0.2.10:6443 --cluster-cidr \
+                        10.42.0.0/16,fd00:42::/48
+  skep server --without scheduler,controllers     \
+                        for upstream's kube-scheduler and kube-controller-manager
+  skep server --store \
+                        https://192.0.2.1:2379 --store-ca ca.crt --store-cert client.crt \
+                        --store-key client.key
   skep token create --print-join-command          prints the command for nodes
   skep token create --server --print-join-command prints the command for more servers
 
@@ -117,7 +122,10 @@ impl Renewal {
     pub(crate) fn finish(&mut self, written: Result<()>) {
         self.has_failed = written.is_err();
         if let Err(error) = written {
-            tracing::warn!(error = format!("{error:#}"), "failed to renew the kubeconfigs; retrying");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to renew the kubeconfigs; retrying"
+            );
         }
     }
 }
@@ -140,16 +148,23 @@ pub(crate) async fn join(args: &Args, options: &skep_server::Options) -> Result<
         return Ok(());
     }
     // Use the default mode, so that `--user` can traverse the parent directories.
-    std::fs::create_dir_all(&options.state_dir).with_context(|| format!("create {}", options.state_dir.display()))?;
+    std::fs::create_dir_all(&options.state_dir)
+        .with_context(|| format!("create {}", options.state_dir.display()))?;
     // Holds the CA certificate until the server has its own files.
     let dir = options.state_dir.join("join");
     let trusted = skep_join::Options {
-        servers: args.join.iter().map(|server| server.trim_end_matches('/').to_owned()).collect(),
+        servers: args
+            .join
+            .iter()
+            .map(|server| server.trim_end_matches('/').to_owned())
+            .collect(),
         node: String::new(),
         addresses: Vec::new(),
         dir: dir.clone(),
         token: args.token.clone(),
-        trust: Some(args.ca_cert_hashes.clone()).filter(|hashes| !hashes.is_empty()).map(Trust::Pinned),
+        trust: Some(args.ca_cert_hashes.clone())
+            .filter(|hashes| !hashes.is_empty())
+            .map(Trust::Pinned),
     };
     let client = skep_join::connect(&trusted).await?;
     skep_server::join(&client, options).await?;
@@ -168,31 +183,45 @@ impl Args {
                 advertise
             }
             None => {
-                let interface =
-                    uplink::default_interface().context("set --advertise to an address that nodes can reach")?;
+                let interface = uplink::default_interface()
+                    .context("set --advertise to an address that nodes can reach")?;
                 SocketAddr::from((uplink::address_of(&interface)?, 6443))
             }
         };
-        let store = self.store.options(&self.state_dir(), store_listen, &self.names)?;
-        let mut options = self.cluster.control_plane(self.state_dir(), advertise, self.names.clone())?;
+        let store = self
+            .store
+            .options(&self.state_dir(), store_listen, &self.names)?;
+        let mut options =
+            self.cluster
+                .control_plane(self.state_dir(), advertise, self.names.clone())?;
         (options.store, options.overrides) = (store, self.store.overrides());
-        options.peer = Some(SocketAddr::new(advertise.ip(), self.peer_port)).filter(|peer| peer.port() != 0);
+        options.peer =
+            Some(SocketAddr::new(advertise.ip(), self.peer_port)).filter(|peer| peer.port() != 0);
         options.without = self.without.clone().unwrap_or_default();
         Ok(options)
     }
 
     pub(crate) fn kubeconfig(&self) -> PathBuf {
-        self.kubeconfig.clone().unwrap_or_else(|| self.state_dir().join("admin.kubeconfig"))
+        self.kubeconfig
+            .clone()
+            .unwrap_or_else(|| self.state_dir().join("admin.kubeconfig"))
     }
 
     fn state_dir(&self) -> PathBuf {
-        self.state_dir.clone().unwrap_or_else(|| default_state_dir(&self.name))
+        self.state_dir
+            .clone()
+            .unwrap_or_else(|| default_state_dir(&self.name))
     }
 }
 
-async fn serve(args: &Args, outside: TcpSocket, manager: Option<crate::systemd::Manager>) -> Result<()> {
+async fn serve(
+    args: &Args,
+    outside: TcpSocket,
+    manager: Option<crate::systemd::Manager>,
+) -> Result<()> {
     let options = args.options(args.store_listen)?;
-    let (advertise, kubeconfig) = (options.advertise, args.kubeconfig());
+    let advertise = options.advertise;
+    let kubeconfig = args.kubeconfig();
     let server = format!("https://{}", outside.local_addr()?);
     if args.netns.is_none() {
         settings::ensure_distinct(args.listen, advertise)?;
@@ -210,13 +239,31 @@ async fn serve(args: &Args, outside: TcpSocket, manager: Option<crate::systemd::
         let cas = plane.trust().borrow().ca_bundle.clone();
         for name in &components {
             let path = kubeconfig.with_file_name(format!("{name}.kubeconfig"));
-            skep_server::write_kubeconfig(&path, &args.name, &server, &cas, &plane.component(name)?)?;
+            skep_server::write_kubeconfig(
+                &path,
+                &args.name,
+                &server,
+                &cas,
+                &plane.component(name)?,
+            )?;
         }
-        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, &cas, &plane.admin().await?)
+        skep_server::write_kubeconfig(
+            &kubeconfig,
+            &args.name,
+            &server,
+            &cas,
+            &plane.admin().await?,
+        )
     };
     write_kubeconfigs(&plane).await?;
     let hash = skep_server::ca_hash(&trust.borrow().ca_bundle)?;
-    tracing::info!(kubeconfig = %kubeconfig.display(), %server, %advertise, ca_cert_hash = hash, "control plane is up");
+    tracing::info!(
+        kubeconfig = %kubeconfig.display(),
+        %server,
+        %advertise,
+        ca_cert_hash = hash,
+        "control plane is up"
+    );
     if let Some(manager) = manager {
         let kubeconfig = kubeconfig.clone();
         tokio::spawn(manager.report(move || {
@@ -225,7 +272,8 @@ async fn serve(args: &Args, outside: TcpSocket, manager: Option<crate::systemd::
         }));
     }
 
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut renewal = Renewal::default();
     let outcome = loop {
         tokio::select! {

@@ -24,7 +24,11 @@ use crate::uplink;
 #[derive(clap::Args)]
 pub(crate) struct Log {
     /// The log filter, e.g. info or skep_kubelet=debug,info.
-    #[arg(long, env = "SKEP_LOG", default_value = "info,openraft=off,kube_client::client::tls=error")]
+    #[arg(
+        long,
+        env = "SKEP_LOG",
+        default_value = "info,openraft=off,kube_client::client::tls=error"
+    )]
     log: String,
     /// Log as JSON lines.
     #[arg(long)]
@@ -38,8 +42,15 @@ pub(crate) struct Log {
 impl Log {
     /// `service` is the name of the process in traces.
     pub(crate) fn init(&self, service: &'static str) -> Result<()> {
-        let (json, filter, traces) = (self.log_json, self.log.clone(), self.tracing_config_file.clone());
-        skep_telemetry::init(&skep_telemetry::Settings { json, filter, traces, service })?;
+        let json = self.log_json;
+        let filter = self.log.clone();
+        let traces = self.tracing_config_file.clone();
+        skep_telemetry::init(&skep_telemetry::Settings {
+            json,
+            filter,
+            traces,
+            service,
+        })?;
         skep_supervisor::install_panic_hook();
         Ok(())
     }
@@ -51,7 +62,12 @@ const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
 #[derive(clap::Args)]
 pub(crate) struct Cluster {
     /// The pod CIDR, from which each node gets a subnet: IPv4, IPv6, or both, separated by a comma.
-    #[arg(long, default_value = "10.42.0.0/16", value_delimiter = ',', value_name = "CIDR,…")]
+    #[arg(
+        long,
+        default_value = "10.42.0.0/16",
+        value_delimiter = ',',
+        value_name = "CIDR,…"
+    )]
     cluster_cidr: Vec<IpNet>,
     /// The prefix length of a node's IPv4 pod CIDR.
     #[arg(long, default_value_t = 24, value_name = "LENGTH")]
@@ -61,7 +77,12 @@ pub(crate) struct Cluster {
     node_cidr_mask_size_ipv6: u8,
     /// The CIDR for cluster IPs: one, or one per address family, separated by a comma. The first is
     /// the default.
-    #[arg(long, default_value = "10.96.0.0/16", value_delimiter = ',', value_name = "CIDR,…")]
+    #[arg(
+        long,
+        default_value = "10.96.0.0/16",
+        value_delimiter = ',',
+        value_name = "CIDR,…"
+    )]
     pub(crate) service_cidr: Vec<IpNet>,
     /// The lifetime of the nodes' certificates, e.g. 8760h.
     #[arg(long, default_value = "8760h", value_parser = duration, value_name = "DURATION")]
@@ -164,12 +185,15 @@ impl Audit {
     fn options(&self) -> Option<skep_server::AuditOptions> {
         Some(skep_server::AuditOptions {
             policy: self.audit_policy_file.clone()?,
-            log: self.audit_log_path.clone().map(|path| skep_telemetry::LogFileOptions {
-                path,
-                size_max_mb: self.audit_log_maxsize,
-                backups_max: self.audit_log_maxbackup,
-                age_max_days: self.audit_log_maxage,
-            }),
+            log: self
+                .audit_log_path
+                .clone()
+                .map(|path| skep_telemetry::LogFileOptions {
+                    path,
+                    size_max_mb: self.audit_log_maxsize,
+                    backups_max: self.audit_log_maxbackup,
+                    age_max_days: self.audit_log_maxage,
+                }),
             webhook: self.audit_webhook_config_file.clone(),
             webhook_wait: self.audit_webhook_batch_max_wait,
         })
@@ -194,7 +218,10 @@ impl Cluster {
             anonymous_auth: self.anonymous_auth,
             encryption_config: self.encryption_provider_config.clone(),
             access: self.access.options(),
-            deny_external_ips: self.enable_admission_plugins.iter().any(|plugin| plugin == DENY_EXTERNAL_IPS),
+            deny_external_ips: self
+                .enable_admission_plugins
+                .iter()
+                .any(|plugin| plugin == DENY_EXTERNAL_IPS),
             external_ip_cidrs: self.external_ip_cidrs.clone(),
             audit: self.audit.options(),
             names,
@@ -213,9 +240,13 @@ impl Cluster {
                 IpNet::V4(_) => ("ipv4", self.node_cidr_mask_size_ipv4),
                 IpNet::V6(_) => ("ipv6", self.node_cidr_mask_size_ipv6),
             };
-            PodRange::new(*cluster, len).with_context(|| format!("--cluster-cidr with --node-cidr-mask-size-{flag}"))
+            PodRange::new(*cluster, len)
+                .with_context(|| format!("--cluster-cidr with --node-cidr-mask-size-{flag}"))
         };
-        one_of_each("--cluster-cidr", &self.cluster_cidr)?.iter().map(range).collect()
+        one_of_each("--cluster-cidr", &self.cluster_cidr)?
+            .iter()
+            .map(range)
+            .collect()
     }
 }
 
@@ -276,16 +307,28 @@ impl Store {
         names: &[String],
     ) -> Result<skep_server::StoreOptions> {
         if self.endpoints.is_empty() {
-            return Ok(skep_server::StoreOptions::Embedded(self.embedded.options(state_dir, listen, names)?));
+            return Ok(skep_server::StoreOptions::Embedded(
+                self.embedded.options(state_dir, listen, names)?,
+            ));
         }
-        Ok(skep_server::StoreOptions::Etcd { client: self.client(&self.endpoints), compact: self.store_compaction })
+        Ok(skep_server::StoreOptions::Etcd {
+            client: self.client(&self.endpoints),
+            compact: self.store_compaction,
+        })
     }
 
     /// One for each distinct list of endpoints.
     pub(crate) fn overrides(&self) -> Vec<skep_server::OverrideOptions> {
         let mut by_endpoints = std::collections::BTreeMap::<_, Vec<_>>::new();
-        for (resource, endpoints) in self.store_overrides.iter().filter(|(_, endpoints)| *endpoints != self.endpoints) {
-            by_endpoints.entry(endpoints).or_default().push(resource.clone());
+        for (resource, endpoints) in self
+            .store_overrides
+            .iter()
+            .filter(|(_, endpoints)| *endpoints != self.endpoints)
+        {
+            by_endpoints
+                .entry(endpoints)
+                .or_default()
+                .push(resource.clone());
         }
         let options = |(endpoints, resources): (&Vec<String>, _)| skep_server::OverrideOptions {
             resources,
@@ -297,17 +340,28 @@ impl Store {
 
     fn client(&self, endpoints: &[String]) -> skep_server::ClientOptions {
         let identity = self.store_cert.clone().zip(self.store_key.clone());
-        let credentials = skep_server::Credentials { ca: self.store_ca.clone(), identity };
-        skep_server::ClientOptions { endpoints: endpoints.to_vec(), credentials }
+        let credentials = skep_server::Credentials {
+            ca: self.store_ca.clone(),
+            identity,
+        };
+        skep_server::ClientOptions {
+            endpoints: endpoints.to_vec(),
+            credentials,
+        }
     }
 }
 
 /// Parses an item of kube-apiserver's `--etcd-servers-overrides`.
 fn store_override(text: &str) -> Result<(String, Vec<String>), &'static str> {
-    let parts =
-        text.split_once('#').filter(|(resource, urls)| resource.contains('/') && !urls.split(';').any(str::is_empty));
-    let (resource, urls) = parts.ok_or("expected GROUP/RESOURCE#URL;URL, such as /events#https://192.0.2.5:2379")?;
-    Ok((resource.to_owned(), urls.split(';').map(str::to_owned).collect()))
+    let parts = text
+        .split_once('#')
+        .filter(|(resource, urls)| resource.contains('/') && !urls.split(';').any(str::is_empty));
+    let (resource, urls) =
+        parts.ok_or("expected GROUP/RESOURCE#URL;URL, such as /events#https://192.0.2.5:2379")?;
+    Ok((
+        resource.to_owned(),
+        urls.split(';').map(str::to_owned).collect(),
+    ))
 }
 
 impl EmbeddedStore {
@@ -343,7 +397,12 @@ pub(crate) struct Node {
     /// The node's external interfaces, starting with the one that reaches other nodes. Node ports
     /// are open on all their addresses, including future ones [default: the default route's
     /// interface].
-    #[arg(long = "interface", alias = "link", value_delimiter = ',', value_name = "NAME,…")]
+    #[arg(
+        long = "interface",
+        alias = "link",
+        value_delimiter = ',',
+        value_name = "NAME,…"
+    )]
     interface: Vec<String>,
     /// Routing mode for pods on other nodes: native (direct routes) or vxlan (tunnel).
     #[arg(long, default_value_t = skep_noded::RoutingMode::Native)]
@@ -426,10 +485,18 @@ pub(crate) struct Node {
     #[arg(long, value_name = "DIR")]
     pod_manifest_path: Option<PathBuf>,
     /// Path to the kubelet's CredentialProviderConfig, for registry credential plugins.
-    #[arg(long, value_name = "FILE", requires = "image_credential_provider_bin_dir")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "image_credential_provider_bin_dir"
+    )]
     image_credential_provider_config: Option<PathBuf>,
     /// Directory of the credential provider binaries.
-    #[arg(long, value_name = "DIR", requires = "image_credential_provider_config")]
+    #[arg(
+        long,
+        value_name = "DIR",
+        requires = "image_credential_provider_config"
+    )]
     image_credential_provider_bin_dir: Option<PathBuf>,
     /// Leave pods and their network running on exit. The next start adopts them.
     #[arg(long)]
@@ -451,7 +518,12 @@ struct Eviction {
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL<AMOUNT,…")]
     eviction_hard: Vec<Threshold>,
     /// Thresholds that trigger graceful eviction once they have been met for a grace period.
-    #[arg(long, value_delimiter = ',', value_name = "SIGNAL<AMOUNT,…", requires = "eviction_soft_grace_period")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "SIGNAL<AMOUNT,…",
+        requires = "eviction_soft_grace_period"
+    )]
     eviction_soft: Vec<Threshold>,
     /// Grace periods for the soft thresholds, e.g. memory.available=90s.
     #[arg(long, value_delimiter = ',', value_name = "SIGNAL=DURATION,…", value_parser = signal_time)]
@@ -497,31 +569,48 @@ impl Eviction {
             bail!("--image-gc-low-threshold must not be above --image-gc-high-threshold");
         }
         for given in &self.eviction_hard {
-            options.thresholds.retain(|earlier| earlier.signal != given.signal);
+            options
+                .thresholds
+                .retain(|earlier| earlier.signal != given.signal);
             options.thresholds.push(*given);
         }
         for soft in &self.eviction_soft {
-            let time = self.eviction_soft_grace_period.iter().find(|(signal, _)| *signal == soft.signal);
+            let time = self
+                .eviction_soft_grace_period
+                .iter()
+                .find(|(signal, _)| *signal == soft.signal);
             let signal = soft.signal;
             let (_, grace) = time.with_context(|| {
                 format!(
-                    "--eviction-soft {signal}: missing grace period, e.g. --eviction-soft-grace-period {signal}=90s"
+                    "--eviction-soft {signal}: missing grace period, e.g. \
+                     --eviction-soft-grace-period {signal}=90s"
                 )
             })?;
-            options.thresholds.push(Threshold { grace: *grace, ..*soft });
+            options.thresholds.push(Threshold {
+                grace: *grace,
+                ..*soft
+            });
         }
         Ok(options)
     }
 }
 
 fn bytes(text: &str) -> Result<u64, String> {
-    skep_noded::Reserved::new("memory", &Quantity(text.to_owned())).map(|amount| amount.memory_bytes)
+    skep_noded::Reserved::new("memory", &Quantity(text.to_owned()))
+        .map(|amount| amount.memory_bytes)
 }
 
 /// `SIGNAL=DURATION`
 fn signal_time(text: &str) -> Result<(Signal, Duration), String> {
-    let (signal, time) = text.split_once('=').ok_or_else(|| format!("{text:?} is not SIGNAL=DURATION"))?;
-    Ok((signal.parse().map_err(|error: ThresholdError| error.to_string())?, duration(time)?))
+    let (signal, time) = text
+        .split_once('=')
+        .ok_or_else(|| format!("{text:?} is not SIGNAL=DURATION"))?;
+    Ok((
+        signal
+            .parse()
+            .map_err(|error: ThresholdError| error.to_string())?,
+        duration(time)?,
+    ))
 }
 
 /// DNS options.
@@ -553,12 +642,19 @@ struct Dns {
 impl Node {
     /// Returns the node's external interfaces, its addresses, and whether pods outlive the daemon.
     pub(crate) fn interfaces_and_addresses(&self) -> Result<(Vec<String>, Vec<IpAddr>, bool)> {
-        let interfaces =
-            if self.interface.is_empty() { vec![uplink::default_interface()?] } else { self.interface.clone() };
-        let node_ips =
-            if self.node_ip.is_empty() { vec![uplink::address_of(&interfaces[0])?] } else { self.node_ip.clone() };
+        let interfaces = if self.interface.is_empty() {
+            vec![uplink::default_interface()?]
+        } else {
+            self.interface.clone()
+        };
+        let node_ips = if self.node_ip.is_empty() {
+            vec![uplink::address_of(&interfaces[0])?]
+        } else {
+            self.node_ip.clone()
+        };
         for ip in &node_ips {
-            is_reached_from_pods("--node-ip", *ip).context("use the node's address on the first --interface")?;
+            is_reached_from_pods("--node-ip", *ip)
+                .context("use the node's address on the first --interface")?;
         }
         Ok((interfaces, node_ips, self.keep))
     }
@@ -580,12 +676,25 @@ impl Node {
         service_cidrs: &[IpNet],
     ) -> Result<skep_noded::Options> {
         let (interfaces, node_ips, keep) = self.interfaces_and_addresses()?;
-        let Dns { cluster_dns, cluster_domain, serve_dns, resolv_conf, stub_domains, fqdn_min_ttl } = &self.dns;
+        let Dns {
+            cluster_dns,
+            cluster_domain,
+            serve_dns,
+            resolv_conf,
+            stub_domains,
+            fqdn_min_ttl,
+        } = &self.dns;
         let usual_dns = service_cidrs.first().and_then(skep_server::dns_address);
-        let providers =
-            self.image_credential_provider_config.clone().zip(self.image_credential_provider_bin_dir.clone());
+        let providers = self
+            .image_credential_provider_config
+            .clone()
+            .zip(self.image_credential_provider_bin_dir.clone());
         Ok(skep_noded::Options {
-            cluster_dns: if cluster_dns.is_empty() { Vec::from_iter(usual_dns) } else { cluster_dns.clone() },
+            cluster_dns: if cluster_dns.is_empty() {
+                Vec::from_iter(usual_dns)
+            } else {
+                cluster_dns.clone()
+            },
             cluster_domain: cluster_domain.clone(),
             serve_dns: *serve_dns,
             resolv_conf: resolv_conf.clone().unwrap_or_else(usual_resolv_conf),
@@ -636,7 +745,8 @@ impl Node {
             eviction: self.eviction.options()?,
             manifests_dir: self.pod_manifest_path.clone(),
             check_pod: skep_server::check_pod,
-            credential_providers: providers.map(|(config, dir)| skep_noded::CredentialProviders { config, dir }),
+            credential_providers: providers
+                .map(|(config, dir)| skep_noded::CredentialProviders { config, dir }),
             ..Default::default()
         })
     }
@@ -647,9 +757,14 @@ impl Node {
 fn usual_resolv_conf() -> PathBuf {
     const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
     let usual = Path::new("/etc/resolv.conf");
-    let conf = skep_resolvconf::ResolvConf::parse(&std::fs::read_to_string(usual).unwrap_or_default());
+    let conf =
+        skep_resolvconf::ResolvConf::parse(&std::fs::read_to_string(usual).unwrap_or_default());
     let is_stub = conf.servers.iter().any(|server| server == "127.0.0.53");
-    if is_stub && Path::new(RESOLVED).exists() { RESOLVED.into() } else { usual.to_owned() }
+    if is_stub && Path::new(RESOLVED).exists() {
+        RESOLVED.into()
+    } else {
+        usual.to_owned()
+    }
 }
 
 /// Validates an address that is published in API objects. Rejects addresses whose meaning differs
@@ -675,7 +790,12 @@ pub(crate) fn is_reached_from_pods(flag: &str, ip: IpAddr) -> Result<()> {
 
 /// Parses one or two ranges. Two must be of different families.
 fn one_of_each<'a>(flag: &str, ranges: &'a [IpNet]) -> Result<&'a [IpNet]> {
-    let families = |v4| ranges.iter().filter(|range| range.network().is_ipv4() == v4).count();
+    let families = |v4| {
+        ranges
+            .iter()
+            .filter(|range| range.network().is_ipv4() == v4)
+            .count()
+    };
     if families(true) > 1 || families(false) > 1 {
         bail!("{flag}: at most one range of each address family is allowed");
     }
@@ -683,14 +803,20 @@ fn one_of_each<'a>(flag: &str, ranges: &'a [IpNet]) -> Result<&'a [IpNet]> {
 }
 
 fn conntrack_timeouts(text: &str) -> Result<skep_noded::Timeouts, String> {
-    text.split(',').try_fold(skep_noded::Timeouts::default(), |timeouts, pair| {
-        let (state, timeout) = pair.trim().split_once('=').ok_or("expected STATE=DURATION, such as udp=10s")?;
-        timeouts.with(state, duration(timeout)?)
-    })
+    text.split(',')
+        .try_fold(skep_noded::Timeouts::default(), |timeouts, pair| {
+            let (state, timeout) = pair
+                .trim()
+                .split_once('=')
+                .ok_or("expected STATE=DURATION, such as udp=10s")?;
+            timeouts.with(state, duration(timeout)?)
+        })
 }
 
 pub(crate) fn port_range<const MIN: u16>(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let range = text.split_once('-').and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
+    let range = text
+        .split_once('-')
+        .and_then(|(first, last)| Some(first.parse().ok()?..=last.parse().ok()?));
     range
         .filter(|it| *it.start() >= MIN && !it.is_empty())
         .ok_or_else(|| format!("expected a range within {MIN}-65535"))
@@ -698,12 +824,17 @@ pub(crate) fn port_range<const MIN: u16>(text: &str) -> Result<RangeInclusive<u1
 
 fn ttl_s(text: &str) -> Result<u32, String> {
     let seconds = u32::try_from(duration(text)?.as_secs()).ok();
-    seconds.filter(|seconds| (1..=86_400).contains(seconds)).ok_or_else(|| "expected 1s to 24h".to_owned())
+    seconds
+        .filter(|seconds| (1..=86_400).contains(seconds))
+        .ok_or_else(|| "expected 1s to 24h".to_owned())
 }
 
 /// Parses a duration such as 90s, 24h or 1m30s.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let time = text.parse::<jiff::SignedDuration>().ok().and_then(|time| time.try_into().ok());
+    let time = text
+        .parse::<jiff::SignedDuration>()
+        .ok()
+        .and_then(|time| time.try_into().ok());
     time.ok_or_else(|| format!("invalid duration {text:?}: expected e.g. 90s, 30m or 24h"))
 }
 
@@ -714,9 +845,20 @@ pub(crate) fn default_state_dir(name: &str) -> PathBuf {
 
 /// Binds a socket of the API server, which listens on it once it is ready.
 pub(crate) fn bind(address: SocketAddr) -> Result<TcpSocket> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
-    let bind = |socket: TcpSocket| socket.set_reuseaddr(true).and_then(|()| socket.bind(address)).map(|()| socket);
-    socket.and_then(bind).with_context(|| cannot_listen(address))
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    };
+    let bind = |socket: TcpSocket| {
+        socket
+            .set_reuseaddr(true)
+            .and_then(|()| socket.bind(address))
+            .map(|()| socket)
+    };
+    socket
+        .and_then(bind)
+        .with_context(|| cannot_listen(address))
 }
 
 /// Two sockets that do not listen yet can be bound to one address. The server would only fail once
@@ -731,15 +873,19 @@ pub(crate) fn ensure_distinct(listen: SocketAddr, advertise: SocketAddr) -> Resu
 }
 
 fn cannot_listen(address: SocketAddr) -> String {
-    format!("listen on {address}: choose another address with --listen, or stop the process that uses it (ss -ltnp)")
+    format!(
+        "listen on {address}: choose another address with --listen, or stop the process that uses it (ss -ltnp)"
+    )
 }
 
 /// Moves this thread, and the threads that it starts, into a network namespace. Existing sockets
 /// stay in theirs.
 pub(crate) fn enter_netns(netns: Option<&Path>) -> Result<()> {
     let Some(path) = netns else { return Ok(()) };
-    let file = File::open(path).with_context(|| format!("open network namespace {}", path.display()))?;
-    setns(file.as_fd(), CloneFlags::CLONE_NEWNET).with_context(|| format!("enter network namespace {}", path.display()))
+    let file =
+        File::open(path).with_context(|| format!("open network namespace {}", path.display()))?;
+    setns(file.as_fd(), CloneFlags::CLONE_NEWNET)
+        .with_context(|| format!("enter network namespace {}", path.display()))
 }
 
 /// Moves this thread, and the threads that it starts, into a node's network namespace. Also sets
@@ -757,7 +903,11 @@ pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
     // The datapath tells a daemon's connections by these names, whatever the binary is called.
     let _unnamed = std::fs::write("/proc/self/comm", "skep");
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = builder.thread_name("skep:worker").enable_all().build().context("start the runtime")?;
+    let runtime = builder
+        .thread_name("skep:worker")
+        .enable_all()
+        .build()
+        .context("start the runtime")?;
     let outcome = runtime.block_on(future);
     skep_telemetry::finish_traces();
     outcome
@@ -770,9 +920,18 @@ mod tests {
 
     #[test]
     fn the_two_addresses_of_the_api_must_not_overlap() {
-        let is_ok =
-            |listen: &str| listen.parse().is_ok_and(|it| ensure_distinct(it, ([192, 0, 2, 1], 6443).into()).is_ok());
-        let all = ["127.0.0.1:6443", "0.0.0.0:6444", "192.0.2.1:6443", "0.0.0.0:6443", "[::]:6443"];
+        let is_ok = |listen: &str| {
+            listen
+                .parse()
+                .is_ok_and(|it| ensure_distinct(it, ([192, 0, 2, 1], 6443).into()).is_ok())
+        };
+        let all = [
+            "127.0.0.1:6443",
+            "0.0.0.0:6444",
+            "192.0.2.1:6443",
+            "0.0.0.0:6443",
+            "[::]:6443",
+        ];
         assert_eq!(all.map(is_ok), [true, true, false, false, false]);
     }
 
@@ -784,7 +943,8 @@ mod tests {
 
     #[test]
     fn snat_ports_are_unprivileged() {
-        let parsed = ["1024-65535", "1023-2000", "2001-2000", "2000"].map(|text| port_range::<1024>(text).ok());
+        let parsed = ["1024-65535", "1023-2000", "2001-2000", "2000"]
+            .map(|text| port_range::<1024>(text).ok());
         assert_eq!(parsed, [Some(1024..=65535), None, None, None]);
     }
 
@@ -792,8 +952,19 @@ mod tests {
     fn durations_have_a_unit() {
         assert_eq!(duration("90s"), Ok(Duration::from_secs(90)));
         assert_eq!(duration("24h1m"), Ok(Duration::from_secs(86_460)));
-        for bad in ["", "5", "m", "5d", "-1s", "99999999999999999999s", "9999999999999999999h"] {
-            assert!(duration(bad).unwrap_err().starts_with("invalid duration"), "{bad}");
+        for bad in [
+            "",
+            "5",
+            "m",
+            "5d",
+            "-1s",
+            "99999999999999999999s",
+            "9999999999999999999h",
+        ] {
+            assert!(
+                duration(bad).unwrap_err().starts_with("invalid duration"),
+                "{bad}"
+            );
         }
     }
 }

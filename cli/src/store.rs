@@ -83,7 +83,13 @@ pub(crate) struct Args {
     #[arg(long, global = true)]
     state_dir: Option<PathBuf>,
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
-    #[arg(short, long, global = true, default_value = "table", value_name = "FORMAT")]
+    #[arg(
+        short,
+        long,
+        global = true,
+        default_value = "table",
+        value_name = "FORMAT"
+    )]
     output: Format,
 }
 
@@ -160,22 +166,38 @@ struct Serve {
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode> {
-    let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&args.name));
+    let state_dir = args
+        .state_dir
+        .clone()
+        .unwrap_or_else(|| default_state_dir(&args.name));
     match &args.verb {
         Verb::Serve(serve) => {
             serve.log.init("skep-store")?;
-            let store = serve.store.options(&state_dir, Some(serve.listen), &serve.names)?;
+            let store = serve
+                .store
+                .options(&state_dir, Some(serve.listen), &serve.names)?;
             let history = Some(serve.history).filter(|history| !history.is_zero());
-            let (peer, join) = (serve.peer_listen, serve.join.clone());
-            settings::block_on(serve_until_stopped(StoreServerOptions { state_dir, store, history, peer, join }))
-                .map(|()| ExitCode::SUCCESS)
+            let peer = serve.peer_listen;
+            let join = serve.join.clone();
+            settings::block_on(serve_until_stopped(StoreServerOptions {
+                state_dir,
+                store,
+                history,
+                peer,
+                join,
+            }))
+            .map(|()| ExitCode::SUCCESS)
         }
         Verb::Snapshot(Snapshot::Status { file }) => {
             warn_without_hash(file);
-            let summary = snapshot::status(file).with_context(|| format!("read {}", file.display()))?;
+            let summary =
+                snapshot::status(file).with_context(|| format!("read {}", file.display()))?;
             Printer::new_plain(args.output).one(&SnapshotRow::from(summary), snapshot_text)
         }
-        Verb::Snapshot(Snapshot::Restore { file, keep_revision }) => {
+        Verb::Snapshot(Snapshot::Restore {
+            file,
+            keep_revision,
+        }) => {
             warn_without_hash(file);
             let revocations = describe_revocations(&state_dir)?;
             skep_server::restore_store(file, &state_dir, *keep_revision)?;
@@ -185,7 +207,10 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
                     state_dir.display()
                 );
             }
-            println!("restored to {}: start `skep server --state-dir {0}`", state_dir.display());
+            println!(
+                "restored to {}: start `skep server --state-dir {0}`",
+                state_dir.display()
+            );
             println!("\n{revocations}\n{AFTER_RESTORE}");
             Ok(ExitCode::SUCCESS)
         }
@@ -195,16 +220,24 @@ pub(crate) fn run(args: Args) -> Result<ExitCode> {
 
 /// Says which revocations survive a restore.
 fn describe_revocations(state_dir: &std::path::Path) -> Result<String> {
-    let (file, count) = (state_dir.join(skep_server::LEDGER_FILE), skep_server::count_saved_revocations(state_dir)?);
+    let file = state_dir.join(skep_server::LEDGER_FILE);
+    let count = skep_server::count_saved_revocations(state_dir)?;
     let Ok(modified) = file.metadata().and_then(|file| file.modified()) else {
-        return Ok(format!("Certificates revoked after the snapshot are valid again: {} is missing.", file.display()));
+        return Ok(format!(
+            "Certificates revoked after the snapshot are valid again: {} is missing.",
+            file.display()
+        ));
     };
     let modified = jiff::Timestamp::try_from(modified)?;
-    Ok(format!("The revocations in {} stay in force ({count}, saved at {modified:.0}).", file.display()))
+    Ok(format!(
+        "The revocations in {} stay in force ({count}, saved at {modified:.0}).",
+        file.display()
+    ))
 }
 
 async fn serve_until_stopped(options: StoreServerOptions) -> Result<()> {
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let stop = CancellationToken::new();
     let stopped = stop.clone();
     tokio::spawn(async move {
@@ -219,7 +252,10 @@ async fn serve_until_stopped(options: StoreServerOptions) -> Result<()> {
 
 /// Runs the subcommands that query a running store.
 async fn ask(args: Args, state_dir: PathBuf) -> Result<ExitCode> {
-    let credentials = Credentials { ca: args.cacert, identity: args.cert.zip(args.key) };
+    let credentials = Credentials {
+        ca: args.cacert,
+        identity: args.cert.zip(args.key),
+    };
     let mut endpoints = args.endpoints;
     if endpoints.is_empty() {
         let socket = store_socket(&state_dir);
@@ -235,39 +271,63 @@ async fn ask(args: Args, state_dir: PathBuf) -> Result<ExitCode> {
         Ok((endpoint, channel))
     });
     let members = members.collect::<Result<Vec<_>>>()?;
-    let Some((endpoint, first)) = members.first().cloned() else { bail!("no endpoints") };
+    let Some((endpoint, first)) = members.first().cloned() else {
+        bail!("no endpoints")
+    };
     let printer = Printer::new_plain(args.output);
     match args.verb {
         Verb::Status => {
             let mut rows = Vec::new();
             for (endpoint, channel) in members {
-                let asked = MaintenanceClient::new(channel).status(StatusRequest {}).await;
-                let status = asked.map_err(refused).with_context(|| format!("query {endpoint}"))?.into_inner();
+                let asked = MaintenanceClient::new(channel)
+                    .status(StatusRequest {})
+                    .await;
+                let status = asked
+                    .map_err(refused)
+                    .with_context(|| format!("query {endpoint}"))?
+                    .into_inner();
                 rows.push(MemberRow::of(endpoint, &status));
             }
             printer.rows(&rows, member_text)
         }
         Verb::Members => {
-            let asked = ClusterClient::new(first).member_list(MemberListRequest { linearizable: true }).await;
-            let found = asked.map_err(refused).with_context(|| format!("query {endpoint}"))?.into_inner().members;
+            let asked = ClusterClient::new(first)
+                .member_list(MemberListRequest { linearizable: true })
+                .await;
+            let found = asked
+                .map_err(refused)
+                .with_context(|| format!("query {endpoint}"))?
+                .into_inner()
+                .members;
             let rows: Vec<PeerRow> = found.into_iter().map(PeerRow::from).collect();
             printer.rows(&rows, peer_text)
         }
         Verb::Defrag => {
             for (endpoint, channel) in members {
-                let asked = MaintenanceClient::new(channel).defragment(DefragmentRequest {}).await;
-                asked.map_err(refused).with_context(|| format!("query {endpoint}"))?;
+                let asked = MaintenanceClient::new(channel)
+                    .defragment(DefragmentRequest {})
+                    .await;
+                asked
+                    .map_err(refused)
+                    .with_context(|| format!("query {endpoint}"))?;
                 println!("{endpoint} is defragmented");
             }
             Ok(ExitCode::SUCCESS)
         }
         Verb::Snapshot(Snapshot::Save { file }) => {
-            let summary = snapshot::save(first, &file).await.with_context(|| format!("save {}", file.display()))?;
+            let summary = snapshot::save(first, &file)
+                .await
+                .with_context(|| format!("save {}", file.display()))?;
             printer.one(&SnapshotRow::from(summary), snapshot_text)
         }
         Verb::Backup { place, keep } => {
             let scratch = std::env::temp_dir();
-            let schedule = Schedule { place, keep, interval: Duration::ZERO, scratch };
+            let schedule = Schedule {
+                place,
+                keep,
+                interval: Duration::ZERO,
+                scratch,
+            };
             println!("{}", skep_backup::save(&first, &schedule).await?);
             Ok(ExitCode::SUCCESS)
         }
@@ -289,21 +349,45 @@ struct SnapshotRow {
 }
 
 fn warn_without_hash(file: &std::path::Path) {
-    if file.metadata().is_ok_and(|it| !snapshot::has_hash(it.len())) {
-        eprintln!("warning: {} has no trailing hash; corruption cannot be detected", file.display());
+    if file
+        .metadata()
+        .is_ok_and(|it| !snapshot::has_hash(it.len()))
+    {
+        eprintln!(
+            "warning: {} has no trailing hash; corruption cannot be detected",
+            file.display()
+        );
     }
 }
 
 impl From<snapshot::Summary> for SnapshotRow {
     fn from(summary: snapshot::Summary) -> Self {
-        let snapshot::Summary { hash, revision, total_keys, size_bytes } = summary;
-        Self { hash: format!("{hash:x}"), revision, total_keys, size_bytes }
+        let snapshot::Summary {
+            hash,
+            revision,
+            total_keys,
+            size_bytes,
+        } = summary;
+        Self {
+            hash: format!("{hash:x}"),
+            revision,
+            total_keys,
+            size_bytes,
+        }
     }
 }
 
 fn snapshot_text(row: &SnapshotRow) -> Text {
-    let cells = vec![row.hash.clone(), row.revision.to_string(), row.total_keys.to_string(), size(row.size_bytes)];
-    table(&["HASH", "REVISION", "KEYS", "SIZE"], std::iter::once(cells))
+    let cells = vec![
+        row.hash.clone(),
+        row.revision.to_string(),
+        row.total_keys.to_string(),
+        size(row.size_bytes),
+    ];
+    table(
+        &["HASH", "REVISION", "KEYS", "SIZE"],
+        std::iter::once(cells),
+    )
 }
 
 #[derive(Clone, Serialize)]
@@ -360,7 +444,11 @@ fn member_text(rows: &[MemberRow]) -> Text {
             one.revision.to_string(),
             bytes(one.size_bytes),
             bytes(one.used_bytes),
-            if one.quota_bytes == 0 { "-".to_owned() } else { bytes(one.quota_bytes) },
+            if one.quota_bytes == 0 {
+                "-".to_owned()
+            } else {
+                bytes(one.quota_bytes)
+            },
             one.errors.join(", "),
             one.version.clone(),
             one.term.to_string(),
@@ -369,7 +457,8 @@ fn member_text(rows: &[MemberRow]) -> Text {
         ]
     };
     let columns = [
-        "ENDPOINT", "ID", "ROLE", "REVISION", "SIZE", "USED", "QUOTA", "ERRORS", "+API", "+TERM", "+INDEX", "+APPLIED",
+        "ENDPOINT", "ID", "ROLE", "REVISION", "SIZE", "USED", "QUOTA", "ERRORS", "+API", "+TERM",
+        "+INDEX", "+APPLIED",
     ];
     table(&columns, rows.iter().map(row))
 }
@@ -386,17 +475,38 @@ struct PeerRow {
 
 impl From<skep_etcd::etcdserverpb::Member> for PeerRow {
     fn from(member: skep_etcd::etcdserverpb::Member) -> Self {
-        let skep_etcd::etcdserverpb::Member { id, name, peer_urls, client_urls, is_learner } = member;
-        Self { id: format!("{id:x}"), name, is_learner, peer_urls, client_urls }
+        let skep_etcd::etcdserverpb::Member {
+            id,
+            name,
+            peer_urls,
+            client_urls,
+            is_learner,
+        } = member;
+        Self {
+            id: format!("{id:x}"),
+            name,
+            is_learner,
+            peer_urls,
+            client_urls,
+        }
     }
 }
 
 fn peer_text(rows: &[PeerRow]) -> Text {
     let row = |one: &PeerRow| {
         let votes = if one.is_learner { "no" } else { "yes" };
-        vec![one.id.clone(), one.name.clone(), votes.to_owned(), one.peer_urls.join(","), one.client_urls.join(",")]
+        vec![
+            one.id.clone(),
+            one.name.clone(),
+            votes.to_owned(),
+            one.peer_urls.join(","),
+            one.client_urls.join(","),
+        ]
     };
-    table(&["ID", "NAME", "VOTES", "PEERS", "CLIENTS"], rows.iter().map(row))
+    table(
+        &["ID", "NAME", "VOTES", "PEERS", "CLIENTS"],
+        rows.iter().map(row),
+    )
 }
 
 /// Formats a size in binary units.

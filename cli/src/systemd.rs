@@ -24,17 +24,27 @@ impl Manager {
     /// Removes the manager's variables from the environment. Returns `None` if there is no manager.
     /// The process must still be single-threaded.
     pub(crate) fn take() -> Result<Option<Self>> {
-        let [socket, watchdog_us, _] = [NOTIFY_SOCKET, "WATCHDOG_USEC", "WATCHDOG_PID"].map(|name| {
-            let value = std::env::var(name).ok();
-            // SAFETY: daemons call this before they start a thread.
-            unsafe { std::env::remove_var(name) };
-            value
-        });
-        let Some(socket) = socket else { return Ok(None) };
-        let address =
-            socket.strip_prefix('@').map_or_else(|| SocketAddr::from_pathname(&socket), SocketAddr::from_abstract_name);
-        let watchdog = watchdog_us.and_then(|us| us.parse().ok()).map(Duration::from_micros);
-        Ok(Some(Manager { address: address.with_context(|| format!("{NOTIFY_SOCKET}={socket}"))?, watchdog }))
+        let [socket, watchdog_us, _] =
+            [NOTIFY_SOCKET, "WATCHDOG_USEC", "WATCHDOG_PID"].map(|name| {
+                let value = std::env::var(name).ok();
+                // SAFETY: daemons call this before they start a thread.
+                unsafe { std::env::remove_var(name) };
+                value
+            });
+        let Some(socket) = socket else {
+            return Ok(None);
+        };
+        let address = socket.strip_prefix('@').map_or_else(
+            || SocketAddr::from_pathname(&socket),
+            SocketAddr::from_abstract_name,
+        );
+        let watchdog = watchdog_us
+            .and_then(|us| us.parse().ok())
+            .map(Duration::from_micros);
+        Ok(Some(Manager {
+            address: address.with_context(|| format!("{NOTIFY_SOCKET}={socket}"))?,
+            watchdog,
+        }))
     }
 
     /// Reports readiness once `check` passes, and until then its error. Then feeds the watchdog for
@@ -58,7 +68,8 @@ impl Manager {
     }
 
     fn send(&self, state: &str) {
-        let sent = UnixDatagram::unbound().and_then(|socket| socket.send_to_addr(state.as_bytes(), &self.address));
+        let sent = UnixDatagram::unbound()
+            .and_then(|socket| socket.send_to_addr(state.as_bytes(), &self.address));
         if let Err(error) = sent {
             tracing::warn!(%error, state, "failed to notify systemd");
         }
@@ -77,12 +88,24 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let socket = tokio::net::UnixDatagram::bind(&path).unwrap();
-        let manager = Manager { address: SocketAddr::from_pathname(path).unwrap(), watchdog: Some(READY_INTERVAL) };
+        let manager = Manager {
+            address: SocketAddr::from_pathname(path).unwrap(),
+            watchdog: Some(READY_INTERVAL),
+        };
         let checks = AtomicU8::new(0);
         tokio::spawn(manager.report(move || {
-            std::future::ready((checks.fetch_add(1, Ordering::Relaxed) == 2).then_some(()).context("no\nREADY=1"))
+            std::future::ready(
+                (checks.fetch_add(1, Ordering::Relaxed) == 2)
+                    .then_some(())
+                    .context("no\nREADY=1"),
+            )
         }));
-        for expected in ["STATUS=no READY=1", "READY=1\nSTATUS=", "WATCHDOG=1", "WATCHDOG=1"] {
+        for expected in [
+            "STATUS=no READY=1",
+            "READY=1\nSTATUS=",
+            "WATCHDOG=1",
+            "WATCHDOG=1",
+        ] {
             let mut buffer = [0; 64];
             let len = socket.recv(&mut buffer).await.unwrap();
             assert_eq!(String::from_utf8_lossy(&buffer[..len]), expected);

@@ -68,9 +68,20 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 async fn answer(args: &Args) -> Result<()> {
     let client = args.admin.client().await?;
     match &args.verb {
-        Verb::Create { token, server, ttl, description, print_join_command, print_install_command } => {
+        Verb::Create {
+            token,
+            server,
+            ttl,
+            description,
+            print_join_command,
+            print_install_command,
+        } => {
             let token = token.clone().unwrap_or_else(Token::generate);
-            let (purpose, usual) = if *server { (TokenUse::Server, SERVER_TTL) } else { (TokenUse::Node, NODE_TTL) };
+            let (purpose, usual) = if *server {
+                (TokenUse::Server, SERVER_TTL)
+            } else {
+                (TokenUse::Node, NODE_TTL)
+            };
             let lifetime = Some(ttl.unwrap_or(usual)).filter(|ttl| !ttl.is_zero());
             skep_server::create_token(&client, &token, purpose, lifetime, description).await?;
             if *print_join_command || *print_install_command {
@@ -78,10 +89,17 @@ async fn answer(args: &Args) -> Result<()> {
                 // There are two CAs during a rotation. Print both, so that the command stays valid.
                 let hash = skep_server::ca_hashes(&cas)?.join(" --ca-cert-hash ");
                 let servers = servers(&client).await?;
-                let command = if *server { "server --join" } else { "node --server" };
+                let command = if *server {
+                    "server --join"
+                } else {
+                    "node --server"
+                };
                 let join = format!("{command} {servers} --token {token} --ca-cert-hash {hash}");
                 if *print_install_command {
-                    println!("skep install {join}{}", crate::host::install::shared_settings(*server)?);
+                    println!(
+                        "skep install {join}{}",
+                        crate::host::install::shared_settings(*server)?
+                    );
                 } else {
                     println!("skep {join}");
                 }
@@ -107,9 +125,15 @@ pub(crate) async fn ca_bundle(client: &Client, kubeconfig: &Kubeconfig) -> Resul
     if let Ok(trust) = skep_server::cluster_trust(client).await {
         return Ok(trust.ca_bundle);
     }
-    let cluster = kubeconfig.clusters.first().and_then(|named| named.cluster.as_ref());
+    let cluster = kubeconfig
+        .clusters
+        .first()
+        .and_then(|named| named.cluster.as_ref());
     let data = cluster.and_then(|cluster| cluster.certificate_authority_data.clone());
-    if let (None, Some(file)) = (&data, cluster.and_then(|cluster| cluster.certificate_authority.as_ref())) {
+    if let (None, Some(file)) = (
+        &data,
+        cluster.and_then(|cluster| cluster.certificate_authority.as_ref()),
+    ) {
         return std::fs::read_to_string(file).with_context(|| format!("read {file}"));
     }
     let data = data.context("the kubeconfig has no CA certificate")?;
@@ -119,9 +143,21 @@ pub(crate) async fn ca_bundle(client: &Client, kubeconfig: &Kubeconfig) -> Resul
 /// Returns the API server URLs for nodes, which may differ from the local one.
 pub(crate) async fn servers(client: &Client) -> Result<String> {
     let api = kube::Api::<EndpointSlice>::namespaced(client.clone(), "default");
-    let slice = api.get("kubernetes").await.context("read the endpoints of the API")?;
-    let port = slice.ports.iter().flatten().find_map(|port| port.port).context("the API has no port")?;
-    let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+    let slice = api
+        .get("kubernetes")
+        .await
+        .context("read the endpoints of the API")?;
+    let port = slice
+        .ports
+        .iter()
+        .flatten()
+        .find_map(|port| port.port)
+        .context("the API has no port")?;
+    let addresses = slice
+        .endpoints
+        .iter()
+        .flatten()
+        .flat_map(|endpoint| &endpoint.addresses);
     let url = |address: &String| match address.contains(':') {
         true => format!("https://[{address}]:{port}"),
         false => format!("https://{address}:{port}"),
@@ -131,7 +167,9 @@ pub(crate) async fn servers(client: &Client) -> Result<String> {
 
 fn print(entries: &[TokenEntry]) {
     let mut table = comfy_table::Table::new();
-    table.load_preset(comfy_table::presets::NOTHING).set_header(["TOKEN", "EXPIRES", "DESCRIPTION"]);
+    table
+        .load_preset(comfy_table::presets::NOTHING)
+        .set_header(["TOKEN", "EXPIRES", "DESCRIPTION"]);
     for entry in entries {
         let expires = match entry.expires {
             None => "never".to_owned(),

@@ -64,9 +64,17 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 
 async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
     let stop = CancellationToken::new();
-    let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&args.name));
-    let kubeconfig = args.kubeconfig.clone().unwrap_or_else(|| state_dir.join("admin.kubeconfig"));
-    let mut node = args.node.options(&args.name, state_dir.clone(), &args.cluster.service_cidr)?;
+    let state_dir = args
+        .state_dir
+        .clone()
+        .unwrap_or_else(|| default_state_dir(&args.name));
+    let kubeconfig = args
+        .kubeconfig
+        .clone()
+        .unwrap_or_else(|| state_dir.join("admin.kubeconfig"));
+    let mut node = args
+        .node
+        .options(&args.name, state_dir.clone(), &args.cluster.service_cidr)?;
     node.traces.clone_from(&args.log.tracing_config_file);
     crate::pause::provide(&mut node)?;
     let own = *node.node_ips.first().context("the node has no address")?;
@@ -81,10 +89,17 @@ async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
     let mut control = args.cluster.control_plane(state_dir, advertise, names)?;
     control.without.dns = !node.serve_dns;
     let mut plane = ControlPlane::start(control, sockets, stop.clone()).await?;
-    let (mut trust, mut renewal) = (plane.trust(), crate::server::Renewal::default());
+    let mut trust = plane.trust();
+    let mut renewal = crate::server::Renewal::default();
     let write_kubeconfig = async |plane: &ControlPlane| {
         let cas = plane.trust().borrow().ca_bundle.clone();
-        skep_server::write_kubeconfig(&kubeconfig, &args.name, &server, &cas, &plane.admin().await?)
+        skep_server::write_kubeconfig(
+            &kubeconfig,
+            &args.name,
+            &server,
+            &cas,
+            &plane.admin().await?,
+        )
     };
     write_kubeconfig(&plane).await?;
     tracing::info!(kubeconfig = %kubeconfig.display(), %server, "control plane is up");
@@ -93,8 +108,14 @@ async fn up(args: &Args, outside: TcpSocket) -> Result<()> {
     let credentials = (plane.node_tls(&args.name, &node.node_ips)?, plane.trust());
     // Stop the control plane last: the node still writes its own and its pods' final status.
     let node_stop = CancellationToken::new();
-    let mut node = tokio::spawn(skep_noded::run(node, clients, credentials, node_stop.clone()));
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut node = tokio::spawn(skep_noded::run(
+        node,
+        clients,
+        credentials,
+        node_stop.clone(),
+    ));
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let outcome = loop {
         tokio::select! {
             _ = interrupt.recv() => break Ok(()),

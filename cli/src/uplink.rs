@@ -21,7 +21,8 @@ pub(crate) fn default_interface() -> Result<String> {
 fn parse_default_interface(routes: &str) -> Option<String> {
     routes.lines().skip(1).find_map(|line| {
         let mut fields = line.split_whitespace();
-        let (interface, destination) = (fields.next()?, fields.next()?);
+        let interface = fields.next()?;
+        let destination = fields.next()?;
         (destination == "00000000").then(|| interface.to_owned())
     })
 }
@@ -32,32 +33,45 @@ fn parse_default_interface_v6(routes: &str) -> Option<String> {
     routes.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let interface = fields.last().filter(|interface| **interface != "lo")?;
-        (fields[0].bytes().all(|byte| byte == b'0') && fields.get(1) == Some(&"00")).then(|| (*interface).to_owned())
+        (fields[0].bytes().all(|byte| byte == b'0') && fields.get(1) == Some(&"00"))
+            .then(|| (*interface).to_owned())
     })
 }
 
 /// A global address of an interface. Prefers IPv4.
 pub(crate) fn address_of(interface: &str) -> Result<IpAddr> {
-    let own = getifaddrs().context("list interfaces")?.filter(|it| it.interface_name == interface);
+    let own = getifaddrs()
+        .context("list interfaces")?
+        .filter(|it| it.interface_name == interface);
     let mut own = own.peekable();
     ensure!(
         own.peek().is_some(),
         "no such interface {interface:?}: change --interface, or set the node's address with --node-ip"
     );
-    let addresses: Vec<IpAddr> = own.filter_map(|interface| ip(&interface.address?)).collect();
-    let first = addresses.iter().find(|ip| ip.is_ipv4()).or(addresses.first());
-    first.copied().with_context(|| format!("interface {interface} has no address: set one with --node-ip"))
+    let addresses: Vec<IpAddr> = own
+        .filter_map(|interface| ip(&interface.address?))
+        .collect();
+    let first = addresses
+        .iter()
+        .find(|ip| ip.is_ipv4())
+        .or(addresses.first());
+    first
+        .copied()
+        .with_context(|| format!("interface {interface} has no address: set one with --node-ip"))
 }
 
 /// Whether an interface of this host has an address.
 pub(crate) fn is_own(address: IpAddr) -> bool {
-    getifaddrs().is_ok_and(|mut all| all.any(|interface| interface.address.as_ref().and_then(ip) == Some(address)))
+    getifaddrs().is_ok_and(|mut all| {
+        all.any(|interface| interface.address.as_ref().and_then(ip) == Some(address))
+    })
 }
 
 /// Returns the new address of an interface, once it has replaced `own`.
 pub(crate) async fn renumbered(interface: &str, own: IpAddr) -> Result<IpAddr> {
-    let uplinks =
-        skep_cni::Uplinks::watch(None, vec![interface.to_owned()]).await.context("watch the node's address")?;
+    let uplinks = skep_cni::Uplinks::watch(None, vec![interface.to_owned()])
+        .await
+        .context("watch the node's address")?;
     let mut seen = uplinks.subscribe();
     loop {
         let addresses: Vec<IpAddr> = seen
@@ -66,8 +80,10 @@ pub(crate) async fn renumbered(interface: &str, own: IpAddr) -> Result<IpAddr> {
             .filter(|interface| !interface.is_secondary)
             .flat_map(|interface| interface.addresses.clone())
             .collect();
-        if let Some(new) =
-            addresses.iter().find(|new| new.is_ipv4() == own.is_ipv4()).filter(|_| !addresses.contains(&own))
+        if let Some(new) = addresses
+            .iter()
+            .find(|new| new.is_ipv4() == own.is_ipv4())
+            .filter(|_| !addresses.contains(&own))
         {
             return Ok(*new);
         }
@@ -76,8 +92,16 @@ pub(crate) async fn renumbered(interface: &str, own: IpAddr) -> Result<IpAddr> {
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
-    let six = || address.as_sockaddr_in6().map(|six| six.ip()).filter(|six| !six.is_unicast_link_local());
-    address.as_sockaddr_in().map(|four| four.ip().into()).or_else(|| six().map(IpAddr::V6))
+    let six = || {
+        address
+            .as_sockaddr_in6()
+            .map(|six| six.ip())
+            .filter(|six| !six.is_unicast_link_local())
+    };
+    address
+        .as_sockaddr_in()
+        .map(|four| four.ip().into())
+        .or_else(|| six().map(IpAddr::V6))
 }
 
 #[cfg(test)]
@@ -94,16 +118,19 @@ mod tests {
     #[test]
     fn ipv6_default_route_names_the_interface() {
         let zero = "0".repeat(32);
-        let none = format!("{zero} 00 {zero} 00 {zero} ffffffff 00000001 00000000 00200200       lo\n");
+        let none =
+            format!("{zero} 00 {zero} 00 {zero} ffffffff 00000001 00000000 00200200       lo\n");
         assert_eq!(parse_default_interface_v6(&none), None);
-        let routes =
-            format!("{none}fd00 40 {zero} eth1\n{zero} 00 {zero} 00 fe80 00000400 00000001 00000000 00000003 eth0\n");
+        let routes = format!(
+            "{none}fd00 40 {zero} eth1\n{zero} 00 {zero} 00 fe80 00000400 00000001 00000000 00000003 eth0\n"
+        );
         assert_eq!(parse_default_interface_v6(&routes).as_deref(), Some("eth0"));
     }
 
     #[test]
     fn default_route_names_the_interface() {
-        let routes = "Iface\tDestination\tGateway\neth1\t000012C6\t00000000\neth0\t00000000\t020012C6\n";
+        let routes =
+            "Iface\tDestination\tGateway\neth1\t000012C6\t00000000\neth0\t00000000\t020012C6\n";
         assert_eq!(parse_default_interface(routes).as_deref(), Some("eth0"));
         assert_eq!(parse_default_interface("Iface\tDestination\n"), None);
     }

@@ -2,5 +2,6 @@
 
 fn main() -> std::io::Result<()> {
     println!("cargo::rerun-if-changed=proto");
-    tonic_prost_build::configure().compile_protos(&["proto/kms.proto", "proto/envelope.proto"], &["proto"])
+    tonic_prost_build::configure()
+        .compile_protos(&["proto/kms.proto", "proto/envelope.proto"], &["proto"])
 }

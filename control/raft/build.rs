@@ -2,5 +2,7 @@
 
 fn main() -> std::io::Result<()> {
     println!("cargo::rerun-if-changed=proto");
-    tonic_prost_build::configure().bytes(".").compile_protos(&["proto/member.proto"], &["proto"])
+    tonic_prost_build::configure()
+        .bytes(".")
+        .compile_protos(&["proto/member.proto"], &["proto"])
 }

@@ -12,9 +12,19 @@ fn main() -> std::io::Result<()> {
     ];
     let mut builder = tonic_prost_build::configure();
     for message in KEPT {
-        builder = builder.type_attribute(message, "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]");
+        builder = builder.type_attribute(
+            message,
+            "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]",
+        );
     }
-    let files = ["deviceplugin", "dra", "dra_v1beta1", "dra_health", "pod_resources", "pod_resources_v1alpha1"]
-        .map(|name| format!("proto/{name}.proto"));
+    let files = [
+        "deviceplugin",
+        "dra",
+        "dra_v1beta1",
+        "dra_health",
+        "pod_resources",
+        "pod_resources_v1alpha1",
+    ]
+    .map(|name| format!("proto/{name}.proto"));
     builder.compile_protos(&files, &["proto".to_owned()])
 }

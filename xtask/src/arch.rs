@@ -11,16 +11,28 @@ pub(crate) enum Arch {
 
 impl Arch {
     /// This machine's.
-    pub(crate) const NATIVE: Self = if cfg!(target_arch = "aarch64") { Self::Arm64 } else { Self::Amd64 };
+    pub(crate) const NATIVE: Self = if cfg!(target_arch = "aarch64") {
+        Self::Arm64
+    } else {
+        Self::Amd64
+    };
 
     /// The name in Debian packages and images.
     pub(crate) fn name(self) -> &'static str {
-        if self == Self::Amd64 { "amd64" } else { "arm64" }
+        if self == Self::Amd64 {
+            "amd64"
+        } else {
+            "arm64"
+        }
     }
 
     /// The name in `uname -m`, RPM packages and QEMU.
     pub(crate) fn machine(self) -> &'static str {
-        if self == Self::Amd64 { "x86_64" } else { "aarch64" }
+        if self == Self::Amd64 {
+            "x86_64"
+        } else {
+            "aarch64"
+        }
     }
 
     /// Rust's target.
@@ -30,7 +42,11 @@ impl Arch {
 
     /// The name of a GCC or binutils command for this architecture.
     pub(crate) fn tool(self, name: &str) -> String {
-        if self == Self::NATIVE { name.to_owned() } else { format!("{}-linux-gnu-{name}", self.machine()) }
+        if self == Self::NATIVE {
+            name.to_owned()
+        } else {
+            format!("{}-linux-gnu-{name}", self.machine())
+        }
     }
 
     /// Returns a command for a static binary of this architecture, emulated if necessary.

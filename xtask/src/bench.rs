@@ -51,14 +51,27 @@ pub(crate) struct Args {
 }
 
 fn names() -> impl Iterator<Item = PossibleValue> {
-    let all = PossibleValue::new(ALL).help("Those that have no results of this build in docs/results");
-    BENCHMARKS.iter().map(|it| PossibleValue::new(it.name).help(it.title)).chain([all])
+    let all =
+        PossibleValue::new(ALL).help("Those that have no results of this build in docs/results");
+    BENCHMARKS
+        .iter()
+        .map(|it| PossibleValue::new(it.name).help(it.title))
+        .chain([all])
 }
 
 /// Lists the benchmarks, for `./x help`.
 pub(crate) fn questions() -> String {
-    let line = |value: PossibleValue| Some(format!("\n  {:<13} {}", value.get_name(), value.get_help()?));
-    format!("Benchmarks (./x bench NAME):{}", names().filter_map(line).collect::<String>())
+    let line = |value: PossibleValue| {
+        Some(format!(
+            "\n  {:<13} {}",
+            value.get_name(),
+            value.get_help()?
+        ))
+    };
+    format!(
+        "Benchmarks (./x bench NAME):{}",
+        names().filter_map(line).collect::<String>()
+    )
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
@@ -70,19 +83,41 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let skep = args.skep()?;
     let out = match &args.out {
         Some(out) => out.clone(),
-        None => tempfile::Builder::new().prefix("bench-").tempdir_in(paths::cache())?.keep(),
+        None => tempfile::Builder::new()
+            .prefix("bench-")
+            .tempdir_in(paths::cache())?
+            .keep(),
     };
     measure(args, benchmark, &skep, &out, &args.rest)
 }
 
 /// Records each benchmark when it ends, so that a second call continues with the others.
 fn run_all(args: &Args) -> Result<()> {
-    ensure!(!args.dev && args.out.is_none() && args.peer.is_none(), "`all` takes no --dev, --out or --peer");
-    let named = args.rest.iter().map(|name| catalog::find(name)).collect::<Result<Vec<_>>>()?;
-    let benchmarks = if named.is_empty() { BENCHMARKS.iter().collect() } else { named };
-    benchmarks.iter().try_for_each(|benchmark| benchmark.check_tools())?;
-    let (skep, root, mut failed) = (args.skep()?, paths::root(), Vec::new());
-    ensure!(image::is_static(&skep)?, "{} is not static: measure the binary of a release", skep.display());
+    ensure!(
+        !args.dev && args.out.is_none() && args.peer.is_none(),
+        "`all` takes no --dev, --out or --peer"
+    );
+    let named = args
+        .rest
+        .iter()
+        .map(|name| catalog::find(name))
+        .collect::<Result<Vec<_>>>()?;
+    let benchmarks = if named.is_empty() {
+        BENCHMARKS.iter().collect()
+    } else {
+        named
+    };
+    benchmarks
+        .iter()
+        .try_for_each(|benchmark| benchmark.check_tools())?;
+    let skep = args.skep()?;
+    let root = paths::root();
+    let mut failed = Vec::new();
+    ensure!(
+        image::is_static(&skep)?,
+        "{} is not static: measure the binary of a release",
+        skep.display()
+    );
     let digest = image::digest(&fs::read(&skep)?);
     for benchmark in benchmarks {
         let name = benchmark.name;
@@ -92,19 +127,37 @@ fn run_all(args: &Args) -> Result<()> {
         }
         say(&format!("running {name}"));
         let out = paths::cache().join(format!("bench-{name}-{}", &digest[digest.len() - 12..]));
-        let mut flags: Vec<String> = benchmark.flags.split_whitespace().map(str::to_owned).collect();
-        flags.extend(out.join("journal.jsonl").exists().then(|| "--resume".to_owned()));
+        let mut flags: Vec<String> = benchmark
+            .flags
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect();
+        flags.extend(
+            out.join("journal.jsonl")
+                .exists()
+                .then(|| "--resume".to_owned()),
+        );
         let measured = measure(args, benchmark, &skep, &out, &flags);
         match measured.and_then(|()| record::write(&root, benchmark, &out, &digest)) {
             Ok(()) => fs::remove_dir_all(out)?,
             Err(error) => failed.push(format!("{name}: {error:#}")),
         }
     }
-    ensure!(failed.is_empty(), "these failed; the same command repeats only them:\n  {}", failed.join("\n  "));
+    ensure!(
+        failed.is_empty(),
+        "these failed; the same command repeats only them:\n  {}",
+        failed.join("\n  ")
+    );
     page::write(&root)
 }
 
-fn measure(args: &Args, benchmark: &Benchmark, skep: &Path, out: &Path, flags: &[String]) -> Result<()> {
+fn measure(
+    args: &Args,
+    benchmark: &Benchmark,
+    skep: &Path,
+    out: &Path,
+    flags: &[String],
+) -> Result<()> {
     let etcd = || debian::etcd().map(|directory| directory.join("etcd"));
     let peer = |name: &str| -> Result<PathBuf> {
         match &args.peer {
@@ -115,11 +168,18 @@ fn measure(args: &Args, benchmark: &Benchmark, skep: &Path, out: &Path, flags: &
     };
     if let "dispatch" | "chart" = benchmark.name {
         // `skep` would fall back to a lab on PATH, which is of another build.
-        ensure!(skep.with_file_name("skep-lab").is_file(), "skep-lab is not next to {}", skep.display());
+        ensure!(
+            skep.with_file_name("skep-lab").is_file(),
+            "skep-lab is not next to {}",
+            skep.display()
+        );
     }
     let mut command;
     match benchmark.name {
-        "chart" => return upstream::measure_chart(skep, out, flags).and_then(|()| record::merge_chart(out)),
+        "chart" => {
+            return upstream::measure_chart(skep, out, flags)
+                .and_then(|()| record::merge_chart(out));
+        }
         "dispatch" => {
             command = Command::new(skep);
             command.args(["bench", "dispatch", "--out"]).arg(out);
@@ -135,7 +195,11 @@ fn measure(args: &Args, benchmark: &Benchmark, skep: &Path, out: &Path, flags: &
             }
             if benchmark.has_pods {
                 command.arg("--kubectl").arg(kubectl::path()?);
-                command.args(image::archives_beside(skep)?.iter().map(|image| format!("--image={}", image.display())));
+                command.args(
+                    image::archives_beside(skep)?
+                        .iter()
+                        .map(|image| format!("--image={}", image.display())),
+                );
             }
             command.arg(name);
             if name == "api" {
@@ -150,17 +214,30 @@ impl Args {
     /// Builds the binaries to measure, unless they are given. Returns the path of `skep`.
     fn skep(&self) -> Result<PathBuf> {
         match &self.binaries {
-            Some(given) => given.join("skep").canonicalize().context("--binaries must be a directory with skep in it"),
-            None if self.dev => build::binaries(Profile::Dev, &build::RELEASED).map(|()| build::skep(Profile::Dev)),
+            Some(given) => given
+                .join("skep")
+                .canonicalize()
+                .context("--binaries must be a directory with skep in it"),
+            None if self.dev => {
+                build::binaries(Profile::Dev, &build::RELEASED).map(|()| build::skep(Profile::Dev))
+            }
             None => Ok(build::static_binaries(Arch::NATIVE, Profile::Release)?.join("skep")),
         }
     }
 
     fn driver(&self) -> Result<PathBuf> {
-        match self.binaries.as_ref().map(|given| given.join(DRIVER)).filter(|driver| driver.is_file()) {
+        match self
+            .binaries
+            .as_ref()
+            .map(|given| given.join(DRIVER))
+            .filter(|driver| driver.is_file())
+        {
             Some(driver) => Ok(driver),
-            None if self.dev => build::binaries(Profile::Dev, &[DRIVER]).map(|()| build::binary(DRIVER, Profile::Dev)),
-            None => Ok(build::link_statically(Arch::NATIVE, Profile::Release, &[DRIVER])?.join(DRIVER)),
+            None if self.dev => build::binaries(Profile::Dev, &[DRIVER])
+                .map(|()| build::binary(DRIVER, Profile::Dev)),
+            None => {
+                Ok(build::link_statically(Arch::NATIVE, Profile::Release, &[DRIVER])?.join(DRIVER))
+            }
         }
     }
 }

@@ -56,7 +56,9 @@ impl Profile {
         ebpf::refresh()?;
         let mut command = shell::cargo();
         // With `--workspace`, features match in every build, and nothing is compiled twice.
-        command.args(["build", "--locked", "--workspace"]).env("ROCKSDB_LIB_DIR", rocksdb.ensure()?);
+        command
+            .args(["build", "--locked", "--workspace"])
+            .env("ROCKSDB_LIB_DIR", rocksdb.ensure()?);
         if self == Profile::Release {
             command.args(["--release", "--features=skep/jemalloc,skep-lab/jemalloc"]);
         }
@@ -64,13 +66,21 @@ impl Profile {
     }
 
     fn directory(self) -> &'static str {
-        if self == Profile::Release { "release" } else { "debug" }
+        if self == Profile::Release {
+            "release"
+        } else {
+            "debug"
+        }
     }
 }
 
 impl Args {
     pub(crate) fn profile(&self) -> Profile {
-        if self.release { Profile::Release } else { Profile::Dev }
+        if self.release {
+            Profile::Release
+        } else {
+            Profile::Dev
+        }
     }
 }
 
@@ -105,7 +115,10 @@ pub(crate) fn run(profile: Profile) -> Result<()> {
 pub(crate) fn binaries(profile: Profile, names: &[&str]) -> Result<()> {
     let mut command = profile.cargo_build()?;
     command.args(names.iter().flat_map(|name| ["--bin", name]));
-    step("compile Skep and its dependencies", || shell::run(&mut command)).context("build skep")
+    step("compile Skep and its dependencies", || {
+        shell::run(&mut command)
+    })
+    .context("build skep")
 }
 
 /// Builds `skep`, `skep-lab` and `skep-echo` with the C and C++ libraries linked statically.
@@ -117,7 +130,8 @@ pub(crate) fn static_binaries(arch: Arch, profile: Profile) -> Result<PathBuf> {
 /// The same for any of the workspace's binaries.
 pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> Result<PathBuf> {
     let target = arch.target();
-    let sysroot = PathBuf::from(read(Command::new("rustc").arg("--print=sysroot"))?.trim()).join("lib/rustlib");
+    let sysroot = PathBuf::from(read(Command::new("rustc").arg("--print=sysroot"))?.trim())
+        .join("lib/rustlib");
     if !sysroot.join(&target).exists() {
         shell::run(Command::new("rustup").args(["target", "add", &target]))?;
     }
@@ -135,17 +149,31 @@ pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> R
         "-Crelro-level=partial",
         "-Clink-arg=-Wl,-z,now",
         // Rust's own lld, because it folds identical functions and packs relocations.
-        &format!("-Clink-arg=-B{}", sysroot.join(Arch::NATIVE.target()).join("bin/gcc-ld").display()),
+        &format!(
+            "-Clink-arg=-B{}",
+            sysroot
+                .join(Arch::NATIVE.target())
+                .join("bin/gcc-ld")
+                .display()
+        ),
         "-Clink-arg=-fuse-ld=lld",
         "-Clink-arg=-Wl,--icf=all,--pack-dyn-relocs=relr,--build-id=sha1",
     ];
     let mut command = profile.cargo_build_with(Library::Released(arch))?;
-    command.args(["--target", &target]).args(names.iter().flat_map(|name| ["--bin", name]));
+    command
+        .args(["--target", &target])
+        .args(names.iter().flat_map(|name| ["--bin", name]));
     command.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}"));
     // Cargo would apply a native linker to procedural macros too. Both architectures share those,
     // so each build would invalidate the other.
     if arch != Arch::NATIVE {
-        command.env(format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_")), arch.tool("gcc"));
+        command.env(
+            format!(
+                "CARGO_TARGET_{}_LINKER",
+                target.to_uppercase().replace('-', "_")
+            ),
+            arch.tool("gcc"),
+        );
     }
     if arch == Arch::Arm64 {
         // jemalloc aborts on a kernel with larger pages than it was built for. This covers 64 KiB.
@@ -153,12 +181,19 @@ pub(crate) fn link_statically(arch: Arch, profile: Profile, names: &[&str]) -> R
         fs::write(libraries.join("arguments"), glibc_symbols_first()?)?;
         command.env("SKEP_LINKER_ARGUMENTS", libraries.join("arguments"));
     }
-    step(&format!("compile static binaries for {}", arch.name()), || shell::run(&mut command))?;
+    step(
+        &format!("compile static binaries for {}", arch.name()),
+        || shell::run(&mut command),
+    )?;
     Ok(static_dir(arch, profile))
 }
 
 fn library(arch: Arch, name: &str) -> Result<String> {
-    Ok(read(Command::new(arch.tool("g++")).arg(format!("-print-file-name={name}")))?.trim().to_owned())
+    Ok(
+        read(Command::new(arch.tool("g++")).arg(format!("-print-file-name={name}")))?
+            .trim()
+            .to_owned(),
+    )
 }
 
 /// Returns linker arguments that put glibc's symbols at the start of the GOT.
@@ -167,25 +202,54 @@ fn library(arch: Arch, name: &str) -> Result<String> {
 /// truncates the offsets without an error. lld allocates entries in the order in which it first
 /// sees their symbols, and `--trace-symbol` names one without linking anything.
 fn glibc_symbols_first() -> Result<String> {
-    let libraries = [library(Arch::Arm64, "libc.a")?, library(Arch::Arm64, "libm.a")?];
-    let relocations = read(Command::new("readelf").args(["--relocs", "--wide"]).args(libraries))?;
-    let limited = relocations.lines().filter(|line| line.contains("R_AARCH64_LD64_GOTPAGE_LO15"));
-    let symbols: BTreeSet<_> = limited.filter_map(|line| line.split_whitespace().nth(4)).collect();
-    Ok(symbols.into_iter().flat_map(|symbol| ["--trace-symbol=", symbol, "\n"]).collect())
+    let libraries = [
+        library(Arch::Arm64, "libc.a")?,
+        library(Arch::Arm64, "libm.a")?,
+    ];
+    let relocations = read(
+        Command::new("readelf")
+            .args(["--relocs", "--wide"])
+            .args(libraries),
+    )?;
+    let limited = relocations
+        .lines()
+        .filter(|line| line.contains("R_AARCH64_LD64_GOTPAGE_LO15"));
+    let symbols: BTreeSet<_> = limited
+        .filter_map(|line| line.split_whitespace().nth(4))
+        .collect();
+    Ok(symbols
+        .into_iter()
+        .flat_map(|symbol| ["--trace-symbol=", symbol, "\n"])
+        .collect())
 }
 
 /// The directory of [`static_binaries`].
 pub(crate) fn static_dir(arch: Arch, profile: Profile) -> PathBuf {
-    paths::target().join(arch.target()).join(profile.directory())
+    paths::target()
+        .join(arch.target())
+        .join(profile.directory())
 }
 
 /// Builds an integration test, and returns its binary.
 pub(crate) fn test_binary(name: &str) -> Result<PathBuf> {
     prepare()?;
     let mut command = shell::cargo();
-    command.args(["test", "--locked", "--workspace", "--no-run", "--message-format=json", "--test", name]);
+    command.args([
+        "test",
+        "--locked",
+        "--workspace",
+        "--no-run",
+        "--message-format=json",
+        "--test",
+        name,
+    ]);
     let messages = step("compile the tests", || read(&mut command))?;
-    let mut messages = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    let built = messages.find(|message| message["target"]["name"] == name && message["executable"].is_string());
-    built.and_then(|built| built["executable"].as_str().map(PathBuf::from)).context("cargo named no test binary")
+    let mut messages = messages
+        .lines()
+        .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    let built = messages
+        .find(|message| message["target"]["name"] == name && message["executable"].is_string());
+    built
+        .and_then(|built| built["executable"].as_str().map(PathBuf::from))
+        .context("cargo named no test binary")
 }

@@ -14,7 +14,11 @@ use crate::{cluster, upstream};
 pub(crate) fn run() -> Result<()> {
     let mut names = vec![cluster::UP.to_owned()];
     if let Ok(entries) = fs::read_dir("/var/lib/skep") {
-        names.extend(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()));
+        names.extend(
+            entries
+                .flatten()
+                .filter_map(|entry| entry.file_name().into_string().ok()),
+        );
     }
     names.sort();
     names.dedup();

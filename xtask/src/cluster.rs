@@ -13,7 +13,11 @@ pub(crate) const UP: &str = "up";
 
 /// The binaries and images of this checkout.
 pub(crate) fn artifacts(profile: Profile) -> Result<Artifacts> {
-    Ok(Artifacts { skep: build::skep(profile), kubectl: kubectl::path()?, images: image::archives(profile)? })
+    Ok(Artifacts {
+        skep: build::skep(profile),
+        kubectl: kubectl::path()?,
+        images: image::archives(profile)?,
+    })
 }
 
 /// Starts a cluster from this checkout's artifacts.
@@ -23,5 +27,9 @@ pub(crate) fn start(name: &str, listen: SocketAddr, profile: Profile) -> Result<
 
 /// A manifest that the demo applies.
 pub(crate) fn manifest(name: &str) -> String {
-    paths::root().join("deploy/demo").join(name).display().to_string()
+    paths::root()
+        .join("deploy/demo")
+        .join(name)
+        .display()
+        .to_string()
 }

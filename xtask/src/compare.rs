@@ -61,7 +61,10 @@ pub(crate) fn run(peer: &Peer) -> Result<()> {
         Peer::Chart => crate::upstream::test_chart(),
         Peer::Dns => dns(),
         Peer::Clients(args) => clients::run(args),
-        Peer::Node { parts } => node::run(&install("kubernetes-node", KUBERNETES, "bin/kubelet")?, parts),
+        Peer::Node { parts } => node::run(
+            &install("kubernetes-node", KUBERNETES, "bin/kubelet")?,
+            parts,
+        ),
         Peer::Programs => programs::run(),
         Peer::Services(args) => services::run(args),
     }
@@ -72,15 +75,32 @@ fn api(rest: &[String]) -> Result<()> {
     let apiserver = install("kubernetes-server", KUBERNETES, "bin/kube-apiserver")?;
     build::binaries(Profile::Dev, &[BINARY, "skep"])?;
     let mut command = Command::new(build::binary(BINARY, Profile::Dev));
-    command.arg("--skep").arg(build::skep(Profile::Dev)).arg("--apiserver").arg(apiserver);
+    command
+        .arg("--skep")
+        .arg(build::skep(Profile::Dev))
+        .arg("--apiserver")
+        .arg(apiserver);
     shell::run(command.arg("--etcd").arg(debian::etcd()?).args(rest))
 }
 
 fn dns() -> Result<()> {
-    let (coredns, go) = (install("coredns", COREDNS, "bin/coredns")?, install("go-nocgo", GO, "bin/go")?);
+    let coredns = install("coredns", COREDNS, "bin/coredns")?;
+    let go = install("go-nocgo", GO, "bin/go")?;
     build::prepare()?;
-    let test = ["test", "--locked", "--package", "skep-dns", "--lib", "resolver::coredns"];
-    shell::run(shell::cargo().args(test).env("SKEP_COREDNS", coredns).env("SKEP_GO", go))
+    let test = [
+        "test",
+        "--locked",
+        "--package",
+        "skep-dns",
+        "--lib",
+        "resolver::coredns",
+    ];
+    shell::run(
+        shell::cargo()
+            .args(test)
+            .env("SKEP_COREDNS", coredns)
+            .env("SKEP_GO", go),
+    )
 }
 
 /// Installs a package of conda-forge, unless it is cached. Returns the path of one of its binaries.
@@ -88,7 +108,9 @@ fn install(package: &str, version: &str, binary: &str) -> Result<PathBuf> {
     let prefix = paths::cache().join(format!("tools/{package}-{version}"));
     let binary = prefix.join(binary);
     if !binary.exists() {
-        step(&format!("install {package}"), || tools::conda(&prefix, &[&format!("{package}=={version}")]))?;
+        step(&format!("install {package}"), || {
+            tools::conda(&prefix, &[&format!("{package}=={version}")])
+        })?;
     }
     Ok(binary)
 }

@@ -112,14 +112,19 @@ struct Run<'a> {
 
 /// Runs the tests, and writes the results to docs/results/conformance.md.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let (suite, missing) = (Suite::open(&args.suite)?, Missing::read()?);
+    let suite = Suite::open(&args.suite)?;
+    let missing = Missing::read()?;
     let directory = paths::cache().join(if args.chart { CHART_CLUSTER } else { CLUSTER });
     let logs = directory.join("logs");
     fs::create_dir_all(&logs).with_context(|| format!("create {}", logs.display()))?;
     let mut record = Record::open(&directory.join("results.jsonl"))?;
 
     let tests = suite.tests(&args.regex)?;
-    let mut names: Vec<String> = tests.iter().filter(|test| test.matches).map(|test| test.name.clone()).collect();
+    let mut names: Vec<String> = tests
+        .iter()
+        .filter(|test| test.matches)
+        .map(|test| test.name.clone())
+        .collect();
     match args.sample {
         Some(count) => names = sample(names, count),
         None if args.all => {}
@@ -135,15 +140,34 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if !args.chart {
         page::write(&suite.version, &tests, &record, &missing)?;
     }
-    let failed: Vec<&Seen> = record.iter().filter(|seen| seen.outcome == Outcome::Fail).collect();
+    let failed: Vec<&Seen> = record
+        .iter()
+        .filter(|seen| seen.outcome == Outcome::Fail)
+        .collect();
     for seen in &failed {
-        println!("failed: {}\n        {}", seen.test, suite::log_path(&logs, &seen.test).display());
+        println!(
+            "failed: {}\n        {}",
+            seen.test,
+            suite::log_path(&logs, &seen.test).display()
+        );
     }
-    println!("\n{}{}", record.summary(), if args.chart { "" } else { "; see docs/results/conformance.md" });
+    println!(
+        "\n{}{}",
+        record.summary(),
+        if args.chart {
+            ""
+        } else {
+            "; see docs/results/conformance.md"
+        }
+    );
     if up::stopping() {
         say("interrupted; rerun with --continue to run the remaining tests");
     }
-    Ok(if failed.is_empty() && !up::stopping() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if failed.is_empty() && !up::stopping() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Whether `--chart` runs a test by default. Many kernels have no SCTP.
@@ -157,7 +181,9 @@ fn sample(mut names: Vec<String>, count: usize) -> Vec<String> {
     names.retain(|name| !page::lists(name) && !OPTIONAL.iter().any(|mark| name.contains(mark)));
     names.sort_unstable();
     let count = count.min(names.len());
-    (0..count).map(|number| names[number * names.len() / count].clone()).collect()
+    (0..count)
+        .map(|number| names[number * names.len() / count].clone())
+        .collect()
 }
 
 /// Runs tests in new clusters.
@@ -168,16 +194,34 @@ fn run_tests(
     mut names: Vec<String>,
     mut record: Record,
 ) -> Result<Record> {
-    let agnhost = args.agnhost.clone().unwrap_or_else(|| args.suite.with_file_name("agnhost"));
-    ensure!(agnhost.exists(), "{} not found: pass --agnhost (see CONTRIBUTING.md)", agnhost.display());
-    let binary =
-        args.binary.as_ref().map(|path| fs::canonicalize(path).with_context(|| format!("--binary {}", path.display())));
+    let agnhost = args
+        .agnhost
+        .clone()
+        .unwrap_or_else(|| args.suite.with_file_name("agnhost"));
+    ensure!(
+        agnhost.exists(),
+        "{} not found: pass --agnhost (see CONTRIBUTING.md)",
+        agnhost.display()
+    );
+    let binary = args
+        .binary
+        .as_ref()
+        .map(|path| fs::canonicalize(path).with_context(|| format!("--binary {}", path.display())));
     let binary = binary.transpose()?;
-    build::binaries(Profile::Dev, if binary.is_some() { &["skep-echo"] } else { &["skep", "skep-echo"] })?;
+    build::binaries(
+        Profile::Dev,
+        if binary.is_some() {
+            &["skep-echo"]
+        } else {
+            &["skep", "skep-echo"]
+        },
+    )?;
     let mut artifacts = cluster::artifacts(Profile::Dev)?;
     artifacts.skep = binary.unwrap_or(artifacts.skep);
     let archive = directory.join("images.tar");
-    step("build the test images", || images::write(&archive, &suite.images()?, &agnhost))?;
+    step("build the test images", || {
+        images::write(&archive, &suite.images()?, &agnhost)
+    })?;
     artifacts.images.push(archive.clone());
     artifacts.images.extend(args.images.iter().cloned());
 
@@ -187,7 +231,9 @@ fn run_tests(
     }
     // Longest first, so that they do not run alone at the end.
     names.sort_by_key(|name| Reverse(record.expected_s(name)));
-    let (alone, together) = names.into_iter().partition(|name| name.contains("[Serial]"));
+    let (alone, together) = names
+        .into_iter()
+        .partition(|name| name.contains("[Serial]"));
     let run = Run {
         suite,
         kubectl: &artifacts.kubectl,
@@ -208,9 +254,14 @@ fn run_tests(
     } else {
         Registry::install()?;
         thread::scope(|scope| {
-            let alone = scope.spawn(|| run.in_cluster(SERIAL_CLUSTER, &artifacts, &run.alone, 1, 2));
+            let alone =
+                scope.spawn(|| run.in_cluster(SERIAL_CLUSTER, &artifacts, &run.alone, 1, 2));
             let together = run.in_cluster(CLUSTER, &artifacts, &run.together, run.jobs, args.nodes);
-            together.and(alone.join().unwrap_or_else(|cause| panic::resume_unwind(cause)))
+            together.and(
+                alone
+                    .join()
+                    .unwrap_or_else(|cause| panic::resume_unwind(cause)),
+            )
         })?;
     }
     Ok(run.record.into_inner())
@@ -218,20 +269,44 @@ fn run_tests(
 
 impl Run<'_> {
     /// Runs tests in a new Skep cluster.
-    fn in_cluster(&self, name: &str, artifacts: &Artifacts, tests: &[String], jobs: usize, nodes: u8) -> Result<()> {
+    fn in_cluster(
+        &self,
+        name: &str,
+        artifacts: &Artifacts,
+        tests: &[String],
+        jobs: usize,
+        nodes: u8,
+    ) -> Result<()> {
         if tests.is_empty() {
             return Ok(());
         }
         // Tests of RuntimeClasses expect this handler.
         let node_args = vec!["--runtime-handler=test-handler=runc".to_owned()];
-        let options = Options { nodes, node_args, ..Options::default() };
-        let cluster = step(&format!("start the cluster {name}"), || Fleet::start(name, artifacts, options))?;
+        let options = Options {
+            nodes,
+            node_args,
+            ..Options::default()
+        };
+        let cluster = step(&format!("start the cluster {name}"), || {
+            Fleet::start(name, artifacts, options)
+        })?;
         // For tests with the pull policy `Always`.
         let registry = Registry::start(&cluster, 5000, &[])?;
-        let certs_dirs = cluster.nodes().into_iter().map(|node| cluster.node_dir(&node).join("containerd/certs.d"));
+        let certs_dirs = cluster
+            .nodes()
+            .into_iter()
+            .map(|node| cluster.node_dir(&node).join("containerd/certs.d"));
         registry.publish(self.images, &Vec::from_iter(certs_dirs))?;
-        let roomy = ["wait", "nodes", "--all", "--for=condition=DiskPressure=false", "--timeout=10s"];
-        cluster.kubectl(&roomy).context("the disk of /var/lib/skep is nearly full; nodes will not accept pods")?;
+        let roomy = [
+            "wait",
+            "nodes",
+            "--all",
+            "--for=condition=DiskPressure=false",
+            "--timeout=10s",
+        ];
+        cluster
+            .kubectl(&roomy)
+            .context("the disk of /var/lib/skep is nearly full; nodes will not accept pods")?;
         self.many(name, tests, jobs)
     }
 
@@ -242,24 +317,34 @@ impl Run<'_> {
         let left: Mutex<VecDeque<&String>> = Mutex::new(tests.iter().collect());
         let next = |worker: usize| {
             let mut left = left.lock();
-            if worker.is_multiple_of(2) { left.pop_front() } else { left.pop_back() }
+            if worker.is_multiple_of(2) {
+                left.pop_front()
+            } else {
+                left.pop_back()
+            }
         };
         let work = |worker: usize| -> Result<()> {
             while let Some(test) = next(worker) {
-                let Some(seen) = self.one(cluster, test)? else { break };
+                let Some(seen) = self.one(cluster, test)? else {
+                    break;
+                };
                 self.report(seen)?;
             }
             Ok(())
         };
-        step(&format!("run {} tests, {jobs} at a time", tests.len()), || {
-            thread::scope(|scope| {
-                let work = &work;
-                let workers: Vec<_> =
-                    (0..jobs.min(tests.len())).map(|worker| scope.spawn(move || work(worker))).collect();
-                let mut ends = workers.into_iter().map(|worker| worker.join());
-                ends.try_for_each(|end| end.unwrap_or_else(|cause| panic::resume_unwind(cause)))
-            })
-        })
+        step(
+            &format!("run {} tests, {jobs} at a time", tests.len()),
+            || {
+                thread::scope(|scope| {
+                    let work = &work;
+                    let workers: Vec<_> = (0..jobs.min(tests.len()))
+                        .map(|worker| scope.spawn(move || work(worker)))
+                        .collect();
+                    let mut ends = workers.into_iter().map(|worker| worker.join());
+                    ends.try_for_each(|end| end.unwrap_or_else(|cause| panic::resume_unwind(cause)))
+                })
+            },
+        )
     }
 
     /// Runs a test. Returns `None` if interrupted.
@@ -267,7 +352,8 @@ impl Run<'_> {
         if up::stopping() {
             return Ok(None);
         }
-        let (log, started) = (suite::log_path(self.logs, test), Instant::now());
+        let log = suite::log_path(self.logs, test);
+        let started = Instant::now();
         let mut command = self.suite.command(test, self.limit);
         command.arg(format!("--kubeconfig={}", kubeconfig(cluster).display()));
         command.arg(format!("--kubectl-path={}", self.kubectl.display()));
@@ -277,7 +363,12 @@ impl Run<'_> {
         }
         let text = fs::read(&log).with_context(|| format!("read {}", log.display()))?;
         let (outcome, reason) = suite::parse_outcome(&String::from_utf8_lossy(&text), ended_well);
-        Ok(Some(Seen { test: test.to_owned(), outcome, seconds: started.elapsed().as_secs(), reason }))
+        Ok(Some(Seen {
+            test: test.to_owned(),
+            outcome,
+            seconds: started.elapsed().as_secs(),
+            reason,
+        }))
     }
 
     /// Records a test's result, and prints it with the estimated remaining time.
@@ -286,12 +377,23 @@ impl Run<'_> {
         record.add(seen.clone())?;
         let left = |tests: &[String]| {
             let left = tests.iter().filter(|test| record.find(test).is_none());
-            left.fold((0, 0), |(count, sum_s), test| (count + 1, sum_s + record.expected_s(test)))
+            left.fold((0, 0), |(count, sum_s), test| {
+                (count + 1, sum_s + record.expected_s(test))
+            })
         };
-        let ((together, together_s), (alone, alone_s)) = (left(&self.together), left(&self.alone));
+        let (together, together_s) = left(&self.together);
+        let (alone, alone_s) = left(&self.alone);
         let minutes = (together_s / self.jobs as u64).max(alone_s).div_ceil(60);
-        let Seen { test, outcome, seconds, reason } = seen;
-        println!("{outcome} {seconds:4} s  {test}  ({} left, {minutes} min)", together + alone);
+        let Seen {
+            test,
+            outcome,
+            seconds,
+            reason,
+        } = seen;
+        println!(
+            "{outcome} {seconds:4} s  {test}  ({} left, {minutes} min)",
+            together + alone
+        );
         if !reason.is_empty() {
             println!("             {reason}");
         }

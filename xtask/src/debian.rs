@@ -20,11 +20,26 @@ pub(crate) struct Recipe {
 }
 
 const RECIPES: [Recipe; 5] = [
-    Recipe { name: "docker.io/library/debian-postgresql:15", packages: &["postgresql-15"] },
-    Recipe { name: "docker.io/library/debian-redis:7", packages: &["redis-server"] },
-    Recipe { name: "docker.io/library/debian-nginx:1", packages: &["nginx-light", "libnginx-mod-stream"] },
-    Recipe { name: "docker.io/library/debian-node-exporter:1", packages: &["prometheus-node-exporter"] },
-    Recipe { name: "docker.io/library/debian-registry:2", packages: &["docker-registry"] },
+    Recipe {
+        name: "docker.io/library/debian-postgresql:15",
+        packages: &["postgresql-15"],
+    },
+    Recipe {
+        name: "docker.io/library/debian-redis:7",
+        packages: &["redis-server"],
+    },
+    Recipe {
+        name: "docker.io/library/debian-nginx:1",
+        packages: &["nginx-light", "libnginx-mod-stream"],
+    },
+    Recipe {
+        name: "docker.io/library/debian-node-exporter:1",
+        packages: &["prometheus-node-exporter"],
+    },
+    Recipe {
+        name: "docker.io/library/debian-registry:2",
+        packages: &["docker-registry"],
+    },
 ];
 
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
@@ -68,9 +83,14 @@ pub(crate) fn etcd() -> Result<PathBuf> {
     if !programs.join("etcdctl").exists() || !programs.join("etcd").exists() {
         let downloads = tempfile::tempdir_in(paths::cache())?;
         let mut download = Command::new("apt-get");
-        run(download.args(["-qq", "download", "etcd-server", "etcd-client"]).current_dir(downloads.path()))?;
+        run(download
+            .args(["-qq", "download", "etcd-server", "etcd-client"])
+            .current_dir(downloads.path()))?;
         for archive in fs::read_dir(downloads.path())? {
-            run(Command::new("dpkg-deb").arg("--extract").arg(archive?.path()).arg(&directory))?;
+            run(Command::new("dpkg-deb")
+                .arg("--extract")
+                .arg(archive?.path())
+                .arg(&directory))?;
         }
     }
     Ok(programs)
@@ -93,9 +113,15 @@ pub(crate) fn containerd() -> Result<PathBuf> {
             "Label: Debian",
         ]))?;
         let site = site.lines().next().context("apt has no Debian source")?;
-        fs::write(work.path().join("sources.list"), format!("deb [signed-by={KEYRING}] {site} {release} main\n"))?;
+        fs::write(
+            work.path().join("sources.list"),
+            format!("deb [signed-by={KEYRING}] {site} {release} main\n"),
+        )?;
         fs::create_dir_all(work.path().join("lists/partial"))?;
-        for verb in [&["update"][..], &["download", &format!("containerd={version}.*")]] {
+        for verb in [
+            &["update"][..],
+            &["download", &format!("containerd={version}.*")],
+        ] {
             let mut apt = Command::new("apt-get");
             for (option, file) in [
                 ("Etc::SourceList", "sources.list"),
@@ -103,12 +129,18 @@ pub(crate) fn containerd() -> Result<PathBuf> {
                 ("State::Lists", "lists"),
                 ("Cache", "."),
             ] {
-                apt.arg(format!("-oDir::{option}={}", work.path().join(file).display()));
+                apt.arg(format!(
+                    "-oDir::{option}={}",
+                    work.path().join(file).display()
+                ));
             }
-            run(apt.arg("-qq").args(verb).current_dir(work.path()))
-                .context("download containerd 2 (or set SKEP_CONTAINERD to a directory with its binaries)")?;
+            run(apt.arg("-qq").args(verb).current_dir(work.path())).context(
+                "download containerd 2 (or set SKEP_CONTAINERD to a directory with its binaries)",
+            )?;
         }
-        run(Command::new("sh").args(["-c", "dpkg-deb --extract containerd_*.deb root"]).current_dir(work.path()))?;
+        run(Command::new("sh")
+            .args(["-c", "dpkg-deb --extract containerd_*.deb root"])
+            .current_dir(work.path()))?;
         fs::create_dir_all(paths::cache().join("tools"))?;
         fs::rename(work.path().join("root/usr/bin"), &directory)?;
     }
@@ -123,7 +155,10 @@ pub(crate) fn root(package: &str) -> Result<PathBuf> {
         download(&[package], downloads.path())?;
         let unpacked = downloads.path().join("root");
         for archive in closure(&[package])? {
-            run(Command::new("dpkg-deb").arg("--extract").arg(downloads.path().join(archive)).arg(&unpacked))?;
+            run(Command::new("dpkg-deb")
+                .arg("--extract")
+                .arg(downloads.path().join(archive))
+                .arg(&unpacked))?;
         }
         fs::rename(unpacked, &root)?;
     }
@@ -134,7 +169,11 @@ pub(crate) fn root(package: &str) -> Result<PathBuf> {
 pub(crate) fn layer(packages: &[&str]) -> Result<Layer> {
     let downloads = tempfile::tempdir_in(paths::cache())?;
     download(packages, downloads.path())?;
-    unpack(closure(packages)?.iter().map(|file| downloads.path().join(file)))
+    unpack(
+        closure(packages)?
+            .iter()
+            .map(|file| downloads.path().join(file)),
+    )
 }
 
 /// Returns the archive with the images of the end-to-end tests.
@@ -144,14 +183,24 @@ pub(crate) fn archive() -> Result<PathBuf> {
 
 /// Returns the archive with a TURN server.
 pub(crate) fn coturn() -> Result<PathBuf> {
-    images("coturn", &[Recipe { name: "localhost/debian-coturn:4", packages: &["coturn"] }])
+    images(
+        "coturn",
+        &[Recipe {
+            name: "localhost/debian-coturn:4",
+            packages: &["coturn"],
+        }],
+    )
 }
 
 /// Returns an archive of images. Builds it if it is missing or Debian has newer packages.
 pub(crate) fn images(name: &str, recipes: &[Recipe]) -> Result<PathBuf> {
     let directory = paths::images().join(name);
-    let (archive, stamp) = (directory.join(format!("{name}.tar")), directory.join("packages.txt"));
-    if archive.exists() && fs::read_to_string(&stamp).is_ok_and(|text| contents(recipes).is_ok_and(|now| now == text)) {
+    let archive = directory.join(format!("{name}.tar"));
+    let stamp = directory.join("packages.txt");
+    if archive.exists()
+        && fs::read_to_string(&stamp)
+            .is_ok_and(|text| contents(recipes).is_ok_and(|now| now == text))
+    {
         return Ok(archive);
     }
     say("building images from Debian packages");
@@ -165,33 +214,69 @@ pub(crate) fn images(name: &str, recipes: &[Recipe]) -> Result<PathBuf> {
 pub(crate) fn versions(recipes: &[Recipe]) -> Result<String> {
     let all = packages(recipes);
     let files = closure(&all)?;
-    let versions = files.iter().filter_map(|file| file.rsplit_once('_')?.0.split_once('_'));
+    let versions = files
+        .iter()
+        .filter_map(|file| file.rsplit_once('_')?.0.split_once('_'));
     let own = versions.filter(|(name, _)| all.contains(name));
-    Ok(own.map(|(name, version)| format!("{name} {}", version.replace("%3a", ":"))).collect::<Vec<_>>().join("\n"))
+    Ok(own
+        .map(|(name, version)| format!("{name} {}", version.replace("%3a", ":")))
+        .collect::<Vec<_>>()
+        .join("\n"))
 }
 
 fn packages(recipes: &[Recipe]) -> Vec<&str> {
-    recipes.iter().flat_map(|recipe| recipe.packages).copied().collect()
+    recipes
+        .iter()
+        .flat_map(|recipe| recipe.packages)
+        .copied()
+        .collect()
 }
 
 /// Describes the images' contents, to detect changes.
 fn contents(recipes: &[Recipe]) -> Result<String> {
-    Ok(format!("{recipes:?}\n{PATH}\n{USERS}\n{LEFT_OUT:?}\n{:?}", closure(&packages(recipes))?))
+    Ok(format!(
+        "{recipes:?}\n{PATH}\n{USERS}\n{LEFT_OUT:?}\n{:?}",
+        closure(&packages(recipes))?
+    ))
 }
 
 /// Each image has busybox, the packages that all images need, its own packages, and the users.
 fn make(archive: &Path, recipes: &[Recipe]) -> Result<()> {
     let downloads = tempfile::tempdir_in(paths::cache())?;
-    recipes.iter().try_for_each(|recipe| download(recipe.packages, downloads.path()))?;
-    let closures = recipes.iter().map(|recipe| closure(recipe.packages)).collect::<Result<Vec<_>>>()?;
-    let shared = closures.iter().skip(1).fold(closures[0].clone(), |shared, files| &shared & files);
-    let layer = |files: &BTreeSet<String>| unpack(files.iter().map(|file| downloads.path().join(file)));
-    let (busybox, base) = (Layer::new(image::busybox()?)?, layer(&shared)?);
+    recipes
+        .iter()
+        .try_for_each(|recipe| download(recipe.packages, downloads.path()))?;
+    let closures = recipes
+        .iter()
+        .map(|recipe| closure(recipe.packages))
+        .collect::<Result<Vec<_>>>()?;
+    let shared = closures
+        .iter()
+        .skip(1)
+        .fold(closures[0].clone(), |shared, files| &shared & files);
+    let layer =
+        |files: &BTreeSet<String>| unpack(files.iter().map(|file| downloads.path().join(file)));
+    let busybox = Layer::new(image::busybox()?)?;
+    let base = layer(&shared)?;
     let users = Layer::new(vec![Entry::text("etc/passwd", USERS)])?;
-    let own = closures.iter().map(|files| layer(&(files - &shared))).collect::<Result<Vec<_>>>()?;
-    let layers: Vec<_> = own.iter().map(|own| [&busybox, &base, own, &users]).collect();
-    let shell = Image { cmd: &["sh"], env: &[PATH], ..Image::default() };
-    let images = recipes.iter().zip(&layers).map(|(recipe, layers)| Image { name: recipe.name, layers, ..shell });
+    let own = closures
+        .iter()
+        .map(|files| layer(&(files - &shared)))
+        .collect::<Result<Vec<_>>>()?;
+    let layers: Vec<_> = own
+        .iter()
+        .map(|own| [&busybox, &base, own, &users])
+        .collect();
+    let shell = Image {
+        cmd: &["sh"],
+        env: &[PATH],
+        ..Image::default()
+    };
+    let images = recipes.iter().zip(&layers).map(|(recipe, layers)| Image {
+        name: recipe.name,
+        layers,
+        ..shell
+    });
     image::write(archive, &images.collect::<Vec<_>>())
 }
 
@@ -199,8 +284,17 @@ fn make(archive: &Path, recipes: &[Recipe]) -> Result<()> {
 fn closure(packages: &[&str]) -> Result<BTreeSet<String>> {
     // 'http://…/redis-server_5%3a7.0.15-1_amd64.deb' redis-server_5%3a7.0.15-1_amd64.deb 73908 …
     // apt omits archives that are already in the directory.
-    let listed = read(apt(Path::new("/nonexistent")).arg("--print-uris").args(packages)).context("apt-get update")?;
-    Ok(listed.lines().filter_map(|line| line.split(' ').nth(1)).map(str::to_owned).collect())
+    let listed = read(
+        apt(Path::new("/nonexistent"))
+            .arg("--print-uris")
+            .args(packages),
+    )
+    .context("apt-get update")?;
+    Ok(listed
+        .lines()
+        .filter_map(|line| line.split(' ').nth(1))
+        .map(str::to_owned)
+        .collect())
 }
 
 fn download(packages: &[&str], to: &Path) -> Result<()> {
@@ -217,22 +311,46 @@ fn download(packages: &[&str], to: &Path) -> Result<()> {
 /// Returns an `apt-get install` that assumes an empty system, and downloads to `archives`.
 fn apt(archives: &Path) -> Command {
     let mut command = Command::new("apt-get");
-    command.args(["install", "-qq", "--no-install-recommends", "--option", "Dir::State::status=/dev/null"]);
-    command.arg("--option").arg(format!("Dir::Cache::archives={}", archives.display()));
+    command.args([
+        "install",
+        "-qq",
+        "--no-install-recommends",
+        "--option",
+        "Dir::State::status=/dev/null",
+    ]);
+    command
+        .arg("--option")
+        .arg(format!("Dir::Cache::archives={}", archives.display()));
     command
 }
 
 /// One layer with the files of all these packages.
 fn unpack(archives: impl Iterator<Item = PathBuf>) -> Result<Layer> {
     let work = tempfile::tempdir_in(paths::cache())?;
-    let (root, packed) = (work.path().join("root"), work.path().join("layer.tar"));
+    let root = work.path().join("root");
+    let packed = work.path().join("layer.tar");
     fs::create_dir(&root)?;
     for archive in archives {
-        run(Command::new("dpkg-deb").arg("--extract").arg(archive).arg(&root))?;
+        run(Command::new("dpkg-deb")
+            .arg("--extract")
+            .arg(archive)
+            .arg(&root))?;
     }
     let mut tar = Command::new("tar");
-    tar.args(["--create", "--sort=name", "--mtime=@0", "--owner=0", "--group=0", "--numeric-owner"]);
+    tar.args([
+        "--create",
+        "--sort=name",
+        "--mtime=@0",
+        "--owner=0",
+        "--group=0",
+        "--numeric-owner",
+    ]);
     tar.args(LEFT_OUT.map(|path| format!("--exclude=./{path}")));
-    run(tar.arg("--file").arg(&packed).arg("--directory").arg(&root).arg("."))?;
+    run(tar
+        .arg("--file")
+        .arg(&packed)
+        .arg("--directory")
+        .arg(&root)
+        .arg("."))?;
     Ok(Layer::from_archive(fs::read(&packed)?))
 }

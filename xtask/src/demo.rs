@@ -35,32 +35,62 @@ pub(crate) struct Args {
 /// Builds, starts a cluster, measures it, tears it down, and reports. Fails if any request failed.
 pub(crate) fn run(args: &Args) -> Result<()> {
     build::run(Profile::Dev)?;
-    let artifacts = step("build the images and fetch kubectl", || cluster::artifacts(Profile::Dev))?;
+    let artifacts = step("build the images and fetch kubectl", || {
+        cluster::artifacts(Profile::Dev)
+    })?;
     up::stop_on_signals()?;
-    let options = Options { nodes: 2, listen: args.listen, ..Options::default() };
-    let fleet = step("start two nodes", || Fleet::start(NAME, &artifacts, options))?;
+    let options = Options {
+        nodes: 2,
+        listen: args.listen,
+        ..Options::default()
+    };
+    let fleet = step("start two nodes", || {
+        Fleet::start(NAME, &artifacts, options)
+    })?;
     let report = measure(&fleet, args.keep);
     fleet.keep_running();
     if !args.keep {
-        steps::step("remove the cluster", || fleet::remove(NAME, &artifacts.skep))?;
+        steps::step("remove the cluster", || {
+            fleet::remove(NAME, &artifacts.skep)
+        })?;
     } else if report.is_err() {
-        say(&format!("the cluster keeps running; ./x cluster --name {NAME} down removes it"));
+        say(&format!(
+            "the cluster keeps running; ./x cluster --name {NAME} down removes it"
+        ));
     }
     let report = report?;
     steps::print();
     print!("\n{report}");
-    ensure!(report.is_ok(), "the demo failed; ./x demo --keep leaves the cluster and its logs to inspect");
+    ensure!(
+        report.is_ok(),
+        "the demo failed; ./x demo --keep leaves the cluster and its logs to inspect"
+    );
     Ok(())
 }
 
 fn measure(fleet: &Fleet, keep: bool) -> Result<Report> {
     step("start the pods", || {
-        fleet.kubectl(&["apply", "-f", &manifest("echo.yaml"), "-f", &manifest("many.yaml")])?;
+        fleet.kubectl(&[
+            "apply",
+            "-f",
+            &manifest("echo.yaml"),
+            "-f",
+            &manifest("many.yaml"),
+        ])?;
         rollout::wait(fleet)?;
-        fleet.kubectl(&["wait", "--for=condition=Ready", "--timeout=120s", "pods", "--all", "--all-namespaces"])
+        fleet.kubectl(&[
+            "wait",
+            "--for=condition=Ready",
+            "--timeout=120s",
+            "pods",
+            "--all",
+            "--all-namespaces",
+        ])
     })?;
     Ok(Report {
-        programming: step(&format!("create {} Services", services::COUNT), || services::create(fleet))?,
+        programming: step(&format!("create {} Services", services::COUNT), || {
+            services::create(fleet)
+        })?,
         connect_us: step("time connect()", || services::time_connect(fleet))?,
         rollout: step("roll out a new version under load", || rollout::run(fleet))?,
         explanation: step("explain a connection", || services::explain(fleet))?,
@@ -93,17 +123,28 @@ fn open_dashboard(fleet: &Fleet) -> Result<String> {
 fn netfilter_rules(fleet: &Fleet) -> Result<Vec<String>> {
     let mut rules = Vec::new();
     for node in NODES {
-        for (binary, args) in [("iptables-save", &[][..]), ("iptables-legacy-save", &[]), ("nft", &["list", "ruleset"])]
-        {
+        for (binary, args) in [
+            ("iptables-save", &[][..]),
+            ("iptables-legacy-save", &[]),
+            ("nft", &["list", "ruleset"]),
+        ] {
             let text = read(fleet.on_node(node, binary)?.args(args))?;
-            rules.extend(text.lines().filter(|line| !line.starts_with('#')).map(|line| format!("{node}: {line}")));
+            rules.extend(
+                text.lines()
+                    .filter(|line| !line.starts_with('#'))
+                    .map(|line| format!("{node}: {line}")),
+            );
         }
     }
     Ok(rules)
 }
 
 /// Polls every 100 ms until `condition` returns a value. Stops early on Ctrl-C.
-pub(crate) fn poll<T>(what: &str, bound: Duration, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub(crate) fn poll<T>(
+    what: &str,
+    bound: Duration,
+    mut condition: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let deadline = Instant::now() + bound;
     loop {
         if let Some(value) = condition()? {

@@ -30,9 +30,13 @@ type Make = fn(&Path) -> Result<String>;
 
 const CHAPTERS: [(&str, Make); 4] = [
     (annotations::PAGE, annotations::tables),
-    ("docs/reference/drop-reasons.md", |root| Ok(drop_reasons(&text(root, "ebpf/abi/src/metric.rs")?))),
+    ("docs/reference/drop-reasons.md", |root| {
+        Ok(drop_reasons(&text(root, "ebpf/abi/src/metric.rs")?))
+    }),
     ("docs/reference/limits.md", limits::tables),
-    (SUMMARY, |root| Ok(decisions(&text(root, "docs/adr/README.md")?))),
+    (SUMMARY, |root| {
+        Ok(decisions(&text(root, "docs/adr/README.md")?))
+    }),
 ];
 
 #[derive(clap::Args)]
@@ -60,7 +64,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     bench::page::write(&root)?;
     build::binaries(Profile::Dev, &["skep"])?;
     let commands = read(Command::new(build::skep(Profile::Dev)).arg("manual"))?;
-    fs::write(root.join("docs/reference/commands.md"), commands).context("write docs/reference/commands.md")
+    fs::write(root.join("docs/reference/commands.md"), commands)
+        .context("write docs/reference/commands.md")
 }
 
 /// Fails if a generated part is out of date, or a link is broken. A test of the CLI checks
@@ -68,7 +73,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 pub(crate) fn check(root: &Path) -> Result<()> {
     bench::page::check(root)?;
     for (chapter, make) in CHAPTERS {
-        ensure!(generated(root, chapter, make)? == text(root, chapter)?, "{chapter} is out of date: run ./x docs");
+        ensure!(
+            generated(root, chapter, make)? == text(root, chapter)?,
+            "{chapter} is out of date: run ./x docs"
+        );
     }
     let pages = pages(root)?;
     let mut problems = links::problems(&pages, |path| root.join(path).is_file());
@@ -76,7 +84,11 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         let checked = examples::check(page, content, |path| text(root, path));
         problems.extend(checked.err().map(|error| format!("{page}: {error:#}")));
     }
-    ensure!(problems.is_empty(), "errors in the documentation:\n  {}", problems.join("\n  "));
+    ensure!(
+        problems.is_empty(),
+        "errors in the documentation:\n  {}",
+        problems.join("\n  ")
+    );
     Ok(())
 }
 
@@ -107,7 +119,13 @@ fn sources(root: &Path) -> Result<Pages> {
 
 fn pages(root: &Path) -> Result<Pages> {
     let mut pages = files(root, "docs/", ".md")?;
-    for page in ["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md", "SECURITY.md"] {
+    for page in [
+        "ARCHITECTURE.md",
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "README.md",
+        "SECURITY.md",
+    ] {
         pages.insert(page.to_owned(), text(root, page)?);
     }
     Ok(pages)
@@ -119,13 +137,16 @@ fn text(root: &Path, name: &str) -> Result<String> {
 
 fn generated(root: &Path, chapter: &str, make: Make) -> Result<String> {
     let current = text(root, chapter)?;
-    let (by_hand, _) = current.split_once(MARK).with_context(|| format!("{chapter} lacks the line {MARK}"))?;
+    let (by_hand, _) = current
+        .split_once(MARK)
+        .with_context(|| format!("{chapter} lacks the line {MARK}"))?;
     Ok(format!("{by_hand}{MARK}\n{}", make(root)?))
 }
 
 /// A table of the variants of `Metric` that count drops, with their comments.
 fn drop_reasons(source: &str) -> String {
-    let (mut rows, mut comment) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut comment = Vec::new();
     for line in source.lines().map(str::trim) {
         if let Some(text) = line.strip_prefix("/// ") {
             comment.push(text);
@@ -134,15 +155,24 @@ fn drop_reasons(source: &str) -> String {
         let row = || {
             let (variant, number) = line.strip_suffix(',')?.split_once(" = ")?;
             let number = number.parse::<u32>().ok().filter(|number| *number < 64)?;
-            let name = source.split_once(&format!("Self::{variant} => \""))?.1.split('"').next()?;
-            Some((number, format!("| {number} | `{name}` | {} |\n", comment.join(" "))))
+            let name = source
+                .split_once(&format!("Self::{variant} => \""))?
+                .1
+                .split('"')
+                .next()?;
+            Some((
+                number,
+                format!("| {number} | `{name}` | {} |\n", comment.join(" ")),
+            ))
         };
         rows.extend(row());
         comment.clear();
     }
     rows.sort();
-    rows.into_iter()
-        .fold("| Number | Reason | What happened |\n|---|---|---|\n".to_owned(), |table, (_, row)| table + &row)
+    rows.into_iter().fold(
+        "| Number | Reason | What happened |\n|---|---|---|\n".to_owned(),
+        |table, (_, row)| table + &row,
+    )
 }
 
 /// mdBook renders only the pages that its summary names.
@@ -150,9 +180,15 @@ fn decisions(index: &str) -> String {
     let entry = |line: &str| {
         let (number, rest) = line.strip_prefix("* ")?.split_once(". [")?;
         let (title, rest) = rest.split_once("](")?;
-        Some(format!("  - [{number}. {title}](adr/{})\n", rest.split(')').next()?))
+        Some(format!(
+            "  - [{number}. {title}](adr/{})\n",
+            rest.split(')').next()?
+        ))
     };
-    format!("- [Decisions](adr/README.md)\n{}", index.lines().filter_map(entry).collect::<String>())
+    format!(
+        "- [Decisions](adr/README.md)\n{}",
+        index.lines().filter_map(entry).collect::<String>()
+    )
 }
 
 #[cfg(test)]
@@ -165,6 +201,8 @@ mod tests {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let text = |name: &str| fs::read_to_string(root.join(name)).unwrap();
         check(&root).unwrap();
-        assert!(text("docs/reference/drop-reasons.md").contains("| 1 | `no_backend` | A connection"));
+        assert!(
+            text("docs/reference/drop-reasons.md").contains("| 1 | `no_backend` | A connection")
+        );
     }
 }

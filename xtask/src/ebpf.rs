@@ -45,7 +45,10 @@ pub(crate) fn refresh() -> Result<()> {
 /// Fails if the committed object does not match its source.
 pub(crate) fn verify() -> Result<()> {
     const ADVICE: &str = "run ./x ebpf and commit ebpf/objects";
-    ensure!(code(&object()).context(ADVICE)? == code(&compile()?)?, "the object does not match its source: {ADVICE}");
+    ensure!(
+        code(&object()).context(ADVICE)? == code(&compile()?)?,
+        "the object does not match its source: {ADVICE}"
+    );
     Ok(())
 }
 
@@ -59,14 +62,19 @@ pub(crate) fn load_on_kernels() -> Result<()> {
     let checker = checker()?;
     for release in ["bookworm", "trixie"] {
         let mut script = Command::new(paths::root().join("tests/vm/load.sh"));
-        run(script.arg(kernels()).arg(release).arg(&checker).arg(object()))?;
+        run(script
+            .arg(kernels())
+            .arg(release)
+            .arg(&checker)
+            .arg(object()))?;
     }
     Ok(fs::copy(object(), kernels().join("loaded")).map(drop)?)
 }
 
 /// Whether [`load_on_kernels`] has passed with this object.
 pub(crate) fn has_loaded() -> bool {
-    fs::read(kernels().join("loaded")).is_ok_and(|loaded| fs::read(object()).is_ok_and(|object| object == loaded))
+    fs::read(kernels().join("loaded"))
+        .is_ok_and(|loaded| fs::read(object()).is_ok_and(|object| object == loaded))
 }
 
 fn kernels() -> PathBuf {
@@ -75,7 +83,14 @@ fn kernels() -> PathBuf {
 
 /// Builds `node/bpf/examples/verify.rs`, and returns its path.
 fn checker() -> Result<PathBuf> {
-    run(cargo().args(["build", "--quiet", "--locked", "--workspace", "--example", "verify"]))?;
+    run(cargo().args([
+        "build",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--example",
+        "verify",
+    ]))?;
     Ok(paths::target().join("debug/examples/verify"))
 }
 
@@ -83,22 +98,32 @@ fn checker() -> Result<PathBuf> {
 /// eBPF toolchain nor `bpf-linker`; none of their code depends on the target.
 pub(crate) fn clippy() -> Result<()> {
     let mut command = cargo();
-    command.current_dir(paths::root().join("ebpf/programs")).env("CARGO_TARGET_DIR", paths::target().join("bpf-lint"));
+    command
+        .current_dir(paths::root().join("ebpf/programs"))
+        .env("CARGO_TARGET_DIR", paths::target().join("bpf-lint"));
     run(command.args(["clippy", "--quiet", "--locked", "--", "-D", "warnings"]))
 }
 
 /// Returns an object without its BTF, whose order differs between builds of the same source.
 fn code(object: &Path) -> Result<Vec<u8>> {
     let stripped = tempfile::NamedTempFile::new()?;
-    let sections =
-        [".BTF", ".BTF.ext", ".rel.BTF", ".rel.BTF.ext"].map(|section| format!("--remove-section={section}"));
-    run(llvm("llvm-objcopy").args(sections).arg(object).arg(stripped.path()))?;
+    let sections = [".BTF", ".BTF.ext", ".rel.BTF", ".rel.BTF.ext"]
+        .map(|section| format!("--remove-section={section}"));
+    run(llvm("llvm-objcopy")
+        .args(sections)
+        .arg(object)
+        .arg(stripped.path()))?;
     Ok(fs::read(stripped.path())?)
 }
 
 /// Returns the command for an LLVM tool.
 fn llvm(name: &str) -> Command {
-    Command::new(std::env::var_os("LLVM_PREFIX").map_or_else(PathBuf::new, PathBuf::from).join("bin").join(name))
+    Command::new(
+        std::env::var_os("LLVM_PREFIX")
+            .map_or_else(PathBuf::new, PathBuf::from)
+            .join("bin")
+            .join(name),
+    )
 }
 
 fn object() -> PathBuf {
@@ -113,7 +138,11 @@ fn is_current() -> Result<bool> {
 /// Returns the digest of all sources, in `sha256sum` format.
 fn source() -> Result<String> {
     let directory = paths::root().join("ebpf");
-    let files = read(Command::new("find").arg(directory).args(["-name", "*.rs", "-o", "-name", "Cargo.*"]))?;
+    let files = read(
+        Command::new("find")
+            .arg(directory)
+            .args(["-name", "*.rs", "-o", "-name", "Cargo.*"]),
+    )?;
     let mut files: Vec<_> = files.lines().collect();
     files.sort_unstable();
     let mut hash = Sha256::new();
@@ -127,7 +156,8 @@ fn source() -> Result<String> {
 fn compile() -> Result<PathBuf> {
     let target_dir = paths::target().join("bpf-build");
     let mut command = toolchain()?;
-    let home = std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")))?;
+    let home = std::env::var("CARGO_HOME")
+        .or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")))?;
     let flags = [
         "--cfg=bpf_target_arch=\"x86_64\"",
         "-Clinker=bpf-linker",
@@ -142,7 +172,14 @@ fn compile() -> Result<PathBuf> {
         &format!("--remap-path-prefix={home}/="),
     ];
     command
-        .args(["build", "--quiet", "--release", "--locked", "--target", TARGET])
+        .args([
+            "build",
+            "--quiet",
+            "--release",
+            "--locked",
+            "--target",
+            TARGET,
+        ])
         .current_dir(paths::root().join("ebpf/programs"))
         .env("CARGO_TARGET_DIR", &target_dir)
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join(UNIT_SEPARATOR));
@@ -150,7 +187,9 @@ fn compile() -> Result<PathBuf> {
     let built = target_dir.join(TARGET).join("release/datapath");
     // The kernel needs only BTF, not DWARF.
     let stripped = built.with_extension("stripped");
-    run(llvm("llvm-strip").args(["--strip-debug", "-o"]).args([&stripped, &built]))?;
+    run(llvm("llvm-strip")
+        .args(["--strip-debug", "-o"])
+        .args([&stripped, &built]))?;
     Ok(stripped)
 }
 
@@ -159,14 +198,26 @@ fn toolchain() -> Result<Command> {
     let debian = Path::new("/usr/bin/rustc");
     if debian.exists() && has_core(debian) {
         let mut command = Command::new("/usr/bin/cargo");
-        command.env("RUSTC", debian).env("RUSTC_BOOTSTRAP", "1").env_remove("RUSTUP_TOOLCHAIN");
+        command
+            .env("RUSTC", debian)
+            .env("RUSTC_BOOTSTRAP", "1")
+            .env_remove("RUSTUP_TOOLCHAIN");
         return Ok(command);
     }
-    let nightly = read(Command::new("rustup").args(["component", "list", "--installed", "--toolchain", "nightly"]));
+    let nightly = read(Command::new("rustup").args([
+        "component",
+        "list",
+        "--installed",
+        "--toolchain",
+        "nightly",
+    ]));
     if nightly.is_ok_and(|components| components.lines().any(|name| name.starts_with("rust-src"))) {
         let mut command = Command::new("rustup");
         command.args(["run", "nightly", "cargo", "-Z", "build-std=core"]);
-        command.env_remove("RUSTUP_TOOLCHAIN").env_remove("RUSTC").env_remove("CARGO");
+        command
+            .env_remove("RUSTUP_TOOLCHAIN")
+            .env_remove("RUSTC")
+            .env_remove("CARGO");
         return Ok(command);
     }
     bail!(

@@ -111,10 +111,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let name = args.name.as_str();
     if upstream::exists(name) {
         return match &args.verb {
-            Verb::Up(_) => bail!("cluster {name} exists: remove it with ./x cluster --name {name} down"),
+            Verb::Up(_) => {
+                bail!("cluster {name} exists: remove it with ./x cluster --name {name} down")
+            }
             Verb::Down => exec(&mut upstream::script(name, "down")?),
             Verb::LoadImage { file } => exec(upstream::script(name, "load-image")?.arg(file)),
-            Verb::Exec { node, words } => exec(upstream::script(name, "exec")?.arg(node).args(words)),
+            Verb::Exec { node, words } => {
+                exec(upstream::script(name, "exec")?.arg(node).args(words))
+            }
             Verb::Cut { .. } | Verb::Heal => bail!("a cluster with --upstream has no partitions"),
             Verb::Kubeconfig => {
                 println!("{}", kubeconfig(name).display());
@@ -123,7 +127,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         };
     }
     let open = || {
-        Fleet::open(name, &Artifacts { skep: build::skep(Profile::Dev), kubectl: kubectl::path()?, images: Vec::new() })
+        Fleet::open(
+            name,
+            &Artifacts {
+                skep: build::skep(Profile::Dev),
+                kubectl: kubectl::path()?,
+                images: Vec::new(),
+            },
+        )
     };
     match &args.verb {
         Verb::Up(up) => start(name, up)?,
@@ -139,7 +150,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         Verb::Heal => open()?.heal()?,
         Verb::LoadImage { file } => open()?.load_image(file)?,
         Verb::Exec { node, words } => {
-            let (fleet, (program, args)) = (open()?, words.split_first().context("no command given")?);
+            let fleet = open()?;
+            let (program, args) = words.split_first().context("no command given")?;
             return exec(fleet.on_node(&fleet.find(node)?, program)?.args(args));
         }
     }
@@ -150,7 +162,11 @@ fn start(name: &str, up: &Up) -> Result<()> {
     let profile = up.build.profile();
     if up.upstream {
         fleet::remove(name, &build::skep(Profile::Dev))?;
-        ensure!(!state_dir(name).exists(), "{} exists: choose another --name", state_dir(name).display());
+        ensure!(
+            !state_dir(name).exists(),
+            "{} exists: choose another --name",
+            state_dir(name).display()
+        );
         upstream::start(name, up.nodes, &up.of_upstream, profile)?;
         println!("export KUBECONFIG={}", kubeconfig(name).display());
         return Ok(());
@@ -182,8 +198,13 @@ fn start(name: &str, up: &Up) -> Result<()> {
 }
 
 fn exec(command: &mut Command) -> Result<ExitCode> {
-    let status = command.status().with_context(|| format!("start {}", command.get_program().display()))?;
+    let status = command
+        .status()
+        .with_context(|| format!("start {}", command.get_program().display()))?;
     // A command killed by a signal exits with 128 plus the signal number, as in a shell.
-    let code = status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1);
+    let code = status
+        .code()
+        .or_else(|| Some(128 + status.signal()?))
+        .unwrap_or(1);
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }

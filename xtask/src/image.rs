@@ -18,15 +18,36 @@ pub(crate) fn archives(profile: Profile) -> Result<Vec<PathBuf>> {
 
 /// The same from the `skep-echo` next to a `skep` binary.
 pub(crate) fn archives_beside(skep: &Path) -> Result<Vec<PathBuf>> {
-    let echo = [&Layer::new(program(&skep.with_file_name("skep-echo"), "skep-echo", 0o755)?)?];
-    let (busybox, resolvers) = (Layer::new(busybox()?)?, Layer::new(resolvers()?)?);
+    let echo = [&Layer::new(program(
+        &skep.with_file_name("skep-echo"),
+        "skep-echo",
+        0o755,
+    )?)?];
+    let busybox = Layer::new(busybox()?)?;
+    let resolvers = Layer::new(resolvers()?)?;
     let busybox = [&busybox];
     let resolvers = [busybox[0], &resolvers];
-    let server = Image { entrypoint: &["/skep-echo"], layers: &echo, ..Image::default() };
+    let server = Image {
+        entrypoint: &["/skep-echo"],
+        layers: &echo,
+        ..Image::default()
+    };
     let images = [
-        Image { name: "docker.io/library/skep-pause:1", entrypoint: &["/skep-echo", "pause"], ..server },
-        Image { name: "docker.io/library/skep-echo:v1", env: &["RELEASE=v1"], ..server },
-        Image { name: "docker.io/library/skep-echo:v2", env: &["RELEASE=v2"], ..server },
+        Image {
+            name: "docker.io/library/skep-pause:1",
+            entrypoint: &["/skep-echo", "pause"],
+            ..server
+        },
+        Image {
+            name: "docker.io/library/skep-echo:v1",
+            env: &["RELEASE=v1"],
+            ..server
+        },
+        Image {
+            name: "docker.io/library/skep-echo:v2",
+            env: &["RELEASE=v2"],
+            ..server
+        },
         Image {
             name: "docker.io/library/busybox:1",
             cmd: &["sh"],
@@ -45,7 +66,12 @@ pub(crate) fn archives_beside(skep: &Path) -> Result<Vec<PathBuf>> {
     let directory = paths::images();
     fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
     let write_one = |image: &Image| {
-        let short_name = image.name.rsplit('/').next().unwrap_or(image.name).replace(':', "-");
+        let short_name = image
+            .name
+            .rsplit('/')
+            .next()
+            .unwrap_or(image.name)
+            .replace(':', "-");
         let path = directory.join(format!("{short_name}.tar"));
         write(&path, &[*image]).map(|()| path)
     };
@@ -60,24 +86,40 @@ pub(crate) fn program(from: &Path, path: &str, mode: u32) -> Result<Vec<Entry>> 
     }
     // `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x…)`, and the loader's path without an arrow.
     let libraries = read(Command::new("ldd").arg(from))?;
-    for library in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
-        entries.push(Entry::copy(Path::new(library), library.trim_start_matches('/'), 0o755)?);
+    for library in libraries
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'))
+    {
+        entries.push(Entry::copy(
+            Path::new(library),
+            library.trim_start_matches('/'),
+            0o755,
+        )?);
     }
     Ok(entries)
 }
 
 /// Whether a binary is statically linked.
 pub(crate) fn is_static(program: &Path) -> Result<bool> {
-    Ok(!read(Command::new("readelf").arg("--program-headers").arg(program))?.contains("INTERP"))
+    Ok(!read(
+        Command::new("readelf")
+            .arg("--program-headers")
+            .arg(program),
+    )?
+    .contains("INTERP"))
 }
 
 /// Busybox and a link for each of its applets, in `/bin`.
 pub(crate) fn busybox() -> Result<Vec<Entry>> {
     let path = Path::new("/bin/busybox");
-    let mut entries = vec![Entry::copy(path, "bin/busybox", 0o755).context("apt-get install busybox-static")?];
+    let mut entries =
+        vec![Entry::copy(path, "bin/busybox", 0o755).context("apt-get install busybox-static")?];
     let applets = read(Command::new(path).arg("--list"))?;
     let links = applets.lines().filter(|name| *name != "busybox");
-    entries.extend(links.map(|name| Entry::Link { path: format!("bin/{name}"), target: "busybox".into() }));
+    entries.extend(links.map(|name| Entry::Link {
+        path: format!("bin/{name}"),
+        target: "busybox".into(),
+    }));
     entries.push(Entry::text("etc/passwd", "root:x:0:0:root:/root:/bin/sh\n"));
     Ok(entries)
 }
@@ -87,11 +129,21 @@ fn resolvers() -> Result<Vec<Entry>> {
     let directory = tempfile::tempdir()?;
     let compile = |compiler: &str, flag: &str, name: &str| -> Result<PathBuf> {
         let binary = directory.path().join(name);
-        run(Command::new(compiler).args(["-O1", flag, "tests/e2e/lookup.c", "-o"]).arg(&binary))
-            .context("apt-get install gcc musl-tools")?;
+        run(Command::new(compiler)
+            .args(["-O1", flag, "tests/e2e/lookup.c", "-o"])
+            .arg(&binary))
+        .context("apt-get install gcc musl-tools")?;
         Ok(binary)
     };
-    let mut entries = program(&compile("gcc", "-Wall", "lookup-glibc")?, "bin/lookup-glibc", 0o755)?;
-    entries.push(Entry::copy(&compile("musl-gcc", "-static", "lookup-musl")?, "bin/lookup-musl", 0o755)?);
+    let mut entries = program(
+        &compile("gcc", "-Wall", "lookup-glibc")?,
+        "bin/lookup-glibc",
+        0o755,
+    )?;
+    entries.push(Entry::copy(
+        &compile("musl-gcc", "-static", "lookup-musl")?,
+        "bin/lookup-musl",
+        0o755,
+    )?);
     Ok(entries)
 }

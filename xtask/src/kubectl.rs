@@ -27,7 +27,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             kubeconfig.display()
         );
     }
-    Err(Command::new(path()?).args(&args.words).env("KUBECONFIG", kubeconfig).exec()).context("run kubectl")
+    Err(Command::new(path()?)
+        .args(&args.words)
+        .env("KUBECONFIG", kubeconfig)
+        .exec())
+    .context("run kubectl")
 }
 
 /// Returns the path of kubectl, downloading it if necessary.
@@ -38,7 +42,9 @@ pub(crate) fn path() -> Result<PathBuf> {
 /// Returns `exported` if it is a local cluster's kubeconfig, and otherwise that of `./x up`, so
 /// that a command for a development cluster never reaches a remote one.
 fn kubeconfig(exported: Option<PathBuf>) -> PathBuf {
-    exported.filter(|path| path.starts_with(cluster::state_dir(""))).unwrap_or_else(|| cluster::kubeconfig(UP))
+    exported
+        .filter(|path| path.starts_with(cluster::state_dir("")))
+        .unwrap_or_else(|| cluster::kubeconfig(UP))
 }
 
 #[cfg(test)]
@@ -47,8 +53,14 @@ mod tests {
 
     #[test]
     fn only_a_local_kubeconfig_selects_the_cluster() {
-        assert_eq!(kubeconfig(Some(cluster::kubeconfig("cluster"))), cluster::kubeconfig("cluster"));
-        assert_eq!(kubeconfig(Some("/root/.kube/config".into())), cluster::kubeconfig(UP));
+        assert_eq!(
+            kubeconfig(Some(cluster::kubeconfig("cluster"))),
+            cluster::kubeconfig("cluster")
+        );
+        assert_eq!(
+            kubeconfig(Some("/root/.kube/config".into())),
+            cluster::kubeconfig(UP)
+        );
         assert_eq!(kubeconfig(None), cluster::kubeconfig(UP));
     }
 }

@@ -62,7 +62,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 fn fmt(fix: bool) -> Result<()> {
-    for directory in [paths::root(), paths::root().join("ebpf/programs"), paths::root().join("tests/fuzz")] {
+    for directory in [
+        paths::root(),
+        paths::root().join("ebpf/programs"),
+        paths::root().join("tests/fuzz"),
+    ] {
         let mut command = cargo();
         command.current_dir(directory).args(["fmt", "--all"]);
         if !fix {
@@ -75,13 +79,29 @@ fn fmt(fix: bool) -> Result<()> {
 
 fn clippy() -> Result<()> {
     let mut command = cargo();
-    command.args(["clippy", "--quiet", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"]);
+    command.args([
+        "clippy",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--all-targets",
+        "--",
+        "-D",
+        "warnings",
+    ]);
     shell::run(&mut command)
 }
 
 fn rustdoc() -> Result<()> {
     let mut command = cargo();
-    command.args(["doc", "--quiet", "--locked", "--workspace", "--no-deps", "--keep-going"]);
+    command.args([
+        "doc",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--no-deps",
+        "--keep-going",
+    ]);
     shell::run(command.env("RUSTDOCFLAGS", "-D warnings"))
 }
 
@@ -92,8 +112,17 @@ fn budget() -> Result<()> {
         return Ok(());
     }
     let mut command = cargo();
-    shell::run(command.args(["build", "--quiet", "--locked", "--workspace", "--example", "budget"]))?;
-    shell::run(&mut Command::new(paths::target().join("debug/examples/budget")))
+    shell::run(command.args([
+        "build",
+        "--quiet",
+        "--locked",
+        "--workspace",
+        "--example",
+        "budget",
+    ]))?;
+    shell::run(&mut Command::new(
+        paths::target().join("debug/examples/budget"),
+    ))
 }
 
 /// Checks the licences and sources of all dependencies.
@@ -101,7 +130,9 @@ fn deny() -> Result<()> {
     tools::ensure_subcommand("cargo-deny", CARGO_DENY)?;
     for directory in [paths::root(), paths::root().join("ebpf/programs")] {
         let mut command = cargo();
-        command.current_dir(directory).args(["deny", "--log-level", "error"]);
+        command
+            .current_dir(directory)
+            .args(["deny", "--log-level", "error"]);
         shell::run(command.args(["check", "licenses", "bans", "sources"]))?;
     }
     Ok(())
@@ -109,5 +140,8 @@ fn deny() -> Result<()> {
 
 /// Formats a path relative to the checkout.
 fn relative(path: &Path) -> String {
-    path.strip_prefix(paths::root()).unwrap_or(path).display().to_string()
+    path.strip_prefix(paths::root())
+        .unwrap_or(path)
+        .display()
+        .to_string()
 }

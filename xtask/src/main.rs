@@ -1,7 +1,10 @@
 //! The commands of `./x`.
 
 #![forbid(unsafe_code)]
-#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "no duration comes from an object"
+)]
 
 mod arch;
 mod bench;

@@ -28,38 +28,80 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     if let Some(tag) = &args.tag {
-        ensure!(*tag == format!("v{VERSION}"), "the tag is {tag}, but Cargo.toml has version {VERSION}");
+        ensure!(
+            *tag == format!("v{VERSION}"),
+            "the tag is {tag}, but Cargo.toml has version {VERSION}"
+        );
     }
     // A container may own the checkout under another user.
-    let git = |words: &[&str]| read(Command::new("git").args(["-c", "safe.directory=*"]).args(words));
+    let git = |words: &[&str]| {
+        read(
+            Command::new("git")
+                .args(["-c", "safe.directory=*"])
+                .args(words),
+        )
+    };
     let changes = git(&["status", "--porcelain"])?;
-    ensure!(changes.is_empty(), "the checkout is not clean; commit or remove these:\n{changes}");
+    ensure!(
+        changes.is_empty(),
+        "the checkout is not clean; commit or remove these:\n{changes}"
+    );
     let is_empty = fs::read_dir(&args.out).map_or(true, |mut entries| entries.next().is_none());
-    ensure!(is_empty, "{} is not empty: remove it, or pass --out", args.out.display());
-    let changelog = fs::read_to_string(paths::root().join("CHANGELOG.md")).context("read CHANGELOG.md")?;
-    let notes = notes(&changelog, VERSION).with_context(|| format!("CHANGELOG.md has no section \"## {VERSION}\""))?;
-    let notes = format!("# Skep {VERSION}\n\nBuilt from commit {}.\n\n{notes}\n", git(&["rev-parse", "HEAD"])?.trim());
+    ensure!(
+        is_empty,
+        "{} is not empty: remove it, or pass --out",
+        args.out.display()
+    );
+    let changelog =
+        fs::read_to_string(paths::root().join("CHANGELOG.md")).context("read CHANGELOG.md")?;
+    let notes = notes(&changelog, VERSION)
+        .with_context(|| format!("CHANGELOG.md has no section \"## {VERSION}\""))?;
+    let notes = format!(
+        "# Skep {VERSION}\n\nBuilt from commit {}.\n\n{notes}\n",
+        git(&["rev-parse", "HEAD"])?.trim()
+    );
     let helm = tools::HELM.directory()?.join("helm");
     tools::ensure_subcommand("cargo-sbom", CARGO_SBOM)?;
 
-    let binary = |&arch: &Arch| Ok((arch, build::static_binaries(arch, Profile::Release)?.join("skep")));
-    let binaries = Arch::value_variants().iter().map(binary).collect::<Result<Vec<_>>>()?;
+    let binary = |&arch: &Arch| {
+        Ok((
+            arch,
+            build::static_binaries(arch, Profile::Release)?.join("skep"),
+        ))
+    };
+    let binaries = Arch::value_variants()
+        .iter()
+        .map(binary)
+        .collect::<Result<Vec<_>>>()?;
     let mut names = package::pack(&binaries, 9, &args.out)?;
-    names.extend([chart(&helm, &args.out)?, sbom(&args.out)?, "NOTES.md".to_owned()]);
+    names.extend([
+        chart(&helm, &args.out)?,
+        sbom(&args.out)?,
+        "NOTES.md".to_owned(),
+    ]);
     fs::write(args.out.join("NOTES.md"), notes)?;
     package::write_checksums(&args.out, &names)
 }
 
 /// The section of a version in the changelog, without its heading.
 fn notes<'a>(changelog: &'a str, version: &str) -> Option<&'a str> {
-    let mut sections = changelog.split("\n## ").filter_map(|section| section.split_once('\n'));
+    let mut sections = changelog
+        .split("\n## ")
+        .filter_map(|section| section.split_once('\n'));
     let (_, text) = sections.find(|(heading, _)| heading.split(' ').next() == Some(version))?;
     Some(text.trim()).filter(|text| !text.is_empty())
 }
 
 fn chart(helm: &Path, out: &Path) -> Result<String> {
     let mut helm = Command::new(helm);
-    helm.args(["package", &format!("deploy/{CHART}"), "--version", VERSION, "--app-version", VERSION]);
+    helm.args([
+        "package",
+        &format!("deploy/{CHART}"),
+        "--version",
+        VERSION,
+        "--app-version",
+        VERSION,
+    ]);
     read(helm.arg("--destination").arg(out)).map(|_| format!("{CHART}-{VERSION}.tgz"))
 }
 
@@ -67,7 +109,13 @@ fn chart(helm: &Path, out: &Path) -> Result<String> {
 fn sbom(out: &Path) -> Result<String> {
     let name = format!("skep-{VERSION}.cdx.json");
     let mut cargo = shell::cargo();
-    cargo.args(["sbom", "--cargo-package", "skep", "--output-format", "cyclone_dx_json_1_6"]);
+    cargo.args([
+        "sbom",
+        "--cargo-package",
+        "skep",
+        "--output-format",
+        "cyclone_dx_json_1_6",
+    ]);
     fs::write(out.join(&name), read(&mut cargo)?)?;
     Ok(name)
 }
@@ -78,15 +126,20 @@ mod tests {
 
     #[test]
     fn the_notes_are_one_section() {
-        let changelog =
-            "# Log\n\n## Unreleased\n\n## 0.2.10\n\na\n\n## 0.2.1 - 2027-01-01\n\n### Added\nb\n\n## 0.1.0\nc\n";
+        let changelog = "# Log\n\n## Unreleased\n\n## 0.2.10\n\na\n\n## 0.2.1 - 2027-01-01\n\n### Added\nb\n\n## 0.1.0\nc\n";
         assert_eq!(notes(changelog, "0.2.1"), Some("### Added\nb"));
-        assert_eq!((notes(changelog, "0.2"), notes(changelog, "Unreleased")), (None, None));
+        assert_eq!(
+            (notes(changelog, "0.2"), notes(changelog, "Unreleased")),
+            (None, None)
+        );
     }
 
     #[test]
     fn the_chart_has_this_version() {
         let chart = include_str!("../../deploy/skep-network/Chart.yaml");
-        assert!(chart.contains(&format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")), "{chart}");
+        assert!(
+            chart.contains(&format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")),
+            "{chart}"
+        );
     }
 }

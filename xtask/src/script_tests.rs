@@ -12,22 +12,40 @@ fn write_checkout(root: &Path, name: &str) -> Result<()> {
     let package = |name: &str| format!("[package]\nname = '{name}'\nedition = '2024'\n");
     let files = [
         ("x", include_str!("../../x").to_owned()),
-        ("Cargo.toml", package("xtask") + "[workspace]\n[dependencies]\nskep-lib.path = 'lib'\n"),
-        ("src/main.rs", format!(r#"fn main() {{ print!("{name} {{}}", skep_lib::NAME) }}"#)),
+        (
+            "Cargo.toml",
+            package("xtask") + "[workspace]\n[dependencies]\nskep-lib.path = 'lib'\n",
+        ),
+        (
+            "src/main.rs",
+            format!(r#"fn main() {{ print!("{name} {{}}", skep_lib::NAME) }}"#),
+        ),
         ("lib/Cargo.toml", package("skep-lib")),
-        ("lib/src/lib.rs", format!(r#"pub const NAME: &str = "{name}";"#)),
+        (
+            "lib/src/lib.rs",
+            format!(r#"pub const NAME: &str = "{name}";"#),
+        ),
     ];
     fs::create_dir_all(root.join("src"))?;
     fs::create_dir_all(root.join("lib/src"))?;
     for (path, content) in files {
         fs::write(root.join(path), content)?;
     }
-    stdout(Command::new("cargo").args(["generate-lockfile", "--offline"]).current_dir(root)).map(drop)
+    stdout(
+        Command::new("cargo")
+            .args(["generate-lockfile", "--offline"])
+            .current_dir(root),
+    )
+    .map(drop)
 }
 
 fn stdout(command: &mut Command) -> Result<String> {
     let output = command.output()?;
-    ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
@@ -41,7 +59,12 @@ fn checkouts_that_share_a_cache_run_their_own_code() -> Result<()> {
     }
     let run = |name: &str| {
         let script = directory.path().join(name).join("x");
-        stdout(Command::new("sh").arg(script).arg("help").env("CARGO_TARGET_DIR", &target))
+        stdout(
+            Command::new("sh")
+                .arg(script)
+                .arg("help")
+                .env("CARGO_TARGET_DIR", &target),
+        )
     };
     for name in ["first", "second", "first"] {
         assert_eq!(run(name)?, format!("{name} {name}"));
@@ -70,13 +93,28 @@ const HOST: [(&str, &str); 9] = [
 /// Returns the messages of `./x demo` on a [`HOST`] with further commands.
 fn demo_with(commands: &[(&str, &str)]) -> Result<String> {
     let directory = tempfile::tempdir()?;
-    for (name, script) in HOST.iter().chain(commands).chain(&[("x", include_str!("../../x"))]) {
+    for (name, script) in HOST
+        .iter()
+        .chain(commands)
+        .chain(&[("x", include_str!("../../x"))])
+    {
         fs::write(directory.path().join(name), format!("#!/bin/sh\n{script}"))?;
-        fs::set_permissions(directory.path().join(name), fs::Permissions::from_mode(0o755))?;
+        fs::set_permissions(
+            directory.path().join(name),
+            fs::Permissions::from_mode(0o755),
+        )?;
     }
     let mut x = Command::new(directory.path().join("x"));
-    x.arg("demo").env_clear().env("HOME", directory.path()).env("SKEP_CACHE_DIR", directory.path());
-    let output = x.env("PATH", format!("{}:/usr/bin:/bin", directory.path().display())).output()?;
+    x.arg("demo")
+        .env_clear()
+        .env("HOME", directory.path())
+        .env("SKEP_CACHE_DIR", directory.path());
+    let output = x
+        .env(
+            "PATH",
+            format!("{}:/usr/bin:/bin", directory.path().display()),
+        )
+        .output()?;
     ensure!(!output.status.success());
     Ok(String::from_utf8(output.stderr)?)
 }
@@ -87,14 +125,29 @@ fn an_unsuitable_host_gets_the_reason_before_anything_is_installed() -> Result<(
         (("id", "echo 1000"), "a cluster needs root"),
         (("unshare", "false"), "cannot create namespaces"),
         (("uname", "echo Darwin"), "needs Linux"),
-        (("uname", "[ $1 = -s ] && echo Linux || echo 5.15.0-9-generic"), "Linux 5.15.0-9-generic is too old"),
-        (("grep", "[ $3 != /proc/filesystems ]"), "the kernel has no eBPF"),
-        (("grep", "[ $3 != /proc/self/mounts ]"), "no writable cgroup v2"),
+        (
+            (
+                "uname",
+                "[ $1 = -s ] && echo Linux || echo 5.15.0-9-generic",
+            ),
+            "Linux 5.15.0-9-generic is too old",
+        ),
+        (
+            ("grep", "[ $3 != /proc/filesystems ]"),
+            "the kernel has no eBPF",
+        ),
+        (
+            ("grep", "[ $3 != /proc/self/mounts ]"),
+            "no writable cgroup v2",
+        ),
         (("cat", "echo 1073741824"), "has 1024 MiB of memory"),
         (("df", "echo; echo disk 0 0 2097152"), "has 2 GiB free"),
     ] {
         let messages = demo_with(&[command])?;
-        assert!(messages.contains(reason) && !messages.contains("apt-get"), "{reason}: {messages}");
+        assert!(
+            messages.contains(reason) && !messages.contains("apt-get"),
+            "{reason}: {messages}"
+        );
     }
     Ok(())
 }
@@ -103,6 +156,9 @@ fn an_unsuitable_host_gets_the_reason_before_anything_is_installed() -> Result<(
 fn a_runtime_from_another_package_is_kept() -> Result<()> {
     let messages = demo_with(&[("containerd", ""), ("runc", "")])?;
     assert!(messages.contains("apt-get -qq install"), "{messages}");
-    assert!(!messages.contains("containerd") && !messages.contains("runc"), "{messages}");
+    assert!(
+        !messages.contains("containerd") && !messages.contains("runc"),
+        "{messages}"
+    );
     Ok(())
 }

@@ -12,14 +12,18 @@ pub(crate) fn cargo() -> Command {
     let mut command = Command::new("cargo");
     command.current_dir(paths::root());
     if let Ok(directory) = Library::Development.directory() {
-        command.env("ROCKSDB_LIB_DIR", directory).env("ROCKSDB_STATIC", "1");
+        command
+            .env("ROCKSDB_LIB_DIR", directory)
+            .env("ROCKSDB_STATIC", "1");
     }
     command
 }
 
 /// Runs a command to completion, with inherited output.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("start {}", line(command)))?;
+    let status = command
+        .status()
+        .with_context(|| format!("start {}", line(command)))?;
     if !status.success() {
         bail!("{} failed with {status}", line(command));
     }
@@ -28,10 +32,20 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
 
 /// Runs a command to completion, and returns its stdout.
 pub(crate) fn read(command: &mut Command) -> Result<String> {
-    let Output { status, stdout, stderr } =
-        command.stdin(Stdio::null()).output().with_context(|| format!("start {}", line(command)))?;
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("start {}", line(command)))?;
     if !status.success() {
-        bail!("{} failed with {status}: {}", line(command), String::from_utf8_lossy(&stderr).trim());
+        bail!(
+            "{} failed with {status}: {}",
+            line(command),
+            String::from_utf8_lossy(&stderr).trim()
+        );
     }
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
@@ -48,5 +62,8 @@ pub(crate) fn say(text: &str) {
 
 fn line(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+    words
+        .map(|word| word.to_string_lossy())
+        .collect::<Vec<_>>()
+        .join(" ")
 }

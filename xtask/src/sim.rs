@@ -24,13 +24,28 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut command = cargo();
     command.env("ROCKSDB_LIB_DIR", Library::Released(Arch::NATIVE).ensure()?);
-    command.args(["run", "--locked", "--profile", "sim", "--package", "skep-sim", "--"]);
+    command.args([
+        "run",
+        "--locked",
+        "--profile",
+        "sim",
+        "--package",
+        "skep-sim",
+        "--",
+    ]);
     let numbers = [("--seeds", args.seeds), ("--seed", args.seed)];
-    for (name, number) in numbers.into_iter().filter_map(|(name, number)| Some((name, number?))) {
+    for (name, number) in numbers
+        .into_iter()
+        .filter_map(|(name, number)| Some((name, number?)))
+    {
         command.args([name, &number.to_string()]);
     }
     if let Some(members) = &args.members {
         command.args(["--members", members]);
     }
-    Ok(if command.status()?.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if command.status()?.success() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

@@ -46,23 +46,46 @@ pub(crate) struct Args {
 
 /// Replaces this process with `skep-soak`, which then receives Ctrl-C.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let profile = if args.release { Profile::Release } else { Profile::Dev };
+    let profile = if args.release {
+        Profile::Release
+    } else {
+        Profile::Dev
+    };
     if args.skep.is_none() {
         build::binaries(profile, &["skep"])?;
     }
     build::binaries(Profile::Dev, &["skep-soak", "skep-echo"])?;
     let archives = image::archives(Profile::Dev)?;
-    let echo = archives.iter().find(|path| path.ends_with("skep-echo-v1.tar")).context("no image of skep-echo")?;
+    let echo = archives
+        .iter()
+        .find(|path| path.ends_with("skep-echo-v1.tar"))
+        .context("no image of skep-echo")?;
 
     let mut command = Command::new(build::binary("skep-soak", Profile::Dev));
-    command.arg("--skep").arg(args.skep.clone().unwrap_or_else(|| build::skep(profile)));
-    command.arg("--kubectl").arg(kubectl::path()?).arg("--image").arg(echo);
+    command
+        .arg("--skep")
+        .arg(args.skep.clone().unwrap_or_else(|| build::skep(profile)));
+    command
+        .arg("--kubectl")
+        .arg(kubectl::path()?)
+        .arg("--image")
+        .arg(echo);
     command.arg("--logs").arg(paths::cache().join("soak"));
-    command.args(["--kills", &args.kills.to_string(), "--name", &args.name, "--output", &args.output]);
+    command.args([
+        "--kills",
+        &args.kills.to_string(),
+        "--name",
+        &args.name,
+        "--output",
+        &args.output,
+    ]);
     command.args(args.seed.map(|seed| format!("--seed={seed}")));
     if args.aged {
         // glibc would keep over 100 MiB of freed memory, in which a leak could hide.
-        command.arg("--aged").env("MALLOC_ARENA_MAX", "1").env("MALLOC_MMAP_THRESHOLD_", "65536");
+        command
+            .arg("--aged")
+            .env("MALLOC_ARENA_MAX", "1")
+            .env("MALLOC_MMAP_THRESHOLD_", "65536");
     }
     Err(command.exec()).context("run skep-soak")
 }

@@ -20,9 +20,16 @@ static STEPS: Mutex<Vec<(String, Duration)>> = Mutex::new(Vec::new());
 /// start, and the end of package installation.
 pub(crate) fn begin() {
     let times = std::env::var("SKEP_STEPS").unwrap_or_default();
-    let mut times = times.split(' ').filter_map(|time| time.parse().ok()).map(Duration::from_secs);
-    let (Some(start), Some(packages)) = (times.next(), times.next()) else { return };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let mut times = times
+        .split(' ')
+        .filter_map(|time| time.parse().ok())
+        .map(Duration::from_secs);
+    let (Some(start), Some(packages)) = (times.next(), times.next()) else {
+        return;
+    };
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     add("install Debian packages", packages.saturating_sub(start));
     add("compile this tool (xtask)", now.saturating_sub(packages));
 }

@@ -27,7 +27,13 @@ const PACKAGES: [&str; 4] = [
 ];
 
 /// The kinds in [`META`] that have the API version `v1`.
-const UNVERSIONED: [&str; 5] = ["APIGroup", "APIGroupList", "APIResourceList", "APIVersions", "Status"];
+const UNVERSIONED: [&str; 5] = [
+    "APIGroup",
+    "APIGroupList",
+    "APIResourceList",
+    "APIVersions",
+    "Status",
+];
 
 /// Types with object metadata that Skep neither reads nor writes as protobuf.
 const INTERNAL: [&str; 2] = ["APIGroupDiscovery", "RangeAllocation"];
@@ -43,8 +49,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let kinds = kinds(&api);
     let structs = reachable(&api, &kinds)?;
     let tables = [
-        ("control/protobuf/src/fields.tsv", fields::table(&api, &kinds, &structs)?),
-        ("control/schema/src/facts.tsv", facts::table(&api, &structs)?),
+        (
+            "control/protobuf/src/fields.tsv",
+            fields::table(&api, &kinds, &structs)?,
+        ),
+        (
+            "control/schema/src/facts.tsv",
+            facts::table(&api, &structs)?,
+        ),
     ];
     for (path, text) in tables {
         fs::write(paths::root().join(path), text).with_context(|| format!("write {path}"))?;
@@ -55,12 +67,22 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Reads all versions, because a stable type may have a field of an alpha type.
 fn read(staging: &Path) -> Result<Api> {
     let mut packages = PACKAGES.map(|package| staging.join(package)).to_vec();
-    for group in go::entries(&staging.join("k8s.io/api"))?.iter().filter(|path| path.is_dir()) {
-        packages.extend(go::entries(group)?.into_iter().filter(|path| path.join("register.go").exists()));
+    for group in go::entries(&staging.join("k8s.io/api"))?
+        .iter()
+        .filter(|path| path.is_dir())
+    {
+        packages.extend(
+            go::entries(group)?
+                .into_iter()
+                .filter(|path| path.join("register.go").exists()),
+        );
     }
     let mut api = Api::default();
     for directory in packages {
-        api.read(&directory.strip_prefix(staging)?.to_string_lossy(), &directory)?;
+        api.read(
+            &directory.strip_prefix(staging)?.to_string_lossy(),
+            &directory,
+        )?;
     }
     Ok(api)
 }
@@ -87,7 +109,11 @@ fn reachable<'a>(api: &'a Api, kinds: &BTreeSet<&'a str>) -> Result<BTreeSet<&'a
             for field in &api.types[path].fields {
                 let element = api.resolve(&field.of).element;
                 if go::scalar(element).is_none() {
-                    ensure!(api.types.contains_key(element), "{path}.{}: unknown type {element}", field.name);
+                    ensure!(
+                        api.types.contains_key(element),
+                        "{path}.{}: unknown type {element}",
+                        field.name
+                    );
                     pending.push(element);
                 }
             }

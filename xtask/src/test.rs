@@ -60,7 +60,9 @@ impl Args {
     }
 
     fn selects(&self, packages: &[&str]) -> bool {
-        self.package.as_deref().is_none_or(|package| packages.contains(&package))
+        self.package
+            .as_deref()
+            .is_none_or(|package| packages.contains(&package))
     }
 }
 
@@ -68,14 +70,21 @@ impl Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     // nextest would run the union of that filterset and ours.
     let is_filterset = |word: &String| word.starts_with("-E") || word.starts_with("--filterset");
-    ensure!(!args.rest.iter().any(is_filterset), "put the filterset before `--`: ./x test -E FILTERSET");
+    ensure!(
+        !args.rest.iter().any(is_filterset),
+        "put the filterset before `--`: ./x test -E FILTERSET"
+    );
     let work = tempfile::tempdir()?;
-    let (binaries, lint_log) = (work.path().join("binaries.json"), work.path().join("lint.log"));
+    let binaries = work.path().join("binaries.json");
+    let lint_log = work.path().join("lint.log");
     let mut nextest = cargo();
     let artifacts = prepare(args, &binaries, &mut nextest)?;
     let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
-    let mut filterset =
-        format!("({}) & ({})", needs::filterset(args.has_long()), args.filterset.as_deref().unwrap_or("all()"));
+    let mut filterset = format!(
+        "({}) & ({})",
+        needs::filterset(args.has_long()),
+        args.filterset.as_deref().unwrap_or("all()")
+    );
     let list = |filterset: &str| list(&binaries, filterset, args.name.as_deref());
     let long = list(&long::filterset())?;
     let mut left = 0;
@@ -83,21 +92,32 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         left = long.lines().count();
         filterset = format!("({filterset}) - ({})", long::filterset());
     }
-    let runs = |tests: &str| list(&format!("({filterset}) & ({tests})")).map(|tests| !tests.trim().is_empty());
+    let runs = |tests: &str| {
+        list(&format!("({filterset}) & ({tests})")).map(|tests| !tests.trim().is_empty())
+    };
     if runs(long::SIMULATIONS)? {
         step("compile the optimized simulation", optimize_simulation)?;
     }
-    let shares =
-        runs(if args.name.is_some() { "package(skep-e2e)" } else { "package(skep-e2e) | package(skep-netns)" })?;
+    let shares = runs(if args.name.is_some() {
+        "package(skep-e2e)"
+    } else {
+        "package(skep-e2e) | package(skep-netns)"
+    })?;
     // With the list of binaries, nextest does not wait for clippy's lock on the target directory.
-    nextest.args(["nextest", "run", "--binaries-metadata"]).arg(&binaries).args(["--filterset", &filterset]);
+    nextest
+        .args(["nextest", "run", "--binaries-metadata"])
+        .arg(&binaries)
+        .args(["--filterset", &filterset]);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         nextest.env("NEXTEST_TEST_THREADS", threads.to_string());
     }
     nextest.args(&args.name).args(&args.rest);
 
     if args.all && args.selects(&["skep-netns"]) {
-        step("load the eBPF programs on older kernels", ebpf::load_on_kernels)?;
+        step(
+            "load the eBPF programs on older kernels",
+            ebpf::load_on_kernels,
+        )?;
     }
 
     stop_on_signals()?;
@@ -109,7 +129,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         // With fewer tests, each starts its own cluster.
         if args.name.is_none() {
             clusters.start(&artifacts)?;
-            nextest.env("SKEP_SHARED_CLUSTER", CONCURRENT).env("SKEP_PROGRAM_POOL", PROGRAM_POOL);
+            nextest
+                .env("SKEP_SHARED_CLUSTER", CONCURRENT)
+                .env("SKEP_PROGRAM_POOL", PROGRAM_POOL);
             nextest.env("SKEP_LONG_TESTS", long);
         }
     }
@@ -117,11 +139,22 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if left > 0 {
         summary += &format!("; {left} of the skipped are left to ./x test --all");
     }
-    let shared = clusters.map_or(Ok(()), |clusters| step("check and remove the shared clusters", || clusters.finish()));
-    let linted = lint.map_or(Ok(()), |lint| step("wait for the linters", || finish_lint(lint, &lint_log)));
+    let shared = clusters.map_or(Ok(()), |clusters| {
+        step("check and remove the shared clusters", || clusters.finish())
+    });
+    let linted = lint.map_or(Ok(()), |lint| {
+        step("wait for the linters", || finish_lint(lint, &lint_log))
+    });
 
-    let mut code = if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE };
-    for (name, result) in [("the shared clusters' check", shared), ("the linters", linted)] {
+    let mut code = if passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    };
+    for (name, result) in [
+        ("the shared clusters' check", shared),
+        ("the linters", linted),
+    ] {
         if let Err(error) = result {
             say(&format!("{name} failed: {error:#}"));
             summary += &format!("; {name} failed");
@@ -148,7 +181,14 @@ fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option
         Ok(tools::variables(args.has_long()))
     };
     let mut list = cargo();
-    list.args(["nextest", "list", "--locked", "--tests", "--list-type=binaries-only", "--message-format=json"]);
+    list.args([
+        "nextest",
+        "list",
+        "--locked",
+        "--tests",
+        "--list-type=binaries-only",
+        "--message-format=json",
+    ]);
     match &args.package {
         Some(package) => list.args(["--package", package]),
         None => list.arg("--workspace"),
@@ -156,16 +196,30 @@ fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option
     tools::ensure_subcommand("cargo-nextest", NEXTEST)?;
     std::thread::scope(|scope| -> Result<()> {
         let downloads = scope.spawn(download);
-        if starts_clusters { build::binaries(Profile::Dev, &build::RELEASED) } else { build::prepare() }?;
-        step("compile the tests", || shell::run(list.stdout(File::create(binaries)?)))?;
-        let downloaded = || downloads.join().map_err(|_| anyhow!("the downloads panicked"))?;
+        if starts_clusters {
+            build::binaries(Profile::Dev, &build::RELEASED)
+        } else {
+            build::prepare()
+        }?;
+        step("compile the tests", || {
+            shell::run(list.stdout(File::create(binaries)?))
+        })?;
+        let downloaded = || {
+            downloads
+                .join()
+                .map_err(|_| anyhow!("the downloads panicked"))?
+        };
         nextest.envs(step("download the tests' tools", downloaded)?);
         Ok(())
     })?;
-    let artifacts =
-        starts_clusters.then(|| step("build the images", || cluster::artifacts(Profile::Dev))).transpose()?;
+    let artifacts = starts_clusters
+        .then(|| step("build the images", || cluster::artifacts(Profile::Dev)))
+        .transpose()?;
     if let Some(Artifacts { skep, kubectl, .. }) = &artifacts {
-        nextest.env("SKEP_BIN", skep).env("SKEP_KUBECTL", kubectl).env("SKEP_IMAGES", paths::images());
+        nextest
+            .env("SKEP_BIN", skep)
+            .env("SKEP_KUBECTL", kubectl)
+            .env("SKEP_IMAGES", paths::images());
     }
     Ok(artifacts)
 }
@@ -174,8 +228,16 @@ fn prepare(args: &Args, binaries: &Path, nextest: &mut Command) -> Result<Option
 fn optimize_simulation() -> Result<()> {
     let mut command = Profile::Dev.cargo_build()?;
     command.args(["--bin", "skep-sim"]);
-    for package in ["openraft", "postcard", "skep-raft", "skep-sim", "skep-store"] {
-        command.arg(format!("--config=profile.dev.package.{package}.opt-level=1"));
+    for package in [
+        "openraft",
+        "postcard",
+        "skep-raft",
+        "skep-sim",
+        "skep-store",
+    ] {
+        command.arg(format!(
+            "--config=profile.dev.package.{package}.opt-level=1"
+        ));
     }
     shell::run(&mut command)
 }
@@ -183,14 +245,27 @@ fn optimize_simulation() -> Result<()> {
 /// The tests that match a filterset and a name, as lines of `BINARY TEST`.
 fn list(binaries: &Path, filterset: &str, name: Option<&str>) -> Result<String> {
     let mut list = cargo();
-    list.args(["nextest", "list", "--message-format=oneline", "--filterset", filterset, "--binaries-metadata"]);
+    list.args([
+        "nextest",
+        "list",
+        "--message-format=oneline",
+        "--filterset",
+        filterset,
+        "--binaries-metadata",
+    ]);
     shell::read(list.arg(binaries).args(name))
 }
 
 /// Runs nextest. Returns whether all tests passed, and its summary line.
 fn execute(nextest: &mut Command) -> Result<(bool, String)> {
     let mut process = Process::spawn(nextest.stdin(Stdio::null()).stderr(Stdio::piped()), GRACE)?;
-    let output = BufReader::new(process.child().stderr.take().context("nextest has no output")?);
+    let output = BufReader::new(
+        process
+            .child()
+            .stderr
+            .take()
+            .context("nextest has no output")?,
+    );
     let echo = std::thread::spawn(move || {
         let mut summary = None;
         for line in output.split(b'\n').map_while(Result::ok) {
@@ -203,7 +278,13 @@ fn execute(nextest: &mut Command) -> Result<(bool, String)> {
         summary
     });
     let passed = step("run the tests", || wait(&mut process))?;
-    Ok((passed, echo.join().ok().flatten().unwrap_or_else(|| "nextest printed no summary".to_owned())))
+    Ok((
+        passed,
+        echo.join()
+            .ok()
+            .flatten()
+            .unwrap_or_else(|| "nextest printed no summary".to_owned()),
+    ))
 }
 
 /// Waits for a process, and returns whether it succeeded. Stops it after a signal.
@@ -212,19 +293,32 @@ fn wait(process: &mut Process) -> Result<bool> {
         std::thread::sleep(Duration::from_millis(20));
     }
     // Ctrl-C has reached it too, and after a second signal nextest kills its tests at once.
-    let _timeout = wait_until("the process to exit", GRACE, || Ok(process.try_wait()?.is_some()));
+    let _timeout = wait_until("the process to exit", GRACE, || {
+        Ok(process.try_wait()?.is_some())
+    });
     Ok(process.stop()?.success())
 }
 
 fn start_lint(log: &Path) -> Result<Process> {
-    let (mut lint, log) = (Command::new("nice"), File::create(log)?);
-    lint.arg("-n19").arg(paths::root().join("x")).args(["lint", "--untimed"]);
-    Process::spawn(lint.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log), GRACE)
+    let mut lint = Command::new("nice");
+    let log = File::create(log)?;
+    lint.arg("-n19")
+        .arg(paths::root().join("x"))
+        .args(["lint", "--untimed"]);
+    Process::spawn(
+        lint.stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log),
+        GRACE,
+    )
 }
 
 fn finish_lint(mut lint: Process, log: &Path) -> Result<()> {
     let passed = wait(&mut lint)?;
-    fs::read_to_string(log)?.lines().filter(|line| !steps::is_progress(line)).for_each(|line| eprintln!("{line}"));
+    fs::read_to_string(log)?
+        .lines()
+        .filter(|line| !steps::is_progress(line))
+        .for_each(|line| eprintln!("{line}"));
     ensure!(passed, "see above");
     Ok(())
 }
@@ -249,13 +343,22 @@ impl Shared {
     fn new() -> Result<Shared> {
         let lock = File::create(LOCK).with_context(|| format!("create {LOCK}"))?;
         if lock.try_lock().is_err() {
-            step("wait for another ./x test, which uses the shared clusters", || {
-                poll("that run to end", Duration::from_hours(2), || Ok(lock.try_lock().ok()))
-            })?;
+            step(
+                "wait for another ./x test, which uses the shared clusters",
+                || {
+                    poll("that run to end", Duration::from_hours(2), || {
+                        Ok(lock.try_lock().ok())
+                    })
+                },
+            )?;
         }
         // A run that was killed may have left those of another build.
         Self::remove()?;
-        Ok(Shared { concurrent: None, cleanup_errors: tempfile::tempdir()?, _lock: lock })
+        Ok(Shared {
+            concurrent: None,
+            cleanup_errors: tempfile::tempdir()?,
+            _lock: lock,
+        })
     }
 
     /// Starts [`CONCURRENT`]. The first test that needs one of the other clusters starts it.
@@ -268,19 +371,31 @@ impl Shared {
     fn remove() -> Result<()> {
         let skep = build::skep(Profile::Dev);
         let clusters = testkit::remove(CONCURRENT, &skep).and(testkit::remove(SINGLE, &skep));
-        clusters.and(fleet::remove(PAIR, &skep)).and(remove_program_pool())
+        clusters
+            .and(fleet::remove(PAIR, &skep))
+            .and(remove_program_pool())
     }
 
     /// Fails if a cluster does not answer, cannot delete a test's objects, or has leaked.
     fn finish(self) -> Result<()> {
         if let Some(test) = fs::read_dir(&self.cleanup_errors)?.next().transpose()? {
-            bail!("clean up after {}: {}", test.file_name().display(), fs::read_to_string(test.path())?);
+            bail!(
+                "clean up after {}: {}",
+                test.file_name().display(),
+                fs::read_to_string(test.path())?
+            );
         }
-        let Some(cluster) = self.concurrent.as_ref().filter(|_| !stopping()) else { return Ok(()) };
+        let Some(cluster) = self.concurrent.as_ref().filter(|_| !stopping()) else {
+            return Ok(());
+        };
         let mut left = Vec::new();
         let clean = wait_until("the node to clean up", Duration::from_mins(2), || {
             let namespaces = cluster.kubectl(&["get", "namespaces", "--no-headers"])?;
-            left = namespaces.lines().filter(|line| line.contains("Terminating")).map(str::to_owned).collect();
+            left = namespaces
+                .lines()
+                .filter(|line| line.contains("Terminating"))
+                .map(str::to_owned)
+                .collect();
             if left.is_empty() {
                 left = cluster.leaks()?;
             }
@@ -294,7 +409,9 @@ impl Drop for Shared {
     fn drop(&mut self) {
         self.concurrent = None;
         if let Err(error) = Self::remove() {
-            say(&format!("failed to remove the shared clusters; run ./x clean: {error:#}"));
+            say(&format!(
+                "failed to remove the shared clusters; run ./x clean: {error:#}"
+            ));
         }
     }
 }

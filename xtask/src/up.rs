@@ -32,7 +32,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     ));
     steps::print_if_long();
     println!("\nexport KUBECONFIG={}", kubeconfig(UP).display());
-    println!("{} get nodes\n\nor: ./x kubectl get nodes\n", kubectl.display());
+    println!(
+        "{} get nodes\n\nor: ./x kubectl get nodes\n",
+        kubectl.display()
+    );
     say("Ctrl-C stops the cluster");
     while !stopping() {
         if let Some(status) = cluster.process().try_wait()? {

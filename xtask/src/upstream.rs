@@ -35,12 +35,19 @@ pub(crate) fn start(name: &str, nodes: u8, options: &Options, profile: Profile) 
 }
 
 fn start_built(name: &str, nodes: u8, options: &Options, skep: &Path) -> Result<()> {
-    let (packages, work) = (packages()?, tempfile::tempdir_in(paths::cache())?);
+    let packages = packages()?;
+    let work = tempfile::tempdir_in(paths::cache())?;
     let mut images = image::archives_beside(skep)?;
-    images.push(step("build the images of kube-proxy and CoreDNS", || add_ons(&packages))?);
-    images.push(step("build Skep's image", || package::native_image(skep, work.path()))?);
+    images.push(step("build the images of kube-proxy and CoreDNS", || {
+        add_ons(&packages)
+    })?);
+    images.push(step("build Skep's image", || {
+        package::native_image(skep, work.path())
+    })?);
     let mut up = script(name, "up")?;
-    up.arg(packages).args([&nodes.to_string(), &options.cni, &options.kube_proxy]).args(images);
+    up.arg(packages)
+        .args([&nodes.to_string(), &options.cni, &options.kube_proxy])
+        .args(images);
     step("start the cluster", || shell::run(&mut up))
 }
 
@@ -60,7 +67,15 @@ pub(crate) fn test_chart() -> Result<()> {
         ("network.sh", "none", "none"),
     ];
     for (file, cni, kube_proxy) in runs {
-        start(NAME, 2, &Options { cni: cni.to_owned(), kube_proxy: kube_proxy.to_owned() }, Profile::Dev)?;
+        start(
+            NAME,
+            2,
+            &Options {
+                cni: cni.to_owned(),
+                kube_proxy: kube_proxy.to_owned(),
+            },
+            Profile::Dev,
+        )?;
         shell::run(command(file, Some(tools::HELM.directory()?))?.arg(NAME))?;
         shell::run(&mut script(NAME, "down")?)?;
     }
@@ -68,11 +83,23 @@ pub(crate) fn test_chart() -> Result<()> {
 }
 
 /// Calls `work` while a new cluster runs the chart in the mode `network`, with further images.
-pub(crate) fn with_network(name: &str, nodes: u8, images: &[PathBuf], work: impl FnOnce() -> Result<()>) -> Result<()> {
-    let options = Options { cni: "none".to_owned(), kube_proxy: "none".to_owned() };
+pub(crate) fn with_network(
+    name: &str,
+    nodes: u8,
+    images: &[PathBuf],
+    work: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let options = Options {
+        cni: "none".to_owned(),
+        kube_proxy: "none".to_owned(),
+    };
     let result = start(name, nodes, &options, Profile::Dev).and_then(|()| {
-        step("load the test images", || shell::run(script(name, "load-image")?.args(images)))?;
-        step("install the chart", || shell::run(command("install.sh", Some(tools::HELM.directory()?))?.arg(name)))?;
+        step("load the test images", || {
+            shell::run(script(name, "load-image")?.args(images))
+        })?;
+        step("install the chart", || {
+            shell::run(command("install.sh", Some(tools::HELM.directory()?))?.arg(name))
+        })?;
         work()
     });
     result.and(shell::run(&mut script(name, "down")?))
@@ -85,9 +112,18 @@ pub(crate) fn measure_chart(skep: &Path, out: &Path, flags: &[String]) -> Result
     if exists(NAME) {
         shell::run(&mut script(NAME, "down")?)?;
     }
-    let options = Options { cni: "vxlan".to_owned(), kube_proxy: "nftables".to_owned() };
+    let options = Options {
+        cni: "vxlan".to_owned(),
+        kube_proxy: "nftables".to_owned(),
+    };
     let result = start_built(NAME, 2, &options, skep).and_then(|()| {
-        shell::run(command("speed.sh", Some(tools::HELM.directory()?))?.arg(NAME).arg(out).arg(skep).args(flags))
+        shell::run(
+            command("speed.sh", Some(tools::HELM.directory()?))?
+                .arg(NAME)
+                .arg(out)
+                .arg(skep)
+                .args(flags),
+        )
     });
     result.and(shell::run(&mut script(NAME, "down")?))
 }
@@ -97,7 +133,14 @@ fn command(file: &str, more: Option<PathBuf>) -> Result<Command> {
     let mut command = Command::new(paths::root().join("tests/upstream").join(file));
     let own = [kubectl::path()?, build::skep(Profile::Dev)].map(|binary| binary.with_file_name(""));
     let others = std::env::var_os("PATH").unwrap_or_default();
-    command.env("PATH", std::env::join_paths(own.into_iter().chain(more).chain(std::env::split_paths(&others)))?);
+    command.env(
+        "PATH",
+        std::env::join_paths(
+            own.into_iter()
+                .chain(more)
+                .chain(std::env::split_paths(&others)),
+        )?,
+    );
     Ok(command)
 }
 
@@ -108,7 +151,9 @@ pub(crate) fn packages() -> Result<PathBuf> {
         let all = format!(
             "kubernetes-server=={KUBERNETES} kubernetes-node=={KUBERNETES} coredns=={COREDNS} etcd==3.4.16 cni-plugins==1.3.0"
         );
-        step("install upstream's binaries", || tools::conda(&prefix, &all.split(' ').collect::<Vec<_>>()))?;
+        step("install upstream's binaries", || {
+            tools::conda(&prefix, &all.split(' ').collect::<Vec<_>>())
+        })?;
     }
     Ok(prefix)
 }
@@ -118,19 +163,46 @@ fn add_ons(packages: &Path) -> Result<PathBuf> {
     let archive = packages.join("add-ons.tar");
     if !archive.exists() {
         let mut entries = vec![
-            Entry::copy(&packages.join("bin/kube-proxy"), "usr/local/bin/kube-proxy", 0o755)?,
+            Entry::copy(
+                &packages.join("bin/kube-proxy"),
+                "usr/local/bin/kube-proxy",
+                0o755,
+            )?,
             Entry::copy(&packages.join("bin/coredns"), "coredns", 0o755)?,
         ];
         // Debian's maintainer scripts would create these links.
         for tool in ["iptables", "ip6tables"] {
-            let link =
-                |verb| Entry::Link { path: format!("usr/sbin/{tool}{verb}"), target: "xtables-nft-multi".into() };
+            let link = |verb| Entry::Link {
+                path: format!("usr/sbin/{tool}{verb}"),
+                target: "xtables-nft-multi".into(),
+            };
             entries.extend(["", "-save", "-restore"].map(link));
         }
-        let layers = [&debian::layer(&["nftables", "iptables"])?, &Layer::new(entries)?];
-        let names = [format!("localhost/kube-proxy:v{KUBERNETES}"), format!("localhost/coredns:v{COREDNS}")];
-        let proxy = Image { name: &names[0], env: &["PATH=/usr/sbin"], layers: &layers, ..Image::default() };
-        image::write(&archive, &[proxy, Image { name: &names[1], entrypoint: &["/coredns"], ..proxy }])?;
+        let layers = [
+            &debian::layer(&["nftables", "iptables"])?,
+            &Layer::new(entries)?,
+        ];
+        let names = [
+            format!("localhost/kube-proxy:v{KUBERNETES}"),
+            format!("localhost/coredns:v{COREDNS}"),
+        ];
+        let proxy = Image {
+            name: &names[0],
+            env: &["PATH=/usr/sbin"],
+            layers: &layers,
+            ..Image::default()
+        };
+        image::write(
+            &archive,
+            &[
+                proxy,
+                Image {
+                    name: &names[1],
+                    entrypoint: &["/coredns"],
+                    ..proxy
+                },
+            ],
+        )?;
     }
     Ok(archive)
 }

@@ -25,7 +25,9 @@ fn main() -> ExitCode {
     // server's `MemoryDenyWriteExecute` refuses that.
     #[cfg(feature = "jemalloc")]
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
-        eprintln!("skep: failed to start the allocator's thread, so free memory is returned late: {error}");
+        eprintln!(
+            "skep: failed to start the allocator's thread, so free memory is returned late: {error}"
+        );
     }
     skep::main()
 }

@@ -48,7 +48,13 @@ impl Size {
 
 impl fmt::Display for Size {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} {} Services × {} endpoints", self.services, self.family.name(), self.endpoints)
+        write!(
+            formatter,
+            "{} {} Services × {} endpoints",
+            self.services,
+            self.family.name(),
+            self.endpoints
+        )
     }
 }
 
@@ -128,7 +134,12 @@ impl Catalog {
     /// The given number of Services that are not targets, less one, and the targets of the
     /// positions. With one Service there are only targets.
     pub(crate) fn new(size: Size, positions: &[Position]) -> Self {
-        let (fillers, mut catalog) = (size.services - 1, Self { size, services: Vec::new(), targets: Vec::new() });
+        let fillers = size.services - 1;
+        let mut catalog = Self {
+            size,
+            services: Vec::new(),
+            targets: Vec::new(),
+        };
         catalog.add_targets(positions, Position::First);
         (0..fillers / 2).for_each(|_| catalog.add_filler());
         catalog.add_targets(positions, Position::Middle);
@@ -142,24 +153,37 @@ impl Catalog {
         for far in [false, true] {
             let port = FLOWS_NODE_PORTS + u16::from(far);
             let endpoint = SocketAddr::new(self.size.family.server(far), FLOWS_PORT);
-            self.add(format!("flows{port}"), Protocol::Tcp, Some(port), vec![endpoint]);
+            self.add(
+                format!("flows{port}"),
+                Protocol::Tcp,
+                Some(port),
+                vec![endpoint],
+            );
         }
         self
     }
 
     /// The Service for open flows to a server pod.
     pub(crate) fn flows(&self, far: bool) -> Option<&Service> {
-        self.services.iter().rfind(|service| service.node_port == Some(FLOWS_NODE_PORTS + u16::from(far)))
+        self.services
+            .iter()
+            .rfind(|service| service.node_port == Some(FLOWS_NODE_PORTS + u16::from(far)))
     }
 
     /// A target's Service.
     pub(crate) fn target(&self, target: Target) -> Option<&Service> {
-        self.targets.iter().find(|(known, _)| *known == target).map(|(_, index)| &self.services[*index])
+        self.targets
+            .iter()
+            .find(|(known, _)| *known == target)
+            .map(|(_, index)| &self.services[*index])
     }
 
     /// The last UDP target.
     pub(crate) fn last_target(&self) -> Option<SocketAddr> {
-        let (_, index) = self.targets.iter().rfind(|(target, _)| target.protocol == Protocol::Udp)?;
+        let (_, index) = self
+            .targets
+            .iter()
+            .rfind(|(target, _)| target.protocol == Protocol::Udp)?;
         Some(SocketAddr::new(self.services[*index].cluster_ip, PORT))
     }
 
@@ -173,10 +197,16 @@ impl Catalog {
 
     /// Adds a Service that no client uses.
     pub(crate) fn add_filler(&mut self) {
-        let (number, endpoints) = (self.services.len(), self.size.endpoints);
+        let number = self.services.len();
+        let endpoints = self.size.endpoints;
         let first = ENDPOINTS + (number * endpoints) as u32;
         let endpoint = |at| SocketAddr::new(self.size.family.address(first + at as u32), 8_080);
-        self.add(format!("s{number}"), Protocol::Tcp, None, (0..endpoints).map(endpoint).collect());
+        self.add(
+            format!("s{number}"),
+            Protocol::Tcp,
+            None,
+            (0..endpoints).map(endpoint).collect(),
+        );
     }
 
     fn add_targets(&mut self, positions: &[Position], position: Position) {
@@ -186,25 +216,60 @@ impl Catalog {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             for far in [false, true] {
                 let address = self.size.family.server(far);
-                let name = format!("{}-{}-{}", if far { "far" } else { "near" }, position.name(), protocol.lower());
+                let name = format!(
+                    "{}-{}-{}",
+                    if far { "far" } else { "near" },
+                    position.name(),
+                    protocol.lower()
+                );
                 let ports = FIRST_PORT..FIRST_PORT + self.size.endpoints as u16;
                 let node_port = NODE_PORTS + self.targets.len() as u16;
-                self.targets.push((Target { position, far, protocol }, self.services.len()));
-                self.add(name, protocol, Some(node_port), ports.map(|port| SocketAddr::new(address, port)).collect());
+                self.targets.push((
+                    Target {
+                        position,
+                        far,
+                        protocol,
+                    },
+                    self.services.len(),
+                ));
+                self.add(
+                    name,
+                    protocol,
+                    Some(node_port),
+                    ports.map(|port| SocketAddr::new(address, port)).collect(),
+                );
             }
         }
     }
 
-    fn add(&mut self, name: String, protocol: Protocol, node_port: Option<u16>, endpoints: Vec<SocketAddr>) {
-        let cluster_ip = self.size.family.address(CLUSTER_IPS + self.services.len() as u32);
-        self.services.push(Service { name, protocol, cluster_ip, node_port, endpoints, replaced: None });
+    fn add(
+        &mut self,
+        name: String,
+        protocol: Protocol,
+        node_port: Option<u16>,
+        endpoints: Vec<SocketAddr>,
+    ) {
+        let cluster_ip = self
+            .size
+            .family
+            .address(CLUSTER_IPS + self.services.len() as u32);
+        self.services.push(Service {
+            name,
+            protocol,
+            cluster_ip,
+            node_port,
+            endpoints,
+            replaced: None,
+        });
     }
 }
 
 impl Service {
     /// Replaces the last endpoint.
     pub(crate) fn move_endpoint(&mut self) {
-        let Some(endpoint) = self.endpoints.last_mut() else { return };
+        let Some(endpoint) = self.endpoints.last_mut() else {
+            return;
+        };
         self.replaced = Some(*endpoint);
         endpoint.set_ip(family_of(endpoint.ip()).address(low_bits(endpoint.ip()) ^ MOVED));
     }
@@ -238,7 +303,12 @@ impl Service {
     pub(crate) fn slices(&self) -> Vec<Value> {
         let of_port = |all: &[SocketAddr]| {
             let port = all.first().map_or(0, SocketAddr::port);
-            let endpoint = |address: &SocketAddr| json!({"addresses": [address.ip()], "conditions": {"ready": true}});
+            let endpoint = |address: &SocketAddr| {
+                json!({
+                    "addresses": [address.ip()],
+                    "conditions": {"ready": true},
+                })
+            };
             json!({
                 "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
                 "metadata": {
@@ -250,12 +320,19 @@ impl Service {
                 "endpoints": all.iter().map(endpoint).collect::<Vec<_>>(),
             })
         };
-        self.endpoints.chunk_by(|a, b| a.port() == b.port()).map(of_port).collect()
+        self.endpoints
+            .chunk_by(|a, b| a.port() == b.port())
+            .map(of_port)
+            .collect()
     }
 
     /// As [`Service::object`] and [`Service::slices`], typed as watches deliver them.
     pub(crate) fn typed(&self) -> serde_json::Result<(ServiceObject, Vec<EndpointSlice>)> {
-        let slices = self.slices().into_iter().map(skep_codec::from_value).collect::<Result<_, _>>()?;
+        let slices = self
+            .slices()
+            .into_iter()
+            .map(skep_codec::from_value)
+            .collect::<Result<_, _>>()?;
         Ok((skep_codec::from_value(self.object())?, slices))
     }
 }
@@ -268,27 +345,65 @@ mod tests {
     #[test]
     fn targets_are_first_in_the_middle_and_last() {
         let positions = [Position::First, Position::Middle, Position::Last];
-        let catalog = Catalog::new(Size { services: 101, endpoints: 4, family: Family::Ipv4 }, &positions);
+        let catalog = Catalog::new(
+            Size {
+                services: 101,
+                endpoints: 4,
+                family: Family::Ipv4,
+            },
+            &positions,
+        );
         let at = |position| {
-            let name = &catalog.target(Target { position, far: false, protocol: Protocol::Tcp }).unwrap().name;
-            catalog.services.iter().position(|service| service.name == *name).unwrap()
+            let name = &catalog
+                .target(Target {
+                    position,
+                    far: false,
+                    protocol: Protocol::Tcp,
+                })
+                .unwrap()
+                .name;
+            catalog
+                .services
+                .iter()
+                .position(|service| service.name == *name)
+                .unwrap()
         };
         assert_eq!(positions.map(at), [0, 54, 108]);
         assert_eq!(catalog.services.len(), 112);
-        assert!(catalog.services.iter().all(|service| service.endpoints.len() == 4));
+        assert!(
+            catalog
+                .services
+                .iter()
+                .all(|service| service.endpoints.len() == 4)
+        );
     }
 
     #[test]
     fn no_address_is_used_twice() {
-        let catalog = Catalog::new(Size { services: 1_000, endpoints: 25, family: Family::Ipv4 }, &[Position::Middle]);
-        let mut addresses: Vec<_> = catalog.services.iter().map(|service| service.cluster_ip).collect();
+        let catalog = Catalog::new(
+            Size {
+                services: 1_000,
+                endpoints: 25,
+                family: Family::Ipv4,
+            },
+            &[Position::Middle],
+        );
+        let mut addresses: Vec<_> = catalog
+            .services
+            .iter()
+            .map(|service| service.cluster_ip)
+            .collect();
         addresses.sort_unstable();
         addresses.dedup();
         assert_eq!(addresses.len(), catalog.services.len());
         let mut endpoints: Vec<_> = catalog
             .services
             .iter()
-            .flat_map(|one| one.endpoints.iter().map(|endpoint| (one.protocol.lower(), *endpoint)))
+            .flat_map(|one| {
+                one.endpoints
+                    .iter()
+                    .map(|endpoint| (one.protocol.lower(), *endpoint))
+            })
             .collect();
         let all = endpoints.len();
         endpoints.sort_unstable();
@@ -298,11 +413,24 @@ mod tests {
 
     #[test]
     fn objects_are_as_the_api_has_them() {
-        let catalog = Catalog::new(Size { services: 2, endpoints: 3, family: Family::Ipv4 }, &[Position::Last]);
+        let catalog = Catalog::new(
+            Size {
+                services: 2,
+                endpoints: 3,
+                family: Family::Ipv4,
+            },
+            &[Position::Last],
+        );
         for service in &catalog.services {
             let (object, slices) = service.typed().unwrap();
-            assert_eq!(object.spec.unwrap().cluster_ip.unwrap(), service.cluster_ip.to_string());
-            let endpoints: usize = slices.iter().map(|slice| slice.endpoints.iter().flatten().count()).sum();
+            assert_eq!(
+                object.spec.unwrap().cluster_ip.unwrap(),
+                service.cluster_ip.to_string()
+            );
+            let endpoints: usize = slices
+                .iter()
+                .map(|slice| slice.endpoints.iter().flatten().count())
+                .sum();
             assert_eq!(endpoints, 3);
         }
     }

@@ -30,10 +30,24 @@ pub(crate) struct Churn {
 impl Churn {
     /// Makes `rate` changes per second: one at a time, or batched as kube-proxy does.
     pub(crate) fn new(services: &[Service], rate: u32, is_batched: bool) -> Self {
-        let queue: Vec<usize> = (0..services.len()).filter(|index| !services[*index].is_target()).collect();
-        let Some(gap) = Duration::from_secs(1).checked_div(rate) else { return Self::default() };
-        let (batch, interval) = if is_batched { (rate as usize, SYNC_PERIOD) } else { (1, gap) };
-        Self { services: services.to_vec(), batch: batch.min(queue.len()), queue, interval, due: Duration::ZERO }
+        let queue: Vec<usize> = (0..services.len())
+            .filter(|index| !services[*index].is_target())
+            .collect();
+        let Some(gap) = Duration::from_secs(1).checked_div(rate) else {
+            return Self::default();
+        };
+        let (batch, interval) = if is_batched {
+            (rate as usize, SYNC_PERIOD)
+        } else {
+            (1, gap)
+        };
+        Self {
+            services: services.to_vec(),
+            batch: batch.min(queue.len()),
+            queue,
+            interval,
+            due: Duration::ZERO,
+        }
     }
 
     /// Runs `load` while another thread writes the changes that fall due, and waits for both.
@@ -48,17 +62,23 @@ impl Churn {
         }
         let began = Instant::now();
         let (result, took) = thread::scope(|scope| {
-            let ((running, ended), churn) = (mpsc::channel::<()>(), &mut *self);
+            let (running, ended) = mpsc::channel::<()>();
+            let churn = &mut *self;
             let writer = scope.spawn(move || {
-                while ended.recv_timeout(churn.due.saturating_sub(began.elapsed())) == Err(RecvTimeoutError::Timeout) {
+                while ended.recv_timeout(churn.due.saturating_sub(began.elapsed()))
+                    == Err(RecvTimeoutError::Timeout)
+                {
                     let changed = churn.advance();
                     write(&churn.services, &changed)?;
                 }
                 anyhow::Ok(())
             });
-            let (result, took) = (load(), began.elapsed());
+            let result = load();
+            let took = began.elapsed();
             drop(running);
-            let written = writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let written = writer
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             (written.and(result), took)
         });
         self.due = self.due.saturating_sub(took);
@@ -86,9 +106,20 @@ mod tests {
 
     #[test]
     fn batching_keeps_the_changes_and_their_rate() {
-        let catalog = Catalog::new(Size { services: 30, endpoints: 2, family: Family::Ipv6 }, &[Position::First]);
-        let [mut single, mut batched] = [false, true].map(|is_batched| Churn::new(&catalog.services, 10, is_batched));
-        assert_eq!((0..10).flat_map(|_| single.advance()).collect::<Vec<_>>(), batched.advance());
+        let catalog = Catalog::new(
+            Size {
+                services: 30,
+                endpoints: 2,
+                family: Family::Ipv6,
+            },
+            &[Position::First],
+        );
+        let [mut single, mut batched] =
+            [false, true].map(|is_batched| Churn::new(&catalog.services, 10, is_batched));
+        assert_eq!(
+            (0..10).flat_map(|_| single.advance()).collect::<Vec<_>>(),
+            batched.advance()
+        );
         assert_eq!([single.due, batched.due], [SYNC_PERIOD; 2]);
     }
 }

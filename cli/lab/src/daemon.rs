@@ -51,44 +51,89 @@ pub(crate) struct Running {
 impl Daemon {
     /// Whether this machine can run the daemon.
     pub(crate) fn check(self, programs: &Programs) -> Result<()> {
-        let Daemon::KubeProxy(mode) = self else { return Ok(()) };
+        let Daemon::KubeProxy(mode) = self else {
+            return Ok(());
+        };
         ensure!(programs.kube_proxy.is_some(), "--kube-proxy is not set");
-        if mode == "ipvs" { ensure_ipvs() } else { Ok(()) }
+        if mode == "ipvs" {
+            ensure_ipvs()
+        } else {
+            Ok(())
+        }
     }
 
     /// Starts the daemon on a node. Sockets are translated in the given cgroup.
-    pub(crate) fn start(self, programs: &Programs, feed: &Feed, node: &Netns, cgroup: &Cgroup) -> Result<Running> {
+    pub(crate) fn start(
+        self,
+        programs: &Programs,
+        feed: &Feed,
+        node: &Netns,
+        cgroup: &Cgroup,
+    ) -> Result<Running> {
         let dir = tempfile::tempdir()?;
         let mut command = match self {
             Daemon::Skep => skep(&programs.skep, node, cgroup, dir.path()),
             Daemon::KubeProxy(mode) => {
-                let program = programs.kube_proxy.as_deref().context("--kube-proxy is missing")?;
+                let program = programs
+                    .kube_proxy
+                    .as_deref()
+                    .context("--kube-proxy is missing")?;
                 kube_proxy(program, node, mode)?
             }
         };
         command.arg("--kubeconfig").arg(feed.kubeconfig()?);
         let log = dir.path().join("log");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(&log)?);
-        Ok(Running { daemon: self, process: Process::spawn(tie_to_lab(&mut command), GRACE)?, log, _dir: dir })
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log)?);
+        Ok(Running {
+            daemon: self,
+            process: Process::spawn(tie_to_lab(&mut command), GRACE)?,
+            log,
+            _dir: dir,
+        })
     }
 }
 
 /// Removes what an ended kube-proxy has left.
 pub(crate) fn clean_up(programs: &Programs, node: &Netns, timeout: Duration) -> Result<()> {
-    let Some(program) = &programs.kube_proxy else { return Ok(()) };
-    Batch::run_all(&[Batch::new(&[&program.to_string_lossy(), "--cleanup"], String::new())], node, timeout).map(drop)
+    let Some(program) = &programs.kube_proxy else {
+        return Ok(());
+    };
+    Batch::run_all(
+        &[Batch::new(
+            &[&program.to_string_lossy(), "--cleanup"],
+            String::new(),
+        )],
+        node,
+        timeout,
+    )
+    .map(drop)
 }
 
 impl Running {
     /// Waits until a UDP target answers.
-    pub(crate) fn wait(&mut self, client: &Netns, target: SocketAddr, timeout: Duration) -> Result<()> {
+    pub(crate) fn wait(
+        &mut self,
+        client: &Netns,
+        target: SocketAddr,
+        timeout: Duration,
+    ) -> Result<()> {
         let began = Instant::now();
         while !answers_within(client, target, TICK)? {
             if let Some(status) = self.process.try_wait()? {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
-                bail!("the daemon exited with {status}: {}", log.lines().last().unwrap_or("no log"));
+                bail!(
+                    "the daemon exited with {status}: {}",
+                    log.lines().last().unwrap_or("no log")
+                );
             }
-            ensure!(!stopping() && began.elapsed() < timeout, "no answer in {} s (--timeout)", timeout.as_secs());
+            ensure!(
+                !stopping() && began.elapsed() < timeout,
+                "no answer in {} s (--timeout)",
+                timeout.as_secs()
+            );
         }
         Ok(())
     }
@@ -117,7 +162,10 @@ impl Running {
     /// The resident memory in bytes.
     pub(crate) fn memory(&self) -> Result<f64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:"))
+            .context("no VmRSS")?;
         Ok(line.trim().trim_end_matches(" kB").trim().parse::<f64>()? * 1024.0)
     }
 }
@@ -125,23 +173,60 @@ impl Running {
 impl Drop for Running {
     /// Skep removes its programs when it is asked to end. kube-proxy would leave `nft` running.
     fn drop(&mut self) {
-        signal_group(self.process.id(), if self.daemon == Daemon::Skep { Signal::SIGCONT } else { Signal::SIGKILL });
+        signal_group(
+            self.process.id(),
+            if self.daemon == Daemon::Skep {
+                Signal::SIGCONT
+            } else {
+                Signal::SIGKILL
+            },
+        );
     }
 }
 
 fn skep(program: &Path, node: &Netns, cgroup: &Cgroup, dir: &Path) -> Command {
     let mut command = Command::new(program);
-    command.args(["node", "--only", "service-proxy", "--name", NODE_NAME, "--log", "warn", "--interface", INTERFACE]);
-    command.args(["--node-ip", &Family::Ipv4.node().to_string(), "--server", &Feed::url()]);
-    command.arg("--netns").arg(node.path()).arg("--cgroup-root").arg(cgroup.path());
+    command.args([
+        "node",
+        "--only",
+        "service-proxy",
+        "--name",
+        NODE_NAME,
+        "--log",
+        "warn",
+        "--interface",
+        INTERFACE,
+    ]);
+    command.args([
+        "--node-ip",
+        &Family::Ipv4.node().to_string(),
+        "--server",
+        &Feed::url(),
+    ]);
+    command
+        .arg("--netns")
+        .arg(node.path())
+        .arg("--cgroup-root")
+        .arg(cgroup.path());
     // There are no pods of a container runtime.
-    command.arg("--netns-dir").arg(dir).arg("--state-dir").arg(dir);
+    command
+        .arg("--netns-dir")
+        .arg(dir)
+        .arg("--state-dir")
+        .arg(dir);
     command
 }
 
 fn kube_proxy(program: &Path, node: &Netns, mode: &str) -> Result<Command> {
     let mut command = node.command(&program.to_string_lossy())?;
-    command.args(["--master", &Feed::url(), "--hostname-override", NODE_NAME, "--proxy-mode", mode]);
+    command.args([
+        "--master",
+        &Feed::url(),
+        "--hostname-override",
+        NODE_NAME,
+        "--proxy-mode",
+        mode,
+    ]);
     command.args(["--cluster-cidr", "10.42.0.0/16"]);
     // These settings are machine-wide.
     for setting in ["--conntrack-max-per-core", "--conntrack-min"] {

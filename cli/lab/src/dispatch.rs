@@ -17,31 +17,61 @@ use crate::plan::Plan;
 /// # Errors
 /// The machine can run no subject, or the run was interrupted.
 pub(crate) fn run(args: &Dispatch) -> Result<Results> {
-    ensure!(nix::unistd::geteuid().is_root(), "the lab creates network namespaces and loads programs: run it as root");
-    let skep = args.skep.clone().context("no skep binary to measure: start the lab with `skep bench dispatch`")?;
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "the lab creates network namespaces and loads programs: run it as root"
+    );
+    let skep = args
+        .skep
+        .clone()
+        .context("no skep binary to measure: start the lab with `skep bench dispatch`")?;
     let mut plan = Plan::new(args);
     stop_on_signals()?;
     remove_stale()?;
     // The servers accept connections faster than they notice that clients have closed them.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
-    let mut start = Results::begin("skep bench", "dispatch", "How fast is a Service, and against whom?");
+    let mut start = Results::begin(
+        "skep bench",
+        "dispatch",
+        "How fast is a Service, and against whom?",
+    );
     plan.describe(&mut start);
     if let Some(kube_proxy) = &args.kube_proxy {
-        ensure!(kube_proxy.is_file(), "--kube-proxy: {} is not a file", kube_proxy.display());
-        start.host.add_tool(&kube_proxy.to_string_lossy(), "--version");
+        ensure!(
+            kube_proxy.is_file(),
+            "--kube-proxy: {} is not a file",
+            kube_proxy.display()
+        );
+        start
+            .host
+            .add_tool(&kube_proxy.to_string_lossy(), "--version");
     }
-    let programs = Programs { skep, kube_proxy: args.kube_proxy.clone() };
+    let programs = Programs {
+        skep,
+        kube_proxy: args.kube_proxy.clone(),
+    };
     let mut absent = World::default();
     if plan.loads.contains(&Load::WrkRequests) && !has_wrk() {
-        plan.loads.retain(|load| !matches!(load, Load::WrkConnections | Load::WrkRequests));
-        absent.skip("wrk", "not installed; the built-in clients are not cross-checked");
+        plan.loads
+            .retain(|load| !matches!(load, Load::WrkConnections | Load::WrkRequests));
+        absent.skip(
+            "wrk",
+            "not installed; the built-in clients are not cross-checked",
+        );
     }
     let mut lab = Lab::start(&plan, programs, &mut absent)?;
     start.add(absent);
-    let mut journal =
-        if args.resume { Journal::resume(&args.out, &start)? } else { Journal::create(&args.out, start)? };
-    let mut progress = Progress::start(plan.sizes.iter().map(|size| plan.estimate(*size, &lab.subjects())));
+    let mut journal = if args.resume {
+        Journal::resume(&args.out, &start)?
+    } else {
+        Journal::create(&args.out, start)?
+    };
+    let mut progress = Progress::start(
+        plan.sizes
+            .iter()
+            .map(|size| plan.estimate(*size, &lab.subjects())),
+    );
     for size in &plan.sizes {
         let mut at = settings([("services", size.services), ("endpoints", size.endpoints)]);
         at.extend(settings([("family", size.family.name())]));

@@ -14,12 +14,18 @@ pub(crate) trait FamilyExt: Copy {
     /// The server on the client's node, or on the other node.
     fn server(self, far: bool) -> IpAddr {
         let (node, pod) = if far { (2, 1) } else { (1, 2) };
-        self.pick([10, 42, node, pod].into(), [0xfd00, 0x42, u16::from(node), 0, 0, 0, 0, pod.into()].into())
+        self.pick(
+            [10, 42, node, pod].into(),
+            [0xfd00, 0x42, u16::from(node), 0, 0, 0, 0, pod.into()].into(),
+        )
     }
 
     /// The client's node, as clients outside see it.
     fn node(self) -> IpAddr {
-        self.pick([192, 168, 77, 11].into(), [0xfd00, 0x77, 0, 0, 0, 0, 0, 0x11].into())
+        self.pick(
+            [192, 168, 77, 11].into(),
+            [0xfd00, 0x77, 0, 0, 0, 0, 0, 0x11].into(),
+        )
     }
 
     /// The pods' addresses. Other clients of a Service are masqueraded.
@@ -33,7 +39,10 @@ pub(crate) trait FamilyExt: Copy {
 
     /// The cluster IP or unused endpoint with these [`low_bits`].
     fn address(self, bits: u32) -> IpAddr {
-        self.pick(Ipv4Addr::from(bits).into(), Ipv6Addr::from(PREFIX.to_bits() | u128::from(bits)).into())
+        self.pick(
+            Ipv4Addr::from(bits).into(),
+            Ipv6Addr::from(PREFIX.to_bits() | u128::from(bits)).into(),
+        )
     }
 }
 
@@ -47,7 +56,11 @@ impl FamilyExt for Family {
 }
 
 pub(crate) fn family_of(address: IpAddr) -> Family {
-    if address.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 }
+    if address.is_ipv4() {
+        Family::Ipv4
+    } else {
+        Family::Ipv6
+    }
 }
 
 /// The last 32 bits of an address.

@@ -45,8 +45,15 @@ impl Feed {
     pub(crate) fn new() -> Result<Self> {
         let netns = Netns::create(&format!("skr{}-api", std::process::id()))?;
         netns.ip(&["address", "add", ADDRESS, "dev", "lo"])?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        Ok(Self { server: None, netns, runtime })
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()?;
+        Ok(Self {
+            server: None,
+            netns,
+            runtime,
+        })
     }
 
     /// Starts a server with all objects of a catalog, in place of the previous one.
@@ -55,24 +62,56 @@ impl Feed {
         let dir = tempfile::tempdir()?;
         let log = dir.path().join("log");
         let mut command = Command::new(skep);
-        command.args(["server", "--name", "lab", "--listen", "127.0.0.1:0", "--log", "warn"]);
-        command.args(["--without", "scheduler,controllers,dns", "--service-cidr", "10.96.0.0/12"]);
-        command.args(["--advertise", &format!("{ADDRESS}:6443")]).arg("--netns").arg(self.netns.path());
+        command.args([
+            "server",
+            "--name",
+            "lab",
+            "--listen",
+            "127.0.0.1:0",
+            "--log",
+            "warn",
+        ]);
+        command.args([
+            "--without",
+            "scheduler,controllers,dns",
+            "--service-cidr",
+            "10.96.0.0/12",
+        ]);
+        command
+            .args(["--advertise", &format!("{ADDRESS}:6443")])
+            .arg("--netns")
+            .arg(self.netns.path());
         command.arg("--state-dir").arg(dir.path());
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(&log)?);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log)?);
         let mut process = Process::spawn(tie_to_lab(&mut command), GRACE)?;
         let kubeconfig = dir.path().join(KUBECONFIG);
-        wait_until("the API server", WITHIN, || Ok(process.try_wait()?.is_some() || kubeconfig.exists()))?;
-        ensure!(kubeconfig.exists(), "the API server: {}", fs::read_to_string(&log).unwrap_or_default());
+        wait_until("the API server", WITHIN, || {
+            Ok(process.try_wait()?.is_some() || kubeconfig.exists())
+        })?;
+        ensure!(
+            kubeconfig.exists(),
+            "the API server: {}",
+            fs::read_to_string(&log).unwrap_or_default()
+        );
         let client = self.runtime.block_on(async {
             let config = skep_kubeconfig::infer(Some(&kubeconfig), None)?;
             anyhow::Ok(skep_kubeconfig::client(config)?)
         })?;
-        self.server = Some(Server { _process: process, dir, client });
+        self.server = Some(Server {
+            _process: process,
+            dir,
+            client,
+        });
         self.runtime.block_on(async {
             self.create(node()).await?;
             let services = catalog.services.iter().map(|service| self.serve(service));
-            stream::iter(services).buffer_unordered(REQUESTS_AT_ONCE).try_collect::<()>().await
+            stream::iter(services)
+                .buffer_unordered(REQUESTS_AT_ONCE)
+                .try_collect::<()>()
+                .await
         })
     }
 
@@ -80,10 +119,24 @@ impl Feed {
     pub(crate) fn connect(&self, node: &Netns, number: u8) -> Result<()> {
         let address = |last| (Ipv4Addr::new(192, 0, 2, 4 * (number + 1) + last), 30);
         connect(
-            &VethEnd { netns: &self.netns, device: &format!("node{number}"), address: address(1) },
-            &VethEnd { netns: node, device: "api", address: address(2) },
+            &VethEnd {
+                netns: &self.netns,
+                device: &format!("node{number}"),
+                address: address(1),
+            },
+            &VethEnd {
+                netns: node,
+                device: "api",
+                address: address(2),
+            },
         )?;
-        node.ip(&["route", "replace", ADDRESS, "via", &address(1).0.to_string()])
+        node.ip(&[
+            "route",
+            "replace",
+            ADDRESS,
+            "via",
+            &address(1).0.to_string(),
+        ])
     }
 
     /// The server's URL for nodes.
@@ -97,7 +150,9 @@ impl Feed {
     }
 
     fn server(&self) -> Result<&Server> {
-        self.server.as_ref().context("the API server is not running")
+        self.server
+            .as_ref()
+            .context("the API server is not running")
     }
 
     /// Creates a Service with its endpoints.
@@ -108,10 +163,19 @@ impl Feed {
     /// Updates the endpoints of a Service.
     pub(crate) fn update(&self, service: &Service) -> Result<()> {
         for slice in service.slices() {
-            let path = format!("{SLICES}/{}", slice["metadata"]["name"].as_str().context("no name")?);
-            let request = http::Request::patch(&path).header("content-type", "application/merge-patch+json");
-            let patched = self.server()?.client.request::<Value>(request.body(serde_json::to_vec(&slice)?)?);
-            self.runtime.block_on(patched).with_context(|| format!("patch {path}"))?;
+            let path = format!(
+                "{SLICES}/{}",
+                slice["metadata"]["name"].as_str().context("no name")?
+            );
+            let request =
+                http::Request::patch(&path).header("content-type", "application/merge-patch+json");
+            let patched = self
+                .server()?
+                .client
+                .request::<Value>(request.body(serde_json::to_vec(&slice)?)?);
+            self.runtime
+                .block_on(patched)
+                .with_context(|| format!("patch {path}"))?;
         }
         Ok(())
     }
@@ -134,7 +198,9 @@ impl Feed {
         let request = http::Request::post(path).header("content-type", "application/json");
         let request = request.body(serde_json::to_vec(&object)?)?;
         let created = self.server()?.client.request::<Value>(request).await;
-        created.map(drop).with_context(|| format!("create {} {}", object["kind"], object["metadata"]["name"]))
+        created
+            .map(drop)
+            .with_context(|| format!("create {} {}", object["kind"], object["metadata"]["name"]))
     }
 }
 

@@ -30,29 +30,48 @@ pub(crate) struct Flows {
 
 impl Flows {
     /// Opens `count` connections, and waits until each has made a round trip.
-    pub(crate) fn open<'a>(scope: &'a Scope<'a, '_>, client: End<'_>, server: End<'_>, count: u32) -> Result<Self> {
-        let [client, server] = [client, server].map(|(netns, address)| (Netns::existing(netns.name()), address));
-        let ((requests, requested), (report, turns)) = (sync_channel(1), sync_channel(1));
+    pub(crate) fn open<'a>(
+        scope: &'a Scope<'a, '_>,
+        client: End<'_>,
+        server: End<'_>,
+        count: u32,
+    ) -> Result<Self> {
+        let [client, server] =
+            [client, server].map(|(netns, address)| (Netns::existing(netns.name()), address));
+        let (requests, requested) = sync_channel(1);
+        let (report, turns) = sync_channel(1);
         let (opened, has_opened) = sync_channel(1);
         thread::Builder::new().spawn_scoped(scope, move || {
             pin::<Netns>(0);
             // SAFETY: this closes descriptors only in the thread's new table. The thread owns none
             // yet, and exchanges none with threads that use the old table.
-            let unshared = Errno::result(unsafe { syscall(SYS_close_range, 3, u32::MAX, CLOSE_RANGE_UNSHARE) });
+            let unshared = Errno::result(unsafe {
+                syscall(SYS_close_range, 3, u32::MAX, CLOSE_RANGE_UNSHARE)
+            });
             let connect = |_| connect((&client.0, client.1), (&server.0, server.1), count);
-            let flows = match unshared.context("unshare file descriptors").and_then(connect) {
+            let flows = match unshared
+                .context("unshare file descriptors")
+                .and_then(connect)
+            {
                 Ok(flows) => flows,
                 Err(error) => return opened.send(Err(error)).ok(),
             };
             opened.send(Ok(())).ok()?;
             let mut next = flows.iter().cycle();
             let mut operation = || {
-                let (flow, began) = (next.next().ok_or(io::ErrorKind::NotConnected)?, Instant::now());
+                let flow = next.next().ok_or(io::ErrorKind::NotConnected)?;
+                let began = Instant::now();
                 round_trip(flow).map(|()| ((), began.elapsed()))
             };
-            requested.iter().try_for_each(|()| report.send(timed(Load::RoundTrips.turn(), &mut operation)).ok())
+            requested.iter().try_for_each(|()| {
+                report
+                    .send(timed(Load::RoundTrips.turn(), &mut operation))
+                    .ok()
+            })
         })?;
-        has_opened.recv()?.with_context(|| format!("open {count} flows (--flows)"))?;
+        has_opened
+            .recv()?
+            .with_context(|| format!("open {count} flows (--flows)"))?;
         Ok(Self { requests, turns })
     }
 
@@ -66,12 +85,25 @@ impl Flows {
 }
 
 /// Returns the client's and the server's end of each connection.
-fn connect((client, target): End<'_>, (server, address): End<'_>, count: u32) -> Result<Vec<[TcpStream; 2]>> {
-    let listener = server.enter(|| TcpListener::bind(address))?.with_context(|| format!("listen on {address}"))?;
+fn connect(
+    (client, target): End<'_>,
+    (server, address): End<'_>,
+    count: u32,
+) -> Result<Vec<[TcpStream; 2]>> {
+    let listener = server
+        .enter(|| TcpListener::bind(address))?
+        .with_context(|| format!("listen on {address}"))?;
     // This bounds `accept`.
-    setsockopt(&listener, ReceiveTimeout, &TimeVal::seconds(REPLY_TIMEOUT.as_secs().try_into()?))?;
+    setsockopt(
+        &listener,
+        ReceiveTimeout,
+        &TimeVal::seconds(REPLY_TIMEOUT.as_secs().try_into()?),
+    )?;
     let connect = || {
-        let flow = [TcpStream::connect_timeout(&target, REPLY_TIMEOUT)?, listener.accept()?.0];
+        let flow = [
+            TcpStream::connect_timeout(&target, REPLY_TIMEOUT)?,
+            listener.accept()?.0,
+        ];
         for end in &flow {
             end.set_nodelay(true)?;
             end.set_read_timeout(Some(REPLY_TIMEOUT))?;
@@ -81,7 +113,10 @@ fn connect((client, target): End<'_>, (server, address): End<'_>, count: u32) ->
     };
     let numbered = |number| connect().with_context(|| format!("connection {number} to {target}"));
     let flows = client.enter(|| (1..=count).map(numbered).collect::<Result<Vec<_>>>())??;
-    flows.iter().try_for_each(round_trip).context("first round trip")?;
+    flows
+        .iter()
+        .try_for_each(round_trip)
+        .context("first round trip")?;
     Ok(flows)
 }
 

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use anyhow::{Result, ensure};
 use skep_bpf::Xdp;
 use skep_guard::{Cgroup, Netns};
-use skep_topology::{Cluster, INTERFACE, OUTSIDE_V6, Offload, Plain, Setup, inside, set_offload, write_sysctl};
+use skep_topology::{
+    Cluster, INTERFACE, OUTSIDE_V6, Offload, Plain, Setup, inside, set_offload, write_sysctl,
+};
 
 use crate::family::{Family, FamilyExt as _};
 use crate::load::Server;
@@ -32,26 +34,49 @@ impl Hosts {
         as_on_a_wire(&plain.outside, &plain.nodes[1]);
         add_ipv6(&plain)?;
         let server = |pod, far| Server::start(pod, &server_addresses(far), endpoints);
-        let servers = [server(&plain.pods[0][1], false)?, server(&plain.pods[1][0], true)?];
+        let servers = [
+            server(&plain.pods[0][1], false)?,
+            server(&plain.pods[1][0], true)?,
+        ];
         let cgroup = Cgroup::create(&format!("{}-clients", plain.nodes[0].name()))?;
-        Ok(Self { _servers: servers, network: Network::Linux(plain, cgroup) })
+        Ok(Self {
+            _servers: servers,
+            network: Network::Linux(plain, cgroup),
+        })
     }
 
     /// Nodes with Skep's datapath and pod network.
     pub(crate) fn skep(endpoints: u16, xdp: Xdp, sizes: skep_bpf::Sizes) -> Result<Self> {
-        let cluster = Cluster::beside_others(&Setup { pods: 3, xdp, sizes, ..Setup::default() })?;
+        let cluster = Cluster::beside_others(&Setup {
+            pods: 3,
+            xdp,
+            sizes,
+            ..Setup::default()
+        })?;
         for (number, pod, far) in [(0, 1, false), (1, 0, true)] {
-            let (own, expected) = (cluster.pod(number, pod).addresses, server_addresses(far));
-            ensure!(own == expected, "a pod has the addresses {own:?} instead of {expected:?}");
+            let own = cluster.pod(number, pod).addresses;
+            let expected = server_addresses(far);
+            ensure!(
+                own == expected,
+                "a pod has the addresses {own:?} instead of {expected:?}"
+            );
         }
         as_on_a_wire(&cluster.outside, &cluster.nodes[1].netns);
         if xdp == Xdp::Native {
             // A veth only receives from XDP if its other end has GRO on.
             set_offload(&cluster.switch, "node1", Offload::Merging, true);
         }
-        let server =
-            |node, pod| Server::start(&cluster.pod(node, pod).netns, &cluster.pod(node, pod).addresses, endpoints);
-        Ok(Self { _servers: [server(0, 1)?, server(1, 0)?], network: Network::Skep(cluster) })
+        let server = |node, pod| {
+            Server::start(
+                &cluster.pod(node, pod).netns,
+                &cluster.pod(node, pod).addresses,
+                endpoints,
+            )
+        };
+        Ok(Self {
+            _servers: [server(0, 1)?, server(1, 0)?],
+            network: Network::Skep(cluster),
+        })
     }
 
     /// Skep's nodes, if the hosts run Skep.
@@ -81,13 +106,19 @@ impl Hosts {
 
     /// Runs `f` for the client of a path, with the client's namespace. Clients in pods are in a
     /// cgroup whose sockets can be translated.
-    pub(crate) fn as_client<T>(&self, (subject, path): (Subject, Path), f: impl FnOnce(&Netns) -> T) -> T {
+    pub(crate) fn as_client<T>(
+        &self,
+        (subject, path): (Subject, Path),
+        f: impl FnOnce(&Netns) -> T,
+    ) -> T {
         match (&self.network, path) {
             (Network::Linux(plain, _), Path::Outside) => f(&plain.outside),
             (Network::Linux(plain, cgroup), _) => inside(cgroup, || f(&plain.pods[0][0])),
             (Network::Skep(cluster), Path::Outside) => f(&cluster.outside),
             // A separate pod, because Skep remembers which pods need per-packet translation.
-            (Network::Skep(cluster), _) if subject == Subject::SkepPacket => f(&cluster.pod(0, 2).netns),
+            (Network::Skep(cluster), _) if subject == Subject::SkepPacket => {
+                f(&cluster.pod(0, 2).netns)
+            }
             (Network::Skep(cluster), _) => cluster.nodes[0].inside(|| f(&cluster.pod(0, 0).netns)),
         }
     }
@@ -108,25 +139,62 @@ fn server_addresses(far: bool) -> [IpAddr; 2] {
 /// Adds IPv6 addresses and routes that mirror those for IPv4. Nodes also get link-local addresses
 /// without DAD, because they need one to solicit a neighbor for a forwarded packet.
 fn add_ipv6(plain: &Plain) -> Result<()> {
-    let ip = |netns: &Netns, line: &str| netns.ip(&["-6"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
-    for ((node, pods), (number, other)) in plain.nodes.iter().zip(&plain.pods).zip([(1, 2), (2, 1)]) {
+    let ip = |netns: &Netns, line: &str| {
+        netns.ip(&["-6"]
+            .into_iter()
+            .chain(line.split(' '))
+            .collect::<Vec<_>>())
+    };
+    for ((node, pods), (number, other)) in plain.nodes.iter().zip(&plain.pods).zip([(1, 2), (2, 1)])
+    {
         write_sysctl(node, "net/ipv6/conf/all/forwarding", "1")?;
-        ip(node, &format!("address add fe80::1{number}/64 dev {INTERFACE} nodad"))?;
-        ip(node, &format!("address add fd00:77::1{number}/64 dev {INTERFACE} nodad"))?;
-        ip(node, &format!("route add fd00:42:{other}::/64 via fd00:77::1{other}"))?;
+        ip(
+            node,
+            &format!("address add fe80::1{number}/64 dev {INTERFACE} nodad"),
+        )?;
+        ip(
+            node,
+            &format!("address add fd00:77::1{number}/64 dev {INTERFACE} nodad"),
+        )?;
+        ip(
+            node,
+            &format!("route add fd00:42:{other}::/64 via fd00:77::1{other}"),
+        )?;
         for (pod, index) in pods.iter().zip(1..) {
-            ip(node, &format!("address add fe80::1/64 dev veth{index} nodad"))?;
-            ip(node, &format!("route add fd00:42:{number}::{index} dev veth{index}"))?;
-            ip(pod, &format!("address add fd00:42:{number}::{index}/128 dev eth0 nodad"))?;
+            ip(
+                node,
+                &format!("address add fe80::1/64 dev veth{index} nodad"),
+            )?;
+            ip(
+                node,
+                &format!("route add fd00:42:{number}::{index} dev veth{index}"),
+            )?;
+            ip(
+                pod,
+                &format!("address add fd00:42:{number}::{index}/128 dev eth0 nodad"),
+            )?;
             ip(pod, "route add default via fe80::1 dev eth0")?;
         }
     }
     let first = Family::Ipv6.node();
     // A redirect would let packets from outside bypass the first node.
-    write_sysctl(&plain.outside, &format!("net/ipv6/conf/{INTERFACE}/accept_redirects"), "0")?;
-    ip(&plain.outside, &format!("address add {OUTSIDE_V6}/64 dev {INTERFACE} nodad"))?;
-    ip(&plain.outside, &format!("route add {} via {first}", Family::Ipv6.cluster_cidr()))?;
-    ip(&plain.nodes[1], &format!("route add {OUTSIDE_V6} via {first}"))
+    write_sysctl(
+        &plain.outside,
+        &format!("net/ipv6/conf/{INTERFACE}/accept_redirects"),
+        "0",
+    )?;
+    ip(
+        &plain.outside,
+        &format!("address add {OUTSIDE_V6}/64 dev {INTERFACE} nodad"),
+    )?;
+    ip(
+        &plain.outside,
+        &format!("route add {} via {first}", Family::Ipv6.cluster_cidr()),
+    )?;
+    ip(
+        &plain.nodes[1],
+        &format!("route add {OUTSIDE_V6} via {first}"),
+    )
 }
 
 /// Packets reach the first node with whole checksums. Over a veth they would have partial ones,

@@ -44,14 +44,23 @@ pub(crate) struct Lab<'a> {
 impl<'a> Lab<'a> {
     /// Creates the hosts. Subjects that cannot have any are noted in `absent`.
     pub(crate) fn start(plan: &'a Plan, programs: Programs, absent: &mut World) -> Result<Self> {
-        let mut lab = Self { plan, programs, feed: None, sites: Vec::new(), ready: Vec::new() };
+        let mut lab = Self {
+            plan,
+            programs,
+            feed: None,
+            sites: Vec::new(),
+            ready: Vec::new(),
+        };
         for subject in &plan.subjects {
             match lab.site_for(subject.service()) {
                 Ok(site) => lab.ready.push((*subject, site)),
                 Err(error) => leave_out(absent, *subject, &error)?,
             }
         }
-        ensure!(!lab.ready.is_empty(), "this machine can run none of the subjects");
+        ensure!(
+            !lab.ready.is_empty(),
+            "this machine can run none of the subjects"
+        );
         Ok(lab)
     }
 
@@ -61,21 +70,27 @@ impl<'a> Lab<'a> {
 
     /// Everything at one size.
     pub(crate) fn measure(&mut self, size: Size, seed: u64, world: &mut World) -> Result<()> {
-        if let Err(error) = ensure_memory(size.services * size.endpoints, "endpoints", ENDPOINT_BYTES) {
+        if let Err(error) =
+            ensure_memory(size.services * size.endpoints, "endpoints", ENDPOINT_BYTES)
+        {
             eprintln!("  left out: {error:#}");
             world.skip("", format!("{error:#}"));
             return Ok(());
         }
         let mut catalog = Catalog::new(size, &self.plan.positions).with_flows();
         let mut ready = self.program(&catalog, world)?;
-        self.sites.iter_mut().for_each(|site| site.start_churn(&catalog, self.plan.churn));
+        self.sites
+            .iter_mut()
+            .for_each(|site| site.start_churn(&catalog, self.plan.churn));
         for path in &self.plan.paths {
             eprintln!("  taking turns: {}", path.name());
             self.measure_path(&catalog, &mut ready, *path, seed, world)?;
         }
         eprintln!("  following changes");
         ready.dedup_by_key(|(_, site)| *site);
-        let (daemons, others) = ready.iter().partition(|(subject, _)| matches!(subject.service(), Service::Daemon(_)));
+        let (daemons, others) = ready
+            .iter()
+            .partition(|(subject, _)| matches!(subject.service(), Service::Daemon(_)));
         self.change(&mut catalog, others, seed, world)?;
         // Last, because only daemons get these Services, and rules must not refer to them.
         for (subject, site) in daemons {
@@ -95,14 +110,25 @@ impl<'a> Lab<'a> {
         if let Service::Daemon(daemon) = service {
             daemon.check(&self.programs)?;
         }
-        let endpoints = self.plan.sizes.iter().map(|size| size.endpoints as u16).max().unwrap_or(1);
+        let endpoints = self
+            .plan
+            .sizes
+            .iter()
+            .map(|size| size.endpoints as u16)
+            .max()
+            .unwrap_or(1);
         // A daemon sizes its maps for the cluster that it starts in. For later catalogs they grow.
-        let sizes =
-            self.plan.sizes.first().map(|it| skep_bpf::Sizes::for_services(it.services, it.services * it.endpoints));
+        let sizes = self
+            .plan
+            .sizes
+            .first()
+            .map(|it| skep_bpf::Sizes::for_services(it.services, it.services * it.endpoints));
         let site = Site::start(service, endpoints, sizes.unwrap_or_default())?;
         if let Service::Daemon(_) = service {
             let feed = self.feed.take().map_or_else(Feed::new, Ok)?;
-            self.feed.insert(feed).connect(site.node(), self.sites.len() as u8)?;
+            self.feed
+                .insert(feed)
+                .connect(site.node(), self.sites.len() as u8)?;
         }
         self.sites.push(site);
         Ok(self.sites.len() - 1)
@@ -110,22 +136,43 @@ impl<'a> Lab<'a> {
 
     /// Serves the catalog everywhere. Returns the subjects that do.
     fn program(&mut self, catalog: &Catalog, world: &mut World) -> Result<Vec<Ready>> {
-        let fed = self.feed.as_mut().filter(|_| catalog.size.family == Family::Ipv4).map(|feed| {
-            eprintln!("  creating the Services in an API server");
-            feed.start(&self.programs.skep, catalog).map_err(|error| format!("{error:#}"))
+        let fed = self
+            .feed
+            .as_mut()
+            .filter(|_| catalog.size.family == Family::Ipv4)
+            .map(|feed| {
+                eprintln!("  creating the Services in an API server");
+                feed.start(&self.programs.skep, catalog)
+                    .map_err(|error| format!("{error:#}"))
+            });
+        let source = self.feed.as_ref().map(|feed| Source {
+            programs: &self.programs,
+            feed,
         });
-        let source = self.feed.as_ref().map(|feed| Source { programs: &self.programs, feed });
         let mut ready = Vec::new();
         for (index, site) in self.sites.iter_mut().enumerate() {
-            let subjects: Vec<Ready> = self.ready.iter().copied().filter(|(_, site)| *site == index).collect();
+            let subjects: Vec<Ready> = self
+                .ready
+                .iter()
+                .copied()
+                .filter(|(_, site)| *site == index)
+                .collect();
             let programmed = match (&fed, site.service) {
                 (_, Service::None) => Ok(()),
                 (Some(Err(error)), Service::Daemon(_)) => Err(anyhow::anyhow!("{error}")),
-                _ => program(site, subjects[0].0, catalog, (source.as_ref(), self.plan.timeout), world),
+                _ => program(
+                    site,
+                    subjects[0].0,
+                    catalog,
+                    (source.as_ref(), self.plan.timeout),
+                    world,
+                ),
             };
             match programmed {
                 Ok(()) => ready.extend(subjects),
-                Err(error) => subjects.iter().try_for_each(|(subject, _)| leave_out(world, *subject, &error))?,
+                Err(error) => subjects
+                    .iter()
+                    .try_for_each(|(subject, _)| leave_out(world, *subject, &error))?,
             }
         }
         Ok(ready)
@@ -148,7 +195,8 @@ impl<'a> Lab<'a> {
             let mut flows = BTreeMap::new();
             for (subject, site) in taking {
                 check_interrupted()?;
-                match self.sites[site].open_flows(scope, catalog, (subject, path), self.plan.flows) {
+                match self.sites[site].open_flows(scope, catalog, (subject, path), self.plan.flows)
+                {
                     Ok(open) => drop(flows.insert(subject, open)),
                     Err(error) => {
                         leave_out(world, subject, &error.context(path.name()))?;
@@ -156,7 +204,9 @@ impl<'a> Lab<'a> {
                     }
                 }
             }
-            series.iter().try_for_each(|series| self.take_turns(catalog, &flows, ready, *series, seed, world))
+            series.iter().try_for_each(|series| {
+                self.take_turns(catalog, &flows, ready, *series, seed, world)
+            })
         })
     }
 
@@ -166,29 +216,52 @@ impl<'a> Lab<'a> {
         catalog: &Catalog,
         flows: &BTreeMap<Subject, Flows>,
         ready: &mut Vec<Ready>,
-        Series { path, load, position, rounds }: Series,
+        Series {
+            path,
+            load,
+            position,
+            rounds,
+        }: Series,
         seed: u64,
         world: &mut World,
     ) -> Result<()> {
         let at = settings([("path", path.name()), ("position", position.name())]);
-        let protocol = if load.is_udp() { Protocol::Udp } else { Protocol::Tcp };
-        let taking: Vec<Ready> = ready.iter().copied().filter(|(subject, _)| subject.takes(path, load)).collect();
+        let protocol = if load.is_udp() {
+            Protocol::Udp
+        } else {
+            Protocol::Tcp
+        };
+        let taking: Vec<Ready> = ready
+            .iter()
+            .copied()
+            .filter(|(subject, _)| subject.takes(path, load))
+            .collect();
         for turn in Turns::new(taking.len(), rounds, seed) {
             check_interrupted()?;
             let (subject, site) = taking[turn.subject];
             if !ready.contains(&(subject, site)) {
                 continue;
             }
-            let (client, target) = ((subject, path), address(catalog, subject, path, position, protocol)?);
-            let checked = turn.round.map_or_else(|| self.sites[site].check(client, target, load.is_udp()), |_| Ok(()));
+            let client = (subject, path);
+            let target = address(catalog, subject, path, position, protocol)?;
+            let checked = turn.round.map_or_else(
+                || self.sites[site].check(client, target, load.is_udp()),
+                |_| Ok(()),
+            );
             let changes = (self.feed.as_ref(), self.plan.timeout);
-            match checked.and_then(|()| self.sites[site].take_turn(client, load, target, &flows[&subject], changes)) {
+            match checked.and_then(|()| {
+                self.sites[site].take_turn(client, load, target, &flows[&subject], changes)
+            }) {
                 Ok(_) if turn.round.is_none() => {}
                 Ok(measurements) => measurements.iter().for_each(|(metric, unit, value)| {
                     world.add_at(subject.name(), metric, *unit, &at, *value);
                 }),
                 Err(error) => {
-                    leave_out(world, subject, &error.context(format!("from {load:?} on {} on", path.name())))?;
+                    leave_out(
+                        world,
+                        subject,
+                        &error.context(format!("from {load:?} on {} on", path.name())),
+                    )?;
                     ready.retain(|(other, _)| *other != subject);
                 }
             }
@@ -197,17 +270,33 @@ impl<'a> Lab<'a> {
     }
 
     /// One more Service, and then another endpoint of it, while clients connect to another one.
-    fn change(&mut self, catalog: &mut Catalog, mut subjects: Vec<Ready>, seed: u64, world: &mut World) -> Result<()> {
+    fn change(
+        &mut self,
+        catalog: &mut Catalog,
+        mut subjects: Vec<Ready>,
+        seed: u64,
+        world: &mut World,
+    ) -> Result<()> {
         subjects.retain(|(subject, _)| subject.service() != Service::None);
         let mut spent = vec![Duration::ZERO; subjects.len()];
-        let turns: Vec<usize> = Turns::new(subjects.len(), TIMES - 1, seed).map(|turn| turn.subject).collect();
+        let turns: Vec<usize> = Turns::new(subjects.len(), TIMES - 1, seed)
+            .map(|turn| turn.subject)
+            .collect();
         for round in turns.chunks(subjects.len().max(1)) {
-            let round: Vec<usize> = round.iter().copied().filter(|turn| spent[*turn] < ENOUGH).collect();
+            let round: Vec<usize> = round
+                .iter()
+                .copied()
+                .filter(|turn| spent[*turn] < ENOUGH)
+                .collect();
             for metric in ["program_new", "program_one"] {
                 if metric == "program_new" {
                     catalog.add_filler();
                 } else {
-                    catalog.services.last_mut().context("no Service")?.move_endpoint();
+                    catalog
+                        .services
+                        .last_mut()
+                        .context("no Service")?
+                        .move_endpoint();
                 }
                 for turn in &round {
                     check_interrupted()?;
@@ -215,8 +304,18 @@ impl<'a> Lab<'a> {
                     match self.sites[site].change_last(catalog, self.plan.timeout) {
                         Ok(programmed) => {
                             spent[*turn] += programmed.took;
-                            world.add(subject.name(), metric, Unit::Milliseconds, ms(programmed.took));
-                            world.add(subject.name(), "failed_connections", Unit::Count, programmed.failed as f64);
+                            world.add(
+                                subject.name(),
+                                metric,
+                                Unit::Milliseconds,
+                                ms(programmed.took),
+                            );
+                            world.add(
+                                subject.name(),
+                                "failed_connections",
+                                Unit::Count,
+                                programmed.failed as f64,
+                            );
                         }
                         Err(error) => {
                             spent[*turn] += ENOUGH;
@@ -231,11 +330,17 @@ impl<'a> Lab<'a> {
 
     /// More Services by the API, for one daemon while the others are stopped. The first does not
     /// count: with it, the daemon catches up.
-    fn announce(&mut self, catalog: &mut Catalog, (subject, site): Ready, world: &mut World) -> Result<()> {
+    fn announce(
+        &mut self,
+        catalog: &mut Catalog,
+        (subject, site): Ready,
+        world: &mut World,
+    ) -> Result<()> {
         let feed = self.feed.as_ref().context("no API server")?;
         let mut spent = Duration::ZERO;
         for round in 0..=TIMES {
-            let took = self.sites[site].announce(catalog.add_answering(), feed, self.plan.timeout)?;
+            let took =
+                self.sites[site].announce(catalog.add_answering(), feed, self.plan.timeout)?;
             if round > 0 {
                 world.add(subject.name(), "new_service", Unit::Milliseconds, ms(took));
                 spent += took;
@@ -286,7 +391,10 @@ fn leave_out(world: &mut World, subject: Subject, error: &anyhow::Error) -> Resu
 }
 
 fn check_interrupted() -> Result<()> {
-    ensure!(!stopping(), "interrupted: rerun with --resume to continue at this size");
+    ensure!(
+        !stopping(),
+        "interrupted: rerun with --resume to continue at this size"
+    );
     Ok(())
 }
 

@@ -1,7 +1,9 @@
 //! The servers, and the clients that measure them.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{
+    IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket,
+};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
@@ -91,7 +93,8 @@ impl Server {
     pub(crate) fn start<H: Host>(pod: &H, addresses: &[IpAddr], ports: u16) -> Result<Self> {
         let bind = || -> io::Result<Vec<_>> {
             let bind = |address: (IpAddr, u16)| {
-                let (streams, datagrams) = (TcpListener::bind(address)?, UdpSocket::bind(address)?);
+                let streams = TcpListener::bind(address)?;
+                let datagrams = UdpSocket::bind(address)?;
                 // With a full queue, a connection takes a second.
                 listen(&streams, Backlog::MAXCONN)?;
                 streams.set_nonblocking(true)?;
@@ -104,7 +107,9 @@ impl Server {
                 .collect()
         };
         let sockets = pod.enter(bind)?.context("start a server")?;
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let (stop, stopped) = oneshot::channel::<()>();
         let serve = async move {
             for (streams, datagrams) in sockets {
@@ -121,7 +126,10 @@ impl Server {
                 eprintln!("a server ended: {error}");
             }
         });
-        Ok(Self { stop: Some(stop), thread: Some(thread) })
+        Ok(Self {
+            stop: Some(stop),
+            thread: Some(thread),
+        })
     }
 }
 
@@ -172,7 +180,9 @@ async fn serve_udp(socket: tokio::net::UdpSocket) {
     let mut buffer = [0; 2_048];
     loop {
         // Errors are those of earlier replies.
-        let Ok((len, client)) = socket.recv_from(&mut buffer).await else { continue };
+        let Ok((len, client)) = socket.recv_from(&mut buffer).await else {
+            continue;
+        };
         if buffer[0] != DISCARD {
             let _sent = socket.send_to(&buffer[..len], client).await;
         }
@@ -240,16 +250,21 @@ pub(crate) fn answers(client: &impl Host, target: SocketAddr, udp: bool) -> Resu
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         exchange(&mut stream)
     };
-    client.enter(ask)?.with_context(|| format!("{target} does not answer"))
+    client
+        .enter(ask)?
+        .with_context(|| format!("{target} does not answer"))
 }
 
 /// The port of the endpoint that answers a new connection.
 pub(crate) fn answering_port(target: SocketAddr, timeout: Duration) -> io::Result<u16> {
-    let (mut stream, mut port) = (TcpStream::connect_timeout(&target, timeout)?, [0; 2]);
+    let mut stream = TcpStream::connect_timeout(&target, timeout)?;
+    let mut port = [0; 2];
     reset_on_close(&stream)?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.write_all(&[WHICH_PORT])?;
-    stream.read_exact(&mut port).map(|()| u16::from_be_bytes(port))
+    stream
+        .read_exact(&mut port)
+        .map(|()| u16::from_be_bytes(port))
 }
 
 /// Whether a UDP target answers in the given time. It is asked every millisecond, each time from
@@ -276,10 +291,16 @@ impl Load {
     /// All loads, with the rate of the open loop.
     pub(crate) fn all(rate: u32) -> Vec<Load> {
         use Load::*;
-        let (tcp, udp) = (
-            [Connect, RoundTrips, NewConnections, OpenLoop(rate), ManyClients, Requests, Stream],
-            [Datagrams, Packets],
-        );
+        let tcp = [
+            Connect,
+            RoundTrips,
+            NewConnections,
+            OpenLoop(rate),
+            ManyClients,
+            Requests,
+            Stream,
+        ];
+        let udp = [Datagrams, Packets];
         [&tcp[..], &[WrkConnections, WrkRequests], &udp, &[Program]].concat()
     }
 
@@ -287,7 +308,10 @@ impl Load {
     pub(crate) fn measurements(self, seen: &Seen) -> Vec<Measurement> {
         let rate = |metric| vec![(metric, Unit::PerSecond, seen.rate())];
         let quantiles = |shares: &[(&'static str, f64)]| {
-            shares.iter().map(|(metric, share)| (*metric, Unit::Microseconds, seen.quantile(*share))).collect()
+            shares
+                .iter()
+                .map(|(metric, share)| (*metric, Unit::Microseconds, seen.quantile(*share)))
+                .collect()
         };
         match self {
             Load::Connect => quantiles(&[
@@ -355,7 +379,9 @@ impl Load {
                         let began = Instant::now();
                         match ask(&socket) {
                             // A lost datagram counts with the timeout.
-                            Err(error) if !H::IS_DEDICATED && error.kind() == io::ErrorKind::WouldBlock => {}
+                            Err(error)
+                                if !H::IS_DEDICATED
+                                    && error.kind() == io::ErrorKind::WouldBlock => {}
                             asked => asked?,
                         }
                         Ok(((), began.elapsed()))
@@ -374,14 +400,20 @@ impl Load {
                 }
             }
         };
-        let mut seen = client.enter(run)?.with_context(|| format!("{self:?} to {target}"))?;
+        let mut seen = client
+            .enter(run)?
+            .with_context(|| format!("{self:?} to {target}"))?;
         seen.times_us.sort_by(f64::total_cmp);
         Ok(seen)
     }
 }
 
 /// Connects to a target while `f` runs. Also returns how many connections failed.
-pub(crate) fn failures_during<T>(client: &impl Host, target: SocketAddr, f: impl FnOnce() -> T) -> Result<(T, u64)> {
+pub(crate) fn failures_during<T>(
+    client: &impl Host,
+    target: SocketAddr,
+    f: impl FnOnce() -> T,
+) -> Result<(T, u64)> {
     let done = AtomicBool::new(false);
     let (started, has_started) = mpsc::channel::<()>();
     let connect = || {
@@ -404,32 +436,70 @@ pub(crate) fn failures_during<T>(client: &impl Host, target: SocketAddr, f: impl
         let _closed = has_started.recv();
         let result = f();
         done.store(true, Ordering::Relaxed);
-        let failed = client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let failed = client
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         Ok((result, failed))
     })
 }
 
 /// Whether wrk is installed.
 pub(crate) fn has_wrk() -> bool {
-    Command::new("wrk").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
+    Command::new("wrk")
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status()
+        .is_ok()
 }
 
 fn wrk(client: &impl Host, target: SocketAddr, connection: &str) -> Result<Seen> {
     let mut command = client.command("taskset")?;
-    command.args(["--cpu-list", "0", "wrk", "--threads", "1", "--connections", "1", "--duration", "1s"]);
-    command.args(["--header", &format!("Connection: {connection}"), &format!("http://{target}/")]);
-    let output = command.stderr(Stdio::null()).output().context("start wrk")?;
+    command.args([
+        "--cpu-list",
+        "0",
+        "wrk",
+        "--threads",
+        "1",
+        "--connections",
+        "1",
+        "--duration",
+        "1s",
+    ]);
+    command.args([
+        "--header",
+        &format!("Connection: {connection}"),
+        &format!("http://{target}/"),
+    ]);
+    let output = command
+        .stderr(Stdio::null())
+        .output()
+        .context("start wrk")?;
     let text = String::from_utf8_lossy(&output.stdout);
     // E.g. `  21034 requests in 1.00s, 1.02MB read`
-    let counted = text.lines().find_map(|line| line.split_once(" requests in "));
+    let counted = text
+        .lines()
+        .find_map(|line| line.split_once(" requests in "));
     let count = counted.and_then(|(count, _)| count.trim().parse().ok());
-    let rate = text.lines().find_map(|line| line.strip_prefix("Requests/sec:"));
-    let rate = rate.and_then(|rate| rate.trim().parse::<f64>().ok()).filter(|rate| *rate > 0.0);
-    let (count, rate) = count.zip(rate).with_context(|| format!("wrk to {target} counted nothing: {text}"))?;
-    Ok(Seen { times_us: Vec::new(), count, took: Duration::from_secs_f64(count as f64 / rate) })
+    let rate = text
+        .lines()
+        .find_map(|line| line.strip_prefix("Requests/sec:"));
+    let rate = rate
+        .and_then(|rate| rate.trim().parse::<f64>().ok())
+        .filter(|rate| *rate > 0.0);
+    let (count, rate) = count
+        .zip(rate)
+        .with_context(|| format!("wrk to {target} counted nothing: {text}"))?;
+    Ok(Seen {
+        times_us: Vec::new(),
+        count,
+        took: Duration::from_secs_f64(count as f64 / rate),
+    })
 }
 
-pub(crate) fn timed<T>(time: Duration, mut operation: impl FnMut() -> io::Result<(T, Duration)>) -> io::Result<Seen> {
+pub(crate) fn timed<T>(
+    time: Duration,
+    mut operation: impl FnMut() -> io::Result<(T, Duration)>,
+) -> io::Result<Seen> {
     let mut times_us = Vec::new();
     let seen = counted(time, || {
         times_us.push(operation()?.1.as_secs_f64() * 1e6);
@@ -440,22 +510,35 @@ pub(crate) fn timed<T>(time: Duration, mut operation: impl FnMut() -> io::Result
 
 /// At least one operation.
 fn counted(time: Duration, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<Seen> {
-    let (began, mut count) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut count = 0;
     loop {
         operation()?;
         count += 1;
         let took = began.elapsed();
         if took >= time {
-            return Ok(Seen { times_us: Vec::new(), count, took });
+            return Ok(Seen {
+                times_us: Vec::new(),
+                count,
+                took,
+            });
         }
     }
 }
 
 /// Runs `rate` operations per second, however long that takes if they fall behind.
-fn open_loop(time: Duration, rate: u32, mut operation: impl FnMut() -> io::Result<()>) -> io::Result<Seen> {
-    let (began, interval) = (Instant::now(), Duration::from_secs(1) / rate);
+fn open_loop(
+    time: Duration,
+    rate: u32,
+    mut operation: impl FnMut() -> io::Result<()>,
+) -> io::Result<Seen> {
+    let began = Instant::now();
+    let interval = Duration::from_secs(1) / rate;
     let mut times_us = Vec::new();
-    for due in (0..).map(|number| interval * number).take_while(|due| *due < time) {
+    for due in (0..)
+        .map(|number| interval * number)
+        .take_while(|due| *due < time)
+    {
         // A sleep would add the time to wake up.
         while began.elapsed() < due {
             thread::yield_now();
@@ -463,16 +546,26 @@ fn open_loop(time: Duration, rate: u32, mut operation: impl FnMut() -> io::Resul
         operation()?;
         times_us.push(began.elapsed().saturating_sub(due).as_secs_f64() * 1e6);
     }
-    Ok(Seen { count: times_us.len() as u64, times_us, took: began.elapsed() })
+    Ok(Seen {
+        count: times_us.len() as u64,
+        times_us,
+        took: began.elapsed(),
+    })
 }
 
 /// Sends data, and waits until the server has read all of it.
 fn stream(time: Duration, target: SocketAddr) -> io::Result<Seen> {
-    let (mut stream, block, began) = (connect(target)?.0, vec![SINK; BLOCK], Instant::now());
+    let mut stream = connect(target)?.0;
+    let block = vec![SINK; BLOCK];
+    let began = Instant::now();
     let blocks = counted(time, || stream.write_all(&block))?.count;
     stream.shutdown(Shutdown::Write)?;
     stream.read_to_end(&mut Vec::new())?;
-    Ok(Seen { times_us: Vec::new(), count: blocks * BLOCK as u64, took: began.elapsed() })
+    Ok(Seen {
+        times_us: Vec::new(),
+        count: blocks * BLOCK as u64,
+        took: began.elapsed(),
+    })
 }
 
 fn many(time: Duration, target: SocketAddr) -> io::Result<Seen> {
@@ -482,9 +575,16 @@ fn many(time: Duration, target: SocketAddr) -> io::Result<Seen> {
         let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
         let mut count = 0;
         for client in clients {
-            count += client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?.count;
+            count += client
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?
+                .count;
         }
-        Ok(Seen { times_us: Vec::new(), count, took: began.elapsed() })
+        Ok(Seen {
+            times_us: Vec::new(),
+            count,
+            took: began.elapsed(),
+        })
     })
 }
 
@@ -499,7 +599,14 @@ fn connect(target: SocketAddr) -> io::Result<(TcpStream, Duration)> {
 }
 
 pub(crate) fn reset_on_close(stream: &TcpStream) -> io::Result<()> {
-    Ok(setsockopt(stream, Linger, &linger { l_onoff: 1, l_linger: 0 })?)
+    Ok(setsockopt(
+        stream,
+        Linger,
+        &linger {
+            l_onoff: 1,
+            l_linger: 0,
+        },
+    )?)
 }
 
 fn exchange(stream: &mut TcpStream) -> io::Result<()> {
@@ -508,7 +615,11 @@ fn exchange(stream: &mut TcpStream) -> io::Result<()> {
 }
 
 fn socket(target: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let any: IpAddr = if target.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((any, 0))?;
     socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     socket.connect(target)?;
@@ -524,7 +635,9 @@ pub(crate) fn pin<H: Host>(cpu: usize) {
     if H::IS_DEDICATED {
         let mut cpus = CpuSet::new();
         // Where a cpuset forbids it, the scheduler chooses.
-        let _pinned = cpus.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &cpus));
+        let _pinned = cpus
+            .set(cpu)
+            .and_then(|()| sched_setaffinity(Pid::from_raw(0), &cpus));
     }
 }
 
@@ -542,6 +655,10 @@ mod tests {
         };
         let seen = open_loop(Duration::from_millis(50), 1_000, operation).unwrap();
         assert_eq!(seen.count, 50);
-        assert!(seen.times_us.iter().all(|time| *time > 50_000.0), "{:?}", seen.times_us);
+        assert!(
+            seen.times_us.iter().all(|time| *time > 50_000.0),
+            "{:?}",
+            seen.times_us
+        );
     }
 }

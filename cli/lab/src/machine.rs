@@ -17,10 +17,19 @@ const RULES_A_STEP: usize = 5_000;
 pub(crate) fn busy() -> Result<Duration> {
     let text = fs::read_to_string("/proc/stat").context("read /proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
-    let ticks: Vec<f64> = line.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
+    let ticks: Vec<f64> = line
+        .split_whitespace()
+        .skip(1)
+        .filter_map(|word| word.parse().ok())
+        .collect();
     // user, nice, system, idle, iowait, irq, softirq
-    let busy =
-        ticks.iter().take(7).enumerate().filter(|(index, _)| !matches!(index, 3 | 4)).map(|(_, t)| t).sum::<f64>();
+    let busy = ticks
+        .iter()
+        .take(7)
+        .enumerate()
+        .filter(|(index, _)| !matches!(index, 3 | 4))
+        .map(|(_, t)| t)
+        .sum::<f64>();
     Ok(Duration::from_secs_f64(busy / TICKS_PER_SECOND))
 }
 
@@ -42,16 +51,26 @@ pub(crate) fn kernel_memory(rules: usize) -> Result<f64> {
 /// Fails if `count` items of a size may need more memory than is free.
 pub(crate) fn ensure_memory(count: usize, what: &str, bytes_each: u64) -> Result<()> {
     let gib = |bytes: f64| bytes / f64::from(1 << 30);
-    let (needed, free) = (gib(count as f64 * bytes_each as f64), gib(meminfo(&["MemAvailable"])?));
-    ensure!(needed < free, "{count} {what} can take {needed:.1} GiB of memory, and {free:.1} are free");
+    let needed = gib(count as f64 * bytes_each as f64);
+    let free = gib(meminfo(&["MemAvailable"])?);
+    ensure!(
+        needed < free,
+        "{count} {what} can take {needed:.1} GiB of memory, and {free:.1} are free"
+    );
     Ok(())
 }
 
 /// The sum of some fields, in bytes.
 fn meminfo(fields: &[&str]) -> Result<f64> {
     let text = fs::read_to_string("/proc/meminfo").context("read /proc/meminfo")?;
-    let wanted = text.lines().filter_map(|line| line.split_once(':')).filter(|(name, _)| fields.contains(name));
-    Ok(wanted.filter_map(|(_, value)| value.trim().trim_end_matches(" kB").parse::<f64>().ok()).sum::<f64>() * 1024.0)
+    let wanted = text
+        .lines()
+        .filter_map(|line| line.split_once(':'))
+        .filter(|(name, _)| fields.contains(name));
+    Ok(wanted
+        .filter_map(|(_, value)| value.trim().trim_end_matches(" kB").parse::<f64>().ok())
+        .sum::<f64>()
+        * 1024.0)
 }
 
 #[cfg(test)]
@@ -62,7 +81,12 @@ mod tests {
     #[test]
     fn what_does_not_fit_says_how_much_it_needs() {
         ensure_memory(1, "rules", 1_024).unwrap();
-        let error = ensure_memory(1 << 20, "rules", 1 << 30).unwrap_err().to_string();
-        assert!(error.starts_with("1048576 rules can take 1048576.0 GiB of memory"), "{error}");
+        let error = ensure_memory(1 << 20, "rules", 1 << 30)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.starts_with("1048576 rules can take 1048576.0 GiB of memory"),
+            "{error}"
+        );
     }
 }

@@ -11,7 +11,11 @@
 //! Threads: each pod with a server has one for it. Clients run in threads of their own, and so do
 //! each subject's open flows and the endpoint changes.
 
-#![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    clippy::disallowed_methods,
+    reason = "no duration comes from an object"
+)]
 
 mod catalog;
 mod churn;
@@ -60,7 +64,9 @@ const VERDICT_FAILED: u8 = 3;
 fn main() -> ExitCode {
     #[cfg(feature = "jemalloc")]
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
-        eprintln!("skep-lab: failed to start the allocator's thread, so memory figures may be too high: {error}");
+        eprintln!(
+            "skep-lab: failed to start the allocator's thread, so memory figures may be too high: {error}"
+        );
     }
     run(&Args::parse()).unwrap_or_else(|error| {
         eprintln!("skep-lab: {error:#}");
@@ -70,9 +76,14 @@ fn main() -> ExitCode {
 
 fn print(results: &Results, detail: Detail) {
     match detail {
-        Detail::Table if results.bench == "cluster" => println!("{}", overview(results, SERVICE, DIRECT)),
+        Detail::Table if results.bench == "cluster" => {
+            println!("{}", overview(results, SERVICE, DIRECT))
+        }
         // nftables is becoming the default of kube-proxy.
-        Detail::Table => println!("{}", overview(results, Subject::Skep.name(), Subject::Nftables.name())),
+        Detail::Table => println!(
+            "{}",
+            overview(results, Subject::Skep.name(), Subject::Nftables.name())
+        ),
         Detail::Wide => println!("{}", table(results)),
     }
     if results.bench == "dispatch" {
@@ -84,19 +95,34 @@ fn print(results: &Results, detail: Detail) {
 fn print_ratios(results: &Results) {
     let middle = settings([("position", Position::Middle.name())]);
     let is_shown = |row: &&Row| {
-        row.subject == Subject::Direct.name() && plan::LATENCIES.contains(&row.metric.as_str()) && row.is_at(&middle)
+        row.subject == Subject::Direct.name()
+            && plan::LATENCIES.contains(&row.metric.as_str())
+            && row.is_at(&middle)
     };
     for (index, direct) in results.rows.iter().filter(is_shown).enumerate() {
         if index == 0 {
             println!("\nOVER DIRECT      skep  nftables  SETTINGS");
         }
         let [skep, nftables] = [Subject::Skep, Subject::Nftables].map(|subject| {
-            let mut rows = results.rows.iter().filter(|row| row.subject == subject.name());
-            let row = rows.find(|row| row.metric == direct.metric && row.settings == direct.settings);
-            row.and_then(|row| row.over(direct)).map_or("-".to_owned(), |ratio| format!("{:.3}", ratio.median))
+            let mut rows = results
+                .rows
+                .iter()
+                .filter(|row| row.subject == subject.name());
+            let row =
+                rows.find(|row| row.metric == direct.metric && row.settings == direct.settings);
+            row.and_then(|row| row.over(direct))
+                .map_or("-".to_owned(), |ratio| format!("{:.3}", ratio.median))
         });
-        let at: Vec<_> = direct.settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        println!("{:14}  {skep:>5}  {nftables:>8}  {}", direct.metric, at.join(" ").replace('"', ""));
+        let at: Vec<_> = direct
+            .settings
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect();
+        println!(
+            "{:14}  {skep:>5}  {nftables:>8}  {}",
+            direct.metric,
+            at.join(" ").replace('"', "")
+        );
     }
 }
 
@@ -114,10 +140,18 @@ fn run(args: &Args) -> Result<ExitCode> {
             }
         }
         Verb::Pod(role) => cluster::pod::run(role)?,
-        Verb::Compare { a, b, all, output, fail_on } => {
-            let (first, second) = (Results::read(a)?, Results::read(b)?);
-            let comparison = compare(&first, &second)
-                .with_context(|| format!("{} and {} cannot be compared", a.display(), b.display()))?;
+        Verb::Compare {
+            a,
+            b,
+            all,
+            output,
+            fail_on,
+        } => {
+            let first = Results::read(a)?;
+            let second = Results::read(b)?;
+            let comparison = compare(&first, &second).with_context(|| {
+                format!("{} and {} cannot be compared", a.display(), b.display())
+            })?;
             match output {
                 Output::Table => println!("{}", comparison.table(*all)),
                 Output::Json => println!("{}", serde_json::to_string_pretty(&comparison)?),
@@ -128,17 +162,34 @@ fn run(args: &Args) -> Result<ExitCode> {
                 None => false,
             };
             // A gate must not pass because nothing could be compared.
-            let has_verdict = comparison.differences.iter().any(|row| row.verdict != Verdict::TooFew);
-            ensure!(fail_on.is_none() || has_verdict, "--fail-on needs runs with at least four samples");
+            let has_verdict = comparison
+                .differences
+                .iter()
+                .any(|row| row.verdict != Verdict::TooFew);
+            ensure!(
+                fail_on.is_none() || has_verdict,
+                "--fail-on needs runs with at least four samples"
+            );
             if comparison.differences.iter().any(|row| fails(row.verdict)) {
                 return Ok(ExitCode::from(VERDICT_FAILED));
             }
         }
-        Verb::Report { results: path, out, output } => {
+        Verb::Report {
+            results: path,
+            out,
+            output,
+        } => {
             let results = Results::read(path)?;
-            let beside = if path.is_dir() { path } else { path.parent().unwrap_or(Path::new(".")) };
+            let beside = if path.is_dir() {
+                path
+            } else {
+                path.parent().unwrap_or(Path::new("."))
+            };
             print(&results, *output);
-            println!("\n{}", write_report(&results, out.as_deref().unwrap_or(beside))?.display());
+            println!(
+                "\n{}",
+                write_report(&results, out.as_deref().unwrap_or(beside))?.display()
+            );
         }
     }
     Ok(ExitCode::SUCCESS)

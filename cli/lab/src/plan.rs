@@ -47,17 +47,30 @@ pub(crate) struct Series {
 
 impl Plan {
     pub(crate) fn new(args: &Dispatch) -> Self {
-        let (families, mut sizes) = (given_or(&args.families, Family::value_variants()), Vec::new());
+        let families = given_or(&args.families, Family::value_variants());
+        let mut sizes = Vec::new();
         for services in given_or(&args.services, &[10_000]) {
             for endpoints in given_or(&args.endpoints, &[4]) {
-                let (services, endpoints) = (services as usize, endpoints as usize);
-                sizes.extend(families.iter().map(|family| Size { services, endpoints, family: *family }));
+                let services = services as usize;
+                let endpoints = endpoints as usize;
+                sizes.extend(families.iter().map(|family| Size {
+                    services,
+                    endpoints,
+                    family: *family,
+                }));
             }
         }
         let loads = match (args.latency_only, args.quick) {
             (true, _) => vec![Load::Connect, Load::RoundTrips],
             (_, true) => {
-                vec![Load::Connect, Load::RoundTrips, Load::NewConnections, Load::Stream, Load::Packets, Load::Program]
+                vec![
+                    Load::Connect,
+                    Load::RoundTrips,
+                    Load::NewConnections,
+                    Load::Stream,
+                    Load::Packets,
+                    Load::Program,
+                ]
             }
             _ => Load::all(args.rate),
         };
@@ -77,13 +90,21 @@ impl Plan {
         if !args.quick {
             return plan;
         }
-        Self { positions: vec![Position::Middle], rounds: 7, ..plan }
+        Self {
+            positions: vec![Position::Middle],
+            rounds: 7,
+            ..plan
+        }
     }
 
     /// All series at a size.
     pub(crate) fn series(&self, size: Size) -> Vec<Series> {
         let mut all = Vec::new();
-        for (path, load) in self.paths.iter().flat_map(|path| self.loads.iter().map(|load| (*path, *load))) {
+        for (path, load) in self
+            .paths
+            .iter()
+            .flat_map(|path| self.loads.iter().map(|load| (*path, *load)))
+        {
             let (positions, rounds) = match load {
                 // A position adds the time to find the Service, which `connect()` alone shows. Its
                 // differences are a few percent, which takes many short turns.
@@ -95,7 +116,12 @@ impl Plan {
                 Load::Packets if path != Path::Outside => continue,
                 _ => (&[Position::Middle][..], self.rounds),
             };
-            all.extend(positions.iter().map(|position| Series { path, load, position: *position, rounds }));
+            all.extend(positions.iter().map(|position| Series {
+                path,
+                load,
+                position: *position,
+                rounds,
+            }));
         }
         all
     }
@@ -103,7 +129,10 @@ impl Plan {
     /// The time that these subjects take at a size.
     pub(crate) fn estimate(&self, size: Size, subjects: &[Subject]) -> Duration {
         let turns = |series: &Series| {
-            let taking = subjects.iter().filter(|subject| subject.takes(series.path, series.load)).count();
+            let taking = subjects
+                .iter()
+                .filter(|subject| subject.takes(series.path, series.load))
+                .count();
             (series.load.turn() + TURN_OVERHEAD) * (taking * (series.rounds + 1)) as u32
         };
         let programming = |subject: &Subject| {
@@ -112,20 +141,47 @@ impl Plan {
                 Service::Skep(_) => Duration::from_micros(4),
                 Service::Rules(_) | Service::Daemon(_) => Duration::from_micros(150),
             };
-            Some(for_a_rule * size.rules() as u32).filter(|time| *time < 4 * self.timeout).unwrap_or_default()
+            Some(for_a_rule * size.rules() as u32)
+                .filter(|time| *time < 4 * self.timeout)
+                .unwrap_or_default()
         };
-        self.series(size).iter().map(turns).chain(subjects.iter().map(programming)).sum()
+        self.series(size)
+            .iter()
+            .map(turns)
+            .chain(subjects.iter().map(programming))
+            .sum()
     }
 
     pub(crate) fn describe(&self, results: &mut Results) {
         let sizes: Vec<String> = self
             .sizes
             .iter()
-            .map(|size| format!("{}x{}/{}", size.services, size.endpoints, size.family.name()))
+            .map(|size| {
+                format!(
+                    "{}x{}/{}",
+                    size.services,
+                    size.endpoints,
+                    size.family.name()
+                )
+            })
             .collect();
         results.settings = settings([
-            ("subjects", self.subjects.iter().map(|subject| subject.name()).collect::<Vec<_>>().join(",")),
-            ("paths", self.paths.iter().map(|path| path.name()).collect::<Vec<_>>().join(",")),
+            (
+                "subjects",
+                self.subjects
+                    .iter()
+                    .map(|subject| subject.name())
+                    .collect::<Vec<_>>()
+                    .join(","),
+            ),
+            (
+                "paths",
+                self.paths
+                    .iter()
+                    .map(|path| path.name())
+                    .collect::<Vec<_>>()
+                    .join(","),
+            ),
             ("sizes", sizes.join(",")),
             ("rounds", self.rounds.to_string()),
             ("flows", self.flows.to_string()),
@@ -135,18 +191,34 @@ impl Plan {
         ]);
         results.baseline = Some(Subject::Direct.name().to_owned());
         results.reference = Some(Subject::Direct.name().to_owned());
-        for tool in ["iptables-legacy-restore", "iptables-nft-restore", "nft", "ipvsadm"] {
+        for tool in [
+            "iptables-legacy-restore",
+            "iptables-nft-restore",
+            "nft",
+            "ipvsadm",
+        ] {
             results.host.add_tool(tool, "--version");
         }
         results.method = [
-            "Each subject has two nodes with pods, and a client outside, as network namespaces on one switch. All get the same Services. Most are never used. The targets are first, in the middle and last.",
-            "The rules of netfilter are those that kube-proxy 1.36 writes. Their time to program is that of iptables-restore, nft or ipvsadm. For Skep, it also includes the work of its daemon.",
-            "Each subject keeps TCP connections open on the measured path, and endpoints of unused Services change during its turns. Skep applies each change at once. Netfilter rules are written once a second, as kube-proxy does by default.",
-            "The client runs on the first CPU and the servers on the last. CPU time is that of the whole machine. Daemons are stopped while it is not their turn.",
+            "Each subject has two nodes with pods, and a client outside, as network namespaces on \
+             one switch. All get the same Services. Most are never used. The targets are first, \
+             in the middle and last.",
+            "The rules of netfilter are those that kube-proxy 1.36 writes. Their time to program \
+             is that of iptables-restore, nft or ipvsadm. For Skep, it also includes the work of \
+             its daemon.",
+            "Each subject keeps TCP connections open on the measured path, and endpoints of \
+             unused Services change during its turns. Skep applies each change at once. Netfilter \
+             rules are written once a second, as kube-proxy does by default.",
+            "The client runs on the first CPU and the servers on the last. CPU time is that of \
+             the whole machine. Daemons are stopped while it is not their turn.",
         ]
         .map(str::to_owned)
         .into();
-        results.plots = self.families.iter().flat_map(|family| self.plots(family.name())).collect();
+        results.plots = self
+            .families
+            .iter()
+            .flat_map(|family| self.plots(family.name()))
+            .collect();
     }
 
     fn plots(&self, family: &str) -> Vec<Plot> {
@@ -154,14 +226,49 @@ impl Plan {
         let mut plots = Vec::new();
         for path in self.paths.iter().map(|path| path.name()) {
             for (name, title, metric, kind) in [
-                ("connect", "Median time to connect", "connect_p50", against()),
-                ("round-trip", "Median round trip among the open flows", "round_trip_p50", against()),
-                ("quantiles", "Time to connect", "connect", PlotKind::Quantiles),
-                ("connections", "New connections", "new_connections", against()),
-                ("open-loop", "99th percentile of a request at a fixed rate", "open_loop_p99", against()),
-                ("throughput", "Throughput of one connection", "throughput", against()),
+                (
+                    "connect",
+                    "Median time to connect",
+                    "connect_p50",
+                    against(),
+                ),
+                (
+                    "round-trip",
+                    "Median round trip among the open flows",
+                    "round_trip_p50",
+                    against(),
+                ),
+                (
+                    "quantiles",
+                    "Time to connect",
+                    "connect",
+                    PlotKind::Quantiles,
+                ),
+                (
+                    "connections",
+                    "New connections",
+                    "new_connections",
+                    against(),
+                ),
+                (
+                    "open-loop",
+                    "99th percentile of a request at a fixed rate",
+                    "open_loop_p99",
+                    against(),
+                ),
+                (
+                    "throughput",
+                    "Throughput of one connection",
+                    "throughput",
+                    against(),
+                ),
             ] {
-                let plot = Plot::new(&format!("{name}-{path}-{family}"), &format!("{title}, {path}"), metric, kind);
+                let plot = Plot::new(
+                    &format!("{name}-{path}-{family}"),
+                    &format!("{title}, {path}"),
+                    metric,
+                    kind,
+                );
                 plots.push(plot.at(settings([
                     ("family", family),
                     ("path", path),
@@ -174,11 +281,16 @@ impl Plan {
             ("program_all", "Time to program all Services"),
             ("program_one", "Time to program one changed Service"),
             ("kernel_memory", "Memory of the kernel"),
-            ("daemon_start", "Time from the start of a daemon until all Services answer"),
+            (
+                "daemon_start",
+                "Time from the start of a daemon until all Services answer",
+            ),
             ("daemon_memory", "Memory of the daemon"),
         ] {
             let name = format!("{}-{family}", metric.replace('_', "-"));
-            plots.push(Plot::new(&name, title, metric, against()).at(settings([("family", family)])));
+            plots.push(
+                Plot::new(&name, title, metric, against()).at(settings([("family", family)])),
+            );
         }
         plots
     }
@@ -200,22 +312,32 @@ mod tests {
     use super::*;
 
     fn plan(words: &str) -> Plan {
-        let matches =
-            Dispatch::augment_args(Command::new("dispatch").no_binary_name(true)).get_matches_from(words.split(' '));
+        let matches = Dispatch::augment_args(Command::new("dispatch").no_binary_name(true))
+            .get_matches_from(words.split(' '));
         Plan::new(&Dispatch::from_arg_matches(&matches).unwrap())
     }
 
     #[test]
     fn sizes_grow_and_come_once() {
         let sizes = plan("--quick --services 100,1,100 --endpoints 25,4 --families ipv4").sizes;
-        let sizes: Vec<_> = sizes.iter().map(|size| (size.services, size.endpoints)).collect();
+        let sizes: Vec<_> = sizes
+            .iter()
+            .map(|size| (size.services, size.endpoints))
+            .collect();
         assert_eq!(sizes, [(1, 4), (1, 25), (100, 4), (100, 25)]);
     }
 
     #[test]
     fn wrk_checks_our_clients_at_the_first_size_only() {
         let plan = plan("--services 1,100 --endpoints 4 --families ipv4");
-        let has_wrk = |size: &Size| plan.series(*size).iter().any(|series| series.load == Load::WrkRequests);
-        assert_eq!(plan.sizes.iter().map(has_wrk).collect::<Vec<_>>(), [true, false]);
+        let has_wrk = |size: &Size| {
+            plan.series(*size)
+                .iter()
+                .any(|series| series.load == Load::WrkRequests)
+        };
+        assert_eq!(
+            plan.sizes.iter().map(has_wrk).collect::<Vec<_>>(),
+            [true, false]
+        );
     }
 }

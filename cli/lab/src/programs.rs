@@ -19,27 +19,54 @@ const TC_ACT_REDIRECT: i32 = 7;
 
 /// The median time of a subject's program for a datagram of a known flow to a target.
 pub(crate) fn time(cluster: &Cluster, subject: Subject, target: SocketAddr) -> Result<Duration> {
-    let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 2));
-    let (outside, inside) = if target.is_ipv4() { (OUTSIDE, pod.addresses[0]) } else { (OUTSIDE_V6, pod.addresses[1]) };
+    let node = &cluster.nodes[0];
+    let pod = cluster.pod(0, 2);
+    let (outside, inside) = if target.is_ipv4() {
+        (OUTSIDE, pod.addresses[0])
+    } else {
+        (OUTSIDE_V6, pod.addresses[1])
+    };
     let kernel = node.datapath().inspect();
     node.netns.enter(|| {
-        let (uplink, pod_interface) = (if_nametoindex(INTERFACE)?, pod.attachment.host_ifindex);
+        let uplink = if_nametoindex(INTERFACE)?;
+        let pod_interface = pod.attachment.host_ifindex;
         let outside = frame([[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]], outside, target)?;
-        let inside = frame([pod.attachment.pod_mac.0, pod.attachment.host_mac.0], inside, target)?;
+        let inside = frame(
+            [pod.attachment.pod_mac.0, pod.attachment.host_mac.0],
+            inside,
+            target,
+        )?;
         let (link, ifindex, frame, forwarded) = match subject {
-            Subject::SkepPacket => (format!("pod_{pod_interface}"), pod_interface, inside, TC_ACT_REDIRECT),
+            Subject::SkepPacket => (
+                format!("pod_{pod_interface}"),
+                pod_interface,
+                inside,
+                TC_ACT_REDIRECT,
+            ),
             Subject::SkepXdp => {
                 // tcx creates the flow.
-                kernel.test_run(&format!("host_ingress_{uplink}"), &mut outside.clone(), uplink)?;
+                kernel.test_run(
+                    &format!("host_ingress_{uplink}"),
+                    &mut outside.clone(),
+                    uplink,
+                )?;
                 (format!("xdp_{uplink}"), uplink, outside, XDP_TX)
             }
-            _ => (format!("host_ingress_{uplink}"), uplink, outside, TC_ACT_REDIRECT),
+            _ => (
+                format!("host_ingress_{uplink}"),
+                uplink,
+                outside,
+                TC_ACT_REDIRECT,
+            ),
         };
         let runs = (0..RUNS).map(|_| kernel.time_run(&link, &mut frame.clone(), ifindex, 1));
         let mut runs = runs.collect::<Result<Vec<_>, _>>()?;
         runs.sort_unstable_by_key(|(_, time)| *time);
         let (verdict, time) = runs[RUNS / 2];
-        ensure!(verdict == forwarded, "{link} did not forward the packet: its verdict is {verdict}");
+        ensure!(
+            verdict == forwarded,
+            "{link} did not forward the packet: its verdict is {verdict}"
+        );
         Ok(time)
     })?
 }
@@ -47,11 +74,18 @@ pub(crate) fn time(cluster: &Cluster, subject: Subject, target: SocketAddr) -> R
 fn frame([from, to]: [[u8; 6]; 2], client: IpAddr, target: SocketAddr) -> Result<Vec<u8>> {
     let ethernet = PacketBuilder::ethernet2(from, to);
     let builder = match (client, target.ip()) {
-        (IpAddr::V4(client), IpAddr::V4(server)) => ethernet.ipv4(client.octets(), server.octets(), TTL),
-        (IpAddr::V6(client), IpAddr::V6(server)) => ethernet.ipv6(client.octets(), server.octets(), TTL),
+        (IpAddr::V4(client), IpAddr::V4(server)) => {
+            ethernet.ipv4(client.octets(), server.octets(), TTL)
+        }
+        (IpAddr::V6(client), IpAddr::V6(server)) => {
+            ethernet.ipv6(client.octets(), server.octets(), TTL)
+        }
         _ => anyhow::bail!("{client} and {target} have different IP families"),
     };
     let mut frame = Vec::new();
-    builder.udp(PORT, target.port()).write(&mut frame, &[0; 32]).context("make a packet")?;
+    builder
+        .udp(PORT, target.port())
+        .write(&mut frame, &[0; 32])
+        .context("make a packet")?;
     Ok(frame)
 }

@@ -30,11 +30,18 @@ impl Engine {
     pub(crate) fn reset(self, node: &Netns, family: Family, timeout: Duration) -> Result<()> {
         let iptables = |program| {
             let flush = Batch::new(&[program], "*nat\nCOMMIT\n*filter\nCOMMIT\n".to_owned());
-            vec![flush, Batch::new(&[program, "--noflush"], iptables::base(family))]
+            vec![
+                flush,
+                Batch::new(&[program, "--noflush"], iptables::base(family)),
+            ]
         };
         let batches = match self {
-            Engine::IptablesLegacy => iptables(family.pick("iptables-legacy-restore", "ip6tables-legacy-restore")),
-            Engine::IptablesNft => iptables(family.pick("iptables-nft-restore", "ip6tables-nft-restore")),
+            Engine::IptablesLegacy => {
+                iptables(family.pick("iptables-legacy-restore", "ip6tables-legacy-restore"))
+            }
+            Engine::IptablesNft => {
+                iptables(family.pick("iptables-nft-restore", "ip6tables-nft-restore"))
+            }
             Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::base(family))],
             Engine::Ipvs => {
                 ensure_ipvs()?;
@@ -45,13 +52,29 @@ impl Engine {
     }
 
     /// The rules of all Services, of which those that are `changed` have no chains yet, or others.
-    pub(crate) fn rules(self, family: Family, services: &[Service], changed: impl Fn(&Service) -> bool) -> Vec<Batch> {
-        let iptables =
-            |program| vec![Batch::new(&[program, "--noflush"], iptables::services(family, services, &changed))];
+    pub(crate) fn rules(
+        self,
+        family: Family,
+        services: &[Service],
+        changed: impl Fn(&Service) -> bool,
+    ) -> Vec<Batch> {
+        let iptables = |program| {
+            vec![Batch::new(
+                &[program, "--noflush"],
+                iptables::services(family, services, &changed),
+            )]
+        };
         match self {
-            Engine::IptablesLegacy => iptables(family.pick("iptables-legacy-restore", "ip6tables-legacy-restore")),
-            Engine::IptablesNft => iptables(family.pick("iptables-nft-restore", "ip6tables-nft-restore")),
-            Engine::Nftables => vec![Batch::new(&["nft", "-f", "-"], nftables::services(family, services, changed))],
+            Engine::IptablesLegacy => {
+                iptables(family.pick("iptables-legacy-restore", "ip6tables-legacy-restore"))
+            }
+            Engine::IptablesNft => {
+                iptables(family.pick("iptables-nft-restore", "ip6tables-nft-restore"))
+            }
+            Engine::Nftables => vec![Batch::new(
+                &["nft", "-f", "-"],
+                nftables::services(family, services, changed),
+            )],
             Engine::Ipvs => ipvs::services(services.iter().filter(|service| changed(service))),
         }
     }

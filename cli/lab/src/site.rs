@@ -14,7 +14,9 @@ use skep_bpf::Datapath;
 use skep_guard::Netns;
 use skep_netmodel::{Model, NodeIdentity};
 
-use crate::catalog::{self, Catalog, FIRST_PORT, FLOWS_PORT, PORT, Position, Protocol, Size, Target};
+use crate::catalog::{
+    self, Catalog, FIRST_PORT, FLOWS_PORT, PORT, Position, Protocol, Size, Target,
+};
 use crate::churn::Churn;
 use crate::daemon::{Daemon, Programs, Running, clean_up};
 use crate::family::{Family, FamilyExt as _, family_of};
@@ -83,8 +85,17 @@ impl Site {
         if let Service::Rules(engine) = service {
             engine.reset(hosts.node(), Family::Ipv4, SHORT_TIMEOUT)?;
         }
-        let (model, churn) = (Model::new(NodeIdentity::default()), Churn::default());
-        Ok(Self { service, hosts, model, family: Family::Ipv4, churn, daemon: None, slow: Vec::new() })
+        let model = Model::new(NodeIdentity::default());
+        let churn = Churn::default();
+        Ok(Self {
+            service,
+            hosts,
+            model,
+            family: Family::Ipv4,
+            churn,
+            daemon: None,
+            slow: Vec::new(),
+        })
     }
 
     /// The first node, which serves the catalog.
@@ -111,23 +122,38 @@ impl Site {
         source: Option<&Source<'_>>,
         timeout: Duration,
     ) -> Result<Programmed> {
-        ensure!(self.service.supports(catalog.size.family), "the lab runs this subject with IPv4 only");
+        ensure!(
+            self.service.supports(catalog.size.family),
+            "the lab runs this subject with IPv4 only"
+        );
         ensure_in_time(&self.slow, catalog.size, timeout)?;
         if let Service::Rules(_) | Service::Daemon(Daemon::KubeProxy(_)) = self.service {
             ensure_memory(catalog.size.rules(), "rules", RULE_BYTES)?;
         }
         let began = Instant::now();
         let programmed = match self.service {
-            Service::Daemon(daemon) => self.start_daemon(daemon, catalog, source.context("no API server")?, timeout),
-            Service::None | Service::Rules(_) | Service::Skep(_) => self.program_cold(catalog, timeout),
+            Service::Daemon(daemon) => {
+                self.start_daemon(daemon, catalog, source.context("no API server")?, timeout)
+            }
+            Service::None | Service::Rules(_) | Service::Skep(_) => {
+                self.program_cold(catalog, timeout)
+            }
         };
-        let took = programmed.as_ref().map_or_else(|_| began.elapsed(), |programmed| programmed.took);
-        self.slow.extend((took > SLOW.min(timeout)).then_some((catalog.size, took)));
+        let took = programmed
+            .as_ref()
+            .map_or_else(|_| began.elapsed(), |programmed| programmed.took);
+        self.slow
+            .extend((took > SLOW.min(timeout)).then_some((catalog.size, took)));
         programmed
     }
 
     /// Adds a Service by the API. Returns the time until it answers.
-    pub(crate) fn announce(&mut self, service: &catalog::Service, feed: &Feed, timeout: Duration) -> Result<Duration> {
+    pub(crate) fn announce(
+        &mut self,
+        service: &catalog::Service,
+        feed: &Feed,
+        timeout: Duration,
+    ) -> Result<Duration> {
         let running = self.daemon.as_mut().context("no daemon is running")?;
         running.resume();
         self.hosts.as_client(POD, |netns| {
@@ -139,15 +165,28 @@ impl Site {
     }
 
     /// Serves a Service that is new or has changed, the last of the catalog.
-    pub(crate) fn change_last(&mut self, catalog: &Catalog, timeout: Duration) -> Result<Programmed> {
+    pub(crate) fn change_last(
+        &mut self,
+        catalog: &Catalog,
+        timeout: Duration,
+    ) -> Result<Programmed> {
         let last = catalog.services.last().context("no Service")?;
-        self.write(&catalog.services, |service| std::ptr::eq(service, last), Some(catalog), timeout)
+        self.write(
+            &catalog.services,
+            |service| std::ptr::eq(service, last),
+            Some(catalog),
+            timeout,
+        )
     }
 
     /// Changes `rate` endpoints per second during all further turns.
     pub(crate) fn start_churn(&mut self, catalog: &Catalog, rate: u32) {
         if self.service != Service::None {
-            self.churn = Churn::new(&catalog.services, rate, matches!(self.service, Service::Rules(_)));
+            self.churn = Churn::new(
+                &catalog.services,
+                rate,
+                matches!(self.service, Service::Rules(_)),
+            );
         }
     }
 
@@ -163,11 +202,18 @@ impl Site {
         let server = |port| SocketAddr::new(catalog.size.family.server(far), port);
         let (target, server) = match subject {
             // Another port, so that subjects in the same pod do not compete for source ports.
-            Subject::Direct | Subject::SkepDirect => (server(FLOWS_PORT - 1), server(FLOWS_PORT - 1)),
-            _ => (frontend(catalog.flows(far).context("no Service for flows")?, path), server(FLOWS_PORT)),
+            Subject::Direct | Subject::SkepDirect => {
+                (server(FLOWS_PORT - 1), server(FLOWS_PORT - 1))
+            }
+            _ => (
+                frontend(catalog.flows(far).context("no Service for flows")?, path),
+                server(FLOWS_PORT),
+            ),
         };
         let server = (self.hosts.server(far), server);
-        self.hosts.as_client((subject, path), |netns| Flows::open(scope, (netns, target), server, count))
+        self.hosts.as_client((subject, path), |netns| {
+            Flows::open(scope, (netns, target), server, count)
+        })
     }
 
     /// A turn of a load, from a subject's client to a target, while endpoints change.
@@ -180,20 +226,40 @@ impl Site {
         (feed, timeout): (Option<&Feed>, Duration),
     ) -> Result<Vec<Measurement>> {
         if load == Load::Program {
-            let time = programs::time(self.hosts.cluster().context("no programs")?, client.0, target)?;
-            return Ok(vec![("program_time", Unit::Nanoseconds, time.as_nanos() as f64)]);
+            let time = programs::time(
+                self.hosts.cluster().context("no programs")?,
+                client.0,
+                target,
+            )?;
+            return Ok(vec![(
+                "program_time",
+                Unit::Nanoseconds,
+                time.as_nanos() as f64,
+            )]);
         }
         let received = self.datagrams_received(client.1, target)?;
-        let Self { service, hosts, model, family, churn, daemon, .. } = self;
-        let (node, datapath) = (hosts.node(), hosts.cluster().map(|cluster| cluster.nodes[0].datapath()));
+        let Self {
+            service,
+            hosts,
+            model,
+            family,
+            churn,
+            daemon,
+            ..
+        } = self;
+        let node = hosts.node();
+        let datapath = hosts.cluster().map(|cluster| cluster.nodes[0].datapath());
         let write = |services: &[catalog::Service], numbers: &[u32]| {
             let is_changed = |service: &catalog::Service| numbers.contains(&service.number());
             let mut changed = services.iter().filter(|service| is_changed(service));
             let written = match (*service, &datapath) {
                 (Service::Rules(engine), _) => {
-                    Batch::run_all(&engine.rules(*family, services, is_changed), node, timeout).map(drop)
+                    Batch::run_all(&engine.rules(*family, services, is_changed), node, timeout)
+                        .map(drop)
                 }
-                (_, Some(datapath)) => changed.try_for_each(|one| apply(model, datapath, &[one.typed()?]).map(drop)),
+                (_, Some(datapath)) => {
+                    changed.try_for_each(|one| apply(model, datapath, &[one.typed()?]).map(drop))
+                }
                 (_, None) => changed.try_for_each(|one| feed.context("no API server")?.update(one)),
             };
             written.context("change an endpoint")
@@ -201,7 +267,11 @@ impl Site {
         let (seen, busy) = hosts.as_client(client, |netns| {
             let measure = || {
                 let before = busy()?;
-                let seen = if load == Load::RoundTrips { flows.take_turn()? } else { load.run(netns, target)? };
+                let seen = if load == Load::RoundTrips {
+                    flows.take_turn()?
+                } else {
+                    load.run(netns, target)?
+                };
                 Ok((seen, busy()?.saturating_sub(before).as_secs_f64()))
             };
             match daemon {
@@ -211,19 +281,33 @@ impl Site {
         })?;
         let mut measurements = load.measurements(&seen);
         if load == Load::NewConnections {
-            measurements.push(("connection_cpu", Unit::Microseconds, busy * 1e6 / seen.count as f64));
+            measurements.push((
+                "connection_cpu",
+                Unit::Microseconds,
+                busy * 1e6 / seen.count as f64,
+            ));
         } else if load == Load::Packets {
             let arrived = (self.datagrams_received(client.1, target)? - received) as f64;
             ensure!(arrived > 0.0, "no packet arrived");
-            measurements.push(("packets", Unit::PerSecond, arrived / seen.took.as_secs_f64()));
+            measurements.push((
+                "packets",
+                Unit::PerSecond,
+                arrived / seen.took.as_secs_f64(),
+            ));
             measurements.push(("packet_cpu", Unit::Nanoseconds, busy * 1e9 / arrived));
         }
         Ok(measurements)
     }
 
     /// Whether a target answers.
-    pub(crate) fn check(&self, client: (Subject, Path), target: SocketAddr, udp: bool) -> Result<()> {
-        self.hosts.as_client(client, |netns| answers(netns, target, udp))
+    pub(crate) fn check(
+        &self,
+        client: (Subject, Path),
+        target: SocketAddr,
+        udp: bool,
+    ) -> Result<()> {
+        self.hosts
+            .as_client(client, |netns| answers(netns, target, udp))
     }
 
     /// The time is that from the daemon's start until the last target answers.
@@ -238,11 +322,23 @@ impl Site {
         let cgroup = self.hosts.cgroup().context("no cgroup")?;
         let target = catalog.last_target().context("no target")?;
         let began = Instant::now();
-        let running = self.daemon.insert(daemon.start(source.programs, source.feed, self.hosts.node(), cgroup)?);
-        let answered =
-            self.hosts.as_client(POD, |netns| running.wait(netns, target, timeout).map(|()| began.elapsed()));
+        let running = self.daemon.insert(daemon.start(
+            source.programs,
+            source.feed,
+            self.hosts.node(),
+            cgroup,
+        )?);
+        let answered = self.hosts.as_client(POD, |netns| {
+            running
+                .wait(netns, target, timeout)
+                .map(|()| began.elapsed())
+        });
         running.pause();
-        Ok(Programmed { took: answered?, memory: running.memory()?, failed: 0 })
+        Ok(Programmed {
+            took: answered?,
+            memory: running.memory()?,
+            failed: 0,
+        })
     }
 
     /// Starts with empty tables and serves the targets, which have traffic from then on. The time
@@ -258,9 +354,19 @@ impl Site {
             cluster.nodes[0].datapath().sync_services([])?;
         }
         let before = kernel_memory(catalog.size.rules())?;
-        let targets: Vec<_> = catalog.services.iter().filter(|service| service.is_target()).cloned().collect();
+        let targets: Vec<_> = catalog
+            .services
+            .iter()
+            .filter(|service| service.is_target())
+            .cloned()
+            .collect();
         self.write(&targets, |_| true, None, SHORT_TIMEOUT)?;
-        let programmed = self.write(&catalog.services, |service| !service.is_target(), Some(catalog), timeout)?;
+        let programmed = self.write(
+            &catalog.services,
+            |service| !service.is_target(),
+            Some(catalog),
+            timeout,
+        )?;
         let memory = match self.hosts.cluster() {
             Some(cluster) => {
                 let maps = cluster.nodes[0].datapath().inspect().maps()?;
@@ -269,7 +375,10 @@ impl Site {
             }
             None => (kernel_memory(catalog.size.rules())? - before).max(0.0),
         };
-        Ok(Programmed { memory, ..programmed })
+        Ok(Programmed {
+            memory,
+            ..programmed
+        })
     }
 
     /// Hands the Services that are `changed` to the kernel, while a client connects to a target of
@@ -282,11 +391,20 @@ impl Site {
         traffic: Option<&Catalog>,
         timeout: Duration,
     ) -> Result<Programmed> {
-        let Self { service, hosts, model, family, .. } = self;
+        let Self {
+            service,
+            hosts,
+            model,
+            family,
+            ..
+        } = self;
         let (rules, objects) = match service {
             Service::Rules(engine) => (engine.rules(*family, services, changed), Vec::new()),
             _ => {
-                let objects = services.iter().filter(|service| changed(service)).map(catalog::Service::typed);
+                let objects = services
+                    .iter()
+                    .filter(|service| changed(service))
+                    .map(catalog::Service::typed);
                 (Vec::new(), objects.collect::<Result<_, _>>()?)
             }
         };
@@ -296,13 +414,21 @@ impl Site {
         };
         let (took, failed) = match traffic {
             Some(catalog) => {
-                let subject = if *service == Service::None { Subject::Direct } else { POD.0 };
+                let subject = if *service == Service::None {
+                    Subject::Direct
+                } else {
+                    POD.0
+                };
                 let target = address(catalog, subject, POD.1, Position::Middle, Protocol::Tcp)?;
                 hosts.as_client(POD, |netns| failures_during(netns, target, write))?
             }
             None => (write(), 0),
         };
-        Ok(Programmed { took: took?, failed, ..Programmed::default() })
+        Ok(Programmed {
+            took: took?,
+            failed,
+            ..Programmed::default()
+        })
     }
 
     /// Datagrams that have reached the server of a path since its start.
@@ -315,12 +441,16 @@ impl Site {
             let (names, values) = lines.next().zip(lines.next()).context("no UDP counters")?;
             names.split(' ').zip(values.split(' ')).collect()
         } else {
-            text.lines().filter_map(|line| line.strip_prefix("Udp6")?.split_once(' ')).collect()
+            text.lines()
+                .filter_map(|line| line.strip_prefix("Udp6")?.split_once(' '))
+                .collect()
         };
         // Datagrams that overflowed the socket buffer have also arrived.
         let counted = |name: &str| matches!(name, "InDatagrams" | "RcvbufErrors");
         let counters = counters.into_iter().filter(|(name, _)| counted(name));
-        Ok(counters.filter_map(|(_, value)| value.trim().parse::<u64>().ok()).sum())
+        Ok(counters
+            .filter_map(|(_, value)| value.trim().parse::<u64>().ok())
+            .sum())
     }
 }
 
@@ -336,7 +466,16 @@ pub(crate) fn address(
     if matches!(subject, Subject::Direct | Subject::SkepDirect) {
         return Ok(SocketAddr::new(catalog.size.family.server(far), FIRST_PORT));
     }
-    Ok(frontend(catalog.target(Target { position, far, protocol }).context("no such target")?, path))
+    Ok(frontend(
+        catalog
+            .target(Target {
+                position,
+                far,
+                protocol,
+            })
+            .context("no such target")?,
+        path,
+    ))
 }
 
 fn frontend(service: &catalog::Service, path: Path) -> SocketAddr {
@@ -347,10 +486,17 @@ fn frontend(service: &catalog::Service, path: Path) -> SocketAddr {
 }
 
 /// Applies objects as Skep's daemon does for its watches. Returns the duration.
-fn apply(model: &mut Model, datapath: &Datapath, objects: &[(ServiceObject, Vec<EndpointSlice>)]) -> Result<Duration> {
-    let (began, mut changes) = (Instant::now(), Vec::new());
+fn apply(
+    model: &mut Model,
+    datapath: &Datapath,
+    objects: &[(ServiceObject, Vec<EndpointSlice>)],
+) -> Result<Duration> {
+    let began = Instant::now();
+    let mut changes = Vec::new();
     for (service, slices) in objects {
-        slices.iter().for_each(|slice| changes.extend(model.upsert_slice(slice).changes));
+        slices
+            .iter()
+            .for_each(|slice| changes.extend(model.upsert_slice(slice).changes));
         changes.extend(model.upsert_service(service).changes);
     }
     datapath.apply_services(&changes)?;
@@ -360,10 +506,17 @@ fn apply(model: &mut Model, datapath: &Datapath, objects: &[(ServiceObject, Vec<
 /// Fails if a smaller size took so long that this one cannot be served in time, even if the time
 /// only grows in proportion to the Services.
 fn ensure_in_time(slow: &[(Size, Duration)], size: Size, timeout: Duration) -> Result<()> {
-    for (smaller, took) in slow.iter().filter(|(other, _)| *other != size && other.endpoints <= size.endpoints) {
+    for (smaller, took) in slow
+        .iter()
+        .filter(|(other, _)| *other != size && other.endpoints <= size.endpoints)
+    {
         let least = took.mul_f64(size.services as f64 / smaller.services as f64);
-        let (took, limit) = (took.as_secs(), timeout.as_secs());
-        ensure!(least < timeout, "{smaller} took {took} s, so these would take more than {limit} s (--timeout)");
+        let took = took.as_secs();
+        let limit = timeout.as_secs();
+        ensure!(
+            least < timeout,
+            "{smaller} took {took} s, so these would take more than {limit} s (--timeout)"
+        );
     }
     Ok(())
 }
@@ -381,12 +534,16 @@ mod tests {
     #[test]
     fn every_subject_brings_clients_to_all_targets() {
         for subject in Subject::value_variants() {
-            if matches!(subject.service(), Service::Daemon(_)) || (*subject == Subject::Ipvs && ensure_ipvs().is_err())
+            if matches!(subject.service(), Service::Daemon(_))
+                || (*subject == Subject::Ipvs && ensure_ipvs().is_err())
             {
                 continue;
             }
             let mut site = Site::start(subject.service(), 3, Default::default()).unwrap();
-            for family in Family::value_variants().iter().filter(|family| subject.service().supports(**family)) {
+            for family in Family::value_variants()
+                .iter()
+                .filter(|family| subject.service().supports(**family))
+            {
                 reach_all_targets(&mut site, *subject, *family);
             }
         }
@@ -394,30 +551,57 @@ mod tests {
 
     fn reach_all_targets(site: &mut Site, subject: Subject, family: Family) {
         let positions = [Position::First, Position::Middle, Position::Last];
-        let mut catalog = Catalog::new(Size { services: 10, endpoints: 3, family }, &positions).with_flows();
-        assert_eq!(site.program(&catalog, None, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?} {family:?}");
+        let mut catalog = Catalog::new(
+            Size {
+                services: 10,
+                endpoints: 3,
+                family,
+            },
+            &positions,
+        )
+        .with_flows();
+        assert_eq!(
+            site.program(&catalog, None, SHORT_TIMEOUT).unwrap().failed,
+            0,
+            "{subject:?} {family:?}"
+        );
         site.start_churn(&catalog, 10);
         let turn = |site: &mut Site, path, load| {
             let target = address(&catalog, subject, path, Position::Last, Protocol::Udp).unwrap();
             std::thread::scope(|scope| {
-                let flows = site.open_flows(scope, &catalog, (subject, path), 10).unwrap();
+                let flows = site
+                    .open_flows(scope, &catalog, (subject, path), 10)
+                    .unwrap();
                 let forwarded = |site: &Site| {
-                    site.hosts.cluster().map(|cluster| cluster.nodes[0].counter(skep_abi::Metric::XdpForward))
+                    site.hosts
+                        .cluster()
+                        .map(|cluster| cluster.nodes[0].counter(skep_abi::Metric::XdpForward))
                 };
                 let before = forwarded(site);
-                site.take_turn((subject, path), load, target, &flows, (None, SHORT_TIMEOUT)).unwrap();
+                site.take_turn((subject, path), load, target, &flows, (None, SHORT_TIMEOUT))
+                    .unwrap();
                 // XDP must not leave its packets to tcx, which would be measured in its name.
-                assert!(load != Load::Packets || forwarded(site) > before, "{family:?}");
+                assert!(
+                    load != Load::Packets || forwarded(site) > before,
+                    "{family:?}"
+                );
             });
         };
         for path in Path::value_variants().iter().copied() {
-            for position in positions.into_iter().filter(|_| subject.takes(path, Load::Connect)) {
+            for position in positions
+                .into_iter()
+                .filter(|_| subject.takes(path, Load::Connect))
+            {
                 for protocol in [Protocol::Tcp, Protocol::Udp] {
                     let target = address(&catalog, subject, path, position, protocol).unwrap();
-                    site.check((subject, path), target, protocol == Protocol::Udp).unwrap();
+                    site.check((subject, path), target, protocol == Protocol::Udp)
+                        .unwrap();
                 }
             }
-            for load in [Load::RoundTrips, Load::Program].into_iter().filter(|load| subject.takes(path, *load)) {
+            for load in [Load::RoundTrips, Load::Program]
+                .into_iter()
+                .filter(|load| subject.takes(path, *load))
+            {
                 turn(site, path, load);
             }
         }
@@ -426,7 +610,11 @@ mod tests {
         }
         // A Service that is added answers too.
         let target = SocketAddr::new(catalog.add_answering().cluster_ip, PORT);
-        assert_eq!(site.change_last(&catalog, SHORT_TIMEOUT).unwrap().failed, 0, "{subject:?} {family:?}");
+        assert_eq!(
+            site.change_last(&catalog, SHORT_TIMEOUT).unwrap().failed,
+            0,
+            "{subject:?} {family:?}"
+        );
         if subject != Subject::Direct {
             site.check(POD, target, true).unwrap();
         }
@@ -434,21 +622,45 @@ mod tests {
 
     #[test]
     fn a_service_without_endpoints_does_not_answer_yet() {
-        let mut catalog = Catalog::new(Size { services: 1, endpoints: 0, family: Family::Ipv4 }, &[]);
+        let mut catalog = Catalog::new(
+            Size {
+                services: 1,
+                endpoints: 0,
+                family: Family::Ipv4,
+            },
+            &[],
+        );
         catalog.add_filler();
         catalog.services[0].protocol = Protocol::Udp;
         let mut site = Site::start(Subject::Skep.service(), 1, Default::default()).unwrap();
-        site.write(&catalog.services, |_| true, None, SHORT_TIMEOUT).unwrap();
+        site.write(&catalog.services, |_| true, None, SHORT_TIMEOUT)
+            .unwrap();
         let target = SocketAddr::new(catalog.services[0].cluster_ip, PORT);
-        let answers = |netns: &Netns| crate::load::answers_within(netns, target, Duration::from_millis(10));
+        let answers =
+            |netns: &Netns| crate::load::answers_within(netns, target, Duration::from_millis(10));
         assert!(!site.hosts.as_client(POD, answers).unwrap());
     }
 
     #[test]
     fn sizes_that_cannot_be_served_in_time_are_not_tried() {
-        let slow = [(Size { services: 10_000, endpoints: 4, family: Family::Ipv4 }, Duration::from_secs(20))];
+        let slow = [(
+            Size {
+                services: 10_000,
+                endpoints: 4,
+                family: Family::Ipv4,
+            },
+            Duration::from_secs(20),
+        )];
         let tried = |services, endpoints| {
-            ensure_in_time(&slow, Size { services, endpoints, family: Family::Ipv4 }, SHORT_TIMEOUT)
+            ensure_in_time(
+                &slow,
+                Size {
+                    services,
+                    endpoints,
+                    family: Family::Ipv4,
+                },
+                SHORT_TIMEOUT,
+            )
         };
         assert!(tried(10_000, 4).is_ok() && tried(10_000, 25).is_ok() && tried(40_000, 1).is_ok());
         let reason = "10000 IPv4 Services × 4 endpoints took 20 s, so these would take more than 60 s (--timeout)";

@@ -24,7 +24,10 @@ pub(crate) struct Batch {
 
 impl Batch {
     pub(crate) fn new(words: &[&str], input: String) -> Self {
-        Self { words: words.iter().map(|word| (*word).to_owned()).collect(), input }
+        Self {
+            words: words.iter().map(|word| (*word).to_owned()).collect(),
+            input,
+        }
     }
 
     /// Runs them in a node, one after the other. Returns how long they took.
@@ -38,11 +41,18 @@ impl Batch {
     fn run(&self, node: &Netns, timeout: Duration) -> Result<Duration> {
         let program = &self.words[0];
         let mut command = node.command(program)?;
-        command.args(&self.words[1..]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = tie_to_lab(&mut command).spawn().with_context(|| format!("is {program} installed?"))?;
+        command
+            .args(&self.words[1..])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped());
+        let mut child = tie_to_lab(&mut command)
+            .spawn()
+            .with_context(|| format!("is {program} installed?"))?;
         // From here, because the time to fork depends on the size of this process.
         let began = Instant::now();
-        let (mut stdin, id) = (child.stdin.take().context("no standard input")?, child.id());
+        let mut stdin = child.stdin.take().context("no standard input")?;
+        let id = child.id();
         let (running, ended) = mpsc::channel::<()>();
         let (output, took) = thread::scope(|scope| {
             // A tool that exits early reports why.
@@ -64,7 +74,11 @@ impl Batch {
             timeout.as_secs()
         );
         let text = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{program}: {}", text.lines().next().unwrap_or("no message"));
+        ensure!(
+            output.status.success(),
+            "{program}: {}",
+            text.lines().next().unwrap_or("no message")
+        );
         Ok(took)
     }
 }
@@ -73,7 +87,11 @@ impl Batch {
 /// if the lab is killed.
 pub(crate) fn tie_to_lab(command: &mut Command) -> &mut Command {
     // SAFETY: between fork and exec the closure makes one system call.
-    unsafe { command.process_group(0).pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) }
+    unsafe {
+        command
+            .process_group(0)
+            .pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?))
+    }
 }
 
 /// Signals a process that was tied to the lab, and its children.
@@ -92,10 +110,15 @@ mod tests {
         let node = Netns::create(&format!("skr{}-tool", std::process::id())).unwrap();
         let error = |words: &[&str], seconds| {
             let batch = Batch::new(words, "echo wrong rule >&2; exit 1".to_owned());
-            Batch::run_all(&[batch], &node, Duration::from_secs(seconds)).unwrap_err().to_string()
+            Batch::run_all(&[batch], &node, Duration::from_secs(seconds))
+                .unwrap_err()
+                .to_string()
         };
         assert_eq!(error(&["no-such-tool"], 60), "is no-such-tool installed?");
         assert_eq!(error(&["sh"], 60), "sh: wrong rule");
-        assert_eq!(error(&["sleep", "600"], 0), "sleep did not end in 0 s (--timeout)");
+        assert_eq!(
+            error(&["sleep", "600"], 0),
+            "sleep did not end in 0 s (--timeout)"
+        );
     }
 }

@@ -38,7 +38,13 @@ pub(super) struct Args {
     #[arg(long)]
     force: bool,
     /// The format of --dry-run: table, json, yaml, or jsonpath=TEMPLATE as for kubectl.
-    #[arg(short, long, default_value = "table", value_name = "FORMAT", requires = "dry_run")]
+    #[arg(
+        short,
+        long,
+        default_value = "table",
+        value_name = "FORMAT",
+        requires = "dry_run"
+    )]
     output: Format,
 }
 
@@ -53,7 +59,8 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
     let mut status = rotation_status(&admin.client().await?).await?;
     let is_new = status.is_finished;
     if args.dry_run || is_new {
-        let code = Printer::new_plain(args.output.clone()).rows(&plan(admin, &status, is_new).await?, text)?;
+        let code = Printer::new_plain(args.output.clone())
+            .rows(&plan(admin, &status, is_new).await?, text)?;
         if args.dry_run {
             return Ok(code);
         }
@@ -62,7 +69,10 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
     let id = status.version.map(|version| version.id);
     while !status.is_finished {
         status = wait_for_phase(args, admin, status).await?;
-        ensure!(status.version.map(|version| version.id) == id, "another rotation has begun; see --dry-run");
+        ensure!(
+            status.version.map(|version| version.id) == id,
+            "another rotation has begun; see --dry-run"
+        );
         match status.version.map(|version| version.phase) {
             Some(Phase::Issue) if args.keep_old => {
                 println!(
@@ -72,7 +82,10 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
             }
             Some(Phase::Issue) => {
                 check_kubeconfig(admin).await?;
-                eprintln!("waiting {}s for pods to reload their tokens", args.grace.as_secs());
+                eprintln!(
+                    "waiting {}s for pods to reload their tokens",
+                    args.grace.as_secs()
+                );
                 sleep(args.grace).await;
             }
             // Another client has finished it.
@@ -82,35 +95,68 @@ pub(super) async fn run(args: &Args, admin: &Admin) -> Result<ExitCode> {
         status = advance(args, admin, status).await?;
     }
     let hash = skep_server::ca_hash(&cluster_trust(&admin.client().await?).await?.ca_bundle)?;
-    println!("Rotated the CAs and the service account key. Join commands now need --ca-cert-hash {hash}");
+    println!(
+        "Rotated the CAs and the service account key. Join commands now need --ca-cert-hash {hash}"
+    );
     println!("Back up a server's pki directory again.");
     if !status.offline_nodes.is_empty() {
-        println!("These nodes get new certificates when they return: {}", names(&status.offline_nodes));
+        println!(
+            "These nodes get new certificates when they return: {}",
+            names(&status.offline_nodes)
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
 
 async fn plan(admin: &Admin, status: &RotationStatus, is_new: bool) -> Result<Vec<Effect>> {
     let mut rows = Vec::new();
-    let mut add =
-        |subject: &str, effect: &str| rows.push(Effect { subject: subject.to_owned(), effect: effect.to_owned() });
+    let mut add = |subject: &str, effect: &str| {
+        rows.push(Effect {
+            subject: subject.to_owned(),
+            effect: effect.to_owned(),
+        })
+    };
     if let Some(version) = status.version.filter(|_| !is_new) {
-        add(&format!("rotation {version}"), &format!("is resumed; {}", waiting(status).unwrap_or("ready".to_owned())));
+        add(
+            &format!("rotation {version}"),
+            &format!(
+                "is resumed; {}",
+                waiting(status).unwrap_or("ready".to_owned())
+            ),
+        );
     }
     for (file, expiry) in &status.cas {
-        add(file, &format!("is replaced (expires {})", expiry.strftime("%F")));
+        add(
+            file,
+            &format!("is replaced (expires {})", expiry.strftime("%F")),
+        );
     }
-    add("sa.key", "is replaced, and so are the tokens in pods and in Secrets; copies of them stop working");
-    add("kubeconfigs on servers", "are replaced; copies of them and of files in pki/ stop working");
-    add("join commands", "need a new --ca-cert-hash; nodes that have joined keep their settings");
+    add(
+        "sa.key",
+        "is replaced, and so are the tokens in pods and in Secrets; copies of them stop working",
+    );
+    add(
+        "kubeconfigs on servers",
+        "are replaced; copies of them and of files in pki/ stop working",
+    );
+    add(
+        "join commands",
+        "need a new --ca-cert-hash; nodes that have joined keep their settings",
+    );
     for node in &status.offline_nodes {
-        add(&format!("node {node}"), "is not ready, and gets new certificates when it returns");
+        add(
+            &format!("node {node}"),
+            "is not ready, and gets new certificates when it returns",
+        );
     }
     for record in list(&admin.client().await?).await? {
         let spec = &record.spec;
         let is_renewed = spec.user.starts_with("system:node:") || spec.user == "kubernetes-admin";
         if !is_renewed && !spec.revoked && spec.not_after.0 > Timestamp::now() {
-            add(&format!("user {}", spec.user), "needs a new kubeconfig, created during the --keep-old pause or later");
+            add(
+                &format!("user {}", spec.user),
+                "needs a new kubeconfig, created during the --keep-old pause or later",
+            );
         }
     }
     rows.dedup_by(|a, b| a.subject == b.subject);
@@ -118,12 +164,20 @@ async fn plan(admin: &Admin, status: &RotationStatus, is_new: bool) -> Result<Ve
 }
 
 fn text(rows: &[Effect]) -> Text {
-    table(&["SUBJECT", "EFFECT"], rows.iter().map(|row| vec![row.subject.clone(), row.effect.clone()]))
+    table(
+        &["SUBJECT", "EFFECT"],
+        rows.iter()
+            .map(|row| vec![row.subject.clone(), row.effect.clone()]),
+    )
 }
 
 /// Waits until the current phase is complete. The server may restart meanwhile, and the kubeconfig
 /// is read for each request, because it changes.
-async fn wait_for_phase(args: &Args, admin: &Admin, mut status: RotationStatus) -> Result<RotationStatus> {
+async fn wait_for_phase(
+    args: &Args,
+    admin: &Admin,
+    mut status: RotationStatus,
+) -> Result<RotationStatus> {
     eprintln!(
         "{}",
         match status.version.map(|version| version.phase) {
@@ -132,7 +186,9 @@ async fn wait_for_phase(args: &Args, admin: &Admin, mut status: RotationStatus) 
             Some(Phase::Drop) | None => "[3/3] dropping the old keys",
         }
     );
-    let (deadline, mut shown, mut problem) = (Instant::now().plus(args.timeout), None, waiting(&status));
+    let deadline = Instant::now().plus(args.timeout);
+    let mut shown = None;
+    let mut problem = waiting(&status);
     while !status.is_ready(args.force) {
         if Instant::now() >= deadline {
             bail!(
@@ -167,7 +223,8 @@ async fn advance(args: &Args, admin: &Admin, status: RotationStatus) -> Result<R
 
 /// Fails if the next phase would invalidate this command's own kubeconfig.
 async fn check_kubeconfig(admin: &Admin) -> Result<()> {
-    let (trust, deadline) = (cluster_trust(&admin.client().await?).await?, Instant::now().plus(KUBECONFIG_TIMEOUT));
+    let trust = cluster_trust(&admin.client().await?).await?;
+    let deadline = Instant::now().plus(KUBECONFIG_TIMEOUT);
     while only_certificate(admin.read()?).is_some_and(|pem| trust.is_stale_certificate(&pem)) {
         if Instant::now() >= deadline {
             bail!(
@@ -181,15 +238,25 @@ async fn check_kubeconfig(admin: &Admin) -> Result<()> {
 }
 
 fn waiting(status: &RotationStatus) -> Option<String> {
-    let kinds =
-        [("servers", &status.waiting_servers), ("nodes", &status.waiting_nodes), ("Secrets", &status.waiting_secrets)];
-    let lists = kinds.iter().filter(|(_, all)| !all.is_empty()).map(|(kind, all)| format!("{kind} {}", names(all)));
-    Some(lists.collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty()).map(|text| format!("waiting for {text}"))
+    let kinds = [
+        ("servers", &status.waiting_servers),
+        ("nodes", &status.waiting_nodes),
+        ("Secrets", &status.waiting_secrets),
+    ];
+    let lists = kinds
+        .iter()
+        .filter(|(_, all)| !all.is_empty())
+        .map(|(kind, all)| format!("{kind} {}", names(all)));
+    Some(lists.collect::<Vec<_>>().join("; "))
+        .filter(|text| !text.is_empty())
+        .map(|text| format!("waiting for {text}"))
 }
 
 fn names(all: &[String]) -> String {
     match all.split_at_checked(NAMES_MAX) {
-        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
         _ => all.join(", "),
     }
 }

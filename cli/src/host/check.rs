@@ -45,9 +45,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             config.parse::<crate::up::Args>("up", &[])?;
         }
         // A server without a node may still have node settings, which it passes on to nodes.
-        let installed = if file == Path::new(PATH) { Record::find()? } else { None };
-        let (has_server, has_node) =
-            installed.map_or((config.has("server"), config.has("node")), |record| (record.has_server, record.has_node));
+        let installed = if file == Path::new(PATH) {
+            Record::find()?
+        } else {
+            None
+        };
+        let (has_server, has_node) = installed
+            .map_or((config.has("server"), config.has("node")), |record| {
+                (record.has_server, record.has_node)
+            });
         Machine::new(&config, has_server, has_node)?.validate()
     };
     check().with_context(|| file.display().to_string())?;

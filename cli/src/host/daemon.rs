@@ -46,14 +46,21 @@ pub(super) fn is_active(unit: &str) -> bool {
 
 impl fmt::Display for Daemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Daemon::Server { "skep-server" } else { "skep-node" })
+        f.write_str(if *self == Daemon::Server {
+            "skep-server"
+        } else {
+            "skep-node"
+        })
     }
 }
 
 impl Daemon {
     /// A machine's daemons, in start order.
     pub(super) fn installed(has_server: bool, has_node: bool) -> impl Iterator<Item = Self> {
-        has_server.then_some(Daemon::Server).into_iter().chain(has_node.then_some(Daemon::Node))
+        has_server
+            .then_some(Daemon::Server)
+            .into_iter()
+            .chain(has_node.then_some(Daemon::Node))
     }
 
     /// Enables the systemd unit. Writes the unit file, unless the package provides it.
@@ -71,10 +78,16 @@ impl Daemon {
     /// Stops the daemon, and removes its unit and drop-ins.
     pub(super) fn disable(self) -> Result<()> {
         self.stop()?;
-        remove(format!("/etc/systemd/system/multi-user.target.wants/{self}.service"))?;
+        remove(format!(
+            "/etc/systemd/system/multi-user.target.wants/{self}.service"
+        ))?;
         remove(self.unit_path().with_added_extension("d"))?;
         remove(self.unit_path())?;
-        if has_systemd() { systemctl(&["daemon-reload"]).map(drop) } else { Ok(()) }
+        if has_systemd() {
+            systemctl(&["daemon-reload"]).map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     /// Restarts or starts the daemon. Returns `None` if it exited immediately.
@@ -84,17 +97,31 @@ impl Daemon {
         }
         self.stop()?;
         fs::create_dir_all(LOG_DIR).with_context(|| format!("create {LOG_DIR}"))?;
-        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(self.log_path());
+        let log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(self.log_path());
         let log = log.with_context(|| format!("open {}", self.log_path()))?;
         let mut command = Command::new(BINARY);
-        command.args(self.arguments()).current_dir("/").env_remove("SKEP_TOKEN");
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        command
+            .args(self.arguments())
+            .current_dir("/")
+            .env_remove("SKEP_TOKEN");
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
         // SAFETY: setsid is async-signal-safe, and the closure owns nothing.
         unsafe { command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?)) };
         let child = command.spawn().with_context(|| format!("start {BINARY}"))?;
         let process = Process::of(child.id().try_into()?);
         if let Some(Process { pid, start_ticks }) = process {
-            write(self.pid_path(), format!("{pid}\n{start_ticks}\n").as_bytes(), 0o644)?;
+            write(
+                self.pid_path(),
+                format!("{pid}\n{start_ticks}\n").as_bytes(),
+                0o644,
+            )?;
         }
         Ok(process)
     }
@@ -122,7 +149,10 @@ impl Daemon {
         let recorded = || {
             let text = fs::read_to_string(self.pid_path()).ok()?;
             let (pid, start_ticks) = text.trim().split_once('\n')?;
-            Some(Process { pid: pid.parse().ok()?, start_ticks: start_ticks.parse().ok()? })
+            Some(Process {
+                pid: pid.parse().ok()?,
+                start_ticks: start_ticks.parse().ok()?,
+            })
         };
         Ok(recorded().filter(|process| process.is_running()))
     }
@@ -130,14 +160,23 @@ impl Daemon {
     /// The command that shows the daemon's log. The node leaves its unit's cgroup, so the journal
     /// can only match its lines by identifier.
     pub(super) fn log_command(self) -> String {
-        if has_systemd() { format!("journalctl -t {self}") } else { format!("tail {}", self.log_path()) }
+        if has_systemd() {
+            format!("journalctl -t {self}")
+        } else {
+            format!("tail {}", self.log_path())
+        }
     }
 
     /// The last line of the daemon's log.
     pub(super) fn last_log_line(self) -> String {
         let text = if has_systemd() {
             let _ = output(Command::new("journalctl").arg("--sync"));
-            output(Command::new("journalctl").args(["--lines=1", "--output=cat", "-t", &self.to_string()]))
+            output(Command::new("journalctl").args([
+                "--lines=1",
+                "--output=cat",
+                "-t",
+                &self.to_string(),
+            ]))
         } else {
             output(Command::new("tail").args(["-n", "1", &self.log_path()]))
         };
@@ -147,10 +186,21 @@ impl Daemon {
     fn stop(self) -> Result<()> {
         if has_systemd() {
             // Stop the unit even without a process: systemd may be about to restart it.
-            let state = systemctl(&["show", "--property=ActiveState", "--value", &self.to_string()])?;
-            return if state.trim() == "inactive" { Ok(()) } else { systemctl(&["stop", &self.to_string()]).map(drop) };
+            let state = systemctl(&[
+                "show",
+                "--property=ActiveState",
+                "--value",
+                &self.to_string(),
+            ])?;
+            return if state.trim() == "inactive" {
+                Ok(())
+            } else {
+                systemctl(&["stop", &self.to_string()]).map(drop)
+            };
         }
-        let Some(process) = self.process()? else { return Ok(()) };
+        let Some(process) = self.process()? else {
+            return Ok(());
+        };
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
             if process.is_running() {
                 // An error means that the process has just exited.
@@ -161,7 +211,11 @@ impl Daemon {
                 std::thread::sleep(STOP_INTERVAL);
             }
         }
-        ensure!(!process.is_running(), "{self} (pid {}) did not exit", process.pid);
+        ensure!(
+            !process.is_running(),
+            "{self} (pid {}) did not exit",
+            process.pid
+        );
         remove(self.pid_path())
     }
 
@@ -174,8 +228,12 @@ impl Daemon {
 
     /// The arguments from the unit file, so that the daemon runs the same way without systemd.
     fn arguments(self) -> impl Iterator<Item = &'static str> {
-        let line = self.unit().lines().find_map(|line| line.strip_prefix("ExecStart=")?.strip_prefix(BINARY));
-        line.expect("each unit starts the binary").split_whitespace()
+        let line = self
+            .unit()
+            .lines()
+            .find_map(|line| line.strip_prefix("ExecStart=")?.strip_prefix(BINARY));
+        line.expect("each unit starts the binary")
+            .split_whitespace()
     }
 
     fn unit_path(self) -> PathBuf {
@@ -196,7 +254,9 @@ impl Process {
     fn of(pid: i32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-        let (state, threads, start_ticks) = (*fields.first()?, *fields.get(17)?, fields.get(19)?.parse().ok()?);
+        let state = *fields.first()?;
+        let threads = *fields.get(17)?;
+        let start_ticks = fields.get(19)?.parse().ok()?;
         // A zombie's last thread may still hold files and ports.
         (state != "Z" || threads != "1").then_some(Process { pid, start_ticks })
     }
@@ -227,7 +287,10 @@ mod tests {
     fn units_start_the_daemons_with_the_installed_settings() {
         for daemon in [Daemon::Server, Daemon::Node] {
             let mut words: Vec<&str> = ["skep"].into_iter().chain(daemon.arguments()).collect();
-            assert!(words.contains(&crate::config::PATH) && daemon.unit().contains(crate::host::ENVIRONMENT));
+            assert!(
+                words.contains(&crate::config::PATH)
+                    && daemon.unit().contains(crate::host::ENVIRONMENT)
+            );
             assert_eq!(words.contains(&"--keep"), daemon == Daemon::Node);
             words.push("--join=https://192.0.2.1:6443");
             assert!(crate::Args::try_parse_from(words).is_ok(), "{daemon}");
@@ -237,7 +300,10 @@ mod tests {
     /// Skep 0.2 turns off the watchdog of a binary whose help lacks this word.
     #[test]
     fn the_help_says_that_readiness_is_reported() {
-        let help = crate::Args::try_parse_from(["skep", "node", "--help"]).err().unwrap().to_string();
+        let help = crate::Args::try_parse_from(["skep", "node", "--help"])
+            .err()
+            .unwrap()
+            .to_string();
         assert!(help.contains(crate::systemd::NOTIFY_SOCKET), "{help}");
     }
 
@@ -245,6 +311,12 @@ mod tests {
     fn a_reused_pid_is_detected() {
         let own = Process::of(std::process::id().try_into().unwrap()).unwrap();
         assert!(own.is_running());
-        assert!(!Process { start_ticks: own.start_ticks + 1, ..own }.is_running());
+        assert!(
+            !Process {
+                start_ticks: own.start_ticks + 1,
+                ..own
+            }
+            .is_running()
+        );
     }
 }

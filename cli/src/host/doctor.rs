@@ -84,7 +84,10 @@ struct Datapath {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let machine = Record::read()?.machine()?;
-    let node = machine.node.as_ref().context("this machine runs no pods: run `skep doctor` on a node")?;
+    let node = machine
+        .node
+        .as_ref()
+        .context("this machine runs no pods: run `skep doctor` on a node")?;
     let checks = crate::settings::block_on(examine(&machine, node, Some(args)))?;
     Printer::new_plain(args.output.clone()).rows(&checks, text)?;
     if matches!(args.output, Format::Table | Format::Wide) {
@@ -96,7 +99,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             }
         }
     }
-    Ok(if checks.iter().any(|check| check.result == Verdict::Failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(
+        if checks.iter().any(|check| check.result == Verdict::Failed) {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::SUCCESS
+        },
+    )
 }
 
 /// Probes the paths that need no other node and no outside host.
@@ -115,23 +124,42 @@ async fn examine(machine: &Machine, node: &Node, args: Option<&Args>) -> Result<
         Ok(prepared) => prepared,
         Err(error) => return Ok(vec![Check::failed("new pod", &error, no_pod(&error))]),
     };
-    let cx =
-        ProbeContext::new(machine, node, &datapath, &pods, in_time(node.client()).await.map(|(_, version)| version));
+    let cx = ProbeContext::new(
+        machine,
+        node,
+        &datapath,
+        &pods,
+        in_time(node.client()).await.map(|(_, version)| version),
+    );
     let mut probes = cx.local();
     if let Some(args) = args {
-        probes.extend(cx.remote(&choose_peers(&datapath.remotes, &node.options.name, &args.nodes)?, args.outside));
+        probes.extend(cx.remote(
+            &choose_peers(&datapath.remotes, &node.options.name, &args.nodes)?,
+            args.outside,
+        ));
     }
     std::thread::scope(|scope| {
         let threads: Vec<_> = probes.into_iter().map(|probe| scope.spawn(probe)).collect();
-        threads.into_iter().map(|thread| thread.join().ok().context("a probe panicked")).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().ok().context("a probe panicked"))
+            .collect()
     })
 }
 
 /// Runs share the IDs of their pods. Only root can open the file, and so hold the lock.
 async fn lock() -> Result<Flock<File>> {
     let path = format!("{RUN_DIR}/doctor.lock");
-    let open = || File::options().create(true).append(true).mode(0o600).open(&path);
-    let mut file = std::fs::create_dir_all(RUN_DIR).and_then(|()| open()).with_context(|| format!("open {path}"))?;
+    let open = || {
+        File::options()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&path)
+    };
+    let mut file = std::fs::create_dir_all(RUN_DIR)
+        .and_then(|()| open())
+        .with_context(|| format!("open {path}"))?;
     for _ in 0..LOCK_TIMEOUT_S {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
@@ -152,34 +180,61 @@ async fn observe(socket: &std::path::Path, in_full: bool) -> Result<Datapath> {
         differences = skep_observe::fetch(&daemon, "verify", &[]).await?;
         services = skep_observe::fetch(&daemon, "service", &[("brief", "true")]).await?;
     }
-    Ok(Datapath { differences, remotes, routes, services })
+    Ok(Datapath {
+        differences,
+        remotes,
+        routes,
+        services,
+    })
 }
 
 fn no_pod(error: &anyhow::Error) -> Diagnosis {
-    if error.downcast_ref::<CniError>().is_some_and(|error| error.code == CniError::POOL_EXHAUSTED) {
+    if error
+        .downcast_ref::<CniError>()
+        .is_some_and(|error| error.code == CniError::POOL_EXHAUSTED)
+    {
         return Diagnosis::new(
             "all addresses of the node's pod CIDR are in use",
             "move pods to other nodes: kubectl drain",
         );
     }
     Diagnosis::new(
-        format!("the node's daemon does not attach pods; see `{}`", Daemon::Node.log_command()),
+        format!(
+            "the node's daemon does not attach pods; see `{}`",
+            Daemon::Node.log_command()
+        ),
         "skep restart",
     )
 }
 
 /// The pod CIDRs of the `named` nodes. By default each node probes its successors, so that all
 /// together cover the cluster.
-fn choose_peers<'a>(remotes: &'a [v1::Remote], own: &str, named: &[String]) -> Result<Vec<&'a v1::Remote>> {
-    let mut peers: Vec<_> = remotes.iter().filter(|remote| remote.kind == "pods" && remote.node != own).collect();
+fn choose_peers<'a>(
+    remotes: &'a [v1::Remote],
+    own: &str,
+    named: &[String],
+) -> Result<Vec<&'a v1::Remote>> {
+    let mut peers: Vec<_> = remotes
+        .iter()
+        .filter(|remote| remote.kind == "pods" && remote.node != own)
+        .collect();
     peers.sort_by_key(|peer| (peer.node.as_str() < own, peer.node.as_str()));
     let mut names: Vec<&String> = peers.iter().map(|peer| &peer.node).collect();
     names.dedup();
     for name in named {
-        ensure!(names.contains(&name), "--node: {name:?} is not another node of this cluster");
+        ensure!(
+            names.contains(&name),
+            "--node: {name:?} is not another node of this cluster"
+        );
     }
     names.truncate(PEERS_MAX);
-    peers.retain(|peer| if named.is_empty() { names.contains(&&peer.node) } else { named.contains(&peer.node) });
+    peers.retain(|peer| {
+        if named.is_empty() {
+            names.contains(&&peer.node)
+        } else {
+            named.contains(&peer.node)
+        }
+    });
     Ok(peers)
 }
 
@@ -196,25 +251,47 @@ fn text(checks: &[Check]) -> Text {
 }
 
 impl Check {
-    fn new(path: impl Into<String>, outcome: Result<String>, diagnose: impl FnOnce() -> Diagnosis) -> Self {
+    fn new(
+        path: impl Into<String>,
+        outcome: Result<String>,
+        diagnose: impl FnOnce() -> Diagnosis,
+    ) -> Self {
         match outcome {
-            Ok(detail) => Check { path: path.into(), result: Verdict::Ok, detail, diagnosis: None },
+            Ok(detail) => Check {
+                path: path.into(),
+                result: Verdict::Ok,
+                detail,
+                diagnosis: None,
+            },
             Err(error) => Check::failed(path, &error, diagnose()),
         }
     }
 
     fn failed(path: impl Into<String>, error: &anyhow::Error, diagnosis: Diagnosis) -> Self {
-        Check { path: path.into(), result: Verdict::Failed, detail: describe(error), diagnosis: Some(diagnosis) }
+        Check {
+            path: path.into(),
+            result: Verdict::Failed,
+            detail: describe(error),
+            diagnosis: Some(diagnosis),
+        }
     }
 
     fn skipped(path: impl Into<String>, reason: impl Into<String>) -> Self {
-        Check { path: path.into(), result: Verdict::Skipped, detail: reason.into(), diagnosis: None }
+        Check {
+            path: path.into(),
+            result: Verdict::Skipped,
+            detail: reason.into(),
+            diagnosis: None,
+        }
     }
 }
 
 impl Diagnosis {
     fn new(cause: impl Into<String>, fix: impl Into<String>) -> Self {
-        Diagnosis { cause: cause.into(), fix: fix.into() }
+        Diagnosis {
+            cause: cause.into(),
+            fix: fix.into(),
+        }
     }
 }
 
@@ -232,10 +309,16 @@ mod tests {
         };
         let remotes: Vec<_> = (0..80).map(remote).collect();
         let names = |named: &[String]| -> Result<Vec<String>> {
-            Ok(choose_peers(&remotes, "n30", named)?.iter().map(|peer| peer.node.clone()).collect())
+            Ok(choose_peers(&remotes, "n30", named)?
+                .iter()
+                .map(|peer| peer.node.clone())
+                .collect())
         };
         let chosen = names(&[]).unwrap();
-        assert_eq!((chosen.len(), chosen[0].as_str(), chosen[31].as_str()), (2 * PEERS_MAX, "n31", "n06"));
+        assert_eq!(
+            (chosen.len(), chosen[0].as_str(), chosen[31].as_str()),
+            (2 * PEERS_MAX, "n31", "n06")
+        );
         assert_eq!(names(&["n20".into()]).unwrap(), ["n20", "n20"]);
         names(&["n30".into()]).unwrap_err();
     }

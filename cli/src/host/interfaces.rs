@@ -24,16 +24,31 @@ struct DropIn {
 pub(super) fn plan_install(plan: &mut Plan<'_>) {
     let is_installed = |file: &DropIn| Path::new(file.path).parent().is_some_and(Path::is_dir);
     for file in drop_ins().into_iter().filter(is_installed) {
-        plan.add(format!("write {}, for the interfaces {HOST_PREFIX}* and {DEVICES}", file.path), move || {
-            write(file.path, format!("# Written by `skep install`.\n{}", file.text).as_bytes(), 0o644)?;
-            file.reload()
-        });
+        plan.add(
+            format!(
+                "write {}, for the interfaces {HOST_PREFIX}* and {DEVICES}",
+                file.path
+            ),
+            move || {
+                write(
+                    file.path,
+                    format!("# Written by `skep install`.\n{}", file.text).as_bytes(),
+                    0o644,
+                )?;
+                file.reload()
+            },
+        );
     }
 }
 
 pub(super) fn plan_uninstall(plan: &mut Plan<'_>) {
-    for file in drop_ins().into_iter().filter(|file| Path::new(file.path).exists()) {
-        plan.add(format!("delete {}", file.path), move || remove(file.path).and_then(|()| file.reload()));
+    for file in drop_ins()
+        .into_iter()
+        .filter(|file| Path::new(file.path).exists())
+    {
+        plan.add(format!("delete {}", file.path), move || {
+            remove(file.path).and_then(|()| file.reload())
+        });
     }
 }
 
@@ -46,13 +61,17 @@ fn drop_ins() -> [DropIn; 3] {
         },
         DropIn {
             path: "/etc/NetworkManager/conf.d/90-skep.conf",
-            text: format!("[keyfile]\nunmanaged-devices+=interface-name:{HOST_PREFIX}*;interface-name:{DEVICES}\n"),
+            text: format!(
+                "[keyfile]\nunmanaged-devices+=interface-name:{HOST_PREFIX}*;interface-name:{DEVICES}\n"
+            ),
             reload: Some(("NetworkManager", &["nmcli", "general", "reload", "conf"])),
         },
         // udev applies the distribution's `rp_filter` to each new interface, after the node's.
         DropIn {
             path: "/etc/sysctl.d/90-skep.conf",
-            text: format!("-net.ipv4.conf.{HOST_PREFIX}*.rp_filter = 0\n-net.ipv4.conf.{DEVICES}.rp_filter = 0\n"),
+            text: format!(
+                "-net.ipv4.conf.{HOST_PREFIX}*.rp_filter = 0\n-net.ipv4.conf.{DEVICES}.rp_filter = 0\n"
+            ),
             reload: None,
         },
     ]

@@ -22,12 +22,20 @@ pub(super) struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(super) fn add(&mut self, what: impl Into<String>, action: impl FnOnce() -> Result<()> + 'a) {
+    pub(super) fn add(
+        &mut self,
+        what: impl Into<String>,
+        action: impl FnOnce() -> Result<()> + 'a,
+    ) {
         self.steps.push((what.into(), Box::new(action)));
     }
 
     /// Adds an async step.
-    pub(super) fn add_async(&mut self, what: impl Into<String>, action: impl Future<Output = Result<()>> + 'a) {
+    pub(super) fn add_async(
+        &mut self,
+        what: impl Into<String>,
+        action: impl Future<Output = Result<()>> + 'a,
+    ) {
         self.add(what, || crate::settings::block_on(action));
     }
 
@@ -44,12 +52,18 @@ impl<'a> Plan<'a> {
         if confirmation.yes || confirmation.dry_run {
             return Ok(confirmation.yes);
         }
-        ensure!(std::io::stdin().is_terminal(), "cannot prompt without a terminal: add --yes");
+        ensure!(
+            std::io::stdin().is_terminal(),
+            "cannot prompt without a terminal: add --yes"
+        );
         print!("Continue? [y/N] ");
         std::io::stdout().flush()?;
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;
-        ensure!(matches!(answer.trim(), "y" | "Y" | "yes"), "nothing was changed");
+        ensure!(
+            matches!(answer.trim(), "y" | "Y" | "yes"),
+            "nothing was changed"
+        );
         Ok(true)
     }
 
@@ -60,7 +74,11 @@ impl<'a> Plan<'a> {
             action().with_context(|| what.clone())?;
             let what = what.lines().next().unwrap_or_default();
             // Continue even if the terminal is gone.
-            let _ = writeln!(std::io::stdout(), "done in {:4.1} s: {what}", began.elapsed().as_secs_f32());
+            let _ = writeln!(
+                std::io::stdout(),
+                "done in {:4.1} s: {what}",
+                began.elapsed().as_secs_f32()
+            );
         }
         Ok(())
     }

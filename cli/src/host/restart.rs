@@ -26,7 +26,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut plan = Plan::default();
     if args.renew_certificate {
         let node = machine.node.as_ref().context("this machine has no node")?;
-        plan.add("delete the serving certificate", || remove(node.identity.dir.join("serving.pem")));
+        plan.add("delete the serving certificate", || {
+            remove(node.identity.dir.join("serving.pem"))
+        });
         plan.add_async(
             "restart skep-node, and wait until it is ready",
             machine.restart(Daemon::Node, args.wait.timeout),

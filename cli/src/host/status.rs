@@ -33,7 +33,9 @@ const CACHE_AGE_MAX: SignedDuration = SignedDuration::from_secs(40);
 const NAMES_MAX: usize = 5;
 
 #[derive(clap::Args)]
-#[command(after_help = "Example: skep status -o json\n\nThe exit code is 1 if action is needed now.")]
+#[command(
+    after_help = "Example: skep status -o json\n\nThe exit code is 1 if action is needed now."
+)]
 pub(crate) struct Args {
     /// The output format: table, wide, json, yaml, or jsonpath=TEMPLATE as for kubectl.
     #[arg(short, long, default_value = "table", value_name = "FORMAT")]
@@ -68,16 +70,29 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let findings = if let Some(dir) = &args.state_dir {
         match UnixStream::connect(dir.join("run/skep.sock")) {
             Ok(_) => vec![observe_cache(dir)],
-            Err(error) => vec![finding("node", Need::Now, format!("cannot reach its daemon: {error}"))],
+            Err(error) => vec![finding(
+                "node",
+                Need::Now,
+                format!("cannot reach its daemon: {error}"),
+            )],
         }
     } else {
-        match Record::read()?.machine().and_then(|machine| machine.validate().map(|()| machine)) {
+        match Record::read()?
+            .machine()
+            .and_then(|machine| machine.validate().map(|()| machine))
+        {
             Ok(machine) => crate::settings::block_on(observe(&machine))?,
             Err(error) => vec![finding("settings", Need::Now, describe(&error))],
         }
     };
     Printer::new_plain(args.output.clone()).rows(&findings, text)?;
-    Ok(if findings.iter().any(|one| one.action_needed == Need::Now) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(
+        if findings.iter().any(|one| one.action_needed == Need::Now) {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::SUCCESS
+        },
+    )
 }
 
 fn text(findings: &[Finding]) -> Text {
@@ -90,14 +105,25 @@ fn text(findings: &[Finding]) -> Text {
         };
         vec![one.subject.clone(), when, one.detail.clone()]
     };
-    table(&["SUBJECT", "ACTION NEEDED", "DETAIL"], findings.iter().map(row))
+    table(
+        &["SUBJECT", "ACTION NEEDED", "DETAIL"],
+        findings.iter().map(row),
+    )
 }
 
 async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
-    let mut findings = vec![finding("settings", Need::No, format!("{} is valid", config::PATH))];
+    let mut findings = vec![finding(
+        "settings",
+        Need::No,
+        format!("{} is valid", config::PATH),
+    )];
     findings.push(match is_installed_binary(OWN_BINARY)? {
         true => finding("version", Need::No, env!("CARGO_PKG_VERSION")),
-        false => finding("version", Need::Soon, format!("{BINARY} is not this binary: see `skep upgrade --dry-run`")),
+        false => finding(
+            "version",
+            Need::Soon,
+            format!("{BINARY} is not this binary: see `skep upgrade --dry-run`"),
+        ),
     });
     for daemon in machine.daemons() {
         findings.push(observe_daemon(machine, daemon).await?);
@@ -107,31 +133,62 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
         findings.push(observe_cache(&node.options.state_dir));
     }
     if !has_systemd() {
-        findings.push(finding("boot", Need::Soon, "without systemd, run `skep restart` after each boot"));
+        findings.push(finding(
+            "boot",
+            Need::Soon,
+            "without systemd, run `skep restart` after each boot",
+        ));
     }
     let now = Timestamp::now();
-    let mut certificate = |subject: &str, path: &Path, check: fn(&str, Lifetime, Timestamp) -> Finding| {
-        let lifetime = fs::read_to_string(path).map_err(anyhow::Error::from).and_then(|pem| Ok(Lifetime::of(&pem)?));
-        let found = lifetime.with_context(|| path.display().to_string()).map(|lifetime| check(subject, lifetime, now));
-        findings.push(or_failure(subject, found));
-    };
+    let mut certificate =
+        |subject: &str, path: &Path, check: fn(&str, Lifetime, Timestamp) -> Finding| {
+            let lifetime = fs::read_to_string(path)
+                .map_err(anyhow::Error::from)
+                .and_then(|pem| Ok(Lifetime::of(&pem)?));
+            let found = lifetime
+                .with_context(|| path.display().to_string())
+                .map(|lifetime| check(subject, lifetime, now));
+            findings.push(or_failure(subject, found));
+        };
     if let Some(server) = &machine.server {
-        certificate("CA", &server.options.state_dir.join("pki/ca.crt"), ca_expiry);
+        certificate(
+            "CA",
+            &server.options.state_dir.join("pki/ca.crt"),
+            ca_expiry,
+        );
     } else if let Some(node) = &machine.node {
         certificate("CA", &node.identity.dir.join("ca.crt"), ca_expiry);
     }
     if let Some(node) = &machine.node {
-        certificate("node certificate", &node.identity.dir.join("client.pem"), renewable);
+        certificate(
+            "node certificate",
+            &node.identity.dir.join("client.pem"),
+            renewable,
+        );
     }
     let mut dirs = machine.state_dirs();
     dirs.dedup_by_key(|dir| fs::metadata(dir).ok().map(|dir| dir.dev()));
-    findings.extend(dirs.into_iter().map(|dir| or_failure("disk", observe_disk(dir))));
+    findings.extend(
+        dirs.into_iter()
+            .map(|dir| or_failure("disk", observe_disk(dir))),
+    );
     if let Some(server) = &machine.server {
         if let StoreOptions::Embedded(store) = &server.options.store {
-            findings.push(or_failure("servers", server.members().await.map(|(_, others)| servers(&others))));
+            findings.push(or_failure(
+                "servers",
+                server.members().await.map(|(_, others)| servers(&others)),
+            ));
             findings.push(match &store.backup {
-                Some(schedule) => finding("backups", Need::No, format!("enabled, keeping {}", schedule.keep)),
-                None => finding("backups", Need::Soon, "not configured: set server.backup-to"),
+                Some(schedule) => finding(
+                    "backups",
+                    Need::No,
+                    format!("enabled, keeping {}", schedule.keep),
+                ),
+                None => finding(
+                    "backups",
+                    Need::Soon,
+                    "not configured: set server.backup-to",
+                ),
             });
         }
         findings.push(or_failure("nodes", in_time(observe_nodes(server)).await));
@@ -140,51 +197,96 @@ async fn observe(machine: &Machine) -> Result<Vec<Finding>> {
 }
 
 async fn observe_daemon(machine: &Machine, daemon: Daemon) -> Result<Finding> {
-    let (subject, log) = (daemon.to_string(), daemon.log_command());
+    let subject = daemon.to_string();
+    let log = daemon.log_command();
     let Some(process) = daemon.process()? else {
-        return Ok(finding(&subject, Need::Now, format!("not running: see `{log}`, then `skep restart`")));
+        return Ok(finding(
+            &subject,
+            Need::Now,
+            format!("not running: see `{log}`, then `skep restart`"),
+        ));
     };
     Ok(match machine.check(daemon, None).await {
-        Err(error) => finding(&subject, Need::Now, format!("not ready: {}; see `{log}`", describe(&error))),
-        Ok(()) if !process.runs_installed_binary() => {
-            finding(&subject, Need::Soon, "running an outdated binary: run `skep restart`")
-        }
+        Err(error) => finding(
+            &subject,
+            Need::Now,
+            format!("not ready: {}; see `{log}`", describe(&error)),
+        ),
+        Ok(()) if !process.runs_installed_binary() => finding(
+            &subject,
+            Need::Soon,
+            "running an outdated binary: run `skep restart`",
+        ),
         Ok(()) => finding(&subject, Need::No, format!("ready, pid {}", process.pid)),
     })
 }
 
 async fn observe_network(machine: &Machine, node: &Node) -> Result<Finding> {
     let checks = doctor::quick(machine, node).await?;
-    Ok(match checks.iter().find_map(|check| Some((&check.path, check.diagnosis.as_ref()?))) {
-        Some((path, found)) => {
-            finding("network", Need::Now, format!("{path} fails: {}; see `skep doctor`", found.cause))
-        }
-        None => finding("network", Need::No, "pods reach each other, their node, DNS and the API"),
-    })
+    Ok(
+        match checks
+            .iter()
+            .find_map(|check| Some((&check.path, check.diagnosis.as_ref()?)))
+        {
+            Some((path, found)) => finding(
+                "network",
+                Need::Now,
+                format!("{path} fails: {}; see `skep doctor`", found.cause),
+            ),
+            None => finding(
+                "network",
+                Need::No,
+                "pods reach each other, their node, DNS and the API",
+            ),
+        },
+    )
 }
 
 fn observe_cache(state_dir: &Path) -> Finding {
     match CacheSummary::read(state_dir) {
         Ok(summary) => cache(&summary, Timestamp::now()),
         // The daemon may be starting, or of an older version.
-        Err(error) => finding("cache", Need::Soon, format!("cannot read it in {}: {error}", state_dir.display())),
+        Err(error) => finding(
+            "cache",
+            Need::Soon,
+            format!("cannot read it in {}: {error}", state_dir.display()),
+        ),
     }
 }
 
 fn cache(summary: &CacheSummary, now: Timestamp) -> Finding {
-    let CacheSummary { pods, secrets, config_maps, runtime_classes, incomplete_pods, .. } = summary;
-    let current =
-        format!("pods: {pods}, Secrets: {secrets}, ConfigMaps: {config_maps}, RuntimeClasses: {runtime_classes}");
+    let CacheSummary {
+        pods,
+        secrets,
+        config_maps,
+        runtime_classes,
+        incomplete_pods,
+        ..
+    } = summary;
+    let current = format!(
+        "pods: {pods}, Secrets: {secrets}, ConfigMaps: {config_maps}, RuntimeClasses: {runtime_classes}"
+    );
     let age = SignedDuration::from_secs(now.duration_since(summary.confirmed_at).as_secs().max(0));
     let (need, detail) = match summary.is_online && age < CACHE_AGE_MAX {
         true => (Need::No, format!("up to date ({current})")),
-        false => (Need::Soon, format!("serving without the API, {age:#} old ({current})")),
+        false => (
+            Need::Soon,
+            format!("serving without the API, {age:#} old ({current})"),
+        ),
     };
     if incomplete_pods.is_empty() {
         return finding("cache", need, detail);
     }
-    let names = format!("{} ({})", incomplete_pods.len(), first_names(incomplete_pods));
-    finding("cache", Need::Soon, format!("{detail}; full, pods that need the API to restart: {names}"))
+    let names = format!(
+        "{} ({})",
+        incomplete_pods.len(),
+        first_names(incomplete_pods)
+    );
+    finding(
+        "cache",
+        Need::Soon,
+        format!("{detail}; full, pods that need the API to restart: {names}"),
+    )
 }
 
 fn observe_disk(dir: &Path) -> Result<Finding> {
@@ -195,13 +297,23 @@ fn observe_disk(dir: &Path) -> Result<Finding> {
         (little, _) if percent < little => Need::Soon,
         _ => Need::No,
     };
-    Ok(finding("disk", need, format!("{percent}% free in {}", dir.display())))
+    Ok(finding(
+        "disk",
+        need,
+        format!("{percent}% free in {}", dir.display()),
+    ))
 }
 
 async fn observe_nodes(server: &Server) -> Result<Finding> {
     let client = server.client().await?;
     let version = client.apiserver_version().await?.git_version;
-    Ok(nodes(&Api::<core::Node>::all(client).list(&ListParams::default()).await?.items, &version))
+    Ok(nodes(
+        &Api::<core::Node>::all(client)
+            .list(&ListParams::default())
+            .await?
+            .items,
+        &version,
+    ))
 }
 
 fn ca_expiry(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
@@ -210,44 +322,97 @@ fn ca_expiry(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
         left if left < CA_NOTICE => Need::Soon,
         _ => Need::No,
     };
-    let detail = format!("expires on {}; not renewed automatically", day(lifetime.ends));
-    Finding { due: Some(lifetime.ends), ..finding(subject, need, detail) }
+    let detail = format!(
+        "expires on {}; not renewed automatically",
+        day(lifetime.ends)
+    );
+    Finding {
+        due: Some(lifetime.ends),
+        ..finding(subject, need, detail)
+    }
 }
 
 /// Checks a certificate that its daemon renews automatically.
 fn renewable(subject: &str, lifetime: Lifetime, now: Timestamp) -> Finding {
-    let (latest, ends) = (lifetime.renew_at(1.0), day(lifetime.ends));
+    let latest = lifetime.renew_at(1.0);
+    let ends = day(lifetime.ends);
     if now <= latest {
-        return finding(subject, Need::No, format!("renews automatically by {}; expires on {ends}", day(latest)));
+        return finding(
+            subject,
+            Need::No,
+            format!("renews automatically by {}; expires on {ends}", day(latest)),
+        );
     }
-    let detail = format!("renewal failed; after {ends}, the node needs `skep install node` with a new token");
-    Finding { due: Some(lifetime.ends), ..finding(subject, Need::Now, detail) }
+    let detail = format!(
+        "renewal failed; after {ends}, the node needs `skep install node` with a new token"
+    );
+    Finding {
+        due: Some(lifetime.ends),
+        ..finding(subject, Need::Now, detail)
+    }
 }
 
 fn servers(others: &[ServerEntry]) -> Finding {
-    let away: Vec<&str> = others.iter().filter(|one| !one.is_reachable).map(|one| one.address.as_str()).collect();
+    let away: Vec<&str> = others
+        .iter()
+        .filter(|one| !one.is_reachable)
+        .map(|one| one.address.as_str())
+        .collect();
     match others.len() + 1 {
-        _ if !away.is_empty() => {
-            finding("servers", Need::Now, format!("cannot reach {}: see `skep server list`", away.join(", ")))
-        }
-        2 => finding("servers", Need::Soon, "2, and quorum needs both: add a third"),
-        count => finding("servers", Need::No, format!("{count}, of which {} may fail", (count - 1) / 2)),
+        _ if !away.is_empty() => finding(
+            "servers",
+            Need::Now,
+            format!("cannot reach {}: see `skep server list`", away.join(", ")),
+        ),
+        2 => finding(
+            "servers",
+            Need::Soon,
+            "2, and quorum needs both: add a third",
+        ),
+        count => finding(
+            "servers",
+            Need::No,
+            format!("{count}, of which {} may fail", (count - 1) / 2),
+        ),
     }
 }
 
 fn nodes(nodes: &[core::Node], server_version: &str) -> Finding {
     let named = |wanted: &dyn Fn(&core::Node) -> bool| {
-        let names: Vec<String> = nodes.iter().filter(|node| wanted(node)).map(|node| node.name_any()).collect();
-        (!names.is_empty()).then(|| format!("{} of {} ({})", names.len(), nodes.len(), first_names(&names)))
+        let names: Vec<String> = nodes
+            .iter()
+            .filter(|node| wanted(node))
+            .map(|node| node.name_any())
+            .collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "{} of {} ({})",
+                names.len(),
+                nodes.len(),
+                first_names(&names)
+            )
+        })
     };
-    let version = |node: &core::Node| skep_version(&node.status.as_ref()?.node_info.as_ref()?.kubelet_version);
+    let version = |node: &core::Node| {
+        skep_version(&node.status.as_ref()?.node_info.as_ref()?.kubelet_version)
+    };
     let own = skep_version(server_version);
     if let Some(names) = named(&|node| readiness(node).is_err()) {
         finding("nodes", Need::Now, format!("not ready: {names}"))
-    } else if let Some(names) = named(&|node| version(node).is_some_and(|version| Some(version) != own)) {
-        finding("nodes", Need::Soon, format!("version differs from this server: {names}"))
+    } else if let Some(names) =
+        named(&|node| version(node).is_some_and(|version| Some(version) != own))
+    {
+        finding(
+            "nodes",
+            Need::Soon,
+            format!("version differs from this server: {names}"),
+        )
     } else {
-        finding("nodes", Need::No, format!("{} of {0} are ready", nodes.len()))
+        finding(
+            "nodes",
+            Need::No,
+            format!("{} of {0} are ready", nodes.len()),
+        )
     }
 }
 
@@ -257,7 +422,12 @@ fn first_names(names: &[String]) -> String {
 }
 
 fn finding(subject: &str, action_needed: Need, detail: impl Into<String>) -> Finding {
-    Finding { subject: subject.to_owned(), action_needed, due: None, detail: detail.into() }
+    Finding {
+        subject: subject.to_owned(),
+        action_needed,
+        due: None,
+        detail: detail.into(),
+    }
 }
 
 fn or_failure(subject: &str, found: Result<Finding>) -> Finding {
@@ -281,39 +451,72 @@ mod tests {
 
     #[test]
     fn certificates_need_action_only_if_nothing_renews_them() {
-        let year = Lifetime { begins: at("2030-01-01"), ends: at("2031-01-01") };
+        let year = Lifetime {
+            begins: at("2030-01-01"),
+            ends: at("2031-01-01"),
+        };
         for (today, for_ca, for_node) in [
             ("2030-06-01", Need::No, Need::No),
             ("2030-11-01", Need::Soon, Need::No),
             ("2030-12-15", Need::Now, Need::Now),
             ("2031-06-01", Need::Now, Need::Now),
         ] {
-            assert_eq!(ca_expiry("", year, at(today)).action_needed, for_ca, "{today}");
-            assert_eq!(renewable("", year, at(today)).action_needed, for_node, "{today}");
+            assert_eq!(
+                ca_expiry("", year, at(today)).action_needed,
+                for_ca,
+                "{today}"
+            );
+            assert_eq!(
+                renewable("", year, at(today)).action_needed,
+                for_node,
+                "{today}"
+            );
         }
-        assert!(text(&[ca_expiry("", year, year.begins)]).render(false).contains("by 2031-01-01"));
+        assert!(
+            text(&[ca_expiry("", year, year.begins)])
+                .render(false)
+                .contains("by 2031-01-01")
+        );
     }
 
     #[test]
     fn server_count_is_checked_against_quorum() {
-        let other =
-            |is_reachable| ServerEntry { id: "2".into(), address: "a:1".into(), role: "voter".into(), is_reachable };
+        let other = |is_reachable| ServerEntry {
+            id: "2".into(),
+            address: "a:1".into(),
+            role: "voter".into(),
+            is_reachable,
+        };
         assert_eq!(servers(&[]).detail, "1, of which 0 may fail");
         assert_eq!(servers(&[other(true)]).action_needed, Need::Soon);
-        assert_eq!(servers(&[other(true), other(true)]).detail, "3, of which 1 may fail");
-        assert_eq!(servers(&[other(true), other(false)]).action_needed, Need::Now);
+        assert_eq!(
+            servers(&[other(true), other(true)]).detail,
+            "3, of which 1 may fail"
+        );
+        assert_eq!(
+            servers(&[other(true), other(false)]).action_needed,
+            Need::Now
+        );
     }
 
     #[test]
     fn nodes_that_are_not_ready_or_behind_are_named() {
         let node = |name: &str, ready: &str, version: &str| -> core::Node {
             let info = json!({"kubeletVersion": format!("v1.37.0+skep.{version}")});
-            let status = json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info});
+            let status =
+                json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info});
             skep_codec::from_value(json!({"metadata": {"name": name}, "status": status})).unwrap()
         };
-        let check = |second| nodes(&[node("a", "True", "0.2.0"), second], "v1.37.0+skep.0.2.0").detail;
+        let check =
+            |second| nodes(&[node("a", "True", "0.2.0"), second], "v1.37.0+skep.0.2.0").detail;
         assert_eq!(check(node("b", "True", "0.2.0")), "2 of 2 are ready");
-        assert_eq!(check(node("b", "True", "0.1.0")), "version differs from this server: 1 of 2 (b)");
-        assert_eq!(check(node("b", "Unknown", "0.2.0")), "not ready: 1 of 2 (b)");
+        assert_eq!(
+            check(node("b", "True", "0.1.0")),
+            "version differs from this server: 1 of 2 (b)"
+        );
+        assert_eq!(
+            check(node("b", "Unknown", "0.2.0")),
+            "not ready: 1 of 2 (b)"
+        );
     }
 }

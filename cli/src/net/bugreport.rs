@@ -35,12 +35,21 @@ pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
     );
     let mut name = directory("cluster");
     if let ([(node, source)], false) = (nodes.as_mut_slice(), cx.is_cluster()) {
-        *node = source.status().await.map(|status| status.node).unwrap_or_default();
+        *node = source
+            .status()
+            .await
+            .map(|status| status.node)
+            .unwrap_or_default();
         name = directory(node);
     }
     let path = file.map_or_else(|| PathBuf::from(format!("{name}.tar")), Path::to_owned);
     let what = || format!("write {}", path.display());
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&path);
     let mut archive = tar::Builder::new(file.with_context(what)?);
     let read = async |source: &Source| {
         // A node that is down would time out once for each noun.
@@ -61,7 +70,11 @@ pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
             header.set_mode(0o644);
             header.set_mtime(jiff::Timestamp::now().as_second().unsigned_abs());
             archive
-                .append_data(&mut header, format!("{}/{file}", directory(&node)), text.as_bytes())
+                .append_data(
+                    &mut header,
+                    format!("{}/{file}", directory(&node)),
+                    text.as_bytes(),
+                )
                 .with_context(what)?;
         }
     }
@@ -71,32 +84,62 @@ pub(super) async fn run(cx: &Context, file: Option<&Path>) -> Result<ExitCode> {
 }
 
 fn directory(node: &str) -> String {
-    if is_name(node) { format!("skep-net-{node}") } else { "skep-net".to_owned() }
+    if is_name(node) {
+        format!("skep-net-{node}")
+    } else {
+        "skep-net".to_owned()
+    }
 }
 
 /// The names and contents of a node's files: JSON for each noun, and failures in `errors.txt`.
 async fn files(source: &Source, is_remote: bool) -> Result<Vec<(String, String)>> {
-    let (mut files, mut errors) = (Vec::new(), String::new());
+    let mut files = Vec::new();
+    let mut errors = String::new();
     let mut add = |name: &str, answer: Result<String>| match answer {
         Ok(json) => files.push((format!("{name}.json"), json)),
         Err(error) => errors += &format!("{name}: {}\n", crate::describe(&error)),
     };
     let maps: Vec<v1::Map> = source.get("map", &[]).await.unwrap_or_default();
     // These names come from the node, and become file names.
-    let maps = maps.iter().map(|map| map.name.as_str()).filter(|name| is_name(&name.replace('_', "-"))).take(MAPS_MAX);
+    let maps = maps
+        .iter()
+        .map(|map| map.name.as_str())
+        .filter(|name| is_name(&name.replace('_', "-")))
+        .take(MAPS_MAX);
     let plain = NOUNS.split(' ').map(|noun| (noun, None));
     let traffic = TRAFFIC_BY.map(|by| ("traffic", Some(("by", by))));
-    for (noun, query) in plain.chain(traffic).chain(maps.map(|map| ("entries", Some(("map", map))))) {
-        add(&table_name(noun, query.as_slice()), source.json(noun, query.as_slice()).await);
+    for (noun, query) in plain
+        .chain(traffic)
+        .chain(maps.map(|map| ("entries", Some(("map", map)))))
+    {
+        add(
+            &table_name(noun, query.as_slice()),
+            source.json(noun, query.as_slice()).await,
+        );
     }
-    let wanted = v1::WatchFlowsRequest { since_s: u32::MAX, verdict: VERDICTS.join(","), ..Default::default() };
-    let flows = async { anyhow::Ok(serde_json::to_string(&history(source.watch_flows(wanted).await?).await?)?) };
+    let wanted = v1::WatchFlowsRequest {
+        since_s: u32::MAX,
+        verdict: VERDICTS.join(","),
+        ..Default::default()
+    };
+    let flows = async {
+        anyhow::Ok(serde_json::to_string(
+            &history(source.watch_flows(wanted).await?).await?,
+        )?)
+    };
     add("flows", flows.await);
     let mut about = format!("skep {}\n", env!("CARGO_PKG_VERSION"));
     if !is_remote && matches!(source, Source::Daemon(_) | Source::Pins(_)) {
         let system = nix::sys::utsname::uname().context("read the kernel's release")?;
-        about += &format!("Linux {} {}\n", system.release().display(), system.version().display());
+        about += &format!(
+            "Linux {} {}\n",
+            system.release().display(),
+            system.version().display()
+        );
     }
-    files.extend([("about.txt".to_owned(), about), ("errors.txt".to_owned(), errors)]);
+    files.extend([
+        ("about.txt".to_owned(), about),
+        ("errors.txt".to_owned(), errors),
+    ]);
     Ok(files)
 }

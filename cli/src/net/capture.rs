@@ -13,7 +13,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
-use pcap_file::pcapng::blocks::interface_description::{InterfaceDescriptionBlock, InterfaceDescriptionOption};
+use pcap_file::pcapng::blocks::interface_description::{
+    InterfaceDescriptionBlock, InterfaceDescriptionOption,
+};
 use pcap_file::pcapng::blocks::opt_common::CommonOption;
 use skep_observe::{CapturedPacket, Inspector, SNAP_LEN_MAX, pin_dir};
 use tokio::signal::unix::{SignalKind, signal};
@@ -59,29 +61,52 @@ pub(super) async fn run(source: &Source, filter: &Filter, args: &CaptureArgs) ->
 }
 
 async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result<()> {
-    let given = [filter.pod.is_some(), filter.service.is_some(), filter.address.is_some()];
-    ensure!(given.into_iter().filter(|it| *it).count() == 1, "pass one of --pod, --service and --address");
+    let given = [
+        filter.pod.is_some(),
+        filter.service.is_some(),
+        filter.address.is_some(),
+    ];
+    ensure!(
+        given.into_iter().filter(|it| *it).count() == 1,
+        "pass one of --pod, --service and --address"
+    );
     let opened;
     let kernel = match source {
-        Source::Remote(_) => bail!("--node cannot capture packets: run this command on the node, e.g. through ssh"),
+        Source::Remote(_) => {
+            bail!("--node cannot capture packets: run this command on the node, e.g. through ssh")
+        }
         Source::Archive(_) => bail!("an archive has no packets: omit --from"),
         Source::Pins(kernel) => &**kernel,
         Source::Daemon(_) => {
-            opened = Inspector::open(&pin_dir(&source.status().await?.node)).context("open the node's maps")?;
+            opened = Inspector::open(&pin_dir(&source.status().await?.node))
+                .context("open the node's maps")?;
             &opened
         }
     };
     let found = ends(kernel, filter)?;
     if let Some(pod) = filter.pod.as_ref().filter(|_| found.is_empty()) {
-        bail!("this node has no pod {pod} with an address of its own: see `skep net endpoint list`, or use --address");
+        bail!(
+            "this node has no pod {pod} with an address of its own: see `skep net endpoint list`, or use --address"
+        );
     }
-    ensure!(!found.is_empty(), "this node has no Service {}", filter.service.as_deref().unwrap_or_default());
+    ensure!(
+        !found.is_empty(),
+        "this node has no Service {}",
+        filter.service.as_deref().unwrap_or_default()
+    );
     let mut capture = kernel.capture(args.snaplen, filter.port)?;
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let mut out = Pcapng { writer: PcapNgWriter::new(output(args)?)?, interfaces: Vec::new(), snaplen: args.snaplen };
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut out = Pcapng {
+        writer: PcapNgWriter::new(output(args)?)?,
+        interfaces: Vec::new(),
+        snaplen: args.snaplen,
+    };
     capture.renew(&found)?;
     eprintln!("Capturing. Press Ctrl-C to stop.");
-    let (mut count, mut renewed, most) = (0, Instant::now(), args.count.unwrap_or(u64::MAX));
+    let mut count = 0;
+    let mut renewed = Instant::now();
+    let most = args.count.unwrap_or(u64::MAX);
     let mut is_last = false;
     while count < most && !is_last {
         is_last = tokio::select! {
@@ -104,7 +129,10 @@ async fn capture(source: &Source, filter: &Filter, args: &CaptureArgs) -> Result
             capture.renew(&ends(kernel, filter)?)?;
         }
     }
-    eprintln!("{count} packets captured, {} lost because the buffer was full.", capture.lost());
+    eprintln!(
+        "{count} packets captured, {} lost because the buffer was full.",
+        capture.lost()
+    );
     Ok(())
 }
 
@@ -114,14 +142,30 @@ fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
     let any_port = |address: IpAddr| SocketAddr::new(address, 0);
     let mut ends: Vec<SocketAddr> = filter.address.map(any_port).into_iter().collect();
     if let Some(pod) = &filter.pod {
-        ends.extend(kernel.endpoints()?.iter().filter(|row| row.pod == *pod).map(|row| any_port(row.address)));
+        ends.extend(
+            kernel
+                .endpoints()?
+                .iter()
+                .filter(|row| row.pod == *pod)
+                .map(|row| any_port(row.address)),
+        );
     }
     if let Some(service) = &filter.service {
         let own = kernel.node_addresses()?;
-        for row in kernel.services()?.iter().filter(|row| is_service(&row.name, service)) {
-            let addresses = if row.address.is_unspecified() { own.as_slice() } else { &[row.address] };
+        for row in kernel
+            .services()?
+            .iter()
+            .filter(|row| is_service(&row.name, service))
+        {
+            let addresses = if row.address.is_unspecified() {
+                own.as_slice()
+            } else {
+                &[row.address]
+            };
             ends.extend(
-                addresses.iter().map(|address| SocketAddr::new(*address, row.port_range.map_or(row.port, |_| 0))),
+                addresses.iter().map(|address| {
+                    SocketAddr::new(*address, row.port_range.map_or(row.port, |_| 0))
+                }),
             );
             ends.extend(row.backend_ends());
         }
@@ -131,17 +175,28 @@ fn ends(kernel: &Inspector, filter: &Filter) -> Result<Vec<SocketAddr>> {
 
 fn output(args: &CaptureArgs) -> Result<BufWriter<Box<dyn Write>>> {
     let Some(path) = &args.file else {
-        ensure!(!io::stdout().is_terminal(), "pcapng is binary: pass --file, or pipe it to tshark or wireshark");
+        ensure!(
+            !io::stdout().is_terminal(),
+            "pcapng is binary: pass --file, or pipe it to tshark or wireshark"
+        );
         return Ok(BufWriter::new(Box::new(io::stdout())));
     };
     // Packets may contain secrets.
-    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path).and_then(|file| {
-        if file.metadata()?.is_file() {
-            file.set_permissions(Permissions::from_mode(0o600))?;
-        }
-        Ok(file)
-    });
-    Ok(BufWriter::new(Box::new(file.with_context(|| format!("create {}", path.display()))?)))
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)
+        .and_then(|file| {
+            if file.metadata()?.is_file() {
+                file.set_permissions(Permissions::from_mode(0o600))?;
+            }
+            Ok(file)
+        });
+    Ok(BufWriter::new(Box::new(
+        file.with_context(|| format!("create {}", path.display()))?,
+    )))
 }
 
 struct Pcapng {
@@ -153,20 +208,47 @@ struct Pcapng {
 
 impl Pcapng {
     fn write(&mut self, kernel: &Inspector, packet: CapturedPacket) -> Result<()> {
-        let CapturedPacket { time, ifindex, len, frame, comment } = packet;
+        let CapturedPacket {
+            time,
+            ifindex,
+            len,
+            frame,
+            comment,
+        } = packet;
         let known = self.interfaces.iter().position(|known| *known == ifindex);
         let interface_id = u32::try_from(known.unwrap_or(self.interfaces.len()))?;
         if known.is_none() {
-            let pod = kernel.endpoints()?.into_iter().find(|row| row.ifindex == ifindex);
+            let pod = kernel
+                .endpoints()?
+                .into_iter()
+                .find(|row| row.ifindex == ifindex);
             let name = pod.map_or_else(|| format!("ifindex {ifindex}"), |row| row.pod);
             let options = vec![InterfaceDescriptionOption::IfName(name.into())];
-            let block = InterfaceDescriptionBlock { linktype: DataLink::ETHERNET, snaplen: self.snaplen, options };
-            self.writer.write_pcapng_block(block).context("write the capture")?;
+            let block = InterfaceDescriptionBlock {
+                linktype: DataLink::ETHERNET,
+                snaplen: self.snaplen,
+                options,
+            };
+            self.writer
+                .write_pcapng_block(block)
+                .context("write the capture")?;
             self.interfaces.push(ifindex);
         }
-        let options = vec![EnhancedPacketOption::Common(CommonOption::Comment(comment.into()))];
-        let (timestamp, data) = (time.duration_since(UNIX_EPOCH).unwrap_or_default(), Cow::Owned(frame));
-        let block = EnhancedPacketBlock { interface_id, timestamp, original_len: len, data, options };
-        self.writer.write_pcapng_block(block).map(drop).context("write the capture")
+        let options = vec![EnhancedPacketOption::Common(CommonOption::Comment(
+            comment.into(),
+        ))];
+        let timestamp = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let data = Cow::Owned(frame);
+        let block = EnhancedPacketBlock {
+            interface_id,
+            timestamp,
+            original_len: len,
+            data,
+            options,
+        };
+        self.writer
+            .write_pcapng_block(block)
+            .map(drop)
+            .context("write the capture")
     }
 }

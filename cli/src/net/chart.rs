@@ -32,7 +32,8 @@ use super::source::Source;
 
 const BINDING: &str = "skep:network";
 const SELECTOR: &str = "app.kubernetes.io/name=skep-network";
-const COMMAND: &str = "container=skep&command=skep&command=dial-stdio&stdin=true&stdout=true&stderr=true";
+const COMMAND: &str =
+    "container=skep&command=skep&command=dial-stdio&stdin=true&stdout=true&stderr=true";
 const BUFFER_BYTES: usize = 64 << 10;
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 const ERROR_BYTES_MAX: usize = 4_096;
@@ -56,21 +57,32 @@ impl Chart {
         let Some(namespace) = self.namespace.get_or_try_init(|| namespace(client)).await? else {
             return Ok(BTreeMap::new());
         };
-        let (api, params) = (Api::<Pod>::namespaced(client.clone(), namespace), ListParams::default().labels(SELECTOR));
+        let api = Api::<Pod>::namespaced(client.clone(), namespace);
+        let params = ListParams::default().labels(SELECTOR);
         let mut pods = match answered(api.list(&params)).await {
             Err(error) if code(&error) == Some(403) => return Ok(BTreeMap::new()),
             pods => pods.context("list the pods of skep-network")?.items,
         };
         // A stolen node can create mirror pods, but not with a service account.
-        pods.retain(|pod| pod.spec.iter().any(|spec| spec.service_account_name.as_deref() == Some("skep-network")));
+        pods.retain(|pod| {
+            pod.spec
+                .iter()
+                .any(|spec| spec.service_account_name.as_deref() == Some("skep-network"))
+        });
         pods.sort_by_key(|pod| pod.metadata.deletion_timestamp.is_none());
         // Each node takes a connection.
-        let _best_effort =
-            getrlimit(Resource::RLIMIT_NOFILE).map(|(_, max)| setrlimit(Resource::RLIMIT_NOFILE, max, max));
-        let (mut former, mut nodes) = (self.sources.take(), BTreeMap::new());
+        let _best_effort = getrlimit(Resource::RLIMIT_NOFILE)
+            .map(|(_, max)| setrlimit(Resource::RLIMIT_NOFILE, max, max));
+        let mut former = self.sources.take();
+        let mut nodes = BTreeMap::new();
         for pod in pods {
-            let (name, Some(node)) = (pod.name_any(), pod.spec.and_then(|spec| spec.node_name)) else { continue };
-            let source = former.remove(&name).unwrap_or_else(|| source(client.clone(), namespace, &name));
+            let (name, Some(node)) = (pod.name_any(), pod.spec.and_then(|spec| spec.node_name))
+            else {
+                continue;
+            };
+            let source = former
+                .remove(&name)
+                .unwrap_or_else(|| source(client.clone(), namespace, &name));
             self.sources.borrow_mut().insert(name, source.clone());
             nodes.insert(node, source);
         }
@@ -83,10 +95,14 @@ impl Chart {
 /// # Errors
 /// Nothing listens on the socket.
 pub(crate) fn dial_stdio(socket: &Path) -> Result<ExitCode> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().context("start the runtime")?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_io()
+        .build()
+        .context("start the runtime")?;
     let relayed = runtime.block_on(async {
         let (mut from, mut to) = UnixStream::connect(socket).await?.into_split();
-        let (mut stdin, mut stdout) = (tokio::io::stdin(), tokio::io::stdout());
+        let mut stdin = tokio::io::stdin();
+        let mut stdout = tokio::io::stdout();
         tokio::select! {
             copied = tokio::io::copy(&mut stdin, &mut to) => copied,
             copied = tokio::io::copy(&mut from, &mut stdout) => copied,
@@ -94,13 +110,19 @@ pub(crate) fn dial_stdio(socket: &Path) -> Result<ExitCode> {
     });
     // A read of stdin cannot be cancelled.
     runtime.shutdown_background();
-    relayed.map(|_| ExitCode::SUCCESS).with_context(|| format!("cannot reach the daemon at {}", socket.display()))
+    relayed
+        .map(|_| ExitCode::SUCCESS)
+        .with_context(|| format!("cannot reach the daemon at {}", socket.display()))
 }
 
 /// The release's namespace. A search by label would also find the pods of a tenant.
 async fn namespace(client: &Client) -> Result<Option<String>> {
     match answered(Api::<ClusterRoleBinding>::all(client.clone()).get(BINDING)).await {
-        Ok(binding) => Ok(binding.subjects.into_iter().flatten().find_map(|subject| subject.namespace)),
+        Ok(binding) => Ok(binding
+            .subjects
+            .into_iter()
+            .flatten()
+            .find_map(|subject| subject.namespace)),
         Err(error) if code(&error) == Some(404) => Ok(None),
         Err(error) if code(&error) == Some(403) => Ok(Some("kube-system".to_owned())),
         Err(error) => Err(error.context("ask the API server")),
@@ -108,19 +130,25 @@ async fn namespace(client: &Client) -> Result<Option<String>> {
 }
 
 fn code(error: &anyhow::Error) -> Option<u16> {
-    if let kube::Error::Api(status) = error.downcast_ref::<kube::Error>()? { Some(status.code) } else { None }
+    if let kube::Error::Api(status) = error.downcast_ref::<kube::Error>()? {
+        Some(status.code)
+    } else {
+        None
+    }
 }
 
 fn source(client: Client, namespace: &str, pod: &str) -> Source {
-    let (path, pod) =
-        (format!("/api/v1/namespaces/{namespace}/pods/{pod}/exec?{COMMAND}"), format!("{namespace}/{pod}"));
+    let path = format!("/api/v1/namespaces/{namespace}/pods/{pod}/exec?{COMMAND}");
+    let pod = format!("{namespace}/{pod}");
     let connector = tower::service_fn(move |_: http::Uri| {
         let pod = pod.clone();
         dial(client.clone(), path.clone())
             .map_err(move |error| std::io::Error::other(format!("exec in pod {pod}: {error:#}")))
     });
     let timeout = skep_clock::seconds(30u32);
-    let endpoint = Endpoint::from_static("http://node").connect_timeout(timeout).http2_keep_alive_interval(timeout);
+    let endpoint = Endpoint::from_static("http://node")
+        .connect_timeout(timeout)
+        .http2_keep_alive_interval(timeout);
     let channel = endpoint.connect_with_connector_lazy(connector);
     Source::Daemon(InspectClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
@@ -132,11 +160,18 @@ async fn dial(client: Client, path: String) -> Result<TokioIo<DuplexStream>> {
         .header(header::SEC_WEBSOCKET_VERSION, "13")
         .header(header::SEC_WEBSOCKET_KEY, generate_key())
         .header(header::SEC_WEBSOCKET_PROTOCOL, "v4.channel.k8s.io");
-    let response = client.send(request.body(kube::client::Body::empty())?).await?;
+    let response = client
+        .send(request.body(kube::client::Body::empty())?)
+        .await?;
     let status = response.status();
     if status != StatusCode::SWITCHING_PROTOCOLS {
-        let body = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
-        bail!("{status}: {}", message(&body.map(|body| body.to_bytes()).unwrap_or_default()));
+        let body = Limited::new(response.into_body(), ERROR_BYTES_MAX)
+            .collect()
+            .await;
+        bail!(
+            "{status}: {}",
+            message(&body.map(|body| body.to_bytes()).unwrap_or_default())
+        );
     }
     let connection = TokioIo::new(hyper::upgrade::on(response).await?);
     let mut socket = WebSocketStream::from_raw_socket(connection, Role::Client, None).await;
@@ -149,7 +184,8 @@ async fn dial(client: Client, path: String) -> Result<TokioIo<DuplexStream>> {
 
 /// Ends when either side closes. The client then sees a closed connection.
 async fn relay(socket: Socket, client: DuplexStream, mut output: Vec<u8>) -> Result<()> {
-    let ((mut sink, mut stream), (mut reader, mut writer)) = (socket.split(), tokio::io::split(client));
+    let (mut sink, mut stream) = socket.split();
+    let (mut reader, mut writer) = tokio::io::split(client);
     let requests = async {
         let mut buffer = vec![STDIN; BUFFER_BYTES];
         while let len @ 1.. = reader.read(&mut buffer[1..]).await? {
@@ -175,7 +211,10 @@ where
     S: futures::Stream<Item = tokio_tungstenite::tungstenite::Result<Message>> + Unpin,
 {
     loop {
-        let Message::Binary(bytes) = stream.next().await.context("the connection was closed")?? else { continue };
+        let Message::Binary(bytes) = stream.next().await.context("the connection was closed")??
+        else {
+            continue;
+        };
         match &bytes[..] {
             [] | [_] => {}
             [STDOUT, output @ ..] => return Ok(output.to_vec()),
@@ -187,5 +226,9 @@ where
 /// The message of a Status, or else the text itself.
 fn message(bytes: &[u8]) -> String {
     let status: serde_json::Value = serde_json::from_slice(bytes).unwrap_or_default();
-    status["message"].as_str().unwrap_or(&String::from_utf8_lossy(bytes)).trim().to_owned()
+    status["message"]
+        .as_str()
+        .unwrap_or(&String::from_utf8_lossy(bytes))
+        .trim()
+        .to_owned()
 }

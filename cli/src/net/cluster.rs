@@ -52,10 +52,17 @@ impl WaitArgs {
     fn object(&self) -> Result<(Kind, &str)> {
         let (kind, name) = match &self.target {
             Some(name) => (self.kind.as_str(), name.as_str()),
-            None => self.kind.split_once('/').context("give a kind and a name, such as svc/web")?,
+            None => self
+                .kind
+                .split_once('/')
+                .context("give a kind and a name, such as svc/web")?,
         };
         let known = <Kind as clap::ValueEnum>::from_str(kind, true).ok();
-        let unknown = || format!("unknown kind {kind:?}: expected service, policy, cluster-policy or node-policy");
+        let unknown = || {
+            format!(
+                "unknown kind {kind:?}: expected service, policy, cluster-policy or node-policy"
+            )
+        };
         Ok((known.with_context(unknown)?, name))
     }
 }
@@ -67,12 +74,14 @@ pub(super) async fn lag(cx: &Context) -> Result<ExitCode> {
 
 pub(super) async fn history(cx: &Context, target: &str) -> Result<ExitCode> {
     let client = cx.client()?;
-    let entries: Vec<HistoryEntry> = get(&client, &format!("history/{}", full_name(cx, target)?)).await?;
+    let entries: Vec<HistoryEntry> =
+        get(&client, &format!("history/{}", full_name(cx, target)?)).await?;
     cx.out.rows(&entries, history_table)
 }
 
 pub(super) async fn wait(cx: &Context, args: &WaitArgs) -> Result<ExitCode> {
-    let (client, began) = (cx.client()?, Instant::now());
+    let client = cx.client()?;
+    let began = Instant::now();
     let mut shown = None;
     let (kind, target) = args.object()?;
     let name = match kind {
@@ -87,7 +96,10 @@ pub(super) async fn wait(cx: &Context, args: &WaitArgs) -> Result<ExitCode> {
     };
     loop {
         let waited: Wait = get(&client, &format!("wait/{resource}/{name}")).await?;
-        ensure!(waited.exists || args.deleted, "there is no {kind} {name}: pass --deleted to wait for a deletion");
+        ensure!(
+            waited.exists || args.deleted,
+            "there is no {kind} {name}: pass --deleted to wait for a deletion"
+        );
         let problem = match &waited.problem {
             _ if waited.exists && args.deleted => "it still exists",
             Some(problem) => problem,
@@ -104,51 +116,99 @@ pub(super) async fn wait(cx: &Context, args: &WaitArgs) -> Result<ExitCode> {
 }
 
 fn full_name(cx: &Context, target: &str) -> Result<String> {
-    let (path, default) =
-        (["svc/", "service/"].iter().find_map(|kind| target.strip_prefix(kind)).unwrap_or(target), cx.api_namespace()?);
+    let path = ["svc/", "service/"]
+        .iter()
+        .find_map(|kind| target.strip_prefix(kind))
+        .unwrap_or(target);
+    let default = cx.api_namespace()?;
     let (namespace, name) = path.split_once('/').unwrap_or((&default, path));
-    ensure!(is_name(namespace) && is_name(name), "invalid name {target:?}: expected NAMESPACE/NAME or NAME");
+    ensure!(
+        is_name(namespace) && is_name(name),
+        "invalid name {target:?}: expected NAMESPACE/NAME or NAME"
+    );
     Ok(format!("{namespace}/{name}"))
 }
 
 pub(super) async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T> {
-    send(client, http::Request::get(format!("/{PREFIX}/{path}")).body(Vec::new())?).await
+    send(
+        client,
+        http::Request::get(format!("/{PREFIX}/{path}")).body(Vec::new())?,
+    )
+    .await
 }
 
-pub(super) async fn send<T: DeserializeOwned>(client: &Client, request: http::Request<Vec<u8>>) -> Result<T> {
+pub(super) async fn send<T: DeserializeOwned>(
+    client: &Client,
+    request: http::Request<Vec<u8>>,
+) -> Result<T> {
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request(request)).await;
-    answer.context("the API server is not responding")?.map_err(|error| match error {
-        kube::Error::Api(status)
-            if ["could not find the requested resource", "page not found", "\"paths\""]
+    answer
+        .context("the API server is not responding")?
+        .map_err(|error| match error {
+            kube::Error::Api(status)
+                if [
+                    "could not find the requested resource",
+                    "page not found",
+                    "\"paths\"",
+                ]
                 .iter()
                 .any(|text| status.message.contains(text)) =>
-        {
-            anyhow!("the API server has no network stream: this command requires a Skep server newer than 0.2")
-        }
-        kube::Error::Api(status) => anyhow!(status.message),
-        error => anyhow!(error).context("ask the API server"),
-    })
+            {
+                anyhow!(
+                    "the API server has no network stream: this command requires a Skep server \
+                     newer than 0.2"
+                )
+            }
+            kube::Error::Api(status) => anyhow!(status.message),
+            error => anyhow!(error).context("ask the API server"),
+        })
 }
 
 fn lag_table(nodes: &[NodeLag]) -> Text {
     let row = |node: &NodeLag| {
-        let lag = node.lag_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
-        vec![node.name.clone(), format!("{:?}", node.state), node.revision.to_string(), lag]
+        let lag = node
+            .lag_ms
+            .map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
+        vec![
+            node.name.clone(),
+            format!("{:?}", node.state),
+            node.revision.to_string(),
+            lag,
+        ]
     };
     table(&["NODE", "STATE", "REVISION", "LAG"], nodes.iter().map(row))
 }
 
 fn history_table(entries: &[HistoryEntry]) -> Text {
     let row = |entry: &HistoryEntry| {
-        let time = entry.time.map_or_else(|| "-".to_owned(), |time| format!("{time:.3}"));
+        let time = entry
+            .time
+            .map_or_else(|| "-".to_owned(), |time| format!("{time:.3}"));
         // Tenants choose the names of managers.
-        let manager = if entry.manager.is_empty() { "-".to_owned() } else { entry.manager.escape_debug().to_string() };
-        vec![entry.revision.to_string(), time, entry.object.clone(), manager, entry.change.escape_debug().to_string()]
+        let manager = if entry.manager.is_empty() {
+            "-".to_owned()
+        } else {
+            entry.manager.escape_debug().to_string()
+        };
+        vec![
+            entry.revision.to_string(),
+            time,
+            entry.object.clone(),
+            manager,
+            entry.change.escape_debug().to_string(),
+        ]
     };
-    table(&["REVISION", "TIME", "OBJECT", "MANAGER", "CHANGE"], entries.iter().map(row))
+    table(
+        &["REVISION", "TIME", "OBJECT", "MANAGER", "CHANGE"],
+        entries.iter().map(row),
+    )
 }
 
 fn waited_text(waited: &Wait) -> Text {
     let state = if waited.exists { "in force" } else { "removed" };
-    Text::Plain(format!("{state} on {} node{}", waited.nodes, if waited.nodes == 1 { "" } else { "s" }))
+    Text::Plain(format!(
+        "{state} on {} node{}",
+        waited.nodes,
+        if waited.nodes == 1 { "" } else { "s" }
+    ))
 }

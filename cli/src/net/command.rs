@@ -12,9 +12,18 @@ use super::{capture, cluster, preview};
 
 /// The subcommands by task.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Find a problem", &["check", "explain", "status", "verify", "preflight"]),
-    ("Watch traffic", &["flows", "drops", "dns", "traffic", "top", "capture"]),
-    ("Look up state", &["service", "backend", "endpoint", "policy", "ct", "node"]),
+    (
+        "Find a problem",
+        &["check", "explain", "status", "verify", "preflight"],
+    ),
+    (
+        "Watch traffic",
+        &["flows", "drops", "dns", "traffic", "top", "capture"],
+    ),
+    (
+        "Look up state",
+        &["service", "backend", "endpoint", "policy", "ct", "node"],
+    ),
     ("Follow a change", &["wait", "lag"]),
     ("Inspect eBPF", &["map", "prog"]),
     ("Save and compare", &["bugreport", "diff"]),
@@ -288,7 +297,9 @@ pub(super) enum Alias {
 
 impl Noun {
     pub(super) fn without_aliases(self) -> Self {
-        let Noun::Alias(alias) = self else { return self };
+        let Noun::Alias(alias) = self else {
+            return self;
+        };
         match alias {
             Alias::Maglev(verb) => Noun::Service(Service::Maglev(verb)),
             Alias::Affinity(verb) => Noun::Service(Service::Affinity(verb)),
@@ -300,7 +311,10 @@ impl Noun {
             Alias::Bgp(verb) => Noun::Node(Node::Bgp(verb)),
             Alias::Encryption => Noun::Node(Node::Encryption),
             Alias::Config => Noun::Node(Node::Config),
-            Alias::Nat(verb) => Noun::Ct(CtArgs { nat: true, verb: Ct::Show(verb) }),
+            Alias::Nat(verb) => Noun::Ct(CtArgs {
+                nat: true,
+                verb: Ct::Show(verb),
+            }),
             Alias::Debug => Noun::Prog(Prog::Debug),
         }
     }
@@ -318,10 +332,17 @@ impl Noun {
                 }
             }
             Noun::Policy(Policy::Rules(_)) => Subject::Identities,
-            Noun::Policy(Policy::Identity(_) | Policy::Fqdn(_)) | Noun::Endpoint(_) | Noun::Flows(_) => Subject::Pods,
-            Noun::Ct(CtArgs { verb: Ct::Show(Connections::Stats), .. }) => Subject::Nodes,
+            Noun::Policy(Policy::Identity(_) | Policy::Fqdn(_))
+            | Noun::Endpoint(_)
+            | Noun::Flows(_) => Subject::Pods,
+            Noun::Ct(CtArgs {
+                verb: Ct::Show(Connections::Stats),
+                ..
+            }) => Subject::Nodes,
             Noun::Ct(_) | Noun::Backend(_) => Subject::Addresses,
-            Noun::Status | Noun::Drops | Noun::Verify { .. } | Noun::Bugreport { .. } => Subject::Nodes,
+            Noun::Status | Noun::Drops | Noun::Verify { .. } | Noun::Bugreport { .. } => {
+                Subject::Nodes
+            }
             Noun::Node(_) | Noun::Map(_) | Noun::Prog(_) => Subject::Nodes,
             Noun::Diff(_) => Subject::Services,
             Noun::Dns(args) => args.subject(),
@@ -348,11 +369,23 @@ impl Noun {
             Noun::Backend(verb)
             | Noun::Endpoint(verb)
             | Noun::Service(Service::Maglev(verb) | Service::Affinity(verb))
-            | Noun::Policy(Policy::Rules(verb) | Policy::Identity(verb) | Policy::Fqdn(verb)) => verb.target(),
+            | Noun::Policy(Policy::Rules(verb) | Policy::Identity(verb) | Policy::Fqdn(verb)) => {
+                verb.target()
+            }
             Noun::Service(Service::Get { target })
             | Noun::Node(Node::Ipcache(Prefix::Get { target }))
-            | Noun::Ct(CtArgs { verb: Ct::Show(Connections::Get { target }), .. })
-            | Noun::Ct(CtArgs { verb: Ct::Delete { target: Some(target), .. }, .. }) => Some(target),
+            | Noun::Ct(CtArgs {
+                verb: Ct::Show(Connections::Get { target }),
+                ..
+            })
+            | Noun::Ct(CtArgs {
+                verb:
+                    Ct::Delete {
+                        target: Some(target),
+                        ..
+                    },
+                ..
+            }) => Some(target),
             _ => None,
         }
     }
@@ -374,8 +407,16 @@ pub(super) fn help_template() -> String {
     for (title, names) in GROUPS {
         let _ = writeln!(text, "\n{title}:");
         for command in names.iter().filter_map(|name| all.find_subcommand(name)) {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let _ = writeln!(text, "  {:10} {}", command.get_name(), about.split(". ").next().unwrap_or_default());
+            let about = command
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let _ = writeln!(
+                text,
+                "  {:10} {}",
+                command.get_name(),
+                about.split(". ").next().unwrap_or_default()
+            );
         }
     }
     text + "\nOptions:\n{options}{after-help}"
@@ -388,8 +429,11 @@ mod tests {
     #[test]
     fn each_subcommand_is_in_one_group() {
         let all = Noun::augment_subcommands(Command::new("net"));
-        let mut shown: Vec<&str> =
-            all.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+        let mut shown: Vec<&str> = all
+            .get_subcommands()
+            .filter(|it| !it.is_hide_set())
+            .map(Command::get_name)
+            .collect();
         let mut grouped = GROUPS.map(|(_, names)| names).concat();
         shown.sort_unstable();
         grouped.sort_unstable();

@@ -25,12 +25,18 @@ struct OnNode<'a> {
 }
 
 pub(super) async fn run(cx: &Context, args: &CtArgs) -> Result<ExitCode> {
-    let (noun, resolved) = (if args.nat { "nat" } else { "ct" }, cx.target());
-    let query: Vec<_> = resolved.iter().map(|target| ("target", target.as_str())).collect();
+    let noun = if args.nat { "nat" } else { "ct" };
+    let resolved = cx.target();
+    let query: Vec<_> = resolved
+        .iter()
+        .map(|target| ("target", target.as_str()))
+        .collect();
     match &args.verb {
         Ct::Show(Connections::List) => list(cx, noun).await,
         Ct::Show(Connections::Get { target }) => {
-            let found = cx.collect(async |source| source.get(noun, &query).await).await?;
+            let found = cx
+                .collect(async |source| source.get(noun, &query).await)
+                .await?;
             show_found(cx, "ct", Some(target), &found, flows)
         }
         Ct::Show(Connections::Stats) => cx.one("ct-stats", &[], stats).await,
@@ -40,7 +46,9 @@ pub(super) async fn run(cx: &Context, args: &CtArgs) -> Result<ExitCode> {
                 cx.out.filter().is_empty() && !args.nat,
                 "filters do not limit what is deleted: give an address or a Service as TARGET"
             );
-            let deleted = cx.collect(async |source| source.delete_connections(resolved.clone()).await).await?;
+            let deleted = cx
+                .collect(async |source| source.delete_connections(resolved.clone()).await)
+                .await?;
             show_found(cx, "ct", target.as_deref(), &deleted, flows)
         }
     }
@@ -48,7 +56,9 @@ pub(super) async fn run(cx: &Context, args: &CtArgs) -> Result<ExitCode> {
 
 /// Lists small tables sorted and merged, and large ones node by node, a page at a time.
 async fn list(cx: &Context, noun: &str) -> Result<ExitCode> {
-    let Some(mut pages) = cx.out.pages() else { return cx.list(noun, &[], flows).await };
+    let Some(mut pages) = cx.out.pages() else {
+        return cx.list(noun, &[], flows).await;
+    };
     let is_large = Cell::new(false);
     let read = async |source: &Source| {
         let first = page(source, noun, &[("paged", "true")]).await?;
@@ -60,7 +70,15 @@ async fn list(cx: &Context, noun: &str) -> Result<ExitCode> {
         return cx.show(&small, flows);
     }
     for (node, source) in cx.sources().await? {
-        match print_pages(cx, &mut pages, &source, noun, cx.is_cluster().then_some(node.as_str())).await {
+        match print_pages(
+            cx,
+            &mut pages,
+            &source,
+            noun,
+            cx.is_cluster().then_some(node.as_str()),
+        )
+        .await
+        {
             Ok(true) => {}
             Ok(false) => break,
             Err(error) if cx.is_cluster() => cx.report_missing(&node, &error),
@@ -78,18 +96,36 @@ async fn print_pages(
     noun: &str,
     node: Option<&str>,
 ) -> Result<bool> {
-    let table = cx.out.is_table().then_some(("table", if cx.out.is_wide() { "wide" } else { "true" }));
+    let table = cx
+        .out
+        .is_table()
+        .then_some(("table", if cx.out.is_wide() { "wide" } else { "true" }));
     let mut next = Some(0u32);
     node.map(|node| pages.heading(node)).transpose()?;
     while let Some(position) = next {
         let text = position.to_string();
-        let query: Vec<_> = table.into_iter().chain([("continue", text.as_str())]).collect();
+        let query: Vec<_> = table
+            .into_iter()
+            .chain([("continue", text.as_str())])
+            .collect();
         let page = page(source, noun, &query).await?;
-        ensure!(page.next.is_none_or(|next| next > position), "the node repeats a page of its connections");
+        ensure!(
+            page.next.is_none_or(|next| next > position),
+            "the node repeats a page of its connections"
+        );
         let rows = cx.out.choose(page.rows)?;
-        let values: Vec<_> = rows.iter().map(|connection| OnNode { connection, nodes: node.map(|it| [it]) }).collect();
-        let is_open =
-            if page.table.is_empty() { pages.print(&values, || flows(&rows))? } else { write(page.table.trim_end())? };
+        let values: Vec<_> = rows
+            .iter()
+            .map(|connection| OnNode {
+                connection,
+                nodes: node.map(|it| [it]),
+            })
+            .collect();
+        let is_open = if page.table.is_empty() {
+            pages.print(&values, || flows(&rows))?
+        } else {
+            write(page.table.trim_end())?
+        };
         if !is_open {
             return Ok(false);
         }
@@ -112,7 +148,10 @@ pub(super) fn affinity(rows: &[v1::Affinity]) -> Text {
             one.service_id.to_string(),
         ]
     };
-    table(&["SERVICE", "CLIENT", "BACKEND", "EXPIRES", "+ID"], rows.iter().map(row))
+    table(
+        &["SERVICE", "CLIENT", "BACKEND", "EXPIRES", "+ID"],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn flows(rows: &[v1::Connection]) -> Text {
@@ -135,15 +174,36 @@ pub(super) fn flows(rows: &[v1::Connection]) -> Text {
 
 /// Formats table usage, and the destinations that are closest to source port exhaustion.
 pub(super) fn stats(stats: &v1::ConnectionStats) -> Text {
-    let mut out = format!("{} of {} entries in use\n\n", stats.entries, stats.entries_max);
+    let mut out = format!(
+        "{} of {} entries in use\n\n",
+        stats.entries, stats.entries_max
+    );
     let row = |one: &v1::ConnectionCount| {
-        vec![one.kind.clone(), one.protocol.clone(), one.state.clone(), one.flows.to_string()]
+        vec![
+            one.kind.clone(),
+            one.protocol.clone(),
+            one.state.clone(),
+            one.flows.to_string(),
+        ]
     };
-    let counts = table(&["KIND", "PROTOCOL", "STATE", "FLOWS"], stats.counts.iter().map(row)).render(false);
+    let counts = table(
+        &["KIND", "PROTOCOL", "STATE", "FLOWS"],
+        stats.counts.iter().map(row),
+    )
+    .render(false);
     let _ = writeln!(out, "{counts}\n");
-    let row =
-        |one: &v1::ConnectionPorts| vec![one.destination.clone(), one.ports.to_string(), one.ports_max.to_string()];
-    let fullest = table(&["DESTINATION", "PORTS", "MAX"], stats.fullest.iter().map(row)).render(false);
+    let row = |one: &v1::ConnectionPorts| {
+        vec![
+            one.destination.clone(),
+            one.ports.to_string(),
+            one.ports_max.to_string(),
+        ]
+    };
+    let fullest = table(
+        &["DESTINATION", "PORTS", "MAX"],
+        stats.fullest.iter().map(row),
+    )
+    .render(false);
     let _ = writeln!(out, "{fullest}");
     Text::Plain(out)
 }
@@ -151,8 +211,12 @@ pub(super) fn stats(stats: &v1::ConnectionStats) -> Text {
 /// Selects by Service, client or backend.
 pub(super) fn find_clients(rows: Vec<v1::Affinity>, target: &str) -> Vec<v1::Affinity> {
     let is = |row: &v1::Affinity| {
-        let service = row.service.split_once(':').map_or(row.service.as_str(), |(service, _)| service);
-        [service, &row.service, &row.client, &row.address].contains(&target) || end(&row.address, row.port) == target
+        let service = row
+            .service
+            .split_once(':')
+            .map_or(row.service.as_str(), |(service, _)| service);
+        [service, &row.service, &row.client, &row.address].contains(&target)
+            || end(&row.address, row.port) == target
     };
     rows.into_iter().filter(is).collect()
 }
@@ -182,8 +246,10 @@ mod tests {
         assert_eq!(
             flows(std::slice::from_ref(&flow)).render(false),
             "\
-PROTOCOL  SOURCE           DESTINATION      NEW-SOURCE       NEW-DESTINATION  STATE  EXPIRES  POLICY  SERVICE
-TCP       192.0.2.1:40000  192.0.2.9:30080  10.42.0.1:12000  10.42.1.5:8080   close        9  denied  a/web:http"
+PROTOCOL  SOURCE           DESTINATION      NEW-SOURCE       NEW-DESTINATION  STATE  EXPIRES  \
+             POLICY  SERVICE
+TCP       192.0.2.1:40000  192.0.2.9:30080  10.42.0.1:12000  10.42.1.5:8080   close        9  \
+             denied  a/web:http"
         );
         let client = v1::Affinity {
             client: "netns 7".to_owned(),
@@ -200,7 +266,11 @@ SERVICE     CLIENT   BACKEND       EXPIRES
 a/web:http  netns 7  [fd00::5]:80       30"
         );
         for (target, found) in [("a/web", 1), ("netns 7", 1), ("fd00::5", 1), ("a/we", 0)] {
-            assert_eq!(find_clients(vec![client.clone()], target).len(), found, "{target}");
+            assert_eq!(
+                find_clients(vec![client.clone()], target).len(),
+                found,
+                "{target}"
+            );
         }
         let stats = stats(&v1::ConnectionStats {
             entries: 2,
@@ -213,6 +283,9 @@ a/web:http  netns 7  [fd00::5]:80       30"
             ..v1::ConnectionStats::default()
         });
         let text = stats.render(false);
-        assert!(text.starts_with("2 of 10 entries") && text.contains("192.0.2.7:443/TCP  19999  20000"), "{text}");
+        assert!(
+            text.starts_with("2 of 10 entries") && text.contains("192.0.2.7:443/TCP  19999  20000"),
+            "{text}"
+        );
     }
 }

@@ -91,10 +91,12 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) fn new(mut place: Place, out: Printer) -> Self {
-        let names_node = !place.cluster && (place.node.is_some() || place.name.is_some() || place.socket.is_some());
+        let names_node = !place.cluster
+            && (place.node.is_some() || place.name.is_some() || place.socket.is_some());
         if !names_node && !place.cluster && place.from.is_none() {
             // The local node may belong to another cluster than the one that the user names.
-            place.socket = source::only_socket().filter(|_| place.kubeconfig.is_none() && place.context.is_none());
+            place.socket = source::only_socket()
+                .filter(|_| place.kubeconfig.is_none() && place.context.is_none());
             place.cluster = place.socket.is_none();
         }
         let (client, chosen, missing) = Default::default();
@@ -115,8 +117,13 @@ impl Context {
 
     /// Reads the index of `--from`, whose nodes then stand in for the cluster.
     pub(super) fn open_archive(&mut self, noun: &Noun) -> Result<()> {
-        let Some(path) = &self.place.from else { return Ok(()) };
-        let is_live = matches!(noun, Noun::Explain(_) | Noun::Bugreport { .. } | Noun::Map(Map::Events { .. }));
+        let Some(path) = &self.place.from else {
+            return Ok(());
+        };
+        let is_live = matches!(
+            noun,
+            Noun::Explain(_) | Noun::Bugreport { .. } | Noun::Map(Map::Events { .. })
+        );
         ensure!(!is_live, "this command needs a running node: omit --from");
         self.archive = super::archive::open(path)?;
         match self.archive.as_slice() {
@@ -135,7 +142,10 @@ impl Context {
     /// # Errors
     /// There is no valid kubeconfig.
     pub(super) fn client(&self) -> Result<Client> {
-        ensure!(!self.is_archive(), "this needs API objects, which an archive does not have: omit --from");
+        ensure!(
+            !self.is_archive(),
+            "this needs API objects, which an archive does not have: omit --from"
+        );
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
         }
@@ -145,7 +155,8 @@ impl Context {
 
     /// The namespace to show, or `None` for all.
     pub(super) fn namespace(&self) -> Option<&str> {
-        self.given_namespace().filter(|_| !self.place.all_namespaces)
+        self.given_namespace()
+            .filter(|_| !self.place.all_namespaces)
     }
 
     pub(super) fn is_all_namespaces(&self) -> bool {
@@ -160,7 +171,12 @@ impl Context {
     /// As [`Context::default_namespace`], for commands that only ask the API server.
     pub(super) fn api_namespace(&self) -> Result<String> {
         let client = self.client()?;
-        Ok(self.place.namespace.as_deref().unwrap_or(client.default_namespace()).to_owned())
+        Ok(self
+            .place
+            .namespace
+            .as_deref()
+            .unwrap_or(client.default_namespace())
+            .to_owned())
     }
 
     fn given_namespace(&self) -> Option<&str> {
@@ -168,7 +184,10 @@ impl Context {
             return self.place.namespace.as_deref();
         }
         self.client().ok()?;
-        self.client.get().map(Client::default_namespace).filter(|name| *name != "default")
+        self.client
+            .get()
+            .map(Client::default_namespace)
+            .filter(|name| *name != "default")
     }
 
     pub(super) fn selector(&self) -> Option<&str> {
@@ -214,7 +233,9 @@ impl Context {
         let open = async {
             match &self.place.node {
                 Some(name) => self.node(name).await,
-                None => Source::open(self.place.socket.as_deref(), self.place.name.as_deref()).await,
+                None => {
+                    Source::open(self.place.socket.as_deref(), self.place.name.as_deref()).await
+                }
             }
         };
         Ok(Some(self.chosen.get_or_try_init(|| open).await?.clone()))
@@ -222,14 +243,22 @@ impl Context {
 
     /// The node of a command that needs exactly one.
     pub(super) async fn source(&self) -> Result<Source> {
-        self.chosen().await?.with_context(|| format!("this command needs one node: {}", source::local_hint()))
+        self.chosen()
+            .await?
+            .with_context(|| format!("this command needs one node: {}", source::local_hint()))
     }
 
     /// A node that is reached through the API server.
     pub(super) async fn node(&self, name: &str) -> Result<Source> {
         if self.is_archive() {
-            let found = self.archive.iter().find(|(node, _)| node == name).map(|(_, source)| source.clone());
-            return found.with_context(|| format!("the archive has no node {name}: `skep net status` lists its nodes"));
+            let found = self
+                .archive
+                .iter()
+                .find(|(node, _)| node == name)
+                .map(|(_, source)| source.clone());
+            return found.with_context(|| {
+                format!("the archive has no node {name}: `skep net status` lists its nodes")
+            });
         }
         let mut daemons = self.chart.nodes(&self.client()?).await?;
         if !daemons.is_empty() {
@@ -237,7 +266,11 @@ impl Context {
                 .remove(name)
                 .with_context(|| format!("node {name} has no pod of the DaemonSet skep-network"));
         }
-        Ok(Source::Remote(RemoteNode::new(self.client()?, name, self.tenant(name).await?)))
+        Ok(Source::Remote(RemoteNode::new(
+            self.client()?,
+            name,
+            self.tenant(name).await?,
+        )))
     }
 
     /// The nodes of the cluster, by name.
@@ -262,21 +295,43 @@ impl Context {
         };
         Ok(names
             .into_iter()
-            .map(|name| (name.clone(), Source::Remote(RemoteNode::new(client.clone(), &name, tenant.clone()))))
+            .map(|name| {
+                (
+                    name.clone(),
+                    Source::Remote(RemoteNode::new(client.clone(), &name, tenant.clone())),
+                )
+            })
             .collect())
     }
 
     /// The chosen node, whose name may be empty, or else all nodes.
     pub(super) async fn sources(&self) -> Result<Vec<(String, Source)>> {
         if let Some(source) = self.chosen().await? {
-            return Ok(vec![(self.place.node.clone().or_else(|| self.place.name.clone()).unwrap_or_default(), source)]);
+            return Ok(vec![(
+                self.place
+                    .node
+                    .clone()
+                    .or_else(|| self.place.name.clone())
+                    .unwrap_or_default(),
+                source,
+            )]);
         }
-        let nodes = self.all_nodes().await.map_err(|error| match self.client.get() {
-            Some(_) => error,
-            None if self.is_archive() => error,
-            None => anyhow!("{}; without a kubeconfig, {}", crate::describe(&error), source::local_hint()),
-        })?;
-        ensure!(!nodes.is_empty(), "no nodes found: see `kubectl get nodes --show-labels`");
+        let nodes = self
+            .all_nodes()
+            .await
+            .map_err(|error| match self.client.get() {
+                Some(_) => error,
+                None if self.is_archive() => error,
+                None => anyhow!(
+                    "{}; without a kubeconfig, {}",
+                    crate::describe(&error),
+                    source::local_hint()
+                ),
+            })?;
+        ensure!(
+            !nodes.is_empty(),
+            "no nodes found: see `kubectl get nodes --show-labels`"
+        );
         Ok(nodes)
     }
 
@@ -284,7 +339,10 @@ impl Context {
     ///
     /// # Errors
     /// No node answers.
-    pub(super) async fn each<T>(&self, read: impl AsyncFn(&Source) -> Result<T>) -> Result<Vec<(String, T)>> {
+    pub(super) async fn each<T>(
+        &self,
+        read: impl AsyncFn(&Source) -> Result<T>,
+    ) -> Result<Vec<(String, T)>> {
         let mut answers = Vec::new();
         self.for_each(read, |node, answer| {
             answers.push((node, answer));
@@ -301,15 +359,20 @@ impl Context {
         read: impl AsyncFn(&Source) -> Result<T>,
         mut take: impl FnMut(String, T) -> Result<()>,
     ) -> Result<()> {
-        let (sources, timeout) = (self.sources().await?, source::timeout_or(NODE_TIMEOUT));
+        let sources = self.sources().await?;
+        let timeout = source::timeout_or(NODE_TIMEOUT);
         if let ([(node, source)], false) = (sources.as_slice(), self.is_cluster()) {
             return take(node.clone(), read(source).await?);
         }
-        let timed = async |source: &Source| match tokio::time::timeout(timeout, read(source)).await {
+        let timed = async |source: &Source| match tokio::time::timeout(timeout, read(source)).await
+        {
             Ok(answer) => answer,
-            Err(_) => Err(anyhow!("timed out after {timeout:?}: see --request-timeout")),
+            Err(_) => Err(anyhow!(
+                "timed out after {timeout:?}: see --request-timeout"
+            )),
         };
-        let (mut answers, mut failed) = (pin!(ask(&sources, &timed)), Vec::new());
+        let mut answers = pin!(ask(&sources, &timed));
+        let mut failed = Vec::new();
         while let Some((node, answer)) = answers.next().await {
             match answer {
                 Ok(answer) => take(node, answer)?,
@@ -320,20 +383,29 @@ impl Context {
         if let Some((_, error)) = failed.first().filter(|_| failed.len() == sources.len()) {
             bail!("failed on every node: {}", crate::describe(error));
         }
-        failed.iter().for_each(|(node, error)| self.report_missing(node, error));
+        failed
+            .iter()
+            .for_each(|(node, error)| self.report_missing(node, error));
         Ok(())
     }
 
     /// Tells the user once that the output lacks a node.
     pub(super) fn report_missing(&self, node: &str, error: &anyhow::Error) {
         if self.missing.borrow_mut().insert(node.to_owned()) {
-            eprintln!("skep: no answer from node {node}: {}", super::table::printable(&crate::describe(error)));
+            eprintln!(
+                "skep: no answer from node {node}: {}",
+                super::table::printable(&crate::describe(error))
+            );
         }
     }
 
     /// The exit code of a command that returned `code`. Forgets the nodes that did not answer.
     pub(super) fn exit_code(&self, code: ExitCode) -> ExitCode {
-        if !self.missing.take().is_empty() && code == ExitCode::SUCCESS { ExitCode::from(EXIT_PARTIAL) } else { code }
+        if !self.missing.take().is_empty() && code == ExitCode::SUCCESS {
+            ExitCode::from(EXIT_PARTIAL)
+        } else {
+            code
+        }
     }
 
     /// Prints the rows of a noun.
@@ -343,7 +415,8 @@ impl Context {
         query: &[(&str, &str)],
         table: fn(&[T]) -> Text,
     ) -> Result<ExitCode> {
-        self.rows(async |source| source.get(noun, query).await, table).await
+        self.rows(async |source| source.get(noun, query).await, table)
+            .await
     }
 
     /// Prints the rows of the chosen node, or the merged rows of all nodes.
@@ -365,26 +438,50 @@ impl Context {
         if let Some(source) = self.chosen().await? {
             return self.out.one(&source.get(noun, query).await?, text);
         }
-        let rows = self.collect(async |source| Ok(vec![source.get::<T>(noun, query).await?])).await?;
-        self.show(&rows, |rows| Text::Plain(rows.iter().map(|row| text(row).render(self.out.is_wide())).collect()))
+        let rows = self
+            .collect(async |source| Ok(vec![source.get::<T>(noun, query).await?]))
+            .await?;
+        self.show(&rows, |rows| {
+            Text::Plain(
+                rows.iter()
+                    .map(|row| text(row).render(self.out.is_wide()))
+                    .collect(),
+            )
+        })
     }
 
     /// Reads, merges, filters and sorts rows.
-    pub(super) async fn collect<T: Row>(&self, read: impl AsyncFn(&Source) -> Result<Vec<T>>) -> Result<Rows<T>> {
+    pub(super) async fn collect<T: Row>(
+        &self,
+        read: impl AsyncFn(&Source) -> Result<Vec<T>>,
+    ) -> Result<Rows<T>> {
         if let Some(source) = self.chosen().await? {
-            return Ok(Rows { rows: self.out.choose(read(&source).await?)?, merged: None });
+            return Ok(Rows {
+                rows: self.out.choose(read(&source).await?)?,
+                merged: None,
+            });
         }
         let mut merger = Merger::default();
-        self.for_each(read, |node, rows| merger.add(node, &rows)).await?;
+        self.for_each(read, |node, rows| merger.add(node, &rows))
+            .await?;
         let mut merged = merger.finish::<T>(!self.missing.borrow().is_empty());
         merged.rows = self.out.choose(merged.rows)?;
-        Ok(Rows { rows: merged.decode()?, merged: Some(merged) })
+        Ok(Rows {
+            rows: merged.decode()?,
+            merged: Some(merged),
+        })
     }
 
     /// Prints the result of [`Context::collect`].
-    pub(super) fn show<T: Row>(&self, rows: &Rows<T>, table: impl Fn(&[T]) -> Text) -> Result<ExitCode> {
+    pub(super) fn show<T: Row>(
+        &self,
+        rows: &Rows<T>,
+        table: impl Fn(&[T]) -> Text,
+    ) -> Result<ExitCode> {
         match &rows.merged {
-            Some(merged) => self.out.print(&merged.rows, || merged.text(&rows.rows, table, self.out.is_wide())),
+            Some(merged) => self.out.print(&merged.rows, || {
+                merged.text(&rows.rows, table, self.out.is_wide())
+            }),
             None => self.out.print(&rows.rows, || table(&rows.rows)),
         }
     }
@@ -413,12 +510,23 @@ mod tests {
 
     #[test]
     fn only_bare_names_get_the_namespace() {
-        let place = Place { namespace: Some("shop".to_owned()), cluster: true, ..Place::default() };
+        let place = Place {
+            namespace: Some("shop".to_owned()),
+            cluster: true,
+            ..Place::default()
+        };
         let cx = Context::new(place, Printer::new_plain(Format::Table));
         for bare in ["web", "web:http", "web:53/UDP"] {
             assert_eq!(cx.qualify(bare), format!("shop/{bare}"));
         }
-        for other in ["a/web:80", "10.0.0.1", "10.0.0.1:53/UDP", "fd00::1", "[fd00::1]:80", "node:30080"] {
+        for other in [
+            "a/web:80",
+            "10.0.0.1",
+            "10.0.0.1:53/UDP",
+            "fd00::1",
+            "[fd00::1]:80",
+            "node:30080",
+        ] {
             assert_eq!(cx.qualify(other), other);
         }
     }

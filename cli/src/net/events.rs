@@ -52,7 +52,10 @@ struct Event {
 /// # Errors
 /// A map cannot be listed.
 pub(super) async fn follow(cx: &Context, map: Option<&str>) -> Result<ExitCode> {
-    ensure!(cx.out.keeps_rows(), "map events takes neither filters nor --sort-by: name a map, or use grep");
+    ensure!(
+        cx.out.keeps_rows(),
+        "map events takes neither filters nor --sort-by: name a map, or use grep"
+    );
     let names: Vec<&str> = map.map_or_else(|| MAPS.to_vec(), |map| vec![map]);
     tokio::select! {
         _ = tokio::signal::ctrl_c() => Ok(ExitCode::SUCCESS),
@@ -65,9 +68,17 @@ async fn poll(cx: &Context, maps: &[&str]) -> Result<ExitCode> {
     loop {
         for (node, now) in cx.each(async |source| read(source, maps).await).await? {
             let shown = if cx.is_cluster() { node.as_str() } else { "" };
-            let events = previous.get(&node).map(|it| compare(shown, it, &now)).unwrap_or_default();
+            let events = previous
+                .get(&node)
+                .map(|it| compare(shown, it, &now))
+                .unwrap_or_default();
             let line = |one: &Event| {
-                format!("{shown}  {:7}  {} {} = {}", one.event, one.map, one.key, one.value).trim_start().to_owned()
+                format!(
+                    "{shown}  {:7}  {} {} = {}",
+                    one.event, one.map, one.key, one.value
+                )
+                .trim_start()
+                .to_owned()
             };
             if !cx.out.lines(&events, line)? {
                 return Ok(ExitCode::SUCCESS);
@@ -84,13 +95,19 @@ async fn read(source: &Source, maps: &[&str]) -> Result<Entries> {
         let entries: Vec<v1::Entry> = match source.get("entries", &[("map", name)]).await {
             // Nodes of Skep 0.2 lack this map.
             Err(error)
-                if maps.len() > 1 && *name == "PORT_RANGES" && format!("{error:#}").contains("map not found") =>
+                if maps.len() > 1
+                    && *name == "PORT_RANGES"
+                    && format!("{error:#}").contains("map not found") =>
             {
                 continue;
             }
             entries => entries?,
         };
-        all.extend(entries.into_iter().map(|one| ((one.map, one.key), one.value)));
+        all.extend(
+            entries
+                .into_iter()
+                .map(|one| ((one.map, one.key), one.value)),
+        );
     }
     Ok(all)
 }
@@ -103,13 +120,17 @@ fn compare(node: &str, previous: &Entries, now: &Entries) -> Vec<Event> {
         key: key.clone(),
         value: value.clone(),
     };
-    let removed =
-        previous.iter().filter(|(key, _)| !now.contains_key(*key)).map(|(key, value)| event("removed", key, value));
-    let others = now.iter().filter_map(|(key, value)| match previous.get(key) {
-        None => Some(event("added", key, value)),
-        Some(previous) if previous != value => Some(event("changed", key, value)),
-        Some(_) => None,
-    });
+    let removed = previous
+        .iter()
+        .filter(|(key, _)| !now.contains_key(*key))
+        .map(|(key, value)| event("removed", key, value));
+    let others = now
+        .iter()
+        .filter_map(|(key, value)| match previous.get(key) {
+            None => Some(event("added", key, value)),
+            Some(previous) if previous != value => Some(event("changed", key, value)),
+            Some(_) => None,
+        });
     removed.chain(others).collect()
 }
 
@@ -120,12 +141,20 @@ mod tests {
     #[test]
     fn entries_are_added_changed_and_removed() {
         let map = |rows: &[(&str, &str)]| {
-            let row = |(key, value): &(&str, &str)| (("SVC".to_owned(), (*key).to_owned()), (*value).to_owned());
+            let row = |(key, value): &(&str, &str)| {
+                (("SVC".to_owned(), (*key).to_owned()), (*value).to_owned())
+            };
             rows.iter().map(row).collect::<BTreeMap<_, _>>()
         };
-        let events =
-            compare("", &map(&[("a", "1"), ("b", "1"), ("c", "1")]), &map(&[("b", "2"), ("c", "1"), ("d", "1")]));
-        let seen: Vec<(&str, &str)> = events.iter().map(|one| (one.event, one.key.as_str())).collect();
+        let events = compare(
+            "",
+            &map(&[("a", "1"), ("b", "1"), ("c", "1")]),
+            &map(&[("b", "2"), ("c", "1"), ("d", "1")]),
+        );
+        let seen: Vec<(&str, &str)> = events
+            .iter()
+            .map(|one| (one.event, one.key.as_str()))
+            .collect();
         assert_eq!(seen, [("removed", "a"), ("changed", "b"), ("added", "d")]);
     }
 }

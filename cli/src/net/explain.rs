@@ -80,14 +80,20 @@ struct Leg {
 
 impl From<v1::Explanation> for Leg {
     fn from(answer: v1::Explanation) -> Self {
-        Self { answer, causes: Vec::new() }
+        Self {
+            answer,
+            causes: Vec::new(),
+        }
     }
 }
 
 /// # Errors
 /// An end does not exist, or the client's node does not answer.
 pub(super) async fn run(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
-    for end in [&args.source, &args.destination].into_iter().filter(|end| !end.starts_with("node/")) {
+    for end in [&args.source, &args.destination]
+        .into_iter()
+        .filter(|end| !end.starts_with("node/"))
+    {
         cx.note_namespace(end);
     }
     let mut client = Client::find(cx, &args.source).await?;
@@ -97,10 +103,19 @@ pub(super) async fn run(cx: &Context, args: &ExplainArgs) -> Result<ExitCode> {
         return live::follow(cx, &client, &to).await;
     }
     let (legs, onward) = simulate(cx, &client, &to, args.without_socket).await?;
-    let legs = Vec::from_iter(to.failure.take().into_iter().chain(legs).chain(onward.iter().flatten().cloned()));
+    let legs = Vec::from_iter(
+        to.failure
+            .take()
+            .into_iter()
+            .chain(legs)
+            .chain(onward.iter().flatten().cloned()),
+    );
     cx.out.one(&legs, |legs| Text::Plain(text(legs)))?;
     if let Err(error) = onward {
-        warn(&format!("failed to follow the request through the ingress proxy: {}", crate::describe(&error)));
+        warn(&format!(
+            "failed to follow the request through the ingress proxy: {}",
+            crate::describe(&error)
+        ));
         return Ok(ExitCode::from(EXIT_PARTIAL));
     }
     Ok(exit_code(&legs))
@@ -115,7 +130,10 @@ async fn simulate(
 ) -> Result<(Vec<Leg>, Result<Vec<Leg>>)> {
     let mut legs = connect(cx, &client.node, &client.name, &to.targets, without_socket).await?;
     let mut steps = legs.iter().flat_map(|leg| &leg.answer.steps);
-    if let Some(service) = steps.find_map(|step| step.decision.strip_prefix("Service ")).map(str::to_owned) {
+    if let Some(service) = steps
+        .find_map(|step| step.decision.strip_prefix("Service "))
+        .map(str::to_owned)
+    {
         add_causes(cx, &mut legs, &service).await;
     }
     if let Some(Leg { answer, causes }) = legs.first_mut() {
@@ -143,25 +161,46 @@ async fn connect(
     targets: &[String],
     without_socket: bool,
 ) -> Result<Vec<Leg>> {
-    let question =
-        |to: &str| v1::ExplainRequest { source: source.to_owned(), destination: to.to_owned(), without_socket };
-    let Some((first, rest)) = targets.split_first() else { return Ok(Vec::new()) };
+    let question = |to: &str| v1::ExplainRequest {
+        source: source.to_owned(),
+        destination: to.to_owned(),
+        without_socket,
+    };
+    let Some((first, rest)) = targets.split_first() else {
+        return Ok(Vec::new());
+    };
     let mut answers = follow(cx, node, &question(first)).await?;
     for target in rest {
-        answers[0].others.extend(ask(node, &question(target)).await?.outcome);
+        answers[0]
+            .others
+            .extend(ask(node, &question(target)).await?.outcome);
     }
     let finish = async |other: &mut v1::Outcome| {
-        if let Some(end) = ask_next_nodes(cx, Some(other)).await.pop().and_then(|answer| answer.outcome) {
+        if let Some(end) = ask_next_nodes(cx, Some(other))
+            .await
+            .pop()
+            .and_then(|answer| answer.outcome)
+        {
             *other = end;
         }
     };
-    let others = answers.iter_mut().flat_map(|answer| &mut answer.others).map(finish);
-    stream::iter(others).buffer_unordered(CONCURRENCY).count().await;
+    let others = answers
+        .iter_mut()
+        .flat_map(|answer| &mut answer.others)
+        .map(finish);
+    stream::iter(others)
+        .buffer_unordered(CONCURRENCY)
+        .count()
+        .await;
     Ok(answers.into_iter().map(Leg::from).collect())
 }
 
 /// Asks a node, then the following nodes on the packet's path.
-async fn follow(cx: &Context, node: &Source, question: &v1::ExplainRequest) -> Result<Vec<v1::Explanation>> {
+async fn follow(
+    cx: &Context,
+    node: &Source,
+    question: &v1::ExplainRequest,
+) -> Result<Vec<v1::Explanation>> {
     let answer = ask(node, question).await?;
     let further = ask_next_nodes(cx, answer.outcome.as_ref()).await;
     Ok(std::iter::once(answer).chain(further).collect())
@@ -171,16 +210,27 @@ async fn follow(cx: &Context, node: &Source, question: &v1::ExplainRequest) -> R
 async fn ask_next_nodes(cx: &Context, first: Option<&v1::Outcome>) -> Vec<v1::Explanation> {
     let mut answers: Vec<v1::Explanation> = Vec::new();
     while answers.len() + 1 < NODES_MAX
-        && let Some(outcome) = answers.last().map_or(first, |answer| answer.outcome.as_ref()).cloned()
+        && let Some(outcome) = answers
+            .last()
+            .map_or(first, |answer| answer.outcome.as_ref())
+            .cloned()
         && let Some(question) = outcome.question.filter(|_| !outcome.next.is_empty())
     {
         let asked = async { ask(&cx.node(&outcome.next).await?, &question).await };
         let timeout = super::source::timeout_or(NODE_TIMEOUT);
-        match tokio::time::timeout(timeout, asked).await.context("it is not responding").flatten() {
+        match tokio::time::timeout(timeout, asked)
+            .await
+            .context("it is not responding")
+            .flatten()
+        {
             Ok(answer) => answers.push(answer),
             // The last response tells the user how to continue.
             Err(error) => {
-                warn(&format!("failed to query node {}: {}", outcome.next.escape_debug(), crate::describe(&error)));
+                warn(&format!(
+                    "failed to query node {}: {}",
+                    outcome.next.escape_debug(),
+                    crate::describe(&error)
+                ));
                 break;
             }
         }
@@ -189,14 +239,29 @@ async fn ask_next_nodes(cx: &Context, first: Option<&v1::Outcome>) -> Vec<v1::Ex
 }
 
 async fn ask(node: &Source, question: &v1::ExplainRequest) -> Result<v1::Explanation> {
-    let (source, destination) = (question.source.as_str(), question.destination.as_str());
-    let without_socket = if question.without_socket { "true" } else { "false" };
-    node.get("explain", &[("source", source), ("destination", destination), ("without_socket", without_socket)]).await
+    let source = question.source.as_str();
+    let destination = question.destination.as_str();
+    let without_socket = if question.without_socket {
+        "true"
+    } else {
+        "false"
+    };
+    node.get(
+        "explain",
+        &[
+            ("source", source),
+            ("destination", destination),
+            ("without_socket", without_socket),
+        ],
+    )
+    .await
 }
 
 /// Diagnoses a Service if that may explain one of the outcomes.
 async fn add_causes(cx: &Context, legs: &mut [Leg], service: &str) {
-    let mut outcomes = legs.iter().flat_map(|leg| leg.answer.outcome.iter().chain(&leg.answer.others));
+    let mut outcomes = legs
+        .iter()
+        .flat_map(|leg| leg.answer.outcome.iter().chain(&leg.answer.others));
     if outcomes.any(|outcome| SERVICE_REASONS.contains(&outcome.reason.as_str()))
         && let Some(last) = legs.last_mut()
     {
@@ -206,36 +271,72 @@ async fn add_causes(cx: &Context, legs: &mut [Leg], service: &str) {
 
 /// The ports of a Service that was asked for one that it lacks.
 async fn other_ports(node: &Source, answer: &v1::Explanation) -> Option<String> {
-    let asked: SocketAddr = answer.outcome.as_ref().filter(|it| it.reason == "rejected")?.destination.parse().ok()?;
+    let asked: SocketAddr = answer
+        .outcome
+        .as_ref()
+        .filter(|it| it.reason == "rejected")?
+        .destination
+        .parse()
+        .ok()?;
     let mut rows = node.services(true).await.ok()?;
     rows.retain(|row| row.port != 0 && row.address.parse::<IpAddr>() == Ok(asked.ip()));
     let name = rows.first()?.name.split([':', ' ']).next()?;
-    let mut ports = Vec::from_iter(rows.iter().map(|row| format!("{}/{}", super::table::ports(row), row.protocol)));
+    let mut ports = Vec::from_iter(
+        rows.iter()
+            .map(|row| format!("{}/{}", super::table::ports(row), row.protocol)),
+    );
     ports.dedup();
-    Some(format!("Service {name} has only {}: connect there, or add the port to the Service", ports.join(", ")))
+    Some(format!(
+        "Service {name} has only {}: connect there, or add the port to the Service",
+        ports.join(", ")
+    ))
 }
 
 /// The mistakes in the Service with whose `namespace/name` a text begins.
 async fn causes(cx: &Context, text: &str) -> Vec<String> {
-    let service = text.split([':', ',', ' ']).next().and_then(|name| name.split_once('/'));
-    let (Ok(api), Some((namespace, name))) = (cx.client(), service) else { return Vec::new() };
-    tokio::time::timeout(NODE_TIMEOUT, why_no_backend(&api, namespace, name)).await.unwrap_or_default()
+    let service = text
+        .split([':', ',', ' '])
+        .next()
+        .and_then(|name| name.split_once('/'));
+    let (Ok(api), Some((namespace, name))) = (cx.client(), service) else {
+        return Vec::new();
+    };
+    tokio::time::timeout(NODE_TIMEOUT, why_no_backend(&api, namespace, name))
+        .await
+        .unwrap_or_default()
 }
 
 fn step(at: &str, decision: String) -> v1::Step {
-    v1::Step { at: at.to_owned(), decision, entries: Vec::new() }
+    v1::Step {
+        at: at.to_owned(),
+        decision,
+        entries: Vec::new(),
+    }
 }
 
 fn refused(reason: &str, destination: &str) -> v1::Outcome {
-    let (verdict, reason, destination) = ("refused".to_owned(), reason.to_owned(), destination.to_owned());
-    v1::Outcome { verdict, reason, destination, ..v1::Outcome::default() }
+    let verdict = "refused".to_owned();
+    let reason = reason.to_owned();
+    let destination = destination.to_owned();
+    v1::Outcome {
+        verdict,
+        reason,
+        destination,
+        ..v1::Outcome::default()
+    }
 }
 
 fn exit_code(legs: &[Leg]) -> ExitCode {
     let passes = |leg: &Leg| {
-        leg.answer.outcome.iter().any(|it| matches!(it.verdict.as_str(), "forwarded" | "answered" | "waits"))
+        leg.answer
+            .outcome
+            .iter()
+            .any(|it| matches!(it.verdict.as_str(), "forwarded" | "answered" | "waits"))
     };
-    match legs.last().and_then(|leg| leg.answer.outcome.as_ref()?.question.as_ref()) {
+    match legs
+        .last()
+        .and_then(|leg| leg.answer.outcome.as_ref()?.question.as_ref())
+    {
         _ if !legs.iter().all(passes) => ExitCode::FAILURE,
         Some(_) => ExitCode::from(EXIT_PARTIAL),
         None => ExitCode::SUCCESS,
@@ -245,20 +346,43 @@ fn exit_code(legs: &[Leg]) -> ExitCode {
 fn text(legs: &[Leg]) -> String {
     let mut out = String::new();
     for (number, Leg { answer, causes }) in legs.iter().enumerate() {
-        let node = if answer.node.is_empty() { String::new() } else { format!(", on node {}", answer.node) };
+        let node = if answer.node.is_empty() {
+            String::new()
+        } else {
+            format!(", on node {}", answer.node)
+        };
         let _ = writeln!(out, "{} to {}{node}\n", answer.source, answer.destination);
-        let width = answer.steps.iter().map(|step| step.at.chars().count()).max().unwrap_or(0).min(WIDTH_MAX);
+        let width = answer
+            .steps
+            .iter()
+            .map(|step| step.at.chars().count())
+            .max()
+            .unwrap_or(0)
+            .min(WIDTH_MAX);
         for step in &answer.steps {
             let _ = writeln!(out, "  {:width$}  {}", step.at, step.decision);
             for entry in &step.entries {
-                let _ = writeln!(out, "  {:width$}    {} {} = {}", "", entry.map, entry.key, entry.value);
+                let _ = writeln!(
+                    out,
+                    "  {:width$}    {} {} = {}",
+                    "", entry.map, entry.key, entry.value
+                );
             }
         }
         if let Some(outcome) = &answer.outcome {
             let _ = writeln!(out, "\n{}", sentence(outcome));
-            if let Some(question) = outcome.question.as_ref().filter(|_| number + 1 == legs.len()) {
-                let (node, source, destination) = (&outcome.next, &question.source, &question.destination);
-                let _ = writeln!(out, "to continue on node {node}: skep net explain {source} {destination}");
+            if let Some(question) = outcome
+                .question
+                .as_ref()
+                .filter(|_| number + 1 == legs.len())
+            {
+                let node = &outcome.next;
+                let source = &question.source;
+                let destination = &question.destination;
+                let _ = writeln!(
+                    out,
+                    "to continue on node {node}: skep net explain {source} {destination}"
+                );
             }
         }
         if !answer.others.is_empty() {
@@ -277,7 +401,11 @@ fn text(legs: &[Leg]) -> String {
 
 fn sentence(outcome: &v1::Outcome) -> String {
     let to = format!("{} ({})", or_dash(&outcome.receiver), outcome.destination);
-    let to = if outcome.receiver.is_empty() { outcome.destination.clone() } else { to };
+    let to = if outcome.receiver.is_empty() {
+        outcome.destination.clone()
+    } else {
+        to
+    };
     let policies = match outcome.policies.as_slice() {
         [] => String::new(),
         names => format!(", by {}", names.join(", ")),
@@ -285,9 +413,14 @@ fn sentence(outcome: &v1::Outcome) -> String {
     match outcome.verdict.as_str() {
         "forwarded" if outcome.question.is_some() => format!("sent on to {to}"),
         "forwarded" => format!("forwarded to {to}"),
-        "waits" => format!("waits at {to}, and wakes the Service unless a policy denies the connection"),
+        "waits" => {
+            format!("waits at {to}, and wakes the Service unless a policy denies the connection")
+        }
         "answered" => format!("answered by the ingress proxy: {}", outcome.reason),
-        verdict => format!("{verdict}: {}{policies}, on the way to {to}", outcome.reason),
+        verdict => format!(
+            "{verdict}: {}{policies}, on the way to {to}",
+            outcome.reason
+        ),
     }
 }
 

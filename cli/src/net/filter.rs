@@ -48,7 +48,9 @@ impl Selection {
         let namespace = match text.strip_prefix("pods ") {
             Some(identity) => identity.split('{').next(),
             None if field.ends_with("namespace") => Some(text),
-            None => text.strip_prefix("namespace ").or_else(|| Some(text.split_once('/')?.0)),
+            None => text
+                .strip_prefix("namespace ")
+                .or_else(|| Some(text.split_once('/')?.0)),
         };
         (WORKLOAD_FIELDS.contains(&field) && self.names.iter().any(|pod| is_workload(text, pod)))
             || self.names.contains(text)
@@ -68,9 +70,11 @@ impl Filter {
 
     /// Whether a row matches the selections.
     pub(super) fn selects(&self, row: &Value) -> bool {
-        self.selections
-            .iter()
-            .all(|one| any(row, &|field, value| value.as_str().is_some_and(|text| one.has(field, text))))
+        self.selections.iter().all(|one| {
+            any(row, &|field, value| {
+                value.as_str().is_some_and(|text| one.has(field, text))
+            })
+        })
     }
 
     /// Converts the filter to a flow request, which the kernel evaluates.
@@ -87,16 +91,28 @@ impl Filter {
 
     /// Fails if no row has the field that a filter needs, because an empty result would mislead.
     pub(super) fn check(&self, rows: &[Value]) -> Result<()> {
-        let is_address = |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok();
+        let is_address =
+            |text: &str| text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok();
         let filters: [(&str, bool, &dyn Fn(&str, &Value) -> bool); 4] = [
-            ("service", self.service.is_some(), &|field, _| SERVICE_FIELDS.contains(&field)),
-            ("pod", self.pod.is_some(), &|field, _| POD_FIELDS.contains(&field)),
-            ("address", self.address.is_some(), &|_, value| value.as_str().is_some_and(is_address)),
-            ("port", self.port.is_some(), &|field, _| field.ends_with("port")),
+            ("service", self.service.is_some(), &|field, _| {
+                SERVICE_FIELDS.contains(&field)
+            }),
+            ("pod", self.pod.is_some(), &|field, _| {
+                POD_FIELDS.contains(&field)
+            }),
+            ("address", self.address.is_some(), &|_, value| {
+                value.as_str().is_some_and(is_address)
+            }),
+            ("port", self.port.is_some(), &|field, _| {
+                field.ends_with("port")
+            }),
         ];
         for (name, is_given, fits) in filters {
             let applies = !is_given || rows.is_empty() || rows.iter().any(|row| any(row, fits));
-            ensure!(applies, "this table has no {name} field: omit --{name}, or use `get`");
+            ensure!(
+                applies,
+                "this table has no {name} field: omit --{name}, or use `get`"
+            );
         }
         Ok(())
     }
@@ -105,12 +121,17 @@ impl Filter {
         let is = |wanted: bool, found: &dyn Fn(&str, &Value) -> bool| !wanted || any(row, found);
         let service = self.service.as_deref().unwrap_or_default();
         is(self.service.is_some(), &|field, value| {
-            SERVICE_FIELDS.contains(&field) && value.as_str().is_some_and(|it| is_service(it, service))
+            SERVICE_FIELDS.contains(&field)
+                && value.as_str().is_some_and(|it| is_service(it, service))
         }) && is(self.pod.is_some(), &|field, value| {
-            let Some((name, pod)) = value.as_str().zip(self.pod.as_deref()) else { return false };
-            (POD_FIELDS.contains(&field) && name == pod) || (WORKLOAD_FIELDS.contains(&field) && is_workload(name, pod))
+            let Some((name, pod)) = value.as_str().zip(self.pod.as_deref()) else {
+                return false;
+            };
+            (POD_FIELDS.contains(&field) && name == pod)
+                || (WORKLOAD_FIELDS.contains(&field) && is_workload(name, pod))
         }) && is(self.address.is_some(), &|_, value| {
-            self.address.is_some_and(|address| value.as_str().is_some_and(|it| is_address(it, address)))
+            self.address
+                .is_some_and(|address| value.as_str().is_some_and(|it| is_address(it, address)))
         }) && is(self.port.is_some(), &|field, value| {
             field.ends_with("port") && value.as_u64() == self.port.map(u64::from)
         }) && self.selects(row)
@@ -120,7 +141,9 @@ impl Filter {
 /// Whether any field of a value matches, at any depth.
 fn any(value: &Value, fits: &dyn Fn(&str, &Value) -> bool) -> bool {
     match value {
-        Value::Object(fields) => fields.iter().any(|(name, value)| fits(name, value) || any(value, fits)),
+        Value::Object(fields) => fields
+            .iter()
+            .any(|(name, value)| fits(name, value) || any(value, fits)),
         Value::Array(parts) => parts.iter().any(|part| fits("", part) || any(part, fits)),
         _ => false,
     }
@@ -129,7 +152,10 @@ fn any(value: &Value, fits: &dyn Fn(&str, &Value) -> bool) -> bool {
 /// Whether a backend list belongs to a Service, or to one of its ports.
 pub(super) fn is_service(name: &str, wanted: &str) -> bool {
     let name = port_name(name);
-    name == wanted || name.rsplit_once(':').is_some_and(|(service, _)| service == wanted)
+    name == wanted
+        || name
+            .rsplit_once(':')
+            .is_some_and(|(service, _)| service == wanted)
 }
 
 fn is_workload(name: &str, pod: &str) -> bool {
@@ -137,7 +163,10 @@ fn is_workload(name: &str, pod: &str) -> bool {
 }
 
 fn is_address(text: &str, wanted: IpAddr) -> bool {
-    text.parse() == Ok(wanted) || text.parse::<IpNet>().is_ok_and(|prefix| prefix.contains(&wanted))
+    text.parse() == Ok(wanted)
+        || text
+            .parse::<IpNet>()
+            .is_ok_and(|prefix| prefix.contains(&wanted))
 }
 
 #[cfg(test)]
@@ -148,18 +177,37 @@ mod tests {
 
     #[test]
     fn a_filter_that_cannot_select_is_refused() {
-        let filter = Filter { port: Some(80), ..Filter::default() };
+        let filter = Filter {
+            port: Some(80),
+            ..Filter::default()
+        };
         let difference = json!({"key": "10.96.0.5:80/TCP", "desired": "a/web", "held": ""});
-        assert!(filter.check(&[difference]).is_err_and(|error| error.to_string().contains("--port")));
-        assert!(filter.check(&[json!({"backends": [{"port": 8080}]})]).is_ok());
+        assert!(
+            filter
+                .check(&[difference])
+                .is_err_and(|error| error.to_string().contains("--port"))
+        );
+        assert!(
+            filter
+                .check(&[json!({"backends": [{"port": 8080}]})])
+                .is_ok()
+        );
         assert!(filter.check(&[]).is_ok());
     }
 
     #[test]
     fn a_selection_matches_whole_names() {
-        let selection =
-            Selection { namespace: Some("a".to_owned()), names: ["b/web", "fd00::5"].map(String::from).into() };
-        for text in ["a/db:sql", "pods a{x.io/app=db}", "namespace a", "b/web:http (external)", "fd00::5"] {
+        let selection = Selection {
+            namespace: Some("a".to_owned()),
+            names: ["b/web", "fd00::5"].map(String::from).into(),
+        };
+        for text in [
+            "a/db:sql",
+            "pods a{x.io/app=db}",
+            "namespace a",
+            "b/web:http (external)",
+            "fd00::5",
+        ] {
             assert!(selection.has("name", text), "{text}");
         }
         for text in ["a", "ab/db", "pods b{a/app=db}", "b/web2", "fd00::50"] {

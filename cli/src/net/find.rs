@@ -34,55 +34,92 @@ pub(super) fn backends(rows: Vec<v1::Backend>, target: &str) -> Vec<v1::Backend>
 
 /// Selects by Service or address.
 pub(super) fn maglev(rows: Vec<v1::Maglev>, target: &str) -> Vec<v1::Maglev> {
-    rows.into_iter().filter(|row| is_service(&row.service, target) || row.address == target).collect()
+    rows.into_iter()
+        .filter(|row| is_service(&row.service, target) || row.address == target)
+        .collect()
 }
 
 /// Selects by `ADDRESS`, `NAMESPACE/NAME`, or interface name.
 pub(super) fn endpoints(rows: Vec<v1::Endpoint>, target: &str) -> Vec<v1::Endpoint> {
-    rows.into_iter().filter(|row| row.address == target || row.pod == target || row.interface == target).collect()
+    rows.into_iter()
+        .filter(|row| row.address == target || row.pod == target || row.interface == target)
+        .collect()
 }
 
 /// Selects by longest prefix match for `ADDRESS`, and by exact match for `PREFIX` and `NODE`.
 pub(super) fn remotes(rows: Vec<v1::Remote>, target: &str) -> Vec<v1::Remote> {
     if let Ok(address) = target.parse::<IpAddr>() {
-        let prefix =
-            |row: &v1::Remote| row.prefix.parse::<ipnet::IpNet>().ok().filter(|prefix| prefix.contains(&address));
-        let longest = rows.into_iter().filter_map(|row| Some((prefix(&row)?.prefix_len(), row)));
-        return longest.max_by_key(|(len, _)| *len).map(|(_, row)| row).into_iter().collect();
+        let prefix = |row: &v1::Remote| {
+            row.prefix
+                .parse::<ipnet::IpNet>()
+                .ok()
+                .filter(|prefix| prefix.contains(&address))
+        };
+        let longest = rows
+            .into_iter()
+            .filter_map(|row| Some((prefix(&row)?.prefix_len(), row)));
+        return longest
+            .max_by_key(|(len, _)| *len)
+            .map(|(_, row)| row)
+            .into_iter()
+            .collect();
     }
-    rows.into_iter().filter(|row| row.prefix == target || row.node == target).collect()
+    rows.into_iter()
+        .filter(|row| row.prefix == target || row.node == target)
+        .collect()
 }
 
 enum ServiceTarget<'a> {
     Name(&'a str),
-    Frontend { address: IpAddr, port: Option<u32>, protocol: Option<&'a str> },
+    Frontend {
+        address: IpAddr,
+        port: Option<u32>,
+        protocol: Option<&'a str>,
+    },
 }
 
 impl<'a> ServiceTarget<'a> {
     fn parse(target: &'a str) -> Result<Self> {
         let (rest, protocol) = match target.rsplit_once('/') {
-            Some((rest, protocol)) if matches!(protocol.to_ascii_uppercase().as_str(), "TCP" | "UDP") => {
+            Some((rest, protocol))
+                if matches!(protocol.to_ascii_uppercase().as_str(), "TCP" | "UDP") =>
+            {
                 (rest, Some(protocol))
             }
             _ => (target, None),
         };
         let (host, port) = match rest.rsplit_once(':') {
-            Some((host, port)) if rest.parse::<IpAddr>().is_err() => (host.trim_matches(['[', ']']), Some(port)),
+            Some((host, port)) if rest.parse::<IpAddr>().is_err() => {
+                (host.trim_matches(['[', ']']), Some(port))
+            }
             _ => (rest, None),
         };
         let address = match host {
             "node" => Some(Ipv4Addr::UNSPECIFIED.into()),
             other => other.parse().ok(),
         };
-        let Some(address) = address else { return Ok(ServiceTarget::Name(target)) };
-        let port = port.map(|port| port.parse::<u16>().with_context(|| format!("{port:?} in {target} is not a port")));
-        Ok(ServiceTarget::Frontend { address, port: port.transpose()?.map(u32::from), protocol })
+        let Some(address) = address else {
+            return Ok(ServiceTarget::Name(target));
+        };
+        let port = port.map(|port| {
+            port.parse::<u16>()
+                .with_context(|| format!("{port:?} in {target} is not a port"))
+        });
+        Ok(ServiceTarget::Frontend {
+            address,
+            port: port.transpose()?.map(u32::from),
+            protocol,
+        })
     }
 
     fn matches(&self, row: &v1::Service) -> bool {
         match self {
             ServiceTarget::Name(name) => is_service(&row.name, name),
-            ServiceTarget::Frontend { address, port, protocol } => {
+            ServiceTarget::Frontend {
+                address,
+                port,
+                protocol,
+            } => {
                 row.address.parse() == Ok(*address)
                     && port.is_none_or(|port| has_port(row, port))
                     && protocol.is_none_or(|protocol| row.protocol.eq_ignore_ascii_case(protocol))
@@ -93,7 +130,9 @@ impl<'a> ServiceTarget<'a> {
 
 /// Whether a port is that of a frontend, or in its range.
 pub(super) fn has_port(row: &v1::Service, port: u32) -> bool {
-    row.port == port || skep_netmodel::PortRange::parse(&row.port_range).is_some_and(|range| range.contains(port))
+    row.port == port
+        || skep_netmodel::PortRange::parse(&row.port_range)
+            .is_some_and(|range| range.contains(port))
 }
 
 #[cfg(test)]
@@ -108,10 +147,18 @@ mod tests {
             node: node.to_owned(),
             ..v1::Remote::default()
         };
-        let rows =
-            vec![row("10.42.0.0/16", ""), row("10.42.1.0/24", "a"), row("192.168.0.1/32", "a"), row("fd00::/64", "b")];
-        let found =
-            |target: &str| -> Vec<String> { remotes(rows.clone(), target).into_iter().map(|row| row.prefix).collect() };
+        let rows = vec![
+            row("10.42.0.0/16", ""),
+            row("10.42.1.0/24", "a"),
+            row("192.168.0.1/32", "a"),
+            row("fd00::/64", "b"),
+        ];
+        let found = |target: &str| -> Vec<String> {
+            remotes(rows.clone(), target)
+                .into_iter()
+                .map(|row| row.prefix)
+                .collect()
+        };
         assert_eq!(found("10.42.1.9"), ["10.42.1.0/24"]);
         assert_eq!(found("10.42.9.9"), ["10.42.0.0/16"]);
         assert_eq!(found("fd00::9"), ["fd00::/64"]);

@@ -57,15 +57,30 @@ pub(super) struct FlowsArgs {
 /// No node answers, or all have stopped.
 pub(super) async fn run(cx: &Context, args: &FlowsArgs) -> Result<ExitCode> {
     let out = &cx.out;
-    let wanted = v1::WatchFlowsRequest { since_s: args.since.unwrap_or(0), ..out.flows(&args.verdict) };
-    let watch = async |source: &Source| anyhow::Ok(selected(source.watch_flows(wanted.clone()).await?, out.filter()));
+    let wanted = v1::WatchFlowsRequest {
+        since_s: args.since.unwrap_or(0),
+        ..out.flows(&args.verdict)
+    };
+    let watch = async |source: &Source| {
+        anyhow::Ok(selected(
+            source.watch_flows(wanted.clone()).await?,
+            out.filter(),
+        ))
+    };
     if args.since.is_some() {
-        let nodes = cx.each(async |source| history(watch(source).await?).await).await?;
+        let nodes = cx
+            .each(async |source| history(watch(source).await?).await)
+            .await?;
         let mut events: Vec<_> = nodes.into_iter().flat_map(|(_, events)| events).collect();
         events.sort_by(|a, b| a.time.cmp(&b.time));
-        return out.lines(&out.sorted(events)?, |event| line(event, cx.is_cluster())).map(|_| ExitCode::SUCCESS);
+        return out
+            .lines(&out.sorted(events)?, |event| line(event, cx.is_cluster()))
+            .map(|_| ExitCode::SUCCESS);
     }
-    ensure!(!out.is_sorted(), "a stream cannot be sorted: add --since, or omit --sort-by");
+    ensure!(
+        !out.is_sorted(),
+        "a stream cannot be sorted: add --since, or omit --sort-by"
+    );
     match cx.chosen().await? {
         Some(source) => follow(watch(&source).await?, out).await,
         None => merge(cx.each(watch).await?, out).await,
@@ -79,8 +94,10 @@ fn selected(batches: Batches, filter: &Filter) -> Batches {
     }
     let filter = filter.clone();
     let select = move |mut events: Vec<v1::FlowEvent>| {
-        events
-            .retain(|event| event.lost.is_some() || serde_json::to_value(event).is_ok_and(|row| filter.selects(&row)));
+        events.retain(|event| {
+            event.lost.is_some()
+                || serde_json::to_value(event).is_ok_and(|row| filter.selects(&row))
+        });
         events
     };
     batches.map_ok(select).boxed()
@@ -88,17 +105,24 @@ fn selected(batches: Batches, filter: &Filter) -> Batches {
 
 /// Parses a duration into whole seconds, at least 1.
 pub(super) fn seconds(text: &str) -> Result<u32, String> {
-    Ok(crate::settings::duration(text)?.as_secs().clamp(1, u32::MAX.into()) as u32)
+    Ok(crate::settings::duration(text)?
+        .as_secs()
+        .clamp(1, u32::MAX.into()) as u32)
 }
 
 pub(super) async fn history(batches: Batches) -> Result<Vec<v1::FlowEvent>> {
     let events = batches.try_fold(Vec::new(), async |mut all: Vec<v1::FlowEvent>, batch| {
         all.extend(batch);
-        ensure!(all.len() <= HISTORY_EVENTS_MAX, "the flow history has more than {HISTORY_EVENTS_MAX} events");
+        ensure!(
+            all.len() <= HISTORY_EVENTS_MAX,
+            "the flow history has more than {HISTORY_EVENTS_MAX} events"
+        );
         Ok(all)
     });
     let events = tokio::time::timeout(super::source::timeout_or(HISTORY_TIMEOUT), events).await;
-    events.ok().context("timed out: nodes of Skep 0.2 have no flow history")?
+    events
+        .ok()
+        .context("timed out: nodes of Skep 0.2 have no flow history")?
 }
 
 /// Prints the events of one node until the user interrupts.
@@ -111,7 +135,9 @@ async fn follow(mut batches: Batches, out: &Printer) -> Result<ExitCode> {
             _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
             batch = batches.next() => batch,
         };
-        let Some(batch) = batch else { bail!("the node stopped") };
+        let Some(batch) = batch else {
+            bail!("the node stopped")
+        };
         if !out.lines(&batch?, |event| line(event, false))? {
             return Ok(ExitCode::SUCCESS);
         }
@@ -146,10 +172,18 @@ pub(super) struct Merged {
 impl Merged {
     pub(super) fn new(nodes: Vec<(String, Batches)>) -> Self {
         let named = nodes.into_iter().map(|(name, batches)| {
-            let end = futures::stream::once(std::future::ready(Err(anyhow::anyhow!("the stream ended"))));
-            batches.chain(end).map(move |batch| (name.clone(), batch)).boxed()
+            let end =
+                futures::stream::once(std::future::ready(Err(anyhow::anyhow!("the stream ended"))));
+            batches
+                .chain(end)
+                .map(move |batch| (name.clone(), batch))
+                .boxed()
         });
-        Self { events: select_all(named), waiting: Waiting::default(), tick: tokio::time::interval(INTERVAL) }
+        Self {
+            events: select_all(named),
+            waiting: Waiting::default(),
+            tick: tokio::time::interval(INTERVAL),
+        }
     }
 
     /// Returns the next events. Cancel safe.
@@ -181,15 +215,22 @@ struct Waiting(Vec<(Instant, v1::FlowEvent)>);
 
 impl Waiting {
     fn add(&mut self, events: Vec<v1::FlowEvent>, arrived: Instant) {
-        self.0.extend(events.into_iter().map(|event| (arrived, event)));
+        self.0
+            .extend(events.into_iter().map(|event| (arrived, event)));
     }
 
     /// Removes the events that are due, and all earlier ones, in time order.
     fn take_due(&mut self, now: Instant) -> Vec<v1::FlowEvent> {
-        let old = self.0.iter().filter(|(arrived, _)| now.duration_since(*arrived) >= REORDER_DELAY);
-        let Some(until) = old.map(|(_, event)| event.time.clone()).max() else { return Vec::new() };
-        let (due, waiting): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.0).into_iter().partition(|(_, event)| event.time <= until);
+        let old = self
+            .0
+            .iter()
+            .filter(|(arrived, _)| now.duration_since(*arrived) >= REORDER_DELAY);
+        let Some(until) = old.map(|(_, event)| event.time.clone()).max() else {
+            return Vec::new();
+        };
+        let (due, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut self.0)
+            .into_iter()
+            .partition(|(_, event)| event.time <= until);
         self.0 = waiting;
         let mut due: Vec<v1::FlowEvent> = due.into_iter().map(|(_, event)| event).collect();
         due.sort_by(|a, b| a.time.cmp(&b.time));
@@ -200,16 +241,35 @@ impl Waiting {
 /// Formats an event as a line of text.
 fn line(event: &v1::FlowEvent, with_node: bool) -> String {
     let text = |field: &Option<String>| field.clone().unwrap_or_default();
-    let node = if with_node { format!("{}  ", text(&event.node)) } else { String::new() };
+    let node = if with_node {
+        format!("{}  ", text(&event.node))
+    } else {
+        String::new()
+    };
     if let Some(lost) = event.lost {
         // The users of a namespace get no number.
-        return if lost == 0 { format!("{node}may have lost events") } else { format!("{node}lost {lost} events") };
+        return if lost == 0 {
+            format!("{node}may have lost events")
+        } else {
+            format!("{node}lost {lost} events")
+        };
     }
     let time = text(&event.time);
-    let clock = time.split_once('T').map_or(time.as_str(), |(_, clock)| clock.trim_end_matches('Z'));
-    let (from, to) = (end(event.source.as_ref()), end(event.destination.as_ref()));
-    let mut out = format!("{clock}  {node}{:9}  {}  {from} -> {to}", text(&event.verdict), text(&event.protocol));
-    for (word, field) in [("service", &event.service), ("reason", &event.reason), ("policy", &event.policy)] {
+    let clock = time
+        .split_once('T')
+        .map_or(time.as_str(), |(_, clock)| clock.trim_end_matches('Z'));
+    let from = end(event.source.as_ref());
+    let to = end(event.destination.as_ref());
+    let mut out = format!(
+        "{clock}  {node}{:9}  {}  {from} -> {to}",
+        text(&event.verdict),
+        text(&event.protocol)
+    );
+    for (word, field) in [
+        ("service", &event.service),
+        ("reason", &event.reason),
+        ("policy", &event.policy),
+    ] {
         if let Some(value) = field {
             out.push_str(&format!("  {word} {value}"));
         }
@@ -225,11 +285,20 @@ fn line(event: &v1::FlowEvent, with_node: bool) -> String {
 
 /// Formats the address, with the pod's or the domain's name if it is known.
 pub(super) fn end(end: Option<&v1::FlowEnd>) -> String {
-    let Some(end) = end else { return "?".to_owned() };
+    let Some(end) = end else {
+        return "?".to_owned();
+    };
     let ip = end.ip.as_deref().unwrap_or("?");
-    let ip = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
+    let ip = if ip.contains(':') {
+        format!("[{ip}]")
+    } else {
+        ip.to_owned()
+    };
     let address = end.port.map_or(ip.clone(), |port| format!("{ip}:{port}"));
-    end.pod.as_ref().or(end.domain.as_ref()).map_or(address.clone(), |name| format!("{name} ({address})"))
+    end.pod
+        .as_ref()
+        .or(end.domain.as_ref())
+        .map_or(address.clone(), |name| format!("{name} ({address})"))
 }
 
 #[cfg(test)]
@@ -279,18 +348,37 @@ mod tests {
             "03:04:05.000120  a  dropped    TCP  default/client (10.42.0.7:40000) -> [fd00:42::5]:8080  \
              reason ingress_policy  policy default/deny"
         );
-        let lost = v1::FlowEvent { node: Some("a".to_owned()), lost: Some(7), ..v1::FlowEvent::default() };
+        let lost = v1::FlowEvent {
+            node: Some("a".to_owned()),
+            lost: Some(7),
+            ..v1::FlowEvent::default()
+        };
         assert_eq!(line(&lost, true), "a  lost 7 events");
-        assert_eq!(serde_json::to_string(&lost).unwrap_or_default(), r#"{"node":"a","lost":7}"#);
+        assert_eq!(
+            serde_json::to_string(&lost).unwrap_or_default(),
+            r#"{"node":"a","lost":7}"#
+        );
     }
 
     #[test]
     fn events_of_several_nodes_are_sorted_by_time() {
-        let (mut waiting, start) = (Waiting::default(), Instant::now());
-        waiting.add(vec![event("00:00:02.000000", "a"), event("00:00:03.000000", "a")], start);
-        waiting.add(vec![event("00:00:01.000000", "b"), event("00:00:04.000000", "b")], start + REORDER_DELAY / 2);
+        let mut waiting = Waiting::default();
+        let start = Instant::now();
+        waiting.add(
+            vec![event("00:00:02.000000", "a"), event("00:00:03.000000", "a")],
+            start,
+        );
+        waiting.add(
+            vec![event("00:00:01.000000", "b"), event("00:00:04.000000", "b")],
+            start + REORDER_DELAY / 2,
+        );
         assert!(waiting.take_due(start + REORDER_DELAY / 2).is_empty());
-        let nodes = |events: Vec<v1::FlowEvent>| events.iter().filter_map(|one| one.node.clone()).collect::<String>();
+        let nodes = |events: Vec<v1::FlowEvent>| {
+            events
+                .iter()
+                .filter_map(|one| one.node.clone())
+                .collect::<String>()
+        };
         assert_eq!(nodes(waiting.take_due(start + REORDER_DELAY)), "baa");
         assert_eq!(nodes(waiting.take_due(start + REORDER_DELAY * 2)), "b");
     }

@@ -77,31 +77,50 @@ impl Merger {
         let mut sets = BTreeMap::<Vec<usize>, Names>::new();
         let row = |(fields, indexes)| {
             let nodes = sets.entry(indexes).or_insert_with_key(|indexes| {
-                let names: BTreeSet<&String> = indexes.iter().filter_map(|at| self.nodes.get(*at)).collect();
+                let names: BTreeSet<&String> = indexes
+                    .iter()
+                    .filter_map(|at| self.nodes.get(*at))
+                    .collect();
                 names.into_iter().cloned().collect()
             });
-            MergedRow { fields, nodes: Names::clone(nodes) }
+            MergedRow {
+                fields,
+                nodes: Names::clone(nodes),
+            }
         };
         let mut rows: Vec<MergedRow> = self.rows.into_values().map(row).collect();
         if let Some(field) = T::RANK {
             rows.sort_by(|a, b| compare(&b.fields[field], &a.fields[field]));
         }
         self.nodes.sort();
-        Merged { rows, nodes: self.nodes, is_partial }
+        Merged {
+            rows,
+            nodes: self.nodes,
+            is_partial,
+        }
     }
 }
 
 impl Merged {
     pub(super) fn decode<T: Row>(&self) -> Result<Vec<T>> {
-        self.rows.iter().map(|row| T::deserialize(&row.fields).context("merge the answers of the nodes")).collect()
+        self.rows
+            .iter()
+            .map(|row| T::deserialize(&row.fields).context("merge the answers of the nodes"))
+            .collect()
     }
 
     /// A table gets a column for the nodes. Other text is printed once for each set of nodes.
-    pub(super) fn text<T: Row>(&self, decoded: &[T], table: impl Fn(&[T]) -> Text, wide: bool) -> Text {
+    pub(super) fn text<T: Row>(
+        &self,
+        decoded: &[T],
+        table: impl Fn(&[T]) -> Text,
+        wide: bool,
+    ) -> Text {
         match table(decoded) {
             Text::Table(mut columns, mut lines) if lines.len() == self.rows.len() => {
-                let is_local =
-                    |name: &&str| !T::LOCAL.is_empty() && LOCAL_COLUMNS.contains(&name.trim_start_matches('+'));
+                let is_local = |name: &&str| {
+                    !T::LOCAL.is_empty() && LOCAL_COLUMNS.contains(&name.trim_start_matches('+'))
+                };
                 for (line, row) in lines.iter_mut().zip(&self.rows) {
                     let mut names = columns.iter();
                     line.retain(|_| !names.next().is_some_and(is_local));
@@ -115,10 +134,17 @@ impl Merged {
             _ => {
                 let mut groups = BTreeMap::<_, Vec<T>>::new();
                 for (row, decoded) in self.rows.iter().zip(decoded) {
-                    groups.entry((std::cmp::Reverse(row.nodes.len()), &row.nodes)).or_default().push(decoded.clone());
+                    groups
+                        .entry((std::cmp::Reverse(row.nodes.len()), &row.nodes))
+                        .or_default()
+                        .push(decoded.clone());
                 }
                 let sections = groups.iter().map(|((_, nodes), rows)| {
-                    format!("# Nodes: {}\n{}\n\n", self.label(nodes, wide), table(rows).render(wide).trim_end())
+                    format!(
+                        "# Nodes: {}\n{}\n\n",
+                        self.label(nodes, wide),
+                        table(rows).render(wide).trim_end()
+                    )
                 });
                 Text::Plain(sections.collect())
             }
@@ -126,16 +152,30 @@ impl Merged {
     }
 
     fn label(&self, nodes: &[String], wide: bool) -> String {
-        let all = if self.is_partial { "all that answered" } else { "all" };
+        let all = if self.is_partial {
+            "all that answered"
+        } else {
+            "all"
+        };
         match self.nodes.len().saturating_sub(nodes.len()) {
             _ if wide || nodes.len() == 1 => nodes.join(","),
             0 => all.to_owned(),
             _ if nodes.len() <= NAMES_SHOWN => nodes.join(","),
             1..=NAMES_SHOWN => {
-                let others = self.nodes.iter().filter(|node| nodes.binary_search(node).is_err());
-                format!("{all} but {}", others.cloned().collect::<Vec<_>>().join(","))
+                let others = self
+                    .nodes
+                    .iter()
+                    .filter(|node| nodes.binary_search(node).is_err());
+                format!(
+                    "{all} but {}",
+                    others.cloned().collect::<Vec<_>>().join(",")
+                )
             }
-            _ => format!("{} and {} more", nodes[..NAMES_SHOWN].join(","), nodes.len() - NAMES_SHOWN),
+            _ => format!(
+                "{} and {} more",
+                nodes[..NAMES_SHOWN].join(","),
+                nodes.len() - NAMES_SHOWN
+            ),
         }
     }
 }
@@ -149,7 +189,10 @@ fn normalize<T: Row>(value: &mut Value) {
     match value {
         Value::Object(fields) => fields.retain(|name, value| {
             normalize::<T>(value);
-            if let Some(list) = value.as_array_mut().filter(|_| T::UNORDERED.contains(&name.as_str())) {
+            if let Some(list) = value
+                .as_array_mut()
+                .filter(|_| T::UNORDERED.contains(&name.as_str()))
+            {
                 list.sort_by_cached_key(key::<T>);
             }
             !T::LOCAL.contains(&name.as_str())
@@ -163,11 +206,18 @@ fn normalize<T: Row>(value: &mut Value) {
 fn key<T: Row>(value: &Value) -> String {
     match value {
         Value::Object(fields) => {
-            let is_compared = |name: &str| !T::SUMMED.contains(&name) && !T::GREATEST.contains(&name);
+            let is_compared =
+                |name: &str| !T::SUMMED.contains(&name) && !T::GREATEST.contains(&name);
             let compared = fields.iter().filter(|(name, _)| is_compared(name));
-            compared.fold("{".to_owned(), |text, (name, value)| text + name + ":" + &key::<T>(value) + ",") + "}"
+            compared.fold("{".to_owned(), |text, (name, value)| {
+                text + name + ":" + &key::<T>(value) + ","
+            }) + "}"
         }
-        Value::Array(list) => list.iter().fold("[".to_owned(), |text, value| text + &key::<T>(value) + ",") + "]",
+        Value::Array(list) => {
+            list.iter()
+                .fold("[".to_owned(), |text, value| text + &key::<T>(value) + ",")
+                + "]"
+        }
         other => other.to_string(),
     }
 }
@@ -183,12 +233,17 @@ fn combine<T: Row>(merged: &mut Value, new: Value, is_summed: bool) {
         }
         (Value::Array(merged), Value::Array(new)) => {
             merged.resize(merged.len().max(new.len()), Value::Null);
-            merged.iter_mut().zip(new).for_each(|(it, new)| combine::<T>(it, new, is_summed));
+            merged
+                .iter_mut()
+                .zip(new)
+                .for_each(|(it, new)| combine::<T>(it, new, is_summed));
         }
         (merged, new) if is_summed && merged.is_number() && new.is_number() => {
             *merged = match (merged.as_u64(), new.as_u64()) {
                 (Some(a), Some(b)) => a.saturating_add(b).into(),
-                _ => (merged.as_f64().unwrap_or_default() + new.as_f64().unwrap_or_default()).into(),
+                _ => {
+                    (merged.as_f64().unwrap_or_default() + new.as_f64().unwrap_or_default()).into()
+                }
             };
         }
         (merged, new) => {
@@ -211,40 +266,82 @@ mod tests {
         let backend = |(address, at): (&&str, u32)| v1::Backend {
             row: id + at,
             address: (*address).to_owned(),
-            pod: if at == 0 { format!("a/{address}") } else { String::new() },
+            pod: if at == 0 {
+                format!("a/{address}")
+            } else {
+                String::new()
+            },
             open: Some(2),
             ..v1::Backend::default()
         };
         let backends = backends.iter().zip(0..).map(backend).collect();
-        v1::Service { name: "a/web".to_owned(), id, base: id, backends, ..v1::Service::default() }
+        v1::Service {
+            name: "a/web".to_owned(),
+            id,
+            base: id,
+            backends,
+            ..v1::Service::default()
+        }
     }
 
     #[test]
     fn ids_counters_and_order_are_no_difference_but_a_backend_is() {
         let mut merger = Merger::default();
-        merger.add("n2".to_owned(), &[service(1, &["x", "y"])]).unwrap();
-        merger.add("n3".to_owned(), &[service(1, &["x", "z"])]).unwrap();
-        merger.add("n1".to_owned(), &[service(7, &["y", "x"])]).unwrap();
+        merger
+            .add("n2".to_owned(), &[service(1, &["x", "y"])])
+            .unwrap();
+        merger
+            .add("n3".to_owned(), &[service(1, &["x", "z"])])
+            .unwrap();
+        merger
+            .add("n1".to_owned(), &[service(7, &["y", "x"])])
+            .unwrap();
         let merged = merger.finish::<v1::Service>(false);
         let rows: Vec<v1::Service> = merged.decode().unwrap();
-        let backends: Vec<_> = rows[0].backends.iter().map(|one| (one.pod.as_str(), one.open)).collect();
+        let backends: Vec<_> = rows[0]
+            .backends
+            .iter()
+            .map(|one| (one.pod.as_str(), one.open))
+            .collect();
         assert_eq!(backends, [("a/x", Some(4)), ("a/y", Some(4))]);
         let json = serde_json::to_value(&merged.rows).unwrap();
-        assert_eq!((&json[0]["nodes"], json[0].get("id")), (&serde_json::json!(["n1", "n2"]), None));
+        assert_eq!(
+            (&json[0]["nodes"], json[0].get("id")),
+            (&serde_json::json!(["n1", "n2"]), None)
+        );
         let text = merged.text(&rows, table::services, false).render(false);
-        let last: Vec<_> = text.lines().filter_map(|line| line.split(' ').next_back()).collect();
+        let last: Vec<_> = text
+            .lines()
+            .filter_map(|line| line.split(' ').next_back())
+            .collect();
         assert_eq!(last, ["NODES", "n1,n2", "n3"]);
         assert!(!text.contains(" ID "), "{text}");
-        let details = merged.text(&rows, table::service_details, false).render(false);
-        assert!(details.starts_with("# Nodes: n1,n2\n") && details.contains("\n# Nodes: n3\n"), "{details}");
+        let details = merged
+            .text(&rows, table::service_details, false)
+            .render(false);
+        assert!(
+            details.starts_with("# Nodes: n1,n2\n") && details.contains("\n# Nodes: n3\n"),
+            "{details}"
+        );
     }
 
     #[test]
     fn a_label_names_the_minority() {
         let nodes: Vec<String> = ('a'..='i').map(String::from).collect();
-        let merged = Merged { rows: Vec::new(), nodes: nodes.clone(), is_partial: false };
+        let merged = Merged {
+            rows: Vec::new(),
+            nodes: nodes.clone(),
+            is_partial: false,
+        };
         let labels = [9, 7, 5, 2].map(|count| merged.label(&nodes[..count], false));
         assert_eq!(labels, ["all", "all but h,i", "a,b,c and 2 more", "a,b"]);
-        assert_eq!(Merged { is_partial: true, ..merged }.label(&nodes, false), "all that answered");
+        assert_eq!(
+            Merged {
+                is_partial: true,
+                ..merged
+            }
+            .label(&nodes, false),
+            "all that answered"
+        );
     }
 }

@@ -37,7 +37,9 @@ impl FromStr for Format {
             "yaml" => Format::Yaml,
             _ => match text.strip_prefix("jsonpath=") {
                 Some(template) => Format::JsonPath(template.parse()?),
-                None => anyhow::bail!("unknown format {text:?}: expected table, wide, json, yaml or jsonpath=TEMPLATE"),
+                None => anyhow::bail!(
+                    "unknown format {text:?}: expected table, wide, json, yaml or jsonpath=TEMPLATE"
+                ),
             },
         })
     }
@@ -69,7 +71,11 @@ impl Pages<'_> {
     }
 
     /// Returns `false` if the output was closed.
-    pub(super) fn print<T: Serialize>(&mut self, rows: &[T], table: impl FnOnce() -> Text) -> Result<bool> {
+    pub(super) fn print<T: Serialize>(
+        &mut self,
+        rows: &[T],
+        table: impl FnOnce() -> Text,
+    ) -> Result<bool> {
         if rows.is_empty() {
             return Ok(true);
         }
@@ -77,10 +83,18 @@ impl Pages<'_> {
         let text = match self.out.format {
             Format::Json => {
                 let array = serde_json::to_string_pretty(rows).context("encode as JSON")?;
-                format!("{}{}", if is_started { ',' } else { '[' }, array.trim_matches(['[', ']']))
+                format!(
+                    "{}{}",
+                    if is_started { ',' } else { '[' },
+                    array.trim_matches(['[', ']'])
+                )
             }
             Format::Yaml => yaml(&rows)?,
-            _ => table().render(self.out.is_wide()).split_inclusive('\n').skip(is_started.into()).collect(),
+            _ => table()
+                .render(self.out.is_wide())
+                .split_inclusive('\n')
+                .skip(is_started.into())
+                .collect(),
         };
         write(text.trim_end())
     }
@@ -103,7 +117,12 @@ impl Printer {
 
     /// With `watch`, the printer prints only output that has changed.
     pub(super) fn new(format: Format, sort_by: Option<JsonPath>, watch: bool) -> Self {
-        Printer { format, filter: Filter::default(), sort_by, last: watch.then(RefCell::default) }
+        Printer {
+            format,
+            filter: Filter::default(),
+            sort_by,
+            last: watch.then(RefCell::default),
+        }
     }
 
     /// Whether the output is a table, so that fields without a column need not be fetched.
@@ -113,8 +132,12 @@ impl Printer {
 
     /// `None` if the output needs all rows at once.
     pub(super) fn pages(&self) -> Option<Pages<'_>> {
-        let needs_all = self.is_sorted() || self.last.is_some() || matches!(self.format, Format::JsonPath(_));
-        (!needs_all).then_some(Pages { out: self, is_started: false })
+        let needs_all =
+            self.is_sorted() || self.last.is_some() || matches!(self.format, Format::JsonPath(_));
+        (!needs_all).then_some(Pages {
+            out: self,
+            is_started: false,
+        })
     }
 
     pub(super) fn is_wide(&self) -> bool {
@@ -133,7 +156,11 @@ impl Printer {
         self.filter = filter;
     }
 
-    pub(crate) fn rows<T: Serialize + Clone>(&self, rows: &[T], table: fn(&[T]) -> Text) -> Result<ExitCode> {
+    pub(crate) fn rows<T: Serialize + Clone>(
+        &self,
+        rows: &[T],
+        table: fn(&[T]) -> Text,
+    ) -> Result<ExitCode> {
         let chosen = self.choose(rows.to_vec())?;
         self.print(&chosen, || table(&chosen))
     }
@@ -148,15 +175,25 @@ impl Printer {
         if self.keeps_rows() {
             return Ok(rows);
         }
-        let values: Vec<_> =
-            rows.iter().map(serde_json::to_value).collect::<Result<_, _>>().context("encode as JSON")?;
+        let values: Vec<_> = rows
+            .iter()
+            .map(serde_json::to_value)
+            .collect::<Result<_, _>>()
+            .context("encode as JSON")?;
         self.filter.check(&values)?;
-        self.sorted(rows.into_iter().zip(values).filter(|(_, value)| self.filter.matches(value)).map(|(row, _)| row))
+        self.sorted(
+            rows.into_iter()
+                .zip(values)
+                .filter(|(_, value)| self.filter.matches(value))
+                .map(|(row, _)| row),
+        )
     }
 
     /// Applies `--sort-by`.
     pub(super) fn sorted<T: Serialize>(&self, rows: impl IntoIterator<Item = T>) -> Result<Vec<T>> {
-        let Some(path) = &self.sort_by else { return Ok(rows.into_iter().collect()) };
+        let Some(path) = &self.sort_by else {
+            return Ok(rows.into_iter().collect());
+        };
         let mut keyed = Vec::new();
         for row in rows {
             let value = with_metadata(serde_json::to_value(&row).context("encode as JSON")?);
@@ -164,11 +201,26 @@ impl Printer {
         }
         if let Some((_, first)) = keyed.first() {
             let first = serde_json::to_value(first).context("encode as JSON")?;
-            let fields = Vec::from_iter(first.as_object().into_iter().flatten().map(|(name, _)| name.as_str()));
+            let fields = Vec::from_iter(
+                first
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .map(|(name, _)| name.as_str()),
+            );
             let is_found = keyed.iter().any(|(key, _)| key.is_some());
-            ensure!(is_found, "no row has the field of --sort-by: choose from {}", fields.join(", "));
+            ensure!(
+                is_found,
+                "no row has the field of --sort-by: choose from {}",
+                fields.join(", ")
+            );
         }
-        keyed.sort_by(|a, b| compare(a.0.as_ref().unwrap_or(&Value::Null), b.0.as_ref().unwrap_or(&Value::Null)));
+        keyed.sort_by(|a, b| {
+            compare(
+                a.0.as_ref().unwrap_or(&Value::Null),
+                b.0.as_ref().unwrap_or(&Value::Null),
+            )
+        });
         Ok(keyed.into_iter().map(|(_, row)| row).collect())
     }
 
@@ -177,7 +229,11 @@ impl Printer {
     }
 
     /// Prints one element of a stream: a line, or a document for YAML.
-    pub(super) fn line<T: Serialize>(&self, value: &T, text: impl FnOnce() -> String) -> Result<bool> {
+    pub(super) fn line<T: Serialize>(
+        &self,
+        value: &T,
+        text: impl FnOnce() -> String,
+    ) -> Result<bool> {
         write(&self.line_text(value, text)?)
     }
 
@@ -186,14 +242,27 @@ impl Printer {
             Format::Table | Format::Wide => printable_lines(&text()),
             Format::Json => serde_json::to_string(value).context("encode as JSON")?,
             Format::Yaml => format!("---\n{}", yaml(value)?.trim_end()),
-            Format::JsonPath(template) => template.render(&serde_json::to_value(value).context("encode as JSON")?),
+            Format::JsonPath(template) => {
+                template.render(&serde_json::to_value(value).context("encode as JSON")?)
+            }
         })
     }
 
     /// Like [`Printer::line`], but writes several elements at once.
-    pub(super) fn lines<T: Serialize>(&self, values: &[T], text: impl Fn(&T) -> String) -> Result<bool> {
-        let lines: Result<Vec<String>> = values.iter().map(|value| self.line_text(value, || text(value))).collect();
-        if values.is_empty() { Ok(true) } else { write(&lines?.join("\n")) }
+    pub(super) fn lines<T: Serialize>(
+        &self,
+        values: &[T],
+        text: impl Fn(&T) -> String,
+    ) -> Result<bool> {
+        let lines: Result<Vec<String>> = values
+            .iter()
+            .map(|value| self.line_text(value, || text(value)))
+            .collect();
+        if values.is_empty() {
+            Ok(true)
+        } else {
+            write(&lines?.join("\n"))
+        }
     }
 
     pub(super) fn filter(&self) -> &Filter {
@@ -206,13 +275,19 @@ impl Printer {
     }
 
     /// Prints a value without filtering it.
-    pub(super) fn print<T: Serialize>(&self, value: &T, table: impl FnOnce() -> Text) -> Result<ExitCode> {
+    pub(super) fn print<T: Serialize>(
+        &self,
+        value: &T,
+        table: impl FnOnce() -> Text,
+    ) -> Result<ExitCode> {
         let text = match &self.format {
             Format::Table => table().render(false),
             Format::Wide => table().render(true),
             Format::Json => serde_json::to_string_pretty(value).context("encode as JSON")?,
             Format::Yaml => yaml(value)?,
-            Format::JsonPath(template) => template.render(&serde_json::to_value(value).context("encode as JSON")?),
+            Format::JsonPath(template) => {
+                template.render(&serde_json::to_value(value).context("encode as JSON")?)
+            }
         };
         if let Some(last) = &self.last {
             if *last.borrow() == text {
@@ -235,8 +310,12 @@ pub(super) fn warn(message: &str) {
 
 /// Adds `.metadata.name` and `.metadata.namespace`, by which users of kubectl sort.
 fn with_metadata(mut row: Value) -> Value {
-    let named = ["name", "service", "pod"].into_iter().find_map(|field| row[field].as_str()?.split_once('/'));
-    if let Some(metadata) = named.map(|(namespace, name)| serde_json::json!({"namespace": namespace, "name": name})) {
+    let named = ["name", "service", "pod"]
+        .into_iter()
+        .find_map(|field| row[field].as_str()?.split_once('/'));
+    if let Some(metadata) =
+        named.map(|(namespace, name)| serde_json::json!({"namespace": namespace, "name": name}))
+    {
         row["metadata"] = metadata;
     }
     row
@@ -248,9 +327,14 @@ pub(super) fn compare(a: &Value, b: &Value) -> Ordering {
     let rank = |value: &Value| (!value.is_null(), !value.is_number(), !value.is_string());
     match (a, b) {
         _ if a == b => Ordering::Equal,
-        (Value::Number(a), Value::Number(b)) => a.as_f64().partial_cmp(&b.as_f64()).unwrap_or(Ordering::Equal),
+        (Value::Number(a), Value::Number(b)) => a
+            .as_f64()
+            .partial_cmp(&b.as_f64())
+            .unwrap_or(Ordering::Equal),
         (Value::String(a), Value::String(b)) => (address(a), a).cmp(&(address(b), b)),
-        _ => rank(a).cmp(&rank(b)).then_with(|| a.to_string().cmp(&b.to_string())),
+        _ => rank(a)
+            .cmp(&rank(b))
+            .then_with(|| a.to_string().cmp(&b.to_string())),
     }
 }
 
@@ -276,8 +360,13 @@ mod tests {
 
     #[test]
     fn numbers_and_addresses_sort_by_value() {
-        let rows = [json!({"port": 100, "ip": "10.0.0.10"}), json!({"port": 20, "ip": "10.0.0.9"})];
-        let sort = |path: &str| Printer::new(Format::Json, Some(path.parse().unwrap()), false).choose(rows.to_vec());
+        let rows = [
+            json!({"port": 100, "ip": "10.0.0.10"}),
+            json!({"port": 20, "ip": "10.0.0.9"}),
+        ];
+        let sort = |path: &str| {
+            Printer::new(Format::Json, Some(path.parse().unwrap()), false).choose(rows.to_vec())
+        };
         assert_eq!(sort(".port").unwrap()[0], rows[1]);
         assert_eq!(sort("{.ip}").unwrap()[0], rows[1]);
         assert!(sort("prot").unwrap_err().to_string().contains("port"));
@@ -286,6 +375,10 @@ mod tests {
     #[test]
     fn rows_sort_by_the_name_of_their_object() {
         let out = Printer::new(Format::Json, Some(".metadata.name".parse().unwrap()), false);
-        assert_eq!(out.sorted([json!({"name": "a/web"}), json!({"name": "b/db"})]).unwrap()[0]["name"], "b/db");
+        assert_eq!(
+            out.sorted([json!({"name": "a/web"}), json!({"name": "b/db"})])
+                .unwrap()[0]["name"],
+            "b/db"
+        );
     }
 }

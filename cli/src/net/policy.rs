@@ -6,25 +6,46 @@ use super::table::{Text, or_dash, table};
 
 /// Selects rows by policy (`NAMESPACE/NAME`, `TIER:NAME`, or a ClusterNetworkPolicy's tier or
 /// name), or by a pod's address, ID or label substring.
-pub(super) fn find_rows(rows: Vec<v1::PolicyRow>, identities: &[v1::Identity], target: &str) -> Vec<v1::PolicyRow> {
-    let id = identities.iter().find(|one| one.address == target).map(|one| one.id);
+pub(super) fn find_rows(
+    rows: Vec<v1::PolicyRow>,
+    identities: &[v1::Identity],
+    target: &str,
+) -> Vec<v1::PolicyRow> {
+    let id = identities
+        .iter()
+        .find(|one| one.address == target)
+        .map(|one| one.id);
     let id = id.or_else(|| target.parse().ok());
     let named = |row: &v1::PolicyRow| {
-        row.rule.split(' ').next().is_some_and(|policy| policy == target || policy.split(':').any(|it| it == target))
+        row.rule
+            .split(' ')
+            .next()
+            .is_some_and(|policy| policy == target || policy.split(':').any(|it| it == target))
     };
-    let about = |row: &v1::PolicyRow| id.is_some_and(|id| row.subject_id == id || row.peer_id == id);
-    rows.into_iter().filter(|row| named(row) || about(row) || row.subject.contains(target)).collect()
+    let about =
+        |row: &v1::PolicyRow| id.is_some_and(|id| row.subject_id == id || row.peer_id == id);
+    rows.into_iter()
+        .filter(|row| named(row) || about(row) || row.subject.contains(target))
+        .collect()
 }
 
 /// Selects by address, ID, or label substring.
 pub(super) fn find_identities(rows: Vec<v1::Identity>, target: &str) -> Vec<v1::Identity> {
-    let is = |row: &v1::Identity| row.address == target || row.id.to_string() == target || row.labels.contains(target);
+    let is = |row: &v1::Identity| {
+        row.address == target || row.id.to_string() == target || row.labels.contains(target)
+    };
     rows.into_iter().filter(is).collect()
 }
 
 /// Selects by pod (`NAMESPACE/NAME`), domain name or address.
 pub(super) fn find_resolved(rows: Vec<v1::Resolved>, target: &str) -> Vec<v1::Resolved> {
-    rows.into_iter().filter(|row| [&row.pod, &row.name, &row.address].iter().any(|text| *text == target)).collect()
+    rows.into_iter()
+        .filter(|row| {
+            [&row.pod, &row.name, &row.address]
+                .iter()
+                .any(|text| *text == target)
+        })
+        .collect()
 }
 
 pub(super) fn rows(rows: &[v1::PolicyRow]) -> Text {
@@ -39,21 +60,54 @@ pub(super) fn rows(rows: &[v1::PolicyRow]) -> Text {
             one.hits.to_string(),
         ]
     };
-    table(&["SUBJECT", "DIRECTION", "PEER", "PORTS", "VERDICT", "RULE", "HITS"], rows.iter().map(row))
+    table(
+        &[
+            "SUBJECT",
+            "DIRECTION",
+            "PEER",
+            "PORTS",
+            "VERDICT",
+            "RULE",
+            "HITS",
+        ],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn identities(rows: &[v1::Identity]) -> Text {
-    let row =
-        |one: &v1::Identity| vec![one.address.clone(), one.id.to_string(), or_dash(&one.enforced), one.labels.clone()];
-    table(&["ADDRESS", "ID", "ENFORCED", "LABELS"], rows.iter().map(row))
+    let row = |one: &v1::Identity| {
+        vec![
+            one.address.clone(),
+            one.id.to_string(),
+            or_dash(&one.enforced),
+            one.labels.clone(),
+        ]
+    };
+    table(
+        &["ADDRESS", "ID", "ENFORCED", "LABELS"],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn resolved(rows: &[v1::Resolved]) -> Text {
     let row = |one: &v1::Resolved| {
-        let ttl = if one.ttl_s == 0 { "expired".to_owned() } else { format!("{}s", one.ttl_s) };
-        vec![one.pod.clone(), one.name.clone(), one.address.clone(), ttl, one.patterns.join(",")]
+        let ttl = if one.ttl_s == 0 {
+            "expired".to_owned()
+        } else {
+            format!("{}s", one.ttl_s)
+        };
+        vec![
+            one.pod.clone(),
+            one.name.clone(),
+            one.address.clone(),
+            ttl,
+            one.patterns.join(","),
+        ]
     };
-    table(&["POD", "NAME", "ADDRESS", "TTL", "MATCHES"], rows.iter().map(row))
+    table(
+        &["POD", "NAME", "ADDRESS", "TTL", "MATCHES"],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn drops(rows: &[v1::Counter]) -> Text {
@@ -62,8 +116,16 @@ pub(super) fn drops(rows: &[v1::Counter]) -> Text {
 
 pub(super) fn counter(one: &v1::Counter) -> Vec<String> {
     match one.unavailable.as_str() {
-        "" => vec![one.name.clone(), one.packets.to_string(), one.bytes.to_string()],
-        cause => vec![one.name.clone(), "-".to_owned(), format!("not traced: {cause}")],
+        "" => vec![
+            one.name.clone(),
+            one.packets.to_string(),
+            one.bytes.to_string(),
+        ],
+        cause => vec![
+            one.name.clone(),
+            "-".to_owned(),
+            format!("not traced: {cause}"),
+        ],
     }
 }
 
@@ -71,8 +133,14 @@ pub(super) fn differences(rows: &[v1::Difference]) -> Text {
     if rows.is_empty() {
         return Text::Plain("no differences".to_owned());
     }
-    let row =
-        |one: &v1::Difference| vec![one.table.clone(), one.key.clone(), or_dash(&one.desired), or_dash(&one.actual)];
+    let row = |one: &v1::Difference| {
+        vec![
+            one.table.clone(),
+            one.key.clone(),
+            or_dash(&one.desired),
+            or_dash(&one.actual),
+        ]
+    };
     table(&["TABLE", "KEY", "DESIRED", "ACTUAL"], rows.iter().map(row))
 }
 
@@ -89,9 +157,24 @@ mod tests {
             rule: "a/deny ingress[0]".to_owned(),
             ..v1::PolicyRow::default()
         };
-        let web = v1::Identity { address: "10.42.0.5".to_owned(), id: 30, ..v1::Identity::default() };
-        for (target, found) in [("a/deny", 1), ("20", 1), ("10.42.0.5", 1), ("app=web", 1), ("a/den", 0), ("31", 0)] {
-            assert_eq!(find_rows(vec![row.clone()], std::slice::from_ref(&web), target).len(), found, "{target}");
+        let web = v1::Identity {
+            address: "10.42.0.5".to_owned(),
+            id: 30,
+            ..v1::Identity::default()
+        };
+        for (target, found) in [
+            ("a/deny", 1),
+            ("20", 1),
+            ("10.42.0.5", 1),
+            ("app=web", 1),
+            ("a/den", 0),
+            ("31", 0),
+        ] {
+            assert_eq!(
+                find_rows(vec![row.clone()], std::slice::from_ref(&web), target).len(),
+                found,
+                "{target}"
+            );
         }
     }
 }

@@ -53,8 +53,12 @@ struct NodeRow {
 }
 
 pub(super) async fn run(cx: &Context) -> Result<ExitCode> {
-    ensure!(cx.out.filter().is_empty() && cx.selector().is_none(), "preflight takes no filters: use --node");
-    let (client, mut findings) = (cx.client()?, Findings::default());
+    ensure!(
+        cx.out.filter().is_empty() && cx.selector().is_none(),
+        "preflight takes no filters: use --node"
+    );
+    let client = cx.client()?;
+    let mut findings = Findings::default();
     let nodes = observe_nodes(cx, &client, &mut findings).await?;
     let mut sandboxes = HashSet::new();
     visit(&client, |it: RuntimeClass| {
@@ -69,17 +73,35 @@ pub(super) async fn run(cx: &Context) -> Result<ExitCode> {
         }
     })
     .await?;
-    let report = Report { nodes: nodes.into_values().collect(), findings: findings.into_sorted() };
+    let report = Report {
+        nodes: nodes.into_values().collect(),
+        findings: findings.into_sorted(),
+    };
     cx.out.print(&report, || text(&report, cx.out.is_wide()))?;
-    Ok(ExitCode::from(u8::from(report.findings.iter().any(|it| it.severity == Severity::Error))))
+    Ok(ExitCode::from(u8::from(
+        report
+            .findings
+            .iter()
+            .any(|it| it.severity == Severity::Error),
+    )))
 }
 
 /// A daemon that cannot start does not answer, but says why in its Node's condition.
-async fn observe_nodes(cx: &Context, client: &Client, findings: &mut Findings) -> Result<BTreeMap<String, NodeRow>> {
+async fn observe_nodes(
+    cx: &Context,
+    client: &Client,
+    findings: &mut Findings,
+) -> Result<BTreeMap<String, NodeRow>> {
     let mut conditions = BTreeMap::new();
     visit(client, |node: Node| {
-        let mut all = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        conditions.extend(all.find(|it| it.type_ == PROXY_CONDITION).map(|it| (node.name_any(), it.clone())));
+        let mut all = node
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
+        conditions.extend(
+            all.find(|it| it.type_ == PROXY_CONDITION)
+                .map(|it| (node.name_any(), it.clone())),
+        );
     })
     .await?;
     ensure!(
@@ -87,17 +109,31 @@ async fn observe_nodes(cx: &Context, client: &Client, findings: &mut Findings) -
         "no node reports: install the chart skep-network in mode observe (docs/getting-started/existing-clusters.md)"
     );
     let mut rows = BTreeMap::new();
-    for (name, answer) in cx.each(async |source| Ok(source.get::<Preflight>("preflight", &[]).await)).await? {
-        ensure!(!name.is_empty(), "preflight asks nodes through the API server: pass --cluster or --node");
-        let (condition, object) = (conditions.remove(&name).unwrap_or_default(), format!("node/{name}"));
-        let mut row = NodeRow { name: name.clone(), state: condition.reason.unwrap_or_default(), ..NodeRow::default() };
+    for (name, answer) in cx
+        .each(async |source| Ok(source.get::<Preflight>("preflight", &[]).await))
+        .await?
+    {
+        ensure!(
+            !name.is_empty(),
+            "preflight asks nodes through the API server: pass --cluster or --node"
+        );
+        let condition = conditions.remove(&name).unwrap_or_default();
+        let object = format!("node/{name}");
+        let mut row = NodeRow {
+            name: name.clone(),
+            state: condition.reason.unwrap_or_default(),
+            ..NodeRow::default()
+        };
         match answer {
             Ok(mut answer) => {
                 row.fit = Some(answer.errors.is_empty());
-                for (severity, all) in
-                    [(Severity::Error, &mut answer.errors), (Severity::Warning, &mut answer.warnings)]
-                {
-                    all.drain(..).for_each(|(reason, message)| findings.add(severity, &reason, &message, &object));
+                for (severity, all) in [
+                    (Severity::Error, &mut answer.errors),
+                    (Severity::Warning, &mut answer.warnings),
+                ] {
+                    all.drain(..).for_each(|(reason, message)| {
+                        findings.add(severity, &reason, &message, &object)
+                    });
                 }
                 row.answer = Some(answer);
             }
@@ -106,7 +142,12 @@ async fn observe_nodes(cx: &Context, client: &Client, findings: &mut Findings) -
         }
         if row.state == "Unfit" && row.fit != Some(false) {
             row.fit = Some(false);
-            findings.add(Severity::Error, "Unfit", &condition.message.unwrap_or_default(), &object);
+            findings.add(
+                Severity::Error,
+                "Unfit",
+                &condition.message.unwrap_or_default(),
+                &object,
+            );
         }
         rows.insert(name, row);
     }
@@ -118,9 +159,12 @@ async fn visit<K>(client: &Client, mut each: impl FnMut(K)) -> Result<()>
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
 {
-    let (api, mut params) = (Api::<Lenient<K>>::all(client.clone()), ListParams::default().limit(PAGE_LEN));
+    let api = Api::<Lenient<K>>::all(client.clone());
+    let mut params = ListParams::default().limit(PAGE_LEN);
     for _ in 0..LIST_PAGES_MAX {
-        let page = answered(api.list(&params)).await.with_context(|| format!("list {}", K::plural(&())))?;
+        let page = answered(api.list(&params))
+            .await
+            .with_context(|| format!("list {}", K::plural(&())))?;
         page.items.into_iter().map(|it| it.0).for_each(&mut each);
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() {
@@ -133,11 +177,15 @@ where
 fn text(report: &Report, is_wide: bool) -> Text {
     let row = |node: &NodeRow| {
         let answer = node.answer.as_ref();
-        let (timing, proxy) = (answer.map(|it| &it.programming), answer.and_then(|it| it.kube_proxy.as_ref()));
-        let (ms, timed) = (|ms: Option<f64>| count(ms.map(|ms| format!("{ms:.2}"))), timing.filter(|it| it.count > 0));
+        let timing = answer.map(|it| &it.programming);
+        let proxy = answer.and_then(|it| it.kube_proxy.as_ref());
+        let ms = |ms: Option<f64>| count(ms.map(|ms| format!("{ms:.2}")));
+        let timed = timing.filter(|it| it.count > 0);
         vec![
             node.name.clone(),
-            node.fit.map_or("unknown", |fit| if fit { "yes" } else { "no" }).to_owned(),
+            node.fit
+                .map_or("unknown", |fit| if fit { "yes" } else { "no" })
+                .to_owned(),
             or_dash(&node.state),
             count(answer.map(|it| &it.kernel)),
             count(timing.map(|it| it.count)),
@@ -148,17 +196,51 @@ fn text(report: &Report, is_wide: bool) -> Text {
             count(proxy.map(|it| &it.min_sync_period)),
         ]
     };
-    let columns =
-        ["NODE", "FIT", "STATE", "KERNEL", "CHANGES", "P50-MS", "P99-MS", "KUBE-PROXY", "SYNC-MS", "MIN-SYNC"];
-    let mut parts = vec![table(&columns, report.nodes.iter().map(row)).render(true).trim_end().to_owned()];
-    for Finding { severity, reason, message, objects, count } in &report.findings {
-        let shown = objects.get(..OBJECTS_SHOWN).filter(|_| !is_wide).unwrap_or(objects);
-        let more = if *count > shown.len() { format!(" and {} more", count - shown.len()) } else { String::new() };
-        let head = format!("{}: {reason}: {}{more}", format!("{severity:?}").to_lowercase(), shown.join(", "));
+    let columns = [
+        "NODE",
+        "FIT",
+        "STATE",
+        "KERNEL",
+        "CHANGES",
+        "P50-MS",
+        "P99-MS",
+        "KUBE-PROXY",
+        "SYNC-MS",
+        "MIN-SYNC",
+    ];
+    let mut parts = vec![
+        table(&columns, report.nodes.iter().map(row))
+            .render(true)
+            .trim_end()
+            .to_owned(),
+    ];
+    for Finding {
+        severity,
+        reason,
+        message,
+        objects,
+        count,
+    } in &report.findings
+    {
+        let shown = objects
+            .get(..OBJECTS_SHOWN)
+            .filter(|_| !is_wide)
+            .unwrap_or(objects);
+        let more = if *count > shown.len() {
+            format!(" and {} more", count - shown.len())
+        } else {
+            String::new()
+        };
+        let head = format!(
+            "{}: {reason}: {}{more}",
+            format!("{severity:?}").to_lowercase(),
+            shown.join(", ")
+        );
         parts.push(format!("{}\n  {}", printable(&head), printable(message)));
     }
     parts.push(
-        "In every cluster, Skep serves no cluster IP to outside clients. See docs/getting-started/migrate.md for all differences."
+        "In every cluster, Skep serves no cluster IP to outside clients. See \
+         docs/getting-started/migrate.md for all differences."
             .to_owned(),
     );
     Text::Plain(parts.join("\n\n"))

@@ -33,9 +33,11 @@ pub(super) struct PreviewArgs {
 
 /// Arguments of `skep net policy suggest`.
 #[derive(clap::Args)]
-#[command(after_help = "Example: skep net policy suggest -n shop --since 12h > policies.yaml
+#[command(
+    after_help = "Example: skep net policy suggest -n shop --since 12h > policies.yaml
 
-Review the result: it allows whatever was seen, and nothing that is rarer.")]
+Review the result: it allows whatever was seen, and nothing that is rarer."
+)]
 pub(super) struct SuggestArgs {
     #[command(flatten)]
     scope: Scope,
@@ -50,31 +52,63 @@ struct Scope {
 
 pub(super) async fn preview(cx: &Context, args: &PreviewArgs) -> Result<ExitCode> {
     let client = cx.client()?;
-    let (namespace, mut policies) = (cx.api_namespace()?, Vec::new());
+    let namespace = cx.api_namespace()?;
+    let mut policies = Vec::new();
     for file in &args.files {
         for object in read(file).with_context(|| format!("read {}", file.display()))? {
-            policies.push(admit(&client, &namespace, object).await.with_context(|| file.display().to_string())?);
+            policies.push(
+                admit(&client, &namespace, object)
+                    .await
+                    .with_context(|| file.display().to_string())?,
+            );
         }
     }
     let request = http::Request::post(format!("/{PREFIX}/preview/{}", args.scope.since));
-    let Preview { denied, is_partial, notes } = send(&client, request.body(serde_json::to_vec(&policies)?)?).await?;
+    let Preview {
+        denied,
+        is_partial,
+        notes,
+    } = send(&client, request.body(serde_json::to_vec(&policies)?)?).await?;
     warn(&notes);
-    ensure!(!(is_partial && denied.is_empty()), "no result, because not all connections were checked");
+    ensure!(
+        !(is_partial && denied.is_empty()),
+        "no result, because not all connections were checked"
+    );
     cx.out.rows(&denied, denied_table)?;
-    Ok(if denied.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if denied.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 pub(super) async fn suggest(cx: &Context, args: &SuggestArgs) -> Result<ExitCode> {
     let client = cx.client()?;
     let namespace = cx.api_namespace()?;
-    let Suggestion { policies, mut notes } = get(&client, &format!("suggest/{namespace}/{}", args.scope.since)).await?;
-    notes.extend((policies.len() == 1).then(|| format!("no connections were seen in namespace {namespace}")));
+    let Suggestion {
+        policies,
+        mut notes,
+    } = get(
+        &client,
+        &format!("suggest/{namespace}/{}", args.scope.since),
+    )
+    .await?;
+    notes.extend(
+        (policies.len() == 1).then(|| format!("no connections were seen in namespace {namespace}")),
+    );
     warn(&notes);
     let documents = |list: &Value| {
-        let each = list["items"].as_array().into_iter().flatten().filter_map(|it| serde_saphyr::to_string(it).ok());
+        let each = list["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|it| serde_saphyr::to_string(it).ok());
         Text::Plain(each.collect::<Vec<_>>().join("---\n"))
     };
-    cx.out.one(&json!({"apiVersion": "v1", "kind": "List", "items": policies}), documents)
+    cx.out.one(
+        &json!({"apiVersion": "v1", "kind": "List", "items": policies}),
+        documents,
+    )
 }
 
 /// The objects in a file's documents and lists.
@@ -85,24 +119,49 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Value>> {
         std::fs::read_to_string(file)?
     };
     let documents: Vec<Value> = serde_saphyr::from_multiple(&text)?;
-    let objects = |document: Value| document["items"].as_array().cloned().unwrap_or_else(|| vec![document]);
-    Ok(documents.into_iter().filter(|document| !document.is_null()).flat_map(objects).collect())
+    let objects = |document: Value| {
+        document["items"]
+            .as_array()
+            .cloned()
+            .unwrap_or_else(|| vec![document])
+    };
+    Ok(documents
+        .into_iter()
+        .filter(|document| !document.is_null())
+        .flat_map(objects)
+        .collect())
 }
 
 /// The policy as the server would store it, after validation, defaults and admission.
 async fn admit(client: &Client, namespace: &str, object: Value) -> Result<DynamicObject> {
-    let mut object: DynamicObject = serde_json::from_value(object).context("expected a Kubernetes object")?;
-    let kind = GroupVersionKind::try_from(object.types.as_ref().context("an object has no apiVersion and kind")?)?;
-    let (resource, name) = (ApiResource::from_gvk(&kind), object.name_any());
+    let mut object: DynamicObject =
+        serde_json::from_value(object).context("expected a Kubernetes object")?;
+    let kind = GroupVersionKind::try_from(
+        object
+            .types
+            .as_ref()
+            .context("an object has no apiVersion and kind")?,
+    )?;
+    let resource = ApiResource::from_gvk(&kind);
+    let name = object.name_any();
     let api = match kind.kind.as_str() {
-        "NetworkPolicy" => {
-            Api::namespaced_with(client.clone(), object.metadata.namespace.as_deref().unwrap_or(namespace), &resource)
+        "NetworkPolicy" => Api::namespaced_with(
+            client.clone(),
+            object.metadata.namespace.as_deref().unwrap_or(namespace),
+            &resource,
+        ),
+        "ClusterNetworkPolicy" | "NodeNetworkPolicy" => {
+            Api::<DynamicObject>::all_with(client.clone(), &resource)
         }
-        "ClusterNetworkPolicy" | "NodeNetworkPolicy" => Api::<DynamicObject>::all_with(client.clone(), &resource),
-        other => bail!("{other} {name} is not a NetworkPolicy, a ClusterNetworkPolicy or a NodeNetworkPolicy"),
+        other => bail!(
+            "{other} {name} is not a NetworkPolicy, a ClusterNetworkPolicy or a NodeNetworkPolicy"
+        ),
     };
     object.metadata.managed_fields = None;
-    let params = PatchParams::apply(PREVIEW_MANAGER).force().dry_run().validation_strict();
+    let params = PatchParams::apply(PREVIEW_MANAGER)
+        .force()
+        .dry_run()
+        .validation_strict();
     let what = || format!("{} {name}", kind.kind);
     let mut admitted = api
         .patch(&name, &params, &Patch::Apply(&object))
@@ -115,14 +174,17 @@ async fn admit(client: &Client, namespace: &str, object: Value) -> Result<Dynami
     // An apply keeps the rules that another manager owns, but the file is the whole policy.
     if let Some(spec) = admitted.data["spec"].as_object_mut() {
         spec.retain(|field, _| {
-            !["ingress", "egress"].contains(&field.as_str()) || !object.data["spec"][field].is_null()
+            !["ingress", "egress"].contains(&field.as_str())
+                || !object.data["spec"][field].is_null()
         });
     }
     Ok(admitted)
 }
 
 fn warn(notes: &[String]) {
-    notes.iter().for_each(|note| eprintln!("skep: warning: {note}"));
+    notes
+        .iter()
+        .for_each(|note| eprintln!("skep: warning: {note}"));
 }
 
 fn denied_table(rows: &[Denied]) -> Text {
@@ -130,7 +192,9 @@ fn denied_table(rows: &[Denied]) -> Text {
         return Text::Plain("no open or recent connection would be denied".to_owned());
     }
     let row = |one: &Denied| {
-        let seen = one.age_s.map_or_else(|| "open".to_owned(), |age| format!("{age}s ago"));
+        let seen = one
+            .age_s
+            .map_or_else(|| "open".to_owned(), |age| format!("{age}s ago"));
         vec![
             one.source.clone(),
             one.destination.clone(),
@@ -139,5 +203,8 @@ fn denied_table(rows: &[Denied]) -> Text {
             seen,
         ]
     };
-    table(&["SOURCE", "DESTINATION", "PORT", "DENIED AT", "SEEN"], rows.iter().map(row))
+    table(
+        &["SOURCE", "DESTINATION", "PORT", "DENIED AT", "SEEN"],
+        rows.iter().map(row),
+    )
 }

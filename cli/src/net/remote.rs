@@ -40,7 +40,11 @@ pub(super) struct RemoteNode {
 
 impl RemoteNode {
     pub(super) fn new(client: Client, name: &str, tenant: Option<String>) -> Self {
-        Self { client, name: name.to_owned(), tenant }
+        Self {
+            client,
+            name: name.to_owned(),
+            tenant,
+        }
     }
 
     /// Returns the JSON for a noun.
@@ -49,8 +53,8 @@ impl RemoteNode {
     /// The node is unreachable, or the user has no access to `nodes/proxy`.
     pub(super) async fn text(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
         let read = async {
-            let (mut body, mut text) =
-                (Box::pin(self.open(noun, query).await?).take(RESPONSE_BYTES_MAX), String::new());
+            let mut body = Box::pin(self.open(noun, query).await?).take(RESPONSE_BYTES_MAX);
+            let mut text = String::new();
             body.read_to_string(&mut text).await?;
             anyhow::ensure!(body.limit() > 0, "the response is too large");
             anyhow::Ok(text)
@@ -67,16 +71,25 @@ impl RemoteNode {
     /// # Errors
     /// The node is unreachable, or the user may not create `nodes/proxy`.
     pub(super) async fn post(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
-        anyhow::ensure!(self.tenant.is_none(), "this command requires the permission to create nodes/proxy");
-        let (mut request, mut text) = (self.request(noun, query)?, String::new());
+        anyhow::ensure!(
+            self.tenant.is_none(),
+            "this command requires the permission to create nodes/proxy"
+        );
+        let mut request = self.request(noun, query)?;
+        let mut text = String::new();
         *request.method_mut() = http::Method::POST;
         let read = async {
             anyhow::Ok(
-                Box::pin(self.client.request_stream(request).await?).take(1_024).read_to_string(&mut text).await?,
+                Box::pin(self.client.request_stream(request).await?)
+                    .take(1_024)
+                    .read_to_string(&mut text)
+                    .await?,
             )
         };
         let answer = tokio::time::timeout(timeout_or(NODE_TIMEOUT), read).await;
-        answer.ok().with_context(|| format!("node {} is not responding", self.name))??;
+        answer
+            .ok()
+            .with_context(|| format!("node {} is not responding", self.name))??;
         Ok(text)
     }
 
@@ -85,7 +98,8 @@ impl RemoteNode {
     /// # Errors
     /// As for [`RemoteNode::text`], or the node has no such pod or Service.
     pub(super) async fn watch_flows(&self, wanted: &v1::WatchFlowsRequest) -> Result<Batches> {
-        let (port, since) = (wanted.port.to_string(), wanted.since_s.to_string());
+        let port = wanted.port.to_string();
+        let since = wanted.since_s.to_string();
         let query = [
             ("pod", &wanted.pod),
             ("service", &wanted.service),
@@ -94,13 +108,23 @@ impl RemoteNode {
             ("since_s", &since),
         ];
         let query = query.map(|(name, value)| (name, value.as_str()));
-        let timeout = if self.tenant.is_some() { RESPONSE_TIMEOUT } else { NODE_TIMEOUT };
+        let timeout = if self.tenant.is_some() {
+            RESPONSE_TIMEOUT
+        } else {
+            NODE_TIMEOUT
+        };
         let lines = tokio::time::timeout(timeout_or(timeout), self.open("flows", &query)).await;
-        let lines = lines.ok().with_context(|| format!("node {} is not responding", self.name))?;
+        let lines = lines
+            .ok()
+            .with_context(|| format!("node {} is not responding", self.name))?;
         let lines = lines.with_context(|| format!("get flows from node {}", self.name))?;
         let lines = futures::stream::try_unfold(Box::pin(lines), next_line);
         let event = |line: Result<String>| Ok(serde_json::from_str(&line?)?);
-        Ok(lines.map(event).ready_chunks(BATCH_MAX).map(|batch| batch.into_iter().collect()).boxed())
+        Ok(lines
+            .map(event)
+            .ready_chunks(BATCH_MAX)
+            .map(|batch| batch.into_iter().collect())
+            .boxed())
     }
 
     /// Starts a response. A tenant's request is repeated while the node is busy.
@@ -109,7 +133,9 @@ impl RemoteNode {
         loop {
             match self.client.request_stream(self.request(noun, query)?).await {
                 Err(kube::Error::Api(status)) if status.code == 429 && retries > 0 => retries -= 1,
-                Err(kube::Error::Api(status)) if status.code == 404 && status.message.contains("page not found") => {
+                Err(kube::Error::Api(status))
+                    if status.code == 404 && status.message.contains("page not found") =>
+                {
                     anyhow::bail!(
                         "the node does not run Skep: install the chart skep-network, or get access to its pods"
                     );
@@ -122,20 +148,34 @@ impl RemoteNode {
 
     fn request(&self, noun: &str, query: &[(&str, &str)]) -> Result<http::Request<Vec<u8>>> {
         // Another node may have chosen the name, and the request has the user's credentials.
-        anyhow::ensure!(super::object::is_name(&self.name), "invalid node name {:?}", self.name);
+        anyhow::ensure!(
+            super::object::is_name(&self.name),
+            "invalid node name {:?}",
+            self.name
+        );
         let encode = |text| utf8_percent_encode(text, NON_ALPHANUMERIC);
-        let query: Vec<String> = query.iter().map(|(name, value)| format!("{name}={}", encode(value))).collect();
-        let (node, query) = (&self.name, query.join("&"));
+        let query: Vec<String> = query
+            .iter()
+            .map(|(name, value)| format!("{name}={}", encode(value)))
+            .collect();
+        let node = &self.name;
+        let query = query.join("&");
         let path = match &self.tenant {
-            Some(namespace) => format!("{}?node={node}&noun={noun}&{query}", super::tenant::path(namespace)),
+            Some(namespace) => format!(
+                "{}?node={node}&noun={noun}&{query}",
+                super::tenant::path(namespace)
+            ),
             None => format!("/api/v1/nodes/{node}/proxy/skep/net/{noun}?{query}"),
         };
-        http::Request::get(path).body(Vec::new()).context("the node's name is not valid")
+        http::Request::get(path)
+            .body(Vec::new())
+            .context("the node's name is not valid")
     }
 }
 
 async fn next_line<R: AsyncBufRead + Unpin>(body: R) -> Result<Option<(String, R)>> {
-    let (mut body, mut line) = (body.take(EVENT_BYTES_MAX), String::new());
+    let mut body = body.take(EVENT_BYTES_MAX);
+    let mut line = String::new();
     body.read_line(&mut line).await?;
     anyhow::ensure!(body.limit() > 0, "a flow event is too large");
     Ok((!line.is_empty()).then(|| (line, body.into_inner())))
@@ -154,11 +194,16 @@ pub(super) fn client(kubeconfig: Option<&Path>, context: Option<String>) -> Resu
 /// The names of the nodes that match a label selector.
 pub(super) async fn node_names(client: &Client, selector: Option<&str>) -> Result<Vec<String>> {
     let params = ListParams::default().labels(selector.unwrap_or_default());
-    let nodes = answered(Api::<Node>::all(client.clone()).list_metadata(&params)).await.context("list the nodes")?;
+    let nodes = answered(Api::<Node>::all(client.clone()).list_metadata(&params))
+        .await
+        .context("list the nodes")?;
     Ok(nodes.items.iter().map(ResourceExt::name_any).collect())
 }
 
 /// Adds a timeout to a request, because the client has none.
 pub(super) async fn answered<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T> {
-    Ok(tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok().context("the API server is not responding")??)
+    Ok(tokio::time::timeout(RESPONSE_TIMEOUT, request)
+        .await
+        .ok()
+        .context("the API server is not responding")??)
 }

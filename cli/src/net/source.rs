@@ -34,7 +34,9 @@ pub(super) fn timeout_or(default: Duration) -> Duration {
 async fn in_time<T>(request: impl Future<Output = T>) -> Result<T> {
     let timeout = timeout_or(Duration::MAX);
     let answer = tokio::time::timeout(timeout, Box::pin(request)).await;
-    answer.ok().with_context(|| format!("timed out after {timeout:?}: see --request-timeout"))
+    answer
+        .ok()
+        .with_context(|| format!("timed out after {timeout:?}: see --request-timeout"))
 }
 
 #[derive(Clone)]
@@ -60,7 +62,9 @@ impl Source {
         let socket = match (socket, name) {
             (Some(socket), _) => socket.to_owned(),
             (None, Some(name)) => {
-                let found = sockets().into_iter().find(|socket| node_of(socket).as_deref() == Some(name));
+                let found = sockets()
+                    .into_iter()
+                    .find(|socket| node_of(socket).as_deref() == Some(name));
                 found.unwrap_or_else(|| Path::new(STATE_ROOT).join(name).join(SOCKET))
             }
             (None, None) => bail!("no node found: {}", local_hint()),
@@ -72,7 +76,10 @@ impl Source {
         }
         let name = name.map(str::to_owned).or_else(|| node_of(&socket));
         if let Some(kernel) = name.and_then(|name| Inspector::open(&pin_dir(&name)).ok()) {
-            eprintln!("skep: cannot reach the daemon at {}; showing the pinned maps", socket.display());
+            eprintln!(
+                "skep: cannot reach the daemon at {}; showing the pinned maps",
+                socket.display()
+            );
             return Ok(Source::Pins(Arc::new(kernel)));
         }
         bail!(
@@ -87,32 +94,58 @@ impl Source {
 
     /// Returns the JSON for a noun.
     pub(super) async fn json(&self, noun: &str, query: &[(&str, &str)]) -> Result<String> {
-        let owned = || query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let owned = || {
+            query
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        };
         match self {
             Source::Daemon(client) => {
-                let request = v1::GetRequest { noun: noun.to_owned(), query: owned().collect() };
-                Ok(in_time(client.clone().get(request)).await?.map_err(node_error)?.into_inner().json)
+                let request = v1::GetRequest {
+                    noun: noun.to_owned(),
+                    query: owned().collect(),
+                };
+                Ok(in_time(client.clone().get(request))
+                    .await?
+                    .map_err(node_error)?
+                    .into_inner()
+                    .json)
             }
             Source::Pins(kernel) if noun == "explain" => {
-                let text =
-                    |wanted: &str| owned().find(|(name, _)| name == wanted).map(|(_, value)| value).unwrap_or_default();
+                let text = |wanted: &str| {
+                    owned()
+                        .find(|(name, _)| name == wanted)
+                        .map(|(_, value)| value)
+                        .unwrap_or_default()
+                };
                 let request = v1::ExplainRequest {
                     source: text("source"),
                     destination: text("destination"),
                     without_socket: text("without_socket") == "true",
                 };
-                let answer = explain(kernel, &ExplainContext::default(), &|_, _| Vec::new(), &request)?;
+                let answer = explain(
+                    kernel,
+                    &ExplainContext::default(),
+                    &|_, _| Vec::new(),
+                    &request,
+                )?;
                 serde_json::to_string(&answer).context("encode as JSON")
             }
             Source::Pins(_) if noun == "route" => {
-                bail!("cannot reach the daemon: run `ip route list proto 213` in the node's network namespace")
+                bail!(
+                    "cannot reach the daemon: run `ip route list proto 213` in the node's network namespace"
+                )
             }
             Source::Pins(_) if noun == "verify" => {
-                bail!("cannot reach the daemon, which has the desired state: start the node with `skep up`")
+                bail!(
+                    "cannot reach the daemon, which has the desired state: start the node with `skep up`"
+                )
             }
             Source::Pins(kernel) => {
                 let found = skep_observe::get(kernel, noun, &owned().collect(), false)?;
-                found.with_context(|| format!("cannot reach the daemon, which `skep net {noun}` requires"))
+                found.with_context(|| {
+                    format!("cannot reach the daemon, which `skep net {noun}` requires")
+                })
             }
             Source::Archive(archive) => archive.json(noun, query),
             Source::Remote(node) => node.text(noun, query).await,
@@ -120,26 +153,42 @@ impl Source {
     }
 
     /// Returns the rows for a noun.
-    pub(super) async fn get<T: DeserializeOwned>(&self, noun: &str, query: &[(&str, &str)]) -> Result<T> {
-        serde_json::from_str(&self.json(noun, query).await?).with_context(|| format!("decode the response for {noun}"))
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        noun: &str,
+        query: &[(&str, &str)],
+    ) -> Result<T> {
+        serde_json::from_str(&self.json(noun, query).await?)
+            .with_context(|| format!("decode the response for {noun}"))
     }
 
     /// Returns the Services. `brief` omits their backends.
     pub(super) async fn services(&self, brief: bool) -> Result<Vec<v1::Service>> {
-        self.get("service", brief.then_some(("brief", "true")).as_slice()).await
+        self.get("service", brief.then_some(("brief", "true")).as_slice())
+            .await
     }
 
     /// Deletes the tracked connections of a target, or all, and returns them.
-    pub(super) async fn delete_connections(&self, target: Option<String>) -> Result<Vec<v1::Connection>> {
+    pub(super) async fn delete_connections(
+        &self,
+        target: Option<String>,
+    ) -> Result<Vec<v1::Connection>> {
         match self {
             Source::Daemon(client) => {
-                let reply = client.clone().delete_connections(v1::DeleteConnectionsRequest { target }).await;
+                let reply = client
+                    .clone()
+                    .delete_connections(v1::DeleteConnectionsRequest { target })
+                    .await;
                 Ok(reply.map_err(node_error)?.into_inner().connections)
             }
-            Source::Pins(kernel) => Ok(skep_observe::delete_connections(kernel, target.as_deref())?),
+            Source::Pins(kernel) => {
+                Ok(skep_observe::delete_connections(kernel, target.as_deref())?)
+            }
             Source::Archive(_) => bail!("an archive cannot be changed: omit --from"),
             Source::Remote(_) => {
-                bail!("connections cannot be deleted through the API server: run this command on the node")
+                bail!(
+                    "connections cannot be deleted through the API server: run this command on the node"
+                )
             }
         }
     }
@@ -148,12 +197,24 @@ impl Source {
     pub(super) async fn flush_dns(&self, query: &[(&str, &str)]) -> Result<u64> {
         let json = match self {
             Source::Daemon(client) => {
-                let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-                let request = v1::GetRequest { query, ..v1::GetRequest::default() };
-                in_time(client.clone().flush_dns(request)).await?.map_err(node_error)?.into_inner().json
+                let query = query
+                    .iter()
+                    .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                    .collect();
+                let request = v1::GetRequest {
+                    query,
+                    ..v1::GetRequest::default()
+                };
+                in_time(client.clone().flush_dns(request))
+                    .await?
+                    .map_err(node_error)?
+                    .into_inner()
+                    .json
             }
             Source::Remote(node) => node.post("dns-flush", query).await?,
-            Source::Pins(_) | Source::Archive(_) => bail!("flushing the DNS cache requires a running daemon"),
+            Source::Pins(_) | Source::Archive(_) => {
+                bail!("flushing the DNS cache requires a running daemon")
+            }
         };
         serde_json::from_str(&json).context("decode the node's response")
     }
@@ -166,7 +227,13 @@ impl Source {
         let Source::Daemon(client) = self else {
             bail!("repair requires the local daemon: run this command on the node");
         };
-        Ok(client.clone().repair(v1::RepairRequest {}).await.map_err(node_error)?.into_inner().differences)
+        Ok(client
+            .clone()
+            .repair(v1::RepairRequest {})
+            .await
+            .map_err(node_error)?
+            .into_inner()
+            .differences)
     }
 
     /// Follows flows until the stream is dropped.
@@ -176,11 +243,20 @@ impl Source {
     pub(super) async fn watch_flows(&self, wanted: v1::WatchFlowsRequest) -> Result<Batches> {
         match self {
             Source::Daemon(client) => {
-                let batches = in_time(client.clone().watch_flows(wanted)).await?.map_err(node_error)?.into_inner();
-                Ok(batches.map(|batch| Ok(batch.map_err(node_error)?.events)).boxed())
+                let batches = in_time(client.clone().watch_flows(wanted))
+                    .await?
+                    .map_err(node_error)?
+                    .into_inner();
+                Ok(batches
+                    .map(|batch| Ok(batch.map_err(node_error)?.events))
+                    .boxed())
             }
-            Source::Pins(_) => bail!("cannot reach the daemon, which reports the flows: start the node with `skep up`"),
-            Source::Archive(archive) => Ok(futures::stream::iter([Ok(archive.flows(&wanted)?)]).boxed()),
+            Source::Pins(_) => bail!(
+                "cannot reach the daemon, which reports the flows: start the node with `skep up`"
+            ),
+            Source::Archive(archive) => {
+                Ok(futures::stream::iter([Ok(archive.flows(&wanted)?)]).boxed())
+            }
             Source::Remote(node) => node.watch_flows(&wanted).await,
         }
     }
@@ -190,13 +266,20 @@ impl Source {
         let Source::Daemon(client) = self else {
             bail!("debug output requires the local daemon: start the node with `skep up`");
         };
-        let mut lines = client.clone().debug(v1::DebugRequest {}).await.map_err(node_error)?.into_inner();
+        let mut lines = client
+            .clone()
+            .debug(v1::DebugRequest {})
+            .await
+            .map_err(node_error)?
+            .into_inner();
         loop {
             let line = tokio::select! {
                 _ = tokio::signal::ctrl_c() => return Ok(ExitCode::SUCCESS),
                 line = lines.message() => line.map_err(node_error)?,
             };
-            let Some(line) = line else { bail!("the node stopped") };
+            let Some(line) = line else {
+                bail!("the node stopped")
+            };
             if !out.line(&line, || line.text.clone())? {
                 return Ok(ExitCode::SUCCESS);
             }
@@ -215,16 +298,33 @@ fn node_error(status: tonic::Status) -> anyhow::Error {
 
 /// Whether the daemon responds, i.e. is neither stopped nor frozen.
 async fn answers(client: &mut InspectClient<Channel>) -> bool {
-    let asked = client.get(v1::GetRequest { noun: "config".to_owned(), ..v1::GetRequest::default() }).await;
+    let asked = client
+        .get(v1::GetRequest {
+            noun: "config".to_owned(),
+            ..v1::GetRequest::default()
+        })
+        .await;
     // An error with a source is a transport error.
-    asked.err().is_none_or(|status| std::error::Error::source(&status).is_none())
+    asked
+        .err()
+        .is_none_or(|status| std::error::Error::source(&status).is_none())
 }
 
 /// Lists the sockets of all local nodes, including those nested in a cluster's directory.
 fn sockets() -> Vec<PathBuf> {
-    let inside = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let dirs = inside(Path::new(STATE_ROOT)).flat_map(|dir| inside(&dir).chain([dir]).collect::<Vec<_>>());
-    let mut sockets: Vec<PathBuf> = dirs.map(|dir| dir.join(SOCKET)).filter(|socket| socket.exists()).collect();
+    let inside = |dir: &Path| {
+        std::fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    let dirs =
+        inside(Path::new(STATE_ROOT)).flat_map(|dir| inside(&dir).chain([dir]).collect::<Vec<_>>());
+    let mut sockets: Vec<PathBuf> = dirs
+        .map(|dir| dir.join(SOCKET))
+        .filter(|socket| socket.exists())
+        .collect();
     sockets.sort();
     sockets
 }
@@ -232,17 +332,24 @@ fn sockets() -> Vec<PathBuf> {
 /// The socket of the only node on this machine, if the user may use it.
 pub(super) fn only_socket() -> Option<PathBuf> {
     let [socket] = <[PathBuf; 1]>::try_from(sockets()).ok()?;
-    let is_denied = UnixStream::connect(&socket).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    let is_denied = UnixStream::connect(&socket)
+        .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
     (!is_denied).then_some(socket)
 }
 
 /// Tells the user how to reach a node without the API server.
 pub(super) fn local_hint() -> String {
-    let names: Vec<String> = sockets().iter().filter_map(|socket| node_of(socket)).collect();
+    let names: Vec<String> = sockets()
+        .iter()
+        .filter_map(|socket| node_of(socket))
+        .collect();
     if names.is_empty() {
         return "run it as root on a node, or pass the node's socket with --socket".to_owned();
     }
-    format!("choose a node of this machine with --name {}", names.join(" or --name "))
+    format!(
+        "choose a node of this machine with --name {}",
+        names.join(" or --name ")
+    )
 }
 
 /// The node's name in STATE_ROOT/NAME/run/skep.sock.

@@ -25,14 +25,34 @@ impl Text {
             .filter(|&at| wide || columns.get(at).is_some_and(|name| !name.starts_with('+')))
             .collect();
         let cells = |row: &'_ [String]| -> Vec<String> {
-            shown.iter().filter_map(|&at| row.get(at)).map(|cell| printable(cell)).collect()
+            shown
+                .iter()
+                .filter_map(|&at| row.get(at))
+                .map(|cell| printable(cell))
+                .collect()
         };
-        let header = shown.iter().filter_map(|&at| columns.get(at)).map(|name| name.trim_start_matches('+').to_owned());
-        let lines: Vec<Vec<String>> =
-            std::iter::once(header.collect()).chain(rows.iter().map(|row| cells(row))).collect();
-        let width = |at: usize| lines.iter().filter_map(|line| line.get(at)).map(|cell| cell.chars().count()).max();
-        let widths: Vec<usize> = (0..shown.len()).map(|at| width(at).unwrap_or(0).clamp(1, WIDTH_MAX)).collect();
-        lines.iter().map(|line| join(line, &widths)).collect::<Vec<_>>().join("\n")
+        let header = shown
+            .iter()
+            .filter_map(|&at| columns.get(at))
+            .map(|name| name.trim_start_matches('+').to_owned());
+        let lines: Vec<Vec<String>> = std::iter::once(header.collect())
+            .chain(rows.iter().map(|row| cells(row)))
+            .collect();
+        let width = |at: usize| {
+            lines
+                .iter()
+                .filter_map(|line| line.get(at))
+                .map(|cell| cell.chars().count())
+                .max()
+        };
+        let widths: Vec<usize> = (0..shown.len())
+            .map(|at| width(at).unwrap_or(0).clamp(1, WIDTH_MAX))
+            .collect();
+        lines
+            .iter()
+            .map(|line| join(line, &widths))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 }
 
@@ -41,12 +61,23 @@ pub(super) fn printable(text: &str) -> String {
     if !text.contains(char::is_control) {
         return text.to_owned();
     }
-    text.chars().map(|one| if one.is_control() { one.escape_debug().to_string() } else { one.to_string() }).collect()
+    text.chars()
+        .map(|one| {
+            if one.is_control() {
+                one.escape_debug().to_string()
+            } else {
+                one.to_string()
+            }
+        })
+        .collect()
 }
 
 /// As [`printable`], but keeps line breaks.
 pub(super) fn printable_lines(text: &str) -> String {
-    text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
+    text.split('\n')
+        .map(printable)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 /// Joins cells into a line, with numbers right-aligned.
@@ -54,7 +85,11 @@ fn join(cells: &[String], widths: &[usize]) -> String {
     let mut line = String::new();
     for (cell, &width) in cells.iter().zip(widths) {
         let is_number = !cell.is_empty() && cell.bytes().all(|byte| byte.is_ascii_digit());
-        let _ = if is_number { write!(line, "{cell:>width$}  ") } else { write!(line, "{cell:<width$}  ") };
+        let _ = if is_number {
+            write!(line, "{cell:>width$}  ")
+        } else {
+            write!(line, "{cell:<width$}  ")
+        };
     }
     line.truncate(line.trim_end().len());
     line
@@ -66,8 +101,11 @@ pub(crate) fn table(columns: &[&'static str], rows: impl Iterator<Item = Vec<Str
 
 pub(super) fn encryption(rows: &[v1::EncryptionPeer]) -> Text {
     let row = |one: &v1::EncryptionPeer| {
-        let handshake = one.handshake_age_s.map_or_else(|| "never".to_owned(), |age| format!("{age}s ago"));
-        let (rx, tx) = (one.rx_bytes.to_string(), one.tx_bytes.to_string());
+        let handshake = one
+            .handshake_age_s
+            .map_or_else(|| "never".to_owned(), |age| format!("{age}s ago"));
+        let rx = one.rx_bytes.to_string();
+        let tx = one.tx_bytes.to_string();
         vec![
             or_dash(&one.node),
             one.state.clone(),
@@ -79,13 +117,27 @@ pub(super) fn encryption(rows: &[v1::EncryptionPeer]) -> Text {
             or_dash(&one.key),
         ]
     };
-    table(&["NODE", "STATE", "ENDPOINT", "HANDSHAKE", "RX-BYTES", "TX-BYTES", "+DEVICE", "+KEY"], rows.iter().map(row))
+    table(
+        &[
+            "NODE",
+            "STATE",
+            "ENDPOINT",
+            "HANDSHAKE",
+            "RX-BYTES",
+            "TX-BYTES",
+            "+DEVICE",
+            "+KEY",
+        ],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
     let row = |one: &v1::ServiceStats| {
         let latency = |of: fn(&v1::Latency) -> f64| {
-            one.connect_latency_us.as_ref().map_or_else(|| "-".to_owned(), |latency| format!("{:.0}", of(latency)))
+            one.connect_latency_us
+                .as_ref()
+                .map_or_else(|| "-".to_owned(), |latency| format!("{:.0}", of(latency)))
         };
         vec![
             one.service.clone(),
@@ -99,7 +151,16 @@ pub(super) fn service_stats(rows: &[v1::ServiceStats]) -> Text {
         ]
     };
     table(
-        &["SERVICE", "CONNECTIONS", "REFUSED", "RETRANSMITS", "P50_US", "P99_US", "OPEN", "EJECTED"],
+        &[
+            "SERVICE",
+            "CONNECTIONS",
+            "REFUSED",
+            "RETRANSMITS",
+            "P50_US",
+            "P99_US",
+            "OPEN",
+            "EJECTED",
+        ],
         rows.iter().map(row),
     )
 }
@@ -111,8 +172,16 @@ pub(super) fn count(number: Option<impl ToString>) -> String {
 
 /// The state of a backend, with the reason of an ejection.
 fn state(backend: &v1::Backend) -> String {
-    let reason = if backend.reason.is_empty() { String::new() } else { format!(" ({})", backend.reason) };
-    let tier = if backend.tier.is_empty() { String::new() } else { format!(", tier {}", backend.tier) };
+    let reason = if backend.reason.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", backend.reason)
+    };
+    let tier = if backend.tier.is_empty() {
+        String::new()
+    } else {
+        format!(", tier {}", backend.tier)
+    };
     format!("{}{reason}{tier}", backend.state)
 }
 
@@ -172,8 +241,16 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             one.scope,
             local(format!(", id {}", one.id)),
             one.active,
-            if one.standby == 0 { String::new() } else { format!(", {} standby", one.standby) },
-            if one.ejected == 0 { String::new() } else { format!(", {} ejected", one.ejected) },
+            if one.standby == 0 {
+                String::new()
+            } else {
+                format!(", {} standby", one.standby)
+            },
+            if one.ejected == 0 {
+                String::new()
+            } else {
+                format!(", {} ejected", one.ejected)
+            },
             one.terminating,
             local(format!(", rows from {}", one.base)),
             if one.affinity_timeout_s == 0 {
@@ -181,19 +258,47 @@ pub(super) fn service_details(rows: &[v1::Service]) -> Text {
             } else {
                 format!(", affinity {} s", one.affinity_timeout_s)
             },
-            if one.algorithm.is_empty() { String::new() } else { format!(", {}", one.algorithm) },
-            if one.maglev_slots == 0 { String::new() } else { format!(" with {} slots", one.maglev_slots) },
-            if one.sleep.is_empty() { String::new() } else { format!(", scales to zero: {}", one.sleep) },
-            if one.sources.is_empty() { String::new() } else { format!(", only from {}", one.sources.join(" ")) },
+            if one.algorithm.is_empty() {
+                String::new()
+            } else {
+                format!(", {}", one.algorithm)
+            },
+            if one.maglev_slots == 0 {
+                String::new()
+            } else {
+                format!(" with {} slots", one.maglev_slots)
+            },
+            if one.sleep.is_empty() {
+                String::new()
+            } else {
+                format!(", scales to zero: {}", one.sleep)
+            },
+            if one.sources.is_empty() {
+                String::new()
+            } else {
+                format!(", only from {}", one.sources.join(" "))
+            },
         );
         let row = |backend: &v1::Backend| {
             let address = format!("{}:{}", backend.address, backend.port);
-            let (row, weight) = (backend.row.to_string(), or_zero(backend.weight));
-            vec![String::new(), row, address, state(backend), weight, count(backend.open), or_dash(&backend.pod)]
+            let row = backend.row.to_string();
+            let weight = or_zero(backend.weight);
+            vec![
+                String::new(),
+                row,
+                address,
+                state(backend),
+                weight,
+                count(backend.open),
+                or_dash(&backend.pod),
+            ]
         };
         let number = if one.id == 0 { "+ROW" } else { "ROW" };
-        let list = table(&["", number, "BACKEND", "STATE", "WEIGHT", "OPEN", "POD"], one.backends.iter().map(row))
-            .render(false);
+        let list = table(
+            &["", number, "BACKEND", "STATE", "WEIGHT", "OPEN", "POD"],
+            one.backends.iter().map(row),
+        )
+        .render(false);
         let _ = writeln!(out, "{list}\n");
     }
     Text::Plain(out)
@@ -212,7 +317,12 @@ pub(super) fn backends(rows: &[v1::Backend]) -> Text {
             or_dash(&one.pod),
         ]
     };
-    table(&["ROW", "BACKEND", "PROTOCOL", "STATE", "WEIGHT", "OPEN", "SERVICE", "POD"], rows.iter().map(row))
+    table(
+        &[
+            "ROW", "BACKEND", "PROTOCOL", "STATE", "WEIGHT", "OPEN", "SERVICE", "POD",
+        ],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn endpoints(rows: &[v1::Endpoint]) -> Text {
@@ -228,19 +338,47 @@ pub(super) fn endpoints(rows: &[v1::Endpoint]) -> Text {
             one.host_mac.clone(),
         ]
     };
-    table(&["ADDRESS", "POD", "INTERFACE", "IFINDEX", "MAC", "ID", "TRANSLATION", "+HOST-MAC"], rows.iter().map(row))
+    table(
+        &[
+            "ADDRESS",
+            "POD",
+            "INTERFACE",
+            "IFINDEX",
+            "MAC",
+            "ID",
+            "TRANSLATION",
+            "+HOST-MAC",
+        ],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn remotes(rows: &[v1::Remote]) -> Text {
     let row = |one: &v1::Remote| {
         let via = if one.tunnel { "tunnel" } else { "-" };
-        vec![one.prefix.clone(), one.kind.clone(), or_dash(&one.node), or_dash(&one.address), via.to_owned()]
+        vec![
+            one.prefix.clone(),
+            one.kind.clone(),
+            or_dash(&one.node),
+            or_dash(&one.address),
+            via.to_owned(),
+        ]
     };
-    table(&["PREFIX", "KIND", "NODE", "ADDRESS", "VIA"], rows.iter().map(row))
+    table(
+        &["PREFIX", "KIND", "NODE", "ADDRESS", "VIA"],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn routes(rows: &[v1::Route]) -> Text {
-    let row = |one: &v1::Route| vec![one.prefix.clone(), one.hop.clone(), or_dash(&one.address), or_dash(&one.node)];
+    let row = |one: &v1::Route| {
+        vec![
+            one.prefix.clone(),
+            one.hop.clone(),
+            or_dash(&one.address),
+            or_dash(&one.node),
+        ]
+    };
     table(&["PREFIX", "HOP", "ADDRESS", "NODE"], rows.iter().map(row))
 }
 
@@ -252,12 +390,16 @@ pub(super) fn maps(rows: &[v1::Map]) -> Text {
             one.kind.clone(),
             one.key_size.to_string(),
             one.value_size.to_string(),
-            one.entries.map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
+            one.entries
+                .map_or_else(|| "-".to_owned(), |entries| entries.to_string()),
             one.entries_max.to_string(),
             (one.memory_bytes / 1024).to_string(),
         ]
     };
-    table(&["MAP", "ID", "KIND", "KEY", "VALUE", "ENTRIES", "MAX", "KIB"], rows.iter().map(row))
+    table(
+        &["MAP", "ID", "KIND", "KEY", "VALUE", "ENTRIES", "MAX", "KIB"],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn programs(rows: &[v1::Program]) -> Text {
@@ -271,13 +413,19 @@ pub(super) fn programs(rows: &[v1::Program]) -> Text {
             one.jited_bytes.to_string(),
         ]
     };
-    table(&["PROGRAM", "ID", "KIND", "ATTACHED", "VERIFIED", "BYTES"], rows.iter().map(row))
+    table(
+        &["PROGRAM", "ID", "KIND", "ATTACHED", "VERIFIED", "BYTES"],
+        rows.iter().map(row),
+    )
 }
 
 /// Formats the runs within the sampling interval.
 pub(super) fn program_stats(rows: &[v1::Program]) -> Text {
     let row = |one: &v1::Program| {
-        let each = one.run_time_ns.checked_div(one.run_count).map_or_else(|| "-".to_owned(), |ns| ns.to_string());
+        let each = one
+            .run_time_ns
+            .checked_div(one.run_count)
+            .map_or_else(|| "-".to_owned(), |ns| ns.to_string());
         vec![
             one.name.clone(),
             or_dash(&one.attached),
@@ -287,29 +435,71 @@ pub(super) fn program_stats(rows: &[v1::Program]) -> Text {
             one.id.to_string(),
         ]
     };
-    table(&["PROGRAM", "ATTACHED", "RUNS", "NS-EACH", "TOTAL-US", "+ID"], rows.iter().map(row))
+    table(
+        &["PROGRAM", "ATTACHED", "RUNS", "NS-EACH", "TOTAL-US", "+ID"],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn neighbours(rows: &[v1::Neighbour]) -> Text {
     let row = |one: &v1::Neighbour| {
-        vec![one.address.clone(), or_dash(&one.interface), or_dash(&one.mac), one.state.clone(), or_dash(&one.node)]
+        vec![
+            one.address.clone(),
+            or_dash(&one.interface),
+            or_dash(&one.mac),
+            one.state.clone(),
+            or_dash(&one.node),
+        ]
     };
-    table(&["ADDRESS", "INTERFACE", "MAC", "STATE", "NODE"], rows.iter().map(row))
+    table(
+        &["ADDRESS", "INTERFACE", "MAC", "STATE", "NODE"],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn sessions(rows: &[v1::BgpSession]) -> Text {
     let row = |one: &v1::BgpSession| {
-        let numbers =
-            [one.asn.to_string(), one.state.clone(), format!("{}s", one.for_s), one.announced.len().to_string()];
-        let error = if one.error.is_empty() { &one.bfd_error } else { &one.error };
+        let numbers = [
+            one.asn.to_string(),
+            one.state.clone(),
+            format!("{}s", one.for_s),
+            one.announced.len().to_string(),
+        ];
+        let error = if one.error.is_empty() {
+            &one.bfd_error
+        } else {
+            &one.error
+        };
         let texts = [&one.bfd_state, error, &one.announced.join(",")].map(|text| or_dash(text));
-        [&[one.peer.clone(), one.address.clone()][..], &numbers, &texts].concat()
+        [
+            &[one.peer.clone(), one.address.clone()][..],
+            &numbers,
+            &texts,
+        ]
+        .concat()
     };
-    table(&["PEER", "ADDRESS", "AS", "STATE", "FOR", "ROUTES", "BFD", "ERROR", "+ANNOUNCED"], rows.iter().map(row))
+    table(
+        &[
+            "PEER",
+            "ADDRESS",
+            "AS",
+            "STATE",
+            "FOR",
+            "ROUTES",
+            "BFD",
+            "ERROR",
+            "+ANNOUNCED",
+        ],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn entries(rows: &[v1::Entry]) -> Text {
-    table(&["KEY", "VALUE"], rows.iter().map(|one| vec![one.key.clone(), one.value.clone()]))
+    table(
+        &["KEY", "VALUE"],
+        rows.iter()
+            .map(|one| vec![one.key.clone(), one.value.clone()]),
+    )
 }
 
 pub(super) fn maglev(rows: &[v1::Maglev]) -> Text {
@@ -323,18 +513,43 @@ pub(super) fn maglev(rows: &[v1::Maglev]) -> Text {
             if one.valid { "yes" } else { "no" }.to_owned(),
         ]
     };
-    table(&["SERVICE", "ADDRESS", "PROTOCOL", "SLOTS", "BACKENDS", "VALID"], rows.iter().map(row))
+    table(
+        &[
+            "SERVICE", "ADDRESS", "PROTOCOL", "SLOTS", "BACKENDS", "VALID",
+        ],
+        rows.iter().map(row),
+    )
 }
 
 /// Each table, followed by the slots of the backends.
 pub(super) fn maglev_details(rows: &[v1::Maglev]) -> Text {
     let mut out = String::new();
     for one in rows {
-        let valid = if one.valid { "" } else { ", built for another backend list" };
+        let valid = if one.valid {
+            ""
+        } else {
+            ", built for another backend list"
+        };
         let at = end(&one.address, one.port);
-        let _ = writeln!(out, "{}  {at}/{}  {} slots{valid}", or_dash(&one.service), one.protocol, one.slots);
-        let row = |share: &v1::Share| vec![String::new(), end(&share.address, share.port), share.slots.to_string()];
-        let _ = writeln!(out, "{}\n", table(&["", "BACKEND", "SLOTS"], one.shares.iter().map(row)).render(false));
+        let _ = writeln!(
+            out,
+            "{}  {at}/{}  {} slots{valid}",
+            or_dash(&one.service),
+            one.protocol,
+            one.slots
+        );
+        let row = |share: &v1::Share| {
+            vec![
+                String::new(),
+                end(&share.address, share.port),
+                share.slots.to_string(),
+            ]
+        };
+        let _ = writeln!(
+            out,
+            "{}\n",
+            table(&["", "BACKEND", "SLOTS"], one.shares.iter().map(row)).render(false)
+        );
     }
     Text::Plain(out)
 }
@@ -347,13 +562,20 @@ pub(super) struct Setting {
 }
 
 pub(super) fn config(rows: &[Setting]) -> Text {
-    table(&["SETTING", "VALUE"], rows.iter().map(|one| vec![one.name.clone(), one.value.clone()]))
+    table(
+        &["SETTING", "VALUE"],
+        rows.iter()
+            .map(|one| vec![one.name.clone(), one.value.clone()]),
+    )
 }
 
 pub(super) fn settings(config: &v1::Config) -> Vec<Setting> {
     let yes = |is: bool| if is { "yes" } else { "no" }.to_owned();
-    let overlay =
-        if config.overlay == 0 { "-".to_owned() } else { format!("ifindex {}, VNI {}", config.overlay, config.vni) };
+    let overlay = if config.overlay == 0 {
+        "-".to_owned()
+    } else {
+        format!("ifindex {}, VNI {}", config.overlay, config.vni)
+    };
     let rows = [
         ("node ports", config.node_ports.clone()),
         ("source ports of translated flows", config.nat_ports.clone()),
@@ -365,14 +587,28 @@ pub(super) fn settings(config: &v1::Config) -> Vec<Setting> {
         ("debug output", yes(config.debug)),
         ("map ABI version", config.abi.to_string()),
     ];
-    rows.into_iter().map(|(name, value)| Setting { name: name.to_owned(), value }).collect()
+    rows.into_iter()
+        .map(|(name, value)| Setting {
+            name: name.to_owned(),
+            value,
+        })
+        .collect()
 }
 
 /// One line for each node.
 pub(super) fn statuses(rows: &[v1::Status]) -> Text {
     let row = |one: &v1::Status| {
-        let drops = one.counters.iter().filter(|it| it.drop).map(|it| it.packets).fold(0, u64::saturating_add);
-        let p99 = one.programming.as_ref().filter(|it| it.count > 0).map(|it| format!("{:.2} ms", it.p99_ms));
+        let drops = one
+            .counters
+            .iter()
+            .filter(|it| it.drop)
+            .map(|it| it.packets)
+            .fold(0, u64::saturating_add);
+        let p99 = one
+            .programming
+            .as_ref()
+            .filter(|it| it.count > 0)
+            .map(|it| format!("{:.2} ms", it.p99_ms));
         vec![
             one.node.clone(),
             or_dash(&one.version),
@@ -383,15 +619,34 @@ pub(super) fn statuses(rows: &[v1::Status]) -> Text {
             count(p99),
         ]
     };
-    table(&["NODE", "VERSION", "UP", "SERVICES", "ENDPOINTS", "DROPS", "CHANGE-P99"], rows.iter().map(row))
+    table(
+        &[
+            "NODE",
+            "VERSION",
+            "UP",
+            "SERVICES",
+            "ENDPOINTS",
+            "DROPS",
+            "CHANGE-P99",
+        ],
+        rows.iter().map(row),
+    )
 }
 
 pub(super) fn status(status: &v1::Status) -> Text {
     let mut out = String::new();
     if !status.version.is_empty() {
-        let _ = writeln!(out, "Node {}, skep {}, up for {:.0} s", status.node, status.version, status.uptime_s);
+        let _ = writeln!(
+            out,
+            "Node {}, skep {}, up for {:.0} s",
+            status.node, status.version, status.uptime_s
+        );
     }
-    let _ = writeln!(out, "Services {}, endpoints {}", status.services, status.endpoints);
+    let _ = writeln!(
+        out,
+        "Services {}, endpoints {}",
+        status.services, status.endpoints
+    );
     if let Some(one) = status.programming.as_ref().filter(|one| one.count > 0) {
         let _ = writeln!(
             out,
@@ -406,34 +661,57 @@ pub(super) fn status(status: &v1::Status) -> Text {
             one.p50_ms, one.p99_ms, one.max_ms, one.last_ms, one.count
         );
     }
-    let counters =
-        table(&["COUNTER", "PACKETS", "BYTES"], status.counters.iter().map(super::policy::counter)).render(false);
+    let counters = table(
+        &["COUNTER", "PACKETS", "BYTES"],
+        status.counters.iter().map(super::policy::counter),
+    )
+    .render(false);
     let _ = writeln!(out, "\n{counters}");
     Text::Plain(out)
 }
 
 /// A node port is open on every address of the node.
 fn frontend(one: &v1::Service) -> String {
-    let address = if one.address == "0.0.0.0" { "node" } else { &one.address };
+    let address = if one.address == "0.0.0.0" {
+        "node"
+    } else {
+        &one.address
+    };
     format!("{address}:{}", ports(one))
 }
 
 /// The port of a frontend, and its range.
 pub(super) fn ports(one: &v1::Service) -> String {
-    if one.port_range.is_empty() { one.port.to_string() } else { format!("{},{}", one.port, one.port_range) }
+    if one.port_range.is_empty() {
+        one.port.to_string()
+    } else {
+        format!("{},{}", one.port, one.port_range)
+    }
 }
 
 fn or_zero(number: u32) -> String {
-    if number == 0 { "-".to_owned() } else { number.to_string() }
+    if number == 0 {
+        "-".to_owned()
+    } else {
+        number.to_string()
+    }
 }
 
 pub(super) fn or_dash(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { text.to_owned() }
+    if text.is_empty() {
+        "-".to_owned()
+    } else {
+        text.to_owned()
+    }
 }
 
 /// `ADDRESS:PORT`, with brackets around IPv6 addresses.
 pub(super) fn end(address: &str, port: u32) -> String {
-    if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
+    if address.contains(':') {
+        format!("[{address}]:{port}")
+    } else {
+        format!("{address}:{port}")
+    }
 }
 
 #[cfg(test)]
@@ -442,18 +720,29 @@ mod tests {
 
     #[test]
     fn a_huge_cell_does_not_widen_other_lines() {
-        let text = table(&["A", "B"], [vec!["x".repeat(70_000), "y".to_owned()]].into_iter()).render(false);
+        let text = table(
+            &["A", "B"],
+            [vec!["x".repeat(70_000), "y".to_owned()]].into_iter(),
+        )
+        .render(false);
         assert_eq!(text.find('B'), Some(WIDTH_MAX + 2));
     }
 
     #[test]
     fn control_characters_are_escaped() {
-        assert_eq!(table(&["A"], [vec!["\x1b[2J\n".to_owned()]].into_iter()).render(false), "A\n\\u{1b}[2J\\n");
+        assert_eq!(
+            table(&["A"], [vec!["\x1b[2J\n".to_owned()]].into_iter()).render(false),
+            "A\n\\u{1b}[2J\\n"
+        );
     }
 
     #[test]
     fn service_stats_table() {
-        let latency = v1::Latency { p50: 87.0, p99: 1_024.0, buckets: Vec::new() };
+        let latency = v1::Latency {
+            p50: 87.0,
+            p99: 1_024.0,
+            buckets: Vec::new(),
+        };
         let stats = |service: &str, connections, refused, latency| v1::ServiceStats {
             service: service.to_owned(),
             connections,
@@ -463,7 +752,10 @@ mod tests {
             open: Some(12),
             ejected: 1,
         };
-        let text = service_stats(&[stats("default/web:http", 1_200, 0, Some(latency)), stats("a/none", 0, 7, None)]);
+        let text = service_stats(&[
+            stats("default/web:http", 1_200, 0, Some(latency)),
+            stats("a/none", 0, 7, None),
+        ]);
         let expected = "\
 SERVICE           CONNECTIONS  REFUSED  RETRANSMITS  P50_US  P99_US  OPEN  EJECTED
 default/web:http         1200        0            3      87    1024    12        1
@@ -503,7 +795,18 @@ a/none                      0        7            3  -       -         12       
             "default/web:http  node:30080/TCP  NodePort, external, id 3, 1 active, 0 terminating, rows from 16"
         );
         let words: Vec<&str> = lines[2].split_whitespace().collect();
-        assert_eq!(words, ["16", "10.42.0.5:8080", "ejected", "(refused)", "100", "-", "default/web-0"]);
+        assert_eq!(
+            words,
+            [
+                "16",
+                "10.42.0.5:8080",
+                "ejected",
+                "(refused)",
+                "100",
+                "-",
+                "default/web-0"
+            ]
+        );
         let narrow = services(std::slice::from_ref(&service)).render(false);
         assert_eq!(narrow.lines().count(), 2);
         let wide = services(&[service]).render(true);
@@ -519,7 +822,11 @@ a/none                      0        7            3  -       -         12       
             run_time_ns: 2_000,
             ..v1::Program::default()
         };
-        let idle = v1::Program { run_count: 0, run_time_ns: 0, ..program.clone() };
+        let idle = v1::Program {
+            run_count: 0,
+            run_time_ns: 0,
+            ..program.clone()
+        };
         assert_eq!(
             program_stats(&[program, idle]).render(false),
             "\
@@ -540,7 +847,11 @@ connect4  cgroup connect4 /skep     0  -               0"
 ADDRESS    INTERFACE  MAC  STATE   NODE
 192.0.2.7  eth0       -    FAILED  b"
         );
-        let share = |address: &str, slots| v1::Share { address: address.to_owned(), port: 80, slots };
+        let share = |address: &str, slots| v1::Share {
+            address: address.to_owned(),
+            port: 80,
+            slots,
+        };
         let table = v1::Maglev {
             service: "a/web".to_owned(),
             address: "0.0.0.0".to_owned(),
@@ -566,9 +877,19 @@ a/web  0.0.0.0:30080/TCP  251 slots
 
 "
         );
-        let settings = v1::Config { node_ports: "30000-32767".to_owned(), masquerade: true, ..v1::Config::default() };
+        let settings = v1::Config {
+            node_ports: "30000-32767".to_owned(),
+            masquerade: true,
+            ..v1::Config::default()
+        };
         let text = config(&super::settings(&settings)).render(false);
-        assert!(text.contains("node ports                        30000-32767"), "{text}");
-        assert!(text.contains("masquerade                        yes"), "{text}");
+        assert!(
+            text.contains("node ports                        30000-32767"),
+            "{text}"
+        );
+        assert!(
+            text.contains("masquerade                        yes"),
+            "{text}"
+        );
     }
 }

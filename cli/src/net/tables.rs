@@ -82,7 +82,10 @@ pub(super) async fn status(cx: &Context) -> Result<ExitCode> {
         return cx.one("status", &[], table::status).await;
     }
     let nodes = cx.each(async |source| source.status().await).await?;
-    let rows: Vec<_> = nodes.into_iter().map(|(node, status)| v1::Status { node, ..status }).collect();
+    let rows: Vec<_> = nodes
+        .into_iter()
+        .map(|(node, status)| v1::Status { node, ..status })
+        .collect();
     cx.out.rows(&rows, table::statuses)
 }
 
@@ -92,7 +95,9 @@ pub(super) async fn drops(cx: &Context) -> Result<ExitCode> {
         && (!matches!(cx.chosen().await?, None | Some(Source::Remote(_)))
             || !matches!(cx.tenant("").await, Ok(Some(_))))
     {
-        eprintln!("skep: showing all namespaces: see skep net flows --since 1h --verdict dropped -n {namespace}");
+        eprintln!(
+            "skep: showing all namespaces: see skep net flows --since 1h --verdict dropped -n {namespace}"
+        );
     }
     let read = async |source: &Source| {
         let mut rows: Vec<v1::Counter> = source.get("drops", &[]).await?;
@@ -107,13 +112,19 @@ pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
         Service::List => {
             // Nodes may differ only in the backends.
             let brief = cx.out.is_table() && !cx.is_cluster();
-            cx.rows(async |source| source.services(brief).await, table::services).await
+            cx.rows(async |source| source.services(brief).await, table::services)
+                .await
         }
         Service::Get { target } => {
             let read = async |source: &Source| {
                 // Saves bandwidth. An older node ignores it.
                 let name = cx.target().filter(|target| find::is_service_name(target));
-                let rows = source.get("service", name.as_deref().map(|name| ("prefix", name)).as_slice()).await?;
+                let rows = source
+                    .get(
+                        "service",
+                        name.as_deref().map(|name| ("prefix", name)).as_slice(),
+                    )
+                    .await?;
                 match cx.target() {
                     Some(target) => find::services(rows, &target),
                     None => Ok(rows),
@@ -122,7 +133,9 @@ pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
             let found = cx.collect(read).await?;
             let code = show_found(cx, "service", Some(target), &found, table::service_details)?;
             if found.rows.is_empty() {
-                eprintln!("skep: check the namespace (-n); headless and ExternalName Services exist only in DNS");
+                eprintln!(
+                    "skep: check the namespace (-n); headless and ExternalName Services exist only in DNS"
+                );
             } else if cx.out.allows_notes() {
                 super::check::diagnose(cx, &found.rows).await;
             }
@@ -131,9 +144,25 @@ pub(super) async fn service(cx: &Context, verb: &Service) -> Result<ExitCode> {
         Service::Stats => cx.list("service-stats", &[], table::service_stats).await,
         Service::History { target } => cluster::history(cx, target).await,
         Service::Maglev(Lookup::List) => cx.list("maglev", &[], table::maglev).await,
-        Service::Maglev(verb) => lookup(cx, "service maglev", verb.target(), find::maglev, table::maglev_details).await,
+        Service::Maglev(verb) => {
+            lookup(
+                cx,
+                "service maglev",
+                verb.target(),
+                find::maglev,
+                table::maglev_details,
+            )
+            .await
+        }
         Service::Affinity(verb) => {
-            lookup(cx, "service affinity", verb.target(), conntrack::find_clients, conntrack::affinity).await
+            lookup(
+                cx,
+                "service affinity",
+                verb.target(),
+                conntrack::find_clients,
+                conntrack::affinity,
+            )
+            .await
         }
     }
 }
@@ -142,17 +171,44 @@ pub(super) async fn policy(cx: &Context, verb: &Policy) -> Result<ExitCode> {
     match verb {
         Policy::Rules(verb) => {
             let read = async |source: &Source| {
-                let identities: Vec<v1::Identity> =
-                    if cx.target.is_some() { source.get("identity", &[]).await? } else { Vec::new() };
+                let identities: Vec<v1::Identity> = if cx.target.is_some() {
+                    source.get("identity", &[]).await?
+                } else {
+                    Vec::new()
+                };
                 let rows = source.get("policy", &[]).await?;
-                anyhow::Ok(matching(cx, rows, |rows, target| policy::find_rows(rows, &identities, target)))
+                anyhow::Ok(matching(cx, rows, |rows, target| {
+                    policy::find_rows(rows, &identities, target)
+                }))
             };
-            show_found(cx, "policy", verb.target(), &cx.collect(read).await?, policy::rows)
+            show_found(
+                cx,
+                "policy",
+                verb.target(),
+                &cx.collect(read).await?,
+                policy::rows,
+            )
         }
         Policy::Identity(verb) => {
-            lookup(cx, "policy identity", verb.target(), policy::find_identities, policy::identities).await
+            lookup(
+                cx,
+                "policy identity",
+                verb.target(),
+                policy::find_identities,
+                policy::identities,
+            )
+            .await
         }
-        Policy::Fqdn(verb) => lookup(cx, "policy fqdn", verb.target(), policy::find_resolved, policy::resolved).await,
+        Policy::Fqdn(verb) => {
+            lookup(
+                cx,
+                "policy fqdn",
+                verb.target(),
+                policy::find_resolved,
+                policy::resolved,
+            )
+            .await
+        }
         Policy::Preview(args) => preview::preview(cx, args).await,
         Policy::Suggest(args) => preview::suggest(cx, args).await,
     }
@@ -162,7 +218,14 @@ pub(super) async fn node(cx: &Context, verb: &Node) -> Result<ExitCode> {
     match verb {
         Node::Ipcache(Prefix::List) => cx.list("ipcache", &[], table::remotes).await,
         Node::Ipcache(Prefix::Get { target }) => {
-            lookup(cx, "node ipcache", Some(target), find::remotes, table::remotes).await
+            lookup(
+                cx,
+                "node ipcache",
+                Some(target),
+                find::remotes,
+                table::remotes,
+            )
+            .await
         }
         Node::Route(_) => cx.list("route", &[], table::routes).await,
         Node::Neigh(_) => cx.list("neigh", &[], table::neighbours).await,
@@ -170,9 +233,18 @@ pub(super) async fn node(cx: &Context, verb: &Node) -> Result<ExitCode> {
         Node::Encryption => cx.list("encryption", &[], table::encryption).await,
         // Nodes always differ in their addresses, so each setting is compared on its own.
         Node::Config if cx.is_cluster() => {
-            cx.rows(async |source| Ok(table::settings(&source.get("config", &[]).await?)), table::config).await
+            cx.rows(
+                async |source| Ok(table::settings(&source.get("config", &[]).await?)),
+                table::config,
+            )
+            .await
         }
-        Node::Config => cx.one("config", &[], |config: &v1::Config| table::config(&table::settings(config))).await,
+        Node::Config => {
+            cx.one("config", &[], |config: &v1::Config| {
+                table::config(&table::settings(config))
+            })
+            .await
+        }
     }
 }
 
@@ -190,7 +262,8 @@ pub(super) async fn prog(cx: &Context, verb: &Prog) -> Result<ExitCode> {
         Prog::List => cx.list("prog", &[], table::programs).await,
         Prog::Stats { interval } => {
             let ms = format!("{:.0}", interval.max(0.0) * 1e3);
-            cx.list("prog-stats", &[("interval_ms", &ms)], table::program_stats).await
+            cx.list("prog-stats", &[("interval_ms", &ms)], table::program_stats)
+                .await
         }
         Prog::Debug => cx.source().await?.debug(&cx.out).await,
     }
@@ -198,15 +271,24 @@ pub(super) async fn prog(cx: &Context, verb: &Prog) -> Result<ExitCode> {
 
 pub(super) async fn verify(cx: &Context, repair: bool, yes: bool) -> Result<ExitCode> {
     let can_repair = matches!(cx.chosen().await?, Some(Source::Daemon(_)));
-    ensure!(!repair || can_repair, "repair requires the local daemon: run this command on the node");
-    let found = cx.collect::<v1::Difference>(async |source| source.get("verify", &[]).await).await?;
+    ensure!(
+        !repair || can_repair,
+        "repair requires the local daemon: run this command on the node"
+    );
+    let found = cx
+        .collect::<v1::Difference>(async |source| source.get("verify", &[]).await)
+        .await?;
     cx.show(&found, policy::differences)?;
     let mut differences = found.rows;
     if repair && !differences.is_empty() && (yes || confirm()?) {
         differences = cx.source().await?.repair().await?;
         cx.out.rows(&differences, policy::differences)?;
     }
-    Ok(if differences.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if differences.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Runs `list`, or `get` if there is a target. The command's last word is its noun.
@@ -218,7 +300,9 @@ pub(super) async fn lookup<T: Row>(
     table: fn(&[T]) -> Text,
 ) -> Result<ExitCode> {
     let noun = command.rsplit(' ').next().unwrap_or(command);
-    let found = cx.collect(async |source| Ok(matching(cx, source.get(noun, &[]).await?, find))).await?;
+    let found = cx
+        .collect(async |source| Ok(matching(cx, source.get(noun, &[]).await?, find)))
+        .await?;
     show_found(cx, command, target, &found, table)
 }
 
@@ -241,18 +325,31 @@ pub(super) fn show_found<T: Row>(
 /// The rows of the target. A bare word is first tried as the name of an object, and then as it is,
 /// because it may also be an ID, an interface or a domain.
 fn matching<T: Clone>(cx: &Context, rows: Vec<T>, find: impl Fn(Vec<T>, &str) -> Vec<T>) -> Vec<T> {
-    let Some(target) = &cx.target else { return rows };
-    let named = cx.target().filter(|name| name != target).map(|name| find(rows.clone(), &name));
-    named.filter(|found| !found.is_empty()).unwrap_or_else(|| find(rows, target))
+    let Some(target) = &cx.target else {
+        return rows;
+    };
+    let named = cx
+        .target()
+        .filter(|name| name != target)
+        .map(|name| find(rows.clone(), &name));
+    named
+        .filter(|found| !found.is_empty())
+        .unwrap_or_else(|| find(rows, target))
 }
 
 /// Prompts for confirmation on the terminal.
 fn confirm() -> Result<bool> {
     let input = std::io::stdin();
-    ensure!(input.is_terminal(), "cannot prompt without a terminal: add --yes to repair without confirmation");
+    ensure!(
+        input.is_terminal(),
+        "cannot prompt without a terminal: add --yes to repair without confirmation"
+    );
     eprint!("\nRepair these entries? [y/N] ");
     std::io::stderr().flush().context("write the prompt")?;
     let mut answer = String::new();
-    input.lock().read_line(&mut answer).context("read the answer")?;
+    input
+        .lock()
+        .read_line(&mut answer)
+        .context("read the answer")?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

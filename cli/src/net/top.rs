@@ -27,7 +27,9 @@ use super::object::Kind;
 
 /// Arguments of `skep net top`.
 #[derive(clap::Args)]
-#[command(after_help = "Examples:\n  skep net top --cluster\n  skep net top --by connection -n shop")]
+#[command(
+    after_help = "Examples:\n  skep net top --cluster\n  skep net top --by connection -n shop"
+)]
 pub(super) struct TopArgs {
     /// The rows of the first screen.
     #[arg(long, value_enum, default_value = "service")]
@@ -36,7 +38,9 @@ pub(super) struct TopArgs {
 
 /// Arguments of `skep net map browse`.
 #[derive(clap::Args)]
-#[command(after_help = "Examples:\n  skep net map browse svc/web\n  skep net map browse CT_INDEX --node worker-2")]
+#[command(
+    after_help = "Examples:\n  skep net map browse svc/web\n  skep net map browse CT_INDEX --node worker-2"
+)]
 pub(super) struct BrowseArgs {
     /// The Service to start at, or a map's name in capitals [default: the list of Services].
     target: Option<String>,
@@ -60,7 +64,14 @@ pub(super) async fn run(cx: &Context, args: &TopArgs) -> Result<ExitCode> {
         stdout().is_terminal() && cx.out.allows_notes(),
         "top requires a terminal, and has no -o or -w: use `skep net traffic` or `skep net service stats` instead"
     );
-    show(cx, View { topic: Topic::Load(args.by), ..View::default() }).await
+    show(
+        cx,
+        View {
+            topic: Topic::Load(args.by),
+            ..View::default()
+        },
+    )
+    .await
 }
 
 /// Shows the maps until the user quits.
@@ -72,37 +83,71 @@ pub(super) async fn browse(cx: &Context, args: &BrowseArgs) -> Result<ExitCode> 
         stdout().is_terminal() && cx.out.allows_notes(),
         "the map browser requires a terminal, and has no -o or -w: use `skep net map get` instead"
     );
-    let Some(target) = args.target.as_deref() else { return show(cx, View::default()).await };
+    let Some(target) = args.target.as_deref() else {
+        return show(cx, View::default()).await;
+    };
     let (map, service) = match cx.object(target) {
         Some(object) => {
-            ensure!(matches!(object.kind, Kind::Service), "{target} is not a Service: pass svc/NAME or a map's name");
+            ensure!(
+                matches!(object.kind, Kind::Service),
+                "{target} is not a Service: pass svc/NAME or a map's name"
+            );
             ("SVC", format!("{}{}", object.full_name(), object.suffix))
         }
-        None if target.starts_with(char::is_uppercase) => (target, cx.out.filter().service.clone().unwrap_or_default()),
+        None if target.starts_with(char::is_uppercase) => {
+            (target, cx.out.filter().service.clone().unwrap_or_default())
+        }
         None => ("SVC", cx.qualify(target)),
     };
-    show(cx, View { topic: Topic::Map(map.to_owned()), service, ..View::default() }).await
+    show(
+        cx,
+        View {
+            topic: Topic::Map(map.to_owned()),
+            service,
+            ..View::default()
+        },
+    )
+    .await
 }
 
 async fn show(cx: &Context, mut view: View) -> Result<ExitCode> {
     let mut sources = cx.sources().await?;
-    sources.iter_mut().filter(|(name, _)| name.is_empty()).for_each(|(name, _)| name.push_str("the node"));
-    let mut state = State::new(view.clone(), sources.iter().map(|(name, _)| name.clone()).collect());
+    sources
+        .iter_mut()
+        .filter(|(name, _)| name.is_empty())
+        .for_each(|(name, _)| name.push_str("the node"));
+    let mut state = State::new(
+        view.clone(),
+        sources.iter().map(|(name, _)| name.clone()).collect(),
+    );
     let mut sheets = feed(cx, &sources, view.clone());
     // Query before switching screens, so that an error stays readable.
-    state.screen.show(sheets.next().await.transpose()?.unwrap_or_default());
+    state
+        .screen
+        .show(sheets.next().await.transpose()?.unwrap_or_default());
 
     let mut signals = futures::stream::SelectAll::new();
-    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup(), SignalKind::quit()] {
+    for kind in [
+        SignalKind::interrupt(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+        SignalKind::quit(),
+    ] {
         let mut signal = signal(kind).context("handle signals")?;
-        signals.push(futures::stream::poll_fn(move |task| signal.poll_recv(task)).map(move |()| kind));
+        signals
+            .push(futures::stream::poll_fn(move |task| signal.poll_recv(task)).map(move |()| kind));
     }
-    let mut terminal = Terminal(ManuallyDrop::new(ratatui::try_init().context("set up the terminal")?));
+    let mut terminal = Terminal(ManuallyDrop::new(
+        ratatui::try_init().context("set up the terminal")?,
+    ));
     let (sender, mut events) = mpsc::channel(16);
     std::thread::spawn(move || while sender.blocking_send(event::read()).is_ok() {});
     loop {
         if events.is_empty() {
-            terminal.0.draw(|frame| draw::draw(frame, &mut state)).context("draw")?;
+            terminal
+                .0
+                .draw(|frame| draw::draw(frame, &mut state))
+                .context("draw")?;
         }
         tokio::select! {
             biased;
@@ -127,7 +172,9 @@ async fn show(cx: &Context, mut view: View) -> Result<ExitCode> {
 /// Returns `false` to quit.
 fn handle(state: &mut State, event: &Event) -> bool {
     match event {
-        Event::Key(key) if key.modifiers.contains(KeyModifiers::CONTROL) => key.code != KeyCode::Char('c'),
+        Event::Key(key) if key.modifiers.contains(KeyModifiers::CONTROL) => {
+            key.code != KeyCode::Char('c')
+        }
         // A terminal sends Alt as Esc, so this is also a key that closely follows Esc.
         Event::Key(key) if key.modifiers.contains(KeyModifiers::ALT) => {
             state.press(KeyCode::Esc) && state.press(key.code)

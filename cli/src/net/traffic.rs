@@ -25,16 +25,33 @@ pub(super) struct TrafficArgs {
 
 pub(super) async fn run(cx: &Context, args: &TrafficArgs) -> Result<ExitCode> {
     let by = args.by.as_str();
-    ensure!(by != "zone" || cx.selector().is_none(), "zones have no labels: use -n, or --by workload");
+    ensure!(
+        by != "zone" || cx.selector().is_none(),
+        "zones have no labels: use -n, or --by workload"
+    );
     // The rows of zones have no namespace to filter by.
     let namespace = cx.namespace().filter(|_| by == "zone");
     // A node only sends the rows with the most bytes, so it must filter first.
-    let service = cx.out.filter().service.as_deref().map(|name| ("service", name));
-    let query: Vec<_> =
-        [("by", by)].into_iter().chain(service).chain(namespace.map(|name| ("namespace", name))).collect();
-    let answers = cx.each(async |source: &Source| source.get::<Vec<TrafficRow>>("traffic", &query).await).await?;
+    let service = cx
+        .out
+        .filter()
+        .service
+        .as_deref()
+        .map(|name| ("service", name));
+    let query: Vec<_> = [("by", by)]
+        .into_iter()
+        .chain(service)
+        .chain(namespace.map(|name| ("namespace", name)))
+        .collect();
+    let answers = cx
+        .each(async |source: &Source| source.get::<Vec<TrafficRow>>("traffic", &query).await)
+        .await?;
     let rows = sum_traffic(answers.into_iter().flat_map(|(_, rows)| rows));
-    let rows = if namespace.is_some() { cx.out.sorted(rows)? } else { cx.out.choose(rows)? };
+    let rows = if namespace.is_some() {
+        cx.out.sorted(rows)?
+    } else {
+        cx.out.choose(rows)?
+    };
     cx.out.print(&rows, || text(by, &rows))
 }
 
@@ -48,8 +65,15 @@ impl TrafficArgs {
 /// A number of bytes, with a binary unit.
 pub(super) fn bytes(count: u64) -> String {
     let power = count.max(1).ilog2() / 10;
-    let unit = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"].get(power as usize).copied().unwrap_or_default();
-    format!("{:.*} {unit}", usize::from(power > 0), count as f64 / 1024_f64.powi(power.cast_signed()))
+    let unit = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"]
+        .get(power as usize)
+        .copied()
+        .unwrap_or_default();
+    format!(
+        "{:.*} {unit}",
+        usize::from(power > 0),
+        count as f64 / 1024_f64.powi(power.cast_signed())
+    )
 }
 
 fn text(by: &str, rows: &[TrafficRow]) -> Text {
@@ -58,7 +82,14 @@ fn text(by: &str, rows: &[TrafficRow]) -> Text {
         "workload" => &["WORKLOAD", "OPEN"],
         "zone" => &["CLIENT", "SERVER", "OPEN"],
         "pair" => &["CLIENT", "SERVER", "SERVICE", "OPEN"],
-        _ => &["PROTO", "CLIENT", "SOURCE", "SERVER", "DESTINATION", "SERVICE"],
+        _ => &[
+            "PROTO",
+            "CLIENT",
+            "SOURCE",
+            "SERVER",
+            "DESTINATION",
+            "SERVICE",
+        ],
     };
     let columns = [names, &["SENT", "RECEIVED", "RTT"]].concat();
     let cell = |row: &TrafficRow, column: &str| match column {
@@ -72,9 +103,16 @@ fn text(by: &str, rows: &[TrafficRow]) -> Text {
         "OPEN" => row.open.to_string(),
         "SENT" => bytes(row.sent_bytes),
         "RECEIVED" => bytes(row.received_bytes),
-        _ => row.rtt_us.map_or_else(|| "-".to_owned(), |us| format!("{:.2} ms", f64::from(us) / 1e3)),
+        _ => row.rtt_us.map_or_else(
+            || "-".to_owned(),
+            |us| format!("{:.2} ms", f64::from(us) / 1e3),
+        ),
     };
-    table(&columns, rows.iter().map(|row| columns.iter().map(|column| cell(row, column)).collect()))
+    table(
+        &columns,
+        rows.iter()
+            .map(|row| columns.iter().map(|column| cell(row, column)).collect()),
+    )
 }
 
 #[cfg(test)]
@@ -83,6 +121,9 @@ mod tests {
 
     #[test]
     fn bytes_have_binary_units() {
-        assert_eq!([0, 1_023, 1_536, u64::MAX].map(bytes), ["0 B", "1023 B", "1.5 KiB", "16.0 EiB"]);
+        assert_eq!(
+            [0, 1_023, 1_536, u64::MAX].map(bytes),
+            ["0 B", "1023 B", "1.5 KiB", "16.0 EiB"]
+        );
     }
 }

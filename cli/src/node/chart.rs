@@ -11,7 +11,9 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::{Value, json};
-use skep_noded::{Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve};
+use skep_noded::{
+    Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
+};
 
 /// The variable that turns a daemon into one that cleans its node.
 pub(super) const REMOVE: &str = "SKEP_REMOVE";
@@ -24,7 +26,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn uninstall(client: Client, handover: Option<Handover>) -> Result<()> {
     let nodes = Api::<Node>::all(client.clone());
     if let Some(handover) = handover {
-        hand_back(&nodes, handover).await.context("refusing to uninstall")?;
+        hand_back(&nodes, handover)
+            .await
+            .context("refusing to uninstall")?;
     }
     clean_nodes(&client, &nodes).await?;
     if handover.is_none() {
@@ -39,8 +43,17 @@ pub(super) async fn uninstall(client: Client, handover: Option<Handover>) -> Res
         }
         if condition(&node, PROXY_CONDITION).is_some() {
             let conditions = json!([{"type": PROXY_CONDITION, "$patch": "delete"}]);
-            let patch = json!({"metadata": {"labels": {SERVING_LABEL: null}}, "status": {"conditions": conditions}});
-            nodes.patch_status(&node.name_any(), &PatchParams::default(), &Patch::Strategic(patch)).await?;
+            let patch = json!({
+                "metadata": {"labels": {SERVING_LABEL: null}},
+                "status": {"conditions": conditions},
+            });
+            nodes
+                .patch_status(
+                    &node.name_any(),
+                    &PatchParams::default(),
+                    &Patch::Strategic(patch),
+                )
+                .await?;
         }
     }
     Ok(())
@@ -53,50 +66,104 @@ async fn hand_back(nodes: &Api<Node>, handover: Handover) -> Result<()> {
     );
     let in_state = async |states: &[ProxyState]| {
         let reason = |node: &Node| condition(node, PROXY_CONDITION)?.reason.clone();
-        let is_in = |node: &&Node| is_up(node) && states.iter().any(|it| reason(node).as_deref() == Some(it.reason()));
-        anyhow::Ok(BTreeSet::from_iter(list(nodes).await?.iter().filter(is_in).map(|node| node.name_any())))
+        let is_in = |node: &&Node| {
+            is_up(node)
+                && states
+                    .iter()
+                    .any(|it| reason(node).as_deref() == Some(it.reason()))
+        };
+        anyhow::Ok(BTreeSet::from_iter(
+            list(nodes)
+                .await?
+                .iter()
+                .filter(is_in)
+                .map(|node| node.name_any()),
+        ))
     };
     let (key, value) = SWITCH_LABEL;
-    let switched = nodes.list(&ListParams::default().labels(&format!("{key}={value}"))).await.context("list nodes")?;
+    let switched = nodes
+        .list(&ListParams::default().labels(&format!("{key}={value}")))
+        .await
+        .context("list nodes")?;
     let label = async |value: Value| {
         for node in &switched {
             let patch = Patch::Merge(json!({"metadata": {"labels": {key: value}}}));
-            nodes.patch(&node.name_any(), &PatchParams::default(), &patch).await.context("label a node")?;
+            nodes
+                .patch(&node.name_any(), &PatchParams::default(), &patch)
+                .await
+                .context("label a node")?;
         }
         anyhow::Ok(())
     };
     label(Value::Null).await?;
-    let serving = [ProxyState::TakingOver, ProxyState::Serving, ProxyState::HandingBack];
-    if let Err(error) = wait("kube-proxy to take over", START_TIMEOUT, async || in_state(&serving).await).await {
+    let serving = [
+        ProxyState::TakingOver,
+        ProxyState::Serving,
+        ProxyState::HandingBack,
+    ];
+    if let Err(error) = wait("kube-proxy to take over", START_TIMEOUT, async || {
+        in_state(&serving).await
+    })
+    .await
+    {
         label(value.into()).await?;
         return Err(error);
     }
     let timeout = handover.drain_timeout.saturating_add(START_TIMEOUT);
-    wait("connections to drain", timeout, async || in_state(&[ProxyState::Draining]).await).await
+    wait("connections to drain", timeout, async || {
+        in_state(&[ProxyState::Draining]).await
+    })
+    .await
 }
 
 async fn clean_nodes(client: &Client, nodes: &Api<Node>) -> Result<()> {
-    let (sets, pods) =
-        (Api::<DaemonSet>::default_namespaced(client.clone()), Api::<Pod>::default_namespaced(client.clone()));
+    let sets = Api::<DaemonSet>::default_namespaced(client.clone());
+    let pods = Api::<Pod>::default_namespaced(client.clone());
     let ours = ListParams::default().labels(&format!("app.kubernetes.io/name={DAEMON_SET}"));
     let node_of = |pod: &Pod| pod.spec.as_ref()?.node_name.clone();
-    let used: BTreeSet<String> = pods.list(&ours).await.context("list pods")?.iter().filter_map(node_of).collect();
-    let patch = Patch::Strategic(json!({"spec": {
-        "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}},
-        "template": {"spec": {"containers": [{"name": "skep", "env": [{"name": REMOVE, "value": "true"}]}]}},
-    }}));
-    match sets.patch(DAEMON_SET, &PatchParams::default(), &patch).await {
+    let used: BTreeSet<String> = pods
+        .list(&ours)
+        .await
+        .context("list pods")?
+        .iter()
+        .filter_map(node_of)
+        .collect();
+    let patch = Patch::Strategic(json!({
+        "spec": {
+            "updateStrategy": {"rollingUpdate": {"maxUnavailable": "100%"}},
+            "template": {
+                "spec": {
+                    "containers": [{
+                        "name": "skep",
+                        "env": [{"name": REMOVE, "value": "true"}],
+                    }],
+                },
+            },
+        },
+    }));
+    match sets
+        .patch(DAEMON_SET, &PatchParams::default(), &patch)
+        .await
+    {
         Err(kube::Error::Api(status)) if status.code == 404 => return Ok(()),
         patched => patched.context("update the DaemonSet")?,
     };
     let dirty = async || {
         let mut all = pods.list(&ours).await?.items;
-        let mut names: BTreeSet<String> = all.iter().filter_map(node_of).chain(used.iter().cloned()).collect();
+        let mut names: BTreeSet<String> = all
+            .iter()
+            .filter_map(node_of)
+            .chain(used.iter().cloned())
+            .collect();
         all.retain(has_cleaned);
         for clean in all.iter().filter_map(node_of) {
             names.remove(&clean);
         }
-        let up = list(nodes).await?.into_iter().filter(is_up).map(|node| node.name_any());
+        let up = list(nodes)
+            .await?
+            .into_iter()
+            .filter(is_up)
+            .map(|node| node.name_any());
         Ok(up.filter(|name| names.contains(name)).collect())
     };
     wait("Skep's pods to clean up", START_TIMEOUT, dirty).await
@@ -105,48 +172,92 @@ async fn clean_nodes(client: &Client, nodes: &Api<Node>) -> Result<()> {
 /// Removes the conditions, annotations and Leases that the daemons of the mode network wrote.
 async fn forget_network(client: Client, nodes: &Api<Node>) -> Result<()> {
     for node in list(nodes).await? {
-        let keys = node.annotations().keys().filter(|key| key.starts_with("network.skep.io/wireguard-"));
-        let mut patch =
-            json!({"metadata": {"annotations": Value::from_iter(keys.map(|key| (key.clone(), Value::Null)))}});
-        if let Some(own) =
-            condition(&node, "NetworkUnavailable").filter(|it| it.reason.as_deref() == Some(NETWORK_READY_REASON))
+        let keys = node
+            .annotations()
+            .keys()
+            .filter(|key| key.starts_with("network.skep.io/wireguard-"));
+        let mut patch = json!({
+            "metadata": {
+                "annotations": Value::from_iter(keys.map(|key| (key.clone(), Value::Null))),
+            },
+        });
+        if let Some(own) = condition(&node, "NetworkUnavailable")
+            .filter(|it| it.reason.as_deref() == Some(NETWORK_READY_REASON))
         {
             patch["status"] = json!({"conditions": [{"type": own.type_, "$patch": "delete"}]});
         }
-        nodes.patch_status(&node.name_any(), &PatchParams::default(), &Patch::Strategic(patch)).await?;
+        nodes
+            .patch_status(
+                &node.name_any(),
+                &PatchParams::default(),
+                &Patch::Strategic(patch),
+            )
+            .await?;
     }
     let leases = Api::<Lease>::namespaced(client, "kube-node-lease");
-    for name in leases.list(&ListParams::default()).await.context("list Leases")?.iter().map(|it| it.name_any()) {
+    for name in leases
+        .list(&ListParams::default())
+        .await
+        .context("list Leases")?
+        .iter()
+        .map(|it| it.name_any())
+    {
         if name.starts_with("address.skep.io.") || name.starts_with("heartbeat.skep.io.") {
-            leases.delete(&name, &DeleteParams::default()).await.context("delete a Lease")?;
+            leases
+                .delete(&name, &DeleteParams::default())
+                .await
+                .context("delete a Lease")?;
         }
     }
     Ok(())
 }
 
 /// Waits until `pending` returns no nodes.
-async fn wait(what: &str, timeout: Duration, pending: impl AsyncFn() -> Result<BTreeSet<String>>) -> Result<()> {
+async fn wait(
+    what: &str,
+    timeout: Duration,
+    pending: impl AsyncFn() -> Result<BTreeSet<String>>,
+) -> Result<()> {
     tracing::info!("waiting for {what}");
     let began = Instant::now();
     loop {
         let why = match pending().await {
             Ok(nodes) if nodes.is_empty() => return Ok(()),
-            Ok(nodes) => format!("{} nodes remain, such as {}", nodes.len(), String::from_iter(nodes.first().cloned())),
+            Ok(nodes) => format!(
+                "{} nodes remain, such as {}",
+                nodes.len(),
+                String::from_iter(nodes.first().cloned())
+            ),
             Err(error) => crate::describe(&error),
         };
-        ensure!(began.elapsed() < timeout, "timed out waiting for {what}: {why}");
+        ensure!(
+            began.elapsed() < timeout,
+            "timed out waiting for {what}: {why}"
+        );
         tokio::time::sleep(INTERVAL).await;
     }
 }
 
 async fn list(nodes: &Api<Node>) -> Result<Vec<Node>> {
-    Ok(nodes.list(&ListParams::default()).await.context("list nodes")?.items)
+    Ok(nodes
+        .list(&ListParams::default())
+        .await
+        .context("list nodes")?
+        .items)
 }
 
 fn has_cleaned(pod: &Pod) -> bool {
-    let mut variables = pod.spec.iter().flat_map(|spec| &spec.containers).flat_map(|it| it.env.iter().flatten());
-    let mut statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    variables.any(|variable| variable.name == REMOVE) && statuses.any(|status| status.name == "skep" && status.ready)
+    let mut variables = pod
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.containers)
+        .flat_map(|it| it.env.iter().flatten());
+    let mut statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| status.container_statuses.iter().flatten());
+    variables.any(|variable| variable.name == REMOVE)
+        && statuses.any(|status| status.name == "skep" && status.ready)
 }
 
 /// Whether the kubelet reports. A node without a CNI plugin is up, but not ready.
@@ -155,5 +266,10 @@ fn is_up(node: &Node) -> bool {
 }
 
 fn condition<'a>(node: &'a Node, name: &str) -> Option<&'a NodeCondition> {
-    node.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == name)
+    node.status
+        .as_ref()?
+        .conditions
+        .as_ref()?
+        .iter()
+        .find(|condition| condition.type_ == name)
 }

@@ -25,13 +25,23 @@ pub(super) struct ServiceProxy {
     #[arg(long, requires = "only", value_name = "DIR")]
     cgroup_root: Option<PathBuf>,
     /// The directory in which the container runtime keeps the pods' network namespaces.
-    #[arg(long, requires = "only", default_value = "/run/netns", value_name = "DIR")]
+    #[arg(
+        long,
+        requires = "only",
+        default_value = "/run/netns",
+        value_name = "DIR"
+    )]
     netns_dir: PathBuf,
     /// With --only network, the ranges that contain all nodes' pod CIDRs.
     #[arg(long, requires = "only", value_delimiter = ',', value_name = "CIDR,…")]
     cluster_cidr: Vec<ipnet::IpNet>,
     /// The address for /healthz and /livez.
-    #[arg(long, requires = "only", default_value = "[::]:10256", value_name = "ADDRESS:PORT")]
+    #[arg(
+        long,
+        requires = "only",
+        default_value = "[::]:10256",
+        value_name = "ADDRESS:PORT"
+    )]
     healthz_bind_address: SocketAddr,
     /// The address for the kubelet's probes, /livez and /readyz.
     #[arg(long, requires = "only", value_name = "ADDRESS:PORT")]
@@ -70,7 +80,11 @@ impl ServiceProxy {
     pub(super) fn cgroup(&self) -> Option<PathBuf> {
         let root = self.cgroup_root.clone()?;
         let is_hybrid = !root.join("cgroup.controllers").exists() && root.join("unified").exists();
-        Some(if is_hybrid { root.join("unified") } else { root })
+        Some(if is_hybrid {
+            root.join("unified")
+        } else {
+            root
+        })
     }
 }
 
@@ -79,7 +93,8 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
     if args.proxy.uninstall_chart {
         return chart::uninstall(client(args)?, handover(args)).await;
     }
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let stop = CancellationToken::new();
     let stopping = stop.clone();
     tokio::spawn(async move {
@@ -97,19 +112,35 @@ pub(super) async fn run(args: &super::Args) -> Result<()> {
         return remove(args, stop).await;
     }
     if args.only == Some(Only::Network) {
-        let place = (args.proxy.cgroup(), args.proxy.cluster_cidr.clone(), args.proxy.probe_address);
-        let options = skep_noded::Options { node_ports: args.proxy.node_port_range.clone(), ..args.options()? };
+        let place = (
+            args.proxy.cgroup(),
+            args.proxy.cluster_cidr.clone(),
+            args.proxy.probe_address,
+        );
+        let options = skep_noded::Options {
+            node_ports: args.proxy.node_port_range.clone(),
+            ..args.options()?
+        };
         return Box::pin(skep_noded::run_network(options, place, client(args)?, stop)).await;
     }
-    let (name, client, began) = (args.name()?, client(args)?, Instant::now());
+    let name = args.name()?;
+    let client = client(args)?;
+    let began = Instant::now();
     loop {
         let (error, handover) = match (serve(args, &client, &stop).await, handover(args)) {
             (Err(error), Some(handover)) if !stop.is_cancelled() => (error, handover),
             (ended, _) => return ended,
         };
-        tracing::error!(error = format!("{error:#}"), "failed to start the service proxy; retrying");
-        let waiting =
-            skep_noded::stand_by((&name, &client), handover, args.proxy.probe_address, (&error, began.elapsed()));
+        tracing::error!(
+            error = format!("{error:#}"),
+            "failed to start the service proxy; retrying"
+        );
+        let waiting = skep_noded::stand_by(
+            (&name, &client),
+            handover,
+            args.proxy.probe_address,
+            (&error, began.elapsed()),
+        );
         match stop.run_until_cancelled(waiting).await {
             Some(waited) => waited?,
             None => return Ok(()),
@@ -124,12 +155,19 @@ fn handover(args: &super::Args) -> Option<Handover> {
         (Only::ServiceProxy, Some(Takeover::Always)) => Serve::Always,
         _ => return None,
     };
-    Some(Handover { serve, drain_timeout: args.proxy.drain_timeout, healthz: args.proxy.healthz_bind_address })
+    Some(Handover {
+        serve,
+        drain_timeout: args.proxy.drain_timeout,
+        healthz: args.proxy.healthz_bind_address,
+    })
 }
 
 async fn remove(args: &super::Args, stop: CancellationToken) -> Result<()> {
     let name = args.name()?;
-    let state_dir = args.state_dir.clone().unwrap_or_else(|| default_state_dir(&name));
+    let state_dir = args
+        .state_dir
+        .clone()
+        .unwrap_or_else(|| default_state_dir(&name));
     if args.only == Some(Only::Network) {
         skep_noded::remove_network(&state_dir).await?;
     }
@@ -139,7 +177,8 @@ async fn remove(args: &super::Args, stop: CancellationToken) -> Result<()> {
         return Ok(());
     }
     // The kubelet created this volume's directory. A pod cannot remove it by its own mount point.
-    let (own, hosts) = (Path::new("/var/lib/skep"), Path::new("/proc/1/root/var/lib/skep"));
+    let own = Path::new("/var/lib/skep");
+    let hosts = Path::new("/proc/1/root/var/lib/skep");
     let identity = |path: &Path| path.metadata().map(|it| (it.dev(), it.ino())).ok();
     if identity(own) == identity(hosts) {
         let _unless_in_use = std::fs::remove_dir(hosts);
@@ -151,7 +190,10 @@ async fn serve(args: &super::Args, client: &Client, stop: &CancellationToken) ->
     let name = args.name()?;
     let (interfaces, node_ips, keep) = args.node.interfaces_and_addresses()?;
     let options = skep_noded::ProxyOptions {
-        state_dir: args.state_dir.clone().unwrap_or_else(|| default_state_dir(&name)),
+        state_dir: args
+            .state_dir
+            .clone()
+            .unwrap_or_else(|| default_state_dir(&name)),
         name,
         node_ips,
         interfaces,
@@ -169,20 +211,29 @@ async fn serve(args: &super::Args, client: &Client, stop: &CancellationToken) ->
         probes: args.proxy.probe_address,
         teardown: !keep,
     };
-    tokio::spawn(skep_noded::run_service_proxy(options, client.clone(), stop.clone()))
-        .await
-        .context("the proxy panicked")??;
+    tokio::spawn(skep_noded::run_service_proxy(
+        options,
+        client.clone(),
+        stop.clone(),
+    ))
+    .await
+    .context("the proxy panicked")??;
     ensure!(stop.is_cancelled(), "the proxy stopped unexpectedly");
     Ok(())
 }
 
 pub(super) fn client(args: &super::Args) -> Result<Client> {
     let mut config = match &args.proxy.kubeconfig {
-        Some(path) => skep_kubeconfig::infer(Some(path), None).with_context(|| format!("use {}", path.display()))?,
-        None => Config::incluster().context("no in-cluster service account found: pass --kubeconfig")?,
+        Some(path) => skep_kubeconfig::infer(Some(path), None)
+            .with_context(|| format!("use {}", path.display()))?,
+        None => {
+            Config::incluster().context("no in-cluster service account found: pass --kubeconfig")?
+        }
     };
     if let Some(server) = args.servers.first() {
-        config.cluster_url = server.parse().with_context(|| format!("--server {server}"))?;
+        config.cluster_url = server
+            .parse()
+            .with_context(|| format!("--server {server}"))?;
     }
     if args.proxy.kubeconfig.is_none() {
         skep_outbound::exempt(config.cluster_url.host().unwrap_or_default());

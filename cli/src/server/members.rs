@@ -48,7 +48,15 @@ pub(crate) async fn run(verb: &Verb) -> Result<ExitCode> {
 fn text(servers: &[ServerEntry]) -> Text {
     let row = |server: &ServerEntry| {
         let reachable = if server.is_reachable { "yes" } else { "no" };
-        vec![server.id.clone(), server.address.clone(), server.role.clone(), reachable.to_owned()]
+        vec![
+            server.id.clone(),
+            server.address.clone(),
+            server.role.clone(),
+            reachable.to_owned(),
+        ]
     };
-    table(&["ID", "ADDRESS", "ROLE", "REACHABLE"], servers.iter().map(row))
+    table(
+        &["ID", "ADDRESS", "ROLE", "REACHABLE"],
+        servers.iter().map(row),
+    )
 }

@@ -8,8 +8,8 @@ use anyhow::{Result, ensure};
 use k8s_openapi::api::core::v1::Taint;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_noded::{
-    CgroupDriver, ExternalCloud, OutsideRuntime, PullOptions, PullVerification, Reserved, ResourceOptions,
-    SecurityOptions,
+    CgroupDriver, ExternalCloud, OutsideRuntime, PullOptions, PullVerification, Reserved,
+    ResourceOptions, SecurityOptions,
 };
 
 use super::duration;
@@ -65,17 +65,31 @@ pub(super) struct Kubelet {
     #[arg(long, value_name = "SOCKET", value_parser = socket, conflicts_with_all = ["runtime_handlers", "registry_mirrors"])]
     container_runtime_endpoint: Option<PathBuf>,
     /// The external runtime's directory for CNI plugins.
-    #[arg(long, default_value = "/opt/cni/bin", value_name = "DIR", requires = "container_runtime_endpoint")]
+    #[arg(
+        long,
+        default_value = "/opt/cni/bin",
+        value_name = "DIR",
+        requires = "container_runtime_endpoint"
+    )]
     cni_bin_dir: PathBuf,
     /// The external runtime's directory for CNI configuration.
-    #[arg(long, default_value = "/etc/cni/net.d", value_name = "DIR", requires = "container_runtime_endpoint")]
+    #[arg(
+        long,
+        default_value = "/etc/cni/net.d",
+        value_name = "DIR",
+        requires = "container_runtime_endpoint"
+    )]
     cni_conf_dir: PathBuf,
     /// A mirror to try before a registry, e.g. `registry.example=https://mirror.example`. May be
     /// repeated.
     #[arg(long = "registry-mirror", value_name = "REGISTRY=URL", value_parser = mirror)]
     pub(super) registry_mirrors: Vec<(String, String)>,
     /// Which images on the node a pod may use without credentials that can pull them.
-    #[arg(long, default_value = "NeverVerifyPreloadedImages", value_name = "POLICY")]
+    #[arg(
+        long,
+        default_value = "NeverVerifyPreloadedImages",
+        value_name = "POLICY"
+    )]
     #[arg(value_parser = ["NeverVerify", "NeverVerifyPreloadedImages", "NeverVerifyAllowlistedImages", "AlwaysVerify"])]
     image_pull_credentials_verification_policy: String,
     /// The repositories for NeverVerifyAllowlistedImages: full names, or prefixes that end in /*.
@@ -115,31 +129,57 @@ impl Kubelet {
     }
 
     pub(super) fn cloud(&self) -> Option<ExternalCloud> {
-        self.cloud_provider.as_ref().map(|_| ExternalCloud { provider_id: self.provider_id.clone() })
+        self.cloud_provider.as_ref().map(|_| ExternalCloud {
+            provider_id: self.provider_id.clone(),
+        })
     }
 
     pub(super) fn outside_runtime(&self) -> Option<OutsideRuntime> {
-        let (cni_bin_dir, cni_conf_dir) = (self.cni_bin_dir.clone(), self.cni_conf_dir.clone());
-        Some(OutsideRuntime { socket: self.container_runtime_endpoint.clone()?, cni_bin_dir, cni_conf_dir })
+        let cni_bin_dir = self.cni_bin_dir.clone();
+        let cni_conf_dir = self.cni_conf_dir.clone();
+        Some(OutsideRuntime {
+            socket: self.container_runtime_endpoint.clone()?,
+            cni_bin_dir,
+            cni_conf_dir,
+        })
     }
 
     pub(super) fn cgroup_driver(&self) -> CgroupDriver {
-        if self.cgroup_driver == CgroupDriver::Systemd.name() { CgroupDriver::Systemd } else { CgroupDriver::Cgroupfs }
+        if self.cgroup_driver == CgroupDriver::Systemd.name() {
+            CgroupDriver::Systemd
+        } else {
+            CgroupDriver::Cgroupfs
+        }
     }
 
     pub(super) fn resources(&self) -> Result<ResourceOptions> {
-        let reserved: Reserved = self.system_reserved.iter().chain(&self.kube_reserved).copied().sum();
+        let reserved: Reserved = self
+            .system_reserved
+            .iter()
+            .chain(&self.kube_reserved)
+            .copied()
+            .sum();
         let has_static_cpus = self.cpu_manager_policy == "static";
         ensure!(
             !has_static_cpus || reserved.cpu_millis > 0,
             "--cpu-manager-policy static requires a CPU reservation: add e.g. --system-reserved cpu=1"
         );
-        let (has_swap, has_memory_qos) = (self.swap_behavior == "LimitedSwap", self.memory_qos);
-        Ok(ResourceOptions { reserved, pod_pids_max: self.pod_max_pids, has_static_cpus, has_swap, has_memory_qos })
+        let has_swap = self.swap_behavior == "LimitedSwap";
+        let has_memory_qos = self.memory_qos;
+        Ok(ResourceOptions {
+            reserved,
+            pod_pids_max: self.pod_max_pids,
+            has_static_cpus,
+            has_swap,
+            has_memory_qos,
+        })
     }
 
     pub(super) fn security(&self) -> SecurityOptions {
-        SecurityOptions { seccomp_default: self.seccomp_default, unsafe_sysctls: self.allowed_unsafe_sysctls.clone() }
+        SecurityOptions {
+            seccomp_default: self.seccomp_default,
+            unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
+        }
     }
 
     pub(super) fn pulls(&self) -> Result<PullOptions> {
@@ -155,27 +195,41 @@ impl Kubelet {
             "NeverVerifyPreloadedImages" => PullVerification::Pulled,
             _ => PullVerification::AllExcept(allowlist),
         };
-        Ok(PullOptions { verification, progress_timeout: self.image_pull_progress_timeout })
+        Ok(PullOptions {
+            verification,
+            progress_timeout: self.image_pull_progress_timeout,
+        })
     }
 
     pub(super) fn shutdown_stages(&self) -> Result<BTreeMap<i32, Duration>> {
         let Some(all) = self.shutdown_grace_period.filter(|all| !all.is_zero()) else {
-            return Ok(self.shutdown_grace_period_by_pod_priority.iter().copied().collect());
+            return Ok(self
+                .shutdown_grace_period_by_pod_priority
+                .iter()
+                .copied()
+                .collect());
         };
         let critical = self.shutdown_grace_period_critical_pods.unwrap_or_default();
-        ensure!(critical <= all, "--shutdown-grace-period-critical-pods must not exceed --shutdown-grace-period");
+        ensure!(
+            critical <= all,
+            "--shutdown-grace-period-critical-pods must not exceed --shutdown-grace-period"
+        );
         Ok([(0, all.saturating_sub(critical)), (CRITICAL, critical)].into())
     }
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or_else(|| format!("missing = in {text:?}"))?;
+    let (key, value) = text
+        .split_once('=')
+        .ok_or_else(|| format!("missing = in {text:?}"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 fn socket(text: &str) -> Result<PathBuf, &'static str> {
     let path = PathBuf::from(text.strip_prefix("unix://").unwrap_or(text));
-    path.is_absolute().then_some(path).ok_or("must be unix:///PATH or /PATH")
+    path.is_absolute()
+        .then_some(path)
+        .ok_or("must be unix:///PATH or /PATH")
 }
 
 fn mirror(text: &str) -> Result<(String, String), String> {
@@ -191,8 +245,14 @@ fn mirror(text: &str) -> Result<(String, String), String> {
 
 fn handler(text: &str) -> Result<(String, PathBuf), String> {
     let (name, program) = pair(text)?;
-    if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-') {
-        return Err(format!("{name:?} must consist of lower-case letters, digits and dashes"));
+    if name.is_empty()
+        || !name
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
+    {
+        return Err(format!(
+            "{name:?} must consist of lower-case letters, digits and dashes"
+        ));
     }
     Ok((name, program.into()))
 }
@@ -204,13 +264,29 @@ fn reserved(text: &str) -> Result<Reserved, String> {
 
 fn stage(text: &str) -> Result<(i32, Duration), String> {
     let (priority, time) = pair(text)?;
-    Ok((priority.parse().map_err(|_| format!("{priority:?} is not a priority"))?, duration(&time)?))
+    Ok((
+        priority
+            .parse()
+            .map_err(|_| format!("{priority:?} is not a priority"))?,
+        duration(&time)?,
+    ))
 }
 
 fn taint(text: &str) -> Result<Taint, String> {
-    let known = |(_, effect): &(&str, &str)| ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect);
-    let (rest, effect) =
-        text.rsplit_once(':').filter(known).ok_or("must end in :NoSchedule, :PreferNoSchedule or :NoExecute")?;
-    let (key, value) = rest.split_once('=').map_or((rest, None), |(key, value)| (key, Some(value.to_owned())));
-    Ok(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
+    let known = |(_, effect): &(&str, &str)| {
+        ["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(effect)
+    };
+    let (rest, effect) = text
+        .rsplit_once(':')
+        .filter(known)
+        .ok_or("must end in :NoSchedule, :PreferNoSchedule or :NoExecute")?;
+    let (key, value) = rest
+        .split_once('=')
+        .map_or((rest, None), |(key, value)| (key, Some(value.to_owned())));
+    Ok(Taint {
+        key: key.to_owned(),
+        value,
+        effect: effect.to_owned(),
+        time_added: None,
+    })
 }

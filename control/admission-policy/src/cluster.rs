@@ -31,7 +31,12 @@ pub trait Cluster {
     /// Whether a kind is namespaced. `None` if the kind does not exist.
     fn scope(&self, kind: &ParamKind) -> Option<Scope>;
     /// The objects of a kind that match the selector, in a namespace or at cluster scope.
-    fn list(&self, kind: &ParamKind, namespace: Option<&str>, selector: &LabelSelector) -> Vec<Value>;
+    fn list(
+        &self,
+        kind: &ParamKind,
+        namespace: Option<&str>,
+        selector: &LabelSelector,
+    ) -> Vec<Value>;
     /// One object of a kind.
     fn get(&self, kind: &ParamKind, namespace: Option<&str>, name: &str) -> Option<Value>;
 }
@@ -47,13 +52,21 @@ pub(crate) fn parameters(
     reference: Option<&ParamRef>,
     namespace: &str,
 ) -> Result<Vec<Value>, String> {
-    let (Some(kind), Some(reference)) = (kind, reference) else { return Ok(vec![Value::Null]) };
-    let own = reference.namespace.as_deref().filter(|namespace| !namespace.is_empty());
+    let (Some(kind), Some(reference)) = (kind, reference) else {
+        return Ok(vec![Value::Null]);
+    };
+    let own = reference
+        .namespace
+        .as_deref()
+        .filter(|namespace| !namespace.is_empty());
     let within = match (cluster.scope(kind), own) {
         (None, _) => return Err(unknown(kind)),
         (Some(Scope::Cluster), None) => None,
         (Some(Scope::Cluster), Some(_)) => {
-            return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".to_owned());
+            return Err(
+                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`"
+                    .to_owned(),
+            );
         }
         (Some(Scope::Namespaced), Some(own)) => Some(own),
         (Some(Scope::Namespaced), None) if namespace.is_empty() => {
@@ -65,7 +78,11 @@ pub(crate) fn parameters(
     let found = match reference.name.as_deref().filter(|name| !name.is_empty()) {
         Some(name) => cluster.get(kind, within, name).into_iter().collect(),
         None => {
-            let selector = reference.selector.as_ref().map(LabelSelector::from_api).transpose();
+            let selector = reference
+                .selector
+                .as_ref()
+                .map(LabelSelector::from_api)
+                .transpose();
             let selector = selector.map_err(|why| why.to_string())?.unwrap_or_default();
             cluster.list(kind, within, &selector)
         }
@@ -81,7 +98,11 @@ pub(crate) fn parameters(
 /// The error of a policy whose parameters have an unknown kind.
 pub(crate) fn unknown(kind: &ParamKind) -> String {
     let version = kind.api_version.as_deref().unwrap_or_default();
-    let version = if version.contains('/') { version.to_owned() } else { format!("/{version}") };
+    let version = if version.contains('/') {
+        version.to_owned()
+    } else {
+        format!("/{version}")
+    };
     let kind = kind.kind.as_deref().unwrap_or_default();
     format!("failed to find resource referenced by paramKind: '{version}, Kind={kind}'")
 }

@@ -22,8 +22,14 @@ impl Conditions {
     /// Compiles conditions. A malformed one counts as an error when it is evaluated.
     #[must_use]
     pub fn new(conditions: Option<&[MatchCondition]>, failure_policy: Option<&str>) -> Self {
-        let list = conditions.unwrap_or_default().iter().map(|one| expression(&one.expression));
-        Self { list: list.collect(), ignores_errors: failure_policy == Some("Ignore") }
+        let list = conditions
+            .unwrap_or_default()
+            .iter()
+            .map(|one| expression(&one.expression));
+        Self {
+            list: list.collect(),
+            ignores_errors: failure_policy == Some("Ignore"),
+        }
     }
 
     /// Whether there are none.
@@ -41,7 +47,11 @@ impl Conditions {
         self.matches_with(input, &[])
     }
 
-    pub(crate) fn matches_with(&self, input: &Input<'_>, variables: &[Variable]) -> Result<bool, String> {
+    pub(crate) fn matches_with(
+        &self,
+        input: &Input<'_>,
+        variables: &[Variable],
+    ) -> Result<bool, String> {
         if self.list.is_empty() {
             return Ok(true);
         }
@@ -96,24 +106,42 @@ mod tests {
     impl Authorizer for Creators {
         fn decide(&self, access: &Access, verb: &str) -> Decision {
             let allowed = match &access.target {
-                AccessTarget::Resource { resource, namespace, .. } => {
-                    verb == "create" && resource == "pods" && namespace == "a" && access.service_account.is_none()
+                AccessTarget::Resource {
+                    resource,
+                    namespace,
+                    ..
+                } => {
+                    verb == "create"
+                        && resource == "pods"
+                        && namespace == "a"
+                        && access.service_account.is_none()
                 }
                 AccessTarget::Path(path) => verb == "get" && path == "/healthz",
                 _ => false,
             };
-            Decision { allowed, reason: "because".to_owned() }
+            Decision {
+                allowed,
+                reason: "because".to_owned(),
+            }
         }
     }
 
     fn matches(expressions: &[&str], failure_policy: &str) -> Result<bool, String> {
         let conditions: Vec<_> = expressions
             .iter()
-            .map(|text| MatchCondition { name: "c".to_owned(), expression: (*text).to_owned() })
+            .map(|text| MatchCondition {
+                name: "c".to_owned(),
+                expression: (*text).to_owned(),
+            })
             .collect();
-        let object = json!({"metadata": {"name": "o", "labels": {"a": "b"}}, "spec": {"replicas": 3}});
-        let request = json!({"operation": "CREATE", "namespace": "a", "userInfo": {"username": "jane"},
-            "requestResource": {"group": "", "version": "v1", "resource": "pods"}});
+        let object =
+            json!({"metadata": {"name": "o", "labels": {"a": "b"}}, "spec": {"replicas": 3}});
+        let request = json!({
+            "operation": "CREATE",
+            "namespace": "a",
+            "userInfo": {"username": "jane"},
+            "requestResource": {"group": "", "version": "v1", "resource": "pods"},
+        });
         let input = Input {
             object: &object,
             old_object: &Value::Null,
@@ -146,21 +174,33 @@ mod tests {
         assert_eq!(matches(&["object.x.y", "false"], "Fail"), Ok(false));
         assert_eq!(matches(&["true", "object.x == 1"], "Ignore"), Ok(false));
         let why = "expression 'object.x == 1' resulted in error: no such key: x";
-        assert_eq!(matches(&["true", "object.x == 1"], "Fail"), Err(why.to_owned()));
+        assert_eq!(
+            matches(&["true", "object.x == 1"], "Fail"),
+            Err(why.to_owned())
+        );
         let both = matches(&["object.x == 1", "object.x == 1"], "Fail");
         assert_eq!(both, Err(format!("[{why}, {why}]")));
-        assert!(matches(&["object.x =="], "Fail").unwrap_err().starts_with("compilation error: compilation failed: "));
+        assert!(
+            matches(&["object.x =="], "Fail")
+                .unwrap_err()
+                .starts_with("compilation error: compilation failed: ")
+        );
     }
 
     #[test]
     fn conditions_have_a_common_budget() {
         // One check costs 350,000, one expression may cost a million, and all 2.5 million.
-        let checks = |count: usize| vec!["authorizer.path('/healthz').check('get').allowed()"; count].join(" && ");
+        let checks = |count: usize| {
+            vec!["authorizer.path('/healthz').check('get').allowed()"; count].join(" && ")
+        };
         assert_eq!(matches(&[&checks(2)], "Fail"), Ok(true));
         assert_eq!(matches(&[&checks(3)], "Fail"), Err(SPENT.to_owned()));
         let two = checks(2);
         assert_eq!(matches(&[&two, &two, &two], "Fail"), Ok(true));
-        assert_eq!(matches(&[&two, &two, &two, &two], "Fail"), Err(SPENT.to_owned()));
+        assert_eq!(
+            matches(&[&two, &two, &two, &two], "Fail"),
+            Err(SPENT.to_owned())
+        );
         assert_eq!(matches(&[&two, &two, &two, &two], "Ignore"), Ok(false));
     }
 }

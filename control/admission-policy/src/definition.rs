@@ -3,8 +3,9 @@
 use std::sync::LazyLock;
 
 use k8s_openapi::api::admissionregistration::v1::{
-    MatchCondition, MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ParamKind, ParamRef,
-    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding, Variable as ApiVariable,
+    MatchCondition, MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding,
+    ParamKind, ParamRef, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+    Variable as ApiVariable,
 };
 use skep_cel::{Program, Variable};
 
@@ -97,11 +98,19 @@ impl ValidatingPolicy {
     #[must_use]
     pub fn new(object: ValidatingAdmissionPolicy) -> Self {
         let spec = object.spec.unwrap_or_default();
-        let (name, matches) = (object.metadata.name, spec.match_constraints.as_ref());
-        let policy = Policy::new(name, matches, spec.param_kind, spec.failure_policy.as_deref());
+        let name = object.metadata.name;
+        let matches = spec.match_constraints.as_ref();
+        let policy = Policy::new(
+            name,
+            matches,
+            spec.param_kind,
+            spec.failure_policy.as_deref(),
+        );
         let validations = spec.validations.into_iter().flatten().map(|validation| {
             let (text, program) = expression(&validation.expression);
-            let message = validation.message_expression.filter(|text| !text.is_empty());
+            let message = validation
+                .message_expression
+                .filter(|text| !text.is_empty());
             Validation {
                 text,
                 program,
@@ -110,12 +119,31 @@ impl ValidatingPolicy {
                 reason: validation.reason,
             }
         });
-        let annotations = spec.audit_annotations.into_iter().flatten().map(|annotation| {
-            let (text, program) = expression(&annotation.value_expression);
-            Annotation { key: annotation.key, text, program }
-        });
-        let rules = || Validations { validations: validations.collect(), annotations: annotations.collect() };
-        Self { policy, expressions: compile(spec.match_conditions, spec.failure_policy, spec.variables, rules) }
+        let annotations = spec
+            .audit_annotations
+            .into_iter()
+            .flatten()
+            .map(|annotation| {
+                let (text, program) = expression(&annotation.value_expression);
+                Annotation {
+                    key: annotation.key,
+                    text,
+                    program,
+                }
+            });
+        let rules = || Validations {
+            validations: validations.collect(),
+            annotations: annotations.collect(),
+        };
+        Self {
+            policy,
+            expressions: compile(
+                spec.match_conditions,
+                spec.failure_policy,
+                spec.variables,
+                rules,
+            ),
+        }
     }
 }
 
@@ -147,21 +175,42 @@ impl MutatingPolicy {
     #[must_use]
     pub fn new(object: MutatingAdmissionPolicy) -> Self {
         let spec = object.spec.unwrap_or_default();
-        let (name, matches) = (object.metadata.name, spec.match_constraints.as_ref());
-        let policy = Policy::new(name, matches, spec.param_kind, spec.failure_policy.as_deref());
+        let name = object.metadata.name;
+        let matches = spec.match_constraints.as_ref();
+        let policy = Policy::new(
+            name,
+            matches,
+            spec.param_kind,
+            spec.failure_policy.as_deref(),
+        );
         let mutations = spec.mutations.into_iter().flatten().map(|mutation| {
             let is_json_patch = mutation.patch_type == "JSONPatch";
             let text = match is_json_patch {
                 true => mutation.json_patch.and_then(|patch| patch.expression),
-                false => mutation.apply_configuration.and_then(|configuration| configuration.expression),
+                false => mutation
+                    .apply_configuration
+                    .and_then(|configuration| configuration.expression),
             };
             let (text, program) = expression(&text.unwrap_or_default());
-            Mutation { text, program, is_json_patch }
+            Mutation {
+                text,
+                program,
+                is_json_patch,
+            }
         });
         let reinvoked = spec.reinvocation_policy.as_deref() == Some("IfNeeded");
         let rules = || mutations.collect();
-        let expressions = compile(spec.match_conditions, spec.failure_policy, spec.variables, rules);
-        Self { policy, expressions, reinvoked }
+        let expressions = compile(
+            spec.match_conditions,
+            spec.failure_policy,
+            spec.variables,
+            rules,
+        );
+        Self {
+            policy,
+            expressions,
+            reinvoked,
+        }
     }
 }
 

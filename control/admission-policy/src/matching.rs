@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::admissionregistration::v1::{MatchResources, NamedRuleWithOperations, RuleWithOperations};
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchResources, NamedRuleWithOperations, RuleWithOperations,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as ApiSelector;
 use skep_registry::LabelSelector;
 
@@ -51,10 +53,18 @@ impl Matcher {
     #[must_use]
     pub fn of_policy(matches: &MatchResources) -> Self {
         let rules = |rules: &Option<Vec<NamedRuleWithOperations>>| {
-            rules.iter().flatten().map(|rule| Rule::new(rule.clone())).collect::<Vec<_>>()
+            rules
+                .iter()
+                .flatten()
+                .map(|rule| Rule::new(rule.clone()))
+                .collect::<Vec<_>>()
         };
-        let selectors = (matches.namespace_selector.as_ref(), matches.object_selector.as_ref());
-        let (rules, excluded) = (rules(&matches.resource_rules), rules(&matches.exclude_resource_rules));
+        let selectors = (
+            matches.namespace_selector.as_ref(),
+            matches.object_selector.as_ref(),
+        );
+        let excluded = rules(&matches.exclude_resource_rules);
+        let rules = rules(&matches.resource_rules);
         let rules = Some(rules).filter(|rules| !rules.is_empty());
         Self::new(rules, excluded, matches.match_policy.as_deref(), selectors)
     }
@@ -78,7 +88,12 @@ impl Matcher {
                 scope: rule.scope,
             })
         });
-        Self::new(Some(rules.collect()), Vec::new(), match_policy, (namespaces, objects))
+        Self::new(
+            Some(rules.collect()),
+            Vec::new(),
+            match_policy,
+            (namespaces, objects),
+        )
     }
 
     fn new(
@@ -93,7 +108,13 @@ impl Matcher {
         };
         // Defaults make an absent policy `Equivalent`.
         let exact = match_policy == Some("Exact");
-        Self { rules, excluded, exact, namespaces: selector(namespaces), objects: selector(objects) }
+        Self {
+            rules,
+            excluded,
+            exact,
+            namespaces: selector(namespaces),
+            objects: selector(objects),
+        }
     }
 
     /// The plural names of the resources that can match. `None` if any can.
@@ -109,7 +130,11 @@ impl Matcher {
     ///
     /// # Errors
     /// A message if the rules match but a selector is malformed.
-    pub fn matches<'a>(&self, request: &'a Request, labels: Labels<'_>) -> Result<Option<&'a Version>, String> {
+    pub fn matches<'a>(
+        &self,
+        request: &'a Request,
+        labels: Labels<'_>,
+    ) -> Result<Option<&'a Version>, String> {
         if self.versions(&self.excluded, request).is_some() {
             return Ok(None);
         }
@@ -117,18 +142,26 @@ impl Matcher {
             None => request.versions.first(),
             Some(rules) => self.versions(rules, request),
         };
-        let Some(version) = matched else { return Ok(None) };
+        let Some(version) = matched else {
+            return Ok(None);
+        };
         let namespaces = self.namespaces.as_ref().map_err(Clone::clone)?;
         let objects = self.objects.as_ref().map_err(Clone::clone)?;
         // Cluster-scoped objects have no namespace that could be excluded.
-        let in_namespace = labels.namespace.is_none_or(|labels| namespaces.matches(Some(labels)));
+        let in_namespace = labels
+            .namespace
+            .is_none_or(|labels| namespaces.matches(Some(labels)));
         let mut own = [labels.object, labels.old_object].into_iter().flatten();
         let selected = objects.is_everything() || own.any(|labels| objects.matches(Some(labels)));
         Ok(Some(version).filter(|_| in_namespace && selected))
     }
 
     fn versions<'a>(&self, rules: &[Rule], request: &'a Request) -> Option<&'a Version> {
-        let count = if self.exact { 1 } else { request.versions.len() };
+        let count = if self.exact {
+            1
+        } else {
+            request.versions.len()
+        };
         let mut versions = request.versions.iter().take(count);
         versions.find(|version| rules.iter().any(|rule| rule.matches(request, version)))
     }
@@ -170,7 +203,9 @@ impl Rule {
     fn in_scope(&self, request: &Request, version: &Version) -> bool {
         let is_namespace = version.group.is_empty() && version.resource == "namespaces";
         let namespaced = !is_namespace && !request.namespace.is_empty();
-        self.scope.as_deref().is_none_or(|scope| (scope == "Namespaced") == namespaced)
+        self.scope
+            .as_deref()
+            .is_none_or(|scope| (scope == "Namespaced") == namespaced)
     }
 }
 
@@ -182,15 +217,27 @@ mod tests {
 
     fn version(group: &str, version: &str, resource: &str) -> Version {
         let text = str::to_owned;
-        Version { group: text(group), version: text(version), resource: text(resource), kind: String::new() }
+        Version {
+            group: text(group),
+            version: text(version),
+            resource: text(resource),
+            kind: String::new(),
+        }
     }
 
     /// An update of the object `o`, which has the label `a: b`.
     fn request(resource: &str, subresource: &str, namespace: &str) -> Request {
-        let group = if resource == "namespaces" { "" } else { "example.com" };
+        let group = if resource == "namespaces" {
+            ""
+        } else {
+            "example.com"
+        };
         Request {
             operation: "UPDATE",
-            versions: vec![version(group, "v2", resource), version(group, "v1", resource)],
+            versions: vec![
+                version(group, "v2", resource),
+                version(group, "v1", resource),
+            ],
             subresource: subresource.to_owned(),
             namespace: namespace.to_owned(),
             name: "o".to_owned(),
@@ -203,15 +250,31 @@ mod tests {
     fn matched(matches: Value, request: &Request) -> Option<String> {
         let matcher = Matcher::of_policy(&skep_codec::from_value(matches).unwrap());
         let labels = |key: &str| LabelMap::from([(key.to_owned(), "b".to_owned())]);
-        let (new, old, namespace) = (labels("a"), labels("old"), labels("space"));
+        let new = labels("a");
+        let old = labels("old");
+        let namespace = labels("space");
         let namespace = Some(&namespace).filter(|_| !request.namespace.is_empty());
-        let labels = Labels { namespace, object: Some(&new), old_object: Some(&old) };
-        matcher.matches(request, labels).unwrap().map(|version| version.version.clone())
+        let labels = Labels {
+            namespace,
+            object: Some(&new),
+            old_object: Some(&old),
+        };
+        matcher
+            .matches(request, labels)
+            .unwrap()
+            .map(|version| version.version.clone())
     }
 
     #[test]
     fn rules_match_as_upstream() {
-        let rule = |groups: &str, version: &str, resource: &str, operation: &str| json!({"apiGroups": [groups], "apiVersions": [version], "resources": [resource], "operations": [operation]});
+        let rule = |groups: &str, version: &str, resource: &str, operation: &str| {
+            json!({
+                "apiGroups": [groups],
+                "apiVersions": [version],
+                "resources": [resource],
+                "operations": [operation],
+            })
+        };
         let mut scoped = rule("*", "*", "*", "*");
         scoped["scope"] = json!("Namespaced");
         let mut cluster = rule("*", "*", "*", "*");
@@ -220,11 +283,21 @@ mod tests {
         named["resourceNames"] = json!(["x", "o"]);
         let mut other = named.clone();
         other["resourceNames"] = json!(["x"]);
-        let (things, status) = (request("things", "", "n"), request("things", "status", "n"));
-        let (global, space) = (request("things", "", ""), request("namespaces", "", "o"));
+        let things = request("things", "", "n");
+        let status = request("things", "status", "n");
+        let global = request("things", "", "");
+        let space = request("namespaces", "", "o");
         for (rule, request, expected) in [
-            (rule("example.com", "v2", "things", "UPDATE"), &things, Some("v2")),
-            (rule("example.com", "v1", "things", "UPDATE"), &things, Some("v1")),
+            (
+                rule("example.com", "v2", "things", "UPDATE"),
+                &things,
+                Some("v2"),
+            ),
+            (
+                rule("example.com", "v1", "things", "UPDATE"),
+                &things,
+                Some("v1"),
+            ),
             (rule("example.com", "v3", "things", "UPDATE"), &things, None),
             (rule("*", "*", "*", "*"), &things, Some("v2")),
             (rule("apps", "*", "things", "*"), &things, None),
@@ -246,19 +319,34 @@ mod tests {
             (other, &things, None),
         ] {
             let wanted = expected.map(str::to_owned);
-            assert_eq!(matched(json!({"resourceRules": [rule]}), request), wanted, "{rule} {request:?}");
+            assert_eq!(
+                matched(json!({"resourceRules": [rule]}), request),
+                wanted,
+                "{rule} {request:?}"
+            );
             // Exclusions override matches.
             let all = json!({"excludeResourceRules": [rule]});
-            assert_eq!(matched(all, request).is_none(), expected.is_some(), "{rule} {request:?}");
+            assert_eq!(
+                matched(all, request).is_none(),
+                expected.is_some(),
+                "{rule} {request:?}"
+            );
         }
         let old = rule("*", "v1", "things", "*");
-        assert_eq!(matched(json!({"resourceRules": [old], "matchPolicy": "Exact"}), &things), None);
+        assert_eq!(
+            matched(
+                json!({"resourceRules": [old], "matchPolicy": "Exact"}),
+                &things
+            ),
+            None
+        );
     }
 
     #[test]
     fn selectors_see_both_objects_and_the_namespace() {
         let select = |key: &str| json!({"matchLabels": {key: "b"}});
-        let (things, global) = (request("things", "", "n"), request("things", "", ""));
+        let things = request("things", "", "n");
+        let global = request("things", "", "");
         for (selectors, request, matches) in [
             (json!({"objectSelector": select("a")}), &things, true),
             (json!({"objectSelector": select("old")}), &things, true),
@@ -267,7 +355,11 @@ mod tests {
             (json!({"namespaceSelector": select("a")}), &things, false),
             (json!({"namespaceSelector": select("a")}), &global, true),
         ] {
-            assert_eq!(matched(selectors.clone(), request).is_some(), matches, "{selectors}");
+            assert_eq!(
+                matched(selectors.clone(), request).is_some(),
+                matches,
+                "{selectors}"
+            );
         }
     }
 }

@@ -56,7 +56,13 @@ pub fn mutate(
         reinvocation.changed();
     }
     let mut refusal = None;
-    for Selected { policy, binding, version, parameters } in selected {
+    for Selected {
+        policy,
+        binding,
+        version,
+        parameters,
+    } in selected
+    {
         let name = &policy.policy.name;
         let mut fail = |why: &str| {
             if !policy.policy.ignores_errors {
@@ -71,9 +77,20 @@ pub fn mutate(
             }
         };
         for params in &parameters {
-            let text = |pointer| params.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+            let text = |pointer| {
+                params
+                    .pointer(pointer)
+                    .and_then(Value::as_str)
+                    .unwrap_or_default()
+            };
             let place = format!("{}/{}", text("/metadata/namespace"), text("/metadata/name"));
-            let key = (name.clone(), binding.map(|binding| binding.name.clone()).unwrap_or_default(), place);
+            let key = (
+                name.clone(),
+                binding
+                    .map(|binding| binding.name.clone())
+                    .unwrap_or_default(),
+                place,
+            );
             match policy.applies(&version, params, cluster) {
                 Ok(true) => {}
                 Ok(false) => continue,
@@ -88,7 +105,9 @@ pub fn mutate(
             let mut changed = false;
             for mutation in &policy.expressions.rules {
                 let edited = policy.edited(mutation, &version, params, cluster);
-                match edited.and_then(|edited| edited.map_or(Ok(false), |edited| cluster.replace(&version, edited))) {
+                match edited.and_then(|edited| {
+                    edited.map_or(Ok(false), |edited| cluster.replace(&version, edited))
+                }) {
                     Ok(differs) => changed |= differs,
                     Err(why) => fail(&why),
                 }
@@ -107,18 +126,33 @@ pub fn mutate(
 
 fn refused(policy: &str, binding: Option<&Binding>, why: &str) -> Refusal {
     let message = match binding {
-        Some(binding) => format!("policy '{policy}' with binding '{}' denied request: {why}", binding.name),
+        Some(binding) => format!(
+            "policy '{policy}' with binding '{}' denied request: {why}",
+            binding.name
+        ),
         None => format!("policy \"{policy}\" denied request: {why}"),
     };
-    Refusal { message, reason: "Invalid".to_owned() }
+    Refusal {
+        message,
+        reason: "Invalid".to_owned(),
+    }
 }
 
 impl MutatingPolicy {
     /// Whether there is an object, and the match conditions are true.
-    fn applies(&self, version: &Version, params: &Value, cluster: &mut dyn Cluster) -> Result<bool, String> {
+    fn applies(
+        &self,
+        version: &Version,
+        params: &Value,
+        cluster: &mut dyn Cluster,
+    ) -> Result<bool, String> {
         let document = cluster.document(version)?;
         let input = Input::new(&document, params, cluster);
-        let Expressions { conditions, variables, .. } = &*self.expressions;
+        let Expressions {
+            conditions,
+            variables,
+            ..
+        } = &*self.expressions;
         Ok(!document.object.is_null() && conditions.matches_with(&input, variables)?)
     }
 
@@ -131,10 +165,17 @@ impl MutatingPolicy {
         cluster: &mut dyn Cluster,
     ) -> Result<Option<Value>, String> {
         let document = cluster.document(version)?;
-        let shape = cluster.shape(version).ok_or_else(|| format!("Resource kind {} not found", version.kind))?;
+        let shape = cluster
+            .shape(version)
+            .ok_or_else(|| format!("Resource kind {} not found", version.kind))?;
         let program = mutation.program.as_ref().map_err(|why| malformed(why))?;
-        let mut session = Input::new(&document, params, cluster).session(&self.expressions.variables, COST_MAX);
-        let outcome = if mutation.is_json_patch { session.patch(program) } else { session.object(program) };
+        let mut session =
+            Input::new(&document, params, cluster).session(&self.expressions.variables, COST_MAX);
+        let outcome = if mutation.is_json_patch {
+            session.patch(program)
+        } else {
+            session.object(program)
+        };
         let change = match outcome {
             Outcome::Value(ResultValue::Json(change)) => change,
             Outcome::Value(_) => return Err(failed(&mutation.text, Failure::NoOverload)),
@@ -144,21 +185,33 @@ impl MutatingPolicy {
         };
         if !mutation.is_json_patch {
             let overlay = skep_apply::overlay(&shape, &document.object, &change);
-            return overlay.map(Some).map_err(|why| format!("error applying patch: {why}"));
+            return overlay
+                .map(Some)
+                .map_err(|why| format!("error applying patch: {why}"));
         }
         let edited = patched(&document.object, change)?;
-        let errors = edited.as_ref().map(|edited| skep_apply::check(&shape, edited)).unwrap_or_default();
-        if errors.is_empty() { Ok(edited) } else { Err(format!("JSON Patch: {}", skep_apply::errors_text(&errors))) }
+        let errors = edited
+            .as_ref()
+            .map(|edited| skep_apply::check(&shape, edited))
+            .unwrap_or_default();
+        if errors.is_empty() {
+            Ok(edited)
+        } else {
+            Err(format!("JSON Patch: {}", skep_apply::errors_text(&errors)))
+        }
     }
 }
 
 /// Applies a JSON patch. `None` if a `test` in it fails.
 fn patched(object: &Value, patch: Value) -> Result<Option<Value>, String> {
-    let patch: json_patch::Patch = serde_json::from_value(patch).map_err(|why| format!("JSON Patch: {why}"))?;
+    let patch: json_patch::Patch =
+        serde_json::from_value(patch).map_err(|why| format!("JSON Patch: {why}"))?;
     let mut edited = object.clone();
     match skep_registry::apply_json_patch(&mut edited, &patch) {
         Ok(()) => Ok(Some(edited)),
-        Err(JsonPatchError::Operation(error)) if matches!(error.kind, json_patch::PatchErrorKind::TestFailed) => {
+        Err(JsonPatchError::Operation(error))
+            if matches!(error.kind, json_patch::PatchErrorKind::TestFailed) =>
+        {
             Ok(None)
         }
         Err(error) => Err(format!("JSON Patch: {error}")),

@@ -44,8 +44,15 @@ impl Request {
     /// `oldObject`. `version` is the one that matched.
     #[must_use]
     pub fn to_value(&self, version: &Version) -> Value {
-        let kind = |of: &Version| json!({"group": of.group, "version": of.version, "kind": of.kind});
-        let resource = |of: &Version| json!({"group": of.group, "version": of.version, "resource": of.resource});
+        let kind =
+            |of: &Version| json!({"group": of.group, "version": of.version, "kind": of.kind});
+        let resource = |of: &Version| {
+            json!({
+                "group": of.group,
+                "version": of.version,
+                "resource": of.resource,
+            })
+        };
         let requested = self.versions.first().unwrap_or(version);
         let mut value = json!({
             "kind": kind(version),
@@ -60,7 +67,10 @@ impl Request {
             "options": self.options,
         });
         // Empty strings are omitted.
-        for (key, text) in [("subResource", &self.subresource), ("requestSubResource", &self.subresource)] {
+        for (key, text) in [
+            ("subResource", &self.subresource),
+            ("requestSubResource", &self.subresource),
+        ] {
             if !text.is_empty()
                 && let Some(fields) = value.as_object_mut()
             {

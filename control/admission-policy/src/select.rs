@@ -35,36 +35,58 @@ pub fn select<'a, P: AsRef<Policy>>(
         let common = policy.as_ref();
         let failed = |why: String, version: Version| {
             let parameters = Err(format!("failed to configure policy: {why}"));
-            Selected { policy, binding: None, version, parameters }
+            Selected {
+                policy,
+                binding: None,
+                version,
+                parameters,
+            }
         };
         let version = match common.matcher.matches(request, labels) {
             Ok(None) => continue,
             Ok(Some(version)) => version.clone(),
             Err(why) => {
-                selected.extend(request.versions.first().map(|version| failed(why, version.clone())));
+                selected.extend(
+                    request
+                        .versions
+                        .first()
+                        .map(|version| failed(why, version.clone())),
+                );
                 continue;
             }
         };
-        if let Some(kind) = common.param_kind.as_ref().filter(|kind| cluster.scope(kind).is_none()) {
+        if let Some(kind) = common
+            .param_kind
+            .as_ref()
+            .filter(|kind| cluster.scope(kind).is_none())
+        {
             selected.push(failed(cluster::unknown(kind), version));
             continue;
         }
         for binding in bindings {
             let binding: &Binding = Arc::as_ref(binding);
-            let matches = binding
-                .matcher
-                .as_ref()
-                .map_or(Ok(true), |matcher| matcher.matches(request, labels).map(|version| version.is_some()));
+            let matches = binding.matcher.as_ref().map_or(Ok(true), |matcher| {
+                matcher
+                    .matches(request, labels)
+                    .map(|version| version.is_some())
+            });
             let parameters = match matches {
                 Ok(false) => continue,
                 Ok(true) => {
-                    let (kind, reference) = (common.param_kind.as_ref(), binding.param_ref.as_ref());
+                    let kind = common.param_kind.as_ref();
+                    let reference = binding.param_ref.as_ref();
                     cluster::parameters(cluster, kind, reference, &request.namespace)
                 }
                 Err(why) => Err(why),
             };
-            let parameters = parameters.map_err(|why| format!("failed to configure binding: {why}"));
-            selected.push(Selected { policy, binding: Some(binding), version: version.clone(), parameters });
+            let parameters =
+                parameters.map_err(|why| format!("failed to configure binding: {why}"));
+            selected.push(Selected {
+                policy,
+                binding: Some(binding),
+                version: version.clone(),
+                parameters,
+            });
         }
     }
     selected

@@ -22,12 +22,22 @@ pub struct Set<P> {
 
 impl<P> Default for Set<P> {
     fn default() -> Self {
-        Self { policies: HashMap::new(), bindings: HashMap::new(), bound: HashMap::new(), resources: HashMap::new() }
+        Self {
+            policies: HashMap::new(),
+            bindings: HashMap::new(),
+            bound: HashMap::new(),
+            resources: HashMap::new(),
+        }
     }
 }
 
 fn resources(policy: &Policy) -> Vec<String> {
-    policy.matcher.resources().map_or(vec!["*".to_owned()], |names| names.into_iter().map(str::to_owned).collect())
+    policy
+        .matcher
+        .resources()
+        .map_or(vec!["*".to_owned()], |names| {
+            names.into_iter().map(str::to_owned).collect()
+        })
 }
 
 impl<P: AsRef<Policy>> Set<P> {
@@ -45,7 +55,10 @@ impl<P: AsRef<Policy>> Set<P> {
         }
         if let Some(policy) = policy {
             for resource in resources(policy.as_ref()) {
-                self.resources.entry(resource).or_default().insert(name.to_owned());
+                self.resources
+                    .entry(resource)
+                    .or_default()
+                    .insert(name.to_owned());
             }
             self.policies.insert(name.to_owned(), Arc::new(policy));
         }
@@ -63,7 +76,10 @@ impl<P: AsRef<Policy>> Set<P> {
         }
         if let Some(binding) = binding {
             self.bound.insert(name.to_owned(), binding.policy.clone());
-            self.bindings.entry(binding.policy.clone()).or_default().insert(name.to_owned(), Arc::new(binding));
+            self.bindings
+                .entry(binding.policy.clone())
+                .or_default()
+                .insert(name.to_owned(), Arc::new(binding));
         }
     }
 
@@ -83,8 +99,11 @@ impl<P: AsRef<Policy>> Set<P> {
     /// a binding have no effect.
     #[must_use]
     pub fn of_resource(&self, plural: &str) -> Vec<Bound<P>> {
-        let mut names: Vec<&String> =
-            ["*", plural].iter().filter_map(|key| self.resources.get(*key)).flatten().collect();
+        let mut names: Vec<&String> = ["*", plural]
+            .iter()
+            .filter_map(|key| self.resources.get(*key))
+            .flatten()
+            .collect();
         names.sort();
         names.dedup();
         let bound = |name: &String| {
@@ -103,19 +122,26 @@ mod tests {
     use crate::definition::ValidatingPolicy;
 
     fn policy(name: &str, resource: &str) -> Option<ValidatingPolicy> {
-        let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["*"], "resources": [resource]});
+        let rule = json!({
+            "apiGroups": ["*"],
+            "apiVersions": ["*"],
+            "operations": ["*"],
+            "resources": [resource],
+        });
         let spec = json!({"matchConstraints": {"resourceRules": [rule]}});
         let object = json!({"metadata": {"name": name}, "spec": spec});
-        Some(ValidatingPolicy::new(skep_codec::from_value(object).unwrap()))
+        Some(ValidatingPolicy::new(
+            skep_codec::from_value(object).unwrap(),
+        ))
     }
 
     fn binding(name: &str, policy: &str) -> Option<Binding> {
         let spec = json!({"policyName": policy, "validationActions": ["Deny"]});
         let object = json!({"metadata": {"name": name}, "spec": spec});
         Some(Binding::from(
-            skep_codec::from_value::<k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicyBinding>(
-                object,
-            )
+            skep_codec::from_value::<
+                k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicyBinding,
+            >(object)
             .unwrap(),
         ))
     }
@@ -123,15 +149,31 @@ mod tests {
     #[test]
     fn policies_are_found_by_resource() {
         let mut set = Set::default();
-        for (name, resource) in [("b", "pods"), ("a", "*/*"), ("c", "pods/status"), ("d", "nodes"), ("e", "pods")] {
+        for (name, resource) in [
+            ("b", "pods"),
+            ("a", "*/*"),
+            ("c", "pods/status"),
+            ("d", "nodes"),
+            ("e", "pods"),
+        ] {
             set.set_policy(name, policy(name, resource));
         }
-        for (name, policy) in [("1", "a"), ("2", "b"), ("3", "b"), ("4", "c"), ("5", "d"), ("6", "missing")] {
+        for (name, policy) in [
+            ("1", "a"),
+            ("2", "b"),
+            ("3", "b"),
+            ("4", "c"),
+            ("5", "d"),
+            ("6", "missing"),
+        ] {
             set.set_binding(name, binding(name, policy));
         }
         let found = |set: &Set<ValidatingPolicy>, resource: &str| -> Vec<String> {
             let text = |(policy, bindings): Bound<ValidatingPolicy>| {
-                let names: Vec<_> = bindings.iter().map(|binding| binding.name.clone()).collect();
+                let names: Vec<_> = bindings
+                    .iter()
+                    .map(|binding| binding.name.clone())
+                    .collect();
                 format!("{}: {}", policy.policy.name, names.join(" "))
             };
             set.of_resource(resource).into_iter().map(text).collect()

@@ -28,20 +28,31 @@ struct Reader;
 
 impl Authorizer for Reader {
     fn decide(&self, _: &Access, verb: &str) -> Decision {
-        Decision { allowed: verb == "get", reason: String::new() }
+        Decision {
+            allowed: verb == "get",
+            reason: String::new(),
+        }
     }
 }
 
 fn config_map(name: &str, limit: i64) -> Value {
-    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "a", "labels": {"n": name}},
-        "data": {"limit": limit.to_string()}})
+    json!({
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": name, "namespace": "a", "labels": {"n": name}},
+        "data": {"limit": limit.to_string()},
+    })
 }
 
 impl Cluster for Fake {
     fn document(&mut self, version: &Version) -> Result<Arc<Document>, String> {
         let mut object = self.object.clone();
         object["apiVersion"] = format!("{}/{}", version.group, version.version).into();
-        Ok(Arc::new(Document { request: self.request.to_value(version), object, old_object: Value::Null }))
+        Ok(Arc::new(Document {
+            request: self.request.to_value(version),
+            object,
+            old_object: Value::Null,
+        }))
     }
 
     fn replace(&mut self, _: &Version, object: Value) -> Result<bool, String> {
@@ -69,7 +80,10 @@ impl Cluster for Fake {
     fn list(&self, _: &ParamKind, namespace: Option<&str>, selector: &LabelSelector) -> Vec<Value> {
         let all = [("one", 1), ("two", 2)].map(|(name, limit)| config_map(name, limit));
         let matches = |object: &Value| {
-            let labels = BTreeMap::from([("n".to_owned(), object["metadata"]["name"].as_str().unwrap().to_owned())]);
+            let labels = BTreeMap::from([(
+                "n".to_owned(),
+                object["metadata"]["name"].as_str().unwrap().to_owned(),
+            )]);
             namespace == Some("a") && selector.matches(Some(&labels))
         };
         all.into_iter().filter(matches).collect()
@@ -86,8 +100,14 @@ fn decoded<T: DeserializeOwned>(name: &str, spec: Value) -> T {
 }
 
 fn matches() -> Value {
-    json!({"resourceRules": [{"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["CREATE", "UPDATE"],
-        "resources": ["deployments"]}]})
+    json!({
+        "resourceRules": [{
+            "apiGroups": ["apps"],
+            "apiVersions": ["v1"],
+            "operations": ["CREATE", "UPDATE"],
+            "resources": ["deployments"],
+        }],
+    })
 }
 
 /// The creation of a Deployment with five replicas in the namespace `a`.
@@ -111,48 +131,89 @@ fn request() -> Fake {
     let container = json!({"name": "c", "image": "i"});
     let object = json!({"apiVersion": "apps/v2", "kind": "Deployment", "metadata": {"name": "web"},
         "spec": {"replicas": 5, "template": {"spec": {"containers": [container]}}}});
-    Fake { namespace: json!({"metadata": {"name": "a", "labels": {"env": "test"}}}), request, object }
+    Fake {
+        namespace: json!({"metadata": {"name": "a", "labels": {"env": "test"}}}),
+        request,
+        object,
+    }
 }
 
 /// Binds a policy that has the given fields.
 fn validated(policy: Value, binding: Value) -> Verdict {
     let mut spec = json!({"matchConstraints": matches()});
-    spec.as_object_mut().unwrap().extend(policy.as_object().unwrap().clone());
+    spec.as_object_mut()
+        .unwrap()
+        .extend(policy.as_object().unwrap().clone());
     let policy: ValidatingAdmissionPolicy = decoded("p", spec);
     assert_eq!(check_validating(&policy), []);
     let mut bound = json!({"policyName": "p", "validationActions": ["Deny"]});
-    bound.as_object_mut().unwrap().extend(binding.as_object().unwrap().clone());
+    bound
+        .as_object_mut()
+        .unwrap()
+        .extend(binding.as_object().unwrap().clone());
     let mut set = Set::default();
     set.set_policy("p", Some(ValidatingPolicy::new(policy)));
-    set.set_binding("b", Some(Binding::from(decoded::<ValidatingAdmissionPolicyBinding>("b", bound))));
-    let (bound, mut cluster) = (set.of_resource("deployments"), request());
-    validate(select(&bound, &cluster.request, Labels::default(), &cluster), &mut cluster)
+    set.set_binding(
+        "b",
+        Some(Binding::from(decoded::<ValidatingAdmissionPolicyBinding>(
+            "b", bound,
+        ))),
+    );
+    let bound = set.of_resource("deployments");
+    let mut cluster = request();
+    validate(
+        select(&bound, &cluster.request, Labels::default(), &cluster),
+        &mut cluster,
+    )
 }
 
 fn refusal(policy: Value, binding: Value) -> Option<String> {
     let refusal = validated(policy, binding).refusal?;
     let words = "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: ";
-    Some(refusal.message.strip_prefix(words).unwrap_or(&refusal.message).to_owned())
+    Some(
+        refusal
+            .message
+            .strip_prefix(words)
+            .unwrap_or(&refusal.message)
+            .to_owned(),
+    )
 }
 
 #[test]
 fn a_refusal_names_the_policy_and_the_reason() {
     let validation = |rest: Value| {
         let mut validation = json!({"expression": "object.spec.replicas <= 3"});
-        validation.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
+        validation
+            .as_object_mut()
+            .unwrap()
+            .extend(rest.as_object().unwrap().clone());
         json!({"validations": [{"expression": "true"}, validation]})
     };
     let verdict = validated(validation(json!({})), json!({}));
-    let message =
-        "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: failed expression: object.spec.replicas <= 3";
-    let expected = Refusal { message: message.to_owned(), reason: "Invalid".to_owned() };
-    assert_eq!(verdict, Verdict { refusal: Some(expected), ..Verdict::default() });
+    let message = "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: failed expression: object.spec.replicas <= 3";
+    let expected = Refusal {
+        message: message.to_owned(),
+        reason: "Invalid".to_owned(),
+    };
+    assert_eq!(
+        verdict,
+        Verdict {
+            refusal: Some(expected),
+            ..Verdict::default()
+        }
+    );
     let said = refusal(validation(json!({"message": "too many"})), json!({}));
     assert_eq!(said.as_deref(), Some("too many"));
     let expression = "'wants 3, got ' + string(object.spec.replicas)";
-    let said = refusal(validation(json!({"message": "too many", "messageExpression": expression})), json!({}));
+    let said = refusal(
+        validation(json!({"message": "too many", "messageExpression": expression})),
+        json!({}),
+    );
     assert_eq!(said.as_deref(), Some("wants 3, got 5"));
-    let reason = validated(validation(json!({"reason": "Forbidden"})), json!({})).refusal.unwrap().reason;
+    let reason = validated(validation(json!({"reason": "Forbidden"})), json!({}))
+        .refusal
+        .unwrap()
+        .reason;
     assert_eq!(reason, "Forbidden");
 }
 
@@ -165,9 +226,18 @@ fn expressions_use_variables_and_the_context() {
             {"name": "broken", "expression": "object.missing.field"},
         ],
         "validations": [
-            {"expression": "variables.many && has(variables.spec.template) && object.apiVersion == 'apps/v1'"},
-            {"expression": "namespaceObject.metadata.labels.env == 'test' && request.userInfo.username == 'jane'"},
-            {"expression": "authorizer.requestResource.check('get').allowed() && request.requestKind.version == 'v2'"},
+            {
+                "expression": "variables.many && has(variables.spec.template) && \
+                 object.apiVersion == 'apps/v1'",
+            },
+            {
+                "expression": "namespaceObject.metadata.labels.env == 'test' && \
+                 request.userInfo.username == 'jane'",
+            },
+            {
+                "expression": "authorizer.requestResource.check('get').allowed() && \
+                 request.requestKind.version == 'v2'",
+            },
             {"expression": "request.kind.version == 'v1' && oldObject == null"},
         ],
     });
@@ -190,19 +260,39 @@ fn bindings_choose_parameters() {
     };
     let reference = |fields: Value| {
         let mut reference = json!({"parameterNotFoundAction": "Deny"});
-        reference.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        reference
+            .as_object_mut()
+            .unwrap()
+            .extend(fields.as_object().unwrap().clone());
         json!({"paramRef": reference})
     };
     let refused = |binding: Value| refusal(policy("ConfigMap"), binding);
     assert_eq!(refused(json!({})), None);
-    assert_eq!(refused(reference(json!({"name": "two"}))).as_deref(), Some("limit 2"));
-    assert_eq!(refused(reference(json!({"selector": {}}))).as_deref(), Some("limit 1"));
+    assert_eq!(
+        refused(reference(json!({"name": "two"}))).as_deref(),
+        Some("limit 2")
+    );
+    assert_eq!(
+        refused(reference(json!({"selector": {}}))).as_deref(),
+        Some("limit 1")
+    );
     let selector = json!({"selector": {"matchLabels": {"n": "two"}}});
     assert_eq!(refused(reference(selector)).as_deref(), Some("limit 2"));
     let none = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";
-    assert_eq!(refused(reference(json!({"name": "three"}))).as_deref(), Some(none));
-    assert_eq!(refused(reference(json!({"name": "one", "namespace": "b"}))).as_deref(), Some(none));
-    assert_eq!(refused(reference(json!({"name": "three", "parameterNotFoundAction": "Allow"}))), None);
+    assert_eq!(
+        refused(reference(json!({"name": "three"}))).as_deref(),
+        Some(none)
+    );
+    assert_eq!(
+        refused(reference(json!({"name": "one", "namespace": "b"}))).as_deref(),
+        Some(none)
+    );
+    assert_eq!(
+        refused(reference(
+            json!({"name": "three", "parameterNotFoundAction": "Allow"})
+        )),
+        None
+    );
     let unknown = refusal(policy("Widget"), reference(json!({"name": "one"})));
     let why = "ValidatingAdmissionPolicy 'p' denied request: failed to configure policy: failed to find resource \
                referenced by paramKind: '/v1, Kind=Widget'";
@@ -216,23 +306,47 @@ fn actions_and_annotations_are_those_of_the_binding() {
         "auditAnnotations": [{"key": "count", "valueExpression": "string(object.spec.replicas)"},
             {"key": "none", "valueExpression": "null"}],
     });
-    let verdict = validated(policy.clone(), json!({"validationActions": ["Warn", "Audit"]}));
+    let verdict = validated(
+        policy.clone(),
+        json!({"validationActions": ["Warn", "Audit"]}),
+    );
     assert_eq!(verdict.refusal, None);
-    assert_eq!(verdict.warnings, ["Validation failed for ValidatingAdmissionPolicy 'p' with binding 'b': no"]);
+    assert_eq!(
+        verdict.warnings,
+        ["Validation failed for ValidatingAdmissionPolicy 'p' with binding 'b': no"]
+    );
     assert_eq!(verdict.annotations["p/count"], "5");
-    let failure: Value =
-        serde_json::from_str(&verdict.annotations["validation.policy.admission.k8s.io/validation_failure"]).unwrap();
+    let failure: Value = serde_json::from_str(
+        &verdict.annotations["validation.policy.admission.k8s.io/validation_failure"],
+    )
+    .unwrap();
     let expected = json!([{"message": "no", "policy": "p", "binding": "b", "expressionIndex": 0,
         "validationActions": ["Warn", "Audit"]}]);
     assert_eq!(failure, expected);
     assert_eq!(verdict.annotations.len(), 2);
-    let two = json!({"validations": [{"expression": "false"}, {"expression": "true"}, {"expression": "false"}]});
+    let two = json!({
+        "validations": [
+            {"expression": "false"},
+            {"expression": "true"},
+            {"expression": "false"},
+        ],
+    });
     let verdict = validated(two, json!({"validationActions": ["Audit"]}));
-    let failures: Vec<Value> =
-        serde_json::from_str(&verdict.annotations["validation.policy.admission.k8s.io/validation_failure"]).unwrap();
-    assert_eq!(failures.iter().map(|failure| &failure["expressionIndex"]).collect::<Vec<_>>(), [0, 2]);
-    let conditional = json!({"matchConditions": [{"name": "c", "expression": "request.name != 'web'"}],
-        "validations": [{"expression": "false"}]});
+    let failures: Vec<Value> = serde_json::from_str(
+        &verdict.annotations["validation.policy.admission.k8s.io/validation_failure"],
+    )
+    .unwrap();
+    assert_eq!(
+        failures
+            .iter()
+            .map(|failure| &failure["expressionIndex"])
+            .collect::<Vec<_>>(),
+        [0, 2]
+    );
+    let conditional = json!({
+        "matchConditions": [{"name": "c", "expression": "request.name != 'web'"}],
+        "validations": [{"expression": "false"}],
+    });
     assert_eq!(refusal(conditional, json!({})), None);
     let elsewhere = json!({"matchResources": {"excludeResourceRules": matches()["resourceRules"]}});
     assert_eq!(refusal(policy, elsewhere), None);
@@ -242,16 +356,26 @@ fn actions_and_annotations_are_those_of_the_binding() {
 fn mutated(policies: &[Value], second: bool) -> (Result<(), Refusal>, Value, Reinvocation) {
     let mut set = Set::default();
     for (i, fields) in policies.iter().enumerate() {
-        let (name, mut spec) = (format!("p{i}"), json!({"matchConstraints": matches(), "reinvocationPolicy": "Never"}));
-        spec.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        let name = format!("p{i}");
+        let mut spec = json!({"matchConstraints": matches(), "reinvocationPolicy": "Never"});
+        spec.as_object_mut()
+            .unwrap()
+            .extend(fields.as_object().unwrap().clone());
         let policy: MutatingAdmissionPolicy = decoded(&name, spec);
         assert_eq!(check_mutating(&policy), []);
         set.set_policy(&name, Some(MutatingPolicy::new(policy)));
         let binding = json!({"policyName": name});
-        set.set_binding(&name, Some(Binding::from(decoded::<MutatingAdmissionPolicyBinding>("b", binding))));
+        set.set_binding(
+            &name,
+            Some(Binding::from(decoded::<MutatingAdmissionPolicyBinding>(
+                "b", binding,
+            ))),
+        );
     }
-    let (mut cluster, mut again) = (request(), Reinvocation::default());
-    let (bound, requested) = (set.of_resource("deployments"), cluster.request.versions[0].clone());
+    let mut cluster = request();
+    let mut again = Reinvocation::default();
+    let bound = set.of_resource("deployments");
+    let requested = cluster.request.versions[0].clone();
     let mut run = |again: &mut Reinvocation| {
         let selected = select(&bound, &cluster.request, Labels::default(), &cluster);
         mutate(selected, &requested, &mut cluster, again)
@@ -265,7 +389,12 @@ fn mutated(policies: &[Value], second: bool) -> (Result<(), Refusal>, Value, Rei
 }
 
 fn configuration(expression: &str) -> Value {
-    json!({"mutations": [{"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}}]})
+    json!({
+        "mutations": [{
+            "patchType": "ApplyConfiguration",
+            "applyConfiguration": {"expression": expression},
+        }],
+    })
 }
 
 fn patch(expression: &str) -> Value {
@@ -281,7 +410,10 @@ fn mutations_merge_and_patch() {
     let (result, object, again) = mutated(&[configuration(containers), patch(annotate)], false);
     assert_eq!(result, Ok(()));
     let container = json!({"name": "c", "image": "i", "imagePullPolicy": "Always"});
-    assert_eq!(object["spec"]["template"]["spec"]["containers"], json!([container]));
+    assert_eq!(
+        object["spec"]["template"]["spec"]["containers"],
+        json!([container])
+    );
     assert_eq!(object["metadata"]["annotations"], json!({"a/b": "x"}));
     assert_eq!(object["apiVersion"], "apps/v2");
     assert!(again.is_needed);
@@ -290,12 +422,17 @@ fn mutations_merge_and_patch() {
 #[test]
 fn policies_run_again_after_changes_if_they_want() {
     let more = |policy: &str| {
-        let mut fields = configuration("Object{spec: Object.spec{replicas: object.spec.replicas + 1}}");
+        let mut fields =
+            configuration("Object{spec: Object.spec{replicas: object.spec.replicas + 1}}");
         fields["reinvocationPolicy"] = json!(policy);
         fields
     };
     // The first policy runs again because the second one changes the object.
-    for (first, second, replicas) in [("Never", "Never", 7), ("IfNeeded", "Never", 8), ("Never", "IfNeeded", 7)] {
+    for (first, second, replicas) in [
+        ("Never", "Never", 7),
+        ("IfNeeded", "Never", 8),
+        ("Never", "IfNeeded", 7),
+    ] {
         let (_, object, _) = mutated(&[more(first), more(second)], true);
         assert_eq!(object["spec"]["replicas"], replicas, "{first} {second}");
     }
@@ -321,7 +458,13 @@ fn errors_follow_the_failure_policy() {
     ] {
         let (result, object, _) = mutated(std::slice::from_ref(&fields), false);
         let message = format!("policy 'p0' with binding 'b' denied request: {why}");
-        assert_eq!(result, Err(Refusal { message, reason: "Invalid".to_owned() }));
+        assert_eq!(
+            result,
+            Err(Refusal {
+                message,
+                reason: "Invalid".to_owned()
+            })
+        );
         assert_eq!(object, request().object);
         let mut ignored = fields;
         ignored["failurePolicy"] = json!("Ignore");
@@ -336,34 +479,75 @@ fn errors_follow_the_failure_policy() {
 fn malformed_expressions_are_found_when_a_policy_is_created() {
     let policy = json!({
         "matchConstraints": matches(),
-        "matchConditions": [{"name": "c", "expression": "object.a"},
-            {"name": "d", "expression": "variables.v"}],
+        "matchConditions": [
+            {"name": "c", "expression": "object.a"},
+            {"name": "d", "expression": "variables.v"},
+        ],
         "variables": [{"name": "v", "expression": "other"}],
-        "validations": [{"expression": "params == null"}, {"expression": "variables.v == 1 && variables.w == 1"},
-            {"expression": "true", "messageExpression": "authorizer.path('/').check('get').reason()"}],
+        "validations": [
+            {"expression": "params == null"},
+            {"expression": "variables.v == 1 && variables.w == 1"},
+            {
+                "expression": "true",
+                "messageExpression": "authorizer.path('/').check('get').reason()",
+            },
+        ],
         "auditAnnotations": [{"key": "a", "valueExpression": "1"}],
     });
     let errors = check_validating(&decoded("p", policy));
-    let found: Vec<String> = errors.iter().map(|error| format!("{}: {}", error.field, error.message)).collect();
+    let found: Vec<String> = errors
+        .iter()
+        .map(|error| format!("{}: {}", error.field, error.message))
+        .collect();
     let words = [
-        ("spec.matchConditions[0].expression", "must evaluate to bool but got dyn"),
-        ("spec.matchConditions[1].expression", "undeclared reference to 'variables'"),
-        ("spec.variables[0].expression", "undeclared reference to 'other'"),
-        ("spec.validations[0].expression", "undeclared reference to 'params'"),
+        (
+            "spec.matchConditions[0].expression",
+            "must evaluate to bool but got dyn",
+        ),
+        (
+            "spec.matchConditions[1].expression",
+            "undeclared reference to 'variables'",
+        ),
+        (
+            "spec.variables[0].expression",
+            "undeclared reference to 'other'",
+        ),
+        (
+            "spec.validations[0].expression",
+            "undeclared reference to 'params'",
+        ),
         ("spec.validations[1].expression", "undefined field 'w'"),
-        ("spec.validations[2].messageExpression", "undeclared reference to 'authorizer'"),
-        ("spec.auditAnnotations[0].valueExpression", "must evaluate to one of [string null_type] but got int"),
+        (
+            "spec.validations[2].messageExpression",
+            "undeclared reference to 'authorizer'",
+        ),
+        (
+            "spec.auditAnnotations[0].valueExpression",
+            "must evaluate to one of [string null_type] but got int",
+        ),
     ];
     assert_eq!(found.len(), words.len(), "{found:?}");
     for (found, (field, why)) in found.iter().zip(words) {
         assert!(found.starts_with(field) && found.contains(why), "{found}");
     }
-    let policy = json!({"matchConstraints": matches(), "mutations": [
-        {"patchType": "JSONPatch", "jsonPatch": {"expression": "Object{}"}},
-        {"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "[JSONPatch{op: 'add'}]"}},
-    ]});
+    let policy = json!({
+        "matchConstraints": matches(),
+        "mutations": [
+            {"patchType": "JSONPatch", "jsonPatch": {"expression": "Object{}"}},
+            {
+                "patchType": "ApplyConfiguration",
+                "applyConfiguration": {"expression": "[JSONPatch{op: 'add'}]"},
+            },
+        ],
+    });
     let errors = check_mutating(&decoded("p", policy));
-    let found: Vec<&str> = errors.iter().map(|error| error.message.rsplit(": ").next().unwrap()).collect();
-    let words = ["must evaluate to list(JSONPatch) but got Object", "must evaluate to Object but got list(JSONPatch)"];
+    let found: Vec<&str> = errors
+        .iter()
+        .map(|error| error.message.rsplit(": ").next().unwrap())
+        .collect();
+    let words = [
+        "must evaluate to list(JSONPatch) but got Object",
+        "must evaluate to Object but got list(JSONPatch)",
+    ];
     assert_eq!(found, words);
 }

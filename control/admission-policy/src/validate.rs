@@ -48,30 +48,61 @@ struct Violation {
 
 /// Evaluates the policies that apply to a request.
 #[must_use]
-pub fn validate(selected: Vec<Selected<'_, ValidatingPolicy>>, cluster: &mut dyn Cluster) -> Verdict {
+pub fn validate(
+    selected: Vec<Selected<'_, ValidatingPolicy>>,
+    cluster: &mut dyn Cluster,
+) -> Verdict {
     let mut verdict = Verdict::default();
     let mut annotations: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for Selected { policy, binding, version, parameters } in selected {
+    for Selected {
+        policy,
+        binding,
+        version,
+        parameters,
+    } in selected
+    {
         let common = &policy.policy;
         let all = parameters.and_then(|parameters| {
-            let why = |why| format!("failed to configure binding: failed to convert object version: {why}");
+            let why = |why| {
+                format!("failed to configure binding: failed to convert object version: {why}")
+            };
             Ok((parameters, cluster.document(&version).map_err(why)?))
         });
         let (parameters, document) = match all {
             Ok(all) => all,
             Err(_) if common.ignores_errors => continue,
             Err(message) => {
-                verdict.refuse(&common.name, binding, Violation { index: 0, message, reason: None });
+                verdict.refuse(
+                    &common.name,
+                    binding,
+                    Violation {
+                        index: 0,
+                        message,
+                        reason: None,
+                    },
+                );
                 continue;
             }
         };
         let Some(binding) = binding else { continue };
         for params in &parameters {
             let input = Input::new(&document, params, cluster);
-            match policy.expressions.conditions.matches_with(&input, &policy.expressions.variables) {
+            match policy
+                .expressions
+                .conditions
+                .matches_with(&input, &policy.expressions.variables)
+            {
                 Ok(true) => {}
                 Err(message) if !common.ignores_errors => {
-                    verdict.act(&common.name, binding, Violation { index: 0, message, reason: None });
+                    verdict.act(
+                        &common.name,
+                        binding,
+                        Violation {
+                            index: 0,
+                            message,
+                            reason: None,
+                        },
+                    );
                     continue;
                 }
                 Ok(false) | Err(_) => continue,
@@ -82,26 +113,45 @@ pub fn validate(selected: Vec<Selected<'_, ValidatingPolicy>>, cluster: &mut dyn
             for (key, value) in policy.annotations(&input) {
                 match value {
                     Ok(value) => {
-                        let values = annotations.entry(format!("{}/{key}", common.name)).or_default();
+                        let values = annotations
+                            .entry(format!("{}/{key}", common.name))
+                            .or_default();
                         if !values.contains(&value) {
                             values.push(value);
                         }
                     }
                     Err(message) => {
-                        verdict.refuse(&common.name, Some(binding), Violation { index: 0, message, reason: None });
+                        verdict.refuse(
+                            &common.name,
+                            Some(binding),
+                            Violation {
+                                index: 0,
+                                message,
+                                reason: None,
+                            },
+                        );
                     }
                 }
             }
         }
     }
-    verdict.annotations.extend(annotations.into_iter().map(|(key, values)| (key, values.join(", "))));
+    verdict.annotations.extend(
+        annotations
+            .into_iter()
+            .map(|(key, values)| (key, values.join(", "))),
+    );
     verdict
 }
 
 impl Verdict {
     fn refuse(&mut self, policy: &str, binding: Option<&Binding>, violation: Violation) {
-        let with = binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();
-        let message = format!("ValidatingAdmissionPolicy '{policy}'{with} denied request: {}", violation.message);
+        let with = binding
+            .map(|binding| format!(" with binding '{}'", binding.name))
+            .unwrap_or_default();
+        let message = format!(
+            "ValidatingAdmissionPolicy '{policy}'{with} denied request: {}",
+            violation.message
+        );
         let reason = violation.reason.unwrap_or_else(|| "Invalid".to_owned());
         self.refusal.get_or_insert(Refusal { message, reason });
     }
@@ -112,17 +162,28 @@ impl Verdict {
         for action in &binding.actions {
             match action.as_str() {
                 "Warn" => self.warnings.push(format!(
-                    "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{name}': {}",
+                    "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding \
+                     '{name}': {}",
                     violation.message
                 )),
                 "Audit" => {
-                    let failure = json!({"message": violation.message, "policy": policy, "binding": name,
-                        "expressionIndex": violation.index, "validationActions": binding.actions});
+                    let failure = json!({
+                        "message": violation.message,
+                        "policy": policy,
+                        "binding": name,
+                        "expressionIndex": violation.index,
+                        "validationActions": binding.actions,
+                    });
                     // The annotation is one JSON list of all failures.
-                    let list = self.annotations.entry(FAILURE_ANNOTATION.to_owned()).or_default();
+                    let list = self
+                        .annotations
+                        .entry(FAILURE_ANNOTATION.to_owned())
+                        .or_default();
                     match list.strip_suffix(']') {
                         None => *list = format!("[{failure}]"),
-                        Some(known) if known.len() < ANNOTATION_BYTES_MAX => *list = format!("{known},{failure}]"),
+                        Some(known) if known.len() < ANNOTATION_BYTES_MAX => {
+                            *list = format!("{known},{failure}]")
+                        }
                         Some(_) => {}
                     }
                 }
@@ -139,7 +200,11 @@ impl ValidatingPolicy {
     /// The failed validations. Errors count if the failure policy says so.
     fn violations(&self, input: &Input<'_>) -> Vec<Violation> {
         let common = &self.policy;
-        let error = |index, message| Violation { index, message, reason: None };
+        let error = |index, message| Violation {
+            index,
+            message,
+            reason: None,
+        };
         let mut session = input.session(&self.expressions.variables, COST_MAX);
         let mut violations = Vec::new();
         for (index, validation) in self.expressions.rules.validations.iter().enumerate() {
@@ -151,7 +216,11 @@ impl ValidatingPolicy {
                 Outcome::Value(ResultValue::Bool(true)) => continue,
                 Outcome::Value(_) => match message(validation, &mut session) {
                     Ok(message) => {
-                        violations.push(Violation { index, message, reason: validation.reason.clone() });
+                        violations.push(Violation {
+                            index,
+                            message,
+                            reason: validation.reason.clone(),
+                        });
                         continue;
                     }
                     Err(why) => why,
@@ -201,13 +270,18 @@ impl ValidatingPolicy {
 }
 
 fn cut(text: &str) -> &str {
-    let end = (0..=ANNOTATION_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
+    let end = (0..=ANNOTATION_BYTES_MAX.min(text.len()))
+        .rev()
+        .find(|end| text.is_char_boundary(*end));
     text.get(..end.unwrap_or(0)).unwrap_or_default()
 }
 
 /// The message of a failed validation: its message expression, its message or its expression.
 fn message<'a>(validation: &'a Validation, session: &mut Session<'a>) -> Result<String, String> {
-    let outcome = validation.message_expression.as_ref().and_then(|program: &Result<Program, _>| program.as_ref().ok());
+    let outcome = validation
+        .message_expression
+        .as_ref()
+        .and_then(|program: &Result<Program, _>| program.as_ref().ok());
     match outcome.map(|program| session.evaluate(program)) {
         Some(Outcome::Spent) => return Err(format!("failed messageExpression: {SPENT}")),
         Some(Outcome::Value(ResultValue::Text(text))) => {

@@ -19,33 +19,54 @@ impl Amount {
     /// A whole number.
     #[must_use]
     pub const fn of(value: i64) -> Self {
-        Self { quantity: Quantity::from_value(value), binary: false }
+        Self {
+            quantity: Quantity::from_value(value),
+            binary: false,
+        }
     }
 
     /// The larger of two amounts.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
-        if other.quantity > self.quantity { other } else { self }
+        if other.quantity > self.quantity {
+            other
+        } else {
+            self
+        }
     }
 
     /// The sum, in the suffix style of the first non-zero amount, as in upstream.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
-        let binary = if self.quantity.is_zero() { other.binary } else { self.binary };
-        Self { quantity: self.quantity + other.quantity, binary }
+        let binary = if self.quantity.is_zero() {
+            other.binary
+        } else {
+            self.binary
+        };
+        Self {
+            quantity: self.quantity + other.quantity,
+            binary,
+        }
     }
 }
 
 impl From<&ApiQuantity> for Amount {
     /// A malformed quantity counts as zero. Validation refuses it elsewhere.
     fn from(api: &ApiQuantity) -> Self {
-        Self { quantity: Quantity::try_from(api).unwrap_or_default(), binary: api.0.ends_with('i') }
+        Self {
+            quantity: Quantity::try_from(api).unwrap_or_default(),
+            binary: api.0.ends_with('i'),
+        }
     }
 }
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.binary { f.write_str(&self.quantity.in_binary()) } else { self.quantity.fmt(f) }
+        if self.binary {
+            f.write_str(&self.quantity.in_binary())
+        } else {
+            self.quantity.fmt(f)
+        }
     }
 }
 
@@ -57,13 +78,21 @@ impl Amounts {
     /// Converts the API's resource list.
     #[must_use]
     pub fn from_api(list: Option<&BTreeMap<String, ApiQuantity>>) -> Self {
-        Self(list.into_iter().flatten().map(|(name, amount)| (name.clone(), amount.into())).collect())
+        Self(
+            list.into_iter()
+                .flatten()
+                .map(|(name, amount)| (name.clone(), amount.into()))
+                .collect(),
+        )
     }
 
     /// Converts to the API's resource list.
     #[must_use]
     pub fn to_api(&self) -> BTreeMap<String, ApiQuantity> {
-        self.0.iter().map(|(name, amount)| (name.clone(), ApiQuantity(amount.to_string()))).collect()
+        self.0
+            .iter()
+            .map(|(name, amount)| (name.clone(), ApiQuantity(amount.to_string())))
+            .collect()
     }
 
     /// The amount of a resource.
@@ -106,7 +135,10 @@ impl Amounts {
     pub fn subtract(&self, other: &Self) -> Self {
         let mut more = self.clone();
         for (name, amount) in &mut more.0 {
-            let before = other.0.get(name).map_or(Quantity::ZERO, |amount| amount.quantity);
+            let before = other
+                .0
+                .get(name)
+                .map_or(Quantity::ZERO, |amount| amount.quantity);
             amount.quantity = (amount.quantity - before).max(Quantity::ZERO);
         }
         more
@@ -115,14 +147,24 @@ impl Amounts {
     /// The amounts that satisfy the predicate.
     #[must_use]
     pub fn filter(&self, holds: impl Fn(&str, Amount) -> bool) -> Self {
-        Self(self.0.iter().filter(|(name, amount)| holds(name, **amount)).map(|(n, a)| (n.clone(), *a)).collect())
+        Self(
+            self.0
+                .iter()
+                .filter(|(name, amount)| holds(name, **amount))
+                .map(|(n, a)| (n.clone(), *a))
+                .collect(),
+        )
     }
 
     /// Whether both have the same amounts, whatever their suffixes.
     #[must_use]
     pub fn equals(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
-            && self.0.iter().all(|(name, amount)| other.get(name).is_some_and(|o| o.quantity == amount.quantity))
+            && self.0.iter().all(|(name, amount)| {
+                other
+                    .get(name)
+                    .is_some_and(|o| o.quantity == amount.quantity)
+            })
     }
 }
 
@@ -154,7 +196,11 @@ impl FromIterator<(String, Amount)> for Amounts {
 /// `limits.cpu=1,pods=3`.
 impl fmt::Display for Amounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts: Vec<String> = self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect();
+        let parts: Vec<String> = self
+            .0
+            .iter()
+            .map(|(name, amount)| format!("{name}={amount}"))
+            .collect();
         f.write_str(&parts.join(","))
     }
 }

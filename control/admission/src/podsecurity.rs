@@ -22,34 +22,53 @@ use self::container::containers;
 /// All violations with details, in upstream's format.
 #[must_use]
 pub fn details(violations: &[Violation]) -> String {
-    let texts = violations.iter().map(|violation| match violation.detail.as_str() {
-        "" => violation.reason.clone(),
-        detail => format!("{} ({detail})", violation.reason),
-    });
+    let texts = violations
+        .iter()
+        .map(|violation| match violation.detail.as_str() {
+            "" => violation.reason.clone(),
+            detail => format!("{} ({detail})", violation.reason),
+        });
     texts.collect::<Vec<_>>().join(", ")
 }
 
 /// All violations without details, in upstream's format.
 #[must_use]
 pub fn reasons(violations: &[Violation]) -> String {
-    violations.iter().map(|violation| violation.reason.as_str()).collect::<Vec<_>>().join(", ")
+    violations
+        .iter()
+        .map(|violation| violation.reason.as_str())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Whether an update changes anything that the standards restrict: it adds a container or changes
 /// an image.
 #[must_use]
 pub fn is_significant(new: &Pod, old: &Pod) -> bool {
-    let (Some(new), Some(old)) = (&new.spec, &old.spec) else { return true };
-    let count = |spec: &k8s_openapi::api::core::v1::PodSpec| {
-        (spec.containers.len(), spec.init_containers.as_ref().map_or(0, Vec::len))
+    let (Some(new), Some(old)) = (&new.spec, &old.spec) else {
+        return true;
     };
-    let images = |spec| containers(spec).map(|c| (c.name, c.image)).collect::<BTreeSet<_>>();
+    let count = |spec: &k8s_openapi::api::core::v1::PodSpec| {
+        (
+            spec.containers.len(),
+            spec.init_containers.as_ref().map_or(0, Vec::len),
+        )
+    };
+    let images = |spec| {
+        containers(spec)
+            .map(|c| (c.name, c.image))
+            .collect::<BTreeSet<_>>()
+    };
     count(new) != count(old) || !images(new).is_subset(&images(old))
 }
 
 /// `container "a"`, `containers "a", "b"`.
 fn named(names: &[&str]) -> String {
-    format!("{} {}", plural(names.len(), "container", "containers"), quoted(names))
+    format!(
+        "{} {}",
+        plural(names.len(), "container", "containers"),
+        quoted(names)
+    )
 }
 
 fn plural<'a>(count: usize, one: &'a str, many: &'a str) -> &'a str {
@@ -57,7 +76,11 @@ fn plural<'a>(count: usize, one: &'a str, many: &'a str) -> &'a str {
 }
 
 fn quoted<S: AsRef<str>>(items: impl IntoIterator<Item = S>) -> String {
-    items.into_iter().map(|item| format!("\"{}\"", item.as_ref())).collect::<Vec<_>>().join(", ")
+    items
+        .into_iter()
+        .map(|item| format!("\"{}\"", item.as_ref()))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Names the source of a forbidden value: the pod, containers, or both.

@@ -53,7 +53,9 @@ impl GroupResource<'_> {
     pub fn is_charged(&self, subresource: &str, creates: bool) -> bool {
         match (self.group, self.plural, subresource) {
             ("" | "events.k8s.io", "events", _) => false,
-            ("", "pods" | "services" | "persistentvolumeclaims", "") | ("", "pods", "resize") => true,
+            ("", "pods" | "services" | "persistentvolumeclaims", "") | ("", "pods", "resize") => {
+                true
+            }
             ("", "persistentvolumeclaims", "status") => true,
             (_, _, subresource) => creates && subresource.is_empty(),
         }
@@ -61,7 +63,9 @@ impl GroupResource<'_> {
 
     /// The quota resource names that objects of this resource count against.
     pub fn names<'n>(&self, hard: &'n Amounts) -> Vec<&'n str> {
-        hard.names().filter(|name| usage::counts_to(*self, name)).collect()
+        hard.names()
+            .filter(|name| usage::counts_to(*self, name))
+            .collect()
     }
 
     /// Whether the quota's scopes include an object.
@@ -78,11 +82,21 @@ impl GroupResource<'_> {
 }
 
 fn hard(quota: &ResourceQuota) -> Amounts {
-    Amounts::from_api(quota.status.as_ref().and_then(|status| status.hard.as_ref()))
+    Amounts::from_api(
+        quota
+            .status
+            .as_ref()
+            .and_then(|status| status.hard.as_ref()),
+    )
 }
 
 fn used(quota: &ResourceQuota) -> Amounts {
-    Amounts::from_api(quota.status.as_ref().and_then(|status| status.used.as_ref()))
+    Amounts::from_api(
+        quota
+            .status
+            .as_ref()
+            .and_then(|status| status.used.as_ref()),
+    )
 }
 
 /// The usage after a write, or `None` if the write does not change it.
@@ -90,13 +104,16 @@ fn used(quota: &ResourceQuota) -> Amounts {
 /// # Errors
 /// [`QuotaError`] if the quota refuses the write.
 pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts>, QuotaError> {
-    let (hard, used) = (hard(quota), used(quota));
+    let hard = hard(quota);
+    let used = used(quota);
     let name = quota.metadata.name.as_deref().unwrap_or_default();
     let concerned = write.resource.names(&hard);
     if concerned.is_empty() || !write.resource.is_within(quota, write.new) {
         return Ok(None);
     }
-    let old = write.old.filter(|old| write.resource.is_within(quota, *old));
+    let old = write
+        .old
+        .filter(|old| write.resource.is_within(quota, *old));
     if old.is_none()
         && let Some(pod) = typed_ref::<Pod>(write.new)
         && let Some(missing) = usage::unspecified(&concerned, pod)
@@ -112,7 +129,10 @@ pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts
         return Ok(None);
     }
     if concerned.iter().any(|name| used.get(name).is_none()) {
-        return Err(QuotaError::UsageUnknown(name.to_owned(), concerned.join(",")));
+        return Err(QuotaError::UsageUnknown(
+            name.to_owned(),
+            concerned.join(","),
+        ));
     }
     if more.is_empty() {
         return Ok(None);
@@ -120,14 +140,20 @@ pub fn charge(quota: &ResourceQuota, write: &Write<'_>) -> Result<Option<Amounts
     let mut total = used.clone();
     total.add(&more);
     let exceeded = |name: &str, _: Amount| {
-        let (most, now) = (hard.get(name).unwrap_or_default(), total.get(name).unwrap_or_default());
+        let most = hard.get(name).unwrap_or_default();
+        let now = total.get(name).unwrap_or_default();
         more.get(name).is_some() && now.quantity > most.quantity
     };
     let requested = more.filter(exceeded);
     if requested.is_empty() {
         return Ok(Some(total));
     }
-    Err(QuotaError::Exceeded(name.to_owned(), requested, used.filter(exceeded), hard.filter(exceeded)))
+    Err(QuotaError::Exceeded(
+        name.to_owned(),
+        requested,
+        used.filter(exceeded),
+        hard.filter(exceeded),
+    ))
 }
 
 #[cfg(test)]

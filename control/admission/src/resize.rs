@@ -12,16 +12,29 @@ use crate::resources::{RequestsOrLimits, of_pod};
 /// The resources for which the pod exceeds the node's allocatable, even without other pods.
 #[must_use]
 pub fn shortage(spec: &PodSpec, allocatable: &BTreeMap<String, ApiQuantity>) -> Option<String> {
-    let (requests, allocatable) = (of_pod(spec, RequestsOrLimits::Requests), Amounts::from_api(Some(allocatable)));
-    let units: [(&str, fn(Quantity) -> i64); 2] = [("cpu", Quantity::millis), ("memory", Quantity::value)];
+    let requests = of_pod(spec, RequestsOrLimits::Requests);
+    let allocatable = Amounts::from_api(Some(allocatable));
+    let units: [(&str, fn(Quantity) -> i64); 2] =
+        [("cpu", Quantity::millis), ("memory", Quantity::value)];
     let lacks = units.into_iter().filter_map(|(name, unit)| {
         let [requested, allocatable] =
             [&requests, &allocatable].map(|list| list.get(name).unwrap_or_default().quantity);
-        let text = || format!("{name}, requested: {}, allocatable: {}", unit(requested), unit(allocatable));
+        let text = || {
+            format!(
+                "{name}, requested: {}, allocatable: {}",
+                unit(requested),
+                unit(allocatable)
+            )
+        };
         (requested > allocatable).then(text)
     });
     let lacks: Vec<String> = lacks.collect();
-    (!lacks.is_empty()).then(|| format!("node didn't have enough allocatable resources: {}", lacks.join("; ")))
+    (!lacks.is_empty()).then(|| {
+        format!(
+            "node didn't have enough allocatable resources: {}",
+            lacks.join("; ")
+        )
+    })
 }
 
 #[cfg(test)]
@@ -34,13 +47,18 @@ mod tests {
     #[test]
     fn a_pod_may_request_what_its_node_has() {
         let spec = |cpu: &str| -> PodSpec {
-            from_value(json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]})).unwrap()
+            from_value(
+                json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}),
+            )
+            .unwrap()
         };
         let node = from_value(json!({"cpu": "2", "memory": "1Gi"})).unwrap();
         assert_eq!(shortage(&spec("2"), &node), None);
         assert_eq!(
             shortage(&spec("2001m"), &node).as_deref(),
-            Some("node didn't have enough allocatable resources: cpu, requested: 2001, allocatable: 2000")
+            Some(
+                "node didn't have enough allocatable resources: cpu, requested: 2001, allocatable: 2000"
+            )
         );
     }
 }

@@ -33,7 +33,9 @@ pub(crate) fn of_pod(spec: &PodSpec, side: RequestsOrLimits) -> Amounts {
         RequestsOrLimits::Requests => total.add(&overhead),
         // An overhead does not limit a resource that has no limit.
         RequestsOrLimits::Limits => {
-            total.add(&overhead.filter(|name, _| total.get(name).is_some_and(|a| !a.quantity.is_zero())));
+            total.add(
+                &overhead.filter(|name, _| total.get(name).is_some_and(|a| !a.quantity.is_zero())),
+            );
         }
     }
     total
@@ -47,7 +49,12 @@ mod tests {
 
     #[test]
     fn init_containers_and_sidecars_are_added_as_they_run() {
-        let of = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
+        let of = |cpu: &str| {
+            json!({
+                "requests": {"cpu": cpu},
+                "limits": {"cpu": cpu},
+            })
+        };
         let spec: PodSpec = skep_codec::from_value(json!({
             "overhead": {"cpu": "10m", "memory": "1Mi"},
             "initContainers": [
@@ -55,10 +62,19 @@ mod tests {
                 {"name": "s", "restartPolicy": "Always", "resources": of("200m")},
                 {"name": "b", "resources": of("800m")},
             ],
-            "containers": [{"name": "c", "resources": of("100m")}, {"name": "d", "resources": of("300m")}],
+            "containers": [
+                {"name": "c", "resources": of("100m")},
+                {"name": "d", "resources": of("300m")},
+            ],
         }))
         .unwrap();
-        assert_eq!(of_pod(&spec, RequestsOrLimits::Requests).to_string(), "cpu=1010m,memory=1Mi");
-        assert_eq!(of_pod(&spec, RequestsOrLimits::Limits).to_string(), "cpu=1010m");
+        assert_eq!(
+            of_pod(&spec, RequestsOrLimits::Requests).to_string(),
+            "cpu=1010m,memory=1Mi"
+        );
+        assert_eq!(
+            of_pod(&spec, RequestsOrLimits::Limits).to_string(),
+            "cpu=1010m"
+        );
     }
 }

@@ -17,7 +17,11 @@ mod pki;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let dir = PathBuf::from(std::env::args().nth(1).context("missing directory argument")?);
+    let dir = PathBuf::from(
+        std::env::args()
+            .nth(1)
+            .context("missing directory argument")?,
+    );
     std::fs::create_dir_all(&dir)?;
     let store = Store::open(skep_raft::Options::new(dir.join("store"), 1)).await?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -26,16 +30,24 @@ async fn main() -> anyhow::Result<()> {
     let admin = pki.client("kubernetes-admin", Some("system:masters"))?;
     // No controller creates service accounts here.
     let disabled_admission = vec!["ServiceAccount".to_owned()];
-    let options = Options { advertise: Some(address), disabled_admission, ..Options::new() };
+    let options = Options {
+        advertise: Some(address),
+        disabled_admission,
+        ..Options::new()
+    };
     let server = ApiServer::start(options, Arc::new(Registry::builtin()), store.clone()).await?;
     let stop = CancellationToken::new();
     let tls = pki.server_tls()?;
     let serving = tokio::spawn({
-        let (server, stop) = (server.clone(), stop.clone());
+        let server = server.clone();
+        let stop = stop.clone();
         async move { server.serve(listener, tls, stop).await }
     });
     let kubeconfig = dir.join("kubeconfig");
-    std::fs::write(&kubeconfig, pki.kubeconfig(&format!("https://{address}"), Some(&admin)))?;
+    std::fs::write(
+        &kubeconfig,
+        pki.kubeconfig(&format!("https://{address}"), Some(&admin)),
+    )?;
     println!("export KUBECONFIG={}", kubeconfig.display());
     tokio::signal::ctrl_c().await?;
     stop.cancel();

@@ -113,7 +113,12 @@ impl Attributes<'_> {
 
     /// A plugin's refusal. `why` follows `… is forbidden: `.
     pub(crate) fn forbidden(&self, why: &str) -> ApiError {
-        ApiError::forbidden(&self.target.served.plural, &self.target.served.group, self.name(), why)
+        ApiError::forbidden(
+            &self.target.served.plural,
+            &self.target.served.group,
+            self.name(),
+            why,
+        )
     }
 }
 
@@ -202,9 +207,15 @@ impl Admission {
         registry: &Registry,
         options: &crate::Options,
     ) -> Result<Self, crate::options::Error> {
-        let pod_security = options.access.admission_config.as_deref().map(config::PodSecurity::read).transpose()?;
+        let pod_security = options
+            .access
+            .admission_config
+            .as_deref()
+            .map(config::PodSecurity::read)
+            .transpose()?;
         let mut disabled = options.disabled_admission.clone();
-        disabled.extend((!options.deny_external_ips).then(|| addresses::DENY_EXTERNAL_IPS.to_owned()));
+        disabled
+            .extend((!options.deny_external_ips).then(|| addresses::DENY_EXTERNAL_IPS.to_owned()));
         let find = |group, plural| Served::find(registry, group, "v1", plural);
         Ok(Self {
             storage,
@@ -234,8 +245,15 @@ impl Admission {
     }
 
     /// The precondition of a create transaction: the namespace's key and revision.
-    pub(crate) fn namespace(&self, attributes: &Attributes<'_>) -> Result<Option<(Bytes, Revision)>, ApiError> {
-        if self.is_enabled("NamespaceLifecycle") { lifecycle::condition(self, attributes) } else { Ok(None) }
+    pub(crate) fn namespace(
+        &self,
+        attributes: &Attributes<'_>,
+    ) -> Result<Option<(Bytes, Revision)>, ApiError> {
+        if self.is_enabled("NamespaceLifecycle") {
+            lifecycle::condition(self, attributes)
+        } else {
+            Ok(None)
+        }
     }
 
     pub(crate) fn authorizers(&self) -> &Authorizers {
@@ -263,16 +281,22 @@ impl Admission {
         mut object: Option<&mut Box<dyn Object>>,
         plugins: bool,
     ) -> Result<(), ApiError> {
-        let (mut webhooks, mut policies) = (self.webhooks.mutation(), Reinvocation::default());
+        let mut webhooks = self.webhooks.mutation();
+        let mut policies = Reinvocation::default();
         for round in 0..MUTATIONS_MAX {
             policies.is_second = round > 0;
             if let Some(object) = object.as_deref_mut() {
                 if plugins {
                     self.fill(attributes, &mut **object).await?;
                 }
-                self.policies.mutate(self, attributes, object, &mut policies)?;
+                self.policies
+                    .mutate(self, attributes, object, &mut policies)?;
             }
-            if !webhooks.run(self, attributes, object.as_deref_mut()).await? && !policies.is_needed {
+            if !webhooks
+                .run(self, attributes, object.as_deref_mut())
+                .await?
+                && !policies.is_needed
+            {
                 break;
             }
         }
@@ -280,12 +304,20 @@ impl Admission {
     }
 
     /// Runs the mutating plugins.
-    async fn fill(&self, attributes: &Attributes<'_>, object: &mut dyn Object) -> Result<(), ApiError> {
+    async fn fill(
+        &self,
+        attributes: &Attributes<'_>,
+        object: &mut dyn Object,
+    ) -> Result<(), ApiError> {
         if self.is_enabled("ServiceAccount") {
             service_account::wait(self, attributes, object).await;
         }
-        for (plugin, mutate) in MUTATING.iter().filter(|(plugin, _)| self.is_enabled(plugin)) {
-            mutate(self, attributes, object).inspect_err(|error| refused(attributes, plugin, error))?;
+        for (plugin, mutate) in MUTATING
+            .iter()
+            .filter(|(plugin, _)| self.is_enabled(plugin))
+        {
+            mutate(self, attributes, object)
+                .inspect_err(|error| refused(attributes, plugin, error))?;
         }
         Ok(())
     }
@@ -296,14 +328,22 @@ impl Admission {
         attributes: &Attributes<'_>,
         object: Option<&dyn Object>,
     ) -> Result<(), ApiError> {
-        for (plugin, validate) in VALIDATING.iter().filter(|(plugin, _)| self.is_enabled(plugin)) {
-            validate(self, attributes, object).inspect_err(|error| refused(attributes, plugin, error))?;
+        for (plugin, validate) in VALIDATING
+            .iter()
+            .filter(|(plugin, _)| self.is_enabled(plugin))
+        {
+            validate(self, attributes, object)
+                .inspect_err(|error| refused(attributes, plugin, error))?;
         }
         self.review(attributes, object).await
     }
 
     /// Runs the validating policies and webhooks.
-    async fn review(&self, attributes: &Attributes<'_>, object: Option<&dyn Object>) -> Result<(), ApiError> {
+    async fn review(
+        &self,
+        attributes: &Attributes<'_>,
+        object: Option<&dyn Object>,
+    ) -> Result<(), ApiError> {
         self.policies.validate(self, attributes, object)?;
         self.webhooks.validate(self, attributes, object).await
     }
@@ -321,7 +361,8 @@ impl Admission {
         attributes: &Attributes<'_>,
         mut object: Box<dyn Object>,
     ) -> Result<Box<dyn Object>, ApiError> {
-        self.mutate_with(attributes, Some(&mut object), false).await?;
+        self.mutate_with(attributes, Some(&mut object), false)
+            .await?;
         self.review(attributes, Some(&*object)).await?;
         Ok(object)
     }
@@ -329,5 +370,11 @@ impl Admission {
 
 fn refused(attributes: &Attributes<'_>, plugin: &str, error: &ApiError) {
     let user = &attributes.request.user.name;
-    tracing::debug!(plugin, user, key = attributes.target.key(), %error, "admission plugin rejected a request");
+    tracing::debug!(
+        plugin,
+        user,
+        key = attributes.target.key(),
+        %error,
+        "admission plugin rejected a request"
+    );
 }

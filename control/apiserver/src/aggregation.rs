@@ -48,9 +48,20 @@ impl Remote {
     fn of(object: &APIService) -> Option<Self> {
         let spec = object.spec.as_ref()?;
         let service = spec.service.as_ref()?;
-        let port = service.port.and_then(|port| u16::try_from(port).ok()).unwrap_or(443);
-        let bundle = || spec.ca_bundle.as_ref().map(|bundle| bundle.0.clone()).unwrap_or_default();
-        let mut conditions = object.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let port = service
+            .port
+            .and_then(|port| u16::try_from(port).ok())
+            .unwrap_or(443);
+        let bundle = || {
+            spec.ca_bundle
+                .as_ref()
+                .map(|bundle| bundle.0.clone())
+                .unwrap_or_default()
+        };
+        let mut conditions = object
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
         Some(Self {
             name: object.metadata.name.clone().unwrap_or_default(),
             group: spec.group.clone().unwrap_or_default(),
@@ -68,7 +79,8 @@ impl Remote {
                     _ => Trust::Bundle(bundle()),
                 },
             },
-            available: conditions.any(|condition| condition.type_ == "Available" && condition.status == "True"),
+            available: conditions
+                .any(|condition| condition.type_ == "Available" && condition.status == "True"),
         })
     }
 
@@ -92,7 +104,9 @@ impl Remotes {
         if all.is_empty() {
             return None;
         }
-        all.values().find(|remote| remote.group == group && remote.version == version).cloned()
+        all.values()
+            .find(|remote| remote.group == group && remote.version == version)
+            .cloned()
     }
 
     /// All remote group versions, sorted by name.
@@ -104,7 +118,10 @@ impl Remotes {
 }
 
 /// The event handler that keeps the remote groups up to date, with its resource.
-pub(crate) fn event_handlers(remotes: &Arc<Remotes>, registry: &Registry) -> Vec<(Served, Arc<dyn EventHandler>)> {
+pub(crate) fn event_handlers(
+    remotes: &Arc<Remotes>,
+    registry: &Registry,
+) -> Vec<(Served, Arc<dyn EventHandler>)> {
     let handler: Arc<dyn EventHandler> = Arc::<Remotes>::clone(remotes);
     let served = Served::find(registry, "apiregistration.k8s.io", "v1", "apiservices");
     served.map(|served| (served, handler)).into_iter().collect()
@@ -141,7 +158,11 @@ pub(crate) struct Aggregator {
 impl Aggregator {
     /// `clients` identify themselves with the front proxy's certificate.
     pub(crate) fn new(remotes: Arc<Remotes>, clients: ExtensionClients) -> Self {
-        Self { remotes, clients, documents: Mutex::default() }
+        Self {
+            remotes,
+            clients,
+            documents: Mutex::default(),
+        }
     }
 
     /// The extension API server for a request, if any.
@@ -157,7 +178,8 @@ impl Aggregator {
 
     /// A server's documents. `None` until fetched, and while the server is unavailable.
     pub(crate) fn document(&self, remote: &Remote) -> Option<Arc<Document>> {
-        self.last_document(&remote.name).filter(|_| remote.available)
+        self.last_document(&remote.name)
+            .filter(|_| remote.available)
     }
 
     fn last_document(&self, name: &str) -> Option<Arc<Document>> {
@@ -167,11 +189,15 @@ impl Aggregator {
     /// The OpenAPI documents of the servers.
     pub(crate) fn openapi(&self) -> Vec<OpenApi> {
         let all = self.remotes.all();
-        all.iter().filter_map(|remote| Some(self.document(remote)?.openapi.clone())).collect()
+        all.iter()
+            .filter_map(|remote| Some(self.document(remote)?.openapi.clone()))
+            .collect()
     }
 
     fn set_document(&self, name: &str, document: Document) {
-        self.documents.lock().insert(name.to_owned(), Arc::new(document));
+        self.documents
+            .lock()
+            .insert(name.to_owned(), Arc::new(document));
     }
 
     /// Drops the documents of deleted APIServices.

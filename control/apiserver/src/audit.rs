@@ -36,15 +36,22 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of events in one write.
 const BATCH_LEN_MAX: usize = 400;
 
-static EVENTS: LazyLock<Family<Labels, Counter>> =
-    LazyLock::new(|| Component::ApiServer.registry().counters("apiserver_audit_event", "Audit events written"));
+static EVENTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
+    Component::ApiServer
+        .registry()
+        .counters("apiserver_audit_event", "Audit events written")
+});
 static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Component::ApiServer.registry().counters("apiserver_audit_error", "Audit events dropped, by backend")
+    Component::ApiServer
+        .registry()
+        .counters("apiserver_audit_error", "Audit events dropped, by backend")
 });
 
 /// Counts dropped events.
 fn dropped(plugin: &str, count: usize) {
-    ERRORS.get_or_create(&vec![("plugin", plugin.to_owned())]).inc_by(u64::try_from(count).unwrap_or(u64::MAX));
+    ERRORS
+        .get_or_create(&vec![("plugin", plugin.to_owned())])
+        .inc_by(u64::try_from(count).unwrap_or(u64::MAX));
 }
 
 /// Decides which requests are recorded, and takes their events.
@@ -74,21 +81,41 @@ impl Queue {
 
 impl AuditLog {
     /// Reads the policy, opens the log, and starts the tasks that write events.
-    pub(crate) fn start(options: &AuditOptions, cache: &Arc<Cache>, stop: &CancellationToken) -> Result<Self, Error> {
+    pub(crate) fn start(
+        options: &AuditOptions,
+        cache: &Arc<Cache>,
+        stop: &CancellationToken,
+    ) -> Result<Self, Error> {
         let policy = config_file::live(&options.policy, stop, Policy::parse)?;
-        let config_error = |path: &std::path::Path, reason: String| Error::ConfigFile { path: path.to_owned(), reason };
+        let config_error = |path: &std::path::Path, reason: String| Error::ConfigFile {
+            path: path.to_owned(),
+            reason,
+        };
         let log = options.log.as_ref();
         let log = log
-            .map(|log| LogFile::open(log).map_err(|error| config_error(&log.path, error.to_string())))
+            .map(|log| {
+                LogFile::open(log).map_err(|error| config_error(&log.path, error.to_string()))
+            })
             .transpose()?;
-        let open =
-            |path: &PathBuf| Webhook::start(path, options.webhook_wait, cache).map_err(|why| config_error(path, why));
+        let open = |path: &PathBuf| {
+            Webhook::start(path, options.webhook_wait, cache).map_err(|why| config_error(path, why))
+        };
         let webhook = options.webhook.as_ref().map(open);
         let (events, queue) = mpsc::channel(QUEUE_LEN_MAX);
         let queue_bytes = Arc::<AtomicUsize>::default();
-        let writer = Writer { log, webhook: webhook.transpose()?, bytes: Arc::clone(&queue_bytes) };
+        let writer = Writer {
+            log,
+            webhook: webhook.transpose()?,
+            bytes: Arc::clone(&queue_bytes),
+        };
         tokio::task::spawn_blocking(move || writer.run(queue));
-        Ok(Self { policy, queue: Queue { events, bytes: queue_bytes } })
+        Ok(Self {
+            policy,
+            queue: Queue {
+                events,
+                bytes: queue_bytes,
+            },
+        })
     }
 
     /// The record of a request. `None` if the policy leaves it out.
@@ -127,7 +154,9 @@ impl Writer {
                 tracing::error!(%error, "failed to write audit log; dropping events");
                 dropped("log", lines.len());
             }
-            EVENTS.get_or_create(&Vec::new()).inc_by(u64::try_from(lines.len()).unwrap_or_default());
+            EVENTS
+                .get_or_create(&Vec::new())
+                .inc_by(u64::try_from(lines.len()).unwrap_or_default());
         }
     }
 }

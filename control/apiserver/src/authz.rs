@@ -60,9 +60,12 @@ impl Decision {
             Self::NoOpinion(why) | Self::Denied(why) => refusal(user, action, &why),
         };
         Err(match action {
-            Action::Resource { group, resource, name, .. } => {
-                ApiError::forbidden(resource, group, name.unwrap_or_default(), &why)
-            }
+            Action::Resource {
+                group,
+                resource,
+                name,
+                ..
+            } => ApiError::forbidden(resource, group, name.unwrap_or_default(), &why),
             Action::Path { .. } => ApiError::forbidden_path(&why),
         })
     }
@@ -106,15 +109,24 @@ pub(crate) struct Authorizers {
 
 impl Authorizers {
     /// The event handlers that keep the authorizers up to date, with their resources.
-    pub(crate) fn event_handlers(&self, registry: &Arc<Registry>) -> Vec<(Served, Arc<dyn EventHandler>)> {
+    pub(crate) fn event_handlers(
+        &self,
+        registry: &Arc<Registry>,
+    ) -> Vec<(Served, Arc<dyn EventHandler>)> {
         let mut all = roles::event_handlers(&self.roles);
         all.extend(node::event_handlers(&self.nodes));
-        let find = |(group, plural, handler)| Some((Served::find(registry, group, "v1", plural)?, handler));
+        let find = |(group, plural, handler)| {
+            Some((Served::find(registry, group, "v1", plural)?, handler))
+        };
         all.into_iter().filter_map(find).collect()
     }
 
     /// All rules that apply to a user in a namespace, and the roles that are missing.
-    pub(crate) fn rules(&self, user: &UserInfo, namespace: Option<&str>) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
+    pub(crate) fn rules(
+        &self,
+        user: &UserInfo,
+        namespace: Option<&str>,
+    ) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
         self.roles.rules(user, namespace)
     }
 
@@ -149,7 +161,12 @@ impl Authorizers {
         selected_node: Option<&str>,
     ) -> Result<Decision, ApiError> {
         let ask = |mode: &Mode| self.ask(mode, user, action, selected_node);
-        let Some(order) = self.order.get().map(|order| order.load_full()).filter(|_| !user.is_in(MASTERS)) else {
+        let Some(order) = self
+            .order
+            .get()
+            .map(|order| order.load_full())
+            .filter(|_| !user.is_in(MASTERS))
+        else {
             let decision = self.decide_selection(user, action, selected_node);
             if matches!(decision, Decision::Allowed(_)) {
                 return Ok(decision);
@@ -158,12 +175,15 @@ impl Authorizers {
             return Ok(self.decide_selection(user, action, selected_node));
         };
         let own = |mode: &&Mode| !matches!(mode, Mode::Webhook(_));
-        let (mut why, mut failure) = (Vec::new(), None);
+        let mut why = Vec::new();
+        let mut failure = None;
         for (place, mode) in order.0.iter().enumerate() {
             let reason = match mode {
                 Mode::Webhook(webhook) => match webhook.decide(user, action).await {
                     Decision::NoOpinion(why) => why,
-                    failed @ Decision::Failed { is_denied: false, .. } => {
+                    failed @ Decision::Failed {
+                        is_denied: false, ..
+                    } => {
                         failure = Some(failed);
                         continue;
                     }
@@ -196,13 +216,21 @@ impl Authorizers {
         selected_node: Option<&str>,
     ) -> Result<Reason, String> {
         match (mode, user.node()) {
-            (Mode::Node, Some(node)) => self.nodes.decide(node, action, selected_node).map(|()| Reason::Given),
+            (Mode::Node, Some(node)) => self
+                .nodes
+                .decide(node, action, selected_node)
+                .map(|()| Reason::Given),
             (Mode::Rbac, _) => self.by_role(user, action),
             _ => Err(String::new()),
         }
     }
 
-    fn decide_selection(&self, user: &UserInfo, action: &Action<'_>, selected_node: Option<&str>) -> Decision {
+    fn decide_selection(
+        &self,
+        user: &UserInfo,
+        action: &Action<'_>,
+        selected_node: Option<&str>,
+    ) -> Decision {
         if user.is_in(MASTERS) {
             return Decision::Allowed(Reason::Given);
         }
@@ -218,8 +246,12 @@ impl Authorizers {
 
     /// Whether a role grants an action.
     fn by_role(&self, user: &UserInfo, action: &Action<'_>) -> Result<Reason, String> {
-        let missing = |missing: Vec<RoleNotFound>| missing_text(&missing).map(|text| format!("RBAC: {text}"));
-        self.roles.decide(user, action).map(Reason::Role).map_err(|error| missing(error).unwrap_or_default())
+        let missing =
+            |missing: Vec<RoleNotFound>| missing_text(&missing).map(|text| format!("RBAC: {text}"));
+        self.roles
+            .decide(user, action)
+            .map(Reason::Role)
+            .map_err(|error| missing(error).unwrap_or_default())
     }
 
     pub(crate) fn allows(&self, user: &UserInfo, action: &Action<'_>) -> bool {
@@ -238,7 +270,13 @@ pub(crate) fn missing_text(missing: &[RoleNotFound]) -> Option<String> {
     match missing {
         [] => None,
         [one] => Some(one.to_string()),
-        many => Some(format!("[{}]", many.iter().map(RoleNotFound::to_string).collect::<Vec<_>>().join(", "))),
+        many => Some(format!(
+            "[{}]",
+            many.iter()
+                .map(RoleNotFound::to_string)
+                .collect::<Vec<_>>()
+                .join(", ")
+        )),
     }
 }
 
@@ -246,18 +284,34 @@ pub(crate) fn missing_text(missing: &[RoleNotFound]) -> Option<String> {
 pub(crate) fn refusal(user: &UserInfo, action: &Action<'_>, why: &str) -> String {
     let user = &user.name;
     let text = match action {
-        Action::Resource { verb, group, resource, subresource, namespace, .. } => {
-            let resource =
-                if subresource.is_empty() { (*resource).to_owned() } else { format!("{resource}/{subresource}") };
+        Action::Resource {
+            verb,
+            group,
+            resource,
+            subresource,
+            namespace,
+            ..
+        } => {
+            let resource = if subresource.is_empty() {
+                (*resource).to_owned()
+            } else {
+                format!("{resource}/{subresource}")
+            };
             let place = match namespace {
                 Some(namespace) => format!("in the namespace \"{namespace}\""),
                 None => "at the cluster scope".to_owned(),
             };
-            format!("User \"{user}\" cannot {verb} resource \"{resource}\" in API group \"{group}\" {place}")
+            format!(
+                "User \"{user}\" cannot {verb} resource \"{resource}\" in API group \"{group}\" {place}"
+            )
         }
         Action::Path { verb, path } => format!("User \"{user}\" cannot {verb} path \"{path}\""),
     };
-    if why.is_empty() { text } else { format!("{text}: {why}") }
+    if why.is_empty() {
+        text
+    } else {
+        format!("{text}: {why}")
+    }
 }
 
 #[cfg(test)]
@@ -265,23 +319,40 @@ mod tests {
     use super::*;
 
     fn pods(verb: &str) -> Action<'_> {
-        Action::Resource { verb, group: "", resource: "pods", subresource: "", namespace: Some("a"), name: None }
+        Action::Resource {
+            verb,
+            group: "",
+            resource: "pods",
+            subresource: "",
+            namespace: Some("a"),
+            name: None,
+        }
     }
 
     #[test]
     fn without_roles_only_administrators_have_access() {
         let authorizers = Authorizers::default();
-        assert!(authorizers.allows(&UserInfo::authenticated("root", &[MASTERS]), &pods("delete")));
+        assert!(authorizers.allows(
+            &UserInfo::authenticated("root", &[MASTERS]),
+            &pods("delete")
+        ));
         for user in ["jane", "system:kube-scheduler", "system:anonymous"] {
-            assert!(!authorizers.allows(&UserInfo::authenticated(user, &["people"]), &pods("get")), "{user}");
+            assert!(
+                !authorizers.allows(&UserInfo::authenticated(user, &["people"]), &pods("get")),
+                "{user}"
+            );
         }
     }
 
     #[test]
     fn refusals_name_the_user_and_the_action() {
         let jane = UserInfo::authenticated("jane", &["people"]);
-        let text = "User \"jane\" cannot list resource \"pods\" in API group \"\" in the namespace \"a\"";
+        let text =
+            "User \"jane\" cannot list resource \"pods\" in API group \"\" in the namespace \"a\"";
         assert_eq!(refusal(&jane, &pods("list"), ""), text);
-        assert_eq!(refusal(&jane, &pods("list"), "because"), format!("{text}: because"));
+        assert_eq!(
+            refusal(&jane, &pods("list"), "because"),
+            format!("{text}: because")
+        );
     }
 }

@@ -156,14 +156,23 @@ pub(crate) const CLAIMS_PREFIX: &str = "/registry/claims/";
 
 pub(crate) fn claim_key(claim: &Claim) -> Bytes {
     let other = || format!("{CLAIMS_PREFIX}{}/{}", claim.pool, claim.value);
-    address::of_claim(claim).map_or_else(other, address::key).into()
+    address::of_claim(claim)
+        .map_or_else(other, address::key)
+        .into()
 }
 
 impl Cache {
-    pub(crate) fn new(registry: Arc<Registry>, handlers: Vec<(Served, Arc<dyn EventHandler>)>, layout: Layout) -> Self {
+    pub(crate) fn new(
+        registry: Arc<Registry>,
+        handlers: Vec<(Served, Arc<dyn EventHandler>)>,
+        layout: Layout,
+    ) -> Self {
         Self {
             addresses: address::served(&registry).map(|served| served.index()),
-            handlers: handlers.into_iter().map(|(served, handler)| (served.index(), handler)).collect(),
+            handlers: handlers
+                .into_iter()
+                .map(|(served, handler)| (served.index(), handler))
+                .collect(),
             state: RwLock::new(State {
                 revisions: vec![0; layout.len()],
                 resources: HashMap::new(),
@@ -211,7 +220,13 @@ impl Cache {
     }
 
     pub(crate) fn get(&self, served: &Served, key: &str) -> Option<Arc<Cached>> {
-        self.state.read().resources.get(&served.index())?.items.get(key).cloned()
+        self.state
+            .read()
+            .resources
+            .get(&served.index())?
+            .items
+            .get(key)
+            .cloned()
     }
 
     /// Whether a resource is still served as it was when the handle was made.
@@ -227,7 +242,10 @@ impl Cache {
     /// The objects that a selection has to look at, sorted by key.
     pub(crate) fn list_of(&self, served: &Served, candidates: &Candidates) -> Snapshot {
         let state = self.state.read();
-        let items = state.resources.get(&served.index()).map(|kind| kind.candidates(candidates));
+        let items = state
+            .resources
+            .get(&served.index())
+            .map(|kind| kind.candidates(candidates));
         Snapshot {
             revision: state.revisions[self.shard(served)],
             served: items.is_some(),
@@ -239,42 +257,83 @@ impl Cache {
     pub(crate) fn first(&self, served: &Served, prefix: &str, limit: usize) -> (Snapshot, usize) {
         let state = self.state.read();
         let kind = state.resources.get(&served.index());
-        let mut all = kind.into_iter().flat_map(|kind| with_prefix(&kind.items, prefix));
+        let mut all = kind
+            .into_iter()
+            .flat_map(|kind| with_prefix(&kind.items, prefix));
         let items: Vec<_> = all.by_ref().take(limit).cloned().collect();
-        let others =
-            kind.filter(|_| prefix.is_empty()).map_or_else(|| all.count(), |kind| kind.items.len() - items.len());
-        (Snapshot { revision: state.revisions[self.shard(served)], served: kind.is_some(), items }, others)
+        let others = kind
+            .filter(|_| prefix.is_empty())
+            .map_or_else(|| all.count(), |kind| kind.items.len() - items.len());
+        (
+            Snapshot {
+                revision: state.revisions[self.shard(served)],
+                served: kind.is_some(),
+                items,
+            },
+            others,
+        )
     }
 
     /// The key that is `n` objects after `start`, among those with a prefix.
-    pub(crate) fn nth_key(&self, served: &Served, prefix: &str, start: &str, n: usize) -> Option<String> {
-        let (state, from) = (self.state.read(), (std::ops::Bound::Included(start), std::ops::Bound::Unbounded));
-        let keys = state.resources.get(&served.index())?.items.range::<str, _>(from).map(|(key, _)| key);
-        keys.take_while(|key| key.starts_with(prefix)).nth(n).map(ToString::to_string)
+    pub(crate) fn nth_key(
+        &self,
+        served: &Served,
+        prefix: &str,
+        start: &str,
+        n: usize,
+    ) -> Option<String> {
+        let state = self.state.read();
+        let from = (std::ops::Bound::Included(start), std::ops::Bound::Unbounded);
+        let keys = state
+            .resources
+            .get(&served.index())?
+            .items
+            .range::<str, _>(from)
+            .map(|(key, _)| key);
+        keys.take_while(|key| key.starts_with(prefix))
+            .nth(n)
+            .map(ToString::to_string)
     }
 
     /// The number of objects whose keys start with a prefix, up to `most`.
     pub(crate) fn count(&self, served: &Served, prefix: &str, most: usize) -> usize {
         let state = self.state.read();
-        state.resources.get(&served.index()).map_or(0, |kind| with_prefix(&kind.items, prefix).take(most).count())
+        state.resources.get(&served.index()).map_or(0, |kind| {
+            with_prefix(&kind.items, prefix).take(most).count()
+        })
     }
 
     /// The size of the objects whose keys start with a prefix, up to `most`.
     pub(crate) fn bytes(&self, served: &Served, prefix: &str, most: usize) -> usize {
         let state = self.state.read();
-        let Some(kind) = state.resources.get(&served.index()) else { return 0 };
-        let add = |sum: usize, item: &Arc<Cached>| Some(sum + item.bytes().len()).filter(|sum| *sum < most);
-        with_prefix(&kind.items, prefix).try_fold(0, add).unwrap_or(most)
+        let Some(kind) = state.resources.get(&served.index()) else {
+            return 0;
+        };
+        let add = |sum: usize, item: &Arc<Cached>| {
+            Some(sum + item.bytes().len()).filter(|sum| *sum < most)
+        };
+        with_prefix(&kind.items, prefix)
+            .try_fold(0, add)
+            .unwrap_or(most)
     }
 
     /// The stats of each stored resource.
     pub(crate) fn statistics(&self) -> Vec<Statistics> {
-        let (registry, state) = (self.registry(), self.state.read());
-        let statistics = Served::all(&registry).filter(|served| served.is_stored()).filter_map(|served| {
-            let kind = state.resources.get(&served.index())?;
-            let (objects, slow_watches) = (kind.items.len(), kind.watchers.slow);
-            Some(Statistics { served, objects, lag: kind.watchers.lag(), slow_watches })
-        });
+        let registry = self.registry();
+        let state = self.state.read();
+        let statistics = Served::all(&registry)
+            .filter(|served| served.is_stored())
+            .filter_map(|served| {
+                let kind = state.resources.get(&served.index())?;
+                let objects = kind.items.len();
+                let slow_watches = kind.watchers.slow;
+                Some(Statistics {
+                    served,
+                    objects,
+                    lag: kind.watchers.lag(),
+                    slow_watches,
+                })
+            });
         statistics.collect()
     }
 
@@ -285,17 +344,29 @@ impl Cache {
             return Ok(());
         }
         let prefix = format!("{}{prefix}", object::prefix(served));
-        let first = unreadable.range(prefix.clone()..).next().filter(|(key, _)| key.starts_with(&prefix));
+        let first = unreadable
+            .range(prefix.clone()..)
+            .next()
+            .filter(|(key, _)| key.starts_with(&prefix));
         first.map_or(Ok(()), |(key, by)| {
-            Err(ApiError::internal(&format!("cannot decrypt {key}, which was encrypted with {by}")))
+            Err(ApiError::internal(&format!(
+                "cannot decrypt {key}, which was encrypted with {by}"
+            )))
         })
     }
 
     /// The key of the object that holds a claim.
     pub(crate) fn holder(&self, claim: &Claim) -> Option<Bytes> {
         let state = self.state.read();
-        let Some(address) = address::of_claim(claim) else { return state.claims.get(&claim_key(claim)).cloned() };
-        state.resources.get(&self.addresses?)?.items.get(address).map(|found| address::holder(found))
+        let Some(address) = address::of_claim(claim) else {
+            return state.claims.get(&claim_key(claim)).cloned();
+        };
+        state
+            .resources
+            .get(&self.addresses?)?
+            .items
+            .get(address)
+            .map(|found| address::holder(found))
     }
 
     /// Starts a watch after the revision `from`, or with all existing objects.
@@ -310,20 +381,38 @@ impl Cache {
         let revision = state.revisions[self.shard(served)];
         let Some(kind) = state.resources.get_mut(&served.index()) else {
             // The resource is no longer served: the watch ends at once.
-            return Ok(Subscription { revision, items: Vec::new(), missed: Vec::new(), events: mpsc::channel(1).1 });
+            return Ok(Subscription {
+                revision,
+                items: Vec::new(),
+                missed: Vec::new(),
+                events: mpsc::channel(1).1,
+            });
         };
         let (items, missed) = match from {
             None => (kind.candidates(&candidates), Vec::new()),
             Some(from) if from < kind.floor => return Err(TooOld(kind.floor)),
             Some(from) => {
-                let begin = kind.recent.partition_point(|(_, c)| c.object.revision <= from);
+                let begin = kind
+                    .recent
+                    .partition_point(|(_, c)| c.object.revision <= from);
                 let missed = kind.recent.range(begin..).map(|(_, change)| change);
-                let missed = missed.filter(|change| change.object.key.starts_with(&candidates.prefix));
-                (Vec::new(), missed.map(|change| Arc::new(Event::of(Arc::clone(change)))).collect())
+                let missed =
+                    missed.filter(|change| change.object.key.starts_with(&candidates.prefix));
+                (
+                    Vec::new(),
+                    missed
+                        .map(|change| Arc::new(Event::of(Arc::clone(change))))
+                        .collect(),
+                )
             }
         };
         let events = kind.watchers.add(&candidates);
-        Ok(Subscription { revision, items, missed, events })
+        Ok(Subscription {
+            revision,
+            items,
+            missed,
+            events,
+        })
     }
 }
 
@@ -331,29 +420,50 @@ fn with_prefix<'a>(
     items: &'a BTreeMap<Box<str>, Arc<Cached>>,
     prefix: &'a str,
 ) -> impl Iterator<Item = &'a Arc<Cached>> {
-    let from = items.range::<str, _>((std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded));
-    from.take_while(move |(key, _)| key.starts_with(prefix)).map(|(_, item)| item)
+    let from = items.range::<str, _>((
+        std::ops::Bound::Included(prefix),
+        std::ops::Bound::Unbounded,
+    ));
+    from.take_while(move |(key, _)| key.starts_with(prefix))
+        .map(|(_, item)| item)
 }
 
 impl ResourceCache {
     /// Objects at a revision, without history.
     fn new(items: BTreeMap<Box<str>, Arc<Cached>>, revision: Revision) -> Self {
         let mut by_node: HashMap<_, Vec<_>> = HashMap::new();
-        for (node, object) in items.values().filter_map(|object| Some((node_of(object)?, object))) {
-            by_node.entry(node.into()).or_default().push(Arc::clone(object));
+        for (node, object) in items
+            .values()
+            .filter_map(|object| Some((node_of(object)?, object)))
+        {
+            by_node
+                .entry(node.into())
+                .or_default()
+                .push(Arc::clone(object));
         }
-        Self { items, by_node, floor: revision, ..Self::default() }
+        Self {
+            items,
+            by_node,
+            floor: revision,
+            ..Self::default()
+        }
     }
 
     fn candidates(&self, Candidates { prefix, node }: &Candidates) -> Vec<Arc<Cached>> {
-        let Some(node) = node else { return with_prefix(&self.items, prefix).cloned().collect() };
+        let Some(node) = node else {
+            return with_prefix(&self.items, prefix).cloned().collect();
+        };
         let own = self.by_node.get(node.as_str()).into_iter().flatten();
-        own.filter(|object| object.key.starts_with(prefix)).cloned().collect()
+        own.filter(|object| object.key.starts_with(prefix))
+            .cloned()
+            .collect()
     }
 
     /// Updates `by_node`, whose lists are sorted by key.
     fn index(&mut self, change: &Change) {
-        let find = |objects: &[Arc<Cached>]| objects.binary_search_by(|one| one.key.cmp(&change.object.key));
+        let find = |objects: &[Arc<Cached>]| {
+            objects.binary_search_by(|one| one.key.cmp(&change.object.key))
+        };
         if let Some(node) = change.before.as_deref().and_then(node_of)
             && let Some(objects) = self.by_node.get_mut(node)
             && let Ok(at) = find(objects)
@@ -365,7 +475,10 @@ impl ResourceCache {
         }
         if let Some(node) = node_of(&change.object).filter(|_| change.kind != EventKind::Deleted) {
             let objects = self.by_node.entry(node.into()).or_default();
-            objects.insert(find(objects).unwrap_or_else(|at| at), Arc::clone(&change.object));
+            objects.insert(
+                find(objects).unwrap_or_else(|at| at),
+                Arc::clone(&change.object),
+            );
         }
     }
 
@@ -373,18 +486,33 @@ impl ResourceCache {
         let change = match now {
             Some(object) => {
                 let before = self.items.insert(key.into(), Arc::clone(&object));
-                let kind = if before.is_some() { EventKind::Modified } else { EventKind::Added };
-                Change { kind, object, before }
+                let kind = if before.is_some() {
+                    EventKind::Modified
+                } else {
+                    EventKind::Added
+                };
+                Change {
+                    kind,
+                    object,
+                    before,
+                }
             }
             None => {
-                let Some(before) = self.items.remove(key) else { return };
+                let Some(before) = self.items.remove(key) else {
+                    return;
+                };
                 let object = Arc::new(before.deleted_at(revision));
-                Change { kind: EventKind::Deleted, object, before: Some(before) }
+                Change {
+                    kind: EventKind::Deleted,
+                    object,
+                    before: Some(before),
+                }
             }
         };
         let change = Arc::new(change);
         self.index(&change);
-        self.watchers.send(&Arc::new(Event::of(Arc::clone(&change))));
+        self.watchers
+            .send(&Arc::new(Event::of(Arc::clone(&change))));
         let bytes = change.object.bytes().len();
         self.recent_bytes += bytes;
         let now = Instant::now();
@@ -410,32 +538,67 @@ mod tests {
     fn a_change_reaches_only_the_watchers_and_lists_of_its_node() {
         let served = Served::find(&Registry::builtin(), "", "v1", "pods").unwrap();
         let mut cache = ResourceCache::default();
-        let of = |node: &str| Candidates { prefix: String::new(), node: Some(node.to_owned()) };
-        let watchers = [of("a"), of("b"), "x/".into(), "x/p".into(), "y/".into()].map(|it| cache.watchers.add(&it));
+        let of = |node: &str| Candidates {
+            prefix: String::new(),
+            node: Some(node.to_owned()),
+        };
+        let watchers = [of("a"), of("b"), "x/".into(), "x/p".into(), "y/".into()]
+            .map(|it| cache.watchers.add(&it));
         for (key, node) in [("x/q", "a"), ("x/p", ""), ("x/p", "a"), ("x/pp", "b")] {
             let json = format!(r#"{{"spec":{{"nodeName":"{node}","containers":[]}}}}"#);
             let pod = served.strategy.decode_json(json.as_bytes()).unwrap().object;
-            cache.apply(key, Some(Arc::new(Cached::new(&served, key.to_owned(), 1, json.as_bytes(), &*pod))), 1);
+            cache.apply(
+                key,
+                Some(Arc::new(Cached::new(
+                    &served,
+                    key.to_owned(),
+                    1,
+                    json.as_bytes(),
+                    &*pod,
+                ))),
+                1,
+            );
         }
         cache.apply("x/pp", None, 2);
         assert_eq!(watchers.map(|events| events.len()), [2, 2, 5, 2, 0]);
-        let keys = |node| cache.candidates(&of(node)).iter().map(|pod| pod.key.to_string()).collect::<Vec<_>>();
-        assert_eq!((keys("a"), cache.by_node.len()), (vec!["x/p".to_owned(), "x/q".to_owned()], 1));
+        let keys = |node| {
+            cache
+                .candidates(&of(node))
+                .iter()
+                .map(|pod| pod.key.to_string())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            (keys("a"), cache.by_node.len()),
+            (vec!["x/p".to_owned(), "x/q".to_owned()], 1)
+        );
     }
 
     #[test]
     fn history_and_queues_are_bounded_in_bytes() {
         let served = Served::find(&Registry::builtin(), "", "v1", "configmaps").unwrap();
         let empty = served.strategy.decode_json(b"{}").unwrap().object;
-        let object = Arc::new(Cached::new(&served, "a/b".to_owned(), 1, &vec![b' '; 1 << 20], &*empty));
+        let object = Arc::new(Cached::new(
+            &served,
+            "a/b".to_owned(),
+            1,
+            &vec![b' '; 1 << 20],
+            &*empty,
+        ));
         let mut cache = ResourceCache::default();
         let [stalled, mut reading] = [(); 2].map(|()| cache.watchers.add(&Candidates::default()));
         for _ in 0..200 {
             cache.apply("a/b", Some(Arc::clone(&object)), 1);
             reading.try_recv().unwrap();
         }
-        assert_eq!((stalled.len(), stalled.is_closed()), (WATCHER_QUEUE_BYTES_MAX >> 20, true));
-        assert_eq!((cache.recent.len(), cache.floor), (RECENT_BYTES_MAX >> 20, 1));
+        assert_eq!(
+            (stalled.len(), stalled.is_closed()),
+            (WATCHER_QUEUE_BYTES_MAX >> 20, true)
+        );
+        assert_eq!(
+            (cache.recent.len(), cache.floor),
+            (RECENT_BYTES_MAX >> 20, 1)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -446,12 +609,21 @@ mod tests {
         let mut write = |revision| {
             cache.apply(
                 "a/b",
-                Some(Arc::new(Cached::new(&served, "a/b".to_owned(), revision, b"{}", &*empty))),
+                Some(Arc::new(Cached::new(
+                    &served,
+                    "a/b".to_owned(),
+                    revision,
+                    b"{}",
+                    &*empty,
+                ))),
                 revision,
             );
             (cache.recent.len(), cache.floor)
         };
-        assert_eq!((1..=500).map(&mut write).fold((0, 0), |_, last| last), (500, 0));
+        assert_eq!(
+            (1..=500).map(&mut write).fold((0, 0), |_, last| last),
+            (500, 0)
+        );
         tokio::time::advance(RECENT_AGE_MAX * 2).await;
         assert_eq!(write(501), (RECENT_LEN_MIN, 401));
     }

@@ -26,7 +26,12 @@ pub struct ComponentPort {
 impl ComponentPort {
     /// The ports of the scheduler and the controller manager.
     pub const ALL: [Self; 2] = [
-        Self { name: "kube-scheduler", port: 10259, component: Component::Scheduler, service: "skep-scheduler" },
+        Self {
+            name: "kube-scheduler",
+            port: 10259,
+            component: Component::Scheduler,
+            service: "skep-scheduler",
+        },
         Self {
             name: "kube-controller-manager",
             port: 10257,
@@ -47,7 +52,12 @@ impl ComponentPort {
             },
             "spec": {
                 "clusterIP": "None",
-                "ports": [{"name": PORT_NAME, "port": self.port, "protocol": "TCP", "targetPort": self.port}],
+                "ports": [{
+                    "name": PORT_NAME,
+                    "port": self.port,
+                    "protocol": "TCP",
+                    "targetPort": self.port,
+                }],
             },
         })
     }
@@ -57,7 +67,9 @@ impl ComponentPort {
 pub(crate) fn of_user(user: &str) -> Component {
     match user {
         "system:kube-scheduler" => Component::Scheduler,
-        "system:kube-controller-manager" | "system:skep-controller-manager" => Component::ControllerManager,
+        "system:kube-controller-manager" | "system:skep-controller-manager" => {
+            Component::ControllerManager
+        }
         _ if user.starts_with("system:node:") => Component::Node,
         _ => Component::ApiServer,
     }

@@ -32,7 +32,10 @@ pub(crate) struct SubresourceInfo<'a> {
     pub(crate) verbs: &'static [&'static str],
 }
 
-pub(crate) fn subresource_info(resource: &Resource, subresource: Subresource) -> SubresourceInfo<'_> {
+pub(crate) fn subresource_info(
+    resource: &Resource,
+    subresource: Subresource,
+) -> SubresourceInfo<'_> {
     let name = subresource.name();
     let own = |verbs| SubresourceInfo {
         name,
@@ -42,30 +45,57 @@ pub(crate) fn subresource_info(resource: &Resource, subresource: Subresource) ->
         verbs,
     };
     match subresource {
-        Subresource::Status | Subresource::Approval | Subresource::EphemeralContainers | Subresource::Resize => {
-            own(&["get", "patch", "update"])
-        }
-        Subresource::Eviction => {
-            SubresourceInfo { group: "policy", version: "v1", kind: "Eviction", ..own(&["create"]) }
-        }
-        Subresource::Scale => {
-            SubresourceInfo { group: "autoscaling", version: "v1", kind: "Scale", ..own(&["get", "patch", "update"]) }
-        }
-        Subresource::Binding => SubresourceInfo { group: "", version: "v1", kind: "Binding", ..own(&["create"]) },
-        Subresource::Token => {
-            SubresourceInfo { group: "authentication.k8s.io", version: "v1", kind: "TokenRequest", ..own(&["create"]) }
-        }
+        Subresource::Status
+        | Subresource::Approval
+        | Subresource::EphemeralContainers
+        | Subresource::Resize => own(&["get", "patch", "update"]),
+        Subresource::Eviction => SubresourceInfo {
+            group: "policy",
+            version: "v1",
+            kind: "Eviction",
+            ..own(&["create"])
+        },
+        Subresource::Scale => SubresourceInfo {
+            group: "autoscaling",
+            version: "v1",
+            kind: "Scale",
+            ..own(&["get", "patch", "update"])
+        },
+        Subresource::Binding => SubresourceInfo {
+            group: "",
+            version: "v1",
+            kind: "Binding",
+            ..own(&["create"])
+        },
+        Subresource::Token => SubresourceInfo {
+            group: "authentication.k8s.io",
+            version: "v1",
+            kind: "TokenRequest",
+            ..own(&["create"])
+        },
         Subresource::Log => own(&["get"]),
-        Subresource::Exec => SubresourceInfo { kind: "PodExecOptions", ..own(&["create", "get"]) },
-        Subresource::Attach => SubresourceInfo { kind: "PodAttachOptions", ..own(&["create", "get"]) },
-        Subresource::PortForward => SubresourceInfo { kind: "PodPortForwardOptions", ..own(&["create", "get"]) },
+        Subresource::Exec => SubresourceInfo {
+            kind: "PodExecOptions",
+            ..own(&["create", "get"])
+        },
+        Subresource::Attach => SubresourceInfo {
+            kind: "PodAttachOptions",
+            ..own(&["create", "get"])
+        },
+        Subresource::PortForward => SubresourceInfo {
+            kind: "PodPortForwardOptions",
+            ..own(&["create", "get"])
+        },
         Subresource::Proxy => {
             let kind = match &*resource.kind {
                 "Pod" => "PodProxyOptions",
                 "Service" => "ServiceProxyOptions",
                 _ => "NodeProxyOptions",
             };
-            SubresourceInfo { kind, ..own(&["create", "delete", "get", "patch", "update"]) }
+            SubresourceInfo {
+                kind,
+                ..own(&["create", "delete", "get", "patch", "update"])
+            }
         }
         Subresource::Finalize => own(&["update"]),
     }
@@ -86,10 +116,20 @@ fn storage_version_hash(resource: &Resource) -> Option<String> {
 
 /// Groups by priority, with their versions in the registry's order. Includes the groups of
 /// extension API servers.
-pub(crate) fn groups<'a>(registry: &'a Registry, remotes: &'a [Arc<Remote>]) -> Vec<(&'a str, Vec<&'a str>)> {
+pub(crate) fn groups<'a>(
+    registry: &'a Registry,
+    remotes: &'a [Arc<Remote>],
+) -> Vec<(&'a str, Vec<&'a str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
-    let local = registry.resources().iter().map(|resource| (&*resource.group, &*resource.version));
-    for (group, version) in local.chain(remotes.iter().map(|remote| (&*remote.group, &*remote.version))) {
+    let local = registry
+        .resources()
+        .iter()
+        .map(|resource| (&*resource.group, &*resource.version));
+    for (group, version) in local.chain(
+        remotes
+            .iter()
+            .map(|remote| (&*remote.group, &*remote.version)),
+    ) {
         match groups.iter_mut().find(|(known, _)| *known == group) {
             Some((_, versions)) if versions.contains(&version) => {}
             Some((_, versions)) => versions.push(version),
@@ -97,15 +137,23 @@ pub(crate) fn groups<'a>(registry: &'a Registry, remotes: &'a [Arc<Remote>]) -> 
         }
     }
     let of = |group: &str, version: &str| {
-        let remote = remotes.iter().find(|remote| remote.group == group && remote.version == version);
+        let remote = remotes
+            .iter()
+            .find(|remote| remote.group == group && remote.version == version);
         remote.map_or_else(|| priorities(group, version), |remote| remote.priorities)
     };
     for (group, versions) in &mut groups {
         if remotes.iter().any(|remote| remote.group == *group) {
-            versions.sort_by(|a, b| of(group, b).1.cmp(&of(group, a).1).then_with(|| version_order(a, b)));
+            versions.sort_by(|a, b| {
+                of(group, b)
+                    .1
+                    .cmp(&of(group, a).1)
+                    .then_with(|| version_order(a, b))
+            });
         }
     }
-    let highest = |group: &str, versions: &[&str]| versions.iter().map(|version| of(group, version).0).max();
+    let highest =
+        |group: &str, versions: &[&str]| versions.iter().map(|version| of(group, version).0).max();
     groups.sort_by_key(|(group, versions)| (Reverse(highest(group, versions)), *group));
     groups
 }
@@ -115,14 +163,21 @@ pub(crate) fn core_versions(server_address: &str) -> Value {
     json!({
         "kind": "APIVersions",
         "versions": ["v1"],
-        "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": server_address}],
+        "serverAddressByClientCIDRs": [{
+            "clientCIDR": "0.0.0.0/0",
+            "serverAddress": server_address,
+        }],
     })
 }
 
 /// `/apis`
 pub(crate) fn group_list(registry: &Registry, remotes: &[Arc<Remote>]) -> Value {
-    let named = groups(registry, remotes).into_iter().filter(|(group, _)| !group.is_empty());
-    let groups: Vec<Value> = named.map(|(group, versions)| group_value(group, &versions)).collect();
+    let named = groups(registry, remotes)
+        .into_iter()
+        .filter(|(group, _)| !group.is_empty());
+    let groups: Vec<Value> = named
+        .map(|(group, versions)| group_value(group, &versions))
+        .collect();
     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
 }
 
@@ -131,7 +186,9 @@ pub(crate) fn group(registry: &Registry, remotes: &[Arc<Remote>], name: &str) ->
     let mut all = groups(registry, remotes).into_iter();
     let (group, versions) = all.find(|(group, _)| !group.is_empty() && *group == name)?;
     let mut value = json!({"kind": "APIGroup", "apiVersion": "v1"});
-    if let (Some(value), Value::Object(fields)) = (value.as_object_mut(), group_value(group, &versions)) {
+    if let (Some(value), Value::Object(fields)) =
+        (value.as_object_mut(), group_value(group, &versions))
+    {
         value.extend(fields);
     }
     Some(value)
@@ -149,7 +206,11 @@ fn group_value(group: &str, versions: &[&str]) -> Value {
 /// `/api/v1`, `/apis/{group}/{version}`
 pub(crate) fn resource_list(registry: &Registry, group: &str, version: &str) -> Option<Value> {
     let mut list = Vec::new();
-    for resource in registry.resources().iter().filter(|r| r.group == group && r.version == version) {
+    for resource in registry
+        .resources()
+        .iter()
+        .filter(|r| r.group == group && r.version == version)
+    {
         let namespaced = resource.scope == Scope::Namespaced;
         let mut value = json!({
             "name": resource.plural,
@@ -184,7 +245,11 @@ pub(crate) fn resource_list(registry: &Registry, group: &str, version: &str) -> 
             list.push(value);
         }
     }
-    let group_version = if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") };
+    let group_version = if group.is_empty() {
+        version.to_owned()
+    } else {
+        format!("{group}/{version}")
+    };
     if list.is_empty() {
         return None;
     }

@@ -54,7 +54,12 @@ pub(crate) enum Address {
     /// `https://host:port/path`
     Url(String),
     /// A port of a Service. `path` is empty or starts with a slash.
-    Service { namespace: String, name: String, port: u16, path: String },
+    Service {
+        namespace: String,
+        name: String,
+        port: u16,
+        path: String,
+    },
 }
 
 /// Which certificates of a server are accepted.
@@ -104,15 +109,22 @@ impl ExtensionServer {
     pub(crate) fn url(&self) -> String {
         match &self.address {
             Address::Url(url) => url.clone(),
-            Address::Service { port, path, .. } => format!("https://{}:{port}{path}", self.server_name()),
+            Address::Service { port, path, .. } => {
+                format!("https://{}:{port}{path}", self.server_name())
+            }
         }
     }
 
     /// The name that the server's certificate must have. Empty if the URL has none.
     fn server_name(&self) -> String {
         match &self.address {
-            Address::Url(url) => url.parse::<Uri>().ok().and_then(|url| url.host().map(str::to_owned)),
-            Address::Service { namespace, name, .. } => Some(format!("{name}.{namespace}.svc")),
+            Address::Url(url) => url
+                .parse::<Uri>()
+                .ok()
+                .and_then(|url| url.host().map(str::to_owned)),
+            Address::Service {
+                namespace, name, ..
+            } => Some(format!("{name}.{namespace}.svc")),
         }
         .unwrap_or_default()
     }
@@ -147,7 +159,12 @@ pub(crate) struct ExtensionClients {
 impl ExtensionClients {
     /// `cache` has the Services and their endpoints. `identity` is the client certificate.
     pub(crate) fn new(cache: &Arc<Cache>, identity: Option<Arc<dyn ResolvesClientCert>>) -> Self {
-        Self { endpoints: Endpoints::new(cache), identity, proxy: None, pools: Mutex::default() }
+        Self {
+            endpoints: Endpoints::new(cache),
+            identity,
+            proxy: None,
+            pools: Mutex::default(),
+        }
     }
 
     /// Posts a JSON document to the server's path, and decodes the response. The timeout is passed
@@ -169,13 +186,23 @@ impl ExtensionClients {
         }
         url.push(if url.contains('?') { '&' } else { '?' });
         url.push_str(&format!("timeout={}s", timeout.as_secs()));
-        let failed = |reason: String| CallError::Unreachable { method: "Post", url: url.clone(), reason };
-        let uri: Uri = url.parse().map_err(|error| failed(format!("parse {url:?}: {error}")))?;
-        let document = Bytes::from(serde_json::to_vec(document).map_err(|error| failed(error.to_string()))?);
+        let failed = |reason: String| CallError::Unreachable {
+            method: "Post",
+            url: url.clone(),
+            reason,
+        };
+        let uri: Uri = url
+            .parse()
+            .map_err(|error| failed(format!("parse {url:?}: {error}")))?;
+        let document =
+            Bytes::from(serde_json::to_vec(document).map_err(|error| failed(error.to_string()))?);
         let called = tokio::time::timeout(timeout, async {
             let answer = self.send_bytes(server, &uri, &document).await?;
             let (head, body) = answer.into_parts();
-            let body = Limited::new(body, ANSWER_LEN_MAX).collect().await.map_err(|error| error.to_string())?;
+            let body = Limited::new(body, ANSWER_LEN_MAX)
+                .collect()
+                .await
+                .map_err(|error| error.to_string())?;
             Ok((head.status, body.to_bytes()))
         });
         let (code, answer) = match called.await {
@@ -200,12 +227,19 @@ impl ExtensionClients {
         let mut authorities = VecDeque::from(self.authorities(server)?);
         let mut last = String::new();
         for _ in 0..ATTEMPTS_MAX {
-            let Some(authority) = authorities.pop_front() else { break };
+            let Some(authority) = authorities.pop_front() else {
+                break;
+            };
             let mut request = Request::new(response::full(document.clone()));
             *request.method_mut() = Method::POST;
             *request.uri_mut() = uri.clone();
-            request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
-            request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static("application/json, */*"));
+            request
+                .headers_mut()
+                .insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+            request.headers_mut().insert(
+                header::ACCEPT,
+                HeaderValue::from_static("application/json, */*"),
+            );
             match self.send_to(server, &authority, request, Http::V1).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) if error.is_connect() => last = error::reason(&error),
@@ -231,14 +265,21 @@ impl ExtensionClients {
     ) -> Result<Response<Incoming>, String> {
         let authorities = self.authorities(server)?;
         let authority = authorities.first().map(String::as_str).unwrap_or_default();
-        self.send_to(server, authority, request, http).await.map_err(|error| error::reason(&error))
+        self.send_to(server, authority, request, http)
+            .await
+            .map_err(|error| error::reason(&error))
     }
 
     /// Why a server behind a Service cannot be called. `None` if it can.
     pub(crate) fn missing(&self, server: &ExtensionServer) -> Option<Missing> {
         match &server.address {
             Address::Url(_) => None,
-            Address::Service { namespace, name, port, .. } => self.endpoints.of_service(namespace, name, *port).err(),
+            Address::Service {
+                namespace,
+                name,
+                port,
+                ..
+            } => self.endpoints.of_service(namespace, name, *port).err(),
         }
     }
 
@@ -246,12 +287,24 @@ impl ExtensionClients {
     fn authorities(&self, server: &ExtensionServer) -> Result<Vec<String>, String> {
         match &server.address {
             Address::Url(url) => {
-                let url: Uri = url.parse().map_err(|error| format!("parse {url:?}: {error}"))?;
-                Ok(url.authority().map(ToString::to_string).into_iter().collect())
+                let url: Uri = url
+                    .parse()
+                    .map_err(|error| format!("parse {url:?}: {error}"))?;
+                Ok(url
+                    .authority()
+                    .map(ToString::to_string)
+                    .into_iter()
+                    .collect())
             }
-            Address::Service { namespace, name, port, .. } => {
-                self.endpoints.of_service(namespace, name, *port).map_err(|missing| missing.reason(name, *port))
-            }
+            Address::Service {
+                namespace,
+                name,
+                port,
+                ..
+            } => self
+                .endpoints
+                .of_service(namespace, name, *port)
+                .map_err(|missing| missing.reason(name, *port)),
         }
     }
 
@@ -268,8 +321,15 @@ impl ExtensionClients {
         {
             request.headers_mut().insert(header::HOST, host);
         }
-        let path = request.uri().path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
-        let uri = Uri::builder().scheme(Scheme::HTTPS).authority(authority).path_and_query(path);
+        let path = request
+            .uri()
+            .path_and_query()
+            .cloned()
+            .unwrap_or_else(|| PathAndQuery::from_static("/"));
+        let uri = Uri::builder()
+            .scheme(Scheme::HTTPS)
+            .authority(authority)
+            .path_and_query(path);
         // An invalid authority has no connection either.
         *request.uri_mut() = uri.build().unwrap_or_default();
         let span = trace_span!(
@@ -280,19 +340,26 @@ impl ExtensionClients {
             url.path = request.uri().path(),
         );
         skep_telemetry::send_span(&span, request.headers_mut());
-        self.client(server, http).request(request).instrument(span).await
+        self.client(server, http)
+            .request(request)
+            .instrument(span)
+            .await
     }
 
     /// The connection pool of a server. It is replaced when the CA bundle changes.
     fn client(&self, server: &ExtensionServer, http: Http) -> Client<Connector, Body> {
-        let (key, now) = ((server.server_name(), server.trust.clone(), http), Instant::now());
+        let key = (server.server_name(), server.trust.clone(), http);
+        let now = Instant::now();
         let mut pools = self.pools.lock();
         if let Some(pool) = pools.get_mut(&key) {
             pool.used = now;
             return pool.client.clone();
         }
         if pools.len() >= SERVERS_MAX
-            && let Some(oldest) = pools.iter().min_by_key(|(_, pool)| pool.used).map(|(key, _)| key.clone())
+            && let Some(oldest) = pools
+                .iter()
+                .min_by_key(|(_, pool)| pool.used)
+                .map(|(key, _)| key.clone())
         {
             pools.remove(&oldest);
         }
@@ -302,8 +369,20 @@ impl ExtensionClients {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .http2_keep_alive_timeout(KEEP_ALIVE)
-            .build(Connector::new(&key.0, &key.1, self.identity.clone(), http, self.proxy.clone()));
-        pools.insert(key, Pool { client: client.clone(), used: now });
+            .build(Connector::new(
+                &key.0,
+                &key.1,
+                self.identity.clone(),
+                http,
+                self.proxy.clone(),
+            ));
+        pools.insert(
+            key,
+            Pool {
+                client: client.clone(),
+                used: now,
+            },
+        );
         client
     }
 }

@@ -103,11 +103,26 @@ impl Limits {
 
     fn new() -> Self {
         Self {
-            connections: skep_https::Limits::new("API connections", within_file_limit(CONNECTIONS_MAX, 3)),
+            connections: skep_https::Limits::new(
+                "API connections",
+                within_file_limit(CONNECTIONS_MAX, 3),
+            ),
             watches: Quota::new("watches", WATCHES_MAX, USER_WATCHES_MAX),
-            streams: Quota::new("streams", within_file_limit(STREAMS_MAX, 16), USER_STREAMS_MAX),
-            requests: Quota::new("bytes in requests", 8 * USER_REQUEST_BYTES_MAX, USER_REQUEST_BYTES_MAX),
-            responses: Quota::new("bytes in responses", 8 * USER_RESPONSE_BYTES_MAX, USER_RESPONSE_BYTES_MAX),
+            streams: Quota::new(
+                "streams",
+                within_file_limit(STREAMS_MAX, 16),
+                USER_STREAMS_MAX,
+            ),
+            requests: Quota::new(
+                "bytes in requests",
+                8 * USER_REQUEST_BYTES_MAX,
+                USER_REQUEST_BYTES_MAX,
+            ),
+            responses: Quota::new(
+                "bytes in responses",
+                8 * USER_RESPONSE_BYTES_MAX,
+                USER_RESPONSE_BYTES_MAX,
+            ),
             readers: Readers::default(),
             usage: Mutex::default(),
             threads: cpu::threads(),
@@ -121,14 +136,24 @@ impl Limits {
     }
 
     /// Reserves memory for a request with `bytes` of body and objects.
-    pub(crate) fn reserve(&self, account: &Account, bytes: usize) -> Result<skep_https::Permit, skep_https::Refusal> {
-        self.requests.take(account, bytes.saturating_add(REQUEST_OVERHEAD_BYTES))
+    pub(crate) fn reserve(
+        &self,
+        account: &Account,
+        bytes: usize,
+    ) -> Result<skep_https::Permit, skep_https::Refusal> {
+        self.requests
+            .take(account, bytes.saturating_add(REQUEST_OVERHEAD_BYTES))
     }
 
     pub(crate) fn meter(self: &Arc<Self>, account: Account, size: Size) -> Meter {
         let mut usage = self.usage.lock();
         let new = || Arc::new(Usage::new(account.to_string(), self.threads.clone()));
         let usage = Arc::clone(usage.entry(account.clone()).or_insert_with(new));
-        Meter { limits: Arc::clone(self), account, usage, size }
+        Meter {
+            limits: Arc::clone(self),
+            account,
+            usage,
+            size,
+        }
     }
 }

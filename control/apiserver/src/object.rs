@@ -40,9 +40,17 @@ pub(crate) struct Selectable {
 impl Selectable {
     pub(crate) fn of(resource: &Resource, object: &dyn Object) -> Self {
         let fields = resource.strategy.fields(object);
-        let fields = fields.iter().filter(|(name, value)| !value.is_empty() && ![NAME, NAMESPACE].contains(&&**name));
+        let fields = fields
+            .iter()
+            .filter(|(name, value)| !value.is_empty() && ![NAME, NAMESPACE].contains(&&**name));
         Self {
-            labels: object.meta().labels.iter().flatten().map(|(key, value)| (&**key, &**value)).collect(),
+            labels: object
+                .meta()
+                .labels
+                .iter()
+                .flatten()
+                .map(|(key, value)| (&**key, &**value))
+                .collect(),
             fields: fields.map(|(name, value)| (&**name, &**value)).collect(),
         }
     }
@@ -72,8 +80,15 @@ pub(crate) struct Cached {
 impl Cached {
     /// Makes an object from JSON that contains the revision. Its event is `ADDED`, as for a new
     /// watch.
-    pub(crate) fn new(resource: &Resource, key: String, revision: Revision, bytes: &[u8], object: &dyn Object) -> Self {
-        let (event_kind, selectable) = (EventKind::Added, Selectable::of(resource, object));
+    pub(crate) fn new(
+        resource: &Resource,
+        key: String,
+        revision: Revision,
+        bytes: &[u8],
+        object: &dyn Object,
+    ) -> Self {
+        let event_kind = EventKind::Added;
+        let selectable = Selectable::of(resource, object);
         Self {
             key: key.into(),
             revision,
@@ -88,10 +103,21 @@ impl Cached {
     }
 
     /// Makes an object from the store's bytes. `None` if they are not an object of this resource.
-    pub(crate) fn from_stored(resource: &Resource, key: String, revision: Revision, stored: &[u8]) -> Option<Self> {
+    pub(crate) fn from_stored(
+        resource: &Resource,
+        key: String,
+        revision: Revision,
+        stored: &[u8],
+    ) -> Option<Self> {
         let bytes = splice(stored, revision)?;
         if resource.strategy.stored_api_version().is_none() {
-            return Some(Self::new(resource, key, revision, &bytes, &*decode(resource, &bytes)?));
+            return Some(Self::new(
+                resource,
+                key,
+                revision,
+                &bytes,
+                &*decode(resource, &bytes)?,
+            ));
         }
         let found = stored_version(stored).filter(|found| *found != api_version(resource));
         if let Some(found) = found.filter(|_| resource.strategy.has_converter()) {
@@ -107,22 +133,35 @@ impl Cached {
                 derived: OnceLock::new(),
             });
         }
-        let mut object = resource.strategy.decode_stored(serde_json::from_slice(&bytes).ok()?).ok()?;
+        let mut object = resource
+            .strategy
+            .decode_stored(serde_json::from_slice(&bytes).ok()?)
+            .ok()?;
         // The object may have been stored in another version, or before its schema had the current
         // defaults.
         resource.strategy.default(&mut *object);
         let encoded = encode(&*object);
         let served = splice(&encoded, revision)?;
         let stale = match resource.strategy.has_converter() {
-            true => resource.strategy.stored_api_version() != stored_version(stored) || encoded != stored,
+            true => {
+                resource.strategy.stored_api_version() != stored_version(stored)
+                    || encoded != stored
+            }
             false => to_stored(resource, encoded) != stored,
         };
-        Some(Self { stale, ..Self::new(resource, key, revision, &served, &*object) })
+        Some(Self {
+            stale,
+            ..Self::new(resource, key, revision, &served, &*object)
+        })
     }
 
     /// The object in the version of its resource. `None` if a webhook has yet to convert it.
     pub(crate) fn converted(self: &Arc<Self>) -> Option<&Arc<Self>> {
-        if self.unconverted { self.derived.get()?.downcast_ref() } else { Some(self) }
+        if self.unconverted {
+            self.derived.get()?.downcast_ref()
+        } else {
+            Some(self)
+        }
     }
 
     /// Keeps the converted form of an unconverted object.
@@ -147,19 +186,28 @@ impl Cached {
 
     /// The same bytes, without copying.
     pub(crate) fn body(&self) -> Bytes {
-        self.line.slice(object_in(self.event_kind.name(), &self.line))
+        self.line
+            .slice(object_in(self.event_kind.name(), &self.line))
     }
 
     /// The object as a watch event.
     pub(crate) fn line(&self, kind: EventKind) -> Bytes {
-        if kind == self.event_kind { self.line.clone() } else { line(kind.name(), &[self.bytes()]) }
+        if kind == self.event_kind {
+            self.line.clone()
+        } else {
+            line(kind.name(), &[self.bytes()])
+        }
     }
 
     /// The object with the revision of the change after which it no longer matches a watch.
     pub(crate) fn deleted_at(&self, revision: Revision) -> Self {
         let event_kind = EventKind::Deleted;
-        let line = line(event_kind.name(), &[&splice(self.bytes(), revision).unwrap_or_else(|| self.body())]);
-        let (key, selectable) = (self.key.clone(), self.selectable.clone());
+        let line = line(
+            event_kind.name(),
+            &[&splice(self.bytes(), revision).unwrap_or_else(|| self.body())],
+        );
+        let key = self.key.clone();
+        let selectable = self.selectable.clone();
         let gone = Self {
             key,
             revision,
@@ -172,7 +220,10 @@ impl Cached {
             derived: OnceLock::new(),
         };
         if self.unconverted
-            && let Some(converted) = self.derived.get().and_then(|derived| derived.downcast_ref::<Arc<Self>>())
+            && let Some(converted) = self
+                .derived
+                .get()
+                .and_then(|derived| derived.downcast_ref::<Arc<Self>>())
         {
             gone.set_converted(Arc::new(converted.deleted_at(revision)));
         }
@@ -191,7 +242,9 @@ impl Cached {
 
     /// The decoded object, which is cached. For the few objects that many requests read.
     pub(crate) fn typed<T: DeserializeOwned + Send + Sync + 'static>(&self) -> Option<&T> {
-        let typed = self.derived.get_or_init(|| Box::new(skep_codec::from_slice::<T>(self.bytes()).ok()));
+        let typed = self
+            .derived
+            .get_or_init(|| Box::new(skep_codec::from_slice::<T>(self.bytes()).ok()));
         typed.downcast_ref::<Option<T>>()?.as_ref()
     }
 
@@ -215,17 +268,31 @@ pub(crate) struct EncodedObject {
 impl EncodedObject {
     /// `new` says whether the write creates the object.
     pub(crate) fn new(resource: &Resource, key: String, new: bool, object: &dyn Object) -> Self {
-        let event_kind = if new { EventKind::Added } else { EventKind::Modified };
+        let event_kind = if new {
+            EventKind::Added
+        } else {
+            EventKind::Modified
+        };
         let selectable = Selectable::of(resource, object);
-        Self { key, event_kind, encoded: encode(object), selectable, cached: OnceLock::new() }
+        Self {
+            key,
+            event_kind,
+            encoded: encode(object),
+            selectable,
+            cached: OnceLock::new(),
+        }
     }
 
     /// The object as stored at a revision. All callers get the same one.
     pub(crate) fn at(&self, revision: Revision) -> Arc<Cached> {
         let make = || {
             let (before, after) = around_version(&self.encoded).unwrap_or((&self.encoded[..], &[]));
-            let line = line(self.event_kind.name(), &[before, revision.to_string().as_bytes(), after]);
-            let (key, selectable) = (self.key.as_str().into(), self.selectable.clone());
+            let line = line(
+                self.event_kind.name(),
+                &[before, revision.to_string().as_bytes(), after],
+            );
+            let key = self.key.as_str().into();
+            let selectable = self.selectable.clone();
             Arc::new(Cached {
                 key,
                 revision,
@@ -253,13 +320,21 @@ pub(crate) fn encode(object: &dyn Object) -> Bytes {
 
 /// Converts an encoded object to the version in which it is stored.
 pub(crate) fn to_stored(resource: &Resource, encoded: Bytes) -> Bytes {
-    let Some(version) = resource.strategy.stored_api_version().filter(|stored| *stored != api_version(resource)) else {
+    let Some(version) = resource
+        .strategy
+        .stored_api_version()
+        .filter(|stored| *stored != api_version(resource))
+    else {
         return encoded;
     };
-    if let Some(stored) = decode(resource, &encoded).and_then(|object| resource.strategy.encode_stored(&*object)) {
+    if let Some(stored) =
+        decode(resource, &encoded).and_then(|object| resource.strategy.encode_stored(&*object))
+    {
         return encode(&*stored);
     }
-    let Ok(mut value) = serde_json::from_slice::<Value>(&encoded) else { return encoded };
+    let Ok(mut value) = serde_json::from_slice::<Value>(&encoded) else {
+        return encoded;
+    };
     value["apiVersion"] = Value::from(version);
     serde_json::to_vec(&value).map_or(encoded, Bytes::from)
 }
@@ -274,12 +349,19 @@ fn stored_version(stored: &[u8]) -> Option<&str> {
 /// Replaces the revision in an encoded object.
 pub(crate) fn splice(bytes: &[u8], revision: Revision) -> Option<Bytes> {
     let (before, after) = around_version(bytes)?;
-    Some([before, revision.to_string().as_bytes(), after].concat().into())
+    Some(
+        [before, revision.to_string().as_bytes(), after]
+            .concat()
+            .into(),
+    )
 }
 
 /// The bytes before and after the revision.
 fn around_version(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let start = bytes.windows(BEFORE_VERSION.len()).position(|w| w == BEFORE_VERSION)? + BEFORE_VERSION.len();
+    let start = bytes
+        .windows(BEFORE_VERSION.len())
+        .position(|w| w == BEFORE_VERSION)?
+        + BEFORE_VERSION.len();
     let end = start + bytes[start..].iter().position(|b| *b == b'"')?;
     Some((&bytes[..start], &bytes[end..]))
 }

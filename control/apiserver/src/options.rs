@@ -124,7 +124,10 @@ impl Options {
     pub fn new() -> Self {
         Self {
             overrides: Vec::new(),
-            service_cidrs: vec![IpNet::V4(ipnet::Ipv4Net::new_assert([10, 96, 0, 0].into(), 16))],
+            service_cidrs: vec![IpNet::V4(ipnet::Ipv4Net::new_assert(
+                [10, 96, 0, 0].into(),
+                16,
+            ))],
             pod_ranges: Vec::new(),
             allocates_pod_cidrs: false,
             node_ports: 30_000..=32_767,

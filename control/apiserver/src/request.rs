@@ -139,9 +139,16 @@ impl Call {
         if let Some(name) = self.query.get("fieldManager") {
             return name.to_owned();
         }
-        let agent = self.headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+        let agent = self
+            .headers
+            .get(header::USER_AGENT)
+            .and_then(|agent| agent.to_str().ok())
+            .unwrap_or_default();
         let name = agent.split('/').next().unwrap_or_default();
-        name.chars().filter(|c| !c.is_control()).take(query::FIELD_MANAGER_LEN_MAX).collect()
+        name.chars()
+            .filter(|c| !c.is_control())
+            .take(query::FIELD_MANAGER_LEN_MAX)
+            .collect()
     }
 
     /// Refuses invalid names of field managers.
@@ -152,7 +159,13 @@ impl Call {
             Verb::Patch => "PatchOptions",
             _ => return Ok(()),
         };
-        let errors = self.query.manager_errors(verb == Verb::Patch, negotiate::is_apply(&self.headers));
-        if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid(options, "meta.k8s.io", "", &errors)) }
+        let errors = self
+            .query
+            .manager_errors(verb == Verb::Patch, negotiate::is_apply(&self.headers));
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(ApiError::invalid(options, "meta.k8s.io", "", &errors))
+        }
     }
 }

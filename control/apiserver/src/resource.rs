@@ -68,55 +68,110 @@ pub(crate) async fn handle(
         return Box::pin(pod_network::get(context, path, call)).await;
     }
     check_scope(&served, path)?;
-    let find = |name: &str| served.subresources.iter().copied().find(|subresource| subresource.name() == name);
+    let find = |name: &str| {
+        served
+            .subresources
+            .iter()
+            .copied()
+            .find(|subresource| subresource.name() == name)
+    };
     let subresource = match path.subresource.as_deref() {
         Some(name) => Some(find(name).ok_or_else(ApiError::no_such_path)?),
         None => None,
     };
-    let target =
-        path.name.clone().map(|name| Target { served: served.clone(), namespace: path.namespace.clone(), name });
+    let target = path.name.clone().map(|name| Target {
+        served: served.clone(),
+        namespace: path.namespace.clone(),
+        name,
+    });
     // Proxied requests have their own parameters, and another server handles them.
     match subresource.zip(target.as_ref()) {
         Some((Subresource::Log, target)) if path.verb == Verb::Get => {
             return Box::pin(log::stream(context, target, call)).await;
         }
-        Some((kind @ (Subresource::Exec | Subresource::Attach | Subresource::PortForward), target)) => {
-            Box::pin(admit_connection(context, target, connection(target, kind, path, &call))).await?;
+        Some((
+            kind @ (Subresource::Exec | Subresource::Attach | Subresource::PortForward),
+            target,
+        )) => {
+            Box::pin(admit_connection(
+                context,
+                target,
+                connection(target, kind, path, &call),
+            ))
+            .await?;
             return Box::pin(stream::connect(context, target, kind, call)).await;
         }
         Some((Subresource::Proxy, target)) => {
-            Box::pin(admit_connection(context, target, connection(target, Subresource::Proxy, path, &call))).await?;
+            Box::pin(admit_connection(
+                context,
+                target,
+                connection(target, Subresource::Proxy, path, &call),
+            ))
+            .await?;
             return Box::pin(proxy::forward(context, target, &path.tail, call)).await;
         }
         _ => call.check_manager(path.verb)?,
     }
-    let encoder = ResponseEncoder { output: call.output(&served)?, include: Include::of(&call.query)?, served };
+    let encoder = ResponseEncoder {
+        output: call.output(&served)?,
+        include: Include::of(&call.query)?,
+        served,
+    };
     let Some(target) = target else {
-        return Box::pin(collection(context, &encoder, path.namespace.as_deref(), path.verb, call)).await;
+        return Box::pin(collection(
+            context,
+            &encoder,
+            path.namespace.as_deref(),
+            path.verb,
+            call,
+        ))
+        .await;
     };
     if let Some(subresource) = subresource {
-        return Box::pin(subresource::handle(context, &encoder, &target, subresource, path.verb, call)).await;
+        return Box::pin(subresource::handle(
+            context,
+            &encoder,
+            &target,
+            subresource,
+            path.verb,
+            call,
+        ))
+        .await;
     }
     let writer = context.writer;
     match path.verb {
         Verb::Watch => Box::pin(watch(context, encoder, &target, call)).await,
-        Verb::Get if call.query.flag("export") => {
-            Err(ApiError::bad_request("the export parameter, deprecated since v1.14, is no longer supported"))
-        }
+        Verb::Get if call.query.flag("export") => Err(ApiError::bad_request(
+            "the export parameter, deprecated since v1.14, is no longer supported",
+        )),
         Verb::Get => {
-            let version = call.query.get("resourceVersion").map(query::resource_version).transpose()?;
+            let version = call
+                .query
+                .get("resourceVersion")
+                .map(query::resource_version)
+                .transpose()?;
             read::get(&writer.storage, &encoder, &target, version).await
         }
         Verb::Update => Box::pin(replace(context, &encoder, &target, Part::Main, call)).await,
         Verb::Patch => Box::pin(patch::patch(context, &encoder, &target, Part::Main, call)).await,
         Verb::Delete => Box::pin(delete::one(writer, &encoder, &target, call)).await,
-        Verb::Create | Verb::List | Verb::DeleteCollection | Verb::Other => Err(ApiError::method_not_allowed()),
+        Verb::Create | Verb::List | Verb::DeleteCollection | Verb::Other => {
+            Err(ApiError::method_not_allowed())
+        }
     }
 }
 
-fn connection(target: &Target, subresource: Subresource, path: &RequestInfo, call: &Call) -> (Request, Untyped) {
+fn connection(
+    target: &Target,
+    subresource: Subresource,
+    path: &RequestInfo,
+    call: &Call,
+) -> (Request, Untyped) {
     let options = Untyped::of_connection(target, subresource, &call.query, &path.tail);
-    (call.write_options(subresource.name(), false).request, options)
+    (
+        call.write_options(subresource.name(), false).request,
+        options,
+    )
 }
 
 /// Passes the options of a connection through admission.
@@ -125,8 +180,19 @@ async fn admit_connection(
     target: &Target,
     (request, options): (Request, Untyped),
 ) -> Result<(), ApiError> {
-    let attributes = Attributes { request: &request, operation: Operation::Connect, target, old: None, prefix: None };
-    context.writer.admission.admit(&attributes, Box::new(options)).await.map(drop)
+    let attributes = Attributes {
+        request: &request,
+        operation: Operation::Connect,
+        target,
+        old: None,
+        prefix: None,
+    };
+    context
+        .writer
+        .admission
+        .admit(&attributes, Box::new(options))
+        .await
+        .map(drop)
 }
 
 async fn collection(
@@ -146,11 +212,22 @@ async fn collection(
         Verb::Watch => {
             let options = call.query.list_options()?;
             let selection = Selection::new(&encoder.served, namespace, None, &options)?;
-            read::watch(&writer.storage, encoder.clone(), selection, options, call.stop).await
+            read::watch(
+                &writer.storage,
+                encoder.clone(),
+                selection,
+                options,
+                call.stop,
+            )
+            .await
         }
         Verb::Create => create(writer, encoder, namespace, call).await,
-        Verb::DeleteCollection => Box::pin(delete::collection(writer, encoder, namespace, call)).await,
-        Verb::Get | Verb::Update | Verb::Patch | Verb::Delete | Verb::Other => Err(ApiError::method_not_allowed()),
+        Verb::DeleteCollection => {
+            Box::pin(delete::collection(writer, encoder, namespace, call)).await
+        }
+        Verb::Get | Verb::Update | Verb::Patch | Verb::Delete | Verb::Other => {
+            Err(ApiError::method_not_allowed())
+        }
     }
 }
 
@@ -162,11 +239,27 @@ async fn watch(
     call: Call,
 ) -> Result<Response<Body>, ApiError> {
     let options = call.query.list_options()?;
-    if !options.field_selector.is_empty() && call.query.selected_name().as_ref() != Some(&target.name) {
-        return Err(ApiError::bad_request("fieldSelector metadata.name doesn't match requested name"));
+    if !options.field_selector.is_empty()
+        && call.query.selected_name().as_ref() != Some(&target.name)
+    {
+        return Err(ApiError::bad_request(
+            "fieldSelector metadata.name doesn't match requested name",
+        ));
     }
-    let selection = Selection::new(&encoder.served, target.namespace.as_deref(), Some(&target.name), &options)?;
-    read::watch(&context.writer.storage, encoder, selection, options, call.stop).await
+    let selection = Selection::new(
+        &encoder.served,
+        target.namespace.as_deref(),
+        Some(&target.name),
+        &options,
+    )?;
+    read::watch(
+        &context.writer.storage,
+        encoder,
+        selection,
+        options,
+        call.stop,
+    )
+    .await
 }
 
 /// Namespaced objects need a namespace in the path, except for lists and watches.
@@ -188,9 +281,13 @@ async fn create(
     let dry_run = call.query.dry_run()?;
     let validation = call.query.field_validation()?;
     let options = call.write_options("", dry_run);
-    let (mut object, warnings) = input::object(&encoder.served, &call.headers, call.body, validation).await?;
+    let (mut object, warnings) =
+        input::object(&encoder.served, &call.headers, call.body, validation).await?;
     options.request.warnings.extend(warnings);
-    encoder.served.strategy.set_requester(&mut *object, &call.user.requester());
+    encoder
+        .served
+        .strategy
+        .set_requester(&mut *object, &call.user.requester());
     let created = write::create(writer, &options, &encoder.served, namespace, object).await?;
     Ok(encoder.object(StatusCode::CREATED, &created))
 }
@@ -205,17 +302,24 @@ async fn replace(
 ) -> Result<Response<Body>, ApiError> {
     let dry_run = call.query.dry_run()?;
     let validation = call.query.field_validation()?;
-    let (writer, options) = (context.writer, call.write_options(part.subresource(), dry_run));
-    let (object, warnings) = input::object(&encoder.served, &call.headers, call.body, validation).await?;
+    let writer = context.writer;
+    let options = call.write_options(part.subresource(), dry_run);
+    let (object, warnings) =
+        input::object(&encoder.served, &call.headers, call.body, validation).await?;
     options.request.warnings.extend(warnings);
     let mut change = |_: &_, _: &_| {
         require_version(target, &*object)?;
         Ok(object.clone_object())
     };
     let (code, written) = match write::update(writer, &options, target, part, &mut change).await {
-        Err(error) if error.is_not_found(&target.served.plural) && creates_on_update(target, part) => {
+        Err(error)
+            if error.is_not_found(&target.served.plural) && creates_on_update(target, part) =>
+        {
             authorize_creation(context, &call.user, target).await?;
-            (StatusCode::CREATED, create_missing(writer, &options, target, object).await?)
+            (
+                StatusCode::CREATED,
+                create_missing(writer, &options, target, object).await?,
+            )
         }
         updated => (StatusCode::OK, updated?),
     };
@@ -224,12 +328,20 @@ async fn replace(
 
 /// Objects of some kinds cannot be replaced by clients that have not read them.
 fn require_version(target: &Target, object: &dyn Object) -> Result<(), ApiError> {
-    let version = object.meta().resource_version.as_deref().unwrap_or_default();
+    let version = object
+        .meta()
+        .resource_version
+        .as_deref()
+        .unwrap_or_default();
     if !target.served.strategy.needs_version() || !matches!(version, "" | "0") {
         return Ok(());
     }
     let mut errors = Errors::new();
-    errors.invalid(&FieldPath::root("metadata").child("resourceVersion"), 0, "must be specified for an update");
+    errors.invalid(
+        &FieldPath::root("metadata").child("resourceVersion"),
+        0,
+        "must be specified for an update",
+    );
     reject_invalid(&target.served, &target.name, &errors.into_vec())
 }
 
@@ -239,11 +351,28 @@ fn creates_on_update(target: &Target, part: Part) -> bool {
 }
 
 /// The permission to update is not enough for an update that creates the object.
-async fn authorize_creation(context: &Context<'_>, user: &UserInfo, target: &Target) -> Result<(), ApiError> {
-    let (group, resource, name) = (&*target.served.group, &*target.served.plural, target.name.as_str());
+async fn authorize_creation(
+    context: &Context<'_>,
+    user: &UserInfo,
+    target: &Target,
+) -> Result<(), ApiError> {
+    let group = &*target.served.group;
+    let resource = &*target.served.plural;
+    let name = target.name.as_str();
     let namespace = target.namespace.as_deref();
-    let action = Action::Resource { verb: "create", group, resource, subresource: "", namespace, name: Some(name) };
-    context.authorizers.authorize(&context.writer.storage, user, &action).await?.check(user, &action)
+    let action = Action::Resource {
+        verb: "create",
+        group,
+        resource,
+        subresource: "",
+        namespace,
+        name: Some(name),
+    };
+    context
+        .authorizers
+        .authorize(&context.writer.storage, user, &action)
+        .await?
+        .check(user, &action)
 }
 
 /// Creates an object that an update did not find. Drops the resource version, which belonged to a
@@ -257,5 +386,12 @@ async fn create_missing(
     let meta = object.meta_mut();
     meta.name = Some(target.name.clone());
     meta.resource_version = None;
-    write::create(writer, options, &target.served, target.namespace.as_deref(), object).await
+    write::create(
+        writer,
+        options,
+        &target.served,
+        target.namespace.as_deref(),
+        object,
+    )
+    .await
 }

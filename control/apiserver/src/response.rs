@@ -24,7 +24,9 @@ pub type Body = UnsyncBoxBody<Bytes, BoxError>;
 pub(crate) const JSON: &str = "application/json";
 
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+    Full::new(bytes.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 /// Boxes a body, so that all bodies have the same type.
@@ -43,7 +45,8 @@ where
 {
     use futures::StreamExt;
     let chunks = std::panic::AssertUnwindSafe(stream).catch_unwind();
-    let chunks = chunks.map(|chunk| chunk.unwrap_or_else(|panic| Err(skep_supervisor::Panic::from(panic).into())));
+    let chunks = chunks
+        .map(|chunk| chunk.unwrap_or_else(|panic| Err(skep_supervisor::Panic::from(panic).into())));
     StreamBody::new(chunks.map(|chunk| chunk.map(http_body::Frame::data))).boxed_unsync()
 }
 
@@ -69,16 +72,29 @@ pub(crate) fn compressed(chunks: impl Iterator<Item = Bytes>) -> impl Iterator<I
 }
 
 pub(crate) fn gzip(mut response: Response<Body>) -> Response<Body> {
-    response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    response
+        .headers_mut()
+        .insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
     response
 }
 
-pub(crate) fn with_type(code: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
+pub(crate) fn with_type(
+    code: StatusCode,
+    content_type: &'static str,
+    body: Body,
+) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = code;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response.headers_mut().insert(
+        header::CACHE_CONTROL,
+        HeaderValue::from_static("no-cache, private"),
+    );
     response
 }
 

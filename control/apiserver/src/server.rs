@@ -121,7 +121,9 @@ impl ApiServer {
         let store = open_encrypted(store, options.encryption_config.as_deref(), &stop).await?;
         let registry = Arc::new(Registry::clone(&registry).with(vec![skep_crd::definitions()]));
         let authorizers = Arc::new(Authorizers::default());
-        let (policies, webhooks, remotes) = (Policies::default(), Webhooks::default(), Arc::new(Remotes::default()));
+        let policies = Policies::default();
+        let webhooks = Webhooks::default();
+        let remotes = Arc::new(Remotes::default());
         let fairness = Arc::new(Fairness::new(options.requests_max));
         let holders = Holders::default();
         let handlers = [
@@ -132,26 +134,52 @@ impl ApiServer {
             fairness::event_handlers(&fairness, &registry),
             aggregation::event_handlers(&remotes, &registry),
         ];
-        let (cache, overrides) = load_cache(&options, &registry, handlers.concat(), &store, &stop).await?;
+        let (cache, overrides) =
+            load_cache(&options, &registry, handlers.concat(), &store, &stop).await?;
         let key = options.service_account_key.as_deref();
         let accounts = ServiceAccountTokens::new(&registry, key, &options.service_account_issuer)?;
-        let ranges = Ranges { service_cidrs: options.service_cidrs.clone(), node_ports: options.node_ports.clone() };
-        let audit = options.audit.as_ref().map(|audit| AuditLog::start(audit, &cache, &stop)).transpose()?;
+        let ranges = Ranges {
+            service_cidrs: options.service_cidrs.clone(),
+            node_ports: options.node_ports.clone(),
+        };
+        let audit = options
+            .audit
+            .as_ref()
+            .map(|audit| AuditLog::start(audit, &cache, &stop))
+            .transpose()?;
         let tokens = token_authenticator(&options, &registry, &cache, accounts, &stop)?;
         if let Some(path) = &options.access.authorization_config {
             let cache = Arc::clone(&cache);
-            authorizers.set_order(config_file::live(path, &stop, move |text| Order::parse(text, &cache))?);
+            authorizers.set_order(config_file::live(path, &stop, move |text| {
+                Order::parse(text, &cache)
+            })?);
         }
         let extensions = Arc::new(ExtensionClients::new(&cache, None));
         let converter = Converter::new(&cache, Arc::clone(&extensions));
         let aggregator = ExtensionClients::new(&cache, options.proxy_identity.clone());
         let aggregator = Arc::new(Aggregator::new(remotes, aggregator));
-        let storage = Arc::new(Storage { store, overrides, cache, ranges, converter });
+        let storage = Arc::new(Storage {
+            store,
+            overrides,
+            cache,
+            ranges,
+            converter,
+        });
         let indexes = (Arc::clone(&authorizers), holders);
         let reviewers = (policies, webhooks, extensions);
-        let admission = Admission::new(Arc::clone(&storage), indexes, reviewers, &registry, &options)?;
-        let writer =
-            Arc::new(Writer { storage, admission, pacing: Default::default(), precedence: Default::default() });
+        let admission = Admission::new(
+            Arc::clone(&storage),
+            indexes,
+            reviewers,
+            &registry,
+            &options,
+        )?;
+        let writer = Arc::new(Writer {
+            storage,
+            admission,
+            pacing: Default::default(),
+            precedence: Default::default(),
+        });
         let restored = address::restore_all(&writer, &registry).await;
         restored.map_err(|error| Error::Bootstrap {
             kind: "ipaddresses",
@@ -180,7 +208,8 @@ impl ApiServer {
         let nodes = Served::find(&registry, "", "v1", "nodes");
         let kubelet = options.kubelet_client.clone().map(KubeletClient::new);
         let sampler = kubelet.clone().zip(nodes.clone());
-        let sampler = sampler.map(|(kubelet, nodes)| Sampler::new(kubelet, &writer.storage.cache, nodes, &stop));
+        let sampler = sampler
+            .map(|(kubelet, nodes)| Sampler::new(kubelet, &writer.storage.cache, nodes, &stop));
         let server = Self {
             sites: Vec::new(),
             revoked: None,
@@ -229,7 +258,10 @@ impl ApiServer {
     > + Clone
     + Send
     + use<> {
-        InProcess { server: self.clone(), user: Arc::new(UserInfo::authenticated(user, groups)) }
+        InProcess {
+            server: self.clone(),
+            user: Arc::new(UserInfo::authenticated(user, groups)),
+        }
     }
 
     /// Asks an advisor about dry runs, for as long as it exists. Only the first call has an effect.
@@ -248,9 +280,21 @@ impl ApiServer {
     ///
     /// # Errors
     /// Signing failed.
-    pub fn secret_token(&self, namespace: &str, (name, uid): (&str, &str), secret: &str) -> Result<String, String> {
-        let account = ObjectRef { name: name.to_owned(), uid: uid.to_owned() };
-        let token = self.inner.tokens.accounts.issue_legacy(namespace, &account, secret);
+    pub fn secret_token(
+        &self,
+        namespace: &str,
+        (name, uid): (&str, &str),
+        secret: &str,
+    ) -> Result<String, String> {
+        let account = ObjectRef {
+            name: name.to_owned(),
+            uid: uid.to_owned(),
+        };
+        let token = self
+            .inner
+            .tokens
+            .accounts
+            .issue_legacy(namespace, &account, secret);
         token.map_err(|error| error.to_string())
     }
 
@@ -302,14 +346,24 @@ async fn load_cache(
     main: &Store,
     stop: &CancellationToken,
 ) -> Result<(Arc<Cache>, Vec<Store>), Error> {
-    let layout =
-        Layout::new(&options.overrides, registry).map_err(|(resource, reason)| Error::Override { resource, reason })?;
-    let (cache, mut overrides) = (Arc::new(Cache::new(Arc::clone(registry), handlers, layout)), Vec::new());
+    let layout = Layout::new(&options.overrides, registry)
+        .map_err(|(resource, reason)| Error::Override { resource, reason })?;
+    let cache = Arc::new(Cache::new(Arc::clone(registry), handlers, layout));
+    let mut overrides = Vec::new();
     for other in &options.overrides {
-        overrides.push(open_encrypted(Arc::clone(&other.store), options.encryption_config.as_deref(), stop).await?);
+        overrides.push(
+            open_encrypted(
+                Arc::clone(&other.store),
+                options.encryption_config.as_deref(),
+                stop,
+            )
+            .await?,
+        );
     }
     for store in [main].into_iter().chain(&overrides).cloned().enumerate() {
-        reflector::start(Arc::clone(&cache), store, stop.clone()).await.map_err(Error::Load)?;
+        reflector::start(Arc::clone(&cache), store, stop.clone())
+            .await
+            .map_err(Error::Load)?;
     }
     Ok((cache, overrides))
 }
@@ -320,7 +374,9 @@ async fn open_encrypted(
     file: Option<&Path>,
     stop: &CancellationToken,
 ) -> Result<Store, Error> {
-    let Some(path) = file else { return Ok(Store::new(store, Encryption::default()).await) };
+    let Some(path) = file else {
+        return Ok(Store::new(store, Encryption::default()).await);
+    };
     let (file, encryption) = ConfigFile::read(path, Encryption::parse)?;
     let store = Store::new(store, encryption).await;
     let keys = store.clone();
@@ -343,17 +399,27 @@ fn token_authenticator(
     let configured = match &options.access.authentication_config {
         None => Arc::new(ArcSwap::from_pointee(Configured::new(anonymous))),
         Some(path) => {
-            let (issuer, cache) = (options.service_account_issuer.clone(), Arc::clone(cache));
-            config_file::live(path, stop, move |text| Configured::parse(text, &issuer, anonymous, &cache))?
+            let issuer = options.service_account_issuer.clone();
+            let cache = Arc::clone(cache);
+            config_file::live(path, stop, move |text| {
+                Configured::parse(text, &issuer, anonymous, &cache)
+            })?
         }
     };
     let webhook = options.access.token_webhook.clone().map(|path| {
-        let (cache, ttl, file) = (Arc::clone(cache), options.access.token_webhook_ttl, path.clone());
+        let cache = Arc::clone(cache);
+        let ttl = options.access.token_webhook_ttl;
+        let file = path.clone();
         config_file::live(&path, stop, move |text| {
             WebhookServer::parse(text, &file, &cache).map(|server| TokenWebhook::new(server, ttl))
         })
     });
-    Ok(TokenAuthenticator::new(registry, accounts, configured, webhook.transpose()?))
+    Ok(TokenAuthenticator::new(
+        registry,
+        accounts,
+        configured,
+        webhook.transpose()?,
+    ))
 }
 
 impl Inner {
@@ -381,20 +447,36 @@ impl tower::Service<Request<kube::client::Body>> for InProcess {
 
     fn call(&mut self, mut request: Request<kube::client::Body>) -> Self::Future {
         // The user name goes into `User-Agent`, and from there into managed fields.
-        let program = self.user.name.rsplit(':').next().and_then(|name| http::HeaderValue::from_str(name).ok());
-        if let (http::header::Entry::Vacant(agent), Some(program)) =
-            (request.headers_mut().entry(http::header::USER_AGENT), program)
-        {
+        let program = self
+            .user
+            .name
+            .rsplit(':')
+            .next()
+            .and_then(|name| http::HeaderValue::from_str(name).ok());
+        if let (http::header::Entry::Vacant(agent), Some(program)) = (
+            request.headers_mut().entry(http::header::USER_AGENT),
+            program,
+        ) {
             agent.insert(program);
         }
         skep_telemetry::send_span(&tracing::Span::current(), request.headers_mut());
-        let (server, user, began) = (self.server.clone(), Arc::clone(&self.user), Instant::now());
+        let server = self.server.clone();
+        let user = Arc::clone(&self.user);
+        let began = Instant::now();
         // A separate task, so that one caller's requests can use all CPUs.
         let answer = AbortOnDropHandle::new(tokio::spawn(async move {
-            let (stop, method, client) =
-                (server.stop_token(), request.method().clone(), component::of_user(&user.name));
-            let response = server.answer(request.map(response::boxed), user, stop).await;
-            client.observe_request(&method, "in-process", Some(response.status()), began.elapsed());
+            let stop = server.stop_token();
+            let method = request.method().clone();
+            let client = component::of_user(&user.name);
+            let response = server
+                .answer(request.map(response::boxed), user, stop)
+                .await;
+            client.observe_request(
+                &method,
+                "in-process",
+                Some(response.status()),
+                began.elapsed(),
+            );
             response
         }));
         Box::pin(async move {

@@ -49,7 +49,11 @@ impl Target {
             Some((namespace, name)) => (Some(namespace.to_owned()), name),
             None => (None, key),
         };
-        Self { served: served.clone(), namespace, name: name.to_owned() }
+        Self {
+            served: served.clone(),
+            namespace,
+            name: name.to_owned(),
+        }
     }
 
     /// The key relative to the resource's prefix.
@@ -99,8 +103,19 @@ pub(crate) struct ConditionalPut {
 
 impl ConditionalPut {
     fn parts(&self) -> (Compare, Op) {
-        let compare = Compare { key: self.key.clone(), target: self.expected.clone(), op: CompareOp::Equal };
-        (compare, Op::Put { key: self.key.clone(), value: self.value.clone(), lease: 0 })
+        let compare = Compare {
+            key: self.key.clone(),
+            target: self.expected.clone(),
+            op: CompareOp::Equal,
+        };
+        (
+            compare,
+            Op::Put {
+                key: self.key.clone(),
+                value: self.value.clone(),
+                lease: 0,
+            },
+        )
     }
 }
 
@@ -125,12 +140,19 @@ pub(crate) struct ClaimChange {
 impl ClaimChange {
     pub(crate) fn between(old: &[Claim], new: &[Claim]) -> Self {
         let without = |of: &[Claim], others: &[Claim]| {
-            let mut rest: Vec<Claim> = of.iter().filter(|claim| !others.contains(claim)).cloned().collect();
+            let mut rest: Vec<Claim> = of
+                .iter()
+                .filter(|claim| !others.contains(claim))
+                .cloned()
+                .collect();
             rest.sort();
             rest.dedup();
             rest
         };
-        Self { add: without(new, old), remove: without(old, new) }
+        Self {
+            add: without(new, old),
+            remove: without(old, new),
+        }
     }
 }
 
@@ -152,16 +174,29 @@ impl Storage {
     pub(crate) async fn catch_up_with(&self, served: &Served) -> Result<(), ApiError> {
         self.catch_up().await?;
         let own = self.cache.shard(served);
-        if self.cache.layout.shared().any(|shard| shard == own) { Ok(()) } else { self.catch_up_shard(own).await }
+        if self.cache.layout.shared().any(|shard| shard == own) {
+            Ok(())
+        } else {
+            self.catch_up_shard(own).await
+        }
     }
 
     pub(crate) async fn catch_up_shard(&self, shard: Shard) -> Result<(), ApiError> {
-        let revision = self.shard(shard).read_index().await.map_err(|e| store_error(&e))?;
-        self.cache.wait_for(shard, revision).await.map_err(|_| ApiError::timeout("the watch cache is behind the store"))
+        let revision = self
+            .shard(shard)
+            .read_index()
+            .await
+            .map_err(|e| store_error(&e))?;
+        self.cache
+            .wait_for(shard, revision)
+            .await
+            .map_err(|_| ApiError::timeout("the watch cache is behind the store"))
     }
 
     fn shard(&self, shard: Shard) -> &Store {
-        shard.checked_sub(1).map_or(&self.store, |index| &self.overrides[index])
+        shard
+            .checked_sub(1)
+            .map_or(&self.store, |index| &self.overrides[index])
     }
 
     /// The current object.
@@ -172,12 +207,20 @@ impl Storage {
 
     /// The object in the cache.
     pub(crate) async fn cached(&self, target: &Target) -> Result<Arc<Cached>, ApiError> {
-        let object = self.cache.get(&target.served, &target.key()).ok_or_else(|| self.missing(target))?;
+        let object = self
+            .cache
+            .get(&target.served, &target.key())
+            .ok_or_else(|| self.missing(target))?;
         self.converter.convert_one(&target.served, object).await
     }
 
     /// The object as readers get it after a write at a revision.
-    pub(crate) async fn written(&self, target: &Target, object: &EncodedObject, revision: Revision) -> Arc<Cached> {
+    pub(crate) async fn written(
+        &self,
+        target: &Target,
+        object: &EncodedObject,
+        revision: Revision,
+    ) -> Arc<Cached> {
         // The round trip through the store can change an object that a webhook converts.
         if target.served.strategy.has_converter()
             && self.cache.wait_for(MAIN, revision).await.is_ok()
@@ -204,18 +247,39 @@ impl Storage {
     where
         T: Clone + DeserializeOwned + Send + Sync + 'static,
     {
-        let cached = served.map(|served| self.cache.list(served, prefix).items).unwrap_or_default();
-        cached.iter().filter_map(|object| object.typed::<T>().cloned()).collect()
+        let cached = served
+            .map(|served| self.cache.list(served, prefix).items)
+            .unwrap_or_default();
+        cached
+            .iter()
+            .filter_map(|object| object.typed::<T>().cloned())
+            .collect()
     }
 
     /// The pools as a write of the object `owner` sees them.
-    pub(crate) fn pools<'a>(&'a self, owner: &'a [u8], refused: &'a [Claim]) -> AllocationPools<'a> {
-        AllocationPools { cache: &self.cache, ranges: &self.ranges, owner, refused }
+    pub(crate) fn pools<'a>(
+        &'a self,
+        owner: &'a [u8],
+        refused: &'a [Claim],
+    ) -> AllocationPools<'a> {
+        AllocationPools {
+            cache: &self.cache,
+            ranges: &self.ranges,
+            owner,
+            refused,
+        }
     }
 
     /// Changes an object, its claims, and what else the commit lists, in one transaction.
     pub(crate) async fn commit(&self, commit: Commit<'_>) -> Result<Outcome, ApiError> {
-        let Commit { target, expected, object, claims, mut also, mut namespace } = commit;
+        let Commit {
+            target,
+            expected,
+            object,
+            claims,
+            mut also,
+            mut namespace,
+        } = commit;
         if self.cache.shard(&target.served) != MAIN {
             // As upstream, the cache decides about the namespace, and quotas are charged first.
             namespace = None;
@@ -224,10 +288,21 @@ impl Storage {
             }
         }
         let key = target.store_key();
-        let compare = |key: Bytes, target| Compare { key, target, op: CompareOp::Equal };
-        let look = |start: Bytes| Op::Range(Range { start, keys_only: true, ..Range::default() });
+        let compare = |key: Bytes, target| Compare {
+            key,
+            target,
+            op: CompareOp::Equal,
+        };
+        let look = |start: Bytes| {
+            Op::Range(Range {
+                start,
+                keys_only: true,
+                ..Range::default()
+            })
+        };
         let mut txn = Txn::default();
-        txn.compare.push(compare(key.clone(), CompareTarget::ModRevision(expected)));
+        txn.compare
+            .push(compare(key.clone(), CompareTarget::ModRevision(expected)));
         txn.failure.push(look(key.clone()));
         let mut pending = None;
         let operation = if object.is_some() { "update" } else { "delete" };
@@ -235,31 +310,64 @@ impl Storage {
             Some((object, value)) => {
                 // The reflector can reuse the object only if the resource is served in one version.
                 if target.served.strategy.stored_api_version().is_none() {
-                    pending = Some(self.cache.pending.insert(key.clone(), target.served.index(), object));
+                    pending = Some(self.cache.pending.insert(
+                        key.clone(),
+                        target.served.index(),
+                        object,
+                    ));
                 }
-                Op::Put { key: key.clone(), value, lease: 0 }
+                Op::Put {
+                    key: key.clone(),
+                    value,
+                    lease: 0,
+                }
             }
-            None => Op::Delete { start: key.clone(), end: None },
+            None => Op::Delete {
+                start: key.clone(),
+                end: None,
+            },
         });
         for claim in &claims.add {
             let address = address::of_claim(claim).map(|address| encode_address(address, target));
-            let (claim, value) = (claim_key(claim), address.unwrap_or_else(|| key.clone()));
-            txn.compare.push(compare(claim.clone(), CompareTarget::ModRevision(0)));
+            let claim = claim_key(claim);
+            let value = address.unwrap_or_else(|| key.clone());
+            txn.compare
+                .push(compare(claim.clone(), CompareTarget::ModRevision(0)));
             txn.failure.push(look(claim.clone()));
-            txn.success.push(Op::Put { key: claim, value, lease: 0 });
+            txn.success.push(Op::Put {
+                key: claim,
+                value,
+                lease: 0,
+            });
         }
         for (condition, put) in also.iter().map(ConditionalPut::parts) {
             txn.compare.push(condition);
             txn.success.push(put);
         }
         let has_conditions = !also.is_empty() || namespace.is_some();
-        txn.compare.extend(namespace.map(|(key, revision)| compare(key, CompareTarget::ModRevision(revision))));
+        txn.compare.extend(
+            namespace.map(|(key, revision)| compare(key, CompareTarget::ModRevision(revision))),
+        );
         for claim in &claims.remove {
-            txn.success.push(Op::Delete { start: claim_key(claim), end: None });
+            txn.success.push(Op::Delete {
+                start: claim_key(claim),
+                end: None,
+            });
         }
-        let (began, operation) = (Instant::now(), if expected == 0 { "create" } else { operation });
-        let span = trace_span!("store", otel.kind = "client", otel.name = "store Txn", operation);
-        let done = self.store_of(&target.served).txn(txn).instrument(span).await.map_err(|e| store_error(&e))?;
+        let began = Instant::now();
+        let operation = if expected == 0 { "create" } else { operation };
+        let span = trace_span!(
+            "store",
+            otel.kind = "client",
+            otel.name = "store Txn",
+            operation
+        );
+        let done = self
+            .store_of(&target.served)
+            .txn(txn)
+            .instrument(span)
+            .await
+            .map_err(|e| store_error(&e))?;
         metrics::observe_store_write(operation, &target.served, began.elapsed());
         if done.succeeded {
             if let Some(write) = pending {
@@ -275,7 +383,11 @@ impl Storage {
             return Ok(Outcome::Conflict);
         }
         let results = done.results.iter().skip(1);
-        let taken = claims.add.iter().zip(results).filter(|(_, result)| found(result) != 0);
+        let taken = claims
+            .add
+            .iter()
+            .zip(results)
+            .filter(|(_, result)| found(result) != 0);
         let taken: Vec<Claim> = taken.map(|(claim, _)| claim.clone()).collect();
         if taken.is_empty() && has_conditions {
             return Ok(Outcome::ConditionFailed);
@@ -290,16 +402,29 @@ impl Storage {
             return Ok(true);
         }
         let (compare, success) = puts.iter().map(ConditionalPut::parts).unzip();
-        let done = self.store.txn(Txn { compare, success, ..Txn::default() }).await.map_err(|e| store_error(&e))?;
+        let done = self
+            .store
+            .txn(Txn {
+                compare,
+                success,
+                ..Txn::default()
+            })
+            .await
+            .map_err(|e| store_error(&e))?;
         self.catch_up_shard(MAIN).await.map(|()| done.succeeded)
     }
 }
 
 /// The encoded IPAddress of a Service's address.
 fn encode_address(address: &str, service: &Target) -> Bytes {
-    let family = if address.contains(':') { "IPv6" } else { "IPv4" };
+    let family = if address.contains(':') {
+        "IPv6"
+    } else {
+        "IPv4"
+    };
     let labels = [("ip-family", family), ("managed-by", "ipallocator.k8s.io")];
-    let labels = labels.map(|(name, value)| (format!("ipaddress.kubernetes.io/{name}"), value.to_owned()));
+    let labels =
+        labels.map(|(name, value)| (format!("ipaddress.kubernetes.io/{name}"), value.to_owned()));
     let object = IPAddress {
         metadata: ObjectMeta {
             name: Some(address.to_owned()),
@@ -322,7 +447,10 @@ fn encode_address(address: &str, service: &Target) -> Bytes {
 
 /// The error for a request that started before its resource's definition changed.
 pub(crate) fn definition_changed(served: &Served) -> ApiError {
-    ApiError::unavailable(format!("the definition of {} has changed, please try again", served.plural))
+    ApiError::unavailable(format!(
+        "the definition of {} has changed, please try again",
+        served.plural
+    ))
 }
 
 pub(crate) fn store_error(error: &skep_store::StoreError) -> ApiError {

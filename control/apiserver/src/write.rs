@@ -49,7 +49,10 @@ impl WriteOptions {
     /// Options for writes by the server itself.
     pub(crate) fn by_server() -> Self {
         let field_manager = FieldManager::Named("kube-apiserver".to_owned());
-        Self { request: admission::Request::by_server(), field_manager }
+        Self {
+            request: admission::Request::by_server(),
+            field_manager,
+        }
     }
 
     /// The same for a subresource.
@@ -82,6 +85,11 @@ impl Call {
 }
 
 fn decoded(target: &Target, cached: &Cached) -> Result<Box<dyn Object>, ApiError> {
-    let why = || ApiError::internal(&format!("{} \"{}\" cannot be decoded", target.served.plural, target.name));
+    let why = || {
+        ApiError::internal(&format!(
+            "{} \"{}\" cannot be decoded",
+            target.served.plural, target.name
+        ))
+    };
     cached.decode(&target.served).ok_or_else(why)
 }

@@ -36,7 +36,11 @@ fn order(a: &Value, b: &Value) -> Ordering {
         (Value::String(a), Value::String(b)) => a.cmp(b),
         (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
         (Value::Array(a), Value::Array(b)) => {
-            let differs = a.iter().zip(b).map(|(a, b)| order(a, b)).find(|o| o.is_ne());
+            let differs = a
+                .iter()
+                .zip(b)
+                .map(|(a, b)| order(a, b))
+                .find(|o| o.is_ne());
             differs.unwrap_or_else(|| a.len().cmp(&b.len()))
         }
         (Value::Object(a), Value::Object(b)) => maps(a, b),
@@ -62,7 +66,9 @@ fn numbers(a: &Number, b: &Number) -> Ordering {
     if let (Some(a), Some(b)) = (a.as_u64(), b.as_u64()) {
         return a.cmp(&b);
     }
-    a.as_f64().unwrap_or(0.0).total_cmp(&b.as_f64().unwrap_or(0.0))
+    a.as_f64()
+        .unwrap_or(0.0)
+        .total_cmp(&b.as_f64().unwrap_or(0.0))
 }
 
 fn maps(a: &Map<String, Value>, b: &Map<String, Value>) -> Ordering {
@@ -71,7 +77,8 @@ fn maps(a: &Map<String, Value>, b: &Map<String, Value>) -> Ordering {
         keys.sort();
         keys
     };
-    let (left, right) = (sorted(a), sorted(b));
+    let left = sorted(a);
+    let right = sorted(b);
     for (l, r) in left.iter().zip(&right) {
         let here = l.cmp(r).then_with(|| order(&a[l], &b[r]));
         if here.is_ne() {
@@ -131,14 +138,22 @@ impl Element {
     /// # Errors
     /// [`ElementError`] if the key is invalid.
     pub fn parse(text: &str) -> Result<Option<Self>, ElementError> {
-        let malformed = |why: String| ElementError::Malformed { element: text.to_owned(), why };
+        let malformed = |why: String| ElementError::Malformed {
+            element: text.to_owned(),
+            why,
+        };
         let Some((sort, rest)) = text.split_once(':').filter(|(sort, _)| sort.len() == 1) else {
             return Err(ElementError::NoColon(text.to_owned()));
         };
         Ok(Some(match sort {
             "f" => Self::field(rest),
-            "v" => Self::Value(Scalar(skep_json::parse(rest.as_bytes()).map_err(|e| malformed(e.to_string()))?)),
-            "i" => Self::Index(rest.parse().map_err(|_| malformed("not a number".to_owned()))?),
+            "v" => Self::Value(Scalar(
+                skep_json::parse(rest.as_bytes()).map_err(|e| malformed(e.to_string()))?,
+            )),
+            "i" => Self::Index(
+                rest.parse()
+                    .map_err(|_| malformed("not a number".to_owned()))?,
+            ),
             "k" => {
                 let fields: Map<String, Value> = skep_json::parse(rest.as_bytes())
                     .and_then(|value| match value {
@@ -146,7 +161,12 @@ impl Element {
                         other => serde_json::from_value(other),
                     })
                     .map_err(|error| malformed(error.to_string()))?;
-                Self::key(fields.into_iter().map(|(name, value)| (name.into(), Scalar(value))).collect())
+                Self::key(
+                    fields
+                        .into_iter()
+                        .map(|(name, value)| (name.into(), Scalar(value)))
+                        .collect(),
+                )
             }
             _ => return Ok(None),
         }))
@@ -165,7 +185,10 @@ impl Element {
         match self {
             Self::Field(name) => ["f:", name].concat(),
             Self::Key(fields) => {
-                let map: Map<String, Value> = fields.iter().map(|(n, v)| (n.to_string(), v.0.clone())).collect();
+                let map: Map<String, Value> = fields
+                    .iter()
+                    .map(|(n, v)| (n.to_string(), v.0.clone()))
+                    .collect();
                 format!("k:{}", Value::Object(map))
             }
             Self::Value(value) => format!("v:{}", value.0),
@@ -206,16 +229,31 @@ mod tests {
 
     #[test]
     fn elements_round_trip() {
-        for text in ["f:name", "f:a.b/c:d", "f:", "v:\"a\"", "v:1", "v:null", "i:0", "i:-1", "k:{\"a\":1,\"b\":\"c\"}"]
-        {
+        for text in [
+            "f:name",
+            "f:a.b/c:d",
+            "f:",
+            "v:\"a\"",
+            "v:1",
+            "v:null",
+            "i:0",
+            "i:-1",
+            "k:{\"a\":1,\"b\":\"c\"}",
+        ] {
             assert_eq!(Element::parse(text).unwrap().unwrap().encode(), text);
         }
         assert_eq!(Element::parse("x:new").unwrap(), None);
         for text in ["", "f", "name", "long:x"] {
-            assert_eq!(Element::parse(text), Err(ElementError::NoColon(text.to_owned())));
+            assert_eq!(
+                Element::parse(text),
+                Err(ElementError::NoColon(text.to_owned()))
+            );
         }
         for text in ["v:", "k:[]", "i:one"] {
-            assert!(matches!(Element::parse(text), Err(ElementError::Malformed { .. })), "{text}");
+            assert!(
+                matches!(Element::parse(text), Err(ElementError::Malformed { .. })),
+                "{text}"
+            );
         }
     }
 
@@ -223,11 +261,16 @@ mod tests {
     fn paths_are_formatted_as_upstream() {
         let path = [
             Element::field("spec"),
-            Element::parse("k:{\"protocol\":\"TCP\",\"containerPort\":80}").unwrap().unwrap(),
+            Element::parse("k:{\"protocol\":\"TCP\",\"containerPort\":80}")
+                .unwrap()
+                .unwrap(),
             Element::Value(Scalar(json!("a"))),
             Element::Index(3),
         ];
-        assert_eq!(path_text(&path), ".spec[containerPort=80,protocol=\"TCP\"][=\"a\"][3]");
+        assert_eq!(
+            path_text(&path),
+            ".spec[containerPort=80,protocol=\"TCP\"][=\"a\"][3]"
+        );
     }
 
     #[test]

@@ -38,7 +38,11 @@ impl Set {
 /// Whether the node itself is a member, and its children.
 fn read(value: &Value) -> Result<(bool, Set), FieldsError> {
     let Value::Object(map) = value else {
-        return if value.is_null() { Ok((true, Set::new())) } else { Err(FieldsError::NotAnObject(value.to_string())) };
+        return if value.is_null() {
+            Ok((true, Set::new()))
+        } else {
+            Err(FieldsError::NotAnObject(value.to_string()))
+        };
     };
     let mut member = false;
     let mut nodes: Vec<Node> = Vec::with_capacity(map.len());
@@ -47,13 +51,23 @@ fn read(value: &Value) -> Result<(bool, Set), FieldsError> {
             member = true;
             continue;
         }
-        let Some(element) = Element::parse(key)? else { continue };
+        let Some(element) = Element::parse(key)? else {
+            continue;
+        };
         let (member, children) = read(below)?;
-        nodes.push(Node { element, member, children });
+        nodes.push(Node {
+            element,
+            member,
+            children,
+        });
     }
     let set = Set::from_nodes(nodes);
     // Two notations of the same number are the same element.
-    let set = if set.nodes.is_sorted_by(|a, b| a.element < b.element) { set } else { merged(set.nodes) };
+    let set = if set.nodes.is_sorted_by(|a, b| a.element < b.element) {
+        set
+    } else {
+        merged(set.nodes)
+    };
     Ok((member || set.is_empty(), set))
 }
 
@@ -72,7 +86,10 @@ fn write(set: &Set, member: bool) -> Map<String, Value> {
         map.insert(SELF.to_owned(), Value::Object(Map::new()));
     }
     for node in &set.nodes {
-        map.insert(node.element.encode(), Value::Object(write(&node.children, node.member)));
+        map.insert(
+            node.element.encode(),
+            Value::Object(write(&node.children, node.member)),
+        );
     }
     map
 }
@@ -85,8 +102,13 @@ mod tests {
 
     #[test]
     fn fields_round_trip() {
-        let fields = json!({"f:metadata": {"f:labels": {".": {}, "f:app": {}}}, "f:spec": {"f:containers":
-            {"k:{\"name\":\"a\"}": {".": {}, "f:image": {}}}, "f:finalizers": {"v:\"x\"": {}}}});
+        let fields = json!({
+            "f:metadata": {"f:labels": {".": {}, "f:app": {}}},
+            "f:spec": {
+                "f:containers": {"k:{\"name\":\"a\"}": {".": {}, "f:image": {}}},
+                "f:finalizers": {"v:\"x\"": {}},
+            },
+        });
         let set = Set::from_fields(&fields).unwrap();
         assert_eq!(set.to_fields(), fields);
         assert_eq!(set.to_fields().to_string(), fields.to_string());
@@ -96,10 +118,19 @@ mod tests {
     #[test]
     fn unknown_keys_are_skipped_and_invalid_keys_reported() {
         let fields = json!({"x:later": {"f:a": {}}, "f:b": {"f:c": {}, ".": {}}});
-        assert_eq!(Set::from_fields(&fields).unwrap().to_fields(), json!({"f:b": {".": {}, "f:c": {}}}));
+        assert_eq!(
+            Set::from_fields(&fields).unwrap().to_fields(),
+            json!({"f:b": {".": {}, "f:c": {}}})
+        );
         assert_eq!(Set::from_fields(&json!({})).unwrap(), Set::new());
-        assert_eq!(Set::from_fields(&json!([])).unwrap_err(), FieldsError::NotAnObject("[]".to_owned()));
-        assert_eq!(Set::from_fields(&json!({"f:a": 1})).unwrap_err(), FieldsError::NotAnObject("1".to_owned()));
+        assert_eq!(
+            Set::from_fields(&json!([])).unwrap_err(),
+            FieldsError::NotAnObject("[]".to_owned())
+        );
+        assert_eq!(
+            Set::from_fields(&json!({"f:a": 1})).unwrap_err(),
+            FieldsError::NotAnObject("1".to_owned())
+        );
         assert!(matches!(
             Set::from_fields(&json!({"nonsense": {}})),
             Err(FieldsError::Element(ElementError::NoColon(_)))

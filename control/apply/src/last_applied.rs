@@ -55,12 +55,19 @@ fn allowed_conflicts(kind: &Kind<'_>, live: &Value) -> Option<Set> {
     }
     let changes = typed::compare(kind.shape, &last, live);
     let set = typed::fields(kind.shape, &last);
-    Some(set.difference(&changes.modified).difference(&changes.added).difference(&changes.removed))
+    Some(
+        set.difference(&changes.modified)
+            .difference(&changes.added)
+            .difference(&changes.removed),
+    )
 }
 
 fn annotation(object: &Value) -> Option<&str> {
     let annotations = object.get("metadata")?.get("annotations")?;
-    annotations.get(LAST_APPLIED)?.as_str().filter(|text| !text.is_empty())
+    annotations
+        .get(LAST_APPLIED)?
+        .as_str()
+        .filter(|text| !text.is_empty())
 }
 
 /// Updates the annotation if there is one. Removes it if it would be too large.
@@ -69,12 +76,26 @@ fn update_annotation(object: &mut Value, config: &Value) {
         return;
     }
     let mut config = config.clone();
-    if let Some(annotations) = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
+    if let Some(annotations) = config
+        .pointer_mut("/metadata/annotations")
+        .and_then(Value::as_object_mut)
+    {
         annotations.shift_remove(LAST_APPLIED);
     }
-    let Some(annotations) = object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) else { return };
-    annotations.insert(LAST_APPLIED.to_owned(), Value::String(format!("{}\n", sorted(&config))));
-    let size: usize = annotations.iter().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum();
+    let Some(annotations) = object
+        .pointer_mut("/metadata/annotations")
+        .and_then(Value::as_object_mut)
+    else {
+        return;
+    };
+    annotations.insert(
+        LAST_APPLIED.to_owned(),
+        Value::String(format!("{}\n", sorted(&config))),
+    );
+    let size: usize = annotations
+        .iter()
+        .map(|(key, value)| key.len() + value.as_str().map_or(0, str::len))
+        .sum();
     if size > ANNOTATION_BYTES_MAX {
         annotations.shift_remove(LAST_APPLIED);
     }
@@ -84,8 +105,16 @@ fn update_annotation(object: &mut Value, config: &Value) {
 fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
-            let ordered: BTreeMap<&String, Value> = map.iter().map(|(key, value)| (key, sorted(value))).collect();
-            Value::Object(ordered.into_iter().map(|(key, value)| (key.clone(), value)).collect())
+            let ordered: BTreeMap<&String, Value> = map
+                .iter()
+                .map(|(key, value)| (key, sorted(value)))
+                .collect();
+            Value::Object(
+                ordered
+                    .into_iter()
+                    .map(|(key, value)| (key.clone(), value))
+                    .collect(),
+            )
         }
         Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),
         other => other.clone(),

@@ -24,7 +24,9 @@ mod typed;
 pub use element::{Element, ElementError, Scalar, path_text};
 pub use fields::FieldsError;
 pub use last_applied::LAST_APPLIED;
-pub use managers::{ManagerId, Managers, ManagersError, Operation, Owned, is_reset, same_but_for_times};
+pub use managers::{
+    ManagerId, Managers, ManagersError, Operation, Owned, is_reset, same_but_for_times,
+};
 pub use merge::{Conflict, Kind, Refusal, Writer, conflicts_text};
 pub use set::Set;
 pub use typed::{Changes, ValidationError, check, compare, created, errors_text, fields, overlay};

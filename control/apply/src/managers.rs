@@ -128,15 +128,30 @@ impl Managers {
             let id = ManagerId {
                 name: text(&entry.manager),
                 operation,
-                api_version: if operation == Operation::Apply { String::new() } else { api_version.clone() },
+                api_version: if operation == Operation::Apply {
+                    String::new()
+                } else {
+                    api_version.clone()
+                },
                 subresource: text(&entry.subresource),
             };
             let set = match &entry.fields_v1 {
-                Some(fields) => Set::from_fields(&fields.0)
-                    .map_err(|error| ManagersError::Fields { manager: id.name.clone(), error })?,
+                Some(fields) => {
+                    Set::from_fields(&fields.0).map_err(|error| ManagersError::Fields {
+                        manager: id.name.clone(),
+                        error,
+                    })?
+                }
                 None => Set::new(),
             };
-            managers.insert(id, Owned { api_version, set, time: entry.time.as_ref().map(|time| time.0) });
+            managers.insert(
+                id,
+                Owned {
+                    api_version,
+                    set,
+                    time: entry.time.as_ref().map(|time| time.0),
+                },
+            );
         }
         Ok(Self(managers))
     }
@@ -147,13 +162,20 @@ impl Managers {
         let seconds = |owned: &Owned| owned.time.map_or(0, Timestamp::as_second);
         let mut all: Vec<(&ManagerId, &Owned)> = self.0.iter().collect();
         all.sort_by(|(a, x), (b, y)| {
-            (a.operation, seconds(x), &a.name, &x.api_version, &a.subresource).cmp(&(
-                b.operation,
-                seconds(y),
-                &b.name,
-                &y.api_version,
-                &b.subresource,
-            ))
+            (
+                a.operation,
+                seconds(x),
+                &a.name,
+                &x.api_version,
+                &a.subresource,
+            )
+                .cmp(&(
+                    b.operation,
+                    seconds(y),
+                    &b.name,
+                    &y.api_version,
+                    &b.subresource,
+                ))
         });
         let entry = |(id, owned): (&ManagerId, &Owned)| ManagedFieldsEntry {
             api_version: Some(owned.api_version.clone()),
@@ -207,14 +229,21 @@ impl Managers {
                 api_version: version.clone(),
                 subresource: String::new(),
             };
-            let (oldest, younger) = (oldest.clone(), self.0.remove(&id));
+            let oldest = oldest.clone();
+            let younger = self.0.remove(&id);
             if let Some(joined) = self.0.remove(&oldest)
                 && let Some(younger) = younger
             {
                 // The time of the newer entry is that of the last change.
                 let set = joined.set.union(&younger.set);
                 let current = self.0.remove(&bucket).map(|it| it.set).unwrap_or_default();
-                self.0.insert(bucket.clone(), Owned { set: set.union(&current), ..younger });
+                self.0.insert(
+                    bucket.clone(),
+                    Owned {
+                        set: set.union(&current),
+                        ..younger
+                    },
+                );
             }
             first.insert(version, bucket);
             excess -= 1;
@@ -236,12 +265,20 @@ pub fn is_reset(entries: &[ManagedFieldsEntry]) -> bool {
 #[must_use]
 pub fn same_but_for_times(a: &[ManagedFieldsEntry], b: &[ManagedFieldsEntry]) -> bool {
     fn id(entry: &ManagedFieldsEntry) -> [&Option<String>; 4] {
-        [&entry.manager, &entry.operation, &entry.subresource, &entry.api_version]
+        [
+            &entry.manager,
+            &entry.operation,
+            &entry.subresource,
+            &entry.api_version,
+        ]
     }
     let by_id: BTreeMap<_, _> = b.iter().map(|entry| (id(entry), entry)).collect();
     a.len() == b.len()
-        && a.iter()
-            .all(|a| by_id.get(&id(a)).is_some_and(|b| a.fields_type == b.fields_type && a.fields_v1 == b.fields_v1))
+        && a.iter().all(|a| {
+            by_id
+                .get(&id(a))
+                .is_some_and(|b| a.fields_type == b.fields_type && a.fields_v1 == b.fields_v1)
+        })
 }
 
 #[cfg(test)]
@@ -257,10 +294,23 @@ mod tests {
     #[test]
     fn entries_round_trip() {
         let entries = [
-            json!({"apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:replicas": {}}},
-                "manager": "kubectl", "operation": "Apply", "time": "2026-01-02T03:04:05Z"}),
-            json!({"apiVersion": "apps/v1", "fieldsType": "FieldsV1", "fieldsV1": {"f:status": {".": {}, "f:a": {}}},
-                "manager": "controller", "operation": "Update", "subresource": "status", "time": "2026-01-02T03:04:05Z"}),
+            json!({
+                "apiVersion": "apps/v1",
+                "fieldsType": "FieldsV1",
+                "fieldsV1": {"f:spec": {"f:replicas": {}}},
+                "manager": "kubectl",
+                "operation": "Apply",
+                "time": "2026-01-02T03:04:05Z",
+            }),
+            json!({
+                "apiVersion": "apps/v1",
+                "fieldsType": "FieldsV1",
+                "fieldsV1": {"f:status": {".": {}, "f:a": {}}},
+                "manager": "controller",
+                "operation": "Update",
+                "subresource": "status",
+                "time": "2026-01-02T03:04:05Z",
+            }),
         ]
         .map(|value| entry(&value));
         assert_eq!(Managers::decode(&entries).unwrap().encode(), entries);
@@ -270,9 +320,15 @@ mod tests {
     fn invalid_entries_are_reported() {
         let decode = |value| Managers::decode(&[entry(&value)]).unwrap_err().to_string();
         assert_eq!(decode(json!({})), "operation must be `Apply` or `Update`");
-        assert_eq!(decode(json!({"operation": "Apply"})), "apiVersion must not be empty");
+        assert_eq!(
+            decode(json!({"operation": "Apply"})),
+            "apiVersion must not be empty"
+        );
         let given = json!({"operation": "Apply", "apiVersion": "v1", "fieldsType": "V2"});
-        assert_eq!(decode(given), "invalid fieldsType \"V2\" in managed fields entry 0");
+        assert_eq!(
+            decode(given),
+            "invalid fieldsType \"V2\" in managed fields entry 0"
+        );
     }
 
     #[test]
@@ -300,13 +356,26 @@ mod tests {
     #[test]
     fn times_and_order_are_ignored() {
         let of = |manager: &str, time: &str, field: &str| {
-            entry(&json!({"apiVersion": "v1", "fieldsType": "FieldsV1", "fieldsV1": {field: {}}, "manager": manager,
-                "operation": "Apply", "time": time}))
+            entry(&json!({
+                "apiVersion": "v1",
+                "fieldsType": "FieldsV1",
+                "fieldsV1": {field: {}},
+                "manager": manager,
+                "operation": "Apply",
+                "time": time,
+            }))
         };
-        let (early, late) = ("2026-01-02T03:04:05Z", "2026-01-02T03:04:06Z");
+        let early = "2026-01-02T03:04:05Z";
+        let late = "2026-01-02T03:04:06Z";
         let current = [of("a", early, "f:spec"), of("b", early, "f:metadata")];
-        assert!(same_but_for_times(&current, &[of("b", early, "f:metadata"), of("a", late, "f:spec")]));
-        assert!(!same_but_for_times(&current, &[of("b", early, "f:spec"), of("a", late, "f:spec")]));
+        assert!(same_but_for_times(
+            &current,
+            &[of("b", early, "f:metadata"), of("a", late, "f:spec")]
+        ));
+        assert!(!same_but_for_times(
+            &current,
+            &[of("b", early, "f:spec"), of("a", late, "f:spec")]
+        ));
         assert!(!same_but_for_times(&current, &current[..1]));
     }
 

@@ -91,7 +91,11 @@ pub enum Refusal {
 #[must_use]
 pub fn conflicts_text(conflicts: &[Conflict]) -> String {
     if let [one] = conflicts {
-        return format!("Apply failed with 1 conflict: conflict with {}: {}", one.manager, one.field());
+        return format!(
+            "Apply failed with 1 conflict: conflict with {}: {}",
+            one.manager,
+            one.field()
+        );
     }
     let mut text = format!("Apply failed with {} conflicts:", conflicts.len());
     let mut last = None;
@@ -110,9 +114,17 @@ pub fn conflicts_text(conflicts: &[Conflict]) -> String {
 impl Writer<'_> {
     fn id(&self, operation: Operation, api_version: &str) -> ManagerId {
         ManagerId {
-            name: if self.name.is_empty() { "unknown".to_owned() } else { self.name.to_owned() },
+            name: if self.name.is_empty() {
+                "unknown".to_owned()
+            } else {
+                self.name.to_owned()
+            },
             operation,
-            api_version: if operation == Operation::Apply { String::new() } else { api_version.to_owned() },
+            api_version: if operation == Operation::Apply {
+                String::new()
+            } else {
+                api_version.to_owned()
+            },
             subresource: self.subresource.to_owned(),
         }
     }
@@ -134,7 +146,14 @@ impl Managers {
     /// [`typed::created`].
     pub fn create(&mut self, kind: &Kind<'_>, writer: &Writer<'_>, new: &[u8], built_in: bool) {
         let added = typed::created(kind.shape, new, built_in);
-        self.change(kind, writer, Changes { added, ..Changes::default() });
+        self.change(
+            kind,
+            writer,
+            Changes {
+                added,
+                ..Changes::default()
+            },
+        );
     }
 
     fn change(&mut self, kind: &Kind<'_>, writer: &Writer<'_>, changes: Changes) {
@@ -145,8 +164,12 @@ impl Managers {
         }
         self.disown(&changes, None);
         let mut set = match changes {
-            Changes { added, modified, .. } if modified.is_empty() => added,
-            Changes { added, modified, .. } => modified.union(&added),
+            Changes {
+                added, modified, ..
+            } if modified.is_empty() => added,
+            Changes {
+                added, modified, ..
+            } => modified.union(&added),
         };
         set.subtract(&UNOWNED);
         if !set.is_empty() {
@@ -154,7 +177,11 @@ impl Managers {
             if let Some(current) = self.0.remove(&id) {
                 set = current.set.union(&set);
             }
-            let owned = Owned { api_version: kind.api_version.to_owned(), set, time: writer.time() };
+            let owned = Owned {
+                api_version: kind.api_version.to_owned(),
+                set,
+                time: writer.time(),
+            };
             self.0.insert(id, owned);
         }
         self.cap_updates();
@@ -192,14 +219,26 @@ impl Managers {
         }
         self.reconcile_versions(kind);
         if self.is_empty() {
-            let before = Writer { name: BEFORE_FIRST_APPLY, subresource: "", now: writer.now };
+            let before = Writer {
+                name: BEFORE_FIRST_APPLY,
+                subresource: "",
+                now: writer.now,
+            };
             self.update(kind, &before, &Value::Object(Map::new()), live);
         }
         let id = writer.id(Operation::Apply, kind.api_version);
-        let last = self.0.remove(&id).map(|owned| owned.set).unwrap_or_default();
+        let last = self
+            .0
+            .remove(&id)
+            .map(|owned| owned.set)
+            .unwrap_or_default();
         let mut set = typed::fields(kind.shape, config);
         set.prune(kind.reset);
-        let owned = Owned { api_version: kind.api_version.to_owned(), set, time: writer.time() };
+        let owned = Owned {
+            api_version: kind.api_version.to_owned(),
+            set,
+            time: writer.time(),
+        };
         self.0.insert(id.clone(), owned);
         let mut merged = typed::merge(kind.shape, live, config);
         if !last.is_empty() {
@@ -208,7 +247,9 @@ impl Managers {
             merged = typed::merge(kind.shape, &self.pruned(kind, &merged, &last), config);
         }
         let changes = typed::compare(kind.shape, live, &merged).without(kind.reset);
-        let conflicts = allowed.map(|allowed| self.conflicts(&changes, &id, allowed)).unwrap_or_default();
+        let conflicts = allowed
+            .map(|allowed| self.conflicts(&changes, &id, allowed))
+            .unwrap_or_default();
         if !conflicts.is_empty() {
             return Err(Refusal::Conflicts(conflicts));
         }
@@ -222,7 +263,9 @@ impl Managers {
 
     /// Removes managers of versions that are not served, and adapts the others to a changed schema.
     fn reconcile_versions(&mut self, kind: &Kind<'_>) {
-        self.0.retain(|_, owned| owned.api_version == kind.api_version || (kind.is_served)(&owned.api_version));
+        self.0.retain(|_, owned| {
+            owned.api_version == kind.api_version || (kind.is_served)(&owned.api_version)
+        });
         for owned in self.0.values_mut() {
             owned.set.reconcile(&kind.shape.shapes, kind.shape.root);
         }
@@ -231,12 +274,16 @@ impl Managers {
     fn conflicts(&self, changes: &Changes, applier: &ManagerId, allowed: &Set) -> Vec<Conflict> {
         let mut set = changes.modified.union(&changes.added);
         set.subtract(allowed);
-        let (mut conflicts, mut bytes) = (Vec::new(), 0);
+        let mut conflicts = Vec::new();
+        let mut bytes = 0;
         for (id, owned) in self.0.iter().filter(|(id, _)| *id != applier) {
             owned.set.intersection(&set).each(&mut |path| {
                 if bytes < CONFLICTS_BYTES_MAX {
                     bytes += id.to_string().len() + path_text(path).len();
-                    conflicts.push(Conflict { manager: id.clone(), path: path.to_vec() });
+                    conflicts.push(Conflict {
+                        manager: id.clone(),
+                        path: path.to_vec(),
+                    });
                 }
             });
         }
@@ -248,7 +295,10 @@ impl Managers {
         if self.is_empty() {
             return;
         }
-        let gone = changes.modified.union(&changes.added).union(&changes.removed);
+        let gone = changes
+            .modified
+            .union(&changes.added)
+            .union(&changes.removed);
         for (_, owned) in self.0.iter_mut().filter(|(id, _)| Some(*id) != except) {
             owned.set.subtract(&gone);
         }
@@ -263,7 +313,10 @@ impl Managers {
         let all = fields(merged);
         let pruned = typed::remove(kind.shape, merged, &last);
         // Keep fields that other managers own, and their parents.
-        let owned = self.0.values().fold(Set::new(), |set, owned| set.union(&owned.set));
+        let owned = self
+            .0
+            .values()
+            .fold(Set::new(), |set, owned| set.union(&owned.set));
         let gone = all.difference(&fields(&pruned).union(&named(&owned)));
         let pruned = typed::remove(kind.shape, merged, &gone);
         // Also keep fields that were removed only with a parent that stays.

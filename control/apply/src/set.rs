@@ -54,10 +54,14 @@ impl Set {
 
     /// Adds a path. The empty path is ignored: nobody owns the whole object.
     pub fn insert(&mut self, path: &[Element]) {
-        let Some((last, parents)) = path.split_last() else { return };
+        let Some((last, parents)) = path.split_last() else {
+            return;
+        };
         let mut set = self;
         for element in parents {
-            let Some(node) = set.node(element) else { return };
+            let Some(node) = set.node(element) else {
+                return;
+            };
             set = &mut node.children;
         }
         if let Some(node) = set.node(last) {
@@ -67,24 +71,42 @@ impl Set {
 
     /// The node of an element. Created if missing.
     fn node(&mut self, element: &Element) -> Option<&mut Node> {
-        let at = self.nodes.binary_search_by(|node| node.element.cmp(element)).unwrap_or_else(|at| {
-            self.nodes.insert(at, Node { element: element.clone(), member: false, children: Self::new() });
-            at
-        });
+        let at = self
+            .nodes
+            .binary_search_by(|node| node.element.cmp(element))
+            .unwrap_or_else(|at| {
+                self.nodes.insert(
+                    at,
+                    Node {
+                        element: element.clone(),
+                        member: false,
+                        children: Self::new(),
+                    },
+                );
+                at
+            });
         self.nodes.get_mut(at)
     }
 
     pub(crate) fn get(&self, element: &Element) -> Option<&Node> {
-        let at = self.nodes.binary_search_by(|node| node.element.cmp(element)).ok()?;
+        let at = self
+            .nodes
+            .binary_search_by(|node| node.element.cmp(element))
+            .ok()?;
         self.nodes.get(at)
     }
 
     /// Whether the set has a path.
     #[must_use]
     pub fn has(&self, path: &[Element]) -> bool {
-        let Some((last, parents)) = path.split_last() else { return false };
-        let set = parents.iter().try_fold(self, |set, element| set.get(element).map(|node| &node.children));
-        set.and_then(|set| set.get(last)).is_some_and(|node| node.member)
+        let Some((last, parents)) = path.split_last() else {
+            return false;
+        };
+        let set = parents.iter().try_fold(self, |set, element| {
+            set.get(element).map(|node| &node.children)
+        });
+        set.and_then(|set| set.get(last))
+            .is_some_and(|node| node.member)
     }
 
     /// Makes a set from nodes in any order. Their elements must differ.
@@ -97,8 +119,13 @@ impl Set {
     }
 
     /// Visits the nodes of both sets in order.
-    fn zip(&self, other: &Self, mut with: impl FnMut(Option<&Node>, Option<&Node>) -> Option<Node>) -> Self {
-        let (mut left, mut right) = (self.nodes.iter().peekable(), other.nodes.iter().peekable());
+    fn zip(
+        &self,
+        other: &Self,
+        mut with: impl FnMut(Option<&Node>, Option<&Node>) -> Option<Node>,
+    ) -> Self {
+        let mut left = self.nodes.iter().peekable();
+        let mut right = other.nodes.iter().peekable();
         let mut nodes = Vec::new();
         loop {
             let order = match (left.peek(), right.peek()) {
@@ -210,7 +237,8 @@ impl Set {
         let shape = at.map(|id| shapes.shape(id));
         let nodes = self.nodes.iter().map(|node| {
             let (child, named) = match (&node.element, shape) {
-                (Element::Field(name), Some(Shape::Map { fields, rest })) => match fields.get(name) {
+                (Element::Field(name), Some(Shape::Map { fields, rest })) => match fields.get(name)
+                {
                     Some(field) => (Some(field.shape), true),
                     None => (*rest, false),
                 },
@@ -223,14 +251,20 @@ impl Set {
                 children: node.children.with_named(shapes, child),
             }
         });
-        Self { nodes: nodes.collect() }
+        Self {
+            nodes: nodes.collect(),
+        }
     }
 
     /// Adapts the set to a schema in which a list or map became atomic: an owner of something
     /// inside now owns all of it.
     pub(crate) fn reconcile(&mut self, shapes: &Shapes, at: ShapeId) {
         let shape = shapes.shape(at);
-        for node in self.nodes.iter_mut().filter(|node| !node.children.is_empty()) {
+        for node in self
+            .nodes
+            .iter_mut()
+            .filter(|node| !node.children.is_empty())
+        {
             let child = match (&node.element, shape) {
                 (Element::Field(name), Shape::Map { fields, rest }) => {
                     fields.get(name).map(|field| field.shape).or(*rest)
@@ -272,7 +306,11 @@ mod tests {
 
     #[test]
     fn shorter_paths_come_first() {
-        let paths: Vec<String> = set(&["a.b", "c", "b"]).paths().iter().map(|p| crate::path_text(p)).collect();
+        let paths: Vec<String> = set(&["a.b", "c", "b"])
+            .paths()
+            .iter()
+            .map(|p| crate::path_text(p))
+            .collect();
         assert_eq!(paths, [".b", ".c", ".a.b"]);
     }
 }

@@ -65,9 +65,15 @@ fn item_element(shape: &Shape, item: &Value) -> Result<Element, String> {
     match shape {
         Shape::Keyed { keys, .. } => keyed_element(keys, item),
         _ => match item {
-            Value::Object(_) => Err("associative list without keys has an element that's a map type".to_owned()),
-            Value::Array(_) => Err("not supported: associative list with lists as elements".to_owned()),
-            Value::Null => Err("associative list without keys has an element that's an explicit null".to_owned()),
+            Value::Object(_) => {
+                Err("associative list without keys has an element that's a map type".to_owned())
+            }
+            Value::Array(_) => {
+                Err("not supported: associative list with lists as elements".to_owned())
+            }
+            Value::Null => Err(
+                "associative list without keys has an element that's an explicit null".to_owned(),
+            ),
             scalar => Ok(Element::Value(Scalar(scalar.clone()))),
         },
     }
@@ -99,7 +105,13 @@ fn keyed_element(keys: &[Key], item: &Value) -> Result<Element, String> {
 
 /// The items of a list with their elements, in order. `None` if some items cannot be distinguished.
 fn items<'a>(shape: &Shape, list: &'a [Value]) -> Option<Vec<(Element, &'a Value)>> {
-    list.iter().map(|item| item_element(shape, item).ok().map(|element| (element, item))).collect()
+    list.iter()
+        .map(|item| {
+            item_element(shape, item)
+                .ok()
+                .map(|element| (element, item))
+        })
+        .collect()
 }
 
 fn is_empty(value: &Value) -> bool {

@@ -90,9 +90,18 @@ async fn next(member: &Channel, schedule: &Schedule) -> Result<Duration, BackupE
     if !leads(member).await? {
         return Ok(RETRY.min(schedule.interval));
     }
-    let newest = schedule.place.names().await?.into_iter().filter_map(|name| made_at(&name)).max();
+    let newest = schedule
+        .place
+        .names()
+        .await?
+        .into_iter()
+        .filter_map(|name| made_at(&name))
+        .max();
     let age = newest.map(|at| Timestamp::now().duration_since(at).unsigned_abs());
-    if let Some(left) = age.and_then(|age| schedule.interval.checked_sub(age)).filter(|left| !left.is_zero()) {
+    if let Some(left) = age
+        .and_then(|age| schedule.interval.checked_sub(age))
+        .filter(|left| !left.is_zero())
+    {
         return Ok(left);
     }
     let name = save(member, schedule).await?;
@@ -101,10 +110,16 @@ async fn next(member: &Channel, schedule: &Schedule) -> Result<Duration, BackupE
 }
 
 async fn leads(member: &Channel) -> Result<bool, BackupError> {
-    let status = MaintenanceClient::new(member.clone()).status(StatusRequest {}).await;
-    let status = status.map_err(|status| BackupError::Snapshot(std::io::Error::other(status.message().to_owned())))?;
+    let status = MaintenanceClient::new(member.clone())
+        .status(StatusRequest {})
+        .await;
+    let status = status.map_err(|status| {
+        BackupError::Snapshot(std::io::Error::other(status.message().to_owned()))
+    })?;
     let status = status.into_inner();
-    Ok(status.header.is_some_and(|header| header.member_id == status.leader))
+    Ok(status
+        .header
+        .is_some_and(|header| header.member_id == status.leader))
 }
 
 /// Takes a backup now and prunes old ones. Returns its name.
@@ -116,7 +131,9 @@ pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, Backu
     let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
     let name = format!("{PREFIX}{now}{SUFFIX}");
     let path = schedule.scratch.join(&name);
-    skep_etcd::snapshot::save(member.clone(), &path).await.map_err(BackupError::Snapshot)?;
+    skep_etcd::snapshot::save(member.clone(), &path)
+        .await
+        .map_err(BackupError::Snapshot)?;
     let stored = schedule.place.put(&name, &path).await;
     // The file is moved if the destination is a directory on the same disk.
     let _ = tokio::fs::remove_file(&path).await;
@@ -133,7 +150,10 @@ pub async fn save(member: &Channel, schedule: &Schedule) -> Result<String, Backu
 
 /// The timestamp in a backup's name. `None` for other files.
 fn made_at(name: &str) -> Option<Timestamp> {
-    name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok()
+    name.strip_prefix(PREFIX)?
+        .strip_suffix(SUFFIX)?
+        .parse()
+        .ok()
 }
 
 #[cfg(test)]
@@ -143,7 +163,11 @@ mod tests {
     #[test]
     fn other_files_are_not_backups() {
         assert!(made_at("store-2026-01-31T06:00:00Z.snapshot").is_some());
-        for other in ["store-.snapshot", "notes.txt", "store-2026-01-31T06:00:00Z.snapshot.part"] {
+        for other in [
+            "store-.snapshot",
+            "notes.txt",
+            "store-2026-01-31T06:00:00Z.snapshot.part",
+        ] {
             assert_eq!(made_at(other), None);
         }
     }

@@ -24,7 +24,8 @@ impl FromStr for Place {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.strip_prefix("s3://") {
-            Some(rest) => Bucket::from_env(rest, |name| std::env::var(name).ok()).map(|b| Place::Bucket(Box::new(b))),
+            Some(rest) => Bucket::from_env(rest, |name| std::env::var(name).ok())
+                .map(|b| Place::Bucket(Box::new(b))),
             None if text.is_empty() || text.contains("://") => {
                 Err(format!("{text:?} is neither a directory nor s3://BUCKET"))
             }
@@ -44,7 +45,10 @@ impl fmt::Display for Place {
 
 impl Place {
     fn failed(&self, source: io::Error) -> BackupError {
-        BackupError::Place { place: self.to_string(), source }
+        BackupError::Place {
+            place: self.to_string(),
+            source,
+        }
     }
 
     /// The names of all files.
@@ -52,7 +56,10 @@ impl Place {
         let names = match self {
             Place::Directory(path) => {
                 let path = path.clone();
-                tokio::task::spawn_blocking(move || names_in(&path)).await.map_err(io::Error::other).flatten()
+                tokio::task::spawn_blocking(move || names_in(&path))
+                    .await
+                    .map_err(io::Error::other)
+                    .flatten()
             }
             Place::Bucket(bucket) => bucket.names().await,
         };
@@ -63,8 +70,12 @@ impl Place {
     pub(crate) async fn put(&self, name: &str, file: &Path) -> Result<(), BackupError> {
         let stored = match self {
             Place::Directory(path) => {
-                let (file, path) = (file.to_owned(), path.join(name));
-                tokio::task::spawn_blocking(move || store(&file, &path)).await.map_err(io::Error::other).flatten()
+                let file = file.to_owned();
+                let path = path.join(name);
+                tokio::task::spawn_blocking(move || store(&file, &path))
+                    .await
+                    .map_err(io::Error::other)
+                    .flatten()
             }
             Place::Bucket(bucket) => bucket.put(name, file).await,
         };
@@ -85,13 +96,18 @@ fn names_in(path: &Path) -> io::Result<Vec<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
     };
-    entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    entries
+        .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+        .collect()
 }
 
 /// Moves or copies a file. The file appears atomically.
 fn store(file: &Path, path: &Path) -> io::Result<()> {
     if let Some(directory) = path.parent() {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory)?;
     }
     match skep_durable::rename(file, path) {
         Err(_) if file.exists() => {}

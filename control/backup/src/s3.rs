@@ -51,10 +51,15 @@ impl fmt::Debug for Bucket {
 
 impl Bucket {
     /// `place` is `BUCKET/PREFIX`.
-    pub(crate) fn from_env(place: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Bucket, String> {
+    pub(crate) fn from_env(
+        place: &str,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Bucket, String> {
         let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
-        let needed = |name: &str| variable(name).ok_or_else(|| format!("set {name} for s3://{place}"));
-        let (key, secret) = (needed("AWS_ACCESS_KEY_ID")?, needed("AWS_SECRET_ACCESS_KEY")?);
+        let needed =
+            |name: &str| variable(name).ok_or_else(|| format!("set {name} for s3://{place}"));
+        let key = needed("AWS_ACCESS_KEY_ID")?;
+        let secret = needed("AWS_SECRET_ACCESS_KEY")?;
         let credentials = match variable("AWS_SESSION_TOKEN") {
             Some(token) => Credentials::new_with_token(key, secret, token),
             None => Credentials::new(key, secret),
@@ -64,17 +69,32 @@ impl Bucket {
         // Other servers rarely support virtual-hosted buckets.
         let (endpoint, style) = match variable("AWS_ENDPOINT_URL") {
             Some(endpoint) => (endpoint, UrlStyle::Path),
-            None => (format!("https://s3.{region}.amazonaws.com"), UrlStyle::VirtualHost),
+            None => (
+                format!("https://s3.{region}.amazonaws.com"),
+                UrlStyle::VirtualHost,
+            ),
         };
-        let endpoint: Url = endpoint.parse().map_err(|error| format!("AWS_ENDPOINT_URL: {error}"))?;
-        let bucket = rusty_s3::Bucket::new(endpoint, style, name.to_owned(), region).map_err(|e| e.to_string())?;
+        let endpoint: Url = endpoint
+            .parse()
+            .map_err(|error| format!("AWS_ENDPOINT_URL: {error}"))?;
+        let bucket = rusty_s3::Bucket::new(endpoint, style, name.to_owned(), region)
+            .map_err(|e| e.to_string())?;
         let prefix = prefix.trim_matches('/');
-        let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Ok(Bucket { bucket, credentials, prefix })
+        let prefix = if prefix.is_empty() {
+            String::new()
+        } else {
+            format!("{prefix}/")
+        };
+        Ok(Bucket {
+            bucket,
+            credentials,
+            prefix,
+        })
     }
 
     pub(crate) async fn names(&self) -> io::Result<Vec<String>> {
-        let (mut names, mut token) = (Vec::new(), None);
+        let mut names = Vec::new();
+        let mut token = None;
         loop {
             let mut list = self.bucket.list_objects_v2(Some(&self.credentials));
             list.with_prefix(self.prefix.as_str());
@@ -83,9 +103,16 @@ impl Bucket {
                 list.with_continuation_token(token);
             }
             let answer = send("GET", &list.sign(SIGNED_FOR), 0, empty()).await?;
-            let answer = rusty_s3::actions::ListObjectsV2::parse_response(&String::from_utf8_lossy(&answer));
-            let answer = answer.map_err(|error| io::Error::other(format!("invalid list response: {error}")))?;
-            names.extend(answer.contents.iter().filter_map(|o| o.key.strip_prefix(&self.prefix).map(str::to_owned)));
+            let answer =
+                rusty_s3::actions::ListObjectsV2::parse_response(&String::from_utf8_lossy(&answer));
+            let answer = answer
+                .map_err(|error| io::Error::other(format!("invalid list response: {error}")))?;
+            names.extend(
+                answer
+                    .contents
+                    .iter()
+                    .filter_map(|o| o.key.strip_prefix(&self.prefix).map(str::to_owned)),
+            );
             token = answer.next_continuation_token;
             if token.is_none() {
                 return Ok(names);
@@ -98,12 +125,18 @@ impl Bucket {
         let file = tokio::fs::File::open(path).await?;
         let len = file.metadata().await?.len();
         let body = StreamBody::new(ReaderStream::with_capacity(file, 1 << 18).map_ok(Frame::data));
-        let url = self.bucket.put_object(Some(&self.credentials), &self.key(name)).sign(SIGNED_FOR);
+        let url = self
+            .bucket
+            .put_object(Some(&self.credentials), &self.key(name))
+            .sign(SIGNED_FOR);
         send("PUT", &url, len, BoxBody::new(body)).await.map(|_| ())
     }
 
     pub(crate) async fn remove(&self, name: &str) -> io::Result<()> {
-        let url = self.bucket.delete_object(Some(&self.credentials), &self.key(name)).sign(SIGNED_FOR);
+        let url = self
+            .bucket
+            .delete_object(Some(&self.credentials), &self.key(name))
+            .sign(SIGNED_FOR);
         send("DELETE", &url, 0, empty()).await.map(|_| ())
     }
 
@@ -117,38 +150,62 @@ fn empty() -> Body {
 }
 
 async fn connect(url: &Uri) -> io::Result<Box<dyn Stream>> {
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+    let host = url
+        .host()
+        .unwrap_or_default()
+        .trim_matches(['[', ']'])
+        .to_owned();
     let stream = Connector::default().connect(url).await?;
     if url.scheme_str() != Some("https") {
         return Ok(stream);
     }
     let tls = skep_https::client(&[], None).map_err(io::Error::other)?;
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
-    Ok(Box::new(TlsConnector::from(Arc::new(tls)).connect(name, stream).await?))
+    Ok(Box::new(
+        TlsConnector::from(Arc::new(tls))
+            .connect(name, stream)
+            .await?,
+    ))
 }
 
 /// Sends a request and returns the response body.
 async fn send(method: &str, url: &Url, len: u64, body: Body) -> io::Result<Bytes> {
     let absolute: Uri = url.as_str().parse().map_err(io::Error::other)?;
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connect(&absolute)).await??;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(io::Error::other)?;
     let connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let target = &url[url::Position::BeforePath..url::Position::AfterQuery];
     let host = &url[url::Position::BeforeHost..url::Position::AfterPort];
-    let request = http::Request::builder().method(method).uri(target).header(HOST, host).header(CONTENT_LENGTH, len);
+    let request = http::Request::builder()
+        .method(method)
+        .uri(target)
+        .header(HOST, host)
+        .header(CONTENT_LENGTH, len);
     let mut request = request.body(body).map_err(io::Error::other)?;
     if Connector::default().prepare(&absolute, request.headers_mut()) {
         *request.uri_mut() = absolute;
     }
     let exchange = async {
-        let answer = sender.send_request(request).await.map_err(io::Error::other)?;
+        let answer = sender
+            .send_request(request)
+            .await
+            .map_err(io::Error::other)?;
         let status = answer.status();
-        let body = answer.into_body().collect().await.map_err(io::Error::other)?.to_bytes();
+        let body = answer
+            .into_body()
+            .collect()
+            .await
+            .map_err(io::Error::other)?
+            .to_bytes();
         if status.is_success() {
             return Ok(body);
         }
-        Err(io::Error::other(format!("server returned {status}: {}", String::from_utf8_lossy(&body))))
+        Err(io::Error::other(format!(
+            "server returned {status}: {}",
+            String::from_utf8_lossy(&body)
+        )))
     };
     let answer = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await?;
     drop(connection);

@@ -72,9 +72,21 @@ impl Access {
 
 /// `authorizer.requestResource`: the resource of the request.
 pub(super) fn of_request<'a>(run: &Evaluation<'a>) -> Result<Val<'a>> {
-    let request = run.names.iter().find(|(name, _)| name == "request").map(|(_, value)| value);
-    let Some(Val::Json(request, _)) = request else { return error("no such attribute(s): authorizer.requestResource") };
-    let text = |path: &str| request.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let request = run
+        .names
+        .iter()
+        .find(|(name, _)| name == "request")
+        .map(|(_, value)| value);
+    let Some(Val::Json(request, _)) = request else {
+        return error("no such attribute(s): authorizer.requestResource");
+    };
+    let text = |path: &str| {
+        request
+            .pointer(path)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+            .to_owned()
+    };
     let target = AccessTarget::Resource {
         group: text("/requestResource/group"),
         resource: text("/requestResource/resource"),
@@ -82,19 +94,42 @@ pub(super) fn of_request<'a>(run: &Evaluation<'a>) -> Result<Val<'a>> {
         namespace: text("/namespace"),
         name: text("/name"),
     };
-    Ok(Val::Access(Rc::new(Access { service_account: None, target })))
+    Ok(Val::Access(Rc::new(Access {
+        service_account: None,
+        target,
+    })))
 }
 
 /// Evaluates the methods that make a check, and `check` itself.
-pub(super) fn method<'a>(run: &mut Evaluation<'a>, access: &Access, name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
-    let texts: Vec<&str> =
-        args.iter().filter_map(|arg| if let Val::Text(text) = arg { Some(&**text) } else { None }).collect();
+pub(super) fn method<'a>(
+    run: &mut Evaluation<'a>,
+    access: &Access,
+    name: &str,
+    args: &[Val<'a>],
+) -> Result<Val<'a>> {
+    let texts: Vec<&str> = args
+        .iter()
+        .filter_map(|arg| {
+            if let Val::Text(text) = arg {
+                Some(&**text)
+            } else {
+                None
+            }
+        })
+        .collect();
     if texts.len() != args.len() {
         return no_overload();
     }
-    let made = |target| Ok(Val::Access(Rc::new(Access { target, ..access.clone() })));
+    let made = |target| {
+        Ok(Val::Access(Rc::new(Access {
+            target,
+            ..access.clone()
+        })))
+    };
     match (&access.target, name, texts.as_slice()) {
-        (AccessTarget::Open, "path", [path]) if path.trim().is_empty() => error("path must not be empty"),
+        (AccessTarget::Open, "path", [path]) if path.trim().is_empty() => {
+            error("path must not be empty")
+        }
         (AccessTarget::Open, "path", [path]) => made(AccessTarget::Path((*path).to_owned())),
         (AccessTarget::Open, "group", [group]) => made(AccessTarget::Group((*group).to_owned())),
         (AccessTarget::Open, "serviceAccount", [namespace, account]) => {
@@ -106,7 +141,10 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, access: &Access, name: &str, 
                 return error("Invalid service account namespace");
             }
             let service_account = Some(((*namespace).to_owned(), (*account).to_owned()));
-            Ok(Val::Access(Rc::new(Access { service_account, target: AccessTarget::Open })))
+            Ok(Val::Access(Rc::new(Access {
+                service_account,
+                target: AccessTarget::Open,
+            })))
         }
         (AccessTarget::Group(_), "resource", [resource]) if resource.trim().is_empty() => {
             error("resource must not be empty")
@@ -119,10 +157,18 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, access: &Access, name: &str, 
             name: String::new(),
         }),
         // No authorizer considers selectors.
-        (AccessTarget::Resource { .. }, "fieldSelector" | "labelSelector", [_]) => made(access.target.clone()),
+        (AccessTarget::Resource { .. }, "fieldSelector" | "labelSelector", [_]) => {
+            made(access.target.clone())
+        }
         (AccessTarget::Resource { .. }, "subresource" | "namespace" | "name", [text]) => {
             let mut target = access.target.clone();
-            if let AccessTarget::Resource { subresource, namespace, name: object, .. } = &mut target {
+            if let AccessTarget::Resource {
+                subresource,
+                namespace,
+                name: object,
+                ..
+            } = &mut target
+            {
                 let part = match name {
                     "subresource" => subresource,
                     "namespace" => namespace,

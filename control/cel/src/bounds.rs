@@ -37,25 +37,37 @@ pub fn multiplies_by(schema: &Structural) -> Option<u64> {
 pub(super) fn size_max(schema: &Structural) -> u64 {
     let checks = &schema.checks;
     if schema.int_or_string {
-        return checks.max_length.map_or(WITHIN_REQUEST_MAX, |max| count(max).saturating_mul(4));
+        return checks
+            .max_length
+            .map_or(WITHIN_REQUEST_MAX, |max| count(max).saturating_mul(4));
     }
     match (schema.kind.as_str(), &schema.items, &schema.additional) {
-        ("array", Some(items), _) => {
-            checks.max_items.map_or_else(|| WITHIN_REQUEST_MAX / (bytes_min(items) + 1), count)
-        }
-        ("object", _, Some(Additional::Fit(values))) => {
-            checks.max_properties.map_or_else(|| WITHIN_REQUEST_MAX / (bytes_min(values) + 6), count)
-        }
+        ("array", Some(items), _) => checks
+            .max_items
+            .map_or_else(|| WITHIN_REQUEST_MAX / (bytes_min(items) + 1), count),
+        ("object", _, Some(Additional::Fit(values))) => checks
+            .max_properties
+            .map_or_else(|| WITHIN_REQUEST_MAX / (bytes_min(values) + 6), count),
         ("string", ..) => match checks.format.as_str() {
             "duration" => DURATION_BYTES.1,
             "date" => DATE_BYTES,
             "date-time" => TIME_BYTES.1,
             "byte" => checks.max_length.map_or(WITHIN_REQUEST_MAX, count),
             // A character has up to four bytes.
-            _ if checks.max_length.is_some() => checks.max_length.map_or(0, count).saturating_mul(4),
+            _ if checks.max_length.is_some() => {
+                checks.max_length.map_or(0, count).saturating_mul(4)
+            }
             _ => {
-                let lens = checks.options.iter().filter_map(|option| option.as_str()).map(|text| text.len() as u64);
-                if checks.options.is_empty() { WITHIN_REQUEST_MAX } else { lens.max().unwrap_or(0) }
+                let lens = checks
+                    .options
+                    .iter()
+                    .filter_map(|option| option.as_str())
+                    .map(|text| text.len() as u64);
+                if checks.options.is_empty() {
+                    WITHIN_REQUEST_MAX
+                } else {
+                    lens.max().unwrap_or(0)
+                }
             }
         },
         _ => 0,
@@ -76,7 +88,10 @@ fn bytes_min(schema: &Structural) -> u64 {
         "object" if schema.additional.is_none() => {
             let required = schema.checks.required.iter().filter_map(|key| {
                 // Fields with a default can be left out.
-                let child = schema.properties.get(key).filter(|child| child.default.is_none())?;
+                let child = schema
+                    .properties
+                    .get(key)
+                    .filter(|child| child.default.is_none())?;
                 Some(key.len() as u64 + 4 + bytes_min(child))
             });
             2 + required.sum::<u64>()

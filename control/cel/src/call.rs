@@ -37,7 +37,9 @@ fn is_named(expr: &Expr, name: &str) -> bool {
     match expr {
         Expr::Ident(ident) => ident == name,
         Expr::Select(select) if !select.test => {
-            let qualifier = name.strip_suffix(select.field.as_str()).and_then(|rest| rest.strip_suffix('.'));
+            let qualifier = name
+                .strip_suffix(select.field.as_str())
+                .and_then(|rest| rest.strip_suffix('.'));
             qualifier.is_some_and(|qualifier| is_named(&select.operand.expr, qualifier))
         }
         _ => false,
@@ -53,20 +55,40 @@ fn ident(expr: &IdedExpr) -> Option<&str> {
 }
 
 /// Prefixes of function names, such as `optional` in `optional.of(x)`.
-pub(super) const NAMESPACES: [&str; 10] =
-    ["optional", "sets", "cel", "base64", "math", "strings", "format", "ip", "jsonpatch", "lists"];
+pub(super) const NAMESPACES: [&str; 10] = [
+    "optional",
+    "sets",
+    "cel",
+    "base64",
+    "math",
+    "strings",
+    "format",
+    "ip",
+    "jsonpatch",
+    "lists",
+];
 
 pub(super) fn call<'a>(run: &mut Evaluation<'a>, call: &CallExpr) -> Result<Val<'a>> {
     let name = call.func_name.as_str();
-    let namespace = call.target.as_deref().and_then(ident).filter(|name| NAMESPACES.contains(name));
+    let namespace = call
+        .target
+        .as_deref()
+        .and_then(ident)
+        .filter(|name| NAMESPACES.contains(name));
     let namespace = namespace.filter(|name| !run.names.iter().any(|(known, _)| known == name));
     if let Some(namespace) = namespace {
         if let ("cel", "bind", [variable, value, expr]) = (namespace, name, call.args.as_slice()) {
-            let Some(variable) = ident(variable) else { return no_overload() };
+            let Some(variable) = ident(variable) else {
+                return no_overload();
+            };
             let value = run.eval(value)?;
             return run.with_variable(variable, value, expr);
         }
-        let args = call.args.iter().map(|arg| run.eval(arg)).collect::<Result<Vec<_>>>()?;
+        let args = call
+            .args
+            .iter()
+            .map(|arg| run.eval(arg))
+            .collect::<Result<Vec<_>>>()?;
         return qualified(run, namespace, name, &args);
     }
     if let Some(target) = call.target.as_deref() {
@@ -74,10 +96,18 @@ pub(super) fn call<'a>(run: &mut Evaluation<'a>, call: &CallExpr) -> Result<Val<
         if let Some(result) = expand_macro(run, &target, name, &call.args) {
             return result;
         }
-        let args = call.args.iter().map(|arg| run.eval(arg)).collect::<Result<Vec<_>>>()?;
+        let args = call
+            .args
+            .iter()
+            .map(|arg| run.eval(arg))
+            .collect::<Result<Vec<_>>>()?;
         return method(run, &target, name, &args);
     }
-    let args = call.args.iter().map(|arg| run.eval(arg)).collect::<Result<Vec<_>>>()?;
+    let args = call
+        .args
+        .iter()
+        .map(|arg| run.eval(arg))
+        .collect::<Result<Vec<_>>>()?;
     function(run, name, &args)
 }
 
@@ -93,10 +123,12 @@ fn expand_macro<'a>(
             let variable = ident(variable)?;
             match value {
                 None => Ok(Val::Optional(None)),
-                Some(value) => run.with_variable(variable, value.as_ref().clone(), expr).map(|result| match name {
-                    "optMap" => Val::some(result),
-                    _ => result,
-                }),
+                Some(value) => run
+                    .with_variable(variable, value.as_ref().clone(), expr)
+                    .map(|result| match name {
+                        "optMap" => Val::some(result),
+                        _ => result,
+                    }),
             }
         }
         ("orValue" | "or", Val::Optional(value), [other]) => match (value, name) {
@@ -106,7 +138,9 @@ fn expand_macro<'a>(
         },
         ("all" | "exists" | "existsOne", _, [first, second, expr]) => {
             let names = [ident(first)?, ident(second)?];
-            let (mut holds, mut others, mut failed) = (0_usize, 0_usize, None);
+            let mut holds = 0_usize;
+            let mut others = 0_usize;
+            let mut failed = None;
             let done = run.for_each(target, names, &mut |run, _| match run.eval(expr) {
                 Ok(Val::Bool(true)) => {
                     holds += 1;
@@ -129,21 +163,34 @@ fn expand_macro<'a>(
                 "exists" => (holds > 0, holds > 0),
                 _ => (holds == 1, true),
             };
-            done.and_then(|()| failed.filter(|_| !decided).map_or(Ok(Val::Bool(value)), Err))
+            done.and_then(|()| {
+                failed
+                    .filter(|_| !decided)
+                    .map_or(Ok(Val::Bool(value)), Err)
+            })
         }
         ("sortBy", _, [variable, expr]) => {
-            let Some(items) = target.items() else { return Some(no_overload()) };
+            let Some(items) = target.items() else {
+                return Some(no_overload());
+            };
             let name = ident(variable)?;
-            let keys = items.iter().map(|item| run.with_variable(name, item.clone(), expr)).collect::<Result<Vec<_>>>();
+            let keys = items
+                .iter()
+                .map(|item| run.with_variable(name, item.clone(), expr))
+                .collect::<Result<Vec<_>>>();
             keys.and_then(|keys| text::sorted(run, keys.into_iter().zip(items).collect()))
         }
-        ("transformList" | "transformMap" | "transformMapEntry", _, [first, second, filter @ .., expr])
-            if filter.len() < 2 =>
-        {
+        (
+            "transformList" | "transformMap" | "transformMapEntry",
+            _,
+            [first, second, filter @ .., expr],
+        ) if filter.len() < 2 => {
             let names = [ident(first)?, ident(second)?];
             let mut entries = Vec::new();
             let done = run.for_each(target, names, &mut |run, key| {
-                let wanted = filter.first().map_or(Ok(Val::Bool(true)), |filter| run.eval(filter))?;
+                let wanted = filter
+                    .first()
+                    .map_or(Ok(Val::Bool(true)), |filter| run.eval(filter))?;
                 if matches!(wanted, Val::Bool(true)) {
                     entries.push((key.clone(), run.eval(expr)?));
                 }
@@ -151,7 +198,9 @@ fn expand_macro<'a>(
             });
             done.and_then(|()| match name {
                 "transformMap" => Ok(Val::Map(Rc::new(entries))),
-                "transformList" => Ok(Val::list(entries.into_iter().map(|(_, value)| value).collect())),
+                "transformList" => Ok(Val::list(
+                    entries.into_iter().map(|(_, value)| value).collect(),
+                )),
                 _ => merged(run, entries.into_iter().map(|(_, value)| value)),
             })
         }
@@ -163,11 +212,16 @@ fn expand_macro<'a>(
 fn merged<'a>(run: &mut Evaluation<'a>, maps: impl Iterator<Item = Val<'a>>) -> Result<Val<'a>> {
     let mut all: Vec<(Val<'a>, Val<'a>)> = Vec::new();
     for map in maps {
-        let Some(entries) = map.entries() else { return no_overload() };
+        let Some(entries) = map.entries() else {
+            return no_overload();
+        };
         for (key, value) in entries {
             run.spend(all.len() / 8)?;
             if all.iter().any(|(other, _)| other.equals(&key)) {
-                return error(format!("insert failed: key {} already exists", text::display(&key)));
+                return error(format!(
+                    "insert failed: key {} already exists",
+                    text::display(&key)
+                ));
             }
             all.push((key, value));
         }
@@ -175,7 +229,12 @@ fn merged<'a>(run: &mut Evaluation<'a>, maps: impl Iterator<Item = Val<'a>>) -> 
     Ok(Val::Map(Rc::new(all)))
 }
 
-fn qualified<'a>(run: &mut Evaluation<'a>, namespace: &str, name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
+fn qualified<'a>(
+    run: &mut Evaluation<'a>,
+    namespace: &str,
+    name: &str,
+    args: &[Val<'a>],
+) -> Result<Val<'a>> {
     match (namespace, name, args) {
         ("optional", "of", [value]) => Ok(Val::some(value.clone())),
         ("optional", "none", []) => Ok(Val::Optional(None)),
@@ -191,16 +250,28 @@ fn qualified<'a>(run: &mut Evaluation<'a>, namespace: &str, name: &str, args: &[
                 Val::Double(number) => *number == 0.0,
                 other => other.len() == Some(0),
             };
-            Ok(if zero { Val::Optional(None) } else { Val::some(value.clone()) })
+            Ok(if zero {
+                Val::Optional(None)
+            } else {
+                Val::some(value.clone())
+            })
         }
         ("sets", _, [a, b]) => {
-            let (Some(a), Some(b)) = (a.items(), b.items()) else { return no_overload() };
+            let (Some(a), Some(b)) = (a.items(), b.items()) else {
+                return no_overload();
+            };
             run.spend(a.len().saturating_mul(b.len()))?;
-            let within = |a: &[Val<'a>], b: &[Val<'a>]| a.iter().all(|item| b.iter().any(|other| item.equals(other)));
+            let within = |a: &[Val<'a>], b: &[Val<'a>]| {
+                a.iter()
+                    .all(|item| b.iter().any(|other| item.equals(other)))
+            };
             match name {
                 "contains" => Ok(Val::Bool(within(&b, &a))),
                 "equivalent" => Ok(Val::Bool(within(&a, &b) && within(&b, &a))),
-                "intersects" => Ok(Val::Bool(a.iter().any(|item| b.iter().any(|other| item.equals(other))))),
+                "intersects" => Ok(Val::Bool(
+                    a.iter()
+                        .any(|item| b.iter().any(|other| item.equals(other))),
+                )),
                 _ => no_overload(),
             }
         }
@@ -213,7 +284,9 @@ fn qualified<'a>(run: &mut Evaluation<'a>, namespace: &str, name: &str, args: &[
         }
         ("base64" | "strings", ..) => text::qualified(run, namespace, name, args),
         ("format", ..) => library::format(name, args),
-        ("jsonpatch", "escapeKey", [Val::Text(key)]) => Ok(Val::text(key.replace('~', "~0").replace('/', "~1"))),
+        ("jsonpatch", "escapeKey", [Val::Text(key)]) => {
+            Ok(Val::text(key.replace('~', "~0").replace('/', "~1")))
+        }
         ("ip", "isCanonical", [Val::Text(text)]) => {
             library::address(text).map(|address| Val::Bool(address.to_string() == **text))
         }
@@ -229,8 +302,14 @@ fn function<'a>(run: &mut Evaluation<'a>, name: &str, args: &[Val<'a>]) -> Resul
             compare_cost(run, a, b)?;
             let Some(order) = a.compare(b) else {
                 // NaN has no order. All other values of comparable types have one.
-                let numbers = [a, b].iter().all(|value| matches!(value, Val::Double(_) | Val::Int(_) | Val::UInt(_)));
-                return if numbers { Ok(Val::Bool(false)) } else { no_overload() };
+                let numbers = [a, b]
+                    .iter()
+                    .all(|value| matches!(value, Val::Double(_) | Val::Int(_) | Val::UInt(_)));
+                return if numbers {
+                    Ok(Val::Bool(false))
+                } else {
+                    no_overload()
+                };
             };
             Ok(Val::Bool(match name {
                 "_<_" => order.is_lt(),
@@ -259,9 +338,12 @@ fn function<'a>(run: &mut Evaluation<'a>, name: &str, args: &[Val<'a>]) -> Resul
         ("_+_" | "_-_" | "_*_" | "_/_" | "_%_", [a, b]) => number::arithmetic(name, a, b),
         ("-_", [value]) => number::negate(value),
         ("@in", [item, range]) => contains(run, item, range),
-        ("_[_]", [Val::Optional(value), key]) => {
-            Ok(Val::Optional(value.as_ref().and_then(|value| index(value, key).ok()).map(Rc::new)))
-        }
+        ("_[_]", [Val::Optional(value), key]) => Ok(Val::Optional(
+            value
+                .as_ref()
+                .and_then(|value| index(value, key).ok())
+                .map(Rc::new),
+        )),
         ("_[_]", [value, key]) => index(value, key),
         ("_[?_]", [value, key]) => Ok(match value {
             Val::Optional(None) => Val::Optional(None),
@@ -277,10 +359,13 @@ fn function<'a>(run: &mut Evaluation<'a>, name: &str, args: &[Val<'a>]) -> Resul
         ("type", [value]) => Ok(Val::Type(value.type_name())),
         ("dyn", [value]) => Ok(value.clone()),
         ("sign", [value]) => method(run, value, name, &[]),
-        ("matches", [value, pattern]) => method(run, value, "matches", std::slice::from_ref(pattern)),
-        ("int" | "uint" | "double" | "string" | "bytes" | "bool" | "timestamp" | "duration", [value]) => {
-            number::convert(run, name, value)
+        ("matches", [value, pattern]) => {
+            method(run, value, "matches", std::slice::from_ref(pattern))
         }
+        (
+            "int" | "uint" | "double" | "string" | "bytes" | "bool" | "timestamp" | "duration",
+            [value],
+        ) => number::convert(run, name, value),
         _ => library::function(run, name, args),
     }
 }
@@ -294,11 +379,17 @@ fn compare_cost<'a>(run: &mut Evaluation<'a>, a: &Val<'a>, b: &Val<'a>) -> Resul
         _ => 0,
     };
     // A comparison with a scalar is free, however large the other side is.
-    let is_scalar = |value: &Val<'_>| !matches!(value, Val::Text(_) | Val::Json(..) | Val::List(_) | Val::Map(_));
+    let is_scalar = |value: &Val<'_>| {
+        !matches!(
+            value,
+            Val::Text(_) | Val::Json(..) | Val::List(_) | Val::Map(_)
+        )
+    };
     if is_scalar(a) || is_scalar(b) {
         return Ok(());
     }
-    let (a, b) = (weight(a), weight(b));
+    let a = weight(a);
+    let b = weight(b);
     work::charge(4 * a.max(b));
     run.spend(a.min(b))
 }
@@ -349,10 +440,18 @@ fn index<'a>(value: &Val<'a>, key: &Val<'a>) -> Result<Val<'a>> {
         key => value.key(key),
     };
     let found = found.or_else(|| matches!(value, Val::Domains(_)).then(|| Val::Map(Rc::default())));
-    found.map_or_else(|| error(format!("no such key: {}", crate::text::display(key))), Ok)
+    found.map_or_else(
+        || error(format!("no such key: {}", crate::text::display(key))),
+        Ok,
+    )
 }
 
-fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
+fn method<'a>(
+    run: &mut Evaluation<'a>,
+    target: &Val<'a>,
+    name: &str,
+    args: &[Val<'a>],
+) -> Result<Val<'a>> {
     match (name, target, args) {
         ("size", _, []) => match target.len() {
             Some(len) => Ok(Val::Int(i64::try_from(len).unwrap_or(i64::MAX))),
@@ -369,7 +468,17 @@ fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str, args: &[Va
         (_, Val::Decision(decision), []) => access::of_decision(decision, name),
         _ if target.type_name() == "list" => text::of_list(run, target, name, args),
         _ => {
-            work::charge(args.iter().map(|arg| if let Val::Text(text) = arg { text.len() } else { 0 }).sum());
+            work::charge(
+                args.iter()
+                    .map(|arg| {
+                        if let Val::Text(text) = arg {
+                            text.len()
+                        } else {
+                            0
+                        }
+                    })
+                    .sum(),
+            );
             library::method(target, name, args)
         }
     }

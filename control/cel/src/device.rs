@@ -35,11 +35,13 @@ static DEVICE: LazyLock<Structural> = LazyLock::new(|| {
 /// # Errors
 /// A message if the expression is malformed, uses an unknown field, or is too expensive.
 pub fn check_device_selector(expression: &str) -> Result<(), String> {
-    let checked = Program::read(expression).and_then(|program| program.check_variable("device", &DEVICE));
+    let checked =
+        Program::read(expression).and_then(|program| program.check_variable("device", &DEVICE));
     match checked.map_err(|why| format!("compilation failed: {why}"))? {
-        checked if !matches!(checked.kind.as_str(), "bool" | "dyn") => {
-            Err(format!("must evaluate to bool or the unknown type, not {}", checked.kind))
-        }
+        checked if !matches!(checked.kind.as_str(), "bool" | "dyn") => Err(format!(
+            "must evaluate to bool or the unknown type, not {}",
+            checked.kind
+        )),
         checked if checked.cost > COST_MAX => Err("too complex, exceeds cost limit".to_owned()),
         _ => Ok(()),
     }
@@ -69,8 +71,8 @@ impl DeviceSelector {
     /// Like [`DeviceSelector::matches`], and also returns the cost, including that of the setup.
     pub fn matches_with_cost(&self, driver: &str, device: &Device) -> (Result<bool, String>, u64) {
         let (outcome, cost) = self.0.run_for_device(driver, device);
-        let fields =
-            device.attributes.as_ref().map_or(0, BTreeMap::len) + device.capacity.as_ref().map_or(0, BTreeMap::len);
+        let fields = device.attributes.as_ref().map_or(0, BTreeMap::len)
+            + device.capacity.as_ref().map_or(0, BTreeMap::len);
         let result = match outcome {
             Outcome::Value(ResultValue::Bool(matches)) => Ok(matches),
             Outcome::Value(_) => Err("the result is not a bool".to_owned()),
@@ -87,12 +89,27 @@ impl Program {
         let capacity = |capacity: &DeviceCapacity| capacity.value.0.parse().ok().map(Val::Quantity);
         let fields = vec![
             (text("driver"), text(driver)),
-            (text("allowMultipleAllocations"), Val::Bool(device.allow_multiple_allocations == Some(true))),
-            (text("attributes"), by_domain(driver, device.attributes.as_ref(), attribute)),
-            (text("capacity"), by_domain(driver, device.capacity.as_ref(), capacity)),
+            (
+                text("allowMultipleAllocations"),
+                Val::Bool(device.allow_multiple_allocations == Some(true)),
+            ),
+            (
+                text("attributes"),
+                by_domain(driver, device.attributes.as_ref(), attribute),
+            ),
+            (
+                text("capacity"),
+                by_domain(driver, device.capacity.as_ref(), capacity),
+            ),
         ];
-        let mut evaluation = Evaluation::new(vec![("device".to_owned(), Val::Map(Rc::new(fields)))], u64::MAX);
-        (Outcome::of(evaluation.run(self), |value| Ok(ResultValue::of(value))), u64::MAX - evaluation.budget)
+        let mut evaluation = Evaluation::new(
+            vec![("device".to_owned(), Val::Map(Rc::new(fields)))],
+            u64::MAX,
+        );
+        (
+            Outcome::of(evaluation.run(self), |value| Ok(ResultValue::of(value))),
+            u64::MAX - evaluation.budget,
+        )
     }
 }
 
@@ -101,9 +118,18 @@ fn text(text: &str) -> Val<'_> {
 }
 
 fn attribute(attribute: &DeviceAttribute) -> Option<Val<'_>> {
-    let version = || Some(Val::Semver(Rc::new(attribute.version.as_ref()?.parse().ok()?)));
-    let plain = attribute.bool.map(Val::Bool).or(attribute.int.map(Val::Int));
-    plain.or(attribute.string.as_deref().map(text)).or_else(version)
+    let version = || {
+        Some(Val::Semver(Rc::new(
+            attribute.version.as_ref()?.parse().ok()?,
+        )))
+    };
+    let plain = attribute
+        .bool
+        .map(Val::Bool)
+        .or(attribute.int.map(Val::Int));
+    plain
+        .or(attribute.string.as_deref().map(text))
+        .or_else(version)
 }
 
 /// A name without a domain is in the driver's domain.
@@ -115,9 +141,17 @@ fn by_domain<'a, T>(
     let mut domains: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for (name, entry) in named.into_iter().flatten() {
         let (domain, name) = name.split_once('/').unwrap_or((driver, name));
-        domains.entry(domain).or_default().extend(value(entry).map(|value| (text(name), value)));
+        domains
+            .entry(domain)
+            .or_default()
+            .extend(value(entry).map(|value| (text(name), value)));
     }
-    Val::Domains(Rc::new(domains.into_iter().map(|(domain, names)| (text(domain), Val::Map(Rc::new(names)))).collect()))
+    Val::Domains(Rc::new(
+        domains
+            .into_iter()
+            .map(|(domain, names)| (text(domain), Val::Map(Rc::new(names))))
+            .collect(),
+    ))
 }
 
 #[cfg(test)]
@@ -135,7 +169,11 @@ mod tests {
             "capacity": {"memory": {"value": "16Gi"}},
         }))
         .unwrap();
-        let matches = |text: &str| DeviceSelector::read(text).unwrap().matches("gpu.io", &device);
+        let matches = |text: &str| {
+            DeviceSelector::read(text)
+                .unwrap()
+                .matches("gpu.io", &device)
+        };
         for holds in [
             "device.driver == 'gpu.io' && !device.allowMultipleAllocations",
             "cel.bind(gpu, device.attributes['gpu.io'], gpu.model == 'a' && gpu.cores > 4 && gpu.fast)",
@@ -147,8 +185,14 @@ mod tests {
             assert_eq!(matches(holds), Ok(true), "{holds}");
             assert_eq!(matches(&format!("!({holds})")), Ok(false), "{holds}");
         }
-        assert_eq!(matches("device.attributes['other.io'].model == 'a'"), Err("no such key: model".to_owned()));
-        assert_eq!(matches("device.attributes['gpu.io'].cores").unwrap_err(), "the result is not a bool");
+        assert_eq!(
+            matches("device.attributes['other.io'].model == 'a'"),
+            Err("no such key: model".to_owned())
+        );
+        assert_eq!(
+            matches("device.attributes['gpu.io'].cores").unwrap_err(),
+            "the result is not a bool"
+        );
     }
 
     #[test]
@@ -165,8 +209,14 @@ mod tests {
             ("self.driver == ''", "undeclared reference to 'self'"),
             ("device.name == ''", "undefined field 'name'"),
             ("device.driver ==", "compilation failed"),
-            ("device.driver == 1", "no matching overload for '_==_' applied to '(string, int)'"),
-            ("device.driver", "must evaluate to bool or the unknown type, not string"),
+            (
+                "device.driver == 1",
+                "no matching overload for '_==_' applied to '(string, int)'",
+            ),
+            (
+                "device.driver",
+                "must evaluate to bool or the unknown type, not string",
+            ),
         ] {
             let error = check_device_selector(bad).unwrap_err();
             assert!(error.contains(why), "{bad}: {error}");

@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, LiteralValue, MapExpr, SelectExpr};
+use cel::common::ast::{
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, LiteralValue, MapExpr, SelectExpr,
+};
 
 use crate::access::{self, Access, Authorizer};
 use crate::value::Val;
@@ -64,7 +66,16 @@ pub(super) struct Evaluation<'a> {
 impl<'a> Evaluation<'a> {
     pub(super) fn new(names: Vec<(String, Val<'a>)>, budget: u64) -> Self {
         let base = names.len();
-        Self { names, base, left: 0, budget, running: 0, variables: &[], values: HashMap::new(), authorizer: None }
+        Self {
+            names,
+            base,
+            left: 0,
+            budget,
+            running: 0,
+            variables: &[],
+            values: HashMap::new(),
+            authorizer: None,
+        }
     }
 
     /// Adds `variables`, which can refer to each other in their order, and `authorizer`.
@@ -74,15 +85,24 @@ impl<'a> Evaluation<'a> {
         authorizer: &'a dyn Authorizer,
     ) -> Self {
         self.names.push(("variables".to_owned(), Val::Variables));
-        self.names.push(("authorizer".to_owned(), Val::Access(Rc::new(Access::default()))));
+        self.names.push((
+            "authorizer".to_owned(),
+            Val::Access(Rc::new(Access::default())),
+        ));
         self.base = self.names.len();
-        Self { variables, authorizer: Some(authorizer), ..self }
+        Self {
+            variables,
+            authorizer: Some(authorizer),
+            ..self
+        }
     }
 
     /// Evaluates an expression within the per-expression and the shared cost limit.
     pub(super) fn run(&mut self, program: &'a Program) -> Result<Val<'a>> {
         if self.running > VARIABLE_DEPTH_MAX {
-            return error(format!("variables may not depend on each other more than {VARIABLE_DEPTH_MAX} levels deep"));
+            return error(format!(
+                "variables may not depend on each other more than {VARIABLE_DEPTH_MAX} levels deep"
+            ));
         }
         let allowed = self.budget.min(CALL_COST_MAX);
         let outer = std::mem::replace(&mut self.left, allowed);
@@ -94,7 +114,9 @@ impl<'a> Evaluation<'a> {
         self.names.truncate(self.base);
         self.names.extend(inner);
         let work_cost = meter.map_or(0, |meter| meter.used_bytes() / BYTES_PER_COST);
-        self.budget = self.budget.saturating_sub(allowed - self.left + work_cost as u64);
+        self.budget = self
+            .budget
+            .saturating_sub(allowed - self.left + work_cost as u64);
         self.left = outer;
         result
     }
@@ -109,10 +131,13 @@ impl<'a> Evaluation<'a> {
             return value.clone();
         }
         // A variable that refers to itself has no value.
-        self.values.insert(name, error(format!("variable \"{name}\" refers to itself")));
+        self.values
+            .insert(name, error(format!("variable \"{name}\" refers to itself")));
         let value = match program {
             Ok(program) => self.run(program),
-            Err(why) => error(format!("composited variable \"{name}\" fails to compile: {why}")),
+            Err(why) => error(format!(
+                "composited variable \"{name}\" fails to compile: {why}"
+            )),
         };
         self.values.insert(name, value.clone());
         value
@@ -128,7 +153,11 @@ impl<'a> Evaluation<'a> {
         self.spend(1)?;
         let result = self.unchecked(expr);
         let is_too_deep = match &result {
-            Ok(value) => work::charge(value.owned_bytes()) && wraps(&expr.expr) && value.is_deeper(VALUE_DEPTH_MAX),
+            Ok(value) => {
+                work::charge(value.owned_bytes())
+                    && wraps(&expr.expr)
+                    && value.is_deeper(VALUE_DEPTH_MAX)
+            }
             Err(EvalError::Error(Failure::Other(why))) => !work::charge(why.len()),
             Err(_) => false,
         };
@@ -136,7 +165,9 @@ impl<'a> Evaluation<'a> {
             return Err(EvalError::Spent);
         }
         if is_too_deep {
-            return error(format!("values may not be nested more than {VALUE_DEPTH_MAX} levels deep"));
+            return error(format!(
+                "values may not be nested more than {VALUE_DEPTH_MAX} levels deep"
+            ));
         }
         result
     }
@@ -153,8 +184,13 @@ impl<'a> Evaluation<'a> {
             Expr::List(list) => {
                 let mut items = Vec::new();
                 for (i, element) in list.elements.iter().enumerate() {
-                    match (self.eval(element)?, list.optional_indices.binary_search(&i).is_ok()) {
-                        (Val::Optional(value), true) => items.extend(value.map(Rc::unwrap_or_clone)),
+                    match (
+                        self.eval(element)?,
+                        list.optional_indices.binary_search(&i).is_ok(),
+                    ) {
+                        (Val::Optional(value), true) => {
+                            items.extend(value.map(Rc::unwrap_or_clone))
+                        }
                         (value, _) => items.push(value),
                     }
                 }
@@ -184,10 +220,16 @@ impl<'a> Evaluation<'a> {
             Val::Optional(None) => return Ok(Val::Optional(None)),
             Val::Optional(Some(value)) => {
                 let field = value.field(&select.field);
-                return Ok(if select.test { Val::Bool(field.is_some()) } else { Val::Optional(field.map(Rc::new)) });
+                return Ok(if select.test {
+                    Val::Bool(field.is_some())
+                } else {
+                    Val::Optional(field.map(Rc::new))
+                });
             }
             Val::Variables if select.test => {
-                return Ok(Val::Bool(self.variables.iter().any(|(name, _)| *name == select.field)));
+                return Ok(Val::Bool(
+                    self.variables.iter().any(|(name, _)| *name == select.field),
+                ));
             }
             Val::Variables => return self.variable(&select.field),
             Val::Access(_) if select.field == "requestResource" => return access::of_request(self),
@@ -206,8 +248,11 @@ impl<'a> Evaluation<'a> {
     fn map(&mut self, map: &MapExpr) -> Result<Val<'a>> {
         let mut entries: Vec<(Val<'a>, Val<'a>)> = Vec::new();
         for entry in &map.entries {
-            let EntryExpr::MapEntry(entry) = &entry.expr else { return no_overload() };
-            let (key, value) = (self.eval(&entry.key)?, self.eval(&entry.value)?);
+            let EntryExpr::MapEntry(entry) = &entry.expr else {
+                return no_overload();
+            };
+            let key = self.eval(&entry.key)?;
+            let value = self.eval(&entry.value)?;
             self.spend(entries.len() / 8)?;
             if entries.iter().any(|(other, _)| other.equals(&key)) {
                 return error("Failed with repeated key");
@@ -237,7 +282,12 @@ impl<'a> Evaluation<'a> {
         result
     }
 
-    fn iterate(&mut self, c: &ComprehensionExpr, pairs: Vec<(Val<'a>, Val<'a>)>, accu: usize) -> Result<()> {
+    fn iterate(
+        &mut self,
+        c: &ComprehensionExpr,
+        pairs: Vec<(Val<'a>, Val<'a>)>,
+        accu: usize,
+    ) -> Result<()> {
         let mut failed = None;
         for (first, second) in pairs {
             if matches!(self.eval(&c.loop_cond)?, Val::Bool(false)) {
@@ -253,7 +303,9 @@ impl<'a> Evaluation<'a> {
                 Ok(next) => *self.accumulator(accu)? = next,
                 // A later element that decides the result overrides the error, as with `&&` and
                 // `||`.
-                Err(problem @ EvalError::Error(_)) if matches!(self.names.get(accu), Some((_, Val::Bool(_)))) => {
+                Err(problem @ EvalError::Error(_))
+                    if matches!(self.names.get(accu), Some((_, Val::Bool(_)))) =>
+                {
                     failed.get_or_insert(problem);
                 }
                 Err(problem) => return Err(problem),
@@ -266,7 +318,9 @@ impl<'a> Evaluation<'a> {
     }
 
     fn accumulator(&mut self, index: usize) -> Result<&mut Val<'a>> {
-        self.names.get_mut(index).map_or_else(no_overload, |(_, value)| Ok(value))
+        self.names
+            .get_mut(index)
+            .map_or_else(no_overload, |(_, value)| Ok(value))
     }
 
     /// The accumulator's next value. Lists grow in place, so that a list of n elements takes n
@@ -288,7 +342,9 @@ impl<'a> Evaluation<'a> {
                 && matches!(self.accumulator(accu)?, Val::List(_))
             {
                 let added = self.eval(right)?;
-                let Some(items) = added.items() else { return no_overload() };
+                let Some(items) = added.items() else {
+                    return no_overload();
+                };
                 self.spend(items.len())?;
                 if let Val::List(mut list) = std::mem::replace(self.accumulator(accu)?, Val::Null) {
                     Rc::make_mut(&mut list).extend(items);
@@ -322,7 +378,12 @@ impl<'a> Evaluation<'a> {
     ) -> Result<()> {
         let floor = self.names.len();
         for (first, second) in self.pairs(range, true)? {
-            self.names.extend(names.map(str::to_owned).into_iter().zip([first.clone(), second]));
+            self.names.extend(
+                names
+                    .map(str::to_owned)
+                    .into_iter()
+                    .zip([first.clone(), second]),
+            );
             let more = look(self, &first);
             self.names.truncate(floor);
             if !more? {
@@ -333,7 +394,12 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Evaluates an expression with one more variable.
-    pub(super) fn with_variable(&mut self, name: &str, value: Val<'a>, expr: &IdedExpr) -> Result<Val<'a>> {
+    pub(super) fn with_variable(
+        &mut self,
+        name: &str,
+        value: Val<'a>,
+        expr: &IdedExpr,
+    ) -> Result<Val<'a>> {
         let floor = self.names.len();
         self.names.push((name.to_owned(), value));
         let result = self.eval(expr);
@@ -382,7 +448,10 @@ fn wraps(expr: &Expr) -> bool {
     match expr {
         Expr::List(_) | Expr::Map(_) | Expr::Struct(_) => true,
         Expr::Call(call) => {
-            matches!(call.func_name.as_str(), "of" | "ofNonZeroValue" | "optMap" | "transformList" | "transformMap")
+            matches!(
+                call.func_name.as_str(),
+                "of" | "ofNonZeroValue" | "optMap" | "transformList" | "transformMap"
+            )
         }
         _ => false,
     }

@@ -18,10 +18,22 @@ macro_rules! pattern {
     };
 }
 
-pattern!(UUID, r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$");
-pattern!(UUID3, r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?3[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$");
-pattern!(UUID4, r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$");
-pattern!(UUID5, r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?5[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$");
+pattern!(
+    UUID,
+    r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$"
+);
+pattern!(
+    UUID3,
+    r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?3[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$"
+);
+pattern!(
+    UUID4,
+    r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$"
+);
+pattern!(
+    UUID5,
+    r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?5[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$"
+);
 pattern!(HEX_COLOR, r"^#?([0-9a-fA-F]{3}|[0-9a-fA-F]{6})$");
 pattern!(
     RGB_COLOR,
@@ -29,20 +41,28 @@ pattern!(
 );
 pattern!(SSN, r"^\d{3}[- ]?\d{2}[- ]?\d{4}$");
 pattern!(OBJECT_ID, r"^[0-9a-fA-F]{24}$");
-pattern!(MAC, r"^([0-9a-fA-F]{2}([:-][0-9a-fA-F]{2}){5}|[0-9a-fA-F]{4}(\.[0-9a-fA-F]{4}){2})$");
+pattern!(
+    MAC,
+    r"^([0-9a-fA-F]{2}([:-][0-9a-fA-F]{2}){5}|[0-9a-fA-F]{4}(\.[0-9a-fA-F]{4}){2})$"
+);
 pattern!(EMAIL, r"^[^\s@<>]+@[^\s@<>]+$");
 pattern!(
     HOST,
     r"^([A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?\.)*[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?\.?$"
 );
-pattern!(DATE_TIME, r"(?i)^\d{4}-\d\d-\d\dT\d\d:\d\d:[0-5]\d(\.\d+)?(Z|[+-]\d\d:\d\d)$");
+pattern!(
+    DATE_TIME,
+    r"(?i)^\d{4}-\d\d-\d\dT\d\d:\d\d:[0-5]\d(\.\d+)?(Z|[+-]\d\d:\d\d)$"
+);
 pattern!(
     DURATION,
     r"^[-+]?((\d+(\.\d*)?|\.\d+)\s*(ns|us|µs|ms|s|m|h|d|w|seconds?|minutes?|hours?|days?|weeks?|milliseconds?|micros?|nanos?)\s*)+$"
 );
 
 fn is(pattern: &Option<Regex>, text: &str) -> bool {
-    pattern.as_ref().is_some_and(|pattern| pattern.is_match(text))
+    pattern
+        .as_ref()
+        .is_some_and(|pattern| pattern.is_match(text))
 }
 
 /// Whether upstream validates the format.
@@ -74,7 +94,8 @@ pub fn is_known(name: &str) -> bool {
         "duration",
         "datetime",
     ];
-    KNOWN.contains(&name.replace('-', "").as_str()) || matches!(name, "k8s-short-name" | "k8s-long-name")
+    KNOWN.contains(&name.replace('-', "").as_str())
+        || matches!(name, "k8s-short-name" | "k8s-long-name")
 }
 
 /// Whether a string has the format. Unknown formats match every string.
@@ -100,7 +121,9 @@ pub fn matches(text: &str, name: &str) -> bool {
         "ssn" => is(&SSN, text),
         "hexcolor" => is(&HEX_COLOR, text),
         "rgbcolor" => is(&RGB_COLOR, text),
-        "byte" => base64::engine::general_purpose::STANDARD.decode(text).is_ok(),
+        "byte" => base64::engine::general_purpose::STANDARD
+            .decode(text)
+            .is_ok(),
         "date" => date(text).is_some(),
         "datetime" => rfc3339(text).is_some(),
         "duration" => text == "0" || is(&DURATION, text),
@@ -115,7 +138,11 @@ pub(crate) fn date(text: &str) -> Option<Date> {
 }
 
 fn rfc3339(text: &str) -> Option<Pieces<'_>> {
-    if is(&DATE_TIME, text) { Pieces::parse(text).ok() } else { None }
+    if is(&DATE_TIME, text) {
+        Pieces::parse(text).ok()
+    } else {
+        None
+    }
 }
 
 /// Parses an RFC 3339 time, and converts it to UTC. A [`jiff::Timestamp`] cannot hold the last day
@@ -123,22 +150,37 @@ fn rfc3339(text: &str) -> Option<Pieces<'_>> {
 pub(crate) fn date_time(text: &str) -> Option<DateTime> {
     let pieces = rfc3339(text)?;
     let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
-    pieces.date().to_datetime(pieces.time()?).checked_sub(offset).ok()
+    pieces
+        .date()
+        .to_datetime(pieces.time()?)
+        .checked_sub(offset)
+        .ok()
 }
 
 fn is_cidr(text: &str) -> bool {
-    let Some((address, bits)) = text.split_once('/') else { return false };
-    let (Ok(address), Ok(bits)) = (address.parse::<IpAddr>(), bits.parse::<u8>()) else { return false };
+    let Some((address, bits)) = text.split_once('/') else {
+        return false;
+    };
+    let (Ok(address), Ok(bits)) = (address.parse::<IpAddr>(), bits.parse::<u8>()) else {
+        return false;
+    };
     bits <= if address.is_ipv4() { 32 } else { 128 }
 }
 
 fn digits(text: &str) -> Vec<u32> {
-    text.chars().filter(|c| !matches!(c, '-' | ' ')).map(|c| c.to_digit(10).unwrap_or(99)).collect()
+    text.chars()
+        .filter(|c| !matches!(c, '-' | ' '))
+        .map(|c| c.to_digit(10).unwrap_or(99))
+        .collect()
 }
 
 fn is_isbn13(text: &str) -> bool {
     let digits = digits(text);
-    let sum: u32 = digits.iter().enumerate().map(|(i, digit)| digit * if i % 2 == 0 { 1 } else { 3 }).sum();
+    let sum: u32 = digits
+        .iter()
+        .enumerate()
+        .map(|(i, digit)| digit * if i % 2 == 0 { 1 } else { 3 })
+        .sum();
     digits.len() == 13 && digits.iter().all(|digit| *digit < 10) && sum.is_multiple_of(10)
 }
 
@@ -149,8 +191,15 @@ fn is_isbn10(text: &str) -> bool {
     {
         *last = 10;
     }
-    let fine = digits.iter().enumerate().all(|(i, digit)| *digit < 10 || (i == 9 && *digit == 10));
-    let sum: u32 = digits.iter().zip((1..=10).rev()).map(|(digit, weight)| digit * weight).sum();
+    let fine = digits
+        .iter()
+        .enumerate()
+        .all(|(i, digit)| *digit < 10 || (i == 9 && *digit == 10));
+    let sum: u32 = digits
+        .iter()
+        .zip((1..=10).rev())
+        .map(|(digit, weight)| digit * weight)
+        .sum();
     digits.len() == 10 && fine && sum.is_multiple_of(11)
 }
 
@@ -161,7 +210,8 @@ fn is_credit_card(text: &str) -> bool {
         0 => *digit,
         _ => digit * 2 / 10 + digit * 2 % 10,
     };
-    (13..=16).contains(&digits.len()) && digits.iter().rev().enumerate().map(luhn).sum::<u32>() % 10 == 0
+    (13..=16).contains(&digits.len())
+        && digits.iter().rev().enumerate().map(luhn).sum::<u32>() % 10 == 0
 }
 
 #[cfg(test)]
@@ -176,8 +226,16 @@ mod tests {
             ("cidr", "10.0.0.0/8", "10.0.0.0/33"),
             ("date", "2026-01-31", "2026-01-32"),
             ("date-time", "2026-01-31T10:00:00Z", "2026-01-31"),
-            ("date-time", "9999-12-31T23:59:59.999999999-01:00", "2026-01-31T10:00Z"),
-            ("date-time", "2026-01-31t10:00:00.5+01:00", "2026-01-31T10:00:00"),
+            (
+                "date-time",
+                "9999-12-31T23:59:59.999999999-01:00",
+                "2026-01-31T10:00Z",
+            ),
+            (
+                "date-time",
+                "2026-01-31t10:00:00.5+01:00",
+                "2026-01-31T10:00:00",
+            ),
             ("duration", "1h30m", "one hour"),
             ("uuid", "6ba7b810-9dad-11d1-80b4-00c04fd430c8", "6ba7b810"),
             ("byte", "YWJj", "a b"),

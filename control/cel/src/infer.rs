@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use cel::common::ast::{
-    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr, StructExpr,
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr,
+    StructExpr,
 };
 
 use crate::call::{NAMESPACES, named_type};
@@ -51,10 +52,16 @@ pub(super) fn infer<'a>(program: &Program, scope: &Scope<'a>) -> Result<Type<'a>
         infer.resolved(&found)
     });
     if work::is_exhausted() {
-        let why = format!("the expression is too complex to check; a type can have at most {TYPE_PARTS_MAX} parts");
+        let why = format!(
+            "the expression is too complex to check; a type can have at most {TYPE_PARTS_MAX} parts"
+        );
         infer.errors = vec![(program.root.id, why)];
     }
-    if infer.errors.is_empty() { Ok(found) } else { Err(syntax::located(&program.source, infer.errors)) }
+    if infer.errors.is_empty() {
+        Ok(found)
+    } else {
+        Err(syntax::located(&program.source, infer.errors))
+    }
 }
 
 struct Infer<'a, 's> {
@@ -80,7 +87,10 @@ impl<'a> Infer<'a, '_> {
     }
 
     fn undeclared(&mut self, id: u64, name: &str) -> Type<'a> {
-        self.error(id, format!("undeclared reference to '{name}' (in container '')"))
+        self.error(
+            id,
+            format!("undeclared reference to '{name}' (in container '')"),
+        )
     }
 
     /// Types share their parts, so each level of an expression could double the size of its type.
@@ -88,7 +98,11 @@ impl<'a> Infer<'a, '_> {
     fn expr(&mut self, expr: &IdedExpr) -> Type<'a> {
         let found = self.unchecked(expr);
         self.resolved(&found);
-        if work::is_exhausted() { Type::Dyn } else { found }
+        if work::is_exhausted() {
+            Type::Dyn
+        } else {
+            found
+        }
     }
 
     fn unchecked(&mut self, expr: &IdedExpr) -> Type<'a> {
@@ -143,14 +157,27 @@ impl<'a> Infer<'a, '_> {
                 None => self.error(id, undefined),
             },
             Type::Dyn | Type::Param(_) | Type::Struct(_) => Type::Dyn,
-            other => self.error(id, format!("type '{other}' does not support field selection")),
+            other => self.error(
+                id,
+                format!("type '{other}' does not support field selection"),
+            ),
         }
     }
 
     fn call(&mut self, id: u64, call: &CallExpr) -> Type<'a> {
         let name = call.func_name.as_str();
         match (name, &call.target, call.args.as_slice()) {
-            ("_?._", None, [operand, IdedExpr { expr: Expr::Literal(LiteralValue::String(field)), .. }]) => {
+            (
+                "_?._",
+                None,
+                [
+                    operand,
+                    IdedExpr {
+                        expr: Expr::Literal(LiteralValue::String(field)),
+                        ..
+                    },
+                ],
+            ) => {
                 let operand = self.expr(operand);
                 return match self.field(id, &operand, field.inner()) {
                     found @ Type::Of("optional_type", _) => found,
@@ -166,12 +193,16 @@ impl<'a> Infer<'a, '_> {
             }
             _ => {}
         }
-        let Some(target) = &call.target else { return self.function(id, name, None, &call.args) };
+        let Some(target) = &call.target else {
+            return self.function(id, name, None, &call.args);
+        };
         if let Expr::Ident(namespace) = &target.expr
             && NAMESPACES.contains(&namespace.as_str())
             && !self.names.iter().any(|(known, _)| known == namespace)
         {
-            if let ("cel", "bind", [variable, value, inner]) = (namespace.as_str(), name, call.args.as_slice()) {
+            if let ("cel", "bind", [variable, value, inner]) =
+                (namespace.as_str(), name, call.args.as_slice())
+            {
                 let value = self.expr(value);
                 return self.within([(variable, value)], inner);
             }
@@ -185,7 +216,13 @@ impl<'a> Infer<'a, '_> {
     }
 
     /// The result of a macro that the parser does not expand.
-    fn expand_macro(&mut self, id: u64, name: &str, target: &Type<'a>, args: &[IdedExpr]) -> Option<Type<'a>> {
+    fn expand_macro(
+        &mut self,
+        id: u64,
+        name: &str,
+        target: &Type<'a>,
+        args: &[IdedExpr],
+    ) -> Option<Type<'a>> {
         Some(match (name, args) {
             ("optMap" | "optFlatMap", [variable, inner]) => {
                 let value = match self.resolved(target) {
@@ -194,7 +231,11 @@ impl<'a> Infer<'a, '_> {
                     other => return Some(self.mismatch(id, &Type::optional(Type::Dyn), &other)),
                 };
                 let found = self.within([(variable, value)], inner);
-                if name == "optMap" { Type::optional(found) } else { found }
+                if name == "optMap" {
+                    Type::optional(found)
+                } else {
+                    found
+                }
             }
             ("sortBy", [variable, inner]) => {
                 let (_, item) = self.range(id, target, false);
@@ -207,12 +248,14 @@ impl<'a> Infer<'a, '_> {
                 self.expect(inner.id, &BOOL, &found);
                 BOOL
             }
-            ("transformList" | "transformMap" | "transformMapEntry", [key, value, filter @ .., inner])
-                if filter.len() < 2 =>
-            {
+            (
+                "transformList" | "transformMap" | "transformMapEntry",
+                [key, value, filter @ .., inner],
+            ) if filter.len() < 2 => {
                 let (first, second) = self.range(id, target, true);
                 if let [filter] = filter {
-                    let found = self.within([(key, first.clone()), (value, second.clone())], filter);
+                    let found =
+                        self.within([(key, first.clone()), (value, second.clone())], filter);
                     self.expect(filter.id, &BOOL, &found);
                 }
                 let found = self.within([(key, first.clone()), (value, second)], inner);
@@ -227,7 +270,11 @@ impl<'a> Infer<'a, '_> {
     }
 
     /// The type of an expression that can use more names.
-    fn within<const N: usize>(&mut self, names: [(&IdedExpr, Type<'a>); N], inner: &IdedExpr) -> Type<'a> {
+    fn within<const N: usize>(
+        &mut self,
+        names: [(&IdedExpr, Type<'a>); N],
+        inner: &IdedExpr,
+    ) -> Type<'a> {
         let floor = self.names.len();
         for (name, found) in names {
             if let Expr::Ident(name) = &name.expr {
@@ -240,24 +287,44 @@ impl<'a> Infer<'a, '_> {
     }
 
     /// Finds the signatures that fit. If they return different types, the result can be anything.
-    fn function(&mut self, id: u64, name: &str, receiver: Option<Type<'a>>, args: &[IdedExpr]) -> Type<'a> {
+    fn function(
+        &mut self,
+        id: u64,
+        name: &str,
+        receiver: Option<Type<'a>>,
+        args: &[IdedExpr],
+    ) -> Type<'a> {
         let method = receiver.is_some();
         self.check_literal(name, args);
         let outside = self.mixed;
         self.mixed |= name == "format";
-        let args: Vec<Type<'a>> =
-            receiver.into_iter().chain(args.iter().map(|arg| self.expr(arg)).collect::<Vec<_>>()).collect();
+        let args: Vec<Type<'a>> = receiver
+            .into_iter()
+            .chain(args.iter().map(|arg| self.expr(arg)).collect::<Vec<_>>())
+            .collect();
         self.mixed = outside;
-        let signatures = FUNCTIONS.get(name).filter(|_| self.scope.patches || !name.starts_with("jsonpatch."));
-        let Some(signatures) = signatures else { return self.undeclared(id, name) };
+        let signatures = FUNCTIONS
+            .get(name)
+            .filter(|_| self.scope.patches || !name.starts_with("jsonpatch."));
+        let Some(signatures) = signatures else {
+            return self.undeclared(id, name);
+        };
         let mut result: Option<Type<'a>> = None;
-        for signature in signatures.iter().filter(|signature| signature.method == method) {
+        for signature in signatures
+            .iter()
+            .filter(|signature| signature.method == method)
+        {
             if signature.args.len() != args.len() {
                 continue;
             }
-            let (first, mark) = (self.known.len(), self.trail.len());
+            let first = self.known.len();
+            let mark = self.trail.len();
             self.known.resize(first + PARAMS, None);
-            if args.iter().zip(&signature.args).all(|(arg, wanted)| self.unify(arg, &shifted(wanted, first))) {
+            if args
+                .iter()
+                .zip(&signature.args)
+                .all(|(arg, wanted)| self.unify(arg, &shifted(wanted, first)))
+            {
                 let found = self.resolved(&shifted(&signature.result, first));
                 result = Some(match result {
                     Some(known) if !known.is(&found) => Type::Dyn,
@@ -270,15 +337,29 @@ impl<'a> Infer<'a, '_> {
         }
         result.unwrap_or_else(|| {
             let mut names = args.iter().map(|arg| self.resolved(arg).to_string());
-            let receiver = if method { names.next().map(|name| format!("{name}.")) } else { None };
-            let (receiver, names) = (receiver.unwrap_or_default(), names.collect::<Vec<_>>().join(", "));
-            self.error(id, format!("found no matching overload for '{name}' applied to '{receiver}({names})'"))
+            let receiver = if method {
+                names.next().map(|name| format!("{name}."))
+            } else {
+                None
+            };
+            let receiver = receiver.unwrap_or_default();
+            let names = names.collect::<Vec<_>>().join(", ");
+            self.error(
+                id,
+                format!("found no matching overload for '{name}' applied to '{receiver}({names})'"),
+            )
         })
     }
 
     /// Reports literals that would fail in every evaluation.
     fn check_literal(&mut self, name: &str, args: &[IdedExpr]) {
-        let Some(IdedExpr { id, expr: Expr::Literal(LiteralValue::String(literal)) }) = args.last() else { return };
+        let Some(IdedExpr {
+            id,
+            expr: Expr::Literal(LiteralValue::String(literal)),
+        }) = args.last()
+        else {
+            return;
+        };
         let is_malformed = match name {
             "matches" => pattern::check(literal.inner()).is_err(),
             "duration" => text::duration(literal.inner()).is_none(),
@@ -294,21 +375,31 @@ impl<'a> Infer<'a, '_> {
         let mut items = None;
         for (i, item) in list.elements.iter().enumerate() {
             let found = self.expr(item);
-            let found =
-                if list.optional_indices.binary_search(&i).is_ok() { self.unwrapped(item.id, &found) } else { found };
+            let found = if list.optional_indices.binary_search(&i).is_ok() {
+                self.unwrapped(item.id, &found)
+            } else {
+                found
+            };
             items = Some(self.joined(item.id, items, found));
         }
         Type::list(items.unwrap_or_else(|| self.open()))
     }
 
     fn map(&mut self, map: &MapExpr) -> Type<'a> {
-        let (mut keys, mut values) = (None, None);
+        let mut keys = None;
+        let mut values = None;
         for entry in &map.entries {
-            let EntryExpr::MapEntry(entry) = &entry.expr else { continue };
+            let EntryExpr::MapEntry(entry) = &entry.expr else {
+                continue;
+            };
             let key = self.expr(&entry.key);
             keys = Some(self.joined(entry.key.id, keys, key));
             let value = self.expr(&entry.value);
-            let value = if entry.optional { self.unwrapped(entry.value.id, &value) } else { value };
+            let value = if entry.optional {
+                self.unwrapped(entry.value.id, &value)
+            } else {
+                value
+            };
             values = Some(self.joined(entry.value.id, values, value));
         }
         let keys = keys.unwrap_or_else(|| self.open());
@@ -337,9 +428,15 @@ impl<'a> Infer<'a, '_> {
     fn object(&mut self, id: u64, of: &StructExpr) -> Type<'a> {
         let known = self.scope.patches && object::is_type(&of.type_name);
         for entry in &of.entries {
-            let EntryExpr::StructField(field) = &entry.expr else { continue };
+            let EntryExpr::StructField(field) = &entry.expr else {
+                continue;
+            };
             let value = self.expr(&field.value);
-            let value = if field.optional { self.unwrapped(field.value.id, &value) } else { value };
+            let value = if field.optional {
+                self.unwrapped(field.value.id, &value)
+            } else {
+                value
+            };
             let wanted = match (of.type_name.as_str(), field.field.as_str()) {
                 (object::PATCH, "op" | "path" | "from") => STRING,
                 (object::PATCH, "value") => Type::Dyn,
@@ -347,12 +444,19 @@ impl<'a> Infer<'a, '_> {
                 _ => Type::Dyn,
             };
             if known && !self.assignable(&wanted, &value) {
-                let (name, value) = (&field.field, self.resolved(&value));
-                let text = format!("expected type of field '{name}' is '{wanted}' but provided type is '{value}'");
+                let name = &field.field;
+                let value = self.resolved(&value);
+                let text = format!(
+                    "expected type of field '{name}' is '{wanted}' but provided type is '{value}'"
+                );
                 self.error(entry.id, text);
             }
         }
-        if known { Type::Struct(Arc::from(of.type_name.as_str())) } else { self.undeclared(id, &of.type_name) }
+        if known {
+            Type::Struct(Arc::from(of.type_name.as_str()))
+        } else {
+            self.undeclared(id, &of.type_name)
+        }
     }
 
     /// The item types of a comprehension: elements or keys. With two variables, indexes and
@@ -377,12 +481,14 @@ impl<'a> Infer<'a, '_> {
     }
 
     fn comprehension(&mut self, c: &ComprehensionExpr) -> Type<'a> {
-        let (range, accu) = (self.expr(&c.iter_range), self.expr(&c.accu_init));
+        let range = self.expr(&c.iter_range);
+        let accu = self.expr(&c.accu_init);
         let (first, second) = self.range(c.iter_range.id, &range, c.iter_var2.is_some());
         let floor = self.names.len();
         self.names.push((c.accu_var.clone(), accu.clone()));
         self.names.push((c.iter_var.clone(), first));
-        self.names.extend(c.iter_var2.clone().map(|name| (name, second)));
+        self.names
+            .extend(c.iter_var2.clone().map(|name| (name, second)));
         let condition = self.expr(&c.loop_cond);
         self.expect(c.loop_cond.id, &BOOL, &condition);
         let step = self.expr(&c.loop_step);
@@ -400,7 +506,8 @@ impl<'a> Infer<'a, '_> {
     }
 
     fn mismatch(&mut self, id: u64, wanted: &Type<'a>, found: &Type<'a>) -> Type<'a> {
-        let (wanted, found) = (self.resolved(wanted), self.resolved(found));
+        let wanted = self.resolved(wanted);
+        let found = self.resolved(found);
         self.error(id, format!("expected type '{wanted}' but found '{found}'"))
     }
 
@@ -420,13 +527,25 @@ impl<'a> Infer<'a, '_> {
         while let Type::Param(param) = of
             && work::charge(PART_BYTES)
         {
-            let Some(Some(found)) = self.known.get(*param) else { break };
+            let Some(Some(found)) = self.known.get(*param) else {
+                break;
+            };
             of = found;
         }
         *parts += 1;
         match of {
-            _ if !work::charge(if *parts > TYPE_PARTS_MAX { usize::MAX } else { PART_BYTES }) => Type::Dyn,
-            Type::Of(name, inner) => Type::Of(name, inner.iter().map(|one| self.resolve(one, parts)).collect()),
+            _ if !work::charge(if *parts > TYPE_PARTS_MAX {
+                usize::MAX
+            } else {
+                PART_BYTES
+            }) =>
+            {
+                Type::Dyn
+            }
+            Type::Of(name, inner) => Type::Of(
+                name,
+                inner.iter().map(|one| self.resolve(one, parts)).collect(),
+            ),
             other => other.clone(),
         }
     }
@@ -457,7 +576,9 @@ impl<'a> Infer<'a, '_> {
             (Type::Null, other) | (other, Type::Null) => other.is_nullable(),
             (Type::Of("type", _), Type::Of("type", _)) => true,
             (Type::Of(a, of_a), Type::Of(b, of_b)) => {
-                a == b && of_a.len() == of_b.len() && of_a.iter().zip(of_b.iter()).all(|(a, b)| self.unify(a, b))
+                a == b
+                    && of_a.len() == of_b.len()
+                    && of_a.iter().zip(of_b.iter()).all(|(a, b)| self.unify(a, b))
             }
             _ => a.is(b),
         }
@@ -496,7 +617,8 @@ impl<'a> Infer<'a, '_> {
     }
 
     fn most_general(&self, a: &Type<'a>, b: &Type<'a>) -> Type<'a> {
-        let (a, b) = (self.resolved(a), self.resolved(b));
+        let a = self.resolved(a);
+        let b = self.resolved(b);
         if is_general(&a, &b) { a } else { b }
     }
 }
@@ -506,7 +628,9 @@ fn is_general(a: &Type<'_>, b: &Type<'_>) -> bool {
     match (a, b) {
         (Type::Dyn | Type::Param(_), _) => true,
         (_, Type::Dyn | Type::Param(_)) => false,
-        (Type::Of(a, of_a), Type::Of(b, of_b)) => a == b && of_a.iter().zip(of_b.iter()).all(|(a, b)| is_general(a, b)),
+        (Type::Of(a, of_a), Type::Of(b, of_b)) => {
+            a == b && of_a.iter().zip(of_b.iter()).all(|(a, b)| is_general(a, b))
+        }
         _ => a.is(b),
     }
 }
@@ -523,7 +647,10 @@ fn mentions(of: &Type<'_>, param: usize) -> bool {
 fn shifted<'a>(of: &Type<'static>, first: usize) -> Type<'a> {
     match of {
         Type::Param(param) => Type::Param(first + param),
-        Type::Of(name, parameters) => Type::Of(name, parameters.iter().map(|one| shifted(one, first)).collect()),
+        Type::Of(name, parameters) => Type::Of(
+            name,
+            parameters.iter().map(|one| shifted(one, first)).collect(),
+        ),
         other => other.clone(),
     }
 }

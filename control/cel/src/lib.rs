@@ -135,22 +135,36 @@ impl Program {
     /// A message if the expression is malformed, too long or too deep.
     pub fn read(text: &str) -> Result<Self, String> {
         let (root, depth) = syntax::parse(text)?;
-        Ok(Self { source: text.to_owned(), root, depth })
+        Ok(Self {
+            source: text.to_owned(),
+            root,
+            depth,
+        })
     }
 
     /// Whether the expression uses a variable.
     #[must_use]
     pub fn names(&self, name: &str) -> bool {
-        syntax::nodes(&self.root).any(|(_, expr)| matches!(expr, Expr::Ident(ident) if ident == name))
+        syntax::nodes(&self.root)
+            .any(|(_, expr)| matches!(expr, Expr::Ident(ident) if ident == name))
     }
 
     /// Checks a rule for the values of a schema. `whole` says whether these are resources.
     ///
     /// # Errors
     /// The type checker's messages for undeclared names and type mismatches.
-    pub fn check(&self, schema: &Structural, whole: bool, optional_old: bool) -> Result<Checked, String> {
+    pub fn check(
+        &self,
+        schema: &Structural,
+        whole: bool,
+        optional_old: bool,
+    ) -> Result<Checked, String> {
         let own = Type::of(schema, whole).unwrap_or(Type::Dyn);
-        let old = if optional_old { Type::optional(own.clone()) } else { own.clone() };
+        let old = if optional_old {
+            Type::optional(own.clone())
+        } else {
+            own.clone()
+        };
         self.check_with(&[("self", own, schema), ("oldSelf", old, schema)])
     }
 
@@ -163,17 +177,37 @@ impl Program {
     }
 
     fn check_with(&self, variables: &[(&str, Type<'_>, &Structural)]) -> Result<Checked, String> {
-        let names = variables.iter().map(|(name, found, _)| ((*name).to_owned(), found.clone())).collect();
-        let kind = infer::infer(self, &Scope { names, ..Scope::default() })?.to_string();
-        let schemas: Vec<_> = variables.iter().map(|(name, _, schema)| (*name, *schema)).collect();
-        Ok(Checked { kind, cost: syntax::with_stack(self.depth, || estimate::estimate(&self.root, &schemas)) })
+        let names = variables
+            .iter()
+            .map(|(name, found, _)| ((*name).to_owned(), found.clone()))
+            .collect();
+        let kind = infer::infer(
+            self,
+            &Scope {
+                names,
+                ..Scope::default()
+            },
+        )?
+        .to_string();
+        let schemas: Vec<_> = variables
+            .iter()
+            .map(|(name, _, schema)| (*name, *schema))
+            .collect();
+        Ok(Checked {
+            kind,
+            cost: syntax::with_stack(self.depth, || estimate::estimate(&self.root, &schemas)),
+        })
     }
 
     /// Evaluates the expression.
     pub fn run<'a>(&'a self, activation: &Activation<'a>, budget: &mut Budget) -> Outcome {
         let own = Val::of(activation.value, activation.schema);
         let old = activation.old.map(|old| Val::of(old, activation.schema));
-        let old = if activation.optional { Some(Val::Optional(old.map(std::rc::Rc::new))) } else { old };
+        let old = if activation.optional {
+            Some(Val::Optional(old.map(std::rc::Rc::new)))
+        } else {
+            old
+        };
         let mut names = vec![("self".to_owned(), own)];
         names.extend(old.map(|old| ("oldSelf".to_owned(), old)));
         let mut evaluation = Evaluation::new(names, budget.0);
@@ -194,12 +228,19 @@ impl ResultValue {
 }
 
 impl Outcome {
-    fn of(result: eval::Result<Val<'_>>, convert: impl FnOnce(&Val<'_>) -> Result<ResultValue, Failure>) -> Self {
+    fn of(
+        result: eval::Result<Val<'_>>,
+        convert: impl FnOnce(&Val<'_>) -> Result<ResultValue, Failure>,
+    ) -> Self {
         match result {
             Ok(value) => {
                 let _meter = Meter::start(EXPRESSION_WORK_BYTES_MAX);
                 let converted = syntax::with_stack(0, || convert(&value));
-                if work::is_exhausted() { Self::Spent } else { converted.map_or_else(Self::Failed, Self::Value) }
+                if work::is_exhausted() {
+                    Self::Spent
+                } else {
+                    converted.map_or_else(Self::Failed, Self::Value)
+                }
             }
             Err(eval::EvalError::Spent) => Self::Spent,
             Err(eval::EvalError::Error(why)) => Self::Failed(why),

@@ -16,18 +16,24 @@ use crate::{format, url};
 /// Parses an address. IPv4 addresses in IPv6 form are refused.
 pub(super) fn address(text: &str) -> Result<IpAddr> {
     match text.parse() {
-        Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => {
-            error(format!("IPv4-mapped IPv6 address \"{text}\" is not allowed"))
-        }
+        Ok(IpAddr::V6(address)) if address.to_ipv4_mapped().is_some() => error(format!(
+            "IPv4-mapped IPv6 address \"{text}\" is not allowed"
+        )),
         Ok(address) => Ok(address),
-        Err(_) => error(format!("IP Address \"{text}\" parse error during conversion from string")),
+        Err(_) => error(format!(
+            "IP Address \"{text}\" parse error during conversion from string"
+        )),
     }
 }
 
 fn cidr(text: &str) -> Option<IpNet> {
     let (network, bits) = text.split_once('/')?;
     let is_plain = bits.len() < 2 || bits.starts_with(|c: char| ('1'..='9').contains(&c));
-    IpNet::new(address(network).ok()?, bits.parse().ok().filter(|_| is_plain)?).ok()
+    IpNet::new(
+        address(network).ok()?,
+        bits.parse().ok().filter(|_| is_plain)?,
+    )
+    .ok()
 }
 
 /// A version without `v` and leading zeros, and with three numbers.
@@ -44,7 +50,11 @@ fn normalized(text: &str) -> String {
     parts.join(".")
 }
 
-pub(super) fn function<'a>(run: &mut Evaluation<'a>, name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
+pub(super) fn function<'a>(
+    run: &mut Evaluation<'a>,
+    name: &str,
+    args: &[Val<'a>],
+) -> Result<Val<'a>> {
     let [Val::Text(text), rest @ ..] = args else {
         return match (name, args) {
             ("string", [value]) => Ok(Val::text(crate::text::display(value))),
@@ -66,17 +76,29 @@ pub(super) fn function<'a>(run: &mut Evaluation<'a>, name: &str, args: &[Val<'a>
         "isIP" => Val::Bool(address(text).is_ok()),
         "cidr" => match cidr(text) {
             Some(network) => Val::Cidr(network),
-            None => return error(format!("network address parse error during conversion from string: \"{text}\"")),
+            None => {
+                return error(format!(
+                    "network address parse error during conversion from string: \"{text}\""
+                ));
+            }
         },
         "isCIDR" => Val::Bool(cidr(text).is_some()),
         "url" => match Url::new(text) {
             Ok(url) => Val::Url(Rc::new(url)),
-            Err(why) => return error(format!("URL parse error during conversion from string: {why}")),
+            Err(why) => {
+                return error(format!(
+                    "URL parse error during conversion from string: {why}"
+                ));
+            }
         },
         "isURL" => Val::Bool(url::check(text).is_ok()),
         "semver" => match version() {
             Ok(version) => Val::Semver(Rc::new(version)),
-            Err(_) => return error(format!("semver parse error during conversion from string: \"{text}\"")),
+            Err(_) => {
+                return error(format!(
+                    "semver parse error during conversion from string: \"{text}\""
+                ));
+            }
         },
         "isSemver" => Val::Bool(version().is_ok()),
         _ => return no_overload(),
@@ -240,7 +262,10 @@ fn of_url<'a>(url: &Url, name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
         ("getPort", []) => Val::text(url.host_and_port().1),
         ("getEscapedPath", []) => Val::text(url.path.as_str()),
         ("getQuery", []) => {
-            let values = url.query().into_iter().map(|(key, values)| (Val::text(key), texts(values)));
+            let values = url
+                .query()
+                .into_iter()
+                .map(|(key, values)| (Val::text(key), texts(values)));
             Val::Map(Rc::new(values.collect()))
         }
         _ => return no_overload(),

@@ -11,7 +11,10 @@ struct Nobody;
 
 impl Authorizer for Nobody {
     fn decide(&self, _: &Access, _: &str) -> Decision {
-        Decision { allowed: false, reason: String::new() }
+        Decision {
+            allowed: false,
+            reason: String::new(),
+        }
     }
 }
 
@@ -22,7 +25,14 @@ fn evaluated(text: &str, variables: &[Variable]) -> Outcome {
 
 /// Parses, checks, estimates and evaluates.
 fn assert_true(text: &str) {
-    assert_eq!(Program::read(text).unwrap().check(&ANY, false, false).unwrap().kind, "bool");
+    assert_eq!(
+        Program::read(text)
+            .unwrap()
+            .check(&ANY, false, false)
+            .unwrap()
+            .kind,
+        "bool"
+    );
     assert_eq!(evaluated(text, &[]), TRUE);
 }
 
@@ -33,23 +43,41 @@ fn assert_refused(text: &str, why: &str) {
 
 /// Variables `v0`, `v1` and so on. Each but the first is `step`, with `@` for the previous one.
 fn chain(first: &str, step: &str, len: usize) -> Vec<Variable> {
-    let text = |i: usize| i.checked_sub(1).map_or(first.to_owned(), |i| step.replace('@', &format!("variables.v{i}")));
-    (0..len).map(|i| (format!("v{i}"), Program::read(&text(i)))).collect()
+    let text = |i: usize| {
+        i.checked_sub(1).map_or(first.to_owned(), |i| {
+            step.replace('@', &format!("variables.v{i}"))
+        })
+    };
+    (0..len)
+        .map(|i| (format!("v{i}"), Program::read(&text(i))))
+        .collect()
 }
 
 #[test]
 fn the_length_is_limited() {
     let text = |len: usize| format!("'{}' != ''", "é".repeat(len - 8));
     assert_true(&text(EXPRESSION_CHARS_MAX));
-    assert_refused(&text(EXPRESSION_CHARS_MAX + 1), "code point size exceeds limit");
+    assert_refused(
+        &text(EXPRESSION_CHARS_MAX + 1),
+        "code point size exceeds limit",
+    );
 }
 
 #[test]
 fn nesting_is_limited() {
     let depth = usize::from(NESTING_MAX);
-    for (open, close) in [("(", ")"), ("bool(", ")"), ("false ? false : ", ""), ("[1].all(x, ", ")")] {
+    for (open, close) in [
+        ("(", ")"),
+        ("bool(", ")"),
+        ("false ? false : ", ""),
+        ("[1].all(x, ", ")"),
+    ] {
         let text = |depth| format!("{}true{}", open.repeat(depth), close.repeat(depth));
-        assert_true(&text(if open.starts_with('[') { depth - 1 } else { depth }));
+        assert_true(&text(if open.starts_with('[') {
+            depth - 1
+        } else {
+            depth
+        }));
         assert_refused(&text(depth + 1), "Recursion limit");
     }
 }
@@ -70,27 +98,55 @@ fn types_are_limited() {
     let mut declarations = Declarations::new(&[]);
     let mut variables = chain("1", "[@]", TYPE_PARTS_MAX + 1);
     let beyond = variables.pop().unwrap();
-    variables.iter().for_each(|variable| declarations.add_variable(variable).unwrap());
-    assert!(declarations.add_variable(&beyond).unwrap_err().contains("too complex"));
+    variables
+        .iter()
+        .for_each(|variable| declarations.add_variable(variable).unwrap());
+    assert!(
+        declarations
+            .add_variable(&beyond)
+            .unwrap_err()
+            .contains("too complex")
+    );
 }
 
 #[test]
 fn variables_and_values_are_limited_in_depth() {
     let variables = chain("true", "@", VARIABLE_DEPTH_MAX + 1);
-    assert_eq!(evaluated(&format!("variables.v{}", VARIABLE_DEPTH_MAX - 1), &variables), TRUE);
+    assert_eq!(
+        evaluated(
+            &format!("variables.v{}", VARIABLE_DEPTH_MAX - 1),
+            &variables
+        ),
+        TRUE
+    );
     let beyond = evaluated(&format!("variables.v{VARIABLE_DEPTH_MAX}"), &variables);
-    assert!(matches!(&beyond, Outcome::Failed(why) if why.to_string().contains("depend on each other")), "{beyond:?}");
+    assert!(
+        matches!(&beyond, Outcome::Failed(why) if why.to_string().contains("depend on each other")),
+        "{beyond:?}"
+    );
 
-    let (variables, last) = (chain("1", "[[@]]", VALUE_DEPTH_MAX / 2 + 1), VALUE_DEPTH_MAX / 2);
-    assert_eq!(evaluated(&format!("variables.v{last} == variables.v{last}"), &variables), TRUE);
+    let variables = chain("1", "[[@]]", VALUE_DEPTH_MAX / 2 + 1);
+    let last = VALUE_DEPTH_MAX / 2;
+    assert_eq!(
+        evaluated(
+            &format!("variables.v{last} == variables.v{last}"),
+            &variables
+        ),
+        TRUE
+    );
     let beyond = evaluated(&format!("[variables.v{last}] != null"), &variables);
-    assert!(matches!(&beyond, Outcome::Failed(why) if why.to_string().contains("nested")), "{beyond:?}");
+    assert!(
+        matches!(&beyond, Outcome::Failed(why) if why.to_string().contains("nested")),
+        "{beyond:?}"
+    );
 }
 
 #[test]
 fn copies_count_as_work() {
-    let (text, copies) = ("a".repeat(1 << 16), EXPRESSION_WORK_BYTES_MAX >> 16);
-    let copy = |times: usize| format!("cel.bind(s, '{text}', lists.range({times}).all(i, s != ''))");
+    let text = "a".repeat(1 << 16);
+    let copies = EXPRESSION_WORK_BYTES_MAX >> 16;
+    let copy =
+        |times: usize| format!("cel.bind(s, '{text}', lists.range({times}).all(i, s != ''))");
     assert_eq!(evaluated(&copy(copies / 2), &[]), TRUE);
     assert_eq!(evaluated(&copy(copies), &[]), Outcome::Spent);
 }

@@ -12,7 +12,11 @@ use crate::{format, text};
 macro_rules! whole {
     ($name:ident, $a:ident, $b:ident, $sort:path, $overflow:literal) => {{
         if *$b == 0 && matches!($name, "_/_" | "_%_") {
-            return error(if $name == "_/_" { "division by zero" } else { "modulus by zero" });
+            return error(if $name == "_/_" {
+                "division by zero"
+            } else {
+                "modulus by zero"
+            });
         }
         let result = match $name {
             "_+_" => $a.checked_add(*$b),
@@ -37,7 +41,9 @@ pub(super) fn arithmetic<'a>(name: &str, a: &Val<'a>, b: &Val<'a>) -> Result<Val
             _ => no_overload(),
         },
         (Val::Time(a), Val::Time(b)) if name == "_-_" => Ok(Val::Duration(a.duration_since(*b))),
-        (Val::Time(a), Val::Duration(b)) | (Val::Duration(b), Val::Time(a)) if name == "_+_" => add_duration(*a, *b),
+        (Val::Time(a), Val::Duration(b)) | (Val::Duration(b), Val::Time(a)) if name == "_+_" => {
+            add_duration(*a, *b)
+        }
         (Val::Time(a), Val::Duration(b)) if name == "_-_" => match b.checked_neg() {
             Some(b) => add_duration(*a, b),
             None => error("duration overflow"),
@@ -48,7 +54,10 @@ pub(super) fn arithmetic<'a>(name: &str, a: &Val<'a>, b: &Val<'a>) -> Result<Val
                 "_-_" => a.checked_sub(*b),
                 _ => return no_overload(),
             };
-            result.map_or_else(|| error("duration overflow"), |value| Ok(Val::Duration(value)))
+            result.map_or_else(
+                || error("duration overflow"),
+                |value| Ok(Val::Duration(value)),
+            )
         }
         _ => no_overload(),
     }
@@ -72,16 +81,19 @@ fn local_time(time: DateTime, zone: &TimeZone) -> Result<DateTime> {
     // too.
     let timestamp = Offset::UTC.to_timestamp(time).unwrap_or(Timestamp::MAX);
     let offset = SignedDuration::from_secs(zone.to_offset(timestamp).seconds().into());
-    time.checked_add(offset).or_else(|_| error("timestamp overflow"))
+    time.checked_add(offset)
+        .or_else(|_| error("timestamp overflow"))
 }
 
 pub(super) fn negate<'a>(value: &Val<'a>) -> Result<Val<'a>> {
     match value {
-        Val::Int(value) => value.checked_neg().map_or_else(|| error("integer overflow"), |v| Ok(Val::Int(v))),
+        Val::Int(value) => value
+            .checked_neg()
+            .map_or_else(|| error("integer overflow"), |v| Ok(Val::Int(v))),
         Val::Double(value) => Ok(Val::Double(-value)),
-        Val::Duration(value) => {
-            value.checked_neg().map_or_else(|| error("duration overflow"), |v| Ok(Val::Duration(v)))
-        }
+        Val::Duration(value) => value
+            .checked_neg()
+            .map_or_else(|| error("duration overflow"), |v| Ok(Val::Duration(v))),
         _ => no_overload(),
     }
 }
@@ -109,12 +121,19 @@ pub(super) fn min_or_max<'a>(items: &[Val<'a>], greatest: bool) -> Result<Val<'a
     }
     match best {
         Some(best) => Ok(best.clone()),
-        None => error(format!("{} called on empty list", if greatest { "max" } else { "min" })),
+        None => error(format!(
+            "{} called on empty list",
+            if greatest { "max" } else { "min" }
+        )),
     }
 }
 
 /// Evaluates conversions such as `int(x)` and `string(x)`.
-pub(super) fn convert<'a>(run: &mut Evaluation<'a>, name: &str, value: &Val<'a>) -> Result<Val<'a>> {
+pub(super) fn convert<'a>(
+    run: &mut Evaluation<'a>,
+    name: &str,
+    value: &Val<'a>,
+) -> Result<Val<'a>> {
     let fails = |why: &str| error(why);
     match (name, value) {
         ("int", Val::Int(_))
@@ -135,31 +154,40 @@ pub(super) fn convert<'a>(run: &mut Evaluation<'a>, name: &str, value: &Val<'a>)
         }
         ("int", Val::Double(_)) => fails("integer overflow"),
         ("int", Val::Text(text)) => text.parse().map_or_else(
-            |_| fails(&format!("strconv.ParseInt: parsing \"{text}\": invalid syntax")),
+            |_| {
+                fails(&format!(
+                    "strconv.ParseInt: parsing \"{text}\": invalid syntax"
+                ))
+            },
             |v| Ok(Val::Int(v)),
         ),
         ("int", Val::Time(at)) => Ok(Val::Int(at.duration_since(UNIX_EPOCH).as_secs())),
-        ("uint", Val::Int(value)) => {
-            u64::try_from(*value).map_or_else(|_| fails("unsigned integer overflow"), |v| Ok(Val::UInt(v)))
-        }
+        ("uint", Val::Int(value)) => u64::try_from(*value)
+            .map_or_else(|_| fails("unsigned integer overflow"), |v| Ok(Val::UInt(v))),
         ("uint", Val::Double(value)) if *value >= 0.0 && *value < 1.8e19 => {
             let whole = *value as u64;
             Ok(Val::UInt(whole))
         }
-        ("uint", Val::Text(text)) => {
-            text.parse().map_or_else(|_| fails("unsigned integer overflow"), |v| Ok(Val::UInt(v)))
-        }
+        ("uint", Val::Text(text)) => text
+            .parse()
+            .map_or_else(|_| fails("unsigned integer overflow"), |v| Ok(Val::UInt(v))),
         // Large integers lose precision, as in upstream.
         ("double", Val::Int(value)) => Ok(Val::Double(*value as f64)),
         ("double", Val::UInt(value)) => Ok(Val::Double(*value as f64)),
         ("double", Val::Text(text)) => text.parse().map_or_else(
-            |_| fails(&format!("strconv.ParseFloat: parsing \"{text}\": invalid syntax")),
+            |_| {
+                fails(&format!(
+                    "strconv.ParseFloat: parsing \"{text}\": invalid syntax"
+                ))
+            },
             |v| Ok(Val::Double(v)),
         ),
         ("bool", Val::Text(text)) => match text.as_ref() {
             "true" | "True" | "TRUE" | "t" | "1" => Ok(Val::Bool(true)),
             "false" | "False" | "FALSE" | "f" | "0" => Ok(Val::Bool(false)),
-            _ => fails(&format!("strconv.ParseBool: parsing \"{text}\": invalid syntax")),
+            _ => fails(&format!(
+                "strconv.ParseBool: parsing \"{text}\": invalid syntax"
+            )),
         },
         ("bytes", Val::Text(text)) => Ok(Val::Bytes(text.as_bytes().into())),
         ("string", Val::Bytes(bytes)) => match std::str::from_utf8(bytes) {
@@ -181,12 +209,18 @@ pub(super) fn convert<'a>(run: &mut Evaluation<'a>, name: &str, value: &Val<'a>)
             Ok(Val::text(text::display(value)))
         }
         ("timestamp", Val::Text(text)) => match format::date_time(text) {
-            None if !format::matches(text, "date-time") => fails("timestamp must be an RFC 3339 string"),
+            None if !format::matches(text, "date-time") => {
+                fails("timestamp must be an RFC 3339 string")
+            }
             parsed => time(parsed),
         },
-        ("timestamp", Val::Int(seconds)) => add_duration(UNIX_EPOCH, SignedDuration::from_secs(*seconds)),
-        ("duration", Val::Text(said)) => text::duration(said)
-            .map_or_else(|| fails(&format!("time: invalid duration \"{said}\"")), |v| Ok(Val::Duration(v))),
+        ("timestamp", Val::Int(seconds)) => {
+            add_duration(UNIX_EPOCH, SignedDuration::from_secs(*seconds))
+        }
+        ("duration", Val::Text(said)) => text::duration(said).map_or_else(
+            || fails(&format!("time: invalid duration \"{said}\"")),
+            |v| Ok(Val::Duration(v)),
+        ),
         _ => no_overload(),
     }
 }
@@ -215,7 +249,10 @@ pub(super) fn time_part<'a>(target: &Val<'a>, name: &str, args: &[Val<'a>]) -> R
             let zone = match args {
                 [] => TimeZone::UTC,
                 [Val::Text(name)] if name.as_ref() == "UTC" => TimeZone::UTC,
-                [Val::Text(name)] => match text::offset(name).map(TimeZone::fixed).or_else(|| zone_named(name)) {
+                [Val::Text(name)] => match text::offset(name)
+                    .map(TimeZone::fixed)
+                    .or_else(|| zone_named(name))
+                {
                     Some(zone) => zone,
                     None => return error(format!("unknown time zone {name}")),
                 },

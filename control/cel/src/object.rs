@@ -17,7 +17,11 @@ pub(super) const PATCH: &str = "JSONPatch";
 
 /// Whether a policy can create values of this type.
 pub(super) fn is_type(name: &str) -> bool {
-    name == PATCH || name == OBJECT || name.strip_prefix(OBJECT).is_some_and(|rest| rest.starts_with('.'))
+    name == PATCH
+        || name == OBJECT
+        || name
+            .strip_prefix(OBJECT)
+            .is_some_and(|rest| rest.starts_with('.'))
 }
 
 pub(super) fn of<'a>(run: &mut Evaluation<'a>, expr: &StructExpr) -> Result<Val<'a>> {
@@ -26,7 +30,9 @@ pub(super) fn of<'a>(run: &mut Evaluation<'a>, expr: &StructExpr) -> Result<Val<
     }
     let mut fields = Vec::with_capacity(expr.entries.len());
     for entry in &expr.entries {
-        let EntryExpr::StructField(field) = &entry.expr else { return no_overload() };
+        let EntryExpr::StructField(field) = &entry.expr else {
+            return no_overload();
+        };
         match (run.eval(&field.value)?, field.optional) {
             (Val::Optional(value), true) => {
                 fields.extend(value.map(|value| (field.field.clone(), Rc::unwrap_or_clone(value))));
@@ -74,11 +80,19 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
                 let path = path.map(|path| format!("{path}.{name}"));
                 Ok((name.clone(), to_json(value, path.as_deref())?))
             };
-            Value::Object(fields.iter().map(field).collect::<std::result::Result<Map<_, _>, Failure>>()?)
+            Value::Object(
+                fields
+                    .iter()
+                    .map(field)
+                    .collect::<std::result::Result<Map<_, _>, Failure>>()?,
+            )
         }
-        Val::List(items) => {
-            Value::Array(items.iter().map(|item| to_json(item, path)).collect::<std::result::Result<_, _>>()?)
-        }
+        Val::List(items) => Value::Array(
+            items
+                .iter()
+                .map(|item| to_json(item, path))
+                .collect::<std::result::Result<_, _>>()?,
+        ),
         Val::Map(entries) => {
             let entry = |(key, value): &(Val<'_>, Val<'_>)| match key {
                 Val::Text(_) => Ok((text::display(key), to_json(value, path)?)),
@@ -88,10 +102,18 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
                     key.type_name()
                 ))),
             };
-            Value::Object(entries.iter().map(entry).collect::<std::result::Result<Map<_, _>, Failure>>()?)
+            Value::Object(
+                entries
+                    .iter()
+                    .map(entry)
+                    .collect::<std::result::Result<Map<_, _>, Failure>>()?,
+            )
         }
         other => {
-            return Err(Failure::Other(format!("values of type {} cannot be converted to JSON", other.type_name())));
+            return Err(Failure::Other(format!(
+                "values of type {} cannot be converted to JSON",
+                other.type_name()
+            )));
         }
     })
 }
@@ -102,7 +124,9 @@ pub(super) fn to_json(value: &Val<'_>, path: Option<&str>) -> std::result::Resul
 /// The value is not such a list.
 pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, Failure> {
     let Some(items) = value.items() else {
-        return Err(Failure::TypeMismatch("JSONPatchType.expression should evaluate to array".to_owned()));
+        return Err(Failure::TypeMismatch(
+            "JSONPatchType.expression should evaluate to array".to_owned(),
+        ));
     };
     let operation = |item: &Val<'_>| {
         let Val::Struct(name, fields) = item else {
@@ -123,11 +147,20 @@ pub(super) fn to_patch(value: &Val<'_>) -> std::result::Result<Value, Failure> {
                         value.type_name()
                     )));
                 }
-                _ => return Err(Failure::Other(format!("unexpected JSONPatchType field: {field}"))),
+                _ => {
+                    return Err(Failure::Other(format!(
+                        "unexpected JSONPatchType field: {field}"
+                    )));
+                }
             };
             operation.insert(field.clone(), value);
         }
         Ok(Value::Object(operation))
     };
-    Ok(Value::Array(items.iter().map(operation).collect::<std::result::Result<_, _>>()?))
+    Ok(Value::Array(
+        items
+            .iter()
+            .map(operation)
+            .collect::<std::result::Result<_, _>>()?,
+    ))
 }

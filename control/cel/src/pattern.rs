@@ -62,7 +62,11 @@ pub fn compile(pattern: &str) -> Result<Regex, Error> {
         return known.clone();
     }
     let mut budget = Budget::new(COMPILE_STEPS_MAX);
-    let built = Regex::new(&translated(pattern)?, Options::new(COMPILED_BYTES_MAX), &mut budget);
+    let built = Regex::new(
+        &translated(pattern)?,
+        Options::new(COMPILED_BYTES_MAX),
+        &mut budget,
+    );
     work::charge((COMPILE_STEPS_MAX - budget.left()) * STEP_BYTES);
     let bytes = ENTRY_BYTES + pattern.len() + built.as_ref().map_or(0, Regex::memory_bytes);
     let mut cache = CACHE.write();
@@ -79,7 +83,11 @@ pub fn search<T>(search: impl FnOnce(&mut Budget) -> Result<T, Exhausted>) -> Op
     let steps = work::left_bytes() / STEP_BYTES;
     let mut budget = Budget::new(steps);
     let found = search(&mut budget).ok();
-    work::charge(if found.is_some() { (steps - budget.left()) * STEP_BYTES } else { usize::MAX });
+    work::charge(if found.is_some() {
+        (steps - budget.left()) * STEP_BYTES
+    } else {
+        usize::MAX
+    });
     found
 }
 
@@ -96,7 +104,9 @@ fn class(letter: char) -> Option<(&'static str, bool)> {
 
 fn translated(pattern: &str) -> Result<String, Error> {
     if pattern.len() > PATTERN_BYTES_MAX {
-        return Err(Error::Syntax(format!("the pattern is longer than {PATTERN_BYTES_MAX} bytes")));
+        return Err(Error::Syntax(format!(
+            "the pattern is longer than {PATTERN_BYTES_MAX} bytes"
+        )));
     }
     let mut text = String::with_capacity(pattern.len());
     let mut rest = pattern.chars().peekable();
@@ -199,7 +209,8 @@ mod tests {
             (r"a\b", &["a é"], &["ab"]),
         ] {
             let regex = compile(pattern).unwrap();
-            let is_match = |text: &&str| search(|budget| regex.is_match(text.as_bytes(), budget)).unwrap();
+            let is_match =
+                |text: &&str| search(|budget| regex.is_match(text.as_bytes(), budget)).unwrap();
             assert!(fits.iter().all(is_match), "{pattern}");
             assert!(!others.iter().any(is_match), "{pattern}");
         }
@@ -210,7 +221,9 @@ mod tests {
     #[test]
     fn the_length_is_limited() {
         assert!(check(&"a".repeat(PATTERN_BYTES_MAX)).is_ok());
-        let error = check(&"a".repeat(PATTERN_BYTES_MAX + 1)).unwrap_err().to_string();
+        let error = check(&"a".repeat(PATTERN_BYTES_MAX + 1))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("the pattern is longer than"), "{error}");
         assert!(check("a{3}b+").is_ok());
         assert!(matches!(check("[a"), Err(Error::Syntax(_))));
@@ -220,13 +233,20 @@ mod tests {
     fn searches_share_the_work_of_their_object() {
         let regex = compile("^a+$").unwrap();
         let _meter = work::Meter::start(1_000 * STEP_BYTES);
-        assert_eq!([(); 2].map(|()| search(|budget| regex.is_match(&[b'a'; 100], budget))), [Some(true), None]);
+        assert_eq!(
+            [(); 2].map(|()| search(|budget| regex.is_match(&[b'a'; 100], budget))),
+            [Some(true), None]
+        );
         assert!(work::is_exhausted());
     }
 
     #[test]
     fn large_patterns_of_the_usual_kinds_compile() {
-        for pattern in [r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,256}$", r"(?i)^[\s\S]{0,1000}$", r"^(\w{1,63}\.){0,127}$"] {
+        for pattern in [
+            r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,256}$",
+            r"(?i)^[\s\S]{0,1000}$",
+            r"^(\w{1,63}\.){0,127}$",
+        ] {
             compile(pattern).unwrap();
         }
     }

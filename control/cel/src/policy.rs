@@ -20,14 +20,20 @@ impl Schema {
     /// Reads an OpenAPI schema without references.
     #[must_use]
     pub fn new(schema: &Value) -> Self {
-        Self { schema: Structural::read(schema), whole: false }
+        Self {
+            schema: Structural::read(schema),
+            whole: false,
+        }
     }
 
     /// Like [`Schema::new`], for a resource, which has a kind, a version and metadata even if the
     /// schema does not describe them.
     #[must_use]
     pub fn of_resource(schema: &Value) -> Self {
-        Self { whole: true, ..Self::new(schema) }
+        Self {
+            whole: true,
+            ..Self::new(schema)
+        }
     }
 }
 
@@ -43,13 +49,19 @@ impl<'a> Declarations<'a> {
             let found = schema.and_then(|schema| Type::of(&schema.schema, schema.whole));
             ((*name).to_owned(), found.unwrap_or(Type::Dyn))
         };
-        Self(Scope { names: names.iter().map(declare).collect(), ..Scope::default() })
+        Self(Scope {
+            names: names.iter().map(declare).collect(),
+            ..Scope::default()
+        })
     }
 
     /// Also declares `authorizer`.
     #[must_use]
     pub fn with_authorizer(mut self) -> Self {
-        self.0.names.push(("authorizer".to_owned(), Type::Plain("kubernetes.authorization.Authorizer")));
+        self.0.names.push((
+            "authorizer".to_owned(),
+            Type::Plain("kubernetes.authorization.Authorizer"),
+        ));
         self
     }
 
@@ -73,7 +85,8 @@ impl<'a> Declarations<'a> {
             Ok(program) => infer::infer(program, &self.0),
             Err(why) => Err(why.clone()),
         };
-        let (found, result) = found.map_or_else(|why| (Type::Dyn, Err(why)), |found| (found, Ok(())));
+        let (found, result) =
+            found.map_or_else(|why| (Type::Dyn, Err(why)), |found| (found, Ok(())));
         self.0.variables.push((name.clone(), found));
         result
     }
@@ -104,7 +117,10 @@ impl<'a> Session<'a> {
         authorizer: &'a dyn Authorizer,
         cost_max: u64,
     ) -> Self {
-        let names = names.iter().map(|(name, value)| ((*name).to_owned(), Val::of(value, &ANY))).collect();
+        let names = names
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), Val::of(value, &ANY)))
+            .collect();
         Self(Evaluation::new(names, cost_max).with_policy(variables, authorizer))
     }
 
@@ -115,7 +131,9 @@ impl<'a> Session<'a> {
 
     /// Evaluates an expression whose value has any type. The result is JSON.
     pub fn json(&mut self, program: &'a Program) -> Outcome {
-        Outcome::of(self.0.run(program), |value| object::to_json(value, None).map(ResultValue::Json))
+        Outcome::of(self.0.run(program), |value| {
+            object::to_json(value, None).map(ResultValue::Json)
+        })
     }
 
     /// Evaluates an expression whose value is an `Object{…}`: the fields that a policy sets.
@@ -132,6 +150,8 @@ impl<'a> Session<'a> {
     /// Evaluates an expression whose value is a list of `JSONPatch{…}`. The result is a JSON patch
     /// (RFC 6902).
     pub fn patch(&mut self, program: &'a Program) -> Outcome {
-        Outcome::of(self.0.run(program), |value| object::to_patch(value).map(ResultValue::Json))
+        Outcome::of(self.0.run(program), |value| {
+            object::to_patch(value).map(ResultValue::Json)
+        })
     }
 }

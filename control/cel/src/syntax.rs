@@ -47,7 +47,10 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, usize), String> {
     with_parser(source, |parser| {
         let root = parser.parse(source).map_err(|failed| {
             let number = |number: isize| usize::try_from(number).unwrap_or(0);
-            let errors = failed.errors.iter().map(|error| (number(error.pos.0), number(error.pos.1), &*error.msg));
+            let errors = failed
+                .errors
+                .iter()
+                .map(|error| (number(error.pos.0), number(error.pos.1), &*error.msg));
             report(source, errors)
         })?;
         match nodes(&root).map(|(depth, _)| depth).max().unwrap_or(0) {
@@ -63,14 +66,30 @@ pub(super) fn parse(source: &str) -> Result<(IdedExpr, usize), String> {
 /// Formats errors, given by subexpression ID, with their source locations.
 pub(super) fn located(source: &str, errors: Vec<(u64, String)>) -> String {
     // Locations are only needed here, so a parsed expression does not keep them.
-    let info = with_parser(source, |parser| parser.parse_with_source_info(source).ok().map(|(_, info)| info));
-    let place = |id| info.as_ref().and_then(|info| info.offset_for(id)).map_or(0, |(start, _)| start as usize);
-    let mut errors: Vec<(usize, String)> = errors.into_iter().map(|(id, text)| (place(id), text)).collect();
+    let info = with_parser(source, |parser| {
+        parser
+            .parse_with_source_info(source)
+            .ok()
+            .map(|(_, info)| info)
+    });
+    let place = |id| {
+        info.as_ref()
+            .and_then(|info| info.offset_for(id))
+            .map_or(0, |(start, _)| start as usize)
+    };
+    let mut errors: Vec<(usize, String)> = errors
+        .into_iter()
+        .map(|(id, text)| (place(id), text))
+        .collect();
     errors.sort_by_key(|(place, _)| *place);
     errors.dedup();
     let errors = errors.iter().map(|(place, what)| {
         let mut lines = source.get(..*place).unwrap_or_default().split('\n');
-        (lines.clone().count(), lines.next_back().unwrap_or_default().chars().count() + 1, what.as_str())
+        (
+            lines.clone().count(),
+            lines.next_back().unwrap_or_default().chars().count() + 1,
+            what.as_str(),
+        )
     });
     report(source, errors)
 }
@@ -83,9 +102,15 @@ fn report<'a>(source: &str, errors: impl Iterator<Item = (usize, usize, &'a str)
             break;
         }
         report += &format!("\nERROR: <input>:{line}:{column}: {what}");
-        let quoted = line.checked_sub(1).and_then(|index| source.lines().nth(index));
-        if let Some(quoted) = quoted.filter(|quoted| quoted.len().max(column) <= QUOTED_LINE_BYTES) {
-            report += &format!("\n | {quoted}\n | {}^", ".".repeat(column.saturating_sub(1)));
+        let quoted = line
+            .checked_sub(1)
+            .and_then(|index| source.lines().nth(index));
+        if let Some(quoted) = quoted.filter(|quoted| quoted.len().max(column) <= QUOTED_LINE_BYTES)
+        {
+            report += &format!(
+                "\n | {quoted}\n | {}^",
+                ".".repeat(column.saturating_sub(1))
+            );
         }
     }
     report.trim_start().to_owned()
@@ -94,10 +119,21 @@ fn report<'a>(source: &str, errors: impl Iterator<Item = (usize, usize, &'a str)
 /// Runs the parser on a stack that fits any tree of this source, since the parser limits only
 /// nesting. Every step of a chain has two characters or more, including punctuation or an `in`.
 fn with_parser<T>(source: &str, parse: impl FnOnce(Parser) -> T) -> T {
-    let levels = source.bytes().filter(u8::is_ascii_punctuation).count() + source.matches("in").count();
-    let nesting = source.bytes().filter(|byte| b"([{?".contains(byte)).count().min(2 * usize::from(NESTING_MAX));
-    let bytes = BASE_STACK_BYTES + nesting * NESTING_STACK_BYTES + levels.min(source.len() / 2) * CHAIN_STACK_BYTES;
-    let parser = || Parser::default().enable_optional_syntax(true).max_recursion_depth(NESTING_MAX);
+    let levels =
+        source.bytes().filter(u8::is_ascii_punctuation).count() + source.matches("in").count();
+    let nesting = source
+        .bytes()
+        .filter(|byte| b"([{?".contains(byte))
+        .count()
+        .min(2 * usize::from(NESTING_MAX));
+    let bytes = BASE_STACK_BYTES
+        + nesting * NESTING_STACK_BYTES
+        + levels.min(source.len() / 2) * CHAIN_STACK_BYTES;
+    let parser = || {
+        Parser::default()
+            .enable_optional_syntax(true)
+            .max_recursion_depth(NESTING_MAX)
+    };
     stacker::maybe_grow(bytes, bytes, || parse(parser()))
 }
 
@@ -112,7 +148,11 @@ pub(super) fn nodes(root: &IdedExpr) -> impl Iterator<Item = (usize, &Expr)> {
     let mut pending = vec![(1, root)];
     std::iter::from_fn(move || {
         let (depth, node) = pending.pop()?;
-        pending.extend(children(&node.expr).into_iter().map(|child| (depth + 1, child)));
+        pending.extend(
+            children(&node.expr)
+                .into_iter()
+                .map(|child| (depth + 1, child)),
+        );
         Some((depth, &node.expr))
     })
 }
@@ -120,8 +160,19 @@ pub(super) fn nodes(root: &IdedExpr) -> impl Iterator<Item = (usize, &Expr)> {
 /// The direct subexpressions.
 pub(super) fn children(expr: &Expr) -> Vec<&IdedExpr> {
     match expr {
-        Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
-        Expr::Comprehension(c) => vec![&c.iter_range, &c.accu_init, &c.loop_cond, &c.loop_step, &c.result],
+        Expr::Call(call) => call
+            .target
+            .as_deref()
+            .into_iter()
+            .chain(&call.args)
+            .collect(),
+        Expr::Comprehension(c) => vec![
+            &c.iter_range,
+            &c.accu_init,
+            &c.loop_cond,
+            &c.loop_step,
+            &c.result,
+        ],
         Expr::List(list) => list.elements.iter().collect(),
         Expr::Map(map) => entries(&map.entries),
         Expr::Select(select) => vec![&select.operand],

@@ -5,12 +5,23 @@ use super::*;
 
 fn run_with(rule: &str, schema: &Value, value: &Value) -> Outcome {
     let schema = Structural::read(schema);
-    let activation = Activation { value, old: None, optional: false, schema: &schema };
-    Program::read(rule).unwrap().run(&activation, &mut Budget::of_request())
+    let activation = Activation {
+        value,
+        old: None,
+        optional: false,
+        schema: &schema,
+    };
+    Program::read(rule)
+        .unwrap()
+        .run(&activation, &mut Budget::of_request())
 }
 
 fn run(rule: &str) -> Outcome {
-    run_with(rule, &json!({}), &json!({"a": 1, "list": [1, 2, 3], "text": "abc", "map": {"x": 1}, "none": null}))
+    run_with(
+        rule,
+        &json!({}),
+        &json!({"a": 1, "list": [1, 2, 3], "text": "abc", "map": {"x": 1}, "none": null}),
+    )
 }
 
 #[test]
@@ -89,17 +100,32 @@ fn errors_match_upstream() {
         ("1 / 0 == 1", "division by zero"),
         ("9223372036854775807 + 1 == 0", "integer overflow"),
         ("self.a == 1 && self.text + 1 == ''", "no such overload"),
-        ("timestamp('9999-12-31T23:59:59Z') + duration('1s') == timestamp(0)", "timestamp overflow"),
-        ("timestamp('9999-12-31T23:59:59-01:00') == timestamp(0)", "timestamp overflow"),
-        ("timestamp('0001-01-01T00:00:00Z') - duration('1s') == timestamp(0)", "timestamp overflow"),
-        ("timestamp('2026-01-01T00:00Z') == timestamp(0)", "timestamp must be an RFC 3339 string"),
+        (
+            "timestamp('9999-12-31T23:59:59Z') + duration('1s') == timestamp(0)",
+            "timestamp overflow",
+        ),
+        (
+            "timestamp('9999-12-31T23:59:59-01:00') == timestamp(0)",
+            "timestamp overflow",
+        ),
+        (
+            "timestamp('0001-01-01T00:00:00Z') - duration('1s') == timestamp(0)",
+            "timestamp overflow",
+        ),
+        (
+            "timestamp('2026-01-01T00:00Z') == timestamp(0)",
+            "timestamp must be an RFC 3339 string",
+        ),
         (
             "url('a b').getHost() == ''",
             "URL parse error during conversion from string: parse \"a b\": invalid URI for request",
         ),
     ] {
         let outcome = run(rule);
-        assert!(matches!(&outcome, Outcome::Failed(failure) if failure.to_string() == why), "{rule}: {outcome:?}");
+        assert!(
+            matches!(&outcome, Outcome::Failed(failure) if failure.to_string() == why),
+            "{rule}: {outcome:?}"
+        );
     }
     let error = Program::read("self.a ==").unwrap_err();
     assert!(error.ends_with("\n | self.a ==\n | .........^"), "{error}");
@@ -115,8 +141,14 @@ fn schema_determines_types_and_names() {
         "namespace": {"type": "string"},
         "set": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
     }});
-    let value = json!({"when": "9999-12-31T23:59:59Z", "long": "1h", "number": 1, "a-b": "x", "namespace": "n",
-        "set": ["b", "a"]});
+    let value = json!({
+        "when": "9999-12-31T23:59:59Z",
+        "long": "1h",
+        "number": 1,
+        "a-b": "x",
+        "namespace": "n",
+        "set": ["b", "a"],
+    });
     for rule in [
         "self.when > timestamp('2027-01-01T00:00:00Z')",
         "self.long == duration('60m')",
@@ -124,7 +156,11 @@ fn schema_determines_types_and_names() {
         "self.a__dash__b == 'x' && self.__namespace__ == 'n'",
         "self.set == ['a', 'b'] && self.set != ['a', 'a']",
     ] {
-        assert_eq!(run_with(rule, &schema, &value), Outcome::Value(ResultValue::Bool(true)), "{rule}");
+        assert_eq!(
+            run_with(rule, &schema, &value),
+            Outcome::Value(ResultValue::Bool(true)),
+            "{rule}"
+        );
     }
 }
 
@@ -132,34 +168,73 @@ fn schema_determines_types_and_names() {
 fn evaluation_stops_when_the_budget_is_used_up() {
     let value = Value::Array((0..2_000).map(Value::from).collect());
     let schema = json!({"type": "array", "items": {"type": "integer"}});
-    assert_eq!(run_with("self.all(a, self.all(b, self.all(c, a + b + c >= 0)))", &schema, &value), Outcome::Spent);
-    let doubling =
-        format!("size({}) > 0", (0..60).fold("'aaaaaaaaaa'".to_owned(), |x, _| format!("[{x}].map(y, y + y)[0]")));
+    assert_eq!(
+        run_with(
+            "self.all(a, self.all(b, self.all(c, a + b + c >= 0)))",
+            &schema,
+            &value
+        ),
+        Outcome::Spent
+    );
+    let doubling = format!(
+        "size({}) > 0",
+        (0..60).fold("'aaaaaaaaaa'".to_owned(), |x, _| format!(
+            "[{x}].map(y, y + y)[0]"
+        ))
+    );
     // The expression is too deep for the parser, or its value exceeds the budget.
     match Program::read(&doubling) {
         Ok(_) => assert_eq!(run(&doubling), Outcome::Spent),
         Err(error) => assert!(error.to_lowercase().contains("recursion"), "{error}"),
     }
     let squared = "self.map(a, self).size() == 2000";
-    assert_eq!(run_with(squared, &schema, &value), Outcome::Value(ResultValue::Bool(true)));
+    assert_eq!(
+        run_with(squared, &schema, &value),
+        Outcome::Value(ResultValue::Bool(true))
+    );
 }
 
 #[test]
 fn checks_find_unknown_names_and_estimate_cost() {
-    let schema = Structural::read(&json!({"type": "object", "properties": {
-        "x": {"type": "array", "items": {"type": "object", "properties": {"y": {"type": "array", "items": {"type": "string"}}}}},
-        "m": {"type": "array", "maxItems": 10, "items": {"type": "integer"}},
-    }}));
-    let check =
-        |rule: &str, whole: bool| Program::read(rule).unwrap().check(&schema, whole, false).map(|checked| checked.cost);
+    let schema = Structural::read(&json!({
+        "type": "object",
+        "properties": {
+            "x": {
+                "type": "array",
+                "items": {
+                    "type": "object",
+                    "properties": {"y": {"type": "array", "items": {"type": "string"}}},
+                },
+            },
+            "m": {"type": "array", "maxItems": 10, "items": {"type": "integer"}},
+        },
+    }));
+    let check = |rule: &str, whole: bool| {
+        Program::read(rule)
+            .unwrap()
+            .check(&schema, whole, false)
+            .map(|checked| checked.cost)
+    };
     assert_eq!(
         check("self.z == 1", false).unwrap_err(),
         "ERROR: <input>:1:5: undefined field 'z'\n | self.z == 1\n | ....^"
     );
-    assert!(check("self.x.all(a, a.w == 1)", false).unwrap_err().contains("undefined field 'w'"));
-    assert!(check("other == 1", false).unwrap_err().contains("undeclared reference to 'other'"));
+    assert!(
+        check("self.x.all(a, a.w == 1)", false)
+            .unwrap_err()
+            .contains("undefined field 'w'")
+    );
+    assert!(
+        check("other == 1", false)
+            .unwrap_err()
+            .contains("undeclared reference to 'other'")
+    );
     assert!(check("type(ip('::1')) == net.IP", false).is_ok());
-    assert!(check("type(url('/')) == kubernetes.URL", false).unwrap_err().contains("reference to 'kubernetes'"));
+    assert!(
+        check("type(url('/')) == kubernetes.URL", false)
+            .unwrap_err()
+            .contains("reference to 'kubernetes'")
+    );
     assert!(check("self.metadata.name == 'a'", true).is_ok());
     let error = check("self.metadata.name == 'a'", false).unwrap_err();
     assert!(error.contains("undefined field 'metadata'"), "{error}");
@@ -196,13 +271,17 @@ proptest! {
 #[test]
 fn cost_estimates_match_upstream() {
     let list = |of: &str| json!({"type": "array", "items": {"type": of}});
-    let list_in = |format: &str| json!({"type": "array", "items": {"type": "string", "format": format}});
+    let list_in =
+        |format: &str| json!({"type": "array", "items": {"type": "string", "format": format}});
     let map = |of: Value| json!({"type": "object", "additionalProperties": of});
     let text = |max: Option<u64>| json!({"type": "string", "maxLength": max});
-    let short = json!({"type": "array", "maxItems": 10, "items": {"type": "string", "maxLength": 10}});
+    let short =
+        json!({"type": "array", "maxItems": 10, "items": {"type": "string", "maxLength": 10}});
     let ten = json!({"type": "array", "maxItems": 10, "items": {"type": "number"}});
-    let texts =
-        json!({"type": "object", "properties": {"str": text(None), "before": text(Some(2)), "after": text(Some(4))}});
+    let texts = json!({
+        "type": "object",
+        "properties": {"str": text(None), "before": text(Some(2)), "after": text(Some(4))},
+    });
     let either = json!({"x-kubernetes-int-or-string": true});
     for (cost, schema, rule) in [
         (4_718_591, list("number"), "self.all(x, true)"),
@@ -211,108 +290,263 @@ fn cost_estimates_match_upstream() {
         (2_359_295, list_in("duration"), "self.all(x, true)"),
         (725_936, list_in("date"), "self.all(x, true)"),
         (428_963, list_in("date-time"), "self.all(x, true)"),
-        (1_348_169, map(json!({"type": "number"})), "self.all(x, true)"),
+        (
+            1_348_169,
+            map(json!({"type": "number"})),
+            "self.all(x, true)",
+        ),
         (1_348_169, map(either), "self.all(x, true)"),
-        (1_048_577, map(json!({"type": "string", "format": "duration"})), "self.all(x, true)"),
+        (
+            1_048_577,
+            map(json!({"type": "string", "format": "duration"})),
+            "self.all(x, true)",
+        ),
         (32, ten.clone(), "self.all(x, true)"),
         (352, ten.clone(), "self.all(x, self.all(y, true))"),
         (3_552, ten, "self.all(x, self.all(y, self.all(z, true)))"),
         (6_291_454, list("number"), "self.all(x, x == 0.0)"),
-        (2_752_507, map(text(None)), "self.all(x, x.contains(self[x]))"),
-        (6_291_452, json!({"type": "array", "items": map(json!({"type": "number"}))}), "self.all(x, x.y == 25.2)"),
-        (4, json!({"type": "array", "items": map(json!({"type": "number"}))}), "self[0].x > 2.0"),
+        (
+            2_752_507,
+            map(text(None)),
+            "self.all(x, x.contains(self[x]))",
+        ),
+        (
+            6_291_452,
+            json!({"type": "array", "items": map(json!({"type": "number"}))}),
+            "self.all(x, x.y == 25.2)",
+        ),
+        (
+            4,
+            json!({"type": "array", "items": map(json!({"type": "number"}))}),
+            "self[0].x > 2.0",
+        ),
         (314_574, text(None), "self.contains('test')"),
         (5, text(Some(10)), "self.contains('test')"),
         (2, text(None), "self.startsWith('test')"),
-        (314_578, text(None), "size(self + \"hello\") > size(\"hello\")"),
+        (
+            314_578,
+            text(None),
+            "size(self + \"hello\") > size(\"hello\")",
+        ),
         (314_574, text(None), "self.matches(\"x\")"),
         (1, text(None), "self.matches(\"\")"),
         (1, text(Some(0)), "self == \"x\""),
         (2, list("number"), "self[1] == 0.0"),
         (314_577, list("string"), "self[1] == self[1]"),
         (4, list_in("duration"), "self[0].getHours() == 2"),
-        (5, map(json!({"type": "integer"})), "oldSelf.size() == self.size()"),
-        (8, map(json!({"type": "string", "format": "date-time"})), "self[\"a\"] == self[\"b\"]"),
+        (
+            5,
+            map(json!({"type": "integer"})),
+            "oldSelf.size() == self.size()",
+        ),
+        (
+            8,
+            map(json!({"type": "string", "format": "date-time"})),
+            "self[\"a\"] == self[\"b\"]",
+        ),
         (629_147, text(None), "self.find('[0-9]+') == ''"),
         (43, short.clone(), "self.join(' ') == 'aa bb'"),
         (52, short, "self.isSorted() == true"),
-        (629_154, texts.clone(), "self.str.replace(self.before, self.after) == 'does not matter'"),
+        (
+            629_154,
+            texts.clone(),
+            "self.str.replace(self.before, self.after) == 'does not matter'",
+        ),
         (629_160, texts, "self.str.split(self.str) == []"),
         (314_575, text(None), "self.lowerAscii() == 'lower!'"),
-        (2, json!({"type": "string", "enum": ["A", "LongValue"]}), "self.contains('A')"),
+        (
+            2,
+            json!({"type": "string", "enum": ["A", "LongValue"]}),
+            "self.contains('A')",
+        ),
     ] {
         let structural = Structural::read(&schema);
-        let checked = Program::read(rule).unwrap().check(&structural, false, false);
-        assert_eq!(checked.map(|checked| checked.cost), Ok(cost), "{rule} of {schema}");
+        let checked = Program::read(rule)
+            .unwrap()
+            .check(&structural, false, false);
+        assert_eq!(
+            checked.map(|checked| checked.cost),
+            Ok(cost),
+            "{rule} of {schema}"
+        );
     }
 }
 
 /// Most messages are those of upstream's `TestTypeCheck` and of its type checker.
 #[test]
 fn types_are_checked() {
-    let schema = Schema::of_resource(&json!({"type": "object", "properties": {
-        "spec": {"type": "object", "properties": {
-            "replicas": {"type": "integer"}, "name": {"type": "string"}, "when": {"type": "string", "format": "date-time"},
-            "ratio": {"type": "number"}, "port": {"x-kubernetes-int-or-string": true}, "free": {},
-            "labels": {"type": "object", "additionalProperties": {"type": "string"}},
-            "items": {"type": "array", "items": {"type": "object", "properties": {"size": {"type": "integer"}}}},
-        }},
-    }}));
-    let mut declarations =
-        Declarations::new(&[("object", Some(&schema)), ("params", None)]).with_authorizer().with_patches();
-    for (name, text) in [("count", "object.spec.replicas"), ("sizes", "object.spec.items.map(i, i.size)")] {
-        declarations.add_variable(&(name.to_owned(), Program::read(text))).unwrap();
+    let schema = Schema::of_resource(&json!({
+        "type": "object",
+        "properties": {
+            "spec": {
+                "type": "object",
+                "properties": {
+                    "replicas": {"type": "integer"},
+                    "name": {"type": "string"},
+                    "when": {"type": "string", "format": "date-time"},
+                    "ratio": {"type": "number"},
+                    "port": {"x-kubernetes-int-or-string": true},
+                    "free": {},
+                    "labels": {"type": "object", "additionalProperties": {"type": "string"}},
+                    "items": {
+                        "type": "array",
+                        "items": {
+                            "type": "object",
+                            "properties": {"size": {"type": "integer"}},
+                        },
+                    },
+                },
+            },
+        },
+    }));
+    let mut declarations = Declarations::new(&[("object", Some(&schema)), ("params", None)])
+        .with_authorizer()
+        .with_patches();
+    for (name, text) in [
+        ("count", "object.spec.replicas"),
+        ("sizes", "object.spec.items.map(i, i.size)"),
+    ] {
+        declarations
+            .add_variable(&(name.to_owned(), Program::read(text)))
+            .unwrap();
     }
     let check = |text: &str| declarations.check(&Program::read(text).unwrap());
     for (text, kind) in [
-        ("object.spec.replicas > 1 && object.spec.replicas < 2.5", "bool"),
+        (
+            "object.spec.replicas > 1 && object.spec.replicas < 2.5",
+            "bool",
+        ),
         ("object.metadata.name + object.kind", "string"),
-        ("object.spec.port == 80 || object.spec.port == 'http'", "bool"),
+        (
+            "object.spec.port == 80 || object.spec.port == 'http'",
+            "bool",
+        ),
         ("object.spec.?labels['a'].orValue('x')", "string"),
         ("object.spec.?labels.a", "optional_type(string)"),
-        ("object.spec.labels.exists(k, k.startsWith('a')) && object.spec.labels.all(k, v, k != v)", "bool"),
-        ("object.spec.items.filter(i, i.size > 1).map(i, i.size).sum()", "int"),
-        ("object.spec.items.sortBy(i, i.size).transformList(i, item, item.size + i)", "list(int)"),
-        ("object.spec.labels.transformMap(k, v, k == 'a', size(v))", "map(string, int)"),
-        ("object.spec.when - duration('1h') < timestamp('2026-01-01T00:00:00Z')", "bool"),
-        ("object.spec.when == null || type(object.spec.ratio) == double", "bool"),
+        (
+            "object.spec.labels.exists(k, k.startsWith('a')) && object.spec.labels.all(k, v, k != v)",
+            "bool",
+        ),
+        (
+            "object.spec.items.filter(i, i.size > 1).map(i, i.size).sum()",
+            "int",
+        ),
+        (
+            "object.spec.items.sortBy(i, i.size).transformList(i, item, item.size + i)",
+            "list(int)",
+        ),
+        (
+            "object.spec.labels.transformMap(k, v, k == 'a', size(v))",
+            "map(string, int)",
+        ),
+        (
+            "object.spec.when - duration('1h') < timestamp('2026-01-01T00:00:00Z')",
+            "bool",
+        ),
+        (
+            "object.spec.when == null || type(object.spec.ratio) == double",
+            "bool",
+        ),
         ("variables.count + variables.sizes.max()", "int"),
         ("params.a.b == 1 ? params.c : 'd'", "dyn"),
-        ("[] == object.spec.items || {} == object.spec.labels", "bool"),
-        ("authorizer.group('apps').resource('deployments').name('x').check('get').allowed()", "bool"),
+        (
+            "[] == object.spec.items || {} == object.spec.labels",
+            "bool",
+        ),
+        (
+            "authorizer.group('apps').resource('deployments').name('x').check('get').allowed()",
+            "bool",
+        ),
         ("authorizer.requestResource.check('get').reason()", "string"),
-        ("Object{spec: Object.spec{replicas: 3, ?name: optional.none()}}", "Object"),
-        ("[JSONPatch{op: 'add', path: '/a/' + jsonpatch.escapeKey('b/c'), value: 1}]", "list(JSONPatch)"),
+        (
+            "Object{spec: Object.spec{replicas: 3, ?name: optional.none()}}",
+            "Object",
+        ),
+        (
+            "[JSONPatch{op: 'add', path: '/a/' + jsonpatch.escapeKey('b/c'), value: 1}]",
+            "list(JSONPatch)",
+        ),
         ("optional.of(1).optMap(x, string(x)).orValue('a')", "string"),
-        ("'%s has %d of %s'.format([object.spec.name, 3, ['a', 1]])", "string"),
-        ("object.spec.name.matches('^a+$') && duration('1h') < duration('2h')", "bool"),
-        ("format.named('uuid').value().validate('a').hasValue() && [[1], [2]].flatten().first().value() == 1", "bool"),
+        (
+            "'%s has %d of %s'.format([object.spec.name, 3, ['a', 1]])",
+            "string",
+        ),
+        (
+            "object.spec.name.matches('^a+$') && duration('1h') < duration('2h')",
+            "bool",
+        ),
+        (
+            "format.named('uuid').value().validate('a').hasValue() && [[1], [2]].flatten().first().value() == 1",
+            "bool",
+        ),
     ] {
         assert_eq!(check(text).as_deref(), Ok(kind), "{text}");
     }
     for (text, why) in [
-        ("object.spec.replicas > '1'", "found no matching overload for '_>_' applied to '(int, string)'"),
-        ("'got ' + object.spec.replicas", "found no matching overload for '_+_' applied to '(string, int)'"),
+        (
+            "object.spec.replicas > '1'",
+            "found no matching overload for '_>_' applied to '(int, string)'",
+        ),
+        (
+            "'got ' + object.spec.replicas",
+            "found no matching overload for '_+_' applied to '(string, int)'",
+        ),
         ("object.spec.missing == 1", "undefined field 'missing'"),
         ("object.spec.free == 1", "undefined field 'free'"),
-        ("object.spec.items.all(i, i.name == '')", "undefined field 'name'"),
-        ("object.spec.ratio == 1", "found no matching overload for '_==_' applied to '(double, int)'"),
-        ("object.spec.name.contains(1)", "found no matching overload for 'contains' applied to 'string.(int)'"),
-        ("object.spec.name.other", "type 'string' does not support field selection"),
-        ("object.spec.replicas.all(x, true)", "expression of type 'int' cannot be range of a comprehension"),
-        ("object.spec.name && true", "expected type 'bool' but found 'string'"),
+        (
+            "object.spec.items.all(i, i.name == '')",
+            "undefined field 'name'",
+        ),
+        (
+            "object.spec.ratio == 1",
+            "found no matching overload for '_==_' applied to '(double, int)'",
+        ),
+        (
+            "object.spec.name.contains(1)",
+            "found no matching overload for 'contains' applied to 'string.(int)'",
+        ),
+        (
+            "object.spec.name.other",
+            "type 'string' does not support field selection",
+        ),
+        (
+            "object.spec.replicas.all(x, true)",
+            "expression of type 'int' cannot be range of a comprehension",
+        ),
+        (
+            "object.spec.name && true",
+            "expected type 'bool' but found 'string'",
+        ),
         ("['a', 1] == []", "expected type 'string' but found 'int'"),
-        ("object.spec.name.foo()", "undeclared reference to 'foo' (in container '')"),
+        (
+            "object.spec.name.foo()",
+            "undeclared reference to 'foo' (in container '')",
+        ),
         ("variables.other == 1", "undefined field 'other'"),
         ("object.spec.name.matches('(')", "invalid matches argument"),
-        ("duration('1x') < duration('1s')", "invalid duration argument"),
-        ("timestamp('2026') < object.spec.when", "invalid timestamp argument"),
-        ("JSONPatch{op: 1}", "expected type of field 'op' is 'string' but provided type is 'int'"),
+        (
+            "duration('1x') < duration('1s')",
+            "invalid duration argument",
+        ),
+        (
+            "timestamp('2026') < object.spec.when",
+            "invalid timestamp argument",
+        ),
+        (
+            "JSONPatch{op: 1}",
+            "expected type of field 'op' is 'string' but provided type is 'int'",
+        ),
         ("Other{a: 1}", "undeclared reference to 'Other'"),
-        ("object.spec.name == null", "found no matching overload for '_==_' applied to '(string, null)'"),
+        (
+            "object.spec.name == null",
+            "found no matching overload for '_==_' applied to '(string, null)'",
+        ),
     ] {
         let error = check(text).unwrap_err();
-        assert!(error.starts_with("ERROR: <input>:1:") && error.contains(why), "{text}: {error}");
+        assert!(
+            error.starts_with("ERROR: <input>:1:") && error.contains(why),
+            "{text}: {error}"
+        );
     }
     assert_eq!(
         check("object.a == 1 &&\n  object.spec.replicas > '1'").unwrap_err(),

@@ -36,8 +36,11 @@ pub(super) fn offset(name: &str) -> Option<Offset> {
         None => (false, name.strip_prefix('+').unwrap_or(name)),
     };
     let (hours, minutes) = rest.split_once(':')?;
-    let seconds =
-        hours.parse::<i32>().ok()?.checked_mul(3600)?.checked_add(minutes.parse::<i32>().ok()?.checked_mul(60)?)?;
+    let seconds = hours
+        .parse::<i32>()
+        .ok()?
+        .checked_mul(3600)?
+        .checked_add(minutes.parse::<i32>().ok()?.checked_mul(60)?)?;
     Offset::from_seconds(if negative { -seconds } else { seconds }).ok()
 }
 
@@ -50,7 +53,9 @@ pub(super) fn display(value: &Val<'_>) -> String {
         Val::UInt(value) => value.to_string(),
         Val::Double(value) => double(*value, f64::to_string),
         Val::Text(value) if work::charge(value.len()) => value.to_string(),
-        Val::Bytes(value) if work::charge(value.len()) => String::from_utf8_lossy(value).into_owned(),
+        Val::Bytes(value) if work::charge(value.len()) => {
+            String::from_utf8_lossy(value).into_owned()
+        }
         Val::Duration(value) => {
             let seconds = value.as_secs_f64();
             format!("{seconds}s")
@@ -61,11 +66,20 @@ pub(super) fn display(value: &Val<'_>) -> String {
         Val::Cidr(network) => network.to_string(),
         Val::Quantity(quantity) => quantity.to_string(),
         other => match (other.items(), other.entries()) {
-            (Some(items), _) => charged(format!("[{}]", items.iter().map(display).collect::<Vec<_>>().join(", "))),
+            (Some(items), _) => charged(format!(
+                "[{}]",
+                items.iter().map(display).collect::<Vec<_>>().join(", ")
+            )),
             (_, Some(entries)) => {
-                let mut entries: Vec<_> = entries.iter().map(|(key, value)| (display(key), display(value))).collect();
+                let mut entries: Vec<_> = entries
+                    .iter()
+                    .map(|(key, value)| (display(key), display(value)))
+                    .collect();
                 entries.sort();
-                let entries: Vec<_> = entries.iter().map(|(key, value)| format!("{key}: {value}")).collect();
+                let entries: Vec<_> = entries
+                    .iter()
+                    .map(|(key, value)| format!("{key}: {value}"))
+                    .collect();
                 charged(format!("{{{}}}", entries.join(", ")))
             }
             _ => other.type_name().to_owned(),
@@ -75,7 +89,11 @@ pub(super) fn display(value: &Val<'_>) -> String {
 
 /// The text, or none once the work is exhausted.
 fn charged(text: String) -> String {
-    if work::charge(text.len()) { text } else { String::new() }
+    if work::charge(text.len()) {
+        text
+    } else {
+        String::new()
+    }
 }
 
 /// Compiles a pattern and searches with it, at the expression's cost.
@@ -86,14 +104,19 @@ fn search<T>(
     if !work::charge(pattern.len()) {
         return Err(EvalError::Spent);
     }
-    let regex = crate::pattern::compile(pattern).or_else(|_| error(format!("error parsing regexp: `{pattern}`")))?;
+    let regex = crate::pattern::compile(pattern)
+        .or_else(|_| error(format!("error parsing regexp: `{pattern}`")))?;
     crate::pattern::search(|budget| search(&regex, budget)).ok_or(EvalError::Spent)
 }
 
 fn find<'a>(pattern: &str, text: &str, count_max: usize) -> Result<Vec<Val<'a>>> {
     let found = search(pattern, |regex, budget| regex.find(text, count_max, budget))?;
-    let found = found.into_iter().take_while(|_| work::charge(4 * VALUE_BYTES));
-    Ok(found.map(|range| Val::text(text.get(range).unwrap_or_default())).collect())
+    let found = found
+        .into_iter()
+        .take_while(|_| work::charge(4 * VALUE_BYTES));
+    Ok(found
+        .map(|range| Val::text(text.get(range).unwrap_or_default()))
+        .collect())
 }
 
 fn index_of(text: &[char], what: &[char], from: usize) -> Option<usize> {
@@ -114,8 +137,15 @@ fn place(index: i64, len: usize) -> Result<usize> {
     }
 }
 
-pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
-    let Val::Text(text) = target else { return no_overload() };
+pub(super) fn method<'a>(
+    run: &mut Evaluation<'a>,
+    target: &Val<'a>,
+    name: &str,
+    args: &[Val<'a>],
+) -> Result<Val<'a>> {
+    let Val::Text(text) = target else {
+        return no_overload();
+    };
     run.spend(1 + text.len() / 10)?;
     let chars = || text.chars().collect::<Vec<char>>();
     Ok(match (name, args) {
@@ -127,11 +157,15 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
         ("endsWith", [Val::Text(part)]) => Val::Bool(text.ends_with(&**part)),
         ("matches", [Val::Text(pattern)]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
-            Val::Bool(search(pattern, |regex, budget| regex.is_match(text.as_bytes(), budget))?)
+            Val::Bool(search(pattern, |regex, budget| {
+                regex.is_match(text.as_bytes(), budget)
+            })?)
         }
         ("find", [Val::Text(pattern)]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
-            find(pattern, text, 1)?.pop().unwrap_or_else(|| Val::text(""))
+            find(pattern, text, 1)?
+                .pop()
+                .unwrap_or_else(|| Val::text(""))
         }
         ("findAll", [Val::Text(pattern), rest @ ..]) => {
             run.spend(pattern.len() / 4 + text.len() / 4)?;
@@ -148,7 +182,8 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
             Val::text(chars.get(at).map(char::to_string).unwrap_or_default())
         }
         ("indexOf" | "lastIndexOf", [Val::Text(part), rest @ ..]) => {
-            let (chars, part) = (chars(), part.chars().collect::<Vec<char>>());
+            let chars = chars();
+            let part = part.chars().collect::<Vec<char>>();
             run.spend(chars.len().saturating_mul(part.len().max(1)) / 10)?;
             let from = match rest {
                 [] if name == "indexOf" => 0,
@@ -184,7 +219,9 @@ pub(super) fn method<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str,
                 ([], true) => text.split("").filter(|part| !part.is_empty()).collect(),
                 ([], false) => text.split(&**by).collect(),
                 ([Val::Int(0)], _) => Vec::new(),
-                ([Val::Int(limit)], _) => text.splitn(usize::try_from(*limit).unwrap_or(usize::MAX), &**by).collect(),
+                ([Val::Int(limit)], _) => text
+                    .splitn(usize::try_from(*limit).unwrap_or(usize::MAX), &**by)
+                    .collect(),
                 _ => return no_overload(),
             };
             Val::list(parts.into_iter().map(Val::text).collect())
@@ -231,13 +268,21 @@ fn clause(clause: char, places: usize, item: &Val<'_>) -> Option<String> {
         ('e', Val::Double(value)) => double(*value, |value| {
             let text = format!("{value:.places$e}");
             // The exponent has a sign and at least two digits.
-            let Some((digits, exponent)) = text.split_once('e') else { return text };
-            let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
+            let Some((digits, exponent)) = text.split_once('e') else {
+                return text;
+            };
+            let (sign, exponent) = exponent
+                .strip_prefix('-')
+                .map_or(('+', exponent), |exponent| ('-', exponent));
             format!("{digits}e{sign}{exponent:0>2}")
         }),
         // Large integers lose precision, as in upstream.
-        ('f' | 'e', Val::Int(value)) => return self::clause(clause, places, &Val::Double(*value as f64)),
-        ('f' | 'e', Val::UInt(value)) => return self::clause(clause, places, &Val::Double(*value as f64)),
+        ('f' | 'e', Val::Int(value)) => {
+            return self::clause(clause, places, &Val::Double(*value as f64));
+        }
+        ('f' | 'e', Val::UInt(value)) => {
+            return self::clause(clause, places, &Val::Double(*value as f64));
+        }
         ('b', Val::Int(value)) => format!("{}{:b}", sign(*value), value.unsigned_abs()),
         ('b', Val::UInt(value)) => format!("{value:b}"),
         ('b', Val::Bool(value)) => u8::from(*value).to_string(),
@@ -289,12 +334,16 @@ fn formatted(run: &mut Evaluation<'_>, text: &str, items: &[Val<'_>]) -> Result<
                 precision.push(digit);
             }
         }
-        let Some(clause) = chars.next() else { return error("unexpected end of string") };
+        let Some(clause) = chars.next() else {
+            return error("unexpected end of string");
+        };
         if clause == '%' {
             out.push('%');
             continue;
         }
-        let Some(item) = items.next() else { return error("index out of range") };
+        let Some(item) = items.next() else {
+            return error("index out of range");
+        };
         let places = precision.parse::<usize>().unwrap_or(6).min(100);
         let Some(text) = self::clause(clause, places, item) else {
             return error(format!("unrecognized formatting clause \"{clause}\""));
@@ -305,22 +354,35 @@ fn formatted(run: &mut Evaluation<'_>, text: &str, items: &[Val<'_>]) -> Result<
     Ok(out)
 }
 
-pub(super) fn of_list<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str, args: &[Val<'a>]) -> Result<Val<'a>> {
-    let Some(items) = target.items() else { return no_overload() };
+pub(super) fn of_list<'a>(
+    run: &mut Evaluation<'a>,
+    target: &Val<'a>,
+    name: &str,
+    args: &[Val<'a>],
+) -> Result<Val<'a>> {
+    let Some(items) = target.items() else {
+        return no_overload();
+    };
     run.spend(items.len())?;
     match (name, args) {
         ("isSorted", []) => {
             let mut sorted = true;
             for pair in items.windows(2) {
                 let [a, b] = pair else { continue };
-                let Some(order) = a.compare(b) else { return no_overload() };
+                let Some(order) = a.compare(b) else {
+                    return no_overload();
+                };
                 sorted &= order.is_le();
             }
             Ok(Val::Bool(sorted))
         }
         ("sum", []) => {
-            let Some((first, rest)) = items.split_first() else { return Ok(Val::Int(0)) };
-            rest.iter().try_fold(first.clone(), |sum, item| number::arithmetic("_+_", &sum, item))
+            let Some((first, rest)) = items.split_first() else {
+                return Ok(Val::Int(0));
+            };
+            rest.iter().try_fold(first.clone(), |sum, item| {
+                number::arithmetic("_+_", &sum, item)
+            })
         }
         ("min" | "max", []) => number::min_or_max(&items, name == "max"),
         ("indexOf", [item]) => Ok(int(items.iter().position(|other| other.equals(item)))),
@@ -333,7 +395,9 @@ pub(super) fn of_list<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str
             };
             let mut parts = Vec::new();
             for item in &items {
-                let Val::Text(text) = item else { return no_overload() };
+                let Val::Text(text) = item else {
+                    return no_overload();
+                };
                 run.spend(1 + (text.len() + by.len()) / 10)?;
                 parts.push(&**text);
             }
@@ -341,8 +405,12 @@ pub(super) fn of_list<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str
         }
         ("reverse", []) => Ok(Val::list(items.into_iter().rev().collect())),
         ("slice", [Val::Int(from), Val::Int(to)]) => {
-            let (from, to) = (place(*from, items.len())?, place(*to, items.len())?);
-            items.get(from..to).map_or_else(|| error("invalid slice range"), |part| Ok(Val::list(part.to_vec())))
+            let from = place(*from, items.len())?;
+            let to = place(*to, items.len())?;
+            items.get(from..to).map_or_else(
+                || error("invalid slice range"),
+                |part| Ok(Val::list(part.to_vec())),
+            )
         }
         ("distinct", []) => {
             run.spend(items.len().saturating_mul(items.len()) / 2)?;
@@ -357,13 +425,24 @@ pub(super) fn of_list<'a>(run: &mut Evaluation<'a>, target: &Val<'a>, name: &str
         ("flatten", []) => flattened(run, items, 1),
         ("flatten", [Val::Int(depth)]) if *depth < 0 => error("level must be non-negative"),
         ("flatten", [Val::Int(depth)]) => flattened(run, items, *depth),
-        ("sort", []) => sorted(run, items.into_iter().map(|item| (item.clone(), item)).collect()),
-        ("first", []) => Ok(items.into_iter().next().map_or(Val::Optional(None), Val::some)),
-        ("last", []) => Ok(items.into_iter().next_back().map_or(Val::Optional(None), Val::some)),
+        ("sort", []) => sorted(
+            run,
+            items.into_iter().map(|item| (item.clone(), item)).collect(),
+        ),
+        ("first", []) => Ok(items
+            .into_iter()
+            .next()
+            .map_or(Val::Optional(None), Val::some)),
+        ("last", []) => Ok(items
+            .into_iter()
+            .next_back()
+            .map_or(Val::Optional(None), Val::some)),
         ("unwrapOpt", []) => {
             let mut values = Vec::new();
             for item in items {
-                let Val::Optional(value) = item else { return no_overload() };
+                let Val::Optional(value) = item else {
+                    return no_overload();
+                };
                 values.extend(value.map(Rc::unwrap_or_clone));
             }
             Ok(Val::list(values))
@@ -378,12 +457,17 @@ fn flattened<'a>(run: &mut Evaluation<'a>, items: Vec<Val<'a>>, depth: i64) -> R
     if depth == 0 || !items.iter().any(|item| item.type_name() == "list") {
         return Ok(Val::list(items));
     }
-    let inner = items.into_iter().flat_map(|item| item.items().unwrap_or_else(|| vec![item]));
+    let inner = items
+        .into_iter()
+        .flat_map(|item| item.items().unwrap_or_else(|| vec![item]));
     flattened(run, inner.collect(), depth - 1)
 }
 
 /// The values in the order of their keys.
-pub(super) fn sorted<'a>(run: &mut Evaluation<'a>, mut pairs: Vec<(Val<'a>, Val<'a>)>) -> Result<Val<'a>> {
+pub(super) fn sorted<'a>(
+    run: &mut Evaluation<'a>,
+    mut pairs: Vec<(Val<'a>, Val<'a>)>,
+) -> Result<Val<'a>> {
     // Sorting takes more steps than there are elements, but not 16 times as many.
     run.spend(pairs.len().saturating_mul(16))?;
     if pairs
@@ -394,7 +478,9 @@ pub(super) fn sorted<'a>(run: &mut Evaluation<'a>, mut pairs: Vec<(Val<'a>, Val<
         return no_overload();
     }
     pairs.sort_by(|(a, _), (b, _)| a.compare(b).unwrap_or(Ordering::Equal));
-    Ok(Val::list(pairs.into_iter().map(|(_, value)| value).collect()))
+    Ok(Val::list(
+        pairs.into_iter().map(|(_, value)| value).collect(),
+    ))
 }
 
 /// Evaluates `base64.encode(b)`, `strings.quote(s)` and the like.
@@ -411,7 +497,10 @@ pub(super) fn qualified<'a>(
         }
         ("base64", "decode", [Val::Text(text)]) => {
             run.spend(text.len() / 10)?;
-            base64(text).map_or_else(|| error("illegal base64 data"), |bytes| Ok(Val::Bytes(bytes.into())))
+            base64(text).map_or_else(
+                || error("illegal base64 data"),
+                |bytes| Ok(Val::Bytes(bytes.into())),
+            )
         }
         ("strings", "quote", [Val::Text(text)]) => {
             run.spend(text.len() / 10)?;

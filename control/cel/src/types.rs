@@ -94,7 +94,10 @@ impl<'a> Type<'a> {
     /// Whether null is one of the type's values.
     pub(super) fn is_nullable(&self) -> bool {
         match self {
-            Self::Plain(name) => !matches!(*name, "bool" | "int" | "uint" | "double" | "string" | "bytes"),
+            Self::Plain(name) => !matches!(
+                *name,
+                "bool" | "int" | "uint" | "double" | "string" | "bytes"
+            ),
             Self::Of(name, _) => *name == "optional_type",
             _ => true,
         }
@@ -110,9 +113,13 @@ impl<'a> Type<'a> {
             (Self::Plain(a), Type::Plain(b)) => a == b,
             (Self::Param(a), Type::Param(b)) => a == b,
             (Self::Of(a, of_a), Type::Of(b, of_b)) => {
-                a == b && of_a.len() == of_b.len() && of_a.iter().zip(of_b.iter()).all(|(a, b)| a.is(b))
+                a == b
+                    && of_a.len() == of_b.len()
+                    && of_a.iter().zip(of_b.iter()).all(|(a, b)| a.is(b))
             }
-            (Self::Object { schema: a, .. }, Type::Object { schema: b, .. }) => std::ptr::eq(*a, *b),
+            (Self::Object { schema: a, .. }, Type::Object { schema: b, .. }) => {
+                std::ptr::eq(*a, *b)
+            }
             (Self::Struct(a), Type::Struct(b)) => a == b,
             _ => false,
         }
@@ -273,26 +280,41 @@ jsonpatch.escapeKey (string) string
 ";
 
 /// The signatures of each function.
-pub(super) static FUNCTIONS: LazyLock<HashMap<&'static str, Vec<Signature>>> = LazyLock::new(|| {
-    let mut functions: HashMap<&str, Vec<Signature>> = HashMap::new();
-    for line in SIGNATURES.lines().filter(|line| !line.is_empty()) {
-        let (names, mut rest) = line.split_once(" (").unwrap_or((line, ""));
-        let mut lists = Vec::new();
-        while let Some((list, after)) = end_of_list(rest).and_then(|end| rest.get(..end).zip(rest.get(end + 1..))) {
-            lists.push(split(list));
-            rest = after.trim_start();
-            let Some(next) = rest.strip_prefix('(') else { break };
-            rest = next;
+pub(super) static FUNCTIONS: LazyLock<HashMap<&'static str, Vec<Signature>>> =
+    LazyLock::new(|| {
+        let mut functions: HashMap<&str, Vec<Signature>> = HashMap::new();
+        for line in SIGNATURES.lines().filter(|line| !line.is_empty()) {
+            let (names, mut rest) = line.split_once(" (").unwrap_or((line, ""));
+            let mut lists = Vec::new();
+            while let Some((list, after)) =
+                end_of_list(rest).and_then(|end| rest.get(..end).zip(rest.get(end + 1..)))
+            {
+                lists.push(split(list));
+                rest = after.trim_start();
+                let Some(next) = rest.strip_prefix('(') else {
+                    break;
+                };
+                rest = next;
+            }
+            for (name, list) in names
+                .split(' ')
+                .flat_map(|name| lists.iter().map(move |list| (name, list)))
+            {
+                let plain = name.strip_prefix('.');
+                let args = list.iter().map(|text| parse(text)).collect();
+                let signature = Signature {
+                    method: plain.is_some(),
+                    args,
+                    result: parse(rest),
+                };
+                functions
+                    .entry(plain.unwrap_or(name))
+                    .or_default()
+                    .push(signature);
+            }
         }
-        for (name, list) in names.split(' ').flat_map(|name| lists.iter().map(move |list| (name, list))) {
-            let plain = name.strip_prefix('.');
-            let args = list.iter().map(|text| parse(text)).collect();
-            let signature = Signature { method: plain.is_some(), args, result: parse(rest) };
-            functions.entry(plain.unwrap_or(name)).or_default().push(signature);
-        }
-    }
-    functions
-});
+        functions
+    });
 
 /// The index of the bracket that closes a list.
 fn end_of_list(text: &str) -> Option<usize> {
@@ -309,7 +331,9 @@ fn end_of_list(text: &str) -> Option<usize> {
 
 /// Splits a list at the commas outside brackets.
 fn split(list: &'static str) -> Vec<&'static str> {
-    let (mut parts, mut depth, mut start) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut depth = 0;
+    let mut start = 0;
     for (at, c) in list.char_indices() {
         match c {
             '(' => depth += 1,
@@ -321,13 +345,21 @@ fn split(list: &'static str) -> Vec<&'static str> {
             _ => {}
         }
     }
-    parts.extend(list.get(start..).map(str::trim).filter(|last| !last.is_empty()));
+    parts.extend(
+        list.get(start..)
+            .map(str::trim)
+            .filter(|last| !last.is_empty()),
+    );
     parts
 }
 
 fn parse(text: &'static str) -> Type<'static> {
     if let Some((name, list)) = text.split_once('(') {
-        let name = if name == "optional" { "optional_type" } else { name };
+        let name = if name == "optional" {
+            "optional_type"
+        } else {
+            name
+        };
         let parameters = split(list.strip_suffix(')').unwrap_or(list));
         return Type::Of(name, parameters.into_iter().map(parse).collect());
     }

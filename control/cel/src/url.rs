@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_decode_str, percent_encode};
+use percent_encoding::{
+    AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_decode_str, percent_encode,
+};
 
 /// Go ignores queries with more parameters.
 const QUERY_PARAMETERS_MAX: usize = 10_000;
@@ -58,7 +60,9 @@ enum Part {
 /// # Errors
 /// Go's error text.
 pub(crate) fn check(text: &str) -> Result<(), String> {
-    parse(text, true).map(drop).map_err(|why| format!("parse {text:?}: {why}"))
+    parse(text, true)
+        .map(drop)
+        .map_err(|why| format!("parse {text:?}: {why}"))
 }
 
 impl Url {
@@ -67,7 +71,12 @@ impl Url {
     pub(crate) fn new(text: &str) -> Result<Self, String> {
         check(text)?;
         let (rest, fragment) = text.split_once('#').unwrap_or((text, ""));
-        let url = parse(rest, false).and_then(|url| Ok(Self { fragment: unescape(fragment, Part::Other)?, ..url }));
+        let url = parse(rest, false).and_then(|url| {
+            Ok(Self {
+                fragment: unescape(fragment, Part::Other)?,
+                ..url
+            })
+        });
         url.map_err(|why| format!("parse {text:?}: {why}"))
     }
 
@@ -77,7 +86,9 @@ impl Url {
             Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => (host, port),
             _ => (&*self.host, ""),
         };
-        let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let address = host
+            .strip_prefix('[')
+            .and_then(|host| host.strip_suffix(']'));
         (address.unwrap_or(host), port)
     }
 
@@ -89,7 +100,10 @@ impl Url {
             return values;
         }
         let plain = |text: &str| unescape(&text.replace('+', " "), Part::Other);
-        for pair in query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')) {
+        for pair in query
+            .split('&')
+            .filter(|pair| !pair.is_empty() && !pair.contains(';'))
+        {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
             if let (Ok(key), Ok(value)) = (plain(key), plain(value)) {
                 values.entry(key).or_default().push(value);
@@ -108,14 +122,24 @@ fn parse(text: &str, request: bool) -> Result<Url, String> {
         return Err("empty url".to_owned());
     }
     if text == "*" {
-        return Ok(Url { path: text.to_owned(), ..Url::default() });
+        return Ok(Url {
+            path: text.to_owned(),
+            ..Url::default()
+        });
     }
     let (scheme, rest) = split_scheme(text)?;
-    let (rest, query) = rest.split_once('?').map_or((rest, None), |(rest, query)| (rest, Some(query.to_owned())));
+    let (rest, query) = rest
+        .split_once('?')
+        .map_or((rest, None), |(rest, query)| (rest, Some(query.to_owned())));
     if !rest.starts_with('/') {
         return match scheme.is_empty() {
             true => Err("invalid URI for request".to_owned()),
-            false => Ok(Url { scheme, opaque: rest.to_owned(), query, ..Url::default() }),
+            false => Ok(Url {
+                scheme,
+                opaque: rest.to_owned(),
+                query,
+                ..Url::default()
+            }),
         };
     }
     let (authority, path) = match rest.strip_prefix("//") {
@@ -131,7 +155,14 @@ fn parse(text: &str, request: bool) -> Result<Url, String> {
         return Err("net/url: invalid userinfo".to_owned());
     }
     unescape(user, Part::Other)?;
-    Ok(Url { scheme, user: user.to_owned(), host, path: escape_path(path)?, query, ..Url::default() })
+    Ok(Url {
+        scheme,
+        user: user.to_owned(),
+        host,
+        path: escape_path(path)?,
+        query,
+        ..Url::default()
+    })
 }
 
 fn split_scheme(text: &str) -> Result<(String, &str), String> {
@@ -139,7 +170,8 @@ fn split_scheme(text: &str) -> Result<(String, &str), String> {
     match text.split_once(':') {
         Some(("", _)) => Err("missing protocol scheme".to_owned()),
         Some((scheme, rest))
-            if scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && scheme.chars().all(in_scheme) =>
+            if scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+                && scheme.chars().all(in_scheme) =>
         {
             Ok((scheme.to_ascii_lowercase(), rest))
         }
@@ -156,21 +188,36 @@ fn parse_host(scheme: &str, text: &str) -> Result<String, String> {
     let Some(open) = text.rfind('[') else {
         // Go allows more colons in the host of other schemes.
         let strict = matches!(scheme, "http" | "https");
-        let colon = if strict { text.find(':') } else { text.rfind(':') };
-        check_port(colon.and_then(|colon| text.get(colon..)).unwrap_or_default())?;
+        let colon = if strict {
+            text.find(':')
+        } else {
+            text.rfind(':')
+        };
+        check_port(
+            colon
+                .and_then(|colon| text.get(colon..))
+                .unwrap_or_default(),
+        )?;
         return unescape(text, Part::Host);
     };
     if open > 0 {
         return Err("invalid IP-literal".to_owned());
     }
-    let Some((address, port)) = text.strip_prefix('[').and_then(|rest| rest.rsplit_once(']')) else {
+    let Some((address, port)) = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.rsplit_once(']'))
+    else {
         return Err("missing ']' in host".to_owned());
     };
     check_port(port)?;
     let (address, zone) = address.split_at(address.find("%25").unwrap_or(address.len()));
-    let (address, zone) = (unescape(address, Part::Host)?, unescape(zone, Part::Zone)?);
+    let address = unescape(address, Part::Host)?;
+    let zone = unescape(zone, Part::Zone)?;
     if address.parse::<Ipv6Addr>().is_err() || zone == "%" {
-        return Err(format!("invalid host: ParseAddr({:?}): unable to parse IP", address + &zone));
+        return Err(format!(
+            "invalid host: ParseAddr({:?}): unable to parse IP",
+            address + &zone
+        ));
     }
     Ok(format!("[{address}{zone}]{port}"))
 }
@@ -178,7 +225,8 @@ fn parse_host(scheme: &str, text: &str) -> Result<String, String> {
 /// Go's `EscapedPath`: the path stays as it is unless it has characters that must be escaped.
 fn escape_path(path: &str) -> Result<String, String> {
     unescape(path, Part::Other)?;
-    let in_path = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~/!$&'()*+,;=:@[]%".contains(&byte);
+    let in_path =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~/!$&'()*+,;=:@[]%".contains(&byte);
     if path.bytes().all(in_path) {
         return Ok(path.to_owned());
     }
@@ -188,9 +236,13 @@ fn escape_path(path: &str) -> Result<String, String> {
 
 /// Decodes escapes such as `%20`.
 fn unescape(text: &str, part: Part) -> Result<String, String> {
-    let in_host = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]<>\"".contains(&byte);
+    let in_host =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~!$&'()*+,;=:[]<>\"".contains(&byte);
     for (at, _) in text.match_indices('%') {
-        let escape = text.as_bytes().get(at..text.len().min(at + 3)).unwrap_or_default();
+        let escape = text
+            .as_bytes()
+            .get(at..text.len().min(at + 3))
+            .unwrap_or_default();
         let mut plain = percent_decode(escape);
         let is_allowed = match (plain.next(), plain.next()) {
             // A malformed escape decodes to itself, which is more than one byte.
@@ -204,12 +256,19 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
             (None, None) => false,
         };
         if !is_allowed {
-            return Err(format!("invalid URL escape {:?}", String::from_utf8_lossy(escape)));
+            return Err(format!(
+                "invalid URL escape {:?}",
+                String::from_utf8_lossy(escape)
+            ));
         }
     }
-    let odd = |byte: &u8| part != Part::Other && byte.is_ascii() && *byte != b'%' && !in_host(*byte);
+    let odd =
+        |byte: &u8| part != Part::Other && byte.is_ascii() && *byte != b'%' && !in_host(*byte);
     if let Some(byte) = text.bytes().find(odd) {
-        return Err(format!("invalid character {:?} in host name", char::from(byte).to_string()));
+        return Err(format!(
+            "invalid character {:?} in host name",
+            char::from(byte).to_string()
+        ));
     }
     Ok(percent_decode_str(text).decode_utf8_lossy().into_owned())
 }
@@ -252,7 +311,10 @@ mod tests {
             ("../dir/", "invalid URI for request"),
             (" http://foo.com", "invalid URI for request"),
             (":a", "missing protocol scheme"),
-            ("http://a\u{7f}/", "net/url: invalid control character in URL"),
+            (
+                "http://a\u{7f}/",
+                "net/url: invalid control character in URL",
+            ),
             ("http://#%blah$#@", "net/url: invalid userinfo"),
             ("http://a b/", "invalid character \" \" in host name"),
             ("http://192.168.0.%31/", "invalid URL escape \"%31\""),
@@ -263,7 +325,10 @@ mod tests {
             ("http://[::1/", "missing ']' in host"),
             ("http://a[::1]/", "invalid IP-literal"),
             ("http://[fe80::1%en0]/", "invalid URL escape \"%en\""),
-            ("http://[10.0.0.1]/", "invalid host: ParseAddr(\"10.0.0.1\"): unable to parse IP"),
+            (
+                "http://[10.0.0.1]/",
+                "invalid host: ParseAddr(\"10.0.0.1\"): unable to parse IP",
+            ),
         ] {
             assert_eq!(check(text), Err(format!("parse {text:?}: {why}")));
         }
@@ -272,8 +337,14 @@ mod tests {
     #[test]
     fn parts_match_go() {
         for (text, [scheme, host, name, port, path]) in [
-            ("HTTPS://example.com:80/a%2fb?c#d", ["https", "example.com:80", "example.com", "80", "/a%2fb"]),
-            ("https://[::1]:80/with space/%2F", ["https", "[::1]:80", "::1", "80", "/with%20space//"]),
+            (
+                "HTTPS://example.com:80/a%2fb?c#d",
+                ["https", "example.com:80", "example.com", "80", "/a%2fb"],
+            ),
+            (
+                "https://[::1]:80/with space/%2F",
+                ["https", "[::1]:80", "::1", "80", "/with%20space//"],
+            ),
             ("https://[::1]", ["https", "[::1]", "::1", "", ""]),
             ("http://a%e4%b8%96/[x]", ["http", "a世", "a世", "", "/[x]"]),
             ("//host/path", ["", "host", "host", "", "/path"]),
@@ -299,9 +370,21 @@ mod tests {
     fn queries_are_decoded_without_malformed_parameters() {
         let url = Url::new("/?k1=a&k2=b+c&k2=%26&&x;y=1&%zz=1&key with=#k1=z").unwrap();
         let values = |values: &[&str]| values.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let expected = [("k1", values(&["a"])), ("k2", values(&["b c", "&"])), ("key with", values(&[""]))];
-        assert_eq!(url.query(), BTreeMap::from(expected.map(|(key, values)| (key.to_owned(), values))));
-        assert!(Url::new(&format!("/?{}", "a&".repeat(QUERY_PARAMETERS_MAX))).unwrap().query().is_empty());
+        let expected = [
+            ("k1", values(&["a"])),
+            ("k2", values(&["b c", "&"])),
+            ("key with", values(&[""])),
+        ];
+        assert_eq!(
+            url.query(),
+            BTreeMap::from(expected.map(|(key, values)| (key.to_owned(), values)))
+        );
+        assert!(
+            Url::new(&format!("/?{}", "a&".repeat(QUERY_PARAMETERS_MAX)))
+                .unwrap()
+                .query()
+                .is_empty()
+        );
     }
 
     proptest! {

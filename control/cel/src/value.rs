@@ -75,10 +75,16 @@ impl<'a> Val<'a> {
             Value::String(text) => match schema.checks.format.as_str() {
                 "" => Self::Text(Cow::Borrowed(text)),
                 _ if !work::charge(text.len()) => Self::Null,
-                "date-time" => format::date_time(text).map_or(Self::Text(Cow::Borrowed(text)), Self::Time),
-                "date" => format::date(text).map_or(Self::Text(Cow::Borrowed(text)), |date| Self::Time(date.into())),
-                "duration" => crate::text::duration(text).map_or(Self::Text(Cow::Borrowed(text)), Self::Duration),
-                "byte" => crate::text::base64(text).map_or(Self::Text(Cow::Borrowed(text)), |b| Self::Bytes(b.into())),
+                "date-time" => {
+                    format::date_time(text).map_or(Self::Text(Cow::Borrowed(text)), Self::Time)
+                }
+                "date" => format::date(text).map_or(Self::Text(Cow::Borrowed(text)), |date| {
+                    Self::Time(date.into())
+                }),
+                "duration" => crate::text::duration(text)
+                    .map_or(Self::Text(Cow::Borrowed(text)), Self::Duration),
+                "byte" => crate::text::base64(text)
+                    .map_or(Self::Text(Cow::Borrowed(text)), |b| Self::Bytes(b.into())),
                 _ => Self::Text(Cow::Borrowed(text)),
             },
             Value::Array(_) | Value::Object(_) => Self::Json(value, schema),
@@ -142,7 +148,9 @@ impl<'a> Val<'a> {
         match self {
             _ if !work::charge(VALUE_BYTES / 8) => true,
             Self::List(items) => items.iter().any(deeper),
-            Self::Map(entries) => entries.iter().any(|(key, value)| deeper(key) || deeper(value)),
+            Self::Map(entries) => entries
+                .iter()
+                .any(|(key, value)| deeper(key) || deeper(value)),
             Self::Struct(_, fields) => fields.iter().any(|(_, value)| deeper(value)),
             Self::Optional(Some(value)) => deeper(value),
             _ => false,
@@ -169,10 +177,22 @@ impl<'a> Val<'a> {
     /// The elements, if it is a list.
     pub(super) fn items(&self) -> Option<Vec<Val<'a>>> {
         match self {
-            Self::List(items) => Some(items.iter().take_while(|item| item.charge()).cloned().collect()),
+            Self::List(items) => Some(
+                items
+                    .iter()
+                    .take_while(|item| item.charge())
+                    .cloned()
+                    .collect(),
+            ),
             Self::Json(Value::Array(items), schema) => {
                 let schema: &'a Structural = schema.items.as_deref().unwrap_or(&ANY);
-                Some(items.iter().map(|item| Self::of(item, schema)).take_while(Self::charge).collect())
+                Some(
+                    items
+                        .iter()
+                        .map(|item| Self::of(item, schema))
+                        .take_while(Self::charge)
+                        .collect(),
+                )
             }
             _ => None,
         }
@@ -181,9 +201,13 @@ impl<'a> Val<'a> {
     /// The keys and values, if it is a map.
     pub(super) fn entries(&self) -> Option<Vec<(Val<'a>, Val<'a>)>> {
         match self {
-            Self::Map(entries) | Self::Domains(entries) => {
-                Some(entries.iter().take_while(|(key, value)| key.charge() && value.charge()).cloned().collect())
-            }
+            Self::Map(entries) | Self::Domains(entries) => Some(
+                entries
+                    .iter()
+                    .take_while(|(key, value)| key.charge() && value.charge())
+                    .cloned()
+                    .collect(),
+            ),
             Self::Json(Value::Object(fields), schema) => {
                 let entry = |(key, value): (&'a String, &'a Value)| {
                     let key_text = match schema.properties.contains_key(key) {
@@ -192,7 +216,13 @@ impl<'a> Val<'a> {
                     };
                     (Self::Text(key_text), Self::of(value, child(schema, key)))
                 };
-                Some(fields.iter().map(entry).take_while(|(key, value)| key.charge() && value.charge()).collect())
+                Some(
+                    fields
+                        .iter()
+                        .map(entry)
+                        .take_while(|(key, value)| key.charge() && value.charge())
+                        .collect(),
+                )
             }
             _ => None,
         }
@@ -216,8 +246,14 @@ impl<'a> Val<'a> {
             Self::Json(Value::Object(fields), schema) => {
                 work::charge(name.len());
                 let plain = unescape(name);
-                let key = if schema.properties.contains_key(&*plain) { &*plain } else { name };
-                fields.get(key).map(|value| Self::of(value, child(schema, key)))
+                let key = if schema.properties.contains_key(&*plain) {
+                    &*plain
+                } else {
+                    name
+                };
+                fields
+                    .get(key)
+                    .map(|value| Self::of(value, child(schema, key)))
             }
             Self::Map(_) | Self::Domains(_) => self.key(&Val::text(name)),
             _ => None,
@@ -229,18 +265,22 @@ impl<'a> Val<'a> {
         match (self, key) {
             (Self::Json(Value::Object(fields), schema), Val::Text(key)) => {
                 work::charge(key.len());
-                fields.get(&**key).map(|value| Self::of(value, child(schema, key)))
+                fields
+                    .get(&**key)
+                    .map(|value| Self::of(value, child(schema, key)))
             }
-            (Self::Map(entries) | Self::Domains(entries), key) => {
-                entries.iter().find(|(other, _)| other.equals(key)).map(|(_, value)| value.clone())
-            }
+            (Self::Map(entries) | Self::Domains(entries), key) => entries
+                .iter()
+                .find(|(other, _)| other.equals(key))
+                .map(|(_, value)| value.clone()),
             _ => None,
         }
     }
 
     pub(super) fn equals(&self, other: &Val<'_>) -> bool {
         use Val::{
-            Bool, Bytes, Cidr, Double, Duration, Format, Int, Ip, Null, Optional, Semver, Text, Time, Type, UInt, Url,
+            Bool, Bytes, Cidr, Double, Duration, Format, Int, Ip, Null, Optional, Semver, Text,
+            Time, Type, UInt, Url,
         };
         match (self, other) {
             _ if !self.charge_comparison(other) => false,
@@ -265,7 +305,10 @@ impl<'a> Val<'a> {
                 (Some(a), Some(b)) => a.equals(b),
                 _ => false,
             },
-            _ => self.same_items(other).or_else(|| self.same_entries(other)).unwrap_or(false),
+            _ => self
+                .same_items(other)
+                .or_else(|| self.same_entries(other))
+                .unwrap_or(false),
         }
     }
 
@@ -285,7 +328,8 @@ impl<'a> Val<'a> {
         if self.len() != other.len() {
             return Some(false);
         }
-        let (a, b) = (self.items()?, other.items()?);
+        let a = self.items()?;
+        let b = other.items()?;
         // Sets and keyed lists are equal in any order.
         let unordered = |val: &Val<'_>| match val {
             Val::Json(_, schema) => matches!(schema.list_type.as_deref(), Some("set" | "map")),
@@ -293,19 +337,31 @@ impl<'a> Val<'a> {
         };
         if unordered(self)
             && unordered(other)
-            && let (Val::Json(Value::Array(raw_a), _), Val::Json(Value::Array(raw_b), _)) = (self, other)
+            && let (Val::Json(Value::Array(raw_a), _), Val::Json(Value::Array(raw_b), _)) =
+                (self, other)
         {
             // Equal elements are nearly always identical JSON, which avoids the search.
             let twins: HashMap<&Value, &Val<'_>> = raw_b.iter().zip(&b).collect();
             let is_in_b = |(raw, item): (&Value, &Val<'a>)| {
-                twins.get(raw).copied().into_iter().chain(&b).any(|other| item.equals(other))
+                twins
+                    .get(raw)
+                    .copied()
+                    .into_iter()
+                    .chain(&b)
+                    .any(|other| item.equals(other))
             };
             return Some(raw_a.iter().zip(&a).all(is_in_b));
         }
         if unordered(self) {
             // The other list may have duplicates.
-            let has_all = a.iter().all(|item| b.iter().any(|other| item.equals(other)));
-            return Some(has_all && b.iter().all(|other| a.iter().any(|item| item.equals(other))));
+            let has_all = a
+                .iter()
+                .all(|item| b.iter().any(|other| item.equals(other)));
+            return Some(
+                has_all
+                    && b.iter()
+                        .all(|other| a.iter().any(|item| item.equals(other))),
+            );
         }
         Some(a.iter().zip(&b).all(|(a, b)| a.equals(b)))
     }
@@ -383,7 +439,10 @@ pub(super) fn escape(name: &str) -> String {
     if RESERVED.contains(&name) {
         return format!("__{name}__");
     }
-    name.replace("__", "__underscores__").replace('.', "__dot__").replace('-', "__dash__").replace('/', "__slash__")
+    name.replace("__", "__underscores__")
+        .replace('.', "__dot__")
+        .replace('-', "__dash__")
+        .replace('/', "__slash__")
 }
 
 /// The property that a name in an expression stands for.
@@ -391,11 +450,16 @@ pub(super) fn unescape(name: &str) -> Cow<'_, str> {
     if !name.contains("__") {
         return Cow::Borrowed(name);
     }
-    if let Some(word) = name.strip_prefix("__").and_then(|rest| rest.strip_suffix("__"))
+    if let Some(word) = name
+        .strip_prefix("__")
+        .and_then(|rest| rest.strip_suffix("__"))
         && RESERVED.contains(&word)
     {
         return Cow::Owned(word.to_owned());
     }
-    let plain = name.replace("__dot__", ".").replace("__dash__", "-").replace("__slash__", "/");
+    let plain = name
+        .replace("__dot__", ".")
+        .replace("__dash__", "-")
+        .replace("__slash__", "/");
     Cow::Owned(plain.replace("__underscores__", "__"))
 }

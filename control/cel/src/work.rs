@@ -30,7 +30,10 @@ impl Meter {
     /// Starts with `bytes_max` left.
     #[must_use]
     pub fn start(bytes_max: usize) -> Self {
-        Self { bytes_max, outer: LEFT.replace(bytes_max) }
+        Self {
+            bytes_max,
+            outer: LEFT.replace(bytes_max),
+        }
     }
 
     pub(crate) fn used_bytes(&self) -> usize {

@@ -25,9 +25,15 @@ const KINDS_MAX: usize = 10;
 
 pub(crate) async fn run(context: Context) {
     let policies = Objects::cluster(&context.informers);
-    let controller = Controller { client: context.client.clone(), policies, builtin: Registry::builtin() };
+    let controller = Controller {
+        client: context.client.clone(),
+        policies,
+        builtin: Registry::builtin(),
+    };
     let queue = context.queue::<Controller>("validatingadmissionpolicy");
-    controller.policies.enqueue_on_change(&queue, "ValidatingAdmissionPolicy");
+    controller
+        .policies
+        .enqueue_on_change(&queue, "ValidatingAdmissionPolicy");
     context.run(controller, queue).await;
 }
 
@@ -47,34 +53,72 @@ struct Observed {
 
 /// A kind whose schema the policy needs.
 enum Wanted {
-    Matched { group: String, version: String, resource: String },
-    Params { group: String, version: String, kind: String },
+    Matched {
+        group: String,
+        version: String,
+        resource: String,
+    },
+    Params {
+        group: String,
+        version: String,
+        kind: String,
+    },
 }
 
 impl Wanted {
     fn is(&self, group: &str, version: &str, resource: &str, kind: &str) -> bool {
         match self {
-            Self::Matched { group: g, version: v, resource: r } => (&**g, &**v, &**r) == (group, version, resource),
-            Self::Params { group: g, version: v, kind: k } => (&**g, &**v, &**k) == (group, version, kind),
+            Self::Matched {
+                group: g,
+                version: v,
+                resource: r,
+            } => (&**g, &**v, &**r) == (group, version, resource),
+            Self::Params {
+                group: g,
+                version: v,
+                kind: k,
+            } => (&**g, &**v, &**k) == (group, version, kind),
         }
     }
 }
 
 /// The kinds that the rules name, and the parameter kind. Wildcards and subresources are skipped.
 fn wanted(policy: &ValidatingAdmissionPolicy) -> Vec<Wanted> {
-    let Some(spec) = &policy.spec else { return Vec::new() };
-    let rules = spec.match_constraints.iter().flat_map(|matches| matches.resource_rules.iter().flatten());
+    let Some(spec) = &policy.spec else {
+        return Vec::new();
+    };
+    let rules = spec
+        .match_constraints
+        .iter()
+        .flat_map(|matches| matches.resource_rules.iter().flatten());
     let plain = |list: &Option<Vec<String>>| -> Vec<String> {
         let list = list.clone().unwrap_or_default();
-        if list.iter().any(|one| one.contains('*')) { Vec::new() } else { list }
+        if list.iter().any(|one| one.contains('*')) {
+            Vec::new()
+        } else {
+            list
+        }
     };
     let mut wanted = Vec::new();
-    for NamedRuleWithOperations { api_groups, api_versions, resources, .. } in rules {
-        let resources = resources.iter().flatten().filter(|resource| !resource.contains(['*', '/']));
+    for NamedRuleWithOperations {
+        api_groups,
+        api_versions,
+        resources,
+        ..
+    } in rules
+    {
+        let resources = resources
+            .iter()
+            .flatten()
+            .filter(|resource| !resource.contains(['*', '/']));
         for resource in resources {
             for group in plain(api_groups) {
                 for version in plain(api_versions) {
-                    wanted.push(Wanted::Matched { group: group.clone(), version, resource: resource.clone() });
+                    wanted.push(Wanted::Matched {
+                        group: group.clone(),
+                        version,
+                        resource: resource.clone(),
+                    });
                 }
             }
         }
@@ -84,7 +128,11 @@ fn wanted(policy: &ValidatingAdmissionPolicy) -> Vec<Wanted> {
         let version = params.api_version.as_deref().unwrap_or_default();
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let kind = params.kind.clone().unwrap_or_default();
-        wanted.push(Wanted::Params { group: group.to_owned(), version: version.to_owned(), kind });
+        wanted.push(Wanted::Params {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            kind,
+        });
     }
     wanted
 }
@@ -93,17 +141,25 @@ fn wanted(policy: &ValidatingAdmissionPolicy) -> Vec<Wanted> {
 fn schema(resource: &Resource) -> Schema {
     let mut definitions = Definitions::new();
     let name = resource.strategy.define(&mut definitions);
-    Schema::of_resource(&skep_schema::inline(&definitions.schemas(), &json!({"$ref": name})))
+    Schema::of_resource(&skep_schema::inline(
+        &definitions.schemas(),
+        &json!({"$ref": name}),
+    ))
 }
 
 impl Controller {
     async fn definitions(&self) -> Result<Vec<CustomResourceDefinition>, Error> {
-        let all = Api::all(self.client.clone()).list(&ListParams::default()).await;
-        all.map(|list| list.items).map_err(|source| Error::api("list", "CustomResourceDefinitions".to_owned(), source))
+        let all = Api::all(self.client.clone())
+            .list(&ListParams::default())
+            .await;
+        all.map(|list| list.items)
+            .map_err(|source| Error::api("list", "CustomResourceDefinitions".to_owned(), source))
     }
 
     fn find_builtin(&self, wanted: &Wanted) -> Option<(Version, Schema)> {
-        let is = |found: &&Arc<Resource>| wanted.is(&found.group, &found.version, &found.plural, &found.kind);
+        let is = |found: &&Arc<Resource>| {
+            wanted.is(&found.group, &found.version, &found.plural, &found.kind)
+        };
         let found = self.builtin.resources().iter().find(is)?;
         let version = Version {
             group: found.group.to_string(),
@@ -115,15 +171,30 @@ impl Controller {
     }
 }
 
-fn find_custom(definitions: &[CustomResourceDefinition], wanted: &Wanted) -> Option<(Version, Schema)> {
+fn find_custom(
+    definitions: &[CustomResourceDefinition],
+    wanted: &Wanted,
+) -> Option<(Version, Schema)> {
     definitions.iter().find_map(|definition| {
-        let (spec, names) = (&definition.spec, &definition.spec.names);
-        let version =
-            spec.versions.iter().find(|version| wanted.is(&spec.group, &version.name, &names.plural, &names.kind))?;
-        let schema = version.schema.as_ref().and_then(|schema| schema.open_api_v3_schema.as_ref());
+        let spec = &definition.spec;
+        let names = &definition.spec.names;
+        let version = spec
+            .versions
+            .iter()
+            .find(|version| wanted.is(&spec.group, &version.name, &names.plural, &names.kind))?;
+        let schema = version
+            .schema
+            .as_ref()
+            .and_then(|schema| schema.open_api_v3_schema.as_ref());
         let schema: Value = serde_json::to_value(schema?).ok()?;
-        let (group, resource) = (spec.group.clone(), names.plural.clone());
-        let found = Version { group, version: version.name.clone(), resource, kind: names.kind.clone() };
+        let group = spec.group.clone();
+        let resource = names.plural.clone();
+        let found = Version {
+            group,
+            version: version.name.clone(),
+            resource,
+            kind: names.kind.clone(),
+        };
         Some((found, Schema::of_resource(&schema)))
     })
 }
@@ -138,12 +209,18 @@ impl Reconciler for Controller {
     with_keys_of!(policies);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(policy) = self.policies.get(key) else { return Ok(None) };
-        let checked = policy.status.as_ref().and_then(|status| status.observed_generation);
+        let Some(policy) = self.policies.get(key) else {
+            return Ok(None);
+        };
+        let checked = policy
+            .status
+            .as_ref()
+            .and_then(|status| status.observed_generation);
         if checked == policy.metadata.generation {
             return Ok(None);
         }
-        let (mut kinds, mut params) = (Vec::new(), None);
+        let mut kinds = Vec::new();
+        let mut params = None;
         let mut definitions: Option<Vec<CustomResourceDefinition>> = None;
         for wanted in wanted(&policy) {
             let mut found = self.find_builtin(&wanted);
@@ -159,22 +236,39 @@ impl Reconciler for Controller {
                 (Wanted::Params { .. }, found) => params = found.map(|(_, schema)| schema),
             }
         }
-        Ok(Some(Observed { policy, kinds, params }))
+        Ok(Some(Observed {
+            policy,
+            kinds,
+            params,
+        }))
     }
 
     fn plan(observed: &Observed) -> Vec<ExpressionWarning> {
-        skep_admission_policy::type_warnings(&observed.policy, &observed.kinds, observed.params.as_ref())
+        skep_admission_policy::type_warnings(
+            &observed.policy,
+            &observed.kinds,
+            observed.params.as_ref(),
+        )
     }
 
-    async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Vec<ExpressionWarning>) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        observed: &Observed,
+        plan: &Vec<ExpressionWarning>,
+    ) -> Result<(), Error> {
         let generation = observed.policy.metadata.generation;
         let warnings = Some(plan.clone()).filter(|warnings| !warnings.is_empty());
         let status = ValidatingAdmissionPolicyStatus {
             observed_generation: generation,
-            type_checking: Some(TypeChecking { expression_warnings: warnings }),
+            type_checking: Some(TypeChecking {
+                expression_warnings: warnings,
+            }),
             ..observed.policy.status.clone().unwrap_or_default()
         };
-        self.policies.update_status(&observed.policy, |policy| policy.status = Some(status)).await
+        self.policies
+            .update_status(&observed.policy, |policy| policy.status = Some(status))
+            .await
     }
 }
 
@@ -183,16 +277,22 @@ mod tests {
     use super::*;
 
     fn warnings(rule: Value, expressions: &[&str]) -> Vec<ExpressionWarning> {
-        let validations: Vec<Value> = expressions.iter().map(|text| json!({"expression": text})).collect();
+        let validations: Vec<Value> = expressions
+            .iter()
+            .map(|text| json!({"expression": text}))
+            .collect();
         let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": validations,
             "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}});
-        let policy: ValidatingAdmissionPolicy = skep_codec::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
+        let policy: ValidatingAdmissionPolicy =
+            skep_codec::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
         let builtin = Registry::builtin();
         let find = |wanted: &Wanted| {
             let mut all = builtin.resources().iter();
-            all.find(|found| wanted.is(&found.group, &found.version, &found.plural, &found.kind)).cloned()
+            all.find(|found| wanted.is(&found.group, &found.version, &found.plural, &found.kind))
+                .cloned()
         };
-        let (mut kinds, mut params) = (Vec::new(), None);
+        let mut kinds = Vec::new();
+        let mut params = None;
         for wanted in wanted(&policy) {
             let found = find(&wanted).unwrap();
             let text = |text: &str| text.to_owned();
@@ -223,20 +323,39 @@ mod tests {
                 "object.spec.template.metadata.name == 1",
             ],
         );
-        let refs: Vec<&str> = found.iter().map(|warning| warning.field_ref.as_str()).collect();
-        assert_eq!(refs, ["spec.validations[1].expression", "spec.validations[3].expression"]);
+        let refs: Vec<&str> = found
+            .iter()
+            .map(|warning| warning.field_ref.as_str())
+            .collect();
+        assert_eq!(
+            refs,
+            [
+                "spec.validations[1].expression",
+                "spec.validations[3].expression"
+            ]
+        );
         assert_eq!(
             found[0].warning,
             "apps/v1, Kind=DaemonSet: ERROR: <input>:1:12: undefined field 'replicas'\n | object.spec.replicas > 1\n \
              | ...........^\n"
         );
-        assert_eq!(found[1].warning.matches("'_==_' applied to '(string, int)'").count(), 2);
+        assert_eq!(
+            found[1]
+                .warning
+                .matches("'_==_' applied to '(string, int)'")
+                .count(),
+            2
+        );
     }
 
     #[test]
     fn wildcards_name_no_kind() {
-        let rule =
-            json!({"apiGroups": ["*"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["deployments"]});
+        let rule = json!({
+            "apiGroups": ["*"],
+            "apiVersions": ["v1"],
+            "operations": ["*"],
+            "resources": ["deployments"],
+        });
         assert_eq!(warnings(rule, &["object.missing == 1"]), []);
     }
 }

@@ -23,20 +23,28 @@ struct Attempt {
 
 impl<K: Eq + Hash> Backoff<K> {
     pub(crate) fn new(min: SignedDuration, max: SignedDuration) -> Self {
-        Self { min, max, attempts: Mutex::default() }
+        Self {
+            min,
+            max,
+            attempts: Mutex::default(),
+        }
     }
 
     /// The time until the next attempt; zero if it is due.
     pub(crate) fn left(&self, key: &K, now: Timestamp) -> SignedDuration {
         let attempts = self.attempts.lock();
-        let left = attempts.get(key).map(|last| last.delay.saturating_sub(now.duration_since(last.at)));
+        let left = attempts
+            .get(key)
+            .map(|last| last.delay.saturating_sub(now.duration_since(last.at)));
         left.unwrap_or_default().max(SignedDuration::ZERO)
     }
 
     pub(crate) fn record(&self, key: K, now: Timestamp) {
         let mut attempts = self.attempts.lock();
         attempts.retain(|_, last| now.duration_since(last.at) <= self.max.saturating_mul(2));
-        let delay = attempts.get(&key).map_or(self.min, |last| last.delay.saturating_mul(2).min(self.max));
+        let delay = attempts
+            .get(&key)
+            .map_or(self.min, |last| last.delay.saturating_mul(2).min(self.max));
         attempts.insert(key, Attempt { at: now, delay });
     }
 }

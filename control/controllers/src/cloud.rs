@@ -61,13 +61,22 @@ pub(crate) trait Provider: Send + Sync + 'static {
     /// addresses.
     fn offers_load_balancers(&self) -> bool;
 
-    fn ensure_load_balancer(&self, service: &Service) -> impl Future<Output = Result<Balancer, Error>> + Send;
+    fn ensure_load_balancer(
+        &self,
+        service: &Service,
+    ) -> impl Future<Output = Result<Balancer, Error>> + Send;
 
-    fn delete_load_balancer(&self, service: &Service) -> impl Future<Output = Result<(), Error>> + Send;
+    fn delete_load_balancer(
+        &self,
+        service: &Service,
+    ) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
 async fn lacks<T>(what: &str) -> Result<T, Error> {
-    Err(Error::Unusable { object: "the provider".to_owned(), message: format!("does not support {what}") })
+    Err(Error::Unusable {
+        object: "the provider".to_owned(),
+        message: format!("does not support {what}"),
+    })
 }
 
 /// Waits for the provider's capabilities. Returns none if the controllers stop first.
@@ -76,10 +85,19 @@ pub(crate) async fn capabilities(context: &Context, provider: &impl Provider) ->
         loop {
             match provider.capabilities().await {
                 Ok(capabilities) => return capabilities,
-                Err(error) => tracing::warn!(%error, "failed to get the cloud provider's capabilities; retrying"),
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "failed to get the cloud provider's capabilities; retrying"
+                    )
+                }
             }
             tokio::time::sleep(RETRY).await;
         }
     };
-    context.stop.run_until_cancelled(ask).await.unwrap_or_default()
+    context
+        .stop
+        .run_until_cancelled(ask)
+        .await
+        .unwrap_or_default()
 }

@@ -13,12 +13,19 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
 pub(crate) async fn run(context: Context) {
-    let controller = Controller { roles: Objects::cluster(&context.informers) };
+    let controller = Controller {
+        roles: Objects::cluster(&context.informers),
+    };
     let queue = context.queue::<Controller>("clusterrole");
-    let (keys, roles) = (queue.clone(), controller.roles.clone());
+    let keys = queue.clone();
+    let roles = controller.roles.clone();
     controller.roles.informer().on_change(move |_| {
         // An aggregated role may select any role, so enqueue all aggregated roles. There are few.
-        for role in roles.all().into_iter().filter(|role| role.aggregation_rule.is_some()) {
+        for role in roles
+            .all()
+            .into_iter()
+            .filter(|role| role.aggregation_rule.is_some())
+        {
             keys.add(ObjectKey::of(&*role), "ClusterRole");
         }
     });
@@ -36,7 +43,13 @@ struct Observed {
 
 /// The new rules of the role; `None` if they do not change.
 fn plan(observed: &Observed) -> Option<Vec<PolicyRule>> {
-    let selectors = observed.role.aggregation_rule.as_ref()?.cluster_role_selectors.iter().flatten();
+    let selectors = observed
+        .role
+        .aggregation_rule
+        .as_ref()?
+        .cluster_role_selectors
+        .iter()
+        .flatten();
     let name = |role: &ClusterRole| role.metadata.name.clone().unwrap_or_default();
     let own = name(&observed.role);
     let mut picked: Vec<&ClusterRole> = Vec::new();
@@ -63,7 +76,11 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<ObjectKey> {
         let roles = self.roles.all();
-        roles.iter().filter(|role| role.aggregation_rule.is_some()).map(|role| ObjectKey::of(&**role)).collect()
+        roles
+            .iter()
+            .filter(|role| role.aggregation_rule.is_some())
+            .map(|role| ObjectKey::of(&**role))
+            .collect()
     }
 
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
@@ -71,15 +88,25 @@ impl Reconciler for Controller {
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(role) = self.roles.get(key) else { return Ok(None) };
-        Ok(Some(Observed { role, all: self.roles.all() }))
+        let Some(role) = self.roles.get(key) else {
+            return Ok(None);
+        };
+        Ok(Some(Observed {
+            role,
+            all: self.roles.all(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Option<Vec<PolicyRule>> {
         plan(observed)
     }
 
-    async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Option<Vec<PolicyRule>>) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        observed: &Observed,
+        plan: &Option<Vec<PolicyRule>>,
+    ) -> Result<(), Error> {
         let Some(rules) = plan else { return Ok(()) };
         let mut role = ClusterRole::clone(&observed.role);
         role.rules = Some(rules.clone());
@@ -104,17 +131,35 @@ mod tests {
             role(json!({"metadata": {"name": name, "labels": {"to": "sum"}},
                 "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": [verb]}]}))
         };
-        let selectors =
-            json!([{"matchLabels": {"to": "sum"}}, {"matchExpressions": [{"key": "to", "operator": "Exists"}]}]);
+        let selectors = json!([
+            {"matchLabels": {"to": "sum"}},
+            {"matchExpressions": [{"key": "to", "operator": "Exists"}]},
+        ]);
         let sum = role(json!({"metadata": {"name": "sum", "labels": {"to": "sum"}},
             "aggregationRule": {"clusterRoleSelectors": selectors}, "rules": [{"verbs": ["x"]}]}));
         let other = role(json!({"metadata": {"name": "other"}, "rules": [{"verbs": ["y"]}]}));
-        let all = vec![part("b", "list"), sum.clone(), part("a", "get"), other, part("c", "get")];
-        let rules = plan(&Observed { role: sum.clone(), all: all.clone() }).unwrap();
+        let all = vec![
+            part("b", "list"),
+            sum.clone(),
+            part("a", "get"),
+            other,
+            part("c", "get"),
+        ];
+        let rules = plan(&Observed {
+            role: sum.clone(),
+            all: all.clone(),
+        })
+        .unwrap();
         let verbs: Vec<&str> = rules.iter().map(|rule| rule.verbs[0].as_str()).collect();
         assert_eq!(verbs, ["get", "list"]);
         let mut done = ClusterRole::clone(&sum);
         done.rules = Some(rules);
-        assert_eq!(plan(&Observed { role: Arc::new(done), all }), None);
+        assert_eq!(
+            plan(&Observed {
+                role: Arc::new(done),
+                all
+            }),
+            None
+        );
     }
 }

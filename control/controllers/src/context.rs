@@ -31,15 +31,29 @@ impl Context {
 
     /// Runs a controller after the caches are synced.
     pub(crate) async fn run<R: Reconciler>(&self, reconciler: R, queue: WorkQueue<R::Key>) {
-        self.run_with(reconciler, queue, self.reconcile.clone()).await;
+        self.run_with(reconciler, queue, self.reconcile.clone())
+            .await;
     }
 
     /// Like [`Context::run`], with other settings.
-    pub(crate) async fn run_with<R: Reconciler>(&self, reconciler: R, queue: WorkQueue<R::Key>, options: Options) {
+    pub(crate) async fn run_with<R: Reconciler>(
+        &self,
+        reconciler: R,
+        queue: WorkQueue<R::Key>,
+        options: Options,
+    ) {
         if self.informers.synced().await {
             let recorder = self.recorder("kube-controller-manager");
-            let on_failing = move |object, message| warning(&recorder, object, "ReconcileFailed", message);
-            skep_reconcile::run(Arc::new(reconciler), queue, options, on_failing, self.stop.clone()).await;
+            let on_failing =
+                move |object, message| warning(&recorder, object, "ReconcileFailed", message);
+            skep_reconcile::run(
+                Arc::new(reconciler),
+                queue,
+                options,
+                on_failing,
+                self.stop.clone(),
+            )
+            .await;
         }
     }
 }
@@ -52,16 +66,28 @@ pub(crate) fn now() -> Timestamp {
 
 /// Converts a delay for [`skep_reconcile::Requeue::After`]; at least a millisecond.
 pub(crate) fn wait(duration: jiff::SignedDuration) -> Duration {
-    Duration::try_from(duration).unwrap_or(Duration::ZERO).max(Duration::from_millis(1))
+    Duration::try_from(duration)
+        .unwrap_or(Duration::ZERO)
+        .max(Duration::from_millis(1))
 }
 
 /// Records an event of type Normal.
-pub(crate) fn normal(recorder: &Recorder, regarding: ObjectReference, reason: &'static str, message: String) {
+pub(crate) fn normal(
+    recorder: &Recorder,
+    regarding: ObjectReference,
+    reason: &'static str,
+    message: String,
+) {
     recorder.event(EventType::Normal, regarding, reason, message);
 }
 
 /// Records an event of type Warning.
-pub(crate) fn warning(recorder: &Recorder, regarding: ObjectReference, reason: &'static str, message: String) {
+pub(crate) fn warning(
+    recorder: &Recorder,
+    regarding: ObjectReference,
+    reason: &'static str,
+    message: String,
+) {
     recorder.event(EventType::Warning, regarding, reason, message);
 }
 

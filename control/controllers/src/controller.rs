@@ -12,11 +12,12 @@ use crate::context::Context;
 use crate::csr::Stage;
 use crate::options::Options;
 use crate::{
-    admissionpolicy, attachdetach, bootstrap, clusterrole, credential, cronjob, csr, daemonset, deployment,
-    devicetaint, disruption, endpoints, endpointslice, ephemeral, garbagecollector, gateway, job, legacytoken,
-    loadbalancer, localvolume, namespace, nodeipam, nodelifecycle, persistentvolume, podautoscaler, podcertificate,
-    podgc, protection, replicaset, resourceclaim, resourcequota, rootca, scaletozero, serviceaccount, servicecidr,
-    statefulset, storagemigration, trustbundle, ttlafterfinished,
+    admissionpolicy, attachdetach, bootstrap, clusterrole, credential, cronjob, csr, daemonset,
+    deployment, devicetaint, disruption, endpoints, endpointslice, ephemeral, garbagecollector,
+    gateway, job, legacytoken, loadbalancer, localvolume, namespace, nodeipam, nodelifecycle,
+    persistentvolume, podautoscaler, podcertificate, podgc, protection, replicaset, resourceclaim,
+    resourcequota, rootca, scaletozero, serviceaccount, servicecidr, statefulset, storagemigration,
+    trustbundle, ttlafterfinished,
 };
 
 /// A controller's task, which runs until it is stopped.

@@ -21,14 +21,25 @@ const NODES: &str = "system:nodes";
 pub(crate) const NODE_PREFIX: &str = "system:node:";
 
 fn has_condition(csr: &CertificateSigningRequest, condition: &str) -> bool {
-    let mut conditions = csr.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let mut conditions = csr
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|it| it.type_ == condition && it.status == "True")
 }
 
 fn is_issued(csr: &CertificateSigningRequest) -> bool {
-    csr.status.as_ref().and_then(|status| status.certificate.as_ref()).is_some_and(|pem| !pem.0.is_empty())
+    csr.status
+        .as_ref()
+        .and_then(|status| status.certificate.as_ref())
+        .is_some_and(|pem| !pem.0.is_empty())
 }
 
 fn usages(csr: &CertificateSigningRequest) -> Vec<&str> {
-    csr.spec.usages.iter().flatten().map(String::as_str).collect()
+    csr.spec
+        .usages
+        .iter()
+        .flatten()
+        .map(String::as_str)
+        .collect()
 }

@@ -32,10 +32,13 @@ pub(crate) async fn run(context: Context) {
             keys.add(ObjectKey::of(pod.as_ref()), "Pod");
         }
     });
-    let (keys, pods) = (queue.clone(), pod::by_claim(&controller.pods));
+    let keys = queue.clone();
+    let pods = pod::by_claim(&controller.pods);
     controller.claims.informer().on_change(move |change| {
         // The claim may have been the pod's own, or another that had the name.
-        let (Some(claim), None) = (&change.old, &change.new) else { return };
+        let (Some(claim), None) = (&change.old, &change.new) else {
+            return;
+        };
         for pod in pods.get(&ObjectKey::of(claim.as_ref()).to_string()) {
             keys.add(ObjectKey::of(pod.as_ref()), "PersistentVolumeClaim");
         }
@@ -60,12 +63,17 @@ type Plan = Vec<(String, Result<PersistentVolumeClaim, String>)>;
 
 fn plan(observed: &Observed) -> Plan {
     let pod = &observed.pod;
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
     let missing = volumes.filter_map(|volume| {
         let template = volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?;
         let claim_name = ephemeral_claim(pod, &volume.name);
         if let Some(claim) = observed.claims.get(&claim_name) {
-            return check_owner(pod, claim).err().map(|reason| (volume.name.clone(), Err(reason)));
+            return check_owner(pod, claim)
+                .err()
+                .map(|reason| (volume.name.clone(), Err(reason)));
         }
         let meta = template.metadata.clone().unwrap_or_default();
         let metadata = ObjectMeta {
@@ -76,7 +84,11 @@ fn plan(observed: &Observed) -> Plan {
             owner_references: Some(vec![controller_reference(pod.as_ref())]),
             ..ObjectMeta::default()
         };
-        let claim = PersistentVolumeClaim { metadata, spec: Some(template.spec.clone()), status: None };
+        let claim = PersistentVolumeClaim {
+            metadata,
+            spec: Some(template.spec.clone()),
+            status: None,
+        };
         Some((volume.name.clone(), Ok(claim)))
     });
     missing.collect()
@@ -92,11 +104,22 @@ impl Reconciler for Controller {
     with_keys_of!(pods);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(pod) = self.pods.get(key).filter(|pod| pod.metadata.deletion_timestamp.is_none()) else {
+        let Some(pod) = self
+            .pods
+            .get(key)
+            .filter(|pod| pod.metadata.deletion_timestamp.is_none())
+        else {
             return Ok(None);
         };
-        let current = |name: String| Some((name.clone(), self.claims.get(&ObjectKey::new(&key.namespace, &name))?));
-        let claims = pod_claims(&pod).filter_map(|claim| current(claim.name)).collect();
+        let current = |name: String| {
+            Some((
+                name.clone(),
+                self.claims.get(&ObjectKey::new(&key.namespace, &name))?,
+            ))
+        };
+        let claims = pod_claims(&pod)
+            .filter_map(|claim| current(claim.name))
+            .collect();
         Ok(Some(Observed { pod, claims }))
     }
 
@@ -120,7 +143,12 @@ impl Reconciler for Controller {
                 Err(reason) => reason.clone(),
             };
             let message = format!("ephemeral volume {volume}: {failure}");
-            warning(&self.recorder, reference(observed.pod.as_ref()), "FailedBinding", message);
+            warning(
+                &self.recorder,
+                reference(observed.pod.as_ref()),
+                "FailedBinding",
+                message,
+            );
         }
         outcome
     }
@@ -135,14 +163,24 @@ mod tests {
 
     #[test]
     fn a_claim_is_made_once_and_only_its_own_is_used() {
-        let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
+        let template =
+            json!({"metadata": {"labels": {"a": "b"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
         let volumes = json!([{"name": "tmp", "ephemeral": {"volumeClaimTemplate": template}}]);
         let meta = json!({"name": "p", "namespace": "n", "uid": "u"});
-        let pod: Arc<Pod> =
-            Arc::new(from_value(json!({"metadata": meta, "spec": {"containers": [], "volumes": volumes}})).unwrap());
+        let pod: Arc<Pod> = Arc::new(
+            from_value(json!({"metadata": meta, "spec": {"containers": [], "volumes": volumes}}))
+                .unwrap(),
+        );
         let planned = |claim: Option<&PersistentVolumeClaim>| {
-            let claims = claim.map(|claim| ("p-tmp".to_owned(), Arc::new(claim.clone()))).into_iter().collect();
-            plan(&Observed { pod: Arc::clone(&pod), claims }).pop()
+            let claims = claim
+                .map(|claim| ("p-tmp".to_owned(), Arc::new(claim.clone())))
+                .into_iter()
+                .collect();
+            plan(&Observed {
+                pod: Arc::clone(&pod),
+                claims,
+            })
+            .pop()
         };
         let claim = planned(None).unwrap().1.unwrap();
         assert_eq!(ObjectKey::of(&claim).to_string(), "n/p-tmp");

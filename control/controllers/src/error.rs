@@ -36,14 +36,21 @@ pub(crate) enum Error {
 impl skep_reconcile::ReconcileError for Error {
     /// Whether a concurrent write changed or deleted the object, or created one with the same name.
     fn is_transient(&self) -> bool {
-        self.is_conflict() || self.is_already_exists() || self.is_not_found() || matches!(self, Self::NameTaken { .. })
+        self.is_conflict()
+            || self.is_already_exists()
+            || self.is_not_found()
+            || matches!(self, Self::NameTaken { .. })
     }
 }
 
 impl Error {
     /// A failed request.
     pub(crate) fn api(verb: &'static str, object: String, source: kube::Error) -> Self {
-        Self::Api { verb, object, source: Box::new(source) }
+        Self::Api {
+            verb,
+            object,
+            source: Box::new(source),
+        }
     }
 
     fn status(&self) -> Option<&kube::core::Status> {
@@ -66,19 +73,26 @@ impl Error {
     }
 
     pub(crate) fn is_already_exists(&self) -> bool {
-        self.status().is_some_and(kube::core::Status::is_already_exists)
+        self.status()
+            .is_some_and(kube::core::Status::is_already_exists)
     }
 
     /// A node has no room for a volume.
     pub(crate) fn is_out_of_storage(&self) -> bool {
-        self.status().is_some_and(|status| status.code == http::StatusCode::INSUFFICIENT_STORAGE)
+        self.status()
+            .is_some_and(|status| status.code == http::StatusCode::INSUFFICIENT_STORAGE)
     }
 
     /// The namespace is being deleted, so nothing can be created in it.
     pub(crate) fn is_namespace_terminating(&self) -> bool {
         self.status()
             .and_then(|status| status.details.as_ref())
-            .is_some_and(|details| details.causes.iter().any(|cause| cause.reason == "NamespaceTerminating"))
+            .is_some_and(|details| {
+                details
+                    .causes
+                    .iter()
+                    .any(|cause| cause.reason == "NamespaceTerminating")
+            })
     }
 
     /// The API server's message, for conditions and events.

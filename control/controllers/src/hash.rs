@@ -18,8 +18,14 @@ pub(crate) fn count_collision(collisions: &mut Option<i32>, applied: &Result<(),
 
 /// Ten characters for a name. `collisions` changes them if the name is already taken.
 pub(crate) fn name_hash(content: &[u8], collisions: i32) -> String {
-    let digest = Sha256::new().chain_update(content).chain_update(collisions.to_be_bytes()).finalize();
-    let number = digest.iter().take(8).fold(0u64, |number, byte| number << 8 | u64::from(*byte));
+    let digest = Sha256::new()
+        .chain_update(content)
+        .chain_update(collisions.to_be_bytes())
+        .finalize();
+    let number = digest
+        .iter()
+        .take(8)
+        .fold(0u64, |number, byte| number << 8 | u64::from(*byte));
     let mut rest = number;
     (0..10)
         .map(|_| {

@@ -74,20 +74,38 @@ pub(crate) fn plan<W: Versioned>(
     let claims = claim(workload.meta(), workload.selector(), candidates);
     let mut old = claims.owned;
     old.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
-    let is_same = |revision: &Arc<ControllerRevision>| template(revision).as_ref() == Some(workload.template());
+    let is_same = |revision: &Arc<ControllerRevision>| {
+        template(revision).as_ref() == Some(workload.template())
+    };
     let known = old.iter().rposition(is_same).map(|index| old.remove(index));
-    let next = old.last().map_or(0, |newest| number(newest)).saturating_add(1);
+    let next = old
+        .last()
+        .map_or(0, |newest| number(newest))
+        .saturating_add(1);
     let (update, change) = match known {
         Some(known) if number(&known) >= next => (ControllerRevision::clone(&known), Change::None),
-        Some(known) => {
-            (ControllerRevision { revision: Some(next), ..ControllerRevision::clone(&known) }, Change::Renumber)
-        }
+        Some(known) => (
+            ControllerRevision {
+                revision: Some(next),
+                ..ControllerRevision::clone(&known)
+            },
+            Change::Renumber,
+        ),
         None => (new_revision(workload, next), Change::Create),
     };
     old.retain(|revision| !live.contains(W::pod_label(revision)));
-    let limit = workload.history_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
+    let limit = workload
+        .history_limit()
+        .and_then(|limit| usize::try_from(limit).ok())
+        .unwrap_or(usize::MAX);
     old.truncate(old.len().saturating_sub(limit));
-    History { update, change, adopt: claims.adopt, release: claims.release, delete: old }
+    History {
+        update,
+        change,
+        adopt: claims.adopt,
+        release: claims.release,
+        delete: old,
+    }
 }
 
 /// The pod template of a revision.
@@ -97,7 +115,11 @@ pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec>
 
 /// The value of [`REVISION`] of a pod, or empty.
 pub(crate) fn revision_of(pod: &Pod) -> &str {
-    pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION)).map_or("", String::as_str)
+    pod.metadata
+        .labels
+        .as_ref()
+        .and_then(|labels| labels.get(REVISION))
+        .map_or("", String::as_str)
 }
 
 fn number(revision: &ControllerRevision) -> i64 {
@@ -105,7 +127,15 @@ fn number(revision: &ControllerRevision) -> i64 {
 }
 
 fn age_order(revision: &ControllerRevision) -> (i64, Option<jiff::Timestamp>, &str) {
-    (number(revision), revision.metadata.creation_timestamp.as_ref().map(|time| time.0), name(revision))
+    (
+        number(revision),
+        revision
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0),
+        name(revision),
+    )
 }
 
 fn new_revision<W: Versioned>(workload: &W, number: i64) -> ControllerRevision {
@@ -114,7 +144,12 @@ fn new_revision<W: Versioned>(workload: &W, number: i64) -> ControllerRevision {
     let content = format!("{}{data}", uid(workload));
     let hash = name_hash(content.as_bytes(), workload.collisions().unwrap_or(0));
     let prefix: String = name(workload).chars().take(PREFIX_LEN_MAX).collect();
-    let mut labels = workload.template().metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
+    let mut labels = workload
+        .template()
+        .metadata
+        .as_ref()
+        .and_then(|meta| meta.labels.clone())
+        .unwrap_or_default();
     labels.insert(W::HASH.to_owned(), hash.clone());
     ControllerRevision {
         metadata: ObjectMeta {
@@ -144,8 +179,13 @@ fn patch(template: &PodTemplateSpec) -> Value {
 impl Owned<ControllerRevision> {
     /// Applies the planned changes. Returns [`Error::NameTaken`] if another object has the new
     /// revision's name; the caller must then increment `status.collisionCount`.
-    pub(crate) async fn apply<W: Versioned>(&self, workload: &W, history: &History) -> Result<(), Error> {
-        self.adopt_and_release(workload, &history.adopt, &history.release).await?;
+    pub(crate) async fn apply<W: Versioned>(
+        &self,
+        workload: &W,
+        history: &History,
+    ) -> Result<(), Error> {
+        self.adopt_and_release(workload, &history.adopt, &history.release)
+            .await?;
         let update = &history.update;
         match history.change {
             Change::None => {}
@@ -161,7 +201,9 @@ impl Owned<ControllerRevision> {
             }
         }
         for revision in &history.delete {
-            self.objects.delete(revision, DeleteParams::default()).await?;
+            self.objects
+                .delete(revision, DeleteParams::default())
+                .await?;
         }
         Ok(())
     }
@@ -177,7 +219,11 @@ pub(crate) mod tests {
     impl History {
         /// Applies the planned changes in memory.
         pub(crate) fn play(&self, revisions: &mut Vec<Arc<ControllerRevision>>) -> bool {
-            let gone: Vec<_> = self.delete.iter().map(|revision| name(revision.as_ref())).collect();
+            let gone: Vec<_> = self
+                .delete
+                .iter()
+                .map(|revision| name(revision.as_ref()))
+                .collect();
             revisions.retain(|revision| !gone.contains(&name(revision.as_ref())));
             if self.change != Change::None {
                 revisions.retain(|revision| name(revision.as_ref()) != name(&self.update));
@@ -189,9 +235,15 @@ pub(crate) mod tests {
 
     fn daemon_set(image: &str) -> DaemonSet {
         from_value(json!({
-            "metadata": {"name": "logs", "namespace": "default", "uid": "d", "annotations": {"cause": image}},
+            "metadata": {
+                "name": "logs",
+                "namespace": "default",
+                "uid": "d",
+                "annotations": {"cause": image},
+            },
             "spec": {
-                "revisionHistoryLimit": 1, "selector": {"matchLabels": {"app": "logs"}},
+                "revisionHistoryLimit": 1,
+                "selector": {"matchLabels": {"app": "logs"}},
                 "template": {
                     "metadata": {"labels": {"app": "logs"}},
                     "spec": {"containers": [{"name": "c", "image": image, "resources": {}}]},
@@ -202,8 +254,16 @@ pub(crate) mod tests {
     }
 
     fn numbers(revisions: &[Arc<ControllerRevision>]) -> Vec<(String, i64)> {
-        let image = |revision| template(revision).unwrap().spec.unwrap().containers[0].image.clone().unwrap();
-        revisions.iter().map(|revision| (image(revision), number(revision))).collect()
+        let image = |revision| {
+            template(revision).unwrap().spec.unwrap().containers[0]
+                .image
+                .clone()
+                .unwrap()
+        };
+        revisions
+            .iter()
+            .map(|revision| (image(revision), number(revision)))
+            .collect()
     }
 
     #[test]
@@ -216,16 +276,26 @@ pub(crate) mod tests {
         );
         let meta = &history.update.metadata;
         assert_eq!(meta.annotations.as_ref().unwrap()["cause"], "a");
-        assert_eq!(meta.name.as_ref().unwrap(), &format!("logs-{}", meta.labels.as_ref().unwrap()[REVISION]));
+        assert_eq!(
+            meta.name.as_ref().unwrap(),
+            &format!("logs-{}", meta.labels.as_ref().unwrap()[REVISION])
+        );
     }
 
     #[test]
     fn old_revisions_are_reused_and_those_above_the_limit_go_unless_pods_have_them() {
         let mut revisions = Vec::new();
         let mut step = |image: &str, live: &[&str]| {
-            let history = plan(&daemon_set(image), &revisions, &live.iter().copied().collect());
+            let history = plan(
+                &daemon_set(image),
+                &revisions,
+                &live.iter().copied().collect(),
+            );
             history.play(&mut revisions);
-            (DaemonSet::pod_label(&history.update).to_owned(), numbers(&revisions))
+            (
+                DaemonSet::pod_label(&history.update).to_owned(),
+                numbers(&revisions),
+            )
         };
         let one = |image: &str, number| (image.to_owned(), number);
         let (a, _) = step("a", &[]);

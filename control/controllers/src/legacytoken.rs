@@ -20,7 +20,11 @@ const TYPE: &str = "kubernetes.io/service-account-token";
 const NAME: &str = "kubernetes.io/service-account.name";
 const UID: &str = "kubernetes.io/service-account.uid";
 
-pub(crate) async fn run(context: Context, signer: TokenSigner, trust: Option<watch::Receiver<ClusterTrust>>) {
+pub(crate) async fn run(
+    context: Context,
+    signer: TokenSigner,
+    trust: Option<watch::Receiver<ClusterTrust>>,
+) {
     let controller = Controller {
         secrets: Objects::namespaced(&context.informers),
         accounts: Objects::namespaced(&context.informers),
@@ -29,15 +33,22 @@ pub(crate) async fn run(context: Context, signer: TokenSigner, trust: Option<wat
     };
     let queue = context.queue::<Controller>("legacytoken");
     controller.secrets.enqueue_if(&queue, "Secret", is_token);
-    let (keys, secrets) = (queue.clone(), controller.secrets.clone());
+    let keys = queue.clone();
+    let secrets = controller.secrets.clone();
     controller.accounts.informer().on_change(move |change| {
         // Only the creation or deletion of an account matters.
         if let (Some(_), Some(_)) = (&change.old, &change.new) {
             return;
         }
-        let Some(account) = change.latest() else { return };
+        let Some(account) = change.latest() else {
+            return;
+        };
         let namespace = account.metadata.namespace.as_deref().unwrap_or_default();
-        for secret in secrets.list(namespace).iter().filter(|secret| is_token(secret)) {
+        for secret in secrets
+            .list(namespace)
+            .iter()
+            .filter(|secret| is_token(secret))
+        {
             if annotation(secret, NAME) == account.metadata.name.as_deref().unwrap_or_default() {
                 keys.add(ObjectKey::of(&**secret), "ServiceAccount");
             }
@@ -54,7 +65,13 @@ fn is_token(secret: &Secret) -> bool {
 }
 
 fn annotation<'a>(secret: &'a Secret, key: &str) -> &'a str {
-    secret.metadata.annotations.as_ref().and_then(|it| it.get(key)).map(String::as_str).unwrap_or_default()
+    secret
+        .metadata
+        .annotations
+        .as_ref()
+        .and_then(|it| it.get(key))
+        .map(String::as_str)
+        .unwrap_or_default()
 }
 
 struct Controller {
@@ -86,17 +103,30 @@ fn plan(observed: &Observed) -> Plan {
     if secret.metadata.deletion_timestamp.is_some() {
         return Plan::Nothing;
     }
-    let Some(account) = &observed.account else { return Plan::Delete };
+    let Some(account) = &observed.account else {
+        return Plan::Delete;
+    };
     let bound = annotation(secret, UID);
     if !bound.is_empty() && bound != uid(&**account) {
         return Plan::Delete;
     }
-    let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|value| value.0.as_slice());
+    let data = |key: &str| {
+        secret
+            .data
+            .as_ref()
+            .and_then(|data| data.get(key))
+            .map(|value| value.0.as_slice())
+    };
     let trust = observed.trust.as_ref();
-    let token = data("token").is_none_or(|it| it.is_empty() || trust.is_some_and(|now| now.is_stale_token(it)));
+    let token = data("token")
+        .is_none_or(|it| it.is_empty() || trust.is_some_and(|now| now.is_stale_token(it)));
     let ca = trust.is_some_and(|trust| data("ca.crt") != Some(trust.ca_bundle.as_bytes()));
     let namespace = data("namespace").is_none_or(<[u8]>::is_empty);
-    if token || ca || namespace || bound.is_empty() { Plan::Fill { token } } else { Plan::Nothing }
+    if token || ca || namespace || bound.is_empty() {
+        Plan::Fill { token }
+    } else {
+        Plan::Nothing
+    }
 }
 
 impl Reconciler for Controller {
@@ -107,7 +137,12 @@ impl Reconciler for Controller {
     type Error = Error;
 
     fn keys(&self) -> Vec<ObjectKey> {
-        self.secrets.all().iter().filter(|secret| is_token(secret)).map(|secret| ObjectKey::of(&**secret)).collect()
+        self.secrets
+            .all()
+            .iter()
+            .filter(|secret| is_token(secret))
+            .map(|secret| ObjectKey::of(&**secret))
+            .collect()
     }
 
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
@@ -115,9 +150,17 @@ impl Reconciler for Controller {
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(secret) = self.secrets.get(key).filter(|secret| is_token(secret)) else { return Ok(None) };
-        let account = self.accounts.get(&ObjectKey::new(&key.namespace, annotation(&secret, NAME)));
-        Ok(Some(Observed { secret, account, trust: self.trust.as_ref().map(|trust| trust.borrow().clone()) }))
+        let Some(secret) = self.secrets.get(key).filter(|secret| is_token(secret)) else {
+            return Ok(None);
+        };
+        let account = self
+            .accounts
+            .get(&ObjectKey::new(&key.namespace, annotation(&secret, NAME)));
+        Ok(Some(Observed {
+            secret,
+            account,
+            trust: self.trust.as_ref().map(|trust| trust.borrow().clone()),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -127,20 +170,39 @@ impl Reconciler for Controller {
     async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         let token = match plan {
             Plan::Nothing => return Ok(()),
-            Plan::Delete => return self.secrets.delete(&observed.secret, DeleteParams::default()).await,
+            Plan::Delete => {
+                return self
+                    .secrets
+                    .delete(&observed.secret, DeleteParams::default())
+                    .await;
+            }
             Plan::Fill { token } => *token,
         };
-        let Some(account) = &observed.account else { return Ok(()) };
+        let Some(account) = &observed.account else {
+            return Ok(());
+        };
         let mut secret = Secret::clone(&observed.secret);
-        let (data, annotations) =
-            (secret.data.get_or_insert_default(), secret.metadata.annotations.get_or_insert_default());
-        if let Some(previous) = data.get("token").filter(|previous| token && !previous.0.is_empty()) {
-            annotations.insert(PREVIOUS_TOKEN_ANNOTATION.to_owned(), sha256_hex(&previous.0));
+        let data = secret.data.get_or_insert_default();
+        let annotations = secret.metadata.annotations.get_or_insert_default();
+        if let Some(previous) = data
+            .get("token")
+            .filter(|previous| token && !previous.0.is_empty())
+        {
+            annotations.insert(
+                PREVIOUS_TOKEN_ANNOTATION.to_owned(),
+                sha256_hex(&previous.0),
+            );
         }
-        let mut set = |name: &str, value: &str| data.insert(name.to_owned(), ByteString(value.as_bytes().to_vec()));
+        let mut set = |name: &str, value: &str| {
+            data.insert(name.to_owned(), ByteString(value.as_bytes().to_vec()))
+        };
         if token {
             let name = annotation(&observed.secret, NAME);
-            match self.signer.0.sign(&key.namespace, (name, uid(&**account)), &key.name) {
+            match self
+                .signer
+                .0
+                .sign(&key.namespace, (name, uid(&**account)), &key.name)
+            {
                 Ok(token) => set("token", &token),
                 Err(error) => {
                     tracing::warn!(secret = %key, error, "failed to sign a service account token");
@@ -165,11 +227,23 @@ mod tests {
     use super::*;
 
     fn observed(annotations: Value, data: Value, account: Option<&str>) -> Observed {
-        let secret = json!({"metadata": {"name": "s", "namespace": "n", "annotations": annotations}, "type": TYPE, "data": data});
-        let account =
-            account.map(|uid| Arc::new(from_value(json!({"metadata": {"name": "bot", "uid": uid}})).unwrap()));
-        let trust = Some(ClusterTrust { ca_bundle: "ca".to_owned(), ..ClusterTrust::default() });
-        Observed { secret: Arc::new(from_value(secret).unwrap()), account, trust }
+        let secret = json!({
+            "metadata": {"name": "s", "namespace": "n", "annotations": annotations},
+            "type": TYPE,
+            "data": data,
+        });
+        let account = account.map(|uid| {
+            Arc::new(from_value(json!({"metadata": {"name": "bot", "uid": uid}})).unwrap())
+        });
+        let trust = Some(ClusterTrust {
+            ca_bundle: "ca".to_owned(),
+            ..ClusterTrust::default()
+        });
+        Observed {
+            secret: Arc::new(from_value(secret).unwrap()),
+            account,
+            trust,
+        }
     }
 
     #[test]
@@ -177,9 +251,18 @@ mod tests {
         let named = json!({NAME: "bot"});
         let bound = json!({NAME: "bot", UID: "1"});
         let full = json!({"token": "dA==", "ca.crt": "Y2E=", "namespace": "bg=="});
-        assert_eq!(plan(&observed(named.clone(), json!({}), Some("1"))), Plan::Fill { token: true });
-        assert_eq!(plan(&observed(named.clone(), full.clone(), Some("1"))), Plan::Fill { token: false });
-        assert_eq!(plan(&observed(bound.clone(), full.clone(), Some("1"))), Plan::Nothing);
+        assert_eq!(
+            plan(&observed(named.clone(), json!({}), Some("1"))),
+            Plan::Fill { token: true }
+        );
+        assert_eq!(
+            plan(&observed(named.clone(), full.clone(), Some("1"))),
+            Plan::Fill { token: false }
+        );
+        assert_eq!(
+            plan(&observed(bound.clone(), full.clone(), Some("1"))),
+            Plan::Nothing
+        );
         assert_eq!(plan(&observed(bound, full, Some("2"))), Plan::Delete);
         assert_eq!(plan(&observed(named, json!({}), None)), Plan::Delete);
     }

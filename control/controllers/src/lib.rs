@@ -85,13 +85,18 @@ pub use crate::gateway::GATEWAY_CONTROLLER;
 pub use crate::loadbalancer::definition as load_balancer_ip_pools;
 pub use crate::localvolume::LOCAL_VOLUME_DRIVER;
 pub use crate::options::{
-    CertificateOrder, NodeHealth, Options, PodRange, PodRangeError, Sign, SignToken, Signer, TokenSigner,
+    CertificateOrder, NodeHealth, Options, PodRange, PodRangeError, Sign, SignToken, Signer,
+    TokenSigner,
 };
 
 /// Runs the controllers until `stop` is cancelled. They use the client of the informers. They wait
 /// until the API is reachable. A controller that ends early is restarted.
 #[inline(never)]
-pub fn run(informers: Informers, options: Options, stop: CancellationToken) -> BoxFuture<'static, ()> {
+pub fn run(
+    informers: Informers,
+    options: Options,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
     // Boxed, so that it is compiled in this crate (ADR 361).
     Box::pin(run_unboxed(informers, options, stop))
 }
@@ -99,10 +104,19 @@ pub fn run(informers: Informers, options: Options, stop: CancellationToken) -> B
 async fn run_unboxed(informers: Informers, options: Options, stop: CancellationToken) {
     let stop = stop.child_token();
     let _stop_all = stop.clone().drop_guard();
-    let (client, reconcile) = (informers.client().clone(), skep_reconcile::Options::default());
-    let context = Context { client, informers, reconcile, stop: stop.clone() };
+    let client = informers.client().clone();
+    let reconcile = skep_reconcile::Options::default();
+    let context = Context {
+        client,
+        informers,
+        reconcile,
+        stop: stop.clone(),
+    };
     let mut running = JoinSet::new();
-    for controller in Controller::ALL.into_iter().filter(|controller| !options.disabled.contains(controller)) {
+    for controller in Controller::ALL
+        .into_iter()
+        .filter(|controller| !options.disabled.contains(controller))
+    {
         running.spawn(supervise(controller, context.clone(), options.clone()));
     }
     running.join_all().await;
@@ -115,7 +129,13 @@ async fn supervise(controller: Controller, context: Context, options: Options) {
         // Tasks that a failed run spawned stop with it.
         let stop = context.stop.child_token();
         let _stop = stop.clone().drop_guard();
-        match controller.task(Context { stop, ..context.clone() }, &options) {
+        match controller.task(
+            Context {
+                stop,
+                ..context.clone()
+            },
+            &options,
+        ) {
             Some(task) => task.await,
             None => context.stop.cancelled().await,
         }

@@ -50,20 +50,39 @@ async fn serve<P: Provider>(context: &Context, provider: P) {
     if !capabilities(context, &provider).await.load_balancers {
         return;
     }
-    let (services, queue) =
-        (Objects::<Service>::namespaced(&context.informers), context.queue::<Controller<P>>("service_lb"));
+    let services = Objects::<Service>::namespaced(&context.informers);
+    let queue = context.queue::<Controller<P>>("service_lb");
     services.enqueue_if(&queue, "Service", is_concerned);
     provider.watch_load_balancers(&queue);
     // Pools use one worker, so that no address is assigned twice.
-    let workers = if P::IS_REMOTE { context.reconcile.workers } else { 1 };
-    let options = Options { workers, backoff_max: Duration::from_mins(5), ..context.reconcile.clone() };
-    let controller = Controller { provider, services, recorder: context.recorder("service-lb-controller") };
+    let workers = if P::IS_REMOTE {
+        context.reconcile.workers
+    } else {
+        1
+    };
+    let options = Options {
+        workers,
+        backoff_max: Duration::from_mins(5),
+        ..context.reconcile.clone()
+    };
+    let controller = Controller {
+        provider,
+        services,
+        recorder: context.recorder("service-lb-controller"),
+    };
     context.run_with(controller, queue, options).await;
 }
 
 /// Enqueues all Services that want a load balancer.
-pub(crate) fn enqueue_all(services: &Objects<Service>, queue: &WorkQueue<ObjectKey>, cause: &'static str) {
-    let balanced = services.all().into_iter().filter(|service| is_balanced(service));
+pub(crate) fn enqueue_all(
+    services: &Objects<Service>,
+    queue: &WorkQueue<ObjectKey>,
+    cause: &'static str,
+) {
+    let balanced = services
+        .all()
+        .into_iter()
+        .filter(|service| is_balanced(service));
     balanced.for_each(|service| queue.add(ObjectKey::of(service.as_ref()), cause));
 }
 
@@ -71,12 +90,18 @@ pub(crate) fn enqueue_all(services: &Objects<Service>, queue: &WorkQueue<ObjectK
 fn is_balanced(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer")
-            && spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS)
+            && spec
+                .load_balancer_class
+                .as_deref()
+                .is_none_or(|class| class == CLASS)
     })
 }
 
 fn has_finalizer(service: &Service) -> bool {
-    service.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
+    service
+        .finalizers()
+        .iter()
+        .any(|finalizer| finalizer == FINALIZER)
 }
 
 fn is_concerned(service: &Service) -> bool {
@@ -85,23 +110,35 @@ fn is_concerned(service: &Service) -> bool {
 
 fn condition(service: &Service) -> Option<&Condition> {
     let conditions = service.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == CONDITION)
+    conditions
+        .iter()
+        .find(|condition| condition.type_ == CONDITION)
 }
 
 /// Why a Service did not get all addresses that it wants.
 pub(crate) fn refusal(service: &Service) -> Option<&str> {
-    condition(service).filter(|condition| condition.status == "False").map(|condition| condition.message.as_str())
+    condition(service)
+        .filter(|condition| condition.status == "False")
+        .map(|condition| condition.message.as_str())
 }
 
 /// The addresses in a Service's status.
 pub(crate) fn ingress(service: &Service) -> &[LoadBalancerIngress] {
-    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default()
+    let balancer = service
+        .status
+        .as_ref()
+        .and_then(|status| status.load_balancer.as_ref());
+    balancer
+        .and_then(|balancer| balancer.ingress.as_deref())
+        .unwrap_or_default()
 }
 
 /// IP addresses or hostnames.
 pub(crate) fn names(ingress: &[LoadBalancerIngress]) -> Vec<String> {
-    ingress.iter().filter_map(|one| one.ip.clone().or_else(|| one.hostname.clone())).collect()
+    ingress
+        .iter()
+        .filter_map(|one| one.ip.clone().or_else(|| one.hostname.clone()))
+        .collect()
 }
 
 struct Controller<P> {
@@ -125,14 +162,24 @@ enum Plan {
     Delete,
 }
 
-fn plan(Observed { service, is_offered }: &Observed, is_remote: bool) -> Plan {
+fn plan(
+    Observed {
+        service,
+        is_offered,
+    }: &Observed,
+    is_remote: bool,
+) -> Plan {
     let is_own = condition(service).is_some() || has_finalizer(service);
     let is_deleted = service.metadata.deletion_timestamp.is_some();
     if has_finalizer(service) && !is_remote {
         // Only the plugin that created this load balancer can delete it.
         Plan::Nothing
     } else if is_deleted || !is_balanced(service) {
-        if is_own && (is_remote || !is_deleted) { Plan::Delete } else { Plan::Nothing }
+        if is_own && (is_remote || !is_deleted) {
+            Plan::Delete
+        } else {
+            Plan::Nothing
+        }
     } else if !is_own && (!is_offered || !ingress(service).is_empty()) {
         Plan::Nothing
     } else if is_remote && !has_finalizer(service) {
@@ -144,21 +191,43 @@ fn plan(Observed { service, is_offered }: &Observed, is_remote: bool) -> Plan {
 
 impl<P: Provider> Controller<P> {
     async fn set_finalizer(&self, service: &Service, is_wanted: bool) -> Result<(), Error> {
-        let others = service.finalizers().iter().map(String::as_str).filter(|it| *it != FINALIZER);
+        let others = service
+            .finalizers()
+            .iter()
+            .map(String::as_str)
+            .filter(|it| *it != FINALIZER);
         let finalizers: Vec<&str> = others.chain(is_wanted.then_some(FINALIZER)).collect();
-        let patch = json!({"metadata": {"resourceVersion": service.resource_version(), "finalizers": finalizers}});
+        let patch = json!({
+            "metadata": {
+                "resourceVersion": service.resource_version(),
+                "finalizers": finalizers,
+            },
+        });
         self.services.merge(service, &patch).await.map(drop)
     }
 
     /// Without a load balancer, the status has no condition either.
-    async fn set_status(&self, service: &Service, balancer: Option<&Balancer>) -> Result<(), Error> {
+    async fn set_status(
+        &self,
+        service: &Service,
+        balancer: Option<&Balancer>,
+    ) -> Result<(), Error> {
         let given = balancer.map_or(&[][..], |balancer| &balancer.ingress);
         let texts = balancer.map(|balancer| match &balancer.missing {
-            None => ("True", "IPAllocated", format!("Assigned {}", names(given).join(", "))),
+            None => (
+                "True",
+                "IPAllocated",
+                format!("Assigned {}", names(given).join(", ")),
+            ),
             Some(why) => ("False", "AllocationFailed", why.clone()),
         });
         let shown = condition(service).map(|it| (it.status.as_str(), &it.message));
-        if ingress(service) == given && shown == texts.as_ref().map(|(status, _, message)| (*status, message)) {
+        if ingress(service) == given
+            && shown
+                == texts
+                    .as_ref()
+                    .map(|(status, _, message)| (*status, message))
+        {
             return Ok(());
         }
         let condition = texts.as_ref().map(|(status, reason, message)| Condition {
@@ -174,12 +243,19 @@ impl<P: Provider> Controller<P> {
             let conditions = status.conditions.get_or_insert_default();
             conditions.retain(|condition| condition.type_ != CONDITION);
             conditions.extend(condition);
-            status.load_balancer.get_or_insert_default().ingress = Some(given.to_vec()).filter(|all| !all.is_empty());
+            status.load_balancer.get_or_insert_default().ingress =
+                Some(given.to_vec()).filter(|all| !all.is_empty());
         });
-        update.await.inspect_err(|error| report(&self.recorder, service, "SyncLoadBalancerFailed", error))?;
+        update.await.inspect_err(|error| {
+            report(&self.recorder, service, "SyncLoadBalancerFailed", error)
+        })?;
         match texts {
-            Some(("True", reason, message)) => normal(&self.recorder, reference(service), reason, message),
-            Some((_, reason, message)) => warning(&self.recorder, reference(service), reason, message),
+            Some(("True", reason, message)) => {
+                normal(&self.recorder, reference(service), reason, message)
+            }
+            Some((_, reason, message)) => {
+                warning(&self.recorder, reference(service), reason, message)
+            }
             None => {}
         }
         Ok(())
@@ -194,7 +270,11 @@ impl<P: Provider> Reconciler for Controller<P> {
     type Error = Error;
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let all = self.services.all().into_iter().filter(|service| is_concerned(service));
+        let all = self
+            .services
+            .all()
+            .into_iter()
+            .filter(|service| is_concerned(service));
         all.map(|service| ObjectKey::of(service.as_ref())).collect()
     }
 
@@ -203,10 +283,10 @@ impl<P: Provider> Reconciler for Controller<P> {
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        Ok(self
-            .services
-            .get(key)
-            .map(|service| Observed { service, is_offered: self.provider.offers_load_balancers() }))
+        Ok(self.services.get(key).map(|service| Observed {
+            service,
+            is_offered: self.provider.offers_load_balancers(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -223,7 +303,11 @@ impl<P: Provider> Reconciler for Controller<P> {
             Plan::Nothing => Ok(None),
             Plan::AddFinalizer => self.set_finalizer(service, true).await.map(|()| None),
             Plan::Ensure => self.provider.ensure_load_balancer(service).await.map(Some),
-            Plan::Delete => self.provider.delete_load_balancer(service).await.map(|()| None),
+            Plan::Delete => self
+                .provider
+                .delete_load_balancer(service)
+                .await
+                .map(|()| None),
         }
     }
 
@@ -237,10 +321,19 @@ impl<P: Provider> Reconciler for Controller<P> {
         match (plan, applied) {
             // Set no condition: the update would cut the backoff short.
             (_, Err(error @ Error::Cloud(_))) => {
-                warning(&self.recorder, reference(service.as_ref()), "SyncLoadBalancerFailed", error.answer());
+                warning(
+                    &self.recorder,
+                    reference(service.as_ref()),
+                    "SyncLoadBalancerFailed",
+                    error.answer(),
+                );
             }
-            (Plan::Delete, Ok(_)) if condition(service).is_none() => self.set_finalizer(service, false).await?,
-            (Plan::Ensure | Plan::Delete, Ok(balancer)) => self.set_status(service, balancer.as_ref()).await?,
+            (Plan::Delete, Ok(_)) if condition(service).is_none() => {
+                self.set_finalizer(service, false).await?
+            }
+            (Plan::Ensure | Plan::Delete, Ok(balancer)) => {
+                self.set_status(service, balancer.as_ref()).await?
+            }
             _ => {}
         }
         Ok(Requeue::No)
@@ -259,22 +352,50 @@ mod tests {
         // From pools, without pools, and from a cloud.
         let planned = |kind: &str, metadata: &Value, status: &Value| {
             let service: Arc<Service> =
-                from_value(json!({"metadata": metadata, "spec": {"type": kind}, "status": status})).unwrap();
+                from_value(json!({"metadata": metadata, "spec": {"type": kind}, "status": status}))
+                    .unwrap();
             let providers = [(true, false), (false, false), (true, true)];
-            let plans =
-                providers.map(|(is_offered, remote)| plan(&Observed { service: service.clone(), is_offered }, remote));
+            let plans = providers.map(|(is_offered, remote)| {
+                plan(
+                    &Observed {
+                        service: service.clone(),
+                        is_offered,
+                    },
+                    remote,
+                )
+            });
             format!("{plans:?}")
         };
         let current = json!({"ingress": [{"ip": "192.0.2.1"}]});
         let own = json!([{"type": CONDITION, "status": "True", "reason": "IPAllocated",
             "message": "Assigned 192.0.2.1", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
-        let (none, ours) = (json!({}), json!({"loadBalancer": current, "conditions": own}));
-        assert_eq!(planned("LoadBalancer", &none, &none), "[Ensure, Nothing, AddFinalizer]");
-        assert_eq!(planned("LoadBalancer", &none, &json!({"loadBalancer": current})), "[Nothing, Nothing, Nothing]");
-        assert_eq!(planned("LoadBalancer", &none, &ours), "[Ensure, Ensure, AddFinalizer]");
-        assert_eq!(planned("ClusterIP", &none, &ours), "[Delete, Delete, Delete]");
-        assert_eq!(planned("ClusterIP", &none, &none), "[Nothing, Nothing, Nothing]");
-        let deleted = json!({"finalizers": [FINALIZER], "deletionTimestamp": "2026-01-01T00:00:00Z"});
-        assert_eq!(planned("LoadBalancer", &deleted, &none), "[Nothing, Nothing, Delete]");
+        let none = json!({});
+        let ours = json!({"loadBalancer": current, "conditions": own});
+        assert_eq!(
+            planned("LoadBalancer", &none, &none),
+            "[Ensure, Nothing, AddFinalizer]"
+        );
+        assert_eq!(
+            planned("LoadBalancer", &none, &json!({"loadBalancer": current})),
+            "[Nothing, Nothing, Nothing]"
+        );
+        assert_eq!(
+            planned("LoadBalancer", &none, &ours),
+            "[Ensure, Ensure, AddFinalizer]"
+        );
+        assert_eq!(
+            planned("ClusterIP", &none, &ours),
+            "[Delete, Delete, Delete]"
+        );
+        assert_eq!(
+            planned("ClusterIP", &none, &none),
+            "[Nothing, Nothing, Nothing]"
+        );
+        let deleted =
+            json!({"finalizers": [FINALIZER], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        assert_eq!(
+            planned("LoadBalancer", &deleted, &none),
+            "[Nothing, Nothing, Delete]"
+        );
     }
 }

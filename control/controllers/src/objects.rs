@@ -46,7 +46,10 @@ pub(crate) struct ObjectKey {
 
 impl ObjectKey {
     pub(crate) fn new(namespace: &str, name: &str) -> Self {
-        Self { namespace: namespace.to_owned(), name: name.to_owned() }
+        Self {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        }
     }
 
     pub(crate) fn of<K: Resource>(object: &K) -> Self {
@@ -62,7 +65,11 @@ impl skep_reconcile::Key for ObjectKey {
 
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.namespace.is_empty() { f.write_str(&self.name) } else { write!(f, "{}/{}", self.namespace, self.name) }
+        if self.namespace.is_empty() {
+            f.write_str(&self.name)
+        } else {
+            write!(f, "{}/{}", self.namespace, self.name)
+        }
     }
 }
 
@@ -92,7 +99,11 @@ pub(crate) struct Objects<K> {
 
 impl<K> Clone for Objects<K> {
     fn clone(&self) -> Self {
-        Self { client: self.client.clone(), informer: self.informer.clone(), api: self.api }
+        Self {
+            client: self.client.clone(),
+            informer: self.informer.clone(),
+            api: self.api,
+        }
     }
 }
 
@@ -109,14 +120,22 @@ impl<K: Writable> Objects<K> {
     where
         K: Resource<Scope = NamespaceResourceScope>,
     {
-        Self { client: informers.client().clone(), informer: informers.selected(selector), api: Api::namespaced }
+        Self {
+            client: informers.client().clone(),
+            informer: informers.selected(selector),
+            api: Api::namespaced,
+        }
     }
 
     pub(crate) fn cluster(informers: &Informers) -> Self
     where
         K: Resource<Scope = ClusterResourceScope>,
     {
-        Self { client: informers.client().clone(), informer: informers.get(), api: |client, _| Api::all(client) }
+        Self {
+            client: informers.client().clone(),
+            informer: informers.get(),
+            api: |client, _| Api::all(client),
+        }
     }
 
     pub(crate) fn informer(&self) -> &Informer<K> {
@@ -163,18 +182,27 @@ impl<K: Writable> Objects<K> {
 
     /// Returns a function for event handlers that enqueues the objects that select another one of
     /// their namespace. `selects` may read only its labels.
-    pub(crate) fn enqueuer_of_selecting<F: Fn(&K, &ObjectMeta) -> bool + Copy + Send + Sync + 'static>(
+    pub(crate) fn enqueuer_of_selecting<
+        F: Fn(&K, &ObjectMeta) -> bool + Copy + Send + Sync + 'static,
+    >(
         &self,
         queue: &WorkQueue<ObjectKey>,
         cause: &'static str,
         selects: F,
     ) -> impl Fn(&ObjectMeta) + Send + Sync + use<K, F> {
-        let (queue, index) = (queue.clone(), self.informer.index("namespace", |it| vec![namespace(it).to_owned()]));
+        let queue = queue.clone();
+        let index = self
+            .informer
+            .index("namespace", |it| vec![namespace(it).to_owned()]);
         move |changed| {
-            let (count, index) = (index.len(changed.namespace.as_deref().unwrap_or_default()), index.clone());
+            let count = index.len(changed.namespace.as_deref().unwrap_or_default());
+            let index = index.clone();
             queue.add_selecting(changed, count, cause, move |changed| {
                 let all = index.get(changed.namespace.as_deref().unwrap_or_default());
-                all.iter().filter(|it| selects(it, changed)).map(|it| ObjectKey::of(it.as_ref())).collect()
+                all.iter()
+                    .filter(|it| selects(it, changed))
+                    .map(|it| ObjectKey::of(it.as_ref()))
+                    .collect()
             });
         }
     }
@@ -185,7 +213,11 @@ impl<K: Writable> Objects<K> {
 
     /// The keys of all objects.
     pub(crate) fn keys(&self) -> Vec<ObjectKey> {
-        self.informer.names().into_iter().map(|(namespace, name)| ObjectKey { namespace, name }).collect()
+        self.informer
+            .names()
+            .into_iter()
+            .map(|(namespace, name)| ObjectKey { namespace, name })
+            .collect()
     }
 
     /// Reads an object from the API server, for decisions that a stale cache must not affect.
@@ -200,14 +232,21 @@ impl<K: Writable> Objects<K> {
     }
 
     pub(crate) async fn create(&self, object: &K) -> Result<K, Error> {
-        let created = self.api(namespace(object)).create(&PostParams::default(), object).await;
+        let created = self
+            .api(namespace(object))
+            .create(&PostParams::default(), object)
+            .await;
         self.record_answer("create", object, created)
     }
 
     /// Creates objects with a slow start: each success starts two more requests, and an error none.
     /// Few requests fail if, for example, a quota is exhausted. Calls `created` for each new
     /// object. A terminating namespace is not an error: the owner is deleted with it.
-    pub(crate) async fn create_all(&self, objects: &[&K], created: impl Fn(&K) + Send) -> Result<(), Error> {
+    pub(crate) async fn create_all(
+        &self,
+        objects: &[&K],
+        created: impl Fn(&K) + Send,
+    ) -> Result<(), Error> {
         let mut left = objects.iter().map(|object| self.create(object));
         let mut running: FuturesUnordered<_> = left.next().into_iter().collect();
         let mut outcome = Ok(());
@@ -215,7 +254,11 @@ impl<K: Writable> Objects<K> {
             match result {
                 Ok(object) => {
                     created(&object);
-                    let room = if outcome.is_ok() { CONCURRENT_CREATES_MAX - running.len() } else { 0 };
+                    let room = if outcome.is_ok() {
+                        CONCURRENT_CREATES_MAX - running.len()
+                    } else {
+                        0
+                    };
                     running.extend(left.by_ref().take(room.min(2)));
                 }
                 Err(error) => outcome = Err(error),
@@ -229,13 +272,20 @@ impl<K: Writable> Objects<K> {
 
     /// Updates the object except its status. Fails with a conflict if the object has changed.
     pub(crate) async fn replace(&self, object: &K) -> Result<K, Error> {
-        let replaced = self.api(namespace(object)).replace(name(object), &PostParams::default(), object).await;
+        let replaced = self
+            .api(namespace(object))
+            .replace(name(object), &PostParams::default(), object)
+            .await;
         self.record_answer("update", object, replaced)
     }
 
     /// Writes the status that `change` sets, unless it is the same or the object is gone. Fails
     /// with a conflict if the object has changed since it was read.
-    pub(crate) async fn update_status(&self, object: &K, change: impl FnOnce(&mut K) + Send) -> Result<(), Error>
+    pub(crate) async fn update_status(
+        &self,
+        object: &K,
+        change: impl FnOnce(&mut K) + Send,
+    ) -> Result<(), Error>
     where
         K: PartialEq,
     {
@@ -245,7 +295,9 @@ impl<K: Writable> Objects<K> {
             return Ok(());
         }
         let api = self.api(namespace(object));
-        let replaced = api.replace_status(name(object), &PostParams::default(), &changed).await;
+        let replaced = api
+            .replace_status(name(object), &PostParams::default(), &changed)
+            .await;
         unless_gone(self.record_answer("update status of", object, replaced)).map(|_| ())
     }
 
@@ -253,7 +305,9 @@ impl<K: Writable> Objects<K> {
     /// conflict if the object has changed or was replaced.
     pub(crate) async fn merge(&self, object: &K, patch: &Value) -> Result<K, Error> {
         let api = self.api(namespace(object));
-        let patched = api.patch(name(object), &PatchParams::default(), &Patch::Merge(patch)).await;
+        let patched = api
+            .patch(name(object), &PatchParams::default(), &Patch::Merge(patch))
+            .await;
         self.record_answer("patch", object, patched)
     }
 
@@ -263,15 +317,25 @@ impl<K: Writable> Objects<K> {
     }
 
     /// Like [`Objects::merge_status`], for any type of patch.
-    pub(crate) async fn patch_status(&self, object: &K, patch: Patch<&Value>) -> Result<bool, Error> {
+    pub(crate) async fn patch_status(
+        &self,
+        object: &K,
+        patch: Patch<&Value>,
+    ) -> Result<bool, Error> {
         let api = self.api(namespace(object));
-        let patched = api.patch_status(name(object), &PatchParams::default(), &patch).await;
-        unless_gone(self.record_answer("patch status of", object, patched)).map(|patched| patched.is_some())
+        let patched = api
+            .patch_status(name(object), &PatchParams::default(), &patch)
+            .await;
+        unless_gone(self.record_answer("patch status of", object, patched))
+            .map(|patched| patched.is_some())
     }
 
     /// Deletes the object with this UID. Succeeds if the object is already gone.
     pub(crate) async fn delete(&self, object: &K, mut params: DeleteParams) -> Result<(), Error> {
-        params.preconditions = Some(Preconditions { uid: object.meta().uid.clone(), resource_version: None });
+        params.preconditions = Some(Preconditions {
+            uid: object.meta().uid.clone(),
+            resource_version: None,
+        });
         match self.send_delete(object, &params).await {
             // Another object has the same name now.
             Err(error) if error.is_conflict() => {
@@ -283,18 +347,33 @@ impl<K: Writable> Objects<K> {
     }
 
     /// Like [`Objects::delete`], but fails with a conflict if the object has changed.
-    pub(crate) async fn delete_unchanged(&self, object: &K, mut params: DeleteParams) -> Result<(), Error> {
-        let (uid, resource_version) = (object.meta().uid.clone(), object.meta().resource_version.clone());
-        params.preconditions = Some(Preconditions { uid, resource_version });
+    pub(crate) async fn delete_unchanged(
+        &self,
+        object: &K,
+        mut params: DeleteParams,
+    ) -> Result<(), Error> {
+        let uid = object.meta().uid.clone();
+        let resource_version = object.meta().resource_version.clone();
+        params.preconditions = Some(Preconditions {
+            uid,
+            resource_version,
+        });
         self.send_delete(object, &params).await
     }
 
     async fn send_delete(&self, object: &K, params: &DeleteParams) -> Result<(), Error> {
-        match self.api(namespace(object)).delete(name(object), params).await {
+        match self
+            .api(namespace(object))
+            .delete(name(object), params)
+            .await
+        {
             Ok(answer) => {
                 // The API returns the object if it still exists, e.g. because of finalizers, and
                 // otherwise a Status.
-                match answer.left().filter(|rest| rest.meta().deletion_timestamp.is_some()) {
+                match answer
+                    .left()
+                    .filter(|rest| rest.meta().deletion_timestamp.is_some())
+                {
                     Some(rest) => self.informer.record(rest),
                     None => self.informer.forget(object),
                 }
@@ -311,7 +390,12 @@ impl<K: Writable> Objects<K> {
         }
     }
 
-    fn record_answer(&self, verb: &'static str, object: &K, answer: kube::Result<K>) -> Result<K, Error> {
+    fn record_answer(
+        &self,
+        verb: &'static str,
+        object: &K,
+        answer: kube::Result<K>,
+    ) -> Result<K, Error> {
         match answer {
             Ok(written) => {
                 self.informer.record(written.clone());

@@ -79,11 +79,18 @@ impl PodRange {
     /// than 65,536.
     pub fn new(cluster: IpNet, node_prefix_len: u8) -> Result<Self, PodRangeError> {
         let longer = node_prefix_len.checked_sub(cluster.prefix_len());
-        let fits = longer.is_some_and(|bits| bits <= BLOCK_BITS_MAX) && node_prefix_len <= cluster.max_prefix_len();
+        let fits = longer.is_some_and(|bits| bits <= BLOCK_BITS_MAX)
+            && node_prefix_len <= cluster.max_prefix_len();
         if !fits {
-            return Err(PodRangeError { cluster, node_prefix_len });
+            return Err(PodRangeError {
+                cluster,
+                node_prefix_len,
+            });
         }
-        Ok(Self { cluster: cluster.trunc(), node_prefix_len })
+        Ok(Self {
+            cluster: cluster.trunc(),
+            node_prefix_len,
+        })
     }
 
     /// The number of blocks.
@@ -99,7 +106,11 @@ impl PodRange {
 
 impl fmt::Display for PodRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} with /{} for each node", self.cluster, self.node_prefix_len)
+        write!(
+            f,
+            "{} with /{} for each node",
+            self.cluster, self.node_prefix_len
+        )
     }
 }
 

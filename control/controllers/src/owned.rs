@@ -27,15 +27,21 @@ impl<K: Writable> Owned<K> {
         K: Resource<Scope = NamespaceResourceScope>,
     {
         let objects = Objects::namespaced(informers);
-        let by_controller = objects.informer().index("controller", |object: &K| match controller_of(object.meta()) {
-            Some(owner) => vec![owner_key(namespace(object), &owner.uid)],
-            None => {
-                let labels = object.meta().labels.iter().flatten();
-                let by_label = labels.map(|label| orphans(namespace(object), Some(label)));
-                by_label.chain([orphans(namespace(object), None)]).collect()
-            }
-        });
-        Self { objects, by_controller }
+        let by_controller =
+            objects.informer().index("controller", |object: &K| {
+                match controller_of(object.meta()) {
+                    Some(owner) => vec![owner_key(namespace(object), &owner.uid)],
+                    None => {
+                        let labels = object.meta().labels.iter().flatten();
+                        let by_label = labels.map(|label| orphans(namespace(object), Some(label)));
+                        by_label.chain([orphans(namespace(object), None)]).collect()
+                    }
+                }
+            });
+        Self {
+            objects,
+            by_controller,
+        }
     }
 
     /// The objects that the owner with this UID controls.
@@ -45,10 +51,18 @@ impl<K: Writable> Owned<K> {
 
     /// The objects that `owner` controls, and those without a controller that its selector may
     /// match, sorted by name.
-    pub(crate) fn candidates<O: Writable>(&self, owner: &O, selector: &LabelSelector) -> Vec<Arc<K>> {
+    pub(crate) fn candidates<O: Writable>(
+        &self,
+        owner: &O,
+        selector: &LabelSelector,
+    ) -> Vec<Arc<K>> {
         let labels = selector.match_labels.iter().flatten().map(Some);
-        let keys = labels.chain([None]).map(|label| orphans(namespace(owner), label));
-        let rarest = keys.min_by_key(|key| self.by_controller.len(key)).unwrap_or_default();
+        let keys = labels
+            .chain([None])
+            .map(|label| orphans(namespace(owner), label));
+        let rarest = keys
+            .min_by_key(|key| self.by_controller.len(key))
+            .unwrap_or_default();
         let mut candidates = self.of(namespace(owner), uid(owner));
         candidates.extend(self.by_controller.get(&rarest));
         candidates.sort_by(|a, b| name(a.as_ref()).cmp(name(b.as_ref())));
@@ -73,7 +87,10 @@ impl<K: Writable> Owned<K> {
             for object in change.each() {
                 match controller_of(object.meta()) {
                     Some(owner) if owner.kind == O::kind(&()) => {
-                        queue.add(ObjectKey::new(namespace(object.as_ref()), &owner.name), cause);
+                        queue.add(
+                            ObjectKey::new(namespace(object.as_ref()), &owner.name),
+                            cause,
+                        );
                     }
                     Some(_) => {}
                     None => enqueue_selecting(object.meta()),
@@ -85,14 +102,24 @@ impl<K: Writable> Owned<K> {
     /// Creates an object whose name contains a hash of its content. `is_same` tells whether an
     /// object that already has the name is the wanted one; if not, the error is
     /// [`Error::NameTaken`].
-    pub(crate) async fn create_hashed(&self, object: &K, is_same: impl Fn(&K) -> bool + Send) -> Result<K, Error> {
+    pub(crate) async fn create_hashed(
+        &self,
+        object: &K,
+        is_same: impl Fn(&K) -> bool + Send,
+    ) -> Result<K, Error> {
         match self.objects.create(object).await {
             Err(error) if error.is_already_exists() => {
                 let key = ObjectKey::of(object);
                 // If it is not in the cache yet, an earlier process created it, and the watch will
                 // deliver it.
                 let is_known = self.objects.get(&key).is_none_or(|known| is_same(&known));
-                Err(if is_known { error } else { Error::NameTaken { object: format!("{} {key}", K::kind(&())) } })
+                Err(if is_known {
+                    error
+                } else {
+                    Error::NameTaken {
+                        object: format!("{} {key}", K::kind(&())),
+                    }
+                })
             }
             result => result,
         }
@@ -107,10 +134,14 @@ impl<K: Writable> Owned<K> {
     ) -> Result<(), Error> {
         let reference = controller_reference(owner);
         for object in adopt {
-            self.objects.merge(object, &adopt_patch(object.meta(), &reference)).await?;
+            self.objects
+                .merge(object, &adopt_patch(object.meta(), &reference))
+                .await?;
         }
         for object in release {
-            self.objects.merge(object, &release_patch(object.meta(), uid(owner))).await?;
+            self.objects
+                .merge(object, &release_patch(object.meta(), uid(owner)))
+                .await?;
         }
         Ok(())
     }
@@ -136,16 +167,30 @@ mod tests {
 
     #[tokio::test]
     async fn an_owner_reference_counts_only_in_its_namespace() {
-        let silent = |_| std::future::pending::<std::io::Result<http::Response<kube::client::Body>>>();
-        let informers = Informers::new(kube::Client::new(tower::service_fn(silent), "a"), Default::default());
+        let silent =
+            |_| std::future::pending::<std::io::Result<http::Response<kube::client::Body>>>();
+        let informers = Informers::new(
+            kube::Client::new(tower::service_fn(silent), "a"),
+            Default::default(),
+        );
         let owned = Owned::<Pod>::new(&informers);
-        let set: ReplicaSet = from_value(json!({"metadata": {"namespace": "a", "uid": "u"}})).unwrap();
+        let set: ReplicaSet =
+            from_value(json!({"metadata": {"namespace": "a", "uid": "u"}})).unwrap();
         for name in ["a", "b"] {
             let meta = json!({"namespace": name, "name": name, "uid": name, "resourceVersion": "1",
                 "ownerReferences": [controller_reference(&set)]});
-            owned.objects.informer().record(from_value(json!({"metadata": meta})).unwrap());
+            owned
+                .objects
+                .informer()
+                .record(from_value(json!({"metadata": meta})).unwrap());
         }
         let found = owned.candidates(&set, &LabelSelector::default());
-        assert_eq!(found.iter().map(|pod| name(pod.as_ref())).collect::<Vec<_>>(), ["a"]);
+        assert_eq!(
+            found
+                .iter()
+                .map(|pod| name(pod.as_ref()))
+                .collect::<Vec<_>>(),
+            ["a"]
+        );
     }
 }

@@ -9,7 +9,10 @@ use skep_kubernetes::selector::matches;
 
 /// The reference to the controller of an object, if it has one.
 pub(crate) fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
-    meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
+    meta.owner_references
+        .iter()
+        .flatten()
+        .find(|owner| owner.controller == Some(true))
 }
 
 /// The index key of an owner's dependents. Anybody can write an owner reference, so it counts only
@@ -46,8 +49,16 @@ pub(crate) struct Claims<K> {
 }
 
 /// Decides which of the candidates belong to `owner`. All must be in its namespace.
-pub(crate) fn claim<K: Resource>(owner: &ObjectMeta, selector: &LabelSelector, candidates: &[Arc<K>]) -> Claims<K> {
-    let mut claims = Claims { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
+pub(crate) fn claim<K: Resource>(
+    owner: &ObjectMeta,
+    selector: &LabelSelector,
+    candidates: &[Arc<K>],
+) -> Claims<K> {
+    let mut claims = Claims {
+        owned: Vec::new(),
+        adopt: Vec::new(),
+        release: Vec::new(),
+    };
     let owner_uid = owner.uid.as_deref().unwrap_or_default();
     let deleting = owner.deletion_timestamp.is_some();
     for object in candidates {
@@ -85,8 +96,18 @@ pub(crate) fn release_patch(meta: &ObjectMeta, owner_uid: &str) -> Value {
 
 /// The merge patch that sets the owners. It fails with a conflict if the object has changed.
 pub(crate) fn owners_patch(meta: &ObjectMeta, owners: &[OwnerReference]) -> Value {
-    let owners = if owners.is_empty() { Value::Null } else { json!(owners) };
-    json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version, "ownerReferences": owners}})
+    let owners = if owners.is_empty() {
+        Value::Null
+    } else {
+        json!(owners)
+    };
+    json!({
+        "metadata": {
+            "uid": meta.uid,
+            "resourceVersion": meta.resource_version,
+            "ownerReferences": owners,
+        },
+    })
 }
 
 #[cfg(test)]
@@ -98,12 +119,20 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, label: &str, controller: Option<&str>) -> Arc<Pod> {
-        let owners = controller.map(
-            |uid| json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": uid, "controller": true}]),
-        );
+        let owners = controller.map(|uid| {
+            json!([{
+                "apiVersion": "apps/v1",
+                "kind": "ReplicaSet",
+                "name": "x",
+                "uid": uid,
+                "controller": true,
+            }])
+        });
         Arc::new(
-            from_value(json!({"metadata": {"name": name, "labels": {"app": label}, "ownerReferences": owners}}))
-                .unwrap(),
+            from_value(json!({
+                "metadata": {"name": name, "labels": {"app": label}, "ownerReferences": owners},
+            }))
+            .unwrap(),
         )
     }
 
@@ -122,7 +151,11 @@ mod tests {
             pod("unrelated", "db", None),
         ];
         let claims = claim(&owner.metadata, &owner.spec.selector, &pods);
-        let names = |pods: &[Arc<Pod>]| pods.iter().filter_map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>();
+        let names = |pods: &[Arc<Pod>]| {
+            pods.iter()
+                .filter_map(|pod| pod.metadata.name.clone())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(names(&claims.owned), ["mine", "orphan"]);
         assert_eq!(names(&claims.adopt), ["orphan"]);
         assert_eq!(names(&claims.release), ["strayed"]);

@@ -20,7 +20,10 @@ const UNREACHABLE_MAX_S: i32 = 20;
 
 /// A pod from a template, controlled by `owner`. The API server completes its name, which starts
 /// with the owner's.
-pub(crate) fn from_template<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTemplateSpec) -> Pod {
+pub(crate) fn from_template<O: Resource<DynamicType = ()>>(
+    owner: &O,
+    template: &PodTemplateSpec,
+) -> Pod {
     let meta = template.metadata.clone().unwrap_or_default();
     let metadata = ObjectMeta {
         namespace: Some(namespace(owner).to_owned()),
@@ -31,12 +34,19 @@ pub(crate) fn from_template<O: Resource<DynamicType = ()>>(owner: &O, template: 
         owner_references: Some(vec![controller_reference(owner)]),
         ..ObjectMeta::default()
     };
-    Pod { metadata, spec: template.spec.clone(), status: None }
+    Pod {
+        metadata,
+        spec: template.spec.clone(),
+        status: None,
+    }
 }
 
 /// `status.phase`, or empty.
 pub(crate) fn phase(pod: &Pod) -> &str {
-    pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+    pod.status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref())
+        .unwrap_or_default()
 }
 
 /// Whether the pod has ended and will not run again.
@@ -50,7 +60,12 @@ pub(crate) fn is_active(pod: &Pod) -> bool {
 }
 
 pub(crate) fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
-    pod.status.as_ref()?.conditions.iter().flatten().find(|condition| condition.type_ == kind)
+    pod.status
+        .as_ref()?
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == kind)
 }
 
 /// Whether the Ready condition is true.
@@ -66,28 +81,40 @@ pub(crate) fn ready_since(pod: &Pod) -> Option<Timestamp> {
 
 /// The time until a ready pod is available: zero if it is already; `None` if it is not ready. It
 /// also waits until all nodes can reach it, for a bounded time (ADR 315).
-pub(crate) fn available_in(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<SignedDuration> {
+pub(crate) fn available_in(
+    pod: &Pod,
+    min_ready_seconds: i32,
+    now: Timestamp,
+) -> Option<SignedDuration> {
     if !is_ready(pod) {
         return None;
     }
-    let is_unreachable = condition(pod, REACHABLE).is_some_and(|condition| condition.status == "False");
+    let is_unreachable =
+        condition(pod, REACHABLE).is_some_and(|condition| condition.status == "False");
     let seconds = min_ready_seconds.max(if is_unreachable { UNREACHABLE_MAX_S } else { 0 });
     if seconds <= 0 {
         return Some(SignedDuration::ZERO);
     }
     let since = ready_since(pod)?;
-    let left = SignedDuration::from_secs(i64::from(seconds)).saturating_sub(now.duration_since(since));
+    let left =
+        SignedDuration::from_secs(i64::from(seconds)).saturating_sub(now.duration_since(since));
     Some(left.max(SignedDuration::ZERO))
 }
 
 /// `spec.nodeName`; `None` if the pod is not bound.
 pub(crate) fn node_name(pod: &Pod) -> Option<&str> {
-    pod.spec.as_ref()?.node_name.as_deref().filter(|name| !name.is_empty())
+    pod.spec
+        .as_ref()?
+        .node_name
+        .as_deref()
+        .filter(|name| !name.is_empty())
 }
 
 /// An index of pods by node name.
 pub(crate) fn by_node(pods: &Objects<Pod>) -> Index<Pod> {
-    pods.informer().index("node", |pod| node_name(pod).map(str::to_owned).into_iter().collect())
+    pods.informer().index("node", |pod| {
+        node_name(pod).map(str::to_owned).into_iter().collect()
+    })
 }
 
 /// An index of pods by the keys of the claims that they use.
@@ -99,7 +126,11 @@ pub(crate) fn by_claim(pods: &Objects<Pod>) -> Index<Pod> {
 }
 
 /// A strategic merge patch that marks the pod as the target of a disruption, with the reason.
-pub(crate) fn disruption_patch(pod: &Pod, (reason, message): (&str, &str), now: Timestamp) -> Value {
+pub(crate) fn disruption_patch(
+    pod: &Pod,
+    (reason, message): (&str, &str),
+    now: Timestamp,
+) -> Value {
     let condition = PodCondition {
         type_: "DisruptionTarget".to_owned(),
         status: "True".to_owned(),
@@ -113,13 +144,25 @@ pub(crate) fn disruption_patch(pod: &Pod, (reason, message): (&str, &str), now: 
 }
 
 /// Deletes a pod because of a taint. `why` is the reason and the message of its condition.
-pub(crate) async fn evict(pods: &Objects<Pod>, pod: &Pod, why: (&str, &str), now: Timestamp) -> Result<(), Error> {
-    pods.patch_status(pod, Patch::Strategic(&disruption_patch(pod, why, now))).await?;
+pub(crate) async fn evict(
+    pods: &Objects<Pod>,
+    pod: &Pod,
+    why: (&str, &str),
+    now: Timestamp,
+) -> Result<(), Error> {
+    pods.patch_status(pod, Patch::Strategic(&disruption_patch(pod, why, now)))
+        .await?;
     pods.delete(pod, DeleteParams::default()).await
 }
 
 /// The highest restart count of its containers.
 pub(crate) fn restarts_max(pod: &Pod) -> i32 {
-    let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
-    statuses.map(|status| status.restart_count).max().unwrap_or(0)
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| status.container_statuses.iter().flatten());
+    statuses
+        .map(|status| status.restart_count)
+        .max()
+        .unwrap_or(0)
 }

@@ -40,9 +40,14 @@ pub(crate) fn burst(template: &impl Serialize, count_max: usize) -> usize {
 
 /// How many pods like this one a workload may have pending.
 fn pending_max(pod: &Pod) -> usize {
-    let devices = pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten());
+    let devices = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.resource_claims.iter().flatten());
     let claims = pod_claims(pod).count() + devices.count();
-    (PENDING_BYTES_MAX / json_len(pod)).min(PENDING_CLAIMS_MAX / claims.max(1)).clamp(1, PENDING_PODS_MAX)
+    (PENDING_BYTES_MAX / json_len(pod))
+        .min(PENDING_CLAIMS_MAX / claims.max(1))
+        .clamp(1, PENDING_PODS_MAX)
 }
 
 fn json_len(object: &impl Serialize) -> usize {
@@ -62,15 +67,24 @@ impl PodControl {
         let pods: Objects<Pod> = Objects::namespaced(informers);
         let pending = pods.informer().index("pending", |pod| {
             let owner = controller_of(&pod.metadata).filter(|_| phase(pod) == "Pending");
-            owner.map(|owner| owner_key(namespace(pod), &owner.uid)).into_iter().collect()
+            owner
+                .map(|owner| owner_key(namespace(pod), &owner.uid))
+                .into_iter()
+                .collect()
         });
-        Self { pods, pending, recorder }
+        Self {
+            pods,
+            pending,
+            recorder,
+        }
     }
 
     /// Creates pods like [`Objects::create_all`], up to [`PENDING_PODS_MAX`]. Build them with
     /// [`crate::pod::from_template`].
     pub(crate) async fn create<O: Writable>(&self, owner: &O, pods: &[&Pod]) -> Result<(), Error> {
-        let Some(limit) = pods.first().map(|pod| pending_max(pod)) else { return Ok(()) };
+        let Some(limit) = pods.first().map(|pod| pending_max(pod)) else {
+            return Ok(());
+        };
         let room = limit.saturating_sub(self.pending.len(&owner_key(namespace(owner), uid(owner))));
         if room == 0 {
             let message = format!(
@@ -81,11 +95,20 @@ impl PodControl {
         }
         let pods = &pods[..pods.len().min(room)];
         let created = |pod: &Pod| {
-            normal(&self.recorder, reference(owner), "SuccessfulCreate", format!("Created pod: {}", name(pod)));
+            normal(
+                &self.recorder,
+                reference(owner),
+                "SuccessfulCreate",
+                format!("Created pod: {}", name(pod)),
+            );
         };
         let outcome = self.pods.create_all(pods, created).await;
         // A pod with a fixed name may exist that is not in the cache yet.
-        if let Some(error) = outcome.as_ref().err().filter(|error| !error.is_already_exists()) {
+        if let Some(error) = outcome
+            .as_ref()
+            .err()
+            .filter(|error| !error.is_already_exists())
+        {
             let message = format!("Error creating: {}", error.answer());
             warning(&self.recorder, reference(owner), "FailedCreate", message);
         }
@@ -93,14 +116,27 @@ impl PodControl {
     }
 
     /// Deletes pods concurrently. Pods that are already gone are ignored.
-    pub(crate) async fn delete<O: Writable>(&self, owner: &O, pods: &[Arc<Pod>]) -> Result<(), Error> {
-        let results = join_all(pods.iter().map(|pod| self.pods.delete(pod, DeleteParams::default()))).await;
+    pub(crate) async fn delete<O: Writable>(
+        &self,
+        owner: &O,
+        pods: &[Arc<Pod>],
+    ) -> Result<(), Error> {
+        let results = join_all(
+            pods.iter()
+                .map(|pod| self.pods.delete(pod, DeleteParams::default())),
+        )
+        .await;
         let mut outcome = Ok(());
         for (pod, result) in pods.iter().zip(results) {
             match result {
                 Ok(()) => {
                     let message = format!("Deleted pod: {}", name(pod.as_ref()));
-                    normal(&self.recorder, reference(owner), "SuccessfulDelete", message);
+                    normal(
+                        &self.recorder,
+                        reference(owner),
+                        "SuccessfulDelete",
+                        message,
+                    );
                 }
                 Err(error) => {
                     let message = format!("Error deleting: {}", error.answer());
@@ -124,7 +160,14 @@ mod tests {
         assert_eq!(burst(&template(BURST_BYTES_MAX / 2), 500), 2);
         assert_eq!(burst(&template(BURST_BYTES_MAX + 1), 500), 1);
         assert_eq!(pending_max(&Pod::default()), PENDING_PODS_MAX);
-        let spec = serde_json::json!({"spec": {"resourceClaims": vec![serde_json::json!({"name": "a"}); 100]}});
-        assert_eq!(skep_codec::from_value(spec).map(|pod| pending_max(&pod)).ok(), Some(PENDING_CLAIMS_MAX / 100));
+        let spec = serde_json::json!({
+            "spec": {"resourceClaims": vec![serde_json::json!({"name": "a"}); 100]},
+        });
+        assert_eq!(
+            skep_codec::from_value(spec)
+                .map(|pod| pending_max(&pod))
+                .ok(),
+            Some(PENDING_CLAIMS_MAX / 100)
+        );
     }
 }

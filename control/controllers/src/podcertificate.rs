@@ -16,9 +16,13 @@ use crate::objects::{ObjectKey, Objects, with_keys_of};
 const RETENTION: SignedDuration = SignedDuration::from_mins(15);
 
 pub(crate) async fn run(context: Context) {
-    let controller = Controller { requests: Objects::namespaced(&context.informers) };
+    let controller = Controller {
+        requests: Objects::namespaced(&context.informers),
+    };
     let queue = context.queue::<Controller>("podcertificaterequestcleaner");
-    controller.requests.enqueue_on_change(&queue, "PodCertificateRequest");
+    controller
+        .requests
+        .enqueue_on_change(&queue, "PodCertificateRequest");
     context.run(controller, queue).await;
 }
 
@@ -37,17 +41,34 @@ impl Reconciler for Controller {
     with_keys_of!(requests);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {
-        let request = self.requests.get(key).filter(|request| request.metadata.deletion_timestamp.is_none());
+        let request = self
+            .requests
+            .get(key)
+            .filter(|request| request.metadata.deletion_timestamp.is_none());
         Ok(request.map(|request| (request, now())))
     }
 
     fn plan((request, now): &Self::Observed) -> Self::Plan {
-        let created = request.metadata.creation_timestamp.as_ref().map_or(*now, |time| time.0);
-        Some(RETENTION.saturating_sub(now.duration_since(created))).filter(SignedDuration::is_positive)
+        let created = request
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map_or(*now, |time| time.0);
+        Some(RETENTION.saturating_sub(now.duration_since(created)))
+            .filter(SignedDuration::is_positive)
     }
 
-    async fn apply(&self, _: &ObjectKey, (request, _): &Self::Observed, left: &Self::Plan) -> Result<(), Error> {
-        if left.is_none() { self.requests.delete(request, DeleteParams::default()).await } else { Ok(()) }
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        (request, _): &Self::Observed,
+        left: &Self::Plan,
+    ) -> Result<(), Error> {
+        if left.is_none() {
+            self.requests.delete(request, DeleteParams::default()).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn report(

@@ -45,12 +45,14 @@ pub(crate) async fn run(context: Context) {
     let nodes = Objects::cluster(&context.informers);
     let controller = Controller {
         client: context.client.clone(),
-        shut_down: nodes
-            .informer()
-            .index("shut-down", |node| Vec::from_iter(is_shut_down(node).then(|| name(node).to_owned()))),
+        shut_down: nodes.informer().index("shut-down", |node| {
+            Vec::from_iter(is_shut_down(node).then(|| name(node).to_owned()))
+        }),
         nodes,
         of_node: pod::by_node(&pods),
-        leftovers: pods.informer().index("leftover", |pod| leftover(pod).map(str::to_owned).into_iter().collect()),
+        leftovers: pods.informer().index("leftover", |pod| {
+            leftover(pod).map(str::to_owned).into_iter().collect()
+        }),
         pods,
         missing: Mutex::default(),
     };
@@ -61,15 +63,31 @@ pub(crate) async fn run(context: Context) {
             keys.add(KEY, "Node");
         }
     });
-    let (keys, shut_down) = (queue.clone(), controller.shut_down.clone());
+    let keys = queue.clone();
+    let shut_down = controller.shut_down.clone();
     controller.pods.informer().on_change(move |change| {
-        let terminating = change.new.as_deref().filter(|pod| pod.metadata.deletion_timestamp.is_some());
-        if terminating.and_then(pod::node_name).is_some_and(|node| shut_down.len(node) > 0) {
+        let terminating = change
+            .new
+            .as_deref()
+            .filter(|pod| pod.metadata.deletion_timestamp.is_some());
+        if terminating
+            .and_then(pod::node_name)
+            .is_some_and(|node| shut_down.len(node) > 0)
+        {
             keys.add(KEY, "Pod");
         }
     });
     // A pod that keeps failing must not lengthen the interval for all.
-    context.run_with(controller, queue, Options { backoff_max: PERIOD, ..context.reconcile.clone() }).await;
+    context
+        .run_with(
+            controller,
+            queue,
+            Options {
+                backoff_max: PERIOD,
+                ..context.reconcile.clone()
+            },
+        )
+        .await;
 }
 
 /// Whether none of the node's pods runs, and no kubelet will confirm their termination.
@@ -114,13 +132,20 @@ type Surplus = Vec<Arc<Pod>>;
 fn plan(observed: &Observed) -> Surplus {
     let mut ended = observed.ended.clone();
     ended.sort_by_key(|pod| Reverse(pod.metadata.creation_timestamp.as_ref().map(|time| time.0)));
-    in_turns(&ended).skip(TERMINATED_PODS_MAX).chain(&observed.stranded).cloned().collect()
+    in_turns(&ended)
+        .skip(TERMINATED_PODS_MAX)
+        .chain(&observed.stranded)
+        .cloned()
+        .collect()
 }
 
 /// One pod of each namespace in turn.
-fn in_turns<'a>(pods: impl IntoIterator<Item = &'a Arc<Pod>>) -> impl Iterator<Item = &'a Arc<Pod>> {
+fn in_turns<'a>(
+    pods: impl IntoIterator<Item = &'a Arc<Pod>>,
+) -> impl Iterator<Item = &'a Arc<Pod>> {
     let mut queue = FairQueue::default();
-    pods.into_iter().for_each(|pod| queue.push(namespace(pod.as_ref()), pod));
+    pods.into_iter()
+        .for_each(|pod| queue.push(namespace(pod.as_ref()), pod));
     std::iter::from_fn(move || queue.pop().map(|(_turn, pod)| pod))
 }
 
@@ -154,28 +179,51 @@ impl Reconciler for Controller {
                 orphaned.extend(self.of_node.get(&node));
             }
         }
-        let ended =
-            if self.leftovers.len(ENDED) > TERMINATED_PODS_MAX { self.leftovers.get(ENDED) } else { Vec::new() };
+        let ended = if self.leftovers.len(ENDED) > TERMINATED_PODS_MAX {
+            self.leftovers.get(ENDED)
+        } else {
+            Vec::new()
+        };
         let mut stranded = self.leftovers.get(UNBOUND);
-        let of_shut_down = self.shut_down.keys().into_iter().flat_map(|node| self.of_node.get(&node));
+        let of_shut_down = self
+            .shut_down
+            .keys()
+            .into_iter()
+            .flat_map(|node| self.of_node.get(&node));
         stranded.extend(of_shut_down.filter(|pod| pod.metadata.deletion_timestamp.is_some()));
         // Only a finalizer keeps these.
-        stranded.retain(|pod| !pod::is_terminal(pod) || pod.metadata.deletion_grace_period_seconds != Some(0));
-        Ok(Some(Observed { orphaned, stranded, ended, now: now() }))
+        stranded.retain(|pod| {
+            !pod::is_terminal(pod) || pod.metadata.deletion_grace_period_seconds != Some(0)
+        });
+        Ok(Some(Observed {
+            orphaned,
+            stranded,
+            ended,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Surplus {
         plan(observed)
     }
 
-    async fn apply(&self, _: &&'static str, observed: &Observed, surplus: &Surplus) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        _: &&'static str,
+        observed: &Observed,
+        surplus: &Surplus,
+    ) -> Result<(), Error> {
         // One pod's failure must not keep the others.
         let mut outcome = Ok(());
         // Not part of the plan, since they may not all fit into memory.
         for pod in self.leftovers.largest_beyond(ENDED, TERMINATED_BYTES_MAX) {
             outcome = outcome.and(self.delete(&pod, None).await);
         }
-        let orphaned: HashSet<&str> = observed.orphaned.iter().map(|pod| uid(pod.as_ref())).collect();
+        let orphaned: HashSet<&str> = observed
+            .orphaned
+            .iter()
+            .map(|pod| uid(pod.as_ref()))
+            .collect();
         let pods = Vec::from_iter(in_turns(observed.orphaned.iter().chain(surplus)));
         for pod in pods {
             let orphaned_at = orphaned.contains(uid(pod.as_ref())).then_some(observed.now);
@@ -200,16 +248,31 @@ impl Controller {
         let mut patch = match orphaned_at {
             Some(now) => {
                 info!(pod = %ObjectKey::of(pod), "deleting a pod whose node is gone");
-                pod::disruption_patch(pod, ("DeletionByPodGC", "PodGC: node no longer exists"), now)
+                pod::disruption_patch(
+                    pod,
+                    ("DeletionByPodGC", "PodGC: node no longer exists"),
+                    now,
+                )
             }
-            None => json!({"metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version}}),
+            None => {
+                json!({
+                    "metadata": {
+                        "uid": pod.metadata.uid,
+                        "resourceVersion": pod.metadata.resource_version,
+                    },
+                })
+            }
         };
         if !pod::is_terminal(pod) {
             // A finalizer may keep the pod. Its phase says that it will not run.
             patch["status"]["phase"] = "Failed".into();
-            self.pods.patch_status(pod, Patch::Strategic(&patch)).await?;
+            self.pods
+                .patch_status(pod, Patch::Strategic(&patch))
+                .await?;
         }
-        self.pods.delete(pod, DeleteParams::default().grace_period(0)).await
+        self.pods
+            .delete(pod, DeleteParams::default().grace_period(0))
+            .await
     }
 
     /// The nodes that have been missing for long enough.
@@ -219,7 +282,11 @@ impl Controller {
         for node in missing {
             since.entry(node.clone()).or_insert_with(Instant::now);
         }
-        since.iter().filter(|(_, since)| since.elapsed() >= QUARANTINE).map(|(node, _)| node.clone()).collect()
+        since
+            .iter()
+            .filter(|(_, since)| since.elapsed() >= QUARANTINE)
+            .map(|(node, _)| node.clone())
+            .collect()
     }
 }
 
@@ -232,10 +299,19 @@ mod tests {
     use super::*;
 
     fn pod(name: &str, node: Option<&str>, deleted: bool, phase: &str) -> Arc<Pod> {
-        let deleted = if deleted { json!("2026-01-01T00:00:00Z") } else { Value::Null };
+        let deleted = if deleted {
+            json!("2026-01-01T00:00:00Z")
+        } else {
+            Value::Null
+        };
         let pod = json!({
-            "metadata": {"name": name, "deletionTimestamp": deleted, "creationTimestamp": "2026-01-01T00:00:00Z"},
-            "spec": {"containers": [], "nodeName": node}, "status": {"phase": phase},
+            "metadata": {
+                "name": name,
+                "deletionTimestamp": deleted,
+                "creationTimestamp": "2026-01-01T00:00:00Z",
+            },
+            "spec": {"containers": [], "nodeName": node},
+            "status": {"phase": phase},
         });
         Arc::new(from_value(pod).unwrap())
     }
@@ -262,8 +338,20 @@ mod tests {
         old.metadata.namespace = Some("other".to_owned());
         ended.push(Arc::new(old));
         let stranded = vec![pod("never", None, true, "Pending")];
-        let surplus = plan(&Observed { orphaned: Vec::new(), stranded, ended, now: Timestamp::UNIX_EPOCH });
-        let names: Vec<_> = surplus.iter().filter_map(|pod| pod.metadata.name.as_deref()).collect();
-        assert_eq!(names, ["new", "old", "never"], "the other namespace keeps its only pod");
+        let surplus = plan(&Observed {
+            orphaned: Vec::new(),
+            stranded,
+            ended,
+            now: Timestamp::UNIX_EPOCH,
+        });
+        let names: Vec<_> = surplus
+            .iter()
+            .filter_map(|pod| pod.metadata.name.as_deref())
+            .collect();
+        assert_eq!(
+            names,
+            ["new", "old", "never"],
+            "the other namespace keeps its only pod"
+        );
     }
 }

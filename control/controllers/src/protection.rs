@@ -47,13 +47,18 @@ fn is_used_by(claim: &PersistentVolumeClaim, pods: &[Arc<Pod>]) -> bool {
 }
 
 fn is_bound(volume: &PersistentVolume) -> bool {
-    volume.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound")
+    volume
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref())
+        == Some("Bound")
 }
 
 /// Whether the node has removed all of the pod. Only finalizers keep the object. One of them may
 /// wait for the pod's own claims to be deleted.
 fn is_removed(pod: &Pod) -> bool {
-    pod.metadata.deletion_timestamp.is_some() && pod.metadata.deletion_grace_period_seconds == Some(0)
+    pod.metadata.deletion_timestamp.is_some()
+        && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
 /// Runs the controller for claims until it is stopped.
@@ -66,14 +71,24 @@ pub(crate) async fn run_claims(context: Context) {
             Some(new) => Some(new).filter(|new| is_removed(new)),
             None => change.old.as_ref(),
         };
-        for (pod, claim) in gone.into_iter().flat_map(|pod| pod_claims(pod).map(move |claim| (pod, claim))) {
+        for (pod, claim) in gone
+            .into_iter()
+            .flat_map(|pod| pod_claims(pod).map(move |claim| (pod, claim)))
+        {
             keys.add(ObjectKey::new(namespace(pod.as_ref()), &claim.name), "Pod");
         }
     });
     let objects = Objects::<PersistentVolumeClaim>::namespaced(&context.informers);
     objects.enqueue_on_change(&queue, "PersistentVolumeClaim");
-    let is_in_use = move |claim: &PersistentVolumeClaim| is_used_by(claim, &pods.list(namespace(claim)));
-    let protect = context.run(Controller { objects, is_in_use: Box::new(is_in_use) }, queue);
+    let is_in_use =
+        move |claim: &PersistentVolumeClaim| is_used_by(claim, &pods.list(namespace(claim)));
+    let protect = context.run(
+        Controller {
+            objects,
+            is_in_use: Box::new(is_in_use),
+        },
+        queue,
+    );
     tokio::join!(protect, unused::run(&context));
 }
 
@@ -82,22 +97,49 @@ pub(crate) async fn run_volumes(context: Context) {
     let queue = context.queue::<Controller<PersistentVolume>>(PersistentVolume::LOOP);
     let objects = Objects::<PersistentVolume>::cluster(&context.informers);
     objects.enqueue_on_change(&queue, "PersistentVolume");
-    context.run(Controller { objects, is_in_use: Box::new(is_bound) }, queue).await;
+    context
+        .run(
+            Controller {
+                objects,
+                is_in_use: Box::new(is_bound),
+            },
+            queue,
+        )
+        .await;
 }
 
 /// Runs the controller for VolumeAttributesClasses until it is stopped.
 pub(crate) async fn run_classes(context: Context) {
     let queue = context.queue::<Controller<VolumeAttributesClass>>(VolumeAttributesClass::LOOP);
-    let claims = class_users(&Objects::<PersistentVolumeClaim>::namespaced(&context.informers), &queue, |claim| {
-        attributes_classes(claim).map(str::to_owned).collect()
-    });
-    let volumes = class_users(&Objects::<PersistentVolume>::cluster(&context.informers), &queue, |volume| {
-        volume.spec.iter().filter_map(|spec| spec.volume_attributes_class_name.clone()).collect()
-    });
+    let claims = class_users(
+        &Objects::<PersistentVolumeClaim>::namespaced(&context.informers),
+        &queue,
+        |claim| attributes_classes(claim).map(str::to_owned).collect(),
+    );
+    let volumes = class_users(
+        &Objects::<PersistentVolume>::cluster(&context.informers),
+        &queue,
+        |volume| {
+            volume
+                .spec
+                .iter()
+                .filter_map(|spec| spec.volume_attributes_class_name.clone())
+                .collect()
+        },
+    );
     let objects = Objects::<VolumeAttributesClass>::cluster(&context.informers);
     objects.enqueue_on_change(&queue, "VolumeAttributesClass");
-    let is_in_use = move |class: &VolumeAttributesClass| claims.len(name(class)) + volumes.len(name(class)) > 0;
-    context.run(Controller { objects, is_in_use: Box::new(is_in_use) }, queue).await;
+    let is_in_use =
+        move |class: &VolumeAttributesClass| claims.len(name(class)) + volumes.len(name(class)) > 0;
+    context
+        .run(
+            Controller {
+                objects,
+                is_in_use: Box::new(is_in_use),
+            },
+            queue,
+        )
+        .await;
 }
 
 /// Indexes objects by the classes that they use, and enqueues a class when one stops using it.
@@ -109,7 +151,13 @@ fn class_users<K: Writable>(
     let queue = queue.clone();
     users.informer().on_change(move |change| {
         let used = change.new.as_deref().map(classes).unwrap_or_default();
-        for class in change.old.as_deref().into_iter().flat_map(classes).filter(|class| !used.contains(class)) {
+        for class in change
+            .old
+            .as_deref()
+            .into_iter()
+            .flat_map(classes)
+            .filter(|class| !used.contains(class))
+        {
             queue.add(ObjectKey::new("", &class), "claim or volume");
         }
     });
@@ -134,14 +182,21 @@ fn plan<K: Protected>(observed: &Observed<K>) -> Option<Vec<String>> {
     let has_finalizer = finalizers.iter().any(|finalizer| finalizer == K::FINALIZER);
     match meta.deletion_timestamp.is_some() {
         false if !has_finalizer => finalizers.push(K::FINALIZER.to_owned()),
-        true if has_finalizer && !observed.is_in_use => finalizers.retain(|own| own != K::FINALIZER),
+        true if has_finalizer && !observed.is_in_use => {
+            finalizers.retain(|own| own != K::FINALIZER)
+        }
         _ => return None,
     }
     Some(finalizers)
 }
 
 fn patch<K: Protected>(object: &K, finalizers: &[String]) -> Value {
-    json!({"metadata": {"resourceVersion": object.meta().resource_version, "finalizers": finalizers}})
+    json!({
+        "metadata": {
+            "resourceVersion": object.meta().resource_version,
+            "finalizers": finalizers,
+        },
+    })
 }
 
 impl<K: Protected> Reconciler for Controller<K> {
@@ -154,8 +209,11 @@ impl<K: Protected> Reconciler for Controller<K> {
     with_keys_of!(objects);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed<K>>, Error> {
-        let Some(object) = self.objects.get(key) else { return Ok(None) };
-        let is_in_use = object.meta().deletion_timestamp.is_some() && (self.is_in_use)(object.as_ref());
+        let Some(object) = self.objects.get(key) else {
+            return Ok(None);
+        };
+        let is_in_use =
+            object.meta().deletion_timestamp.is_some() && (self.is_in_use)(object.as_ref());
         Ok(Some(Observed { object, is_in_use }))
     }
 
@@ -163,10 +221,20 @@ impl<K: Protected> Reconciler for Controller<K> {
         plan(observed)
     }
 
-    async fn apply(&self, _: &ObjectKey, observed: &Observed<K>, plan: &Self::Plan) -> Result<(), Error> {
-        let Some(finalizers) = plan else { return Ok(()) };
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        observed: &Observed<K>,
+        plan: &Self::Plan,
+    ) -> Result<(), Error> {
+        let Some(finalizers) = plan else {
+            return Ok(());
+        };
         let object = observed.object.as_ref();
-        self.objects.merge(object, &patch(object, finalizers)).await.map(|_| ())
+        self.objects
+            .merge(object, &patch(object, finalizers))
+            .await
+            .map(|_| ())
     }
 }
 
@@ -187,23 +255,34 @@ mod tests {
     fn pod(node: &str) -> Arc<Pod> {
         let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
         let spec = json!({"containers": [], "nodeName": node, "volumes": volumes});
-        Arc::new(from_value(json!({"metadata": {"name": "p", "namespace": "a"}, "spec": spec})).unwrap())
+        Arc::new(
+            from_value(json!({"metadata": {"name": "p", "namespace": "a"}, "spec": spec})).unwrap(),
+        )
     }
 
     #[test]
     fn a_claim_is_protected_while_in_use() {
         let planned = |object: &Arc<PersistentVolumeClaim>, pods: Vec<Arc<Pod>>| {
-            plan(&Observed { object: Arc::clone(object), is_in_use: is_used_by(object, &pods) })
+            plan(&Observed {
+                object: Arc::clone(object),
+                is_in_use: is_used_by(object, &pods),
+            })
         };
         let own = "kubernetes.io/pvc-protection".to_owned();
-        assert_eq!(planned(&claim(json!({})), Vec::new()), Some(vec![own.clone()]));
+        assert_eq!(
+            planned(&claim(json!({})), Vec::new()),
+            Some(vec![own.clone()])
+        );
         let current = json!({"finalizers": ["x/y", own]});
         assert_eq!(planned(&claim(current.clone()), Vec::new()), None);
         let mut deleting = current;
         deleting["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         let deleting = claim(deleting);
         assert_eq!(planned(&deleting, vec![pod("n")]), None);
-        assert_eq!(planned(&deleting, vec![pod("")]), Some(vec!["x/y".to_owned()]));
+        assert_eq!(
+            planned(&deleting, vec![pod("")]),
+            Some(vec!["x/y".to_owned()])
+        );
         let with_finalizer = |grace_s: i64| {
             let mut pod = pod("n").as_ref().clone();
             pod.metadata.deletion_timestamp = deleting.metadata.deletion_timestamp.clone();
@@ -211,7 +290,10 @@ mod tests {
             Arc::new(pod)
         };
         assert_eq!(planned(&deleting, vec![with_finalizer(30)]), None);
-        assert_eq!(planned(&deleting, vec![with_finalizer(0)]), Some(vec!["x/y".to_owned()]));
+        assert_eq!(
+            planned(&deleting, vec![with_finalizer(0)]),
+            Some(vec!["x/y".to_owned()])
+        );
         assert_eq!(planned(&deleting, Vec::new()), Some(vec!["x/y".to_owned()]));
     }
 
@@ -219,11 +301,18 @@ mod tests {
     fn a_volume_is_protected_while_it_is_bound() {
         let volume = |phase: &str| -> Arc<PersistentVolume> {
             let meta = json!({
-                "name": "v", "finalizers": ["kubernetes.io/pv-protection"], "deletionTimestamp": "2026-01-01T00:00:00Z",
+                "name": "v",
+                "finalizers": ["kubernetes.io/pv-protection"],
+                "deletionTimestamp": "2026-01-01T00:00:00Z",
             });
             Arc::new(from_value(json!({"metadata": meta, "status": {"phase": phase}})).unwrap())
         };
-        let planned = |object: Arc<PersistentVolume>| plan(&Observed { is_in_use: is_bound(&object), object });
+        let planned = |object: Arc<PersistentVolume>| {
+            plan(&Observed {
+                is_in_use: is_bound(&object),
+                object,
+            })
+        };
         assert_eq!(planned(volume("Bound")), None);
         assert_eq!(planned(volume("Released")), Some(Vec::new()));
     }

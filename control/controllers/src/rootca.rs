@@ -35,7 +35,13 @@ pub(crate) async fn run(context: Context, trust: watch::Receiver<ClusterTrust>) 
     let keys = queue.clone();
     controller.config_maps.informer().on_change(move |change| {
         if let Some(config_map) = change.latest() {
-            keys.add(ObjectKey::new("", config_map.metadata.namespace.as_deref().unwrap_or_default()), "ConfigMap");
+            keys.add(
+                ObjectKey::new(
+                    "",
+                    config_map.metadata.namespace.as_deref().unwrap_or_default(),
+                ),
+                "ConfigMap",
+            );
         }
     });
     tokio::select! {
@@ -83,7 +89,11 @@ fn plan(observed: &Observed) -> Plan {
         Some(known) => {
             let mut updated = ConfigMap::clone(known);
             updated.data = data;
-            updated.metadata.annotations.get_or_insert_default().extend(description);
+            updated
+                .metadata
+                .annotations
+                .get_or_insert_default()
+                .extend(description);
             Plan::Update(Box::new(updated))
         }
         None => {
@@ -93,7 +103,11 @@ fn plan(observed: &Observed) -> Plan {
                 annotations: Some(description),
                 ..ObjectMeta::default()
             };
-            Plan::Create(Box::new(ConfigMap { metadata, data, ..ConfigMap::default() }))
+            Plan::Create(Box::new(ConfigMap {
+                metadata,
+                data,
+                ..ConfigMap::default()
+            }))
         }
     }
 }
@@ -108,9 +122,15 @@ impl Reconciler for Controller {
     with_keys_of!(namespaces);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(namespace) = self.namespaces.get(key) else { return Ok(None) };
+        let Some(namespace) = self.namespaces.get(key) else {
+            return Ok(None);
+        };
         let config_map = self.config_maps.get(&ObjectKey::new(&key.name, NAME));
-        Ok(Some(Observed { namespace, config_map, ca_pem: self.trust.borrow().ca_bundle.clone() }))
+        Ok(Some(Observed {
+            namespace,
+            config_map,
+            ca_pem: self.trust.borrow().ca_bundle.clone(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -121,7 +141,9 @@ impl Reconciler for Controller {
         match plan {
             Plan::Nothing => Ok(()),
             Plan::Create(config_map) => match self.config_maps.create(config_map).await {
-                Err(error) if error.is_already_exists() || error.is_namespace_terminating() => Ok(()),
+                Err(error) if error.is_already_exists() || error.is_namespace_terminating() => {
+                    Ok(())
+                }
                 result => result.map(|_| ()),
             },
             Plan::Update(config_map) => self.config_maps.replace(config_map).await.map(|_| ()),

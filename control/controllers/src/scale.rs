@@ -38,11 +38,18 @@ pub(crate) struct Resources {
 
 impl Resources {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, known: Mutex::default() }
+        Self {
+            client,
+            known: Mutex::default(),
+        }
     }
 
     /// The resource of a kind.
-    pub(crate) async fn find(&self, api_version: &str, kind: &str) -> Result<ApiResource, ScaleError> {
+    pub(crate) async fn find(
+        &self,
+        api_version: &str,
+        kind: &str,
+    ) -> Result<ApiResource, ScaleError> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let key = GroupVersionKind::gvk(group, version, kind);
         if let Some(known) = self.known.lock().get(&key) {
@@ -51,7 +58,10 @@ impl Resources {
         let found = kube::discovery::pinned_kind(&self.client, &key).await;
         let (resource, _) = found.map_err(|error| {
             if matches!(error, Error::Discovery(_)) || is_not_found(&error) {
-                ScaleError::NoKind { api_version: api_version.to_owned(), kind: kind.to_owned() }
+                ScaleError::NoKind {
+                    api_version: api_version.to_owned(),
+                    kind: kind.to_owned(),
+                }
             } else {
                 ScaleError::Api(error.into())
             }
@@ -62,13 +72,19 @@ impl Resources {
 
     /// A resource by its plural name, in the most stable version that has it. If none has, requests
     /// for it fail with 404. The result has no kind.
-    pub(crate) async fn find_plural(&self, group: &str, plural: &str) -> Result<ApiResource, ScaleError> {
+    pub(crate) async fn find_plural(
+        &self,
+        group: &str,
+        plural: &str,
+    ) -> Result<ApiResource, ScaleError> {
         let mut version = None;
         if !matches!(group, "" | "apps") {
             match kube::discovery::group(&self.client, group).await {
                 Ok(found) => {
                     let mut all = found.resources_by_stability().into_iter();
-                    version = all.find(|(it, _)| it.plural == plural).map(|(it, _)| it.version);
+                    version = all
+                        .find(|(it, _)| it.plural == plural)
+                        .map(|(it, _)| it.version);
                 }
                 Err(Error::Discovery(_)) => {}
                 Err(error) => return Err(ScaleError::Api(error.into())),
@@ -79,8 +95,16 @@ impl Resources {
     }
 
     /// Reads a scale.
-    pub(crate) async fn scale(&self, resource: &ApiResource, namespace: &str, name: &str) -> Result<Scale, ScaleError> {
-        self.api(resource, namespace).get_scale(name).await.map_err(|error| ScaleError::Api(error.into()))
+    pub(crate) async fn scale(
+        &self,
+        resource: &ApiResource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Scale, ScaleError> {
+        self.api(resource, namespace)
+            .get_scale(name)
+            .await
+            .map_err(|error| ScaleError::Api(error.into()))
     }
 
     /// Writes the replicas of a scale. After a conflict it reads the scale again, as upstream's
@@ -91,11 +115,18 @@ impl Resources {
         mut scale: Scale,
         replicas: i32,
     ) -> Result<(), Error> {
-        let api = self.api(resource, scale.metadata.namespace.as_deref().unwrap_or_default());
-        let (name, mut retries) = (scale.metadata.name.clone().unwrap_or_default(), 0..CONFLICT_RETRIES);
+        let api = self.api(
+            resource,
+            scale.metadata.namespace.as_deref().unwrap_or_default(),
+        );
+        let name = scale.metadata.name.clone().unwrap_or_default();
+        let mut retries = 0..CONFLICT_RETRIES;
         loop {
             scale.spec.get_or_insert_default().replicas = Some(replicas);
-            match api.replace_scale(&name, &PostParams::default(), &scale).await {
+            match api
+                .replace_scale(&name, &PostParams::default(), &scale)
+                .await
+            {
                 Err(Error::Api(status)) if status.is_conflict() && retries.next().is_some() => {
                     scale = api.get_scale(&name).await?;
                 }
@@ -120,14 +151,23 @@ mod tests {
 
     #[tokio::test]
     async fn an_unavailable_server_is_not_a_missing_kind() {
-        for (code, expected) in [(404, "no matches for kind \"Web\" in version \"a.test/v1\""), (503, "try later")] {
+        for (code, expected) in [
+            (404, "no matches for kind \"Web\" in version \"a.test/v1\""),
+            (503, "try later"),
+        ] {
             let api = tower::service_fn(move |_: http::Request<Body>| async move {
-                let status = json!({"status": "Failure", "code": code, "message": "try later"}).to_string();
+                let status =
+                    json!({"status": "Failure", "code": code, "message": "try later"}).to_string();
                 Ok::<_, Infallible>(
-                    http::Response::builder().status(code).body(Body::from(status.into_bytes())).unwrap(),
+                    http::Response::builder()
+                        .status(code)
+                        .body(Body::from(status.into_bytes()))
+                        .unwrap(),
                 )
             });
-            let found = Resources::new(Client::new(api, "n")).find("a.test/v1", "Web").await;
+            let found = Resources::new(Client::new(api, "n"))
+                .find("a.test/v1", "Web")
+                .await;
             assert_eq!(found.unwrap_err().to_string(), expected);
         }
     }

@@ -24,7 +24,13 @@ pub(crate) async fn run(context: Context) {
         if let (Some(account), None) = (&change.old, &change.new)
             && account.metadata.name.as_deref() == Some(NAME)
         {
-            keys.add(ObjectKey::new("", account.metadata.namespace.as_deref().unwrap_or_default()), "ServiceAccount");
+            keys.add(
+                ObjectKey::new(
+                    "",
+                    account.metadata.namespace.as_deref().unwrap_or_default(),
+                ),
+                "ServiceAccount",
+            );
         }
     });
     context.run(controller, queue).await;
@@ -42,7 +48,10 @@ struct Observed {
 
 /// Whether a namespace is not being deleted.
 pub(crate) fn is_active(namespace: &Namespace) -> bool {
-    let phase = namespace.status.as_ref().and_then(|status| status.phase.as_deref());
+    let phase = namespace
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
     namespace.metadata.deletion_timestamp.is_none() && phase != Some("Terminating")
 }
 
@@ -56,9 +65,17 @@ impl Reconciler for Controller {
     with_keys_of!(namespaces);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(namespace) = self.namespaces.get(key) else { return Ok(None) };
-        let has_account = self.accounts.get(&ObjectKey::new(&key.name, NAME)).is_some();
-        Ok(Some(Observed { namespace, has_account }))
+        let Some(namespace) = self.namespaces.get(key) else {
+            return Ok(None);
+        };
+        let has_account = self
+            .accounts
+            .get(&ObjectKey::new(&key.name, NAME))
+            .is_some();
+        Ok(Some(Observed {
+            namespace,
+            has_account,
+        }))
     }
 
     fn plan(observed: &Observed) -> Option<Box<ServiceAccount>> {
@@ -70,10 +87,18 @@ impl Reconciler for Controller {
             namespace: observed.namespace.metadata.name.clone(),
             ..ObjectMeta::default()
         };
-        Some(Box::new(ServiceAccount { metadata, ..ServiceAccount::default() }))
+        Some(Box::new(ServiceAccount {
+            metadata,
+            ..ServiceAccount::default()
+        }))
     }
 
-    async fn apply(&self, _: &ObjectKey, _: &Observed, plan: &Option<Box<ServiceAccount>>) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        _: &Observed,
+        plan: &Option<Box<ServiceAccount>>,
+    ) -> Result<(), Error> {
         let Some(account) = plan else { return Ok(()) };
         match self.accounts.create(account).await {
             Err(error) if error.is_already_exists() || error.is_namespace_terminating() => Ok(()),

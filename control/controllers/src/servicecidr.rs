@@ -25,11 +25,16 @@ const GRACE: SignedDuration = SignedDuration::from_secs(10);
 const KEY: &str = "servicecidrs";
 
 pub(crate) async fn run(context: Context) {
-    let controller =
-        Controller { ranges: Objects::cluster(&context.informers), addresses: Objects::cluster(&context.informers) };
+    let controller = Controller {
+        ranges: Objects::cluster(&context.informers),
+        addresses: Objects::cluster(&context.informers),
+    };
     let queue = context.queue::<Controller>("servicecidr");
     let keys = queue.clone();
-    controller.ranges.informer().on_change(move |_| keys.add(KEY, "ServiceCIDR"));
+    controller
+        .ranges
+        .informer()
+        .on_change(move |_| keys.add(KEY, "ServiceCIDR"));
     let keys = queue.clone();
     controller.addresses.informer().on_change(move |change| {
         if change.new.is_none() {
@@ -70,12 +75,23 @@ fn is_deleted(range: &ServiceCIDR) -> bool {
 }
 
 fn contains(range: &ServiceCIDR, address: &IpAddr) -> bool {
-    let cidrs = range.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
-    cidrs.filter_map(|cidr| cidr.parse::<IpNet>().ok()).any(|cidr| cidr.contains(address))
+    let cidrs = range
+        .spec
+        .iter()
+        .flat_map(|spec| spec.cidrs.iter().flatten());
+    cidrs
+        .filter_map(|cidr| cidr.parse::<IpNet>().ok())
+        .any(|cidr| cidr.contains(address))
 }
 
 fn condition(range: &ServiceCIDR) -> Option<&Condition> {
-    range.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == READY)
+    range
+        .status
+        .as_ref()?
+        .conditions
+        .as_ref()?
+        .iter()
+        .find(|condition| condition.type_ == READY)
 }
 
 /// Reason and message of the condition.
@@ -83,13 +99,18 @@ fn texts(ready: bool) -> (&'static str, &'static str) {
     if ready {
         ("", "Kubernetes Service CIDR is ready")
     } else {
-        ("Terminating", "Services have addresses that no other ServiceCIDR contains")
+        (
+            "Terminating",
+            "Services have addresses that no other ServiceCIDR contains",
+        )
     }
 }
 
 fn shows(range: &ServiceCIDR, ready: bool) -> bool {
-    let (status, (reason, _)) = (if ready { "True" } else { "False" }, texts(ready));
-    condition(range).is_some_and(|condition| condition.status == status && condition.reason == reason)
+    let status = if ready { "True" } else { "False" };
+    let (reason, _) = texts(ready);
+    condition(range)
+        .is_some_and(|condition| condition.status == status && condition.reason == reason)
 }
 
 fn plan(observed: &Observed) -> Plan {
@@ -124,8 +145,15 @@ fn plan(observed: &Observed) -> Plan {
 
 /// Whether a Service has an address that only this range contains.
 fn is_needed(range: &ServiceCIDR, observed: &Observed) -> bool {
-    let others: Vec<_> = observed.ranges.iter().filter(|other| !is_deleted(other)).collect();
-    let mut own = observed.addresses.iter().filter(|address| contains(range, address));
+    let others: Vec<_> = observed
+        .ranges
+        .iter()
+        .filter(|other| !is_deleted(other))
+        .collect();
+    let mut own = observed
+        .addresses
+        .iter()
+        .filter(|address| contains(range, address));
     own.any(|address| !others.iter().any(|other| contains(other, address)))
 }
 
@@ -138,7 +166,11 @@ fn patch(range: &ServiceCIDR, change: &Change, now: Timestamp) -> Value {
         Change::Ready(ready) => *ready,
     };
     let (reason, message) = texts(ready);
-    let mut conditions = range.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    let mut conditions = range
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.clone())
+        .unwrap_or_default();
     conditions.retain(|condition| condition.type_ != READY);
     conditions.push(Condition {
         type_: READY.to_owned(),
@@ -169,10 +201,19 @@ impl Reconciler for Controller {
     async fn observe(&self, _: &&'static str) -> Result<Option<Observed>, Error> {
         let ranges = self.ranges.all();
         let addresses = match ranges.iter().any(|range| is_deleted(range)) {
-            true => self.addresses.all().iter().filter_map(|address| of_service(address)).collect(),
+            true => self
+                .addresses
+                .all()
+                .iter()
+                .filter_map(|address| of_service(address))
+                .collect(),
             false => Vec::new(),
         };
-        Ok(Some(Observed { ranges, addresses, now: now() }))
+        Ok(Some(Observed {
+            ranges,
+            addresses,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -186,7 +227,11 @@ impl Reconciler for Controller {
                 Change::Finalizers(_) => _ = self.ranges.merge(range, &patch).await?,
                 Change::Ready(_) => _ = self.ranges.merge_status(range, &patch).await?,
             }
-            tracing::info!(range = name(range.as_ref()), ?change, "changed a ServiceCIDR");
+            tracing::info!(
+                range = name(range.as_ref()),
+                ?change,
+                "changed a ServiceCIDR"
+            );
         }
         Ok(())
     }
@@ -205,8 +250,15 @@ impl Reconciler for Controller {
 
 /// The address, if the API server allocated it to a Service.
 fn of_service(address: &IPAddress) -> Option<IpAddr> {
-    let manager = address.metadata.labels.as_ref()?.get("ipaddress.kubernetes.io/managed-by")?;
-    name(address).parse().ok().filter(|_| manager == "ipallocator.k8s.io")
+    let manager = address
+        .metadata
+        .labels
+        .as_ref()?
+        .get("ipaddress.kubernetes.io/managed-by")?;
+    name(address)
+        .parse()
+        .ok()
+        .filter(|_| manager == "ipallocator.k8s.io")
 }
 
 #[cfg(test)]
@@ -216,7 +268,10 @@ mod tests {
     use super::*;
 
     fn range(name: &str, cidr: &str, more: &Value, ready: &str) -> Arc<ServiceCIDR> {
-        let mut object = json!({"metadata": {"name": name, "finalizers": [FINALIZER]}, "spec": {"cidrs": [cidr]}});
+        let mut object = json!({
+            "metadata": {"name": name, "finalizers": [FINALIZER]},
+            "spec": {"cidrs": [cidr]},
+        });
         for (field, value) in more.as_object().unwrap() {
             object["metadata"][field] = value.clone();
         }
@@ -226,32 +281,72 @@ mod tests {
         Arc::new(from_value(object).unwrap())
     }
 
-    fn planned(ranges: &[Arc<ServiceCIDR>], addresses: &[&str], now: &str) -> (Vec<Change>, Option<i64>) {
-        let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        let plan = plan(&Observed { ranges: ranges.to_vec(), addresses, now: now.parse().unwrap() });
-        (plan.changes.into_iter().map(|(_, change)| change).collect(), plan.wait.map(|wait| wait.as_secs()))
+    fn planned(
+        ranges: &[Arc<ServiceCIDR>],
+        addresses: &[&str],
+        now: &str,
+    ) -> (Vec<Change>, Option<i64>) {
+        let addresses = addresses
+            .iter()
+            .map(|address| address.parse().unwrap())
+            .collect();
+        let plan = plan(&Observed {
+            ranges: ranges.to_vec(),
+            addresses,
+            now: now.parse().unwrap(),
+        });
+        (
+            plan.changes.into_iter().map(|(_, change)| change).collect(),
+            plan.wait.map(|wait| wait.as_secs()),
+        )
     }
 
     #[test]
     fn a_new_range_gets_its_finalizer_and_then_becomes_ready() {
         let now = "2026-01-01T00:00:00Z";
-        let new = range("a", "10.0.0.0/24", &json!({"finalizers": ["x/y"]}), "Unknown");
+        let new = range(
+            "a",
+            "10.0.0.0/24",
+            &json!({"finalizers": ["x/y"]}),
+            "Unknown",
+        );
         let all = Change::Finalizers(vec!["x/y".to_owned(), FINALIZER.to_owned()]);
         assert_eq!(planned(&[new], &[], now), (vec![all], None));
         let current = range("a", "10.0.0.0/24", &json!({}), "Unknown");
-        assert_eq!(planned(&[current], &[], now), (vec![Change::Ready(true)], None));
-        assert_eq!(planned(&[range("a", "10.0.0.0/24", &json!({}), "True")], &[], now), (vec![], None));
+        assert_eq!(
+            planned(&[current], &[], now),
+            (vec![Change::Ready(true)], None)
+        );
+        assert_eq!(
+            planned(&[range("a", "10.0.0.0/24", &json!({}), "True")], &[], now),
+            (vec![], None)
+        );
     }
 
     #[test]
     fn a_range_remains_while_its_addresses_are_in_use() {
-        let gone = range("a", "10.0.0.0/24", &json!({"deletionTimestamp": "2026-01-01T00:00:00Z"}), "True");
-        let (soon, later) = ("2026-01-01T00:00:04Z", "2026-01-01T00:00:10Z");
+        let gone = range(
+            "a",
+            "10.0.0.0/24",
+            &json!({"deletionTimestamp": "2026-01-01T00:00:00Z"}),
+            "True",
+        );
+        let soon = "2026-01-01T00:00:04Z";
+        let later = "2026-01-01T00:00:10Z";
         let one = std::slice::from_ref(&gone);
-        assert_eq!(planned(one, &["10.0.0.7"], later), (vec![Change::Ready(false)], None));
+        assert_eq!(
+            planned(one, &["10.0.0.7"], later),
+            (vec![Change::Ready(false)], None)
+        );
         assert_eq!(planned(one, &["10.0.1.7"], soon), (vec![], Some(6)));
-        assert_eq!(planned(one, &[], later), (vec![Change::Finalizers(Vec::new())], None));
+        assert_eq!(
+            planned(one, &[], later),
+            (vec![Change::Finalizers(Vec::new())], None)
+        );
         let larger = range("b", "10.0.0.0/16", &json!({}), "True");
-        assert_eq!(planned(&[gone, larger], &["10.0.0.7"], later), (vec![Change::Finalizers(Vec::new())], None));
+        assert_eq!(
+            planned(&[gone, larger], &["10.0.0.7"], later),
+            (vec![Change::Finalizers(Vec::new())], None)
+        );
     }
 }

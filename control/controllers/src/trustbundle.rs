@@ -22,11 +22,16 @@ const HASH_DIGITS: usize = 24;
 
 pub(crate) async fn run(context: Context, trust: watch::Receiver<ClusterTrust>) {
     let bundles: Objects<ClusterTrustBundle> = Objects::cluster(&context.informers);
-    let by_signer = bundles.informer().index("signer", |bundle| Vec::from_iter(bundle.spec.signer_name.clone()));
+    let by_signer = bundles.informer().index("signer", |bundle| {
+        Vec::from_iter(bundle.spec.signer_name.clone())
+    });
     let queue = context.queue::<Controller>("clustertrustbundlepublisher");
     let keys = queue.clone();
     bundles.informer().on_change(move |change| {
-        if change.latest().is_some_and(|bundle| bundle.spec.signer_name.as_deref() == Some(SIGNER)) {
+        if change
+            .latest()
+            .is_some_and(|bundle| bundle.spec.signer_name.as_deref() == Some(SIGNER))
+        {
             keys.add(SIGNER, "ClusterTrustBundle");
         }
     });
@@ -69,29 +74,46 @@ impl Reconciler for Controller {
     }
 
     async fn observe(&self, signer: &&'static str) -> Result<Option<Observed>, Error> {
-        Ok(Some(Observed { bundles: self.by_signer.get(signer), ca_pem: self.trust.borrow().ca_bundle.clone() }))
+        Ok(Some(Observed {
+            bundles: self.by_signer.get(signer),
+            ca_pem: self.trust.borrow().ca_bundle.clone(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
         let hash = sha256_hex(observed.ca_pem.as_bytes());
         let wanted = format!("{}:{hash:.HASH_DIGITS$}", SIGNER.replace('/', ":"));
-        let (current, obsolete): (Vec<_>, Vec<_>) =
-            observed.bundles.iter().cloned().partition(|bundle| name(bundle.as_ref()) == wanted);
-        let spec =
-            ClusterTrustBundleSpec { signer_name: Some(SIGNER.to_owned()), trust_bundle: observed.ca_pem.clone() };
+        let (current, obsolete): (Vec<_>, Vec<_>) = observed
+            .bundles
+            .iter()
+            .cloned()
+            .partition(|bundle| name(bundle.as_ref()) == wanted);
+        let spec = ClusterTrustBundleSpec {
+            signer_name: Some(SIGNER.to_owned()),
+            trust_bundle: observed.ca_pem.clone(),
+        };
         let write = match current.first() {
             Some(current) if current.spec == spec => None,
-            Some(current) => Some(ClusterTrustBundle { metadata: current.metadata.clone(), spec }),
-            None => {
-                Some(ClusterTrustBundle { metadata: ObjectMeta { name: Some(wanted), ..Default::default() }, spec })
-            }
+            Some(current) => Some(ClusterTrustBundle {
+                metadata: current.metadata.clone(),
+                spec,
+            }),
+            None => Some(ClusterTrustBundle {
+                metadata: ObjectMeta {
+                    name: Some(wanted),
+                    ..Default::default()
+                },
+                spec,
+            }),
         };
         Plan { write, obsolete }
     }
 
     async fn apply(&self, _: &&'static str, _: &Observed, plan: &Plan) -> Result<(), Error> {
         match &plan.write {
-            Some(bundle) if bundle.metadata.resource_version.is_some() => _ = self.bundles.replace(bundle).await?,
+            Some(bundle) if bundle.metadata.resource_version.is_some() => {
+                _ = self.bundles.replace(bundle).await?
+            }
             Some(bundle) => _ = self.bundles.create(bundle).await?,
             None => {}
         }

@@ -13,7 +13,9 @@ use crate::job::finished;
 use crate::objects::{ObjectKey, Objects, with_keys_of};
 
 pub(crate) async fn run(context: Context) {
-    let controller = Controller { jobs: Objects::namespaced(&context.informers) };
+    let controller = Controller {
+        jobs: Objects::namespaced(&context.informers),
+    };
     let queue = context.queue::<Controller>("ttlafterfinished");
     controller.jobs.enqueue_on_change(&queue, "Job");
     context.run(controller, queue).await;
@@ -26,8 +28,12 @@ struct Controller {
 /// The time until the Job is deleted; zero if the TTL has expired. `None` if the Job stays.
 fn time_left(job: &Job, now: Timestamp) -> Option<SignedDuration> {
     let seconds = job.spec.as_ref()?.ttl_seconds_after_finished?;
-    let ended = finished(job).filter(|_| job.metadata.deletion_timestamp.is_none())?.last_transition_time.as_ref()?;
-    let left = SignedDuration::from_secs(i64::from(seconds)).saturating_sub(now.duration_since(ended.0));
+    let ended = finished(job)
+        .filter(|_| job.metadata.deletion_timestamp.is_none())?
+        .last_transition_time
+        .as_ref()?;
+    let left =
+        SignedDuration::from_secs(i64::from(seconds)).saturating_sub(now.duration_since(ended.0));
     Some(left.max(SignedDuration::ZERO))
 }
 
@@ -57,7 +63,9 @@ impl Reconciler for Controller {
     ) -> Result<(), Error> {
         if left.is_some_and(|left| left.is_zero()) {
             // If the Job has changed, its TTL may have too.
-            self.jobs.delete_unchanged(job, DeleteParams::foreground()).await?;
+            self.jobs
+                .delete_unchanged(job, DeleteParams::foreground())
+                .await?;
         }
         Ok(())
     }
@@ -85,7 +93,11 @@ mod tests {
     fn only_finished_jobs_with_a_ttl_are_deleted() {
         let now = "2026-01-01T00:01:00Z".parse().unwrap();
         let left = |ttl: Value, kind: &str, deleted: Value| {
-            let condition = json!({"type": kind, "status": "True", "lastTransitionTime": "2026-01-01T00:00:30Z"});
+            let condition = json!({
+                "type": kind,
+                "status": "True",
+                "lastTransitionTime": "2026-01-01T00:00:30Z",
+            });
             let job = json!({
                 "metadata": {"deletionTimestamp": deleted}, "status": {"conditions": [condition]},
                 "spec": {"ttlSecondsAfterFinished": ttl, "template": {}},
@@ -97,6 +109,9 @@ mod tests {
         assert_eq!(left(json!(30), "Complete", Value::Null), Some(0));
         assert_eq!(left(Value::Null, "Complete", Value::Null), None);
         assert_eq!(left(json!(0), "Suspended", Value::Null), None);
-        assert_eq!(left(json!(0), "Complete", json!("2026-01-01T00:00:40Z")), None);
+        assert_eq!(
+            left(json!(0), "Complete", json!("2026-01-01T00:00:40Z")),
+            None
+        );
     }
 }

@@ -12,9 +12,19 @@ use skep_reconcile::CancellationToken;
 use skep_supervisor::supervise;
 
 /// Watches the metadata of all objects of a resource.
-pub(crate) fn watch_metadata(client: Client, resource: &ApiResource) -> impl Stream<Item = WatchEvent> + Send + use<> {
+pub(crate) fn watch_metadata(
+    client: Client,
+    resource: &ApiResource,
+) -> impl Stream<Item = WatchEvent> + Send + use<> {
     let path = DynamicObject::url_path(resource, None);
-    list_and_watch(client, ListWatch { path, selector: "", representation: Representation::PartialObjectMetadata })
+    list_and_watch(
+        client,
+        ListWatch {
+            path,
+            selector: "",
+            representation: Representation::PartialObjectMetadata,
+        },
+    )
 }
 
 /// Running watches by key.
@@ -26,7 +36,10 @@ pub(crate) struct Watches<K> {
 impl<K: Clone + Eq + Hash> Watches<K> {
     /// Creates an empty set. All watches end when `stop` is cancelled.
     pub(crate) fn new(stop: CancellationToken) -> Self {
-        Self { running: HashMap::new(), stop }
+        Self {
+            running: HashMap::new(),
+            stop,
+        }
     }
 
     /// Starts a watch for each key that has none, and stops the watches of all other keys. `start`
@@ -47,8 +60,10 @@ impl<K: Clone + Eq + Hash> Watches<K> {
         for key in keys {
             if !self.running.contains_key(&key) {
                 let stop = self.stop.child_token();
-                let (watch, stopped) = (start(&key), stop.clone());
-                let supervised = async move { supervise("resource-monitor", &stopped, watch).await };
+                let watch = start(&key);
+                let stopped = stop.clone();
+                let supervised =
+                    async move { supervise("resource-monitor", &stopped, watch).await };
                 tokio::spawn(stop.clone().run_until_cancelled_owned(supervised));
                 self.running.insert(key, stop);
             }

@@ -9,7 +9,9 @@ use skep_registry::{Cell, Column, ColumnType};
 use crate::strategy::column_type;
 
 /// The columns of a version, and the path and type of each cell. The column `Name` has none.
-pub(crate) fn columns(given: &[api::CustomResourceColumnDefinition]) -> (Vec<Column>, Vec<(Option<JsonPath>, String)>) {
+pub(crate) fn columns(
+    given: &[api::CustomResourceColumnDefinition],
+) -> (Vec<Column>, Vec<(Option<JsonPath>, String)>) {
     let mut columns = vec![Column {
         name: "Name".into(),
         kind: ColumnType::String,
@@ -26,12 +28,19 @@ pub(crate) fn columns(given: &[api::CustomResourceColumnDefinition]) -> (Vec<Col
             description: "Time since the object was created.".into(),
             priority: 0,
         });
-        cells.push((JsonPath::parse(".metadata.creationTimestamp"), "date".to_owned()));
+        cells.push((
+            JsonPath::parse(".metadata.creationTimestamp"),
+            "date".to_owned(),
+        ));
     }
     for column in given {
         let described = column.description.clone().filter(|text| !text.is_empty());
-        let description = described
-            .unwrap_or_else(|| format!("Custom resource definition column (in JSONPath format): {}", column.json_path));
+        let description = described.unwrap_or_else(|| {
+            format!(
+                "Custom resource definition column (in JSONPath format): {}",
+                column.json_path
+            )
+        });
         columns.push(Column {
             name: column.name.clone().into(),
             kind: column_type(&column.type_),
@@ -51,12 +60,16 @@ pub(crate) fn cell(kind: &str, value: &Value, now: Timestamp) -> Cell {
         ("string", value) => Value::from(text(value)),
         ("integer", Value::Number(number)) => {
             // Upstream truncates fractions, too.
-            let whole = number.as_i64().or_else(|| number.as_f64().map(|number| number as i64));
+            let whole = number
+                .as_i64()
+                .or_else(|| number.as_f64().map(|number| number as i64));
             whole.map_or(Value::Null, Value::from)
         }
         ("number", Value::Number(_)) | ("boolean", Value::Bool(_)) => value.clone(),
         ("date", Value::String(text)) => match text.parse::<Timestamp>() {
-            Ok(time) => Value::from(skep_registry::human_duration(now.as_second() - time.as_second())),
+            Ok(time) => Value::from(skep_registry::human_duration(
+                now.as_second() - time.as_second(),
+            )),
             Err(_) => Value::from("<invalid>"),
         },
         _ => Value::Null,
@@ -85,7 +98,10 @@ mod tests {
         assert_eq!(cell("integer", &json!(3.7), now), json!(3));
         assert_eq!(cell("integer", &json!("3"), now), json!(null));
         assert_eq!(cell("boolean", &json!(true), now), json!(true));
-        assert_eq!(cell("date", &json!("1969-12-31T23:59:00Z"), now), json!("60s"));
+        assert_eq!(
+            cell("date", &json!("1969-12-31T23:59:00Z"), now),
+            json!("60s")
+        );
         assert_eq!(cell("date", &json!("yesterday"), now), json!("<invalid>"));
     }
 }

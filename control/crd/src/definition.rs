@@ -37,9 +37,19 @@ impl Kind for Definitions {
         text_column("Versions", "The served versions."),
         text_column("Created At", "Creation time of the object."),
         column("Group", ColumnType::String, "The API group.", 1),
-        column("Kind", ColumnType::String, "The kind of the custom resources.", 1),
+        column(
+            "Kind",
+            ColumnType::String,
+            "The kind of the custom resources.",
+            1,
+        ),
         column("ShortNames", ColumnType::String, "The short names.", 1),
-        column("Established", ColumnType::Boolean, "Whether the resources are served.", 1),
+        column(
+            "Established",
+            ColumnType::Boolean,
+            "Whether the resources are served.",
+            1,
+        ),
     ];
 
     fn default(object: &mut Self::Object) {
@@ -54,7 +64,10 @@ impl Kind for Definitions {
         if conversion.strategy.is_empty() {
             conversion.strategy = "None".to_owned();
         }
-        let client = conversion.webhook.as_mut().and_then(|webhook| webhook.client_config.as_mut());
+        let client = conversion
+            .webhook
+            .as_mut()
+            .and_then(|webhook| webhook.client_config.as_mut());
         if let Some(service) = client.and_then(|client| client.service.as_mut()) {
             service.port.get_or_insert(HTTPS_PORT);
         }
@@ -67,7 +80,11 @@ impl Kind for Definitions {
     fn prepare_for_create(object: &mut Self::Object) {
         object.status = None;
         note_stored_version(object);
-        object.status.get_or_insert_default().accepted_names.get_or_insert_default();
+        object
+            .status
+            .get_or_insert_default()
+            .accepted_names
+            .get_or_insert_default();
     }
 
     fn prepare_for_update(new: &mut Self::Object, old: &Self::Object) {
@@ -132,11 +149,16 @@ impl Kind for Definitions {
 
     fn row(object: &Self::Object, _: Timestamp) -> Vec<Cell> {
         let name = object.metadata.name.as_deref().unwrap_or_default();
-        let created = object.metadata.creation_timestamp.as_ref().map(|time| time.0.strftime("%Y-%m-%dT%H:%M:%SZ"));
+        let created = object
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0.strftime("%Y-%m-%dT%H:%M:%SZ"));
         let spec = &object.spec;
         let served = spec.versions.iter().filter(|version| version.served);
-        let mut versions: Vec<_> =
-            served.map(|it| format!("{}{}", it.name, if it.storage { "(storage)" } else { "" })).collect();
+        let mut versions: Vec<_> = served
+            .map(|it| format!("{}{}", it.name, if it.storage { "(storage)" } else { "" }))
+            .collect();
         versions.sort();
         vec![
             Value::from(name),
@@ -145,7 +167,13 @@ impl Kind for Definitions {
             Value::from(created.map(|time| time.to_string()).unwrap_or_default()),
             Value::from(spec.group.as_str()),
             Value::from(spec.names.kind.as_str()),
-            Value::from(spec.names.short_names.as_deref().unwrap_or_default().join(",")),
+            Value::from(
+                spec.names
+                    .short_names
+                    .as_deref()
+                    .unwrap_or_default()
+                    .join(","),
+            ),
             Value::from(crate::is_established(object)),
         ]
     }
@@ -153,10 +181,20 @@ impl Kind for Definitions {
 
 /// Adds the storage version to `status.storedVersions`.
 fn note_stored_version(object: &mut api::CustomResourceDefinition) {
-    let Some(storage) = object.spec.versions.iter().find(|version| version.storage).map(|v| v.name.clone()) else {
+    let Some(storage) = object
+        .spec
+        .versions
+        .iter()
+        .find(|version| version.storage)
+        .map(|v| v.name.clone())
+    else {
         return;
     };
-    let stored = object.status.get_or_insert_default().stored_versions.get_or_insert_default();
+    let stored = object
+        .status
+        .get_or_insert_default()
+        .stored_versions
+        .get_or_insert_default();
     if !stored.contains(&storage) {
         stored.push(storage);
     }
@@ -174,11 +212,22 @@ impl Condition<'_> {
     /// Sets the condition. The transition time changes only with the status.
     pub(crate) fn set(&self, status: &mut api::CustomResourceDefinitionStatus, now: Option<Time>) {
         let conditions = status.conditions.get_or_insert_default();
-        if !conditions.iter().any(|condition| condition.type_ == self.kind) {
+        if !conditions
+            .iter()
+            .any(|condition| condition.type_ == self.kind)
+        {
             let type_ = self.kind.to_owned();
-            conditions.push(api::CustomResourceDefinitionCondition { type_, ..Default::default() });
+            conditions.push(api::CustomResourceDefinitionCondition {
+                type_,
+                ..Default::default()
+            });
         }
-        let Some(condition) = conditions.iter_mut().find(|condition| condition.type_ == self.kind) else { return };
+        let Some(condition) = conditions
+            .iter_mut()
+            .find(|condition| condition.type_ == self.kind)
+        else {
+            return;
+        };
         if condition.status != self.status || condition.last_transition_time.is_none() {
             condition.last_transition_time = now;
         }
@@ -190,6 +239,11 @@ impl Condition<'_> {
 
 /// Whether a condition is true.
 pub(crate) fn is_true(definition: &api::CustomResourceDefinition, kind: &str) -> bool {
-    let conditions = definition.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.into_iter().any(|condition| condition.type_ == kind && condition.status == "True")
+    let conditions = definition
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    conditions
+        .into_iter()
+        .any(|condition| condition.type_ == kind && condition.status == "True")
 }

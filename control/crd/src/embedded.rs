@@ -14,7 +14,12 @@ pub(crate) fn coerce(fields: &mut Map<String, Value>, schema: &Structural) -> Ve
     dropped
 }
 
-fn coerce_fields(dropped: &mut Vec<String>, fields: &mut Map<String, Value>, schema: &Structural, path: &str) {
+fn coerce_fields(
+    dropped: &mut Vec<String>,
+    fields: &mut Map<String, Value>,
+    schema: &Structural,
+    path: &str,
+) {
     for (key, value) in fields.iter_mut() {
         if let Some(child) = schema.child(key).0 {
             coerce_value(dropped, value, child, &join(path, key));
@@ -31,12 +36,19 @@ fn coerce_value(dropped: &mut Vec<String>, value: &mut Value, schema: &Structura
             {
                 *meta = serde_json::to_value(known).unwrap_or_default();
                 let room = skep_registry::FIELD_ERRORS_MAX.saturating_sub(dropped.len());
-                dropped.extend(unknown.iter().take(room).map(|field| format!("{path}.metadata.{field}")));
+                dropped.extend(
+                    unknown
+                        .iter()
+                        .take(room)
+                        .map(|field| format!("{path}.metadata.{field}")),
+                );
             }
             coerce_fields(dropped, fields, schema, path);
         }
         Value::Array(items) => {
-            let Some(schema) = schema.items.as_deref() else { return };
+            let Some(schema) = schema.items.as_deref() else {
+                return;
+            };
             for (i, item) in items.iter_mut().enumerate() {
                 coerce_value(dropped, item, schema, &format!("{path}[{i}]"));
             }
@@ -66,7 +78,9 @@ fn walk(found: &mut Vec<FieldError>, value: &Value, schema: &Structural, path: &
             }
         }
         Value::Array(items) => {
-            let Some(schema) = schema.items.as_deref() else { return };
+            let Some(schema) = schema.items.as_deref() else {
+                return;
+            };
             for (i, item) in items.iter().enumerate() {
                 walk(found, item, schema, &format!("{path}[{i}]"));
             }
@@ -77,17 +91,29 @@ fn walk(found: &mut Vec<FieldError>, value: &Value, schema: &Structural, path: &
 
 fn check(found: &mut Vec<FieldError>, fields: &Map<String, Value>, path: &str) {
     let mut push = |kind, key: &str, message: String| {
-        found.push(FieldError { kind, field: join(path, key), message });
+        found.push(FieldError {
+            kind,
+            field: join(path, key),
+            message,
+        });
     };
     for key in ["apiVersion", "kind"] {
         match fields.get(key) {
             Some(Value::String(text)) if !text.is_empty() => {}
-            _ => push(FieldErrorKind::Required, key, "Required value: must not be empty".to_owned()),
+            _ => push(
+                FieldErrorKind::Required,
+                key,
+                "Required value: must not be empty".to_owned(),
+            ),
         }
     }
     if let Some(meta) = fields.get("metadata")
         && let Err(error) = skep_registry::decode::<ObjectMeta>(meta.clone())
     {
-        push(FieldErrorKind::Invalid, "metadata", format!("Invalid value: {meta}: {error}"));
+        push(
+            FieldErrorKind::Invalid,
+            "metadata",
+            format!("Invalid value: {meta}: {error}"),
+        );
     }
 }

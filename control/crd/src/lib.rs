@@ -63,7 +63,13 @@ pub fn set_terminating(
 ) {
     let status = definition.status.get_or_insert_default();
     let value = if going_on { "True" } else { "False" };
-    definition::Condition { kind: "Terminating", status: value, reason, message }.set(status, Some(now));
+    definition::Condition {
+        kind: "Terminating",
+        status: value,
+        reason,
+        message,
+    }
+    .set(status, Some(now));
 }
 
 /// Whether objects can be stored and served.
@@ -76,7 +82,10 @@ pub fn is_established(definition: &CustomResourceDefinition) -> bool {
 #[must_use]
 pub fn serves_same_api(a: &CustomResourceDefinition, b: &CustomResourceDefinition) -> bool {
     let accepted = |definition: &CustomResourceDefinition| {
-        definition.status.as_ref().and_then(|status| status.accepted_names.clone())
+        definition
+            .status
+            .as_ref()
+            .and_then(|status| status.accepted_names.clone())
     };
     is_established(a) == is_established(b)
         && a.metadata.uid == b.metadata.uid
@@ -89,18 +98,41 @@ pub fn serves_same_api(a: &CustomResourceDefinition, b: &CustomResourceDefinitio
 /// accepted.
 #[must_use]
 pub fn resources(definition: &CustomResourceDefinition) -> Vec<Resource> {
-    let accepted = definition.status.as_ref().and_then(|status| status.accepted_names.as_ref());
-    let (Some(names), true) = (accepted, is_established(definition)) else { return Vec::new() };
-    let name: Arc<str> = definition.metadata.name.as_deref().unwrap_or_default().into();
-    let own = |names: Option<&Vec<String>>| -> Vec<Cow<'static, str>> {
-        names.into_iter().flatten().cloned().map(Cow::Owned).collect()
+    let accepted = definition
+        .status
+        .as_ref()
+        .and_then(|status| status.accepted_names.as_ref());
+    let (Some(names), true) = (accepted, is_established(definition)) else {
+        return Vec::new();
     };
-    let served = definition.spec.versions.iter().filter(|version| version.served);
+    let name: Arc<str> = definition
+        .metadata
+        .name
+        .as_deref()
+        .unwrap_or_default()
+        .into();
+    let own = |names: Option<&Vec<String>>| -> Vec<Cow<'static, str>> {
+        names
+            .into_iter()
+            .flatten()
+            .cloned()
+            .map(Cow::Owned)
+            .collect()
+    };
+    let served = definition
+        .spec
+        .versions
+        .iter()
+        .filter(|version| version.served);
     served
         .map(|version| {
             let below = version.subresources.as_ref();
-            let status = below.is_some_and(|below| below.status.is_some()).then_some(Subresource::Status);
-            let scale = below.is_some_and(|below| below.scale.is_some()).then_some(Subresource::Scale);
+            let status = below
+                .is_some_and(|below| below.status.is_some())
+                .then_some(Subresource::Status);
+            let scale = below
+                .is_some_and(|below| below.scale.is_some())
+                .then_some(Subresource::Scale);
             Resource {
                 group: definition.spec.group.clone().into(),
                 version: version.name.clone().into(),
@@ -110,7 +142,11 @@ pub fn resources(definition: &CustomResourceDefinition) -> Vec<Resource> {
                 singular: names.singular.clone().unwrap_or_default().into(),
                 short_names: own(names.short_names.as_ref()),
                 categories: own(names.categories.as_ref()),
-                scope: if definition.spec.scope == "Namespaced" { Scope::Namespaced } else { Scope::Cluster },
+                scope: if definition.spec.scope == "Namespaced" {
+                    Scope::Namespaced
+                } else {
+                    Scope::Cluster
+                },
                 subresources: status.into_iter().chain(scale).collect(),
                 definition: Some(Arc::clone(&name)),
                 slot: 0,

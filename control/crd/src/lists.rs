@@ -47,13 +47,25 @@ fn one(found: &mut Errors, value: &Value, schema: &Structural, path: &str) {
 }
 
 fn keyed(found: &mut Errors, items: &[Value], schema: &Structural, path: &str) {
-    if let Some((i, item)) = items.iter().enumerate().find(|(_, item)| !item.is_null() && !item.is_object()) {
-        let message = format!("Invalid value: {item}: must be an object for an array of list-type map");
-        found.add(FieldError { kind: FieldErrorKind::Invalid, field: format!("{path}[{i}]"), message });
+    if let Some((i, item)) = items
+        .iter()
+        .enumerate()
+        .find(|(_, item)| !item.is_null() && !item.is_object())
+    {
+        let message =
+            format!("Invalid value: {item}: must be an object for an array of list-type map");
+        found.add(FieldError {
+            kind: FieldErrorKind::Invalid,
+            field: format!("{path}[{i}]"),
+            message,
+        });
         return;
     }
     let key = |item: &Value| -> Value {
-        let keys = schema.list_keys.iter().filter_map(|key| Some((key.clone(), item.get(key)?.clone())));
+        let keys = schema
+            .list_keys
+            .iter()
+            .filter_map(|key| Some((key.clone(), item.get(key)?.clone())));
         Value::Object(keys.collect())
     };
     duplicates(found, items.iter().map(key), path);
@@ -68,7 +80,11 @@ fn duplicates(found: &mut Errors, items: impl Iterator<Item = Value>, path: &str
         *times += 1;
         if *times == 2 {
             let message = format!("Duplicate value: {}", sorted(&item));
-            found.add(FieldError { kind: FieldErrorKind::Duplicate, field: format!("{path}[{i}]"), message });
+            found.add(FieldError {
+                kind: FieldErrorKind::Duplicate,
+                field: format!("{path}[{i}]"),
+                message,
+            });
         }
     }
 }
@@ -79,7 +95,12 @@ pub(crate) fn sorted(value: &Value) -> Value {
         Value::Object(fields) => {
             let mut pairs: Vec<(&String, &Value)> = fields.iter().collect();
             pairs.sort_by_key(|(key, _)| *key);
-            Value::Object(pairs.into_iter().map(|(key, value)| (key.clone(), sorted(value))).collect())
+            Value::Object(
+                pairs
+                    .into_iter()
+                    .map(|(key, value)| (key.clone(), sorted(value)))
+                    .collect(),
+            )
         }
         Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),
         other => other.clone(),
@@ -94,14 +115,37 @@ mod tests {
 
     #[test]
     fn duplicates_are_reported_at_the_second_item() {
-        let schema = Structural::read(&json!({"type": "object", "properties": {
-            "set": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
-            "map": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k", "l"],
-                "items": {"type": "object", "properties": {"k": {"type": "string"}, "l": {"type": "string"}}}},
-        }}));
-        let object = json!({"set": ["a", "b", "a", "a"], "map": [{"l": "m", "k": "x"}, {"k": "x"}, {"k": "x", "l": "m", "v": 1}]});
+        let schema = Structural::read(&json!({
+            "type": "object",
+            "properties": {
+                "set": {
+                    "type": "array",
+                    "x-kubernetes-list-type": "set",
+                    "items": {"type": "string"},
+                },
+                "map": {
+                    "type": "array",
+                    "x-kubernetes-list-type": "map",
+                    "x-kubernetes-list-map-keys": ["k", "l"],
+                    "items": {
+                        "type": "object",
+                        "properties": {"k": {"type": "string"}, "l": {"type": "string"}},
+                    },
+                },
+            },
+        }));
+        let object = json!({
+            "set": ["a", "b", "a", "a"],
+            "map": [{"l": "m", "k": "x"}, {"k": "x"}, {"k": "x", "l": "m", "v": 1}],
+        });
         let errors = validate(object.as_object().unwrap(), &schema);
         let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        assert_eq!(texts, ["set[2]: Duplicate value: \"a\"", "map[2]: Duplicate value: {\"k\":\"x\",\"l\":\"m\"}"]);
+        assert_eq!(
+            texts,
+            [
+                "set[2]: Duplicate value: \"a\"",
+                "map[2]: Duplicate value: {\"k\":\"x\",\"l\":\"m\"}"
+            ]
+        );
     }
 }

@@ -50,19 +50,29 @@ impl Object for CustomObject {
             meta.shift_insert(0, "resourceVersion".to_owned(), revision);
         }
         let mut fields = Map::with_capacity(self.fields.len() + 3);
-        fields.insert("apiVersion".to_owned(), Value::from(self.types.api_version.as_str()));
+        fields.insert(
+            "apiVersion".to_owned(),
+            Value::from(self.types.api_version.as_str()),
+        );
         fields.insert("kind".to_owned(), Value::from(self.types.kind.as_str()));
         fields.insert("metadata".to_owned(), meta);
-        fields.extend(self.fields.iter().map(|(key, value)| (key.clone(), value.clone())));
+        fields.extend(
+            self.fields
+                .iter()
+                .map(|(key, value)| (key.clone(), value.clone())),
+        );
         Value::Object(fields)
     }
 
     fn to_json(&self) -> Vec<u8> {
         // Strings and trees of JSON always encode.
         let text = |value: &str| serde_json::to_string(value).unwrap_or_default();
-        let mut json =
-            format!("{{\"apiVersion\":{},\"kind\":{}", text(&self.types.api_version), text(&self.types.kind))
-                .into_bytes();
+        let mut json = format!(
+            "{{\"apiVersion\":{},\"kind\":{}",
+            text(&self.types.api_version),
+            text(&self.types.kind)
+        )
+        .into_bytes();
         json.extend_from_slice(b",\"metadata\":");
         json.extend_from_slice(&encode_metadata(&self.meta));
         for (name, value) in &self.fields {

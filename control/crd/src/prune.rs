@@ -11,7 +11,10 @@ const META: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// Prunes an object. Returns the paths of the removed fields, sorted.
 pub(crate) fn prune(object: &mut Map<String, Value>, schema: &Structural) -> Vec<String> {
-    let mut walk = Walk { path: Vec::new(), dropped: Vec::new() };
+    let mut walk = Walk {
+        path: Vec::new(),
+        dropped: Vec::new(),
+    };
     walk.fields(object, Some(schema), true, schema.preserve);
     walk.dropped.sort();
     walk.dropped
@@ -19,7 +22,11 @@ pub(crate) fn prune(object: &mut Map<String, Value>, schema: &Structural) -> Vec
 
 /// Prunes a value inside an object.
 pub(crate) fn prune_value(value: &mut Value, schema: &Structural) {
-    Walk { path: Vec::new(), dropped: Vec::new() }.value(value, Some(schema), false);
+    Walk {
+        path: Vec::new(),
+        dropped: Vec::new(),
+    }
+    .value(value, Some(schema), false);
 }
 
 struct Walk {
@@ -33,7 +40,12 @@ impl Walk {
         let preserving = preserving || schema.is_some_and(|s| s.preserve);
         match value {
             Value::Object(fields) => {
-                self.fields(fields, schema, schema.is_some_and(|s| s.embedded), preserving);
+                self.fields(
+                    fields,
+                    schema,
+                    schema.is_some_and(|s| s.embedded),
+                    preserving,
+                );
             }
             Value::Array(items) => {
                 let item_schema = schema.and_then(|s| s.items.as_deref());
@@ -50,7 +62,13 @@ impl Walk {
         }
     }
 
-    fn fields(&mut self, fields: &mut Map<String, Value>, schema: Option<&Structural>, root: bool, preserving: bool) {
+    fn fields(
+        &mut self,
+        fields: &mut Map<String, Value>,
+        schema: Option<&Structural>,
+        root: bool,
+        preserving: bool,
+    ) {
         let none = Structural::default();
         let schema = schema.unwrap_or(&none);
         let mut gone = HashSet::new();
@@ -97,34 +115,80 @@ mod tests {
     use super::*;
 
     fn pruned(schema: Value, object: Value) -> (Value, Vec<String>) {
-        let Value::Object(mut fields) = object else { panic!("no object") };
+        let Value::Object(mut fields) = object else {
+            panic!("no object")
+        };
         let dropped = prune(&mut fields, &Structural::read(&schema));
         (Value::Object(fields), dropped)
     }
 
     #[test]
     fn unspecified_fields_are_pruned() {
-        let schema = json!({"type": "object", "properties": {
-            "spec": {"type": "object", "properties": {
-                "a": {"type": "string"},
-                "list": {"type": "array", "items": {"type": "object", "properties": {"x": {"type": "integer"}}}},
-                "map": {"type": "object", "additionalProperties": {"type": "object", "properties": {"y": {}}}},
-                "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true,
-                    "properties": {"known": {"type": "object"}}},
-            }},
-        }});
-        let object = json!({"apiVersion": "v1", "kind": "K", "metadata": {"odd": 1}, "other": 1, "spec": {
-            "a": "b", "b": 1, "list": [{"x": 1, "z": 2}], "map": {"k": {"y": 1, "z": 2}},
-            "free": {"any": {"thing": 1}, "known": {"gone": 1}},
-        }});
+        let schema = json!({
+            "type": "object",
+            "properties": {
+                "spec": {
+                    "type": "object",
+                    "properties": {
+                        "a": {"type": "string"},
+                        "list": {
+                            "type": "array",
+                            "items": {
+                                "type": "object",
+                                "properties": {"x": {"type": "integer"}},
+                            },
+                        },
+                        "map": {
+                            "type": "object",
+                            "additionalProperties": {"type": "object", "properties": {"y": {}}},
+                        },
+                        "free": {
+                            "type": "object",
+                            "x-kubernetes-preserve-unknown-fields": true,
+                            "properties": {"known": {"type": "object"}},
+                        },
+                    },
+                },
+            },
+        });
+        let object = json!({
+            "apiVersion": "v1",
+            "kind": "K",
+            "metadata": {"odd": 1},
+            "other": 1,
+            "spec": {
+                "a": "b",
+                "b": 1,
+                "list": [{"x": 1, "z": 2}],
+                "map": {"k": {"y": 1, "z": 2}},
+                "free": {"any": {"thing": 1}, "known": {"gone": 1}},
+            },
+        });
         let (object, dropped) = pruned(schema, object);
         assert_eq!(
             object,
-            json!({"apiVersion": "v1", "kind": "K", "metadata": {"odd": 1}, "spec": {
-                "a": "b", "list": [{"x": 1}], "map": {"k": {"y": 1}}, "free": {"any": {"thing": 1}, "known": {}},
-            }})
+            json!({
+                "apiVersion": "v1",
+                "kind": "K",
+                "metadata": {"odd": 1},
+                "spec": {
+                    "a": "b",
+                    "list": [{"x": 1}],
+                    "map": {"k": {"y": 1}},
+                    "free": {"any": {"thing": 1}, "known": {}},
+                },
+            })
         );
-        assert_eq!(dropped, ["other", "spec.b", "spec.free.known.gone", "spec.list[0].z", "spec.map.k.z"]);
+        assert_eq!(
+            dropped,
+            [
+                "other",
+                "spec.b",
+                "spec.free.known.gone",
+                "spec.list[0].z",
+                "spec.map.k.z"
+            ]
+        );
     }
 
     #[test]

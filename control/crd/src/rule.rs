@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use skep_cel::{Activation, Budget, Failure, Outcome, Program, ResultValue, multiplies_by, occurrences_max};
+use skep_cel::{
+    Activation, Budget, Failure, Outcome, Program, ResultValue, multiplies_by, occurrences_max,
+};
 use skep_registry::{Errors, FieldError, FieldErrorKind, Path};
 use skep_schema::{Additional, Structural};
 
@@ -20,8 +22,12 @@ const RULE_COST_MAX: u64 = 10_000_000;
 const SCHEMA_COST_MAX: u64 = 100_000_000;
 
 /// The supported reasons of a rule.
-pub(crate) const REASONS: [&str; 4] =
-    ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
+pub(crate) const REASONS: [&str; 4] = [
+    "FieldValueDuplicate",
+    "FieldValueForbidden",
+    "FieldValueInvalid",
+    "FieldValueRequired",
+];
 
 /// The parsed rules of a schema and of those inside it.
 pub(crate) struct Rules {
@@ -48,7 +54,11 @@ impl Rules {
     pub(crate) fn read(schema: &Structural) -> Self {
         Self {
             own: schema.rules.iter().map(Rule::read).collect(),
-            properties: schema.properties.iter().map(|(key, child)| (key.clone(), Self::read(child))).collect(),
+            properties: schema
+                .properties
+                .iter()
+                .map(|(key, child)| (key.clone(), Self::read(child)))
+                .collect(),
             values: match &schema.additional {
                 Some(Additional::Fit(child)) => Some(Box::new(Self::read(child))),
                 _ => None,
@@ -65,7 +75,9 @@ impl Rule {
         let program = Program::read(text("rule"));
         Self {
             text: text("rule").to_owned(),
-            uses_old: program.as_ref().is_ok_and(|program| program.names("oldSelf")),
+            uses_old: program
+                .as_ref()
+                .is_ok_and(|program| program.names("oldSelf")),
             program,
             message: text("message").to_owned(),
             message_expression: (!expression.is_empty()).then(|| Program::read(expression)),
@@ -128,16 +140,32 @@ fn check_rules(
     for (i, rule) in schema.rules.iter().map(Rule::read).enumerate() {
         let at = list.index(i);
         let value = || Value::from(rule.text.as_str());
-        let check = |program: &Program| program.check(schema, root || schema.embedded, rule.optional_old == Some(true));
+        let check = |program: &Program| {
+            program.check(
+                schema,
+                root || schema.embedded,
+                rule.optional_old == Some(true),
+            )
+        };
         let checked = rule.program.as_ref().map_err(Clone::clone).and_then(check);
         if !rule.text.trim().is_empty() {
             match checked {
-                Err(why) => errors.invalid(&at.child("rule"), value(), &format!("compilation failed: {why}")),
+                Err(why) => errors.invalid(
+                    &at.child("rule"),
+                    value(),
+                    &format!("compilation failed: {why}"),
+                ),
                 Ok(checked) if checked.kind != "bool" => {
-                    errors.invalid(&at.child("rule"), value(), "cel expression must evaluate to a bool");
+                    errors.invalid(
+                        &at.child("rule"),
+                        value(),
+                        "cel expression must evaluate to a bool",
+                    );
                 }
                 Ok(checked) => {
-                    let cost = checked.cost.saturating_mul(times.unwrap_or_else(|| occurrences_max(schema)));
+                    let cost = checked
+                        .cost
+                        .saturating_mul(times.unwrap_or_else(|| occurrences_max(schema)));
                     *total = total.saturating_add(cost);
                     if cost > RULE_COST_MAX {
                         let detail = too_expensive("estimated rule cost", cost, RULE_COST_MAX);
@@ -149,7 +177,11 @@ fn check_rules(
         if let Some(program) = &rule.message_expression {
             let at = at.child("messageExpression");
             match program.as_ref().map_err(Clone::clone).and_then(check) {
-                Err(why) => errors.invalid(&at, value(), &format!("messageExpression compilation failed: {why}")),
+                Err(why) => errors.invalid(
+                    &at,
+                    value(),
+                    &format!("messageExpression compilation failed: {why}"),
+                ),
                 Ok(checked) if checked.kind != "string" => {
                     errors.invalid(&at, value(), "messageExpression must evaluate to a string");
                 }
@@ -165,12 +197,21 @@ fn check_rules(
     for (key, child) in &schema.properties {
         check_rules(errors, &properties.key(key), child, false, times, total);
     }
-    let many = times.zip(multiplies_by(schema)).map(|(times, many)| times.saturating_mul(many));
+    let many = times
+        .zip(multiplies_by(schema))
+        .map(|(times, many)| times.saturating_mul(many));
     if let Some(items) = &schema.items {
         check_rules(errors, &path.child("items"), items, false, many, total);
     }
     if let Some(Additional::Fit(child)) = &schema.additional {
-        check_rules(errors, &path.child("additionalProperties"), child, false, many, total);
+        check_rules(
+            errors,
+            &path.child("additionalProperties"),
+            child,
+            false,
+            many,
+            total,
+        );
     }
 }
 
@@ -194,12 +235,18 @@ pub(crate) fn with_meta(value: &Value, object: &CustomObject) -> Value {
     let mut whole = value.clone();
     if let Some(fields) = whole.as_object_mut() {
         let mut meta = serde_json::Map::new();
-        for (key, text) in [("name", &object.meta.name), ("generateName", &object.meta.generate_name)] {
+        for (key, text) in [
+            ("name", &object.meta.name),
+            ("generateName", &object.meta.generate_name),
+        ] {
             if let Some(text) = text {
                 meta.insert(key.to_owned(), Value::from(text.as_str()));
             }
         }
-        fields.insert("apiVersion".to_owned(), Value::from(object.types.api_version.as_str()));
+        fields.insert(
+            "apiVersion".to_owned(),
+            Value::from(object.types.api_version.as_str()),
+        );
         fields.insert("kind".to_owned(), Value::from(object.types.kind.as_str()));
         fields.insert("metadata".to_owned(), Value::Object(meta));
     }
@@ -207,8 +254,17 @@ pub(crate) fn with_meta(value: &Value, object: &CustomObject) -> Value {
 }
 
 /// Evaluates the rules for an object, which replaces `old` in an update.
-pub(crate) fn validate(new: &Value, old: Option<&Value>, rules: &Rules, schema: &Structural) -> Vec<FieldError> {
-    let mut walk = Walk { found: Errors::new(), budget: Budget::of_request(), spent: false };
+pub(crate) fn validate(
+    new: &Value,
+    old: Option<&Value>,
+    rules: &Rules,
+    schema: &Structural,
+) -> Vec<FieldError> {
+    let mut walk = Walk {
+        found: Errors::new(),
+        budget: Budget::of_request(),
+        spent: false,
+    };
     walk.node(new, old, rules, schema, "", Unchanged::No);
     walk.found.into_vec()
 }
@@ -241,9 +297,20 @@ impl Walk {
         if value.is_null() || self.spent || self.found.is_full() {
             return;
         }
-        let same = if old == Some(value) { Unchanged::Yes } else { above };
+        let same = if old == Some(value) {
+            Unchanged::Yes
+        } else {
+            above
+        };
         for rule in &rules.own {
-            self.rule(rule, value, old.filter(|old| !old.is_null()), schema, path, same);
+            self.rule(
+                rule,
+                value,
+                old.filter(|old| !old.is_null()),
+                schema,
+                path,
+                same,
+            );
             if self.spent || self.found.is_full() {
                 return;
             }
@@ -252,7 +319,11 @@ impl Walk {
             Value::Object(fields) => {
                 for (key, child) in fields {
                     let child_rules = rules.properties.get(key).or(rules.values.as_deref());
-                    let (Some(child_rules), Some(child_schema)) = (child_rules, schema.child(key).0) else { continue };
+                    let (Some(child_rules), Some(child_schema)) =
+                        (child_rules, schema.child(key).0)
+                    else {
+                        continue;
+                    };
                     let place = match schema.properties.contains_key(key) {
                         true => join(path, key),
                         false => skep_json::cut_path(format!("{path}[{key}]")),
@@ -263,7 +334,9 @@ impl Walk {
                 }
             }
             Value::Array(items) => {
-                let (Some(item_rules), Some(item_schema)) = (&rules.items, &schema.items) else { return };
+                let (Some(item_rules), Some(item_schema)) = (&rules.items, &schema.items) else {
+                    return;
+                };
                 let old = OldItems::new(old, schema);
                 for (i, item) in items.iter().enumerate() {
                     let before = old.correlated(item);
@@ -294,7 +367,12 @@ impl Walk {
             Ok(program) => program,
             Err(why) => return self.invalid(field, schema, &format!("rule compile error: {why}")),
         };
-        let activation = Activation { value, old, optional, schema };
+        let activation = Activation {
+            value,
+            old,
+            optional,
+            schema,
+        };
         let said = match program.run(&activation, &mut self.budget) {
             Outcome::Value(ResultValue::Bool(true)) => return,
             Outcome::Value(ResultValue::Bool(false)) => None,
@@ -333,19 +411,31 @@ impl Walk {
             "" => field.to_owned(),
             below => join(path, below.trim_start_matches('.')),
         };
-        let shown = if value.is_object() || value.is_array() { String::new() } else { format!(": {value}") };
+        let shown = if value.is_object() || value.is_array() {
+            String::new()
+        } else {
+            format!(": {value}")
+        };
         let message = match rule.reason {
             FieldErrorKind::Required => format!("Required value: {detail}"),
             FieldErrorKind::Forbidden => format!("Forbidden: {detail}"),
             FieldErrorKind::Duplicate => format!("Duplicate value{shown}: {detail}"),
             _ => format!("Invalid value{shown}: {detail}"),
         };
-        self.found.add(FieldError { kind: rule.reason, field: place, message });
+        self.found.add(FieldError {
+            kind: rule.reason,
+            field: place,
+            message,
+        });
     }
 
     fn invalid(&mut self, field: &str, schema: &Structural, detail: &str) {
         let message = format!("Invalid value: \"{}\": {detail}", schema.kind);
-        self.found.add(FieldError { kind: FieldErrorKind::Invalid, field: field.to_owned(), message });
+        self.found.add(FieldError {
+            kind: FieldErrorKind::Invalid,
+            field: field.to_owned(),
+            message,
+        });
     }
 }
 
@@ -355,6 +445,9 @@ mod tests {
 
     #[test]
     fn large_factors_are_not_spelled_out() {
-        assert!(too_expensive("estimated rule cost", RULE_COST_MAX * 200, RULE_COST_MAX).contains("more than 100x"));
+        assert!(
+            too_expensive("estimated rule cost", RULE_COST_MAX * 200, RULE_COST_MAX)
+                .contains("more than 100x")
+        );
     }
 }

@@ -21,7 +21,10 @@ const HEADERS: [(HeaderName, &str); 4] = [
 /// Adds the headers that all responses have.
 pub(crate) fn protect(mut response: Response<Body>) -> Response<Body> {
     for (name, value) in HEADERS {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+        response
+            .headers_mut()
+            .entry(name)
+            .or_insert(HeaderValue::from_static(value));
     }
     response
 }
@@ -33,7 +36,9 @@ pub(crate) fn html(code: StatusCode, page: Markup) -> Response<Body> {
 pub(crate) fn with_type(code: StatusCode, kind: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = code;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 

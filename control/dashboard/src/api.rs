@@ -43,12 +43,17 @@ struct Status {
 
 impl ApiError {
     pub(crate) fn new(code: StatusCode, message: impl ToString) -> Self {
-        Self { code, message: message.to_string() }
+        Self {
+            code,
+            message: message.to_string(),
+        }
     }
 }
 
 pub(crate) fn full(content: impl Into<Bytes>) -> Body {
-    Full::new(content.into()).map_err(|never| match never {}).boxed_unsync()
+    Full::new(content.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 impl Api {
@@ -58,56 +63,94 @@ impl Api {
 
     /// Reads JSON.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.json(Method::GET, path, JSON, (JSON, Bytes::new())).await
+        self.json(Method::GET, path, JSON, (JSON, Bytes::new()))
+            .await
     }
 
     /// Reads a list as the table that `kubectl get` prints.
     pub(crate) async fn table(&self, path: &str) -> Result<Table, ApiError> {
-        self.json(Method::GET, path, TABLE, (JSON, Bytes::new())).await
+        self.json(Method::GET, path, TABLE, (JSON, Bytes::new()))
+            .await
     }
 
     /// Reads which resources the API has below `/api` or `/apis`.
     pub(crate) async fn discover(&self, path: &str) -> Result<Value, ApiError> {
-        self.json(Method::GET, path, DISCOVERY, (JSON, Bytes::new())).await
+        self.json(Method::GET, path, DISCOVERY, (JSON, Bytes::new()))
+            .await
     }
 
     pub(crate) async fn create(&self, path: &str, object: &Value) -> Result<Value, ApiError> {
-        self.json(Method::POST, path, JSON, (JSON, object.to_string().into())).await
+        self.json(Method::POST, path, JSON, (JSON, object.to_string().into()))
+            .await
     }
 
     /// Changes the fields that `patch` has (RFC 7396).
     pub(crate) async fn patch(&self, path: &str, patch: &Value) -> Result<Value, ApiError> {
-        self.json(Method::PATCH, path, JSON, ("application/merge-patch+json", patch.to_string().into())).await
+        self.json(
+            Method::PATCH,
+            path,
+            JSON,
+            ("application/merge-patch+json", patch.to_string().into()),
+        )
+        .await
     }
 
     pub(crate) async fn replace(&self, path: &str, yaml: String) -> Result<Value, ApiError> {
-        self.json(Method::PUT, path, JSON, ("application/yaml", yaml.into())).await
+        self.json(Method::PUT, path, JSON, ("application/yaml", yaml.into()))
+            .await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<Value, ApiError> {
-        self.json(Method::DELETE, path, JSON, (JSON, Bytes::new())).await
+        self.json(Method::DELETE, path, JSON, (JSON, Bytes::new()))
+            .await
     }
 
     /// Whether the user may do something. `namespace` is `None` for the whole cluster.
-    pub(crate) async fn may(&self, verb: &str, kind: &Kind<'_>, subresource: &str, namespace: Option<&str>) -> bool {
+    pub(crate) async fn may(
+        &self,
+        verb: &str,
+        kind: &Kind<'_>,
+        subresource: &str,
+        namespace: Option<&str>,
+    ) -> bool {
         let attributes = json!({
-            "verb": verb, "group": kind.group(), "resource": kind.resource, "subresource": subresource,
+            "verb": verb,
+            "group": kind.group(),
+            "resource": kind.resource,
+            "subresource": subresource,
             "namespace": namespace.filter(|_| kind.namespaced).unwrap_or_default(),
         });
         let review = json!({"spec": {"resourceAttributes": attributes}});
-        let answer = self.create("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &review).await;
+        let answer = self
+            .create(
+                "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews",
+                &review,
+            )
+            .await;
         answer.is_ok_and(|review| review["status"]["allowed"] == true)
     }
 
     /// The user's name.
     pub(crate) async fn user(&self) -> Result<String, ApiError> {
-        let review = self.create("/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await?;
-        Ok(review["status"]["userInfo"]["username"].as_str().unwrap_or_default().to_owned())
+        let review = self
+            .create(
+                "/apis/authentication.k8s.io/v1/selfsubjectreviews",
+                &json!({}),
+            )
+            .await?;
+        Ok(review["status"]["userInfo"]["username"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned())
     }
 
     /// Passes a request of the browser to another path. The response may be a stream, or an upgrade
     /// of the browser's connection.
-    pub(crate) async fn forward(&self, mut request: Request<Body>, path: &str) -> Result<Response<Body>, ApiError> {
+    pub(crate) async fn forward(
+        &self,
+        mut request: Request<Body>,
+        path: &str,
+    ) -> Result<Response<Body>, ApiError> {
         *request.uri_mut() = uri(path)?;
         check(self.0.send(request).await).await
     }
@@ -118,9 +161,14 @@ impl Api {
     }
 
     /// Reads a node's datapath table, as `skep net NOUN list -o json` prints it.
-    pub(crate) async fn kernel<T: DeserializeOwned>(&self, node: &str, noun: &str) -> Result<T, ApiError> {
+    pub(crate) async fn kernel<T: DeserializeOwned>(
+        &self,
+        node: &str,
+        noun: &str,
+    ) -> Result<T, ApiError> {
         let answer = tokio::time::timeout(NODE_TIMEOUT, self.get(&kernel_path(node, noun))).await;
-        answer.map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "The node did not respond."))?
+        answer
+            .map_err(|_| ApiError::new(StatusCode::GATEWAY_TIMEOUT, "The node did not respond."))?
     }
 
     /// Reads a stream.
@@ -135,7 +183,9 @@ impl Api {
         accept: &str,
         (kind, content): (&str, Bytes),
     ) -> Result<T, ApiError> {
-        let internal = |error: &dyn ToString| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
+        let internal = |error: &dyn ToString| {
+            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+        };
         let request = Request::builder()
             .method(method)
             .uri(uri(path)?)
@@ -145,7 +195,12 @@ impl Api {
             .body(full(content))
             .map_err(|error| internal(&error))?;
         let response = check(self.0.send(request).await).await?;
-        let content = response.into_body().collect().await.map_err(|error| internal(&error))?.to_bytes();
+        let content = response
+            .into_body()
+            .collect()
+            .await
+            .map_err(|error| internal(&error))?
+            .to_bytes();
         serde_json::from_slice(&content).map_err(|error| internal(&error))
     }
 }
@@ -155,7 +210,8 @@ pub(crate) fn kernel_path(node: &str, noun: &str) -> String {
 }
 
 fn uri(path: &str) -> Result<Uri, ApiError> {
-    path.parse().map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))
+    path.parse()
+        .map_err(|error| ApiError::new(StatusCode::BAD_REQUEST, error))
 }
 
 /// Turns the response to a refused request into an error.
@@ -164,8 +220,17 @@ async fn check(response: Response<Body>) -> Result<Response<Body>, ApiError> {
     if code.is_success() || code == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(response);
     }
-    let content = response.into_body().collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+    let content = response
+        .into_body()
+        .collect()
+        .await
+        .map(http_body_util::Collected::to_bytes)
+        .unwrap_or_default();
     let status: Status = serde_json::from_slice(&content).unwrap_or_default();
-    let message = if status.message.is_empty() { code.to_string() } else { status.message };
+    let message = if status.message.is_empty() {
+        code.to_string()
+    } else {
+        status.message
+    };
     Err(ApiError { code, message })
 }

@@ -3,7 +3,11 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// All but the unreserved characters of RFC 3986.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// Escapes a segment of a path, or a name or value in a query.
 pub(crate) fn escape(text: &str) -> String {
@@ -27,7 +31,10 @@ mod tests {
     #[test]
     fn reserved_characters_are_escaped() {
         assert_eq!(escape("../a?b&c d"), "..%2Fa%3Fb%26c%20d");
-        assert_eq!(query(&[("a", "x=y"), ("b", ""), ("c", "1")]), "?a=x%3Dy&c=1");
+        assert_eq!(
+            query(&[("a", "x=y"), ("b", ""), ("c", "1")]),
+            "?a=x%3Dy&c=1"
+        );
         assert_eq!(query(&[("b", "")]), "");
     }
 }

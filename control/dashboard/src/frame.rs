@@ -52,7 +52,12 @@ pub(crate) fn failure(visit: &Visit, error: &ApiError) -> Response<Body> {
         _ => "Request failed",
     };
     let content = html! { h1 { (title) } p.problem role="alert" { (error.message) } };
-    Page { title, section: "none", content }.with_code(visit, error.code)
+    Page {
+        title,
+        section: "none",
+        content,
+    }
+    .with_code(visit, error.code)
 }
 
 /// The placeholder for a part of a page that the API denied.
@@ -97,7 +102,10 @@ fn namespaces(visit: &Visit, section: &str) -> Markup {
 
 fn user(visit: &Visit) -> Markup {
     // The prefix of a service account's name says little, and phone screens are narrow.
-    let short = visit.user.strip_prefix("system:serviceaccount:").unwrap_or(&visit.user);
+    let short = visit
+        .user
+        .strip_prefix("system:serviceaccount:")
+        .unwrap_or(&visit.user);
     html! {
         div.user {
             span title=(visit.user) { (short) }

@@ -38,12 +38,33 @@ const STORAGE: &str = "/apis/storage.k8s.io/v1";
 
 type BuiltIn = Kind<'static>;
 
-const fn namespaced(plural: &'static str, kind: &'static str, title: &'static str, api: &'static str) -> BuiltIn {
-    Kind { plural, kind, title, api, resource: plural, namespaced: true, wide: &[] }
+const fn namespaced(
+    plural: &'static str,
+    kind: &'static str,
+    title: &'static str,
+    api: &'static str,
+) -> BuiltIn {
+    Kind {
+        plural,
+        kind,
+        title,
+        api,
+        resource: plural,
+        namespaced: true,
+        wide: &[],
+    }
 }
 
-const fn clustered(plural: &'static str, kind: &'static str, title: &'static str, api: &'static str) -> BuiltIn {
-    Kind { namespaced: false, ..namespaced(plural, kind, title, api) }
+const fn clustered(
+    plural: &'static str,
+    kind: &'static str,
+    title: &'static str,
+    api: &'static str,
+) -> BuiltIn {
+    Kind {
+        namespaced: false,
+        ..namespaced(plural, kind, title, api)
+    }
 }
 
 const fn wide(kind: BuiltIn, wide: &'static [&'static str]) -> BuiltIn {
@@ -59,22 +80,51 @@ pub(crate) const NAMESPACES: BuiltIn = clustered("namespaces", "Namespace", "Nam
 
 pub(crate) static KINDS: &[BuiltIn] = &[
     PODS,
-    wide(namespaced("deployments", "Deployment", "Deployments", APPS), &["Images"]),
-    wide(namespaced("statefulsets", "StatefulSet", "Stateful sets", APPS), &["Images"]),
-    wide(namespaced("daemonsets", "DaemonSet", "Daemon sets", APPS), &["Images"]),
+    wide(
+        namespaced("deployments", "Deployment", "Deployments", APPS),
+        &["Images"],
+    ),
+    wide(
+        namespaced("statefulsets", "StatefulSet", "Stateful sets", APPS),
+        &["Images"],
+    ),
+    wide(
+        namespaced("daemonsets", "DaemonSet", "Daemon sets", APPS),
+        &["Images"],
+    ),
     namespaced("jobs", "Job", "Jobs", BATCH),
     namespaced("cronjobs", "CronJob", "Cron jobs", BATCH),
     namespaced("replicasets", "ReplicaSet", "Replica sets", APPS),
-    namespaced("replicationcontrollers", "ReplicationController", "Replication controllers", CORE),
+    namespaced(
+        "replicationcontrollers",
+        "ReplicationController",
+        "Replication controllers",
+        CORE,
+    ),
     SERVICES,
     namespaced("ingresses", "Ingress", "Ingresses", NETWORKING),
-    namespaced("networkpolicies", "NetworkPolicy", "Network policies", NETWORKING),
-    namespaced("persistentvolumeclaims", "PersistentVolumeClaim", "Claims", CORE),
+    namespaced(
+        "networkpolicies",
+        "NetworkPolicy",
+        "Network policies",
+        NETWORKING,
+    ),
+    namespaced(
+        "persistentvolumeclaims",
+        "PersistentVolumeClaim",
+        "Claims",
+        CORE,
+    ),
     clustered("persistentvolumes", "PersistentVolume", "Volumes", CORE),
     clustered("storageclasses", "StorageClass", "Storage classes", STORAGE),
     namespaced("configmaps", "ConfigMap", "Config maps", CORE),
     SECRETS,
-    namespaced("serviceaccounts", "ServiceAccount", "Service accounts", CORE),
+    namespaced(
+        "serviceaccounts",
+        "ServiceAccount",
+        "Service accounts",
+        CORE,
+    ),
     namespaced("resourcequotas", "ResourceQuota", "Quotas", CORE),
     NODES,
     NAMESPACES,
@@ -82,7 +132,11 @@ pub(crate) static KINDS: &[BuiltIn] = &[
 ];
 
 pub(crate) static SECTIONS: &[Section] = &[
-    Section { path: "", title: "Overview", kinds: &[] },
+    Section {
+        path: "",
+        title: "Overview",
+        kinds: &[],
+    },
     Section {
         path: "workloads",
         title: "Workloads",
@@ -96,26 +150,54 @@ pub(crate) static SECTIONS: &[Section] = &[
             "replicationcontrollers",
         ],
     },
-    Section { path: "pods", title: "Pods", kinds: &["pods"] },
-    Section { path: "services", title: "Services", kinds: &["services", "ingresses", "networkpolicies"] },
-    Section { path: "network", title: "Network", kinds: &[] },
+    Section {
+        path: "pods",
+        title: "Pods",
+        kinds: &["pods"],
+    },
+    Section {
+        path: "services",
+        title: "Services",
+        kinds: &["services", "ingresses", "networkpolicies"],
+    },
+    Section {
+        path: "network",
+        title: "Network",
+        kinds: &[],
+    },
     Section {
         path: "storage",
         title: "Storage",
-        kinds: &["persistentvolumeclaims", "persistentvolumes", "storageclasses"],
+        kinds: &[
+            "persistentvolumeclaims",
+            "persistentvolumes",
+            "storageclasses",
+        ],
     },
     Section {
         path: "configuration",
         title: "Configuration",
         kinds: &["configmaps", "secrets", "serviceaccounts", "resourcequotas"],
     },
-    Section { path: "nodes", title: "Nodes", kinds: &["nodes", "namespaces"] },
-    Section { path: "events", title: "Events", kinds: &["events"] },
+    Section {
+        path: "nodes",
+        title: "Nodes",
+        kinds: &["nodes", "namespaces"],
+    },
+    Section {
+        path: "events",
+        title: "Events",
+        kinds: &["events"],
+    },
     MORE,
 ];
 
 /// Everything else.
-pub(crate) const MORE: Section = Section { path: "more", title: "More", kinds: &[] };
+pub(crate) const MORE: Section = Section {
+    path: "more",
+    title: "More",
+    kinds: &[],
+};
 
 impl BuiltIn {
     pub(crate) fn find(plural: &str) -> Option<&'static Self> {
@@ -130,19 +212,40 @@ impl BuiltIn {
 
 impl<'a> Kind<'a> {
     /// A resource that is not in [`KINDS`]: `PLURAL.GROUP`, its kind, and its API path.
-    pub(crate) fn other(name: &'a str, kind: &'a str, (api, resource): (&'a str, &'a str), namespaced: bool) -> Self {
-        Self { plural: name, kind, title: name, api, resource, namespaced, wide: &[] }
+    pub(crate) fn other(
+        name: &'a str,
+        kind: &'a str,
+        (api, resource): (&'a str, &'a str),
+        namespaced: bool,
+    ) -> Self {
+        Self {
+            plural: name,
+            kind,
+            title: name,
+            api,
+            resource,
+            namespaced,
+            wide: &[],
+        }
     }
 
     /// The API group. Empty for the core group.
     pub(crate) fn group(&self) -> &'a str {
-        self.api.strip_prefix("/apis/").and_then(|rest| rest.split('/').next()).unwrap_or_default()
+        self.api
+            .strip_prefix("/apis/")
+            .and_then(|rest| rest.split('/').next())
+            .unwrap_or_default()
     }
 
     /// The API's path of all its objects, or of those in a namespace.
     pub(crate) fn list_path(&self, namespace: Option<&str>) -> String {
         match namespace.filter(|_| self.namespaced) {
-            Some(namespace) => format!("{}/namespaces/{}/{}", self.api, escape(namespace), self.resource),
+            Some(namespace) => format!(
+                "{}/namespaces/{}/{}",
+                self.api,
+                escape(namespace),
+                self.resource
+            ),
             None => format!("{}/{}", self.api, self.resource),
         }
     }
@@ -162,12 +265,18 @@ impl<'a> Kind<'a> {
 
     /// The section that lists its objects.
     pub(crate) fn section(&self) -> &'static str {
-        SECTIONS.iter().find(|section| section.kinds.contains(&self.plural)).map_or(MORE.path, |section| section.path)
+        SECTIONS
+            .iter()
+            .find(|section| section.kinds.contains(&self.plural))
+            .map_or(MORE.path, |section| section.path)
     }
 
     /// Whether its replicas can be set.
     pub(crate) fn is_scalable(&self) -> bool {
-        matches!(self.plural, "deployments" | "statefulsets" | "replicasets" | "replicationcontrollers")
+        matches!(
+            self.plural,
+            "deployments" | "statefulsets" | "replicasets" | "replicationcontrollers"
+        )
     }
 
     /// Whether a change of its template replaces its pods.
@@ -187,13 +296,31 @@ mod tests {
             let version = kind.api.rsplit('/').next().unwrap();
             let found = registry.get(kind.group(), version, kind.plural).unwrap();
             assert_eq!(found.kind, kind.kind);
-            assert_eq!(found.scope == skep_registry::Scope::Namespaced, kind.namespaced, "{}", kind.plural);
+            assert_eq!(
+                found.scope == skep_registry::Scope::Namespaced,
+                kind.namespaced,
+                "{}",
+                kind.plural
+            );
         }
         for section in SECTIONS {
-            assert!(section.kinds.iter().all(|plural| Kind::find(plural).is_some()), "{}", section.path);
+            assert!(
+                section
+                    .kinds
+                    .iter()
+                    .all(|plural| Kind::find(plural).is_some()),
+                "{}",
+                section.path
+            );
         }
         let pods = Kind::find("pods").unwrap();
-        assert_eq!(pods.object_path("a", "b/c"), "/api/v1/namespaces/a/pods/b%2Fc");
-        assert_eq!(Kind::find("nodes").unwrap().page_path("a", "n"), "/ui/nodes/n");
+        assert_eq!(
+            pods.object_path("a", "b/c"),
+            "/api/v1/namespaces/a/pods/b%2Fc"
+        );
+        assert_eq!(
+            Kind::find("nodes").unwrap().page_path("a", "n"),
+            "/ui/nodes/n"
+        );
     }
 }

@@ -57,8 +57,11 @@ impl Dashboard {
     /// to get `nodes/proxy`. Everything ends when `stop` is cancelled.
     #[must_use]
     pub fn start(client: &kube::Client, stop: &CancellationToken) -> Self {
-        let (summary, collector) = (Summary::start(client, stop), FlowCollector::new(client, stop));
-        Self { shared: Arc::new(Shared { summary, collector }) }
+        let summary = Summary::start(client, stop);
+        let collector = FlowCollector::new(client, stop);
+        Self {
+            shared: Arc::new(Shared { summary, collector }),
+        }
     }
 }
 
@@ -67,7 +70,11 @@ impl Site for Dashboard {
         "ui"
     }
 
-    fn answer(&self, request: Request<Body>, caller: Caller) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>> {
+    fn answer(
+        &self,
+        request: Request<Body>,
+        caller: Caller,
+    ) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>> {
         Box::pin(route::answer(Arc::clone(&self.shared), request, caller))
     }
 }

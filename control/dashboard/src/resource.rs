@@ -19,7 +19,12 @@ pub(crate) struct Resource {
 
 impl Resource {
     pub(crate) fn kind(&self) -> Kind<'_> {
-        Kind::other(&self.name, &self.kind, (&self.api, &self.plural), self.namespaced)
+        Kind::other(
+            &self.name,
+            &self.kind,
+            (&self.api, &self.plural),
+            self.namespaced,
+        )
     }
 
     /// The listable resources of API groups, by name.
@@ -30,7 +35,10 @@ impl Resource {
     /// The resource that the first segment of a path names.
     pub(crate) async fn of_path(api: &Api, segments: &[&str]) -> Result<Option<Self>, ApiError> {
         match segments.first().filter(|name| name.contains('.')) {
-            Some(name) => Ok(Self::all(api).await?.into_iter().find(|resource| resource.name == **name)),
+            Some(name) => Ok(Self::all(api)
+                .await?
+                .into_iter()
+                .find(|resource| resource.name == **name)),
             None => Ok(None),
         }
     }
@@ -43,11 +51,18 @@ fn read(groups: &Value) -> Vec<Resource> {
     for group in groups["items"].as_array().into_iter().flatten() {
         let name = text(&group["metadata"]["name"]);
         for version in group["versions"].as_array().into_iter().flatten() {
-            let api = format!("/apis/{name}/{}", version["version"].as_str().unwrap_or_default());
+            let api = format!(
+                "/apis/{name}/{}",
+                version["version"].as_str().unwrap_or_default()
+            );
             for resource in version["resources"].as_array().into_iter().flatten() {
                 let plural = text(&resource["resource"]);
-                let listed = resource["verbs"].as_array().is_some_and(|verbs| verbs.iter().any(|verb| verb == "list"));
-                let has_page = KINDS.iter().any(|kind| kind.plural == plural && kind.group() == name);
+                let listed = resource["verbs"]
+                    .as_array()
+                    .is_some_and(|verbs| verbs.iter().any(|verb| verb == "list"));
+                let has_page = KINDS
+                    .iter()
+                    .any(|kind| kind.plural == plural && kind.group() == name);
                 let one = Resource {
                     name: format!("{plural}.{name}"),
                     kind: text(&resource["responseKind"]["kind"]),
@@ -74,18 +89,68 @@ mod tests {
 
     #[test]
     fn the_preferred_version_counts() {
-        let resource = |plural: &str, verbs: &[&str]| json!({"resource": plural, "responseKind": {"kind": "Widget"}, "scope": "Namespaced", "verbs": verbs});
-        let groups = json!({"items": [
-            {"metadata": {"name": "example.com"}, "versions": [
-                {"version": "v2", "resources": [resource("widgets", &["get", "list"]), resource("reviews", &["create"])]},
-                {"version": "v1", "resources": [resource("widgets", &["list"]), resource("old", &["list"])]}]},
-            {"metadata": {"name": "apps"}, "versions": [{"version": "v1", "resources": [
-                resource("deployments", &["list"]), resource("controllerrevisions", &["list"])]}]}]});
+        let resource = |plural: &str, verbs: &[&str]| {
+            json!({
+                "resource": plural,
+                "responseKind": {"kind": "Widget"},
+                "scope": "Namespaced",
+                "verbs": verbs,
+            })
+        };
+        let groups = json!({
+            "items": [
+                {
+                    "metadata": {"name": "example.com"},
+                    "versions": [
+                        {
+                            "version": "v2",
+                            "resources": [
+                                resource("widgets", &["get", "list"]),
+                                resource("reviews", &["create"]),
+                            ],
+                        },
+                        {
+                            "version": "v1",
+                            "resources": [
+                                resource("widgets", &["list"]),
+                                resource("old", &["list"]),
+                            ],
+                        },
+                    ],
+                },
+                {
+                    "metadata": {"name": "apps"},
+                    "versions": [{
+                        "version": "v1",
+                        "resources": [
+                            resource("deployments", &["list"]),
+                            resource("controllerrevisions", &["list"]),
+                        ],
+                    }],
+                },
+            ],
+        });
         let found = read(&groups);
-        let names: Vec<&str> = found.iter().map(|resource| resource.name.as_str()).collect();
-        assert_eq!(names, ["controllerrevisions.apps", "old.example.com", "widgets.example.com"]);
+        let names: Vec<&str> = found
+            .iter()
+            .map(|resource| resource.name.as_str())
+            .collect();
+        assert_eq!(
+            names,
+            [
+                "controllerrevisions.apps",
+                "old.example.com",
+                "widgets.example.com"
+            ]
+        );
         let kind = found[2].kind();
-        assert_eq!(kind.object_path("a", "b"), "/apis/example.com/v2/namespaces/a/widgets/b");
-        assert_eq!((kind.page_path("a", "b"), kind.section()), ("/ui/widgets.example.com/a/b".to_owned(), "more"));
+        assert_eq!(
+            kind.object_path("a", "b"),
+            "/apis/example.com/v2/namespaces/a/widgets/b"
+        );
+        assert_eq!(
+            (kind.page_path("a", "b"), kind.section()),
+            ("/ui/widgets.example.com/a/b".to_owned(), "more")
+        );
     }
 }

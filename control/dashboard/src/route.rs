@@ -35,41 +35,72 @@ const SIGN_IN_BYTES_MAX: usize = 32 << 10;
 const FORM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles a request below `/ui`.
-pub(crate) async fn answer(shared: Arc<Shared>, request: Request<Body>, connection: Caller) -> Response<Body> {
+pub(crate) async fn answer(
+    shared: Arc<Shared>,
+    request: Request<Body>,
+    connection: Caller,
+) -> Response<Body> {
     let decoded = |segment: &str| percent_decode_str(segment).decode_utf8_lossy().into_owned();
-    let segments: Vec<String> = request.uri().path().split('/').skip(2).map(decoded).collect();
-    let segments: Vec<&str> = segments.iter().map(String::as_str).filter(|segment| !segment.is_empty()).collect();
+    let segments: Vec<String> = request
+        .uri()
+        .path()
+        .split('/')
+        .skip(2)
+        .map(decoded)
+        .collect();
+    let segments: Vec<&str> = segments
+        .iter()
+        .map(String::as_str)
+        .filter(|segment| !segment.is_empty())
+        .collect();
     answer::protect(match (request.method(), segments.as_slice()) {
-        (&Method::GET | &Method::HEAD, ["assets", _, name]) => {
-            assets::answer(name).unwrap_or_else(|| plain(&ApiError::new(StatusCode::NOT_FOUND, "no such file")))
-        }
-        (&Method::GET | &Method::HEAD, ["sign-in"]) => {
-            page::sign_in::form(&Query::parse(request.uri().query().unwrap_or_default().as_bytes()), None)
-        }
+        (&Method::GET | &Method::HEAD, ["assets", _, name]) => assets::answer(name)
+            .unwrap_or_else(|| plain(&ApiError::new(StatusCode::NOT_FOUND, "no such file"))),
+        (&Method::GET | &Method::HEAD, ["sign-in"]) => page::sign_in::form(
+            &Query::parse(request.uri().query().unwrap_or_default().as_bytes()),
+            None,
+        ),
         (&Method::GET | &Method::HEAD, _) => get(&shared, request, connection, &segments).await,
-        (&Method::POST, _) if !session::is_own(request.headers(), request.uri()) => {
-            plain(&ApiError::new(StatusCode::FORBIDDEN, "cross-origin request denied"))
-        }
+        (&Method::POST, _) if !session::is_own(request.headers(), request.uri()) => plain(
+            &ApiError::new(StatusCode::FORBIDDEN, "cross-origin request denied"),
+        ),
         (&Method::POST, _) => post(&shared, request, connection, &segments).await,
-        _ => plain(&ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "only GET and POST are allowed")),
+        _ => plain(&ApiError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "only GET and POST are allowed",
+        )),
     })
 }
 
-async fn get(shared: &Shared, request: Request<Body>, connection: Caller, segments: &[&str]) -> Response<Body> {
-    let target = request.uri().path_and_query().map(ToString::to_string).unwrap_or_default();
-    let Some(caller) = session::caller(request.headers(), connection) else { return sign_in_first(&target) };
+async fn get(
+    shared: &Shared,
+    request: Request<Body>,
+    connection: Caller,
+    segments: &[&str],
+) -> Response<Body> {
+    let target = request
+        .uri()
+        .path_and_query()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let Some(caller) = session::caller(request.headers(), connection) else {
+        return sign_in_first(&target);
+    };
     let api = Api::new(caller);
     let query = Query::parse(request.uri().query().unwrap_or_default().as_bytes());
     // Streams need no menu.
     if let ["network", "live"] = segments {
-        return page::network::stream(&api, &query, &shared.collector).await.unwrap_or_else(|error| plain(&error));
+        return page::network::stream(&api, &query, &shared.collector)
+            .await
+            .unwrap_or_else(|error| plain(&error));
     }
     if let ["pods", namespace, name, stream @ ("log" | "exec")] = segments {
         let streamed = match *stream {
             "log" => page::log::stream(&api, &query, namespace, name).await,
-            _ if !session::is_own(request.headers(), request.uri()) => {
-                Err(ApiError::new(StatusCode::FORBIDDEN, "cross-origin request denied"))
-            }
+            _ if !session::is_own(request.headers(), request.uri()) => Err(ApiError::new(
+                StatusCode::FORBIDDEN,
+                "cross-origin request denied",
+            )),
             _ => page::shell::connect(&api, &query, namespace, name, request).await,
         };
         return streamed.unwrap_or_else(|error| plain(&error));
@@ -79,7 +110,9 @@ async fn get(shared: &Shared, request: Request<Body>, connection: Caller, segmen
         Ok(visit) => visit,
         Err(error) => return not_signed_in(&error, &target),
     };
-    show(&visit, segments).await.unwrap_or_else(|error| frame::failure(&visit, &error))
+    show(&visit, segments)
+        .await
+        .unwrap_or_else(|error| frame::failure(&visit, &error))
 }
 
 async fn show(visit: &Visit, segments: &[&str]) -> Result<Response<Body>, ApiError> {
@@ -105,14 +138,21 @@ async fn show(visit: &Visit, segments: &[&str]) -> Result<Response<Body>, ApiErr
         "yaml" => page::yaml::show(visit, kind, namespace, name).await,
         "delete" => page::action::ask(visit, kind, (namespace, name), tab),
         "scale" if kind.is_scalable() => page::action::ask(visit, kind, (namespace, name), tab),
-        "restart" if kind.is_restartable() => page::action::ask(visit, kind, (namespace, name), tab),
+        "restart" if kind.is_restartable() => {
+            page::action::ask(visit, kind, (namespace, name), tab)
+        }
         "logs" if kind.plural == "pods" => page::log::show(visit, namespace, name).await,
         "shell" if kind.plural == "pods" => page::shell::show(visit, namespace, name).await,
         _ => Err(no_such_page()),
     }
 }
 
-async fn post(shared: &Shared, request: Request<Body>, connection: Caller, segments: &[&str]) -> Response<Body> {
+async fn post(
+    shared: &Shared,
+    request: Request<Body>,
+    connection: Caller,
+    segments: &[&str],
+) -> Response<Body> {
     let headers = request.headers().clone();
     let query = Query::parse(request.uri().query().unwrap_or_default().as_bytes());
     match segments {
@@ -120,14 +160,20 @@ async fn post(shared: &Shared, request: Request<Body>, connection: Caller, segme
         ["sign-out"] => return page::sign_in::leave(),
         _ => {}
     }
-    let Some(caller) = session::caller(&headers, connection) else { return sign_in_first("/ui/") };
-    let visit =
-        match Visit::new(Api::new(caller.clone()), session::has_token(&headers), query, Arc::clone(&shared.summary))
-            .await
-        {
-            Ok(visit) => visit,
-            Err(error) => return not_signed_in(&error, "/ui/"),
-        };
+    let Some(caller) = session::caller(&headers, connection) else {
+        return sign_in_first("/ui/");
+    };
+    let visit = match Visit::new(
+        Api::new(caller.clone()),
+        session::has_token(&headers),
+        query,
+        Arc::clone(&shared.summary),
+    )
+    .await
+    {
+        Ok(visit) => visit,
+        Err(error) => return not_signed_in(&error, "/ui/"),
+    };
     let _memory = match caller.reserve(FORM_BYTES_MAX) {
         Ok(permit) => permit,
         Err(refusal) => return refused(&refusal),
@@ -163,7 +209,9 @@ async fn sign_in(body: Body, connection: Caller) -> Response<Body> {
 }
 
 fn refused(refusal: &skep_https::Refusal) -> Response<Body> {
-    refusal.response().map(|text| text.map_err(|never| match never {}).boxed_unsync())
+    refusal
+        .response()
+        .map(|text| text.map_err(|never| match never {}).boxed_unsync())
 }
 
 async fn read_form(mut body: Body, bytes_max: usize) -> Result<Query, ApiError> {
@@ -180,7 +228,9 @@ async fn read_form(mut body: Body, bytes_max: usize) -> Result<Query, ApiError> 
         Ok(Query::parse(&text))
     };
     let late = |_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the form");
-    tokio::time::timeout(FORM_TIMEOUT, read).await.map_err(late)?
+    tokio::time::timeout(FORM_TIMEOUT, read)
+        .await
+        .map_err(late)?
 }
 
 /// Kind, namespace, name and the rest of a path such as `pods/default/web/logs`. `other` is the
@@ -207,7 +257,11 @@ fn no_such_page() -> ApiError {
 }
 
 fn plain(error: &ApiError) -> Response<Body> {
-    answer::with_type(error.code, "text/plain; charset=utf-8", crate::api::full(format!("{}\n", error.message)))
+    answer::with_type(
+        error.code,
+        "text/plain; charset=utf-8",
+        crate::api::full(format!("{}\n", error.message)),
+    )
 }
 
 fn sign_in_first(target: &str) -> Response<Body> {
@@ -219,8 +273,10 @@ fn not_signed_in(error: &ApiError, target: &str) -> Response<Body> {
     if error.code != StatusCode::UNAUTHORIZED {
         return plain(error);
     }
-    let mut response =
-        answer::redirect(&format!("/ui/sign-in{}", escape::query(&[("to", target), ("why", "expired")])));
+    let mut response = answer::redirect(&format!(
+        "/ui/sign-in{}",
+        escape::query(&[("to", target), ("why", "expired")])
+    ));
     forget(response.headers_mut());
     response
 }
@@ -240,12 +296,19 @@ mod tests {
     fn paths_name_objects() {
         let found = |path: &str| {
             let segments: Vec<&str> = path.split('/').collect();
-            object(&segments, None)
-                .map(|(kind, namespace, name, tab)| format!("{} {namespace} {name} {tab}", kind.kind))
+            object(&segments, None).map(|(kind, namespace, name, tab)| {
+                format!("{} {namespace} {name} {tab}", kind.kind)
+            })
         };
-        assert_eq!(found("pods/default/web/logs").as_deref(), Some("Pod default web logs"));
+        assert_eq!(
+            found("pods/default/web/logs").as_deref(),
+            Some("Pod default web logs")
+        );
         assert_eq!(found("nodes/node-1").as_deref(), Some("Node  node-1 "));
-        assert_eq!(found("nodes/node-1/yaml").as_deref(), Some("Node  node-1 yaml"));
+        assert_eq!(
+            found("nodes/node-1/yaml").as_deref(),
+            Some("Node  node-1 yaml")
+        );
         for path in ["pods", "pods/default", "pods/a/b/c/d", "nothing/a/b"] {
             assert_eq!(found(path), None, "{path}");
         }

@@ -30,12 +30,20 @@ pub(crate) fn has_token(headers: &HeaderMap) -> bool {
 }
 
 fn token(headers: &HeaderMap) -> Option<String> {
-    let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
-    let cookies: Vec<(&str, &str)> =
-        lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim().split_once('=')).collect();
+    let lines = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .filter_map(|line| line.to_str().ok());
+    let cookies: Vec<(&str, &str)> = lines
+        .flat_map(|line| line.split(';'))
+        .filter_map(|pair| pair.trim().split_once('='))
+        .collect();
     let part = |number: usize| {
         let name = format!("{COOKIE}-{number}");
-        cookies.iter().find(|(known, value)| *known == name && !value.is_empty()).map(|(_, value)| *value)
+        cookies
+            .iter()
+            .find(|(known, value)| *known == name && !value.is_empty())
+            .map(|(_, value)| *value)
     };
     let token: String = (0..PARTS_MAX).map_while(part).collect();
     (!token.is_empty()).then_some(token)
@@ -64,7 +72,10 @@ pub(crate) fn is_own(headers: &HeaderMap, uri: &Uri) -> bool {
         return site == "same-origin";
     }
     // HTTP/2 has the host in the URI.
-    let host = uri.authority().map(http::uri::Authority::as_str).or_else(|| text("host"));
+    let host = uri
+        .authority()
+        .map(http::uri::Authority::as_str)
+        .or_else(|| text("host"));
     let origin = text("origin").and_then(|origin| origin.strip_prefix("https://"));
     origin.is_some() && origin == host
 }
@@ -74,7 +85,10 @@ mod tests {
     use super::*;
 
     fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
-        pairs.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect()
     }
 
     #[test]
@@ -82,14 +96,22 @@ mod tests {
         for len in [1, PART_LEN_MAX, PART_LEN_MAX + 1, PART_LEN_MAX * PARTS_MAX] {
             let given: String = ('a'..='z').cycle().take(len).collect();
             let set = cookies(&given).unwrap();
-            let sent: Vec<&str> =
-                set.iter().map(|cookie| cookie.to_str().unwrap().split(';').next().unwrap()).collect();
-            assert_eq!(token(&headers(&[("cookie", &sent.join("; "))])), Some(given));
+            let sent: Vec<&str> = set
+                .iter()
+                .map(|cookie| cookie.to_str().unwrap().split(';').next().unwrap())
+                .collect();
+            assert_eq!(
+                token(&headers(&[("cookie", &sent.join("; "))])),
+                Some(given)
+            );
         }
         assert_eq!(cookies(&"x".repeat(PART_LEN_MAX * PARTS_MAX + 1)), None);
         assert_eq!(cookies("a; Path=/"), None);
         let gone = cookies("").unwrap();
-        assert!(gone.iter().all(|cookie| cookie.to_str().unwrap().ends_with("Max-Age=0")));
+        assert!(
+            gone.iter()
+                .all(|cookie| cookie.to_str().unwrap().ends_with("Max-Age=0"))
+        );
     }
 
     #[test]
@@ -99,7 +121,11 @@ mod tests {
         assert!(own(&[("sec-fetch-site", "same-origin")]));
         assert!(own(&[("origin", "https://a:6443"), ("host", "a:6443")]));
         // Another port of the host is the same site, but may belong to a pod.
-        assert!(!own(&[("sec-fetch-site", "same-site"), ("origin", "https://a:6443"), ("host", "a:6443")]));
+        assert!(!own(&[
+            ("sec-fetch-site", "same-site"),
+            ("origin", "https://a:6443"),
+            ("host", "a:6443")
+        ]));
         assert!(!own(&[("origin", "https://a:30443"), ("host", "a:6443")]));
         assert!(!own(&[("origin", "null"), ("host", "a:6443")]));
         assert!(!own(&[("host", "a:6443")]));

@@ -25,11 +25,26 @@ type Summarize = fn(&RawObject) -> Option<Fact>;
 const COUNTED: [(&str, &str, &str, Summarize); 10] = [
     ("pods", "/api/v1/pods", "", fact::pod),
     ("nodes", "/api/v1/nodes", "", fact::node),
-    ("deployments", "/apis/apps/v1/deployments", "", fact::workload),
-    ("statefulsets", "/apis/apps/v1/statefulsets", "", fact::workload),
+    (
+        "deployments",
+        "/apis/apps/v1/deployments",
+        "",
+        fact::workload,
+    ),
+    (
+        "statefulsets",
+        "/apis/apps/v1/statefulsets",
+        "",
+        fact::workload,
+    ),
     ("daemonsets", "/apis/apps/v1/daemonsets", "", fact::workload),
     ("jobs", "/apis/batch/v1/jobs", "", fact::job),
-    ("persistentvolumeclaims", "/api/v1/persistentvolumeclaims", "", fact::claim),
+    (
+        "persistentvolumeclaims",
+        "/api/v1/persistentvolumeclaims",
+        "",
+        fact::claim,
+    ),
     ("services", "/api/v1/services", "", fact::service),
     ("events", "/api/v1/events", "type=Warning", fact::event),
     ("namespaces", "/api/v1/namespaces", "", fact::any),
@@ -58,11 +73,19 @@ struct Tally {
 
 impl Summary {
     pub(crate) fn start(client: &kube::Client, stop: &CancellationToken) -> Arc<Self> {
-        let tallies = COUNTED.iter().map(|(plural, ..)| (*plural, RwLock::default())).collect();
+        let tallies = COUNTED
+            .iter()
+            .map(|(plural, ..)| (*plural, RwLock::default()))
+            .collect();
         let summary = Arc::new(Self { tallies });
         for (plural, path, selector, summarize) in COUNTED {
-            let watch = ListWatch { path: path.to_owned(), selector, representation: Representation::Object };
-            let (summary, events) = (Arc::clone(&summary), list_and_watch(client.clone(), watch));
+            let watch = ListWatch {
+                path: path.to_owned(),
+                selector,
+                representation: Representation::Object,
+            };
+            let summary = Arc::clone(&summary);
+            let events = list_and_watch(client.clone(), watch);
             let follow = async move {
                 let mut events = std::pin::pin!(events);
                 while let Some(event) = events.next().await {
@@ -84,10 +107,20 @@ impl Summary {
     }
 
     /// The number of objects in each class, of one namespace or of all.
-    pub(crate) fn counts(&self, plural: &str, namespace: Option<&str>) -> BTreeMap<&'static str, usize> {
+    pub(crate) fn counts(
+        &self,
+        plural: &str,
+        namespace: Option<&str>,
+    ) -> BTreeMap<&'static str, usize> {
         let mut sums = BTreeMap::new();
-        let Some(tally) = self.read(plural) else { return sums };
-        for (_, classes) in tally.counts.iter().filter(|(known, _)| namespace.is_none_or(|wanted| wanted == *known)) {
+        let Some(tally) = self.read(plural) else {
+            return sums;
+        };
+        for (_, classes) in tally
+            .counts
+            .iter()
+            .filter(|(known, _)| namespace.is_none_or(|wanted| wanted == *known))
+        {
             for (class, count) in classes {
                 *sums.entry(*class).or_default() += count;
             }
@@ -104,31 +137,59 @@ impl Summary {
         now: Timestamp,
         most: usize,
     ) -> (usize, Vec<(Key, Problem)>) {
-        self.read(plural).map(|tally| tally.problems(namespace, now, most)).unwrap_or_default()
+        self.read(plural)
+            .map(|tally| tally.problems(namespace, now, most))
+            .unwrap_or_default()
     }
 
     /// Objects whose name, namespace or state contains a text, up to `most`. `wanted` is in lower
     /// case. `None` if the resource is not counted.
-    pub(crate) fn find(&self, plural: &str, namespace: Option<&str>, wanted: &str, most: usize) -> Option<Vec<Key>> {
+    pub(crate) fn find(
+        &self,
+        plural: &str,
+        namespace: Option<&str>,
+        wanted: &str,
+        most: usize,
+    ) -> Option<Vec<Key>> {
         let tally = self.read(plural)?;
         let has = |text: &str| text.to_lowercase().contains(wanted);
         let matches = |(key, fact): &(&Key, &Fact)| {
-            let reason = fact.problem.as_ref().is_some_and(|problem| has(&problem.reason));
-            namespace.is_none_or(|own| own == key.0) && (has(&key.1) || has(&key.0) || has(fact.class) || reason)
+            let reason = fact
+                .problem
+                .as_ref()
+                .is_some_and(|problem| has(&problem.reason));
+            namespace.is_none_or(|own| own == key.0)
+                && (has(&key.1) || has(&key.0) || has(fact.class) || reason)
         };
-        Some(tally.facts.iter().filter(matches).take(most).map(|(key, _)| key.clone()).collect())
+        Some(
+            tally
+                .facts
+                .iter()
+                .filter(matches)
+                .take(most)
+                .map(|(key, _)| key.clone())
+                .collect(),
+        )
     }
 
     /// The names of all namespaces.
     pub(crate) fn namespaces(&self) -> Vec<String> {
         let tally = self.read("namespaces");
-        tally.map(|tally| tally.facts.keys().map(|(_, name)| name.clone()).collect()).unwrap_or_default()
+        tally
+            .map(|tally| tally.facts.keys().map(|(_, name)| name.clone()).collect())
+            .unwrap_or_default()
     }
 }
 
 impl Tally {
-    fn problems(&self, namespace: Option<&str>, now: Timestamp, most: usize) -> (usize, Vec<(Key, Problem)>) {
-        let (mut count, mut latest) = (0, Vec::new());
+    fn problems(
+        &self,
+        namespace: Option<&str>,
+        now: Timestamp,
+        most: usize,
+    ) -> (usize, Vec<(Key, Problem)>) {
+        let mut count = 0;
+        let mut latest = Vec::new();
         for ((Reverse(since), key), grace_s) in &self.troubled {
             if namespace.is_some_and(|wanted| wanted != key.0) || !is_due(*since, *grace_s, now) {
                 continue;
@@ -151,12 +212,22 @@ impl Tally {
                 if let Some(listed) = &mut self.listed {
                     listed.insert(key.clone());
                 }
-                self.set(key, skep_supervisor::catch(|| summarize(&object)).ok().flatten());
+                self.set(
+                    key,
+                    skep_supervisor::catch(|| summarize(&object)).ok().flatten(),
+                );
             }
             WatchEvent::Delete(object) => self.set((object.namespace, object.name), None),
             WatchEvent::InitDone(_) => {
-                let Some(listed) = self.listed.take() else { return };
-                let gone: Vec<Key> = self.facts.keys().filter(|key| !listed.contains(*key)).cloned().collect();
+                let Some(listed) = self.listed.take() else {
+                    return;
+                };
+                let gone: Vec<Key> = self
+                    .facts
+                    .keys()
+                    .filter(|key| !listed.contains(*key))
+                    .cloned()
+                    .collect();
                 gone.into_iter().for_each(|key| self.set(key, None));
             }
         }
@@ -178,9 +249,15 @@ impl Tally {
             }
         }
         let Some(fact) = fact else { return };
-        *self.counts.entry(key.0.clone()).or_default().entry(fact.class).or_default() += 1;
+        *self
+            .counts
+            .entry(key.0.clone())
+            .or_default()
+            .entry(fact.class)
+            .or_default() += 1;
         if let Some(problem) = &fact.problem {
-            self.troubled.insert((Reverse(problem.since), key.clone()), problem.grace_s);
+            self.troubled
+                .insert((Reverse(problem.since), key.clone()), problem.grace_s);
         }
         self.facts.insert(key, fact);
     }
@@ -202,23 +279,42 @@ mod tests {
     #[test]
     fn counts_follow_changes() {
         let mut tally = Tally::default();
-        let fact = |class, wrong| Some(Fact { class, problem: Some(Problem::default()).filter(|_| wrong) });
+        let fact = |class, wrong| {
+            Some(Fact {
+                class,
+                problem: Some(Problem::default()).filter(|_| wrong),
+            })
+        };
         tally.set(key("a", "1"), fact("Running", false));
         tally.set(key("a", "2"), fact("Failing", true));
         tally.set(key("b", "1"), fact("Running", false));
         assert_eq!((tally.counts["a"]["Running"], tally.troubled.len()), (1, 1));
         tally.set(key("a", "2"), fact("Running", false));
-        assert_eq!((tally.counts["a"]["Running"], tally.counts["a"].len(), tally.troubled.len()), (2, 1, 0));
+        assert_eq!(
+            (
+                tally.counts["a"]["Running"],
+                tally.counts["a"].len(),
+                tally.troubled.len()
+            ),
+            (2, 1, 0)
+        );
         tally.set(key("b", "1"), None);
         assert!(!tally.counts.contains_key("b") && tally.facts.len() == 2);
     }
 
     #[test]
     fn the_latest_problems_are_listed_and_all_are_counted() {
-        let (mut tally, now) = (Tally::default(), "2026-01-01T01:00:00Z".parse().unwrap());
+        let mut tally = Tally::default();
+        let now = "2026-01-01T01:00:00Z".parse().unwrap();
         let since = |minute: usize| Some(format!("2026-01-01T00:{minute:02}:00Z").parse().unwrap());
-        let fact =
-            |since, grace_s| Fact { class: "Failing", problem: Some(Problem { since, grace_s, ..Problem::default() }) };
+        let fact = |since, grace_s| Fact {
+            class: "Failing",
+            problem: Some(Problem {
+                since,
+                grace_s,
+                ..Problem::default()
+            }),
+        };
         for minute in 0..30 {
             tally.set(key("a", &minute.to_string()), Some(fact(since(minute), 0)));
         }
@@ -226,13 +322,25 @@ mod tests {
         tally.set(key("b", "old"), Some(fact(None, 0)));
         let told = |tally: &Tally, namespace| {
             let (count, latest) = tally.problems(namespace, now, 2);
-            (count, latest.into_iter().map(|((_, name), _)| name).collect::<Vec<_>>())
+            (
+                count,
+                latest
+                    .into_iter()
+                    .map(|((_, name), _)| name)
+                    .collect::<Vec<_>>(),
+            )
         };
-        assert_eq!(told(&tally, None), (31, vec!["29".to_owned(), "28".to_owned()]));
+        assert_eq!(
+            told(&tally, None),
+            (31, vec!["29".to_owned(), "28".to_owned()])
+        );
         assert_eq!(told(&tally, Some("b")), (1, vec!["old".to_owned()]));
         // The problem is fixed, and another one begins.
         tally.set(key("a", "29"), None);
         tally.set(key("a", "3"), Some(fact(since(40), 0)));
-        assert_eq!(told(&tally, Some("a")), (29, vec!["3".to_owned(), "28".to_owned()]));
+        assert_eq!(
+            told(&tally, Some("a")),
+            (29, vec!["3".to_owned(), "28".to_owned()])
+        );
     }
 }

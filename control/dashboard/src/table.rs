@@ -49,21 +49,33 @@ impl Row {
 
     /// Whether the namespace and the cells contain a text, in any case. `wanted` is in lower case.
     pub(crate) fn contains(&self, wanted: &str) -> bool {
-        let cells = self.cells.iter().map(text).any(|cell| cell.to_lowercase().contains(wanted));
+        let cells = self
+            .cells
+            .iter()
+            .map(text)
+            .any(|cell| cell.to_lowercase().contains(wanted));
         cells || self.meta("namespace").contains(wanted)
     }
 }
 
 /// A cell's text. Numbers have no quotes.
 fn text(cell: &Value) -> String {
-    cell.as_str().map_or_else(|| cell.to_string(), str::to_owned)
+    cell.as_str()
+        .map_or_else(|| cell.to_string(), str::to_owned)
 }
 
 impl Table {
     /// The table as HTML. Links keep the chosen namespace. `spans_namespaces` adds a column for the
     /// namespace.
-    pub(crate) fn view(&self, kind: &Kind<'_>, chosen: Option<&str>, spans_namespaces: bool) -> Markup {
-        let shown = |column: &&(usize, &Column)| column.1.priority == 0 || kind.wide.contains(&&*column.1.name);
+    pub(crate) fn view(
+        &self,
+        kind: &Kind<'_>,
+        chosen: Option<&str>,
+        spans_namespaces: bool,
+    ) -> Markup {
+        let shown = |column: &&(usize, &Column)| {
+            column.1.priority == 0 || kind.wide.contains(&&*column.1.name)
+        };
         let columns: Vec<_> = self.column_definitions.iter().enumerate().collect();
         let columns: Vec<_> = columns.iter().filter(shown).collect();
         let spans_namespaces = spans_namespaces && kind.namespaced;
@@ -100,14 +112,17 @@ fn cell(kind: &Kind<'_>, chosen: Option<&str>, row: &Row, column: &str, text: &s
         "Name" => Some(kind.page_path(row.meta("namespace"), row.meta("name"))),
         "Node" if !text.starts_with('<') => Some(NODES.page_path("", text)),
         "Object" => text.split_once('/').and_then(|(of, name)| {
-            let found = KINDS.iter().find(|known| known.kind.eq_ignore_ascii_case(of))?;
+            let found = KINDS
+                .iter()
+                .find(|known| known.kind.eq_ignore_ascii_case(of))?;
             Some(found.page_path(row.meta("namespace"), name))
         }),
         _ => None,
     };
     let link = link.map(|path| path + &query(&[("namespace", chosen.unwrap_or_default())]));
     // A pod's status says more: one that has completed is not ready, either.
-    let tone = Tone::of_cell(column, text).filter(|_| column != "Ready" || kind.plural != PODS.plural);
+    let tone =
+        Tone::of_cell(column, text).filter(|_| column != "Ready" || kind.plural != PODS.plural);
     let content = html! {
         @match (link, tone) {
             (Some(link), _) => a href=(link) { (text) },
@@ -137,17 +152,34 @@ mod tests {
     #[test]
     fn a_table_links_its_objects_and_escapes_their_texts() {
         let table = json!({
-            "columnDefinitions": [{"name": "Name"}, {"name": "Status"}, {"name": "IP", "priority": 1},
-                {"name": "Node", "priority": 1}],
-            "rows": [{"cells": ["a", "<b>", "192.0.2.1", "n"], "object": {"metadata": {"name": "a", "namespace": "x"}}}],
+            "columnDefinitions": [
+                {"name": "Name"},
+                {"name": "Status"},
+                {"name": "IP", "priority": 1},
+                {"name": "Node", "priority": 1},
+            ],
+            "rows": [{
+                "cells": ["a", "<b>", "192.0.2.1", "n"],
+                "object": {"metadata": {"name": "a", "namespace": "x"}},
+            }],
         });
         let table: Table = serde_json::from_value(table).unwrap();
         let html = table.view(&PODS, None, true).into_string();
-        assert!(html.contains(r#"<a href="/ui/pods/x/a">a</a>"#) && html.contains(r#"<a href="/ui/nodes/n">n</a>"#));
-        assert!(html.contains("&lt;b&gt;") && !html.contains("192.0.2.1"), "{html}");
+        assert!(
+            html.contains(r#"<a href="/ui/pods/x/a">a</a>"#)
+                && html.contains(r#"<a href="/ui/nodes/n">n</a>"#)
+        );
+        assert!(
+            html.contains("&lt;b&gt;") && !html.contains("192.0.2.1"),
+            "{html}"
+        );
         assert!(html.contains(r#"<td data-label="Namespace">x</td>"#));
         let html = table.view(&PODS, Some("x"), false).into_string();
-        assert!(html.contains(r#"<a href="/ui/pods/x/a?namespace=x">a</a>"#) && !html.contains("Namespace"), "{html}");
+        assert!(
+            html.contains(r#"<a href="/ui/pods/x/a?namespace=x">a</a>"#)
+                && !html.contains("Namespace"),
+            "{html}"
+        );
         assert!(table.rows[0].contains("192.0") && !table.rows[0].contains("nowhere"));
     }
 }

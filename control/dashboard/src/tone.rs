@@ -11,8 +11,24 @@ pub(crate) enum Tone {
     Bad,
 }
 
-const GOOD: [&str; 8] = ["Running", "Ready", "Bound", "Active", "Available", "Established", "Normal", "True"];
-const QUIET: [&str; 6] = ["Completed", "Complete", "Succeeded", "Suspended", "Released", "Cordoned"];
+const GOOD: [&str; 8] = [
+    "Running",
+    "Ready",
+    "Bound",
+    "Active",
+    "Available",
+    "Established",
+    "Normal",
+    "True",
+];
+const QUIET: [&str; 6] = [
+    "Completed",
+    "Complete",
+    "Succeeded",
+    "Suspended",
+    "Released",
+    "Cordoned",
+];
 const WAITING: [&str; 8] = [
     "Pending",
     "Starting",
@@ -32,7 +48,12 @@ impl Tone {
             _ if QUIET.contains(&state) => Self::Quiet,
             _ if WAITING.contains(&state) => Self::Waiting,
             // How many init containers have ended.
-            _ if state.strip_prefix("Init:").is_some_and(|rest| rest.contains('/')) => Self::Waiting,
+            _ if state
+                .strip_prefix("Init:")
+                .is_some_and(|rest| rest.contains('/')) =>
+            {
+                Self::Waiting
+            }
             _ => Self::Bad,
         }
     }
@@ -44,7 +65,10 @@ impl Tone {
             "Status" | "Phase" => Some(Self::of_state(text)),
             "Type" if text == "Warning" => Some(Self::Waiting),
             // E.g. 2/5.
-            "Ready" => text.split_once('/').filter(|(ready, wanted)| ready != wanted).map(|_| Self::Waiting),
+            "Ready" => text
+                .split_once('/')
+                .filter(|(ready, wanted)| ready != wanted)
+                .map(|_| Self::Waiting),
             _ => None,
         }
     }
@@ -75,7 +99,10 @@ mod tests {
         ] {
             assert_eq!(Tone::of_cell("Status", state), Some(tone), "{state}");
         }
-        assert_eq!([Tone::of_cell("Ready", "2/5"), Tone::of_cell("Ready", "5/5")], [Some(Tone::Waiting), None]);
+        assert_eq!(
+            [Tone::of_cell("Ready", "2/5"), Tone::of_cell("Ready", "5/5")],
+            [Some(Tone::Waiting), None]
+        );
         assert_eq!(Tone::of_cell("Type", "ClusterIP"), None);
         assert_eq!(Tone::of_cell("Status", "<none>"), None);
     }

@@ -42,7 +42,10 @@ impl Query {
 
     /// A parameter without surrounding space; empty if it is not there.
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.0.get(name).map(|value| value.trim()).unwrap_or_default()
+        self.0
+            .get(name)
+            .map(|value| value.trim())
+            .unwrap_or_default()
     }
 
     /// A text as it was sent.
@@ -57,19 +60,41 @@ impl Visit {
     ///
     /// # Errors
     /// The API does not authenticate the user.
-    pub(crate) async fn new(api: Api, has_token: bool, query: Query, summary: Arc<Summary>) -> Result<Self, ApiError> {
-        let (user, sees_all, lists) =
-            futures::join!(api.user(), api.may("list", &PODS, "", None), api.may("list", &NAMESPACES, "", None));
+    pub(crate) async fn new(
+        api: Api,
+        has_token: bool,
+        query: Query,
+        summary: Arc<Summary>,
+    ) -> Result<Self, ApiError> {
+        let (user, sees_all, lists) = futures::join!(
+            api.user(),
+            api.may("list", &PODS, "", None),
+            api.may("list", &NAMESPACES, "", None)
+        );
         let mut namespaces = summary.namespaces();
         if !lists {
             namespaces.truncate(CHECKED_MAX);
-            let may = join_all(namespaces.iter().map(|name| api.may("list", &PODS, "", Some(name)))).await;
+            let may = join_all(
+                namespaces
+                    .iter()
+                    .map(|name| api.may("list", &PODS, "", Some(name))),
+            )
+            .await;
             let mut may = may.into_iter();
             namespaces.retain(|_| may.next() == Some(true));
         }
         let chosen = Some(query.get("namespace").to_owned()).filter(|name| !name.is_empty());
         let namespace = chosen.or_else(|| namespaces.first().filter(|_| !sees_all).cloned());
-        Ok(Self { api, summary, user: user?, has_token, namespace, namespaces, sees_all, query })
+        Ok(Self {
+            api,
+            summary,
+            user: user?,
+            has_token,
+            namespace,
+            namespaces,
+            sees_all,
+            query,
+        })
     }
 
     /// A path with the chosen namespace.
@@ -80,12 +105,19 @@ impl Visit {
     /// The same with further parameters.
     pub(crate) fn link_with(&self, path: &str, more: &[(&str, &str)]) -> String {
         let namespace = self.namespace.as_deref().unwrap_or_default();
-        format!("{path}{}", query(&[&[("namespace", namespace)], more].concat()))
+        format!(
+            "{path}{}",
+            query(&[&[("namespace", namespace)], more].concat())
+        )
     }
 
     /// The page that lists the objects of a kind.
     pub(crate) fn list_link(&self, kind: &Kind<'_>) -> String {
-        let (section, name) = (kind.section(), Some(kind.plural).filter(|_| kind.section() == MORE.path));
-        self.link_with(&format!("/ui/{section}"), &[("kind", name.unwrap_or_default())])
+        let section = kind.section();
+        let name = Some(kind.plural).filter(|_| kind.section() == MORE.path);
+        self.link_with(
+            &format!("/ui/{section}"),
+            &[("kind", name.unwrap_or_default())],
+        )
     }
 }

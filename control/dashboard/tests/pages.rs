@@ -22,7 +22,9 @@ struct Test {
 }
 
 fn body(text: &str) -> Body {
-    Full::new(text.to_owned().into()).map_err(|never| match never {}).boxed_unsync()
+    Full::new(text.to_owned().into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 fn admin() -> UserInfo {
@@ -30,21 +32,46 @@ fn admin() -> UserInfo {
 }
 
 async fn text(response: Response<Body>) -> String {
-    String::from_utf8(response.into_body().collect().await.unwrap().to_bytes().to_vec()).unwrap()
+    String::from_utf8(
+        response
+            .into_body()
+            .collect()
+            .await
+            .unwrap()
+            .to_bytes()
+            .to_vec(),
+    )
+    .unwrap()
 }
 
 impl Test {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
-        let options = Options { disabled_admission: vec!["ServiceAccount".to_owned()], ..Options::new() };
-        let api = ApiServer::start(options, Arc::new(Registry::builtin()), store).await.unwrap();
-        let dashboard = Dashboard::start(&api.client("test", &["system:masters"]), &CancellationToken::new());
-        Self { api, dashboard, _dir: dir }
+        let store = Store::open(skep_raft::Options::new(dir.path(), 1))
+            .await
+            .unwrap();
+        let options = Options {
+            disabled_admission: vec!["ServiceAccount".to_owned()],
+            ..Options::new()
+        };
+        let api = ApiServer::start(options, Arc::new(Registry::builtin()), store)
+            .await
+            .unwrap();
+        let dashboard = Dashboard::start(
+            &api.client("test", &["system:masters"]),
+            &CancellationToken::new(),
+        );
+        Self {
+            api,
+            dashboard,
+            _dir: dir,
+        }
     }
 
     async fn create(&self, path: &str, object: &Value) -> Value {
-        let request = Request::post(path).header("content-type", "application/json").body(body(&object.to_string()));
+        let request = Request::post(path)
+            .header("content-type", "application/json")
+            .body(body(&object.to_string()));
         let response = self.api.caller(admin()).send(request.unwrap()).await;
         let created = response.status();
         let text = text(response).await;
@@ -54,8 +81,10 @@ impl Test {
 
     async fn pod(&self, namespace: &str, name: &str) {
         let spec = json!({"containers": [{"name": "main", "image": "busybox:1"}]});
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
-        self.create(&format!("/api/v1/namespaces/{namespace}/pods"), &pod).await;
+        let pod =
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
+        self.create(&format!("/api/v1/namespaces/{namespace}/pods"), &pod)
+            .await;
     }
 
     async fn send(&self, user: UserInfo, request: Request<Body>) -> Response<Body> {
@@ -63,12 +92,17 @@ impl Test {
     }
 
     async fn get(&self, user: UserInfo, path: &str) -> (StatusCode, String) {
-        let response = self.send(user, Request::get(path).body(body("")).unwrap()).await;
+        let response = self
+            .send(user, Request::get(path).body(body("")).unwrap())
+            .await;
         (response.status(), text(response).await)
     }
 
     async fn post(&self, user: UserInfo, path: &str, form: &str, site: &str) -> Response<Body> {
-        let request = Request::post(path).header("sec-fetch-site", site).body(body(form)).unwrap();
+        let request = Request::post(path)
+            .header("sec-fetch-site", site)
+            .body(body(form))
+            .unwrap();
         self.send(user, request).await
     }
 
@@ -90,44 +124,85 @@ impl Test {
         let rule = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]});
         let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
             "metadata": {"name": "reader"}, "rules": [rule]});
-        self.create("/apis/rbac.authorization.k8s.io/v1/clusterroles", &role).await;
+        self.create("/apis/rbac.authorization.k8s.io/v1/clusterroles", &role)
+            .await;
         let binding = json!({
-            "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "metadata": {"name": user},
-            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "reader"},
-            "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": user}]});
-        self.create(&format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/rolebindings"), &binding).await;
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "RoleBinding",
+            "metadata": {"name": user},
+            "roleRef": {
+                "apiGroup": "rbac.authorization.k8s.io",
+                "kind": "ClusterRole",
+                "name": "reader",
+            },
+            "subjects": [{
+                "apiGroup": "rbac.authorization.k8s.io",
+                "kind": "User",
+                "name": user,
+            }],
+        });
+        self.create(
+            &format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/rolebindings"),
+            &binding,
+        )
+        .await;
     }
 }
 
 fn location(response: &Response<Body>) -> &str {
-    response.headers().get(header::LOCATION).map(|to| to.to_str().unwrap()).unwrap_or_default()
+    response
+        .headers()
+        .get(header::LOCATION)
+        .map(|to| to.to_str().unwrap())
+        .unwrap_or_default()
 }
 
 #[tokio::test]
 async fn users_see_only_what_they_may_list() {
     let test = Test::start().await;
     for namespace in ["blue", "green"] {
-        let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}});
+        let object =
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}});
         test.create("/api/v1/namespaces", &object).await;
         test.pod(namespace, &format!("pod-of-{namespace}")).await;
     }
     test.let_read("jane", "blue").await;
     let jane = UserInfo::authenticated("jane", &[]);
     let all = test.wait_for(&admin(), "/ui/", "<strong>2</strong>").await;
-    assert!(all.contains(">green</option>") && all.contains("Nodes"), "{all}");
+    assert!(
+        all.contains(">green</option>") && all.contains("Nodes"),
+        "{all}"
+    );
 
     // The overview of a namespace, because she may not list the pods of all.
     let own = test.wait_for(&jane, "/ui/", "<strong>1</strong>").await;
-    assert!(own.contains("<h1>blue</h1>") && !own.contains("green"), "{own}");
+    assert!(
+        own.contains("<h1>blue</h1>") && !own.contains("green"),
+        "{own}"
+    );
     let (_, own) = test.get(jane.clone(), "/ui/pods").await;
-    assert!(own.contains("pod-of-blue") && !own.contains("pod-of-green"), "{own}");
-    for path in ["/ui/pods?namespace=green", "/ui/pods/green/pod-of-green", "/ui/?namespace=green"] {
+    assert!(
+        own.contains("pod-of-blue") && !own.contains("pod-of-green"),
+        "{own}"
+    );
+    for path in [
+        "/ui/pods?namespace=green",
+        "/ui/pods/green/pod-of-green",
+        "/ui/?namespace=green",
+    ] {
         let (_, refused) = test.get(jane.clone(), path).await;
-        assert!(!refused.contains("containers") && !refused.contains("<strong>"), "{path}: {refused}");
+        assert!(
+            !refused.contains("containers") && !refused.contains("<strong>"),
+            "{path}: {refused}"
+        );
     }
     // All users with access to `nodes/proxy` share the nodes' flows.
     let (code, refused) = test.get(jane.clone(), "/ui/network/live").await;
-    assert_eq!((code, refused.contains("nodes/proxy")), (StatusCode::FORBIDDEN, true), "{refused}");
+    assert_eq!(
+        (code, refused.contains("nodes/proxy")),
+        (StatusCode::FORBIDDEN, true),
+        "{refused}"
+    );
     let (code, refused) = test.get(jane, "/ui/pods/green/pod-of-green").await;
     assert_eq!(code, StatusCode::FORBIDDEN);
     assert!(refused.contains("cannot get resource"), "{refused}");
@@ -136,18 +211,41 @@ async fn users_see_only_what_they_may_list() {
 #[tokio::test]
 async fn services_beyond_the_first_chunk_are_found_by_name_type_address_and_port() {
     let test = Test::start().await;
-    test.create("/api/v1/namespaces", &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "blue"}}))
-        .await;
+    test.create(
+        "/api/v1/namespaces",
+        &json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "blue"}}),
+    )
+    .await;
     let create = async |name: String, spec: Value| {
-        let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
-        test.create("/api/v1/namespaces/blue/services", &service).await
+        let service = json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": name},
+            "spec": spec,
+        });
+        test.create("/api/v1/namespaces/blue/services", &service)
+            .await
     };
     for batch in 0..25 {
-        let filler = |number| create(format!("filler-{batch}-{number}"), json!({"clusterIP": "None"}));
+        let filler = |number| {
+            create(
+                format!("filler-{batch}-{number}"),
+                json!({"clusterIP": "None"}),
+            )
+        };
         futures::future::join_all((0..20).map(filler)).await;
     }
-    let wanted = create("wanted-one".to_owned(), json!({"type": "NodePort", "ports": [{"port": 5432}]})).await;
-    for text in ["WANTED", "nodeport", wanted["spec"]["clusterIP"].as_str().unwrap(), "5432"] {
+    let wanted = create(
+        "wanted-one".to_owned(),
+        json!({"type": "NodePort", "ports": [{"port": 5432}]}),
+    )
+    .await;
+    for text in [
+        "WANTED",
+        "nodeport",
+        wanted["spec"]["clusterIP"].as_str().unwrap(),
+        "5432",
+    ] {
         let path = format!("/ui/services?namespace=blue&q={text}");
         let page = test.wait_for(&admin(), &path, "wanted-one").await;
         assert!(!page.contains("filler"), "{text}: {page}");
@@ -155,7 +253,12 @@ async fn services_beyond_the_first_chunk_are_found_by_name_type_address_and_port
         assert!(!refused.contains("wanted-one"), "{text}: {refused}");
     }
     // Only the rendered rows have this word.
-    test.wait_for(&admin(), "/ui/services?kind=services&q=none", "No services with this text").await;
+    test.wait_for(
+        &admin(),
+        "/ui/services?kind=services&q=none",
+        "No services with this text",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -164,72 +267,174 @@ async fn only_own_pages_can_change_something() {
     test.pod("default", "web").await;
     let path = "/ui/pods/default/web/delete";
     let (code, question) = test.get(admin(), path).await;
-    assert!(code == StatusCode::OK && question.contains("Delete this Pod?"), "{question}");
+    assert!(
+        code == StatusCode::OK && question.contains("Delete this Pod?"),
+        "{question}"
+    );
     for site in ["cross-site", "same-site", "none"] {
-        assert_eq!(test.post(admin(), path, "", site).await.status(), StatusCode::FORBIDDEN, "{site}");
+        assert_eq!(
+            test.post(admin(), path, "", site).await.status(),
+            StatusCode::FORBIDDEN,
+            "{site}"
+        );
     }
-    assert_eq!(test.get(admin(), "/ui/pods/default/web").await.0, StatusCode::OK);
-    let refused = test.post(UserInfo::authenticated("jane", &[]), path, "", "same-origin").await;
+    assert_eq!(
+        test.get(admin(), "/ui/pods/default/web").await.0,
+        StatusCode::OK
+    );
+    let refused = test
+        .post(
+            UserInfo::authenticated("jane", &[]),
+            path,
+            "",
+            "same-origin",
+        )
+        .await;
     assert_eq!(refused.status(), StatusCode::FORBIDDEN);
     let done = test.post(admin(), path, "", "same-origin").await;
-    assert_eq!((done.status(), location(&done)), (StatusCode::SEE_OTHER, "/ui/pods"));
-    assert_eq!(test.get(admin(), "/ui/pods/default/web").await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        (done.status(), location(&done)),
+        (StatusCode::SEE_OTHER, "/ui/pods")
+    );
+    assert_eq!(
+        test.get(admin(), "/ui/pods/default/web").await.0,
+        StatusCode::NOT_FOUND
+    );
 }
 
 #[tokio::test]
 async fn workloads_are_scaled_restarted_and_edited() {
     let test = Test::start().await;
-    let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}});
-    let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
-        "spec": {"replicas": 1, "selector": {"matchLabels": {"a": "b"}}, "template": template}});
-    test.create("/apis/apps/v1/namespaces/default/deployments", &deployment).await;
+    let template = json!({
+        "metadata": {"labels": {"a": "b"}},
+        "spec": {"containers": [{"name": "c", "image": "i:1"}]},
+    });
+    let deployment = json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": "web"},
+        "spec": {"replicas": 1, "selector": {"matchLabels": {"a": "b"}}, "template": template},
+    });
+    test.create("/apis/apps/v1/namespaces/default/deployments", &deployment)
+        .await;
     let page = "/ui/deployments/default/web";
     let post = async |action: &str, form: &str| {
-        let response = test.post(admin(), &format!("{page}/{action}"), form, "same-origin").await;
+        let response = test
+            .post(admin(), &format!("{page}/{action}"), form, "same-origin")
+            .await;
         (response.status(), text(response).await)
     };
     assert_eq!(post("scale", "replicas=4").await.0, StatusCode::SEE_OTHER);
     assert_eq!(post("restart", "").await.0, StatusCode::SEE_OTHER);
-    assert_eq!(post("scale", "replicas=many").await.0, StatusCode::BAD_REQUEST);
+    assert_eq!(
+        post("scale", "replicas=many").await.0,
+        StatusCode::BAD_REQUEST
+    );
     assert_eq!(post("explode", "").await.0, StatusCode::NOT_FOUND);
     let (_, yaml) = test.get(admin(), &format!("{page}/yaml")).await;
-    assert!(yaml.contains("replicas: 4") && yaml.contains("restartedAt") && !yaml.contains("managedFields"), "{yaml}");
+    assert!(
+        yaml.contains("replicas: 4")
+            && yaml.contains("restartedAt")
+            && !yaml.contains("managedFields"),
+        "{yaml}"
+    );
 
-    let text =
-        yaml.split_once("<textarea").unwrap().1.split_once(">\n").unwrap().1.split_once("</textarea>").unwrap().0;
-    let text = text.replace("&quot;", "\"").replace("&lt;", "<").replace("&amp;", "&").replace("&gt;", ">");
-    let form = |text: &str| format!("yaml={}", form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>());
-    assert_eq!(post("yaml", &form(&text.replace("replicas: 4", "replicas: 2"))).await.0, StatusCode::SEE_OTHER);
+    let text = yaml
+        .split_once("<textarea")
+        .unwrap()
+        .1
+        .split_once(">\n")
+        .unwrap()
+        .1
+        .split_once("</textarea>")
+        .unwrap()
+        .0;
+    let text = text
+        .replace("&quot;", "\"")
+        .replace("&lt;", "<")
+        .replace("&amp;", "&")
+        .replace("&gt;", ">");
+    let form = |text: &str| {
+        format!(
+            "yaml={}",
+            form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>()
+        )
+    };
+    assert_eq!(
+        post("yaml", &form(&text.replace("replicas: 4", "replicas: 2")))
+            .await
+            .0,
+        StatusCode::SEE_OTHER
+    );
     // The text is now out of date. It stays in the editor, with the reason.
     let (code, refused) = post("yaml", &form(&text)).await;
-    assert!(code == StatusCode::OK && refused.contains("the object has been modified"), "{refused}");
+    assert!(
+        code == StatusCode::OK && refused.contains("the object has been modified"),
+        "{refused}"
+    );
     assert!(refused.contains("replicas: 4"), "{refused}");
 }
 
 #[tokio::test]
 async fn custom_resources_have_pages() {
     let test = Test::start().await;
-    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
-    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+    let schema = json!({
+        "openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
+    });
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
         "metadata": {"name": "pods.example.com"},
-        "spec": {"group": "example.com", "scope": "Namespaced", "names": {"plural": "pods", "kind": "Pod"},
-            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}});
-    test.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition).await;
+        "spec": {
+            "group": "example.com",
+            "scope": "Namespaced",
+            "names": {"plural": "pods", "kind": "Pod"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
+        },
+    });
+    test.create(
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+        &definition,
+    )
+    .await;
     let list = "/ui/more?kind=pods.example.com";
-    let more = test.wait_for(&admin(), "/ui/more", "kind=pods.example.com").await;
-    assert!(more.contains("roles.rbac.authorization.k8s.io") && !more.contains("deployments.apps"), "{more}");
-    let seal =
-        json!({"apiVersion": "example.com/v1", "kind": "Pod", "metadata": {"name": "of-seals"}, "spec": {"size": 7}});
-    test.create("/apis/example.com/v1/namespaces/default/pods", &seal).await;
+    let more = test
+        .wait_for(&admin(), "/ui/more", "kind=pods.example.com")
+        .await;
+    assert!(
+        more.contains("roles.rbac.authorization.k8s.io") && !more.contains("deployments.apps"),
+        "{more}"
+    );
+    let seal = json!({
+        "apiVersion": "example.com/v1",
+        "kind": "Pod",
+        "metadata": {"name": "of-seals"},
+        "spec": {"size": 7},
+    });
+    test.create("/apis/example.com/v1/namespaces/default/pods", &seal)
+        .await;
     let page = "/ui/pods.example.com/default/of-seals";
     let (_, rows) = test.get(admin(), list).await;
     assert!(rows.contains(page), "{rows}");
     let (code, shown) = test.get(admin(), page).await;
     // This is not a Kubernetes Pod.
-    assert!(code == StatusCode::OK && shown.contains(list) && !shown.contains("/logs"), "{shown}");
-    assert!(test.get(admin(), &format!("{page}/yaml")).await.1.contains("size: 7"));
-    let done = test.post(admin(), &format!("{page}/delete"), "", "same-origin").await;
-    assert_eq!((done.status(), location(&done)), (StatusCode::SEE_OTHER, list));
+    assert!(
+        code == StatusCode::OK && shown.contains(list) && !shown.contains("/logs"),
+        "{shown}"
+    );
+    assert!(
+        test.get(admin(), &format!("{page}/yaml"))
+            .await
+            .1
+            .contains("size: 7")
+    );
+    let done = test
+        .post(admin(), &format!("{page}/delete"), "", "same-origin")
+        .await;
+    assert_eq!(
+        (done.status(), location(&done)),
+        (StatusCode::SEE_OTHER, list)
+    );
     assert_eq!(test.get(admin(), page).await.0, StatusCode::NOT_FOUND);
 }
 
@@ -238,69 +443,151 @@ async fn values_of_secrets_are_sent_only_on_demand() {
     let test = Test::start().await;
     let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "key"},
         "stringData": {"password": "</pre>hunter2", "user": "jane"}});
-    test.create("/api/v1/namespaces/default/secrets", &secret).await;
+    test.create("/api/v1/namespaces/default/secrets", &secret)
+        .await;
     let page = "/ui/secrets/default/key";
-    for path in [page.to_owned(), format!("{page}/yaml"), "/ui/configuration".to_owned()] {
+    for path in [
+        page.to_owned(),
+        format!("{page}/yaml"),
+        "/ui/configuration".to_owned(),
+    ] {
         let (_, hidden) = test.get(admin(), &path).await;
-        assert!(hidden.contains("key") && !hidden.contains("hunter2") && !hidden.contains("PC9wcmU"), "{hidden}");
+        assert!(
+            hidden.contains("key") && !hidden.contains("hunter2") && !hidden.contains("PC9wcmU"),
+            "{hidden}"
+        );
     }
     let (_, shown) = test.get(admin(), &format!("{page}?show=password")).await;
-    assert!(shown.contains("&lt;/pre&gt;hunter2") && !shown.contains(">jane<"), "{shown}");
+    assert!(
+        shown.contains("&lt;/pre&gt;hunter2") && !shown.contains(">jane<"),
+        "{shown}"
+    );
 }
 
 #[tokio::test]
 async fn a_token_signs_in() {
     let test = Test::start().await;
     let nobody = UserInfo::anonymous();
-    let response = test.send(nobody.clone(), Request::get("/ui/pods?q=a").body(body("")).unwrap()).await;
+    let response = test
+        .send(
+            nobody.clone(),
+            Request::get("/ui/pods?q=a").body(body("")).unwrap(),
+        )
+        .await;
     assert_eq!(location(&response), "/ui/sign-in?to=%2Fui%2Fpods%3Fq%3Da");
-    let policy = response.headers()[header::CONTENT_SECURITY_POLICY].to_str().unwrap();
-    assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
-    let refused = test.post(nobody.clone(), "/ui/sign-in", "token=wrong", "same-origin").await;
-    assert_eq!((refused.status(), refused.headers().get(header::SET_COOKIE)), (StatusCode::FORBIDDEN, None));
+    let policy = response.headers()[header::CONTENT_SECURITY_POLICY]
+        .to_str()
+        .unwrap();
+    assert!(
+        policy.starts_with("default-src 'none'") && !policy.contains("unsafe"),
+        "{policy}"
+    );
+    let refused = test
+        .post(nobody.clone(), "/ui/sign-in", "token=wrong", "same-origin")
+        .await;
+    assert_eq!(
+        (refused.status(), refused.headers().get(header::SET_COOKIE)),
+        (StatusCode::FORBIDDEN, None)
+    );
 
-    let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "jane"}});
-    test.create("/api/v1/namespaces/default/serviceaccounts", &account).await;
-    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
+    let account =
+        json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "jane"}});
+    test.create("/api/v1/namespaces/default/serviceaccounts", &account)
+        .await;
+    let request =
+        json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let path = "/api/v1/namespaces/default/serviceaccounts/jane/token";
-    let token = test.create(path, &request).await["status"]["token"].as_str().unwrap().to_owned();
+    let token = test.create(path, &request).await["status"]["token"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let form = format!("token={token}&to=//example.com");
-    let response = test.post(nobody.clone(), "/ui/sign-in", &form, "same-origin").await;
-    assert_eq!((response.status(), location(&response)), (StatusCode::SEE_OTHER, "/ui/"));
-    let cookies = response.headers().get_all(header::SET_COOKIE).iter().map(|cookie| cookie.to_str().unwrap());
-    let cookies: Vec<&str> = cookies.filter(|cookie| !cookie.contains("Max-Age=0")).collect();
-    let [cookie] = cookies.as_slice() else { panic!("{cookies:?}") };
-    assert!(["HttpOnly", "SameSite=Strict", "Secure", "Path=/ui"].iter().all(|word| cookie.contains(word)), "{cookie}");
+    let response = test
+        .post(nobody.clone(), "/ui/sign-in", &form, "same-origin")
+        .await;
+    assert_eq!(
+        (response.status(), location(&response)),
+        (StatusCode::SEE_OTHER, "/ui/")
+    );
+    let cookies = response
+        .headers()
+        .get_all(header::SET_COOKIE)
+        .iter()
+        .map(|cookie| cookie.to_str().unwrap());
+    let cookies: Vec<&str> = cookies
+        .filter(|cookie| !cookie.contains("Max-Age=0"))
+        .collect();
+    let [cookie] = cookies.as_slice() else {
+        panic!("{cookies:?}")
+    };
+    assert!(
+        ["HttpOnly", "SameSite=Strict", "Secure", "Path=/ui"]
+            .iter()
+            .all(|word| cookie.contains(word)),
+        "{cookie}"
+    );
 
     let cookie = cookie.split(';').next().unwrap();
     // The token wins over the connection's certificate.
     for user in [nobody, admin()] {
-        let request = Request::get("/ui/").header("cookie", cookie).body(body("")).unwrap();
+        let request = Request::get("/ui/")
+            .header("cookie", cookie)
+            .body(body(""))
+            .unwrap();
         let page = text(test.send(user, request).await).await;
-        assert!(page.contains("system:serviceaccount:default:jane") && page.contains("Sign out"), "{page}");
+        assert!(
+            page.contains("system:serviceaccount:default:jane") && page.contains("Sign out"),
+            "{page}"
+        );
     }
-    let request = Request::get("/ui/").header("cookie", "skep-token-0=x.y.z").body(body("")).unwrap();
+    let request = Request::get("/ui/")
+        .header("cookie", "skep-token-0=x.y.z")
+        .body(body(""))
+        .unwrap();
     let expired = test.send(UserInfo::anonymous(), request).await;
-    assert!(location(&expired).contains("why=expired") && expired.headers().contains_key(header::SET_COOKIE));
+    assert!(
+        location(&expired).contains("why=expired")
+            && expired.headers().contains_key(header::SET_COOKIE)
+    );
 }
 
 #[tokio::test]
 async fn only_a_short_form_is_read_before_sign_in() {
     let test = Test::start().await;
     let token = |bytes: usize| format!("token={}", "a".repeat(bytes - 6));
-    let response = test.post(UserInfo::anonymous(), "/ui/sign-in", &token(32 << 10), "same-origin").await;
+    let response = test
+        .post(
+            UserInfo::anonymous(),
+            "/ui/sign-in",
+            &token(32 << 10),
+            "same-origin",
+        )
+        .await;
     assert_ne!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
-    let response = test.post(UserInfo::anonymous(), "/ui/sign-in", &token((32 << 10) + 1), "same-origin").await;
+    let response = test
+        .post(
+            UserInfo::anonymous(),
+            "/ui/sign-in",
+            &token((32 << 10) + 1),
+            "same-origin",
+        )
+        .await;
     assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
 
     let stalled = |path: &str| {
         let never = Body::new(http_body_util::StreamBody::new(futures::stream::pending()));
         test.send(
             UserInfo::anonymous(),
-            Request::post(path).header("sec-fetch-site", "same-origin").body(never).unwrap(),
+            Request::post(path)
+                .header("sec-fetch-site", "same-origin")
+                .body(never)
+                .unwrap(),
         )
     };
     assert!(location(&stalled("/ui/pods/default/a/yaml").await).starts_with("/ui/sign-in"));
     tokio::time::pause();
-    assert_eq!(stalled("/ui/sign-in").await.status(), StatusCode::REQUEST_TIMEOUT);
+    assert_eq!(
+        stalled("/ui/sign-in").await.status(),
+        StatusCode::REQUEST_TIMEOUT
+    );
 }

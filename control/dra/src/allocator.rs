@@ -25,7 +25,9 @@ pub enum Error {
     #[error("invalid resource pools were encountered")]
     InvalidPool,
     /// A request for all devices has to wait for a driver.
-    #[error("request {0} asks for all devices, but a resource pool is currently being updated or invalid")]
+    #[error(
+        "request {0} asks for all devices, but a resource pool is currently being updated or invalid"
+    )]
     UnknownDevices(String),
     /// There are too many combinations to try.
     #[error("gave up trying to allocate devices")]
@@ -78,17 +80,38 @@ impl Allocator {
     /// # Errors
     /// As for [`Allocator::new`].
     pub fn with_claim(&self, inventory: &Inventory, claim: ResourceClaim) -> Result<Self, Error> {
-        Self::with_budget(inventory, [self.claims(), &[Arc::new(claim)]].concat(), Arc::clone(&self.budget))
+        Self::with_budget(
+            inventory,
+            [self.claims(), &[Arc::new(claim)]].concat(),
+            Arc::clone(&self.budget),
+        )
     }
 
-    fn with_budget(inventory: &Inventory, claims: Vec<Arc<ResourceClaim>>, budget: Arc<Budget>) -> Result<Self, Error> {
-        let (mut requests, mut parsed) = (Vec::new(), Selectors::default());
+    fn with_budget(
+        inventory: &Inventory,
+        claims: Vec<Arc<ResourceClaim>>,
+        budget: Arc<Budget>,
+    ) -> Result<Self, Error> {
+        let mut requests = Vec::new();
+        let mut parsed = Selectors::default();
         for (index, claim) in claims.iter().enumerate() {
             let mut least: usize = 0;
-            for request in spec(claim).into_iter().flat_map(|spec| spec.requests.iter().flatten()) {
+            for request in spec(claim)
+                .into_iter()
+                .flat_map(|spec| spec.requests.iter().flatten())
+            {
                 let request = Request::new(inventory, &mut parsed, (index, claim), request)?;
-                budget.spend(request.alternatives.iter().map(|it| 1 + it.selectors.len() as u64).sum())?;
-                let counts = request.alternatives.iter().map(|alternative| alternative.count.unwrap_or(1));
+                budget.spend(
+                    request
+                        .alternatives
+                        .iter()
+                        .map(|it| 1 + it.selectors.len() as u64)
+                        .sum(),
+                )?;
+                let counts = request
+                    .alternatives
+                    .iter()
+                    .map(|alternative| alternative.count.unwrap_or(1));
                 least = least.saturating_add(counts.min().unwrap_or(0));
                 requests.push(request);
             }
@@ -96,7 +119,11 @@ impl Allocator {
                 return Err(Error::TooMany(claim_key(claim), least));
             }
         }
-        Ok(Self { claims, requests, budget })
+        Ok(Self {
+            claims,
+            requests,
+            budget,
+        })
     }
 
     /// The claims, in the order of [`Allocator::allocate`].
@@ -109,9 +136,15 @@ impl Allocator {
     ///
     /// # Errors
     /// The node cannot satisfy the claims, the search exceeds its limit, or a selector fails.
-    pub fn allocate(&self, inventory: &Inventory, node: &Node) -> Result<Vec<AllocationResult>, Error> {
+    pub fn allocate(
+        &self,
+        inventory: &Inventory,
+        node: &Node,
+    ) -> Result<Vec<AllocationResult>, Error> {
         let search = Search::run(self, inventory, node)?;
-        let of_claim = |(index, claim): (usize, &Arc<ResourceClaim>)| allocation(claim, node, &search.choices(index));
+        let of_claim = |(index, claim): (usize, &Arc<ResourceClaim>)| {
+            allocation(claim, node, &search.choices(index))
+        };
         Ok(self.claims.iter().enumerate().map(of_claim).collect())
     }
 
@@ -126,6 +159,8 @@ impl Allocator {
     /// Whether nodes can differ in their [`Allocator::rank`].
     #[must_use]
     pub fn has_alternatives(&self) -> bool {
-        self.requests.iter().any(|request| request.alternatives.len() > 1)
+        self.requests
+            .iter()
+            .any(|request| request.alternatives.len() > 1)
     }
 }

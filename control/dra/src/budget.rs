@@ -25,7 +25,8 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn add_devices(&self, devices: usize) {
-        self.added.fetch_add(devices as u64 * DEVICE_COST_MAX, Relaxed);
+        self.added
+            .fetch_add(devices as u64 * DEVICE_COST_MAX, Relaxed);
     }
 
     /// Steps count only against the total, since ordinary claims need many on a nearly full node.

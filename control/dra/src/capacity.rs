@@ -19,12 +19,22 @@ pub(crate) fn consumption<'a>(
     device: &'a Device,
     requested: Option<&BTreeMap<String, ApiQuantity>>,
 ) -> Option<Amounts<'a>> {
-    let exists = |name| device.capacity.as_ref().is_some_and(|all| all.contains_key(name));
+    let exists = |name| {
+        device
+            .capacity
+            .as_ref()
+            .is_some_and(|all| all.contains_key(name))
+    };
     if !requested.into_iter().flat_map(BTreeMap::keys).all(exists) {
         return None;
     }
     let taken = |(name, capacity): (&'a String, &DeviceCapacity)| {
-        let taken = rounded(capacity, requested.and_then(|requested| requested.get(name)).map(amount))?;
+        let taken = rounded(
+            capacity,
+            requested
+                .and_then(|requested| requested.get(name))
+                .map(amount),
+        )?;
         (taken <= amount(&capacity.value)).then_some((name.as_str(), taken))
     };
     device.capacity.iter().flatten().map(taken).collect()
@@ -32,25 +42,43 @@ pub(crate) fn consumption<'a>(
 
 /// The least amount that the capacity's policy allows for a request.
 fn rounded(capacity: &DeviceCapacity, requested: Option<Quantity>) -> Option<Quantity> {
-    let Some(policy) = &capacity.request_policy else { return requested.or(Some(amount(&capacity.value))) };
-    let Some(requested) = requested else { return Some(amount(policy.default.as_ref().unwrap_or(&capacity.value))) };
+    let Some(policy) = &capacity.request_policy else {
+        return requested.or(Some(amount(&capacity.value)));
+    };
+    let Some(requested) = requested else {
+        return Some(amount(policy.default.as_ref().unwrap_or(&capacity.value)));
+    };
     if let Some(range) = &policy.valid_range {
         let min = amount(&range.min);
         let mut taken = requested.max(min);
-        if let Some(step) = range.step.as_ref().map(amount).filter(|step| *step > Quantity::ZERO) {
+        if let Some(step) = range
+            .step
+            .as_ref()
+            .map(amount)
+            .filter(|step| *step > Quantity::ZERO)
+        {
             // Thousandths would overflow for the largest whole amounts.
             let (count, of): (fn(Quantity) -> i64, fn(i64) -> Quantity) = match step.is_whole() {
                 true => (Quantity::value, Quantity::from_value),
                 false => (Quantity::millis, Quantity::from_millis),
             };
-            let (above, step) = (count(taken - min), count(step));
+            let above = count(taken - min);
+            let step = count(step);
             taken = min + of(above) + of((step - above % step) % step);
         }
-        return range.max.as_ref().is_none_or(|max| taken <= amount(max)).then_some(taken);
+        return range
+            .max
+            .as_ref()
+            .is_none_or(|max| taken <= amount(max))
+            .then_some(taken);
     }
     match policy.valid_values.as_deref() {
         None | Some([]) => Some(requested),
-        Some(values) => values.iter().map(amount).filter(|value| *value >= requested).min(),
+        Some(values) => values
+            .iter()
+            .map(amount)
+            .filter(|value| *value >= requested)
+            .min(),
     }
 }
 
@@ -77,7 +105,8 @@ mod tests {
             (&values, Some(9), None),
         ] {
             let capacity = from_value(json!({"value": "16", "requestPolicy": policy})).unwrap();
-            let taken = rounded(&capacity, requested.map(Quantity::from_value)).map(Quantity::value);
+            let taken =
+                rounded(&capacity, requested.map(Quantity::from_value)).map(Quantity::value);
             assert_eq!(taken, expected, "{policy} {requested:?}");
         }
     }
@@ -86,6 +115,9 @@ mod tests {
     fn a_step_can_be_a_fraction() {
         let policy = json!({"default": "100m", "validRange": {"min": "100m", "step": "250m"}});
         let capacity = from_value(json!({"value": "1", "requestPolicy": policy})).unwrap();
-        assert_eq!(rounded(&capacity, Some(Quantity::from_millis(400))), Some(Quantity::from_millis(600)));
+        assert_eq!(
+            rounded(&capacity, Some(Quantity::from_millis(400))),
+            Some(Quantity::from_millis(600))
+        );
     }
 }

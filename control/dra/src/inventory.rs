@@ -71,13 +71,20 @@ impl Inventory {
     fn change_pool(&mut self, id: &PoolId, name: &str, slice: Option<Arc<ResourceSlice>>) {
         let mut pool = self.pools.remove(id).unwrap_or_default();
         for node in pool.nodes().into_iter().map(Option::unwrap_or_default) {
-            if self.by_node.get_mut(node).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
+            if self
+                .by_node
+                .get_mut(node)
+                .is_some_and(|ids| ids.remove(id) && ids.is_empty())
+            {
                 self.by_node.remove(node);
             }
         }
         pool.set(name, slice);
         for node in pool.nodes() {
-            self.by_node.entry(node.unwrap_or_default().to_owned()).or_default().insert(id.clone());
+            self.by_node
+                .entry(node.unwrap_or_default().to_owned())
+                .or_default()
+                .insert(id.clone());
         }
         if !pool.is_empty() {
             self.pools.insert(id.clone(), pool);
@@ -90,8 +97,11 @@ impl Inventory {
             self.count(&result, -1);
         }
         if let Some(allocation) = allocation {
-            results(allocation).iter().for_each(|result| self.count(result, 1));
-            self.allocations.insert(uid.to_owned(), results(allocation).to_vec());
+            results(allocation)
+                .iter()
+                .for_each(|result| self.count(result, 1));
+            self.allocations
+                .insert(uid.to_owned(), results(allocation).to_vec());
         }
     }
 
@@ -103,10 +113,18 @@ impl Inventory {
         let id = (result.driver.clone(), result.pool.clone());
         let of_pool = self.usage.entry(id.clone()).or_default();
         let usage = of_pool.entry(result.device.clone()).or_default();
-        *(if result.share_id.is_some() { &mut usage.shares } else { &mut usage.whole }) += sign;
+        *(if result.share_id.is_some() {
+            &mut usage.shares
+        } else {
+            &mut usage.whole
+        }) += sign;
         for (name, taken) in result.consumed_capacity.iter().flatten() {
             let sum = usage.consumed.entry(name.clone()).or_default();
-            *sum = if sign > 0 { *sum + amount(taken) } else { *sum - amount(taken) };
+            *sum = if sign > 0 {
+                *sum + amount(taken)
+            } else {
+                *sum - amount(taken)
+            };
         }
         if (usage.whole, usage.shares) == (0, 0) {
             of_pool.remove(&result.device);
@@ -121,9 +139,16 @@ impl Inventory {
     }
 
     /// The pools that may have devices for a node, in name order, with their usage.
-    pub(crate) fn pools(&self, node: &str) -> impl Iterator<Item = (&Pool, Option<&HashMap<String, Usage>>)> {
-        let ids: BTreeSet<&PoolId> =
-            [node, ""].into_iter().filter_map(|name| self.by_node.get(name)).flatten().collect();
-        ids.into_iter().filter_map(|id| Some((self.pools.get(id)?, self.usage.get(id))))
+    pub(crate) fn pools(
+        &self,
+        node: &str,
+    ) -> impl Iterator<Item = (&Pool, Option<&HashMap<String, Usage>>)> {
+        let ids: BTreeSet<&PoolId> = [node, ""]
+            .into_iter()
+            .filter_map(|name| self.by_node.get(name))
+            .flatten()
+            .collect();
+        ids.into_iter()
+            .filter_map(|id| Some((self.pools.get(id)?, self.usage.get(id))))
     }
 }

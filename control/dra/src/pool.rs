@@ -48,7 +48,10 @@ impl<'a> Reach<'a> {
             Some(true) => (&device.node_name, &device.node_selector),
             _ => (&slice.node_name, &slice.node_selector),
         };
-        name.as_deref().map(Self::Node).or(selector.as_ref().map(Self::Selected)).unwrap_or(Self::All)
+        name.as_deref()
+            .map(Self::Node)
+            .or(selector.as_ref().map(Self::Selected))
+            .unwrap_or(Self::All)
     }
 
     pub(crate) fn includes(self, node: &Node) -> bool {
@@ -67,7 +70,12 @@ impl Pool {
             Some(slice) => self.slices.insert(name.to_owned(), slice),
             None => self.slices.remove(name),
         };
-        self.generation = self.slices.values().map(|slice| slice.spec.pool.generation).max().unwrap_or(0);
+        self.generation = self
+            .slices
+            .values()
+            .map(|slice| slice.spec.pool.generation)
+            .max()
+            .unwrap_or(0);
         self.state = self.check();
     }
 
@@ -77,11 +85,18 @@ impl Pool {
 
     fn check(&self) -> PoolState {
         let count = i64::try_from(self.current().count()).unwrap_or(i64::MAX);
-        if self.current().any(|slice| slice.pool.resource_slice_count != count) {
+        if self
+            .current()
+            .any(|slice| slice.pool.resource_slice_count != count)
+        {
             return PoolState::Incomplete;
         }
-        let (mut devices, mut sets, counters) = (HashSet::new(), HashSet::new(), self.counters());
-        let is_valid = self.devices().all(|(_, device)| devices.insert(&device.name))
+        let mut devices = HashSet::new();
+        let mut sets = HashSet::new();
+        let counters = self.counters();
+        let is_valid = self
+            .devices()
+            .all(|(_, device)| devices.insert(&device.name))
             && self
                 .current()
                 .flat_map(|slice| slice.shared_counters.iter().flatten())
@@ -90,35 +105,66 @@ impl Pool {
                 .devices()
                 .flat_map(|(_, device)| consumed_counters(device))
                 .all(|(id, _)| counters.contains_key(&id));
-        if is_valid { PoolState::Complete } else { PoolState::Invalid }
+        if is_valid {
+            PoolState::Complete
+        } else {
+            PoolState::Invalid
+        }
     }
 
     fn current(&self) -> impl Iterator<Item = &ResourceSliceSpec> {
-        self.slices.values().map(|slice| &slice.spec).filter(|slice| slice.pool.generation == self.generation)
+        self.slices
+            .values()
+            .map(|slice| &slice.spec)
+            .filter(|slice| slice.pool.generation == self.generation)
     }
 
     /// Ordered by slice name, which is how drivers express their preference.
     pub(crate) fn devices(&self) -> impl Iterator<Item = (&ResourceSliceSpec, &Device)> {
-        self.current().flat_map(|slice| slice.devices.iter().flatten().map(move |device| (slice, device)))
+        self.current().flat_map(|slice| {
+            slice
+                .devices
+                .iter()
+                .flatten()
+                .map(move |device| (slice, device))
+        })
     }
 
     /// The counters that the partitions of a device share (KEP-4815).
     pub(crate) fn counters(&self) -> HashMap<CounterId<'_>, Quantity> {
-        let sets = self.current().flat_map(|slice| slice.shared_counters.iter().flatten());
-        sets.flat_map(|set| set.counters.iter().map(|(name, counter)| ((&*set.name, &**name), amount(&counter.value))))
-            .collect()
+        let sets = self
+            .current()
+            .flat_map(|slice| slice.shared_counters.iter().flatten());
+        sets.flat_map(|set| {
+            set.counters
+                .iter()
+                .map(|(name, counter)| ((&*set.name, &**name), amount(&counter.value)))
+        })
+        .collect()
     }
 
     /// The nodes that its devices name. `None` stands for devices of several nodes.
     pub(crate) fn nodes(&self) -> HashSet<Option<&str>> {
-        let named = |reach| if let Reach::Node(name) = reach { Some(name) } else { None };
-        self.devices().map(|(slice, device)| named(Reach::of(slice, device))).collect()
+        let named = |reach| {
+            if let Reach::Node(name) = reach {
+                Some(name)
+            } else {
+                None
+            }
+        };
+        self.devices()
+            .map(|(slice, device)| named(Reach::of(slice, device)))
+            .collect()
     }
 }
 
 /// The counters that a device consumes while it is allocated.
-pub(crate) fn consumed_counters(device: &Device) -> impl Iterator<Item = (CounterId<'_>, Quantity)> {
+pub(crate) fn consumed_counters(
+    device: &Device,
+) -> impl Iterator<Item = (CounterId<'_>, Quantity)> {
     device.consumes_counters.iter().flatten().flat_map(|set| {
-        set.counters.iter().map(|(name, counter)| ((&*set.counter_set, &**name), amount(&counter.value)))
+        set.counters
+            .iter()
+            .map(|(name, counter)| ((&*set.counter_set, &**name), amount(&counter.value)))
     })
 }

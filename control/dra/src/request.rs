@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::resource::v1::{
-    Device, DeviceClass, DeviceRequest, DeviceSubRequest, DeviceToleration, ExactDeviceRequest, ResourceClaim,
+    Device, DeviceClass, DeviceRequest, DeviceSubRequest, DeviceToleration, ExactDeviceRequest,
+    ResourceClaim,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use skep_cel::DeviceSelector;
@@ -39,8 +40,8 @@ pub(crate) struct Alternative {
 
 /// `namespace/name`.
 pub(crate) fn claim_key(claim: &ResourceClaim) -> String {
-    let [namespace, name] =
-        [&claim.metadata.namespace, &claim.metadata.name].map(|text| text.as_deref().unwrap_or_default());
+    let [namespace, name] = [&claim.metadata.namespace, &claim.metadata.name]
+        .map(|text| text.as_deref().unwrap_or_default());
     format!("{namespace}/{name}")
 }
 
@@ -51,18 +52,35 @@ impl Request {
         (index, claim): (usize, &ResourceClaim),
         request: &DeviceRequest,
     ) -> Result<Self, Error> {
-        let exactly = request.exactly.iter().map(|exactly| (request.name.clone(), exactly.clone()));
-        let listed =
-            request.first_available.iter().flatten().map(|one| (format!("{}/{}", request.name, one.name), exact(one)));
-        let alternatives =
-            exactly.chain(listed).map(|(name, spec)| Alternative::new(inventory, parsed, claim, name, spec));
-        Ok(Self { claim: index, alternatives: alternatives.collect::<Result<_, _>>()? })
+        let exactly = request
+            .exactly
+            .iter()
+            .map(|exactly| (request.name.clone(), exactly.clone()));
+        let listed = request
+            .first_available
+            .iter()
+            .flatten()
+            .map(|one| (format!("{}/{}", request.name, one.name), exact(one)));
+        let alternatives = exactly
+            .chain(listed)
+            .map(|(name, spec)| Alternative::new(inventory, parsed, claim, name, spec));
+        Ok(Self {
+            claim: index,
+            alternatives: alternatives.collect::<Result<_, _>>()?,
+        })
     }
 }
 
 fn exact(alternative: &DeviceSubRequest) -> ExactDeviceRequest {
-    let DeviceSubRequest { allocation_mode, capacity, count, device_class_name, selectors, tolerations, .. } =
-        alternative.clone();
+    let DeviceSubRequest {
+        allocation_mode,
+        capacity,
+        count,
+        device_class_name,
+        selectors,
+        tolerations,
+        ..
+    } = alternative.clone();
     ExactDeviceRequest {
         allocation_mode,
         capacity,
@@ -83,18 +101,27 @@ impl Alternative {
         spec: ExactDeviceRequest,
     ) -> Result<Self, Error> {
         let Some(class) = inventory.class(&spec.device_class_name) else {
-            return Err(Error::NoClass { request: name, class: spec.device_class_name });
+            return Err(Error::NoClass {
+                request: name,
+                class: spec.device_class_name,
+            });
         };
         let of_class = class.spec.as_ref().and_then(|spec| spec.selectors.as_ref());
         let owners = [
             (format!("class {}", spec.device_class_name), of_class),
-            (format!("claim {}", claim_key(claim)), spec.selectors.as_ref()),
+            (
+                format!("claim {}", claim_key(claim)),
+                spec.selectors.as_ref(),
+            ),
         ];
         let mut selectors = Vec::new();
         for (owner, list) in owners {
             for (i, selector) in list.into_iter().flatten().enumerate() {
                 let place = format!("{owner}: selector #{i}");
-                let read = parsed.read(&inventory.selectors, selector.cel.as_ref().map_or("", |cel| &cel.expression));
+                let read = parsed.read(
+                    &inventory.selectors,
+                    selector.cel.as_ref().map_or("", |cel| &cel.expression),
+                );
                 let read = read.map_err(|why| Error::Selector(format!("{place}: {why}")))?;
                 selectors.push((place, read));
             }
@@ -112,9 +139,19 @@ impl Alternative {
     }
 
     /// Whether all selectors are true for a device.
-    pub(crate) fn selects(&self, driver: &str, device: &Device, budget: &Budget) -> Result<bool, Error> {
+    pub(crate) fn selects(
+        &self,
+        driver: &str,
+        device: &Device,
+        budget: &Budget,
+    ) -> Result<bool, Error> {
         for (place, selector) in &self.selectors {
-            let failed = |why| Error::Selector(format!("{place}: CEL runtime error for device {}: {why}", device.name));
+            let failed = |why| {
+                Error::Selector(format!(
+                    "{place}: CEL runtime error for device {}: {why}",
+                    device.name
+                ))
+            };
             let (matches, cost) = selector.matches_with_cost(driver, device);
             budget.spend(cost)?;
             if !matches.map_err(failed)? {
@@ -127,7 +164,8 @@ impl Alternative {
     /// Whether the `requests` of a constraint or a configuration include it. An empty list includes
     /// all.
     pub(crate) fn is_in(&self, names: Option<&Vec<String>>) -> bool {
-        let is_own = |name: &String| *name == self.name || self.name.split('/').next() == Some(name);
+        let is_own =
+            |name: &String| *name == self.name || self.name.split('/').next() == Some(name);
         names.is_none_or(|names| names.is_empty() || names.iter().any(is_own))
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 use k8s_openapi::api::resource::v1::{
-    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceRequestAllocationResult,
-    ResourceClaim,
+    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult,
+    DeviceRequestAllocationResult, ResourceClaim,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use sha2::{Digest as _, Sha256};
@@ -15,10 +15,17 @@ use crate::allocator::spec;
 use crate::pool::Reach;
 use crate::search::Choice;
 
-pub(crate) fn allocation(claim: &ResourceClaim, node: &Node, choices: &[&Choice<'_>]) -> AllocationResult {
+pub(crate) fn allocation(
+    claim: &ResourceClaim,
+    node: &Node,
+    choices: &[&Choice<'_>],
+) -> AllocationResult {
     let results = choices.iter().map(|choice| result(claim, choice)).collect();
     AllocationResult {
-        devices: Some(DeviceAllocationResult { results: filled(results), config: filled(config(claim, choices)) }),
+        devices: Some(DeviceAllocationResult {
+            results: filled(results),
+            config: filled(config(claim, choices)),
+        }),
         node_selector: node_selector(node, choices),
         allocation_timestamp: None,
     }
@@ -29,7 +36,8 @@ fn filled<T>(list: Vec<T>) -> Option<Vec<T>> {
 }
 
 fn result(claim: &ResourceClaim, choice: &Choice<'_>) -> DeviceRequestAllocationResult {
-    let (offer, alternative) = (&choice.offer, choice.alternative);
+    let offer = &choice.offer;
+    let alternative = choice.alternative;
     let mut result = DeviceRequestAllocationResult {
         request: alternative.name.clone(),
         driver: offer.slice.driver.clone(),
@@ -43,7 +51,10 @@ fn result(claim: &ResourceClaim, choice: &Choice<'_>) -> DeviceRequestAllocation
     };
     if offer.is_shared() {
         result.share_id = Some(share_id(claim, &result));
-        let consumed = choice.consumed.iter().map(|(name, taken)| ((*name).to_owned(), shortest(*taken)));
+        let consumed = choice
+            .consumed
+            .iter()
+            .map(|(name, taken)| ((*name).to_owned(), shortest(*taken)));
         result.consumed_capacity = (!choice.consumed.is_empty()).then(|| consumed.collect());
     }
     result
@@ -51,37 +62,75 @@ fn result(claim: &ResourceClaim, choice: &Choice<'_>) -> DeviceRequestAllocation
 
 /// Formats as `4Gi` rather than `4294967296`.
 fn shortest(amount: Quantity) -> ApiQuantity {
-    let (decimal, binary) = (amount.to_string(), amount.in_binary());
-    ApiQuantity(if amount.is_whole() && binary.len() < decimal.len() { binary } else { decimal })
+    let decimal = amount.to_string();
+    let binary = amount.in_binary();
+    ApiQuantity(if amount.is_whole() && binary.len() < decimal.len() {
+        binary
+    } else {
+        decimal
+    })
 }
 
 /// A unique UUID for a share (RFC 9562, version 8).
 fn share_id(claim: &ResourceClaim, result: &DeviceRequestAllocationResult) -> String {
-    let DeviceRequestAllocationResult { request, driver, pool, device, .. } = result;
+    let DeviceRequestAllocationResult {
+        request,
+        driver,
+        pool,
+        device,
+        ..
+    } = result;
     let uid = claim.metadata.uid.as_deref().unwrap_or_default();
-    let hex = format!("{:x}", Sha256::digest(format!("{uid} {request} {driver} {pool} {device}")));
-    format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[12..15], &hex[15..18], &hex[18..30])
+    let hex = format!(
+        "{:x}",
+        Sha256::digest(format!("{uid} {request} {driver} {pool} {device}"))
+    );
+    format!(
+        "{}-{}-8{}-8{}-{}",
+        &hex[..8],
+        &hex[8..12],
+        &hex[12..15],
+        &hex[15..18],
+        &hex[18..30]
+    )
 }
 
 /// The configuration of the classes, then that of the claim, which takes precedence in drivers.
 fn config(claim: &ResourceClaim, choices: &[&Choice<'_>]) -> Vec<DeviceAllocationConfiguration> {
-    let (mut config, mut seen) = (Vec::new(), BTreeSet::new());
-    for class in
-        choices.iter().map(|choice| &choice.alternative.class).filter(|class| seen.insert(&class.metadata.name))
+    let mut config = Vec::new();
+    let mut seen = BTreeSet::new();
+    for class in choices
+        .iter()
+        .map(|choice| &choice.alternative.class)
+        .filter(|class| seen.insert(&class.metadata.name))
     {
-        let of_class = choices.iter().filter(|choice| choice.alternative.class.metadata.name == class.metadata.name);
-        let mut requests: Vec<String> = of_class.map(|choice| choice.alternative.name.clone()).collect();
+        let of_class = choices
+            .iter()
+            .filter(|choice| choice.alternative.class.metadata.name == class.metadata.name);
+        let mut requests: Vec<String> = of_class
+            .map(|choice| choice.alternative.name.clone())
+            .collect();
         requests.dedup();
-        config.extend(class.spec.iter().flat_map(|spec| spec.config.iter().flatten()).map(|own| {
-            DeviceAllocationConfiguration {
-                source: "FromClass".to_owned(),
-                requests: Some(requests.clone()),
-                opaque: own.opaque.clone(),
-            }
-        }));
+        config.extend(
+            class
+                .spec
+                .iter()
+                .flat_map(|spec| spec.config.iter().flatten())
+                .map(|own| DeviceAllocationConfiguration {
+                    source: "FromClass".to_owned(),
+                    requests: Some(requests.clone()),
+                    opaque: own.opaque.clone(),
+                }),
+        );
     }
-    let of_claim = spec(claim).into_iter().flat_map(|spec| spec.config.iter().flatten());
-    let applying = of_claim.filter(|own| choices.iter().any(|choice| choice.alternative.is_in(own.requests.as_ref())));
+    let of_claim = spec(claim)
+        .into_iter()
+        .flat_map(|spec| spec.config.iter().flatten());
+    let applying = of_claim.filter(|own| {
+        choices
+            .iter()
+            .any(|choice| choice.alternative.is_in(own.requests.as_ref()))
+    });
     config.extend(applying.map(|own| DeviceAllocationConfiguration {
         source: "FromClaim".to_owned(),
         requests: own.requests.clone(),
@@ -92,24 +141,48 @@ fn config(claim: &ResourceClaim, choices: &[&Choice<'_>]) -> Vec<DeviceAllocatio
 
 /// The nodes that can use all the devices. `None` if all nodes can.
 fn node_selector(node: &Node, choices: &[&Choice<'_>]) -> Option<NodeSelector> {
-    let (mut expressions, mut fields) = (Vec::new(), Vec::new());
+    let mut expressions = Vec::new();
+    let mut fields = Vec::new();
     for offer in choices.iter().map(|choice| &choice.offer) {
         let reach = Reach::of(offer.slice, offer.device);
         if matches!(reach, Reach::Node(_)) || offer.device.binds_to_node == Some(true) {
-            let (key, operator, values) =
-                ("metadata.name".to_owned(), "In".to_owned(), Vec::from_iter(node.metadata.name.clone()));
-            (expressions, fields) = (Vec::new(), vec![NodeSelectorRequirement { key, operator, values: Some(values) }]);
+            let key = "metadata.name".to_owned();
+            let operator = "In".to_owned();
+            let values = Vec::from_iter(node.metadata.name.clone());
+            (expressions, fields) = (
+                Vec::new(),
+                vec![NodeSelectorRequirement {
+                    key,
+                    operator,
+                    values: Some(values),
+                }],
+            );
             break;
         }
-        let Reach::Selected(selector) = reach else { continue };
+        let Reach::Selected(selector) = reach else {
+            continue;
+        };
         // The API allows one term.
         for term in &selector.node_selector_terms {
-            for (all, own) in [(&mut expressions, &term.match_expressions), (&mut fields, &term.match_fields)] {
-                let new: Vec<_> = own.iter().flatten().filter(|one| !all.contains(*one)).cloned().collect();
+            for (all, own) in [
+                (&mut expressions, &term.match_expressions),
+                (&mut fields, &term.match_fields),
+            ] {
+                let new: Vec<_> = own
+                    .iter()
+                    .flatten()
+                    .filter(|one| !all.contains(*one))
+                    .cloned()
+                    .collect();
                 all.extend(new);
             }
         }
     }
-    let term = NodeSelectorTerm { match_expressions: filled(expressions), match_fields: filled(fields) };
-    (term != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![term] })
+    let term = NodeSelectorTerm {
+        match_expressions: filled(expressions),
+        match_fields: filled(fields),
+    };
+    (term != NodeSelectorTerm::default()).then(|| NodeSelector {
+        node_selector_terms: vec![term],
+    })
 }

@@ -74,18 +74,28 @@ impl Offer<'_> {
     /// An attribute by its name with a domain.
     fn attribute(&self, name: &str) -> Option<&DeviceAttribute> {
         let attributes = self.device.attributes.as_ref()?;
-        attributes.get(name).or_else(|| attributes.get(name.strip_prefix(&self.slice.driver)?.strip_prefix('/')?))
+        attributes
+            .get(name)
+            .or_else(|| attributes.get(name.strip_prefix(&self.slice.driver)?.strip_prefix('/')?))
     }
 }
 
 impl<'a> Search<'a> {
     /// Finds devices for all requests.
-    pub(crate) fn run(allocator: &'a Allocator, inventory: &'a Inventory, node: &Node) -> Result<Self, Error> {
+    pub(crate) fn run(
+        allocator: &'a Allocator,
+        inventory: &'a Inventory,
+        node: &Node,
+    ) -> Result<Self, Error> {
         allocator.budget.spend(0)?;
-        let (mut offers, mut counters, mut left_out) = (Vec::new(), Vec::new(), Vec::new());
+        let mut offers = Vec::new();
+        let mut counters = Vec::new();
+        let mut left_out = Vec::new();
         for (pool, taken) in inventory.pools(node.metadata.name.as_deref().unwrap_or_default()) {
             let usage = |device: &Device| taken.and_then(|taken| taken.get(&device.name));
-            let mut reachable = pool.devices().filter(|(slice, device)| Reach::of(slice, device).includes(node));
+            let mut reachable = pool
+                .devices()
+                .filter(|(slice, device)| Reach::of(slice, device).includes(node));
             if pool.state != PoolState::Complete {
                 left_out.extend(reachable.next().map(|_| pool.state));
                 continue;
@@ -105,11 +115,28 @@ impl<'a> Search<'a> {
         }
         allocator.budget.add_devices(offers.len());
         // A pod has to wait for devices with binding conditions, so others come first.
-        offers.sort_by_key(|offer| offer.device.binding_conditions.as_ref().is_some_and(|list| !list.is_empty()));
-        let (candidates, chosen, alternatives) = (HashMap::new(), Vec::new(), Vec::new());
+        offers.sort_by_key(|offer| {
+            offer
+                .device
+                .binding_conditions
+                .as_ref()
+                .is_some_and(|list| !list.is_empty())
+        });
+        let candidates = HashMap::new();
+        let chosen = Vec::new();
+        let alternatives = Vec::new();
         let rules = &inventory.rules;
-        let mut search =
-            Self { allocator, rules, offers, counters, left_out, candidates, chosen, alternatives, steps: 0 };
+        let mut search = Self {
+            allocator,
+            rules,
+            offers,
+            counters,
+            left_out,
+            candidates,
+            chosen,
+            alternatives,
+            steps: 0,
+        };
         let is_satisfied = search.satisfy(0);
         allocator.budget.spend_steps(search.steps.into())?;
         match is_satisfied? {
@@ -120,7 +147,10 @@ impl<'a> Search<'a> {
     }
 
     pub(crate) fn choices(&self, claim: usize) -> Vec<&Choice<'a>> {
-        self.chosen.iter().filter(|choice| choice.claim == claim).collect()
+        self.chosen
+            .iter()
+            .filter(|choice| choice.claim == claim)
+            .collect()
     }
 
     pub(crate) fn rank(&self) -> usize {
@@ -129,14 +159,19 @@ impl<'a> Search<'a> {
 
     /// Satisfies this request and all later ones. On failure, the choices are restored.
     fn satisfy(&mut self, request: usize) -> Result<bool, Error> {
-        let Some(own) = self.allocator.requests.get(request) else { return Ok(true) };
+        let Some(own) = self.allocator.requests.get(request) else {
+            return Ok(true);
+        };
         for (index, alternative) in own.alternatives.iter().enumerate() {
             let candidates = self.candidates(request, index)?;
             let count = alternative.count.unwrap_or(candidates.len());
             if count == 0 || count.saturating_add(self.choices(own.claim).len()) > DEVICES_MAX {
                 continue;
             }
-            let usable: Vec<_> = candidates.iter().filter(|one| self.fits(own.claim, alternative, one)).collect();
+            let usable: Vec<_> = candidates
+                .iter()
+                .filter(|one| self.fits(own.claim, alternative, one))
+                .collect();
             self.step(candidates.len())?;
             self.alternatives.push(index);
             if self.choose(request, alternative, &usable, count)? {
@@ -159,12 +194,17 @@ impl<'a> Search<'a> {
             return self.satisfy(request + 1);
         }
         let claim = self.allocator.requests[request].claim;
-        for (at, candidate) in candidates.iter().enumerate().take((candidates.len() + 1).saturating_sub(count)) {
+        for (at, candidate) in candidates
+            .iter()
+            .enumerate()
+            .take((candidates.len() + 1).saturating_sub(count))
+        {
             self.step(1)?;
             if !self.fits(claim, alternative, candidate) {
                 continue;
             }
-            let (index, offer) = (candidate.offer, self.offers[candidate.offer]);
+            let index = candidate.offer;
+            let offer = self.offers[candidate.offer];
             let takes_counters = !alternative.is_admin && !self.is_in_use(index);
             let change_counters = |search: &mut Self, change| {
                 if takes_counters {
@@ -172,12 +212,19 @@ impl<'a> Search<'a> {
                 }
             };
             change_counters(self, |left, taken| left - taken);
-            self.chosen.push(Choice { claim, index, offer, alternative, consumed: candidate.consumed.clone() });
+            self.chosen.push(Choice {
+                claim,
+                index,
+                offer,
+                alternative,
+                consumed: candidate.consumed.clone(),
+            });
             // Drop devices that a constraint now rules out, so that a shortage is noticed before
             // their combinations are tried.
             let later = candidates[at + 1..].iter().copied().filter(|_| count > 1);
-            let later: Vec<_> =
-                later.filter(|one| self.meets_constraints(claim, alternative, &self.offers[one.offer])).collect();
+            let later: Vec<_> = later
+                .filter(|one| self.meets_constraints(claim, alternative, &self.offers[one.offer]))
+                .collect();
             if self.choose(request, alternative, &later, count - 1)? {
                 return Ok(true);
             }
@@ -188,8 +235,14 @@ impl<'a> Search<'a> {
     }
 
     fn step(&mut self, devices: usize) -> Result<(), Error> {
-        self.steps = self.steps.saturating_add(u32::try_from(devices).unwrap_or(u32::MAX));
-        if self.steps > STEPS_MAX { Err(Error::TooHard) } else { Ok(()) }
+        self.steps = self
+            .steps
+            .saturating_add(u32::try_from(devices).unwrap_or(u32::MAX));
+        if self.steps > STEPS_MAX {
+            Err(Error::TooHard)
+        } else {
+            Ok(())
+        }
     }
 
     fn candidates(&mut self, request: usize, index: usize) -> Result<Rc<[Candidate<'a>]>, Error> {
@@ -203,20 +256,30 @@ impl<'a> Search<'a> {
         self.allocator.budget.spend(self.offers.len() as u64)?;
         let mut found = Vec::new();
         for (at, offer) in self.offers.iter().enumerate() {
-            let is_taken = !alternative.is_admin && offer.usage.is_some_and(|usage| usage.whole > 0);
+            let is_taken =
+                !alternative.is_admin && offer.usage.is_some_and(|usage| usage.whole > 0);
             if (alternative.count.is_none() || !is_taken)
                 && alternative.selects(&offer.slice.driver, offer.device, &self.allocator.budget)?
                 && let Some(consumed) = consumption(offer.device, alternative.capacity.as_ref())
             {
-                found.push(Candidate { offer: at, consumed });
+                found.push(Candidate {
+                    offer: at,
+                    consumed,
+                });
             }
         }
-        Ok(Rc::clone(self.candidates.entry((request, index)).or_insert(found.into())))
+        Ok(Rc::clone(
+            self.candidates
+                .entry((request, index))
+                .or_insert(found.into()),
+        ))
     }
 
     /// The choices that consume part of a device.
     fn takers(&self, offer: usize) -> impl Iterator<Item = &Choice<'a>> {
-        self.chosen.iter().filter(move |choice| choice.index == offer && !choice.alternative.is_admin)
+        self.chosen
+            .iter()
+            .filter(move |choice| choice.index == offer && !choice.alternative.is_admin)
     }
 
     fn is_in_use(&self, offer: usize) -> bool {
@@ -227,7 +290,8 @@ impl<'a> Search<'a> {
     fn fits(&self, claim: usize, alternative: &Alternative, candidate: &Candidate<'_>) -> bool {
         let offer = &self.offers[candidate.offer];
         let is_own = |choice: &Choice<'_>| (choice.claim, choice.index) == (claim, candidate.offer);
-        self.rules.allows(offer.slice, offer.device, &alternative.tolerations)
+        self.rules
+            .allows(offer.slice, offer.device, &alternative.tolerations)
             && (offer.is_shared() || !self.chosen.iter().any(is_own))
             && (alternative.is_admin || self.has_room(candidate))
             && self.meets_constraints(claim, alternative, offer)
@@ -237,30 +301,55 @@ impl<'a> Search<'a> {
         let offer = &self.offers[candidate.offer];
         if !self.is_in_use(candidate.offer) {
             let left = &self.counters[offer.pool];
-            return consumed_counters(offer.device).all(|(id, taken)| left.get(&id).is_some_and(|left| taken <= *left));
+            return consumed_counters(offer.device)
+                .all(|(id, taken)| left.get(&id).is_some_and(|left| taken <= *left));
         }
-        let is_enough = |(name, capacity): (&String, &k8s_openapi::api::resource::v1::DeviceCapacity)| {
-            let before = offer.usage.and_then(|usage| usage.consumed.get(name));
-            let chosen = self.takers(candidate.offer).map(|choice| &choice.consumed).chain([&candidate.consumed]);
-            let taken = chosen.filter_map(|consumed| consumed.get(name.as_str())).chain(before);
-            taken.copied().sum::<Quantity>() <= amount(&capacity.value)
-        };
+        let is_enough =
+            |(name, capacity): (&String, &k8s_openapi::api::resource::v1::DeviceCapacity)| {
+                let before = offer.usage.and_then(|usage| usage.consumed.get(name));
+                let chosen = self
+                    .takers(candidate.offer)
+                    .map(|choice| &choice.consumed)
+                    .chain([&candidate.consumed]);
+                let taken = chosen
+                    .filter_map(|consumed| consumed.get(name.as_str()))
+                    .chain(before);
+                taken.copied().sum::<Quantity>() <= amount(&capacity.value)
+            };
         offer.is_shared()
             && offer.usage.is_none_or(|usage| usage.whole == 0)
             && offer.device.capacity.iter().flatten().all(is_enough)
     }
 
-    fn meets_constraints(&self, claim: usize, alternative: &Alternative, offer: &Offer<'_>) -> bool {
-        let constraints =
-            spec(&self.allocator.claims[claim]).into_iter().flat_map(|spec| spec.constraints.iter().flatten());
-        constraints.filter(|constraint| alternative.is_in(constraint.requests.as_ref())).all(|constraint| {
-            let name = constraint.match_attribute.as_ref().or(constraint.distinct_attribute.as_ref());
-            let Some((name, own)) = name.and_then(|name| Some((name, offer.attribute(name)?))) else { return false };
-            let is_bound =
-                |choice: &&Choice<'_>| choice.claim == claim && choice.alternative.is_in(constraint.requests.as_ref());
-            let mut others = self.chosen.iter().filter(is_bound);
-            others.all(|other| (other.offer.attribute(name) == Some(own)) == constraint.match_attribute.is_some())
-        })
+    fn meets_constraints(
+        &self,
+        claim: usize,
+        alternative: &Alternative,
+        offer: &Offer<'_>,
+    ) -> bool {
+        let constraints = spec(&self.allocator.claims[claim])
+            .into_iter()
+            .flat_map(|spec| spec.constraints.iter().flatten());
+        constraints
+            .filter(|constraint| alternative.is_in(constraint.requests.as_ref()))
+            .all(|constraint| {
+                let name = constraint
+                    .match_attribute
+                    .as_ref()
+                    .or(constraint.distinct_attribute.as_ref());
+                let Some((name, own)) = name.and_then(|name| Some((name, offer.attribute(name)?)))
+                else {
+                    return false;
+                };
+                let is_bound = |choice: &&Choice<'_>| {
+                    choice.claim == claim && choice.alternative.is_in(constraint.requests.as_ref())
+                };
+                let mut others = self.chosen.iter().filter(is_bound);
+                others.all(|other| {
+                    (other.offer.attribute(name) == Some(own))
+                        == constraint.match_attribute.is_some()
+                })
+            })
     }
 }
 
@@ -271,6 +360,7 @@ fn count<'a>(
     change: fn(Quantity, Quantity) -> Quantity,
 ) {
     for (id, taken) in consumed_counters(device) {
-        left.entry(id).and_modify(|left| *left = change(*left, taken));
+        left.entry(id)
+            .and_modify(|left| *left = change(*left, taken));
     }
 }

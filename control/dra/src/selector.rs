@@ -31,7 +31,9 @@ impl Selectors {
             return known.clone();
         }
         if self.bytes + text.len() > POD_SELECTORS_BYTES_MAX {
-            return Err(format!("the selectors of a pod's claims must have at most {POD_SELECTORS_BYTES_MAX} bytes"));
+            return Err(format!(
+                "the selectors of a pod's claims must have at most {POD_SELECTORS_BYTES_MAX} bytes"
+            ));
         }
         let mut cache = cache.lock();
         let parsed = cache.by_text.get(text).cloned().unwrap_or_else(|| {
@@ -40,7 +42,9 @@ impl Selectors {
             }
             cache.insert(
                 text,
-                DeviceSelector::read(text).map(Arc::new).map_err(|why| format!("CEL compile error: {why}")),
+                DeviceSelector::read(text)
+                    .map(Arc::new)
+                    .map_err(|why| format!("CEL compile error: {why}")),
             )
         });
         self.insert(text, parsed)

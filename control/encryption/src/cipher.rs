@@ -1,7 +1,9 @@
 //! Ciphers with a key from the configuration, in upstream's formats.
 
 use aes::cipher::block_padding::Pkcs7;
-use aes::cipher::{BlockCipher, BlockDecrypt, BlockDecryptMut, BlockEncrypt, BlockEncryptMut, KeyIvInit};
+use aes::cipher::{
+    BlockCipher, BlockDecrypt, BlockDecryptMut, BlockEncrypt, BlockEncryptMut, KeyIvInit,
+};
 use aes::{Aes128, Aes192, Aes256};
 use aes_gcm::aead::consts::{U12, U16};
 use aes_gcm::aead::{self, AeadInPlace};
@@ -22,7 +24,9 @@ pub(crate) struct CipherError;
 /// Random bytes from the operating system.
 pub(crate) fn random<const LEN: usize>() -> Result<[u8; LEN], CipherError> {
     let mut bytes = [0; LEN];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| CipherError)?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|_| CipherError)?;
     Ok(bytes)
 }
 
@@ -42,7 +46,9 @@ impl Cipher {
             Self::Secretbox(key) => {
                 let nonce = random::<SECRETBOX_NONCE_LEN>()?;
                 let mut text = value.to_vec();
-                let tag = key.encrypt_in_place_detached(&nonce.into(), &[], &mut text).map_err(|_| CipherError)?;
+                let tag = key
+                    .encrypt_in_place_detached(&nonce.into(), &[], &mut text)
+                    .map_err(|_| CipherError)?;
                 Ok([&nonce[..], &tag, &text].concat())
             }
         }
@@ -53,10 +59,13 @@ impl Cipher {
             Self::AesGcm(gcm) => gcm.decrypt(data, path.as_bytes()),
             Self::AesCbc(cbc) => (cbc.decrypt)(&cbc.key, data),
             Self::Secretbox(key) => {
-                let (nonce, rest) = data.split_first_chunk::<SECRETBOX_NONCE_LEN>().ok_or(CipherError)?;
+                let (nonce, rest) = data
+                    .split_first_chunk::<SECRETBOX_NONCE_LEN>()
+                    .ok_or(CipherError)?;
                 let (tag, text) = rest.split_first_chunk::<TAG_LEN>().ok_or(CipherError)?;
                 let mut text = text.to_vec();
-                key.decrypt_in_place_detached(nonce.into(), &[], &mut text, tag.into()).map_err(|_| CipherError)?;
+                key.decrypt_in_place_detached(nonce.into(), &[], &mut text, tag.into())
+                    .map_err(|_| CipherError)?;
                 Ok(text)
             }
         }
@@ -68,7 +77,12 @@ pub(crate) struct Gcm(Box<dyn InPlace>);
 
 /// AES-GCM with any key size.
 trait InPlace: Send + Sync {
-    fn encrypt(&self, nonce: [u8; GCM_NONCE_LEN], bound: &[u8], text: &mut [u8]) -> aead::Result<[u8; TAG_LEN]>;
+    fn encrypt(
+        &self,
+        nonce: [u8; GCM_NONCE_LEN],
+        bound: &[u8],
+        text: &mut [u8],
+    ) -> aead::Result<[u8; TAG_LEN]>;
     fn decrypt(
         &self,
         nonce: &[u8; GCM_NONCE_LEN],
@@ -82,8 +96,14 @@ impl<C: Send + Sync> InPlace for AesGcm<C, U12>
 where
     Self: AeadInPlace<NonceSize = U12, TagSize = U16>,
 {
-    fn encrypt(&self, nonce: [u8; GCM_NONCE_LEN], bound: &[u8], text: &mut [u8]) -> aead::Result<[u8; TAG_LEN]> {
-        self.encrypt_in_place_detached(&nonce.into(), bound, text).map(Into::into)
+    fn encrypt(
+        &self,
+        nonce: [u8; GCM_NONCE_LEN],
+        bound: &[u8],
+        text: &mut [u8],
+    ) -> aead::Result<[u8; TAG_LEN]> {
+        self.encrypt_in_place_detached(&nonce.into(), bound, text)
+            .map(Into::into)
     }
 
     fn decrypt(
@@ -110,15 +130,22 @@ impl Gcm {
     pub(crate) fn encrypt(&self, value: &[u8], bound: &[u8]) -> Result<Vec<u8>, CipherError> {
         let nonce = random::<GCM_NONCE_LEN>()?;
         let mut text = value.to_vec();
-        let tag = self.0.encrypt(nonce, bound, &mut text).map_err(|_| CipherError)?;
+        let tag = self
+            .0
+            .encrypt(nonce, bound, &mut text)
+            .map_err(|_| CipherError)?;
         Ok([&nonce[..], &text, &tag].concat())
     }
 
     pub(crate) fn decrypt(&self, data: &[u8], bound: &[u8]) -> Result<Vec<u8>, CipherError> {
-        let (nonce, rest) = data.split_first_chunk::<GCM_NONCE_LEN>().ok_or(CipherError)?;
+        let (nonce, rest) = data
+            .split_first_chunk::<GCM_NONCE_LEN>()
+            .ok_or(CipherError)?;
         let (text, tag) = rest.split_last_chunk::<TAG_LEN>().ok_or(CipherError)?;
         let mut text = text.to_vec();
-        self.0.decrypt(nonce, bound, &mut text, tag).map_err(|_| CipherError)?;
+        self.0
+            .decrypt(nonce, bound, &mut text, tag)
+            .map_err(|_| CipherError)?;
         Ok(text)
     }
 }
@@ -134,9 +161,21 @@ impl Cbc {
     /// `None` unless the key has 16, 24 or 32 bytes.
     pub(crate) fn new(key: Vec<u8>) -> Option<Self> {
         Some(match key.len() {
-            16 => Self { key, encrypt: encrypt_cbc::<Aes128>, decrypt: decrypt_cbc::<Aes128> },
-            24 => Self { key, encrypt: encrypt_cbc::<Aes192>, decrypt: decrypt_cbc::<Aes192> },
-            32 => Self { key, encrypt: encrypt_cbc::<Aes256>, decrypt: decrypt_cbc::<Aes256> },
+            16 => Self {
+                key,
+                encrypt: encrypt_cbc::<Aes128>,
+                decrypt: decrypt_cbc::<Aes128>,
+            },
+            24 => Self {
+                key,
+                encrypt: encrypt_cbc::<Aes192>,
+                decrypt: decrypt_cbc::<Aes192>,
+            },
+            32 => Self {
+                key,
+                encrypt: encrypt_cbc::<Aes256>,
+                decrypt: decrypt_cbc::<Aes256>,
+            },
             _ => return None,
         })
     }
@@ -155,11 +194,19 @@ fn decrypt_cbc<C>(key: &[u8], data: &[u8]) -> Result<Vec<u8>, CipherError>
 where
     C: BlockDecrypt + BlockDecryptMut + BlockCipher + KeyInit,
 {
-    let (vector, text) = data.split_first_chunk::<AES_BLOCK_LEN>().ok_or(CipherError)?;
+    let (vector, text) = data
+        .split_first_chunk::<AES_BLOCK_LEN>()
+        .ok_or(CipherError)?;
     let cipher = cbc::Decryptor::<C>::new_from_slices(key, vector).map_err(|_| CipherError)?;
-    let value = cipher.decrypt_padded_vec_mut::<Pkcs7>(text).map_err(|_| CipherError)?;
+    let value = cipher
+        .decrypt_padded_vec_mut::<Pkcs7>(text)
+        .map_err(|_| CipherError)?;
     // A wrong key passes the padding check once in 256 times. Objects are JSON or protobuf.
-    if value.starts_with(b"{") || value.starts_with(b"k8s\0") { Ok(value) } else { Err(CipherError) }
+    if value.starts_with(b"{") || value.starts_with(b"k8s\0") {
+        Ok(value)
+    } else {
+        Err(CipherError)
+    }
 }
 
 #[cfg(test)]
@@ -170,7 +217,9 @@ mod tests {
     use super::*;
 
     fn ciphers(byte: u8) -> Vec<Cipher> {
-        let mut all = vec![Cipher::Secretbox(Box::new(XSalsa20Poly1305::new(&[byte; 32].into())))];
+        let mut all = vec![Cipher::Secretbox(Box::new(XSalsa20Poly1305::new(
+            &[byte; 32].into(),
+        )))];
         for len in [16, 24, 32] {
             all.push(Cipher::AesGcm(Gcm::new(&vec![byte; len]).unwrap()));
             all.push(Cipher::AesCbc(Cbc::new(vec![byte; len]).unwrap()));
@@ -184,12 +233,20 @@ mod tests {
         for (cipher, other) in ciphers(1).iter().zip(ciphers(2)) {
             let data = cipher.encrypt(value, "/a").unwrap();
             assert!(!data.windows(6).any(|window| window == b"Secret"));
-            assert_ne!(data, cipher.encrypt(value, "/a").unwrap(), "the nonce is new each time");
+            assert_ne!(
+                data,
+                cipher.encrypt(value, "/a").unwrap(),
+                "the nonce is new each time"
+            );
             assert_eq!(cipher.decrypt(&data, "/a").unwrap(), value);
             assert_eq!(other.decrypt(&data, "/a"), Err(CipherError));
             assert_eq!(cipher.decrypt(&data[..10], "/a"), Err(CipherError));
             if matches!(cipher, Cipher::AesGcm(_)) {
-                assert_eq!(cipher.decrypt(&data, "/b"), Err(CipherError), "a value stays at its path");
+                assert_eq!(
+                    cipher.decrypt(&data, "/b"),
+                    Err(CipherError),
+                    "a value stays at its path"
+                );
             }
         }
     }
@@ -205,8 +262,16 @@ mod tests {
                 "aescbc" => Cipher::AesCbc(Cbc::new(key.to_vec()).unwrap()),
                 _ => Cipher::Secretbox(Box::new(XSalsa20Poly1305::new(&key.into()))),
             };
-            let value = cipher.decrypt(&STANDARD.decode(data).unwrap(), "/registry/secrets/default/a").unwrap();
-            assert_eq!(value, br#"{"kind":"Secret","apiVersion":"v1"}"#, "line {number}");
+            let value = cipher
+                .decrypt(
+                    &STANDARD.decode(data).unwrap(),
+                    "/registry/secrets/default/a",
+                )
+                .unwrap();
+            assert_eq!(
+                value, br#"{"kind":"Secret","apiVersion":"v1"}"#,
+                "line {number}"
+            );
         }
     }
 }

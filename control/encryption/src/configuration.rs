@@ -31,8 +31,14 @@ pub enum ConfigurationError {
     },
 }
 
-pub(crate) fn field_error(field: impl Into<String>, message: impl Into<String>) -> ConfigurationError {
-    ConfigurationError::Field { field: field.into(), message: message.into() }
+pub(crate) fn field_error(
+    field: impl Into<String>,
+    message: impl Into<String>,
+) -> ConfigurationError {
+    ConfigurationError::Field {
+        field: field.into(),
+        message: message.into(),
+    }
 }
 
 #[derive(Deserialize)]
@@ -75,7 +81,13 @@ impl TryFrom<Element> for Provider {
     type Error = &'static str;
 
     fn try_from(element: Element) -> Result<Self, Self::Error> {
-        let Element { aesgcm, aescbc, secretbox, kms, identity } = element;
+        let Element {
+            aesgcm,
+            aescbc,
+            secretbox,
+            kms,
+            identity,
+        } = element;
         let all = [
             aesgcm.map(Self::Aesgcm),
             aescbc.map(Self::Aescbc),
@@ -86,8 +98,12 @@ impl TryFrom<Element> for Provider {
         let mut all = all.into_iter().flatten();
         match (all.next(), all.next()) {
             (Some(provider), None) => Ok(provider),
-            (None, _) => Err("an element needs one of the providers aesgcm, aescbc, secretbox, kms, identity"),
-            _ => Err("more than one provider specified in a single element, should split into different list elements"),
+            (None, _) => Err(
+                "an element needs one of the providers aesgcm, aescbc, secretbox, kms, identity",
+            ),
+            _ => Err(
+                "more than one provider specified in a single element, should split into different list elements",
+            ),
         }
     }
 }
@@ -121,8 +137,8 @@ pub(crate) struct Kms {
 
 impl Document {
     pub(crate) fn parse(text: &str) -> Result<Self, ConfigurationError> {
-        let document: Self =
-            serde_saphyr::from_str(text).map_err(|error| ConfigurationError::Syntax(error.to_string()))?;
+        let document: Self = serde_saphyr::from_str(text)
+            .map_err(|error| ConfigurationError::Syntax(error.to_string()))?;
         if document.kind != KIND {
             return Err(field_error("kind", format!("must be {KIND}")));
         }
@@ -141,16 +157,31 @@ impl Document {
 }
 
 impl Entry {
-    fn check<'a>(&'a self, at: &str, plugins: &mut HashSet<&'a str>) -> Result<(), ConfigurationError> {
-        for (field, len) in [("resources", self.resources.len()), ("providers", self.providers.len())] {
+    fn check<'a>(
+        &'a self,
+        at: &str,
+        plugins: &mut HashSet<&'a str>,
+    ) -> Result<(), ConfigurationError> {
+        for (field, len) in [
+            ("resources", self.resources.len()),
+            ("providers", self.providers.len()),
+        ] {
             if len == 0 {
-                return Err(field_error(format!("{at}.{field}"), "at least one entry is required"));
+                return Err(field_error(
+                    format!("{at}.{field}"),
+                    "at least one entry is required",
+                ));
             }
         }
         for (number, name) in self.resources.iter().enumerate() {
-            check_resource(name).map_err(|why| field_error(format!("{at}.resources[{number}]"), why))?;
+            check_resource(name)
+                .map_err(|why| field_error(format!("{at}.resources[{number}]"), why))?;
         }
-        let parsed: Vec<_> = self.resources.iter().map(|name| parse_resource(name)).collect();
+        let parsed: Vec<_> = self
+            .resources
+            .iter()
+            .map(|name| parse_resource(name))
+            .collect();
         for (number, one) in parsed.iter().enumerate() {
             let overlaps = |other: &(&str, &str)| {
                 one == other
@@ -168,7 +199,10 @@ impl Entry {
             if let Provider::Kms(kms) = provider {
                 kms.check(&format!("{at}.kms"))?;
                 if !plugins.insert(&kms.name) {
-                    return Err(field_error(format!("{at}.kms.name"), "duplicate provider name"));
+                    return Err(field_error(
+                        format!("{at}.kms.name"),
+                        "duplicate provider name",
+                    ));
                 }
             }
         }
@@ -179,8 +213,12 @@ impl Entry {
 fn check_resource(name: &str) -> Result<(), &'static str> {
     match parse_resource(name) {
         _ if name.chars().any(char::is_uppercase) => Err("resource names must be lowercase"),
-        _ if name == "*" => Err("must be '*.' for all resources of the core group, or '*.*' for all resources"),
-        (resource, "*") if resource != "*" => Err("a resource name cannot be combined with all groups"),
+        _ if name == "*" => {
+            Err("must be '*.' for all resources of the core group, or '*.*' for all resources")
+        }
+        (resource, "*") if resource != "*" => {
+            Err("a resource name cannot be combined with all groups")
+        }
         (_, "events.k8s.io") => Err("events are stored in the core group: use 'events'"),
         (_, "extensions") => Err("the group 'extensions' no longer exists"),
         ("", _) => Err("the name of a resource is missing"),
@@ -195,10 +233,21 @@ pub(crate) fn parse_resource(name: &str) -> (&str, &str) {
 
 impl Keys {
     /// The keys' names and secrets. `at` is the field of the provider.
-    pub(crate) fn decode(&self, at: &str, aes: bool) -> Result<Vec<(&str, Vec<u8>)>, ConfigurationError> {
-        let lens = if aes { AES_KEY_LENS } else { SECRETBOX_KEY_LENS };
+    pub(crate) fn decode(
+        &self,
+        at: &str,
+        aes: bool,
+    ) -> Result<Vec<(&str, Vec<u8>)>, ConfigurationError> {
+        let lens = if aes {
+            AES_KEY_LENS
+        } else {
+            SECRETBOX_KEY_LENS
+        };
         if self.keys.is_empty() {
-            return Err(field_error(format!("{at}.keys"), "at least one key is required"));
+            return Err(field_error(
+                format!("{at}.keys"),
+                "at least one key is required",
+            ));
         }
         let mut decoded = Vec::with_capacity(self.keys.len());
         for (number, key) in self.keys.iter().enumerate() {
@@ -207,7 +256,8 @@ impl Keys {
                 return Err(field_error(format!("{at}.name"), "is required"));
             }
             let secret = STANDARD.decode(&key.secret);
-            let secret = secret.map_err(|_| field_error(format!("{at}.secret"), "must be encoded as base64"))?;
+            let secret = secret
+                .map_err(|_| field_error(format!("{at}.secret"), "must be encoded as base64"))?;
             if !lens.contains(&secret.len()) {
                 let why = format!("has {} bytes, expected one of {lens:?}", secret.len());
                 return Err(field_error(format!("{at}.secret"), why));
@@ -222,18 +272,26 @@ impl Kms {
     fn check(&self, at: &str) -> Result<(), ConfigurationError> {
         let fail = |field, why| Err(field_error(format!("{at}.{field}"), why));
         match self {
-            _ if self.api_version != "v2" => fail("apiVersion", "must be v2: KMS v1 is not supported"),
+            _ if self.api_version != "v2" => {
+                fail("apiVersion", "must be v2: KMS v1 is not supported")
+            }
             _ if self.name.is_empty() || self.name.contains(':') => {
                 fail("name", "is required, and must not contain ':'")
             }
-            _ if !self.endpoint.starts_with("unix://") => fail("endpoint", "must start with unix://"),
-            _ if self.timeout.is_some_and(|timeout| !timeout.is_positive()) => fail("timeout", "must be positive"),
+            _ if !self.endpoint.starts_with("unix://") => {
+                fail("endpoint", "must start with unix://")
+            }
+            _ if self.timeout.is_some_and(|timeout| !timeout.is_positive()) => {
+                fail("timeout", "must be positive")
+            }
             _ => Ok(()),
         }
     }
 
     /// The timeout of each call.
     pub(crate) fn timeout(&self) -> Duration {
-        self.timeout.and_then(|timeout| timeout.try_into().ok()).unwrap_or(KMS_TIMEOUT)
+        self.timeout
+            .and_then(|timeout| timeout.try_into().ok())
+            .unwrap_or(KMS_TIMEOUT)
     }
 }

@@ -60,43 +60,74 @@ impl Encryption {
             }
             for (place, name) in entry.resources.iter().enumerate() {
                 let (resource, group) = parse_resource(name);
-                let masks = |rule: &Rule| rule.resource == "*" && (rule.group == "*" || rule.group == group);
-                if new.rules.iter().any(|rule| masks(rule) && rule.writer != writer) {
+                let masks = |rule: &Rule| {
+                    rule.resource == "*" && (rule.group == "*" || rule.group == group)
+                };
+                if new
+                    .rules
+                    .iter()
+                    .any(|rule| masks(rule) && rule.writer != writer)
+                {
                     let field = format!("resources[{number}].resources[{place}]");
-                    return Err(configuration::field_error(field, "an earlier entry covers this resource"));
+                    return Err(configuration::field_error(
+                        field,
+                        "an earlier entry covers this resource",
+                    ));
                 }
-                new.rules.push(Rule { resource: resource.to_owned(), group: group.to_owned(), writer });
+                new.rules.push(Rule {
+                    resource: resource.to_owned(),
+                    group: group.to_owned(),
+                    writer,
+                });
             }
         }
         Ok(new)
     }
 
-    fn add(&mut self, provider: &configuration::Provider, at: &str) -> Result<(), ConfigurationError> {
+    fn add(
+        &mut self,
+        provider: &configuration::Provider,
+        at: &str,
+    ) -> Result<(), ConfigurationError> {
         use configuration::Provider as P;
-        let mut keys = |scheme: &str, keys: &configuration::Keys, make: &dyn Fn(Vec<u8>) -> Option<Cipher>| {
-            let at = format!("{at}.{scheme}");
-            for (name, secret) in keys.decode(&at, scheme != "secretbox")? {
-                let key = make(secret).map(Key::Own);
-                let key = key.ok_or_else(|| configuration::field_error(format!("{at}.keys"), "invalid key length"))?;
-                self.providers.push(Provider { prefix: format!("k8s:enc:{scheme}:v1:{name}:").into_bytes(), key });
-            }
-            Ok(())
-        };
+        let mut keys =
+            |scheme: &str, keys: &configuration::Keys, make: &dyn Fn(Vec<u8>) -> Option<Cipher>| {
+                let at = format!("{at}.{scheme}");
+                for (name, secret) in keys.decode(&at, scheme != "secretbox")? {
+                    let key = make(secret).map(Key::Own);
+                    let key = key.ok_or_else(|| {
+                        configuration::field_error(format!("{at}.keys"), "invalid key length")
+                    })?;
+                    self.providers.push(Provider {
+                        prefix: format!("k8s:enc:{scheme}:v1:{name}:").into_bytes(),
+                        key,
+                    });
+                }
+                Ok(())
+            };
         match provider {
             P::Aesgcm(given) => keys("aesgcm", given, &|key| Gcm::new(&key).map(Cipher::AesGcm)),
             P::Aescbc(given) => keys("aescbc", given, &|key| Cbc::new(key).map(Cipher::AesCbc)),
             P::Secretbox(given) => keys("secretbox", given, &|key| {
-                XSalsa20Poly1305::new_from_slice(&key).ok().map(|key| Cipher::Secretbox(Box::new(key)))
+                XSalsa20Poly1305::new_from_slice(&key)
+                    .ok()
+                    .map(|key| Cipher::Secretbox(Box::new(key)))
             }),
             P::Identity => {
-                self.providers.push(Provider { prefix: Vec::new(), key: Key::None });
+                self.providers.push(Provider {
+                    prefix: Vec::new(),
+                    key: Key::None,
+                });
                 Ok(())
             }
             P::Kms(given) => {
-                let plugin =
-                    Kms::new(given).map_err(|why| configuration::field_error(format!("{at}.kms.endpoint"), why))?;
+                let plugin = Kms::new(given)
+                    .map_err(|why| configuration::field_error(format!("{at}.kms.endpoint"), why))?;
                 let prefix = format!("k8s:enc:kms:v2:{}:", given.name).into_bytes();
-                self.providers.push(Provider { prefix, key: Key::Plugin(Arc::new(plugin)) });
+                self.providers.push(Provider {
+                    prefix,
+                    key: Key::Plugin(Arc::new(plugin)),
+                });
                 Ok(())
             }
         }
@@ -106,9 +137,13 @@ impl Encryption {
     /// or by the rule for everything.
     fn writer(&self, path: &ObjectPath<'_>) -> Option<&Provider> {
         let find = |resource: &str, group: &str| {
-            self.rules.iter().find(|rule| rule.resource == resource && rule.group == group)
+            self.rules
+                .iter()
+                .find(|rule| rule.resource == resource && rule.group == group)
         };
-        let rule = find(path.plural, path.group).or_else(|| find("*", path.group)).or_else(|| find("*", "*"))?;
+        let rule = find(path.plural, path.group)
+            .or_else(|| find("*", path.group))
+            .or_else(|| find("*", "*"))?;
         self.providers.get(rule.writer)
     }
 
@@ -117,11 +152,17 @@ impl Encryption {
         if self.rules.is_empty() {
             return Ok(value.clone());
         }
-        let Some(path) = ObjectPath::of(key) else { return Ok(value.clone()) };
-        let Some(Provider { prefix, key }) = self.writer(&path) else { return Ok(value.clone()) };
+        let Some(path) = ObjectPath::of(key) else {
+            return Ok(value.clone());
+        };
+        let Some(Provider { prefix, key }) = self.writer(&path) else {
+            return Ok(value.clone());
+        };
         let data = match key {
             Key::None => return Ok(value.clone()),
-            Key::Own(cipher) => cipher.encrypt(value, &path.upstream()).map_err(|error| error.to_string())?,
+            Key::Own(cipher) => cipher
+                .encrypt(value, &path.upstream())
+                .map_err(|error| error.to_string())?,
             Key::Plugin(plugin) => plugin.encrypt(value, &path.upstream())?,
         };
         Ok([&prefix[..], &data].concat().into())
@@ -129,13 +170,23 @@ impl Encryption {
 
     /// Decrypts a stored value.
     pub(crate) async fn decrypt(&self, key: &[u8], stored: &[u8]) -> Result<Bytes, String> {
-        let path = ObjectPath::of(key).map(|path| path.upstream()).unwrap_or_default();
+        let path = ObjectPath::of(key)
+            .map(|path| path.upstream())
+            .unwrap_or_default();
         let mut why = "the encryption configuration does not contain its key".to_owned();
-        for provider in self.providers.iter().filter(|provider| !provider.prefix.is_empty()) {
-            let Some(data) = stored.strip_prefix(&provider.prefix[..]) else { continue };
+        for provider in self
+            .providers
+            .iter()
+            .filter(|provider| !provider.prefix.is_empty())
+        {
+            let Some(data) = stored.strip_prefix(&provider.prefix[..]) else {
+                continue;
+            };
             let value = match &provider.key {
                 Key::None => continue,
-                Key::Own(cipher) => cipher.decrypt(data, &path).map_err(|error| error.to_string()),
+                Key::Own(cipher) => cipher
+                    .decrypt(data, &path)
+                    .map_err(|error| error.to_string()),
                 Key::Plugin(plugin) => plugin.decrypt(data, &path).await,
             };
             match value {
@@ -159,14 +210,17 @@ impl Encryption {
 
     /// Whether a rule names the object's resource.
     pub(crate) fn covers(&self, key: &[u8]) -> bool {
-        !self.rules.is_empty() && ObjectPath::of(key).is_some_and(|path| self.writer(&path).is_some())
+        !self.rules.is_empty()
+            && ObjectPath::of(key).is_some_and(|path| self.writer(&path).is_some())
     }
 
     pub(crate) fn plugins(&self) -> impl Iterator<Item = &Arc<Kms>> {
-        self.providers.iter().filter_map(|provider| match &provider.key {
-            Key::Plugin(plugin) => Some(plugin),
-            _ => None,
-        })
+        self.providers
+            .iter()
+            .filter_map(|provider| match &provider.key {
+                Key::Plugin(plugin) => Some(plugin),
+                _ => None,
+            })
     }
 }
 
@@ -177,11 +231,16 @@ mod tests {
     const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
 
     fn configuration(resources: &str) -> String {
-        format!("apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources: {resources}")
+        format!(
+            "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources: {resources}"
+        )
     }
 
     fn refusal(resources: &str) -> String {
-        Encryption::parse(&configuration(resources)).err().unwrap().to_string()
+        Encryption::parse(&configuration(resources))
+            .err()
+            .unwrap()
+            .to_string()
     }
 
     #[tokio::test]
@@ -206,7 +265,10 @@ mod tests {
             if stored != value {
                 assert_eq!(keys.decrypt(key.as_bytes(), &stored).await.unwrap(), value);
                 assert!(!keys.is_current(key.as_bytes(), &value));
-                let why = Encryption::default().decrypt(key.as_bytes(), &stored).await.unwrap_err();
+                let why = Encryption::default()
+                    .decrypt(key.as_bytes(), &stored)
+                    .await
+                    .unwrap_err();
                 assert!(why.contains("does not contain its key"), "{why}");
             }
         }
@@ -217,24 +279,43 @@ mod tests {
         let provider = "providers: [{identity: {}}]";
         for (resources, expected) in [
             ("[]".to_owned(), "resources: at least one"),
-            (format!("[{{resources: ['*'], {provider}}}]"), "resources[0].resources[0]: must be '*.'"),
-            (format!("[{{resources: [secrets, '*.'], {provider}}}]"), "resources[0].resources[1]: overlaps with"),
             (
-                format!("[{{resources: ['*.*'], {provider}}}, {{resources: [secrets], {provider}}}]"),
+                format!("[{{resources: ['*'], {provider}}}]"),
+                "resources[0].resources[0]: must be '*.'",
+            ),
+            (
+                format!("[{{resources: [secrets, '*.'], {provider}}}]"),
+                "resources[0].resources[1]: overlaps with",
+            ),
+            (
+                format!(
+                    "[{{resources: ['*.*'], {provider}}}, {{resources: [secrets], {provider}}}]"
+                ),
                 "resources[1].resources[0]: an earlier entry covers",
             ),
             (
-                "[{resources: [secrets], providers: [{aescbc: {keys: [{name: a, secret: c2hvcnQ=}]}}]}]".to_owned(),
-                "resources[0].providers[0].aescbc.keys[0].secret: has 5 bytes, expected one of [16, 24, 32]",
+                "[{resources: [secrets], providers: [{aescbc: {keys: [{name: a, secret: \
+                 c2hvcnQ=}]}}]}]"
+                    .to_owned(),
+                "resources[0].providers[0].aescbc.keys[0].secret: has 5 bytes, expected one of \
+                 [16, 24, 32]",
             ),
             (
-                "[{resources: [secrets], providers: [{kms: {name: a, endpoint: 'unix:///a'}}]}]".to_owned(),
+                "[{resources: [secrets], providers: [{kms: {name: a, endpoint: 'unix:///a'}}]}]"
+                    .to_owned(),
                 "resources[0].providers[0].kms.apiVersion: must be v2",
             ),
-            (format!("[{{resources: [secrets], {provider}, other: 1}}]"), "unknown field `other`"),
-            ("[{resources: [secrets], providers: [{}]}]".to_owned(), "an element needs one of the providers"),
             (
-                "[{resources: [secrets], providers: [{identity: {}, secretbox: {keys: []}}]}]".to_owned(),
+                format!("[{{resources: [secrets], {provider}, other: 1}}]"),
+                "unknown field `other`",
+            ),
+            (
+                "[{resources: [secrets], providers: [{}]}]".to_owned(),
+                "an element needs one of the providers",
+            ),
+            (
+                "[{resources: [secrets], providers: [{identity: {}, secretbox: {keys: []}}]}]"
+                    .to_owned(),
                 "more than one provider specified in a single element",
             ),
         ] {

@@ -61,7 +61,9 @@ impl DataKey {
         match source {
             DekSource::AesGcmKey => Gcm::new(plain).map(Self::Key),
             DekSource::HkdfSha256XnonceAesGcmSeed if plain.len() < KEY_LEN => None,
-            DekSource::HkdfSha256XnonceAesGcmSeed => Some(Self::Seed(Prk::new_less_safe(HKDF_SHA256, plain))),
+            DekSource::HkdfSha256XnonceAesGcmSeed => {
+                Some(Self::Seed(Prk::new_less_safe(HKDF_SHA256, plain)))
+            }
         }
     }
 
@@ -79,16 +81,25 @@ impl DataKey {
 fn derive(seed: &Prk, info: &[u8; INFO_LEN]) -> Result<Gcm, CipherError> {
     let mut key = [0; KEY_LEN];
     let info = [&info[..]];
-    seed.expand(&info, HKDF_SHA256).and_then(|made| made.fill(&mut key)).map_err(|_| CipherError)?;
+    seed.expand(&info, HKDF_SHA256)
+        .and_then(|made| made.fill(&mut key))
+        .map_err(|_| CipherError)?;
     Gcm::new(&key).ok_or(CipherError)
 }
 
 impl Kms {
     pub(crate) fn new(configuration: &configuration::Kms) -> Result<Self, String> {
-        let socket = configuration.endpoint.strip_prefix("unix://").unwrap_or(&configuration.endpoint);
-        let endpoint = Endpoint::from_shared(format!("unix:{socket}")).map_err(|error| error.to_string())?;
+        let socket = configuration
+            .endpoint
+            .strip_prefix("unix://")
+            .unwrap_or(&configuration.endpoint);
+        let endpoint =
+            Endpoint::from_shared(format!("unix:{socket}")).map_err(|error| error.to_string())?;
         let timeout = configuration.timeout();
-        let channel = endpoint.connect_timeout(timeout).timeout(timeout).connect_lazy();
+        let channel = endpoint
+            .connect_timeout(timeout)
+            .timeout(timeout)
+            .connect_lazy();
         Ok(Self {
             name: configuration.name.clone(),
             client: KeyManagementServiceClient::new(channel),
@@ -100,32 +111,58 @@ impl Kms {
 
     /// Asks the plugin for its current key. If it is a new one, it encrypts a new seed.
     pub(crate) async fn refresh(&self) -> Result<(), String> {
-        let (mut client, until) = (self.client.clone(), Instant::now().plus(SEED_TTL));
-        let status = client.status(StatusRequest {}).await.map_err(|status| describe(&status))?.into_inner();
+        let mut client = self.client.clone();
+        let until = Instant::now().plus(SEED_TTL);
+        let status = client
+            .status(StatusRequest {})
+            .await
+            .map_err(|status| describe(&status))?
+            .into_inner();
         if status.healthz != "ok" {
             return Err(format!("unhealthy status {:?}", status.healthz));
         }
         if !["v2", "v2beta1"].contains(&status.version.as_str()) {
-            return Err(format!("unsupported version {:?}, expected v2", status.version));
+            return Err(format!(
+                "unsupported version {:?}, expected v2",
+                status.version
+            ));
         }
         if let Some(current) = self.current.load_full()
             && current.envelope.key_id == status.key_id
         {
             let Current { key, envelope, .. } = &*current;
-            let next = Current { key: Arc::clone(key), envelope: envelope.clone(), until };
+            let next = Current {
+                key: Arc::clone(key),
+                envelope: envelope.clone(),
+                until,
+            };
             self.current.store(Some(Arc::new(next)));
             return Ok(());
         }
         let seed = random::<KEY_LEN>().map_err(|error| error.to_string())?;
-        let request = EncryptRequest { plaintext: seed.to_vec(), uid: uuid::Uuid::new_v4().to_string() };
-        let answer = client.encrypt(request).await.map_err(|status| describe(&status))?.into_inner();
-        for (what, len) in [("ciphertext", answer.ciphertext.len()), ("key_id", answer.key_id.len())] {
+        let request = EncryptRequest {
+            plaintext: seed.to_vec(),
+            uid: uuid::Uuid::new_v4().to_string(),
+        };
+        let answer = client
+            .encrypt(request)
+            .await
+            .map_err(|status| describe(&status))?
+            .into_inner();
+        for (what, len) in [
+            ("ciphertext", answer.ciphertext.len()),
+            ("key_id", answer.key_id.len()),
+        ] {
             if len == 0 || len > ANSWER_LEN_MAX {
-                return Err(format!("{what} has {len} bytes, expected 1 to {ANSWER_LEN_MAX}"));
+                return Err(format!(
+                    "{what} has {len} bytes, expected 1 to {ANSWER_LEN_MAX}"
+                ));
             }
         }
         if answer.key_id != status.key_id {
-            return Err("key_id of the encrypt response differs from that of the status".to_owned());
+            return Err(
+                "key_id of the encrypt response differs from that of the status".to_owned(),
+            );
         }
         let source = DekSource::HkdfSha256XnonceAesGcmSeed;
         let envelope = EncryptedObject {
@@ -138,23 +175,39 @@ impl Kms {
         let key = Arc::new(DataKey::Seed(Prk::new_less_safe(HKDF_SHA256, &seed)));
         self.remember(&envelope, &key);
         tracing::info!(plugin = self.name, "KMS plugin key changed");
-        self.current.store(Some(Arc::new(Current { key, envelope, until })));
+        self.current.store(Some(Arc::new(Current {
+            key,
+            envelope,
+            until,
+        })));
         Ok(())
     }
 
     pub(crate) fn encrypt(&self, value: &[u8], path: &str) -> Result<Vec<u8>, String> {
         let current = self.current.load();
-        let Some(Current { key, envelope, .. }) = current.as_deref().filter(|current| Instant::now() < current.until)
+        let Some(Current { key, envelope, .. }) = current
+            .as_deref()
+            .filter(|current| Instant::now() < current.until)
         else {
             return Err(format!("KMS plugin {:?} is unavailable", self.name));
         };
-        let DataKey::Seed(seed) = &**key else { return Err(CipherError.to_string()) };
+        let DataKey::Seed(seed) = &**key else {
+            return Err(CipherError.to_string());
+        };
         let seal = || {
             let info = random::<INFO_LEN>()?;
-            Ok([&info[..], &derive(seed, &info)?.encrypt(value, path.as_bytes())?].concat())
+            Ok([
+                &info[..],
+                &derive(seed, &info)?.encrypt(value, path.as_bytes())?,
+            ]
+            .concat())
         };
         let encrypted_data = seal().map_err(|error: CipherError| error.to_string())?;
-        Ok(EncryptedObject { encrypted_data, ..envelope.clone() }.encode_to_vec())
+        Ok(EncryptedObject {
+            encrypted_data,
+            ..envelope.clone()
+        }
+        .encode_to_vec())
     }
 
     pub(crate) async fn decrypt(&self, data: &[u8], path: &str) -> Result<Vec<u8>, String> {
@@ -164,7 +217,8 @@ impl Kms {
             Some(key) => key,
             None => self.unwrap_key(&object).await?,
         };
-        key.decrypt(&object.encrypted_data, path).map_err(|error| error.to_string())
+        key.decrypt(&object.encrypted_data, path)
+            .map_err(|error| error.to_string())
     }
 
     /// Lets the plugin decrypt the key of a value.
@@ -179,8 +233,12 @@ impl Kms {
         let answer = answer.map_err(|status| {
             let error = describe(&status);
             let mut failed = self.failed.lock();
-            let envelope = EncryptedObject { encrypted_data: Vec::new(), ..object.clone() };
-            if failed.len() < FAILED_LEN_MAX && failed.insert(cache_key(object), envelope).is_none() {
+            let envelope = EncryptedObject {
+                encrypted_data: Vec::new(),
+                ..object.clone()
+            };
+            if failed.len() < FAILED_LEN_MAX && failed.insert(cache_key(object), envelope).is_none()
+            {
                 tracing::warn!(
                     plugin = self.name,
                     error,
@@ -189,7 +247,8 @@ impl Kms {
             }
             format!("KMS plugin {:?}: {error}", self.name)
         })?;
-        let source = DekSource::try_from(object.encrypted_dek_source_type).map_err(|error| error.to_string())?;
+        let source = DekSource::try_from(object.encrypted_dek_source_type)
+            .map_err(|error| error.to_string())?;
         let key = DataKey::new(source, &answer.into_inner().plaintext);
         let key = Arc::new(key.ok_or_else(|| CipherError.to_string())?);
         self.remember(object, &key);
@@ -211,7 +270,9 @@ impl Kms {
         let key_id = EncryptedObject::decode(data).map(|object| object.key_id);
         let current = self.current.load();
         // Without a current key, nothing can be re-encrypted.
-        current.as_deref().is_none_or(|current| key_id.is_ok_and(|id| id == current.envelope.key_id))
+        current
+            .as_deref()
+            .is_none_or(|current| key_id.is_ok_and(|id| id == current.envelope.key_id))
     }
 
     fn remember(&self, object: &EncryptedObject, key: &Arc<DataKey>) {
@@ -225,11 +286,20 @@ impl Kms {
 
 fn cache_key(object: &EncryptedObject) -> Vec<u8> {
     let kind = object.encrypted_dek_source_type.to_be_bytes();
-    [&kind[..], &object.encrypted_dek_source, object.key_id.as_bytes()].concat()
+    [
+        &kind[..],
+        &object.encrypted_dek_source,
+        object.key_id.as_bytes(),
+    ]
+    .concat()
 }
 
 fn describe(status: &tonic::Status) -> String {
-    format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
+    format!(
+        "rpc error: code = {:?} desc = {}",
+        status.code(),
+        status.message()
+    )
 }
 
 #[cfg(test)]

@@ -34,15 +34,28 @@ pub(crate) struct ObjectPath<'a> {
 impl<'a> ObjectPath<'a> {
     /// `None` if the key is not that of an object.
     pub(crate) fn of(key: &'a [u8]) -> Option<Self> {
-        let mut parts = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?.splitn(3, '/');
-        let (group, plural, rest) = (parts.next()?, parts.next()?, parts.next()?);
+        let mut parts = std::str::from_utf8(key)
+            .ok()?
+            .strip_prefix("/registry/")?
+            .splitn(3, '/');
+        let group = parts.next()?;
+        let plural = parts.next()?;
+        let rest = parts.next()?;
         let group = if group == "core" { "" } else { group };
-        (group != CLAIMS).then_some(Self { group, plural, rest })
+        (group != CLAIMS).then_some(Self {
+            group,
+            plural,
+            rest,
+        })
     }
 
     /// The object's path in upstream's etcd.
     pub(crate) fn upstream(&self) -> String {
-        let Self { group, plural, rest } = self;
+        let Self {
+            group,
+            plural,
+            rest,
+        } = self;
         let prefix = match (*group, *plural) {
             ("", "replicationcontrollers") => "controllers",
             ("", "endpoints") => "services/endpoints",
@@ -64,17 +77,32 @@ mod tests {
     fn objects_have_upstreams_paths() {
         for (ours, upstream) in [
             ("/registry/core/secrets/a/b", "/registry/secrets/a/b"),
-            ("/registry/core/services/a/b", "/registry/services/specs/a/b"),
+            (
+                "/registry/core/services/a/b",
+                "/registry/services/specs/a/b",
+            ),
             ("/registry/core/nodes/a", "/registry/minions/a"),
-            ("/registry/apps/deployments/a/b", "/registry/deployments/a/b"),
-            ("/registry/networking.k8s.io/ingresses/a/b", "/registry/ingress/a/b"),
-            ("/registry/example.com/widgets/a/b", "/registry/example.com/widgets/a/b"),
+            (
+                "/registry/apps/deployments/a/b",
+                "/registry/deployments/a/b",
+            ),
+            (
+                "/registry/networking.k8s.io/ingresses/a/b",
+                "/registry/ingress/a/b",
+            ),
+            (
+                "/registry/example.com/widgets/a/b",
+                "/registry/example.com/widgets/a/b",
+            ),
             (
                 "/registry/apiextensions.k8s.io/customresourcedefinitions/a.b",
                 "/registry/apiextensions.k8s.io/customresourcedefinitions/a.b",
             ),
         ] {
-            assert_eq!(ObjectPath::of(ours.as_bytes()).unwrap().upstream(), upstream);
+            assert_eq!(
+                ObjectPath::of(ours.as_bytes()).unwrap().upstream(),
+                upstream
+            );
         }
         assert_eq!(ObjectPath::of(b"/registry/claims/nodeports/30000"), None);
         assert_eq!(ObjectPath::of(b"/other"), None);

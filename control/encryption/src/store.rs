@@ -7,7 +7,8 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use skep_store::{
-    Event, Op, Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult, WatchBatch,
+    Event, Op, Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult,
+    WatchBatch,
 };
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -38,9 +39,17 @@ struct Keys {
 #[must_use]
 pub fn encrypted_by(value: &[u8]) -> Option<String> {
     let rest = value.strip_prefix(ENCRYPTED)?;
-    let mut parts = rest.splitn(4, |byte| *byte == b':').map(String::from_utf8_lossy);
-    let (scheme, _, name) = (parts.next()?, parts.next(), parts.next().unwrap_or_default());
-    Some(if scheme == "kms" { format!("KMS plugin {name:?}") } else { format!("{scheme} key {name:?}") })
+    let mut parts = rest
+        .splitn(4, |byte| *byte == b':')
+        .map(String::from_utf8_lossy);
+    let scheme = parts.next()?;
+    let _ = parts.next();
+    let name = parts.next().unwrap_or_default();
+    Some(if scheme == "kms" {
+        format!("KMS plugin {name:?}")
+    } else {
+        format!("{scheme} key {name:?}")
+    })
 }
 
 impl<S: Storage> From<S> for Store {
@@ -51,7 +60,10 @@ impl<S: Storage> From<S> for Store {
             refresher: ArcSwap::new(Arc::new(None)),
             healthy: watch::Sender::new(true),
         };
-        Self { store: Arc::new(store), keys: Arc::new(keys) }
+        Self {
+            store: Arc::new(store),
+            keys: Arc::new(keys),
+        }
     }
 }
 
@@ -70,10 +82,12 @@ impl Store {
         let healthy = refresh(&encryption).await;
         self.keys.active.store(Arc::clone(&encryption));
         self.keys.healthy.send_replace(healthy);
-        let task =
-            encryption.plugins().next().is_some().then(|| {
-                AbortOnDropHandle::new(tokio::spawn(follow(Arc::clone(&encryption), self.keys.healthy.clone())))
-            });
+        let task = encryption.plugins().next().is_some().then(|| {
+            AbortOnDropHandle::new(tokio::spawn(follow(
+                Arc::clone(&encryption),
+                self.keys.healthy.clone(),
+            )))
+        });
         self.keys.refresher.store(Arc::new(task));
     }
 
@@ -98,7 +112,9 @@ impl Store {
             let keys = self.keys.active.load();
             for op in txn.success.iter_mut().chain(&mut txn.failure) {
                 if let Op::Put { key, value, .. } = op {
-                    *value = keys.encrypt(key, value).map_err(|reason| failed("encrypt", key, &reason))?;
+                    *value = keys
+                        .encrypt(key, value)
+                        .map_err(|reason| failed("encrypt", key, &reason))?;
                 }
             }
         }
@@ -112,7 +128,11 @@ impl Store {
     /// The store is unavailable, or the revision is compacted or in the future.
     pub async fn range(&self, range: Range) -> Result<RangeResult, StoreError> {
         let mut result = self.store.range(range).await?;
-        for kv in result.kvs.iter_mut().filter(|kv| kv.value.starts_with(ENCRYPTED)) {
+        for kv in result
+            .kvs
+            .iter_mut()
+            .filter(|kv| kv.value.starts_with(ENCRYPTED))
+        {
             match self.decrypt(&kv.key, &kv.value).await {
                 Ok(value) => kv.value = value,
                 Err(error) => tracing::debug!(%error, "unreadable value"),
@@ -173,19 +193,32 @@ impl Store {
         if !self.keys.active.load().covers(key) {
             return Ok(false);
         }
-        let found = self.store.range(Range { start: key.clone(), ..Range::default() }).await?;
+        let found = self
+            .store
+            .range(Range {
+                start: key.clone(),
+                ..Range::default()
+            })
+            .await?;
         let keys = self.keys.active.load();
-        Ok(found.kvs.first().is_some_and(|kv| !keys.is_current(key, &kv.value)))
+        Ok(found
+            .kvs
+            .first()
+            .is_some_and(|kv| !keys.is_current(key, &kv.value)))
     }
 
     async fn decrypt(&self, key: &[u8], stored: &[u8]) -> Result<Bytes, StoreError> {
         let keys = self.keys.active.load_full();
-        keys.decrypt(key, stored).await.map_err(|reason| failed("decrypt", key, &reason))
+        keys.decrypt(key, stored)
+            .await
+            .map_err(|reason| failed("decrypt", key, &reason))
     }
 }
 
 fn failed(what: &str, key: &[u8], reason: &str) -> StoreError {
-    StoreError::Failed { reason: format!("cannot {what} {}: {reason}", String::from_utf8_lossy(key)) }
+    StoreError::Failed {
+        reason: format!("cannot {what} {}: {reason}", String::from_utf8_lossy(key)),
+    }
 }
 
 /// Whether all plugins respond.
@@ -193,7 +226,11 @@ async fn refresh(encryption: &Encryption) -> bool {
     let mut healthy = true;
     for plugin in encryption.plugins() {
         if let Err(error) = plugin.refresh().await {
-            tracing::error!(plugin = plugin.name, error, "KMS plugin health check failed");
+            tracing::error!(
+                plugin = plugin.name,
+                error,
+                "KMS plugin health check failed"
+            );
             healthy = false;
         }
     }
@@ -211,7 +248,8 @@ async fn follow(encryption: Arc<Encryption>, healthy: watch::Sender<bool>) {
 /// Notifies if the plugins' health has changed, or if one now decrypts a key that it did not
 /// before. A plugin can fail between two health checks.
 pub(crate) async fn check(encryption: &Encryption, healthy: &watch::Sender<bool>) {
-    let (now, mut has_new_key) = (refresh(encryption).await, false);
+    let now = refresh(encryption).await;
+    let mut has_new_key = false;
     for plugin in encryption.plugins().filter(|_| now) {
         has_new_key |= plugin.retry_failed().await;
     }

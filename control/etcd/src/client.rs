@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{BoxStream, StreamExt};
-use skep_store::{Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult, WatchBatch};
+use skep_store::{
+    Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult, WatchBatch,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use self::connect::{Endpoints, kv};
@@ -62,10 +64,17 @@ impl Storage for Client {
                 let request = request.clone();
                 async move { kv(channel).txn(request).await }
             };
-            let response = self.endpoints.call(false, send).await.map_err(|error| match error {
-                StoreError::TooLarge { .. } => StoreError::TooLarge { bytes, bytes_max: REQUEST_BYTES_MAX },
-                error => error,
-            });
+            let response = self
+                .endpoints
+                .call(false, send)
+                .await
+                .map_err(|error| match error {
+                    StoreError::TooLarge { .. } => StoreError::TooLarge {
+                        bytes,
+                        bytes_max: REQUEST_BYTES_MAX,
+                    },
+                    error => error,
+                });
             response.map(Into::into)
         }
         .boxed()
@@ -81,9 +90,10 @@ impl Storage for Client {
             };
             match self.endpoints.call(true, send).await {
                 Ok(response) => Ok(response.into()),
-                Err(StoreError::FutureRevision { .. }) => {
-                    Err(StoreError::FutureRevision { revision, current: self.read_index().await? })
-                }
+                Err(StoreError::FutureRevision { .. }) => Err(StoreError::FutureRevision {
+                    revision,
+                    current: self.read_index().await?,
+                }),
                 Err(error) => Err(error),
             }
         }
@@ -94,7 +104,10 @@ impl Storage for Client {
         async {
             let (reply, result) = oneshot::channel();
             // The task ends only with this client.
-            self.readers.send(reply).await.map_err(|_| StoreError::Stopped)?;
+            self.readers
+                .send(reply)
+                .await
+                .map_err(|_| StoreError::Stopped)?;
             result.await.map_err(|_| StoreError::Stopped)?
         }
         .boxed()
@@ -111,8 +124,17 @@ impl Storage for Client {
 
     fn compact(&self, revision: Revision) -> BoxFuture<'_, Result<(), StoreError>> {
         async move {
-            let request = CompactionRequest { revision: revision.cast_signed(), physical: false };
-            self.endpoints.call(true, |channel| async move { kv(channel).compact(request).await }).await.map(|_| ())
+            let request = CompactionRequest {
+                revision: revision.cast_signed(),
+                physical: false,
+            };
+            self.endpoints
+                .call(
+                    true,
+                    |channel| async move { kv(channel).compact(request).await },
+                )
+                .await
+                .map(|_| ())
         }
         .boxed()
     }
@@ -131,7 +153,10 @@ async fn read_revisions(
 ) {
     let mut replies = Vec::new();
     while waiting.recv_many(&mut replies, READERS_MAX).await > 0 {
-        let result = endpoints.header().await.map(|header| revision(Some(&header)));
+        let result = endpoints
+            .header()
+            .await
+            .map(|header| revision(Some(&header)));
         for reply in replies.drain(..) {
             // The reader may have gone.
             let _ = reply.send(result.clone());
@@ -142,17 +167,27 @@ async fn read_revisions(
 impl Endpoints {
     /// The header of a linearizable read.
     async fn header(&self) -> Result<ResponseHeader, StoreError> {
-        let request = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
+        let request = RangeRequest {
+            key: Bytes::from_static(b"\0"),
+            count_only: true,
+            ..RangeRequest::default()
+        };
         let send = |channel| {
             let request = request.clone();
             async move { kv(channel).range(request).await }
         };
-        self.call(true, send).await.map(|response| response.header.unwrap_or_default())
+        self.call(true, send)
+            .await
+            .map(|response| response.header.unwrap_or_default())
     }
 
     /// Sends a request to the endpoint that responded last, and fails over to the others. A request
     /// that may have arrived is retried only if it is `repeatable`.
-    async fn call<T, F>(&self, repeatable: bool, send: impl Fn(tonic::transport::Channel) -> F) -> Result<T, StoreError>
+    async fn call<T, F>(
+        &self,
+        repeatable: bool,
+        send: impl Fn(tonic::transport::Channel) -> F,
+    ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {

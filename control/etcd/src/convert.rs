@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use skep_store::{
-    Compare, CompareOp, CompareTarget, Event, KeyValue, Op, OpResult, Range, RangeResult, Refusal, StoreError, Txn,
-    TxnResult,
+    Compare, CompareOp, CompareTarget, Event, KeyValue, Op, OpResult, Range, RangeResult, Refusal,
+    StoreError, Txn, TxnResult,
 };
 use tonic::{Code, Status};
 
@@ -20,7 +20,11 @@ pub(crate) fn end(bytes: &Bytes) -> Option<Bytes> {
 
 /// The start and end of a range in etcd's form, where the smallest key is not empty.
 pub(crate) fn bounds(start: &Bytes, end: Option<&Bytes>) -> (Bytes, Bytes) {
-    let start = if start.is_empty() && end.is_some() { Bytes::from_static(b"\0") } else { start.clone() };
+    let start = if start.is_empty() && end.is_some() {
+        Bytes::from_static(b"\0")
+    } else {
+        start.clone()
+    };
     (start, end.cloned().unwrap_or_default())
 }
 
@@ -62,20 +66,41 @@ impl From<Event> for mvccpb::Event {
     fn from(event: Event) -> Self {
         let (r#type, kv, prev) = match event {
             Event::Put { kv, prev } => (mvccpb::event::EventType::Put, kv.into(), prev),
-            Event::Delete { key, revision, prev } => {
-                let kv = mvccpb::KeyValue { key, mod_revision: revision.cast_signed(), ..Default::default() };
+            Event::Delete {
+                key,
+                revision,
+                prev,
+            } => {
+                let kv = mvccpb::KeyValue {
+                    key,
+                    mod_revision: revision.cast_signed(),
+                    ..Default::default()
+                };
                 (mvccpb::event::EventType::Delete, kv, prev)
             }
         };
-        Self { r#type: r#type.into(), kv: Some(kv), prev_kv: prev.map(Into::into) }
+        Self {
+            r#type: r#type.into(),
+            kv: Some(kv),
+            prev_kv: prev.map(Into::into),
+        }
     }
 }
 
 impl From<mvccpb::Event> for Event {
     fn from(event: mvccpb::Event) -> Self {
         let is_delete = event.r#type() == mvccpb::event::EventType::Delete;
-        let (kv, prev) = (KeyValue::from(event.kv.unwrap_or_default()), event.prev_kv.map(KeyValue::from));
-        if is_delete { Event::Delete { key: kv.key, revision: kv.mod_revision, prev } } else { Event::Put { kv, prev } }
+        let kv = KeyValue::from(event.kv.unwrap_or_default());
+        let prev = event.prev_kv.map(KeyValue::from);
+        if is_delete {
+            Event::Delete {
+                key: kv.key,
+                revision: kv.mod_revision,
+                prev,
+            }
+        } else {
+            Event::Put { kv, prev }
+        }
     }
 }
 
@@ -109,7 +134,13 @@ impl From<pb::RangeResponse> for RangeResult {
 
 impl From<Txn> for pb::TxnRequest {
     fn from(txn: Txn) -> Self {
-        let ops = |ops: Vec<Op>| ops.into_iter().map(|op| pb::RequestOp { request: Some(op.into()) }).collect();
+        let ops = |ops: Vec<Op>| {
+            ops.into_iter()
+                .map(|op| pb::RequestOp {
+                    request: Some(op.into()),
+                })
+                .collect()
+        };
         Self {
             compare: txn.compare.into_iter().map(Into::into).collect(),
             success: ops(txn.success),
@@ -121,9 +152,13 @@ impl From<Txn> for pb::TxnRequest {
 impl From<Op> for Request {
     fn from(op: Op) -> Self {
         match op {
-            Op::Put { key, value, lease } => {
-                Request::RequestPut(pb::PutRequest { key, value, lease, prev_kv: true, ..Default::default() })
-            }
+            Op::Put { key, value, lease } => Request::RequestPut(pb::PutRequest {
+                key,
+                value,
+                lease,
+                prev_kv: true,
+                ..Default::default()
+            }),
             Op::Update { key, value, lease } => Request::RequestPut(pb::PutRequest {
                 key,
                 ignore_value: value.is_none(),
@@ -134,7 +169,11 @@ impl From<Op> for Request {
             }),
             Op::Delete { start, end } => {
                 let (key, range_end) = bounds(&start, end.as_ref());
-                Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: true })
+                Request::RequestDeleteRange(pb::DeleteRangeRequest {
+                    key,
+                    range_end,
+                    prev_kv: true,
+                })
             }
             Op::Range(range) => Request::RequestRange(range.into()),
             Op::Txn(txn) => Request::RequestTxn((*txn).into()),
@@ -149,11 +188,16 @@ impl From<Compare> for pb::Compare {
             target => (Bytes::new(), target),
         };
         let (target, union) = match target {
-            CompareTarget::Version(number) => (Target::Version, TargetUnion::Version(number.cast_signed())),
-            CompareTarget::CreateRevision(number) => {
-                (Target::Create, TargetUnion::CreateRevision(number.cast_signed()))
+            CompareTarget::Version(number) => {
+                (Target::Version, TargetUnion::Version(number.cast_signed()))
             }
-            CompareTarget::ModRevision(number) => (Target::Mod, TargetUnion::ModRevision(number.cast_signed())),
+            CompareTarget::CreateRevision(number) => (
+                Target::Create,
+                TargetUnion::CreateRevision(number.cast_signed()),
+            ),
+            CompareTarget::ModRevision(number) => {
+                (Target::Mod, TargetUnion::ModRevision(number.cast_signed()))
+            }
             CompareTarget::Value(value) => (Target::Value, TargetUnion::Value(value)),
             CompareTarget::Lease(id) => (Target::Lease, TargetUnion::Lease(id)),
             // `Each` cannot be nested.
@@ -165,7 +209,13 @@ impl From<Compare> for pb::Compare {
             CompareOp::Greater => CompareResult::Greater,
             CompareOp::Less => CompareResult::Less,
         };
-        Self { result: result.into(), target: target.into(), key: compare.key, range_end, target_union: Some(union) }
+        Self {
+            result: result.into(),
+            target: target.into(),
+            key: compare.key,
+            range_end,
+            target_union: Some(union),
+        }
     }
 }
 
@@ -173,16 +223,25 @@ impl From<pb::TxnResponse> for TxnResult {
     fn from(response: pb::TxnResponse) -> Self {
         let revision = revision(response.header.as_ref());
         let result = |op: pb::ResponseOp| match op.response {
-            Some(Response::ResponsePut(put)) => OpResult::Put { prev: put.prev_kv.map(Into::into) },
-            Some(Response::ResponseDeleteRange(deleted)) => {
-                OpResult::Delete { prev: deleted.prev_kvs.into_iter().map(Into::into).collect() }
-            }
+            Some(Response::ResponsePut(put)) => OpResult::Put {
+                prev: put.prev_kv.map(Into::into),
+            },
+            Some(Response::ResponseDeleteRange(deleted)) => OpResult::Delete {
+                prev: deleted.prev_kvs.into_iter().map(Into::into).collect(),
+            },
             Some(Response::ResponseRange(range)) => OpResult::Range(range.into()),
             // etcd omits the revision of a nested transaction.
-            Some(Response::ResponseTxn(txn)) => OpResult::Txn(TxnResult { revision, ..txn.into() }),
+            Some(Response::ResponseTxn(txn)) => OpResult::Txn(TxnResult {
+                revision,
+                ..txn.into()
+            }),
             None => OpResult::Put { prev: None },
         };
-        Self { revision, succeeded: response.succeeded, results: response.responses.into_iter().map(result).collect() }
+        Self {
+            revision,
+            succeeded: response.succeeded,
+            results: response.responses.into_iter().map(result).collect(),
+        }
     }
 }
 
@@ -194,7 +253,11 @@ impl TryFrom<&pb::TxnRequest> for Txn {
     fn try_from(request: &pb::TxnRequest) -> Result<Self, Status> {
         let ops = |ops: &[pb::RequestOp]| ops.iter().map(Op::try_from).collect::<Result<_, _>>();
         Ok(Self {
-            compare: request.compare.iter().map(Compare::try_from).collect::<Result<_, _>>()?,
+            compare: request
+                .compare
+                .iter()
+                .map(Compare::try_from)
+                .collect::<Result<_, _>>()?,
             success: ops(&request.success)?,
             failure: ops(&request.failure)?,
         })
@@ -226,9 +289,15 @@ impl TryFrom<&pb::PutRequest> for Op {
             return Err(Status::invalid_argument("etcdserver: lease is provided"));
         }
         // Copy, because the in-memory history would retain the request's whole 8 KiB buffer.
-        let (key, value, lease) = (Bytes::copy_from_slice(&put.key), Bytes::copy_from_slice(&put.value), put.lease);
+        let key = Bytes::copy_from_slice(&put.key);
+        let value = Bytes::copy_from_slice(&put.value);
+        let lease = put.lease;
         Ok(if put.ignore_value || put.ignore_lease {
-            Op::Update { key, value: (!put.ignore_value).then_some(value), lease: (!put.ignore_lease).then_some(lease) }
+            Op::Update {
+                key,
+                value: (!put.ignore_value).then_some(value),
+                lease: (!put.ignore_lease).then_some(lease),
+            }
         } else {
             Op::Put { key, value, lease }
         })
@@ -237,7 +306,10 @@ impl TryFrom<&pb::PutRequest> for Op {
 
 impl From<&pb::DeleteRangeRequest> for Op {
     fn from(delete: &pb::DeleteRangeRequest) -> Self {
-        Op::Delete { start: delete.key.clone(), end: end(&delete.range_end) }
+        Op::Delete {
+            start: delete.key.clone(),
+            end: end(&delete.range_end),
+        }
     }
 }
 
@@ -268,13 +340,20 @@ impl TryFrom<&pb::Compare> for Compare {
         Ok(Self {
             key: compare.key.clone(),
             target: match end(&compare.range_end) {
-                Some(end) => CompareTarget::Each { end, target: Box::new(target) },
+                Some(end) => CompareTarget::Each {
+                    end,
+                    target: Box::new(target),
+                },
                 None => target,
             },
             op: match compare.result() {
                 // No stored number is negative.
-                CompareResult::Greater if number < 0 && compare.target() != Target::Lease => CompareOp::NotEqual,
-                CompareResult::Less if number < 0 && compare.target() != Target::Lease => CompareOp::Equal,
+                CompareResult::Greater if number < 0 && compare.target() != Target::Lease => {
+                    CompareOp::NotEqual
+                }
+                CompareResult::Less if number < 0 && compare.target() != Target::Lease => {
+                    CompareOp::Equal
+                }
                 CompareResult::Equal => CompareOp::Equal,
                 CompareResult::Greater => CompareOp::Greater,
                 CompareResult::Less => CompareOp::Less,
@@ -298,18 +377,29 @@ pub(crate) fn error_status(error: &StoreError) -> Status {
         StoreError::FutureRevision { .. } => (Code::OutOfRange, FUTURE),
         StoreError::InvalidTxn(refusal) => match refusal {
             Refusal::EmptyKey => (Code::InvalidArgument, "etcdserver: key is not provided"),
-            Refusal::DuplicateKey { .. } => (Code::InvalidArgument, "etcdserver: duplicate key given in txn request"),
+            Refusal::DuplicateKey { .. } => (
+                Code::InvalidArgument,
+                "etcdserver: duplicate key given in txn request",
+            ),
             Refusal::KeyNotFound { .. } => (Code::InvalidArgument, "etcdserver: key not found"),
-            Refusal::LeaseNotFound { .. } => (Code::NotFound, "etcdserver: requested lease not found"),
-            Refusal::LeaseExists { .. } => (Code::FailedPrecondition, "etcdserver: lease already exists"),
+            Refusal::LeaseNotFound { .. } => {
+                (Code::NotFound, "etcdserver: requested lease not found")
+            }
+            Refusal::LeaseExists { .. } => {
+                (Code::FailedPrecondition, "etcdserver: lease already exists")
+            }
             Refusal::Compacted { .. } => (Code::OutOfRange, COMPACTED),
             Refusal::FutureRevision { .. } => (Code::OutOfRange, FUTURE),
         },
         StoreError::TooLarge { .. } => (Code::InvalidArgument, TOO_LARGE),
-        StoreError::DiskFull { .. } | StoreError::QuotaExceeded { .. } => (Code::ResourceExhausted, NO_SPACE),
+        StoreError::DiskFull { .. } | StoreError::QuotaExceeded { .. } => {
+            (Code::ResourceExhausted, NO_SPACE)
+        }
         StoreError::Stopped => (Code::Unavailable, "etcdserver: server stopped"),
         StoreError::Unavailable { .. } => (Code::Unavailable, "etcdserver: request timed out"),
-        StoreError::Invalid { reason } => return Status::failed_precondition(format!("etcdserver: {reason}")),
+        StoreError::Invalid { reason } => {
+            return Status::failed_precondition(format!("etcdserver: {reason}"));
+        }
         _ => return Status::data_loss(error.to_string()),
     };
     Status::new(code, text)
@@ -318,17 +408,32 @@ pub(crate) fn error_status(error: &StoreError) -> Status {
 /// Converts etcd's gRPC status. The status carries no revisions, so they are 0.
 pub(crate) fn status_error(status: &Status) -> StoreError {
     match status.message() {
-        COMPACTED => StoreError::Compacted { compact_revision: 0 },
-        FUTURE => StoreError::FutureRevision { revision: 0, current: 0 },
-        NO_SPACE => StoreError::QuotaExceeded { reason: "etcd has raised the NOSPACE alarm".to_owned() },
-        TOO_LARGE => StoreError::TooLarge { bytes: 0, bytes_max: 0 },
+        COMPACTED => StoreError::Compacted {
+            compact_revision: 0,
+        },
+        FUTURE => StoreError::FutureRevision {
+            revision: 0,
+            current: 0,
+        },
+        NO_SPACE => StoreError::QuotaExceeded {
+            reason: "etcd has raised the NOSPACE alarm".to_owned(),
+        },
+        TOO_LARGE => StoreError::TooLarge {
+            bytes: 0,
+            bytes_max: 0,
+        },
         message => {
             let code = status.code();
-            let reason = if message.is_empty() { code.to_string() } else { message.to_owned() };
+            let reason = if message.is_empty() {
+                code.to_string()
+            } else {
+                message.to_owned()
+            };
             match code {
-                Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented => {
-                    StoreError::Failed { reason }
-                }
+                Code::InvalidArgument
+                | Code::PermissionDenied
+                | Code::Unauthenticated
+                | Code::Unimplemented => StoreError::Failed { reason },
                 _ => StoreError::Unavailable { reason },
             }
         }

@@ -53,8 +53,15 @@ struct Frontend {
 
 impl Frontend {
     fn header(&self, revision: u64) -> Option<ResponseHeader> {
-        let (cluster_id, member_id, raft_term) = (self.cluster_id, self.member_id, self.store.term());
-        Some(ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term })
+        let cluster_id = self.cluster_id;
+        let member_id = self.member_id;
+        let raft_term = self.store.term();
+        Some(ResponseHeader {
+            cluster_id,
+            member_id,
+            revision: revision.cast_signed(),
+            raft_term,
+        })
     }
 
     /// A header with this member's newest revision.
@@ -79,55 +86,95 @@ impl Server {
     ///
     /// # Errors
     /// The [`StoreError`] of setting the cluster ID or reading the store's status.
-    pub async fn new(store: Arc<dyn Replica>, url: &str, scratch: PathBuf) -> Result<Server, StoreError> {
+    pub async fn new(
+        store: Arc<dyn Replica>,
+        url: &str,
+        scratch: PathBuf,
+    ) -> Result<Server, StoreError> {
         store.found().await?;
         let status = store.status().await?;
-        let (cluster_id, member_id) = (status.cluster_id, status.id);
-        let (url, scratch, dispatcher) = (url.into(), Arc::new(scratch), watch::SharedDispatcher::default());
-        let frontend = Frontend { store, cluster_id, member_id, url, scratch, dispatcher };
-        Ok(Server { router: router(frontend) })
+        let cluster_id = status.cluster_id;
+        let member_id = status.id;
+        let url = url.into();
+        let scratch = Arc::new(scratch);
+        let dispatcher = watch::SharedDispatcher::default();
+        let frontend = Frontend {
+            store,
+            cluster_id,
+            member_id,
+            url,
+            scratch,
+            dispatcher,
+        };
+        Ok(Server {
+            router: router(frontend),
+        })
     }
 
     /// Serves until `stop`. `tls` must require client certificates: every client has full access.
     #[inline(never)]
-    pub fn serve(&self, listener: TcpListener, tls: ServerTls, stop: CancellationToken) -> BoxFuture<'static, ()> {
+    pub fn serve(
+        &self,
+        listener: TcpListener,
+        tls: ServerTls,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
         let service = TowerToHyperService::new(self.router.clone());
         let limits = Limits::new("etcd connections", within_file_limit(CONNECTIONS_MAX, 16));
-        let limits = Limits { trusts_certificates: true, ..limits };
+        let limits = Limits {
+            trusts_certificates: true,
+            ..limits
+        };
         // Boxed, so that it is compiled in this crate (ADR 361).
-        Box::pin(skep_https::serve(listener, tls, limits, stop, move |_| service.clone()))
+        Box::pin(skep_https::serve(listener, tls, limits, stop, move |_| {
+            service.clone()
+        }))
     }
 
     /// Serves on a Unix socket until `stop`, without TLS. Anyone who can open it has full access.
     ///
     /// # Errors
     /// The listener's I/O error.
-    pub async fn serve_socket(&self, listener: UnixListener, stop: CancellationToken) -> io::Result<()> {
+    pub async fn serve_socket(
+        &self,
+        listener: UnixListener,
+        stop: CancellationToken,
+    ) -> io::Result<()> {
         let serving = axum::serve(listener, self.router.clone()).into_future();
         stop.run_until_cancelled(serving).await.unwrap_or(Ok(()))
     }
 }
 
 fn router(frontend: Frontend) -> axum::Router {
-    let routes = Routes::new(KvServer::new(frontend.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(WatchServer::new(frontend.clone()))
-        .add_service(LeaseServer::new(frontend.clone()))
-        .add_service(ClusterServer::new(frontend.clone()))
-        .add_service(MaintenanceServer::new(frontend.clone()));
+    let routes =
+        Routes::new(KvServer::new(frontend.clone()).max_decoding_message_size(REQUEST_BYTES_MAX))
+            .add_service(WatchServer::new(frontend.clone()))
+            .add_service(LeaseServer::new(frontend.clone()))
+            .add_service(ClusterServer::new(frontend.clone()))
+            .add_service(MaintenanceServer::new(frontend.clone()));
     let no_users = || async {
         let text = "etcdserver: users and roles are not supported: a client certificate grants full access";
         Status::unimplemented(text).into_http::<axum::body::Body>()
     };
     let health = || async move {
         match frontend.store.read_index().await {
-            Ok(_) => (http::StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned()),
+            Ok(_) => (
+                http::StatusCode::OK,
+                r#"{"health":"true","reason":""}"#.to_owned(),
+            ),
             Err(error) => {
                 let reason = error.to_string().replace(['"', '\\'], "'");
-                (http::StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"health":"false","reason":"{reason}"}}"#))
+                (
+                    http::StatusCode::SERVICE_UNAVAILABLE,
+                    format!(r#"{{"health":"false","reason":"{reason}"}}"#),
+                )
             }
         }
     };
-    let version = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{}.0"}}"#, &ETCD_VERSION[..3]);
+    let version = format!(
+        r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{}.0"}}"#,
+        &ETCD_VERSION[..3]
+    );
     routes
         .into_axum_router()
         .route("/etcdserverpb.Auth/{method}", any(no_users))

@@ -53,7 +53,10 @@ pub(crate) fn encode(at: Position, record: &Record) -> Option<(Vec<u8>, Vec<u8>)
         Record::Put(kv) => mvccpb::KeyValue::from(kv.clone()),
         Record::Delete { key: deleted } => {
             key.push(b't');
-            mvccpb::KeyValue { key: deleted.clone(), ..Default::default() }
+            mvccpb::KeyValue {
+                key: deleted.clone(),
+                ..Default::default()
+            }
         }
         _ => return None,
     };
@@ -69,16 +72,29 @@ fn revision_key(revision: u64, sub: u32) -> [u8; 17] {
 }
 
 fn decode(key: &[u8], value: &[u8]) -> io::Result<(Position, Record)> {
-    let number = |at: usize| key.get(at..at + 8).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+    let number = |at: usize| {
+        key.get(at..at + 8)
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(u64::from_be_bytes)
+    };
     let sub = number(9).and_then(|sub| u32::try_from(sub).ok());
-    let (Some(revision), Some(sub)) = (number(0), sub) else { return Err(invalid("invalid revision key")) };
+    let (Some(revision), Some(sub)) = (number(0), sub) else {
+        return Err(invalid("invalid revision key"));
+    };
     let kv = KeyValue::from(mvccpb::KeyValue::decode(value).map_err(|_| invalid("corrupt value"))?);
-    let record = if key.len() > 17 { Record::Delete { key: kv.key } } else { Record::Put(kv) };
+    let record = if key.len() > 17 {
+        Record::Delete { key: kv.key }
+    } else {
+        Record::Put(kv)
+    };
     Ok((Position { revision, sub }, record))
 }
 
 fn invalid(reason: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("invalid snapshot: {reason}"))
+    io::Error::new(
+        ErrorKind::InvalidData,
+        format!("invalid snapshot: {reason}"),
+    )
 }
 
 /// The output, written while the store is scanned.
@@ -95,7 +111,11 @@ impl Output {
         } else if let Some((key, value)) = encode(at, &record) {
             self.result = self.file.put(&key, &value);
         }
-        if self.result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if self.result.is_ok() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     }
 
     /// The file, without its hash.
@@ -104,18 +124,34 @@ impl Output {
         self.file.end_bucket("key")?;
         self.leases.sort_by_key(|lease| lease.id.cast_unsigned());
         for Lease { id, ttl_s, .. } in self.leases {
-            let stored = mvccpb::StoredLease { id, ttl: ttl_s.cast_signed(), remaining_ttl: 0 };
+            let stored = mvccpb::StoredLease {
+                id,
+                ttl: ttl_s.cast_signed(),
+                remaining_ttl: 0,
+            };
             self.file.put(&id.to_be_bytes(), &stored.encode_to_vec())?;
         }
         self.file.end_bucket("lease")?;
         self.file.put(b"consistent_index", &1u64.to_be_bytes())?;
         if header.compact_revision > 0 {
-            self.file.put(COMPACTED, &revision_key(header.compact_revision, 0))?;
-            self.file.put(b"scheduledCompactRev", &revision_key(header.compact_revision, 0))?;
+            self.file
+                .put(COMPACTED, &revision_key(header.compact_revision, 0))?;
+            self.file.put(
+                b"scheduledCompactRev",
+                &revision_key(header.compact_revision, 0),
+            )?;
         }
         self.file.put(b"term", &1u64.to_be_bytes())?;
         self.file.end_bucket("meta")?;
-        for empty in ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed"] {
+        for empty in [
+            "alarm",
+            "auth",
+            "authRoles",
+            "authUsers",
+            "cluster",
+            "members",
+            "members_removed",
+        ] {
             self.file.end_bucket(empty)?;
         }
         self.file.finish()
@@ -128,21 +164,35 @@ impl Output {
 /// # Errors
 /// The store's error, or [`StoreError::Failed`] if the file cannot be written.
 pub async fn write(store: &dyn Replica, file: File) -> Result<(File, u64), StoreError> {
-    let failed = |source: io::Error| StoreError::Failed { reason: format!("failed to write a snapshot: {source}") };
+    let failed = |source: io::Error| StoreError::Failed {
+        reason: format!("failed to write a snapshot: {source}"),
+    };
     let file = bolt::Writer::new(file).map_err(failed)?;
-    let output = Arc::new(Mutex::new(Some(Output { file, leases: Vec::new(), result: Ok(()) })));
+    let output = Arc::new(Mutex::new(Some(Output {
+        file,
+        leases: Vec::new(),
+        result: Ok(()),
+    })));
     let shared = Arc::clone(&output);
     let visit = move |at, record| {
         let mut output = shared.lock();
-        output.as_mut().map_or(ControlFlow::Break(()), |output| output.add(at, record))
+        output
+            .as_mut()
+            .map_or(ControlFlow::Break(()), |output| output.add(at, record))
     };
     let header = store.scan(Box::new(visit)).await?;
     let output = output.lock().take();
     let finish = move || {
-        let file = output.ok_or_else(|| invalid("already written"))?.finish(header)?;
+        let file = output
+            .ok_or_else(|| invalid("already written"))?
+            .finish(header)?;
         add_hash(file)
     };
-    tokio::task::spawn_blocking(finish).await.map_err(io::Error::other).flatten().map_err(failed)
+    tokio::task::spawn_blocking(finish)
+        .await
+        .map_err(io::Error::other)
+        .flatten()
+        .map_err(failed)
 }
 
 fn add_hash(mut file: File) -> io::Result<(File, u64)> {
@@ -156,7 +206,9 @@ fn add_hash(mut file: File) -> io::Result<(File, u64)> {
 
 /// Hashes up to `len_max` bytes. Returns the hash and the byte count.
 fn hash(file: &mut File, len_max: u64) -> io::Result<([u8; 32], u64)> {
-    let (mut hash, mut len, mut chunk) = (Sha256::new(), 0, vec![0; CHUNK_LEN]);
+    let mut hash = Sha256::new();
+    let mut len = 0;
+    let mut chunk = vec![0; CHUNK_LEN];
     loop {
         let read = Read::by_ref(file).take(len_max - len).read(&mut chunk)?;
         if read == 0 {
@@ -173,12 +225,22 @@ fn hash(file: &mut File, len_max: u64) -> io::Result<([u8; 32], u64)> {
 /// A gRPC or I/O error, or `InvalidData` if the snapshot is corrupt.
 pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
     let mut client = MaintenanceClient::new(member).max_decoding_message_size(usize::MAX);
-    let answered = |status: tonic::Status| io::Error::other(format!("the store is unavailable: {}", status.message()));
-    let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(answered)?.into_inner();
+    let answered = |status: tonic::Status| {
+        io::Error::other(format!("the store is unavailable: {}", status.message()))
+    };
+    let mut parts = client
+        .snapshot(SnapshotRequest {})
+        .await
+        .map_err(answered)?
+        .into_inner();
     let unfinished = PathBuf::from(format!("{}.part", path.display()));
     // The snapshot has all of the cluster's objects, and a leftover file would keep its mode.
     let _missing = std::fs::remove_file(&unfinished);
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&unfinished)?;
     while let Some(part) = parts.message().await.map_err(answered)? {
         file.write_all(&part.blob)?;
     }
@@ -189,7 +251,10 @@ pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
         skep_durable::rename(&unfinished, &path)?;
         Ok(summary)
     };
-    tokio::task::spawn_blocking(check).await.map_err(io::Error::other).flatten()
+    tokio::task::spawn_blocking(check)
+        .await
+        .map_err(io::Error::other)
+        .flatten()
 }
 
 /// Verifies a snapshot and counts its contents. Blocks the thread.
@@ -198,7 +263,8 @@ pub async fn save(member: Channel, path: &Path) -> io::Result<Summary> {
 /// An I/O error, or `InvalidData` if the file is corrupt or not a snapshot.
 pub fn status(path: &Path) -> io::Result<Summary> {
     let file = open(path)?;
-    let (mut checksum, mut total_keys) = (Crc32c::default(), 0);
+    let mut checksum = Crc32c::default();
+    let mut total_keys = 0;
     for (name, bucket) in file.buckets()? {
         checksum.update(&name);
         file.visit(&bucket, &mut |key, value| {
@@ -210,7 +276,12 @@ pub fn status(path: &Path) -> io::Result<Summary> {
     }
     let header = records(path, &mut |_, _| Ok(()))?;
     let size_bytes = std::fs::metadata(path)?.len();
-    Ok(Summary { hash: checksum.finish(), revision: header.revision, total_keys, size_bytes })
+    Ok(Summary {
+        hash: checksum.finish(),
+        revision: header.revision,
+        total_keys,
+        size_bytes,
+    })
 }
 
 /// Passes all records of a snapshot to `visit`, sorted by position. Returns its revisions. Blocks
@@ -218,16 +289,27 @@ pub fn status(path: &Path) -> io::Result<Summary> {
 ///
 /// # Errors
 /// An error from `visit`, an I/O error, or `InvalidData` if the file is corrupt or not a snapshot.
-pub fn records(path: &Path, visit: &mut dyn FnMut(Position, &Record) -> io::Result<()>) -> io::Result<Header> {
+pub fn records(
+    path: &Path,
+    visit: &mut dyn FnMut(Position, &Record) -> io::Result<()>,
+) -> io::Result<Header> {
     let file = open(path)?;
     let buckets = file.buckets()?;
-    let bucket = |name: &str| buckets.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, bucket)| bucket);
+    let bucket = |name: &str| {
+        buckets
+            .iter()
+            .find(|(found, _)| found == name.as_bytes())
+            .map(|(_, bucket)| bucket)
+    };
     let mut header = Header::default();
-    file.visit(bucket("key").ok_or_else(|| invalid("missing key bucket"))?, &mut |key, value| {
-        let (at, record) = decode(key, value)?;
-        header.revision = at.revision;
-        visit(at, &record)
-    })?;
+    file.visit(
+        bucket("key").ok_or_else(|| invalid("missing key bucket"))?,
+        &mut |key, value| {
+            let (at, record) = decode(key, value)?;
+            header.revision = at.revision;
+            visit(at, &record)
+        },
+    )?;
     if let Some(meta) = bucket("meta") {
         file.visit(meta, &mut |key, value| {
             if key == COMPACTED
@@ -243,12 +325,19 @@ pub fn records(path: &Path, visit: &mut dyn FnMut(Position, &Record) -> io::Resu
     if let Some(leases) = bucket("lease") {
         let mut found = Vec::new();
         file.visit(leases, &mut |_, value| {
-            let stored = mvccpb::StoredLease::decode(value).map_err(|_| invalid("corrupt lease"))?;
-            found.push(Lease { id: stored.id, ttl_s: stored.ttl.cast_unsigned(), renewal: 0 });
+            let stored =
+                mvccpb::StoredLease::decode(value).map_err(|_| invalid("corrupt lease"))?;
+            found.push(Lease {
+                id: stored.id,
+                ttl_s: stored.ttl.cast_unsigned(),
+                renewal: 0,
+            });
             Ok(())
         })?;
         found.sort_by_key(|lease| Position::of_lease(lease.id));
-        found.into_iter().try_for_each(|lease| visit(Position::of_lease(lease.id), &Record::Lease(lease)))?;
+        found
+            .into_iter()
+            .try_for_each(|lease| visit(Position::of_lease(lease.id), &Record::Lease(lease)))?;
     }
     Ok(header)
 }
@@ -269,10 +358,15 @@ fn open(path: &Path) -> io::Result<bolt::Reader> {
         file.seek(SeekFrom::Start(len - HASH_LEN))?;
         file.read_exact(&mut given)?;
         if hash != given {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the snapshot is corrupt: SHA-256 mismatch"));
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "the snapshot is corrupt: SHA-256 mismatch",
+            ));
         }
     } else if len % BLOCK_LEN != 0 {
-        return Err(invalid(&format!("unexpected size of {len} bytes; the file may be truncated")));
+        return Err(invalid(&format!(
+            "unexpected size of {len} bytes; the file may be truncated"
+        )));
     }
     bolt::Reader::new(file)
 }

@@ -103,11 +103,17 @@ struct Waiting {
 impl Queue {
     /// When the first waiting request can start, in virtual time.
     fn start(&self) -> Option<f64> {
-        self.waiting.front().map(|first| first.arrived.max(self.finish))
+        self.waiting
+            .front()
+            .map(|first| first.arrived.max(self.finish))
     }
 
     fn load(&self) -> u32 {
-        self.waiting.iter().map(|waiting| waiting.seats).sum::<u32>() + self.running
+        self.waiting
+            .iter()
+            .map(|waiting| waiting.seats)
+            .sum::<u32>()
+            + self.running
     }
 }
 
@@ -115,7 +121,11 @@ impl Levels {
     /// `seats` is the number of requests that run at once, without those of exempt levels.
     #[must_use]
     pub fn new(seats: u32) -> Self {
-        Self { seats: seats.max(1), levels: BTreeMap::new(), next_id: 0 }
+        Self {
+            seats: seats.max(1),
+            levels: BTreeMap::new(),
+            next_id: 0,
+        }
     }
 
     /// Adds, replaces or (`None`) removes a level. Requests of a removed one still run.
@@ -126,10 +136,15 @@ impl Levels {
                 level.uid = config.metadata.uid.as_deref().unwrap_or_default().into();
                 level.limits = config.spec.limited.as_ref().map(Limits::of);
                 level.is_deleted = false;
-                let queues =
-                    level.limits.as_ref().and_then(|limits| limits.queuing).map_or(1, |queuing| queuing.queues);
+                let queues = level
+                    .limits
+                    .as_ref()
+                    .and_then(|limits| limits.queuing)
+                    .map_or(1, |queuing| queuing.queues);
                 // Requests may still wait in queues that the level no longer has.
-                level.queues.resize_with(queues.max(level.queues.len()), Queue::default);
+                level
+                    .queues
+                    .resize_with(queues.max(level.queues.len()), Queue::default);
             }
             None => {
                 if let Some(level) = self.levels.get_mut(name) {
@@ -150,7 +165,10 @@ impl Levels {
     /// The UID of a level. `None` if there is no such level.
     #[must_use]
     pub fn uid(&self, name: &str) -> Option<&Arc<str>> {
-        self.levels.get(name).filter(|level| !level.is_deleted).map(|level| &level.uid)
+        self.levels
+            .get(name)
+            .filter(|level| !level.is_deleted)
+            .map(|level| &level.uid)
     }
 
     /// The names of the limited levels, each with its nominal seats.
@@ -165,8 +183,12 @@ impl Levels {
     /// There is neither a free seat nor room in a queue.
     pub fn enter(&mut self, level: &str, flow: u64, seats: u32) -> Result<Option<Ticket>, Refusal> {
         let free = self.free();
-        let Some((name, level)) = self.levels.get_key_value(level) else { return Ok(None) };
-        let Some(limits) = &level.limits else { return Ok(None) };
+        let Some((name, level)) = self.levels.get_key_value(level) else {
+            return Ok(None);
+        };
+        let Some(limits) = &level.limits else {
+            return Ok(None);
+        };
         // A request that needs more than the level has takes all of it.
         let seats = seats.clamp(1, limits.nominal);
         let queue = match limits.queuing {
@@ -174,17 +196,31 @@ impl Levels {
             None => return Err(Refusal::ConcurrencyLimit),
             Some(queuing) => {
                 let hand = hand(flow, queuing.queues, queuing.hand_size);
-                let queue = hand.into_iter().min_by_key(|queue| level.queues[*queue].load()).unwrap_or_default();
-                if level.queues[queue].waiting.len() >= queuing.len_max && !level.has_room(seats, free) {
+                let queue = hand
+                    .into_iter()
+                    .min_by_key(|queue| level.queues[*queue].load())
+                    .unwrap_or_default();
+                if level.queues[queue].waiting.len() >= queuing.len_max
+                    && !level.has_room(seats, free)
+                {
                     return Err(Refusal::QueueFull);
                 }
                 queue
             }
         };
-        let ticket = Ticket { id: self.next_id, level: Arc::clone(name), queue, seats };
+        let ticket = Ticket {
+            id: self.next_id,
+            level: Arc::clone(name),
+            queue,
+            seats,
+        };
         self.next_id += 1;
         if let Some(level) = self.levels.get_mut(&ticket.level) {
-            level.queues[queue].waiting.push_back(Waiting { id: ticket.id, seats, arrived: level.clock });
+            level.queues[queue].waiting.push_back(Waiting {
+                id: ticket.id,
+                seats,
+                arrived: level.clock,
+            });
             level.waiting += 1;
             level.latest = queue;
         }
@@ -195,8 +231,11 @@ impl Levels {
     pub fn start(&mut self) -> Option<u64> {
         let free = self.free();
         // The level with the lowest utilization goes first.
-        let levels =
-            self.levels.values_mut().filter(|level| level.next().is_some_and(|(_, seats)| level.has_room(seats, free)));
+        let levels = self.levels.values_mut().filter(|level| {
+            level
+                .next()
+                .is_some_and(|(_, seats)| level.has_room(seats, free))
+        });
         let level = levels.min_by(|a, b| a.load().total_cmp(&b.load()))?;
         let (index, _) = level.next()?;
         let queue = &mut level.queues[index];
@@ -212,9 +251,15 @@ impl Levels {
 
     /// Releases a request that ran for `took_s` seconds, or that stopped waiting.
     pub fn leave(&mut self, ticket: &Ticket, took_s: f64) {
-        let Some(level) = self.levels.get_mut(&ticket.level) else { return };
+        let Some(level) = self.levels.get_mut(&ticket.level) else {
+            return;
+        };
         let queue = &mut level.queues[ticket.queue];
-        match queue.waiting.iter().position(|waiting| waiting.id == ticket.id) {
+        match queue
+            .waiting
+            .iter()
+            .position(|waiting| waiting.id == ticket.id)
+        {
             Some(position) => {
                 queue.waiting.remove(position);
                 level.waiting -= 1;
@@ -230,29 +275,46 @@ impl Levels {
 
     /// Removes a level that was deleted, after its last request.
     fn forget(&mut self, name: &str) {
-        if self
-            .levels
-            .get(name)
-            .is_some_and(|level| level.is_deleted && level.queues.iter().all(|queue| queue.load() == 0))
-        {
+        if self.levels.get(name).is_some_and(|level| {
+            level.is_deleted && level.queues.iter().all(|queue| queue.load() == 0)
+        }) {
             self.levels.remove(name);
         }
     }
 
     /// The seats that any level can have now: not used, and not kept for another one.
     fn free(&self) -> u32 {
-        let taken = |level: &Level| level.running.max(level.limits.as_ref().map_or(0, |limits| limits.kept));
-        self.seats.saturating_sub(self.levels.values().map(taken).sum())
+        let taken = |level: &Level| {
+            level
+                .running
+                .max(level.limits.as_ref().map_or(0, |limits| limits.kept))
+        };
+        self.seats
+            .saturating_sub(self.levels.values().map(taken).sum())
     }
 
     /// Divides the seats by shares.
     fn share(&mut self) {
-        let all: u32 = self.levels.values().filter_map(|level| Some(level.limits.as_ref()?.shares)).sum();
-        for limits in self.levels.values_mut().filter_map(|level| level.limits.as_mut()) {
-            limits.nominal = self.seats.saturating_mul(limits.shares).div_ceil(all.max(1)).max(1);
+        let all: u32 = self
+            .levels
+            .values()
+            .filter_map(|level| Some(level.limits.as_ref()?.shares))
+            .sum();
+        for limits in self
+            .levels
+            .values_mut()
+            .filter_map(|level| level.limits.as_mut())
+        {
+            limits.nominal = self
+                .seats
+                .saturating_mul(limits.shares)
+                .div_ceil(all.max(1))
+                .max(1);
             let part = |percent: u32| limits.nominal.saturating_mul(percent) / 100;
             limits.kept = limits.nominal - part(limits.lendable_percent.min(100));
-            limits.most = limits.borrowing_percent.map_or(self.seats, |percent| limits.nominal + part(percent));
+            limits.most = limits
+                .borrowing_percent
+                .map_or(self.seats, |percent| limits.nominal + part(percent));
         }
     }
 }
@@ -268,21 +330,30 @@ impl Level {
         {
             return Some((self.latest, only.seats));
         }
-        let starts = self.queues.iter().enumerate().filter_map(|(index, queue)| Some((index, queue.start()?)));
+        let starts = self
+            .queues
+            .iter()
+            .enumerate()
+            .filter_map(|(index, queue)| Some((index, queue.start()?)));
         let (index, _) = starts.min_by(|(_, a), (_, b)| a.total_cmp(b))?;
         Some((index, self.queues[index].waiting.front()?.seats))
     }
 
     /// Whether the level can take more seats. `free` counts those neither used nor reserved.
     fn has_room(&self, seats: u32, free: u32) -> bool {
-        let Some(limits) = &self.limits else { return true };
+        let Some(limits) = &self.limits else {
+            return true;
+        };
         let wanted = self.running + seats;
-        wanted <= limits.most.max(limits.nominal) && wanted.saturating_sub(self.running.max(limits.kept)) <= free
+        wanted <= limits.most.max(limits.nominal)
+            && wanted.saturating_sub(self.running.max(limits.kept)) <= free
     }
 
     /// The fraction of its nominal seats in use.
     fn load(&self) -> f64 {
-        self.limits.as_ref().map_or(0.0, |limits| f64::from(self.running) / f64::from(limits.nominal))
+        self.limits.as_ref().map_or(0.0, |limits| {
+            f64::from(self.running) / f64::from(limits.nominal)
+        })
     }
 }
 
@@ -304,11 +375,19 @@ impl Limits {
 
 impl Queuing {
     fn of(config: Option<&QueuingConfiguration>) -> Self {
-        let count = |value: Option<i32>, default| usize::try_from(value.unwrap_or(default)).unwrap_or(1).max(1);
+        let count = |value: Option<i32>, default| {
+            usize::try_from(value.unwrap_or(default))
+                .unwrap_or(1)
+                .max(1)
+        };
         let config = config.cloned().unwrap_or_default();
         let queues = count(config.queues, QUEUES);
         let hand_size = count(config.hand_size, HAND_SIZE).min(queues);
-        Self { queues, hand_size, len_max: count(config.queue_length_limit, QUEUE_LEN_MAX) }
+        Self {
+            queues,
+            hand_size,
+            len_max: count(config.queue_length_limit, QUEUE_LEN_MAX),
+        }
     }
 }
 

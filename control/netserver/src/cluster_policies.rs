@@ -31,27 +31,43 @@ impl ClusterPolicies {
         let policy = policy?;
         let record = self.record(name, &policy);
         if record.is_none() {
-            tracing::error!(name = name.name, "invalid tier or subject in a ClusterNetworkPolicy; it has no effect");
+            tracing::error!(
+                name = name.name,
+                "invalid tier or subject in a ClusterNetworkPolicy; it has no effect"
+            );
         }
-        self.selecting.extend(policy.selects_nodes().then(|| (name.clone(), policy)));
+        self.selecting
+            .extend(policy.selects_nodes().then(|| (name.clone(), policy)));
         record
     }
 
     /// Returns the records that may have changed.
-    pub(crate) fn set_node(&mut self, name: &str, node: Option<NodePeer>) -> Vec<(ObjectName, PolicyRecord)> {
+    pub(crate) fn set_node(
+        &mut self,
+        name: &str,
+        node: Option<NodePeer>,
+    ) -> Vec<(ObjectName, PolicyRecord)> {
         if self.nodes.get(name) == node.as_ref() {
             return Vec::new();
         }
         self.nodes.remove(name);
         self.nodes.extend(node.map(|node| (name.to_owned(), node)));
-        self.selecting.iter().filter_map(|(name, policy)| Some((name.clone(), self.record(name, policy)?))).collect()
+        self.selecting
+            .iter()
+            .filter_map(|(name, policy)| Some((name.clone(), self.record(name, policy)?)))
+            .collect()
     }
 
     fn record(&self, name: &ObjectName, policy: &ClusterNetworkPolicy) -> Option<PolicyRecord> {
         let policy = policy.with_nodes(self.nodes.values());
-        let (entry, scope) = (Encoded::of(&policy.entry())?, PolicyScope::of_cluster(&policy, name)?);
+        let entry = Encoded::of(&policy.entry())?;
+        let scope = PolicyScope::of_cluster(&policy, name)?;
         let nodes = self.nodes.iter().take_while(|_| policy.is_for_nodes());
         let subjects = nodes.filter(|(_, (labels, _))| policy.has_subject_node(labels));
-        Some(PolicyRecord { entry, scope, subject_nodes: subjects.map(|(name, _)| hash(name)).collect() })
+        Some(PolicyRecord {
+            entry,
+            scope,
+            subject_nodes: subjects.map(|(name, _)| hash(name)).collect(),
+        })
     }
 }

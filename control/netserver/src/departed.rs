@@ -34,13 +34,23 @@ pub(crate) struct DepartedPod {
 
 impl Departed {
     pub(crate) fn push(&mut self, name: &ObjectName, pod: &PodRecord, ended: Instant) {
-        let (namespace, entry, addresses) = (name.namespace.clone(), pod.entry.clone(), pod.addresses.clone());
+        let namespace = name.namespace.clone();
+        let entry = pod.entry.clone();
+        let addresses = pod.addresses.clone();
         self.bytes += entry.bytes.len();
         let (bytes, pods) = self.namespaces.entry(namespace.clone()).or_default();
         *bytes += entry.bytes.len();
-        pods.push_back(DepartedPod { namespace, entry, node: pod.node, addresses, started_s: pod.started_s, ended });
+        pods.push_back(DepartedPod {
+            namespace,
+            entry,
+            node: pod.node,
+            addresses,
+            started_s: pod.started_s,
+            ended,
+        });
         while self.bytes > DEPARTED_BYTES_MAX
-            && let Some((bytes, pods)) = self.namespaces.values_mut().max_by_key(|(bytes, _)| *bytes)
+            && let Some((bytes, pods)) =
+                self.namespaces.values_mut().max_by_key(|(bytes, _)| *bytes)
             && let Some(oldest) = pods.pop_front()
         {
             *bytes -= oldest.entry.bytes.len();

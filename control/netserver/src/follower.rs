@@ -58,7 +58,11 @@ impl Follower {
     pub(crate) fn new(serial: u64, hello: FollowRequest, end: CancellationToken) -> Self {
         let (wake, has_left, pods, policies, in_flight) = Default::default();
         let accepts_patches = hello.accepts_patches;
-        let (hello, _end) = (Some(FollowRequest { partial: None, ..hello }), end.drop_guard());
+        let hello = Some(FollowRequest {
+            partial: None,
+            ..hello
+        });
+        let _end = end.drop_guard();
         Self {
             serial,
             wake,
@@ -84,7 +88,9 @@ impl Follower {
             _ if self.groups.is_none() => {}
             Effect::Pod(name) => drop(self.pods.replace(name)),
             Effect::Policy(name) => drop(self.policies.replace(name)),
-            Effect::Left(group) => self.has_left |= self.groups.as_mut().is_some_and(|all| all.remove(&group)),
+            Effect::Left(group) => {
+                self.has_left |= self.groups.as_mut().is_some_and(|all| all.remove(&group))
+            }
             Effect::All => self.groups = None,
         }
         if self.groups.is_none() || self.pods.len() + self.policies.len() > CHANGED_MAX {
@@ -111,13 +117,24 @@ impl Follower {
 
     /// The revision that is in force on the node, when the server is at `revision`.
     pub(crate) fn in_force(&self, log: &Log, revision: u64) -> u64 {
-        if self.is_owed(log) || self.acked < self.sent { self.acked } else { revision }
+        if self.is_owed(log) || self.acked < self.sent {
+            self.acked
+        } else {
+            revision
+        }
     }
 
     /// The same for the namespaces that are not behind, if the node has named some.
     pub(crate) fn partial(&self, log: &Log, revision: u64) -> Option<Partial> {
         let partial = self.partial.clone()?;
-        Some(if self.is_owed(log) || partial.revision < self.sent { partial } else { Partial { revision, ..partial } })
+        Some(if self.is_owed(log) || partial.revision < self.sent {
+            partial
+        } else {
+            Partial {
+                revision,
+                ..partial
+            }
+        })
     }
 
     pub(crate) fn set_partial(&mut self, partial: Option<Partial>) {
@@ -132,14 +149,25 @@ impl Follower {
     /// When the server saw the oldest change that the node has not acknowledged.
     pub(crate) fn behind_since(&self, log: &Log) -> Option<Instant> {
         let shared = log.first_after(self.sent).filter(|_| self.hello.is_none());
-        self.in_flight.front().map(|(_, since)| *since).into_iter().chain(shared).chain(self.since).min()
+        self.in_flight
+            .front()
+            .map(|(_, since)| *since)
+            .into_iter()
+            .chain(shared)
+            .chain(self.since)
+            .min()
     }
 
     /// Records an acknowledgement. Returns the age of the oldest change that it covers.
     pub(crate) fn ack(&mut self, revision: u64, now: Instant) -> Option<Duration> {
         self.acked = revision.min(self.sent);
-        let covered = self.in_flight.partition_point(|(sent, _)| *sent <= self.acked);
-        self.in_flight.drain(..covered).next().map(|(_, since)| now - since)
+        let covered = self
+            .in_flight
+            .partition_point(|(sent, _)| *sent <= self.acked);
+        self.in_flight
+            .drain(..covered)
+            .next()
+            .map(|(_, since)| now - since)
     }
 
     /// The entries and the commit of the next update, if the node is owed one.
@@ -152,21 +180,42 @@ impl Follower {
         if !self.is_owed(log) {
             return None;
         }
-        let Delta { mut entries, retain: retain_shared, since } = match self.hello.take() {
+        let Delta {
+            mut entries,
+            retain: retain_shared,
+            since,
+        } = match self.hello.take() {
             Some(hello) if hello.digest == log.digest => Delta::default(),
             // A later revision than the server's is from before a restore of the store.
-            Some(hello) if hello.revision > revision => Delta { since: None, ..log.since(0, false) },
-            Some(hello) => Delta { since: None, ..log.since(hello.revision, false) },
+            Some(hello) if hello.revision > revision => Delta {
+                since: None,
+                ..log.since(0, false)
+            },
+            Some(hello) => Delta {
+                since: None,
+                ..log.since(hello.revision, false)
+            },
             None if log.head > self.sent => log.since(self.sent, self.accepts_patches),
             None => Delta::default(),
         };
         let retain_private = self.flush_private(node, interest, &mut entries);
         self.sent = revision;
         if let Some(since) = since.into_iter().chain(self.since.take()).min() {
-            let merged = (self.in_flight.len() == IN_FLIGHT_MAX).then(|| self.in_flight.pop_back()).flatten();
-            self.in_flight.push_back((revision, merged.map_or(since, |(_, since)| since)));
+            let merged = (self.in_flight.len() == IN_FLIGHT_MAX)
+                .then(|| self.in_flight.pop_back())
+                .flatten();
+            self.in_flight
+                .push_back((revision, merged.map_or(since, |(_, since)| since)));
         }
-        Some((entries, Commit { revision, digest: log.digest, retain_shared, retain_private }))
+        Some((
+            entries,
+            Commit {
+                revision,
+                digest: log.digest,
+                retain_shared,
+                retain_private,
+            },
+        ))
     }
 
     fn is_owed(&self, log: &Log) -> bool {
@@ -175,9 +224,16 @@ impl Follower {
 
     /// Appends the private entries. Returns the hashes to retain, if the node must drop pods that
     /// cannot be named any more.
-    fn flush_private(&mut self, node: NodeId, interest: &Interest, entries: &mut Vec<Bytes>) -> Option<Hashes> {
-        let (mut pods, mut policies) = (std::mem::take(&mut self.pods), std::mem::take(&mut self.policies));
-        let (former, has_left) = (self.groups.take(), std::mem::take(&mut self.has_left));
+    fn flush_private(
+        &mut self,
+        node: NodeId,
+        interest: &Interest,
+        entries: &mut Vec<Bytes>,
+    ) -> Option<Hashes> {
+        let mut pods = std::mem::take(&mut self.pods);
+        let mut policies = std::mem::take(&mut self.policies);
+        let former = self.groups.take();
+        let has_left = std::mem::take(&mut self.has_left);
         let mut retain = None;
         let groups = match former {
             Some(former) if policies.is_empty() => former,
@@ -188,18 +244,32 @@ impl Follower {
                 groups
             }
             None => {
-                let (groups, own) = (interest.groups_of(node), interest.own(node));
+                let groups = interest.groups_of(node);
+                let own = interest.own(node);
                 pods.extend(members(interest, groups.iter()).chain(own.0.cloned()));
                 policies.extend(own.1.cloned());
                 retain = Some(Hashes::default());
                 groups
             }
         };
-        let pods = pods.iter().map(|name| (Kind::Pod, name, interest.pod_for(node, &groups, name)));
-        let kind = |name: &Name| if name.is_cluster_scoped() { Kind::ClusterPolicy } else { Kind::Policy };
-        let policies = policies.iter().map(|name| (kind(name), name, interest.policy_for(node, name)));
+        let pods = pods
+            .iter()
+            .map(|name| (Kind::Pod, name, interest.pod_for(node, &groups, name)));
+        let kind = |name: &Name| {
+            if name.is_cluster_scoped() {
+                Kind::ClusterPolicy
+            } else {
+                Kind::Policy
+            }
+        };
+        let policies = policies
+            .iter()
+            .map(|name| (kind(name), name, interest.policy_for(node, name)));
         entries.extend(pods.chain(policies).map(|(kind, name, entry)| {
-            entry.map_or_else(|| deletion(&Key::new(kind, (**name).clone())), |entry| entry.bytes.clone())
+            entry.map_or_else(
+                || deletion(&Key::new(kind, (**name).clone())),
+                |entry| entry.bytes.clone(),
+            )
         }));
         self.groups = Some(groups);
         retain
@@ -211,14 +281,30 @@ fn members<'a>(
     interest: &'a Interest,
     groups: impl Iterator<Item = &'a Arc<skep_netmodel::PodGroup>>,
 ) -> impl Iterator<Item = Name> {
-    groups.flat_map(|group| interest.members(group)).filter(|name| interest.member_entry(name).is_some()).cloned()
+    groups
+        .flat_map(|group| interest.members(group))
+        .filter(|name| interest.member_entry(name).is_some())
+        .cloned()
 }
 
 /// The hashes of all private entries of a node.
 fn hashes(node: NodeId, interest: &Interest, groups: &Groups) -> Hashes {
     let (pods, policies) = interest.own(node);
-    let peers = groups.iter().flat_map(|group| interest.members(group)).filter_map(|name| interest.member_entry(name));
-    let pods = pods.filter_map(|name| interest.pod(name)).map(|pod| &pod.entry);
-    let all = peers.chain(pods).chain(policies.filter_map(|name| interest.policy_for(node, name)));
-    Hashes { hashes: all.map(|entry| entry.hash).collect::<HashSet<_>>().into_iter().collect() }
+    let peers = groups
+        .iter()
+        .flat_map(|group| interest.members(group))
+        .filter_map(|name| interest.member_entry(name));
+    let pods = pods
+        .filter_map(|name| interest.pod(name))
+        .map(|pod| &pod.entry);
+    let all = peers
+        .chain(pods)
+        .chain(policies.filter_map(|name| interest.policy_for(node, name)));
+    Hashes {
+        hashes: all
+            .map(|entry| entry.hash)
+            .collect::<HashSet<_>>()
+            .into_iter()
+            .collect(),
+    }
 }

@@ -39,8 +39,13 @@ impl History {
     }
 
     pub(crate) fn push(&mut self, service: &ObjectName, entry: HistoryEntry) {
-        let Some(entries) = self.0.get_mut(service) else { return };
-        entries.insert(entries.partition_point(|other| other.revision <= entry.revision), entry);
+        let Some(entries) = self.0.get_mut(service) else {
+            return;
+        };
+        entries.insert(
+            entries.partition_point(|other| other.revision <= entry.revision),
+            entry,
+        );
         if entries.len() > ENTRIES_MAX {
             entries.pop_front();
         }
@@ -60,16 +65,31 @@ pub(crate) fn of_service(
     is_live: bool,
 ) -> Option<HistoryEntry> {
     let fields = |service: &Service| {
-        let value: Value = service.value().and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default();
-        let parts = value.as_object().into_iter().flatten().filter_map(|(part, it)| Some((part, it.as_object()?)));
+        let value: Value = service
+            .value()
+            .and_then(|value| serde_json::from_slice(&value).ok())
+            .unwrap_or_default();
+        let parts = value
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter_map(|(part, it)| Some((part, it.as_object()?)));
         parts
-            .flat_map(|(part, it)| it.iter().map(move |(field, value)| (format!("{part}.{field}"), value.clone())))
+            .flat_map(|(part, it)| {
+                it.iter()
+                    .map(move |(field, value)| (format!("{part}.{field}"), value.clone()))
+            })
             .collect()
     };
     let differences = |before: &Service, now: &Service| {
-        let (before, now): (BTreeMap<String, Value>, BTreeMap<String, Value>) = (fields(before), fields(now));
+        let before: BTreeMap<String, Value> = fields(before);
+        let now: BTreeMap<String, Value> = fields(now);
         let names: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
-        names.into_iter().filter(|name| before.get(*name) != now.get(*name)).cloned().collect()
+        names
+            .into_iter()
+            .filter(|name| before.get(*name) != now.get(*name))
+            .cloned()
+            .collect()
     };
     entry(change, before, now, is_live, differences)
 }
@@ -82,24 +102,48 @@ pub(crate) fn of_slice(
     is_live: bool,
 ) -> Option<HistoryEntry> {
     let differences = |before: &EndpointSlice, now: &EndpointSlice| {
-        let [before, now] =
-            [before, now].map(|it| it.value().and_then(|it| v1::Slice::decode(it).ok()).unwrap_or_default());
-        let (old, new) = (by_address(&before), by_address(&now));
-        let changed = new.iter().filter(|(address, endpoint)| old.get(*address) != Some(endpoint));
-        let changed = changed.map(|(address, endpoint)| match (endpoint.terminating, old.contains_key(address)) {
-            (true, _) => format!("{address} terminating"),
-            (false, true) => format!("{address} changed"),
-            (false, false) => format!("{address} added"),
+        let [before, now] = [before, now].map(|it| {
+            it.value()
+                .and_then(|it| v1::Slice::decode(it).ok())
+                .unwrap_or_default()
         });
-        let removed = old.keys().filter(|address| !new.contains_key(*address)).map(|it| format!("{it} removed"));
-        (before.ports != now.ports).then(|| "ports".to_owned()).into_iter().chain(changed).chain(removed).collect()
+        let old = by_address(&before);
+        let new = by_address(&now);
+        let changed = new
+            .iter()
+            .filter(|(address, endpoint)| old.get(*address) != Some(endpoint));
+        let changed = changed.map(|(address, endpoint)| {
+            match (endpoint.terminating, old.contains_key(address)) {
+                (true, _) => format!("{address} terminating"),
+                (false, true) => format!("{address} changed"),
+                (false, false) => format!("{address} added"),
+            }
+        });
+        let removed = old
+            .keys()
+            .filter(|address| !new.contains_key(*address))
+            .map(|it| format!("{it} removed"));
+        (before.ports != now.ports)
+            .then(|| "ports".to_owned())
+            .into_iter()
+            .chain(changed)
+            .chain(removed)
+            .collect()
     };
     entry(change, before, now, is_live, differences)
 }
 
 fn by_address(slice: &v1::Slice) -> BTreeMap<String, &v1::Endpoint> {
-    let text = |it: &v1::Endpoint| it.address().map(|ip| ip.to_string()).or_else(|| it.addresses.first().cloned());
-    slice.endpoints.iter().filter_map(|endpoint| Some((text(endpoint)?, endpoint))).collect()
+    let text = |it: &v1::Endpoint| {
+        it.address()
+            .map(|ip| ip.to_string())
+            .or_else(|| it.addresses.first().cloned())
+    };
+    slice
+        .endpoints
+        .iter()
+        .filter_map(|endpoint| Some((text(endpoint)?, endpoint)))
+        .collect()
 }
 
 fn entry<K: Streamed>(
@@ -115,28 +159,49 @@ fn entry<K: Streamed>(
         (None, _) => "last written before the server started".to_owned(),
         (Some(_), None) => "deleted".to_owned(),
     };
-    let manager = now.and_then(|now| manager(before.map_or(&[], K::managed_fields), now.managed_fields()));
+    let manager =
+        now.and_then(|now| manager(before.map_or(&[], K::managed_fields), now.managed_fields()));
     Some(HistoryEntry {
         revision: change.revision,
-        time: if is_live { Some(Timestamp::now()) } else { manager.and_then(|it| Some(it.time.as_ref()?.0)) },
-        object: format!("{}/{}", K::kind(&()).to_lowercase(), now.or(before)?.name_any()),
-        manager: manager.and_then(|it| it.manager.clone()).unwrap_or_default(),
+        time: if is_live {
+            Some(Timestamp::now())
+        } else {
+            manager.and_then(|it| Some(it.time.as_ref()?.0))
+        },
+        object: format!(
+            "{}/{}",
+            K::kind(&()).to_lowercase(),
+            now.or(before)?.name_any()
+        ),
+        manager: manager
+            .and_then(|it| it.manager.clone())
+            .unwrap_or_default(),
         change: text,
     })
 }
 
 /// The manager that made a write. Times have whole seconds, so a tie goes to a new manager, and
 /// then to one whose entry has changed.
-fn manager<'a>(before: &[ManagedFieldsEntry], now: &'a [ManagedFieldsEntry]) -> Option<&'a ManagedFieldsEntry> {
+fn manager<'a>(
+    before: &[ManagedFieldsEntry],
+    now: &'a [ManagedFieldsEntry],
+) -> Option<&'a ManagedFieldsEntry> {
     let before = &before[..before.len().min(MANAGERS_MAX)];
     now.iter().take(MANAGERS_MAX).max_by_key(|entry| {
         let is_new = before.iter().all(|old| old.manager != entry.manager);
-        (entry.time.as_ref().map(|time| time.0), is_new, !before.contains(entry))
+        (
+            entry.time.as_ref().map(|time| time.0),
+            is_new,
+            !before.contains(entry),
+        )
     })
 }
 
 fn summary(differences: &[String]) -> Option<String> {
-    let named = differences.iter().take(NAMED_MAX).map(|text| &text[..text.floor_char_boundary(NAME_LEN_MAX)]);
+    let named = differences
+        .iter()
+        .take(NAMED_MAX)
+        .map(|text| &text[..text.floor_char_boundary(NAME_LEN_MAX)]);
     let text = named.collect::<Vec<_>>().join(", ");
     match differences.len() {
         0 => None,

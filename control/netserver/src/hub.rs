@@ -20,8 +20,16 @@ use crate::state::State;
 /// the updates of all nodes together to 10,000 a second; changes in between are coalesced.
 const PACE_PER_NODE: Duration = Duration::from_micros(100);
 /// First updates that are being sent at a time. After a restart, all nodes ask at once.
-const SYNCS: PoolLimits = PoolLimits { permits: 16, tenant_permits: 1, tenant_waiters: 64 };
-const POOL_LIMITS: PoolLimits = PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX };
+const SYNCS: PoolLimits = PoolLimits {
+    permits: 16,
+    tenant_permits: 1,
+    tenant_waiters: 64,
+};
+const POOL_LIMITS: PoolLimits = PoolLimits {
+    permits: 1,
+    tenant_permits: 1,
+    tenant_waiters: usize::MAX,
+};
 /// Network streams of one node on one server. Only the last is served; the others are those that it
 /// has not closed yet. Further ones are refused.
 #[doc(alias = "limit")]
@@ -84,10 +92,13 @@ impl Hub {
         self.revision.send_replace(0);
         let mut is_live = false;
         while let Some((revision, changes)) = feed.next().await {
-            let (now, records) = (Instant::now(), decode(changes, is_live, settings.clone()).await);
-            let is_policy = |record: &Record| matches!(record.object, Object::Policy(_) | Object::ClusterPolicy(_));
-            let (hub, is_heavy) =
-                (Arc::clone(self), records.len() >= BLOCKING_RECORDS_MIN || records.iter().any(is_policy));
+            let now = Instant::now();
+            let records = decode(changes, is_live, settings.clone()).await;
+            let is_policy = |record: &Record| {
+                matches!(record.object, Object::Policy(_) | Object::ClusterPolicy(_))
+            };
+            let hub = Arc::clone(self);
+            let is_heavy = records.len() >= BLOCKING_RECORDS_MIN || records.iter().any(is_policy);
             let apply = move |state: &mut State| {
                 state.apply(records, revision, now);
                 state.log.head
@@ -96,7 +107,8 @@ impl Hub {
                 true => blocking(move || apply(&mut hub.state.blocking_lock())).await,
                 false => apply(&mut *self.state.lock().await),
             };
-            self.head.send_if_modified(|it| std::mem::replace(it, head) != head);
+            self.head
+                .send_if_modified(|it| std::mem::replace(it, head) != head);
             self.revision.send_replace(revision);
             self.request_evaluation();
             is_live = true;
@@ -111,13 +123,23 @@ impl Hub {
 
     /// As [`State::flush`], with the pause before the next update. One that has to match selectors
     /// is made in the node's turn, on a thread for blocking work.
-    pub(crate) async fn flush(self: Arc<Self>, node: NodeId, serial: u64) -> Option<(Vec<Bytes>, Commit, Duration)> {
+    pub(crate) async fn flush(
+        self: Arc<Self>,
+        node: NodeId,
+        serial: u64,
+    ) -> Option<(Vec<Bytes>, Commit, Duration)> {
         let mut state = self.state.lock().await;
         let pause = pace(state.followers.len());
-        let (entries, commit) = if state.followers.get(&node).filter(|it| it.serial == serial)?.needs_selectors() {
+        let (entries, commit) = if state
+            .followers
+            .get(&node)
+            .filter(|it| it.serial == serial)?
+            .needs_selectors()
+        {
             drop(state);
             // Not behind the node's waits, which depend on it.
-            let (_turn, hub) = (self.pool.acquire(&format!("updates/{node}")).await, Arc::clone(&self));
+            let _turn = self.pool.acquire(&format!("updates/{node}")).await;
+            let hub = Arc::clone(&self);
             blocking(move || hub.state.blocking_lock().flush(node, serial)).await?
         } else {
             state.flush(node, serial)?
@@ -132,8 +154,13 @@ impl Hub {
             if all.len() == all.capacity() {
                 all.retain(|_, limits| limits.strong_count() > 0);
             }
-            let (streams, waits) = (Semaphore::new(NODE_STREAMS_MAX).into(), Semaphore::new(NODE_WAITS_MAX));
-            let limits = Arc::new(NodeLimits { streams, waits, wakes: Semaphore::new(skep_netstream::WAKES_MAX) });
+            let streams = Semaphore::new(NODE_STREAMS_MAX).into();
+            let waits = Semaphore::new(NODE_WAITS_MAX);
+            let limits = Arc::new(NodeLimits {
+                streams,
+                waits,
+                wakes: Semaphore::new(skep_netstream::WAKES_MAX),
+            });
             all.insert(node, Arc::downgrade(&limits));
             limits
         })
@@ -151,7 +178,8 @@ impl Hub {
         loop {
             self.moved.notified().await;
             let mut state = self.state.lock().await;
-            (state.floor, state.partial_floor) = (state.plan_floor(), state.plan_partial(state.live()));
+            (state.floor, state.partial_floor) =
+                (state.plan_floor(), state.plan_partial(state.live()));
             let pause = skep_clock::fraction(pace(state.nodes.len()), 1, 8);
             drop(state);
             self.evaluated.send_replace(());
@@ -172,7 +200,10 @@ pub(crate) fn tenant_of(node: NodeId) -> String {
 
 /// Runs `work` on a thread for blocking work. Its panic is the caller's.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+    match tokio::task::spawn_blocking(work)
+        .await
+        .map_err(tokio::task::JoinError::try_into_panic)
+    {
         Ok(result) => result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The runtime is shutting down.
@@ -181,15 +212,24 @@ pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 async fn decode(changes: Vec<ObjectChange>, is_live: bool, settings: Settings) -> Vec<Record> {
-    let bytes: usize = changes.iter().flat_map(|it| [&it.now, &it.before]).flatten().map(|json| json.len()).sum();
+    let bytes: usize = changes
+        .iter()
+        .flat_map(|it| [&it.now, &it.before])
+        .flatten()
+        .map(|json| json.len())
+        .sum();
     let decode = move || {
         let decode = |change: &ObjectChange| {
             let record = skep_supervisor::catch(|| Record::decode(change, is_live, &settings));
             let key = &*change.key;
             record
-                .inspect_err(
-                    |error| tracing::error!(key, %error, "failed to decode object; nodes do not get this version"),
-                )
+                .inspect_err(|error| {
+                    tracing::error!(
+                        key,
+                        %error,
+                        "failed to decode object; nodes do not get this version"
+                    )
+                })
                 .ok()?
         };
         changes.iter().filter_map(decode).collect()

@@ -66,21 +66,36 @@ pub struct NetworkServer(Arc<Hub>, Arc<Previewer>, Arc<Waker>);
 impl NetworkServer {
     /// Follows the watch cache of `api` until `stop`. `identity` identifies the server, also after
     /// a restart.
-    pub fn start(api: &ApiServer, identity: &str, settings: Settings, stop: &CancellationToken) -> Self {
-        let (hub, client) = (Arc::new(Hub::default()), api.client("system:apiserver", &["system:masters"]));
+    pub fn start(
+        api: &ApiServer,
+        identity: &str,
+        settings: Settings,
+        stop: &CancellationToken,
+    ) -> Self {
+        let hub = Arc::new(Hub::default());
+        let client = api.client("system:apiserver", &["system:masters"]);
         let previewer = Arc::new(Previewer::new(api, &hub, settings.clone()));
         let waker = Arc::new(Waker::new(client.clone(), settings.pod_ranges.clone()));
         api.set_advisor(Arc::downgrade(&previewer) as _);
-        let (own, api, lease, stop) = (Arc::clone(&hub), api.clone(), peers::lease_name(identity), stop.clone());
+        let own = Arc::clone(&hub);
+        let api = api.clone();
+        let lease = peers::lease_name(identity);
+        let stop = stop.clone();
         tokio::spawn(async move {
             let until_stop = |work| stop.run_until_cancelled(work);
             tokio::join!(
                 supervise("network-state", &stop, || until_stop(
                     own.ingest(api.feed(&record::SOURCES), &settings).boxed()
                 )),
-                supervise("network-progress", &stop, || until_stop(own.evaluate().boxed())),
-                supervise("network-peers", &stop, || until_stop(peers::publish(&own, &client, &lease).boxed())),
-                supervise("network-housekeeping", &stop, || until_stop(housekeeping::run(&own, &client).boxed())),
+                supervise("network-progress", &stop, || until_stop(
+                    own.evaluate().boxed()
+                )),
+                supervise("network-peers", &stop, || until_stop(
+                    peers::publish(&own, &client, &lease).boxed()
+                )),
+                supervise("network-housekeeping", &stop, || until_stop(
+                    housekeeping::run(&own, &client).boxed()
+                )),
             );
         });
         Self(hub, previewer, waker)
@@ -89,15 +104,21 @@ impl NetworkServer {
     /// The same API server, which also serves the stream and its reports.
     #[must_use]
     pub fn add_to(&self, api: ApiServer) -> ApiServer {
-        api.with_site(Arc::new(StreamSite(Arc::clone(&self.0), Arc::clone(&self.2))))
-            .with_site(Arc::new(ReportSite::new(&self.0, &self.1)))
+        api.with_site(Arc::new(StreamSite(
+            Arc::clone(&self.0),
+            Arc::clone(&self.2),
+        )))
+        .with_site(Arc::new(ReportSite::new(&self.0, &self.1)))
     }
 
     /// A transport for a node in this process.
     pub fn transport(&self, node: Caller) -> Transport {
         let site = Arc::new(StreamSite(Arc::clone(&self.0), Arc::clone(&self.2)));
-        Transport::new(tower::service_fn(move |request: http::Request<tonic::body::Body>| {
-            site.answer(request.map(service::boxed), node.clone()).map(|answer| Ok(answer.map(tonic::body::Body::new)))
-        }))
+        Transport::new(tower::service_fn(
+            move |request: http::Request<tonic::body::Body>| {
+                site.answer(request.map(service::boxed), node.clone())
+                    .map(|answer| Ok(answer.map(tonic::body::Body::new)))
+            },
+        ))
     }
 }

@@ -58,21 +58,44 @@ pub(crate) struct Delta {
 impl Log {
     /// Sets or deletes an entry. Returns whether that changed anything. `revision` must be later
     /// than that of every update that was sent.
-    pub(crate) fn set(&mut self, key: Key, entry: Option<Encoded>, revision: u64, seen: Instant) -> bool {
+    pub(crate) fn set(
+        &mut self,
+        key: Key,
+        entry: Option<Encoded>,
+        revision: u64,
+        seen: Instant,
+    ) -> bool {
         let former = self.positions.get(&key).copied();
-        let (before, hash) = (former.and_then(|at| self.changes.get(&at)?.hash), entry.as_ref().map(|it| it.hash));
+        let before = former.and_then(|at| self.changes.get(&at)?.hash);
+        let hash = entry.as_ref().map(|it| it.hash);
         if before == hash {
             return false;
         }
-        self.digest = self.digest.wrapping_sub(before.unwrap_or(0)).wrapping_add(hash.unwrap_or(0));
+        self.digest = self
+            .digest
+            .wrapping_sub(before.unwrap_or(0))
+            .wrapping_add(hash.unwrap_or(0));
         self.serial += 1;
         self.head = self.head.max(revision);
         let position = (revision.max(former.map_or(0, |at| at.0)), self.serial);
         let bytes = entry.map_or_else(|| deletion(&key), |entry| entry.bytes);
-        let base = former.and_then(|at| self.changes.remove_entry(&at)).filter(|_| key.kind == i32::from(Kind::Slice));
-        let patches =
-            base.and_then(|(at, base)| base.patches.unwrap_or_default().then(base.bytes, at.0, bytes.clone()));
-        self.changes.insert(position, Change { hash, bytes, patches: patches.map(Box::new), seen });
+        let base = former
+            .and_then(|at| self.changes.remove_entry(&at))
+            .filter(|_| key.kind == i32::from(Kind::Slice));
+        let patches = base.and_then(|(at, base)| {
+            base.patches
+                .unwrap_or_default()
+                .then(base.bytes, at.0, bytes.clone())
+        });
+        self.changes.insert(
+            position,
+            Change {
+                hash,
+                bytes,
+                patches: patches.map(Box::new),
+                seen,
+            },
+        );
         if hash.is_some() {
             self.positions.insert(key, position);
             return true;
@@ -90,21 +113,38 @@ impl Log {
 
     /// The changes for a node that has all those up to `revision`. 0 gives a snapshot.
     pub(crate) fn since(&self, revision: u64, with_patches: bool) -> Delta {
-        let (first, is_complete) = ((revision.saturating_add(1), 0), revision >= self.floor && revision > 0);
+        let first = (revision.saturating_add(1), 0);
+        let is_complete = revision >= self.floor && revision > 0;
         let changes = self.changes.range(first..).map(|(_, change)| change);
         let changes = changes.filter(|change| is_complete || change.hash.is_some());
-        let older = || self.changes.range(..first).filter_map(|(_, change)| change.hash).collect();
-        let patched = |change: &Change| change.patches.as_ref().filter(|_| with_patches)?.since(revision);
+        let older = || {
+            self.changes
+                .range(..first)
+                .filter_map(|(_, change)| change.hash)
+                .collect()
+        };
+        let patched = |change: &Change| {
+            change
+                .patches
+                .as_ref()
+                .filter(|_| with_patches)?
+                .since(revision)
+        };
         Delta {
             since: changes.clone().next().map(|change| change.seen),
-            entries: changes.map(|change| patched(change).unwrap_or_else(|| change.bytes.clone())).collect(),
+            entries: changes
+                .map(|change| patched(change).unwrap_or_else(|| change.bytes.clone()))
+                .collect(),
             retain: (!is_complete).then(|| Hashes { hashes: older() }),
         }
     }
 
     /// When the server saw the first change after `revision`.
     pub(crate) fn first_after(&self, revision: u64) -> Option<Instant> {
-        self.changes.range((revision.saturating_add(1), 0)..).next().map(|(_, change)| change.seen)
+        self.changes
+            .range((revision.saturating_add(1), 0)..)
+            .next()
+            .map(|(_, change)| change.seen)
     }
 }
 

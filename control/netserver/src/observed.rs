@@ -72,12 +72,24 @@ struct Owners {
 
 /// The flows, whether some of current pods are missing, and sentences on all that is. `server` may
 /// read all nodes.
-pub(crate) async fn observe(hub: &Hub, server: &Caller, query: &Query) -> (Vec<Flow>, bool, Vec<String>) {
+pub(crate) async fn observe(
+    hub: &Hub,
+    server: &Caller,
+    query: &Query,
+) -> (Vec<Flow>, bool, Vec<String>) {
     let (nodes, mut owners) = hub.read(query.tenant(), |state| query.plan(state)).await;
-    owners.departed.values_mut().for_each(|pods| pods.sort_by_key(|pod| pod.ended));
-    let (total, mut answered, mut is_partial, mut flows) = (nodes.len(), 0, false, Vec::new());
-    let asked =
-        nodes.into_iter().take(query.nodes_max).map(|node| async move { (ask(server, &node, query).await, node) });
+    owners
+        .departed
+        .values_mut()
+        .for_each(|pods| pods.sort_by_key(|pod| pod.ended));
+    let total = nodes.len();
+    let mut answered = 0;
+    let mut is_partial = false;
+    let mut flows = Vec::new();
+    let asked = nodes
+        .into_iter()
+        .take(query.nodes_max)
+        .map(|node| async move { (ask(server, &node, query).await, node) });
     let mut answers = futures::stream::iter(asked).buffer_unordered(NODES_AT_ONCE);
     while let Ok(Some((observed, node))) = timeout_at(query.deadline, answers.next()).await {
         let Some(observed) = observed else { continue };
@@ -86,12 +98,15 @@ pub(crate) async fn observe(hub: &Hub, server: &Caller, query: &Query) -> (Vec<F
         owners.now_s = k8s_openapi::jiff::Timestamp::now().as_second();
         for part in observed.connections.chunks(TURN_CONNECTIONS) {
             let entries = |state: &State| {
-                let ends =
-                    |it: &Connection| [it.source, it.destination].map(|end| owners.entry(state, end, it.age_s, now));
+                let ends = |it: &Connection| {
+                    [it.source, it.destination].map(|end| owners.entry(state, end, it.age_s, now))
+                };
                 part.iter().map(ends).collect::<Vec<_>>()
             };
             let each = part.iter().zip(hub.read(query.tenant(), entries).await);
-            flows.extend(each.filter_map(|(it, entries)| owners.flow(query, it.clone(), entries, &node)));
+            flows.extend(
+                each.filter_map(|(it, entries)| owners.flow(query, it.clone(), entries, &node)),
+            );
             tokio::task::yield_now().await;
         }
         if flows.len() > FLOWS_MAX {
@@ -100,17 +115,30 @@ pub(crate) async fn observe(hub: &Hub, server: &Caller, query: &Query) -> (Vec<F
         }
     }
     let notes = [
-        (answered < total).then(|| format!("only {answered} of {total} nodes reported their connections")),
-        is_partial.then(|| "some connections are missing, because there were too many different ones".to_owned()),
-        (owners.unknown > 0).then(|| "connections with pods that are no longer known are left out".to_owned()),
+        (answered < total)
+            .then(|| format!("only {answered} of {total} nodes reported their connections")),
+        is_partial.then(|| {
+            "some connections are missing, because there were too many different ones".to_owned()
+        }),
+        (owners.unknown > 0)
+            .then(|| "connections with pods that are no longer known are left out".to_owned()),
     ];
-    (flows, is_partial || answered < total, notes.into_iter().flatten().collect())
+    (
+        flows,
+        is_partial || answered < total,
+        notes.into_iter().flatten().collect(),
+    )
 }
 
 /// Reads a body of at most `bytes_max`.
 pub(crate) fn read(body: Body, bytes_max: usize) -> BoxFuture<'static, Result<Bytes, String>> {
     let whole = Limited::new(body, bytes_max).collect();
-    whole.map(|read| read.map(Collected::to_bytes).map_err(|error| error.to_string())).boxed()
+    whole
+        .map(|read| {
+            read.map(Collected::to_bytes)
+                .map_err(|error| error.to_string())
+        })
+        .boxed()
 }
 
 /// The object of an entry.
@@ -120,45 +148,86 @@ pub(crate) fn decode<K: Streamed>(entry: &Encoded) -> Option<K> {
 
 fn decode_pod(entry: &Encoded) -> Option<Arc<Pod>> {
     let pod: Pod = decode(entry)?;
-    let ports = pod.spec.iter().flat_map(|spec| &spec.containers).flat_map(|one| one.ports.iter().flatten()).count();
+    let ports = pod
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.containers)
+        .flat_map(|one| one.ports.iter().flatten())
+        .count();
     (ports <= POD_PORTS_MAX).then(|| Arc::new(pod))
 }
 
 impl Query {
     /// The namespace that is charged for it; empty for the cluster.
     pub(crate) fn tenant(&self) -> &str {
-        self.namespaces.as_ref().and_then(BTreeSet::first).map_or("", String::as_str)
+        self.namespaces
+            .as_ref()
+            .and_then(BTreeSet::first)
+            .map_or("", String::as_str)
     }
 
     pub(crate) fn has(&self, namespace: &str) -> bool {
-        self.namespaces.as_ref().is_none_or(|all| all.contains(namespace))
+        self.namespaces
+            .as_ref()
+            .is_none_or(|all| all.contains(namespace))
     }
 
     /// The nodes that have, or had, pods of the namespaces.
     fn plan(&self, state: &State) -> (Vec<Arc<str>>, Owners) {
-        let mut ids: BTreeSet<NodeId> =
-            self.namespaces.iter().flatten().flat_map(|it| state.interest.nodes_in(it)).collect();
+        let mut ids: BTreeSet<NodeId> = self
+            .namespaces
+            .iter()
+            .flatten()
+            .flat_map(|it| state.interest.nodes_in(it))
+            .collect();
         let mut owners = Owners::default();
-        for pod in state.departed.pods().filter(|pod| pod.ended.elapsed().as_secs() <= self.since_s.into()) {
+        for pod in state
+            .departed
+            .pods()
+            .filter(|pod| pod.ended.elapsed().as_secs() <= self.since_s.into())
+        {
             ids.extend(pod.node.filter(|_| self.has(&pod.namespace)));
-            pod.addresses.iter().for_each(|address| owners.departed.entry(*address).or_default().push(pod.clone()));
+            pod.addresses.iter().for_each(|address| {
+                owners
+                    .departed
+                    .entry(*address)
+                    .or_default()
+                    .push(pod.clone())
+            });
         }
-        let wanted = state.nodes.iter().filter(|(id, _)| self.namespaces.is_none() || ids.contains(id));
-        (wanted.filter(|(_, node)| node.record.is_skep).map(|(_, node)| node.name.as_str().into()).collect(), owners)
+        let wanted = state
+            .nodes
+            .iter()
+            .filter(|(id, _)| self.namespaces.is_none() || ids.contains(id));
+        (
+            wanted
+                .filter(|(_, node)| node.record.is_skep)
+                .map(|(_, node)| node.name.as_str().into())
+                .collect(),
+            owners,
+        )
     }
 }
 
 async fn ask(server: &Caller, node: &str, query: &Query) -> Option<Observed> {
-    let namespaces =
-        query.namespaces.as_ref().map(|all| format!("&namespaces={}", Vec::from_iter(all.iter().cloned()).join(",")));
+    let namespaces = query.namespaces.as_ref().map(|all| {
+        format!(
+            "&namespaces={}",
+            Vec::from_iter(all.iter().cloned()).join(",")
+        )
+    });
     let path = format!(
         "/api/v1/nodes/{node}/proxy/skep/net/connections?since={}{}",
         query.since_s,
         namespaces.unwrap_or_default()
     );
-    let response = server.send(Request::get(path).body(Body::default()).ok()?).await;
+    let response = server
+        .send(Request::get(path).body(Body::default()).ok()?)
+        .await;
     let body = read(response.into_body(), RESPONSE_BYTES_MAX).await.ok()?;
-    tokio::task::spawn_blocking(move || serde_json::from_slice(&body).ok()).await.ok()?
+    tokio::task::spawn_blocking(move || serde_json::from_slice(&body).ok())
+        .await
+        .ok()?
 }
 
 impl Owners {
@@ -171,14 +240,25 @@ impl Owners {
         now: Instant,
     ) -> Option<(Encoded, Option<NodeId>)> {
         let address = (owner == Owner::Pod).then_some(address)?;
-        let was_there =
-            |pod: &&DepartedPod| age_s.is_some_and(|age| now - pod.ended <= Duration::from_secs(u64::from(age) + 1));
-        let departed = self.departed.get(&address).and_then(|all| all.iter().find(was_there));
-        let current =
-            || state.interest.pod(state.interest.pod_at(address)?).map(|it| (&it.entry, it.node, it.started_s));
-        let (entry, node, started_s) = departed.map(|it| (&it.entry, it.node, it.started_s)).or_else(current)?;
+        let was_there = |pod: &&DepartedPod| {
+            age_s.is_some_and(|age| now - pod.ended <= Duration::from_secs(u64::from(age) + 1))
+        };
+        let departed = self
+            .departed
+            .get(&address)
+            .and_then(|all| all.iter().find(was_there));
+        let current = || {
+            state
+                .interest
+                .pod(state.interest.pod_at(address)?)
+                .map(|it| (&it.entry, it.node, it.started_s))
+        };
+        let (entry, node, started_s) = departed
+            .map(|it| (&it.entry, it.node, it.started_s))
+            .or_else(current)?;
         // An older flow is that of a forgotten pod, maybe of another tenant.
-        let is_own = age_s.is_none_or(|age| self.now_s - i64::from(age) + CLOCK_SKEW_S >= started_s);
+        let is_own =
+            age_s.is_none_or(|age| self.now_s - i64::from(age) + CLOCK_SKEW_S >= started_s);
         is_own.then(|| (entry.clone(), node))
     }
 
@@ -191,19 +271,31 @@ impl Owners {
         entries: [Option<(Encoded, Option<NodeId>)>; 2],
         node: &Arc<str>,
     ) -> Option<Flow> {
-        let (mut pods, mut is_wanted, mut is_known) = ([None, None], false, true);
-        for ((owner, address), (entry, pod)) in
-            [connection.source, connection.destination].into_iter().zip(entries.iter().zip(&mut pods))
+        let mut pods = [None, None];
+        let mut is_wanted = false;
+        let mut is_known = true;
+        for ((owner, address), (entry, pod)) in [connection.source, connection.destination]
+            .into_iter()
+            .zip(entries.iter().zip(&mut pods))
         {
             if let Some((entry, of)) = entry {
-                pod.clone_from(self.decoded.entry(entry.hash).or_insert_with(|| decode_pod(entry)));
+                pod.clone_from(
+                    self.decoded
+                        .entry(entry.hash)
+                        .or_insert_with(|| decode_pod(entry)),
+                );
                 is_wanted |= *of == Some(hash(&**node))
-                    && pod.as_ref().is_some_and(|pod: &Arc<Pod>| query.has(&pod.namespace().unwrap_or_default()));
+                    && pod.as_ref().is_some_and(|pod: &Arc<Pod>| {
+                        query.has(&pod.namespace().unwrap_or_default())
+                    });
             }
             match owner {
                 Owner::Pod => is_known &= pod.is_some(),
                 Owner::Dns => {
-                    self.dns_server = self.dns_server.take().or_else(|| dns_server_pod(&[address]).map(Arc::new));
+                    self.dns_server = self
+                        .dns_server
+                        .take()
+                        .or_else(|| dns_server_pod(&[address]).map(Arc::new));
                     pod.clone_from(&self.dns_server);
                 }
                 Owner::Node => is_wanted |= query.namespaces.is_none(),
@@ -211,9 +303,10 @@ impl Owners {
             }
         }
         self.unknown += usize::from(is_wanted && !is_known);
-        let is_domain = |name: &String| name.len() <= 253 && name.bytes().all(|byte| byte.is_ascii_graphic());
-        let is_valid =
-            ["TCP", "UDP", "SCTP"].contains(&&*connection.protocol) && connection.domain.iter().all(is_domain);
+        let is_domain =
+            |name: &String| name.len() <= 253 && name.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_valid = ["TCP", "UDP", "SCTP"].contains(&&*connection.protocol)
+            && connection.domain.iter().all(is_domain);
         (is_wanted && is_known && is_valid && connection.port != 0).then(|| Flow {
             connection,
             pods,

@@ -22,7 +22,9 @@ impl Pacer {
         if pause < TIMER_RESOLUTION {
             return;
         }
-        let owed = self.last.map_or(Duration::ZERO, |(start, length)| length.saturating_sub(start.elapsed()));
+        let owed = self.last.map_or(Duration::ZERO, |(start, length)| {
+            length.saturating_sub(start.elapsed())
+        });
         let length = owed.saturating_add(pause);
         self.last = Some((Instant::now(), length));
         let required = length.saturating_sub(pause.saturating_mul(EARLY_PAUSES_MAX));
@@ -39,8 +41,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn urgent_updates_are_early_but_keep_the_average_rate() {
-        let (mut pacer, urgent, start) = (Pacer::default(), Notify::new(), Instant::now());
-        for (is_urgent, at_s) in [(false, 1), (true, 1), (true, 1), (true, 2), (true, 3), (false, 6), (true, 6)] {
+        let mut pacer = Pacer::default();
+        let urgent = Notify::new();
+        let start = Instant::now();
+        for (is_urgent, at_s) in [
+            (false, 1),
+            (true, 1),
+            (true, 1),
+            (true, 2),
+            (true, 3),
+            (false, 6),
+            (true, 6),
+        ] {
             if is_urgent {
                 urgent.notify_one();
             }

@@ -55,30 +55,56 @@ struct Stored {
 
 impl Report {
     pub(crate) fn of(lease: &Lease) -> Option<Self> {
-        let Stored { revision, behind, partial, nodes } =
-            serde_json::from_str(lease.annotations().get(ANNOTATION)?).ok()?;
+        let Stored {
+            revision,
+            behind,
+            partial,
+            nodes,
+        } = serde_json::from_str(lease.annotations().get(ANNOTATION)?).ok()?;
         let node = |&[id @ .., high, low]: &[u8; 10]| {
             let lag_ms = u16::from_be_bytes([high, low]);
-            (u64::from_be_bytes(id), (lag_ms > 0).then(|| Duration::from_millis(lag_ms.into())))
+            (
+                u64::from_be_bytes(id),
+                (lag_ms > 0).then(|| Duration::from_millis(lag_ms.into())),
+            )
         };
         let partial = partial.map(|(revision, behind)| Partial { revision, behind });
         Some(Self {
             revision,
             behind,
             partial,
-            nodes: STANDARD.decode(nodes).ok()?.as_chunks().0.iter().map(node).collect(),
+            nodes: STANDARD
+                .decode(nodes)
+                .ok()?
+                .as_chunks()
+                .0
+                .iter()
+                .map(node)
+                .collect(),
         })
     }
 
     pub(crate) fn to_lease(&self, name: &str) -> serde_json::Value {
         let node = |(id, lag): &(NodeId, Option<Duration>)| {
-            let lag_ms = lag.map_or(0, |lag| u16::try_from(lag.as_millis()).unwrap_or(u16::MAX).max(1));
+            let lag_ms = lag.map_or(0, |lag| {
+                u16::try_from(lag.as_millis()).unwrap_or(u16::MAX).max(1)
+            });
             id.to_be_bytes().into_iter().chain(lag_ms.to_be_bytes())
         };
         let nodes = STANDARD.encode(self.nodes.iter().flat_map(node).collect::<Vec<u8>>());
-        let partial = self.partial.clone().map(|partial| (partial.revision, partial.behind));
-        let stored = json!(Stored { revision: self.revision, behind: self.behind.clone(), partial, nodes }).to_string();
-        let metadata = json!({"name": name, "namespace": NAMESPACE, "annotations": {ANNOTATION: stored}});
+        let partial = self
+            .partial
+            .clone()
+            .map(|partial| (partial.revision, partial.behind));
+        let stored = json!(Stored {
+            revision: self.revision,
+            behind: self.behind.clone(),
+            partial,
+            nodes
+        })
+        .to_string();
+        let metadata =
+            json!({"name": name, "namespace": NAMESPACE, "annotations": {ANNOTATION: stored}});
         json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata})
     }
 }
@@ -89,8 +115,11 @@ pub(crate) fn lease_name(identity: &str) -> String {
 
 /// Writes a report whenever it has news for a wait, and at an interval.
 pub(crate) async fn publish(hub: &Hub, client: &kube::Client, name: &str) {
-    let (leases, params) = (Api::<Lease>::namespaced(client.clone(), NAMESPACE), PatchParams::apply("skep").force());
-    let (mut last, mut written, mut evaluated) = (None, Instant::now(), None);
+    let leases = Api::<Lease>::namespaced(client.clone(), NAMESPACE);
+    let params = PatchParams::apply("skep").force();
+    let mut last = None;
+    let mut written = Instant::now();
+    let mut evaluated = None;
     loop {
         let state = hub.state.lock().await;
         if !state.has_peers() {
@@ -103,19 +132,34 @@ pub(crate) async fn publish(hub: &Hub, client: &kube::Client, name: &str) {
         evaluated.mark_unchanged();
         let report = state.plan_report(Instant::now());
         // Each report advances the store's revision. That alone must not cause the next one.
-        let partial = report.partial.clone().map(|partial| Partial::whole(state.changed).and(partial));
-        let news = Some((report.revision.min(state.changed), report.behind.clone(), partial, report.nodes.len()));
+        let partial = report
+            .partial
+            .clone()
+            .map(|partial| Partial::whole(state.changed).and(partial));
+        let news = Some((
+            report.revision.min(state.changed),
+            report.behind.clone(),
+            partial,
+            report.nodes.len(),
+        ));
         drop(state);
         if news != last || written.elapsed() >= INTERVAL_MAX {
-            let result =
-                timeout(WRITE_TIMEOUT, leases.patch(name, &params, &Patch::Apply(report.to_lease(name)))).await;
+            let result = timeout(
+                WRITE_TIMEOUT,
+                leases.patch(name, &params, &Patch::Apply(report.to_lease(name))),
+            )
+            .await;
             if let Ok(Err(error)) = &result {
                 tracing::debug!(%error, "failed to report the nodes' revisions to other servers");
             }
             (last, written) = (news, Instant::now());
             sleep(skep_clock::fraction(pace(report.nodes.len()), 1, 2).max(INTERVAL_MIN)).await;
         } else {
-            let _late = timeout(INTERVAL_MAX.saturating_sub(written.elapsed()), evaluated.changed()).await;
+            let _late = timeout(
+                INTERVAL_MAX.saturating_sub(written.elapsed()),
+                evaluated.changed(),
+            )
+            .await;
         }
     }
 }

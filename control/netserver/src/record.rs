@@ -16,7 +16,9 @@ use skep_apiserver::{FeedSource, ObjectChange};
 use skep_netmodel::{ClusterNetworkPolicy, NODE_POLICY_PREFIX, ObjectName, PolicyScope};
 use skep_netstream::report::HistoryEntry;
 use skep_netstream::v1::Entry;
-use skep_netstream::{NODE_FEATURE, PEER_ADDRESSES_MAX, Streamed, hash, host_ports, peer_addresses, set_pod_ranges};
+use skep_netstream::{
+    NODE_FEATURE, PEER_ADDRESSES_MAX, Streamed, hash, host_ports, peer_addresses, set_pod_ranges,
+};
 
 use crate::cluster_policies::NodePeer;
 use crate::history;
@@ -28,7 +30,12 @@ use crate::services::SliceRecord;
 pub(crate) type Labels = BTreeMap<String, String>;
 
 const fn source(group: &'static str, version: &'static str, resource: &'static str) -> FeedSource {
-    FeedSource { group, version, resource, prefix: "" }
+    FeedSource {
+        group,
+        version,
+        resource,
+        prefix: "",
+    }
 }
 
 /// In the order of [`Record::decode`].
@@ -40,9 +47,16 @@ pub(crate) const SOURCES: [FeedSource; 10] = [
     source("", "v1", "pods"),
     source("networking.k8s.io", "v1", "networkpolicies"),
     source("skep.io", "v1alpha1", "egressaddresses"),
-    source("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies"),
+    source(
+        "policy.networking.k8s.io",
+        "v1alpha2",
+        "clusternetworkpolicies",
+    ),
     source("skep.io", "v1alpha1", "nodenetworkpolicies"),
-    FeedSource { prefix: "kube-system/", ..source("coordination.k8s.io", "v1", "leases") },
+    FeedSource {
+        prefix: "kube-system/",
+        ..source("coordination.k8s.io", "v1", "leases")
+    },
 ];
 
 /// The server settings that are sent to nodes.
@@ -99,47 +113,86 @@ struct EgressSpec {
 impl Encoded {
     /// `None` if the entry has no value.
     pub(crate) fn of(entry: &Entry) -> Option<Self> {
-        entry.value.is_some().then(|| Self { hash: entry.hash, bytes: entry.encode_to_vec().into() })
+        entry.value.is_some().then(|| Self {
+            hash: entry.hash,
+            bytes: entry.encode_to_vec().into(),
+        })
     }
 }
 
 impl Record {
     /// `None` for a Lease that does not matter here. `is_live` is false for the initial list.
-    pub(crate) fn decode(change: &ObjectChange, is_live: bool, settings: &Settings) -> Option<Self> {
+    pub(crate) fn decode(
+        change: &ObjectChange,
+        is_live: bool,
+        settings: &Settings,
+    ) -> Option<Self> {
         let (namespace, name) = change.key.split_once('/').unwrap_or(("", &change.key));
-        let (mut name, now) = (ObjectName::new(namespace, name), change.now.as_ref());
+        let mut name = ObjectName::new(namespace, name);
+        let now = change.now.as_ref();
         let object = match change.source {
-            0 => Object::Namespace(parse::<Namespace>(now).map(|namespace| namespace.labels().clone())),
+            0 => Object::Namespace(
+                parse::<Namespace>(now).map(|namespace| namespace.labels().clone()),
+            ),
             1 => Object::Node(parse(now).and_then(|now| node(now, settings))),
             2 => {
                 let now = parse::<Service>(now);
-                let entry = history::of_service(change, parse(change.before.as_ref()).as_ref(), now.as_ref(), is_live);
+                let entry = history::of_service(
+                    change,
+                    parse(change.before.as_ref()).as_ref(),
+                    now.as_ref(),
+                    is_live,
+                );
                 Object::Service(now.and_then(service), entry)
             }
             3 => {
                 let now = parse::<EndpointSlice>(now);
-                let entry = history::of_slice(change, parse(change.before.as_ref()).as_ref(), now.as_ref(), is_live);
-                Object::Slice(now.and_then(|now| Some((Encoded::of(&now.entry())?, SliceRecord::of(&now)))), entry)
+                let entry = history::of_slice(
+                    change,
+                    parse(change.before.as_ref()).as_ref(),
+                    now.as_ref(),
+                    is_live,
+                );
+                Object::Slice(
+                    now.and_then(|now| Some((Encoded::of(&now.entry())?, SliceRecord::of(&now)))),
+                    entry,
+                )
             }
             4 => Object::Pod(now.and_then(|json| placed_pod(json)).and_then(pod)),
             5 => Object::Policy(parse(now).and_then(|now: NetworkPolicy| {
-                let (entry, scope) = (Encoded::of(&now.entry())?, PolicyScope::of(&now, &name)?);
-                Some(PolicyRecord { entry, scope, subject_nodes: Vec::new() })
+                let entry = Encoded::of(&now.entry())?;
+                let scope = PolicyScope::of(&now, &name)?;
+                Some(PolicyRecord {
+                    entry,
+                    scope,
+                    subject_nodes: Vec::new(),
+                })
             })),
-            6 => Object::Egress(parse::<EgressAddress>(now).map(|now| now.spec.namespaces).unwrap_or_default()),
+            6 => Object::Egress(
+                parse::<EgressAddress>(now)
+                    .map(|now| now.spec.namespaces)
+                    .unwrap_or_default(),
+            ),
             7 => Object::ClusterPolicy(parse(now)),
             8 => {
                 name.name.insert_str(0, NODE_POLICY_PREFIX);
-                let for_nodes = |now: ClusterNetworkPolicy| Box::new(now.for_nodes(&settings.failsafe_ports));
+                let for_nodes =
+                    |now: ClusterNetworkPolicy| Box::new(now.for_nodes(&settings.failsafe_ports));
                 Object::ClusterPolicy(parse(now).map(for_nodes))
             }
-            _ if name.name.starts_with(peers::SERVER_PREFIX) => Object::ServerLease { exists: now.is_some() },
-            _ if name.name.starts_with(peers::REPORT_PREFIX) => {
-                Object::Report(parse::<Lease>(now).map(|lease| Report::of(&lease).unwrap_or_default()))
-            }
+            _ if name.name.starts_with(peers::SERVER_PREFIX) => Object::ServerLease {
+                exists: now.is_some(),
+            },
+            _ if name.name.starts_with(peers::REPORT_PREFIX) => Object::Report(
+                parse::<Lease>(now).map(|lease| Report::of(&lease).unwrap_or_default()),
+            ),
             _ => return None,
         };
-        Some(Self { name, revision: change.revision, object })
+        Some(Self {
+            name,
+            revision: change.revision,
+            object,
+        })
     }
 }
 
@@ -150,7 +203,9 @@ fn parse<T: DeserializeOwned>(json: Option<&Bytes>) -> Option<T> {
 
 /// A pod without a node and without an address has no entry, and is not decoded.
 fn placed_pod(json: &[u8]) -> Option<Pod> {
-    str::from_utf8(json).ok().filter(|text| text.contains("\"nodeName\"") || text.contains("\"podIP"))?;
+    str::from_utf8(json)
+        .ok()
+        .filter(|text| text.contains("\"nodeName\"") || text.contains("\"podIP"))?;
     skep_codec::from_slice(&skep_json::null_managed_fields(json)).ok()
 }
 
@@ -160,32 +215,68 @@ fn node(mut node: Node, settings: &Settings) -> Option<(Encoded, (NodeRecord, No
     let entry = Encoded::of(&node.entry())?;
     let status = node.status.unwrap_or_default();
     let record = NodeRecord {
-        is_ready: status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True"),
-        has_feature: status.declared_features.iter().flatten().any(|feature| feature == NODE_FEATURE),
-        is_skep: status.node_info.is_some_and(|info| info.kubelet_version.contains("+skep")),
+        is_ready: status
+            .conditions
+            .iter()
+            .flatten()
+            .any(|one| one.type_ == "Ready" && one.status == "True"),
+        has_feature: status
+            .declared_features
+            .iter()
+            .flatten()
+            .any(|feature| feature == NODE_FEATURE),
+        is_skep: status
+            .node_info
+            .is_some_and(|info| info.kubelet_version.contains("+skep")),
     };
-    Some((entry, (record, (node.metadata.labels.unwrap_or_default(), addresses))))
+    Some((
+        entry,
+        (
+            record,
+            (node.metadata.labels.unwrap_or_default(), addresses),
+        ),
+    ))
 }
 
 fn service(service: Service) -> Option<(Encoded, Labels)> {
     let entry = Encoded::of(&service.entry())?;
-    let spec = service.spec.filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
+    let spec = service
+        .spec
+        .filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
     let spec = spec.filter(|_| service.metadata.deletion_timestamp.is_none());
-    Some((entry, spec.and_then(|spec| spec.selector).unwrap_or_default()))
+    Some((
+        entry,
+        spec.and_then(|spec| spec.selector).unwrap_or_default(),
+    ))
 }
 
 fn pod(pod: Pod) -> Option<PodRecord> {
     let entry = Encoded::of(&pod.entry())?;
     let status = pod.status.unwrap_or_default();
-    let texts = status.pod_ips.into_iter().flatten().map(|one| one.ip).chain(status.pod_ip);
-    let mut addresses: Vec<_> = texts.filter_map(|text| text.parse().ok()).take(PEER_ADDRESSES_MAX).collect();
+    let texts = status
+        .pod_ips
+        .into_iter()
+        .flatten()
+        .map(|one| one.ip)
+        .chain(status.pod_ip);
+    let mut addresses: Vec<_> = texts
+        .filter_map(|text| text.parse().ok())
+        .take(PEER_ADDRESSES_MAX)
+        .collect();
     addresses.sort_unstable();
     addresses.dedup();
     Some(PodRecord {
         entry,
         uid: hash(pod.metadata.uid.unwrap_or_default()),
-        has_host_ports: pod.spec.as_ref().is_some_and(|spec| host_ports(spec).next().is_some()),
-        node: pod.spec.and_then(|spec| spec.node_name).filter(|name| !name.is_empty()).map(hash),
+        has_host_ports: pod
+            .spec
+            .as_ref()
+            .is_some_and(|spec| host_ports(spec).next().is_some()),
+        node: pod
+            .spec
+            .and_then(|spec| spec.node_name)
+            .filter(|name| !name.is_empty())
+            .map(hash),
         labels: pod.metadata.labels.unwrap_or_default().into(),
         addresses,
         started_s: status.start_time.map_or(0, |time| time.0.as_second()),

@@ -14,8 +14,8 @@ use skep_apiserver::{Body, Caller, Site};
 use skep_netmodel::ObjectName;
 use skep_netstream::v1::network_server::{Network, NetworkServer, SERVICE_NAME};
 use skep_netstream::v1::{
-    Commit, FindPodRequest, FindPodResponse, FollowRequest, Update, WaitRequest, WaitResponse, WakeRequest,
-    WakeResponse,
+    Commit, FindPodRequest, FindPodResponse, FollowRequest, Update, WaitRequest, WaitResponse,
+    WakeRequest, WakeResponse,
 };
 use skep_netstream::{WAIT_MAX, hash};
 use skep_telemetry::{Buckets, Component, Counter, Histogram};
@@ -60,11 +60,19 @@ const LIFETIME_S: std::ops::Range<u64> = 1_800..3_600;
 static PROPAGATION: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from a commit to its acknowledgement by a node, for the oldest change of each acknowledgement";
     let buckets = Buckets::exponential(0.001, 2.0, 15);
-    Component::ApiServer.registry().histogram("skep_network_propagation_duration_seconds", help, &buckets)
+    Component::ApiServer.registry().histogram(
+        "skep_network_propagation_duration_seconds",
+        help,
+        &buckets,
+    )
 });
 static SENT: LazyLock<Counter> = LazyLock::new(|| {
     let help = "Size of the entries that were sent to nodes";
-    Component::ApiServer.registry().counters("skep_network_sent_bytes", help).get_or_create(&Vec::new()).clone()
+    Component::ApiServer
+        .registry()
+        .counters("skep_network_sent_bytes", help)
+        .get_or_create(&Vec::new())
+        .clone()
 });
 
 pub(crate) struct StreamSite(pub(crate) Arc<Hub>, pub(crate) Arc<Waker>);
@@ -97,12 +105,19 @@ impl Site for StreamSite {
         caller: Caller,
     ) -> Pin<Box<dyn Future<Output = http::Response<Body>> + Send>> {
         let Some(node) = caller.node().map(hash) else {
-            let refusal = Status::unauthenticated("the network stream needs a node's client certificate");
+            let refusal =
+                Status::unauthenticated("the network stream needs a node's client certificate");
             return Box::pin(std::future::ready(refusal.into_http()));
         };
-        let service =
-            NetworkServer::new(NodeService { hub: Arc::clone(&self.0), waker: Arc::clone(&self.1), caller, node });
-        let answer = service.max_decoding_message_size(REQUEST_BYTES_MAX).call(request);
+        let service = NetworkServer::new(NodeService {
+            hub: Arc::clone(&self.0),
+            waker: Arc::clone(&self.1),
+            caller,
+            node,
+        });
+        let answer = service
+            .max_decoding_message_size(REQUEST_BYTES_MAX)
+            .call(request);
         Box::pin(answer.map(|Ok(response)| response.map(boxed)))
     }
 }
@@ -115,26 +130,45 @@ pub(crate) fn boxed(body: tonic::body::Body) -> Body {
 impl Network for NodeService {
     type FollowStream = BoxStream<'static, Result<Update, Status>>;
 
-    async fn follow(&self, request: Request<Streaming<FollowRequest>>) -> Result<Response<Self::FollowStream>, Status> {
+    async fn follow(
+        &self,
+        request: Request<Streaming<FollowRequest>>,
+    ) -> Result<Response<Self::FollowStream>, Status> {
         let limits = self.hub.limits_of(self.node);
         let permit = Arc::clone(&limits.streams).try_acquire_owned();
-        let permit = permit.map_err(|_| Status::resource_exhausted("the node has too many open streams"))?;
+        let permit =
+            permit.map_err(|_| Status::resource_exhausted("the node has too many open streams"))?;
         // Nodes take `PermissionDenied` for an older server.
         let listed = site::list(&self.caller, AUTHORIZED_BY).await;
-        let listed =
-            listed.map_err(|refusal| Status::unavailable(format!("list EndpointSlices: {}", refusal.status())))?;
-        let (mut requests, mut revisions) = (request.into_inner(), self.hub.revision.subscribe());
+        let listed = listed.map_err(|refusal| {
+            Status::unavailable(format!("list EndpointSlices: {}", refusal.status()))
+        })?;
+        let mut requests = request.into_inner();
+        let mut revisions = self.hub.revision.subscribe();
         let opened = timeout(OPEN_TIMEOUT, async {
             // A node must not go back to an earlier state when it changes servers.
-            let _ended = revisions.wait_for(|own| *own >= listed.revision).await.is_err();
+            let _ended = revisions
+                .wait_for(|own| *own >= listed.revision)
+                .await
+                .is_err();
             requests.message().await
         });
-        let hello = opened.await.map_err(|_| Status::unavailable("timed out"))??;
-        let hello = hello.ok_or_else(|| Status::invalid_argument("the stream has no first request"))?;
-        let (serial, end) = (self.hub.serial.fetch_add(1, Ordering::Relaxed), self.caller.stop_token().child_token());
-        let session = Session { hub: Arc::clone(&self.hub), node: self.node, serial, end: end.clone() };
+        let hello = opened
+            .await
+            .map_err(|_| Status::unavailable("timed out"))??;
+        let hello =
+            hello.ok_or_else(|| Status::invalid_argument("the stream has no first request"))?;
+        let serial = self.hub.serial.fetch_add(1, Ordering::Relaxed);
+        let end = self.caller.stop_token().child_token();
+        let session = Session {
+            hub: Arc::clone(&self.hub),
+            node: self.node,
+            serial,
+            end: end.clone(),
+        };
         let follower = Follower::new(serial, hello, end);
-        let (wake, urgent) = (Arc::clone(&follower.wake), Arc::clone(&follower.urgent));
+        let wake = Arc::clone(&follower.wake);
+        let urgent = Arc::clone(&follower.urgent);
         let mut state = self.hub.state.lock().await;
         if state.revision == 0 {
             return Err(Status::unavailable("the network's state is being loaded"));
@@ -143,46 +177,91 @@ impl Network for NodeService {
         drop(state);
         tokio::spawn(session.clone().read_acks(requests));
         // A replaced stream keeps its update until the node reads or closes it.
-        let updates = session.updates(wake, urgent).inspect(move |_| _ = (&limits, &permit));
+        let updates = session
+            .updates(wake, urgent)
+            .inspect(move |_| _ = (&limits, &permit));
         Ok(Response::new(updates.boxed()))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> Result<Response<WaitResponse>, Status> {
         self.check_follows().await?;
-        let (request, limits) = (request.into_inner(), self.hub.limits_of(self.node));
-        let _permit = limits.waits.try_acquire().map_err(|_| Status::resource_exhausted("too many waits"))?;
+        let request = request.into_inner();
+        let limits = self.hub.limits_of(self.node);
+        let _permit = limits
+            .waits
+            .try_acquire()
+            .map_err(|_| Status::resource_exhausted("too many waits"))?;
         if request.labels.len() > LABELS_MAX
             || request.addresses.len() > ADDRESSES_MAX
-            || [&request.namespace, &request.name, &request.uid].iter().any(|it| it.len() > 253)
+            || [&request.namespace, &request.name, &request.uid]
+                .iter()
+                .any(|it| it.len() > 253)
         {
             return Err(Status::invalid_argument(format!(
                 "expected at most {LABELS_MAX} labels, {ADDRESSES_MAX} addresses, and names of at most 253 bytes"
             )));
         }
-        let (timeout, mut services) = (Duration::from_millis(request.timeout_ms.into()).min(WAIT_MAX), None);
+        let timeout = Duration::from_millis(request.timeout_ms.into()).min(WAIT_MAX);
+        let mut services = None;
         let tenant = tenant_of(self.node);
-        let waited = self.hub.wait((&tenant, &request.namespace), request.revision, timeout, |state| {
-            let select = || state.services.selecting(&request.namespace, &request.labels).cloned().collect::<Vec<_>>();
-            wait::plan_pod(state, self.node, &request, services.get_or_insert_with(select))
-        });
-        let waited = self.caller.stop_token().run_until_cancelled_owned(waited).await;
-        let problem = waited.ok_or_else(|| Status::unavailable("the server is stopping"))?.err().unwrap_or_default();
-        Ok(Response::new(WaitResponse { problem, has_service: services.is_some_and(|all| !all.is_empty()) }))
+        let waited = self.hub.wait(
+            (&tenant, &request.namespace),
+            request.revision,
+            timeout,
+            |state| {
+                let select = || {
+                    state
+                        .services
+                        .selecting(&request.namespace, &request.labels)
+                        .cloned()
+                        .collect::<Vec<_>>()
+                };
+                wait::plan_pod(
+                    state,
+                    self.node,
+                    &request,
+                    services.get_or_insert_with(select),
+                )
+            },
+        );
+        let waited = self
+            .caller
+            .stop_token()
+            .run_until_cancelled_owned(waited)
+            .await;
+        let problem = waited
+            .ok_or_else(|| Status::unavailable("the server is stopping"))?
+            .err()
+            .unwrap_or_default();
+        Ok(Response::new(WaitResponse {
+            problem,
+            has_service: services.is_some_and(|all| !all.is_empty()),
+        }))
     }
 
     async fn wake(&self, request: Request<WakeRequest>) -> Result<Response<WakeResponse>, Status> {
         let limits = self.hub.limits_of(self.node);
-        let _permit = limits.wakes.try_acquire().map_err(|_| Status::resource_exhausted("too many wake requests"))?;
+        let _permit = limits
+            .wakes
+            .try_acquire()
+            .map_err(|_| Status::resource_exhausted("too many wake requests"))?;
         self.check_follows().await?;
         let request = request.into_inner();
         let is_allowed = self.waker.wake(&self.hub, self.node, &request).await?;
         if is_allowed {
-            self.hub.state.lock().await.record_wake(self.node, &request.namespace, &request.name);
+            self.hub
+                .state
+                .lock()
+                .await
+                .record_wake(self.node, &request.namespace, &request.name);
         }
         Ok(Response::new(WakeResponse { is_allowed }))
     }
 
-    async fn find_pod(&self, request: Request<FindPodRequest>) -> Result<Response<FindPodResponse>, Status> {
+    async fn find_pod(
+        &self,
+        request: Request<FindPodRequest>,
+    ) -> Result<Response<FindPodResponse>, Status> {
         let FindPodRequest { address, name } = request.into_inner();
         // Nodes probe for the service with an empty request.
         if address.is_empty() && name.is_empty() {
@@ -190,23 +269,53 @@ impl Network for NodeService {
         }
         self.check_follows().await?;
         let find = |state: &State| {
-            let owner = address.parse().ok().and_then(|address| state.interest.pod_at(address));
-            let named = name.split_once('/').map(|(namespace, name)| ObjectName::new(namespace, name));
-            owner.map(AsRef::as_ref).or(named.as_ref()).and_then(|name| {
-                let addresses = state.interest.pod(name)?.addresses.iter().map(ToString::to_string).collect();
-                Some(FindPodResponse { name: name.to_string(), addresses })
-            })
+            let owner = address
+                .parse()
+                .ok()
+                .and_then(|address| state.interest.pod_at(address));
+            let named = name
+                .split_once('/')
+                .map(|(namespace, name)| ObjectName::new(namespace, name));
+            owner
+                .map(AsRef::as_ref)
+                .or(named.as_ref())
+                .and_then(|name| {
+                    let addresses = state
+                        .interest
+                        .pod(name)?
+                        .addresses
+                        .iter()
+                        .map(ToString::to_string)
+                        .collect();
+                    Some(FindPodResponse {
+                        name: name.to_string(),
+                        addresses,
+                    })
+                })
         };
-        Ok(Response::new(self.hub.read(&tenant_of(self.node), find).await.unwrap_or_default()))
+        Ok(Response::new(
+            self.hub
+                .read(&tenant_of(self.node), find)
+                .await
+                .unwrap_or_default(),
+        ))
     }
 }
 
 impl NodeService {
     /// Only the stream is authorized, so the other calls depend on it.
     async fn check_follows(&self) -> Result<(), Status> {
-        match self.hub.read(&tenant_of(self.node), |state| state.followers.contains_key(&self.node)).await {
+        match self
+            .hub
+            .read(&tenant_of(self.node), |state| {
+                state.followers.contains_key(&self.node)
+            })
+            .await
+        {
             true => Ok(()),
-            false => Err(Status::unavailable("the node does not follow this server's network stream")),
+            false => Err(Status::unavailable(
+                "the node does not follow this server's network stream",
+            )),
         }
     }
 }
@@ -217,7 +326,12 @@ impl Session {
         let mut requests = requests.ready_chunks(ACKS_MAX);
         let read = async {
             while let Some(Ok(request)) = requests.next().await.and_then(|mut all| all.pop()) {
-                let lag = self.hub.state.lock().await.ack(self.node, self.serial, request, Instant::now());
+                let lag = self.hub.state.lock().await.ack(
+                    self.node,
+                    self.serial,
+                    request,
+                    Instant::now(),
+                );
                 lag.inspect(|lag| PROPAGATION.observe(lag.as_secs_f64()));
                 self.hub.request_evaluation();
                 sleep(ACK_INTERVAL).await;
@@ -225,17 +339,27 @@ impl Session {
         };
         let lifetime = Duration::from_secs(rand::random_range(LIFETIME_S));
         self.end.run_until_cancelled(timeout(lifetime, read)).await;
-        self.hub.state.lock().await.disconnect(self.node, self.serial);
+        self.hub
+            .state
+            .lock()
+            .await
+            .disconnect(self.node, self.serial);
         self.hub.request_evaluation();
     }
 
     /// An update is made when the connection takes it, so a slow node gets fewer and larger ones.
     /// The node thus decides when this stream is polled, so only separate tasks wait for what other
     /// nodes need too.
-    fn updates(self, wake: Arc<Notify>, urgent: Arc<Notify>) -> BoxStream<'static, Result<Update, Status>> {
-        let (ended, guard) = (self.end.clone().cancelled_owned(), self.end.clone().drop_guard());
+    fn updates(
+        self,
+        wake: Arc<Notify>,
+        urgent: Arc<Notify>,
+    ) -> BoxStream<'static, Result<Update, Status>> {
+        let ended = self.end.clone().cancelled_owned();
+        let guard = self.end.clone().drop_guard();
         let updates = async_stream::stream! {
-            let (_guard, mut head) = (guard, self.hub.head.subscribe());
+            let _guard = guard;
+            let mut head = self.hub.head.subscribe();
             let Ok(mut turn) = self.sync_turn().await.map(Some) else { return };
             let mut pacer = Pacer::default();
             loop {
@@ -263,9 +387,13 @@ impl Session {
 
     /// Waits for the turn of a first update. It ends when the result is dropped, or at a timeout.
     fn sync_turn(&self) -> oneshot::Receiver<oneshot::Sender<()>> {
-        let (syncs, tenant, (begin, begun)) = (self.hub.syncs.clone(), tenant_of(self.node), oneshot::channel());
+        let syncs = self.hub.syncs.clone();
+        let tenant = tenant_of(self.node);
+        let (begin, begun) = oneshot::channel();
         tokio::spawn(async move {
-            let Ok(_permit) = syncs.acquire(&tenant).await else { return };
+            let Ok(_permit) = syncs.acquire(&tenant).await else {
+                return;
+            };
             let (done, ended) = oneshot::channel();
             drop(begin.send(done));
             let _either = timeout(SYNC_TIMEOUT, ended).await;
@@ -275,16 +403,21 @@ impl Session {
 }
 
 fn parts(entries: Vec<Bytes>, commit: Commit) -> impl Iterator<Item = Update> {
-    let (mut entries, mut commit) = (entries.into_iter().peekable(), Some(commit));
+    let mut entries = entries.into_iter().peekable();
+    let mut commit = Some(commit);
     std::iter::from_fn(move || {
         commit.as_ref()?;
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         while let Some(entry) = entries.next_if(|_| bytes < PART_BYTES) {
             bytes += entry.len();
             part.push(entry);
         }
         SENT.inc_by(bytes as u64);
-        Some(Update { entries: part, commit: commit.take_if(|_| entries.peek().is_none()) })
+        Some(Update {
+            entries: part,
+            commit: commit.take_if(|_| entries.peek().is_none()),
+        })
     })
 }
 
@@ -299,22 +432,31 @@ mod tests {
     #[tokio::test]
     async fn a_stream_that_is_no_longer_polled_keeps_no_lock() {
         let hub = Arc::new(Hub::default());
-        let session = Session { hub: Arc::clone(&hub), node: 1, serial: 1, end: CancellationToken::new() };
-        let (guard, mut updates) = (hub.state.lock().await, session.updates(Arc::default(), Arc::default()));
+        let session = Session {
+            hub: Arc::clone(&hub),
+            node: 1,
+            serial: 1,
+            end: CancellationToken::new(),
+        };
+        let guard = hub.state.lock().await;
+        let mut updates = session.updates(Arc::default(), Arc::default());
         for _ in 0..4 {
             assert!(poll!(updates.next()).is_pending());
             tokio::task::yield_now().await;
         }
         drop(guard);
-        timeout(OPEN_TIMEOUT, hub.read("other", |_| ())).await.unwrap();
+        timeout(OPEN_TIMEOUT, hub.read("other", |_| ()))
+            .await
+            .unwrap();
     }
 
     #[tokio::test]
     async fn many_requests_of_one_node_do_not_come_before_anothers() {
-        let (hub, order) = (Hub::default(), parking_lot::Mutex::new(String::new()));
+        let hub = Hub::default();
+        let order = parking_lot::Mutex::new(String::new());
         let read = async |tenant| hub.read(tenant, |_| order.lock().push_str(tenant)).await;
-        let (guard, mut all) =
-            (hub.state.lock().await, pin!(futures::future::join_all(["a", "a", "a", "b"].map(read))));
+        let guard = hub.state.lock().await;
+        let mut all = pin!(futures::future::join_all(["a", "a", "a", "b"].map(read)));
         assert!(poll!(&mut all).is_pending());
         drop(guard);
         all.await;

@@ -11,7 +11,10 @@ use crate::interest::decrement;
 use crate::record::Labels;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
-const MANAGED_BY: (&str, &str) = ("endpointslice.kubernetes.io/managed-by", "endpointslice-controller.k8s.io");
+const MANAGED_BY: (&str, &str) = (
+    "endpointslice.kubernetes.io/managed-by",
+    "endpointslice-controller.k8s.io",
+);
 
 pub(crate) struct SliceRecord {
     pub(crate) service: String,
@@ -35,14 +38,30 @@ pub(crate) struct Services {
 
 impl SliceRecord {
     pub(crate) fn of(slice: &EndpointSlice) -> Self {
-        let is_managed = slice.labels().get(MANAGED_BY.0).is_some_and(|manager| manager == MANAGED_BY.1);
+        let is_managed = slice
+            .labels()
+            .get(MANAGED_BY.0)
+            .is_some_and(|manager| manager == MANAGED_BY.1);
         let ready = |endpoint: &Endpoint| {
             let conditions = endpoint.conditions.clone().unwrap_or_default();
-            let uid = endpoint.target_ref.as_ref()?.uid.as_ref().filter(|_| is_managed)?;
-            (conditions.ready != Some(false) && conditions.terminating != Some(true)).then(|| hash(uid))
+            let uid = endpoint
+                .target_ref
+                .as_ref()?
+                .uid
+                .as_ref()
+                .filter(|_| is_managed)?;
+            (conditions.ready != Some(false) && conditions.terminating != Some(true))
+                .then(|| hash(uid))
         };
-        let service = slice.labels().get(SERVICE_NAME).cloned().unwrap_or_default();
-        Self { service, ready: slice.endpoints.iter().flatten().filter_map(ready).collect() }
+        let service = slice
+            .labels()
+            .get(SERVICE_NAME)
+            .cloned()
+            .unwrap_or_default();
+        Self {
+            service,
+            ready: slice.endpoints.iter().flatten().filter_map(ready).collect(),
+        }
     }
 }
 
@@ -51,26 +70,40 @@ impl Services {
     pub(crate) fn set_selector(&mut self, name: &ObjectName, selector: Labels) {
         for (label, value) in self.selectors.remove(name).unwrap_or_default() {
             let key = label_key(&name.namespace, &label, &value);
-            if self.by_label.get_mut(&key).is_some_and(|names| names.remove(&name.name) && names.is_empty()) {
+            if self
+                .by_label
+                .get_mut(&key)
+                .is_some_and(|names| names.remove(&name.name) && names.is_empty())
+            {
                 self.by_label.remove(&key);
             }
         }
-        let keys = selector.iter().map(|(label, value)| label_key(&name.namespace, label, value));
+        let keys = selector
+            .iter()
+            .map(|(label, value)| label_key(&name.namespace, label, value));
         let rarest = keys.min_by_key(|key| self.by_label.get(key).map_or(0, BTreeSet::len));
         if let Some(key) = rarest {
-            self.by_label.entry(key).or_default().insert(name.name.clone());
+            self.by_label
+                .entry(key)
+                .or_default()
+                .insert(name.name.clone());
             self.selectors.insert(name.clone(), selector);
         }
     }
 
     /// The [`service_key`] of a slice's Service, if `new` gives the slice its first ready endpoint.
     pub(crate) fn newly_ready(&self, name: &ObjectName, new: &SliceRecord) -> Option<u64> {
-        let is_first = !new.ready.is_empty() && self.slices.get(name).is_none_or(|old| old.ready.is_empty());
+        let is_first =
+            !new.ready.is_empty() && self.slices.get(name).is_none_or(|old| old.ready.is_empty());
         is_first.then(|| service_key(&name.namespace, &new.service))
     }
 
     /// Returns the Service that the slice belongs to, or belonged to.
-    pub(crate) fn set_slice(&mut self, name: &ObjectName, new: Option<SliceRecord>) -> Option<ObjectName> {
+    pub(crate) fn set_slice(
+        &mut self,
+        name: &ObjectName,
+        new: Option<SliceRecord>,
+    ) -> Option<ObjectName> {
         let service = |slice: &SliceRecord| ObjectName::new(&name.namespace, &slice.service);
         let old = self.slices.remove(name);
         if let Some(old) = &old {
@@ -78,33 +111,56 @@ impl Services {
             for pod in &old.ready {
                 decrement(&mut self.ready_in, &(*pod, own));
             }
-            let count = self.slice_counts.remove(&service(old)).filter(|count| *count > 1);
-            self.slice_counts.extend(count.map(|count| (service(old), count - 1)));
+            let count = self
+                .slice_counts
+                .remove(&service(old))
+                .filter(|count| *count > 1);
+            self.slice_counts
+                .extend(count.map(|count| (service(old), count - 1)));
         }
-        let Some(new) = new else { return old.as_ref().map(service) };
-        let (own, owner) = (service_key(&name.namespace, &new.service), service(&new));
-        new.ready.iter().for_each(|pod| *self.ready_in.entry((*pod, own)).or_default() += 1);
+        let Some(new) = new else {
+            return old.as_ref().map(service);
+        };
+        let own = service_key(&name.namespace, &new.service);
+        let owner = service(&new);
+        new.ready
+            .iter()
+            .for_each(|pod| *self.ready_in.entry((*pod, own)).or_default() += 1);
         *self.slice_counts.entry(owner.clone()).or_default() += 1;
         self.slices.insert(name.clone(), new);
         Some(owner)
     }
 
     /// The names of the Services that select a pod.
-    pub(crate) fn selecting<'a>(&'a self, namespace: &'a str, labels: &'a Labels) -> impl Iterator<Item = &'a String> {
-        let keys = labels.iter().map(|(key, value)| label_key(namespace, key, value));
-        keys.filter_map(|key| self.by_label.get(&key)).flatten().filter(move |name| {
-            let selector = self.selectors.get(&ObjectName::new(namespace, *name));
-            selector.is_some_and(|selector| selector.iter().all(|(key, value)| labels.get(key) == Some(value)))
-        })
+    pub(crate) fn selecting<'a>(
+        &'a self,
+        namespace: &'a str,
+        labels: &'a Labels,
+    ) -> impl Iterator<Item = &'a String> {
+        let keys = labels
+            .iter()
+            .map(|(key, value)| label_key(namespace, key, value));
+        keys.filter_map(|key| self.by_label.get(&key))
+            .flatten()
+            .filter(move |name| {
+                let selector = self.selectors.get(&ObjectName::new(namespace, *name));
+                selector.is_some_and(|selector| {
+                    selector
+                        .iter()
+                        .all(|(key, value)| labels.get(key) == Some(value))
+                })
+            })
     }
 
     pub(crate) fn has_selector(&self, namespace: &str, name: &str) -> bool {
-        self.selectors.contains_key(&ObjectName::new(namespace, name))
+        self.selectors
+            .contains_key(&ObjectName::new(namespace, name))
     }
 
     /// Whether a slice of a Service has a pod as ready. `uid` is the hash of its UID.
     pub(crate) fn is_ready_in(&self, uid: u64, namespace: &str, service: &str) -> bool {
-        self.ready_in.contains_key(&(uid, service_key(namespace, service)))
+        self.ready_in
+            .contains_key(&(uid, service_key(namespace, service)))
     }
 
     /// Whether a Service has a selector, but no EndpointSlice yet.
@@ -127,14 +183,19 @@ mod tests {
 
     #[test]
     fn services_that_share_a_label_are_indexed_by_another() {
-        let labels = |name: &str| Labels::from([("a".into(), "shared".into()), ("b".into(), name.into())]);
-        let (mut services, names) = (Services::default(), ["x", "y", "z"]);
+        let labels =
+            |name: &str| Labels::from([("a".into(), "shared".into()), ("b".into(), name.into())]);
+        let mut services = Services::default();
+        let names = ["x", "y", "z"];
         for name in names {
             services.set_selector(&ObjectName::new("ns", name), labels(name));
         }
         assert_eq!(services.by_label.len(), names.len());
         for name in names {
-            assert_eq!(Vec::from_iter(services.selecting("ns", &labels(name)).cloned()), [name]);
+            assert_eq!(
+                Vec::from_iter(services.selecting("ns", &labels(name)).cloned()),
+                [name]
+            );
             services.set_selector(&ObjectName::new("ns", name), Labels::new());
         }
         assert!(services.by_label.is_empty());
@@ -142,10 +203,17 @@ mod tests {
 
     #[test]
     fn only_the_first_ready_endpoint_of_a_slice_is_urgent() {
-        let (mut services, name) = (Services::default(), ObjectName::new("ns", "web-1"));
+        let mut services = Services::default();
+        let name = ObjectName::new("ns", "web-1");
         for (count, is_first) in [(1, true), (2, false), (0, false), (1, true)] {
-            let slice = SliceRecord { service: "web".into(), ready: (0..count).collect() };
-            assert_eq!(services.newly_ready(&name, &slice), is_first.then(|| service_key("ns", "web")));
+            let slice = SliceRecord {
+                service: "web".into(),
+                ready: (0..count).collect(),
+            };
+            assert_eq!(
+                services.newly_ready(&name, &slice),
+                is_first.then(|| service_key("ns", "web"))
+            );
             services.set_slice(&name, Some(slice));
         }
     }

@@ -63,36 +63,60 @@ impl State {
 
     /// The next update of a node's stream `serial`, if the node is owed one.
     pub(crate) fn flush(&mut self, node: NodeId, serial: u64) -> Option<(Vec<Bytes>, Commit)> {
-        let follower = self.followers.get_mut(&node).filter(|follower| follower.serial == serial)?;
+        let follower = self
+            .followers
+            .get_mut(&node)
+            .filter(|follower| follower.serial == serial)?;
         follower.flush(node, (&self.log, &self.interest), self.revision)
     }
 
     /// Records an acknowledgement. Returns the age of the oldest change that it covers.
-    pub(crate) fn ack(&mut self, node: NodeId, serial: u64, ack: FollowRequest, now: Instant) -> Option<Duration> {
-        let follower = self.followers.get_mut(&node).filter(|follower| follower.serial == serial)?;
+    pub(crate) fn ack(
+        &mut self,
+        node: NodeId,
+        serial: u64,
+        ack: FollowRequest,
+        now: Instant,
+    ) -> Option<Duration> {
+        let follower = self
+            .followers
+            .get_mut(&node)
+            .filter(|follower| follower.serial == serial)?;
         follower.set_partial(ack.partial);
         let lag = follower.ack(ack.revision, now)?;
-        self.nodes.entry(node).and_modify(|progress| progress.lag = Some(lag));
+        self.nodes
+            .entry(node)
+            .and_modify(|progress| progress.lag = Some(lag));
         Some(lag)
     }
 
     /// Replaces a node's stream. The node may have rebooted, so nothing is known of its kernel.
     pub(crate) fn connect(&mut self, node: NodeId, follower: Follower) {
         self.followers.insert(node, follower);
-        self.nodes.entry(node).and_modify(|progress| (progress.known, progress.partial) = (0, None));
+        self.nodes
+            .entry(node)
+            .and_modify(|progress| (progress.known, progress.partial) = (0, None));
     }
 
     pub(crate) fn disconnect(&mut self, node: NodeId, serial: u64) {
-        if self.followers.get(&node).is_some_and(|follower| follower.serial == serial) {
+        if self
+            .followers
+            .get(&node)
+            .is_some_and(|follower| follower.serial == serial)
+        {
             let known = self.in_force(node);
-            self.nodes.entry(node).and_modify(|progress| progress.known = known);
+            self.nodes
+                .entry(node)
+                .and_modify(|progress| progress.known = known);
             self.followers.remove(&node);
         }
     }
 
     /// Records that connections on a node wait for a Service's first ready endpoint.
     pub(crate) fn record_wake(&mut self, node: NodeId, namespace: &str, service: &str) {
-        self.followers.entry(node).and_modify(|it| it.record_wake(service_key(namespace, service)));
+        self.followers
+            .entry(node)
+            .and_modify(|it| it.record_wake(service_key(namespace, service)));
     }
 
     /// Whether another server may need this one's report.
@@ -101,11 +125,21 @@ impl State {
     }
 
     /// Returns whether an entry has changed. `latest` is the revision after all records.
-    fn apply_one(&mut self, Record { name, object, .. }: Record, (at, latest): (u64, u64), now: Instant) -> bool {
+    fn apply_one(
+        &mut self,
+        Record { name, object, .. }: Record,
+        (at, latest): (u64, u64),
+        now: Instant,
+    ) -> bool {
         let followers = &mut self.followers;
         let notify = &mut |node: Option<NodeId>, effect: Effect| match node {
-            Some(node) => followers.get_mut(&node).into_iter().for_each(|it| it.notify(effect.clone(), now)),
-            None => followers.values_mut().for_each(|follower| follower.notify(effect.clone(), now)),
+            Some(node) => followers
+                .get_mut(&node)
+                .into_iter()
+                .for_each(|it| it.notify(effect.clone(), now)),
+            None => followers
+                .values_mut()
+                .for_each(|follower| follower.notify(effect.clone(), now)),
         };
         match object {
             Object::Namespace(labels) => {
@@ -113,16 +147,22 @@ impl State {
                 self.set_namespace_entry(&name.name, at, now)
             }
             Object::Node(node) => {
-                let ((entry, record), id) = (node.unzip(), hash(&name.name));
+                let (entry, record) = node.unzip();
+                let id = hash(&name.name);
                 let (record, peer) = record.unzip();
                 let mut is_changed = false;
                 for (name, policy) in self.cluster_policies.set_node(&name.name, peer) {
-                    is_changed |= self.interest.set_policy(name, Some(policy), notify).is_some();
+                    is_changed |= self
+                        .interest
+                        .set_policy(name, Some(policy), notify)
+                        .is_some();
                 }
                 match record {
                     Some(record) => {
-                        self.nodes.entry(id).or_insert_with(|| Progress::new(name.name.clone(), record)).record =
-                            record;
+                        self.nodes
+                            .entry(id)
+                            .or_insert_with(|| Progress::new(name.name.clone(), record))
+                            .record = record;
                     }
                     None => drop(self.nodes.remove(&id)),
                 }
@@ -130,24 +170,40 @@ impl State {
             }
             Object::Service(service, change) => {
                 let (entry, selector) = service.unzip();
-                self.services.set_selector(&name, selector.unwrap_or_default());
+                self.services
+                    .set_selector(&name, selector.unwrap_or_default());
                 self.history.set_exists(&name, entry.is_some());
-                change.into_iter().for_each(|change| self.history.push(&name, change));
+                change
+                    .into_iter()
+                    .for_each(|change| self.history.push(&name, change));
                 self.log.set(Key::new(Kind::Service, name), entry, at, now)
             }
             Object::Slice(slice, change) => {
                 let (entry, record) = slice.unzip();
-                if let Some(service) = record.as_ref().and_then(|new| self.services.newly_ready(&name, new)) {
-                    self.followers.values().for_each(|follower| follower.notify_ready(service));
+                if let Some(service) = record
+                    .as_ref()
+                    .and_then(|new| self.services.newly_ready(&name, new))
+                {
+                    self.followers
+                        .values()
+                        .for_each(|follower| follower.notify_ready(service));
                 }
-                if let Some((service, change)) = self.services.set_slice(&name, record).zip(change) {
+                if let Some((service, change)) = self.services.set_slice(&name, record).zip(change)
+                {
                     self.history.push(&service, change);
                 }
                 self.log.set(Key::new(Kind::Slice, name), entry, at, now)
             }
             Object::Pod(pod) => {
-                let stays = |old: &PodRecord| pod.as_ref().is_some_and(|new| new.addresses == old.addresses);
-                if let Some(old) = self.interest.pod(&name).filter(|old| !old.addresses.is_empty() && !stays(old)) {
+                let stays = |old: &PodRecord| {
+                    pod.as_ref()
+                        .is_some_and(|new| new.addresses == old.addresses)
+                };
+                if let Some(old) = self
+                    .interest
+                    .pod(&name)
+                    .filter(|old| !old.addresses.is_empty() && !stays(old))
+                {
                     self.departed.push(&name, old, now);
                 }
                 self.interest.set_pod(name, pod, notify)
@@ -157,7 +213,9 @@ impl State {
                 self.set_namespace_entries(namespaces, at, now)
             }
             Object::ClusterPolicy(policy) => {
-                let policy = self.cluster_policies.set_policy(&name, policy.map(|policy| *policy));
+                let policy = self
+                    .cluster_policies
+                    .set_policy(&name, policy.map(|policy| *policy));
                 let namespaces = self.interest.set_policy(name, policy, notify);
                 self.set_namespace_entries(namespaces, at, now)
             }
@@ -168,7 +226,9 @@ impl State {
                 false
             }
             Object::Report(report) => {
-                report.iter().for_each(|report| self.apply_report(report, latest, now));
+                report
+                    .iter()
+                    .for_each(|report| self.apply_report(report, latest, now));
                 self.reports.remove(&name.name);
                 self.reports.extend(report.map(|_| (name.name, now)));
                 false
@@ -185,8 +245,8 @@ impl State {
     }
 
     fn set_namespace_entry(&mut self, name: &str, at: u64, now: Instant) -> bool {
-        let (key, labels) =
-            (Key::new(Kind::Namespace, ObjectName::new("", name)), self.interest.namespace_labels(name));
+        let key = Key::new(Kind::Namespace, ObjectName::new("", name));
+        let labels = self.interest.namespace_labels(name);
         let value = labels.map(|labels| namespace_value(labels, self.interest.has_policies(name)));
         let entry = Encoded::of(&key.entry(value, at));
         self.log.set(key, entry, at, now)

@@ -29,8 +29,11 @@ impl Hub {
     /// Waits until the state has `revision`. The error is a sentence.
     pub(crate) async fn reach(&self, revision: u64, timeout: Duration) -> Result<(), String> {
         let mut revisions = self.revision.subscribe();
-        let reached = tokio::time::timeout(timeout, revisions.wait_for(|own| *own >= revision.max(1))).await;
-        reached.map(drop).map_err(|_| format!("the API server has not reached revision {revision}"))
+        let reached =
+            tokio::time::timeout(timeout, revisions.wait_for(|own| *own >= revision.max(1))).await;
+        reached
+            .map(drop)
+            .map_err(|_| format!("the API server has not reached revision {revision}"))
     }
 
     /// Waits until the state has `revision`, until `plan` accepts it, and until its audience has
@@ -45,21 +48,34 @@ impl Hub {
         timeout: Duration,
         mut plan: impl FnMut(&State) -> Plan,
     ) -> Result<(), String> {
-        let (deadline, mut evaluated) = (Instant::now().plus(timeout), self.evaluated.subscribe());
+        let deadline = Instant::now().plus(timeout);
+        let mut evaluated = self.evaluated.subscribe();
         self.reach(revision, timeout).await?;
         let (mut audience, revision) = loop {
-            let planned = self.read(tenant, |state| plan(state).map(|audience| (audience, state.changed))).await;
+            let planned = self
+                .read(tenant, |state| {
+                    plan(state).map(|audience| (audience, state.changed))
+                })
+                .await;
             match planned {
                 Ok(planned) => break planned,
-                Err(problem) => timeout_at(deadline, evaluated.changed()).await.map(drop).map_err(|_| problem)?,
+                Err(problem) => timeout_at(deadline, evaluated.changed())
+                    .await
+                    .map(drop)
+                    .map_err(|_| problem)?,
             }
         };
-        let (mut is_first, namespace) = (true, (!namespace.is_empty()).then(|| hash(namespace)));
+        let mut is_first = true;
+        let namespace = (!namespace.is_empty()).then(|| hash(namespace));
         loop {
             let check = |state: &State| {
                 let is_behind = |node: &NodeId| state.in_force_for(*node, namespace) < revision;
                 // The floors say nothing about a namespace that any node is behind with.
-                if state.partial_floor.behind.iter().any(|it| Some(*it) == namespace)
+                if state
+                    .partial_floor
+                    .behind
+                    .iter()
+                    .any(|it| Some(*it) == namespace)
                     && matches!(audience, Audience::All)
                 {
                     audience = Audience::Only(state.live().collect());
@@ -68,7 +84,10 @@ impl Hub {
                     nodes.retain(is_behind);
                 }
                 match &audience {
-                    Audience::All if state.floor.max(state.partial_floor.revision_for(namespace)) >= revision => {
+                    Audience::All
+                        if state.floor.max(state.partial_floor.revision_for(namespace))
+                            >= revision =>
+                    {
                         Some(None)
                     }
                     Audience::Only(nodes) if nodes.is_empty() => Some(None),
@@ -90,8 +109,14 @@ impl Hub {
 }
 
 /// The plan for a phase of a pod on `node`. `services` are those that select it.
-pub(crate) fn plan_pod(state: &State, node: NodeId, request: &WaitRequest, services: &[String]) -> Plan {
-    let (uid, exists) = (hash(&request.uid), |it: &&String| state.services.has_selector(&request.namespace, it));
+pub(crate) fn plan_pod(
+    state: &State,
+    node: NodeId,
+    request: &WaitRequest,
+    services: &[String],
+) -> Plan {
+    let uid = hash(&request.uid);
+    let exists = |it: &&String| state.services.has_selector(&request.namespace, it);
     let mut services = services.iter().filter(exists).peekable();
     let (is_ready, change) = match request.phase() {
         Phase::Start => return plan_start(state, node, request),
@@ -99,7 +124,9 @@ pub(crate) fn plan_pod(state: &State, node: NodeId, request: &WaitRequest, servi
         Phase::Ready => (true, "do not have the pod as ready"),
         Phase::Stop | Phase::Unspecified => (false, "still have the pod as ready"),
     };
-    match services.find(|service| state.services.is_ready_in(uid, &request.namespace, service) != is_ready) {
+    match services
+        .find(|service| state.services.is_ready_in(uid, &request.namespace, service) != is_ready)
+    {
         Some(service) => Err(format!("the EndpointSlices of Service {service} {change}")),
         None => Ok(Audience::All),
     }
@@ -107,13 +134,23 @@ pub(crate) fn plan_pod(state: &State, node: NodeId, request: &WaitRequest, servi
 
 fn plan_start(state: &State, node: NodeId, request: &WaitRequest) -> Plan {
     let name = ObjectName::new(&request.namespace, &request.name);
-    let pod = state.interest.pod(&name).filter(|pod| pod.uid == hash(&request.uid) && pod.node == Some(node));
+    let pod = state
+        .interest
+        .pod(&name)
+        .filter(|pod| pod.uid == hash(&request.uid) && pod.node == Some(node));
     // No policy concerns a pod in the host's network, or one that has ended.
-    let Some(pod) = pod else { return Ok(Audience::Only(HashSet::new())) };
+    let Some(pod) = pod else {
+        return Ok(Audience::Only(HashSet::new()));
+    };
     let mut nodes = state.interest.peer_nodes(&name.namespace, &pod.labels);
     nodes.retain(|other| *other == node || state.is_live(*other));
-    let mut addresses = request.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
-    if nodes.iter().any(|other| *other != node) && !addresses.all(|address| pod.addresses.contains(&address)) {
+    let mut addresses = request
+        .addresses
+        .iter()
+        .filter_map(|text| text.parse::<IpAddr>().ok());
+    if nodes.iter().any(|other| *other != node)
+        && !addresses.all(|address| pod.addresses.contains(&address))
+    {
         return Err("the pod's status does not have its addresses".to_owned());
     }
     // In a namespace with policies, the node isolates a pod until it has the pod's entry.

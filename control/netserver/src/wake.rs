@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, ContainerPort, Namespace, Pod, PodSpec, PodTemplateSpec, Service};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerPort, Namespace, Pod, PodSpec, PodTemplateSpec, Service,
+};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client};
@@ -33,8 +35,11 @@ use crate::state::State;
 /// one namespace. Further ones wait for their turn.
 #[doc(alias = "limit")]
 const WAKES_AT_ONCE: usize = 16;
-const POOL_LIMITS: PoolLimits =
-    PoolLimits { permits: WAKES_AT_ONCE, tenant_permits: WAKES_AT_ONCE / 4, tenant_waiters: 256 };
+const POOL_LIMITS: PoolLimits = PoolLimits {
+    permits: WAKES_AT_ONCE,
+    tenant_permits: WAKES_AT_ONCE / 4,
+    tenant_waiters: 256,
+};
 /// For this many seconds after a wake, requests come from nodes that have not seen it yet.
 const JUST_AWAKE_S: std::ops::Range<i64> = 0..2;
 const ATTEMPTS_MAX: usize = 4;
@@ -61,45 +66,99 @@ struct Scene {
 impl Waker {
     pub(crate) fn new(client: Client, pod_ranges: Vec<IpNet>) -> Self {
         let help = "Requests of nodes to wake a Service, by result";
-        let results = Component::ApiServer.registry().counters("skep_network_wake_requests", help);
-        Self { client, pod_ranges, pool: FairPool::new(POOL_LIMITS), results }
+        let results = Component::ApiServer
+            .registry()
+            .counters("skep_network_wake_requests", help);
+        Self {
+            client,
+            pod_ranges,
+            pool: FairPool::new(POOL_LIMITS),
+            results,
+        }
     }
 
     /// Returns whether the policies allow the connection.
-    pub(crate) async fn wake(&self, hub: &Hub, node: NodeId, request: &WakeRequest) -> Result<bool, Status> {
+    pub(crate) async fn wake(
+        &self,
+        hub: &Hub,
+        node: NodeId,
+        request: &WakeRequest,
+    ) -> Result<bool, Status> {
         let result = self.handle(hub, node, request).await;
-        let label = result.as_ref().map_or("failed", |is_allowed| if *is_allowed { "allowed" } else { "denied" });
-        self.results.get_or_create(&vec![("result", label.to_owned())]).inc();
+        let label =
+            result.as_ref().map_or(
+                "failed",
+                |is_allowed| if *is_allowed { "allowed" } else { "denied" },
+            );
+        self.results
+            .get_or_create(&vec![("result", label.to_owned())])
+            .inc();
         result
     }
 
     async fn handle(&self, hub: &Hub, node: NodeId, request: &WakeRequest) -> Result<bool, Status> {
-        let mut scene = hub.read(&tenant_of(node), |state| self.observe(state, node, request)).await?;
+        let mut scene = hub
+            .read(&tenant_of(node), |state| self.observe(state, node, request))
+            .await?;
         let client = scene.as_ref().and_then(|scene| scene.client.as_ref());
-        let tenant = client.map_or_else(|| format!("to/{}", request.namespace), |(namespace, _)| namespace.clone());
-        let turn = self.pool.acquire(&tenant).await.map_err(|full| Status::resource_exhausted(full.to_string()))?;
-        let (turn, services) = (Arc::new(turn), Api::<Service>::namespaced(self.client.clone(), &request.namespace));
+        let tenant = client.map_or_else(
+            || format!("to/{}", request.namespace),
+            |(namespace, _)| namespace.clone(),
+        );
+        let turn = self
+            .pool
+            .acquire(&tenant)
+            .await
+            .map_err(|full| Status::resource_exhausted(full.to_string()))?;
+        let turn = Arc::new(turn);
+        let services = Api::<Service>::namespaced(self.client.clone(), &request.namespace);
         let unavailable = |error: kube::Error| Status::unavailable(error.to_string());
         for _ in 0..ATTEMPTS_MAX {
             let mut service = services.get(&request.name).await.map_err(unavailable)?;
             let mut state = sleep::State::of(&service).ok_or_else(unknown)?;
-            if let Some(scene) = scene.take().filter(|it| !it.policies.is_empty() || !it.cluster_policies.is_empty()) {
-                let template = self.template(&request.namespace, &state.target).await.map_err(unavailable)?;
+            if let Some(scene) = scene
+                .take()
+                .filter(|it| !it.policies.is_empty() || !it.cluster_policies.is_empty())
+            {
+                let template = self
+                    .template(&request.namespace, &state.target)
+                    .await
+                    .map_err(unavailable)?;
                 let (pod, port) = backend(&service, template, request).ok_or_else(unknown)?;
-                let is_in_host = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
-                let nodes = match pod.spec.as_ref().filter(|_| is_in_host || scene.node.is_some()) {
-                    Some(spec) => hub.read(&tenant, |state| candidates(&state.cluster_policies.nodes, spec)).await,
+                let is_in_host = pod
+                    .spec
+                    .as_ref()
+                    .is_some_and(|spec| spec.host_network == Some(true));
+                let nodes = match pod
+                    .spec
+                    .as_ref()
+                    .filter(|_| is_in_host || scene.node.is_some())
+                {
+                    Some(spec) => {
+                        hub.read(&tenant, |state| {
+                            candidates(&state.cluster_policies.nodes, spec)
+                        })
+                        .await
+                    }
                     None => Vec::new(),
                 };
                 // No policy keeps a node from its own pods.
                 let is_own = matches!((&nodes[..], &scene.node), ([(only, _)], Some((own, _))) if only == own);
-                let address = self.likely_address(nodes.first().filter(|_| is_in_host), scene.source);
-                let (protocol, turn) = (request.protocol.clone(), Arc::clone(&turn));
+                let address =
+                    self.likely_address(nodes.first().filter(|_| is_in_host), scene.source);
+                let protocol = request.protocol.clone();
+                let turn = Arc::clone(&turn);
                 let evaluate = move || {
                     let _turn = turn;
                     scene.allows(
-                        Party { address, pod: (!is_in_host).then_some(&pod) },
-                        Target { protocol: &protocol, port },
+                        Party {
+                            address,
+                            pod: (!is_in_host).then_some(&pod),
+                        },
+                        Target {
+                            protocol: &protocol,
+                            port,
+                        },
                     )
                 };
                 if !is_own && !blocking(evaluate).await {
@@ -107,13 +166,19 @@ impl Waker {
                 }
             }
             let now = Timestamp::now();
-            let is_late =
-                state.phase == Phase::Awake && JUST_AWAKE_S.contains(&(now.as_second() - state.since.as_second()));
-            if is_late || state.phase == Phase::Waking || state.wake_requested.replace(now).is_some() {
+            let is_late = state.phase == Phase::Awake
+                && JUST_AWAKE_S.contains(&(now.as_second() - state.since.as_second()));
+            if is_late
+                || state.phase == Phase::Waking
+                || state.wake_requested.replace(now).is_some()
+            {
                 return Ok(true);
             }
             sleep::State::set(&mut service, Some(&state));
-            match services.replace_status(&request.name, &PostParams::default(), &service).await {
+            match services
+                .replace_status(&request.name, &PostParams::default(), &service)
+                .await
+            {
                 Err(kube::Error::Api(status)) if status.is_conflict() => {}
                 written => return written.map(|_| true).map_err(unavailable),
             }
@@ -122,68 +187,139 @@ impl Waker {
     }
 
     /// `None` if the request names no client.
-    fn observe(&self, state: &State, node: NodeId, request: &WakeRequest) -> Result<Option<Scene>, Status> {
+    fn observe(
+        &self,
+        state: &State,
+        node: NodeId,
+        request: &WakeRequest,
+    ) -> Result<Option<Scene>, Status> {
         // This also keeps a made-up name out of URLs.
-        if !state.services.has_selector(&request.namespace, &request.name) {
+        if !state
+            .services
+            .has_selector(&request.namespace, &request.name)
+        {
             return Err(unknown());
         }
         let is_node = request.source.is_empty();
-        let source = if is_node { &request.node_source } else { &request.source };
+        let source = if is_node {
+            &request.node_source
+        } else {
+            &request.source
+        };
         if source.is_empty() {
             return Ok(None);
         }
-        let source = source.parse::<IpAddr>().map_err(|_| Status::invalid_argument("invalid source"))?;
-        let (source, interest) = (source.to_canonical(), &state.interest);
-        let client =
-            interest.pod_at(source).and_then(|it| Some((it.namespace.clone(), interest.pod(it)?.entry.clone())));
+        let source = source
+            .parse::<IpAddr>()
+            .map_err(|_| Status::invalid_argument("invalid source"))?;
+        let source = source.to_canonical();
+        let interest = &state.interest;
+        let client = interest
+            .pod_at(source)
+            .and_then(|it| Some((it.namespace.clone(), interest.pod(it)?.entry.clone())));
         if client.is_none()
             && !is_node
             && self.pod_ranges.iter().any(|range| range.contains(&source))
             && (interest.has_policies(&request.namespace) || interest.own(node).1.next().is_some())
         {
-            return Err(Status::unavailable("no pod's status has the source address yet"));
+            return Err(Status::unavailable(
+                "no pod's status has the source address yet",
+            ));
         }
-        let other = client.as_ref().map(|(namespace, _)| namespace).filter(|it| **it != request.namespace);
+        let other = client
+            .as_ref()
+            .map(|(namespace, _)| namespace)
+            .filter(|it| **it != request.namespace);
         let names = std::iter::once(&request.namespace).chain(other);
-        let entries = |name: &str| interest.policies_in(name).map(|(_, entry)| entry.clone()).collect::<Vec<_>>();
-        let namespace = |name: &String| {
-            let (labels, name) = (interest.namespace_labels(name).cloned(), Some(name.clone()));
-            Namespace { metadata: ObjectMeta { labels, name, ..ObjectMeta::default() }, ..Namespace::default() }
+        let entries = |name: &str| {
+            interest
+                .policies_in(name)
+                .map(|(_, entry)| entry.clone())
+                .collect::<Vec<_>>()
         };
-        let (namespaces, policies) =
-            (names.clone().map(namespace).collect(), names.flat_map(|it| entries(it)).collect());
+        let namespace = |name: &String| {
+            let labels = interest.namespace_labels(name).cloned();
+            let name = Some(name.clone());
+            Namespace {
+                metadata: ObjectMeta {
+                    labels,
+                    name,
+                    ..ObjectMeta::default()
+                },
+                ..Namespace::default()
+            }
+        };
+        let namespaces = names.clone().map(namespace).collect();
+        let policies = names.flat_map(|it| entries(it)).collect();
         let own = state.nodes.get(&node).filter(|_| is_node);
-        let node = own.and_then(|it| Some((it.name.clone(), state.cluster_policies.nodes.get(&it.name)?.0.clone())));
-        Ok(Some(Scene { source, client, node, namespaces, policies, cluster_policies: entries("") }))
+        let node = own.and_then(|it| {
+            Some((
+                it.name.clone(),
+                state.cluster_policies.nodes.get(&it.name)?.0.clone(),
+            ))
+        });
+        Ok(Some(Scene {
+            source,
+            client,
+            node,
+            namespaces,
+            policies,
+            cluster_policies: entries(""),
+        }))
     }
 
     /// A backend's address in the family of `source`: that of `node`, or one in the pods' range.
     fn likely_address(&self, node: Option<&(String, Vec<IpAddr>)>, source: IpAddr) -> IpAddr {
-        let of_node = node.into_iter().flat_map(|(_, addresses)| addresses).copied();
+        let of_node = node
+            .into_iter()
+            .flat_map(|(_, addresses)| addresses)
+            .copied();
         let mut all = of_node.chain(self.pod_ranges.iter().map(IpNet::broadcast));
-        all.find(|it| it.is_ipv4() == source.is_ipv4()).unwrap_or(IpAddr::from([0_u8; 4]))
+        all.find(|it| it.is_ipv4() == source.is_ipv4())
+            .unwrap_or(IpAddr::from([0_u8; 4]))
     }
 
     /// The workload's `spec.template`; empty if it has none.
-    async fn template(&self, namespace: &str, target: &sleep::Target) -> kube::Result<PodTemplateSpec> {
-        let sleep::Target { group, resource, name } = target;
+    async fn template(
+        &self,
+        namespace: &str,
+        target: &sleep::Target,
+    ) -> kube::Result<PodTemplateSpec> {
+        let sleep::Target {
+            group,
+            resource,
+            name,
+        } = target;
         let prefix = match group.as_str() {
             "" => "/api/v1".to_owned(),
             "apps" => "/apis/apps/v1".to_owned(),
             _ => {
                 let found = self.get(format!("/apis/{group}")).await?;
-                format!("/apis/{group}/{}", found["preferredVersion"]["version"].as_str().unwrap_or("v1"))
+                format!(
+                    "/apis/{group}/{}",
+                    found["preferredVersion"]["version"]
+                        .as_str()
+                        .unwrap_or("v1")
+                )
             }
         };
-        let workload = self.get(format!("{prefix}/namespaces/{namespace}/{resource}/{name}")).await?;
+        let workload = self
+            .get(format!("{prefix}/namespaces/{namespace}/{resource}/{name}"))
+            .await?;
         // A template has the same fields as a pod.
-        let pod: Pod = skep_codec::from_value(workload["spec"]["template"].clone()).unwrap_or_default();
-        Ok(PodTemplateSpec { metadata: Some(pod.metadata), spec: pod.spec })
+        let pod: Pod =
+            skep_codec::from_value(workload["spec"]["template"].clone()).unwrap_or_default();
+        Ok(PodTemplateSpec {
+            metadata: Some(pod.metadata),
+            spec: pod.spec,
+        })
     }
 
     /// `null` if the object does not exist.
     async fn get(&self, path: String) -> kube::Result<Value> {
-        let request = http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
+        let request = http::Request::get(path)
+            .body(Vec::new())
+            .map_err(kube::Error::HttpError)?;
         match self.client.request(request).await {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(Value::Null),
             result => result,
@@ -196,25 +332,49 @@ impl Scene {
         let cluster = Cluster {
             namespaces: self.namespaces,
             pods: Vec::new(),
-            policies: self.policies.iter().filter_map(decode).filter(is_enforced).collect(),
-            cluster_policies: self.cluster_policies.iter().filter_map(decode).filter(is_enforced).collect(),
+            policies: self
+                .policies
+                .iter()
+                .filter_map(decode)
+                .filter(is_enforced)
+                .collect(),
+            cluster_policies: self
+                .cluster_policies
+                .iter()
+                .filter_map(decode)
+                .filter(is_enforced)
+                .collect(),
         };
         let client = self.client.and_then(|(_, entry)| decode::<Pod>(&entry));
-        let from = Party { address: self.source, pod: client.as_ref() };
+        let from = Party {
+            address: self.source,
+            pod: client.as_ref(),
+        };
         allowed(&cluster, from, to, target)
-            && self
-                .node
-                .is_none_or(|(_, labels)| allowed_at_node(&cluster, (&labels, Direction::Egress), from, to, target))
+            && self.node.is_none_or(|(_, labels)| {
+                allowed_at_node(&cluster, (&labels, Direction::Egress), from, to, target)
+            })
     }
 }
 
 /// The first two nodes that a pod's `nodeName` and `nodeSelector` allow, with their addresses.
 fn candidates(nodes: &BTreeMap<String, NodePeer>, pod: &PodSpec) -> Vec<(String, Vec<IpAddr>)> {
     let fits = |(name, (labels, _)): &(&String, &NodePeer)| {
-        pod.node_name.as_ref().is_none_or(|own| own.is_empty() || own == *name)
-            && pod.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
+        pod.node_name
+            .as_ref()
+            .is_none_or(|own| own.is_empty() || own == *name)
+            && pod
+                .node_selector
+                .iter()
+                .flatten()
+                .all(|(key, value)| labels.get(key) == Some(value))
     };
-    nodes.iter().filter(fits).take(2).map(|(name, (_, addresses))| (name.clone(), addresses.clone())).collect()
+    nodes
+        .iter()
+        .filter(fits)
+        .take(2)
+        .map(|(name, (_, addresses))| (name.clone(), addresses.clone()))
+        .collect()
 }
 
 fn unknown() -> Status {
@@ -223,26 +383,62 @@ fn unknown() -> Status {
 
 /// The pod that would get the connection, and its port. The pod has no other ports, so that the
 /// work is linear in the size of the policies.
-fn backend(service: &Service, template: PodTemplateSpec, request: &WakeRequest) -> Option<(Pod, u16)> {
+fn backend(
+    service: &Service,
+    template: PodTemplateSpec,
+    request: &WakeRequest,
+) -> Option<(Pod, u16)> {
     let spec = service.spec.as_ref()?;
-    let own = spec.ports.iter().flatten().find(|port| port.name.as_deref().unwrap_or_default() == request.port_name)?;
+    let own = spec
+        .ports
+        .iter()
+        .flatten()
+        .find(|port| port.name.as_deref().unwrap_or_default() == request.port_name)?;
     let mut pod = template.spec.unwrap_or_default();
-    let containers = pod.containers.iter().chain(pod.init_containers.iter().flatten());
-    let is_named =
-        |port: &&ContainerPort| port.name.is_some() && port.protocol.as_deref().unwrap_or("TCP") == request.protocol;
-    let named = containers.flat_map(|one| one.ports.iter().flatten()).filter(is_named);
+    let containers = pod
+        .containers
+        .iter()
+        .chain(pod.init_containers.iter().flatten());
+    let is_named = |port: &&ContainerPort| {
+        port.name.is_some() && port.protocol.as_deref().unwrap_or("TCP") == request.protocol
+    };
+    let named = containers
+        .flat_map(|one| one.ports.iter().flatten())
+        .filter(is_named);
     let number = match &own.target_port {
         _ if request.port != 0 => request.port.try_into().ok()?,
         Some(IntOrString::Int(number)) => *number,
-        Some(IntOrString::String(name)) => {
-            named.clone().find(|port| port.name.as_ref() == Some(name)).map_or(own.port, |port| port.container_port)
-        }
+        Some(IntOrString::String(name)) => named
+            .clone()
+            .find(|port| port.name.as_ref() == Some(name))
+            .map_or(own.port, |port| port.container_port),
         None => own.port,
     };
-    let ports = Some(named.filter(|port| port.container_port == number).take(8).cloned().collect());
-    pod.containers = vec![Container { ports, ..Container::default() }];
-    let mut metadata =
-        ObjectMeta { namespace: service.metadata.namespace.clone(), ..template.metadata.unwrap_or_default() };
-    metadata.labels.get_or_insert_default().extend(spec.selector.clone().unwrap_or_default());
-    Some((Pod { metadata, spec: Some(pod), status: None }, number.try_into().ok()?))
+    let ports = Some(
+        named
+            .filter(|port| port.container_port == number)
+            .take(8)
+            .cloned()
+            .collect(),
+    );
+    pod.containers = vec![Container {
+        ports,
+        ..Container::default()
+    }];
+    let mut metadata = ObjectMeta {
+        namespace: service.metadata.namespace.clone(),
+        ..template.metadata.unwrap_or_default()
+    };
+    metadata
+        .labels
+        .get_or_insert_default()
+        .extend(spec.selector.clone().unwrap_or_default());
+    Some((
+        Pod {
+            metadata,
+            spec: Some(pod),
+            status: None,
+        },
+        number.try_into().ok()?,
+    ))
 }

@@ -27,24 +27,38 @@ pub(crate) fn merge(
     }
     for read in Fields::of(bytes) {
         let (number, payload) = read?;
-        let Some(field) = table.field(message, number) else { continue };
+        let Some(field) = table.field(message, number) else {
+            continue;
+        };
         let done = match (field.shape, field.of) {
-            (Shape::Inline, Type::Message(inner)) => {
-                payload.bytes().map_err(Into::into).and_then(|bytes| merge(table, inner, bytes, depth + 1, into))
-            }
+            (Shape::Inline, Type::Message(inner)) => payload
+                .bytes()
+                .map_err(Into::into)
+                .and_then(|bytes| merge(table, inner, bytes, depth + 1, into)),
             (Shape::One | Shape::Inline, _) => one(table, field, payload, depth, into),
             (Shape::List, _) => list(table, field, payload, depth, into),
-            (Shape::Items, _) => {
-                items(table, field, payload, depth).map(|list| drop(into.insert(field.name.clone(), list)))
-            }
+            (Shape::Items, _) => items(table, field, payload, depth)
+                .map(|list| drop(into.insert(field.name.clone(), list))),
             (Shape::Map | Shape::Lists, _) => entry(table, field, payload, depth, into),
         };
-        done.map_err(|error| if field.shape == Shape::Inline { error } else { error.below(&field.name) })?;
+        done.map_err(|error| {
+            if field.shape == Shape::Inline {
+                error
+            } else {
+                error.below(&field.name)
+            }
+        })?;
     }
     Ok(())
 }
 
-fn one(table: &Table, field: &Field, payload: Payload<'_>, depth: usize, into: &mut Object) -> Result<(), FieldError> {
+fn one(
+    table: &Table,
+    field: &Field,
+    payload: Payload<'_>,
+    depth: usize,
+    into: &mut Object,
+) -> Result<(), FieldError> {
     if let (Type::Message(inner), None) = (field.of, table.union(field.of)) {
         let bytes = payload.bytes()?;
         if !into.contains_key(&field.name) {
@@ -64,19 +78,30 @@ fn one(table: &Table, field: &Field, payload: Payload<'_>, depth: usize, into: &
     Ok(())
 }
 
-fn list(table: &Table, field: &Field, payload: Payload<'_>, depth: usize, into: &mut Object) -> Result<(), FieldError> {
-    let Value::Array(items) = into.entry(field.name.as_str()).or_insert_with(|| Value::Array(Vec::new())) else {
+fn list(
+    table: &Table,
+    field: &Field,
+    payload: Payload<'_>,
+    depth: usize,
+    into: &mut Object,
+) -> Result<(), FieldError> {
+    let Value::Array(items) = into
+        .entry(field.name.as_str())
+        .or_insert_with(|| Value::Array(Vec::new()))
+    else {
         return Ok(());
     };
     match (field.of, payload) {
         // Packed repeated numbers.
         (Type::Int | Type::Bool, Payload::Bytes(mut packed)) => {
             while !packed.is_empty() {
-                let number = prost::encoding::decode_varint(&mut packed).map_err(Malformed::from)?;
+                let number =
+                    prost::encoding::decode_varint(&mut packed).map_err(Malformed::from)?;
                 items.push(value(table, field.of, Payload::Varint(number), depth)?);
             }
         }
-        _ => items.push(value(table, field.of, payload, depth).map_err(|error| error.at(items.len()))?),
+        _ => items
+            .push(value(table, field.of, payload, depth).map_err(|error| error.at(items.len()))?),
     }
     Ok(())
 }
@@ -89,8 +114,13 @@ fn entry(
     depth: usize,
     into: &mut Object,
 ) -> Result<(), FieldError> {
-    let zero = if matches!(field.of, Type::Int | Type::Bool) { Payload::Varint(0) } else { Payload::Bytes(&[]) };
-    let (mut key, mut content) = ("", zero);
+    let zero = if matches!(field.of, Type::Int | Type::Bool) {
+        Payload::Varint(0)
+    } else {
+        Payload::Bytes(&[])
+    };
+    let mut key = "";
+    let mut content = zero;
     for read in Fields::of(payload.bytes()?) {
         match read? {
             (1, payload) => key = payload.text()?,
@@ -103,18 +133,28 @@ fn entry(
         _ => value(table, field.of, content, depth),
     };
     let value = value.map_err(|error| error.below(key))?;
-    if let Value::Object(entries) = into.entry(field.name.as_str()).or_insert_with(|| Value::Object(Map::new())) {
+    if let Value::Object(entries) = into
+        .entry(field.name.as_str())
+        .or_insert_with(|| Value::Object(Map::new()))
+    {
         entries.insert(key.to_owned(), value);
     }
     Ok(())
 }
 
 /// Decodes a message whose only field is a list.
-fn items(table: &Table, field: &Field, payload: Payload<'_>, depth: usize) -> Result<Value, FieldError> {
+fn items(
+    table: &Table,
+    field: &Field,
+    payload: Payload<'_>,
+    depth: usize,
+) -> Result<Value, FieldError> {
     let mut items = Vec::new();
     for read in Fields::of(payload.bytes()?) {
         if let (1, payload) = read? {
-            items.push(value(table, field.of, payload, depth).map_err(|error| error.at(items.len()))?);
+            items.push(
+                value(table, field.of, payload, depth).map_err(|error| error.at(items.len()))?,
+            );
         }
     }
     Ok(items.into())
@@ -138,7 +178,9 @@ fn value(table: &Table, of: Type, payload: Payload<'_>, depth: usize) -> Result<
             Ok(match table.union(of) {
                 // Go sets `allows` as well as the message.
                 Some(Union { message, other }) => {
-                    let set = object.shift_remove(&message.name).or_else(|| object.shift_remove(&other.name));
+                    let set = object
+                        .shift_remove(&message.name)
+                        .or_else(|| object.shift_remove(&other.name));
                     set.unwrap_or_default()
                 }
                 None => Value::Object(object),
@@ -171,31 +213,49 @@ mod tests {
     fn decode(bytes: &[u8]) -> Result<Value, FieldError> {
         let table = Table::parse(TABLE).unwrap();
         let mut object = Map::new();
-        merge(&table, table.kind("v1", "A").unwrap(), bytes, 0, &mut object)?;
+        merge(
+            &table,
+            table.kind("v1", "A").unwrap(),
+            bytes,
+            0,
+            &mut object,
+        )?;
         Ok(object.into())
     }
 
     #[test]
     fn zeros_are_omitted_as_in_go() {
         assert_eq!(decode(b"\x0a\0\x10\0").unwrap(), json!({"ready": false}));
-        assert_eq!(decode(b"\x0a\x01x\x0a\0").unwrap(), json!({}), "the last one counts");
+        assert_eq!(
+            decode(b"\x0a\x01x\x0a\0").unwrap(),
+            json!({}),
+            "the last one counts"
+        );
     }
 
     #[test]
     fn packed_and_unpacked_lists_are_decoded() {
-        assert_eq!(decode(b"\x18\x01\x1a\x02\x02\x03\x18\x04").unwrap(), json!({"count": [1, 2, 3, 4]}));
+        assert_eq!(
+            decode(b"\x18\x01\x1a\x02\x02\x03\x18\x04").unwrap(),
+            json!({"count": [1, 2, 3, 4]})
+        );
     }
 
     #[test]
     fn maps_keep_zeros_and_missing_values_are_zero() {
         let value = decode(b"\x22\x08\x0a\x01a\x12\x03\x0a\x011\x22\x03\x0a\x01b\x22\0").unwrap();
         assert_eq!(value, json!({"limits": {"a": "1", "b": "0", "": "0"}}));
-        assert_eq!(decode(b"\x32\x0a\x0a\x08\x0a\x01a\x12\x03\0\x01\xff").unwrap(), json!({"data": {"a": "AAH/"}}));
+        assert_eq!(
+            decode(b"\x32\x0a\x0a\x08\x0a\x01a\x12\x03\0\x01\xff").unwrap(),
+            json!({"data": {"a": "AAH/"}})
+        );
     }
 
     #[test]
     fn lists_can_be_wrapped_in_messages() {
-        let value = decode(b"\x32\x0d\x1a\x0b\x0a\x01a\x12\x06\x0a\x01x\x0a\x01y\x32\x05\x1a\x03\x0a\x01b").unwrap();
+        let value =
+            decode(b"\x32\x0d\x1a\x0b\x0a\x01a\x12\x06\x0a\x01x\x0a\x01y\x32\x05\x1a\x03\x0a\x01b")
+                .unwrap();
         assert_eq!(value, json!({"extra": {"a": ["x", "y"], "b": []}}));
     }
 
@@ -211,7 +271,10 @@ mod tests {
         let error = decode(b"\x2a\x07\x3a\0\x3a\x03\x0a\x01\xff").unwrap_err();
         assert_eq!(error.path, ".inner.items[1].name");
         assert!(matches!(error.cause, Malformed::Utf8));
-        assert!(matches!(decode(b"\x08\x01").unwrap_err().cause, Malformed::WireType));
+        assert!(matches!(
+            decode(b"\x08\x01").unwrap_err().cause,
+            Malformed::WireType
+        ));
     }
 
     #[test]
@@ -225,6 +288,9 @@ mod tests {
             })
         };
         decode(&nest(DEPTH_MAX)).unwrap();
-        assert!(matches!(decode(&nest(10_000)).unwrap_err().cause, Malformed::Depth));
+        assert!(matches!(
+            decode(&nest(10_000)).unwrap_err().cause,
+            Malformed::Depth
+        ));
     }
 }

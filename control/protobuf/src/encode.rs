@@ -8,25 +8,47 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use serde::Deserialize;
-use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
+};
 use serde_json::value::RawValue;
 
 use crate::table::{self, Message, Named, Shape, Table, Type, Union};
 
 impl table::Field {
     fn to<'a>(&self, table: &'a Table, out: &'a mut Vec<u8>) -> Field<'a> {
-        Field { table, number: self.number, shape: self.shape, of: self.of, out }
+        Field {
+            table,
+            number: self.number,
+            shape: self.shape,
+            of: self.of,
+            out,
+        }
     }
 }
 
 /// Appends the fields of a message. Fields that the table does not have are left out, such as
 /// `apiVersion` and `kind`.
-pub(crate) fn fields(table: &Table, message: Message, json: &[u8], out: &mut Vec<u8>) -> serde_json::Result<()> {
-    Fields { table, message, out }.deserialize(&mut serde_json::Deserializer::from_slice(json))
+pub(crate) fn fields(
+    table: &Table,
+    message: Message,
+    json: &[u8],
+    out: &mut Vec<u8>,
+) -> serde_json::Result<()> {
+    Fields {
+        table,
+        message,
+        out,
+    }
+    .deserialize(&mut serde_json::Deserializer::from_slice(json))
 }
 
 /// Appends a length-delimited field, whose content `write` appends.
-pub(crate) fn delimited<T>(number: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>) -> T) -> T {
+pub(crate) fn delimited<T>(
+    number: u32,
+    out: &mut Vec<u8>,
+    write: impl FnOnce(&mut Vec<u8>) -> T,
+) -> T {
     encode_key(number, WireType::LengthDelimited, out);
     // Most fields are short: one byte is enough for their length. Longer ones are moved.
     let start = out.len() + 1;
@@ -38,7 +60,10 @@ pub(crate) fn delimited<T>(number: u32, out: &mut Vec<u8>, write: impl FnOnce(&m
         out.resize(out.len() + more, 0);
         out.copy_within(start..start + len, start + more);
     }
-    encode_varint(len as u64, &mut out.get_mut(start - 1..).unwrap_or_default());
+    encode_varint(
+        len as u64,
+        &mut out.get_mut(start - 1..).unwrap_or_default(),
+    );
     result
 }
 
@@ -77,12 +102,16 @@ impl<'de> Visitor<'de> for Fields<'_> {
         let named = self.table.named(self.message);
         let mut next = 0;
         while let Some(found) = map.next_key_seed(Name { named, next })? {
-            let Some((at, Named { within, field })) = found.and_then(|at| Some((at, named.get(at)?))) else {
+            let Some((at, Named { within, field })) =
+                found.and_then(|at| Some((at, named.get(at)?)))
+            else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
             next = at + 1;
-            inside(within, self.out, |out| map.next_value_seed(field.to(self.table, out)))?;
+            inside(within, self.out, |out| {
+                map.next_value_seed(field.to(self.table, out))
+            })?;
         }
         Ok(())
     }
@@ -121,9 +150,11 @@ impl Visitor<'_> for Name<'_> {
 
     fn visit_str<E: Error>(self, name: &str) -> Result<Option<usize>, E> {
         let len = self.named.len();
-        Ok((self.next..len)
-            .chain(0..self.next.min(len))
-            .find(|at| self.named.get(*at).is_some_and(|named| named.field.name == name)))
+        Ok((self.next..len).chain(0..self.next.min(len)).find(|at| {
+            self.named
+                .get(*at)
+                .is_some_and(|named| named.field.name == name)
+        }))
     }
 }
 
@@ -166,7 +197,13 @@ impl<'de> Visitor<'de> for Field<'_> {
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
-        let Self { table, number, of, out, .. } = self;
+        let Self {
+            table,
+            number,
+            of,
+            out,
+            ..
+        } = self;
         match (of, table.union(of)) {
             (Type::Bool, _) => int(number, value.into(), out),
             (_, Some(Union { other, .. })) if other.of == Type::Bool => {
@@ -194,7 +231,10 @@ impl<'de> Visitor<'de> for Field<'_> {
     fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
         match i64::try_from(value) {
             Ok(value) => self.visit_i64(value),
-            Err(_) => Err(E::invalid_value(Unexpected::Unsigned(value), &"at most 63 bits")),
+            Err(_) => Err(E::invalid_value(
+                Unexpected::Unsigned(value),
+                &"at most 63 bits",
+            )),
         }
     }
 
@@ -216,7 +256,8 @@ impl<'de> Visitor<'de> for Field<'_> {
                 text(3, value, out);
             }),
             Type::Bytes => {
-                delimited(self.number, self.out, |out| STANDARD.decode_vec(value, out)).map_err(|_| wrong())?;
+                delimited(self.number, self.out, |out| STANDARD.decode_vec(value, out))
+                    .map_err(|_| wrong())?;
             }
             Type::Time | Type::MicroTime => {
                 let time: Timestamp = value.parse().map_err(|_| wrong())?;
@@ -231,22 +272,52 @@ impl<'de> Visitor<'de> for Field<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let Self { table, number, shape, of, out } = self;
+        let Self {
+            table,
+            number,
+            shape,
+            of,
+            out,
+        } = self;
         match (shape, table.union(of)) {
             (Shape::List, _) => {
-                while items.next_element_seed(Field { table, number, shape: Shape::One, of, out })?.is_some() {}
+                while items
+                    .next_element_seed(Field {
+                        table,
+                        number,
+                        shape: Shape::One,
+                        of,
+                        out,
+                    })?
+                    .is_some()
+                {}
                 Ok(())
             }
-            (Shape::Items, _) => {
-                delimited(number, out, |out| Field { table, number: 1, shape: Shape::List, of, out }.visit_seq(items))
+            (Shape::Items, _) => delimited(number, out, |out| {
+                Field {
+                    table,
+                    number: 1,
+                    shape: Shape::List,
+                    of,
+                    out,
+                }
+                .visit_seq(items)
+            }),
+            (_, Some(Union { other, .. })) => {
+                delimited(number, out, |out| other.to(table, out).visit_seq(items))
             }
-            (_, Some(Union { other, .. })) => delimited(number, out, |out| other.to(table, out).visit_seq(items)),
             _ => Err(A::Error::invalid_type(Unexpected::Seq, &EXPECTED)),
         }
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        let Self { table, number, shape, of, out } = self;
+        let Self {
+            table,
+            number,
+            shape,
+            of,
+            out,
+        } = self;
         let shape = match (shape, of, table.union(of)) {
             (Shape::Map, ..) => Shape::One,
             (Shape::Lists, ..) => Shape::Items,
@@ -260,14 +331,27 @@ impl<'de> Visitor<'de> for Field<'_> {
                 });
             }
             (_, Type::Message(message), _) => {
-                return delimited(number, out, |out| Fields { table, message, out }.visit_map(map));
+                return delimited(number, out, |out| {
+                    Fields {
+                        table,
+                        message,
+                        out,
+                    }
+                    .visit_map(map)
+                });
             }
             _ => return Err(A::Error::invalid_type(Unexpected::Map, &EXPECTED)),
         };
         while let Some(key) = map.next_key::<Cow<'_, str>>()? {
             delimited(number, out, |out| {
                 text(1, &key, out);
-                map.next_value_seed(Field { table, number: 2, shape, of, out })
+                map.next_value_seed(Field {
+                    table,
+                    number: 2,
+                    shape,
+                    of,
+                    out,
+                })
             })?;
         }
         Ok(())

@@ -76,7 +76,9 @@ pub fn event(kind: &str, object: &[u8]) -> Vec<u8> {
     let mut event = Vec::with_capacity(object.len() + 32);
     event.extend([0; 4]);
     text(1, kind, &mut event);
-    delimited(2, &mut event, |out| delimited(1, out, |out| out.extend_from_slice(object)));
+    delimited(2, &mut event, |out| {
+        delimited(1, out, |out| out.extend_from_slice(object))
+    });
     let len = u32::try_from(event.len() - 4).unwrap_or(u32::MAX);
     event.splice(..4, len.to_be_bytes());
     event
@@ -91,7 +93,11 @@ pub fn decode(body: &[u8]) -> Result<Value, DecodeError> {
         return Err(DecodeError::Empty);
     }
     let message = body.strip_prefix(MAGIC).ok_or(DecodeError::Magic)?;
-    let Unknown { api_version, kind, raw } = Unknown::read(message).map_err(DecodeError::Envelope)?;
+    let Unknown {
+        api_version,
+        kind,
+        raw,
+    } = Unknown::read(message).map_err(DecodeError::Envelope)?;
     if kind.is_empty() {
         return Err(DecodeError::NoKind);
     }
@@ -100,7 +106,10 @@ pub fn decode(body: &[u8]) -> Result<Value, DecodeError> {
     }
     let table = Table::builtin();
     let Some(message) = table.kind(api_version, kind) else {
-        return Err(DecodeError::UnknownKind { api_version: api_version.to_owned(), kind: kind.to_owned() });
+        return Err(DecodeError::UnknownKind {
+            api_version: api_version.to_owned(),
+            kind: kind.to_owned(),
+        });
     };
     let mut object = Map::new();
     object.insert("apiVersion".to_owned(), api_version.into());
@@ -173,7 +182,16 @@ mod tests {
 
         fn body(self, api_version: &str, kind: &str) -> Vec<u8> {
             let name = Self::default().text(1, api_version).text(2, kind);
-            [MAGIC, &Self::default().with(1, name).with(2, self).text(3, "").text(4, "").0].concat()
+            [
+                MAGIC,
+                &Self::default()
+                    .with(1, name)
+                    .with(2, self)
+                    .text(3, "")
+                    .text(4, "")
+                    .0,
+            ]
+            .concat()
         }
     }
 
@@ -184,13 +202,25 @@ mod tests {
     /// Metadata as Go encodes it, with the zeros of non-pointer fields.
     fn meta(name: &str) -> Built {
         let label = built().text(1, "app").text(2, "");
-        built().text(1, name).text(2, "").text(3, "").text(5, "").text(6, "").int(7, 0).with(8, built()).with(11, label)
+        built()
+            .text(1, name)
+            .text(2, "")
+            .text(3, "")
+            .text(5, "")
+            .text(6, "")
+            .int(7, 0)
+            .with(8, built())
+            .with(11, label)
     }
 
     #[test]
     fn namespace_decodes_to_its_json() {
         let finalizer = built().text(1, "kubernetes");
-        let body = built().with(1, meta("a")).with(2, finalizer).with(3, built().text(1, "")).body("v1", "Namespace");
+        let body = built()
+            .with(1, meta("a"))
+            .with(2, finalizer)
+            .with(3, built().text(1, ""))
+            .body("v1", "Namespace");
         assert_eq!(
             decode(&body).unwrap(),
             json!({
@@ -204,21 +234,46 @@ mod tests {
     #[test]
     fn pointers_keep_zeros() {
         let spec = built().int(1, 0).int(5, 0).int(6, 0);
-        let value = decode(&built().with(1, meta("a")).with(2, spec).body("apps/v1", "Deployment")).unwrap();
-        assert_eq!(value["spec"], json!({"replicas": 0, "revisionHistoryLimit": 0}));
+        let value = decode(
+            &built()
+                .with(1, meta("a"))
+                .with(2, spec)
+                .body("apps/v1", "Deployment"),
+        )
+        .unwrap();
+        assert_eq!(
+            value["spec"],
+            json!({"replicas": 0, "revisionHistoryLimit": 0})
+        );
         let options = decode(&built().int(1, 0).body("apps/v1", "DeleteOptions")).unwrap();
-        assert_eq!(options, json!({"apiVersion": "apps/v1", "kind": "DeleteOptions", "gracePeriodSeconds": 0}));
+        assert_eq!(
+            options,
+            json!({"apiVersion": "apps/v1", "kind": "DeleteOptions", "gracePeriodSeconds": 0})
+        );
     }
 
     #[test]
     fn service_omits_empty_address() {
         let target = built().int(1, 0).int(2, 8080).text(3, "");
-        let port = built().text(1, "").text(2, "TCP").int(3, 80).with(4, target).int(5, 0);
-        let spec = built().with(1, port).text(3, "").text(4, "ClusterIP").text(7, "").int(12, 0);
+        let port = built()
+            .text(1, "")
+            .text(2, "TCP")
+            .int(3, 80)
+            .with(4, target)
+            .int(5, 0);
+        let spec = built()
+            .with(1, port)
+            .text(3, "")
+            .text(4, "ClusterIP")
+            .text(7, "")
+            .int(12, 0);
         let value = decode(&built().with(2, spec).body("v1", "Service")).unwrap();
         assert_eq!(
             value["spec"],
-            json!({"ports": [{"protocol": "TCP", "port": 80, "targetPort": 8080}], "type": "ClusterIP"})
+            json!({
+                "ports": [{"protocol": "TCP", "port": 80, "targetPort": 8080}],
+                "type": "ClusterIP",
+            })
         );
     }
 
@@ -227,7 +282,10 @@ mod tests {
         let source = built().with(2, built().text(1, ""));
         let spec = built().with(1, built().text(1, "v").with(2, source));
         let value = decode(&built().with(2, spec).body("v1", "Pod")).unwrap();
-        assert_eq!(value["spec"]["volumes"], json!([{"name": "v", "emptyDir": {}}]));
+        assert_eq!(
+            value["spec"]["volumes"],
+            json!([{"name": "v", "emptyDir": {}}])
+        );
     }
 
     #[test]
@@ -236,7 +294,10 @@ mod tests {
         assert_eq!(told(b""), "empty data");
         assert!(told(b"{}").contains("expected prefix [107 56 115 0]"));
         assert_eq!(told(MAGIC), "Object 'Kind' is missing");
-        assert_eq!(told(&built().body("v2", "Pod")), "no kind \"Pod\" is registered for version \"v2\"");
+        assert_eq!(
+            told(&built().body("v2", "Pod")),
+            "no kind \"Pod\" is registered for version \"v2\""
+        );
         assert!(told(b"k8s\0\x0a\x05a").starts_with("the protobuf envelope is malformed: "));
         let port = built().with(1, built().text(3, "80"));
         assert_eq!(
@@ -248,7 +309,11 @@ mod tests {
     /// Go writes more zeros, and orders fields by number.
     #[test]
     fn objects_are_encoded_for_go() {
-        let json = br#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"a"},"spec":{"finalizers":["b","c"]}}"#;
+        let json = concat!(
+            r#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"a"},"#,
+            r#""spec":{"finalizers":["b","c"]}}"#
+        )
+        .as_bytes();
         let spec = built().text(1, "b").text(1, "c");
         let message = built().with(1, built().text(1, "a")).with(2, spec);
         let name = built().text(1, "v1").text(2, "Namespace");
@@ -257,41 +322,109 @@ mod tests {
         let frame = event("ADDED", &whole);
         let object = built().with(1, Built(whole));
         assert_eq!(frame[4..], built().text(1, "ADDED").with(2, object).0);
-        assert_eq!(frame[..4], u32::try_from(frame.len() - 4).unwrap().to_be_bytes());
-        assert!(encode("example.com/v1", "Status", b"{}").is_none(), "a custom resource");
-        assert!(encode("v1", "Namespace", br#"{"metadata":{"name":1}}"#).unwrap().unwrap_err().is_data());
+        assert_eq!(
+            frame[..4],
+            u32::try_from(frame.len() - 4).unwrap().to_be_bytes()
+        );
+        assert!(
+            encode("example.com/v1", "Status", b"{}").is_none(),
+            "a custom resource"
+        );
+        assert!(
+            encode("v1", "Namespace", br#"{"metadata":{"name":1}}"#)
+                .unwrap()
+                .unwrap_err()
+                .is_data()
+        );
     }
 
     /// All types and shapes. The registry's tests have an object of every kind.
     #[test]
     fn what_is_encoded_decodes_to_the_same() {
         let schema = json!({
-            "type": "object", "maximum": 1.5, "default": {"a": [null]}, "enum": ["a", 1], "items": {"type": "string"},
-            "additionalProperties": false, "additionalItems": {"type": "integer"}, "x-kubernetes-validations": [{"rule": "x"}],
+            "type": "object",
+            "maximum": 1.5,
+            "default": {"a": [null]},
+            "enum": ["a", 1],
+            "items": {"type": "string"},
+            "additionalProperties": false,
+            "additionalItems": {"type": "integer"},
+            "x-kubernetes-validations": [{"rule": "x"}],
             "properties": {"a": {"items": [{"type": "string"}], "additionalProperties": true}},
             "dependencies": {"a": ["b"], "c": {"type": "string"}},
         });
         let long = "x".repeat(20_000);
         for object in [
-            json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "spec": {"versions": [
-                {"name": "v1", "served": true, "storage": false, "schema": {"openAPIV3Schema": schema}},
-            ]}}),
-            json!({"apiVersion": "v1", "kind": "Secret", "data": {"a": "AAH/", "b": ""}, "type": long}),
-            json!({"apiVersion": "v1", "kind": "PodList", "metadata": {"resourceVersion": "7"}, "items": [
-                {"spec": {"volumes": [{"name": "a", "hostPath": {"path": "/"}}], "containers": [{
-                    "name": "a", "resources": {"limits": {"cpu": "1"}},
-                    "livenessProbe": {"httpGet": {"port": "http"}, "periodSeconds": 3},
-                    "readinessProbe": {"httpGet": {"port": 80}},
-                }]}},
-                {"metadata": {"creationTimestamp": "2020-09-13T12:26:40Z"}},
-            ]}),
-            json!({"apiVersion": "v1", "kind": "APIResourceList", "groupVersion": "v1", "resources": [
-                {"name": "pods", "namespaced": true, "kind": "Pod", "singularName": "", "verbs": ["get", "list"]},
-            ]}),
-            json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": {"extra": {"a": ["b"]}}}),
+            json!({
+                "apiVersion": "apiextensions.k8s.io/v1",
+                "kind": "CustomResourceDefinition",
+                "spec": {
+                    "versions": [
+                        {
+                            "name": "v1",
+                            "served": true,
+                            "storage": false,
+                            "schema": {"openAPIV3Schema": schema},
+                        },
+                    ],
+                },
+            }),
+            json!({
+                "apiVersion": "v1",
+                "kind": "Secret",
+                "data": {"a": "AAH/", "b": ""},
+                "type": long,
+            }),
+            json!({
+                "apiVersion": "v1",
+                "kind": "PodList",
+                "metadata": {"resourceVersion": "7"},
+                "items": [
+                    {
+                        "spec": {
+                            "volumes": [{"name": "a", "hostPath": {"path": "/"}}],
+                            "containers": [{
+                                "name": "a",
+                                "resources": {"limits": {"cpu": "1"}},
+                                "livenessProbe": {
+                                    "httpGet": {"port": "http"},
+                                    "periodSeconds": 3,
+                                },
+                                "readinessProbe": {"httpGet": {"port": 80}},
+                            }],
+                        },
+                    },
+                    {"metadata": {"creationTimestamp": "2020-09-13T12:26:40Z"}},
+                ],
+            }),
+            json!({
+                "apiVersion": "v1",
+                "kind": "APIResourceList",
+                "groupVersion": "v1",
+                "resources": [
+                    {
+                        "name": "pods",
+                        "namespaced": true,
+                        "kind": "Pod",
+                        "singularName": "",
+                        "verbs": ["get", "list"],
+                    },
+                ],
+            }),
+            json!({
+                "apiVersion": "authorization.k8s.io/v1",
+                "kind": "SubjectAccessReview",
+                "spec": {"extra": {"a": ["b"]}},
+            }),
         ] {
             let text = |field: &str| object[field].as_str().unwrap();
-            let encoded = encode(text("apiVersion"), text("kind"), object.to_string().as_bytes()).unwrap().unwrap();
+            let encoded = encode(
+                text("apiVersion"),
+                text("kind"),
+                object.to_string().as_bytes(),
+            )
+            .unwrap()
+            .unwrap();
             assert_eq!(decode(&encoded).unwrap(), object);
         }
     }

@@ -8,7 +8,9 @@ pub enum DecodeError {
     #[error("empty data")]
     Empty,
     /// The body does not start with the magic.
-    #[error("provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]")]
+    #[error(
+        "provided data does not appear to be a protobuf message, expected prefix [107 56 115 0]"
+    )]
     Magic,
     /// The envelope around the object is malformed.
     #[error("the protobuf envelope is malformed: {0}")]
@@ -82,17 +84,26 @@ pub(crate) struct FieldError {
 impl FieldError {
     /// Adds a field before the path.
     pub(crate) fn below(self, name: &str) -> Self {
-        Self { path: format!(".{name}{}", self.path), ..self }
+        Self {
+            path: format!(".{name}{}", self.path),
+            ..self
+        }
     }
 
     /// Adds the index of a list before the path.
     pub(crate) fn at(self, index: usize) -> Self {
-        Self { path: format!("[{index}]{}", self.path), ..self }
+        Self {
+            path: format!("[{index}]{}", self.path),
+            ..self
+        }
     }
 }
 
 impl<F: Into<Malformed>> From<F> for FieldError {
     fn from(cause: F) -> Self {
-        Self { path: String::new(), cause: cause.into() }
+        Self {
+            path: String::new(),
+            cause: cause.into(),
+        }
     }
 }

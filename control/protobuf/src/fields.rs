@@ -49,8 +49,12 @@ impl<'a> Fields<'a> {
         let payload = match wire_type {
             WireType::Varint => Payload::Varint(decode_varint(&mut self.rest)?),
             WireType::LengthDelimited => {
-                let len = usize::try_from(decode_varint(&mut self.rest)?).map_err(|_| Malformed::Truncated)?;
-                let (bytes, rest) = self.rest.split_at_checked(len).ok_or(Malformed::Truncated)?;
+                let len = usize::try_from(decode_varint(&mut self.rest)?)
+                    .map_err(|_| Malformed::Truncated)?;
+                let (bytes, rest) = self
+                    .rest
+                    .split_at_checked(len)
+                    .ok_or(Malformed::Truncated)?;
                 self.rest = rest;
                 Payload::Bytes(bytes)
             }
@@ -94,21 +98,42 @@ mod tests {
     #[test]
     fn all_wire_types_are_read_or_skipped() {
         // 1: varint 150. 2: "hi". 3: 64 bits. 4: 32 bits. 5: a group with a varint. 1: varint 1.
-        let message = b"\x08\x96\x01\x12\x02hi\x19\0\0\0\0\0\0\0\0\x25\0\0\0\0\x2b\x08\x01\x2c\x08\x01";
+        let message =
+            b"\x08\x96\x01\x12\x02hi\x19\0\0\0\0\0\0\0\0\x25\0\0\0\0\x2b\x08\x01\x2c\x08\x01";
         let fields = read(message).unwrap();
         let hi = Payload::Bytes(b"hi");
         let other = |number| (number, Payload::Other);
         let double = (3, Payload::Double(0.0));
-        assert_eq!(fields, [(1, Payload::Varint(150)), (2, hi), double, other(4), other(5), (1, Payload::Varint(1))]);
+        assert_eq!(
+            fields,
+            [
+                (1, Payload::Varint(150)),
+                (2, hi),
+                double,
+                other(4),
+                other(5),
+                (1, Payload::Varint(1))
+            ]
+        );
     }
 
     #[test]
     fn truncated_fields_are_errors() {
         for message in [b"\x08", b"\x2b", b"\x07"] {
-            assert!(matches!(read(message), Err(Malformed::Wire(_))), "{message:?}");
+            assert!(
+                matches!(read(message), Err(Malformed::Wire(_))),
+                "{message:?}"
+            );
         }
-        for message in [&b"\x12\x05hi"[..], b"\x12\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01", b"\x19\0"] {
-            assert!(matches!(read(message), Err(Malformed::Truncated)), "{message:?}");
+        for message in [
+            &b"\x12\x05hi"[..],
+            b"\x12\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
+            b"\x19\0",
+        ] {
+            assert!(
+                matches!(read(message), Err(Malformed::Truncated)),
+                "{message:?}"
+            );
         }
         let error = read(&b"\x2b".repeat(100_000)).unwrap_err().to_string();
         assert!(error.contains("recursion limit"), "{error}");

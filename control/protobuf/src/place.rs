@@ -26,11 +26,21 @@ impl Place {
     pub fn root(api_version: &str, kind: &str) -> Option<Self> {
         let message = Table::builtin().kind(api_version, kind)?;
         let spared = (kind != "ResourceClaim").then_some("status");
-        Some(Self { is_root: true, spared, ..Self::one(Type::Message(message)) })
+        Some(Self {
+            is_root: true,
+            spared,
+            ..Self::one(Type::Message(message))
+        })
     }
 
     fn one(of: Type) -> Self {
-        Self { shape: Shape::One, of, omit_zero: false, is_root: false, spared: None }
+        Self {
+            shape: Shape::One,
+            of,
+            omit_zero: false,
+            is_root: false,
+            spared: None,
+        }
     }
 
     /// The place of a field of this message, or of an entry of this map.
@@ -42,11 +52,21 @@ impl Place {
             (Shape::Map, of) => Some(Self::one(of)),
             (Shape::One, Type::Message(message)) if table.union(self.of).is_none() => {
                 let named = table.named(message);
-                let field =
-                    &named.get(named.binary_search_by(|named| named.field.name.as_str().cmp(name)).ok()?)?.field;
+                let field = &named
+                    .get(
+                        named
+                            .binary_search_by(|named| named.field.name.as_str().cmp(name))
+                            .ok()?,
+                    )?
+                    .field;
                 // An empty list resets field ownership, while an absent one keeps it.
                 let spared = (self.is_root && name == "metadata").then_some("managedFields");
-                Some(Self { shape: field.shape, omit_zero: field.omit_zero, spared, ..Self::one(field.of) })
+                Some(Self {
+                    shape: field.shape,
+                    omit_zero: field.omit_zero,
+                    spared,
+                    ..Self::one(field.of)
+                })
             }
             _ => None,
         }
@@ -67,9 +87,13 @@ impl Place {
     /// Removes all such zeros from the value at this place.
     pub fn prune(self, value: &mut Value) {
         match (value, self.item()) {
-            (Value::Array(items), Some(place)) => items.iter_mut().for_each(|item| place.prune(item)),
+            (Value::Array(items), Some(place)) => {
+                items.iter_mut().for_each(|item| place.prune(item))
+            }
             (Value::Object(fields), _) => fields.retain(|name, value| {
-                let Some(place) = self.field(name) else { return true };
+                let Some(place) = self.field(name) else {
+                    return true;
+                };
                 place.prune(value);
                 let is_empty = match value {
                     Value::Array(items) => items.is_empty(),

@@ -19,8 +19,12 @@ pub(crate) fn bool(payload: Payload<'_>) -> Result<Value, Malformed> {
 
 /// Decodes a number. JSON has no infinity and no NaN.
 pub(crate) fn double(payload: Payload<'_>) -> Result<Value, Malformed> {
-    let Payload::Double(value) = payload else { return Err(Malformed::WireType) };
-    serde_json::Number::from_f64(value).map(Value::Number).ok_or(Malformed::Double)
+    let Payload::Double(value) = payload else {
+        return Err(Malformed::WireType);
+    };
+    serde_json::Number::from_f64(value)
+        .map(Value::Number)
+        .ok_or(Malformed::Double)
 }
 
 pub(crate) fn string(payload: Payload<'_>) -> Result<Value, Malformed> {
@@ -38,7 +42,8 @@ pub(crate) fn time(payload: Payload<'_>, micros: bool) -> Result<Value, Malforme
     if message.is_empty() {
         return Ok(Value::Null);
     }
-    let (mut seconds, mut nanos) = (0, 0);
+    let mut seconds = 0;
+    let mut nanos = 0;
     for field in Fields::of(message) {
         match field? {
             (1, payload) => seconds = payload.varint()?.cast_signed(),
@@ -46,12 +51,23 @@ pub(crate) fn time(payload: Payload<'_>, micros: bool) -> Result<Value, Malforme
             _ => {}
         }
     }
-    let nanos = i32::try_from(nanos).ok().filter(|nanos| (0..1_000_000_000).contains(nanos)).ok_or(Malformed::Time)?;
+    let nanos = i32::try_from(nanos)
+        .ok()
+        .filter(|nanos| (0..1_000_000_000).contains(nanos))
+        .ok_or(Malformed::Time)?;
     let time = Timestamp::new(seconds, nanos).map_err(|_| Malformed::Time)?;
-    let format = if micros { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
+    let format = if micros {
+        "%Y-%m-%dT%H:%M:%S.%6fZ"
+    } else {
+        "%Y-%m-%dT%H:%M:%SZ"
+    };
     // RFC 3339 has no years before 0.
     let text = time.strftime(format).to_string();
-    if text.starts_with('-') { Err(Malformed::Time) } else { Ok(text.into()) }
+    if text.starts_with('-') {
+        Err(Malformed::Time)
+    } else {
+        Ok(text.into())
+    }
 }
 
 pub(crate) fn quantity(payload: Payload<'_>) -> Result<Value, Malformed> {
@@ -65,7 +81,9 @@ pub(crate) fn quantity(payload: Payload<'_>) -> Result<Value, Malformed> {
 }
 
 pub(crate) fn int_or_string(payload: Payload<'_>) -> Result<Value, Malformed> {
-    let (mut kind, mut int, mut text) = (0, 0, "");
+    let mut kind = 0;
+    let mut int = 0;
+    let mut text = "";
     for field in Fields::of(payload.bytes()?) {
         match field? {
             (1, payload) => kind = payload.varint()?,
@@ -116,9 +134,18 @@ mod tests {
     fn quantities_and_int_or_strings_are_plain_values() {
         assert_eq!(quantity(Payload::Bytes(b"\x0a\x04100m")).unwrap(), "100m");
         assert_eq!(quantity(Payload::Bytes(b"")).unwrap(), "0");
-        assert_eq!(int_or_string(Payload::Bytes(b"\x08\0\x10\x50\x1a\0")).unwrap(), 80);
-        assert_eq!(int_or_string(Payload::Bytes(b"\x08\x01\x10\0\x1a\x04http")).unwrap(), "http");
-        assert!(matches!(int_or_string(Payload::Bytes(b"\x08\x02")), Err(Malformed::IntOrString)));
+        assert_eq!(
+            int_or_string(Payload::Bytes(b"\x08\0\x10\x50\x1a\0")).unwrap(),
+            80
+        );
+        assert_eq!(
+            int_or_string(Payload::Bytes(b"\x08\x01\x10\0\x1a\x04http")).unwrap(),
+            "http"
+        );
+        assert!(matches!(
+            int_or_string(Payload::Bytes(b"\x08\x02")),
+            Err(Malformed::IntOrString)
+        ));
     }
 
     #[test]
@@ -128,10 +155,19 @@ mod tests {
 
     #[test]
     fn embedded_json_is_parsed() {
-        assert_eq!(json(Payload::Bytes(b"\x0a\x07{\"a\":1}")).unwrap(), json!({"a": 1}));
-        assert!(matches!(json(Payload::Bytes(b"\x0a\x01{")), Err(Malformed::Json(_))));
+        assert_eq!(
+            json(Payload::Bytes(b"\x0a\x07{\"a\":1}")).unwrap(),
+            json!({"a": 1})
+        );
+        assert!(matches!(
+            json(Payload::Bytes(b"\x0a\x01{")),
+            Err(Malformed::Json(_))
+        ));
         let mut deep = vec![0x0a, 0xe8, 0x07];
         deep.extend(b"[".repeat(1000));
-        assert!(matches!(json(Payload::Bytes(&deep)), Err(Malformed::Json(_))));
+        assert!(matches!(
+            json(Payload::Bytes(&deep)),
+            Err(Malformed::Json(_))
+        ));
     }
 }

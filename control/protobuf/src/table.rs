@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-static BUILTIN: LazyLock<Table> =
-    LazyLock::new(|| Table::parse(include_str!("fields.tsv")).expect("a test parses the embedded table"));
+static BUILTIN: LazyLock<Table> = LazyLock::new(|| {
+    Table::parse(include_str!("fields.tsv")).expect("a test parses the embedded table")
+});
 
 /// This kind exists in every group and version.
 const DELETE_OPTIONS: &str = "DeleteOptions";
@@ -100,14 +101,28 @@ impl Table {
 
     /// Parses the format that the crate's documentation describes. An error names the line.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let names = text.lines().filter(|line| !line.starts_with('\t')).filter_map(|line| line.split('\t').next());
-        let messages: HashMap<&str, Message> = names.enumerate().map(|(i, name)| (name, Message(i))).collect();
-        let mut table = Self { messages: Vec::with_capacity(messages.len()), kinds: HashMap::new() };
+        let names = text
+            .lines()
+            .filter(|line| !line.starts_with('\t'))
+            .filter_map(|line| line.split('\t').next());
+        let messages: HashMap<&str, Message> = names
+            .enumerate()
+            .map(|(i, name)| (name, Message(i)))
+            .collect();
+        let mut table = Self {
+            messages: Vec::with_capacity(messages.len()),
+            kinds: HashMap::new(),
+        };
         for line in text.lines() {
             let wrong = |what: &str| format!("{what}: {line:?}");
             if let Some(line) = line.strip_prefix('\t') {
                 let field = field(line, &messages).ok_or_else(|| wrong("not a field"))?;
-                table.messages.last_mut().ok_or_else(|| wrong("field outside a message"))?.fields.push(field);
+                table
+                    .messages
+                    .last_mut()
+                    .ok_or_else(|| wrong("field outside a message"))?
+                    .fields
+                    .push(field);
                 continue;
             }
             let (name, kind) = line.split_once('\t').unwrap_or((line, ""));
@@ -120,7 +135,10 @@ impl Table {
                 "kind" => drop(table.kinds.insert(name.to_owned(), message)),
                 _ => return Err(wrong("not a message")),
             }
-            table.messages.push(Fields { union: kind == "union", ..Fields::default() });
+            table.messages.push(Fields {
+                union: kind == "union",
+                ..Fields::default()
+            });
         }
         if let Some(&meta) = messages.get(&*format!("{META}.ListMeta")) {
             table.add_lists(meta);
@@ -138,48 +156,92 @@ impl Table {
 
     /// Adds the kind `FooList` for each kind `Foo` that has metadata.
     fn add_lists(&mut self, meta: Message) {
-        let field =
-            |name: &str, number, shape, of| Field { name: name.to_owned(), number, shape, of, omit_zero: false };
+        let field = |name: &str, number, shape, of| Field {
+            name: name.to_owned(),
+            number,
+            shape,
+            of,
+            omit_zero: false,
+        };
         for (name, kind) in self.kinds.clone() {
-            if self.field(kind, 1).is_some_and(|first| first.name == "metadata") {
-                let of = [(1, "metadata", Shape::One, meta), (2, "items", Shape::List, kind)];
-                let fields = of.map(|(number, name, shape, of)| field(name, number, shape, Type::Message(of))).into();
-                self.kinds.entry(format!("{name}List")).or_insert(Message(self.messages.len()));
-                self.messages.push(Fields { fields, ..Fields::default() });
+            if self
+                .field(kind, 1)
+                .is_some_and(|first| first.name == "metadata")
+            {
+                let of = [
+                    (1, "metadata", Shape::One, meta),
+                    (2, "items", Shape::List, kind),
+                ];
+                let fields = of
+                    .map(|(number, name, shape, of)| field(name, number, shape, Type::Message(of)))
+                    .into();
+                self.kinds
+                    .entry(format!("{name}List"))
+                    .or_insert(Message(self.messages.len()));
+                self.messages.push(Fields {
+                    fields,
+                    ..Fields::default()
+                });
             }
         }
     }
 
     fn name(&self, message: Message, within: &[u32], into: &mut Vec<Named>) {
-        for field in self.messages.get(message.0).into_iter().flat_map(|message| &message.fields) {
+        for field in self
+            .messages
+            .get(message.0)
+            .into_iter()
+            .flat_map(|message| &message.fields)
+        {
             match field.of {
                 Type::Message(inner) if field.shape == Shape::Inline => {
                     self.name(inner, &[within, &[field.number]].concat(), into);
                 }
-                _ => into.push(Named { within: within.to_vec(), field: field.clone() }),
+                _ => into.push(Named {
+                    within: within.to_vec(),
+                    field: field.clone(),
+                }),
             }
         }
     }
 
     pub(crate) fn kind(&self, api_version: &str, kind: &str) -> Option<Message> {
-        let version = if kind == DELETE_OPTIONS { META } else { api_version };
+        let version = if kind == DELETE_OPTIONS {
+            META
+        } else {
+            api_version
+        };
         self.kinds.get(&format!("{version}.{kind}")).copied()
     }
 
     pub(crate) fn field(&self, message: Message, number: u32) -> Option<&Field> {
-        self.messages.get(message.0)?.fields.iter().find(|field| field.number == number)
+        self.messages
+            .get(message.0)?
+            .fields
+            .iter()
+            .find(|field| field.number == number)
     }
 
     /// All fields of the JSON object, sorted by name.
     pub(crate) fn named(&self, message: Message) -> &[Named] {
-        self.messages.get(message.0).map_or(&[], |message| &message.named)
+        self.messages
+            .get(message.0)
+            .map_or(&[], |message| &message.named)
     }
 
     pub(crate) fn union(&self, of: Type) -> Option<Union<'_>> {
-        let Type::Message(message) = of else { return None };
+        let Type::Message(message) = of else {
+            return None;
+        };
         match self.messages.get(message.0)? {
-            Fields { union: true, fields, .. } => match &fields[..] {
-                [other @ Field { of: Type::Bool, .. }, message] | [message, other] => Some(Union { message, other }),
+            Fields {
+                union: true,
+                fields,
+                ..
+            } => match &fields[..] {
+                [other @ Field { of: Type::Bool, .. }, message] | [message, other] => {
+                    Some(Union { message, other })
+                }
                 _ => None,
             },
             _ => None,
@@ -218,7 +280,13 @@ fn field(line: &str, messages: &HashMap<&str, Message>) -> Option<Field> {
         Some("omitzero") => true,
         Some(_) => return None,
     };
-    columns.next().is_none().then_some(Field { name, number, shape, of, omit_zero })
+    columns.next().is_none().then_some(Field {
+        name,
+        number,
+        shape,
+        of,
+        omit_zero,
+    })
 }
 
 #[cfg(test)]
@@ -231,7 +299,10 @@ mod tests {
         for Fields { fields, .. } in &table.messages {
             let mut numbers: Vec<u32> = fields.iter().map(|field| field.number).collect();
             numbers.dedup();
-            assert!(numbers.len() == fields.len() && numbers.is_sorted(), "{fields:?}");
+            assert!(
+                numbers.len() == fields.len() && numbers.is_sorted(),
+                "{fields:?}"
+            );
         }
         assert!(table.kinds.len() > 40);
     }

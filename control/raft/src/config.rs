@@ -44,7 +44,13 @@ impl Payload {
     /// The returned [`Logged`] tells later whether the entry reached the log.
     pub(crate) fn new(command: Command) -> (Payload, Logged) {
         let logged = Logged(Some(Arc::default()));
-        (Payload { command: Arc::new(command), logged: logged.clone() }, logged)
+        (
+            Payload {
+                command: Arc::new(command),
+                logged: logged.clone(),
+            },
+            logged,
+        )
     }
 
     /// Must be called before the entry is written.
@@ -69,7 +75,9 @@ pub(crate) struct Logged(Option<Arc<AtomicBool>>);
 
 impl Logged {
     pub(crate) fn get(&self) -> bool {
-        self.0.as_ref().is_some_and(|logged| logged.load(Ordering::Acquire))
+        self.0
+            .as_ref()
+            .is_some_and(|logged| logged.load(Ordering::Acquire))
     }
 }
 
@@ -121,7 +129,10 @@ pub struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         let election = Duration::from_secs(1)..Duration::from_secs(2);
-        Timing { heartbeat: Duration::from_millis(250), election }
+        Timing {
+            heartbeat: Duration::from_millis(250),
+            election,
+        }
     }
 }
 
@@ -134,7 +145,9 @@ impl Timing {
 
 /// Builds the Raft configuration. `is_alone` means that the store will never have peers.
 pub(crate) fn raft_config(timing: &Timing, is_alone: bool) -> openraft::Config {
-    let lease_ms = u64::try_from(timing.lease().as_millis()).unwrap_or(u64::MAX).max(4);
+    let lease_ms = u64::try_from(timing.lease().as_millis())
+        .unwrap_or(u64::MAX)
+        .max(4);
     openraft::Config {
         cluster_name: "skep".to_owned(),
         // The `election` module sends heartbeats and starts elections.

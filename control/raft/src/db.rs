@@ -3,7 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use rocksdb::{BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, LogLevel};
+use rocksdb::{
+    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, LogLevel,
+};
 use rocksdb::{ErrorKind, Options, WriteBatch};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -59,14 +61,24 @@ impl Db {
     /// the database is closed.
     pub(crate) fn open(dir: &Path, path: &Path) -> Result<(Db, oneshot::Receiver<()>), OpenError> {
         let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
-        let families =
-            [(LOG, DBCompressionType::None), (META, DBCompressionType::None), (STATE, DBCompressionType::Lz4)];
-        let families =
-            families.map(|(name, compression)| ColumnFamilyDescriptor::new(name, family_options(&cache, compression)));
-        let rocks =
-            DB::open_cf_descriptors(&database_options(), path, families).map_err(|source| open_error(dir, &source))?;
+        let families = [
+            (LOG, DBCompressionType::None),
+            (META, DBCompressionType::None),
+            (STATE, DBCompressionType::Lz4),
+        ];
+        let families = families.map(|(name, compression)| {
+            ColumnFamilyDescriptor::new(name, family_options(&cache, compression))
+        });
+        let rocks = DB::open_cf_descriptors(&database_options(), path, families)
+            .map_err(|source| open_error(dir, &source))?;
         let (closed, on_closed) = oneshot::channel();
-        Ok((Db { rocks, _closed: closed }, on_closed))
+        Ok((
+            Db {
+                rocks,
+                _closed: closed,
+            },
+            on_closed,
+        ))
     }
 
     pub(crate) fn rocks(&self) -> &DB {
@@ -74,7 +86,9 @@ impl Db {
     }
 
     pub(crate) fn family(&self, name: &str) -> &ColumnFamily {
-        self.rocks.cf_handle(name).expect("every column family is created when the database is opened")
+        self.rocks
+            .cf_handle(name)
+            .expect("every column family is created when the database is opened")
     }
 
     /// Writes a batch atomically. With `sync`, the batch and everything before it are on disk on
@@ -82,11 +96,18 @@ impl Db {
     pub(crate) fn write(&self, batch: WriteBatch, sync: bool) -> io::Result<()> {
         self.rocks.write(batch).map_err(io_error)?;
         // RocksDB's `sync` option would make all other writes wait for the disk too.
-        if sync { self.rocks.flush_wal(true).map_err(io_error) } else { Ok(()) }
+        if sync {
+            self.rocks.flush_wal(true).map_err(io_error)
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn meta<T: DeserializeOwned>(&self, key: MetaKey) -> io::Result<Option<T>> {
-        let bytes = self.rocks.get_pinned_cf(self.family(META), key.0).map_err(io_error)?;
+        let bytes = self
+            .rocks
+            .get_pinned_cf(self.family(META), key.0)
+            .map_err(io_error)?;
         bytes.map(|bytes| decode(&bytes)).transpose()
     }
 
@@ -183,9 +204,13 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 
 /// Runs disk work on a blocking thread. A single-threaded runtime runs it inline, because
 /// simulations use one and must be deterministic.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(io::Error::other)
 }

@@ -54,15 +54,25 @@ impl Contact {
 /// Sends heartbeats while this member is the leader, and starts an election on timeout.
 pub(crate) async fn run(running: Arc<Running>) {
     let Timing { heartbeat, .. } = running.timing;
-    let (mut leader, mut attempts) = (None, 0);
+    let mut leader = None;
+    let mut attempts = 0;
     let mut election_timeout = election_timeout(&running, attempts);
     loop {
         let rest = election_timeout.saturating_sub(running.contact.age());
-        tokio::time::sleep(if rest.is_zero() { heartbeat } else { rest.min(heartbeat) }).await;
+        tokio::time::sleep(if rest.is_zero() {
+            heartbeat
+        } else {
+            rest.min(heartbeat)
+        })
+        .await;
         let (is_leader, now, voters) = {
             let metrics = running.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let voters = metrics.membership_config.membership().get_joint_config().clone();
+            let voters = metrics
+                .membership_config
+                .membership()
+                .get_joint_config()
+                .clone();
             (metrics.state.is_leader(), metrics.current_leader, voters)
         };
         if now.is_some() && leader != now {
@@ -72,8 +82,13 @@ pub(crate) async fn run(running: Arc<Running>) {
         // An error means that Raft has stopped, which also ends this task.
         let _stopped = if is_leader {
             running.raft.trigger().heartbeat().await
-        } else if running.contact.age() >= election_timeout && wins_pre_vote(&running, &voters).await {
-            tracing::info!(member = running.node_id, "no heartbeat from the leader; starting an election");
+        } else if running.contact.age() >= election_timeout
+            && wins_pre_vote(&running, &voters).await
+        {
+            tracing::info!(
+                member = running.node_id,
+                "no heartbeat from the leader; starting an election"
+            );
             attempts += 1;
             election_timeout = self::election_timeout(&running, attempts);
             running.contact.touch();
@@ -91,17 +106,30 @@ fn election_timeout(running: &Running, attempt: u64) -> Duration {
     (running.node_id, attempt).hash(&mut hasher);
     let election = &running.timing.election;
     let span = election.end.saturating_sub(election.start);
-    election.start.saturating_add(fraction(span, (hasher.finish() % 1024) as u32, 1024))
+    election
+        .start
+        .saturating_add(fraction(span, (hasher.finish() % 1024) as u32, 1024))
 }
 
 /// Runs a pre-vote among the other voters. A non-voter runs none.
 async fn wins_pre_vote(running: &Running, voters: &[BTreeSet<NodeId>]) -> bool {
-    if !voters.iter().any(|config| config.contains(&running.node_id)) {
+    if !voters
+        .iter()
+        .any(|config| config.contains(&running.node_id))
+    {
         return false;
     }
-    let Ok(last_log_id) = last_log_id(running).await else { return false };
-    let (request, time_limit) = (Request::PreVote(last_log_id), fraction(running.timing.election.start, 1, 2));
-    let others: BTreeSet<NodeId> = voters.iter().flatten().copied().filter(|id| *id != running.node_id).collect();
+    let Ok(last_log_id) = last_log_id(running).await else {
+        return false;
+    };
+    let request = Request::PreVote(last_log_id);
+    let time_limit = fraction(running.timing.election.start, 1, 2);
+    let others: BTreeSet<NodeId> = voters
+        .iter()
+        .flatten()
+        .copied()
+        .filter(|id| *id != running.node_id)
+        .collect();
     let ask = |id| {
         let request = &request;
         async move {
@@ -112,7 +140,9 @@ async fn wins_pre_vote(running: &Running, voters: &[BTreeSet<NodeId>]) -> bool {
     let mut answers: FuturesUnordered<_> = others.into_iter().map(ask).collect();
     let mut granted = BTreeSet::from([running.node_id]);
     while !is_majority(&granted, voters) {
-        let Some(answer) = answers.next().await else { return false };
+        let Some(answer) = answers.next().await else {
+            return false;
+        };
         granted.extend(answer);
     }
     true
@@ -120,19 +150,30 @@ async fn wins_pre_vote(running: &Running, voters: &[BTreeSet<NodeId>]) -> bool {
 
 /// Whether a group is a majority of each voter set. A joint configuration has two sets.
 fn is_majority(group: &BTreeSet<NodeId>, voters: &[BTreeSet<NodeId>]) -> bool {
-    voters.iter().all(|config| config.intersection(group).count() > config.len() / 2)
+    voters
+        .iter()
+        .all(|config| config.intersection(group).count() > config.len() / 2)
 }
 
 /// Whether this member would vote for a candidate whose log ends with `last`.
 pub(crate) async fn would_vote(running: &Running, last: Option<LogId>) -> io::Result<bool> {
     // A leader counts as live only while it hears from a majority.
-    let acknowledged = running.metrics(|it| it.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at)));
-    let heard = running.contact.age().min(acknowledged.unwrap_or(Duration::MAX));
+    let acknowledged = running.metrics(|it| {
+        it.last_quorum_acked
+            .map(|at| openraft::Instant::elapsed(&*at))
+    });
+    let heard = running
+        .contact
+        .age()
+        .min(acknowledged.unwrap_or(Duration::MAX));
     Ok(heard >= running.timing.lease() && last >= last_log_id(running).await?)
 }
 
 async fn last_log_id(running: &Running) -> io::Result<Option<LogId>> {
-    Ok(Log::new(running.state.db().clone()).get_log_state().await?.last_log_id)
+    Ok(Log::new(running.state.db().clone())
+        .get_log_state()
+        .await?
+        .last_log_id)
 }
 
 #[cfg(test)]

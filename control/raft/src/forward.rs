@@ -35,7 +35,10 @@ impl Running {
     /// Like [`Running::lead`], but batched with other transactions.
     pub(crate) async fn forward(&self, txn: Txn) -> Result<TxnResult, StoreError> {
         let (reply, result) = oneshot::channel();
-        self.forwards.send(Forwarded { txn, reply }).await.map_err(|_| self.ended())?;
+        self.forwards
+            .send(Forwarded { txn, reply })
+            .await
+            .map_err(|_| self.ended())?;
         result.await.unwrap_or_else(|_| Err(self.ended()))
     }
 }
@@ -84,12 +87,15 @@ fn group(forwarded: impl Iterator<Item = Forwarded>) -> Vec<Vec<Forwarded>> {
 
 /// Sends one message and delivers the results.
 async fn send(running: &Running, batch: Vec<Forwarded>) {
-    let (txns, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|one| (one.txn, one.reply)).unzip();
+    let (txns, replies): (Vec<_>, Vec<_>) =
+        batch.into_iter().map(|one| (one.txn, one.reply)).unzip();
     let results = match running.lead(Order::Write(Command::Txns(txns))).await {
         Ok(Response::Txns(results)) if results.len() == replies.len() => {
             results.into_iter().map(|result| Ok(result?)).collect()
         }
-        outcome => vec![Err(outcome.err().unwrap_or_else(|| unexpected("transactions"))); replies.len()],
+        outcome => {
+            vec![Err(outcome.err().unwrap_or_else(|| unexpected("transactions"))); replies.len()]
+        }
     };
     for (reply, result) in replies.into_iter().zip(results) {
         // The caller may have gone.
@@ -105,12 +111,38 @@ mod tests {
 
     #[test]
     fn deletes_and_large_transactions_are_sent_separately() {
-        let put = |len| Op::Put { key: "k".into(), value: vec![0; len].into(), lease: 0 };
-        let delete = || Op::Delete { start: "k".into(), end: None };
-        let forwarded = [put(1), delete(), put(2), put(2 << 20), delete(), put(3)]
-            .map(|op| Forwarded { txn: Txn { success: vec![op], ..Txn::default() }, reply: oneshot::channel().0 });
-        let ops = |batch: Vec<Forwarded>| batch.into_iter().flat_map(|one| one.txn.success).collect::<Vec<_>>();
+        let put = |len| Op::Put {
+            key: "k".into(),
+            value: vec![0; len].into(),
+            lease: 0,
+        };
+        let delete = || Op::Delete {
+            start: "k".into(),
+            end: None,
+        };
+        let forwarded =
+            [put(1), delete(), put(2), put(2 << 20), delete(), put(3)].map(|op| Forwarded {
+                txn: Txn {
+                    success: vec![op],
+                    ..Txn::default()
+                },
+                reply: oneshot::channel().0,
+            });
+        let ops = |batch: Vec<Forwarded>| {
+            batch
+                .into_iter()
+                .flat_map(|one| one.txn.success)
+                .collect::<Vec<_>>()
+        };
         let batches: Vec<_> = group(forwarded.into_iter()).into_iter().map(ops).collect();
-        assert!(batches == [vec![put(1), put(2)], vec![put(2 << 20)], vec![delete(), delete()], vec![put(3)]]);
+        assert!(
+            batches
+                == [
+                    vec![put(1), put(2)],
+                    vec![put(2 << 20)],
+                    vec![delete(), delete()],
+                    vec![put(3)]
+                ]
+        );
     }
 }

@@ -48,7 +48,9 @@ pub fn import(
     };
     fill().map_err(failed)?;
     drop(db);
-    fs::rename(unfinished, path).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)
+    fs::rename(unfinished, path)
+        .and_then(|()| File::open(dir)?.sync_all())
+        .map_err(failed)
 }
 
 fn write(
@@ -67,7 +69,11 @@ fn write(
     // Pretend that the log was purged after a snapshot.
     let log_id = LogId::new(CommittedLeaderId { term: 1, node_id }, 1);
     let members = openraft::Membership::new_with_defaults(vec![BTreeSet::from([node_id])], []);
-    let applied = Applied { header, log_id: Some(log_id), membership: Membership::new(Some(log_id), members) };
+    let applied = Applied {
+        header,
+        log_id: Some(log_id),
+        membership: Membership::new(Some(log_id), members),
+    };
     db.put_meta(&mut batch, db::APPLIED, &applied);
     db.put_meta(&mut batch, db::PURGED, &log_id);
     db.put_meta(&mut batch, db::VOTE, &Vote::new(1, node_id));

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver as _;
 use rocksdb::{Direction, IteratorMode};
-use skep_store::{Error, Header, Memory, Range, RangeResult, StateMachine, StoreError, WatchBatch, WatchLogLimits};
+use skep_store::{
+    Error, Header, Memory, Range, RangeResult, StateMachine, StoreError, WatchBatch, WatchLogLimits,
+};
 
 use crate::config::{Entry, LogId, Vote};
 use crate::db::{self, LOG, decode, io_error};
@@ -30,13 +32,21 @@ pub struct EntryId {
 
 impl EntryId {
     fn of(id: LogId) -> EntryId {
-        EntryId { term: id.leader_id.term, leader: id.leader_id.node_id, index: id.index }
+        EntryId {
+            term: id.leader_id.term,
+            leader: id.leader_id.node_id,
+            index: id.index,
+        }
     }
 }
 
 impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "entry {} of leader {} in term {}", self.index, self.leader, self.term)
+        write!(
+            f,
+            "entry {} of leader {} in term {}",
+            self.index, self.leader, self.term
+        )
     }
 }
 
@@ -78,16 +88,27 @@ impl Store {
     pub fn inspect(&self) -> Result<MemberState, StoreError> {
         let running = self.running()?;
         let database = running.state.db();
-        let vote = database.meta(db::VOTE).map_err(failed)?.unwrap_or_else(|| Vote::new(0, 0));
-        let applied: Applied = database.meta(db::APPLIED).map_err(failed)?.unwrap_or_default();
+        let vote = database
+            .meta(db::VOTE)
+            .map_err(failed)?
+            .unwrap_or_else(|| Vote::new(0, 0));
+        let applied: Applied = database
+            .meta(db::APPLIED)
+            .map_err(failed)?
+            .unwrap_or_default();
         let metrics = running.raft.metrics();
         let metrics = metrics.borrow_watched();
         Ok(MemberState {
             vote: (vote.leader_id.term, vote.leader_id.node_id),
             // A leader stores its own vote as not committed.
-            is_elected: vote.committed || (metrics.state.is_leader() && metrics.vote.leader_id == vote.leader_id),
+            is_elected: vote.committed
+                || (metrics.state.is_leader() && metrics.vote.leader_id == vote.leader_id),
             is_leader: metrics.state.is_leader(),
-            voters: metrics.membership_config.membership().get_joint_config().clone(),
+            voters: metrics
+                .membership_config
+                .membership()
+                .get_joint_config()
+                .clone(),
             last_index: metrics.last_log_index,
             applied: applied.log_id.map(EntryId::of),
             header: applied.header,
@@ -101,10 +122,15 @@ impl Store {
     pub fn stored_range(&self, range: &Range) -> Result<RangeResult, StoreError> {
         let running = self.running()?;
         let state = &running.state;
-        state.machine().range(range, &Records(state.db())).map_err(|error| match error {
-            Error::Refused(refusal) => refusal.into(),
-            error => StoreError::Failed { reason: error.to_string() },
-        })
+        state
+            .machine()
+            .range(range, &Records(state.db()))
+            .map_err(|error| match error {
+                Error::Refused(refusal) => refusal.into(),
+                error => StoreError::Failed {
+                    reason: error.to_string(),
+                },
+            })
     }
 
     /// Requests a snapshot, and purges the entries that the previous one covers. This also happens
@@ -125,18 +151,27 @@ impl Store {
         let running = self.running()?;
         let database = running.state.db();
         let start = index.to_be_bytes();
-        let rows = database.rocks().iterator_cf(database.family(LOG), IteratorMode::From(&start, Direction::Forward));
+        let rows = database.rocks().iterator_cf(
+            database.family(LOG),
+            IteratorMode::From(&start, Direction::Forward),
+        );
         let entries = rows.map(|row| {
             let bytes = row.map_err(io_error)?.1.into_vec();
             let entry: Entry = decode(&bytes)?;
-            Ok(LogEntry { id: EntryId::of(entry.log_id), bytes, payload: entry.payload })
+            Ok(LogEntry {
+                id: EntryId::of(entry.log_id),
+                bytes,
+                payload: entry.payload,
+            })
         });
         entries.collect::<io::Result<_>>().map_err(failed)
     }
 }
 
 fn failed(source: io::Error) -> StoreError {
-    StoreError::Failed { reason: source.to_string() }
+    StoreError::Failed {
+        reason: source.to_string(),
+    }
 }
 
 /// Replays a log in memory. Every member must reach the same state from the same log.
@@ -150,8 +185,14 @@ impl Replay {
     /// An empty state.
     #[must_use]
     pub fn new() -> Replay {
-        let limits = WatchLogLimits { revisions_max: usize::MAX, bytes_max: usize::MAX };
-        Replay { machine: StateMachine::new(limits), records: Memory::default() }
+        let limits = WatchLogLimits {
+            revisions_max: usize::MAX,
+            bytes_max: usize::MAX,
+        };
+        Replay {
+            machine: StateMachine::new(limits),
+            records: Memory::default(),
+        }
     }
 
     /// Applies the next entry. Returns its changes.
@@ -161,9 +202,13 @@ impl Replay {
     pub fn apply(&mut self, entry: &LogEntry) -> io::Result<Vec<Arc<WatchBatch>>> {
         let before = self.machine.header().revision;
         if let EntryPayload::Normal(payload) = &entry.payload {
-            execute(&mut self.machine, &payload.command, &mut self.records).map_err(io::Error::other)?;
+            execute(&mut self.machine, &payload.command, &mut self.records)
+                .map_err(io::Error::other)?;
         }
-        Ok(self.machine.recent_changes(before + 1, usize::MAX).unwrap_or_default())
+        Ok(self
+            .machine
+            .recent_changes(before + 1, usize::MAX)
+            .unwrap_or_default())
     }
 
     /// The revision, and the last compaction.

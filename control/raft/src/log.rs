@@ -59,16 +59,25 @@ struct Recent(VecDeque<Entry>);
 impl Recent {
     fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first() else { return };
-        if self.0.back().is_some_and(|last| last.log_id.index + 1 != first.log_id.index) {
+        if self
+            .0
+            .back()
+            .is_some_and(|last| last.log_id.index + 1 != first.log_id.index)
+        {
             self.0.clear();
         }
         let mut bytes = 0;
-        let kept = self.0.iter().rev().take(RECENT_LEN_MAX).take_while(|entry| {
-            if let EntryPayload::Normal(payload) = &entry.payload {
-                bytes += payload.command.bytes();
-            }
-            bytes <= RECENT_BYTES_MAX
-        });
+        let kept = self
+            .0
+            .iter()
+            .rev()
+            .take(RECENT_LEN_MAX)
+            .take_while(|entry| {
+                if let EntryPayload::Normal(payload) = &entry.payload {
+                    bytes += payload.command.bytes();
+                }
+                bytes <= RECENT_BYTES_MAX
+            });
         let old = self.0.len() - kept.count();
         self.0.drain(..old);
         self.0.extend(entries);
@@ -77,33 +86,56 @@ impl Recent {
     /// The entries from `start` up to `end`. `None` if older ones are needed.
     fn read(&self, start: u64, end: u64) -> Option<Vec<Entry>> {
         let skipped = usize::try_from(start.checked_sub(self.0.front()?.log_id.index)?).ok()?;
-        Some(self.0.iter().skip(skipped).take_while(|entry| entry.log_id.index < end).cloned().collect())
+        Some(
+            self.0
+                .iter()
+                .skip(skipped)
+                .take_while(|entry| entry.log_id.index < end)
+                .cloned()
+                .collect(),
+        )
     }
 }
 
 impl Log {
     pub(crate) fn new(db: Arc<Db>) -> Log {
-        Log { db, recent: Arc::default(), applied: None, syncs: None, leads_unsynced: None }
+        Log {
+            db,
+            recent: Arc::default(),
+            applied: None,
+            syncs: None,
+            leads_unsynced: None,
+        }
     }
 
     /// The writable log that belongs to this state.
     pub(crate) fn of(state: &State) -> Log {
-        Log { applied: Some(state.tip()), ..Log::new(state.db().clone()) }
+        Log {
+            applied: Some(state.tip()),
+            ..Log::new(state.db().clone())
+        }
     }
 
     /// The same log, with a task that syncs appends. The task ends with the last clone.
     pub(crate) fn with_background_sync(self, member: NodeId) -> Log {
-        let ((syncs, mut queue), db) = (mpsc::channel::<IOFlushed<Config>>(SYNCS_MAX), self.db.clone());
+        let (syncs, mut queue) = mpsc::channel::<IOFlushed<Config>>(SYNCS_MAX);
+        let db = self.db.clone();
         tokio::spawn(async move {
             let mut waiting = Vec::new();
             while queue.recv_many(&mut waiting, SYNCS_MAX).await > 0 {
                 let db = db.clone();
                 let synced = blocking(move || sync(&db)).await.flatten();
                 let copy = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
-                waiting.drain(..).for_each(|callback| callback.io_completed(synced.as_ref().copied().map_err(copy)));
+                waiting.drain(..).for_each(|callback| {
+                    callback.io_completed(synced.as_ref().copied().map_err(copy))
+                });
             }
         });
-        Log { syncs: Some(syncs), leads_unsynced: Some(member), ..self }
+        Log {
+            syncs: Some(syncs),
+            leads_unsynced: Some(member),
+            ..self
+        }
     }
 
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
@@ -113,7 +145,10 @@ impl Log {
         self.run(move |db| read(db, start, end, bytes_max)).await
     }
 
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce(&Db) -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Db) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         let db = self.db.clone();
         blocking(move || work(&db)).await.flatten()
     }
@@ -143,11 +178,18 @@ impl RaftLogStorage<Config> for Log {
     async fn get_log_state(&mut self) -> io::Result<LogState<Config>> {
         self.run(|db| {
             let last_purged_log_id: Option<LogId> = db.meta(db::PURGED)?;
-            let last = match db.rocks().iterator_cf(db.family(LOG), IteratorMode::End).next() {
+            let last = match db
+                .rocks()
+                .iterator_cf(db.family(LOG), IteratorMode::End)
+                .next()
+            {
                 Some(row) => Some(decode::<Entry>(&row.map_err(io_error)?.1)?.log_id),
                 None => None,
             };
-            Ok(LogState { last_purged_log_id, last_log_id: last.or(last_purged_log_id) })
+            Ok(LogState {
+                last_purged_log_id,
+                last_log_id: last.or(last_purged_log_id),
+            })
         })
         .await
     }
@@ -159,7 +201,10 @@ impl RaftLogStorage<Config> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         // A leader can lose entries that followers have. After a rollback, openraft 0.9 would
         // resume with a committed vote, and write other entries with the same IDs.
-        let vote = Vote { committed: vote.committed && Some(vote.leader_id.node_id) != self.leads_unsynced, ..*vote };
+        let vote = Vote {
+            committed: vote.committed && Some(vote.leader_id.node_id) != self.leads_unsynced,
+            ..*vote
+        };
         self.run(move |db| {
             let mut batch = WriteBatch::default();
             db.put_meta(&mut batch, db::VOTE, &vote);
@@ -180,10 +225,15 @@ impl RaftLogStorage<Config> for Log {
             if let EntryPayload::Normal(payload) = &entry.payload {
                 payload.set_logged();
             }
-            batch.put_cf(self.db.family(LOG), entry.log_id.index.to_be_bytes(), encode(entry));
+            batch.put_cf(
+                self.db.family(LOG),
+                entry.log_id.index.to_be_bytes(),
+                encode(entry),
+            );
         }
         let Some(syncs) = &self.syncs else {
-            self.run(move |db| db.write(batch, false).and_then(|()| sync(db))).await?;
+            self.run(move |db| db.write(batch, false).and_then(|()| sync(db)))
+                .await?;
             self.recent.lock().append(entries);
             callback.io_completed(Ok(()));
             return Ok(());
@@ -194,7 +244,10 @@ impl RaftLogStorage<Config> for Log {
             self.run(move |db| db.write(batch, false)).await?;
         }
         self.recent.lock().append(entries);
-        syncs.send(callback).await.map_err(|_| io::Error::other("the task that syncs the log has ended"))
+        syncs
+            .send(callback)
+            .await
+            .map_err(|_| io::Error::other("the task that syncs the log has ended"))
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
@@ -213,16 +266,25 @@ impl RaftLogStorage<Config> for Log {
     /// crash before the installation would lose both the entries and their state, so this waits.
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         if let Some(applied) = &mut self.applied {
-            let tip = applied.wait_for(|tip| tip.index >= log_id.index || tip.failed.is_some()).await;
+            let tip = applied
+                .wait_for(|tip| tip.index >= log_id.index || tip.failed.is_some())
+                .await;
             if !tip.is_ok_and(|tip| tip.index >= log_id.index) {
                 return Err(io::Error::other("the snapshot was not installed"));
             }
         }
-        self.recent.lock().0.retain(|entry| entry.log_id.index > log_id.index);
+        self.recent
+            .lock()
+            .0
+            .retain(|entry| entry.log_id.index > log_id.index);
         self.run(move |db| {
             let mut batch = WriteBatch::default();
             db.put_meta(&mut batch, db::PURGED, &log_id);
-            batch.delete_range_cf(db.family(LOG), 0u64.to_be_bytes(), (log_id.index + 1).to_be_bytes());
+            batch.delete_range_cf(
+                db.family(LOG),
+                0u64.to_be_bytes(),
+                (log_id.index + 1).to_be_bytes(),
+            );
             db.write(batch, false)
         })
         .await
@@ -256,10 +318,15 @@ fn read(db: &Db, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry
     let from = start.to_be_bytes();
     let mut entries = Vec::new();
     let mut bytes = 0;
-    for row in db.rocks().iterator_cf(db.family(LOG), IteratorMode::From(&from, Direction::Forward)) {
+    for row in db.rocks().iterator_cf(
+        db.family(LOG),
+        IteratorMode::From(&from, Direction::Forward),
+    ) {
         let (key, value) = row.map_err(io_error)?;
         bytes += value.len();
-        if key.as_ref() >= end.to_be_bytes().as_slice() || (bytes > bytes_max && !entries.is_empty()) {
+        if key.as_ref() >= end.to_be_bytes().as_slice()
+            || (bytes > bytes_max && !entries.is_empty())
+        {
             break;
         }
         entries.push(decode(&value)?);

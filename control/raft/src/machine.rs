@@ -35,23 +35,47 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn new(state: Arc<State>, snapshots: Arc<Snapshots>, limits: WatchLogLimits) -> io::Result<Machine> {
+    pub(crate) fn new(
+        state: Arc<State>,
+        snapshots: Arc<Snapshots>,
+        limits: WatchLogLimits,
+    ) -> io::Result<Machine> {
         let applied: Applied = state.db().meta(db::APPLIED)?.unwrap_or_default();
-        let snapshot = snapshots.current().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
-        let entries = applied.log_id.map_or(0, |id| id.index).saturating_sub(snapshot);
+        let snapshot = snapshots
+            .current()
+            .and_then(|(meta, _)| meta.last_log_id)
+            .map_or(0, |id| id.index);
+        let entries = applied
+            .log_id
+            .map_or(0, |id| id.index)
+            .saturating_sub(snapshot);
         // Counting from 0, a member that restarts often would never make a snapshot.
-        let (start, end, db) = (snapshot.saturating_add(1).to_be_bytes(), u64::MAX.to_be_bytes(), state.db());
-        let sizes = db.rocks().get_approximate_sizes_cf(db.family(db::LOG), &[rocksdb::Range::new(&start, &end)]);
+        let start = snapshot.saturating_add(1).to_be_bytes();
+        let end = u64::MAX.to_be_bytes();
+        let db = state.db();
+        let sizes = db
+            .rocks()
+            .get_approximate_sizes_cf(db.family(db::LOG), &[rocksdb::Range::new(&start, &end)]);
         let bytes = sizes.iter().sum();
-        Ok(Machine { state, snapshots, limits, applied, bytes_since_snapshot: bytes, entries_since_snapshot: entries })
+        Ok(Machine {
+            state,
+            snapshots,
+            limits,
+            applied,
+            bytes_since_snapshot: bytes,
+            entries_since_snapshot: entries,
+        })
     }
 
     /// Applies entries, and makes the result visible.
     pub(crate) async fn apply_all(&mut self, entries: Vec<Entry>) -> io::Result<Vec<Response>> {
         self.count(&entries);
-        let (state, mut applied) = (self.state.clone(), self.applied.clone());
-        let work =
-            move || fail_stop("store", || apply(&state, &mut applied, entries)).map(|responses| (applied, responses));
+        let state = self.state.clone();
+        let mut applied = self.applied.clone();
+        let work = move || {
+            fail_stop("store", || apply(&state, &mut applied, entries))
+                .map(|responses| (applied, responses))
+        };
         let (applied, responses) = blocking(work).await.flatten()?;
         self.applied = applied;
         self.state.publish(&self.applied);
@@ -75,7 +99,10 @@ impl Machine {
         }
         let enough = self.snapshots.bytes().max(LOG_BYTES_MIN);
         let may_fit_now = shrinks && self.snapshots.is_owed.load(Ordering::Relaxed);
-        if may_fit_now || self.bytes_since_snapshot >= enough || self.entries_since_snapshot >= LOG_ENTRIES_MAX {
+        if may_fit_now
+            || self.bytes_since_snapshot >= enough
+            || self.entries_since_snapshot >= LOG_ENTRIES_MAX
+        {
             (self.bytes_since_snapshot, self.entries_since_snapshot) = (0, 0);
             self.state.snapshot_due.notify_one();
         }
@@ -105,17 +132,26 @@ impl RaftStateMachine<Config> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { db: self.state.db().clone(), snapshots: self.snapshots.clone() }
+        Builder {
+            db: self.state.db().clone(),
+            snapshots: self.snapshots.clone(),
+        }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: File) -> io::Result<()> {
-        let (state, snapshots, limits, meta) = (self.state.clone(), self.snapshots.clone(), self.limits, meta.clone());
+        let state = self.state.clone();
+        let snapshots = self.snapshots.clone();
+        let limits = self.limits;
+        let meta = meta.clone();
         let work = move || {
             snapshots.store_received(file)?;
             fail_stop("store", || install(&state, &snapshots, limits, &meta))
         };
         // Log purging waits for this, and so does Raft.
-        let installed = blocking(work).await.flatten().inspect_err(|error| self.state.fail(&error.to_string()));
+        let installed = blocking(work)
+            .await
+            .flatten()
+            .inspect_err(|error| self.state.fail(&error.to_string()));
         self.applied = installed?;
         (self.bytes_since_snapshot, self.entries_since_snapshot) = (0, 0);
         self.state.publish(&self.applied);
@@ -125,7 +161,10 @@ impl RaftStateMachine<Config> for Machine {
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         let snapshots = self.snapshots.clone();
         let current = blocking(move || snapshots.current()).await?;
-        Ok(current.map(|(meta, file)| Snapshot { meta, snapshot: file }))
+        Ok(current.map(|(meta, file)| Snapshot {
+            meta,
+            snapshot: file,
+        }))
     }
 }
 
@@ -192,7 +231,12 @@ fn backend_error(error: Error<io::Error>) -> io::Error {
     }
 }
 
-fn install(state: &State, snapshots: &Snapshots, limits: WatchLogLimits, meta: &SnapshotMeta) -> io::Result<Applied> {
+fn install(
+    state: &State,
+    snapshots: &Snapshots,
+    limits: WatchLogLimits,
+    meta: &SnapshotMeta,
+) -> io::Result<Applied> {
     snapshots.accept(meta)?;
     let mut machine = state.machine_mut();
     let applied = snapshots.load(state.db())?;
@@ -210,8 +254,14 @@ impl RaftSnapshotBuilder<Config> for Builder {
     type SnapshotData = File;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
-        let (meta, file) = blocking(move || snapshots.build_if_room(&db)).await.flatten()?;
-        Ok(Snapshot { meta, snapshot: file })
+        let db = self.db.clone();
+        let snapshots = self.snapshots.clone();
+        let (meta, file) = blocking(move || snapshots.build_if_room(&db))
+            .await
+            .flatten()?;
+        Ok(Snapshot {
+            meta,
+            snapshot: file,
+        })
     }
 }

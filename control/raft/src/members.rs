@@ -46,16 +46,21 @@ impl Store {
         let running = self.running()?;
         let metrics = running.metrics(Metrics::clone);
         let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
-        let (running, voters, leader) = (&running, &voters, metrics.current_leader);
-        let members = metrics.membership_config.nodes().map(|(id, node)| async move {
-            Member {
-                id: *id,
-                address: node.addr.clone(),
-                is_voter: voters.contains(id),
-                is_leader: leader == Some(*id),
-                applied: running.applied(*id).await,
-            }
-        });
+        let running = &running;
+        let voters = &voters;
+        let leader = metrics.current_leader;
+        let members = metrics
+            .membership_config
+            .nodes()
+            .map(|(id, node)| async move {
+                Member {
+                    id: *id,
+                    address: node.addr.clone(),
+                    is_voter: voters.contains(id),
+                    is_leader: leader == Some(*id),
+                    applied: running.applied(*id).await,
+                }
+            });
         Ok(join_all(members).await)
     }
 
@@ -93,7 +98,9 @@ impl Store {
         let running = self.running()?;
         match change {
             // A member never applies its own removal.
-            Change::Remove(id) if id == running.node_id => running.ask_leader(Order::Change(change)).await.map(|_| ()),
+            Change::Remove(id) if id == running.node_id => {
+                running.ask_leader(Order::Change(change)).await.map(|_| ())
+            }
             change => {
                 let done = running.ask_leader(Order::Change(change)).await?;
                 running.catch_up(done.index).await?;
@@ -109,8 +116,15 @@ pub(crate) async fn run(running: Arc<Running>) {
     let mut may_resign = Instant::now();
     loop {
         tokio::time::sleep(running.timing.heartbeat).await;
-        if running.leads() && !running.is_alone() && may_resign <= Instant::now() && running.space.is_disk_short() {
-            tracing::warn!(dir = %running.space.dir().display(), "disk nearly full; transferring leadership");
+        if running.leads()
+            && !running.is_alone()
+            && may_resign <= Instant::now()
+            && running.space.is_disk_short()
+        {
+            tracing::warn!(
+                dir = %running.space.dir().display(),
+                "disk nearly full; transferring leadership"
+            );
             if let Err(error) = running.hand_over(None).await {
                 tracing::warn!(?error, "failed to transfer leadership");
             }
@@ -132,7 +146,10 @@ async fn reconcile(running: &Running) -> Result<(), Failure> {
         && node.addr != *advertised
     {
         let moved = Change::Move(running.node_id, advertised.clone());
-        running.ask_leader(Order::Change(moved)).await.map_err(Failure::Final)?;
+        running
+            .ask_leader(Order::Change(moved))
+            .await
+            .map_err(Failure::Final)?;
     }
     if !metrics.state.is_leader() {
         return Ok(());
@@ -140,13 +157,17 @@ async fn reconcile(running: &Running) -> Result<(), Failure> {
     let mut voters = BTreeSet::new();
     for id in membership.non_write_voter_ids() {
         // Promoting an unreachable member could cost the cluster its quorum.
-        if lag(&metrics, id).is_some_and(|lag| lag <= LAG_MAX) && running.applied(id).await.is_some() {
+        if lag(&metrics, id).is_some_and(|lag| lag <= LAG_MAX)
+            && running.applied(id).await.is_some()
+        {
             voters.insert(id);
         }
     }
     if !voters.is_empty() || membership.get_joint_config().len() > 1 {
         tracing::info!(added = ?voters, "changing store voters");
-        running.change_membership(ChangeMembers::AddVoterIds(voters)).await?;
+        running
+            .change_membership(ChangeMembers::AddVoterIds(voters))
+            .await?;
     }
     Ok(())
 }
@@ -163,42 +184,71 @@ impl Running {
         if id == self.node_id {
             return Some(self.state.tip().borrow().index);
         }
-        timeout(self.timing.election.start, self.call(id, &Request::Applied)).await.ok()?.ok()
+        timeout(self.timing.election.start, self.call(id, &Request::Applied))
+            .await
+            .ok()?
+            .ok()
     }
 
     /// Waits until Raft's metrics, from which members are read, have the membership of this log
     /// index. openraft 0.10 can apply an entry and respond before it updates them.
     async fn wait_for_membership(&self, index: u64) -> Result<(), StoreError> {
-        let is_current = |metrics: &Metrics| metrics.membership_config.log_id().map_or(0, |id| id.index) >= index;
-        let current = self.raft.wait(Some(REQUEST_TIMEOUT)).metrics(is_current, "the new membership").await;
-        current.map(|_| ()).map_err(|error| StoreError::Unavailable { reason: error.to_string() })
+        let is_current = |metrics: &Metrics| {
+            metrics.membership_config.log_id().map_or(0, |id| id.index) >= index
+        };
+        let current = self
+            .raft
+            .wait(Some(REQUEST_TIMEOUT))
+            .metrics(is_current, "the new membership")
+            .await;
+        current
+            .map(|_| ())
+            .map_err(|error| StoreError::Unavailable {
+                reason: error.to_string(),
+            })
     }
 
     /// Changes the membership. Only the leader can.
     pub(crate) async fn change(&self, change: Change) -> Result<Done, Failure> {
         let metrics = self.metrics(Metrics::clone);
         let membership = metrics.membership_config.membership();
-        let done =
-            Done { index: metrics.membership_config.log_id().map_or(0, |id| id.index), response: Response::None };
+        let done = Done {
+            index: metrics.membership_config.log_id().map_or(0, |id| id.index),
+            response: Response::None,
+        };
         let is_member = |id: &NodeId| membership.get_node(id).is_some();
         let (id, changes) = match change {
             Change::HandOver(to) => return self.hand_over(to).await.map(|()| done),
             Change::Move(id, _) if !is_member(&id) => return Ok(done),
             Change::Remove(id) if !is_member(&id) => return Ok(done),
             Change::Add(id, address) | Change::Move(id, address) => {
-                if membership.get_node(&id).is_some_and(|node| node.addr == address) {
+                if membership
+                    .get_node(&id)
+                    .is_some_and(|node| node.addr == address)
+                {
                     return Ok(done);
                 }
-                (id, ChangeMembers::SetNodes(BTreeMap::from([(id, BasicNode::new(address))])))
+                (
+                    id,
+                    ChangeMembers::SetNodes(BTreeMap::from([(id, BasicNode::new(address))])),
+                )
             }
-            Change::Remove(id) if membership.non_write_voter_ids().any(|learner| learner == id) => {
+            Change::Remove(id)
+                if membership
+                    .non_write_voter_ids()
+                    .any(|learner| learner == id) =>
+            {
                 (id, ChangeMembers::RemoveNodes(BTreeSet::from([id])))
             }
             Change::Remove(id) if membership.voter_ids().eq([id]) => {
-                return Err(Failure::Final(StoreError::Invalid { reason: format!("member {id} is the only voter") }));
+                return Err(Failure::Final(StoreError::Invalid {
+                    reason: format!("member {id} is the only voter"),
+                }));
             }
             Change::Remove(id) if !self.has_majority_without(id, membership.voter_ids()).await => {
-                let reason = format!("removing member {id} would lose quorum: remove the unreachable members first");
+                let reason = format!(
+                    "removing member {id} would lose quorum: remove the unreachable members first"
+                );
                 return Err(Failure::Final(StoreError::Invalid { reason }));
             }
             Change::Remove(id) if id == self.node_id => {
@@ -212,16 +262,33 @@ impl Running {
     }
 
     /// A removal needs a majority of the remaining voters, and cannot be undone once begun.
-    async fn has_majority_without(&self, leaving: NodeId, voters: impl Iterator<Item = NodeId>) -> bool {
-        let answers = join_all(voters.filter(|id| *id != leaving).map(|id| self.applied(id))).await;
+    async fn has_majority_without(
+        &self,
+        leaving: NodeId,
+        voters: impl Iterator<Item = NodeId>,
+    ) -> bool {
+        let answers = join_all(
+            voters
+                .filter(|id| *id != leaving)
+                .map(|id| self.applied(id)),
+        )
+        .await;
         2 * answers.iter().flatten().count() > answers.len()
     }
 
-    async fn change_membership(&self, changes: ChangeMembers<NodeId, BasicNode>) -> Result<Done, Failure> {
+    async fn change_membership(
+        &self,
+        changes: ChangeMembers<NodeId, BasicNode>,
+    ) -> Result<Done, Failure> {
         let is_leaving = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            let next = metrics.membership_config.membership().get_joint_config().last().cloned();
+            let next = metrics
+                .membership_config
+                .membership()
+                .get_joint_config()
+                .last()
+                .cloned();
             next.is_some_and(|voters| !voters.contains(&self.node_id))
         };
         if is_leaving {
@@ -231,19 +298,31 @@ impl Running {
             return Err(Failure::Retry("leadership has changed".to_owned()));
         }
         let _writing = self.writing.read().await;
-        let Ok(changed) = timeout(REQUEST_TIMEOUT, self.raft.change_membership(changes, false)).await else {
+        let Ok(changed) =
+            timeout(REQUEST_TIMEOUT, self.raft.change_membership(changes, false)).await
+        else {
             return Err(Failure::Retry("timed out waiting for a quorum".to_owned()));
         };
         match changed {
             Ok(written) => {
                 // Otherwise the next change would be checked against the previous membership.
-                self.wait_for_membership(written.log_id.index).await.map_err(Failure::Final)?;
-                Ok(Done { index: written.log_id.index, response: written.data })
+                self.wait_for_membership(written.log_id.index)
+                    .await
+                    .map_err(Failure::Final)?;
+                Ok(Done {
+                    index: written.log_id.index,
+                    response: written.data,
+                })
             }
-            Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
+            Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed {
+                reason: fatal.to_string(),
+            })),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
-                error @ (ChangeMembershipError::EmptyMembership(_) | ChangeMembershipError::LearnerNotFound(_)),
-            ))) => Err(Failure::Final(StoreError::Invalid { reason: error.to_string() })),
+                error @ (ChangeMembershipError::EmptyMembership(_)
+                | ChangeMembershipError::LearnerNotFound(_)),
+            ))) => Err(Failure::Final(StoreError::Invalid {
+                reason: error.to_string(),
+            })),
             Err(error) => Err(Failure::Retry(error.to_string())),
         }
     }
@@ -254,23 +333,40 @@ impl Running {
     pub(crate) async fn hand_over(&self, to: Option<NodeId>) -> Result<(), Failure> {
         let _nobody_writes = self.writing.write().await;
         let metrics = self.metrics(Metrics::clone);
-        let mut others: Vec<NodeId> = metrics.membership_config.voter_ids().filter(|id| *id != self.node_id).collect();
+        let mut others: Vec<NodeId> = metrics
+            .membership_config
+            .voter_ids()
+            .filter(|id| *id != self.node_id)
+            .collect();
         others.sort_by_key(|id| lag(&metrics, *id).unwrap_or(u64::MAX));
         match to {
             Some(to) if to == self.node_id => return Ok(()),
             Some(to) if !others.contains(&to) => {
-                return Err(Failure::Final(StoreError::Invalid { reason: format!("member {to} is not a voter") }));
+                return Err(Failure::Final(StoreError::Invalid {
+                    reason: format!("member {to} is not a voter"),
+                }));
             }
             Some(to) => others = vec![to],
             None if others.is_empty() => return Ok(()),
             None => {}
         }
         let time_limit = self.timing.election.start;
-        let elected = |metrics: &Metrics| metrics.current_leader.is_some_and(|leader| leader != self.node_id);
+        let elected = |metrics: &Metrics| {
+            metrics
+                .current_leader
+                .is_some_and(|leader| leader != self.node_id)
+        };
         for next in others {
             // The candidate can only win with the whole log.
-            let has_all = |metrics: &Metrics| !metrics.state.is_leader() || lag(metrics, next) == Some(0);
-            if self.raft.wait(Some(time_limit)).metrics(has_all, "the whole log").await.is_err() {
+            let has_all =
+                |metrics: &Metrics| !metrics.state.is_leader() || lag(metrics, next) == Some(0);
+            if self
+                .raft
+                .wait(Some(time_limit))
+                .metrics(has_all, "the whole log")
+                .await
+                .is_err()
+            {
                 continue;
             }
             // If this fails, Raft has stopped, and the requests below fail.
@@ -278,19 +374,36 @@ impl Running {
             // In a large cluster the first attempt fails, because most members have just heard from
             // this leader. The second one comes before any election timeout expires.
             for _ in 0..3 {
-                let Ok(Ok(())) = timeout(time_limit, self.call::<()>(next, &Request::Campaign)).await else { break };
-                let pause = self.timing.lease().saturating_add(skep_clock::fraction(self.timing.heartbeat, 1, 2));
-                let leader = match self.raft.wait(Some(pause)).metrics(elected, "another leader").await {
+                let Ok(Ok(())) =
+                    timeout(time_limit, self.call::<()>(next, &Request::Campaign)).await
+                else {
+                    break;
+                };
+                let pause = self.timing.lease().saturating_add(skep_clock::fraction(
+                    self.timing.heartbeat,
+                    1,
+                    2,
+                ));
+                let leader = match self
+                    .raft
+                    .wait(Some(pause))
+                    .metrics(elected, "another leader")
+                    .await
+                {
                     Ok(metrics) => metrics.current_leader,
                     Err(_) => continue,
                 };
                 tracing::info!(member = leader, "transferred store leadership");
                 return match to {
-                    Some(to) if leader != Some(to) => Err(Failure::Retry("another member won the election".to_owned())),
+                    Some(to) if leader != Some(to) => {
+                        Err(Failure::Retry("another member won the election".to_owned()))
+                    }
                     _ => Ok(()),
                 };
             }
         }
-        Err(Failure::Final(StoreError::Unavailable { reason: "failed to transfer leadership".to_owned() }))
+        Err(Failure::Final(StoreError::Unavailable {
+            reason: "failed to transfer leadership".to_owned(),
+        }))
     }
 }

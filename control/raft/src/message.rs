@@ -56,11 +56,18 @@ impl Appended {
 
     /// The result for a request with the entries after `previous` up to `last`. `None` for a
     /// conflict at the start of the log, which cannot be.
-    pub(crate) fn into_result(self, previous: Option<LogId>, last: Option<LogId>) -> Option<AppendResult<Config>> {
+    pub(crate) fn into_result(
+        self,
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Option<AppendResult<Config>> {
         Some(match self {
             Self::Success => Ok(last),
             Self::PartialSuccess(matched) => Ok(matched),
-            Self::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Self::Conflict => Err(AppendError::Conflict {
+                log_id: previous?,
+                hint: None,
+            }),
             Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
         })
     }
@@ -132,5 +139,7 @@ pub(crate) enum Failure {
 
 /// The error for a write whose outcome is unknown.
 pub(crate) fn unknown(reason: impl fmt::Display) -> StoreError {
-    StoreError::Unavailable { reason: format!("{reason}; the write may have been stored") }
+    StoreError::Unavailable {
+        reason: format!("{reason}; the write may have been stored"),
+    }
 }

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use openraft::OptionalSend;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
+};
 use serde::de::DeserializeOwned;
 
 use crate::NodeId;
@@ -60,17 +62,36 @@ type Unreachable = openraft::errors::Unreachable<Config>;
 impl Peer {
     /// openraft 0.10 leaves timeouts to the network. Without one, a lost request would stop the
     /// replication to its member, and keep the database open after a shutdown.
-    async fn call<T: DeserializeOwned>(&mut self, request: &Request, timeout: Duration) -> Result<T, Unreachable> {
+    async fn call<T: DeserializeOwned>(
+        &mut self,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<T, Unreachable> {
         let answer = match &self.peers {
-            Some(peers) => tokio::time::timeout(timeout, peers.call(self.id, &self.address, request))
-                .await
-                .unwrap_or_else(|_| Err(TransportError::Lost(format!("no response within {timeout:?}")))),
-            None => Err(TransportError::NotSent("this store has no other members".to_owned())),
+            Some(peers) => {
+                tokio::time::timeout(timeout, peers.call(self.id, &self.address, request))
+                    .await
+                    .unwrap_or_else(|_| {
+                        Err(TransportError::Lost(format!(
+                            "no response within {timeout:?}"
+                        )))
+                    })
+            }
+            None => Err(TransportError::NotSent(
+                "this store has no other members".to_owned(),
+            )),
         };
         match &answer {
-            Ok(_) if !self.is_reachable => tracing::info!(member = self.id, "store member is reachable again"),
+            Ok(_) if !self.is_reachable => {
+                tracing::info!(member = self.id, "store member is reachable again")
+            }
             Err(error) if self.is_reachable => {
-                tracing::warn!(member = self.id, address = self.address, %error, "store member is unreachable");
+                tracing::warn!(
+                    member = self.id,
+                    address = self.address,
+                    %error,
+                    "store member is unreachable"
+                );
             }
             _ => {}
         }
@@ -79,19 +100,36 @@ impl Peer {
     }
 
     /// Sends a snapshot. The peer reports how much it has, so an interrupted transfer resumes.
-    async fn send(&mut self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Config>, Unreachable> {
+    async fn send(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<Config>, Unreachable> {
         let file = Arc::new(snapshot.snapshot);
-        let size = file.metadata().map_err(|error| Unreachable::new(&error))?.len();
-        let (mut offset, mut data) = (0, Bytes::new());
+        let size = file
+            .metadata()
+            .map_err(|error| Unreachable::new(&error))?
+            .len();
+        let mut offset = 0;
+        let mut data = Bytes::new();
         loop {
-            let chunk = Chunk { vote, last_log_id: snapshot.meta.last_log_id, size, offset, data };
+            let chunk = Chunk {
+                vote,
+                last_log_id: snapshot.meta.last_log_id,
+                size,
+                offset,
+                data,
+            };
             let received: Received = self.call(&Request::Snapshot(chunk), CHUNK_TIMEOUT).await?;
             if received.is_installed || received.vote > vote {
                 return Ok(SnapshotResponse::new(received.vote));
             }
             offset = received.len;
-            let (file, len) = (Arc::clone(&file), CHUNK_BYTES.min(size.saturating_sub(offset)));
-            let read = blocking(move || read_at(&file, offset, len)).await.flatten();
+            let file = Arc::clone(&file);
+            let len = CHUNK_BYTES.min(size.saturating_sub(offset));
+            let read = blocking(move || read_at(&file, offset, len))
+                .await
+                .flatten();
             data = read.map_err(|error| Unreachable::new(&error))?;
         }
     }
@@ -111,15 +149,27 @@ impl RaftNetworkV2<Config> for Peer {
         request: AppendEntriesRequest<Config>,
         option: RPCOption,
     ) -> Answer<AppendResult<Config>> {
-        let (previous, last) = (request.prev_log_id, request.last_log_id());
-        let appended: Appended = self.call(&Request::Append(request), option.hard_ttl()).await?;
+        let previous = request.prev_log_id;
+        let last = request.last_log_id();
+        let appended: Appended = self
+            .call(&Request::Append(request), option.hard_ttl())
+            .await?;
         Ok(appended
             .into_result(previous, last)
             .ok_or_else(|| Unreachable::from_string("conflict before the first entry"))?)
     }
 
-    async fn vote(&mut self, request: VoteRequest<Config>, option: RPCOption) -> Answer<VoteResponse<Config>> {
-        Ok(self.call(&Request::Vote(request.vote, request.last_log_id), option.hard_ttl()).await?)
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Config>,
+        option: RPCOption,
+    ) -> Answer<VoteResponse<Config>> {
+        Ok(self
+            .call(
+                &Request::Vote(request.vote, request.last_log_id),
+                option.hard_ttl(),
+            )
+            .await?)
     }
 
     async fn full_snapshot(

@@ -26,7 +26,11 @@ pub(crate) struct Proposal {
 
 /// Submits proposals to Raft until `stop` or until Raft fails. After `stop`, drains the queue.
 /// Requests snapshots when they are due.
-pub(crate) async fn run(running: &Arc<Running>, mut queue: mpsc::Receiver<Proposal>, stop: &CancellationToken) {
+pub(crate) async fn run(
+    running: &Arc<Running>,
+    mut queue: mpsc::Receiver<Proposal>,
+    stop: &CancellationToken,
+) {
     let mut waiting = Vec::with_capacity(BATCH_LEN_MAX);
     let mut ended = std::pin::pin!(ended(running));
     let mut writes = FuturesUnordered::new();
@@ -59,8 +63,18 @@ pub(crate) async fn run(running: &Arc<Running>, mut queue: mpsc::Receiver<Propos
 
 /// Waits until Raft stops by itself. Returns the reason.
 async fn ended(running: &Running) -> String {
-    let _closed = running.raft.wait(None).metrics(|metrics| metrics.running_state.is_err(), "a failure").await;
-    let reason = running.metrics(|metrics| metrics.running_state.as_ref().err().map(ToString::to_string));
+    let _closed = running
+        .raft
+        .wait(None)
+        .metrics(|metrics| metrics.running_state.is_err(), "a failure")
+        .await;
+    let reason = running.metrics(|metrics| {
+        metrics
+            .running_state
+            .as_ref()
+            .err()
+            .map(ToString::to_string)
+    });
     reason.unwrap_or_else(|| "raft has stopped".to_owned())
 }
 
@@ -82,11 +96,16 @@ async fn compact_log(running: &Running) {
 /// Groups proposals into entries, in order. Rejects proposals for which there is no space.
 fn group(running: &Running, proposals: impl Iterator<Item = Proposal>) -> Vec<Vec<Proposal>> {
     let mut batches = vec![Vec::new()];
-    let (mut bytes, bytes_free) = (0, running.space.free_bytes());
+    let mut bytes = 0;
+    let bytes_free = running.space.free_bytes();
     for proposal in proposals {
         let size: usize = proposal.txns.iter().map(Txn::bytes).sum();
         let grows = proposal.txns.iter().any(Txn::puts);
-        let wanted = if grows { SpaceUse::Grow((bytes + size) as u64) } else { SpaceUse::Free };
+        let wanted = if grows {
+            SpaceUse::Grow((bytes + size) as u64)
+        } else {
+            SpaceUse::Free
+        };
         if let Err(error) = running.space.check_with(wanted, bytes_free) {
             // The caller may have gone.
             let _ = proposal.reply.send(Err(Failure::Final(error)));
@@ -97,7 +116,10 @@ fn group(running: &Running, proposals: impl Iterator<Item = Proposal>) -> Vec<Ve
             bytes = 0;
         }
         bytes += size;
-        batches.last_mut().expect("there is always a batch").push(proposal);
+        batches
+            .last_mut()
+            .expect("there is always a batch")
+            .push(proposal);
     }
     batches.retain(|batch| !batch.is_empty());
     batches
@@ -113,7 +135,10 @@ async fn write(running: &Running, batch: Vec<Proposal>) {
     }
     let len = txns.len();
     match running.write(Command::Txns(txns)).await {
-        Ok(Done { index, response: Response::Txns(results) }) if results.len() == len => {
+        Ok(Done {
+            index,
+            response: Response::Txns(results),
+        }) if results.len() == len => {
             let mut results = results.into_iter();
             for (len, reply) in replies {
                 let response = Response::Txns(results.by_ref().take(len).collect());
@@ -121,7 +146,9 @@ async fn write(running: &Running, batch: Vec<Proposal>) {
             }
         }
         outcome => {
-            let failure = outcome.err().unwrap_or_else(|| Failure::Final(unexpected("transactions")));
+            let failure = outcome
+                .err()
+                .unwrap_or_else(|| Failure::Final(unexpected("transactions")));
             for (_, reply) in replies {
                 let _ = reply.send(Err(failure.clone()));
             }
@@ -130,5 +157,7 @@ async fn write(running: &Running, batch: Vec<Proposal>) {
 }
 
 pub(crate) fn unexpected(what: &str) -> StoreError {
-    StoreError::Failed { reason: format!("unexpected response from the log to {what}") }
+    StoreError::Failed {
+        reason: format!("unexpected response from the log to {what}"),
+    }
 }

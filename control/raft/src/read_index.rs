@@ -20,7 +20,10 @@ pub(crate) type Reader = oneshot::Sender<Result<u64, StoreError>>;
 pub(crate) async fn run(running: Arc<Running>, mut queue: mpsc::Receiver<Reader>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, QUEUE_LEN_MAX).await > 0 {
-        let index = running.ask_leader(Order::ReadIndex).await.map(|done| done.index);
+        let index = running
+            .ask_leader(Order::ReadIndex)
+            .await
+            .map(|done| done.index);
         for reader in waiting.drain(..) {
             // The reader may have gone.
             let _ = reader.send(index.clone());

@@ -16,13 +16,24 @@ impl Backend for Records<'_> {
     type Error = io::Error;
 
     fn get(&self, at: Position) -> io::Result<Option<Record>> {
-        let bytes = self.0.rocks().get_pinned_cf(self.0.family(STATE), at.encode()).map_err(io_error)?;
+        let bytes = self
+            .0
+            .rocks()
+            .get_pinned_cf(self.0.family(STATE), at.encode())
+            .map_err(io_error)?;
         bytes.map(|bytes| decode(&bytes)).transpose()
     }
 
-    fn scan(&self, from: Position, visit: &mut dyn FnMut(Position, Record) -> ControlFlow<()>) -> io::Result<()> {
+    fn scan(
+        &self,
+        from: Position,
+        visit: &mut dyn FnMut(Position, Record) -> ControlFlow<()>,
+    ) -> io::Result<()> {
         let start = from.encode();
-        let rows = self.0.rocks().iterator_cf(self.0.family(STATE), IteratorMode::From(&start, Direction::Forward));
+        let rows = self.0.rocks().iterator_cf(
+            self.0.family(STATE),
+            IteratorMode::From(&start, Direction::Forward),
+        );
         visit_rows(rows, visit)
     }
 }
@@ -36,11 +47,19 @@ impl Backend for Cached<'_> {
     fn get(&self, at: Position) -> io::Result<Option<Record>> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::BlockCache);
-        let bytes = self.0.rocks().get_pinned_cf_opt(self.0.family(STATE), at.encode(), &options).map_err(io_error)?;
+        let bytes = self
+            .0
+            .rocks()
+            .get_pinned_cf_opt(self.0.family(STATE), at.encode(), &options)
+            .map_err(io_error)?;
         bytes.map(|bytes| decode(&bytes)).transpose()
     }
 
-    fn scan(&self, _: Position, _: &mut dyn FnMut(Position, Record) -> ControlFlow<()>) -> io::Result<()> {
+    fn scan(
+        &self,
+        _: Position,
+        _: &mut dyn FnMut(Position, Record) -> ControlFlow<()>,
+    ) -> io::Result<()> {
         Err(io::ErrorKind::WouldBlock.into())
     }
 }
@@ -51,8 +70,12 @@ pub(crate) fn visit_rows(
 ) -> io::Result<()> {
     for row in rows {
         let (key, value) = row.map_err(io_error)?;
-        let at = Position::decode(&key)
-            .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid position key in the state"))?;
+        let at = Position::decode(&key).ok_or_else(|| {
+            io::Error::new(
+                io::ErrorKind::InvalidData,
+                "invalid position key in the state",
+            )
+        })?;
         if visit(at, decode(&value)?).is_break() {
             break;
         }
@@ -69,7 +92,11 @@ pub(crate) struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     pub(crate) fn new(db: &'a Db) -> Self {
-        Changes { db, pending: HashMap::new(), batch: WriteBatch::default() }
+        Changes {
+            db,
+            pending: HashMap::new(),
+            batch: WriteBatch::default(),
+        }
     }
 
     pub(crate) fn into_batch(self) -> WriteBatch {
@@ -87,14 +114,22 @@ impl Backend for Changes<'_> {
         }
     }
 
-    fn scan(&self, _: Position, _: &mut dyn FnMut(Position, Record) -> ControlFlow<()>) -> io::Result<()> {
-        Err(io::Error::new(io::ErrorKind::Unsupported, "an uncommitted batch has no history"))
+    fn scan(
+        &self,
+        _: Position,
+        _: &mut dyn FnMut(Position, Record) -> ControlFlow<()>,
+    ) -> io::Result<()> {
+        Err(io::Error::new(
+            io::ErrorKind::Unsupported,
+            "an uncommitted batch has no history",
+        ))
     }
 }
 
 impl BackendMut for Changes<'_> {
     fn put(&mut self, at: Position, record: Record) {
-        self.batch.put_cf(self.db.family(STATE), at.encode(), encode(&record));
+        self.batch
+            .put_cf(self.db.family(STATE), at.encode(), encode(&record));
         self.pending.insert(at, record);
     }
 

@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use futures::future::{BoxFuture, FutureExt};
 use openraft::async_runtime::WatchReceiver as _;
 use rocksdb::IteratorMode;
-use skep_store::{Header, Lease, LeaseOp, LeaseState, Member, Replica, ReplicaStatus, Revision, StoreError, Visit};
+use skep_store::{
+    Header, Lease, LeaseOp, LeaseState, Member, Replica, ReplicaStatus, Revision, StoreError, Visit,
+};
 
 use crate::Store;
 use crate::config::{Command, Response};
@@ -23,7 +25,8 @@ impl Replica for Store {
     }
 
     fn term(&self) -> u64 {
-        self.running().map_or(0, |running| running.metrics(|it| it.current_term))
+        self.running()
+            .map_or(0, |running| running.metrics(|it| it.current_term))
     }
 
     fn found(&self) -> BoxFuture<'_, Result<(), StoreError>> {
@@ -31,14 +34,21 @@ impl Replica for Store {
             let running = self.running()?;
             // Never 0, which means none.
             let id = rand::random::<u64>() | 1;
-            running.lead(Order::Write(Command::Found(id))).await.map(|_| ())
+            running
+                .lead(Order::Write(Command::Found(id)))
+                .await
+                .map(|_| ())
         }
         .boxed()
     }
 
     fn change_lease(&self, op: LeaseOp) -> BoxFuture<'_, Result<Option<Lease>, StoreError>> {
         async move {
-            match self.running()?.lead(Order::Write(Command::Lease(op))).await? {
+            match self
+                .running()?
+                .lead(Order::Write(Command::Lease(op)))
+                .await?
+            {
                 Response::Lease(result) => Ok(result?),
                 _ => Err(unexpected("a lease")),
             }
@@ -49,20 +59,35 @@ impl Replica for Store {
     fn lease(&self, id: i64) -> Result<Option<LeaseState>, StoreError> {
         let running = self.running()?;
         let found = running.state.machine().lease(id);
-        Ok(found.map(|(lease, keys)| LeaseState { lease, left: running.state.deadlines.left(&lease), keys }))
+        Ok(found.map(|(lease, keys)| LeaseState {
+            lease,
+            left: running.state.deadlines.left(&lease),
+            keys,
+        }))
     }
 
     fn leases(&self) -> Result<Vec<i64>, StoreError> {
-        Ok(self.running()?.state.machine().leases().map(|lease| lease.id).collect())
+        Ok(self
+            .running()?
+            .state
+            .machine()
+            .leases()
+            .map(|lease| lease.id)
+            .collect())
     }
 
     fn status(&self) -> BoxFuture<'_, Result<ReplicaStatus, StoreError>> {
         async {
             let running = self.running()?;
-            let (state, space) = (running.state.clone(), running.space.clone());
-            let measure = move || used_bytes(state.db()).map(|used| (used, dir_size_bytes(space.dir())));
+            let state = running.state.clone();
+            let space = running.space.clone();
+            let measure =
+                move || used_bytes(state.db()).map(|used| (used, dir_size_bytes(space.dir())));
             let (used_bytes, size_bytes) = blocking(measure).await.flatten().map_err(failed)?;
-            running.space.used_bytes.store(used_bytes, Ordering::Relaxed);
+            running
+                .space
+                .used_bytes
+                .store(used_bytes, Ordering::Relaxed);
             let metrics = running.raft.metrics();
             let metrics = metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
@@ -80,7 +105,11 @@ impl Replica for Store {
                 no_space: running.space.check(SpaceUse::Grow(0)).err(),
                 members: membership
                     .nodes()
-                    .map(|(id, node)| Member { id: *id, address: node.addr.clone(), is_learner: learners.contains(id) })
+                    .map(|(id, node)| Member {
+                        id: *id,
+                        address: node.addr.clone(),
+                        is_learner: learners.contains(id),
+                    })
                     .collect(),
             })
         }
@@ -103,7 +132,10 @@ impl Replica for Store {
         async {
             let running = self.running()?;
             running.linearize().await?;
-            blocking(move || scan(running.state.db(), visit)).await.flatten().map_err(failed)
+            blocking(move || scan(running.state.db(), visit))
+                .await
+                .flatten()
+                .map_err(failed)
         }
         .boxed()
     }
@@ -112,7 +144,10 @@ impl Replica for Store {
         async {
             let running = self.running()?;
             running.space.check(SpaceUse::Free)?;
-            blocking(move || rewrite(running.state.db(), &[STATE, LOG, META])).await.flatten().map_err(failed)
+            blocking(move || rewrite(running.state.db(), &[STATE, LOG, META]))
+                .await
+                .flatten()
+                .map_err(failed)
         }
         .boxed()
     }
@@ -120,12 +155,22 @@ impl Replica for Store {
 
 fn scan(db: &Db, mut visit: Visit) -> std::io::Result<Header> {
     let view = db.rocks().snapshot();
-    let applied = view.get_cf(db.family(META), db::APPLIED.name()).map_err(io_error)?;
-    let applied: Applied = applied.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
-    visit_rows(view.iterator_cf(db.family(STATE), IteratorMode::Start), &mut visit)?;
+    let applied = view
+        .get_cf(db.family(META), db::APPLIED.name())
+        .map_err(io_error)?;
+    let applied: Applied = applied
+        .map(|bytes| decode(&bytes))
+        .transpose()?
+        .unwrap_or_default();
+    visit_rows(
+        view.iterator_cf(db.family(STATE), IteratorMode::Start),
+        &mut visit,
+    )?;
     Ok(applied.header)
 }
 
 fn failed(source: std::io::Error) -> StoreError {
-    StoreError::Failed { reason: source.to_string() }
+    StoreError::Failed {
+        reason: source.to_string(),
+    }
 }

@@ -14,7 +14,10 @@ pub struct Retention {
 
 impl Default for Retention {
     fn default() -> Self {
-        Retention { revisions_max: 10_000, age_max: Duration::from_secs(300) }
+        Retention {
+            revisions_max: 10_000,
+            age_max: Duration::from_secs(300),
+        }
     }
 }
 
@@ -31,7 +34,11 @@ impl Compactor {
     /// A compactor that has seen no revision yet.
     #[must_use]
     pub fn new(retention: Retention) -> Compactor {
-        Compactor { retention, seen: VecDeque::new(), compacted: 0 }
+        Compactor {
+            retention,
+            seen: VecDeque::new(),
+            compacted: 0,
+        }
     }
 
     /// How often [`Compactor::compact`] should be called.
@@ -46,7 +53,9 @@ impl Compactor {
     /// Like [`Storage::compact`], except that a concurrent compaction is not an error. Retry later.
     pub async fn compact(&mut self, store: &dyn Storage) -> Result<Option<Revision>, StoreError> {
         let revision = store.read_index().await?;
-        let Some(target) = self.plan(Instant::now(), revision) else { return Ok(None) };
+        let Some(target) = self.plan(Instant::now(), revision) else {
+            return Ok(None);
+        };
         match store.compact(target).await {
             Ok(()) | Err(StoreError::Compacted { .. }) => {
                 self.compacted = target;
@@ -59,10 +68,17 @@ impl Compactor {
     fn plan(&mut self, now: Instant, revision: Revision) -> Option<Revision> {
         let mut target = revision.saturating_sub(self.retention.revisions_max);
         // The revision that was the newest `age_max` ago must remain readable.
-        while let Some((_, old)) = self.seen.pop_front_if(|(at, _)| now.duration_since(*at) >= self.retention.age_max) {
+        while let Some((_, old)) = self
+            .seen
+            .pop_front_if(|(at, _)| now.duration_since(*at) >= self.retention.age_max)
+        {
             target = target.max(old);
         }
-        if self.seen.back().is_none_or(|(_, newest)| *newest < revision) {
+        if self
+            .seen
+            .back()
+            .is_none_or(|(_, newest)| *newest < revision)
+        {
             self.seen.push_back((now, revision));
         }
         (target > self.compacted).then_some(target)
@@ -77,7 +93,10 @@ mod tests {
     fn limits_age_and_number() {
         let start = Instant::now();
         let at = |secs| start + Duration::from_secs(secs);
-        let mut compactor = Compactor::new(Retention { revisions_max: 100, age_max: Duration::from_secs(300) });
+        let mut compactor = Compactor::new(Retention {
+            revisions_max: 100,
+            age_max: Duration::from_secs(300),
+        });
         assert_eq!(compactor.plan(at(0), 10), None);
         assert_eq!(compactor.plan(at(30), 20), None);
         assert_eq!(compactor.plan(at(299), 30), None);
@@ -85,6 +104,10 @@ mod tests {
         compactor.compacted = 10;
         assert_eq!(compactor.plan(at(310), 500), Some(400));
         compactor.compacted = 400;
-        assert_eq!(compactor.plan(at(330), 500), None, "revision 20 was compacted by number");
+        assert_eq!(
+            compactor.plan(at(330), 500),
+            None,
+            "revision 20 was compacted by number"
+        );
     }
 }

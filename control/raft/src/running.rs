@@ -75,7 +75,10 @@ impl Running {
         let (reader, index) = oneshot::channel();
         let sent = self.readers.send(reader).await;
         match sent {
-            Ok(()) => self.catch_up(index.await.unwrap_or_else(|_| Err(self.ended()))?).await,
+            Ok(()) => {
+                self.catch_up(index.await.unwrap_or_else(|_| Err(self.ended()))?)
+                    .await
+            }
             Err(_) => Err(self.ended()),
         }
     }
@@ -110,20 +113,32 @@ impl Running {
     /// Waits until this member has applied an entry.
     pub(crate) async fn catch_up(&self, index: u64) -> Result<(), StoreError> {
         let applied = timeout(REQUEST_TIMEOUT, self.state.wait_for(index)).await;
-        let behind = || Err(StoreError::Unavailable { reason: "timed out catching up with the leader".to_owned() });
+        let behind = || {
+            Err(StoreError::Unavailable {
+                reason: "timed out catching up with the leader".to_owned(),
+            })
+        };
         applied.unwrap_or_else(|_| behind())
     }
 
     /// Like [`Running::lead`], but the result may not be visible here yet.
     pub(crate) async fn ask_leader(&self, order: Order) -> Result<Done, StoreError> {
-        let deadline = Instant::now().plus(if self.is_alone() { DISK_TIMEOUT } else { REQUEST_TIMEOUT });
+        let deadline = Instant::now().plus(if self.is_alone() {
+            DISK_TIMEOUT
+        } else {
+            REQUEST_TIMEOUT
+        });
         loop {
             let reason = match timeout_at(deadline, self.attempt(&order)).await {
                 Ok(Ok(done)) => return Ok(done),
                 Ok(Err(Failure::Final(error))) => return Err(error),
                 Ok(Err(Failure::Retry(reason))) => reason,
                 Err(_) if matches!(order, Order::Write(_)) => return Err(unknown(LATE)),
-                Err(_) => return Err(StoreError::Unavailable { reason: LATE.to_owned() }),
+                Err(_) => {
+                    return Err(StoreError::Unavailable {
+                        reason: LATE.to_owned(),
+                    });
+                }
             };
             self.state.check()?;
             if Instant::now().plus(RETRY_INTERVAL) >= deadline {
@@ -135,27 +150,47 @@ impl Running {
 
     async fn attempt(&self, order: &Order) -> Result<Done, Failure> {
         let leader = self.metrics(|it| it.current_leader);
-        let Some(leader) = leader else { return Err(Failure::Retry("no leader".to_owned())) };
+        let Some(leader) = leader else {
+            return Err(Failure::Retry("no leader".to_owned()));
+        };
         if leader == self.node_id {
             return self.execute(order.clone()).await;
         }
         // Never closed.
         let _slot = self.forwarded.acquire().await;
-        match self.call::<Result<Done, Failure>>(leader, &Request::Lead(order.clone())).await {
+        match self
+            .call::<Result<Done, Failure>>(leader, &Request::Lead(order.clone()))
+            .await
+        {
             Ok(answer) => answer,
             Err(TransportError::Lost(reason)) if matches!(order, Order::Write(_)) => {
                 Err(Failure::Final(unknown(reason)))
             }
-            Err(error) => Err(Failure::Retry(format!("leader {leader} is unreachable: {error}"))),
+            Err(error) => Err(Failure::Retry(format!(
+                "leader {leader} is unreachable: {error}"
+            ))),
         }
     }
 
     /// Sends a request to a member.
-    pub(crate) async fn call<T: DeserializeOwned>(&self, id: NodeId, request: &Request) -> Result<T, TransportError> {
-        let node = self.raft.metrics().borrow_watched().membership_config.membership().get_node(&id).cloned();
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        id: NodeId,
+        request: &Request,
+    ) -> Result<T, TransportError> {
+        let node = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .get_node(&id)
+            .cloned();
         match (&self.peers, node) {
             (Some(peers), Some(node)) => peers.call(id, &node.addr, request).await,
-            _ => Err(TransportError::NotSent(format!("member {id} has no address"))),
+            _ => Err(TransportError::NotSent(format!(
+                "member {id} has no address"
+            ))),
         }
     }
 
@@ -166,27 +201,36 @@ impl Running {
                 let (reply, result) = oneshot::channel();
                 let sent = self.proposals.send(Proposal { txns, reply }).await;
                 match sent {
-                    Ok(()) => result.await.unwrap_or_else(|_| Err(Failure::Final(self.ended()))),
+                    Ok(()) => result
+                        .await
+                        .unwrap_or_else(|_| Err(Failure::Final(self.ended()))),
                     Err(_) => Err(Failure::Final(self.ended())),
                 }
             }
             Order::Write(command) => {
                 let wanted = match command {
-                    Command::Lease(LeaseOp::Grant { .. }) => SpaceUse::Grow(size_of::<LeaseOp>() as u64),
+                    Command::Lease(LeaseOp::Grant { .. }) => {
+                        SpaceUse::Grow(size_of::<LeaseOp>() as u64)
+                    }
                     _ => SpaceUse::Free,
                 };
                 self.space.check(wanted).map_err(Failure::Final)?;
                 self.write(command).await
             }
             Order::ReadIndex => match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
-                Ok((read, _)) => Ok(Done { index: read.log_id().index, response: Response::None }),
-                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                    Err(Failure::Retry("the leader cannot reach a quorum".to_owned()))
-                }
-                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                    Err(Failure::Retry("this member is no longer the leader".to_owned()))
-                }
-                Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
+                Ok((read, _)) => Ok(Done {
+                    index: read.log_id().index,
+                    response: Response::None,
+                }),
+                Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(
+                    Failure::Retry("the leader cannot reach a quorum".to_owned()),
+                ),
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(
+                    Failure::Retry("this member is no longer the leader".to_owned()),
+                ),
+                Err(RaftError::Fatal(fatal)) => Err(Failure::Final(StoreError::Failed {
+                    reason: fatal.to_string(),
+                })),
             },
             Order::Change(change) => self.change(change).await,
         }
@@ -196,13 +240,25 @@ impl Running {
     pub(crate) async fn write(&self, command: Command) -> Result<Done, Failure> {
         let _writing = self.writing.read().await;
         let (payload, logged) = Payload::new(command);
-        let write_timeout = if self.is_alone() { DISK_TIMEOUT } else { REQUEST_TIMEOUT };
+        let write_timeout = if self.is_alone() {
+            DISK_TIMEOUT
+        } else {
+            REQUEST_TIMEOUT
+        };
         match timeout(write_timeout, self.raft.client_write(payload)).await {
-            Ok(Ok(written)) => Ok(Done { index: written.log_id.index, response: written.data }),
-            Ok(Err(RaftError::Fatal(fatal))) => Err(Failure::Final(StoreError::Failed { reason: fatal.to_string() })),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if !logged.get() => Err(Failure::Retry(
-                format!("member {} is no longer the leader, or cannot reach a quorum", self.node_id),
-            )),
+            Ok(Ok(written)) => Ok(Done {
+                index: written.log_id.index,
+                response: written.data,
+            }),
+            Ok(Err(RaftError::Fatal(fatal))) => Err(Failure::Final(StoreError::Failed {
+                reason: fatal.to_string(),
+            })),
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) if !logged.get() => {
+                Err(Failure::Retry(format!(
+                    "member {} is no longer the leader, or cannot reach a quorum",
+                    self.node_id
+                )))
+            }
             Ok(Err(error)) => Err(Failure::Final(unknown(error))),
             Err(_) => Err(Failure::Final(unknown("timed out waiting for a quorum"))),
         }

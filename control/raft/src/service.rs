@@ -36,15 +36,23 @@ struct Receiving {
 
 impl Service {
     pub(crate) fn new(running: Arc<Running>, snapshots: Arc<Snapshots>) -> Service {
-        Service { running, snapshots, receiving: Arc::default() }
+        Service {
+            running,
+            snapshots,
+            receiving: Arc::default(),
+        }
     }
 
     async fn answer(&self, request: Bytes) -> Result<Bytes, TransportError> {
         let running = &self.running;
         let answer = match decode::<Request>(&request).map_err(failed)? {
             Request::Append(request) => encode(&self.append(request).await?),
-            Request::Vote(vote, last_log_id) => encode(&self.vote(VoteRequest::new(vote, last_log_id)).await?),
-            Request::PreVote(last_log_id) => encode(&would_vote(running, last_log_id).await.map_err(failed)?),
+            Request::Vote(vote, last_log_id) => {
+                encode(&self.vote(VoteRequest::new(vote, last_log_id)).await?)
+            }
+            Request::PreVote(last_log_id) => {
+                encode(&would_vote(running, last_log_id).await.map_err(failed)?)
+            }
             Request::Snapshot(chunk) => encode(&self.receive(chunk).await?),
             Request::Campaign => {
                 running.contact.touch();
@@ -57,7 +65,10 @@ impl Service {
         Ok(answer.into())
     }
 
-    async fn append(&self, request: AppendEntriesRequest<Config>) -> Result<Appended, TransportError> {
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<Config>,
+    ) -> Result<Appended, TransportError> {
         // A failed log write would stop this member, so fall behind instead.
         if !request.entries.is_empty() {
             self.running.space.check(SpaceUse::Free).map_err(failed)?;
@@ -67,18 +78,30 @@ impl Service {
             self.running.contact.touch();
         }
         let last = request.last_log_id();
-        let response = Appended::of(self.running.raft.append_entries(request).await.map_err(failed)?, last);
+        let response = Appended::of(
+            self.running
+                .raft
+                .append_entries(request)
+                .await
+                .map_err(failed)?,
+            last,
+        );
         if is_current {
             self.running.contact.touch();
         }
         Ok(response)
     }
 
-    async fn vote(&self, mut request: VoteRequest<Config>) -> Result<VoteResponse<Config>, TransportError> {
+    async fn vote(
+        &self,
+        mut request: VoteRequest<Config>,
+    ) -> Result<VoteResponse<Config>, TransportError> {
         let last_log_id = request.last_log_id;
         // A leader gives way to an up-to-date candidate despite its lease, on which no read relies.
         // The candidate has won a pre-vote, or this leader has asked it to campaign.
-        request.leadership_transfer_from = self.running.metrics(|it| it.state.is_leader().then_some(it.vote));
+        request.leadership_transfer_from = self
+            .running
+            .metrics(|it| it.state.is_leader().then_some(it.vote));
         let response = self.running.raft.vote(request).await.map_err(failed)?;
         // Do not compete with an up-to-date candidate, even if this member cannot vote yet.
         if response.last_log_id <= last_log_id {
@@ -94,30 +117,52 @@ impl Service {
         let mut receiving = self.receiving.lock().await;
         let vote = self.running.metrics(|it| it.vote);
         if vote > chunk.vote || self.has(chunk.last_log_id) {
-            return Ok(Received { vote, len: 0, is_installed: vote <= chunk.vote });
+            return Ok(Received {
+                vote,
+                len: 0,
+                is_installed: vote <= chunk.vote,
+            });
         }
         self.running.contact.touch();
         let current = match &mut *receiving {
             Some(current) if current.last_log_id == chunk.last_log_id => current,
             other => {
-                let file = raft.with_state_machine(|machine| machine.begin_receiving_snapshot().boxed());
+                let file =
+                    raft.with_state_machine(|machine| machine.begin_receiving_snapshot().boxed());
                 let file = file.await.map_err(failed)?.map_err(failed)?;
                 // This request waited for an installation whose sender had given up.
                 if self.has(chunk.last_log_id) {
-                    return Ok(Received { vote, len: 0, is_installed: true });
+                    return Ok(Received {
+                        vote,
+                        len: 0,
+                        is_installed: true,
+                    });
                 }
-                other.insert(Receiving { last_log_id: chunk.last_log_id, file, len: 0 })
+                other.insert(Receiving {
+                    last_log_id: chunk.last_log_id,
+                    file,
+                    len: 0,
+                })
             }
         };
         if chunk.offset == current.len && !chunk.data.is_empty() {
             let wanted = SpaceUse::Grow(chunk.data.len() as u64);
             self.running.space.check(wanted).map_err(failed)?;
-            let (file, offset, len) = (current.file.try_clone().map_err(failed)?, chunk.offset, chunk.data.len());
-            blocking(move || file.write_all_at(&chunk.data, offset)).await.flatten().map_err(failed)?;
+            let file = current.file.try_clone().map_err(failed)?;
+            let offset = chunk.offset;
+            let len = chunk.data.len();
+            blocking(move || file.write_all_at(&chunk.data, offset))
+                .await
+                .flatten()
+                .map_err(failed)?;
             current.len += len as u64;
         }
         if current.len < chunk.size {
-            return Ok(Received { vote, len: current.len, is_installed: false });
+            return Ok(Received {
+                vote,
+                len: current.len,
+                is_installed: false,
+            });
         }
         let file = current.file.try_clone().map_err(failed)?;
         let snapshots = Arc::clone(&self.snapshots);
@@ -133,10 +178,20 @@ impl Service {
             bytes = chunk.size,
             "installing a snapshot from the leader"
         );
-        let snapshot = Snapshot { meta, snapshot: file };
-        let response = raft.install_full_snapshot(chunk.vote, snapshot).await.map_err(failed)?;
+        let snapshot = Snapshot {
+            meta,
+            snapshot: file,
+        };
+        let response = raft
+            .install_full_snapshot(chunk.vote, snapshot)
+            .await
+            .map_err(failed)?;
         *receiving = None;
-        Ok(Received { vote: response.vote, len: chunk.size, is_installed: true })
+        Ok(Received {
+            vote: response.vote,
+            len: chunk.size,
+            is_installed: true,
+        })
     }
 
     /// Whether this member has applied an entry.
@@ -146,16 +201,29 @@ impl Service {
 
     /// Executes a peer's order. An error that is final here may be retryable for the peer.
     async fn lead(&self, order: Order) -> Result<Done, Failure> {
-        self.running.execute(order).await.map_err(|failure| match failure {
-            Failure::Final(StoreError::Stopped) => Failure::Retry("the leader is shutting down".to_owned()),
-            Failure::Final(StoreError::Failed { reason }) => Failure::Final(unknown(reason)),
-            // Paths are encoded as UTF-8.
-            Failure::Final(StoreError::DiskFull { dir, bytes_free, bytes_needed }) => {
-                let dir = dir.to_string_lossy().into_owned().into();
-                Failure::Final(StoreError::DiskFull { dir, bytes_free, bytes_needed })
-            }
-            failure => failure,
-        })
+        self.running
+            .execute(order)
+            .await
+            .map_err(|failure| match failure {
+                Failure::Final(StoreError::Stopped) => {
+                    Failure::Retry("the leader is shutting down".to_owned())
+                }
+                Failure::Final(StoreError::Failed { reason }) => Failure::Final(unknown(reason)),
+                // Paths are encoded as UTF-8.
+                Failure::Final(StoreError::DiskFull {
+                    dir,
+                    bytes_free,
+                    bytes_needed,
+                }) => {
+                    let dir = dir.to_string_lossy().into_owned().into();
+                    Failure::Final(StoreError::DiskFull {
+                        dir,
+                        bytes_free,
+                        bytes_needed,
+                    })
+                }
+                failure => failure,
+            })
     }
 }
 

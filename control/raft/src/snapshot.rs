@@ -41,7 +41,13 @@ impl Snapshots {
     pub(crate) fn open(dir: PathBuf, spared_bytes: u64) -> io::Result<Snapshots> {
         fs::create_dir_all(&dir)?;
         let (bytes, is_owed, replace) = Default::default();
-        let snapshots = Snapshots { dir, bytes, spared_bytes, is_owed, replace };
+        let snapshots = Snapshots {
+            dir,
+            bytes,
+            spared_bytes,
+            is_owed,
+            replace,
+        };
         for unfinished in [snapshots.path("building"), snapshots.path("received")] {
             match fs::remove_file(unfinished) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -61,12 +67,17 @@ impl Snapshots {
     /// one will be created.
     pub(crate) fn current(&self) -> Option<(SnapshotMeta, File)> {
         let mut file = File::open(self.path("current")).ok()?;
-        let applied =
-            read_applied(&file).map(|(applied, _)| applied).and_then(|applied| file.rewind().map(|()| applied));
+        let applied = read_applied(&file)
+            .map(|(applied, _)| applied)
+            .and_then(|applied| file.rewind().map(|()| applied));
         match applied {
             Ok(applied) => Some((meta_of(&applied), file)),
             Err(error) => {
-                tracing::warn!(dir = %self.dir.display(), %error, "failed to read the snapshot; will recreate it");
+                tracing::warn!(
+                    dir = %self.dir.display(),
+                    %error,
+                    "failed to read the snapshot; will recreate it"
+                );
                 None
             }
         }
@@ -74,7 +85,12 @@ impl Snapshots {
 
     /// Creates a file for a snapshot from another member.
     pub(crate) fn receive(&self) -> io::Result<File> {
-        File::options().read(true).write(true).create(true).truncate(true).open(self.path("received"))
+        File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(self.path("received"))
     }
 
     /// Syncs a received snapshot. If it is not in the file from [`Snapshots::receive`], it is
@@ -101,7 +117,8 @@ impl Snapshots {
     /// Writes a snapshot of the current state and makes it the current snapshot.
     pub(crate) fn build(&self, db: &Db) -> io::Result<(SnapshotMeta, File)> {
         let path = self.path("building");
-        let applied = write(db, &path, self.spared_bytes).inspect_err(|_| drop(fs::remove_file(&path)))?;
+        let applied =
+            write(db, &path, self.spared_bytes).inspect_err(|_| drop(fs::remove_file(&path)))?;
         let meta = meta_of(&applied);
         self.replace(&path, &meta)?;
         Ok((meta, File::open(self.path("current"))?))
@@ -111,13 +128,19 @@ impl Snapshots {
     /// Raft would stop after an error, but ignores a snapshot that is not newer.
     pub(crate) fn build_if_room(&self, db: &Db) -> io::Result<(SnapshotMeta, File)> {
         let built = self.build(db);
-        let is_full = built.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        let is_full = built
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
         self.is_owed.store(is_full, Ordering::Relaxed);
         if !is_full {
             return built;
         }
-        tracing::warn!(dir = %self.dir.display(), "not enough disk space for a snapshot; keeping the log");
-        self.current().map_or_else(|| Ok((SnapshotMeta::default(), File::open(&self.dir)?)), Ok)
+        tracing::warn!(
+            dir = %self.dir.display(),
+            "not enough disk space for a snapshot; keeping the log"
+        );
+        self.current()
+            .map_or_else(|| Ok((SnapshotMeta::default(), File::open(&self.dir)?)), Ok)
     }
 
     /// Makes the [received](Snapshots::received) snapshot the current one.
@@ -142,8 +165,12 @@ impl Snapshots {
     /// Finishes an interrupted [`Snapshots::load`]. Also loads a snapshot that is newer than the
     /// state: snapshots are synced when they are complete, and the state only with the next entry.
     pub(crate) fn resume(&self, db: &Db) -> io::Result<()> {
-        let applied = db.meta::<Applied>(db::APPLIED)?.and_then(|applied| applied.log_id);
-        let is_newer = self.current().is_some_and(|(snapshot, _)| snapshot.last_log_id > applied);
+        let applied = db
+            .meta::<Applied>(db::APPLIED)?
+            .and_then(|applied| applied.log_id);
+        let is_newer = self
+            .current()
+            .is_some_and(|(snapshot, _)| snapshot.last_log_id > applied);
         if is_newer || db.meta::<()>(db::INSTALLING)?.is_some() {
             verify(&self.path("current"))?;
             self.replace_state(db)?;
@@ -154,9 +181,15 @@ impl Snapshots {
     fn replace_state(&self, db: &Db) -> io::Result<Applied> {
         let (applied, mut frames) = read_applied(File::open(self.path("current"))?)?;
         let mut batch = WriteBatch::default();
-        batch.delete_range_cf(db.family(STATE), [0; Position::LEN], [u8::MAX; Position::LEN]);
+        batch.delete_range_cf(
+            db.family(STATE),
+            [0; Position::LEN],
+            [u8::MAX; Position::LEN],
+        );
         while let Some(frame) = frames.next()? {
-            let (at, record) = frame.split_at_checked(Position::LEN).ok_or_else(|| invalid("truncated record"))?;
+            let (at, record) = frame
+                .split_at_checked(Position::LEN)
+                .ok_or_else(|| invalid("truncated record"))?;
             batch.put_cf(db.family(STATE), at, record);
             if batch.size_in_bytes() > LOAD_BATCH_BYTES {
                 db.write(std::mem::take(&mut batch), false)?;
@@ -171,7 +204,10 @@ impl Snapshots {
     /// Renames a complete snapshot to `current`, unless that is newer.
     fn replace(&self, path: &Path, meta: &SnapshotMeta) -> io::Result<()> {
         let _guard = self.replace.lock();
-        if self.current().is_some_and(|(current, _)| current.last_log_id > meta.last_log_id) {
+        if self
+            .current()
+            .is_some_and(|(current, _)| current.last_log_id > meta.last_log_id)
+        {
             return fs::remove_file(path);
         }
         fs::rename(path, self.path("current"))?;
@@ -191,20 +227,30 @@ impl Snapshots {
 }
 
 fn meta_of(applied: &Applied) -> SnapshotMeta {
-    SnapshotMeta { last_log_id: applied.log_id, last_membership: applied.membership.clone() }
+    SnapshotMeta {
+        last_log_id: applied.log_id,
+        last_membership: applied.membership.clone(),
+    }
 }
 
 fn read_applied<R: io::Read>(file: R) -> io::Result<(Applied, Reader<R>)> {
     let mut frames = Reader::new(file)?;
-    let first = frames.next()?.ok_or_else(|| invalid("the snapshot is empty"))?;
+    let first = frames
+        .next()?
+        .ok_or_else(|| invalid("the snapshot is empty"))?;
     Ok((decode(&first)?, frames))
 }
 
 /// Writes the current state. Other writes may continue meanwhile.
 fn write(db: &Db, path: &Path, spared_bytes: u64) -> io::Result<Applied> {
     let view = db.rocks().snapshot();
-    let applied = view.get_cf(db.family(META), db::APPLIED.name()).map_err(io_error)?;
-    let applied: Applied = applied.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
+    let applied = view
+        .get_cf(db.family(META), db::APPLIED.name())
+        .map_err(io_error)?;
+    let applied: Applied = applied
+        .map(|bytes| decode(&bytes))
+        .transpose()?
+        .unwrap_or_default();
     let mut out = Writer::create(path)?;
     out.frame(&[&encode(&applied)])?;
     let mut unseen_bytes = 0;

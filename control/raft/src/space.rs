@@ -30,7 +30,12 @@ pub(crate) enum SpaceUse {
 
 impl Space {
     pub(crate) fn new(dir: PathBuf, reserve_bytes: u64, quota_bytes: u64) -> Space {
-        Space { dir, reserve_bytes, quota_bytes, used_bytes: AtomicU64::new(0) }
+        Space {
+            dir,
+            reserve_bytes,
+            quota_bytes,
+            used_bytes: AtomicU64::new(0),
+        }
     }
 
     /// The store's directory.
@@ -67,7 +72,11 @@ impl Space {
         }
         let bytes_needed = self.needed_bytes(wanted);
         if bytes_free < bytes_needed {
-            return Err(StoreError::DiskFull { dir: self.dir.clone(), bytes_free, bytes_needed });
+            return Err(StoreError::DiskFull {
+                dir: self.dir.clone(),
+                bytes_free,
+                bytes_needed,
+            });
         }
         Ok(())
     }
@@ -84,9 +93,13 @@ impl Space {
 
 /// The free space on a file's file system. Unlimited if the file system does not report it.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
-    #[allow(clippy::useless_conversion, reason = "these types differ between platforms")]
-    statvfs(path)
-        .map_or(u64::MAX, |stat| u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size())))
+    #[allow(
+        clippy::useless_conversion,
+        reason = "these types differ between platforms"
+    )]
+    statvfs(path).map_or(u64::MAX, |stat| {
+        u64::from(stat.blocks_available()).saturating_mul(u64::from(stat.fragment_size()))
+    })
 }
 
 /// The size of a directory's files. Files that are removed meanwhile do not count.

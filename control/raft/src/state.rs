@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use serde::{Deserialize, Serialize};
-use skep_store::{Error, Header, Range, RangeResult, Revision, StateMachine, StoreError, WatchBatch, WatchLogLimits};
+use skep_store::{
+    Error, Header, Range, RangeResult, Revision, StateMachine, StoreError, WatchBatch,
+    WatchLogLimits,
+};
 use tokio::sync::{Notify, watch};
 
 use crate::config::{LogId, Membership};
@@ -46,7 +49,11 @@ impl State {
         let applied = db.meta::<Applied>(db::APPLIED)?.unwrap_or_default();
         let machine = StateMachine::restore(applied.header, limits, &Records(&db))?;
         let index = applied.log_id.map_or(0, |id| id.index);
-        let tip = watch::Sender::new(Tip { revision: applied.header.revision, index, failed: None });
+        let tip = watch::Sender::new(Tip {
+            revision: applied.header.revision,
+            index,
+            failed: None,
+        });
         Ok(State {
             db,
             machine: RwLock::new(machine),
@@ -92,13 +99,22 @@ impl State {
             return Ok(());
         }
         let mut tip = self.tip();
-        let tip = tip.wait_for(|tip| tip.index >= index || tip.failed.is_some()).await;
-        tip.map_err(|_| StoreError::Stopped)?.failed.clone().map_or(Ok(()), Err)
+        let tip = tip
+            .wait_for(|tip| tip.index >= index || tip.failed.is_some())
+            .await;
+        tip.map_err(|_| StoreError::Stopped)?
+            .failed
+            .clone()
+            .map_or(Ok(()), Err)
     }
 
     /// Ends all watches and fails all later requests.
     pub(crate) fn fail(&self, reason: &str) {
-        self.tip.send_modify(|tip| tip.failed = Some(StoreError::Failed { reason: reason.to_owned() }));
+        self.tip.send_modify(|tip| {
+            tip.failed = Some(StoreError::Failed {
+                reason: reason.to_owned(),
+            })
+        });
     }
 
     pub(crate) fn check(&self) -> Result<(), StoreError> {
@@ -113,9 +129,15 @@ impl State {
         {
             return Ok(result);
         }
-        blocking(move || self.machine().range(&range, &Records(&self.db)).map_err(read_error))
-            .await
-            .map_err(|source| StoreError::Failed { reason: source.to_string() })?
+        blocking(move || {
+            self.machine()
+                .range(&range, &Records(&self.db))
+                .map_err(read_error)
+        })
+        .await
+        .map_err(|source| StoreError::Failed {
+            reason: source.to_string(),
+        })?
     }
 
     /// Up to `limit` revisions starting at `from`. Empty if `from` is in the future.
@@ -126,19 +148,33 @@ impl State {
     ) -> Result<Vec<Arc<WatchBatch>>, StoreError> {
         // The lock is held while changes are written. If it is taken, wait for it on a blocking
         // thread.
-        if let Some(batches) = self.machine.try_read().and_then(|machine| machine.recent_changes(from, limit)) {
+        if let Some(batches) = self
+            .machine
+            .try_read()
+            .and_then(|machine| machine.recent_changes(from, limit))
+        {
             return Ok(batches);
         }
-        blocking(move || self.machine().changes(from, limit, &Records(&self.db)).map_err(read_error))
-            .await
-            .map_err(|source| StoreError::Failed { reason: source.to_string() })?
+        blocking(move || {
+            self.machine()
+                .changes(from, limit, &Records(&self.db))
+                .map_err(read_error)
+        })
+        .await
+        .map_err(|source| StoreError::Failed {
+            reason: source.to_string(),
+        })?
     }
 }
 
 fn read_error(error: Error<io::Error>) -> StoreError {
     match error {
         Error::Refused(refusal) => refusal.into(),
-        Error::Missing(_) => StoreError::Failed { reason: error.to_string() },
-        Error::Backend(source) => StoreError::Failed { reason: format!("failed to read the state: {source}") },
+        Error::Missing(_) => StoreError::Failed {
+            reason: error.to_string(),
+        },
+        Error::Backend(source) => StoreError::Failed {
+            reason: format!("failed to read the state: {source}"),
+        },
     }
 }

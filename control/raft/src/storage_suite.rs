@@ -16,7 +16,11 @@ impl StoreBuilder<Config, Log, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<Config>> {
         let dir = TempDir::new().unwrap();
         let opened = open_database(&Options::new(dir.path(), 0)).unwrap();
-        Ok((dir, Log::new(opened.state.db().clone()).with_background_sync(u64::MAX), opened.machine))
+        Ok((
+            dir,
+            Log::new(opened.state.db().clone()).with_background_sync(u64::MAX),
+            opened.machine,
+        ))
     }
 }
 

@@ -9,7 +9,8 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::BoxStream;
 use openraft::async_runtime::WatchReceiver as _;
 use skep_store::{
-    Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult, WatchBatch, WatchLogLimits,
+    Range, RangeResult, Revision, Statistics, Storage, StoreError, Txn, TxnResult, WatchBatch,
+    WatchLogLimits,
 };
 use tokio::sync::Mutex;
 use tokio_util::sync::DropGuard;
@@ -89,9 +90,14 @@ impl Store {
     pub async fn open(options: Options) -> Result<Store, OpenError> {
         let (running, closing) = open::open(&options).await?;
         let _stop = closing.stop.clone().drop_guard();
-        let inner =
-            Inner { running: parking_lot::RwLock::new(Some(running)), closing: Mutex::new(Some(closing)), _stop };
-        Ok(Store { inner: Arc::new(inner) })
+        let inner = Inner {
+            running: parking_lot::RwLock::new(Some(running)),
+            closing: Mutex::new(Some(closing)),
+            _stop,
+        };
+        Ok(Store {
+            inner: Arc::new(inner),
+        })
     }
 
     /// Waits, without a timeout, until requests can be served: this member belongs to a cluster
@@ -102,7 +108,9 @@ impl Store {
     pub async fn ready(&self) -> Result<(), StoreError> {
         loop {
             match self.read_index().await {
-                Err(StoreError::Unavailable { reason }) => tracing::info!(%reason, "waiting for the store"),
+                Err(StoreError::Unavailable { reason }) => {
+                    tracing::info!(%reason, "waiting for the store")
+                }
                 outcome => return outcome.map(|_| ()),
             }
         }
@@ -115,7 +123,11 @@ impl Store {
             Ok(running) => running.state.tip(),
             Err(error) => return error,
         };
-        let failed = tip.wait_for(|tip| tip.failed.is_some()).await.ok().and_then(|tip| tip.failed.clone());
+        let failed = tip
+            .wait_for(|tip| tip.failed.is_some())
+            .await
+            .ok()
+            .and_then(|tip| tip.failed.clone());
         failed.unwrap_or(StoreError::Stopped)
     }
 
@@ -137,7 +149,9 @@ impl Store {
         }
         drop(self.inner.running.write().take());
         let mut closing = self.inner.closing.lock().await;
-        let Some(Closing { task, closed, stop }) = closing.take() else { return Ok(()) };
+        let Some(Closing { task, closed, stop }) = closing.take() else {
+            return Ok(());
+        };
         stop.cancel();
         let failed = |reason: String| StoreError::Failed { reason };
         task.await.map_err(|source| failed(source.to_string()))?;
@@ -162,14 +176,19 @@ impl Storage for Store {
             txn.check()?;
             let bytes = txn.bytes();
             if bytes > TXN_BYTES_MAX {
-                return Err(StoreError::TooLarge { bytes, bytes_max: TXN_BYTES_MAX });
+                return Err(StoreError::TooLarge {
+                    bytes,
+                    bytes_max: TXN_BYTES_MAX,
+                });
             }
             let running = self.running()?;
             if !running.leads() {
                 return running.forward(txn).await;
             }
             match running.lead(Order::Write(Command::Txns(vec![txn]))).await? {
-                Response::Txns(mut results) => Ok(results.pop().ok_or_else(|| unexpected("a transaction"))??),
+                Response::Txns(mut results) => {
+                    Ok(results.pop().ok_or_else(|| unexpected("a transaction"))??)
+                }
                 _ => Err(unexpected("a transaction")),
             }
         }
@@ -208,7 +227,11 @@ impl Storage for Store {
 
     fn compact(&self, revision: Revision) -> BoxFuture<'_, Result<(), StoreError>> {
         async move {
-            match self.running()?.lead(Order::Write(Command::Compact(revision))).await? {
+            match self
+                .running()?
+                .lead(Order::Write(Command::Compact(revision)))
+                .await?
+            {
                 Response::Compact(result) => Ok(result?),
                 _ => Err(unexpected("a compaction")),
             }
@@ -219,7 +242,8 @@ impl Storage for Store {
     fn statistics(&self) -> Option<Statistics> {
         let running = self.running().ok()?;
         let machine = running.state.machine();
-        let (header, keys) = (machine.header(), machine.key_count());
+        let header = machine.header();
+        let keys = machine.key_count();
         drop(machine);
         let metrics = running.raft.metrics();
         let metrics = metrics.borrow_watched();

@@ -75,7 +75,12 @@ impl Tls {
         listener.set_nonblocking(true)?;
         let mut client = Arc::unwrap_or_clone(client);
         client.alpn_protocols = vec![b"h2".to_vec()];
-        Ok(Tls { listener, server: server.into(), client: Arc::new(client), channels: Mutex::default() })
+        Ok(Tls {
+            listener,
+            server: server.into(),
+            client: Arc::new(client),
+            channels: Mutex::default(),
+        })
     }
 
     fn channel(&self, address: &str) -> Result<Channel, TransportError> {
@@ -83,13 +88,18 @@ impl Tls {
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| TransportError::NotSent(format!("invalid address {address:?}: {error}")))?;
-        let endpoint =
-            endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE).keep_alive_while_idle(true);
-        let (client, to) = (Arc::clone(&self.client), address.to_owned());
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| {
+            TransportError::NotSent(format!("invalid address {address:?}: {error}"))
+        })?;
+        let endpoint = endpoint
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+            .keep_alive_while_idle(true);
+        let client = Arc::clone(&self.client);
+        let to = address.to_owned();
         let connector = service_fn(move |_: Uri| {
-            let (client, to) = (Arc::clone(&client), to.clone());
+            let client = Arc::clone(&client);
+            let to = to.clone();
             async move { connect(client, &to).await.map(TokioIo::new) }
         });
         let channel = endpoint.connect_with_connector_lazy(connector);
@@ -110,24 +120,34 @@ async fn connect(client: Arc<ClientConfig>, address: &str) -> io::Result<TlsStre
 
 impl Transport for Tls {
     fn serve(&self, handler: Arc<dyn Handler>) -> BoxFuture<'static, ()> {
-        let (listener, tls) = (self.listener.try_clone(), self.server.clone());
+        let listener = self.listener.try_clone();
+        let tls = self.server.clone();
         async move {
             let listener = match listener.and_then(TcpListener::from_std) {
                 Ok(listener) => listener,
                 Err(error) => {
-                    return tracing::error!(%error, "failed to listen for peers; other members cannot reach this one");
+                    return tracing::error!(
+                        %error,
+                        "failed to listen for peers; other members cannot reach this one"
+                    );
                 }
             };
             let service = move |certificate: Option<&CertificateDer<'_>>| {
-                let peer_service = PeerService { handler: certificate.map(|_| Arc::clone(&handler)) };
-                let server = MemberServer::new(peer_service).max_decoding_message_size(MESSAGE_BYTES_MAX);
+                let peer_service = PeerService {
+                    handler: certificate.map(|_| Arc::clone(&handler)),
+                };
+                let server =
+                    MemberServer::new(peer_service).max_decoding_message_size(MESSAGE_BYTES_MAX);
                 TowerToHyperService::new(server)
             };
             let limits = Limits::new("peer connections", within_file_limit(CONNECTIONS_MAX, 32));
             skep_https::serve(
                 listener,
                 tls,
-                Limits { trusts_certificates: true, ..limits },
+                Limits {
+                    trusts_certificates: true,
+                    ..limits
+                },
                 CancellationToken::new(),
                 service,
             )
@@ -136,12 +156,20 @@ impl Transport for Tls {
         .boxed()
     }
 
-    fn call(&self, _: NodeId, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+    fn call(
+        &self,
+        _: NodeId,
+        address: &str,
+        request: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let channel = self.channel(address);
         async move {
             // Transaction results are unbounded: they include the keys that were read or deleted.
             let mut client = MemberClient::new(channel?).max_decoding_message_size(usize::MAX);
-            let answer = client.call(Message { body: request }).await.map_err(|status| transport_error(&status))?;
+            let answer = client
+                .call(Message { body: request })
+                .await
+                .map_err(|status| transport_error(&status))?;
             Ok(answer.into_inner().body)
         }
         .boxed()
@@ -154,7 +182,9 @@ fn transport_error(status: &Status) -> TransportError {
     let mut source = status.source();
     while let Some(error) = source {
         // hyper cancels requests that it has not sent when the connection closes.
-        let is_unsent = error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled);
+        let is_unsent = error
+            .downcast_ref::<hyper::Error>()
+            .is_some_and(hyper::Error::is_canceled);
         if is_unsent || error.is::<ConnectError>() {
             return TransportError::NotSent(reason);
         }
@@ -173,7 +203,9 @@ struct PeerService {
 impl Member for PeerService {
     async fn call(&self, request: Request<Message>) -> Result<Response<Message>, Status> {
         let Some(handler) = &self.handler else {
-            return Err(Status::unauthenticated("a store member certificate is required"));
+            return Err(Status::unauthenticated(
+                "a store member certificate is required",
+            ));
         };
         match handler.handle(request.into_inner().body).await {
             Ok(body) => Ok(Response::new(Message { body })),

@@ -33,7 +33,12 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
 
     /// Sends a request to the member `target` at `host:port`, and returns the response. The caller
     /// sets the timeout.
-    fn call(&self, target: NodeId, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>>;
+    fn call(
+        &self,
+        target: NodeId,
+        address: &str,
+        request: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 }
 
 /// Handles peer requests.
@@ -61,7 +66,12 @@ impl Peers {
         address: &str,
         request: &Request,
     ) -> Result<T, TransportError> {
-        let answer = self.transport.call(target, address, encode(request).into()).await?;
-        decode(&answer).map_err(|error| TransportError::Lost(format!("invalid response from member {target}: {error}")))
+        let answer = self
+            .transport
+            .call(target, address, encode(request).into())
+            .await?;
+        decode(&answer).map_err(|error| {
+            TransportError::Lost(format!("invalid response from member {target}: {error}"))
+        })
     }
 }

@@ -25,10 +25,26 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) fn new(state: &Arc<State>, start: Bytes, end: Option<Bytes>, from: Revision) -> Watcher {
+    pub(crate) fn new(
+        state: &Arc<State>,
+        start: Bytes,
+        end: Option<Bytes>,
+        from: Revision,
+    ) -> Watcher {
         let tip = state.tip();
-        let next = if from == 0 { state.revision() + 1 } else { from };
-        Watcher { state: Arc::downgrade(state), tip, start, end, next, ready: VecDeque::new() }
+        let next = if from == 0 {
+            state.revision() + 1
+        } else {
+            from
+        };
+        Watcher {
+            state: Arc::downgrade(state),
+            tip,
+            start,
+            end,
+            next,
+            ready: VecDeque::new(),
+        }
     }
 
     pub(crate) fn stream(self) -> BoxStream<'static, Result<WatchBatch, StoreError>> {
@@ -48,7 +64,10 @@ impl Watcher {
                 return Ok(batch);
             }
             let next = self.next;
-            let tip = self.tip.wait_for(|tip| tip.revision >= next || tip.failed.is_some()).await;
+            let tip = self
+                .tip
+                .wait_for(|tip| tip.revision >= next || tip.failed.is_some())
+                .await;
             let failed = tip.map_err(|_| StoreError::Stopped)?.failed.clone();
             if let Some(failed) = failed {
                 return Err(failed);
@@ -64,9 +83,17 @@ impl Watcher {
     fn enqueue(&mut self, batches: &[Arc<WatchBatch>]) {
         let Some(last) = batches.last() else { return };
         for batch in batches {
-            let events: Vec<Event> = batch.events.iter().filter(|event| self.covers(event)).cloned().collect();
+            let events: Vec<Event> = batch
+                .events
+                .iter()
+                .filter(|event| self.covers(event))
+                .cloned()
+                .collect();
             if !events.is_empty() || batch.revision == last.revision {
-                self.ready.push_back(WatchBatch { revision: batch.revision, events });
+                self.ready.push_back(WatchBatch {
+                    revision: batch.revision,
+                    events,
+                });
             }
         }
         self.next = last.revision + 1;

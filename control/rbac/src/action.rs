@@ -41,9 +41,21 @@ impl<'a> Action<'a> {
     #[must_use]
     pub fn with_verb(self, verb: &'a str) -> Self {
         match self {
-            Self::Resource { group, resource, subresource, namespace, name, .. } => {
-                Self::Resource { verb, group, resource, subresource, namespace, name }
-            }
+            Self::Resource {
+                group,
+                resource,
+                subresource,
+                namespace,
+                name,
+                ..
+            } => Self::Resource {
+                verb,
+                group,
+                resource,
+                subresource,
+                namespace,
+                name,
+            },
             Self::Path { path, .. } => Self::Path { verb, path },
         }
     }

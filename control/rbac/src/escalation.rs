@@ -10,7 +10,9 @@ use crate::rule::{covers_path, covers_resource, has, has_or_all, list};
 #[must_use]
 pub fn missing_rules(granted: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     let parts = wanted.iter().flat_map(parts);
-    parts.filter(|part| !granted.iter().any(|rule| covers(rule, part))).collect()
+    parts
+        .filter(|part| !granted.iter().any(|rule| covers(rule, part)))
+        .collect()
 }
 
 /// Splits a rule into rules with one verb, and one resource, name or path.
@@ -29,14 +31,21 @@ fn parts(rule: &PolicyRule) -> Vec<PolicyRule> {
                 match list(&rule.resource_names) {
                     [] => parts.push(part),
                     names => {
-                        parts.extend(names.iter().map(|name| PolicyRule { resource_names: one(name), ..part.clone() }));
+                        parts.extend(names.iter().map(|name| PolicyRule {
+                            resource_names: one(name),
+                            ..part.clone()
+                        }));
                     }
                 }
             }
         }
         for url in list(&rule.non_resource_urls) {
             let verbs = vec![verb.clone()];
-            parts.push(PolicyRule { non_resource_urls: one(url), verbs, ..PolicyRule::default() });
+            parts.push(PolicyRule {
+                non_resource_urls: one(url),
+                verbs,
+                ..PolicyRule::default()
+            });
         }
     }
     parts
@@ -44,19 +53,25 @@ fn parts(rule: &PolicyRule) -> Vec<PolicyRule> {
 
 fn covers(rule: &PolicyRule, part: &PolicyRule) -> bool {
     let verbs = part.verbs.iter().all(|verb| has_or_all(&rule.verbs, verb));
-    let groups = list(&part.api_groups).iter().all(|group| has_or_all(list(&rule.api_groups), group));
+    let groups = list(&part.api_groups)
+        .iter()
+        .all(|group| has_or_all(list(&rule.api_groups), group));
     let resources = list(&part.resources).iter().all(|resource| {
         let (parent, below) = resource.split_once('/').unwrap_or((resource, ""));
-        list(&rule.resources).iter().any(|it| it == resource || covers_resource(it, parent, below))
+        list(&rule.resources)
+            .iter()
+            .any(|it| it == resource || covers_resource(it, parent, below))
     });
     let names = match (list(&rule.resource_names), list(&part.resource_names)) {
         ([], _) => true,
         (_, []) => list(&part.resources).is_empty(),
         (granted, wanted) => wanted.iter().all(|name| has(granted, name)),
     };
-    let urls = list(&part.non_resource_urls)
-        .iter()
-        .all(|url| list(&rule.non_resource_urls).iter().any(|it| covers_path(it, url)));
+    let urls = list(&part.non_resource_urls).iter().all(|url| {
+        list(&rule.non_resource_urls)
+            .iter()
+            .any(|it| covers_path(it, url))
+    });
     verbs && groups && resources && names && urls
 }
 
@@ -99,10 +114,13 @@ fn line(rule: &PolicyRule) -> String {
         ("ResourceNames", list(&rule.resource_names)),
         ("Verbs", &rule.verbs),
     ];
-    let fields = fields.into_iter().filter(|(_, values)| !values.is_empty()).map(|(name, values)| {
-        let quoted: Vec<String> = values.iter().map(|value| format!("{value:?}")).collect();
-        format!("{name}:[{}]", quoted.join(" "))
-    });
+    let fields = fields
+        .into_iter()
+        .filter(|(_, values)| !values.is_empty())
+        .map(|(name, values)| {
+            let quoted: Vec<String> = values.iter().map(|value| format!("{value:?}")).collect();
+            format!("{name}:[{}]", quoted.join(" "))
+        });
     format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
 }
 
@@ -122,8 +140,17 @@ mod tests {
         ]))
         .unwrap();
         let wanted: Vec<PolicyRule> = from_value(json!([
-            {"apiGroups": ["apps"], "resources": ["deployments", "deployments/scale"], "verbs": ["get", "update", "patch"]},
-            {"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["a", "b"], "verbs": ["get"]},
+            {
+                "apiGroups": ["apps"],
+                "resources": ["deployments", "deployments/scale"],
+                "verbs": ["get", "update", "patch"],
+            },
+            {
+                "apiGroups": [""],
+                "resources": ["secrets"],
+                "resourceNames": ["a", "b"],
+                "verbs": ["get"],
+            },
             {"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]},
             {"nonResourceURLs": ["/api/v1", "/api/*", "/"], "verbs": ["get"]},
         ]))
@@ -143,8 +170,10 @@ mod tests {
     fn only_a_wildcard_covers_a_wildcard() {
         let star: Vec<PolicyRule> =
             from_value(json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}])).unwrap();
-        let many: Vec<PolicyRule> =
-            from_value(json!([{"apiGroups": ["", "apps"], "resources": ["pods"], "verbs": ["get"]}])).unwrap();
+        let many: Vec<PolicyRule> = from_value(
+            json!([{"apiGroups": ["", "apps"], "resources": ["pods"], "verbs": ["get"]}]),
+        )
+        .unwrap();
         assert!(missing_rules(&star, &many).is_empty());
         assert_eq!(missing_rules(&many, &star).len(), 1);
     }

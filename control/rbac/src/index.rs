@@ -35,8 +35,16 @@ pub struct RoleNotFound(pub RoleKey);
 
 impl fmt::Display for RoleNotFound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if self.0.namespace.is_some() { "role" } else { "clusterrole" };
-        write!(f, "{kind}.rbac.authorization.k8s.io \"{}\" not found", self.0.name)
+        let kind = if self.0.namespace.is_some() {
+            "role"
+        } else {
+            "clusterrole"
+        };
+        write!(
+            f,
+            "{kind}.rbac.authorization.k8s.io \"{}\" not found",
+            self.0.name
+        )
     }
 }
 
@@ -61,7 +69,9 @@ impl fmt::Display for Subject {
         match self {
             Self::User(name) => write!(f, "User \"{name}\""),
             Self::Group(name) => write!(f, "Group \"{name}\""),
-            Self::ServiceAccount { namespace, name } => write!(f, "ServiceAccount \"{name}/{namespace}\""),
+            Self::ServiceAccount { namespace, name } => {
+                write!(f, "ServiceAccount \"{name}/{namespace}\"")
+            }
         }
     }
 }
@@ -83,14 +93,24 @@ impl Binding {
     /// Converts a ClusterRoleBinding.
     #[must_use]
     pub fn of_cluster(object: &rbac::ClusterRoleBinding) -> Self {
-        Self::new(None, object.metadata.name.clone(), &object.role_ref, object.subjects.as_deref())
+        Self::new(
+            None,
+            object.metadata.name.clone(),
+            &object.role_ref,
+            object.subjects.as_deref(),
+        )
     }
 
     /// Converts a RoleBinding.
     #[must_use]
     pub fn of_namespace(object: &rbac::RoleBinding) -> Self {
         let namespace = object.metadata.namespace.clone().unwrap_or_default();
-        Self::new(Some(namespace), object.metadata.name.clone(), &object.role_ref, object.subjects.as_deref())
+        Self::new(
+            Some(namespace),
+            object.metadata.name.clone(),
+            &object.role_ref,
+            object.subjects.as_deref(),
+        )
     }
 
     fn new(
@@ -100,12 +120,23 @@ impl Binding {
         subjects: Option<&[rbac::Subject]>,
     ) -> Self {
         let role = RoleKey {
-            namespace: if role.kind == "ClusterRole" { None } else { namespace.clone() },
+            namespace: if role.kind == "ClusterRole" {
+                None
+            } else {
+                namespace.clone()
+            },
             name: role.name.clone(),
         };
         let subjects = subjects.unwrap_or_default().iter();
-        let subjects = subjects.filter_map(|it| subject(it, namespace.as_deref())).collect();
-        Self { namespace, name: name.unwrap_or_default(), role, subjects }
+        let subjects = subjects
+            .filter_map(|it| subject(it, namespace.as_deref()))
+            .collect();
+        Self {
+            namespace,
+            name: name.unwrap_or_default(),
+            role,
+            subjects,
+        }
     }
 }
 
@@ -114,9 +145,15 @@ fn subject(current: &rbac::Subject, namespace: Option<&str>) -> Option<Subject> 
         "User" => Some(Subject::User(current.name.clone())),
         "Group" => Some(Subject::Group(current.name.clone())),
         SERVICE_ACCOUNT => {
-            let own = current.namespace.as_deref().filter(|namespace| !namespace.is_empty());
+            let own = current
+                .namespace
+                .as_deref()
+                .filter(|namespace| !namespace.is_empty());
             let namespace = own.or(namespace)?.to_owned();
-            Some(Subject::ServiceAccount { namespace, name: current.name.clone() })
+            Some(Subject::ServiceAccount {
+                namespace,
+                name: current.name.clone(),
+            })
         }
         _ => None,
     }
@@ -131,12 +168,21 @@ pub struct Grant {
 
 impl fmt::Display for Grant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Binding { namespace, name, role, subjects } = &*self.binding;
+        let Binding {
+            namespace,
+            name,
+            role,
+            subjects,
+        } = &*self.binding;
         match namespace {
             Some(namespace) => write!(f, "RBAC: allowed by RoleBinding \"{name}/{namespace}\"")?,
             None => write!(f, "RBAC: allowed by ClusterRoleBinding \"{name}\"")?,
         }
-        let kind = if role.namespace.is_some() { "Role" } else { "ClusterRole" };
+        let kind = if role.namespace.is_some() {
+            "Role"
+        } else {
+            "ClusterRole"
+        };
         write!(f, " of {kind} \"{}\"", role.name)?;
         match subjects.get(self.subject) {
             Some(subject) => write!(f, " to {subject}"),
@@ -174,7 +220,9 @@ impl Scope {
         let binding = Arc::new(binding);
         for (place, subject) in binding.subjects.iter().enumerate() {
             let (by, key) = self.by(subject);
-            by.entry(key).or_default().push((Arc::clone(&binding), place));
+            by.entry(key)
+                .or_default()
+                .push((Arc::clone(&binding), place));
         }
         self.bindings.insert(name.to_owned(), binding);
     }
@@ -183,15 +231,23 @@ impl Scope {
         match subject {
             Subject::User(name) => (&mut self.users, name.clone()),
             Subject::Group(name) => (&mut self.groups, name.clone()),
-            Subject::ServiceAccount { namespace, name } => {
-                (&mut self.users, format!("system:serviceaccount:{namespace}:{name}"))
-            }
+            Subject::ServiceAccount { namespace, name } => (
+                &mut self.users,
+                format!("system:serviceaccount:{namespace}:{name}"),
+            ),
         }
     }
 
     fn of<'a>(&'a self, user: UserInfo<'a>) -> impl Iterator<Item = &'a (Arc<Binding>, usize)> {
-        let groups = user.groups.iter().filter_map(|group| self.groups.get(group));
-        self.users.get(user.name).into_iter().chain(groups).flatten()
+        let groups = user
+            .groups
+            .iter()
+            .filter_map(|group| self.groups.get(group));
+        self.users
+            .get(user.name)
+            .into_iter()
+            .chain(groups)
+            .flatten()
     }
 }
 
@@ -214,7 +270,9 @@ impl Index {
 
     /// Sets or removes a binding.
     pub fn set_binding(&mut self, namespace: Option<&str>, name: &str, binding: Option<Binding>) {
-        let Some(namespace) = namespace else { return self.cluster.set(name, binding) };
+        let Some(namespace) = namespace else {
+            return self.cluster.set(name, binding);
+        };
         let scope = self.namespaces.entry(namespace.to_owned()).or_default();
         scope.set(name, binding);
         if scope.bindings.is_empty() {
@@ -224,12 +282,17 @@ impl Index {
 
     /// Removes all Roles, or all ClusterRoles.
     pub fn clear_roles(&mut self, of_namespaces: bool) {
-        self.roles.retain(|key, _| key.namespace.is_some() != of_namespaces);
+        self.roles
+            .retain(|key, _| key.namespace.is_some() != of_namespaces);
     }
 
     /// Removes all RoleBindings, or all ClusterRoleBindings.
     pub fn clear_bindings(&mut self, of_namespaces: bool) {
-        if of_namespaces { self.namespaces.clear() } else { self.cluster = Scope::default() }
+        if of_namespaces {
+            self.namespaces.clear()
+        } else {
+            self.cluster = Scope::default()
+        }
     }
 
     /// The rules of a role.
@@ -237,7 +300,10 @@ impl Index {
     /// # Errors
     /// The role does not exist.
     pub fn role(&self, key: &RoleKey) -> Result<&[PolicyRule], RoleNotFound> {
-        self.roles.get(key).map(|rules| &**rules).ok_or_else(|| RoleNotFound(key.clone()))
+        self.roles
+            .get(key)
+            .map(|rules| &**rules)
+            .ok_or_else(|| RoleNotFound(key.clone()))
     }
 
     fn bindings<'a>(
@@ -246,19 +312,28 @@ impl Index {
         namespace: Option<&'a str>,
     ) -> impl Iterator<Item = &'a (Arc<Binding>, usize)> {
         let scope = namespace.and_then(|namespace| self.namespaces.get(namespace));
-        self.cluster.of(user).chain(scope.into_iter().flat_map(move |scope| scope.of(user)))
+        self.cluster
+            .of(user)
+            .chain(scope.into_iter().flat_map(move |scope| scope.of(user)))
     }
 
     /// Finds a binding that allows a request.
     ///
     /// # Errors
     /// No binding allows it. The error lists the user's bound roles that do not exist.
-    pub fn decide(&self, user: UserInfo<'_>, action: &Action<'_>) -> Result<Grant, Vec<RoleNotFound>> {
+    pub fn decide(
+        &self,
+        user: UserInfo<'_>,
+        action: &Action<'_>,
+    ) -> Result<Grant, Vec<RoleNotFound>> {
         let mut missing = Vec::new();
         for (binding, subject) in self.bindings(user, action.namespace()) {
             match self.roles.get(&binding.role) {
                 Some(rules) if rules.iter().any(|rule| rule::allows(rule, action)) => {
-                    return Ok(Grant { binding: Arc::clone(binding), subject: *subject });
+                    return Ok(Grant {
+                        binding: Arc::clone(binding),
+                        subject: *subject,
+                    });
                 }
                 Some(_) => {}
                 None => missing.push(RoleNotFound(binding.role.clone())),
@@ -271,8 +346,14 @@ impl Index {
 
     /// All rules of a user in a namespace or at the cluster scope, and the missing roles.
     #[must_use]
-    pub fn rules(&self, user: UserInfo<'_>, namespace: Option<&str>) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
-        let (mut rules, mut missing, mut seen) = (Vec::new(), Vec::new(), Vec::new());
+    pub fn rules(
+        &self,
+        user: UserInfo<'_>,
+        namespace: Option<&str>,
+    ) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
+        let mut rules = Vec::new();
+        let mut missing = Vec::new();
+        let mut seen = Vec::new();
         for (binding, _) in self.bindings(user, namespace) {
             if seen.contains(&Arc::as_ptr(binding)) {
                 continue;
@@ -298,50 +379,100 @@ mod tests {
 
     fn index() -> Index {
         let mut index = Index::default();
-        let rules =
-            |verb: &str| from_value(json!([{"apiGroups": [""], "resources": ["pods"], "verbs": [verb]}])).unwrap();
-        index.set_role(RoleKey { namespace: None, name: "viewer".to_owned() }, Some(rules("get")));
-        index.set_role(RoleKey { namespace: Some("a".to_owned()), name: "killer".to_owned() }, Some(rules("delete")));
+        let rules = |verb: &str| {
+            from_value(json!([{"apiGroups": [""], "resources": ["pods"], "verbs": [verb]}]))
+                .unwrap()
+        };
+        index.set_role(
+            RoleKey {
+                namespace: None,
+                name: "viewer".to_owned(),
+            },
+            Some(rules("get")),
+        );
+        index.set_role(
+            RoleKey {
+                namespace: Some("a".to_owned()),
+                name: "killer".to_owned(),
+            },
+            Some(rules("delete")),
+        );
         let group = "rbac.authorization.k8s.io";
         let all: rbac::ClusterRoleBinding = from_value(json!({"metadata": {"name": "all"},
             "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": "viewer"},
             "subjects": [{"kind": "Group", "name": "people"}, {"kind": "User", "name": "jane"}]}))
         .unwrap();
         index.set_binding(None, "all", Some(Binding::of_cluster(&all)));
-        let some: rbac::RoleBinding = from_value(json!({"metadata": {"name": "some", "namespace": "a"},
+        let some: rbac::RoleBinding =
+            from_value(json!({"metadata": {"name": "some", "namespace": "a"},
             "roleRef": {"apiGroup": group, "kind": "Role", "name": "killer"},
             "subjects": [{"kind": "ServiceAccount", "name": "bot"}]}))
-        .unwrap();
+            .unwrap();
         index.set_binding(Some("a"), "some", Some(Binding::of_namespace(&some)));
         index
     }
 
     fn pods<'a>(verb: &'a str, namespace: Option<&'a str>) -> Action<'a> {
-        Action::Resource { verb, group: "", resource: "pods", subresource: "", namespace, name: None }
+        Action::Resource {
+            verb,
+            group: "",
+            resource: "pods",
+            subresource: "",
+            namespace,
+            name: None,
+        }
     }
 
     #[test]
     fn bindings_grant_roles_to_subjects() {
         let mut index = index();
         let people = ["people".to_owned()];
-        let (joe, jane) = (UserInfo { name: "joe", groups: &people }, UserInfo { name: "jane", groups: &[] });
-        let bot = UserInfo { name: "system:serviceaccount:a:bot", groups: &[] };
-        let why = |index: &Index, user, action: Action<'_>| index.decide(user, &action).map(|grant| grant.to_string());
+        let joe = UserInfo {
+            name: "joe",
+            groups: &people,
+        };
+        let jane = UserInfo {
+            name: "jane",
+            groups: &[],
+        };
+        let bot = UserInfo {
+            name: "system:serviceaccount:a:bot",
+            groups: &[],
+        };
+        let why = |index: &Index, user, action: Action<'_>| {
+            index.decide(user, &action).map(|grant| grant.to_string())
+        };
         assert_eq!(
             why(&index, joe, pods("get", None)).unwrap(),
             "RBAC: allowed by ClusterRoleBinding \"all\" of ClusterRole \"viewer\" to Group \"people\""
         );
-        assert!(why(&index, jane, pods("get", Some("b"))).unwrap().ends_with("to User \"jane\""));
-        assert_eq!(why(&index, jane, pods("delete", Some("a"))), Err(Vec::new()));
+        assert!(
+            why(&index, jane, pods("get", Some("b")))
+                .unwrap()
+                .ends_with("to User \"jane\"")
+        );
+        assert_eq!(
+            why(&index, jane, pods("delete", Some("a"))),
+            Err(Vec::new())
+        );
         assert_eq!(
             why(&index, bot, pods("delete", Some("a"))).unwrap(),
             "RBAC: allowed by RoleBinding \"some/a\" of Role \"killer\" to ServiceAccount \"bot/a\""
         );
         assert_eq!(why(&index, bot, pods("delete", Some("b"))), Err(Vec::new()));
         assert_eq!(why(&index, bot, pods("delete", None)), Err(Vec::new()));
-        index.set_role(RoleKey { namespace: Some("a".to_owned()), name: "killer".to_owned() }, None);
+        index.set_role(
+            RoleKey {
+                namespace: Some("a".to_owned()),
+                name: "killer".to_owned(),
+            },
+            None,
+        );
         let missing = index.decide(bot, &pods("delete", Some("a"))).unwrap_err();
-        assert_eq!(missing[0].to_string(), "role.rbac.authorization.k8s.io \"killer\" not found");
+        assert_eq!(
+            missing[0].to_string(),
+            "role.rbac.authorization.k8s.io \"killer\" not found"
+        );
         index.set_binding(None, "all", None);
         assert_eq!(why(&index, joe, pods("get", None)), Err(Vec::new()));
         assert!(index.cluster.users.is_empty() && index.cluster.groups.is_empty());
@@ -350,7 +481,10 @@ mod tests {
     #[test]
     fn rules_of_a_binding_with_duplicate_subjects_are_listed_once() {
         let people = ["people".to_owned()];
-        let jane = UserInfo { name: "jane", groups: &people };
+        let jane = UserInfo {
+            name: "jane",
+            groups: &people,
+        };
         assert_eq!(index().rules(jane, Some("a")).0.len(), 1);
     }
 }

@@ -8,7 +8,9 @@ mod user_roles;
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject};
+use k8s_openapi::api::rbac::v1::{
+    ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub(crate) const RBAC: &str = "rbac.authorization.k8s.io";
@@ -33,7 +35,16 @@ const STORAGE: &str = "storage.k8s.io";
 
 const READ: &[&str] = &["get", "list", "watch"];
 const WRITE: &[&str] = &["create", "delete", "deletecollection", "patch", "update"];
-const READ_WRITE: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+const READ_WRITE: &[&str] = &[
+    "create",
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "update",
+    "watch",
+];
 const READ_UPDATE: &[&str] = &["get", "list", "patch", "update", "watch"];
 
 /// The verbs that leader election needs.
@@ -60,11 +71,18 @@ fn rule(verbs: &[&str], groups: &[&str], resources: &[&str]) -> PolicyRule {
 }
 
 fn named(verbs: &[&str], group: &str, resource: &str, names: &[&str]) -> PolicyRule {
-    PolicyRule { resource_names: Some(owned(names)), ..rule(verbs, &[group], &[resource]) }
+    PolicyRule {
+        resource_names: Some(owned(names)),
+        ..rule(verbs, &[group], &[resource])
+    }
 }
 
 fn paths(verbs: &[&str], urls: &[&str]) -> PolicyRule {
-    PolicyRule { non_resource_urls: Some(owned(urls)), verbs: owned(verbs), ..PolicyRule::default() }
+    PolicyRule {
+        non_resource_urls: Some(owned(urls)),
+        verbs: owned(verbs),
+        ..PolicyRule::default()
+    }
 }
 
 /// Events can be written in both API groups.
@@ -84,25 +102,44 @@ fn meta(namespace: Option<&str>, name: &str) -> ObjectMeta {
         name: Some(name.to_owned()),
         namespace: namespace.map(str::to_owned),
         annotations: Some(BTreeMap::from([(AUTOUPDATE.to_owned(), "true".to_owned())])),
-        labels: Some(BTreeMap::from([("kubernetes.io/bootstrapping".to_owned(), "rbac-defaults".to_owned())])),
+        labels: Some(BTreeMap::from([(
+            "kubernetes.io/bootstrapping".to_owned(),
+            "rbac-defaults".to_owned(),
+        )])),
         ..ObjectMeta::default()
     }
 }
 
 fn role(name: &str, rules: impl Into<Vec<PolicyRule>>) -> ClusterRole {
-    ClusterRole { metadata: meta(None, name), rules: Some(rules.into()), aggregation_rule: None }
+    ClusterRole {
+        metadata: meta(None, name),
+        rules: Some(rules.into()),
+        aggregation_rule: None,
+    }
 }
 
 fn role_ref(kind: &str, name: &str) -> RoleRef {
-    RoleRef { api_group: Some(RBAC.to_owned()), kind: kind.to_owned(), name: name.to_owned() }
+    RoleRef {
+        api_group: Some(RBAC.to_owned()),
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+    }
 }
 
 fn user(name: &str) -> Subject {
-    Subject { api_group: Some(RBAC.to_owned()), kind: "User".to_owned(), name: name.to_owned(), namespace: None }
+    Subject {
+        api_group: Some(RBAC.to_owned()),
+        kind: "User".to_owned(),
+        name: name.to_owned(),
+        namespace: None,
+    }
 }
 
 fn group(name: &str) -> Subject {
-    Subject { kind: "Group".to_owned(), ..user(name) }
+    Subject {
+        kind: "Group".to_owned(),
+        ..user(name)
+    }
 }
 
 fn service_account(namespace: &str, name: &str) -> Subject {
@@ -116,7 +153,11 @@ fn service_account(namespace: &str, name: &str) -> Subject {
 
 fn binding(name: &str, to: &str, subjects: impl Into<Vec<Subject>>) -> ClusterRoleBinding {
     let subjects = Some(subjects.into()).filter(|subjects| !subjects.is_empty());
-    ClusterRoleBinding { metadata: meta(None, name), role_ref: role_ref("ClusterRole", to), subjects }
+    ClusterRoleBinding {
+        metadata: meta(None, name),
+        role_ref: role_ref("ClusterRole", to),
+        subjects,
+    }
 }
 
 /// The rules of the role `system:node`, which the node authorizer uses.
@@ -144,7 +185,10 @@ pub fn cluster_role_bindings() -> Vec<ClusterRoleBinding> {
 }
 
 fn namespaced(namespace: &str, name: &str, rules: impl Into<Vec<PolicyRule>>) -> Role {
-    Role { metadata: meta(Some(namespace), name), rules: Some(rules.into()) }
+    Role {
+        metadata: meta(Some(namespace), name),
+        rules: Some(rules.into()),
+    }
 }
 
 /// The default Roles.
@@ -163,28 +207,52 @@ pub fn roles() -> Vec<Role> {
         namespaced(
             system,
             "extension-apiserver-authentication-reader",
-            [named(READ, CORE, "configmaps", &["extension-apiserver-authentication"])],
+            [named(
+                READ,
+                CORE,
+                "configmaps",
+                &["extension-apiserver-authentication"],
+            )],
         ),
-        namespaced(system, "system:controller:bootstrap-signer", [rule(READ, &[CORE], &["secrets"])]),
+        namespaced(
+            system,
+            "system:controller:bootstrap-signer",
+            [rule(READ, &[CORE], &["secrets"])],
+        ),
         namespaced(
             system,
             "system:controller:cloud-provider",
-            [rule(&["create", "get", "list", "watch"], &[CORE], &["configmaps"])],
+            [rule(
+                &["create", "get", "list", "watch"],
+                &[CORE],
+                &["configmaps"],
+            )],
         ),
         namespaced(
             system,
             "system:controller:token-cleaner",
-            [rule(&["delete", "get", "list", "watch"], &[CORE], &["secrets"]), events()],
+            [
+                rule(&["delete", "get", "list", "watch"], &[CORE], &["secrets"]),
+                events(),
+            ],
         ),
         locking("kube-controller-manager"),
         locking("kube-scheduler"),
         namespaced(
             public,
             "system:controller:bootstrap-signer",
-            [rule(READ, &[CORE], &["configmaps"]), named(&["update"], CORE, "configmaps", &["cluster-info"]), events()],
+            [
+                rule(READ, &[CORE], &["configmaps"]),
+                named(&["update"], CORE, "configmaps", &["cluster-info"]),
+                events(),
+            ],
         ),
         // Anyone can read how to join the cluster, as with kubeadm.
-        namespaced(public, "skep:cluster-info", [named(&["get"], CORE, "configmaps", &["cluster-info"])]),
+        namespaced(
+            public,
+            "skep:cluster-info",
+            [named(&["get"], CORE, "configmaps", &["cluster-info"])],
+        ),
     ]
 }
 
@@ -203,7 +271,9 @@ pub fn role_bindings() -> Vec<RoleBinding> {
     };
     let locking = |name: &str, accounts: &[&str]| {
         let role = format!("system::leader-locking-{name}");
-        let accounts = accounts.iter().map(|account| service_account(system, account));
+        let accounts = accounts
+            .iter()
+            .map(|account| service_account(system, account));
         let subjects = std::iter::once(user(&format!("system:{name}"))).chain(accounts);
         bind(system, &role, &role, subjects.collect())
     };
@@ -214,7 +284,10 @@ pub fn role_bindings() -> Vec<RoleBinding> {
             "extension-apiserver-authentication-reader",
             vec![user(CONTROLLER_MANAGER), user(SCHEDULER)],
         ),
-        locking("kube-controller-manager", &["kube-controller-manager", "leader-election-controller"]),
+        locking(
+            "kube-controller-manager",
+            &["kube-controller-manager", "leader-election-controller"],
+        ),
         locking("kube-scheduler", &["kube-scheduler"]),
         controller(system, "bootstrap-signer"),
         controller(system, "cloud-provider"),
@@ -237,15 +310,26 @@ mod tests {
 
     #[test]
     fn roles_of_bindings_exist_and_names_are_unique() {
-        let names: Vec<String> = cluster_roles().into_iter().map(|role| role.metadata.name.unwrap()).collect();
+        let names: Vec<String> = cluster_roles()
+            .into_iter()
+            .map(|role| role.metadata.name.unwrap())
+            .collect();
         assert_eq!(names.iter().collect::<BTreeSet<_>>().len(), names.len());
         for binding in cluster_role_bindings() {
-            assert!(names.contains(&binding.role_ref.name), "{}", binding.role_ref.name);
+            assert!(
+                names.contains(&binding.role_ref.name),
+                "{}",
+                binding.role_ref.name
+            );
         }
-        let place = |meta: &ObjectMeta| (meta.namespace.clone().unwrap(), meta.name.clone().unwrap());
+        let place =
+            |meta: &ObjectMeta| (meta.namespace.clone().unwrap(), meta.name.clone().unwrap());
         let places: Vec<_> = roles().iter().map(|role| place(&role.metadata)).collect();
         for binding in role_bindings() {
-            let to = (binding.metadata.namespace.clone().unwrap(), binding.role_ref.name.clone());
+            let to = (
+                binding.metadata.namespace.clone().unwrap(),
+                binding.role_ref.name.clone(),
+            );
             assert!(places.contains(&to), "{to:?}");
         }
     }

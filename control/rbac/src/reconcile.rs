@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject};
+use k8s_openapi::api::rbac::v1::{
+    ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::escalation::missing_rules;
@@ -23,12 +25,18 @@ pub enum Repair<T> {
 }
 
 fn is_protected(meta: &ObjectMeta) -> bool {
-    meta.annotations.as_ref().and_then(|it| it.get(AUTOUPDATE)).is_some_and(|value| value == "false")
+    meta.annotations
+        .as_ref()
+        .and_then(|it| it.get(AUTOUPDATE))
+        .is_some_and(|value| value == "false")
 }
 
 fn add(current: &mut Option<BTreeMap<String, String>>, wanted: &Option<BTreeMap<String, String>>) {
     for (key, value) in wanted.iter().flatten() {
-        current.get_or_insert_default().entry(key.clone()).or_insert_with(|| value.clone());
+        current
+            .get_or_insert_default()
+            .entry(key.clone())
+            .or_insert_with(|| value.clone());
     }
 }
 
@@ -47,7 +55,11 @@ fn add_rules(current: &mut Option<Vec<PolicyRule>>, wanted: &Option<Vec<PolicyRu
 }
 
 fn done<T: PartialEq>(current: &T, repaired: T) -> Repair<T> {
-    if *current == repaired { Repair::Nothing } else { Repair::Update(repaired) }
+    if *current == repaired {
+        Repair::Nothing
+    } else {
+        Repair::Update(repaired)
+    }
 }
 
 /// Compares a ClusterRole with the default.
@@ -61,8 +73,11 @@ pub fn repair_cluster_role(current: &ClusterRole, wanted: &ClusterRole) -> Repai
     match &wanted.aggregation_rule {
         // The aggregation controller writes its rules.
         Some(wanted) => {
-            let selectors =
-                role.aggregation_rule.get_or_insert_default().cluster_role_selectors.get_or_insert_default();
+            let selectors = role
+                .aggregation_rule
+                .get_or_insert_default()
+                .cluster_role_selectors
+                .get_or_insert_default();
             for selector in wanted.cluster_role_selectors.iter().flatten() {
                 if !selectors.contains(selector) {
                     selectors.push(selector.clone());
@@ -115,7 +130,8 @@ impl AnyBinding for RoleBinding {
 /// Compares a binding with the default.
 #[must_use]
 pub fn repair_binding<B: AnyBinding>(current: &B, wanted: &B) -> Repair<B> {
-    let (mut binding, mut complete) = (current.clone(), wanted.clone());
+    let mut binding = current.clone();
+    let mut complete = wanted.clone();
     let (meta, role, subjects) = binding.parts();
     let (wanted_meta, wanted_role, wanted_subjects) = complete.parts();
     if is_protected(meta) {
@@ -135,7 +151,10 @@ mod tests {
     use crate::policy::{cluster_role_bindings, cluster_roles};
 
     fn find(name: &str) -> ClusterRole {
-        cluster_roles().into_iter().find(|role| role.metadata.name.as_deref() == Some(name)).unwrap()
+        cluster_roles()
+            .into_iter()
+            .find(|role| role.metadata.name.as_deref() == Some(name))
+            .unwrap()
     }
 
     #[test]
@@ -143,14 +162,23 @@ mod tests {
         let wanted = find("system:basic-user");
         let mut current = wanted.clone();
         assert_eq!(repair_cluster_role(&current, &wanted), Repair::Nothing);
-        let own = PolicyRule { verbs: vec!["x".to_owned()], ..PolicyRule::default() };
+        let own = PolicyRule {
+            verbs: vec!["x".to_owned()],
+            ..PolicyRule::default()
+        };
         current.rules = Some(vec![own.clone()]);
         current.metadata.labels = None;
-        let Repair::Update(repaired) = repair_cluster_role(&current, &wanted) else { panic!("not repaired") };
+        let Repair::Update(repaired) = repair_cluster_role(&current, &wanted) else {
+            panic!("not repaired")
+        };
         assert_eq!(repaired.rules.as_ref().map(Vec::len), Some(3));
         assert_eq!(repaired.rules.unwrap()[0], own);
         assert_eq!(repaired.metadata.labels, wanted.metadata.labels);
-        current.metadata.annotations.get_or_insert_default().insert(AUTOUPDATE.to_owned(), "false".to_owned());
+        current
+            .metadata
+            .annotations
+            .get_or_insert_default()
+            .insert(AUTOUPDATE.to_owned(), "false".to_owned());
         assert_eq!(repair_cluster_role(&current, &wanted), Repair::Nothing);
     }
 
@@ -159,7 +187,10 @@ mod tests {
         let wanted = cluster_role_bindings().remove(0);
         let mut current = wanted.clone();
         current.subjects = None;
-        assert_eq!(repair_binding(&current, &wanted), Repair::Update(wanted.clone()));
+        assert_eq!(
+            repair_binding(&current, &wanted),
+            Repair::Update(wanted.clone())
+        );
         current.role_ref.name = "another".to_owned();
         assert_eq!(repair_binding(&current, &wanted), Repair::Recreate(wanted));
     }

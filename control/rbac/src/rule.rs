@@ -23,14 +23,27 @@ pub(crate) fn has_or_all(values: &[String], value: &str) -> bool {
 #[must_use]
 pub fn allows(rule: &PolicyRule, action: &Action<'_>) -> bool {
     match *action {
-        Action::Resource { verb, group, resource, subresource, name, .. } => {
+        Action::Resource {
+            verb,
+            group,
+            resource,
+            subresource,
+            name,
+            ..
+        } => {
             has_or_all(&rule.verbs, verb)
                 && has_or_all(list(&rule.api_groups), group)
-                && list(&rule.resources).iter().any(|it| covers_resource(it, resource, subresource))
-                && (list(&rule.resource_names).is_empty() || has(list(&rule.resource_names), name.unwrap_or_default()))
+                && list(&rule.resources)
+                    .iter()
+                    .any(|it| covers_resource(it, resource, subresource))
+                && (list(&rule.resource_names).is_empty()
+                    || has(list(&rule.resource_names), name.unwrap_or_default()))
         }
         Action::Path { verb, path } => {
-            has_or_all(&rule.verbs, verb) && list(&rule.non_resource_urls).iter().any(|it| covers_path(it, path))
+            has_or_all(&rule.verbs, verb)
+                && list(&rule.non_resource_urls)
+                    .iter()
+                    .any(|it| covers_path(it, path))
         }
     }
 }
@@ -49,13 +62,19 @@ pub(crate) fn covers_resource(granted: &str, resource: &str, subresource: &str) 
 
 /// Matches a whole path, or a prefix that ends in `*`.
 pub(crate) fn covers_path(granted: &str, path: &str) -> bool {
-    granted == path || granted.strip_suffix(ALL).is_some_and(|start| path.starts_with(start.trim_end_matches('*')))
+    granted == path
+        || granted
+            .strip_suffix(ALL)
+            .is_some_and(|start| path.starts_with(start.trim_end_matches('*')))
 }
 
 /// The rules of an aggregated role: those of all selected roles in order, without duplicates.
 pub fn aggregate<'a>(roles: impl IntoIterator<Item = &'a ClusterRole>) -> Vec<PolicyRule> {
     let mut all: Vec<PolicyRule> = Vec::new();
-    for rule in roles.into_iter().flat_map(|role| role.rules.iter().flatten()) {
+    for rule in roles
+        .into_iter()
+        .flat_map(|role| role.rules.iter().flatten())
+    {
         if !all.contains(rule) {
             all.push(rule.clone());
         }
@@ -74,36 +93,67 @@ mod tests {
         from_value(value).unwrap()
     }
 
-    fn to<'a>(verb: &'a str, group: &'a str, resource: &'a str, name: Option<&'a str>) -> Action<'a> {
+    fn to<'a>(
+        verb: &'a str,
+        group: &'a str,
+        resource: &'a str,
+        name: Option<&'a str>,
+    ) -> Action<'a> {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        Action::Resource { verb, group, resource, subresource, namespace: None, name }
+        Action::Resource {
+            verb,
+            group,
+            resource,
+            subresource,
+            namespace: None,
+            name,
+        }
     }
 
     #[test]
     fn resources_match_with_their_subresource() {
-        let pods = rule(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]}));
+        let pods =
+            rule(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"]}));
         assert!(allows(&pods, &to("get", "", "pods", None)));
         for other in [
             to("get", "", "pods/log", None),
             to("watch", "", "pods", None),
             to("get", "apps", "pods", None),
-            Action::Path { verb: "get", path: "/pods" },
+            Action::Path {
+                verb: "get",
+                path: "/pods",
+            },
         ] {
             assert!(!allows(&pods, &other), "{other:?}");
         }
         let scales = rule(json!({"apiGroups": ["*"], "resources": ["*/scale"], "verbs": ["*"]}));
-        assert!(allows(&scales, &to("update", "apps", "deployments/scale", Some("a"))));
-        assert!(!allows(&scales, &to("update", "apps", "deployments", Some("a"))));
+        assert!(allows(
+            &scales,
+            &to("update", "apps", "deployments/scale", Some("a"))
+        ));
+        assert!(!allows(
+            &scales,
+            &to("update", "apps", "deployments", Some("a"))
+        ));
         let all = rule(json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}));
         assert!(allows(&all, &to("x", "y", "z/w", None)));
-        assert!(!allows(&all, &Action::Path { verb: "get", path: "/" }));
+        assert!(!allows(
+            &all,
+            &Action::Path {
+                verb: "get",
+                path: "/"
+            }
+        ));
     }
 
     #[test]
     fn resource_names_exclude_collections() {
-        let one = rule(
-            json!({"apiGroups": [""], "resources": ["secrets"], "resourceNames": ["a"], "verbs": ["get", "list"]}),
-        );
+        let one = rule(json!({
+            "apiGroups": [""],
+            "resources": ["secrets"],
+            "resourceNames": ["a"],
+            "verbs": ["get", "list"],
+        }));
         assert!(allows(&one, &to("get", "", "secrets", Some("a"))));
         assert!(!allows(&one, &to("get", "", "secrets", Some("b"))));
         assert!(!allows(&one, &to("list", "", "secrets", None)));

@@ -62,12 +62,16 @@ impl CertificateRequest {
         if block.label != LABEL {
             return Err(CertificateRequestError::NotPem);
         }
-        let (trailing, request) =
-            X509CertificationRequest::from_der(&block.contents).map_err(|_| CertificateRequestError::Malformed)?;
+        let (trailing, request) = X509CertificationRequest::from_der(&block.contents)
+            .map_err(|_| CertificateRequestError::Malformed)?;
         if !trailing.is_empty() || parse_x509_pem(after).is_ok() {
-            return Err(Ambiguous("expected one PEM block, with nothing after the request"));
+            return Err(Ambiguous(
+                "expected one PEM block, with nothing after the request",
+            ));
         }
-        request.verify_signature().map_err(|_| CertificateRequestError::Signature)?;
+        request
+            .verify_signature()
+            .map_err(|_| CertificateRequestError::Signature)?;
         let info = &request.certification_request_info;
         let mut common_names = texts(info.subject.iter_common_name())?;
         if common_names.len() > 1 {
@@ -79,12 +83,24 @@ impl CertificateRequest {
             public_key: info.subject_pki.raw.to_vec(),
             ..Self::default()
         };
-        let mut lists = request.requested_extensions().into_iter().flatten().filter_map(|extension| match extension {
-            ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
-            _ => None,
-        });
-        lists.next().into_iter().flatten().try_for_each(|name| found.add(name))?;
-        lists.next().map_or(Ok(found), |_| Err(Ambiguous("only one subject alternative name extension is allowed")))
+        let mut lists = request
+            .requested_extensions()
+            .into_iter()
+            .flatten()
+            .filter_map(|extension| match extension {
+                ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names),
+                _ => None,
+            });
+        lists
+            .next()
+            .into_iter()
+            .flatten()
+            .try_for_each(|name| found.add(name))?;
+        lists.next().map_or(Ok(found), |_| {
+            Err(Ambiguous(
+                "only one subject alternative name extension is allowed",
+            ))
+        })
     }
 
     fn add(&mut self, name: &GeneralName<'_>) -> Result<(), CertificateRequestError> {
@@ -103,15 +119,23 @@ fn texts<'a>(
     attributes: impl Iterator<Item = &'a AttributeTypeAndValue<'a>>,
 ) -> Result<Vec<String>, CertificateRequestError> {
     let text = |attribute: &AttributeTypeAndValue<'_>| {
-        attribute.as_str().ok().filter(|text| !text.contains(char::is_control)).map(str::to_owned)
+        attribute
+            .as_str()
+            .ok()
+            .filter(|text| !text.contains(char::is_control))
+            .map(str::to_owned)
     };
     let why = "the common name and the organizations must be UTF-8 without control characters";
-    attributes.map(text).collect::<Option<_>>().ok_or(Ambiguous(why))
+    attributes
+        .map(text)
+        .collect::<Option<_>>()
+        .ok_or(Ambiguous(why))
 }
 
 fn address(bytes: &[u8]) -> Result<IpAddr, CertificateRequestError> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).or(Err(CertificateRequestError::Malformed))
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .or(Err(CertificateRequestError::Malformed))
 }
 
 /// A certificate in DER, with nothing after it.

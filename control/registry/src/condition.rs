@@ -18,10 +18,21 @@ pub(crate) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
         if repeated.contains(&i) {
             errors.duplicate(&path.child("type"), condition.type_.as_str());
         }
-        errors.invalid_each(&path.child("type"), &condition.type_, names::qualified_name(&condition.type_));
+        errors.invalid_each(
+            &path.child("type"),
+            &condition.type_,
+            names::qualified_name(&condition.type_),
+        );
         errors.one_of(&path.child("status"), condition.status.as_str(), &STATUSES);
-        if let Some(generation) = condition.observed_generation.filter(|generation| *generation < 0) {
-            errors.invalid(&path.child("observedGeneration"), generation, "must be greater than or equal to zero");
+        if let Some(generation) = condition
+            .observed_generation
+            .filter(|generation| *generation < 0)
+        {
+            errors.invalid(
+                &path.child("observedGeneration"),
+                generation,
+                "must be greater than or equal to zero",
+            );
         }
         // A missing time is decoded as the epoch.
         if condition.last_transition_time.0 == Timestamp::UNIX_EPOCH {
@@ -30,7 +41,11 @@ pub(crate) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditio
         let at = path.child("reason");
         errors.required_name(&at, &condition.reason, names::condition_reason);
         errors.max_bytes(&at, condition.reason.len(), REASON_BYTES_MAX);
-        errors.max_bytes(&path.child("message"), condition.message.len(), MESSAGE_BYTES_MAX);
+        errors.max_bytes(
+            &path.child("message"),
+            condition.message.len(),
+            MESSAGE_BYTES_MAX,
+        );
     }
 }
 
@@ -50,9 +65,19 @@ mod tests {
         let text = |conditions: &[Condition]| -> Vec<String> {
             let mut errors = Errors::new();
             validate_conditions(&mut errors, &Path::root("c"), conditions);
-            errors.into_vec().into_iter().map(|error| error.field).collect()
+            errors
+                .into_vec()
+                .into_iter()
+                .map(|error| error.field)
+                .collect()
         };
-        assert_eq!(text(&[condition("Ready", "True", "A:b,C_1"), condition("x.y/Z", "False", "R")]), [""; 0]);
+        assert_eq!(
+            text(&[
+                condition("Ready", "True", "A:b,C_1"),
+                condition("x.y/Z", "False", "R")
+            ]),
+            [""; 0]
+        );
         assert_eq!(
             text(&[condition("R", "Yes", "1"), condition("R", "True", "")]),
             ["c[0].status", "c[0].reason", "c[1].type", "c[1].reason"]

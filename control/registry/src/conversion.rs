@@ -30,7 +30,10 @@ fn stored<C: Conversion>(object: &C::Object) -> StoredObject<C> {
 }
 
 /// Converts an object to its stored form, changes it there, and converts it back.
-fn in_stored_form<C: Conversion>(object: &mut C::Object, change: impl FnOnce(&mut StoredObject<C>)) {
+fn in_stored_form<C: Conversion>(
+    object: &mut C::Object,
+    change: impl FnOnce(&mut StoredObject<C>),
+) {
     let mut stored = C::to_stored(object.clone());
     change(&mut stored);
     *object = C::from_stored(stored);
@@ -44,7 +47,8 @@ impl<C: Conversion> Kind for Converted<C> {
     const SUBRESOURCES: &'static [Subresource] = C::SUBRESOURCES;
     const COLUMNS: &'static [Column] = C::COLUMNS;
     const FIELDS: &'static [&'static str] = C::FIELDS;
-    const STORED_API_VERSION: Option<&'static str> = Some(<StoredObject<C> as k8s_openapi::Resource>::API_VERSION);
+    const STORED_API_VERSION: Option<&'static str> =
+        Some(<StoredObject<C> as k8s_openapi::Resource>::API_VERSION);
     const GENERATIONS: bool = <Stored<C> as Kind>::GENERATIONS;
     const CREATES_ON_UPDATE: bool = <Stored<C> as Kind>::CREATES_ON_UPDATE;
     const NEEDS_VERSION: bool = <Stored<C> as Kind>::NEEDS_VERSION;

@@ -69,8 +69,14 @@ pub(crate) fn decode_at<T: DeserializeOwned>(
     let message = error.to_string();
     // The path is more useful than the position in the text.
     let position = format!(" at line {} column {}", error.line(), error.column());
-    let message = message.strip_suffix(&position).filter(|_| error.is_data()).unwrap_or(&message);
-    Err(DecodeError { path: path.unwrap_or_default(), message: message.to_owned() })
+    let message = message
+        .strip_suffix(&position)
+        .filter(|_| error.is_data())
+        .unwrap_or(&message);
+    Err(DecodeError {
+        path: path.unwrap_or_default(),
+        message: message.to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -86,47 +92,84 @@ mod tests {
 
     #[test]
     fn unknown_fields_have_upstreams_paths() {
-        let value = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a", "lables": {}},
-            "spec": {"selector": {}, "template": {"spec": {"containers": [{"name": "c", "imagee": "x"}]}}}});
+        let value = json!({
+            "apiVersion": "apps/v1",
+            "kind": "Deployment",
+            "metadata": {"name": "a", "lables": {}},
+            "spec": {
+                "selector": {},
+                "template": {"spec": {"containers": [{"name": "c", "imagee": "x"}]}},
+            },
+        });
         let (_, unknown) = decode::<Deployment>(value).unwrap();
-        assert_eq!(unknown, ["metadata.lables", "spec.template.spec.containers[0].imagee"]);
+        assert_eq!(
+            unknown,
+            ["metadata.lables", "spec.template.spec.containers[0].imagee"]
+        );
     }
 
     #[test]
     fn the_memory_of_list_items_is_limited() {
-        let pod = |volumes: usize| json!({"spec": {"containers": [], "volumes": vec![json!({}); volumes]}});
+        let pod = |volumes: usize| {
+            json!({
+                "spec": {"containers": [], "volumes": vec![json!({}); volumes]},
+            })
+        };
         let most = tracked::ITEMS_BYTES_MAX / size_of::<k8s_openapi::api::core::v1::Volume>();
         assert!(decode::<Pod>(pod(most)).is_ok());
         let error = decode::<Pod>(pod(most + 1)).map(drop).unwrap_err();
-        assert!(error.path == "spec.volumes" && error.message.contains("too many items"), "{error:?}");
+        assert!(
+            error.path == "spec.volumes" && error.message.contains("too many items"),
+            "{error:?}"
+        );
     }
 
     #[test]
     fn duplicates_are_reported_and_the_later_one_counts() {
-        let (value, strict_errors) = decode_json::<Value>(br#"{"a":{"b":[{"c":1,"\u0063":2}]},"d":{"c":3}}"#).unwrap();
+        let (value, strict_errors) =
+            decode_json::<Value>(br#"{"a":{"b":[{"c":1,"\u0063":2}]},"d":{"c":3}}"#).unwrap();
         assert_eq!(value, json!({"a": {"b": [{"c": 2}]}, "d": {"c": 3}}));
-        assert_eq!(strict_errors, StrictErrors { duplicates: vec!["a.b[0].c".to_owned()], ..StrictErrors::default() });
-        let many: Vec<String> = (0..100).chain([50, 99]).map(|i| format!("\"k{i}\":0")).collect();
-        let (_, strict_errors) = decode_json::<Value>(format!("{{{}}}", many.join(",")).as_bytes()).unwrap();
+        assert_eq!(
+            strict_errors,
+            StrictErrors {
+                duplicates: vec!["a.b[0].c".to_owned()],
+                ..StrictErrors::default()
+            }
+        );
+        let many: Vec<String> = (0..100)
+            .chain([50, 99])
+            .map(|i| format!("\"k{i}\":0"))
+            .collect();
+        let (_, strict_errors) =
+            decode_json::<Value>(format!("{{{}}}", many.join(",")).as_bytes()).unwrap();
         assert_eq!(strict_errors.duplicates, ["k50", "k99"]);
     }
 
     #[test]
     fn type_errors_have_paths() {
         let error = decode::<Deployment>(json!({"spec": {"replicas": "3"}})).unwrap_err();
-        assert_eq!(error.to_string(), "spec.replicas: invalid type: string \"3\", expected i32");
+        assert_eq!(
+            error.to_string(),
+            "spec.replicas: invalid type: string \"3\", expected i32"
+        );
         let error = decode::<Deployment>(json!([])).unwrap_err();
         assert_eq!(error.path, "");
     }
 
     #[test]
     fn syntax_errors_have_positions() {
-        for (text, why) in
-            [("{} {}", "trailing characters at line 1 column 4"), ("", "EOF while parsing a value at line 1 column 0")]
-        {
-            assert_eq!(decode_json::<Value>(text.as_bytes()).unwrap_err().message, why);
+        for (text, why) in [
+            ("{} {}", "trailing characters at line 1 column 4"),
+            ("", "EOF while parsing a value at line 1 column 0"),
+        ] {
+            assert_eq!(
+                decode_json::<Value>(text.as_bytes()).unwrap_err().message,
+                why
+            );
         }
-        let error = decode_json::<Value>(&b"[".repeat(100_000)).unwrap_err().message;
+        let error = decode_json::<Value>(&b"[".repeat(100_000))
+            .unwrap_err()
+            .message;
         assert!(error.contains("recursion limit exceeded"), "{error}");
     }
 
@@ -141,43 +184,90 @@ mod tests {
     #[test]
     fn null_in_lists_and_maps_is_the_zero_value() {
         let decoded = |value| serde_json::to_value(decode::<Pod>(value).unwrap().0).unwrap();
-        let pod = decoded(json!({"metadata": {"labels": {"a": null}}, "spec": {
-            "containers": [null, {"name": "c", "command": ["x", null], "resources": {"limits": {"cpu": null}}}],
-        }}));
+        let pod = decoded(json!({
+            "metadata": {"labels": {"a": null}},
+            "spec": {
+                "containers": [
+                    null,
+                    {
+                        "name": "c",
+                        "command": ["x", null],
+                        "resources": {"limits": {"cpu": null}},
+                    },
+                ],
+            },
+        }));
         assert_eq!(pod["metadata"]["labels"], json!({"a": ""}));
         assert_eq!(
             pod["spec"]["containers"],
             json!([{"name": ""}, {"name": "c", "command": ["x", ""],
             "resources": {"limits": {"cpu": "0"}}}])
         );
-        let condition =
-            json!({"type": "a", "status": "True", "reason": "b", "message": "", "lastTransitionTime": null});
+        let condition = json!({
+            "type": "a",
+            "status": "True",
+            "reason": "b",
+            "message": "",
+            "lastTransitionTime": null,
+        });
         let value = json!({"status": {"disruptedPods": {"p": null}, "conditions": [condition]}});
-        let status = decode::<PodDisruptionBudget>(value).unwrap().0.status.unwrap();
+        let status = decode::<PodDisruptionBudget>(value)
+            .unwrap()
+            .0
+            .status
+            .unwrap();
         assert_eq!(status.disrupted_pods.unwrap()["p"].0, ZERO_TIME);
-        assert_eq!(status.conditions.unwrap()[0].last_transition_time.0, ZERO_TIME);
+        assert_eq!(
+            status.conditions.unwrap()[0].last_transition_time.0,
+            ZERO_TIME
+        );
         let value = json!({"status": {"conditions": [{"type": "a"}, null]}});
-        let conditions = decode::<PodDisruptionBudget>(value).unwrap().0.status.unwrap().conditions.unwrap();
-        assert!(conditions.iter().all(|condition| condition.last_transition_time.0 == ZERO_TIME));
+        let conditions = decode::<PodDisruptionBudget>(value)
+            .unwrap()
+            .0
+            .status
+            .unwrap()
+            .conditions
+            .unwrap();
+        assert!(
+            conditions
+                .iter()
+                .all(|condition| condition.last_transition_time.0 == ZERO_TIME)
+        );
         let error = decode::<Pod>(Value::Null).unwrap_err().message;
         assert!(error.contains("invalid type"), "{error}");
         // A value of any type stays null.
         let schema = json!({"enum": [null, "a"]});
-        assert_eq!(serde_json::to_value(decode::<JSONSchemaProps>(schema.clone()).unwrap().0).unwrap(), schema);
+        assert_eq!(
+            serde_json::to_value(decode::<JSONSchemaProps>(schema.clone()).unwrap().0).unwrap(),
+            schema
+        );
     }
 
     /// Matches the responses of kube-apiserver 1.34.
     #[test]
     fn bytes_have_gos_forms() {
         let bytes = |given: Value| {
-            let (secret, _) = decode::<k8s_openapi::api::core::v1::Secret>(json!({"data": {"a": given}}))?;
+            let (secret, _) =
+                decode::<k8s_openapi::api::core::v1::Secret>(json!({"data": {"a": given}}))?;
             Ok::<_, DecodeError>(secret.data.unwrap().remove("a").unwrap().0)
         };
-        for given in [json!("aGk="), json!("aG\r\nk\n=\n"), json!("aGl="), json!([104, 105])] {
+        for given in [
+            json!("aGk="),
+            json!("aG\r\nk\n=\n"),
+            json!("aGl="),
+            json!([104, 105]),
+        ] {
             assert_eq!(bytes(given.clone()).unwrap(), b"hi", "{given}");
         }
         assert_eq!(bytes(Value::Null).unwrap(), b"");
-        for given in [json!("aGk"), json!("aG k="), json!("aGk=aGk="), json!([256]), json!(1)] {
+        for given in [
+            json!("aGk"),
+            json!("aG k="),
+            json!("aGk=aGk="),
+            json!([256]),
+            json!(1),
+        ] {
             assert_eq!(bytes(given.clone()).unwrap_err().path, "data.a", "{given}");
         }
     }
@@ -187,16 +277,35 @@ mod tests {
         let claim = json!({"apiVersion": null, "kind": "Claim", "metadata": {"name": "a"}});
         let value = json!({"spec": {"volumeClaimTemplates": [claim]}});
         let (set, unknown) = decode::<k8s_openapi::api::apps::v1::StatefulSet>(value).unwrap();
-        assert_eq!(set.spec.volume_claim_templates.unwrap()[0].metadata.name.as_deref(), Some("a"));
+        assert_eq!(
+            set.spec.volume_claim_templates.unwrap()[0]
+                .metadata
+                .name
+                .as_deref(),
+            Some("a")
+        );
         assert!(unknown.is_empty());
     }
 
     #[test]
     fn the_last_time_of_go_is_accepted() {
         let time = |text: &str| decode::<Pod>(json!({"status": {"startTime": text}}));
-        assert_eq!(time("9999-12-31T23:59:59Z").unwrap().0.status.unwrap().start_time.unwrap().0, Timestamp::MAX);
+        assert_eq!(
+            time("9999-12-31T23:59:59Z")
+                .unwrap()
+                .0
+                .status
+                .unwrap()
+                .start_time
+                .unwrap()
+                .0,
+            Timestamp::MAX
+        );
         let error = time("9999-12-32T00:00:00Z").unwrap_err().message;
-        assert!(error.contains("'day' is not in the required range"), "{error}");
+        assert!(
+            error.contains("'day' is not in the required range"),
+            "{error}"
+        );
     }
 
     /// Matches the responses of kube-apiserver 1.36.
@@ -205,23 +314,42 @@ mod tests {
         let decoded = |spec: Value| {
             let text = json!({"spec": spec}).to_string();
             let (pod, strict_errors) = decode_at::<Pod>(Place::root("v1", "Pod"), text.as_bytes())?;
-            Ok::<_, DecodeError>((serde_json::to_value(pod.spec).unwrap(), strict_errors.unknown))
+            Ok::<_, DecodeError>((
+                serde_json::to_value(pod.spec).unwrap(),
+                strict_errors.unknown,
+            ))
         };
-        let kept = json!({"automountServiceAccountToken": false, "priority": 0, "runtimeClassName": "",
-            "securityContext": {}, "containers": [{"name": "", "args": [""]}], "nodeSelector": {"a": ""}});
+        let kept = json!({
+            "automountServiceAccountToken": false,
+            "priority": 0,
+            "runtimeClassName": "",
+            "securityContext": {},
+            "containers": [{"name": "", "args": [""]}],
+            "nodeSelector": {"a": ""},
+        });
         assert_eq!(decoded(kept.clone()).unwrap().0, kept);
-        for (name, zero) in
-            [("hostPID", json!(false)), ("nodeName", json!("")), ("volumes", json!([])), ("overhead", json!({}))]
-        {
+        for (name, zero) in [
+            ("hostPID", json!(false)),
+            ("nodeName", json!("")),
+            ("volumes", json!([])),
+            ("overhead", json!({})),
+        ] {
             let mut spec = kept.clone();
             spec[name] = zero;
             spec["typo"] = 0.into();
-            assert_eq!(decoded(spec).unwrap(), (kept.clone(), vec!["spec.typo".to_owned()]), "{name}");
+            assert_eq!(
+                decoded(spec).unwrap(),
+                (kept.clone(), vec!["spec.typo".to_owned()]),
+                "{name}"
+            );
         }
         let port = |port| json!({"containers": [{"name": "c", "ports": [port]}]});
         let (spec, _) = decoded(port(json!({"containerPort": 0, "hostPort": 0}))).unwrap();
         assert_eq!(spec, port(json!({"containerPort": 0})));
-        assert_eq!(decoded(json!({"hostPID": ""})).unwrap_err().path, "spec.hostPID");
+        assert_eq!(
+            decoded(json!({"hostPID": ""})).unwrap_err().path,
+            "spec.hostPID"
+        );
     }
 
     proptest! {

@@ -25,27 +25,45 @@ pub enum DisruptionError {
 /// Whether the pod is not running, and so can be evicted regardless of budgets.
 #[must_use]
 pub fn can_ignore_pdb(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
+    let phase = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref())
+        .unwrap_or_default();
     pod.metadata.deletion_timestamp.is_some() || matches!(phase, "Succeeded" | "Failed" | "Pending")
 }
 
 /// Whether the budget's selector matches the pod.
 #[must_use]
 pub fn covers_pod(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
-    let Some(selector) = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else { return false };
-    LabelSelector::from_api(selector).is_ok_and(|selector| selector.matches(pod.metadata.labels.as_ref()))
+    let Some(selector) = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else {
+        return false;
+    };
+    LabelSelector::from_api(selector)
+        .is_ok_and(|selector| selector.matches(pod.metadata.labels.as_ref()))
 }
 
 /// Whether the pod is not ready and the budget allows the eviction of unhealthy pods.
 #[must_use]
 pub fn can_evict_unhealthy(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
-    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    if conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True") {
+    let conditions = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.as_deref())
+        .unwrap_or_default();
+    if conditions
+        .iter()
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    {
         return false;
     }
-    let policy = budget.spec.as_ref().and_then(|spec| spec.unhealthy_pod_eviction_policy.as_deref());
+    let policy = budget
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.unhealthy_pod_eviction_policy.as_deref());
     let status = budget.status.clone().unwrap_or_default();
-    let (healthy, wanted) = (status.current_healthy.unwrap_or(0), status.desired_healthy.unwrap_or(0));
+    let healthy = status.current_healthy.unwrap_or(0);
+    let wanted = status.desired_healthy.unwrap_or(0);
     policy == Some("AlwaysAllow") || (healthy >= wanted && wanted > 0)
 }
 
@@ -53,7 +71,11 @@ pub fn can_evict_unhealthy(budget: &PodDisruptionBudget, pod: &Pod) -> bool {
 ///
 /// # Errors
 /// [`DisruptionError`] if the budget allows no disruption.
-pub fn check_and_decrement(budget: &mut PodDisruptionBudget, pod: &str, now: Timestamp) -> Result<(), DisruptionError> {
+pub fn check_and_decrement(
+    budget: &mut PodDisruptionBudget,
+    pod: &str,
+    now: Timestamp,
+) -> Result<(), DisruptionError> {
     let name = budget.metadata.name.clone().unwrap_or_default();
     let generation = budget.metadata.generation;
     let status = budget.status.get_or_insert_default();
@@ -63,7 +85,9 @@ pub fn check_and_decrement(budget: &mut PodDisruptionBudget, pod: &str, now: Tim
     }
     let allowed = status.disruptions_allowed.unwrap_or(0);
     if allowed < 0 {
-        return Err(DisruptionError::Broken("pdb disruptions allowed is negative".to_owned()));
+        return Err(DisruptionError::Broken(
+            "pdb disruptions allowed is negative".to_owned(),
+        ));
     }
     let pending = status.disrupted_pods.get_or_insert_default();
     if pending.len() > PENDING_MAX {
@@ -72,7 +96,9 @@ pub fn check_and_decrement(budget: &mut PodDisruptionBudget, pod: &str, now: Tim
     }
     if allowed == 0 {
         let conditions = status.conditions.as_deref().unwrap_or_default();
-        let failed = conditions.iter().find(|condition| condition.type_ == ALLOWED && condition.reason == "SyncFailed");
+        let failed = conditions
+            .iter()
+            .find(|condition| condition.type_ == ALLOWED && condition.reason == "SyncFailed");
         let why = match failed {
             Some(condition) => format!(
                 "The disruption budget {name} does not allow evicting pods currently because it failed sync: {}",
@@ -123,11 +149,23 @@ mod tests {
 
     #[test]
     fn budget_refuses_when_no_disruption_is_left() {
-        let mut current = budget(
-            &json!({"observedGeneration": 2, "disruptionsAllowed": 1, "desiredHealthy": 2, "currentHealthy": 3}),
-        );
+        let mut current = budget(&json!({
+            "observedGeneration": 2,
+            "disruptionsAllowed": 1,
+            "desiredHealthy": 2,
+            "currentHealthy": 3,
+        }));
         check_and_decrement(&mut current, "p", Timestamp::UNIX_EPOCH).unwrap();
-        assert!(current.status.as_ref().unwrap().disrupted_pods.as_ref().unwrap().contains_key("p"));
+        assert!(
+            current
+                .status
+                .as_ref()
+                .unwrap()
+                .disrupted_pods
+                .as_ref()
+                .unwrap()
+                .contains_key("p")
+        );
         assert_eq!(
             check_and_decrement(&mut current, "q", Timestamp::UNIX_EPOCH),
             Err(DisruptionError::Exhausted(
@@ -148,7 +186,9 @@ mod tests {
 
     #[test]
     fn pods_that_do_not_run_can_be_evicted() {
-        assert!(!can_ignore_pdb(&pod("Running", "True")) && can_ignore_pdb(&pod("Pending", "False")));
+        assert!(
+            !can_ignore_pdb(&pod("Running", "True")) && can_ignore_pdb(&pod("Pending", "False"))
+        );
         let current = budget(&json!({"desiredHealthy": 1, "currentHealthy": 1}));
         assert!(covers_pod(&current, &pod("Running", "True")));
         assert!(
@@ -158,8 +198,12 @@ mod tests {
         let short = budget(&json!({"desiredHealthy": 2, "currentHealthy": 1}));
         assert!(!can_evict_unhealthy(&short, &pod("Running", "False")));
         let mut always = short;
-        always.spec.as_mut().unwrap().unhealthy_pod_eviction_policy = Some("AlwaysAllow".to_owned());
+        always.spec.as_mut().unwrap().unhealthy_pod_eviction_policy =
+            Some("AlwaysAllow".to_owned());
         assert!(can_evict_unhealthy(&always, &pod("Running", "False")));
-        assert!(!covers_pod(&PodDisruptionBudget::default(), &pod("Running", "True")));
+        assert!(!covers_pod(
+            &PodDisruptionBudget::default(),
+            &pod("Running", "True")
+        ));
     }
 }

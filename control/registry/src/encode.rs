@@ -37,10 +37,16 @@ impl SerializeStruct for Fields {
     type Ok = Vec<u8>;
     type Error = Error;
 
-    fn serialize_field<T: ?Sized + Serialize>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
+    fn serialize_field<T: ?Sized + Serialize>(
+        &mut self,
+        name: &'static str,
+        value: &T,
+    ) -> Result<(), Error> {
         let out = match (self.of, name) {
             (Struct::Metadata, "resourceVersion") => return Ok(()),
-            (Struct::Metadata, _) | (Struct::Object, "apiVersion" | "kind" | "metadata") => &mut self.first,
+            (Struct::Metadata, _) | (Struct::Object, "apiVersion" | "kind" | "metadata") => {
+                &mut self.first
+            }
             _ => {
                 self.rest.reserve(LEN.saturating_sub(self.rest.len()));
                 &mut self.rest
@@ -91,7 +97,11 @@ impl Serializer for Struct {
         if matches!(self, Self::Metadata) {
             first.extend_from_slice(b",\"resourceVersion\":\"\"");
         }
-        Ok(Fields { of: self, first, rest: Vec::new() })
+        Ok(Fields {
+            of: self,
+            first,
+            rest: Vec::new(),
+        })
     }
 
     refuse! {
@@ -125,7 +135,11 @@ impl Serializer for Struct {
         value.serialize(self)
     }
 
-    fn serialize_newtype_struct<T: ?Sized + Serialize>(self, _: &'static str, value: &T) -> Result<Vec<u8>, Error> {
+    fn serialize_newtype_struct<T: ?Sized + Serialize>(
+        self,
+        _: &'static str,
+        value: &T,
+    ) -> Result<Vec<u8>, Error> {
         value.serialize(self)
     }
 

@@ -20,17 +20,32 @@ pub(crate) fn validate_ip(errors: &mut Errors, path: &Path<'_>, ip: &str) {
         errors.invalid(path, ip, &format!("may not be unspecified ({ip})"));
     }
     if address.is_loopback() {
-        errors.invalid(path, ip, "may not be in the loopback range (127.0.0.0/8, ::1/128)");
+        errors.invalid(
+            path,
+            ip,
+            "may not be in the loopback range (127.0.0.0/8, ::1/128)",
+        );
     }
     let (unicast, multicast) = match address {
         IpAddr::V4(v4) => (v4.is_link_local(), v4.octets()[..3] == [224, 0, 0]),
-        IpAddr::V6(v6) => (v6.is_unicast_link_local(), v6.segments()[0] & 0xff0f == 0xff02),
+        IpAddr::V6(v6) => (
+            v6.is_unicast_link_local(),
+            v6.segments()[0] & 0xff0f == 0xff02,
+        ),
     };
     if unicast {
-        errors.invalid(path, ip, "may not be in the link-local range (169.254.0.0/16, fe80::/10)");
+        errors.invalid(
+            path,
+            ip,
+            "may not be in the link-local range (169.254.0.0/16, fe80::/10)",
+        );
     }
     if multicast {
-        errors.invalid(path, ip, "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
+        errors.invalid(
+            path,
+            ip,
+            "may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)",
+        );
     }
 }
 
@@ -60,7 +75,12 @@ pub(crate) fn abridged(items: &[String], none: &str) -> String {
     if items.is_empty() {
         return none.to_owned();
     }
-    let shown = items.iter().take(SHOWN_MAX).map(String::as_str).collect::<Vec<_>>().join(",");
+    let shown = items
+        .iter()
+        .take(SHOWN_MAX)
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(",");
     match items.len().saturating_sub(SHOWN_MAX) {
         0 => shown,
         more => format!("{shown} + {more} more..."),
@@ -74,7 +94,10 @@ mod tests {
     #[test]
     fn special_addresses_are_refused() {
         let ipv6 = ["::", "::1", "fe80::1", "ff02::1", "::ffff:0.0.0.0"];
-        for ip in ["1.2.3", "0.0.0.0", "127.0.0.1", "169.254.1.1", "224.0.0.1"].into_iter().chain(ipv6) {
+        for ip in ["1.2.3", "0.0.0.0", "127.0.0.1", "169.254.1.1", "224.0.0.1"]
+            .into_iter()
+            .chain(ipv6)
+        {
             let mut errors = Errors::new();
             validate_ip(&mut errors, &Path::root("ip"), ip);
             assert_eq!(errors.len(), 1, "{ip}");

@@ -29,25 +29,37 @@ impl<'a> Path<'a> {
     /// The path of a top-level field; `name` may have several segments (`spec.template`).
     #[must_use]
     pub const fn root(name: &'a str) -> Self {
-        Self { parent: None, segment: Segment::Name(name) }
+        Self {
+            parent: None,
+            segment: Segment::Name(name),
+        }
     }
 
     /// A field below this one; `name` may have several segments.
     #[must_use]
     pub const fn child(&'a self, name: &'a str) -> Self {
-        Self { parent: Some(self), segment: Segment::Name(name) }
+        Self {
+            parent: Some(self),
+            segment: Segment::Name(name),
+        }
     }
 
     /// An element of the list at this path.
     #[must_use]
     pub const fn index(&'a self, index: usize) -> Self {
-        Self { parent: Some(self), segment: Segment::Index(index) }
+        Self {
+            parent: Some(self),
+            segment: Segment::Index(index),
+        }
     }
 
     /// A key of the map at this path.
     #[must_use]
     pub const fn key(&'a self, key: &'a str) -> Self {
-        Self { parent: Some(self), segment: Segment::Key(key) }
+        Self {
+            parent: Some(self),
+            segment: Segment::Key(key),
+        }
     }
 }
 
@@ -86,7 +98,10 @@ impl Errors {
     /// An empty list.
     #[must_use]
     pub const fn new() -> Self {
-        Self { kept: Vec::new(), count: 0 }
+        Self {
+            kept: Vec::new(),
+            count: 0,
+        }
     }
 
     /// The errors that `validate` adds to an empty list.
@@ -120,9 +135,20 @@ impl Errors {
     }
 
     /// Adds an error found elsewhere.
-    pub fn add(&mut self, FieldError { kind, field, message }: FieldError) {
+    pub fn add(
+        &mut self,
+        FieldError {
+            kind,
+            field,
+            message,
+        }: FieldError,
+    ) {
         if !self.is_full() {
-            self.kept.push(FieldError { kind, field: abridged(field), message: abridged(message) });
+            self.kept.push(FieldError {
+                kind,
+                field: abridged(field),
+                message: abridged(message),
+            });
         }
         self.count += 1;
     }
@@ -154,7 +180,12 @@ impl Errors {
     }
 
     /// Like [`Errors::required_name`], for a name that may be absent or empty.
-    pub fn optional_name(&mut self, path: &Path<'_>, name: Option<&str>, rule: fn(&str) -> Vec<String>) {
+    pub fn optional_name(
+        &mut self,
+        path: &Path<'_>,
+        name: Option<&str>,
+        rule: fn(&str) -> Vec<String>,
+    ) {
         if let Some(name) = name.filter(|name| !name.is_empty()) {
             self.invalid_each(path, name, rule(name));
         }
@@ -193,19 +224,32 @@ impl Errors {
     /// An invalid annotation of Skep's load balancing.
     pub(crate) fn invalid_annotation(&mut self, invalid: &skep_balancing::Invalid) {
         let metadata = Path::root("metadata");
-        self.invalid(&metadata.child("annotations").key(invalid.annotation), invalid.value.as_str(), &invalid.detail);
+        self.invalid(
+            &metadata.child("annotations").key(invalid.annotation),
+            invalid.value.as_str(),
+            &invalid.detail,
+        );
     }
 
     /// Adds an error: the value is not one of the supported ones.
     pub fn not_supported(&mut self, path: &Path<'_>, value: impl Into<Value>, supported: &[&str]) {
         let quoted: Vec<String> = supported.iter().map(|s| format!("\"{s}\"")).collect();
         let body = format!("Unsupported value: {}", value.into());
-        let detail = if quoted.is_empty() { String::new() } else { format!("supported values: {}", quoted.join(", ")) };
+        let detail = if quoted.is_empty() {
+            String::new()
+        } else {
+            format!("supported values: {}", quoted.join(", "))
+        };
         self.push(FieldErrorKind::NotSupported, path, &body, &detail);
     }
 
     /// Adds an error if there is a value, and it is not one of the supported ones.
-    pub fn one_of<'a>(&mut self, path: &Path<'_>, value: impl Into<Option<&'a str>>, supported: &[&str]) {
+    pub fn one_of<'a>(
+        &mut self,
+        path: &Path<'_>,
+        value: impl Into<Option<&'a str>>,
+        supported: &[&str],
+    ) {
         let value: Option<&str> = value.into();
         if let Some(value) = value.filter(|value| !supported.contains(value)) {
             self.not_supported(path, value, supported);
@@ -222,18 +266,33 @@ impl Errors {
 
     /// Adds an error: the value must be unique and is not.
     pub fn duplicate(&mut self, path: &Path<'_>, value: impl Into<Value>) {
-        self.push(FieldErrorKind::Duplicate, path, &format!("Duplicate value: {}", value.into()), "");
+        self.push(
+            FieldErrorKind::Duplicate,
+            path,
+            &format!("Duplicate value: {}", value.into()),
+            "",
+        );
     }
 
     /// Adds an error: the value refers to something that the object does not have.
     pub fn not_found(&mut self, path: &Path<'_>, value: &str) {
-        self.push(FieldErrorKind::NotFound, path, &format!("Not found: {}", Value::from(value)), "");
+        self.push(
+            FieldErrorKind::NotFound,
+            path,
+            &format!("Not found: {}", Value::from(value)),
+            "",
+        );
     }
 
     /// Adds an error: the value is longer than `max` bytes.
     pub fn too_long(&mut self, path: &Path<'_>, max: usize) {
         let unit = if max == 1 { "byte" } else { "bytes" };
-        self.push(FieldErrorKind::TooLong, path, "Too long", &format!("may not be more than {max} {unit}"));
+        self.push(
+            FieldErrorKind::TooLong,
+            path,
+            "Too long",
+            &format!("may not be more than {max} {unit}"),
+        );
     }
 
     /// Adds an error: the list has more than `max` elements.
@@ -264,7 +323,11 @@ impl Errors {
     /// Adds an error if an immutable field has changed.
     pub fn immutable<T: PartialEq + Serialize>(&mut self, path: &Path<'_>, new: &T, old: &T) {
         if new != old {
-            self.invalid(path, serde_json::to_value(new).unwrap_or_default(), "field is immutable");
+            self.invalid(
+                path,
+                serde_json::to_value(new).unwrap_or_default(),
+                "field is immutable",
+            );
         }
     }
 
@@ -278,8 +341,16 @@ impl Errors {
             self.count += 1;
             return;
         }
-        let message = if detail.is_empty() { body.to_owned() } else { format!("{body}: {detail}") };
-        self.add(FieldError { kind, field: path.to_string(), message });
+        let message = if detail.is_empty() {
+            body.to_owned()
+        } else {
+            format!("{body}: {detail}")
+        };
+        self.add(FieldError {
+            kind,
+            field: path.to_string(),
+            message,
+        });
     }
 }
 
@@ -289,15 +360,27 @@ fn abridged(text: String) -> String {
         return text;
     }
     let half = MESSAGE_BYTES_MAX / 2 - 2;
-    let start = text.get(..text.floor_char_boundary(half)).unwrap_or_default();
-    let end = text.get(text.ceil_char_boundary(text.len() - half)..).unwrap_or_default();
+    let start = text
+        .get(..text.floor_char_boundary(half))
+        .unwrap_or_default();
+    let end = text
+        .get(text.ceil_char_boundary(text.len() - half)..)
+        .unwrap_or_default();
     format!("{start}...{end}")
 }
 
 /// The indexes of elements that repeat an earlier element's key.
-pub(crate) fn repeats<T, K: Eq + Hash>(items: impl IntoIterator<Item = T>, key: impl FnMut(T) -> K) -> HashSet<usize> {
+pub(crate) fn repeats<T, K: Eq + Hash>(
+    items: impl IntoIterator<Item = T>,
+    key: impl FnMut(T) -> K,
+) -> HashSet<usize> {
     let mut seen = HashSet::new();
-    items.into_iter().map(key).enumerate().filter_map(|(index, key)| (!seen.insert(key)).then_some(index)).collect()
+    items
+        .into_iter()
+        .map(key)
+        .enumerate()
+        .filter_map(|(index, key)| (!seen.insert(key)).then_some(index))
+        .collect()
 }
 
 /// Each error as `field: message`.
@@ -317,7 +400,11 @@ mod tests {
         let containers = spec.child("containers");
         let first = containers.index(0);
         errors.required(&first.child("name"), "");
-        errors.invalid(&spec.child("replicas"), -1, "must be greater than or equal to 0");
+        errors.invalid(
+            &spec.child("replicas"),
+            -1,
+            "must be greater than or equal to 0",
+        );
         errors.not_supported(&spec.child("type"), "x", &["A", "B"]);
         errors.duplicate(&Path::root("metadata.labels").key("a/b"), "v");
         errors.too_long(&first, 63);

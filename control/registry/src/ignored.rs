@@ -32,7 +32,12 @@ const IN_TREE: &str = "awsElasticBlockStore|azureDisk|azureFile|cinder|fc|flexVo
 ///
 /// `|` separates alternatives, and a key that ends in `*` is a prefix. Paths lead through lists.
 /// The rows of `pods` also apply to pod templates.
-type Row = (&'static str, &'static [&'static str], &'static str, &'static str);
+type Row = (
+    &'static str,
+    &'static [&'static str],
+    &'static str,
+    &'static str,
+);
 
 #[rustfmt::skip]
 const IGNORED: &[Row] = &[
@@ -105,37 +110,76 @@ const IGNORED: &[Row] = &[
 
 /// The rows of these resources apply only to objects that have this value at this JSON pointer.
 const ONLY_IF: [(&str, &str, &str); 4] = [
-    ("ingressclasses.networking.k8s.io", "/spec/controller", GATEWAY_CONTROLLER),
-    ("storageclasses.storage.k8s.io", "/provisioner", LOCAL_VOLUME_DRIVER),
-    ("volumeattributesclasses.storage.k8s.io", "/driverName", LOCAL_VOLUME_DRIVER),
-    ("volumesnapshotclasses.snapshot.storage.k8s.io", "/driver", LOCAL_VOLUME_DRIVER),
+    (
+        "ingressclasses.networking.k8s.io",
+        "/spec/controller",
+        GATEWAY_CONTROLLER,
+    ),
+    (
+        "storageclasses.storage.k8s.io",
+        "/provisioner",
+        LOCAL_VOLUME_DRIVER,
+    ),
+    (
+        "volumeattributesclasses.storage.k8s.io",
+        "/driverName",
+        LOCAL_VOLUME_DRIVER,
+    ),
+    (
+        "volumesnapshotclasses.snapshot.storage.k8s.io",
+        "/driver",
+        LOCAL_VOLUME_DRIVER,
+    ),
 ];
 
 /// Values that ask for what Skep does anyway.
-const DEFAULTS: [&str; 6] = ["", "Disabled", "disabled", "HTTP1", "Plaintext", "Recursive"];
+const DEFAULTS: [&str; 6] = [
+    "",
+    "Disabled",
+    "disabled",
+    "HTTP1",
+    "Plaintext",
+    "Recursive",
+];
 
 /// Warnings for the ignored fields that a write sets or changes. `new` and `old` are the object's
 /// JSON. They are parsed only if `new` has the keys of a row.
 #[must_use]
 pub fn ignored_fields(group: &str, plural: &str, new: &[u8], old: Option<&[u8]>) -> Vec<String> {
-    let resource = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
+    let resource = if group.is_empty() {
+        plural.to_owned()
+    } else {
+        format!("{plural}.{group}")
+    };
     if resource == "ingresses.networking.k8s.io" {
         return unserved_annotations(new, old);
     }
     let template = template_path(&resource);
     let mut rows: Vec<(&str, &Row)> = IGNORED
         .iter()
-        .filter_map(|row| Some((if row.0 == resource { "" } else { template.filter(|_| row.0 == "pods")? }, row)))
+        .filter_map(|row| {
+            Some((
+                if row.0 == resource {
+                    ""
+                } else {
+                    template.filter(|_| row.0 == "pods")?
+                },
+                row,
+            ))
+        })
         .collect();
     if !rows.is_empty() {
         let keys = Keys::of(new);
-        rows.retain(|(_, row)| keys.may_have(row.1.last().and_then(|part| part.rsplit('.').next()), row.2));
+        rows.retain(|(_, row)| {
+            keys.may_have(row.1.last().and_then(|part| part.rsplit('.').next()), row.2)
+        });
     }
     if rows.is_empty() {
         return Vec::new();
     }
     let parse = |json: &[u8]| serde_json::from_slice::<Value>(json).unwrap_or_default();
-    let (new, old) = (parse(new), old.map(parse).unwrap_or_default());
+    let new = parse(new);
+    let old = old.map(parse).unwrap_or_default();
     let is_other = |&(of, pointer, value): &(&str, &str, &str)| {
         of == resource && new.pointer(pointer).and_then(Value::as_str) != Some(value)
     };
@@ -145,8 +189,15 @@ pub fn ignored_fields(group: &str, plural: &str, new: &[u8], old: Option<&[u8]>)
     let mut found = Vec::new();
     for (root, row) in rows {
         let parts = std::iter::once(root).chain(row.1.iter().copied());
-        let steps: Vec<&str> = parts.flat_map(|part| part.split('.')).filter(|step| !step.is_empty()).collect();
-        Search { row, found: &mut found }.walk(&steps, None, &new, &old);
+        let steps: Vec<&str> = parts
+            .flat_map(|part| part.split('.'))
+            .filter(|step| !step.is_empty())
+            .collect();
+        Search {
+            row,
+            found: &mut found,
+        }
+        .walk(&steps, None, &new, &old);
     }
     found
 }
@@ -161,11 +212,18 @@ fn unserved_annotations(new: &[u8], old: Option<&[u8]>) -> Vec<String> {
             .and_then(|it| serde_json::from_value(it.take()).ok())
             .unwrap_or_default()
     };
-    let (new, old) = (read(new), old.map(read).unwrap_or_default());
+    let new = read(new);
+    let old = old.map(read).unwrap_or_default();
     let mut findings = Annotations::parse(&new).findings;
-    findings.retain(|it| it.verdict == Verdict::Refused || new.get(&it.annotation) != old.get(&it.annotation));
+    findings.retain(|it| {
+        it.verdict == Verdict::Refused || new.get(&it.annotation) != old.get(&it.annotation)
+    });
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
-    findings.iter().filter_map(Finding::warning).take(WARNINGS_MAX).collect()
+    findings
+        .iter()
+        .filter_map(Finding::warning)
+        .take(WARNINGS_MAX)
+        .collect()
 }
 
 fn template_path(resource: &str) -> Option<&'static str> {
@@ -173,13 +231,17 @@ fn template_path(resource: &str) -> Option<&'static str> {
         "podtemplates" => Some("template"),
         "cronjobs.batch" => Some("spec.jobTemplate.spec.template"),
         "replicationcontrollers" | "jobs.batch" => Some("spec.template"),
-        "deployments.apps" | "replicasets.apps" | "statefulsets.apps" | "daemonsets.apps" => Some("spec.template"),
+        "deployments.apps" | "replicasets.apps" | "statefulsets.apps" | "daemonsets.apps" => {
+            Some("spec.template")
+        }
         _ => None,
     }
 }
 
 fn is_match(pattern: &str, key: &str) -> bool {
-    pattern.strip_suffix('*').map_or(pattern == key, |prefix| key.starts_with(prefix))
+    pattern
+        .strip_suffix('*')
+        .map_or(pattern == key, |prefix| key.starts_with(prefix))
 }
 
 /// The search for one row's keys.
@@ -197,22 +259,35 @@ impl Search<'_> {
             }
             return;
         };
-        for (name, value) in step.split('|').filter_map(|name| Some((name, new.get(name)?))) {
-            let (path, old) = (child(path, name), old.get(name).unwrap_or(&Value::Null));
+        for (name, value) in step
+            .split('|')
+            .filter_map(|name| Some((name, new.get(name)?)))
+        {
+            let path = child(path, name);
+            let old = old.get(name).unwrap_or(&Value::Null);
             let Some(items) = value.as_array() else {
                 self.walk(rest, Some(&path), value, old);
                 continue;
             };
             for (index, item) in items.iter().enumerate() {
-                self.walk(rest, Some(&path.index(index)), item, old.get(index).unwrap_or(&Value::Null));
+                self.walk(
+                    rest,
+                    Some(&path.index(index)),
+                    item,
+                    old.get(index).unwrap_or(&Value::Null),
+                );
             }
         }
     }
 
     fn check(&mut self, path: Option<&Path<'_>>, fields: &Map<String, Value>, old: &Value) {
         let (_, parts, keys, why) = *self.row;
-        for (key, value) in fields.iter().filter(|(key, _)| keys.split('|').any(|pattern| is_match(pattern, key))) {
-            if self.found.len() < WARNINGS_MAX && !is_default(value) && old.get(key) != Some(value) {
+        for (key, value) in fields
+            .iter()
+            .filter(|(key, _)| keys.split('|').any(|pattern| is_match(pattern, key)))
+        {
+            if self.found.len() < WARNINGS_MAX && !is_default(value) && old.get(key) != Some(value)
+            {
                 let at = match path {
                     Some(path) if parts == [ANNOTATIONS] => path.key(key),
                     _ => child(path, key),
@@ -247,8 +322,16 @@ mod tests {
     fn paths(resource: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
         let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
         let old = old.map(Value::to_string);
-        let found = ignored_fields(group, plural, new.to_string().as_bytes(), old.as_ref().map(String::as_bytes));
-        found.iter().map(|warning| warning.split_once(": ").unwrap().0.to_owned()).collect()
+        let found = ignored_fields(
+            group,
+            plural,
+            new.to_string().as_bytes(),
+            old.as_ref().map(String::as_bytes),
+        );
+        found
+            .iter()
+            .map(|warning| warning.split_once(": ").unwrap().0.to_owned())
+            .collect()
     }
 
     #[test]
@@ -256,8 +339,13 @@ mod tests {
         let probe = json!({"httpGet": {"port": 80, "protocol": "HTTP2"}});
         let containers = json!([{"ports": [{"protocol": "TCP"}]}, {"readinessProbe": probe}]);
         let pod = json!({
-            "metadata": {"annotations": {"note": "a: \"b\":", "kubernetes.io/egress-bandwidth": "1M"}},
-            "spec": {"containers": containers, "securityContext": {"seLinuxChangePolicy": "Recursive"}},
+            "metadata": {
+                "annotations": {"note": "a: \"b\":", "kubernetes.io/egress-bandwidth": "1M"},
+            },
+            "spec": {
+                "containers": containers,
+                "securityContext": {"seLinuxChangePolicy": "Recursive"},
+            },
         });
         let expected = [
             "metadata.annotations[kubernetes.io/egress-bandwidth]",
@@ -265,39 +353,74 @@ mod tests {
         ];
         assert_eq!(paths("pods", &pod, None), expected);
         let old = json!({"spec": {"template": pod}});
-        assert_eq!(paths("deployments.apps", &old, None), expected.map(|path| format!("spec.template.{path}")));
+        assert_eq!(
+            paths("deployments.apps", &old, None),
+            expected.map(|path| format!("spec.template.{path}"))
+        );
         assert!(paths("deployments.example.com", &old, None).is_empty());
         let mut new = old.clone();
-        new["spec"]["template"]["metadata"]["annotations"]["kubernetes.io/egress-bandwidth"] = json!("2M");
-        assert_eq!(paths("deployments.apps", &new, Some(&old)), [format!("spec.template.{}", expected[0])]);
+        new["spec"]["template"]["metadata"]["annotations"]["kubernetes.io/egress-bandwidth"] =
+            json!("2M");
+        assert_eq!(
+            paths("deployments.apps", &new, Some(&old)),
+            [format!("spec.template.{}", expected[0])]
+        );
     }
 
     #[test]
     fn only_classes_of_the_local_driver_get_warnings() {
-        let class = |provisioner: &str| json!({"provisioner": provisioner, "parameters": {"type": "ssd"}});
-        assert_eq!(paths("storageclasses.storage.k8s.io", &class(LOCAL_VOLUME_DRIVER), None), ["parameters"]);
+        let class =
+            |provisioner: &str| json!({"provisioner": provisioner, "parameters": {"type": "ssd"}});
+        assert_eq!(
+            paths(
+                "storageclasses.storage.k8s.io",
+                &class(LOCAL_VOLUME_DRIVER),
+                None
+            ),
+            ["parameters"]
+        );
         assert!(paths("storageclasses.storage.k8s.io", &class("example.com"), None).is_empty());
     }
 
     #[test]
     fn warnings_are_limited() {
-        let all: Map<String, Value> = (0..1000).map(|index| (format!("nginx.org/{index}"), json!("on"))).collect();
+        let all: Map<String, Value> = (0..1000)
+            .map(|index| (format!("nginx.org/{index}"), json!("on")))
+            .collect();
         let ingress = json!({"metadata": {"annotations": all}});
-        assert_eq!(paths("ingresses.networking.k8s.io", &ingress, None).len(), WARNINGS_MAX);
+        assert_eq!(
+            paths("ingresses.networking.k8s.io", &ingress, None).len(),
+            WARNINGS_MAX
+        );
     }
 
     /// A row with a misspelled name would never match.
     #[test]
     fn rows_name_fields_that_exist() {
         let registry = Registry::builtin();
-        for (resource, parts, keys, _) in IGNORED.iter().filter(|row| !row.0.starts_with("volumesnapshot")) {
+        for (resource, parts, keys, _) in IGNORED
+            .iter()
+            .filter(|row| !row.0.starts_with("volumesnapshot"))
+        {
             let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
             let mut definitions = skep_schema::Definitions::default();
-            registry.get(group, "v1", plural).unwrap().strategy.define(&mut definitions);
+            registry
+                .get(group, "v1", plural)
+                .unwrap()
+                .strategy
+                .define(&mut definitions);
             let schemas = Value::Object(definitions.schemas()).to_string();
             let keys = Some(*keys).filter(|_| *parts != [ANNOTATIONS]);
-            for name in parts.iter().copied().chain(keys).flat_map(|part| part.split(['.', '|'])) {
-                assert!(schemas.contains(&format!("\"{name}\"")), "{resource} has no {name}");
+            for name in parts
+                .iter()
+                .copied()
+                .chain(keys)
+                .flat_map(|part| part.split(['.', '|']))
+            {
+                assert!(
+                    schemas.contains(&format!("\"{name}\"")),
+                    "{resource} has no {name}"
+                );
             }
         }
     }

@@ -18,12 +18,17 @@ impl Indexes {
         let mut ranges: Vec<(i32, i32)> = Vec::new();
         for part in text.split(',').filter(|_| !text.is_empty()) {
             let (first, last) = parse_range(part)?;
-            if let Some(index) = [first, last].into_iter().find(|index| *index >= completions) {
+            if let Some(index) = [first, last]
+                .into_iter()
+                .find(|index| *index >= completions)
+            {
                 return Err(format!("too large index: {index:?}"));
             }
             match ranges.last_mut() {
                 Some((_, previous)) if first <= *previous => {
-                    return Err(format!("non-increasing order, previous: {previous}, current: {first}"));
+                    return Err(format!(
+                        "non-increasing order, previous: {previous}, current: {first}"
+                    ));
                 }
                 Some((_, previous)) if first == *previous + 1 => *previous = last,
                 _ => ranges.push((first, last)),
@@ -34,7 +39,11 @@ impl Indexes {
 
     /// The number of indexes.
     pub fn len(&self) -> i32 {
-        let total: i64 = self.ranges.iter().map(|(first, last)| i64::from(*last) - i64::from(*first) + 1).sum();
+        let total: i64 = self
+            .ranges
+            .iter()
+            .map(|(first, last)| i64::from(*last) - i64::from(*first) + 1)
+            .sum();
         i32::try_from(total).unwrap_or(i32::MAX)
     }
 
@@ -45,7 +54,9 @@ impl Indexes {
 
     /// Whether the set contains this index.
     pub fn contains(&self, index: i32) -> bool {
-        self.ranges.get(self.position(index)).is_some_and(|(first, _)| *first <= index)
+        self.ranges
+            .get(self.position(index))
+            .is_some_and(|(first, _)| *first <= index)
     }
 
     /// Adds an index.
@@ -54,10 +65,18 @@ impl Indexes {
             return;
         }
         let after = self.position(index);
-        let next = self.ranges.get(after).filter(|(first, _)| first.checked_sub(1) == Some(index));
-        let before = after.checked_sub(1).and_then(|before| self.ranges.get(before));
+        let next = self
+            .ranges
+            .get(after)
+            .filter(|(first, _)| first.checked_sub(1) == Some(index));
+        let before = after
+            .checked_sub(1)
+            .and_then(|before| self.ranges.get(before));
         let before = before.filter(|(_, last)| last.checked_add(1) == Some(index));
-        let joined = (before.map_or(index, |(first, _)| *first), next.map_or(index, |(_, last)| *last));
+        let joined = (
+            before.map_or(index, |(first, _)| *first),
+            next.map_or(index, |(_, last)| *last),
+        );
         let replaced = after - usize::from(before.is_some())..after + usize::from(next.is_some());
         self.ranges.splice(replaced, [joined]);
     }
@@ -73,8 +92,11 @@ impl Indexes {
     /// The number of indexes in both sets.
     pub fn common(&self, other: &Self) -> i32 {
         let mut total = 0;
-        let (mut own, mut others) = (self.ranges.iter().peekable(), other.ranges.iter().peekable());
-        while let (Some((first, last)), Some((other_first, other_last))) = (own.peek(), others.peek()) {
+        let mut own = self.ranges.iter().peekable();
+        let mut others = other.ranges.iter().peekable();
+        while let (Some((first, last)), Some((other_first, other_last))) =
+            (own.peek(), others.peek())
+        {
             total += (*last.min(other_last) - *first.max(other_first) + 1).max(0);
             if last <= other_last {
                 own.next()
@@ -87,9 +109,16 @@ impl Indexes {
 
     /// The indexes less than `completions` that are not in the set.
     pub fn missing(&self, completions: i32) -> impl Iterator<Item = i32> {
-        let starts = std::iter::once(0).chain(self.ranges.iter().map(|(_, last)| last.saturating_add(1)));
-        let ends = self.ranges.iter().map(|(first, _)| *first).chain([completions]);
-        starts.zip(ends).flat_map(move |(start, end)| start..end.min(completions))
+        let starts =
+            std::iter::once(0).chain(self.ranges.iter().map(|(_, last)| last.saturating_add(1)));
+        let ends = self
+            .ranges
+            .iter()
+            .map(|(first, _)| *first)
+            .chain([completions]);
+        starts
+            .zip(ends)
+            .flat_map(move |(start, end)| start..end.min(completions))
     }
 
     /// The position of the first range that ends at or after this index.
@@ -114,15 +143,20 @@ impl fmt::Display for Indexes {
 }
 
 fn parse_range(part: &str) -> Result<(i32, i32), String> {
-    let number =
-        |text: &str| text.parse::<i32>().map_err(|_| format!("cannot convert string to integer for index: {text:?}"));
+    let number = |text: &str| {
+        text.parse::<i32>()
+            .map_err(|_| format!("cannot convert string to integer for index: {text:?}"))
+    };
     let limits: Vec<&str> = part.split('-').collect();
     match limits.as_slice() {
         [one] => number(one).map(|index| (index, index)),
         [first, last] => {
-            let (first, last) = (number(first)?, number(last)?);
+            let first = number(first)?;
+            let last = number(last)?;
             if first >= last {
-                return Err(format!("non-increasing order, previous: {first}, current: {last}"));
+                return Err(format!(
+                    "non-increasing order, previous: {first}, current: {last}"
+                ));
             }
             Ok((first, last))
         }

@@ -25,7 +25,9 @@ pub enum JsonPatchError {
     #[error("the patch copies more than {COPIED_BYTES_MAX} bytes")]
     TooLarge,
     /// The patch inserts into long arrays, or removes from them, too often.
-    #[error("the patch shifts more than {SHIFTED_ELEMENTS_MAX} array elements; replace the array instead")]
+    #[error(
+        "the patch shifts more than {SHIFTED_ELEMENTS_MAX} array elements; replace the array instead"
+    )]
     TooSlow,
     /// An operation's result would exceed an object limit.
     #[error("operation {0} of the patch: {1}")]
@@ -40,8 +42,16 @@ pub fn decode_json_patch(mut patch: Value) -> serde_json::Result<json_patch::Pat
     if patch.is_null() {
         return Ok(json_patch::Patch::default());
     }
-    for operation in patch.as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
-        if matches!(operation.get("op").and_then(Value::as_str), Some("add" | "replace")) {
+    for operation in patch
+        .as_array_mut()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_object_mut)
+    {
+        if matches!(
+            operation.get("op").and_then(Value::as_str),
+            Some("add" | "replace")
+        ) {
             operation.entry("value").or_insert(Value::Null);
         }
     }
@@ -54,11 +64,13 @@ pub fn decode_json_patch(mut patch: Value) -> serde_json::Result<json_patch::Pat
 /// # Errors
 /// [`JsonPatchError`] if an operation does not apply to the object, or exceeds a limit.
 pub fn apply_json_patch(value: &mut Value, patch: &[PatchOperation]) -> Result<(), JsonPatchError> {
-    let (mut copied, mut shifted) = (0, 0);
+    let mut copied = 0;
+    let mut shifted = 0;
     for (index, operation) in patch.iter().enumerate() {
         let resolved = resolve_indexes(value, operation);
         let operation = resolved.as_ref().unwrap_or(operation);
-        copied += check_operation(value, operation).map_err(|excess| JsonPatchError::Excess(index, excess))?;
+        copied += check_operation(value, operation)
+            .map_err(|excess| JsonPatchError::Excess(index, excess))?;
         if copied > COPIED_BYTES_MAX {
             return Err(JsonPatchError::TooLarge);
         }
@@ -91,7 +103,10 @@ fn resolve_indexes(value: &Value, operation: &PatchOperation) -> Option<PatchOpe
         PatchOperation::Copy(copy) => (&mut copy.path, Some(&mut copy.from)),
         PatchOperation::Move(moved) => (&mut moved.path, Some(&mut moved.from)),
     };
-    for (own, resolved) in [Some(own_path).zip(path), own_from.zip(from)].into_iter().flatten() {
+    for (own, resolved) in [Some(own_path).zip(path), own_from.zip(from)]
+        .into_iter()
+        .flatten()
+    {
         *own = resolved;
     }
     Some(operation)
@@ -100,12 +115,16 @@ fn resolve_indexes(value: &Value, operation: &PatchOperation) -> Option<PatchOpe
 /// Upstream also reads indexes with a sign or leading zeros. Negative ones count from the end: -1
 /// is the last element, or the place after it if the operation inserts.
 fn resolve(value: &Value, path: &Pointer, inserts: bool) -> Option<PointerBuf> {
-    let (mut at, mut resolved, count) = (Some(value), PointerBuf::new(), path.count());
+    let mut at = Some(value);
+    let mut resolved = PointerBuf::new();
+    let count = path.count();
     for (depth, token) in path.tokens().enumerate() {
         match (at?, token.encoded().parse::<isize>()) {
             (Value::Array(items), Ok(index)) => {
                 let places = items.len() + usize::from(inserts && depth + 1 == count);
-                let index = usize::try_from(index).ok().or_else(|| places.checked_add_signed(index))?;
+                let index = usize::try_from(index)
+                    .ok()
+                    .or_else(|| places.checked_add_signed(index))?;
                 at = items.get(index);
                 resolved.push_back(index);
             }
@@ -142,7 +161,11 @@ fn check_operation(value: &Value, operation: &PatchOperation) -> Result<usize, E
     if path.back().is_some_and(|key| key.decoded() == RESERVED_KEY) {
         return Err(Excess::Key);
     }
-    let existing = |from: &Pointer| value.pointer(from.as_str()).map_or(Ok(0), |from| measure(from, path.count()));
+    let existing = |from: &Pointer| {
+        value
+            .pointer(from.as_str())
+            .map_or(Ok(0), |from| measure(from, path.count()))
+    };
     match operation {
         PatchOperation::Add(add) => measure(&add.value, path.count()).map(|_| 0),
         PatchOperation::Replace(replace) => measure(&replace.value, path.count()).map(|_| 0),
@@ -157,11 +180,17 @@ fn shifted_elements(value: &Value, operation: &PatchOperation) -> usize {
     let after = |path: &Pointer| {
         let (parent, last) = path.split_back()?;
         let index: usize = last.encoded().parse().ok()?;
-        value.pointer(parent.as_str())?.as_array()?.len().checked_sub(index)
+        value
+            .pointer(parent.as_str())?
+            .as_array()?
+            .len()
+            .checked_sub(index)
     };
     match operation {
         PatchOperation::Replace(_) | PatchOperation::Test(_) => 0,
-        PatchOperation::Move(moved) => after(&moved.from).unwrap_or(0) + after(&moved.path).unwrap_or(0),
+        PatchOperation::Move(moved) => {
+            after(&moved.from).unwrap_or(0) + after(&moved.path).unwrap_or(0)
+        }
         other => after(other.path()).unwrap_or(0),
     }
 }
@@ -175,7 +204,9 @@ mod tests {
     fn patched(operation: Value) -> Result<Value, String> {
         let patch: json_patch::Patch = serde_json::from_value(json!([operation])).unwrap();
         let mut value = json!({"a": {"b": 1}, "list": [1]});
-        apply_json_patch(&mut value, &patch.0).map(|()| value).map_err(|error| error.to_string())
+        apply_json_patch(&mut value, &patch.0)
+            .map(|()| value)
+            .map_err(|error| error.to_string())
     }
 
     fn applied(mut value: Value, operations: Vec<Value>) -> Result<(), JsonPatchError> {
@@ -188,11 +219,18 @@ mod tests {
         let deep = (2..skep_json::OBJECT_DEPTH_MAX).fold(json!(1), |inner, _| json!([inner]));
         let object = json!({"deep": deep, "a": {"b": {}}});
         for op in ["add", "replace", "copy", "move"] {
-            let to = |path: &str| vec![json!({"op": op, "path": path, "from": "/deep", "value": deep})];
+            let to =
+                |path: &str| vec![json!({"op": op, "path": path, "from": "/deep", "value": deep})];
             applied(object.clone(), to("/a/c")).unwrap();
-            assert!(matches!(applied(object.clone(), to("/a/b/c")), Err(JsonPatchError::Excess(0, Excess::Depth))));
+            assert!(matches!(
+                applied(object.clone(), to("/a/b/c")),
+                Err(JsonPatchError::Excess(0, Excess::Depth))
+            ));
             let reserved = applied(object.clone(), to(&format!("/{RESERVED_KEY}")));
-            assert!(matches!(reserved, Err(JsonPatchError::Excess(0, Excess::Key))));
+            assert!(matches!(
+                reserved,
+                Err(JsonPatchError::Excess(0, Excess::Key))
+            ));
         }
     }
 
@@ -201,13 +239,19 @@ mod tests {
         let object = json!({"text": "a".repeat(COPIED_BYTES_MAX / 2 - 2)});
         let copy = json!({"op": "copy", "from": "/text", "path": "/copy"});
         applied(object.clone(), vec![copy.clone(); 2]).unwrap();
-        assert!(matches!(applied(object, vec![copy; 3]), Err(JsonPatchError::TooLarge)));
+        assert!(matches!(
+            applied(object, vec![copy; 3]),
+            Err(JsonPatchError::TooLarge)
+        ));
 
         let object = json!({"list": vec![0; 1 << 14]});
         let rotate = json!({"op": "move", "from": "/list/0", "path": "/list/-"});
         let times = SHIFTED_ELEMENTS_MAX >> 14;
         applied(object.clone(), vec![rotate.clone(); times]).unwrap();
-        assert!(matches!(applied(object, vec![rotate; times + 1]), Err(JsonPatchError::TooSlow)));
+        assert!(matches!(
+            applied(object, vec![rotate; times + 1]),
+            Err(JsonPatchError::TooSlow)
+        ));
     }
 
     /// Matches kube-apiserver 1.34.
@@ -222,7 +266,10 @@ mod tests {
         ]));
         let mut value = json!({"list": ["a", "b"]});
         apply_json_patch(&mut value, &patch.unwrap().0).unwrap();
-        assert_eq!(value, json!({"list": ["a", "d", "c"], "-1": "a", "none": null}));
+        assert_eq!(
+            value,
+            json!({"list": ["a", "d", "c"], "-1": "a", "none": null})
+        );
         let error = patched(json!({"op": "remove", "path": "/list/-2"})).unwrap_err();
         assert!(error.contains("path is invalid"), "{error}");
     }
@@ -233,15 +280,25 @@ mod tests {
             patched(json!({"op": "replace", "path": "/a/c~1d", "value": 2})).unwrap()["a"],
             json!({"b": 1, "c/d": 2})
         );
-        assert_eq!(patched(json!({"op": "replace", "path": "/a/b", "value": 2})).unwrap()["a"], json!({"b": 2}));
-        assert_eq!(patched(json!({"op": "test", "path": "/a/c", "value": null})).unwrap()["a"], json!({"b": 1}));
+        assert_eq!(
+            patched(json!({"op": "replace", "path": "/a/b", "value": 2})).unwrap()["a"],
+            json!({"b": 2})
+        );
+        assert_eq!(
+            patched(json!({"op": "test", "path": "/a/c", "value": null})).unwrap()["a"],
+            json!({"b": 1})
+        );
         for refused in [
             json!({"op": "replace", "path": "/missing/c", "value": 2}),
             json!({"op": "replace", "path": "/list/1", "value": 2}),
             json!({"op": "remove", "path": "/a/c"}),
             json!({"op": "test", "path": "/a/b", "value": null}),
         ] {
-            let expected = if refused["op"] == "test" { "value did not match" } else { "path is invalid" };
+            let expected = if refused["op"] == "test" {
+                "value did not match"
+            } else {
+                "path is invalid"
+            };
             let error = patched(refused).unwrap_err();
             assert!(error.contains(expected), "{error}");
         }

@@ -15,8 +15,8 @@ use crate::field::Errors;
 use crate::metadata::MetadataField;
 use crate::names;
 use crate::strategy::{
-    ALL_VERBS, Allocated, Cell, Claim, Column, DecodeError, FieldError, Object, Pools, Requester, Scale, Scope,
-    Subresource,
+    ALL_VERBS, Allocated, Cell, Claim, Column, DecodeError, FieldError, Object, Pools, Requester,
+    Scale, Scope, Subresource,
 };
 use crate::table;
 
@@ -149,7 +149,11 @@ pub trait Kind: Send + Sync + 'static {
     ///
     /// # Errors
     /// Field errors if a requested value is taken or out of range, or the pool is exhausted.
-    fn allocate(_new: &mut Self::Object, _old: Option<&Self::Object>, _pools: &dyn Pools) -> Allocated {
+    fn allocate(
+        _new: &mut Self::Object,
+        _old: Option<&Self::Object>,
+        _pools: &dyn Pools,
+    ) -> Allocated {
         Ok(())
     }
 
@@ -170,12 +174,20 @@ pub trait Kind: Send + Sync + 'static {
     fn validate_status_update(_errors: &mut Errors, _new: &Self::Object, _old: &Self::Object) {}
 
     /// Validation of an update of a subresource other than `status`.
-    fn validate_part_update(_errors: &mut Errors, _part: Subresource, _new: &Self::Object, _old: &Self::Object) {}
+    fn validate_part_update(
+        _errors: &mut Errors,
+        _part: Subresource,
+        _new: &Self::Object,
+        _old: &Self::Object,
+    ) {
+    }
 
     /// Decodes an object and sets its defaults.
     #[cfg(test)]
     fn defaulted(value: serde_json::Value) -> Self::Object {
-        let mut object: Self::Object = crate::decode::decode(value).expect("the object has the right types").0;
+        let mut object: Self::Object = crate::decode::decode(value)
+            .expect("the object has the right types")
+            .0;
         Self::default(&mut object);
         object
     }
@@ -196,7 +208,11 @@ pub trait Kind: Send + Sync + 'static {
     }
 
     /// The result of [`Kind::validate_part_update`].
-    fn part_update_errors(part: Subresource, new: &Self::Object, old: &Self::Object) -> Vec<FieldError> {
+    fn part_update_errors(
+        part: Subresource,
+        new: &Self::Object,
+        old: &Self::Object,
+    ) -> Vec<FieldError> {
         Errors::of(|errors| Self::validate_part_update(errors, part, new, old))
     }
 
@@ -233,7 +249,10 @@ pub trait Kind: Send + Sync + 'static {
     /// # Errors
     /// A message if the object cannot be bound.
     fn bind(_object: &mut Self::Object, _node: &str, _now: Timestamp) -> Result<(), String> {
-        Err(format!("{} cannot be bound to a node", <Self::Object as k8s_openapi::Resource>::URL_PATH_SEGMENT))
+        Err(format!(
+            "{} cannot be bound to a node",
+            <Self::Object as k8s_openapi::Resource>::URL_PATH_SEGMENT
+        ))
     }
 
     /// The `scale` subresource, for kinds that have it.
@@ -246,7 +265,10 @@ pub trait Kind: Send + Sync + 'static {
 
     /// Cells for [`Kind::COLUMNS`].
     fn row(object: &Self::Object, now: Timestamp) -> Vec<Cell> {
-        vec![table::name(object.metadata()), table::age(object.metadata(), now)]
+        vec![
+            table::name(object.metadata()),
+            table::age(object.metadata(), now),
+        ]
     }
 
     /// The object in its stored version, or `None` if it is stored as it is.
@@ -287,7 +309,10 @@ pub(crate) trait Conversion: Kind {
 macro_rules! with_status {
     ($object:ty) => {
         fn set_status(object: &mut $object, from: Option<&$object>) {
-            object.status = Some(from.and_then(|from| from.status.clone()).unwrap_or_default());
+            object.status = Some(
+                from.and_then(|from| from.status.clone())
+                    .unwrap_or_default(),
+            );
         }
     };
 }

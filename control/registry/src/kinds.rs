@@ -57,7 +57,8 @@ mod volume_attributes_class;
 
 pub(crate) use admission::{
     MutatingAdmissionPolicies, MutatingAdmissionPolicyBindings, MutatingWebhookConfigurations,
-    ValidatingAdmissionPolicies, ValidatingAdmissionPolicyBindings, ValidatingWebhookConfigurations,
+    ValidatingAdmissionPolicies, ValidatingAdmissionPolicyBindings,
+    ValidatingWebhookConfigurations,
 };
 pub use admission::{validate_review_versions, validate_webhook_client};
 pub(crate) use api_service::ApiServices;
@@ -73,7 +74,9 @@ pub(crate) use csi_node::CsiNodes;
 pub(crate) use csi_storage_capacity::CsiStorageCapacities;
 pub(crate) use daemon_set::DaemonSets;
 pub(crate) use deployment::Deployments;
-pub(crate) use device::{DeviceClasses, DeviceTaintRules, ResourceClaimTemplates, ResourceClaims, ResourceSlices};
+pub(crate) use device::{
+    DeviceClasses, DeviceTaintRules, ResourceClaimTemplates, ResourceClaims, ResourceSlices,
+};
 pub(crate) use endpoint_slice::EndpointSlices;
 pub(crate) use endpoints::EndpointsKind;
 pub(crate) use event::{Events, EventsV1};
@@ -99,12 +102,14 @@ pub(crate) use priority_class::PriorityClasses;
 pub(crate) use rbac::{ClusterRoleBindings, ClusterRoles, RoleBindings, Roles};
 pub(crate) use replica_set::ReplicaSets;
 pub(crate) use replication_controller::ReplicationControllers;
-pub use resource_metrics::{ContainerMetrics, NodeMetrics, PodMetrics, ResourceUsage, resource_usage};
+pub use resource_metrics::{
+    ContainerMetrics, NodeMetrics, PodMetrics, ResourceUsage, resource_usage,
+};
 pub(crate) use resource_metrics::{MeasuredNodes, MeasuredPods};
 pub(crate) use resource_quota::ResourceQuotas;
 pub(crate) use review::{
-    LocalSubjectAccessReviews, SelfSubjectAccessReviews, SelfSubjectReviews, SelfSubjectRulesReviews,
-    SubjectAccessReviews, TokenReviews,
+    LocalSubjectAccessReviews, SelfSubjectAccessReviews, SelfSubjectReviews,
+    SelfSubjectRulesReviews, SubjectAccessReviews, TokenReviews,
 };
 pub(crate) use runtime_class::RuntimeClasses;
 pub(crate) use secret::Secrets;

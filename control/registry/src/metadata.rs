@@ -27,7 +27,12 @@ pub enum MetadataField {
 
 impl MetadataField {
     /// All fields.
-    pub const ALL: &'static [Self] = &[Self::Annotations, Self::Finalizers, Self::Labels, Self::OwnerReferences];
+    pub const ALL: &'static [Self] = &[
+        Self::Annotations,
+        Self::Finalizers,
+        Self::Labels,
+        Self::OwnerReferences,
+    ];
 
     /// The JSON name.
     #[must_use]
@@ -53,21 +58,37 @@ impl MetadataField {
 
 /// Validates the metadata of a new or updated object.
 #[must_use]
-pub fn validate_metadata(meta: &ObjectMeta, scope: Scope, strategy: &dyn Strategy) -> Vec<FieldError> {
+pub fn validate_metadata(
+    meta: &ObjectMeta,
+    scope: Scope,
+    strategy: &dyn Strategy,
+) -> Vec<FieldError> {
     let mut errors = Errors::new();
     let path = Path::root("metadata");
     if let Some(prefix) = meta.generate_name.as_deref().filter(|p| !p.is_empty()) {
-        errors.invalid_each(&path.child("generateName"), prefix, strategy.validate_name(prefix, true));
+        errors.invalid_each(
+            &path.child("generateName"),
+            prefix,
+            strategy.validate_name(prefix, true),
+        );
     }
     match meta.name.as_deref().filter(|name| !name.is_empty()) {
         None => errors.required(&path.child("name"), "name or generateName is required"),
-        Some(name) => errors.invalid_each(&path.child("name"), name, strategy.validate_name(name, false)),
+        Some(name) => errors.invalid_each(
+            &path.child("name"),
+            name,
+            strategy.validate_name(name, false),
+        ),
     }
     let namespace = meta.namespace.as_deref().unwrap_or_default();
     match scope {
         Scope::Namespaced if namespace.is_empty() => errors.required(&path.child("namespace"), ""),
         Scope::Namespaced => {
-            errors.invalid_each(&path.child("namespace"), namespace, names::dns1123_label(namespace));
+            errors.invalid_each(
+                &path.child("namespace"),
+                namespace,
+                names::dns1123_label(namespace),
+            );
         }
         Scope::Cluster if !namespace.is_empty() => {
             errors.forbidden(&path.child("namespace"), "not allowed on this type");
@@ -75,7 +96,11 @@ pub fn validate_metadata(meta: &ObjectMeta, scope: Scope, strategy: &dyn Strateg
         Scope::Cluster => {}
     }
     if let Some(generation) = meta.generation.filter(|g| *g < 0) {
-        errors.invalid(&path.child("generation"), generation, "must be greater than or equal to 0");
+        errors.invalid(
+            &path.child("generation"),
+            generation,
+            "must be greater than or equal to 0",
+        );
     }
     validate_parts(&mut errors, &path, meta, strategy.takes_any_finalizer());
     errors.into_vec()
@@ -87,23 +112,41 @@ pub fn validate_metadata_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<Field
     let mut errors = Errors::new();
     let path = Path::root("metadata");
     let immutable = "field is immutable";
-    for (field, new, old) in
-        [("name", &new.name, &old.name), ("namespace", &new.namespace, &old.namespace), ("uid", &new.uid, &old.uid)]
-    {
+    for (field, new, old) in [
+        ("name", &new.name, &old.name),
+        ("namespace", &new.namespace, &old.namespace),
+        ("uid", &new.uid, &old.uid),
+    ] {
         if new.as_deref().unwrap_or_default() != old.as_deref().unwrap_or_default() {
-            errors.invalid(&path.child(field), new.as_deref().unwrap_or_default(), immutable);
+            errors.invalid(
+                &path.child(field),
+                new.as_deref().unwrap_or_default(),
+                immutable,
+            );
         }
     }
     if new.creation_timestamp != old.creation_timestamp {
-        let value = new.creation_timestamp.as_ref().map(|time| time.0.to_string());
+        let value = new
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0.to_string());
         errors.invalid(&path.child("creationTimestamp"), value, immutable);
     }
     if new.generation.unwrap_or(0) < old.generation.unwrap_or(0) {
-        errors.invalid(&path.child("generation"), new.generation.unwrap_or(0), "must not be decremented");
+        errors.invalid(
+            &path.child("generation"),
+            new.generation.unwrap_or(0),
+            "must not be decremented",
+        );
     }
     if old.deletion_timestamp.is_some() {
         let had: BTreeSet<&String> = old.finalizers.iter().flatten().collect();
-        let added: Vec<&String> = new.finalizers.iter().flatten().filter(|f| !had.contains(f)).collect();
+        let added: Vec<&String> = new
+            .finalizers
+            .iter()
+            .flatten()
+            .filter(|f| !had.contains(f))
+            .collect();
         if !added.is_empty() {
             let detail = format!(
                 "no new finalizers can be added if the object is being deleted, found new finalizers {added:?}"
@@ -116,8 +159,12 @@ pub fn validate_metadata_update(new: &ObjectMeta, old: &ObjectMeta) -> Vec<Field
 
 /// Validates the labels and annotations of a template.
 pub(crate) fn validate_shared(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta) {
-    meta.labels.iter().for_each(|labels| validate_labels(errors, &path.child("labels"), labels));
-    meta.annotations.iter().for_each(|all| validate_annotations(errors, &path.child("annotations"), all));
+    meta.labels
+        .iter()
+        .for_each(|labels| validate_labels(errors, &path.child("labels"), labels));
+    meta.annotations
+        .iter()
+        .for_each(|all| validate_annotations(errors, &path.child("annotations"), all));
 }
 
 fn validate_parts(errors: &mut Errors, path: &Path<'_>, meta: &ObjectMeta, any_finalizer: bool) {
@@ -142,12 +189,19 @@ pub fn validate_labels(errors: &mut Errors, path: &Path<'_>, labels: &BTreeMap<S
 }
 
 /// Validates annotations.
-pub fn validate_annotations(errors: &mut Errors, path: &Path<'_>, annotations: &BTreeMap<String, String>) {
+pub fn validate_annotations(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    annotations: &BTreeMap<String, String>,
+) {
     for key in annotations.keys() {
         // The prefix is a DNS name: upper case is allowed.
         errors.invalid_each(path, key, names::qualified_name(&key.to_lowercase()));
     }
-    let size: usize = annotations.iter().map(|(key, value)| key.len() + value.len()).sum();
+    let size: usize = annotations
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum();
     if size > ANNOTATION_BYTES_MAX {
         errors.too_long(path, ANNOTATION_BYTES_MAX);
     }
@@ -158,16 +212,28 @@ fn validate_owners(errors: &mut Errors, path: &Path<'_>, owners: &[OwnerReferenc
     for (i, owner) in owners.iter().enumerate() {
         let path = path.index(i);
         if owner.api_version.is_empty() || owner.api_version.ends_with('/') {
-            errors.invalid(&path.child("apiVersion"), owner.api_version.as_str(), "version must not be empty");
+            errors.invalid(
+                &path.child("apiVersion"),
+                owner.api_version.as_str(),
+                "version must not be empty",
+            );
         }
-        for (field, value) in [("kind", &owner.kind), ("name", &owner.name), ("uid", &owner.uid)] {
+        for (field, value) in [
+            ("kind", &owner.kind),
+            ("name", &owner.name),
+            ("uid", &owner.uid),
+        ] {
             if value.is_empty() {
                 errors.invalid(&path.child(field), value.as_str(), "must not be empty");
             }
         }
         if owner.api_version == "v1" && owner.kind == "Event" {
             let value = serde_json::to_value(owner).unwrap_or_default();
-            errors.invalid(&path, value, "/v1, Kind=Event is disallowed from being an owner");
+            errors.invalid(
+                &path,
+                value,
+                "/v1, Kind=Event is disallowed from being an owner",
+            );
         }
         if owner.controller == Some(true) {
             match controller {
@@ -177,7 +243,11 @@ fn validate_owners(errors: &mut Errors, path: &Path<'_>, owners: &[OwnerReferenc
                          and {}",
                         owner.name
                     );
-                    errors.invalid(&path, serde_json::to_value(owners).unwrap_or_default(), &detail);
+                    errors.invalid(
+                        &path,
+                        serde_json::to_value(owners).unwrap_or_default(),
+                        &detail,
+                    );
                 }
                 None => controller = Some(&owner.name),
             }
@@ -194,19 +264,31 @@ fn validate_finalizers(errors: &mut Errors, path: &Path<'_>, finalizers: &[Strin
     }
     let has = |name: &str| finalizers.iter().any(|f| f == name);
     if has("orphan") && has("foregroundDeletion") {
-        errors.invalid(path, finalizers.to_vec(), "finalizer orphan and foregroundDeletion cannot be both set");
+        errors.invalid(
+            path,
+            finalizers.to_vec(),
+            "finalizer orphan and foregroundDeletion cannot be both set",
+        );
     }
 }
 
 /// Finalizers without a domain must be Kubernetes' own.
 pub(crate) fn validate_finalizer_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
     if !name.contains('/') && !matches!(name, "kubernetes" | "orphan" | "foregroundDeletion") {
-        errors.invalid(path, name, "name is neither a standard finalizer name nor is it fully qualified");
+        errors.invalid(
+            path,
+            name,
+            "name is neither a standard finalizer name nor is it fully qualified",
+        );
     }
 }
 
 /// Validates a `LabelSelector`.
-pub(crate) fn validate_label_selector(errors: &mut Errors, path: &Path<'_>, selector: &LabelSelector) {
+pub(crate) fn validate_label_selector(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    selector: &LabelSelector,
+) {
     if let Some(labels) = &selector.match_labels {
         validate_labels(errors, &path.child("matchLabels"), labels);
     }
@@ -216,7 +298,10 @@ pub(crate) fn validate_label_selector(errors: &mut Errors, path: &Path<'_>, sele
         let values = expression.values.as_deref().unwrap_or_default();
         match expression.operator.as_str() {
             "In" | "NotIn" if values.is_empty() => {
-                errors.required(&path.child("values"), "must be specified when `operator` is 'In' or 'NotIn'");
+                errors.required(
+                    &path.child("values"),
+                    "must be specified when `operator` is 'In' or 'NotIn'",
+                );
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
                 errors.forbidden(
@@ -225,11 +310,23 @@ pub(crate) fn validate_label_selector(errors: &mut Errors, path: &Path<'_>, sele
                 );
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-            other => errors.invalid(&path.child("operator"), other, "not a valid selector operator"),
+            other => errors.invalid(
+                &path.child("operator"),
+                other,
+                "not a valid selector operator",
+            ),
         }
-        errors.invalid_each(&path.child("key"), &expression.key, names::qualified_name(&expression.key));
+        errors.invalid_each(
+            &path.child("key"),
+            &expression.key,
+            names::qualified_name(&expression.key),
+        );
         for (i, value) in values.iter().enumerate() {
-            errors.invalid_each(&path.child("values").index(i), value, names::label_value(value));
+            errors.invalid_each(
+                &path.child("values").index(i),
+                value,
+                names::label_value(value),
+            );
         }
     }
 }

@@ -7,8 +7,7 @@ const LABEL_1123: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
 const SUBDOMAIN_1123: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*";
 const LABEL_1035: &str = "[a-z]([-a-z0-9]*[a-z0-9])?";
 const QUALIFIED: &str = "([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]";
-const QUALIFIED_RULE: &str =
-    "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character";
+const QUALIFIED_RULE: &str = "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character";
 
 /// The maximum length of a DNS label.
 pub(crate) const LABEL_BYTES_MAX: usize = 63;
@@ -38,7 +37,11 @@ pub(crate) fn too_long(max: usize) -> String {
 /// A `generateName` may end in a dash, since a suffix follows it.
 #[must_use]
 pub(crate) fn without_suffix_dash(name: &str, prefix: bool) -> &str {
-    if prefix && name.len() > 1 { name.strip_suffix('-').unwrap_or(name) } else { name }
+    if prefix && name.len() > 1 {
+        name.strip_suffix('-').unwrap_or(name)
+    } else {
+        name
+    }
 }
 
 fn lower_or_digit(b: u8) -> bool {
@@ -61,7 +64,8 @@ fn is_qualified_part(s: &str) -> bool {
         (Some(start), Some(end)) => {
             start.is_ascii_alphanumeric()
                 && end.is_ascii_alphanumeric()
-                && b.iter().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.'))
+                && b.iter()
+                    .all(|c| c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.'))
         }
         _ => false,
     }
@@ -81,20 +85,27 @@ fn checked(value: &str, max: usize, ok: bool, message: impl FnOnce() -> String) 
 /// An RFC 1123 DNS label.
 #[must_use]
 pub fn dns1123_label(value: &str) -> Vec<String> {
-    checked(value, LABEL_BYTES_MAX, is_label(value, lower_or_digit), || {
-        pattern(
-            "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and \
+    checked(
+        value,
+        LABEL_BYTES_MAX,
+        is_label(value, lower_or_digit),
+        || {
+            pattern(
+                "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and \
              end with an alphanumeric character",
-            LABEL_1123,
-            &["my-name", "123-abc"],
-        )
-    })
+                LABEL_1123,
+                &["my-name", "123-abc"],
+            )
+        },
+    )
 }
 
 /// An RFC 1123 DNS subdomain: labels joined by dots.
 #[must_use]
 pub fn dns1123_subdomain(value: &str) -> Vec<String> {
-    let ok = value.split('.').all(|label| is_label(label, lower_or_digit));
+    let ok = value
+        .split('.')
+        .all(|label| is_label(label, lower_or_digit));
     checked(value, SUBDOMAIN_BYTES_MAX, ok, || {
         pattern(
             "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must \
@@ -108,14 +119,19 @@ pub fn dns1123_subdomain(value: &str) -> Vec<String> {
 /// An RFC 1035 DNS label, which begins with a letter.
 #[must_use]
 pub fn dns1035_label(value: &str) -> Vec<String> {
-    checked(value, LABEL_BYTES_MAX, is_label(value, |b| b.is_ascii_lowercase()), || {
-        pattern(
-            "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic \
+    checked(
+        value,
+        LABEL_BYTES_MAX,
+        is_label(value, |b| b.is_ascii_lowercase()),
+        || {
+            pattern(
+                "a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an alphabetic \
              character, and end with an alphanumeric character",
-            LABEL_1035,
-            &["my-name", "abc-123"],
-        )
-    })
+                LABEL_1035,
+                &["my-name", "abc-123"],
+            )
+        },
+    )
 }
 
 /// The key of a label or annotation: a name with an optional DNS prefix.
@@ -129,7 +145,11 @@ pub fn qualified_name(value: &str) -> Vec<String> {
             if prefix.is_empty() {
                 errors.push("prefix part must be non-empty".to_owned());
             } else {
-                errors.extend(dns1123_subdomain(prefix).into_iter().map(|e| format!("prefix part {e}")));
+                errors.extend(
+                    dns1123_subdomain(prefix)
+                        .into_iter()
+                        .map(|e| format!("prefix part {e}")),
+                );
             }
             name
         }
@@ -146,7 +166,10 @@ pub fn qualified_name(value: &str) -> Vec<String> {
         errors.push(format!("name part {}", too_long(LABEL_BYTES_MAX)));
     }
     if !is_qualified_part(name) {
-        errors.push(format!("name part {}", pattern(QUALIFIED_RULE, QUALIFIED, &["MyName", "my.name", "123-abc"])));
+        errors.push(format!(
+            "name part {}",
+            pattern(QUALIFIED_RULE, QUALIFIED, &["MyName", "my.name", "123-abc"])
+        ));
     }
     errors
 }
@@ -154,14 +177,19 @@ pub fn qualified_name(value: &str) -> Vec<String> {
 /// A label's value.
 #[must_use]
 pub(crate) fn label_value(value: &str) -> Vec<String> {
-    checked(value, LABEL_BYTES_MAX, value.is_empty() || is_qualified_part(value), || {
-        pattern(
-            "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must \
+    checked(
+        value,
+        LABEL_BYTES_MAX,
+        value.is_empty() || is_qualified_part(value),
+        || {
+            pattern(
+                "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and must \
              start and end with an alphanumeric character",
-            "(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?",
-            &["MyValue", "my_value", "12345"],
-        )
-    })
+                "(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?",
+                &["MyValue", "my_value", "12345"],
+            )
+        },
+    )
 }
 
 /// A C identifier.
@@ -169,7 +197,9 @@ pub(crate) fn label_value(value: &str) -> Vec<String> {
 pub(crate) fn c_identifier(value: &str) -> Vec<String> {
     let ok = !value.starts_with(|c: char| c.is_ascii_digit())
         && !value.is_empty()
-        && value.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+        && value
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b == b'_');
     checked(value, usize::MAX, ok, || {
         pattern(
             "a valid C identifier must start with alphabetic character or '_', followed by a string of alphanumeric \
@@ -185,13 +215,21 @@ pub(crate) fn c_identifier(value: &str) -> Vec<String> {
 pub(crate) fn condition_reason(value: &str) -> Vec<String> {
     let ok = value.starts_with(|c: char| c.is_ascii_alphabetic())
         && value.ends_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
-        && value.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b',' | b':'));
+        && value
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b',' | b':'));
     checked(value, usize::MAX, ok, || {
         pattern(
             "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric \
              characters or '_,:', and must end with an alphanumeric character or '_'",
             "[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?",
-            &["my_name", "MY_NAME", "MyName", "ReasonA,ReasonB", "ReasonA:ReasonB"],
+            &[
+                "my_name",
+                "MY_NAME",
+                "MyName",
+                "ReasonA,ReasonB",
+                "ReasonA:ReasonB",
+            ],
         )
     })
 }
@@ -204,7 +242,9 @@ pub(crate) fn port_name(value: &str) -> Vec<String> {
         errors.push(too_long(15));
     }
     if value.is_empty() || !value.bytes().all(|b| lower_or_digit(b) || b == b'-') {
-        errors.push("must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned());
+        errors.push(
+            "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned(),
+        );
     }
     if !value.bytes().any(|b| b.is_ascii_lowercase()) {
         errors.push("must contain at least one letter (a-z)".to_owned());
@@ -230,7 +270,10 @@ pub(crate) fn env_var_name(value: &str) -> Vec<String> {
     if value.is_empty() {
         return vec!["environment variable name must be non-empty".to_owned()];
     }
-    if value.bytes().all(|b| (b == b' ' || b.is_ascii_graphic()) && b != b'=') {
+    if value
+        .bytes()
+        .all(|b| (b == b' ' || b.is_ascii_graphic()) && b != b'=')
+    {
         return Vec::new();
     }
     vec!["a valid environment variable name must consist only of printable ASCII characters other than '='".to_owned()]
@@ -239,7 +282,10 @@ pub(crate) fn env_var_name(value: &str) -> Vec<String> {
 /// A key of a ConfigMap or Secret.
 #[must_use]
 pub(crate) fn config_map_key(value: &str) -> Vec<String> {
-    let ok = !value.is_empty() && value.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
+    let ok = !value.is_empty()
+        && value
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'));
     let mut errors = checked(value, SUBDOMAIN_BYTES_MAX, ok, || {
         pattern(
             "a valid config key must consist of alphanumeric characters, '-', '_' or '.'",
@@ -259,7 +305,10 @@ pub(crate) fn config_map_key(value: &str) -> Vec<String> {
 /// An HTTP header's name.
 #[must_use]
 pub(crate) fn http_header_name(value: &str) -> Vec<String> {
-    let ok = !value.is_empty() && value.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    let ok = !value.is_empty()
+        && value
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b == b'-');
     checked(value, usize::MAX, ok, || {
         pattern(
             "a valid HTTP header must consist of alphanumeric characters or '-'",
@@ -276,7 +325,9 @@ pub(crate) fn http_header_name(value: &str) -> Vec<String> {
 pub(crate) fn ip(value: &str) -> Result<std::net::IpAddr, &'static str> {
     match value.parse::<std::net::IpAddr>() {
         Ok(ip) if ip != ip.to_canonical() => Err("must not be an IPv4-mapped IPv6 address"),
-        parsed => parsed.map_err(|_| "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
+        parsed => {
+            parsed.map_err(|_| "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)")
+        }
     }
 }
 
@@ -285,7 +336,9 @@ pub(crate) fn ip(value: &str) -> Result<std::net::IpAddr, &'static str> {
 /// # Errors
 /// Upstream's message if the CIDR is malformed.
 pub(crate) fn cidr(value: &str) -> Result<ipnet::IpNet, &'static str> {
-    value.parse().map_err(|_| "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
+    value
+        .parse()
+        .map_err(|_| "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)")
 }
 
 /// A network in CIDR form that all parsers read alike (KEP-4858).
@@ -294,7 +347,10 @@ pub(crate) fn cidr(value: &str) -> Result<ipnet::IpNet, &'static str> {
 /// Upstream's message if the CIDR is malformed or ambiguous.
 pub(crate) fn subnet(value: &str) -> Result<ipnet::IpNet, &'static str> {
     let net = cidr(value)?;
-    if value.split(['.', '/']).any(|part| part.len() > 1 && part.starts_with('0') && !part.contains(':')) {
+    if value
+        .split(['.', '/'])
+        .any(|part| part.len() > 1 && part.starts_with('0') && !part.contains(':'))
+    {
         Err("must not have leading 0s in IP or prefix length")
     } else if net.addr() != net.addr().to_canonical() {
         Err("must not have an IPv4-mapped IPv6 address")
@@ -318,13 +374,19 @@ pub(crate) fn percent(value: &str) -> Option<i32> {
 /// The message for a value that [`percent`] cannot read.
 #[must_use]
 pub(crate) fn percent_rule() -> String {
-    pattern("a valid percent string must be a numeric string followed by an ending '%'", "[0-9]+%", &["1%", "93%"])
+    pattern(
+        "a valid percent string must be a numeric string followed by an ending '%'",
+        "[0-9]+%",
+        &["1%", "93%"],
+    )
 }
 
 /// A DNS subdomain whose first label is `*`.
 #[must_use]
 pub(crate) fn wildcard_subdomain(value: &str) -> Vec<String> {
-    let ok = value.strip_prefix("*.").is_some_and(|rest| rest.split('.').all(|label| is_label(label, lower_or_digit)));
+    let ok = value
+        .strip_prefix("*.")
+        .is_some_and(|rest| rest.split('.').all(|label| is_label(label, lower_or_digit)));
     checked(value, SUBDOMAIN_BYTES_MAX, ok, || {
         pattern(
             "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of \
@@ -342,7 +404,9 @@ pub(crate) fn path_segment(value: &str) -> Vec<String> {
         return vec![format!("may not be '{value}'")];
     }
     let taken = ["/", "%"].into_iter().filter(|taken| value.contains(taken));
-    taken.map(|taken| format!("may not contain '{taken}'")).collect()
+    taken
+        .map(|taken| format!("may not contain '{taken}'"))
+        .collect()
 }
 
 /// Validates a path with a domain, such as `example.com/name`.
@@ -355,7 +419,11 @@ pub(crate) fn validate_domain_path(errors: &mut Errors, path: &Path<'_>, value: 
         Some((domain, rest)) if !domain.is_empty() && !rest.is_empty() => {
             errors.invalid_each(path, domain, dns1123_subdomain(domain));
         }
-        _ => errors.invalid(path, value, "must be a domain-prefixed path (such as \"acme.io/foo\")"),
+        _ => errors.invalid(
+            path,
+            value,
+            "must be a domain-prefixed path (such as \"acme.io/foo\")",
+        ),
     }
 }
 
@@ -383,7 +451,10 @@ mod tests {
         );
         assert_eq!(qualified_name("/x"), ["prefix part must be non-empty"]);
         assert_eq!(qualified_name("a/b/c").len(), 1);
-        assert_eq!(label_value(&"a".repeat(64)), ["must be no more than 63 bytes"]);
+        assert_eq!(
+            label_value(&"a".repeat(64)),
+            ["must be no more than 63 bytes"]
+        );
         assert_eq!(port_name("80"), ["must contain at least one letter (a-z)"]);
         assert_eq!(config_map_key("..a"), ["must not start with '..'"]);
     }
@@ -408,7 +479,9 @@ mod tests {
 
     #[test]
     fn ambiguous_addresses_are_refused() {
-        assert!(subnet("10.0.0.0/8").is_ok() && subnet("0.0.0.0/0").is_ok() && subnet("0::/0").is_ok());
+        assert!(
+            subnet("10.0.0.0/8").is_ok() && subnet("0.0.0.0/0").is_ok() && subnet("0::/0").is_ok()
+        );
         for (text, expected) in [
             ("010.0.0.0/8", "leading 0s"),
             ("10.0.0.0/08", "leading 0s"),
@@ -419,7 +492,10 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         }
         assert!(ip("::1").is_ok());
-        assert_eq!(ip("::ffff:10.0.0.1").unwrap_err(), "must not be an IPv4-mapped IPv6 address");
+        assert_eq!(
+            ip("::ffff:10.0.0.1").unwrap_err(),
+            "must not be an IPv4-mapped IPv6 address"
+        );
         let error = ip("010.0.0.1").unwrap_err();
         assert!(error.contains("must be a valid IP address"), "{error}");
     }

@@ -51,7 +51,11 @@ pub enum PatchError {
 ///
 /// # Errors
 /// [`PatchError`] if the patch is not an object, or a directive or list element is malformed.
-pub fn strategic_merge(original: Value, patch: &Value, shape: &ObjectShape) -> Result<Value, PatchError> {
+pub fn strategic_merge(
+    original: Value,
+    patch: &Value,
+    shape: &ObjectShape,
+) -> Result<Value, PatchError> {
     match (original, patch) {
         (Value::Object(original), Value::Object(patch)) => {
             merge_map(original, patch, SchemaNode::root(shape)).map(Value::Object)
@@ -94,7 +98,12 @@ fn merge_fields(
                 && let Some(Value::Array(items)) = original.get_mut(name)
             {
                 let known = items.len();
-                *items = list::reorder(std::mem::take(items), order, known, node.field(name).list_strategy);
+                *items = list::reorder(
+                    std::mem::take(items),
+                    order,
+                    known,
+                    node.field(name).list_strategy,
+                );
             }
             continue;
         }
@@ -116,7 +125,10 @@ fn merge_fields(
                     Some(Value::Array(old)) => Some(old),
                     _ => None,
                 };
-                let order = patch.get(&format!("{ORDER}{name}")).and_then(Value::as_array).map(Vec::as_slice);
+                let order = patch
+                    .get(&format!("{ORDER}{name}"))
+                    .and_then(Value::as_array)
+                    .map(Vec::as_slice);
                 let merged = list::merge(name, old, value, order, &field)?;
                 original.insert(name.clone(), Value::Array(merged));
             }
@@ -130,7 +142,10 @@ fn merge_fields(
     }
     for (name, value) in patch {
         if let Some(name) = name.strip_prefix(DELETE_FROM) {
-            list::remove_primitives(original.get_mut(name), value.as_array().ok_or_else(|| bad(DELETE_FROM, name))?);
+            list::remove_primitives(
+                original.get_mut(name),
+                value.as_array().ok_or_else(|| bad(DELETE_FROM, name))?,
+            );
         }
     }
     Ok(original)
@@ -155,8 +170,14 @@ fn directive(patch: &Map<String, Value>) -> Result<Option<Directive>, PatchError
     }
 }
 
-fn retain_keys(original: &mut Map<String, Value>, patch: &Map<String, Value>, keys: &Value) -> Result<(), PatchError> {
-    let keys = keys.as_array().ok_or_else(|| PatchError::BadDirective(RETAIN_KEYS.to_owned()))?;
+fn retain_keys(
+    original: &mut Map<String, Value>,
+    patch: &Map<String, Value>,
+    keys: &Value,
+) -> Result<(), PatchError> {
+    let keys = keys
+        .as_array()
+        .ok_or_else(|| PatchError::BadDirective(RETAIN_KEYS.to_owned()))?;
     let keys: HashSet<&str> = keys.iter().filter_map(Value::as_str).collect();
     let kept = |name: &str| keys.contains(name);
     for (name, value) in patch {

@@ -28,7 +28,12 @@ impl Registry {
     /// The built-in resources.
     #[must_use]
     pub fn builtin() -> Self {
-        Self::of(core_resources().into_iter().chain(grouped_resources()).collect())
+        Self::of(
+            core_resources()
+                .into_iter()
+                .chain(grouped_resources())
+                .collect(),
+        )
     }
 
     /// The next snapshot, with more built-in resources.
@@ -40,7 +45,12 @@ impl Registry {
     }
 
     fn of(resources: Vec<Resource>) -> Self {
-        let mut registry = Self { resources: Vec::new(), plurals: HashMap::new(), next_slot: 0, generation: 0 };
+        let mut registry = Self {
+            resources: Vec::new(),
+            plurals: HashMap::new(),
+            next_slot: 0,
+            generation: 0,
+        };
         registry.add(resources);
         registry.index();
         registry
@@ -50,16 +60,20 @@ impl Registry {
     #[must_use]
     pub fn replaced(&self, gone: &dyn Fn(&str) -> bool, new: Vec<Resource>) -> Self {
         let mut next = self.clone();
-        next.resources.retain(|r| !r.definition.as_deref().is_some_and(gone));
+        next.resources
+            .retain(|r| !r.definition.as_deref().is_some_and(gone));
         next.add(new);
         let first = next.resources.partition_point(|r| r.definition.is_none());
         // The preferred version comes first.
-        next.resources.get_mut(first..).unwrap_or_default().sort_by(|a, b| {
-            a.group
-                .cmp(&b.group)
-                .then_with(|| version_order(&a.version, &b.version))
-                .then_with(|| a.plural.cmp(&b.plural))
-        });
+        next.resources
+            .get_mut(first..)
+            .unwrap_or_default()
+            .sort_by(|a, b| {
+                a.group
+                    .cmp(&b.group)
+                    .then_with(|| version_order(&a.version, &b.version))
+                    .then_with(|| a.plural.cmp(&b.plural))
+            });
         next.index();
         next.generation += 1;
         next
@@ -76,7 +90,10 @@ impl Registry {
     fn index(&mut self) {
         self.plurals.clear();
         for resource in &self.resources {
-            self.plurals.entry((*resource.plural).into()).or_default().push(Arc::clone(resource));
+            self.plurals
+                .entry((*resource.plural).into())
+                .or_default()
+                .push(Arc::clone(resource));
         }
     }
 
@@ -95,18 +112,31 @@ impl Registry {
     /// The resource at a path.
     #[must_use]
     pub fn get(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Resource>> {
-        self.plurals.get(plural)?.iter().find(|r| r.group == group && r.version == version)
+        self.plurals
+            .get(plural)?
+            .iter()
+            .find(|r| r.group == group && r.version == version)
     }
 
     /// All versions of a resource. They share their stored objects.
-    pub fn versions<'a>(&'a self, group: &'a str, plural: &str) -> impl Iterator<Item = &'a Arc<Resource>> {
-        self.plurals.get(plural).into_iter().flatten().filter(move |r| r.stored_group() == group)
+    pub fn versions<'a>(
+        &'a self,
+        group: &'a str,
+        plural: &str,
+    ) -> impl Iterator<Item = &'a Arc<Resource>> {
+        self.plurals
+            .get(plural)
+            .into_iter()
+            .flatten()
+            .filter(move |r| r.stored_group() == group)
     }
 
     /// The resource of a kind.
     #[must_use]
     pub fn by_kind(&self, group: &str, version: &str, kind: &str) -> Option<&Arc<Resource>> {
-        self.resources.iter().find(|r| r.group == group && r.version == version && r.kind == kind)
+        self.resources
+            .iter()
+            .find(|r| r.group == group && r.version == version && r.kind == kind)
     }
 }
 
@@ -235,7 +265,8 @@ pub fn resource<K: Kind>() -> Resource {
         kind: Cow::Borrowed(K::Object::KIND),
         list_kind: Cow::Owned(format!("{}List", K::Object::KIND)),
         plural: Cow::Borrowed(K::Object::URL_PATH_SEGMENT),
-        singular: K::SINGULAR.map_or_else(|| Cow::Owned(K::Object::KIND.to_lowercase()), Cow::Borrowed),
+        singular: K::SINGULAR
+            .map_or_else(|| Cow::Owned(K::Object::KIND.to_lowercase()), Cow::Borrowed),
         short_names: names(K::SHORT_NAMES),
         categories: names(K::CATEGORIES),
         scope: <<K::Object as k8s_openapi::Resource>::Scope as HasScope>::SCOPE,
@@ -265,28 +296,49 @@ mod tests {
         let mut names = BTreeSet::new();
         for resource in registry.resources() {
             // Metrics kinds share their names with the resources that they measure.
-            let own = (resource.group != "metrics.k8s.io").then_some([&resource.plural, &resource.singular]);
+            let own = (resource.group != "metrics.k8s.io")
+                .then_some([&resource.plural, &resource.singular]);
             for name in own.into_iter().flatten().chain(&resource.short_names) {
                 names.insert((&*resource.group, &**name, &*resource.kind));
             }
-            let found = registry.get(&resource.group, &resource.version, &resource.plural).unwrap();
+            let found = registry
+                .get(&resource.group, &resource.version, &resource.plural)
+                .unwrap();
             assert_eq!(found.kind, resource.kind);
-            assert!(registry.by_kind(&resource.group, &resource.version, &resource.kind).is_some());
+            assert!(
+                registry
+                    .by_kind(&resource.group, &resource.version, &resource.kind)
+                    .is_some()
+            );
             assert!(resource.strategy.field_names().contains(&"metadata.name"));
         }
         let shorts: BTreeSet<&str> = names.iter().map(|(_, name, _)| *name).collect();
-        let owners: BTreeSet<(&str, &str)> = names.iter().map(|(_, name, kind)| (*name, *kind)).collect();
+        let owners: BTreeSet<(&str, &str)> =
+            names.iter().map(|(_, name, kind)| (*name, *kind)).collect();
         assert_eq!(shorts.len(), owners.len());
-        assert_eq!(registry.get("", "v1", "nodes").unwrap().scope, Scope::Cluster);
-        assert_eq!(registry.get("apps", "v1", "deployments").unwrap().scope, Scope::Namespaced);
+        assert_eq!(
+            registry.get("", "v1", "nodes").unwrap().scope,
+            Scope::Cluster
+        );
+        assert_eq!(
+            registry.get("apps", "v1", "deployments").unwrap().scope,
+            Scope::Namespaced
+        );
         assert!(registry.get("apps", "v2", "deployments").is_none());
     }
 
     #[test]
     fn versions_are_sorted_as_upstream() {
-        let mut versions = vec!["foo", "v1alpha1", "v10", "v1", "v2beta1", "v1beta1", "bar", "v2", "v1beta2", "v01"];
+        let mut versions = vec![
+            "foo", "v1alpha1", "v10", "v1", "v2beta1", "v1beta1", "bar", "v2", "v1beta2", "v01",
+        ];
         versions.sort_by(|a, b| version_order(a, b));
-        assert_eq!(versions, ["v10", "v2", "v1", "v2beta1", "v1beta2", "v1beta1", "v1alpha1", "bar", "foo", "v01"]);
+        assert_eq!(
+            versions,
+            [
+                "v10", "v2", "v1", "v2beta1", "v1beta2", "v1beta1", "v1alpha1", "bar", "foo", "v01"
+            ]
+        );
     }
 
     #[test]
@@ -299,13 +351,23 @@ mod tests {
         };
         let first = Registry::builtin();
         let second = first.replaced(&|_| false, vec![custom("v1beta1"), custom("v1")]);
-        let versions: Vec<&str> = second.versions("example.com", "configmaps").map(|r| &*r.version).collect();
+        let versions: Vec<&str> = second
+            .versions("example.com", "configmaps")
+            .map(|r| &*r.version)
+            .collect();
         assert_eq!(versions, ["v1", "v1beta1"]);
-        let slot = |registry: &Registry, version| registry.get("example.com", version, "configmaps").map(|r| r.slot);
+        let slot = |registry: &Registry, version| {
+            registry
+                .get("example.com", version, "configmaps")
+                .map(|r| r.slot)
+        };
         let third = second.replaced(&|name| name == "configmaps.example.com", vec![custom("v1")]);
         assert_eq!(slot(&third, "v1beta1"), None);
         assert!(slot(&third, "v1") > slot(&second, "v1").max(slot(&second, "v1beta1")));
-        assert_eq!(first.get("", "v1", "configmaps").unwrap().slot, third.get("", "v1", "configmaps").unwrap().slot);
+        assert_eq!(
+            first.get("", "v1", "configmaps").unwrap().slot,
+            third.get("", "v1", "configmaps").unwrap().slot
+        );
         assert_eq!(third.resources().len(), first.resources().len() + 1);
         assert!(third.generation() > second.generation());
     }
@@ -314,7 +376,10 @@ mod tests {
     fn empty_object_passes_all_steps_of_every_kind() {
         for resource in Registry::builtin().resources() {
             let strategy = &resource.strategy;
-            let mut object = strategy.decode(json!({"metadata": {"name": "a"}})).unwrap().object;
+            let mut object = strategy
+                .decode(json!({"metadata": {"name": "a"}}))
+                .unwrap()
+                .object;
             strategy.default(&mut *object);
             strategy.prepare_for_create(&mut *object);
             let old = object.clone_object();
@@ -326,7 +391,11 @@ mod tests {
             let row = strategy.row(&*object, jiff::Timestamp::UNIX_EPOCH);
             assert_eq!(row.len(), strategy.columns().len(), "{}", resource.kind);
             for (field, _) in strategy.fields(&*object) {
-                assert!(strategy.field_names().contains(&&*field), "{} {field}", resource.kind);
+                assert!(
+                    strategy.field_names().contains(&&*field),
+                    "{} {field}",
+                    resource.kind
+                );
             }
             let twice = strategy.decode(object.to_value()).unwrap();
             assert_eq!(twice.object.to_value(), object.to_value());
@@ -338,8 +407,10 @@ mod tests {
     fn json_begins_with_type_and_metadata() {
         let registry = Registry::builtin();
         let strategy = &registry.get("", "v1", "configmaps").unwrap().strategy;
-        let value =
-            json!({"data": {"b": "1"}, "metadata": {"name": "a", "annotations": {"a": "b"}, "resourceVersion": "7"}});
+        let value = json!({
+            "data": {"b": "1"},
+            "metadata": {"name": "a", "annotations": {"a": "b"}, "resourceVersion": "7"},
+        });
         let object = strategy.decode(value).unwrap().object;
         assert_eq!(
             object.to_value().to_string(),
@@ -357,23 +428,53 @@ mod tests {
             let errors = validate_metadata(&meta, resource.scope, &*resource.strategy);
             errors.iter().map(ToString::to_string).collect()
         };
-        assert!(text(json!({"name": "a", "namespace": "b", "generateName": "c-", "labels": {"a/b": "c"}})).is_empty());
+        assert!(
+            text(
+                json!({"name": "a", "namespace": "b", "generateName": "c-", "labels": {"a/b": "c"}})
+            )
+            .is_empty()
+        );
         assert!(text(json!({"name": "0a", "namespace": "b"})).is_empty());
         assert_eq!(
             text(json!({})),
-            ["metadata.name: Required value: name or generateName is required", "metadata.namespace: Required value"]
+            [
+                "metadata.name: Required value: name or generateName is required",
+                "metadata.namespace: Required value"
+            ]
         );
-        let errors = text(json!({"name": "A", "namespace": "B", "labels": {"": "-"}, "finalizers": ["x"]}));
-        assert!(errors[0].starts_with("metadata.name: Invalid value: \"A\": a lowercase RFC 1123 label must"));
-        assert!(errors[1].starts_with("metadata.namespace: Invalid value: \"B\": a lowercase RFC 1123 label must"));
-        assert_eq!(errors[2], "metadata.labels: Invalid value: \"\": name part must be non-empty");
-        assert!(errors.last().unwrap().contains("name is neither a standard finalizer name nor is it fully qualified"));
+        let errors =
+            text(json!({"name": "A", "namespace": "B", "labels": {"": "-"}, "finalizers": ["x"]}));
+        assert!(
+            errors[0].starts_with(
+                "metadata.name: Invalid value: \"A\": a lowercase RFC 1123 label must"
+            )
+        );
+        assert!(errors[1].starts_with(
+            "metadata.namespace: Invalid value: \"B\": a lowercase RFC 1123 label must"
+        ));
+        assert_eq!(
+            errors[2],
+            "metadata.labels: Invalid value: \"\": name part must be non-empty"
+        );
+        assert!(
+            errors
+                .last()
+                .unwrap()
+                .contains("name is neither a standard finalizer name nor is it fully qualified")
+        );
         let big = json!({"name": "a", "namespace": "b", "annotations": {"a": "x".repeat(262_144)}});
-        assert_eq!(text(big), ["metadata.annotations: Too long: may not be more than 262144 bytes"]);
+        assert_eq!(
+            text(big),
+            ["metadata.annotations: Too long: may not be more than 262144 bytes"]
+        );
 
         let meta = |value: Value| crate::decode::decode(value).unwrap().0;
-        let errors = validate_metadata_update(&meta(json!({"uid": "b"})), &meta(json!({"uid": "a"})));
-        assert_eq!(errors[0].message, "Invalid value: \"b\": field is immutable");
+        let errors =
+            validate_metadata_update(&meta(json!({"uid": "b"})), &meta(json!({"uid": "a"})));
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: \"b\": field is immutable"
+        );
     }
 
     fn any_json() -> impl proptest::strategy::Strategy<Value = Value> {
@@ -406,8 +507,9 @@ mod tests {
         leaf.prop_recursive(5, 64, 4, move |inner| {
             prop_oneof![
                 proptest::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
-                proptest::collection::vec((key.clone(), inner), 0..4)
-                    .prop_map(|fields| Value::Object(fields.into_iter().map(|(k, v)| (k.to_owned(), v)).collect())),
+                proptest::collection::vec((key.clone(), inner), 0..4).prop_map(|fields| {
+                    Value::Object(fields.into_iter().map(|(k, v)| (k.to_owned(), v)).collect())
+                }),
             ]
         })
     }

@@ -38,7 +38,9 @@ pub(crate) fn is_native(name: &str) -> bool {
 
 /// Whether the name is an extended resource, which devices provide.
 pub(crate) fn is_extended(name: &str) -> bool {
-    !is_native(name) && !name.starts_with("requests.") && names::qualified_name(&format!("requests.{name}")).is_empty()
+    !is_native(name)
+        && !name.starts_with("requests.")
+        && names::qualified_name(&format!("requests.{name}")).is_empty()
 }
 
 /// Whether amounts must be whole numbers.
@@ -70,7 +72,11 @@ pub(crate) fn validate(errors: &mut Errors, path: &Path<'_>, name: &str) {
     if !problems.is_empty() {
         errors.invalid_each(path, name, problems);
     } else if !name.contains('/') && !is_standard(name) && !is_huge_pages(name) {
-        errors.invalid(path, name, "must be a standard resource type or fully qualified");
+        errors.invalid(
+            path,
+            name,
+            "must be a standard resource type or fully qualified",
+        );
     }
 }
 
@@ -82,7 +88,9 @@ pub(crate) fn validate_in_container(errors: &mut Errors, path: &Path<'_>, name: 
         return;
     }
     if !name.contains('/') {
-        if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !name.starts_with("hugepages-") {
+        if !matches!(name, "cpu" | "memory" | "ephemeral-storage")
+            && !name.starts_with("hugepages-")
+        {
             errors.invalid(path, name, "must be a standard resource for containers");
         }
     } else if !is_native(name) && !is_extended(name) {

@@ -18,14 +18,20 @@ struct Numbers(u64);
 
 impl Numbers {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         usize::try_from(self.0 >> 33).unwrap() % bound
     }
 }
 
 /// Generates a value that matches a schema.
 fn make(schema: &Value, all: &Map<String, Value>, numbers: &mut Numbers, depth: usize) -> Value {
-    let reference = schema.get("$ref").or_else(|| schema.pointer("/allOf/0/$ref")).and_then(Value::as_str);
+    let reference = schema
+        .get("$ref")
+        .or_else(|| schema.pointer("/allOf/0/$ref"))
+        .and_then(Value::as_str);
     if let Some(name) = reference.and_then(|reference| reference.rsplit('/').next()) {
         // Quantities can be numbers, but are kept as strings.
         if name.ends_with(".Quantity") {
@@ -43,10 +49,17 @@ fn make(schema: &Value, all: &Map<String, Value>, numbers: &mut Numbers, depth: 
         }
         return made;
     }
-    let format = schema.get("format").and_then(Value::as_str).unwrap_or_default();
+    let format = schema
+        .get("format")
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     let kind = match schema.get("type") {
         Some(Value::String(kind)) => kind.as_str(),
-        Some(Value::Array(kinds)) => kinds.iter().filter_map(Value::as_str).find(|kind| *kind != "null").unwrap_or(""),
+        Some(Value::Array(kinds)) => kinds
+            .iter()
+            .filter_map(Value::as_str)
+            .find(|kind| *kind != "null")
+            .unwrap_or(""),
         _ => "",
     };
     match (kind, format) {
@@ -56,22 +69,41 @@ fn make(schema: &Value, all: &Map<String, Value>, numbers: &mut Numbers, depth: 
         ("integer", _) => json!(numbers.below(100_000)),
         ("number", _) => json!(1.5),
         ("boolean", _) => json!(numbers.below(2) == 0),
-        ("array", _) => (0..numbers.below(3)).map(|_| make(&schema["items"], all, numbers, depth + 1)).collect(),
+        ("array", _) => (0..numbers.below(3))
+            .map(|_| make(&schema["items"], all, numbers, depth + 1))
+            .collect(),
         ("object", _) => make_object(schema, all, numbers, depth),
         // An int-or-string, or a value without a type.
         _ => json!(numbers.below(10)),
     }
 }
 
-fn make_object(schema: &Value, all: &Map<String, Value>, numbers: &mut Numbers, depth: usize) -> Value {
+fn make_object(
+    schema: &Value,
+    all: &Map<String, Value>,
+    numbers: &mut Numbers,
+    depth: usize,
+) -> Value {
     let mut object = Map::new();
-    let required = schema.get("required").and_then(Value::as_array).cloned().unwrap_or_default();
-    for (name, field) in schema.get("properties").and_then(Value::as_object).into_iter().flatten() {
+    let required = schema
+        .get("required")
+        .and_then(Value::as_array)
+        .cloned()
+        .unwrap_or_default();
+    for (name, field) in schema
+        .get("properties")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
+    {
         if required.contains(&json!(name)) || (depth < DEPTH_MAX && numbers.below(3) == 0) {
             object.insert(name.clone(), make(field, all, numbers, depth + 1));
         }
     }
-    if let Some(rest) = schema.get("additionalProperties").filter(|rest| rest.is_object()) {
+    if let Some(rest) = schema
+        .get("additionalProperties")
+        .filter(|rest| rest.is_object())
+    {
         for key in ["k", "k/l"].into_iter().take(numbers.below(3)) {
             object.insert(key.to_owned(), make(rest, all, numbers, depth + 1));
         }
@@ -82,7 +114,9 @@ fn make_object(schema: &Value, all: &Map<String, Value>, numbers: &mut Numbers, 
 /// `Time` and `MicroTime` print fractions differently, which is not tested here.
 fn without_fractions(value: &mut Value) {
     match value {
-        Value::String(text) if text.starts_with("2024-01-01T00:00:00") => "2024-01-01T00:00:00Z".clone_into(text),
+        Value::String(text) if text.starts_with("2024-01-01T00:00:00") => {
+            "2024-01-01T00:00:00Z".clone_into(text)
+        }
         Value::Array(items) => items.iter_mut().for_each(without_fractions),
         Value::Object(fields) => fields.values_mut().for_each(without_fractions),
         _ => {}
@@ -91,10 +125,22 @@ fn without_fractions(value: &mut Value) {
 
 /// Protobuf cannot tell some zeros from missing values.
 fn without_zeros(value: Value) -> Value {
-    let zero = |value: &Value| [json!(""), json!(0), json!(false), json!([]), json!({}), Value::Null].contains(value);
+    let zero = |value: &Value| {
+        [
+            json!(""),
+            json!(0),
+            json!(false),
+            json!([]),
+            json!({}),
+            Value::Null,
+        ]
+        .contains(value)
+    };
     match value {
         Value::Object(fields) => {
-            let fields = fields.into_iter().map(|(name, value)| (name, without_zeros(value)));
+            let fields = fields
+                .into_iter()
+                .map(|(name, value)| (name, without_zeros(value)));
             fields.filter(|(_, value)| !zero(value)).collect()
         }
         Value::Array(items) => items.into_iter().map(without_zeros).collect(),
@@ -106,7 +152,8 @@ fn compare(back: &Value, made: &Value, path: String, differences: &mut Vec<Strin
     match (back, made) {
         (Value::Object(a), Value::Object(b)) => {
             for key in a.keys().chain(b.keys().filter(|key| !a.contains_key(*key))) {
-                let (a, b) = (a.get(key).unwrap_or(&Value::Null), b.get(key).unwrap_or(&Value::Null));
+                let a = a.get(key).unwrap_or(&Value::Null);
+                let b = b.get(key).unwrap_or(&Value::Null);
                 compare(a, b, format!("{path}.{key}"), differences);
             }
         }
@@ -132,7 +179,9 @@ fn holds<K: Kind>(seed: u64) {
         made["metadata"] = json!({});
     }
     let strategy: Box<dyn crate::strategy::Strategy> = Box::new(Typed::<K>::new());
-    let decoded = strategy.decode(made.clone()).unwrap_or_else(|error| panic!("{name}: {error}: {made}"));
+    let decoded = strategy
+        .decode(made.clone())
+        .unwrap_or_else(|error| panic!("{name}: {error}: {made}"));
     assert_eq!(decoded.strict_errors, StrictErrors::default(), "{name}");
     let mut back = decoded.object.to_value();
     without_fractions(&mut back);
@@ -151,17 +200,32 @@ fn holds<K: Kind>(seed: u64) {
     let value = object.to_value();
     match value["metadata"].get("resourceVersion") {
         Some(version) => encoded["metadata"]["resourceVersion"] = version.clone(),
-        None => drop(encoded["metadata"].as_object_mut().unwrap().shift_remove("resourceVersion")),
+        None => drop(
+            encoded["metadata"]
+                .as_object_mut()
+                .unwrap()
+                .shift_remove("resourceVersion"),
+        ),
     }
-    assert_eq!(encoded.to_string(), value.to_string(), "{name}: encoded in the same order");
+    assert_eq!(
+        encoded.to_string(),
+        value.to_string(),
+        "{name}: encoded in the same order"
+    );
     // Embedded objects have no type in protobuf.
-    let claims = encoded.pointer_mut("/spec/volumeClaimTemplates").and_then(Value::as_array_mut);
+    let claims = encoded
+        .pointer_mut("/spec/volumeClaimTemplates")
+        .and_then(Value::as_array_mut);
     for claim in claims.into_iter().flatten() {
         let claim = claim.as_object_mut().unwrap();
         drop((claim.shift_remove("apiVersion"), claim.shift_remove("kind")));
     }
     let text = |field: &str| encoded[field].as_str().unwrap();
-    let message = skep_protobuf::encode(text("apiVersion"), text("kind"), encoded.to_string().as_bytes());
+    let message = skep_protobuf::encode(
+        text("apiVersion"),
+        text("kind"),
+        encoded.to_string().as_bytes(),
+    );
     let message = message.unwrap().unwrap();
     let mut differences = Vec::new();
     compare(
@@ -176,11 +240,19 @@ fn holds<K: Kind>(seed: u64) {
     strategy.default(&mut *object);
     assert_eq!(object.to_value(), once, "{name}: defaults are set once");
     let _ = strategy.validate(&*object);
-    assert_eq!(strategy.row(&*object, jiff::Timestamp::UNIX_EPOCH).len(), strategy.columns().len(), "{name}");
+    assert_eq!(
+        strategy.row(&*object, jiff::Timestamp::UNIX_EPOCH).len(),
+        strategy.columns().len(),
+        "{name}"
+    );
     if let Some(stored) = strategy.encode_stored(&*object) {
         let seen = strategy.decode_stored(stored.to_value()).unwrap();
         let again = strategy.encode_stored(&*seen).unwrap();
-        assert_eq!(again.to_value(), stored.to_value(), "{name}: the stored form is kept");
+        assert_eq!(
+            again.to_value(),
+            stored.to_value(),
+            "{name}: the stored form is kept"
+        );
     }
 }
 

@@ -36,14 +36,31 @@ struct Field {
     names: &'static [&'static str],
 }
 
-const MONTHS: &[&str] = &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+const MONTHS: &[&str] = &[
+    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+];
 const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 const FIELDS: [Field; 5] = [
-    Field { range: 0..=59, names: &[] },
-    Field { range: 0..=23, names: &[] },
-    Field { range: 1..=31, names: &[] },
-    Field { range: 1..=12, names: MONTHS },
-    Field { range: 0..=6, names: DAYS },
+    Field {
+        range: 0..=59,
+        names: &[],
+    },
+    Field {
+        range: 0..=23,
+        names: &[],
+    },
+    Field {
+        range: 1..=31,
+        names: &[],
+    },
+    Field {
+        range: 1..=12,
+        names: MONTHS,
+    },
+    Field {
+        range: 0..=6,
+        names: DAYS,
+    },
 ];
 const ALL_HOURS: u64 = (1 << 24) - 1;
 /// The 29th of February may be eight years away.
@@ -59,9 +76,12 @@ impl Schedule {
             return Err("empty spec string".to_owned());
         }
         if let Some(duration) = text.strip_prefix("@every ") {
-            let period = skep_kubernetes::duration::parse(duration)
-                .map_err(|_| format!("failed to parse duration {text}: time: invalid duration {duration:?}"))?;
-            return Ok(Self(Times::Every(SignedDuration::from_secs(period.as_secs().max(1)))));
+            let period = skep_kubernetes::duration::parse(duration).map_err(|_| {
+                format!("failed to parse duration {text}: time: invalid duration {duration:?}")
+            })?;
+            return Ok(Self(Times::Every(SignedDuration::from_secs(
+                period.as_secs().max(1),
+            ))));
         }
         let fields = match text {
             "@yearly" | "@annually" => "0 0 1 1 *",
@@ -80,7 +100,9 @@ impl Schedule {
     pub fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         match &self.0 {
             Times::Every(period) => after.checked_add(*period).ok(),
-            Times::Fields(fields) if fields.hours == ALL_HOURS => fields.next_in_any_hour(after, zone),
+            Times::Fields(fields) if fields.hours == ALL_HOURS => {
+                fields.next_in_any_hour(after, zone)
+            }
             Times::Fields(fields) => fields.next_in_certain_hours(after, zone),
         }
     }
@@ -92,13 +114,21 @@ impl Schedule {
             let last = after.checked_add(SignedDuration::from_secs(periods * period.as_secs()));
             return last.ok().filter(|_| periods > 0);
         }
-        let next = |second: i64| self.next(Timestamp::from_second(second).ok()?, zone).filter(|next| *next <= until);
+        let next = |second: i64| {
+            self.next(Timestamp::from_second(second).ok()?, zone)
+                .filter(|next| *next <= until)
+        };
         next(after.as_second())?;
         // Binary search for the last second that is followed by a scheduled time.
-        let (mut before, mut end) = (after.as_second(), until.as_second());
+        let mut before = after.as_second();
+        let mut end = until.as_second();
         while end - before > 1 {
             let middle = before + (end - before) / 2;
-            if next(middle).is_some() { before = middle } else { end = middle }
+            if next(middle).is_some() {
+                before = middle
+            } else {
+                end = middle
+            }
         }
         next(before)
     }
@@ -108,7 +138,11 @@ impl Fields {
     fn parse(text: &str) -> Result<Self, String> {
         let texts: Vec<&str> = text.split_whitespace().collect();
         let &[minutes, hours, days, months, weekdays] = texts.as_slice() else {
-            return Err(format!("expected exactly 5 fields, found {}: [{}]", texts.len(), texts.join(" ")));
+            return Err(format!(
+                "expected exactly 5 fields, found {}: [{}]",
+                texts.len(),
+                texts.join(" ")
+            ));
         };
         let [minute, hour, day, month, weekday] = &FIELDS;
         let (minutes, _) = minute.parse(minutes)?;
@@ -116,7 +150,14 @@ impl Fields {
         let (days, any_day) = day.parse(days)?;
         let (months, _) = month.parse(months)?;
         let (weekdays, any_weekday) = weekday.parse(weekdays)?;
-        Ok(Self { minutes, hours, days, months, weekdays, either_day: !any_day && !any_weekday })
+        Ok(Self {
+            minutes,
+            hours,
+            days,
+            months,
+            weekdays,
+            either_day: !any_day && !any_weekday,
+        })
     }
 
     /// Runs in every elapsed hour, including one that DST repeats.
@@ -124,7 +165,9 @@ impl Fields {
         let mut from = after.checked_add(1.nanosecond()).ok()?;
         loop {
             let offset = zone.to_offset(from);
-            let next = offset.to_timestamp(self.first_from(offset.to_datetime(from))?).ok()?;
+            let next = offset
+                .to_timestamp(self.first_from(offset.to_datetime(from))?)
+                .ok()?;
             match zone.following(from).next().map(|change| change.timestamp()) {
                 Some(change) if change <= next => from = change,
                 _ => return Some(next),
@@ -148,8 +191,13 @@ impl Fields {
     /// The first matching minute that does not begin before `from`.
     fn first_from(&self, from: DateTime) -> Option<DateTime> {
         let whole = from.with().second(0).subsec_nanosecond(0).build().ok()?;
-        let from = if whole == from { whole } else { whole.checked_add(1.minute()).ok()? };
-        let (mut date, mut time) = (from.date(), from.time());
+        let from = if whole == from {
+            whole
+        } else {
+            whole.checked_add(1.minute()).ok()?
+        };
+        let mut date = from.date();
+        let mut time = from.time();
         for _ in 0..DAYS_MAX {
             if self.matches_date(date)
                 && let Some(time) = self.first_time_from(time)
@@ -165,15 +213,26 @@ impl Fields {
     fn matches_date(&self, date: Date) -> bool {
         let day = has(self.days, date.day());
         let weekday = has(self.weekdays, date.weekday().to_sunday_zero_offset());
-        has(self.months, date.month()) && if self.either_day { day || weekday } else { day && weekday }
+        has(self.months, date.month())
+            && if self.either_day {
+                day || weekday
+            } else {
+                day && weekday
+            }
     }
 
     fn first_time_from(&self, from: Time) -> Option<Time> {
-        (from.hour()..24).filter(|hour| has(self.hours, *hour)).find_map(|hour| {
-            let least = if hour == from.hour() { from.minute() } else { 0 };
-            let minute = (least..60).find(|minute| has(self.minutes, *minute))?;
-            Time::new(hour, minute, 0, 0).ok()
-        })
+        (from.hour()..24)
+            .filter(|hour| has(self.hours, *hour))
+            .find_map(|hour| {
+                let least = if hour == from.hour() {
+                    from.minute()
+                } else {
+                    0
+                };
+                let minute = (least..60).find(|minute| has(self.minutes, *minute))?;
+                Time::new(hour, minute, 0, 0).ok()
+            })
     }
 }
 
@@ -188,25 +247,31 @@ fn instant(local: DateTime, zone: &TimeZone) -> Option<Timestamp> {
         return ambiguous.earlier().ok();
     }
     let later = ambiguous.later().ok()?.checked_add(1.second()).ok()?;
-    zone.preceding(later).next().map(|change| change.timestamp())
+    zone.preceding(later)
+        .next()
+        .map(|change| change.timestamp())
 }
 
 impl Field {
     /// The numbers as bits, and whether the text allows all of them with `*` or `?`.
     fn parse(&self, text: &str) -> Result<(u64, bool), String> {
-        let (mut bits, mut any) = (0, false);
+        let mut bits = 0;
+        let mut any = false;
         // Empty parts between commas are ignored.
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (range, step) = self.parse_part(part)?;
             any |= part.starts_with(['*', '?']) && step == 1;
-            bits |= range.step_by(step).fold(0, |bits, number| bits | (1 << number));
+            bits |= range
+                .step_by(step)
+                .fold(0, |bits, number| bits | (1 << number));
         }
         Ok((bits, any))
     }
 
     /// Parses `NUMBER`, `A-B`, `*` or `?`, each with an optional `/STEP`.
     fn parse_part(&self, part: &str) -> Result<(RangeInclusive<u32>, usize), String> {
-        let (least, most) = (*self.range.start(), *self.range.end());
+        let least = *self.range.start();
+        let most = *self.range.end();
         let with_step: Vec<&str> = part.split('/').collect();
         let low_and_high: Vec<&str> = with_step.first().unwrap_or(&part).split('-').collect();
         let (start, mut end) = match low_and_high.as_slice() {
@@ -229,13 +294,19 @@ impl Field {
             _ => return Err(format!("too many slashes: {part}")),
         };
         if start < least {
-            return Err(format!("beginning of range ({start}) below minimum ({least}): {part}"));
+            return Err(format!(
+                "beginning of range ({start}) below minimum ({least}): {part}"
+            ));
         }
         if end > most {
-            return Err(format!("end of range ({end}) above maximum ({most}): {part}"));
+            return Err(format!(
+                "end of range ({end}) above maximum ({most}): {part}"
+            ));
         }
         if start > end {
-            return Err(format!("beginning of range ({start}) beyond end of range ({end}): {part}"));
+            return Err(format!(
+                "beginning of range ({start}) beyond end of range ({end}): {part}"
+            ));
         }
         if step == 0 {
             return Err(format!("step of range should be a positive number: {part}"));
@@ -245,7 +316,10 @@ impl Field {
 
     fn number_or_name(&self, text: &str) -> Result<u32, String> {
         let lower = text.to_lowercase();
-        match (*self.range.start()..).zip(self.names).find(|(_, name)| **name == lower) {
+        match (*self.range.start()..)
+            .zip(self.names)
+            .find(|(_, name)| **name == lower)
+        {
             Some((number, _)) => Ok(number),
             None => number(text),
         }
@@ -254,7 +328,9 @@ impl Field {
 
 fn number(text: &str) -> Result<u32, String> {
     match text.parse::<i64>() {
-        Err(_) => Err(format!("failed to parse int from {text}: strconv.Atoi: parsing {text:?}: invalid syntax")),
+        Err(_) => Err(format!(
+            "failed to parse int from {text}: strconv.Atoi: parsing {text:?}: invalid syntax"
+        )),
         Ok(number) if number < 0 => Err(format!("negative number ({number}) not allowed: {text}")),
         Ok(number) => Ok(u32::try_from(number).unwrap_or(u32::MAX)),
     }

@@ -18,5 +18,9 @@ pub fn check_pod(pod: Value) -> Result<Vec<String>, String> {
     let mut errors = validate_metadata(decoded.object.meta(), Scope::Namespaced, strategy);
     errors.extend(strategy.validate(&*decoded.object));
     let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
-    if errors.is_empty() { Ok(decoded.strict_errors.unknown) } else { Err(errors.join("; ")) }
+    if errors.is_empty() {
+        Ok(decoded.strict_errors.unknown)
+    } else {
+        Err(errors.join("; "))
+    }
 }

@@ -80,7 +80,16 @@ impl Subresource {
 }
 
 /// The verbs of most resources.
-pub const ALL_VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+pub const ALL_VERBS: &[&str] = &[
+    "create",
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "update",
+    "watch",
+];
 
 /// A served resource: its names and its strategy.
 pub struct Resource {
@@ -349,7 +358,12 @@ pub trait Strategy: Send + Sync {
     ///
     /// # Errors
     /// Field errors if a requested value is taken or out of range, or the pool is exhausted.
-    fn allocate(&self, new: &mut dyn Object, old: Option<&dyn Object>, pools: &dyn Pools) -> Allocated;
+    fn allocate(
+        &self,
+        new: &mut dyn Object,
+        old: Option<&dyn Object>,
+        pools: &dyn Pools,
+    ) -> Allocated;
     /// Whether [`Strategy::allocate`] changes objects of this kind.
     fn allocates(&self) -> bool {
         false
@@ -363,7 +377,12 @@ pub trait Strategy: Send + Sync {
     /// Validates an update of the status.
     fn validate_status_update(&self, new: &dyn Object, old: &dyn Object) -> Vec<FieldError>;
     /// Validates an update of a subresource other than `status`.
-    fn validate_part_update(&self, part: Subresource, new: &dyn Object, old: &dyn Object) -> Vec<FieldError>;
+    fn validate_part_update(
+        &self,
+        part: Subresource,
+        new: &dyn Object,
+        old: &dyn Object,
+    ) -> Vec<FieldError>;
     /// Validates `metadata.name`, which is a path segment already. Most kinds need a DNS subdomain,
     /// Services a DNS label. `prefix` is set for `generateName`.
     fn validate_name(&self, name: &str, prefix: bool) -> Vec<String>;

@@ -23,13 +23,22 @@ pub(crate) const AGE: Column = text("Age", "Time since the object was created.")
 pub(crate) const NAME_AND_AGE: &[Column] = &[NAME, AGE];
 
 /// The columns of the `scale` subresource.
-pub const SCALE: &[Column] =
-    &[NAME, number("Desired", "Desired number of replicas."), number("Available", "Current number of replicas."), AGE];
+pub const SCALE: &[Column] = &[
+    NAME,
+    number("Desired", "Desired number of replicas."),
+    number("Available", "Current number of replicas."),
+    AGE,
+];
 
 /// Cells for [`SCALE`].
 #[must_use]
 pub fn scale_row(meta: &ObjectMeta, scale: &Scale, now: Timestamp) -> Vec<Cell> {
-    vec![name(meta), scale.replicas.into(), scale.status_replicas.into(), age(meta, now)]
+    vec![
+        name(meta),
+        scale.replicas.into(),
+        scale.status_replicas.into(),
+        age(meta, now),
+    ]
 }
 
 /// A column of strings that is always shown.
@@ -50,9 +59,21 @@ pub(crate) const fn number(name: &'static str, description: &'static str) -> Col
 
 /// A column of any type. Only `-o wide` shows one with a priority above 0.
 #[must_use]
-pub const fn column(name: &'static str, kind: ColumnType, description: &'static str, priority: i32) -> Column {
-    let (name, description) = (Cow::Borrowed(name), Cow::Borrowed(description));
-    Column { name, kind, format: Cow::Borrowed(""), description, priority }
+pub const fn column(
+    name: &'static str,
+    kind: ColumnType,
+    description: &'static str,
+    priority: i32,
+) -> Column {
+    let name = Cow::Borrowed(name);
+    let description = Cow::Borrowed(description);
+    Column {
+        name,
+        kind,
+        format: Cow::Borrowed(""),
+        description,
+        priority,
+    }
 }
 
 /// A column of booleans that is always shown.
@@ -70,7 +91,10 @@ pub(crate) fn age(meta: &ObjectMeta, now: Timestamp) -> Cell {
 
 /// The time since `time`, or `<unknown>`.
 pub(crate) fn since(time: Option<&Time>, now: Timestamp) -> String {
-    time.map_or_else(|| "<unknown>".to_owned(), |time| human_duration(now.as_second() - time.0.as_second()))
+    time.map_or_else(
+        || "<unknown>".to_owned(),
+        |time| human_duration(now.as_second() - time.0.as_second()),
+    )
 }
 
 /// A string, or `<none>`.
@@ -109,9 +133,15 @@ pub(crate) fn flag(value: Option<bool>) -> Cell {
 #[must_use]
 pub fn human_duration(seconds: i64) -> String {
     fn two(large: i64, large_unit: &str, small: i64, small_unit: &str) -> String {
-        if small == 0 { format!("{large}{large_unit}") } else { format!("{large}{large_unit}{small}{small_unit}") }
+        if small == 0 {
+            format!("{large}{large_unit}")
+        } else {
+            format!("{large}{large_unit}{small}{small_unit}")
+        }
     }
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     match seconds {
         i64::MIN..-1 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),

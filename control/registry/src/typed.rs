@@ -18,8 +18,8 @@ use crate::encode::encode;
 use crate::kind::{ApiObject, Kind};
 use crate::metadata::MetadataField;
 use crate::strategy::{
-    Allocated, Cell, Claim, Column, DecodeError, Decoded, FieldError, Object, Pools, Requester, Scale, Strategy,
-    Subresource,
+    Allocated, Cell, Claim, Column, DecodeError, Decoded, FieldError, Object, Pools, Requester,
+    Scale, Strategy, Subresource,
 };
 
 /// A `k8s-openapi` object as an [`Object`].
@@ -52,7 +52,9 @@ impl<T: ApiObject> Object for TypedObject<T> {
 
 /// Puts `apiVersion`, `kind` and `metadata` first, and `resourceVersion` first in the metadata.
 fn in_order(value: Value) -> Value {
-    let Value::Object(mut fields) = value else { return value };
+    let Value::Object(mut fields) = value else {
+        return value;
+    };
     let mut ordered = Map::with_capacity(fields.len());
     for key in ["apiVersion", "kind", "metadata"] {
         if let Some(mut field) = fields.shift_remove(key) {
@@ -72,13 +74,17 @@ fn in_order(value: Value) -> Value {
 /// The object as its type.
 #[must_use]
 pub fn typed_ref<T: ApiObject>(object: &dyn Object) -> Option<&T> {
-    (object as &dyn Any).downcast_ref::<TypedObject<T>>().map(|typed| &typed.0)
+    (object as &dyn Any)
+        .downcast_ref::<TypedObject<T>>()
+        .map(|typed| &typed.0)
 }
 
 /// The object as its type, mutable.
 #[must_use]
 pub fn typed_mut<T: ApiObject>(object: &mut dyn Object) -> Option<&mut T> {
-    (object as &mut dyn Any).downcast_mut::<TypedObject<T>>().map(|typed| &mut typed.0)
+    (object as &mut dyn Any)
+        .downcast_mut::<TypedObject<T>>()
+        .map(|typed| &mut typed.0)
 }
 
 /// The [`Strategy`] of a [`Kind`]. Given an object of another type, each method does nothing.
@@ -92,7 +98,10 @@ impl<K> Typed<K> {
     /// The strategy.
     #[must_use]
     pub const fn new() -> Self {
-        Self { shape: OnceLock::new(), kind: PhantomData }
+        Self {
+            shape: OnceLock::new(),
+            kind: PhantomData,
+        }
     }
 }
 
@@ -119,7 +128,10 @@ impl<K: Kind> Strategy for Typed<K> {
     fn decode_json(&self, json: &[u8]) -> Result<Decoded, DecodeError> {
         let place = Place::root(K::Object::API_VERSION, K::Object::KIND);
         let (object, strict_errors) = decode_at::<K::Object>(place, json)?;
-        Ok(Decoded { object: Box::new(TypedObject(object)), strict_errors })
+        Ok(Decoded {
+            object: Box::new(TypedObject(object)),
+            strict_errors,
+        })
     }
 
     fn stored_api_version(&self) -> Option<&str> {
@@ -186,7 +198,12 @@ impl<K: Kind> Strategy for Typed<K> {
         }
     }
 
-    fn allocate(&self, new: &mut dyn Object, old: Option<&dyn Object>, pools: &dyn Pools) -> Allocated {
+    fn allocate(
+        &self,
+        new: &mut dyn Object,
+        old: Option<&dyn Object>,
+        pools: &dyn Pools,
+    ) -> Allocated {
         match get_mut::<K>(new) {
             Some(new) => K::allocate(new, old.and_then(|old| get::<K>(old)), pools),
             None => Ok(()),
@@ -215,7 +232,12 @@ impl<K: Kind> Strategy for Typed<K> {
         }
     }
 
-    fn validate_part_update(&self, part: Subresource, new: &dyn Object, old: &dyn Object) -> Vec<FieldError> {
+    fn validate_part_update(
+        &self,
+        part: Subresource,
+        new: &dyn Object,
+        old: &dyn Object,
+    ) -> Vec<FieldError> {
         match (get::<K>(new), get::<K>(old)) {
             (Some(new), Some(old)) => K::part_update_errors(part, new, old),
             _ => Vec::new(),
@@ -224,7 +246,9 @@ impl<K: Kind> Strategy for Typed<K> {
 
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String> {
         let old = old.and_then(|old| get::<K>(old));
-        get::<K>(new).map(|new| K::warnings(new, old)).unwrap_or_default()
+        get::<K>(new)
+            .map(|new| K::warnings(new, old))
+            .unwrap_or_default()
     }
 
     fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
@@ -302,17 +326,31 @@ impl<K: Kind> Strategy for Typed<K> {
     }
 
     fn row(&self, object: &dyn Object, now: Timestamp) -> Vec<Cell> {
-        get::<K>(object).map(|object| K::row(object, now)).unwrap_or_default()
+        get::<K>(object)
+            .map(|object| K::row(object, now))
+            .unwrap_or_default()
     }
 
     fn fields(&self, object: &dyn Object) -> Vec<(Cow<'static, str>, String)> {
-        let Some(typed) = get::<K>(object) else { return Vec::new() };
+        let Some(typed) = get::<K>(object) else {
+            return Vec::new();
+        };
         let meta = object.meta();
-        let mut fields = vec![(Cow::Borrowed("metadata.name"), meta.name.clone().unwrap_or_default())];
+        let mut fields = vec![(
+            Cow::Borrowed("metadata.name"),
+            meta.name.clone().unwrap_or_default(),
+        )];
         if K::FIELDS.contains(&"metadata.namespace") {
-            fields.push((Cow::Borrowed("metadata.namespace"), meta.namespace.clone().unwrap_or_default()));
+            fields.push((
+                Cow::Borrowed("metadata.namespace"),
+                meta.namespace.clone().unwrap_or_default(),
+            ));
         }
-        fields.extend(K::fields(typed).into_iter().map(|(name, value)| (Cow::Borrowed(name), value)));
+        fields.extend(
+            K::fields(typed)
+                .into_iter()
+                .map(|(name, value)| (Cow::Borrowed(name), value)),
+        );
         fields
     }
 

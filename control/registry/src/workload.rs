@@ -18,8 +18,12 @@ use crate::warning;
 
 pub(crate) const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
-pub(crate) const CONTAINERS: Column = table::wide("Containers", "Names of each container in the template.");
-pub(crate) const IMAGES: Column = table::wide("Images", "Images referenced by each container in the template.");
+pub(crate) const CONTAINERS: Column =
+    table::wide("Containers", "Names of each container in the template.");
+pub(crate) const IMAGES: Column = table::wide(
+    "Images",
+    "Images referenced by each container in the template.",
+);
 pub(crate) const SELECTOR: Column = table::wide("Selector", "Label selector for the pods.");
 
 /// How upstream's messages name a kind.
@@ -32,7 +36,10 @@ pub(crate) struct KindNames {
 }
 
 /// Deployments and ReplicaSets.
-pub(crate) const REPLICAS: KindNames = KindNames { selector: "deployment", template: "ReplicaSet" };
+pub(crate) const REPLICAS: KindNames = KindNames {
+    selector: "deployment",
+    template: "ReplicaSet",
+};
 
 /// Sets the defaults of a pod template.
 pub(crate) fn default_template(template: &mut PodTemplateSpec) {
@@ -42,12 +49,24 @@ pub(crate) fn default_template(template: &mut PodTemplateSpec) {
 
 /// Cells for [`CONTAINERS`], [`IMAGES`] and [`SELECTOR`].
 pub(crate) fn wide_cells(template: Option<&PodTemplateSpec>, selector: String) -> [Cell; 3] {
-    let containers = template.and_then(|template| template.spec.as_ref()).map(|spec| spec.containers.as_slice());
+    let containers = template
+        .and_then(|template| template.spec.as_ref())
+        .map(|spec| spec.containers.as_slice());
     let join = |parts: Vec<&str>| Cell::from(parts.join(","));
     let containers = containers.unwrap_or_default();
     [
-        join(containers.iter().map(|container| container.name.as_str()).collect()),
-        join(containers.iter().map(|container| container.image.as_deref().unwrap_or_default()).collect()),
+        join(
+            containers
+                .iter()
+                .map(|container| container.name.as_str())
+                .collect(),
+        ),
+        join(
+            containers
+                .iter()
+                .map(|container| container.image.as_deref().unwrap_or_default())
+                .collect(),
+        ),
         Cell::from(selector),
     ]
 }
@@ -82,19 +101,39 @@ pub(crate) fn validate_selected_template(
         errors.required(&path, "");
         return;
     };
-    validate_selection(errors, &path, LabelSelector::from_api(selector).ok().as_ref(), template);
+    validate_selection(
+        errors,
+        &path,
+        LabelSelector::from_api(selector).ok().as_ref(),
+        template,
+    );
     validate_template(errors, &path, template);
     validate_restarts_always(errors, &path.child("spec"), template, kind_names);
 }
 
 /// Validates a selector, which may not be empty.
-pub(crate) fn validate_selector(errors: &mut Errors, path: &Path<'_>, selector: &ApiSelector, kind_names: KindNames) {
+pub(crate) fn validate_selector(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    selector: &ApiSelector,
+    kind_names: KindNames,
+) {
     let json = |value: &ApiSelector| serde_json::to_value(value).unwrap_or_default();
     validate_label_selector(errors, path, selector);
-    let empty = selector.match_labels.as_ref().is_none_or(BTreeMap::is_empty)
-        && selector.match_expressions.as_ref().is_none_or(Vec::is_empty);
+    let empty = selector
+        .match_labels
+        .as_ref()
+        .is_none_or(BTreeMap::is_empty)
+        && selector
+            .match_expressions
+            .as_ref()
+            .is_none_or(Vec::is_empty);
     if empty {
-        errors.invalid(path, json(selector), &format!("empty selector is invalid for {}", kind_names.selector));
+        errors.invalid(
+            path,
+            json(selector),
+            &format!("empty selector is invalid for {}", kind_names.selector),
+        );
     }
     if LabelSelector::from_api(selector).is_err() {
         errors.invalid(path, json(selector), "invalid label selector");
@@ -108,10 +147,17 @@ pub(crate) fn validate_selection(
     selector: Option<&LabelSelector>,
     template: &PodTemplateSpec,
 ) {
-    let labels = template.metadata.as_ref().and_then(|meta| meta.labels.as_ref());
+    let labels = template
+        .metadata
+        .as_ref()
+        .and_then(|meta| meta.labels.as_ref());
     if selector.is_some_and(|selector| !selector.is_everything() && !selector.matches(labels)) {
         let value = serde_json::to_value(labels).unwrap_or_default();
-        errors.invalid(&path.child("metadata.labels"), value, "`selector` does not match template `labels`");
+        errors.invalid(
+            &path.child("metadata.labels"),
+            value,
+            "`selector` does not match template `labels`",
+        );
     }
 }
 
@@ -122,26 +168,46 @@ pub(crate) fn validate_restarts_always(
     template: &PodTemplateSpec,
     kind_names: KindNames,
 ) {
-    let policy = template.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref()).unwrap_or_default();
+    let policy = template
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.restart_policy.as_deref())
+        .unwrap_or_default();
     if matches!(policy, "OnFailure" | "Never") {
         errors.not_supported(&path.child("restartPolicy"), policy, &["Always"]);
     }
-    if template.spec.as_ref().is_some_and(|spec| spec.active_deadline_seconds.is_some()) {
-        let detail = format!("activeDeadlineSeconds in {} is not Supported", kind_names.template);
+    if template
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.active_deadline_seconds.is_some())
+    {
+        let detail = format!(
+            "activeDeadlineSeconds in {} is not Supported",
+            kind_names.template
+        );
         errors.forbidden(&path.child("activeDeadlineSeconds"), &detail);
     }
 }
 
 /// Validates a pod template.
 pub(crate) fn validate_template(errors: &mut Errors, path: &Path<'_>, template: &PodTemplateSpec) {
-    let (meta, spec) = (template.metadata.as_ref(), template.spec.clone().unwrap_or_default());
-    meta.into_iter().for_each(|meta| validate_shared(errors, path, meta));
+    let meta = template.metadata.as_ref();
+    let spec = template.spec.clone().unwrap_or_default();
+    meta.into_iter()
+        .for_each(|meta| validate_shared(errors, path, meta));
     if let Some(annotations) = meta.and_then(|meta| meta.annotations.as_ref()) {
         pod_spec::validate_annotations(errors, &path.child("annotations"), annotations, &spec);
     }
     pod_spec::validate_spec(errors, &path.child("spec"), &spec);
-    if template.spec.as_ref().is_some_and(|s| s.ephemeral_containers.as_ref().is_some_and(|c| !c.is_empty())) {
-        errors.forbidden(&path.child("spec.ephemeralContainers"), "ephemeral containers not allowed in pod template");
+    if template.spec.as_ref().is_some_and(|s| {
+        s.ephemeral_containers
+            .as_ref()
+            .is_some_and(|c| !c.is_empty())
+    }) {
+        errors.forbidden(
+            &path.child("spec.ephemeralContainers"),
+            "ephemeral containers not allowed in pod template",
+        );
     }
 }
 
@@ -152,7 +218,9 @@ pub(crate) fn template_warnings<S: PartialEq>(
     template: Option<&PodTemplateSpec>,
 ) -> Vec<String> {
     let changed = template.filter(|_| old != Some(new));
-    changed.map(|template| warning::template("spec.template", template)).unwrap_or_default()
+    changed
+        .map(|template| warning::template("spec.template", template))
+        .unwrap_or_default()
 }
 
 /// Validates a number of pods or a percentage.
@@ -168,7 +236,11 @@ pub(crate) fn validate_share(errors: &mut Errors, path: &Path<'_>, share: &IntOr
 }
 
 /// Checks that a percentage is at most 100%.
-pub(crate) fn validate_share_of_whole(errors: &mut Errors, path: &Path<'_>, share: Option<&IntOrString>) {
+pub(crate) fn validate_share_of_whole(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    share: Option<&IntOrString>,
+) {
     if let Some(IntOrString::String(text)) = share
         && names::percent(text).is_some_and(|percent| percent > 100)
     {
@@ -192,12 +264,22 @@ pub(crate) fn share_value(share: Option<&IntOrString>) -> Value {
 
 /// Validates the counts in a status. None may be negative, most not more than `replicas`, and
 /// `availableReplicas` not more than `ready`.
-pub(crate) fn validate_counts(errors: &mut Errors, counts: &[(&str, Option<i32>)], replicas: i32, ready: i32) {
+pub(crate) fn validate_counts(
+    errors: &mut Errors,
+    counts: &[(&str, Option<i32>)],
+    replicas: i32,
+    ready: i32,
+) {
     let status = Path::root("status");
     for (name, count) in counts {
-        let (path, count) = (status.child(name), count.unwrap_or(0));
+        let path = status.child(name);
+        let count = count.unwrap_or(0);
         not_negative(errors, &path, Some(i64::from(count)));
-        if !matches!(*name, "replicas" | "unavailableReplicas" | "terminatingReplicas") && count > replicas {
+        if !matches!(
+            *name,
+            "replicas" | "unavailableReplicas" | "terminatingReplicas"
+        ) && count > replicas
+        {
             errors.invalid(&path, count, "cannot be greater than status.replicas");
         }
         if *name == "availableReplicas" && count > ready {

@@ -27,26 +27,53 @@ pub(crate) struct AffinityTerm {
 
 /// The terms of a pod, up to their limit.
 pub(crate) fn affinity_terms(pod: &Pod) -> Vec<Arc<AffinityTerm>> {
-    all(pod).take(AFFINITY_TERMS_MAX).map(|(kind, term)| AffinityTerm::new(pod, kind, term)).collect()
+    all(pod)
+        .take(AFFINITY_TERMS_MAX)
+        .map(|(kind, term)| AffinityTerm::new(pod, kind, term))
+        .collect()
 }
 
 /// All terms of a pod.
 pub(crate) fn all(pod: &Pod) -> impl Iterator<Item = (TermKind, &PodAffinityTerm)> {
     let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
-    let near = affinity.and_then(|affinity| affinity.pod_affinity.as_ref()).map(|near| {
-        let required = &near.required_during_scheduling_ignored_during_execution;
-        (TermKind::Required, required, 1, &near.preferred_during_scheduling_ignored_during_execution)
-    });
-    let apart = affinity.and_then(|affinity| affinity.pod_anti_affinity.as_ref()).map(|apart| {
-        let required = &apart.required_during_scheduling_ignored_during_execution;
-        (TermKind::RequiredAnti, required, -1, &apart.preferred_during_scheduling_ignored_during_execution)
-    });
-    near.into_iter().chain(apart).flat_map(|(kind, required, sign, preferred)| {
-        let preferred = preferred.iter().flatten();
-        let preferred =
-            preferred.map(move |term| (TermKind::Preferred(sign * i64::from(term.weight)), &term.pod_affinity_term));
-        required.iter().flatten().map(move |term| (kind, term)).chain(preferred)
-    })
+    let near = affinity
+        .and_then(|affinity| affinity.pod_affinity.as_ref())
+        .map(|near| {
+            let required = &near.required_during_scheduling_ignored_during_execution;
+            (
+                TermKind::Required,
+                required,
+                1,
+                &near.preferred_during_scheduling_ignored_during_execution,
+            )
+        });
+    let apart = affinity
+        .and_then(|affinity| affinity.pod_anti_affinity.as_ref())
+        .map(|apart| {
+            let required = &apart.required_during_scheduling_ignored_during_execution;
+            (
+                TermKind::RequiredAnti,
+                required,
+                -1,
+                &apart.preferred_during_scheduling_ignored_during_execution,
+            )
+        });
+    near.into_iter()
+        .chain(apart)
+        .flat_map(|(kind, required, sign, preferred)| {
+            let preferred = preferred.iter().flatten();
+            let preferred = preferred.map(move |term| {
+                (
+                    TermKind::Preferred(sign * i64::from(term.weight)),
+                    &term.pod_affinity_term,
+                )
+            });
+            required
+                .iter()
+                .flatten()
+                .map(move |term| (kind, term))
+                .chain(preferred)
+        })
 }
 
 impl AffinityTerm {
@@ -60,6 +87,10 @@ impl AffinityTerm {
             namespaces,
             namespace_selector: term.namespace_selector.as_ref().and_then(Selector::new),
         };
-        Arc::new(Self { kind, topology_key: term.topology_key.clone(), pods })
+        Arc::new(Self {
+            kind,
+            topology_key: term.topology_key.clone(),
+            pods,
+        })
     }
 }

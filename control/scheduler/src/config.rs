@@ -159,30 +159,56 @@ impl Config {
 
     fn check(&self) -> Result<(), String> {
         if self.api_version != API_VERSION || self.kind != KIND {
-            return Err(format!("apiVersion and kind: must be {API_VERSION} and {KIND}"));
+            return Err(format!(
+                "apiVersion and kind: must be {API_VERSION} and {KIND}"
+            ));
         }
-        within("percentageOfNodesToScore", self.percentage_of_nodes_to_score, 0..=100)?;
-        within("podInitialBackoffSeconds", self.pod_initial_backoff_seconds, 1..=self.pod_max_backoff_seconds)
-            .map_err(|problem| format!("{problem}, which is podMaxBackoffSeconds"))?;
+        within(
+            "percentageOfNodesToScore",
+            self.percentage_of_nodes_to_score,
+            0..=100,
+        )?;
+        within(
+            "podInitialBackoffSeconds",
+            self.pod_initial_backoff_seconds,
+            1..=self.pod_max_backoff_seconds,
+        )
+        .map_err(|problem| format!("{problem}, which is podMaxBackoffSeconds"))?;
         let mut names = BTreeSet::new();
         for (index, profile) in self.profiles.iter().enumerate() {
             let percentage = profile.percentage_of_nodes_to_score.unwrap_or(0);
-            within(&format!("profiles[{index}].percentageOfNodesToScore"), percentage, 0..=100)?;
-            let name = profile.scheduler_name.as_deref().or((self.profiles.len() == 1).then_some(DEFAULT_SCHEDULER));
+            within(
+                &format!("profiles[{index}].percentageOfNodesToScore"),
+                percentage,
+                0..=100,
+            )?;
+            let name = profile
+                .scheduler_name
+                .as_deref()
+                .or((self.profiles.len() == 1).then_some(DEFAULT_SCHEDULER));
             if name.is_none_or(|name| name.is_empty() || !names.insert(name)) {
-                return Err(format!("profiles[{index}].schedulerName: must be unique and not empty"));
+                return Err(format!(
+                    "profiles[{index}].schedulerName: must be unique and not empty"
+                ));
             }
         }
         let mut binders = 0;
         for (index, extender) in self.extenders.iter().enumerate() {
             binders += usize::from(!extender.bind_verb.is_empty());
-            let problem = if !["http://", "https://"].iter().any(|scheme| extender.url_prefix.starts_with(scheme)) {
+            let problem = if !["http://", "https://"]
+                .iter()
+                .any(|scheme| extender.url_prefix.starts_with(scheme))
+            {
                 "urlPrefix: must begin with http:// or https://"
             } else if !extender.prioritize_verb.is_empty() && extender.weight == 0 {
                 "weight: must be above 0 with a prioritizeVerb"
             } else if binders > 1 {
                 "bindVerb: only one extender can bind"
-            } else if extender.managed_resources.iter().any(|resource| !resource.name.contains('/')) {
+            } else if extender
+                .managed_resources
+                .iter()
+                .any(|resource| !resource.name.contains('/'))
+            {
                 "managedResources: must be extended resources, such as example.com/gpu"
             } else {
                 continue;

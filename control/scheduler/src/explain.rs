@@ -73,22 +73,33 @@ pub async fn explain_pod(
     name: &str,
 ) -> anyhow::Result<Explanation> {
     let handle = Handle::new(informers.clone());
-    let profiles: Vec<_> =
-        Profile::all(&options.config, &options.plugins, &handle)?.into_iter().map(Arc::new).collect();
-    let (pods, nodes) = (informers.get::<Pod>(), informers.get::<Node>());
-    let (namespaces, budget_objects) = (informers.get::<Namespace>(), informers.get::<PodDisruptionBudget>());
+    let profiles: Vec<_> = Profile::all(&options.config, &options.plugins, &handle)?
+        .into_iter()
+        .map(Arc::new)
+        .collect();
+    let pods = informers.get::<Pod>();
+    let nodes = informers.get::<Node>();
+    let namespaces = informers.get::<Namespace>();
+    let budget_objects = informers.get::<PodDisruptionBudget>();
     if !informers.synced().await {
         bail!("stopped before the caches synced");
     }
-    let pod = pods.get(namespace, name).with_context(|| format!("pod {name} not found in namespace {namespace}"))?;
+    let pod = pods
+        .get(namespace, name)
+        .with_context(|| format!("pod {name} not found in namespace {namespace}"))?;
     let profile = profile_of(&profiles, &pod).with_context(|| {
-        let named = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or_default();
+        let named = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.scheduler_name.as_deref())
+            .unwrap_or_default();
         format!(
             "the configuration has no profile for the pod's schedulerName {named:?}: \
              it belongs to another scheduler, or --config must name the servers' file"
         )
     })?;
-    let (mut snapshot, mut budgets) = (Snapshot::default(), Budgets::default());
+    let mut snapshot = Snapshot::default();
+    let mut budgets = Budgets::default();
     for node in nodes.all() {
         snapshot.set_node(&node);
     }
@@ -96,12 +107,22 @@ pub async fn explain_pod(
         snapshot.set_namespace(&namespace.name_any(), Some(namespace.labels().clone()));
     }
     for budget in budget_objects.all() {
-        budgets.set(&budget.namespace().unwrap_or_default(), &budget.name_any(), Some(&budget));
+        budgets.set(
+            &budget.namespace().unwrap_or_default(),
+            &budget.name_any(),
+            Some(&budget),
+        );
     }
-    for other in pods.names().iter().filter_map(|(namespace, name)| pods.get(namespace, name)) {
+    for other in pods
+        .names()
+        .iter()
+        .filter_map(|(namespace, name)| pods.get(namespace, name))
+    {
         match (bound_to(&other), nominated_to(&other)) {
             _ if is_terminal(&other) => {}
-            (Some(node), _) if other.uid() != pod.uid() => snapshot.set_pod(PodResources::new(&other), node, false),
+            (Some(node), _) if other.uid() != pod.uid() => {
+                snapshot.set_pod(PodResources::new(&other), node, false)
+            }
             (None, Some(node)) => snapshot.nominate(&PodInfo::new(Arc::clone(&other)), node),
             _ => {}
         }
@@ -109,13 +130,23 @@ pub async fn explain_pod(
     let mut pending = pod.as_ref().clone();
     let bound_to = pending.spec.as_mut().and_then(|spec| spec.node_name.take());
     let pod = PodInfo::new(Arc::new(pending));
-    let cycle = Cycle { pod: &pod, state: &profile.observe(&pod), snapshot: &snapshot };
-    Ok(Explanation { bound_to, ..explain(profile, cycle, &budgets) })
+    let cycle = Cycle {
+        pod: &pod,
+        state: &profile.observe(&pod),
+        snapshot: &snapshot,
+    };
+    Ok(Explanation {
+        bound_to,
+        ..explain(profile, cycle, &budgets)
+    })
 }
 
 /// Explains a pending pod. Unlike [`plan`], it evaluates all nodes, and all filters on each.
 pub fn explain(profile: &Profile, cycle: Cycle<'_>, budgets: &Budgets) -> Explanation {
-    let gate = profile.at(Point::PreEnqueue).iter().find_map(|gate| gate.plugin.pre_enqueue(cycle.pod).err());
+    let gate = profile
+        .at(Point::PreEnqueue)
+        .iter()
+        .find_map(|gate| gate.plugin.pre_enqueue(cycle.pod).err());
     let mut explanation = Explanation {
         scheduler_name: profile.scheduler_name.clone(),
         gated: gate.map(|refusal| refusal.message()),
@@ -123,13 +154,30 @@ pub fn explain(profile: &Profile, cycle: Cycle<'_>, budgets: &Budgets) -> Explan
     };
     let filters = Filters::new(profile, cycle);
     let refusals = |node: &NodeInfo| match &filters {
-        Ok(filters) => filters.refusals(node).into_iter().map(|(name, refusal)| (name, refusal.message())).collect(),
-        Err(error) => error.plugins.iter().copied().zip(error.pre_filter.clone()).collect(),
+        Ok(filters) => filters
+            .refusals(node)
+            .into_iter()
+            .map(|(name, refusal)| (name, refusal.message()))
+            .collect(),
+        Err(error) => error
+            .plugins
+            .iter()
+            .copied()
+            .zip(error.pre_filter.clone())
+            .collect(),
     };
     let all = cycle.snapshot.nodes().map(|node| {
-        (node, NodeExplanation { name: node.name().to_owned(), refusals: refusals(node), ..NodeExplanation::default() })
+        (
+            node,
+            NodeExplanation {
+                name: node.name().to_owned(),
+                refusals: refusals(node),
+                ..NodeExplanation::default()
+            },
+        )
     });
-    let (fitting, refused): (Vec<_>, Vec<_>) = all.partition(|(_, explained)| explained.refusals.is_empty());
+    let (fitting, refused): (Vec<_>, Vec<_>) =
+        all.partition(|(_, explained)| explained.refusals.is_empty());
     let (feasible, mut nodes): (Vec<_>, Vec<_>) = fitting.into_iter().unzip();
     nodes.iter_mut().for_each(|node| node.total = Some(0));
     for (enabled, scores) in scores(profile, cycle, &feasible).filter(|_| !feasible.is_empty()) {
@@ -142,18 +190,28 @@ pub fn explain(profile: &Profile, cycle: Cycle<'_>, budgets: &Budgets) -> Explan
     nodes.extend(refused.into_iter().map(|(_, explained)| explained));
     nodes.sort_by(|a, b| b.total.cmp(&a.total).then_with(|| a.name.cmp(&b.name)));
     explanation.nodes = nodes;
-    let Err(error) = plan(profile, cycle, Hints::default()) else { return explanation };
+    let Err(error) = plan(profile, cycle, Hints::default()) else {
+        return explanation;
+    };
     let mut message = error.to_string();
-    match (profile.preemption.is_some() && error.nodes > 0).then(|| plan_preemption(profile, cycle, &error, budgets, 0))
+    match (profile.preemption.is_some() && error.nodes > 0)
+        .then(|| plan_preemption(profile, cycle, &error, budgets, 0))
     {
         Some(Ok(candidates)) => {
-            explanation.preemption = candidates.into_iter().min_by_key(Candidate::cost).map(|best| Preemption {
-                node: best.node,
-                victims: best.victims.iter().map(|victim| victim.key()).collect(),
-            });
+            explanation.preemption =
+                candidates
+                    .into_iter()
+                    .min_by_key(Candidate::cost)
+                    .map(|best| Preemption {
+                        node: best.node,
+                        victims: best.victims.iter().map(|victim| victim.key()).collect(),
+                    });
         }
         Some(Err(why)) => message = format!("{message} {why}"),
         None => {}
     }
-    Explanation { unschedulable: Some(message), ..explanation }
+    Explanation {
+        unschedulable: Some(message),
+        ..explanation
+    }
 }

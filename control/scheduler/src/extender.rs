@@ -37,11 +37,20 @@ struct Extender {
 }
 
 impl Extenders {
-    pub(crate) async fn new(config: &Config, nodes: Informer<Node>, pods: Informer<Pod>) -> Result<Self, ConfigError> {
+    pub(crate) async fn new(
+        config: &Config,
+        nodes: Informer<Node>,
+        pods: Informer<Pod>,
+    ) -> Result<Self, ConfigError> {
         let mut all = Vec::new();
         for (index, config) in config.extenders.iter().enumerate() {
-            let client = connect(config).await.map_err(|error| format!("extenders[{index}]: {error:#}"))?;
-            all.push(Extender { config: config.clone(), client });
+            let client = connect(config)
+                .await
+                .map_err(|error| format!("extenders[{index}]: {error:#}"))?;
+            all.push(Extender {
+                config: config.clone(),
+                client,
+            });
         }
         Ok(Self { all, nodes, pods })
     }
@@ -66,7 +75,9 @@ impl Extenders {
                 break;
             }
             let answer = extender.call(verb, self.args(extender, pod, &nodes)).await;
-            let Some(answer) = extender.unless_ignorable(answer)? else { continue };
+            let Some(answer) = extender.unless_ignorable(answer)? else {
+                continue;
+            };
             let passed = passed_nodes(&answer);
             for node in nodes.extract_if(.., |node| !passed.contains(node.as_str())) {
                 let reason = |list| Some(field(&answer, list).get(&node)?.as_str()?.to_owned());
@@ -76,17 +87,33 @@ impl Extenders {
             }
         }
         extended.extend(nodes.iter().map(|node| (node.clone(), Ok(0))));
-        let scorers = self.of(pod, |config| &config.prioritize_verb).filter(|_| nodes.len() > 1);
-        let calls = scorers
-            .map(async |(extender, verb)| (extender, extender.call(verb, self.args(extender, pod, &nodes)).await));
+        let scorers = self
+            .of(pod, |config| &config.prioritize_verb)
+            .filter(|_| nodes.len() > 1);
+        let calls = scorers.map(async |(extender, verb)| {
+            (
+                extender,
+                extender.call(verb, self.args(extender, pod, &nodes)).await,
+            )
+        });
         for (extender, answer) in futures::future::join_all(calls.collect::<Vec<_>>()).await {
             let answer = answer
-                .inspect_err(|error| warn!(error, "extender failed to score nodes; ignoring its scores"))
+                .inspect_err(|error| {
+                    warn!(error, "extender failed to score nodes; ignoring its scores")
+                })
                 .unwrap_or_default();
             for rated in items(&answer) {
-                let score = field(rated, "Score").as_i64().unwrap_or(0).clamp(0, EXTENDER_SCORE_MAX);
-                if let Some(Ok(total)) = field(rated, "Host").as_str().and_then(|node| extended.get_mut(node)) {
-                    *total += score * i64::from(extender.config.weight) * (SCORE_MAX / EXTENDER_SCORE_MAX);
+                let score = field(rated, "Score")
+                    .as_i64()
+                    .unwrap_or(0)
+                    .clamp(0, EXTENDER_SCORE_MAX);
+                if let Some(Ok(total)) = field(rated, "Host")
+                    .as_str()
+                    .and_then(|node| extended.get_mut(node))
+                {
+                    *total += score
+                        * i64::from(extender.config.weight)
+                        * (SCORE_MAX / EXTENDER_SCORE_MAX);
                 }
             }
         }
@@ -108,21 +135,37 @@ impl Extenders {
             let is_meta = extender.config.node_cache_capable;
             let describe = |victim: &Arc<PodResources>| match is_meta {
                 true => Some(json!({"UID": victim.uid})),
-                false => self.pods.get(&victim.class.namespace, &victim.name).map(|pod| json!(pod)),
+                false => self
+                    .pods
+                    .get(&victim.class.namespace, &victim.name)
+                    .map(|pod| json!(pod)),
             };
             let of_node = |candidate: &Candidate| {
                 let pods: Vec<_> = candidate.victims.iter().filter_map(describe).collect();
-                (candidate.node.clone(), json!({"Pods": pods, "NumPDBViolations": candidate.violations}))
+                (
+                    candidate.node.clone(),
+                    json!({"Pods": pods, "NumPDBViolations": candidate.violations}),
+                )
             };
-            let key = if is_meta { "NodeNameToMetaVictims" } else { "NodeNameToVictims" };
-            let args = json!({"Pod": pod.pod, key: candidates.iter().map(of_node).collect::<Map<_, _>>()});
-            let Some(answer) = extender.unless_ignorable(extender.call(verb, args).await)? else { continue };
+            let key = if is_meta {
+                "NodeNameToMetaVictims"
+            } else {
+                "NodeNameToVictims"
+            };
+            let args =
+                json!({"Pod": pod.pod, key: candidates.iter().map(of_node).collect::<Map<_, _>>()});
+            let Some(answer) = extender.unless_ignorable(extender.call(verb, args).await)? else {
+                continue;
+            };
             candidates.retain_mut(|candidate| {
                 let victims = &field(&answer, "NodeNameToMetaVictims")[&candidate.node];
-                let uids = items(field(victims, "Pods")).iter().map(|pod| field(pod, "UID").as_str());
+                let uids = items(field(victims, "Pods"))
+                    .iter()
+                    .map(|pod| field(pod, "UID").as_str());
                 let found: Option<Vec<_>> = uids.map(|uid| victim(&candidate.node, uid?)).collect();
                 candidate.victims = found.unwrap_or_default();
-                candidate.violations = field(victims, "NumPDBViolations").as_u64().unwrap_or(0) as usize;
+                candidate.violations =
+                    field(victims, "NumPDBViolations").as_u64().unwrap_or(0) as usize;
                 !candidate.victims.is_empty()
             });
         }
@@ -131,9 +174,18 @@ impl Extenders {
 
     /// Lets an extender bind the pod. Returns whether there is one that does.
     pub(crate) async fn bind(&self, pod: &PodInfo, node: &str) -> Result<bool, String> {
-        let Some((extender, verb)) = self.of(pod, |config| &config.bind_verb).next() else { return Ok(false) };
-        let args = json!({"PodName": pod.name(), "PodNamespace": pod.namespace(), "PodUID": pod.uid(), "Node": node});
-        Ok(extender.unless_ignorable(extender.call(verb, args).await)?.is_some())
+        let Some((extender, verb)) = self.of(pod, |config| &config.bind_verb).next() else {
+            return Ok(false);
+        };
+        let args = json!({
+            "PodName": pod.name(),
+            "PodNamespace": pod.namespace(),
+            "PodUID": pod.uid(),
+            "Node": node,
+        });
+        Ok(extender
+            .unless_ignorable(extender.call(verb, args).await)?
+            .is_some())
     }
 
     /// The extenders that have a verb and are interested in a pod, with that verb.
@@ -142,7 +194,10 @@ impl Extenders {
         pod: &'a PodInfo,
         verb: fn(&ExtenderConfig) -> &String,
     ) -> impl Iterator<Item = (&'a Extender, &'a str)> {
-        let all = self.all.iter().map(move |extender| (extender, verb(&extender.config).as_str()));
+        let all = self
+            .all
+            .iter()
+            .map(move |extender| (extender, verb(&extender.config).as_str()));
         all.filter(|(extender, verb)| !verb.is_empty() && extender.cares_about(pod))
     }
 
@@ -150,7 +205,10 @@ impl Extenders {
         if extender.config.node_cache_capable {
             return json!({"Pod": pod.pod, "NodeNames": nodes});
         }
-        let items: Vec<_> = nodes.iter().filter_map(|name| self.nodes.get("", name)).collect();
+        let items: Vec<_> = nodes
+            .iter()
+            .filter_map(|name| self.nodes.get("", name))
+            .collect();
         json!({"Pod": pod.pod, "Nodes": {"items": items}})
     }
 }
@@ -158,14 +216,21 @@ impl Extenders {
 impl Extender {
     fn cares_about(&self, pod: &PodInfo) -> bool {
         let managed = &self.config.managed_resources;
-        let resources = pod.containers().filter_map(|container| container.resources.as_ref());
-        let mut names = resources.flat_map(|all| all.requests.iter().chain(&all.limits)).flat_map(BTreeMap::keys);
+        let resources = pod
+            .containers()
+            .filter_map(|container| container.resources.as_ref());
+        let mut names = resources
+            .flat_map(|all| all.requests.iter().chain(&all.limits))
+            .flat_map(BTreeMap::keys);
         managed.is_empty() || names.any(|name| managed.iter().any(|managed| managed.name == *name))
     }
 
     async fn call(&self, verb: &str, args: Value) -> Result<Value, String> {
         let url = self.config.url_prefix.trim_end_matches('/');
-        let answer = self.post(verb, &args).await.map_err(|error| format!("extender {url}/{verb}: {error:#}"))?;
+        let answer = self
+            .post(verb, &args)
+            .await
+            .map_err(|error| format!("extender {url}/{verb}: {error:#}"))?;
         match field(&answer, "Error").as_str() {
             Some(error) if !error.is_empty() => Err(error.to_owned()),
             _ => Ok(answer),
@@ -173,9 +238,13 @@ impl Extender {
     }
 
     async fn post<T: DeserializeOwned>(&self, verb: &str, args: &Value) -> anyhow::Result<T> {
-        let request = http::Request::post(format!("/{verb}")).header(http::header::CONTENT_TYPE, "application/json");
+        let request = http::Request::post(format!("/{verb}"))
+            .header(http::header::CONTENT_TYPE, "application/json");
         let request = request.body(serde_json::to_vec(args)?)?;
-        let timeout = self.config.http_timeout.filter(|timeout| timeout.is_positive());
+        let timeout = self
+            .config
+            .http_timeout
+            .filter(|timeout| timeout.is_positive());
         let timeout = timeout.map_or(TIMEOUT_DEFAULT, jiff::SignedDuration::unsigned_abs);
         Ok(tokio::time::timeout(timeout, self.client.request(request)).await??)
     }
@@ -215,13 +284,17 @@ async fn connect(config: &ExtenderConfig) -> anyhow::Result<Client> {
         "contexts": [{"name": "only", "context": {"cluster": "extender", "user": "scheduler"}}],
         "current-context": "only",
     }))?;
-    Ok(skep_kubeconfig::client(skep_kubeconfig::config(kubeconfig)?)?)
+    Ok(skep_kubeconfig::client(skep_kubeconfig::config(
+        kubeconfig,
+    )?)?)
 }
 
 /// A field of an object. Go ignores the case of its name, and extenders rely on that.
 fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
     let mut fields = object.as_object().into_iter().flatten();
-    fields.find(|(key, _)| key.eq_ignore_ascii_case(name)).map_or(&Value::Null, |(_, value)| value)
+    fields
+        .find(|(key, _)| key.eq_ignore_ascii_case(name))
+        .map_or(&Value::Null, |(_, value)| value)
 }
 
 fn items(list: &Value) -> &[Value] {
@@ -229,8 +302,14 @@ fn items(list: &Value) -> &[Value] {
 }
 
 fn passed_nodes(answer: &Value) -> BTreeSet<&str> {
-    let nodes = items(&field(answer, "Nodes")["items"]).iter().map(|node| &node["metadata"]["name"]);
+    let nodes = items(&field(answer, "Nodes")["items"])
+        .iter()
+        .map(|node| &node["metadata"]["name"]);
     let names = field(answer, "NodeNames");
-    let names: Vec<&Value> = if names.is_array() { items(names).iter().collect() } else { nodes.collect() };
+    let names: Vec<&Value> = if names.is_array() {
+        items(names).iter().collect()
+    } else {
+        nodes.collect()
+    };
     names.into_iter().filter_map(Value::as_str).collect()
 }

@@ -74,12 +74,19 @@ pub struct Refusal {
 impl Refusal {
     /// Upstream's `Unschedulable`: preemption may help.
     pub fn unschedulable(reason: impl Into<Cow<'static, str>>) -> Self {
-        Self { first: reason.into(), others: Vec::new(), is_resolvable: true }
+        Self {
+            first: reason.into(),
+            others: Vec::new(),
+            is_resolvable: true,
+        }
     }
 
     /// Upstream's `UnschedulableAndUnresolvable`: preemption does not help.
     pub fn unresolvable(reason: impl Into<Cow<'static, str>>) -> Self {
-        Self { is_resolvable: false, ..Self::unschedulable(reason) }
+        Self {
+            is_resolvable: false,
+            ..Self::unschedulable(reason)
+        }
     }
 
     /// Adds the reasons of a refusal to a verdict.
@@ -96,7 +103,9 @@ impl Refusal {
 
     /// The reasons. The pod's event counts the nodes of each.
     pub fn reasons(&self) -> impl Iterator<Item = &str> {
-        std::iter::once(&self.first).chain(&self.others).map(AsRef::as_ref)
+        std::iter::once(&self.first)
+            .chain(&self.others)
+            .map(AsRef::as_ref)
     }
 
     /// All reasons in one line.
@@ -228,7 +237,12 @@ pub trait Plugin: Send + Sync + 'static {
     ///
     /// # Errors
     /// The reservation failed.
-    fn reserve(&self, pod: &PodInfo, state: &mut CycleState, node: &NodeInfo) -> Result<(), String> {
+    fn reserve(
+        &self,
+        pod: &PodInfo,
+        state: &mut CycleState,
+        node: &NodeInfo,
+    ) -> Result<(), String> {
         Ok(())
     }
 
@@ -239,18 +253,30 @@ pub trait Plugin: Send + Sync + 'static {
 
     /// Permit: waits until the pod may be bound, without blocking other pods. The future is dropped
     /// if the pod is deleted, or after 15 minutes.
-    fn permit<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<(), String>> {
+    fn permit<'a>(
+        &'a self,
+        attempt: Attempt<'a>,
+        node: &'a str,
+    ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
     /// PreBind: prepares the binding, e.g. a volume, without blocking other pods. The future is
     /// dropped if the pod is deleted.
-    fn pre_bind<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<(), String>> {
+    fn pre_bind<'a>(
+        &'a self,
+        attempt: Attempt<'a>,
+        node: &'a str,
+    ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
     /// Bind: binds the pod. `Ok(false)` leaves it to the next plugin.
-    fn bind<'a>(&'a self, attempt: Attempt<'a>, node: &'a str) -> BoxFuture<'a, Result<bool, String>> {
+    fn bind<'a>(
+        &'a self,
+        attempt: Attempt<'a>,
+        node: &'a str,
+    ) -> BoxFuture<'a, Result<bool, String>> {
         Box::pin(async { Ok(false) })
     }
 
@@ -262,7 +288,9 @@ pub trait Plugin: Send + Sync + 'static {
 pub fn scale_to_highest(scores: &mut [i64]) {
     let highest = scores.iter().copied().max().unwrap_or(0);
     if highest > 0 {
-        scores.iter_mut().for_each(|score| *score = *score * SCORE_MAX / highest);
+        scores
+            .iter_mut()
+            .for_each(|score| *score = *score * SCORE_MAX / highest);
     }
 }
 
@@ -270,6 +298,15 @@ pub fn scale_to_highest(scores: &mut [i64]) {
 ///
 /// # Errors
 /// Never fails.
-pub fn filter_by<'a>(refusal: Refusal, fits: impl Fn(&NodeInfo) -> bool + 'a) -> PreFilterResult<'a> {
-    Ok(Some(Box::new(move |node| if fits(node) { Ok(()) } else { Err(refusal.clone()) })))
+pub fn filter_by<'a>(
+    refusal: Refusal,
+    fits: impl Fn(&NodeInfo) -> bool + 'a,
+) -> PreFilterResult<'a> {
+    Ok(Some(Box::new(move |node| {
+        if fits(node) {
+            Ok(())
+        } else {
+            Err(refusal.clone())
+        }
+    })))
 }

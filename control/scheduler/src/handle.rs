@@ -26,7 +26,10 @@ struct Watched<K>(PhantomData<K>);
 impl Handle {
     /// A handle for a cluster.
     pub fn new(informers: Informers) -> Self {
-        Self { informers: Some(informers), ..Self::default() }
+        Self {
+            informers: Some(informers),
+            ..Self::default()
+        }
     }
 
     /// The informer of a type. It syncs before any pod is scheduled.
@@ -44,10 +47,17 @@ impl Handle {
         self.shared(|| {
             let listener = Arc::clone(&self.listener);
             informer.on_change(move |change| {
-                let Some((listener, object)) = listener.get().zip(change.latest()) else { return };
+                let Some((listener, object)) = listener.get().zip(change.latest()) else {
+                    return;
+                };
                 let meta = object.meta();
-                let [namespace, name] = [&meta.namespace, &meta.name].map(|text| text.as_deref().unwrap_or_default());
-                listener(ClusterEvent::Object { kind: K::KIND, namespace, name });
+                let [namespace, name] =
+                    [&meta.namespace, &meta.name].map(|text| text.as_deref().unwrap_or_default());
+                listener(ClusterEvent::Object {
+                    kind: K::KIND,
+                    namespace,
+                    name,
+                });
             });
             Watched::<K>(PhantomData)
         });

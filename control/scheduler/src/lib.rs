@@ -43,8 +43,8 @@ mod volumes;
 pub use config::{Config, ConfigError};
 pub use explain::{Explanation, NodeExplanation, Preemption, explain, explain_pod};
 pub use framework::{
-    Attempt, ClusterEvent, Cycle, CycleState, EventKind, NodeFilter, NodeScore, Plugin, PostFilterResult,
-    PreFilterResult, Refusal, SCORE_MAX, Verdict, filter_by, scale_to_highest,
+    Attempt, ClusterEvent, Cycle, CycleState, EventKind, NodeFilter, NodeScore, Plugin,
+    PostFilterResult, PreFilterResult, Refusal, SCORE_MAX, Verdict, filter_by, scale_to_highest,
 };
 pub use handle::Handle;
 pub use node_info::NodeInfo;

@@ -31,19 +31,53 @@ const CONSTRAINTS_BYTES_MAX: usize = 256 << 10;
 /// # Errors
 /// A field exceeds its limit. The message names both.
 pub(crate) fn check(pod: &PodInfo) -> Result<(), String> {
-    let Some(spec) = pod.spec() else { return Ok(()) };
+    let Some(spec) = pod.spec() else {
+        return Ok(());
+    };
     let spread = &spec.topology_spread_constraints;
-    let constraints = (&spec.affinity, &spec.node_selector, &spec.tolerations, spread);
+    let constraints = (
+        &spec.affinity,
+        &spec.node_selector,
+        &spec.tolerations,
+        spread,
+    );
     let bytes = serde_json::to_vec(&constraints).map_or(usize::MAX, |json| json.len());
     let sizes = [
-        ("spec.affinity", "pod affinity terms", crate::affinity_term::all(&pod.pod).count(), AFFINITY_TERMS_MAX),
-        ("spec.topologySpreadConstraints", "items", spread.as_ref().map_or(0, Vec::len), SPREAD_CONSTRAINTS_MAX),
-        ("spec.containers[*].ports", "host ports", pod.resources.host_ports.len(), HOST_PORTS_MAX),
-        ("spec.volumes", "items", spec.volumes.as_ref().map_or(0, Vec::len), VOLUMES_MAX),
-        ("spec.{affinity,nodeSelector,tolerations,topologySpreadConstraints}", "bytes", bytes, CONSTRAINTS_BYTES_MAX),
+        (
+            "spec.affinity",
+            "pod affinity terms",
+            crate::affinity_term::all(&pod.pod).count(),
+            AFFINITY_TERMS_MAX,
+        ),
+        (
+            "spec.topologySpreadConstraints",
+            "items",
+            spread.as_ref().map_or(0, Vec::len),
+            SPREAD_CONSTRAINTS_MAX,
+        ),
+        (
+            "spec.containers[*].ports",
+            "host ports",
+            pod.resources.host_ports.len(),
+            HOST_PORTS_MAX,
+        ),
+        (
+            "spec.volumes",
+            "items",
+            spec.volumes.as_ref().map_or(0, Vec::len),
+            VOLUMES_MAX,
+        ),
+        (
+            "spec.{affinity,nodeSelector,tolerations,topologySpreadConstraints}",
+            "bytes",
+            bytes,
+            CONSTRAINTS_BYTES_MAX,
+        ),
     ];
     match sizes.into_iter().find(|(_, _, size, limit)| size > limit) {
-        Some((field, unit, size, limit)) => Err(format!("{field} has {size} {unit}; the scheduler's limit is {limit}")),
+        Some((field, unit, size, limit)) => Err(format!(
+            "{field} has {size} {unit}; the scheduler's limit is {limit}"
+        )),
         None => Ok(()),
     }
 }
@@ -60,30 +94,53 @@ mod tests {
         let cases: [(&str, usize, fn(usize) -> Value); 5] = [
             ("spec.affinity", AFFINITY_TERMS_MAX, |count| {
                 let terms = vec![json!({"topologyKey": "zone"}); count];
-                json!({"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}})
+                json!({
+                    "affinity": {
+                        "podAntiAffinity": {
+                            "requiredDuringSchedulingIgnoredDuringExecution": terms,
+                        },
+                    },
+                })
             }),
             (
                 "spec.topologySpreadConstraints",
                 SPREAD_CONSTRAINTS_MAX,
-                |count| json!({"topologySpreadConstraints": vec![json!({"topologyKey": "zone"}); count]}),
+                |count| {
+                    json!({
+                        "topologySpreadConstraints": vec![json!({"topologyKey": "zone"}); count],
+                    })
+                },
             ),
             (
                 "spec.containers",
                 HOST_PORTS_MAX,
                 |count| json!({"containers": [{"ports": vec![json!({"hostPort": 1}); count]}]}),
             ),
-            ("spec.volumes", VOLUMES_MAX, |count| json!({"volumes": vec![json!({"name": "v"}); count]})),
             (
-                "spec.{",
-                CONSTRAINTS_BYTES_MAX,
-                |bytes| json!({"nodeSelector": {"": "x".repeat(bytes - r#"[null,{"":""},null,null]"#.len())}}),
+                "spec.volumes",
+                VOLUMES_MAX,
+                |count| json!({"volumes": vec![json!({"name": "v"}); count]}),
             ),
+            ("spec.{", CONSTRAINTS_BYTES_MAX, |bytes| {
+                json!({
+                    "nodeSelector": {
+                        "": "x".repeat(bytes - r#"[null,{"":""},null,null]"#.len()),
+                    },
+                })
+            }),
         ];
         for (field, limit, spec) in cases {
-            let pod = |size| PodInfo::new(std::sync::Arc::new(from_value(json!({"spec": spec(size)})).unwrap()));
+            let pod = |size| {
+                PodInfo::new(std::sync::Arc::new(
+                    from_value(json!({"spec": spec(size)})).unwrap(),
+                ))
+            };
             assert_eq!(check(&pod(limit)), Ok(()));
             let message = check(&pod(limit + 1)).unwrap_err();
-            assert!(message.starts_with(field) && message.ends_with(&format!("limit is {limit}")), "{message}");
+            assert!(
+                message.starts_with(field) && message.ends_with(&format!("limit is {limit}")),
+                "{message}"
+            );
         }
     }
 }

@@ -35,7 +35,11 @@ pub struct NodeInfo {
 
 impl NodeInfo {
     pub(crate) fn new(id: NodeId, name: Arc<str>) -> Self {
-        Self { id, name, ..Self::default() }
+        Self {
+            id,
+            name,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn set_node(&mut self, node: Option<Arc<Node>>) {
@@ -49,22 +53,40 @@ impl NodeInfo {
 
     pub(crate) fn add_pod(&mut self, pod: Arc<PodResources>) {
         self.requested.add(&pod.requests);
-        for (sum, amount) in self.non_zero_requested.iter_mut().zip(pod.non_zero_requests) {
+        for (sum, amount) in self
+            .non_zero_requested
+            .iter_mut()
+            .zip(pod.non_zero_requests)
+        {
             *sum = sum.saturating_add(amount);
         }
         self.pods.push(pod);
     }
 
     pub(crate) fn remove_pod(&mut self, pod: &Arc<PodResources>) {
-        let Some(at) = self.pods.iter().rposition(|it| Arc::ptr_eq(it, pod)) else { return };
+        let Some(at) = self.pods.iter().rposition(|it| Arc::ptr_eq(it, pod)) else {
+            return;
+        };
         self.pods.swap_remove(at);
         // A sum that has saturated cannot be undone by subtraction.
-        if self.requested.iter().map(|(_, sum)| sum).chain(self.non_zero_requested).any(|sum| sum == i64::MAX) {
+        if self
+            .requested
+            .iter()
+            .map(|(_, sum)| sum)
+            .chain(self.non_zero_requested)
+            .any(|sum| sum == i64::MAX)
+        {
             (self.requested, self.non_zero_requested) = Default::default();
-            return std::mem::take(&mut self.pods).into_iter().for_each(|pod| self.add_pod(pod));
+            return std::mem::take(&mut self.pods)
+                .into_iter()
+                .for_each(|pod| self.add_pod(pod));
         }
         self.requested.subtract(&pod.requests);
-        for (sum, amount) in self.non_zero_requested.iter_mut().zip(pod.non_zero_requests) {
+        for (sum, amount) in self
+            .non_zero_requested
+            .iter_mut()
+            .zip(pod.non_zero_requests)
+        {
             *sum = sum.saturating_sub(amount);
         }
     }
@@ -76,7 +98,11 @@ impl NodeInfo {
         } else {
             self.remove_pod(pod);
         }
-        match self.simulated.iter().rposition(|(it, _)| Arc::ptr_eq(it, pod)) {
+        match self
+            .simulated
+            .iter()
+            .rposition(|(it, _)| Arc::ptr_eq(it, pod))
+        {
             Some(at) => drop(self.simulated.swap_remove(at)),
             None => self.simulated.push((Arc::clone(pod), change)),
         }
@@ -85,12 +111,19 @@ impl NodeInfo {
     /// The pods added to (1) or removed from (-1) this copy of the node. A filter that has counted
     /// the snapshot's pods adjusts its count by these.
     pub fn simulated(&self) -> impl Iterator<Item = (&PodResources, i32)> {
-        self.simulated.iter().map(|(pod, change)| (pod.as_ref(), *change))
+        self.simulated
+            .iter()
+            .map(|(pod, change)| (pod.as_ref(), *change))
     }
 
     /// The nominated pods that a pod must leave room for: the others with at least its priority.
-    pub(crate) fn nominated_before<'a>(&'a self, pod: &'a PodResources) -> impl Iterator<Item = &'a Arc<PodResources>> {
-        self.nominated.iter().filter(|other| other.priority >= pod.priority && other.uid != pod.uid)
+    pub(crate) fn nominated_before<'a>(
+        &'a self,
+        pod: &'a PodResources,
+    ) -> impl Iterator<Item = &'a Arc<PodResources>> {
+        self.nominated
+            .iter()
+            .filter(|other| other.priority >= pod.priority && other.uid != pod.uid)
     }
 
     pub(crate) fn is_unused(&self) -> bool {
@@ -114,12 +147,23 @@ impl NodeInfo {
 
     /// The value of a label of the node.
     pub fn label(&self, key: &str) -> Option<&str> {
-        self.node.as_ref()?.metadata.labels.as_ref()?.get(key).map(String::as_str)
+        self.node
+            .as_ref()?
+            .metadata
+            .labels
+            .as_ref()?
+            .get(key)
+            .map(String::as_str)
     }
 
     pub(crate) fn taints(&self) -> &[Taint] {
-        let spec = self.node.as_ref().filter(|_| self.has_taints).and_then(|node| node.spec.as_ref());
-        spec.and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
+        let spec = self
+            .node
+            .as_ref()
+            .filter(|_| self.has_taints)
+            .and_then(|node| node.spec.as_ref());
+        spec.and_then(|spec| spec.taints.as_deref())
+            .unwrap_or_default()
     }
 }
 
@@ -134,12 +178,18 @@ mod tests {
     fn a_huge_request_leaves_no_trace() {
         let pod = |memory: i64| {
             let container = json!({"resources": {"requests": {"memory": memory.to_string()}}});
-            Arc::new(PodResources::new(&from_value(json!({"spec": {"containers": [container]}})).unwrap()))
+            Arc::new(PodResources::new(
+                &from_value(json!({"spec": {"containers": [container]}})).unwrap(),
+            ))
         };
-        let (mut node, huge) = (NodeInfo::default(), pod(i64::MAX));
+        let mut node = NodeInfo::default();
+        let huge = pod(i64::MAX);
         node.add_pod(pod(1000));
         node.add_pod(Arc::clone(&huge));
         node.remove_pod(&huge);
-        assert_eq!((node.requested.get("memory"), node.non_zero_requested[1]), (1000, 1000));
+        assert_eq!(
+            (node.requested.get("memory"), node.non_zero_requested[1]),
+            (1000, 1000)
+        );
     }
 }

@@ -97,12 +97,16 @@ impl PodResources {
             requests: pod_requests(&spec),
             non_zero_requests: pod_non_zero_requests(&spec),
             host_ports: host_ports(&spec),
-            claims: pod_claims(pod).map(|claim| claim_key(pod, &claim.name)).collect(),
+            claims: pod_claims(pod)
+                .map(|claim| claim_key(pod, &claim.name))
+                .collect(),
             disks: spec.volumes.iter().flatten().flat_map(disks).collect(),
             uid: pod.metadata.uid.as_deref().unwrap_or_default().into(),
             name: pod.metadata.name.clone().unwrap_or_default(),
             priority: spec.priority.unwrap_or_default(),
-            started: status.and_then(|status| status.start_time.as_ref()).map_or(Timestamp::MAX, |time| time.0),
+            started: status
+                .and_then(|status| status.start_time.as_ref())
+                .map_or(Timestamp::MAX, |time| time.0),
             is_preempted: is_terminating && is_marked_as_victim(pod),
             class: Arc::new(PodClass {
                 namespace: pod.metadata.namespace.clone().unwrap_or_default(),
@@ -131,7 +135,10 @@ pub struct PodInfo {
 impl PodInfo {
     /// Computes the resources of a pod.
     pub fn new(pod: Arc<Pod>) -> Self {
-        Self { resources: Arc::new(PodResources::new(&pod)), pod }
+        Self {
+            resources: Arc::new(PodResources::new(&pod)),
+            pod,
+        }
     }
 
     pub(crate) fn spec(&self) -> Option<&PodSpec> {
@@ -152,14 +159,24 @@ impl PodInfo {
 
     /// Its init containers and its containers.
     pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> + Clone {
-        self.spec().into_iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
+        self.spec().into_iter().flat_map(|spec| {
+            spec.init_containers
+                .iter()
+                .flatten()
+                .chain(&spec.containers)
+        })
     }
 }
 
 /// Whether a scheduler has marked the pod as a preemption victim.
 pub(crate) fn is_marked_as_victim(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.status == "True" && condition.reason.as_deref() == Some(PREEMPTED))
+    let mut conditions = pod
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| {
+        condition.status == "True" && condition.reason.as_deref() == Some(PREEMPTED)
+    })
 }
 
 fn disks(volume: &Volume) -> Vec<Disk> {
@@ -169,30 +186,60 @@ fn disks(volume: &Volume) -> Vec<Disk> {
         is_read_only: read_only == Some(true),
     };
     let mut disks = Vec::new();
-    disks.extend(volume.gce_persistent_disk.iter().map(|gce| disk(format!("gce/{}", gce.pd_name), gce.read_only)));
-    disks.extend(volume.aws_elastic_block_store.iter().map(|ebs| disk(format!("ebs/{}", ebs.volume_id), None)));
-    disks.extend(volume.iscsi.iter().map(|iscsi| disk(format!("iscsi/{}", iscsi.iqn), iscsi.read_only)));
+    disks.extend(
+        volume
+            .gce_persistent_disk
+            .iter()
+            .map(|gce| disk(format!("gce/{}", gce.pd_name), gce.read_only)),
+    );
+    disks.extend(
+        volume
+            .aws_elastic_block_store
+            .iter()
+            .map(|ebs| disk(format!("ebs/{}", ebs.volume_id), None)),
+    );
+    disks.extend(
+        volume
+            .iscsi
+            .iter()
+            .map(|iscsi| disk(format!("iscsi/{}", iscsi.iqn), iscsi.read_only)),
+    );
     if let Some(rbd) = &volume.rbd {
         let pool = rbd.pool.as_deref().unwrap_or_default();
         let monitors = rbd.monitors.iter().cloned().collect();
-        disks.push(Disk { monitors, ..disk(format!("rbd/{pool}/{}", rbd.image), rbd.read_only) });
+        disks.push(Disk {
+            monitors,
+            ..disk(format!("rbd/{pool}/{}", rbd.image), rbd.read_only)
+        });
     }
     disks
 }
 
 /// `NAMESPACE/NAME` of a claim in the pod's namespace.
 pub(crate) fn claim_key(pod: &Pod, claim: &str) -> String {
-    format!("{}/{claim}", pod.metadata.namespace.as_deref().unwrap_or_default())
+    format!(
+        "{}/{claim}",
+        pod.metadata.namespace.as_deref().unwrap_or_default()
+    )
 }
 
 fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
     let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
-    let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
+    let sidecars =
+        sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
+    let ports = spec
+        .containers
+        .iter()
+        .chain(sidecars)
+        .flat_map(|container| container.ports.iter().flatten());
     let taken = |port: &k8s_openapi::api::core::v1::ContainerPort| {
         let number = port.host_port.filter(|number| *number > 0)?;
         Some(HostPort {
-            ip: port.host_ip.clone().filter(|ip| !ip.is_empty()).unwrap_or_else(|| "0.0.0.0".to_owned()),
+            ip: port
+                .host_ip
+                .clone()
+                .filter(|ip| !ip.is_empty())
+                .unwrap_or_else(|| "0.0.0.0".to_owned()),
             protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
             port: number,
         })

@@ -27,7 +27,10 @@ pub(crate) struct PreemptionArgs {
 
 impl Default for PreemptionArgs {
     fn default() -> Self {
-        Self { min_candidate_nodes_percentage: 10, min_candidate_nodes_absolute: 100 }
+        Self {
+            min_candidate_nodes_percentage: 10,
+            min_candidate_nodes_absolute: 100,
+        }
     }
 }
 
@@ -35,7 +38,11 @@ impl PreemptionArgs {
     pub(crate) fn new(args: &Args) -> Result<Self, String> {
         let args: Self = args.parse()?;
         let least = usize::from(args.min_candidate_nodes_absolute == 0);
-        within("minCandidateNodesPercentage", args.min_candidate_nodes_percentage, least..=100)?;
+        within(
+            "minCandidateNodesPercentage",
+            args.min_candidate_nodes_percentage,
+            least..=100,
+        )?;
         Ok(args)
     }
 }
@@ -66,12 +73,19 @@ impl Budgets {
 
     /// Whether evicting a pod violates a budget, after the evictions in `used`. Adds it to `used`.
     fn protects<'a>(&'a self, pod: &PodResources, used: &mut Vec<&'a Budget>) -> bool {
-        let budgets = self.0.get(&pod.class.namespace).into_iter().flat_map(HashMap::values);
+        let budgets = self
+            .0
+            .get(&pod.class.namespace)
+            .into_iter()
+            .flat_map(HashMap::values);
         let mut is_protected = false;
         for budget in budgets.filter(|budget| budget.covers(pod)) {
             used.push(budget);
-            is_protected |=
-                used.iter().filter(|one| std::ptr::eq(**one, budget)).count() as i64 > budget.allowed.into();
+            is_protected |= used
+                .iter()
+                .filter(|one| std::ptr::eq(**one, budget))
+                .count() as i64
+                > budget.allowed.into();
         }
         is_protected
     }
@@ -84,8 +98,13 @@ impl Budget {
         let disrupted = status.and_then(|status| status.disrupted_pods.as_ref());
         Some(Self {
             selector: LabelSelector::from_api(budget.spec.as_ref()?.selector.as_ref()?).ok()?,
-            allowed: status.and_then(|status| status.disruptions_allowed).unwrap_or_default(),
-            disrupted: disrupted.into_iter().flat_map(|pods| pods.keys().cloned()).collect(),
+            allowed: status
+                .and_then(|status| status.disruptions_allowed)
+                .unwrap_or_default(),
+            disrupted: disrupted
+                .into_iter()
+                .flat_map(|pods| pods.keys().cloned())
+                .collect(),
         })
     }
 
@@ -109,11 +128,31 @@ impl Candidate {
     /// Upstream's order of preference: fewer protected victims, a lower highest priority, a lower
     /// sum of priorities, fewer victims, and victims that started later.
     pub fn cost(&self) -> impl Ord + use<> {
-        let highest = self.victims.iter().map(|pod| pod.priority).max().unwrap_or(i32::MIN);
+        let highest = self
+            .victims
+            .iter()
+            .map(|pod| pod.priority)
+            .max()
+            .unwrap_or(i32::MIN);
         // Priorities can be negative, and each victim must add something.
-        let sum: i64 = self.victims.iter().map(|pod| i64::from(pod.priority) - i64::from(i32::MIN)).sum();
-        let first = self.victims.iter().filter(|pod| pod.priority == highest).map(|pod| pod.started).min();
-        (self.violations, highest, sum, self.victims.len(), Reverse(first))
+        let sum: i64 = self
+            .victims
+            .iter()
+            .map(|pod| i64::from(pod.priority) - i64::from(i32::MIN))
+            .sum();
+        let first = self
+            .victims
+            .iter()
+            .filter(|pod| pod.priority == highest)
+            .map(|pod| pod.started)
+            .min();
+        (
+            self.violations,
+            highest,
+            sum,
+            self.victims.len(),
+            Reverse(first),
+        )
     }
 }
 
@@ -148,25 +187,50 @@ pub fn plan_preemption(
     start: usize,
 ) -> Result<Vec<Candidate>, NoPreemption> {
     let Cycle { pod, snapshot, .. } = cycle;
-    if pod.spec().and_then(|spec| spec.preemption_policy.as_deref()) == Some("Never") {
+    if pod
+        .spec()
+        .and_then(|spec| spec.preemption_policy.as_deref())
+        == Some("Never")
+    {
         return Err(NoPreemption::NotEligible("preemptionPolicy=Never"));
     }
-    let mut error = FitError { nodes: snapshot.nodes().len(), ..FitError::default() };
-    let Some(filters) = Filters::new(profile, cycle).ok().filter(|_| failed.resolvable > 0) else {
+    let mut error = FitError {
+        nodes: snapshot.nodes().len(),
+        ..FitError::default()
+    };
+    let Some(filters) = Filters::new(profile, cycle)
+        .ok()
+        .filter(|_| failed.resolvable > 0)
+    else {
         error.reasons.insert(NOT_HELPFUL.to_owned(), error.nodes);
         return Err(NoPreemption::NoCandidate(error));
     };
-    let is_resolvable = |node: &&NodeInfo| filters.check(node).is_err_and(|(_, refusal)| refusal.is_resolvable);
-    let is_victim = |other: &Arc<PodResources>| other.is_preempted && other.priority < pod.resources.priority;
+    let is_resolvable = |node: &&NodeInfo| {
+        filters
+            .check(node)
+            .is_err_and(|(_, refusal)| refusal.is_resolvable)
+    };
+    let is_victim =
+        |other: &Arc<PodResources>| other.is_preempted && other.priority < pod.resources.priority;
     let nominated = snapshot.nominated_node(pod.uid());
-    if nominated.filter(is_resolvable).is_some_and(|node| node.pods().iter().any(is_victim)) {
-        return Err(NoPreemption::NotEligible("a terminating pod on the nominated node"));
+    if nominated
+        .filter(is_resolvable)
+        .is_some_and(|node| node.pods().iter().any(is_victim))
+    {
+        return Err(NoPreemption::NotEligible(
+            "a terminating pod on the nominated node",
+        ));
     }
     let args = profile.preemption.unwrap_or_default();
-    let enough = args.min_candidate_nodes_absolute.max(failed.resolvable * args.min_candidate_nodes_percentage / 100);
-    let (mut candidates, mut has_harmless) = (Vec::new(), false);
+    let enough = args
+        .min_candidate_nodes_absolute
+        .max(failed.resolvable * args.min_candidate_nodes_percentage / 100);
+    let mut candidates = Vec::new();
+    let mut has_harmless = false;
     // Among equal nodes the first wins, so a pod stays with its nomination.
-    let others = snapshot.nodes_from(start).filter(|node| nominated.is_none_or(|first| first.id != node.id));
+    let others = snapshot
+        .nodes_from(start)
+        .filter(|node| nominated.is_none_or(|first| first.id != node.id));
     for node in nominated.into_iter().chain(others) {
         if !is_resolvable(&node) {
             error.count(&Refusal::unresolvable(NOT_HELPFUL), 1);
@@ -187,7 +251,11 @@ pub fn plan_preemption(
         }
     }
     error.plugins.remove(PREEMPTION);
-    if candidates.is_empty() { Err(NoPreemption::NoCandidate(error)) } else { Ok(candidates) }
+    if candidates.is_empty() {
+        Err(NoPreemption::NoCandidate(error))
+    } else {
+        Ok(candidates)
+    }
 }
 
 /// The fewest and least important pods to evict from a node.
@@ -197,19 +265,36 @@ fn select_victims(
     node: &NodeInfo,
     budgets: &Budgets,
 ) -> Result<Candidate, (&'static str, Refusal)> {
-    let mut lower: Vec<_> = node.pods().iter().filter(|other| other.priority < pod.priority).collect();
+    let mut lower: Vec<_> = node
+        .pods()
+        .iter()
+        .filter(|other| other.priority < pod.priority)
+        .collect();
     if lower.is_empty() {
-        return Err((PREEMPTION, Refusal::unresolvable("No preemption victims found for incoming pod")));
+        return Err((
+            PREEMPTION,
+            Refusal::unresolvable("No preemption victims found for incoming pod"),
+        ));
     }
     let mut copy = node.clone();
-    lower.iter().rev().for_each(|other| copy.simulate(other, -1));
+    lower
+        .iter()
+        .rev()
+        .for_each(|other| copy.simulate(other, -1));
     filters.check(&copy)?;
     lower.sort_by(|a, b| by_importance(a, b));
     let mut used = Vec::new();
-    let mut lower: Vec<_> = lower.into_iter().map(|other| (budgets.protects(other, &mut used), other)).collect();
+    let mut lower: Vec<_> = lower
+        .into_iter()
+        .map(|other| (budgets.protects(other, &mut used), other))
+        .collect();
     // Reprieve the protected pods first.
     lower.sort_by_key(|(is_protected, _)| !is_protected);
-    let mut candidate = Candidate { node: node.name().to_owned(), victims: Vec::new(), violations: 0 };
+    let mut candidate = Candidate {
+        node: node.name().to_owned(),
+        victims: Vec::new(),
+        violations: 0,
+    };
     for (is_protected, other) in lower {
         copy.simulate(other, 1);
         if filters.check(&copy).is_err() {
@@ -225,7 +310,10 @@ fn select_victims(
 /// Higher priority first, then earlier start. The name breaks ties, so that a new leader chooses
 /// the same victims.
 fn by_importance(a: &PodResources, b: &PodResources) -> Ordering {
-    b.priority.cmp(&a.priority).then(a.started.cmp(&b.started)).then_with(|| a.name.cmp(&b.name))
+    b.priority
+        .cmp(&a.priority)
+        .then(a.started.cmp(&b.started))
+        .then_with(|| a.name.cmp(&b.name))
 }
 
 #[cfg(test)]

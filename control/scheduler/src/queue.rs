@@ -68,7 +68,9 @@ impl SubQueue {
     }
 
     fn kinds(&self) -> impl Iterator<Item = &'static EventKind> {
-        self.plugins().iter().flat_map(|plugin| plugin.events_to_register())
+        self.plugins()
+            .iter()
+            .flat_map(|plugin| plugin.events_to_register())
     }
 }
 
@@ -100,15 +102,24 @@ impl QueuedPod {
     }
 
     fn timer(&self) -> Option<(Instant, Uid)> {
-        let (SubQueue::Backoff { until } | SubQueue::Unschedulable { until, .. }) = self.sub_queue else { return None };
+        let (SubQueue::Backoff { until } | SubQueue::Unschedulable { until, .. }) = self.sub_queue
+        else {
+            return None;
+        };
         Some((until, Arc::clone(&self.pod.resources.uid)))
     }
 
     /// Moves the pod to the active or the backoff queue, if PreEnqueue allows it.
     fn enqueue(&mut self, now: Instant) {
-        let gate = self.profile.at(Point::PreEnqueue).iter().find(|gate| gate.plugin.pre_enqueue(&self.pod).is_err());
+        let gate = self
+            .profile
+            .at(Point::PreEnqueue)
+            .iter()
+            .find(|gate| gate.plugin.pre_enqueue(&self.pod).is_err());
         self.sub_queue = match (gate, self.backoff_end) {
-            (Some(gate), _) => SubQueue::Gated { plugin: Arc::clone(&gate.plugin) },
+            (Some(gate), _) => SubQueue::Gated {
+                plugin: Arc::clone(&gate.plugin),
+            },
             (None, Some(until)) if until > now => SubQueue::Backoff { until },
             (None, _) => SubQueue::Active,
         };
@@ -171,7 +182,9 @@ impl SchedulingQueue {
 
     /// How often a pod was popped, and when for the first time.
     pub(crate) fn attempts(&self, uid: &str) -> Option<(u32, Instant)> {
-        self.pods.get(uid).and_then(|queued| Some((queued.attempts, queued.first_attempt?)))
+        self.pods
+            .get(uid)
+            .and_then(|queued| Some((queued.attempts, queued.first_attempt?)))
     }
 
     /// Removes a pod that was bound or deleted.
@@ -188,7 +201,10 @@ impl SchedulingQueue {
         let (uid, slot) = self.ready.next()?;
         let since = self.counter;
         self.change(&uid, |queued| {
-            queued.sub_queue = SubQueue::InFlight { since, has_changed: false };
+            queued.sub_queue = SubQueue::InFlight {
+                since,
+                has_changed: false,
+            };
             queued.attempts = queued.attempts.saturating_add(1);
             queued.first_attempt.get_or_insert(now);
             (queued.pod.clone(), Arc::clone(&queued.profile), slot)
@@ -202,20 +218,40 @@ impl SchedulingQueue {
 
     /// Requeues a pod that these plugins rejected. It waits for an event that may help, unless one
     /// came during the cycle. It is suspended until [`SchedulingQueue::release`].
-    pub(crate) fn add_unschedulable(&mut self, uid: &str, refused_by: &BTreeSet<&'static str>, now: Instant) {
-        let Some(mut queued) = self.take_failed(uid, now) else { return };
+    pub(crate) fn add_unschedulable(
+        &mut self,
+        uid: &str,
+        refused_by: &BTreeSet<&'static str>,
+        now: Instant,
+    ) {
+        let Some(mut queued) = self.take_failed(uid, now) else {
+            return;
+        };
         let all = &queued.profile.plugins;
-        let mut plugins: Vec<_> =
-            all.iter().filter(|one| refused_by.contains(one.name)).map(|one| Arc::clone(&one.plugin)).collect();
+        let mut plugins: Vec<_> = all
+            .iter()
+            .filter(|one| refused_by.contains(one.name))
+            .map(|one| Arc::clone(&one.plugin))
+            .collect();
         // After an extender's refusal, or without any node, any event may help.
         if plugins.len() < refused_by.len() || plugins.is_empty() {
             plugins.push(Arc::new(AnyChange));
         }
-        let unschedulable = SubQueue::Unschedulable { until: now.plus(UNSCHEDULABLE_MAX), plugins };
-        let SubQueue::InFlight { since, has_changed } = std::mem::replace(&mut queued.sub_queue, unschedulable) else {
+        let unschedulable = SubQueue::Unschedulable {
+            until: now.plus(UNSCHEDULABLE_MAX),
+            plugins,
+        };
+        let SubQueue::InFlight { since, has_changed } =
+            std::mem::replace(&mut queued.sub_queue, unschedulable)
+        else {
             return self.put(queued);
         };
-        if has_changed || queued.sub_queue.kinds().any(|kind| self.last_events.get(kind) > Some(&since)) {
+        if has_changed
+            || queued
+                .sub_queue
+                .kinds()
+                .any(|kind| self.last_events.get(kind) > Some(&since))
+        {
             queued.enqueue(now);
         }
         self.put(queued);
@@ -224,7 +260,9 @@ impl SchedulingQueue {
     /// Requeues a pod after an error. It is retried after its backoff, and is suspended until
     /// [`SchedulingQueue::release`].
     pub(crate) fn retry(&mut self, uid: &str, now: Instant) {
-        let Some(mut queued) = self.take_failed(uid, now) else { return };
+        let Some(mut queued) = self.take_failed(uid, now) else {
+            return;
+        };
         queued.has_error = true;
         queued.enqueue(now);
         self.put(queued);
@@ -250,17 +288,32 @@ impl SchedulingQueue {
         self.last_events.insert(kind, self.counter);
         let is_helped = |uid: &&Uid| {
             let QueuedPod { pod, sub_queue, .. } = &self.pods[*uid];
-            let mut plugins = sub_queue.plugins().iter().filter(|plugin| plugin.events_to_register().contains(&kind));
+            let mut plugins = sub_queue
+                .plugins()
+                .iter()
+                .filter(|plugin| plugin.events_to_register().contains(&kind));
             plugins.any(|plugin| plugin.is_helped_by(pod, event, snapshot))
         };
-        let helped: Vec<Uid> = self.waiting.get(&kind).into_iter().flatten().filter(is_helped).cloned().collect();
+        let helped: Vec<Uid> = self
+            .waiting
+            .get(&kind)
+            .into_iter()
+            .flatten()
+            .filter(is_helped)
+            .cloned()
+            .collect();
         helped.iter().for_each(|uid| self.activate(uid, now));
     }
 
     /// How many pods wait, by upstream's names of the sub-queues.
     pub(crate) fn lengths(&self) -> [(&'static str, usize); 4] {
         let [active, backoff, unschedulable, gated, _] = self.lengths;
-        [("active", active), ("backoff", backoff), ("unschedulable", unschedulable), ("gated", gated)]
+        [
+            ("active", active),
+            ("backoff", backoff),
+            ("unschedulable", unschedulable),
+            ("gated", gated),
+        ]
     }
 
     /// When the next pod becomes active without an event.
@@ -271,7 +324,9 @@ impl SchedulingQueue {
     fn take_failed(&mut self, uid: &str, now: Instant) -> Option<QueuedPod> {
         let mut queued = self.take(uid)?;
         let (first, most) = self.backoff;
-        let backoff = first.saturating_mul(2u32.saturating_pow(queued.attempts.saturating_sub(1))).min(most);
+        let backoff = first
+            .saturating_mul(2u32.saturating_pow(queued.attempts.saturating_sub(1)))
+            .min(most);
         self.counter += 1;
         (queued.arrival, queued.backoff_end) = (self.counter, Some(now.plus(backoff)));
         (queued.has_error, queued.is_suspended) = (false, true);
@@ -289,7 +344,8 @@ impl SchedulingQueue {
         let queued = self.pods.remove(uid)?;
         self.lengths[queued.sub_queue.index()] -= 1;
         if let Some(rank) = queued.rank() {
-            self.ready.remove(rank, queued.pod.namespace(), queued.arrival);
+            self.ready
+                .remove(rank, queued.pod.namespace(), queued.arrival);
         }
         if let Some(timer) = queued.timer() {
             self.timers.remove(&timer);
@@ -304,11 +360,19 @@ impl SchedulingQueue {
         let uid = Arc::clone(&queued.pod.resources.uid);
         self.lengths[queued.sub_queue.index()] += 1;
         if let Some(rank) = queued.rank() {
-            self.ready.insert(rank, queued.pod.namespace(), queued.arrival, Arc::clone(&uid));
+            self.ready.insert(
+                rank,
+                queued.pod.namespace(),
+                queued.arrival,
+                Arc::clone(&uid),
+            );
         }
         self.timers.extend(queued.timer());
         for kind in queued.sub_queue.kinds() {
-            self.waiting.entry(*kind).or_default().insert(Arc::clone(&uid));
+            self.waiting
+                .entry(*kind)
+                .or_default()
+                .insert(Arc::clone(&uid));
         }
         self.pods.insert(uid, queued);
     }
@@ -319,7 +383,12 @@ struct AnyChange;
 
 impl Plugin for AnyChange {
     fn events_to_register(&self) -> &'static [EventKind] {
-        &[EventKind::Node, EventKind::NodeRemoved, EventKind::PodAdded, EventKind::PodRemoved]
+        &[
+            EventKind::Node,
+            EventKind::NodeRemoved,
+            EventKind::PodAdded,
+            EventKind::PodRemoved,
+        ]
     }
 }
 

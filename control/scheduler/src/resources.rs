@@ -28,7 +28,10 @@ impl<'a> Resource<'a> {
     pub(crate) const PODS: Self = Self::Standard(3);
 
     pub(crate) fn named(name: &'a str) -> Self {
-        STANDARD.iter().position(|standard| *standard == name).map_or(Self::Other(name), Self::Standard)
+        STANDARD
+            .iter()
+            .position(|standard| *standard == name)
+            .map_or(Self::Other(name), Self::Standard)
     }
 }
 
@@ -64,8 +67,15 @@ impl Resources {
 
     /// All resources with an amount above 0.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
-        let others = self.others.iter().map(|(name, amount)| (name.as_str(), *amount));
-        STANDARD.into_iter().zip(self.standard).chain(others).filter(|(_, amount)| *amount > 0)
+        let others = self
+            .others
+            .iter()
+            .map(|(name, amount)| (name.as_str(), *amount));
+        STANDARD
+            .into_iter()
+            .zip(self.standard)
+            .chain(others)
+            .filter(|(_, amount)| *amount > 0)
     }
 
     /// Adds the amounts of `other`.
@@ -91,7 +101,14 @@ impl Resources {
     fn overwrite(&mut self, list: Option<&BTreeMap<String, ApiQuantity>>) {
         for (name, quantity) in list.into_iter().flatten() {
             let quantity = Quantity::try_from(quantity).unwrap_or(Quantity::ZERO);
-            self.set(name, if name == "cpu" { quantity.millis() } else { quantity.value() });
+            self.set(
+                name,
+                if name == "cpu" {
+                    quantity.millis()
+                } else {
+                    quantity.value()
+                },
+            );
         }
     }
 
@@ -117,7 +134,9 @@ impl Aggregate for Resources {
         for (own, amount) in self.standard.iter_mut().zip(other.standard) {
             *own = own.saturating_add(amount);
         }
-        self.others.iter_mut().for_each(|(name, own)| *own = own.saturating_add(other.get(name)));
+        self.others
+            .iter_mut()
+            .for_each(|(name, own)| *own = own.saturating_add(other.get(name)));
     }
 }
 
@@ -130,7 +149,10 @@ pub(crate) fn pod_requests(spec: &PodSpec) -> Resources {
 /// The `cpu` and `memory` of [`pod_requests`], with default amounts for containers without
 /// requests.
 pub(crate) fn pod_non_zero_requests(spec: &PodSpec) -> [i64; 2] {
-    let unasked = Resources { standard: [CPU_MILLIS_UNASKED, MEMORY_BYTES_UNASKED, 0, 0], others: BTreeMap::new() };
+    let unasked = Resources {
+        standard: [CPU_MILLIS_UNASKED, MEMORY_BYTES_UNASKED, 0, 0],
+        others: BTreeMap::new(),
+    };
     let total = requests_with(spec, &unasked);
     [Resource::CPU, Resource::MEMORY].map(|resource| total.amount(resource))
 }
@@ -141,7 +163,11 @@ fn requests_with(spec: &PodSpec, unasked: &Resources) -> Resources {
         amounts.overwrite(requests(container));
         amounts
     });
-    total.overwrite(spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()));
+    total.overwrite(
+        spec.resources
+            .as_ref()
+            .and_then(|resources| resources.requests.as_ref()),
+    );
     total.add(&Resources::of(spec.overhead.as_ref()));
     total
 }
@@ -165,7 +191,11 @@ mod tests {
     fn init_containers_and_sidecars_count_as_upstream() {
         let spec: PodSpec = from_value(json!({
             "containers": [container("100m", None), container("200m", None)],
-            "initContainers": [container("350m", None), container("50m", Some("Always")), container("320m", None)],
+            "initContainers": [
+                container("350m", None),
+                container("50m", Some("Always")),
+                container("320m", None),
+            ],
             "overhead": {"cpu": "1m"},
         }))
         .unwrap();
@@ -176,8 +206,12 @@ mod tests {
 
     #[test]
     fn missing_requests_get_defaults_for_scoring() {
-        let spec: PodSpec = from_value(json!({"containers": [{"name": "a"}, container("0", None)]})).unwrap();
-        assert_eq!(pod_non_zero_requests(&spec), [100, 2 * MEMORY_BYTES_UNASKED]);
+        let spec: PodSpec =
+            from_value(json!({"containers": [{"name": "a"}, container("0", None)]})).unwrap();
+        assert_eq!(
+            pod_non_zero_requests(&spec),
+            [100, 2 * MEMORY_BYTES_UNASKED]
+        );
         assert_eq!(pod_requests(&spec).get("memory"), 0);
     }
 }

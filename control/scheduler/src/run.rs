@@ -43,8 +43,11 @@ use state::State;
 /// After a longer scheduling cycle the loop yields, so that bindings and event handlers run.
 const LONG_CYCLE: Duration = Duration::from_millis(2);
 /// A pod waits here at most once, which bounds the waiters.
-const RESUMED_WRITES: PoolLimits =
-    PoolLimits { permits: NAMESPACE_WRITES_MAX, tenant_permits: NAMESPACE_WRITES_MAX / 2, tenant_waiters: usize::MAX };
+const RESUMED_WRITES: PoolLimits = PoolLimits {
+    permits: NAMESPACE_WRITES_MAX,
+    tenant_permits: NAMESPACE_WRITES_MAX / 2,
+    tenant_waiters: usize::MAX,
+};
 
 /// Settings of the scheduler.
 #[derive(Clone)]
@@ -57,7 +60,10 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { config: Config::default(), plugins: default_plugins() }
+        Self {
+            config: Config::default(),
+            plugins: default_plugins(),
+        }
     }
 }
 
@@ -68,14 +74,20 @@ impl Options {
     /// # Errors
     /// The file or an extender's TLS files cannot be read, or a field is invalid.
     pub async fn read(path: Option<&Path>) -> anyhow::Result<Self> {
-        let Some(path) = path else { return Ok(Self::default()) };
+        let Some(path) = path else {
+            return Ok(Self::default());
+        };
         let read = async {
-            let options = Self { config: Config::parse(&std::fs::read_to_string(path)?)?, ..Self::default() };
+            let options = Self {
+                config: Config::parse(&std::fs::read_to_string(path)?)?,
+                ..Self::default()
+            };
             Profile::all(&options.config, &options.plugins, &Handle::default())?;
             Extenders::new(&options.config, Informer::new(), Informer::new()).await?;
             anyhow::Ok(options)
         };
-        read.await.with_context(|| format!("the scheduler's configuration {}", path.display()))
+        read.await
+            .with_context(|| format!("the scheduler's configuration {}", path.display()))
     }
 }
 
@@ -108,7 +120,12 @@ impl Shared {
 
     /// Starts a task that ends with the scheduler.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(task).in_current_span());
+        tokio::spawn(
+            self.stop
+                .clone()
+                .run_until_cancelled_owned(task)
+                .in_current_span(),
+        );
     }
 }
 
@@ -135,7 +152,11 @@ struct SlotGuard {
 impl Drop for SlotGuard {
     fn drop(&mut self) {
         if let Some(slot) = self.slot.take() {
-            self.shared.change(|state| state.queue.finish(slot, self.cycle_time.take().unwrap_or_default()));
+            self.shared.change(|state| {
+                state
+                    .queue
+                    .finish(slot, self.cycle_time.take().unwrap_or_default())
+            });
         }
     }
 }
@@ -179,14 +200,25 @@ async fn run_unboxed(
     let _stops = stop.clone().drop_guard();
     let Options { config, plugins } = options;
     let handle = Handle::new(informers.clone());
-    let profiles: Vec<_> = Profile::all(&config, &plugins, &handle)?.into_iter().map(Arc::new).collect();
+    let profiles: Vec<_> = Profile::all(&config, &plugins, &handle)?
+        .into_iter()
+        .map(Arc::new)
+        .collect();
     let recorder = |profile: &Arc<Profile>| {
-        let source = EventSource { component: Some(profile.scheduler_name.clone()), host: None };
-        (profile.scheduler_name.clone(), Recorder::spawn_as(client.clone(), source, stop.clone()))
+        let source = EventSource {
+            component: Some(profile.scheduler_name.clone()),
+            host: None,
+        };
+        (
+            profile.scheduler_name.clone(),
+            Recorder::spawn_as(client.clone(), source, stop.clone()),
+        )
     };
     let seconds = |seconds: u32| Duration::from_secs(seconds.into());
-    let queue =
-        SchedulingQueue::new(seconds(config.pod_initial_backoff_seconds), seconds(config.pod_max_backoff_seconds));
+    let queue = SchedulingQueue::new(
+        seconds(config.pod_initial_backoff_seconds),
+        seconds(config.pod_max_backoff_seconds),
+    );
     let shared = Arc::new(Shared {
         recorders: profiles.iter().map(recorder).collect(),
         extenders: Extenders::new(&config, informers.get(), informers.get()).await?,
@@ -205,11 +237,14 @@ async fn run_unboxed(
 }
 
 async fn schedule_all(shared: &Arc<Shared>) {
-    let mut hints = Hints { start: 0, seed: RandomState::new().hash_one(()) };
+    let mut hints = Hints {
+        start: 0,
+        seed: RandomState::new().hash_one(()),
+    };
     loop {
         let began = Instant::now();
-        let (next, due, lengths) =
-            shared.with(|State { queue, .. }| (queue.pop(began), queue.next_due(), queue.lengths()));
+        let (next, due, lengths) = shared
+            .with(|State { queue, .. }| (queue.pop(began), queue.next_due(), queue.lengths()));
         metrics::set_pending(lengths);
         let Some((pod, profile, slot)) = next else {
             match due {
@@ -218,12 +253,27 @@ async fn schedule_all(shared: &Arc<Shared>) {
             }
             continue;
         };
-        let span = info_span!("schedule", pod = %format_args!("{}/{}", pod.namespace(), pod.name()));
+        let span =
+            info_span!("schedule", pod = %format_args!("{}/{}", pod.namespace(), pod.name()));
         let state = CycleState::default();
-        let attempts = shared.with(|State { queue, .. }| queue.attempts(pod.uid())).unwrap_or((1, began));
-        let guard = Arc::new(SlotGuard { shared: Arc::clone(shared), slot: Some(slot), cycle_time: OnceLock::new() });
+        let attempts = shared
+            .with(|State { queue, .. }| queue.attempts(pod.uid()))
+            .unwrap_or((1, began));
+        let guard = Arc::new(SlotGuard {
+            shared: Arc::clone(shared),
+            slot: Some(slot),
+            cycle_time: OnceLock::new(),
+        });
         let slot = Some(Arc::clone(&guard));
-        let turn = Turn { shared: Arc::clone(shared), state, profile, pod, began, attempts, slot };
+        let turn = Turn {
+            shared: Arc::clone(shared),
+            state,
+            profile,
+            pod,
+            began,
+            attempts,
+            slot,
+        };
         hints = hints.next(turn.schedule(hints).instrument(span).await);
         match *guard.cycle_time.get_or_init(|| began.elapsed()) > LONG_CYCLE {
             true => tokio::task::yield_now().await,
@@ -273,8 +323,15 @@ impl Turn {
         self.state = self.profile.observe(&self.pod);
         let mut extended = None;
         if shared.extenders.filter_or_prioritize(&self.pod) {
-            let nodes = shared.with(|state| plan_feasible(&self.profile, self.cycle(&state.snapshot), hints));
-            extended = Some(shared.extenders.filter_and_prioritize(&self.pod, nodes).await.map_err(Failure::Error)?);
+            let nodes = shared
+                .with(|state| plan_feasible(&self.profile, self.cycle(&state.snapshot), hints));
+            extended = Some(
+                shared
+                    .extenders
+                    .filter_and_prioritize(&self.pod, nodes)
+                    .await
+                    .map_err(Failure::Error)?,
+            );
         }
         shared.with(|state| {
             if !state.queue.contains(self.pod.uid()) {
@@ -286,12 +343,18 @@ impl Turn {
                 None => plan(&self.profile, cycle, hints),
             };
             let placement = placement.map_err(Failure::Unschedulable)?;
-            let node = state.snapshot.node(&placement.node).expect("the plan has chosen among these nodes");
+            let node = state
+                .snapshot
+                .node(&placement.node)
+                .expect("the plan has chosen among these nodes");
             for enabled in self.profile.at(Point::Reserve) {
-                enabled.plugin.reserve(&self.pod, &mut self.state, node).map_err(|reason| Failure::Reserve {
-                    node: placement.node.clone(),
-                    reason: bind::failed("Reserve", enabled, &reason),
-                })?;
+                enabled
+                    .plugin
+                    .reserve(&self.pod, &mut self.state, node)
+                    .map_err(|reason| Failure::Reserve {
+                        node: placement.node.clone(),
+                        reason: bind::failed("Reserve", enabled, &reason),
+                    })?;
             }
             state.set_pod(self.pod.resources.as_ref().clone(), &placement.node, true);
             Ok(Some(placement))
@@ -299,11 +362,19 @@ impl Turn {
     }
 
     fn cycle<'a>(&'a self, snapshot: &'a Snapshot) -> Cycle<'a> {
-        Cycle { pod: &self.pod, state: &self.state, snapshot }
+        Cycle {
+            pod: &self.pod,
+            state: &self.state,
+            snapshot,
+        }
     }
 
     fn attempt(&self) -> Attempt<'_> {
-        Attempt { client: &self.shared.client, pod: &self.pod, state: &self.state }
+        Attempt {
+            client: &self.shared.client,
+            pod: &self.pod,
+            state: &self.state,
+        }
     }
 
     fn recorder(&self) -> &Recorder {

@@ -35,13 +35,26 @@ impl Hash for Selector {
 impl Selector {
     /// `None` if the selector is invalid; validation rejects it earlier.
     pub(crate) fn new(selector: &ApiSelector) -> Option<Self> {
-        let expressions = selector.match_expressions.iter().flatten().filter(|one| one.operator == "In");
+        let expressions = selector
+            .match_expressions
+            .iter()
+            .flatten()
+            .filter(|one| one.operator == "In");
         let single = expressions.filter_map(|expression| match expression.values.as_deref() {
             Some([value]) => Some((&expression.key, value)),
             _ => None,
         });
-        let anchors = selector.match_labels.iter().flatten().chain(single).map(token).collect();
-        Some(Self { parsed: LabelSelector::from_api(selector).ok()?, anchors })
+        let anchors = selector
+            .match_labels
+            .iter()
+            .flatten()
+            .chain(single)
+            .map(token)
+            .collect();
+        Some(Self {
+            parsed: LabelSelector::from_api(selector).ok()?,
+            anchors,
+        })
     }
 
     pub(crate) fn matches(&self, labels: Option<&BTreeMap<String, String>>) -> bool {
@@ -61,9 +74,14 @@ pub(crate) struct PodSelector {
 
 impl PodSelector {
     pub(crate) fn selects(&self, pod: &PodClass, snapshot: &Snapshot) -> bool {
-        let by_labels = |selector: &Selector| selector.matches(snapshot.namespace_labels(&pod.namespace));
-        (self.namespaces.contains(&pod.namespace) || self.namespace_selector.as_ref().is_some_and(by_labels))
-            && self.labels.as_ref().is_some_and(|selector| selector.matches(Some(&pod.labels)))
+        let by_labels =
+            |selector: &Selector| selector.matches(snapshot.namespace_labels(&pod.namespace));
+        (self.namespaces.contains(&pod.namespace)
+            || self.namespace_selector.as_ref().is_some_and(by_labels))
+            && self
+                .labels
+                .as_ref()
+                .is_some_and(|selector| selector.matches(Some(&pod.labels)))
     }
 }
 
@@ -85,7 +103,10 @@ impl Hash for NodeQuery {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (&self.labels, &self.keys).hash(state);
         // The API's types have no hash.
-        self.affinity.as_ref().and_then(|affinity| serde_json::to_vec(affinity).ok()).hash(state);
+        self.affinity
+            .as_ref()
+            .and_then(|affinity| serde_json::to_vec(affinity).ok())
+            .hash(state);
     }
 }
 
@@ -93,14 +114,26 @@ impl NodeQuery {
     /// The nodes that `nodeSelector` and the required node affinity of a pod select.
     pub(crate) fn of(spec: &PodSpec) -> Self {
         let labels = spec.node_selector.clone().unwrap_or_default();
-        Self { labels, affinity: required_node_affinity(spec).cloned(), ..Self::default() }
+        Self {
+            labels,
+            affinity: required_node_affinity(spec).cloned(),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn selects(&self, info: &NodeInfo) -> bool {
         let Some(node) = &info.node else { return false };
-        self.labels.iter().all(|(key, value)| info.label(key) == Some(value))
+        self.labels
+            .iter()
+            .all(|(key, value)| info.label(key) == Some(value))
             && self.keys.iter().all(|key| info.label(key).is_some())
-            && self.affinity.as_ref().is_none_or(|affinity| selector_matches(affinity, node))
-            && self.tolerations.as_ref().is_none_or(|tolerations| tolerates_node(tolerations, info))
+            && self
+                .affinity
+                .as_ref()
+                .is_none_or(|affinity| selector_matches(affinity, node))
+            && self
+                .tolerations
+                .as_ref()
+                .is_none_or(|tolerations| tolerates_node(tolerations, info))
     }
 }

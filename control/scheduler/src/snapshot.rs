@@ -105,15 +105,26 @@ impl Snapshot {
     }
 
     /// The terms of pods on nodes that select a pod, each once.
-    pub(crate) fn terms_selecting<'a>(&'a self, pod: &'a PodClass) -> impl Iterator<Item = &'a Arc<AffinityTerm>> {
-        self.index.terms_for(pod).filter(|term| term.pods.selects(pod, self))
+    pub(crate) fn terms_selecting<'a>(
+        &'a self,
+        pod: &'a PodClass,
+    ) -> impl Iterator<Item = &'a Arc<AffinityTerm>> {
+        self.index
+            .terms_for(pod)
+            .filter(|term| term.pods.selects(pod, self))
     }
 
     /// Adds or updates a node. Returns whether anything changed that filters look at.
     pub fn set_node(&mut self, node: &Node) -> bool {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let id = self.slot(name);
-        self.images.set(id, node.status.as_ref().and_then(|status| status.images.as_deref()).unwrap_or_default());
+        self.images.set(
+            id,
+            node.status
+                .as_ref()
+                .and_then(|status| status.images.as_deref())
+                .unwrap_or_default(),
+        );
         let node = schedulable_part(node);
         match &self.slots[id].node {
             Some(known) if **known == node => return false,
@@ -131,7 +142,9 @@ impl Snapshot {
 
     /// Removes a node. Its pods stay until they are removed too.
     pub fn remove_node(&mut self, name: &str) {
-        let Some(id) = self.node(name).map(|info| info.id) else { return };
+        let Some(id) = self.node(name).map(|info| info.id) else {
+            return;
+        };
         self.order.retain(|other| *other != id);
         self.images.set(id, &[]);
         self.slots[id].set_node(None);
@@ -174,16 +187,27 @@ impl Snapshot {
         }
         let pod = Arc::new(pod);
         self.slots[node].add_pod(Arc::clone(&pod));
-        self.pods.insert(Arc::clone(&pod.uid), Placed { pod, node, is_assumed });
+        self.pods.insert(
+            Arc::clone(&pod.uid),
+            Placed {
+                pod,
+                node,
+                is_assumed,
+            },
+        );
     }
 
     /// Removes a pod from its node, or ends its nomination.
     pub fn remove_pod(&mut self, uid: &str) {
         if let Some(Placed { pod, node, .. }) = self.nominated.remove(uid) {
-            self.slots[node].nominated.retain(|other| other.uid != pod.uid);
+            self.slots[node]
+                .nominated
+                .retain(|other| other.uid != pod.uid);
             self.release(node);
         }
-        let Some(Placed { pod, node, .. }) = self.pods.remove(uid) else { return };
+        let Some(Placed { pod, node, .. }) = self.pods.remove(uid) else {
+            return;
+        };
         self.index.remove(&pod.class, node);
         self.pod_journal.push((Arc::clone(&pod.class), node, -1));
         for claim in &pod.claims {
@@ -199,9 +223,17 @@ impl Snapshot {
     /// Reserves resources for a pending pod on a node, until it is bound or removed.
     pub fn nominate(&mut self, pod: &PodInfo, node: &str) {
         self.remove_pod(pod.uid());
-        let (pod, node) = (Arc::clone(&pod.resources), self.slot(node));
+        let pod = Arc::clone(&pod.resources);
+        let node = self.slot(node);
         self.slots[node].nominated.push(Arc::clone(&pod));
-        self.nominated.insert(Arc::clone(&pod.uid), Placed { pod, node, is_assumed: false });
+        self.nominated.insert(
+            Arc::clone(&pod.uid),
+            Placed {
+                pod,
+                node,
+                is_assumed: false,
+            },
+        );
     }
 
     /// The resources that a pod holds, on its node or by its nomination.
@@ -233,9 +265,16 @@ impl Snapshot {
 
 /// The fields of a node that plugins use. Heartbeats change only other fields.
 fn schedulable_part(node: &Node) -> Node {
-    let ObjectMeta { name, uid, labels, .. } = &node.metadata;
+    let ObjectMeta {
+        name, uid, labels, ..
+    } = &node.metadata;
     Node {
-        metadata: ObjectMeta { name: name.clone(), uid: uid.clone(), labels: labels.clone(), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            name: name.clone(),
+            uid: uid.clone(),
+            labels: labels.clone(),
+            ..ObjectMeta::default()
+        },
         spec: node.spec.clone(),
         status: node.status.as_ref().map(|status| NodeStatus {
             allocatable: status.allocatable.clone(),
@@ -259,7 +298,10 @@ mod tests {
         snapshot.assume(&asking("a", "100m"), "n");
         assert_eq!(snapshot.nodes().len(), 0, "the node is not known yet");
         assert!(snapshot.set_node(&node("n", "2", &json!({}))));
-        assert!(!snapshot.set_node(&node("n", "2", &json!({"status": {"conditions": []}}))), "a heartbeat");
+        assert!(
+            !snapshot.set_node(&node("n", "2", &json!({"status": {"conditions": []}}))),
+            "a heartbeat"
+        );
         snapshot.assume(&asking("a", "150m"), "n");
         snapshot.assume(&asking("b", "50m"), "n");
         snapshot.nominate(&asking("c", "1"), "n");

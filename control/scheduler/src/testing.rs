@@ -23,24 +23,41 @@ pub(crate) fn merged(mut object: Value, more: &Value) -> Value {
 
 pub(crate) fn node(name: &str, cpu: &str, more: &Value) -> Node {
     let status = json!({"allocatable": {"cpu": cpu, "memory": "4Gi", "pods": "9"}});
-    from_value(merged(json!({"metadata": {"name": name}, "status": status}), more)).unwrap()
+    from_value(merged(
+        json!({"metadata": {"name": name}, "status": status}),
+        more,
+    ))
+    .unwrap()
 }
 
 pub(crate) fn pod(name: &str, cpu: &str, more: &Value) -> PodInfo {
     let pod = json!({
         "metadata": {"name": name, "namespace": "default", "uid": name},
-        "spec": {"containers": [{"name": "c", "image": "app", "resources": {"requests": {"cpu": cpu}}}]},
+        "spec": {
+            "containers": [{
+                "name": "c",
+                "image": "app",
+                "resources": {"requests": {"cpu": cpu}},
+            }],
+        },
     });
     PodInfo::new(Arc::new(from_value(merged(pod, more)).unwrap()))
 }
 
 pub(crate) fn config(fields: &Value) -> Result<Config, String> {
-    let head = json!({"apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration"});
+    let head = json!({
+        "apiVersion": "kubescheduler.config.k8s.io/v1",
+        "kind": "KubeSchedulerConfiguration",
+    });
     Config::parse(&merged(head, fields).to_string()).map_err(|error| error.to_string())
 }
 
 pub(crate) fn profile_with(fields: &Value, handle: &Handle) -> Result<Profile, String> {
-    let profiles = Profile::all(&config(&json!({"profiles": [fields]}))?, &default_plugins(), handle);
+    let profiles = Profile::all(
+        &config(&json!({"profiles": [fields]}))?,
+        &default_plugins(),
+        handle,
+    );
     Ok(profiles.map_err(|error| error.to_string())?.remove(0))
 }
 
@@ -54,7 +71,11 @@ pub(crate) fn choices(snapshot: &Snapshot, pod: &PodInfo) -> String {
 }
 
 pub(crate) fn choices_of(profile: &Profile, snapshot: &Snapshot, pod: &PodInfo) -> String {
-    let cycle = Cycle { pod, state: &profile.observe(pod), snapshot };
+    let cycle = Cycle {
+        pod,
+        state: &profile.observe(pod),
+        snapshot,
+    };
     let choose = |seed| plan(profile, cycle, Hints { start: 0, seed }).map(|result| result.node);
     match (0..8).map(choose).collect::<Result<BTreeSet<_>, _>>() {
         Ok(nodes) => Vec::from_iter(nodes).join(" "),

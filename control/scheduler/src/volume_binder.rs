@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use skep_clock::InstantExt as _;
 use skep_informer::Informer;
 use skep_registry::{
-    PodClaim, available_volumes, check_owner, claim_class, is_fully_bound, pod_claims, request, reserved_volume,
-    volume_name,
+    PodClaim, available_volumes, check_owner, claim_class, is_fully_bound, pod_claims, request,
+    reserved_volume, volume_name,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -78,30 +78,50 @@ impl VolumeBinder {
         let mut volumes = PodVolumes::default();
         for claim in pod_claims(pod) {
             if let Err(reason) = self.add_claim(&mut volumes, pod, &claim) {
-                return PodVolumes { refusal: Some(reason), ..PodVolumes::default() };
+                return PodVolumes {
+                    refusal: Some(reason),
+                    ..PodVolumes::default()
+                };
             }
         }
-        volumes.delayed.sort_by_key(|delayed| request(&delayed.claim));
+        volumes
+            .delayed
+            .sort_by_key(|delayed| request(&delayed.claim));
         volumes.csi_volumes = self.csi.volumes_of(pod);
         volumes.csi = Some(self.csi.clone());
         volumes
     }
 
     /// Adds one claim of the pod. The error says why the pod cannot run anywhere yet.
-    fn add_claim(&self, volumes: &mut PodVolumes, pod: &Pod, wanted: &PodClaim) -> Result<(), String> {
-        let (key, name) = (claim_key(pod, &wanted.name), &wanted.name);
+    fn add_claim(
+        &self,
+        volumes: &mut PodVolumes,
+        pod: &Pod,
+        wanted: &PodClaim,
+    ) -> Result<(), String> {
+        let key = claim_key(pod, &wanted.name);
+        let name = &wanted.name;
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let assumed = self.assumed.lock().claims.get(&key).cloned();
         let Some(claim) = assumed.or_else(|| self.claims.get(namespace, name)) else {
             return Err(if wanted.is_ephemeral {
-                format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}")
+                format!(
+                    "waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"
+                )
             } else {
                 format!("persistentvolumeclaim {name:?} not found")
             });
         };
-        if claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost") {
+        if claim
+            .status
+            .as_ref()
+            .and_then(|status| status.phase.as_deref())
+            == Some("Lost")
+        {
             let volume = volume_name(&claim).unwrap_or_default();
-            return Err(format!("persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"));
+            return Err(format!(
+                "persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"
+            ));
         }
         if claim.metadata.deletion_timestamp.is_some() {
             return Err(format!("persistentvolumeclaim {name:?} is being deleted"));
@@ -109,12 +129,19 @@ impl VolumeBinder {
         if wanted.is_ephemeral {
             check_owner(pod, &claim)?;
         }
-        let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+        let modes = claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.access_modes.as_deref())
+            .unwrap_or_default();
         if modes.iter().any(|mode| mode == "ReadWriteOncePod") {
             volumes.exclusive.push(key);
         }
         if is_fully_bound(&claim) {
-            match self.volumes.get("", volume_name(&claim).unwrap_or_default()) {
+            match self
+                .volumes
+                .get("", volume_name(&claim).unwrap_or_default())
+            {
                 Some(volume) => volumes.bound.push(volume),
                 None => volumes.is_volume_gone = true,
             }
@@ -122,7 +149,8 @@ impl VolumeBinder {
         }
         let class = claim_class(&claim).and_then(|class| self.classes.get("", class));
         let is_delayed = |class: &Arc<StorageClass>| {
-            class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer") && volume_name(&claim).is_none()
+            class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
+                && volume_name(&claim).is_none()
         };
         let Some(class) = class.filter(is_delayed) else {
             return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
@@ -131,7 +159,10 @@ impl VolumeBinder {
         volumes.delayed.push(DelayedClaim {
             class,
             reserved: reserved_volume(&claim, &candidates).cloned(),
-            available: available_volumes(&claim, &candidates).into_iter().cloned().collect(),
+            available: available_volumes(&claim, &candidates)
+                .into_iter()
+                .cloned()
+                .collect(),
             claim,
         });
         Ok(())
@@ -140,8 +171,14 @@ impl VolumeBinder {
     /// The volumes that name the claim, and those of its class that name none.
     fn candidates(&self, claim: &PersistentVolumeClaim) -> Vec<Arc<PersistentVolume>> {
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
-        let mut found = self.volume_index.reserved(&text(&claim.metadata.namespace), &text(&claim.metadata.name));
-        found.extend(self.volume_index.free(claim_class(claim).unwrap_or_default()));
+        let mut found = self.volume_index.reserved(
+            &text(&claim.metadata.namespace),
+            &text(&claim.metadata.name),
+        );
+        found.extend(
+            self.volume_index
+                .free(claim_class(claim).unwrap_or_default()),
+        );
         let assumed = self.assumed.lock();
         for volume in &mut found {
             if let Some(newer) = assumed.volumes.get(&text(&volume.metadata.name)) {
@@ -158,7 +195,8 @@ impl VolumeBinder {
                 let name = volume.metadata.name.clone().unwrap_or_default();
                 let api: Api<PersistentVolume> = Api::all(client.clone());
                 let written = api.replace(&name, &PostParams::default(), volume).await;
-                self.volumes.record(written.map_err(|error| skep_informer::describe(&error))?);
+                self.volumes
+                    .record(written.map_err(|error| skep_informer::describe(&error))?);
                 self.assumed.lock().volumes.remove(&name);
             }
             Binding::Provision(claim) => {
@@ -166,8 +204,12 @@ impl VolumeBinder {
                 let namespace = claim.metadata.namespace.clone().unwrap_or_default();
                 let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
                 let written = api.replace(&name, &PostParams::default(), claim).await;
-                self.claims.record(written.map_err(|error| skep_informer::describe(&error))?);
-                self.assumed.lock().claims.remove(&format!("{namespace}/{name}"));
+                self.claims
+                    .record(written.map_err(|error| skep_informer::describe(&error))?);
+                self.assumed
+                    .lock()
+                    .claims
+                    .remove(&format!("{namespace}/{name}"));
             }
             Binding::Decided(_) => {}
         }
@@ -177,26 +219,45 @@ impl VolumeBinder {
     /// Whether a claim is bound. The error says why it will not be.
     fn is_bound(&self, claim: &PersistentVolumeClaim, node: &str) -> Result<bool, String> {
         let name = claim.metadata.name.as_deref().unwrap_or_default();
-        let current = self.claims.get(claim.metadata.namespace.as_deref().unwrap_or_default(), name);
+        let current = self.claims.get(
+            claim.metadata.namespace.as_deref().unwrap_or_default(),
+            name,
+        );
         let current = current.filter(|current| current.metadata.uid == claim.metadata.uid);
         let current = current.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
         if !is_fully_bound(&current) {
             let is_decided = is_decided(&current, node, self.candidates(&current).iter())
-                || self.assumed.lock().claims.values().any(|assumed| assumed.metadata.uid == claim.metadata.uid);
-            return if is_decided { Ok(false) } else { Err(format!("provisioning failed for PVC {name:?}")) };
+                || self
+                    .assumed
+                    .lock()
+                    .claims
+                    .values()
+                    .any(|assumed| assumed.metadata.uid == claim.metadata.uid);
+            return if is_decided {
+                Ok(false)
+            } else {
+                Err(format!("provisioning failed for PVC {name:?}"))
+            };
         }
         let volume = volume_name(&current).unwrap_or_default();
         match (self.volumes.get("", volume), self.nodes.get("", node)) {
-            (Some(current), Some(to)) if !is_reachable(&current, &to) => {
-                Err(format!("pv {volume:?} node affinity doesn't match node {node:?}"))
-            }
+            (Some(current), Some(to)) if !is_reachable(&current, &to) => Err(format!(
+                "pv {volume:?} node affinity doesn't match node {node:?}"
+            )),
             (current, _) => Ok(current.is_some()),
         }
     }
 
     /// Decides which volumes the pod's claims get on a node.
-    pub(crate) fn reserve(&self, pod: &PodInfo, volumes: &PodVolumes, node: &Node) -> Result<(), String> {
-        let bindings = volumes.bindings(node).map_err(|reasons| reasons.join(", "))?;
+    pub(crate) fn reserve(
+        &self,
+        pod: &PodInfo,
+        volumes: &PodVolumes,
+        node: &Node,
+    ) -> Result<(), String> {
+        let bindings = volumes
+            .bindings(node)
+            .map_err(|reasons| reasons.join(", "))?;
         if bindings.is_empty() {
             return Ok(());
         }
@@ -204,10 +265,14 @@ impl VolumeBinder {
         for binding in &bindings {
             match binding {
                 Binding::Volume(_, volume) => {
-                    assumed.volumes.insert(volume.metadata.name.clone().unwrap_or_default(), Arc::clone(volume));
+                    assumed.volumes.insert(
+                        volume.metadata.name.clone().unwrap_or_default(),
+                        Arc::clone(volume),
+                    );
                 }
                 Binding::Provision(claim) => {
-                    let key = claim_key(&pod.pod, claim.metadata.name.as_deref().unwrap_or_default());
+                    let key =
+                        claim_key(&pod.pod, claim.metadata.name.as_deref().unwrap_or_default());
                     assumed.claims.insert(key, Arc::clone(claim));
                 }
                 Binding::Decided(_) => {}
@@ -223,10 +288,13 @@ impl VolumeBinder {
         for binding in assumed.bindings.remove(pod.uid()).unwrap_or_default() {
             match binding {
                 Binding::Volume(_, volume) => {
-                    assumed.volumes.remove(volume.metadata.name.as_deref().unwrap_or_default());
+                    assumed
+                        .volumes
+                        .remove(volume.metadata.name.as_deref().unwrap_or_default());
                 }
                 Binding::Provision(claim) => {
-                    let key = claim_key(&pod.pod, claim.metadata.name.as_deref().unwrap_or_default());
+                    let key =
+                        claim_key(&pod.pod, claim.metadata.name.as_deref().unwrap_or_default());
                     assumed.claims.remove(&key);
                 }
                 Binding::Decided(_) => {}
@@ -242,15 +310,23 @@ impl VolumeBinder {
         node: &str,
         within: Duration,
     ) -> Result<(), String> {
-        let Some(bindings) = self.assumed.lock().bindings.get(pod.uid()).cloned() else { return Ok(()) };
+        let Some(bindings) = self.assumed.lock().bindings.get(pod.uid()).cloned() else {
+            return Ok(());
+        };
         for binding in &bindings {
             self.write(client, binding).await?;
         }
         let mut changes = self.claim_changes.subscribe();
         let deadline = Instant::now().plus(within);
         loop {
-            let bound = bindings.iter().map(|binding| self.is_bound(binding.claim(), node));
-            if bound.collect::<Result<Vec<bool>, String>>()?.into_iter().all(|bound| bound) {
+            let bound = bindings
+                .iter()
+                .map(|binding| self.is_bound(binding.claim(), node));
+            if bound
+                .collect::<Result<Vec<bool>, String>>()?
+                .into_iter()
+                .all(|bound| bound)
+            {
                 return Ok(());
             }
             if Instant::now() > deadline {

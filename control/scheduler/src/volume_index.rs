@@ -15,9 +15,10 @@ impl VolumeIndex {
     pub fn new(volumes: &Informer<PersistentVolume>) -> Self {
         Self(volumes.index("binding", |volume| {
             vec![match claim_ref(volume) {
-                Some(claim) => {
-                    claim_key(claim.namespace.as_deref().unwrap_or_default(), claim.name.as_deref().unwrap_or_default())
-                }
+                Some(claim) => claim_key(
+                    claim.namespace.as_deref().unwrap_or_default(),
+                    claim.name.as_deref().unwrap_or_default(),
+                ),
                 None => class_key(volume_class(volume)),
             }]
         }))

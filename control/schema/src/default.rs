@@ -31,7 +31,9 @@ pub fn defaults_fit(object: &Map<String, Value>, schema: &Structural) -> bool {
 
 /// The size of a schema's default, including nested defaults. Inexact above the limit.
 pub(crate) fn default_bytes(schema: &Structural) -> usize {
-    let Some(default) = &schema.default else { return 0 };
+    let Some(default) = &schema.default else {
+        return 0;
+    };
     let mut bytes = size(default);
     count_one(default, schema, &mut bytes);
     bytes
@@ -44,7 +46,9 @@ fn size(value: &Value) -> usize {
 /// Sums the bytes that [`fill`] would add, stopping at the limit.
 fn count_fields(fields: &Map<String, Value>, schema: &Structural, added: &mut usize) {
     let missing = defaulted(schema).filter(|(key, _)| !fields.contains_key(*key));
-    *added += missing.map(|(key, property)| key.len() + 4 + property.default_bytes).sum::<usize>();
+    *added += missing
+        .map(|(key, property)| key.len() + 4 + property.default_bytes)
+        .sum::<usize>();
     for (key, value) in fields {
         if let Some(child) = schema.child(key).0 {
             count_one(value, child, added);
@@ -57,13 +61,18 @@ fn count_one(value: &Value, schema: &Structural, added: &mut usize) {
         _ if *added > DEFAULTED_BYTES_MAX => {}
         (Value::Null, _) if !schema.nullable => *added += schema.default_bytes,
         (Value::Object(fields), _) => count_fields(fields, schema, added),
-        (Value::Array(items), Some(schema)) => items.iter().for_each(|item| count_one(item, schema, added)),
+        (Value::Array(items), Some(schema)) => {
+            items.iter().for_each(|item| count_one(item, schema, added))
+        }
         _ => {}
     }
 }
 
 fn defaulted(schema: &Structural) -> impl Iterator<Item = (&String, &Structural)> {
-    schema.defaulted.iter().filter_map(|key| schema.properties.get_key_value(key))
+    schema
+        .defaulted
+        .iter()
+        .filter_map(|key| schema.properties.get_key_value(key))
 }
 
 fn is_refused_null(value: &Value, schema: &Structural) -> bool {
@@ -72,8 +81,13 @@ fn is_refused_null(value: &Value, schema: &Structural) -> bool {
 
 fn fill(fields: &mut Map<String, Value>, schema: &Structural) {
     for (key, property) in defaulted(schema) {
-        let Some(default) = &property.default else { continue };
-        if fields.get(key).is_none_or(|value| is_refused_null(value, property)) {
+        let Some(default) = &property.default else {
+            continue;
+        };
+        if fields
+            .get(key)
+            .is_none_or(|value| is_refused_null(value, property))
+        {
             fields.insert(key.clone(), default.clone());
         }
     }
@@ -104,7 +118,9 @@ fn fill_one(value: &mut Value, schema: &Structural) {
 /// Removes nulls that are neither allowed nor replaced by a default.
 fn prune_nulls(fields: &mut Map<String, Value>, schema: &Structural) {
     fields.retain(|key, value| {
-        let Some(child) = schema.child(key).0 else { return true };
+        let Some(child) = schema.child(key).0 else {
+            return true;
+        };
         prune_nulls_in(value, child);
         !is_refused_null(value, child) || child.default.is_some()
     });
@@ -115,7 +131,9 @@ fn prune_nulls_in(value: &mut Value, schema: &Structural) {
         Value::Object(fields) => prune_nulls(fields, schema),
         Value::Array(items) => {
             if let Some(schema) = schema.items.as_deref() {
-                items.iter_mut().for_each(|item| prune_nulls_in(item, schema));
+                items
+                    .iter_mut()
+                    .for_each(|item| prune_nulls_in(item, schema));
             }
         }
         _ => {}
@@ -130,17 +148,31 @@ mod tests {
 
     #[test]
     fn defaults_replace_missing_values_and_nulls() {
-        let schema = Structural::read(
-            &json!({"type": "object", "properties": {"spec": {"type": "object", "default": {},
+        let schema = Structural::read(&json!({
+            "type": "object",
             "properties": {
-                "a": {"type": "string", "default": "A"},
-                "b": {"type": "string", "nullable": true, "default": "B"},
-                "c": {"type": "string"},
-                "list": {"type": "array", "items": {"type": "object", "properties": {"x": {"type": "integer", "default": 7}}}},
-            }}}}),
-        );
+                "spec": {
+                    "type": "object",
+                    "default": {},
+                    "properties": {
+                        "a": {"type": "string", "default": "A"},
+                        "b": {"type": "string", "nullable": true, "default": "B"},
+                        "c": {"type": "string"},
+                        "list": {
+                            "type": "array",
+                            "items": {
+                                "type": "object",
+                                "properties": {"x": {"type": "integer", "default": 7}},
+                            },
+                        },
+                    },
+                },
+            },
+        }));
         let filled = |value: Value| {
-            let Value::Object(mut fields) = value else { panic!("no object") };
+            let Value::Object(mut fields) = value else {
+                panic!("no object")
+            };
             set_defaults(&mut fields, &schema);
             Value::Object(fields)
         };

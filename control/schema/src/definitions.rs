@@ -60,7 +60,11 @@ impl Definitions {
     pub fn new() -> Self {
         let mut settings = SchemaSettings::openapi3();
         settings.transforms.clear();
-        Self { generator: settings.into_generator(), custom: Map::new(), kinds: BTreeMap::new() }
+        Self {
+            generator: settings.into_generator(),
+            custom: Map::new(),
+            kinds: BTreeMap::new(),
+        }
     }
 
     /// Adds a built-in type and the types of its fields. Returns its name.
@@ -72,7 +76,14 @@ impl Definitions {
     /// Adds a built-in kind and its list. Returns its name.
     pub fn add_kind<T: JsonSchema + Resource>(&mut self) -> String {
         let name = self.add::<T>();
-        self.of_kind(&name, Gvk { group: T::GROUP, version: T::VERSION, kind: T::KIND });
+        self.of_kind(
+            &name,
+            Gvk {
+                group: T::GROUP,
+                version: T::VERSION,
+                kind: T::KIND,
+            },
+        );
         name
     }
 
@@ -94,14 +105,22 @@ impl Definitions {
         let meta = self.add::<ListMeta>();
         let list = format!("{name}List");
         self.insert(&list, Value::Object(v3::list(gvk.kind, name, &meta)));
-        self.kinds.insert(list, Gvk { kind: &format!("{}List", gvk.kind), ..gvk }.value());
+        self.kinds.insert(
+            list,
+            Gvk {
+                kind: &format!("{}List", gvk.kind),
+                ..gvk
+            }
+            .value(),
+        );
         self.kinds.insert(name.to_owned(), gvk.value());
     }
 
     /// All schemas, by name.
     #[must_use]
     pub fn schemas(mut self) -> Map<String, Value> {
-        let mut all: BTreeMap<String, Value> = self.generator.take_definitions(false).into_iter().collect();
+        let mut all: BTreeMap<String, Value> =
+            self.generator.take_definitions(false).into_iter().collect();
         for (name, schema) in &mut all {
             v3::normalize(name, schema);
         }
@@ -123,8 +142,15 @@ fn with_metadata(schema: &Value, meta: &str) -> Value {
     };
     let text = |description: &str| json!({"description": description, "type": "string"});
     let properties = schema["properties"].take();
-    let mut properties = if let Value::Object(properties) = properties { properties } else { Map::new() };
-    properties.insert("apiVersion".to_owned(), text("APIVersion defines the versioned schema of this object."));
+    let mut properties = if let Value::Object(properties) = properties {
+        properties
+    } else {
+        Map::new()
+    };
+    properties.insert(
+        "apiVersion".to_owned(),
+        text("APIVersion defines the versioned schema of this object."),
+    );
     properties.insert("kind".to_owned(), text("The kind of this object."));
     let about = "Standard object's metadata, which all kinds have.";
     let meta = json!({"description": about, "allOf": [{"$ref": format!("{}{meta}", v3::PREFIX)}]});
@@ -159,34 +185,60 @@ mod tests {
     use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
     fn at(shape: &ObjectShape, path: &[&str]) -> ShapeId {
-        path.iter().fold(shape.root, |id, name| match shape.shape(id) {
-            Shape::Map { fields, rest } => fields.get(*name).map(|f| f.shape).or(*rest).unwrap(),
-            Shape::Keyed { item, .. } => *item,
-            other => panic!("{name} of {other:?}"),
-        })
+        path.iter()
+            .fold(shape.root, |id, name| match shape.shape(id) {
+                Shape::Map { fields, rest } => {
+                    fields.get(*name).map(|f| f.shape).or(*rest).unwrap()
+                }
+                Shape::Keyed { item, .. } => *item,
+                other => panic!("{name} of {other:?}"),
+            })
     }
 
     #[test]
     fn pod_schema_has_fields_and_references() {
         let pod = ObjectShape::of::<Pod>();
-        let Shape::Map { fields, .. } = pod.shape(at(&pod, &["spec"])) else { panic!() };
-        assert_eq!(fields["containers"].patch.merge_key.as_deref(), Some("name"));
+        let Shape::Map { fields, .. } = pod.shape(at(&pod, &["spec"])) else {
+            panic!()
+        };
+        assert_eq!(
+            fields["containers"].patch.merge_key.as_deref(),
+            Some("name")
+        );
         assert_eq!(*pod.shape(fields["nodeSelector"].shape), Shape::Leaf);
-        let Shape::Keyed { keys, item } = pod.shape(fields["containers"].shape) else { panic!() };
+        let Shape::Keyed { keys, item } = pod.shape(fields["containers"].shape) else {
+            panic!()
+        };
         assert_eq!(*keys[0].name, *"name");
-        let Shape::Map { fields, .. } = pod.shape(*item) else { panic!() };
-        let Shape::Keyed { keys, .. } = pod.shape(fields["ports"].shape) else { panic!() };
+        let Shape::Map { fields, .. } = pod.shape(*item) else {
+            panic!()
+        };
+        let Shape::Keyed { keys, .. } = pod.shape(fields["ports"].shape) else {
+            panic!()
+        };
         let defaults: Vec<_> = keys.iter().map(|k| (&*k.name, k.default.clone())).collect();
-        assert_eq!(defaults, [("containerPort", Some(json!(0))), ("protocol", Some(json!("TCP")))]);
+        assert_eq!(
+            defaults,
+            [
+                ("containerPort", Some(json!(0))),
+                ("protocol", Some(json!("TCP")))
+            ]
+        );
         assert_eq!(*pod.shape(fields["command"].shape), Shape::Leaf);
-        assert!(matches!(pod.shape(at(&pod, &["metadata", "labels"])), Shape::Map { rest: Some(_), .. }));
+        assert!(matches!(
+            pod.shape(at(&pod, &["metadata", "labels"])),
+            Shape::Map { rest: Some(_), .. }
+        ));
         assert_eq!(*pod.shape(at(&pod, &["spec", "nodeName"])), Shape::Leaf);
     }
 
     #[test]
     fn field_of_an_atomic_type_can_be_merged() {
         let volume = ObjectShape::of::<PersistentVolume>();
-        assert!(matches!(volume.shape(at(&volume, &["spec", "claimRef"])), Shape::Map { .. }));
+        assert!(matches!(
+            volume.shape(at(&volume, &["spec", "claimRef"])),
+            Shape::Map { .. }
+        ));
         let event = ObjectShape::of::<Event>();
         assert_eq!(*event.shape(at(&event, &["involvedObject"])), Shape::Leaf);
     }
@@ -200,14 +252,25 @@ mod tests {
 
     #[test]
     fn custom_kind_gets_a_list_schema() {
-        let gvk = Gvk { group: "example.com", version: "v1", kind: "Widget" };
+        let gvk = Gvk {
+            group: "example.com",
+            version: "v1",
+            kind: "Widget",
+        };
         let name = gvk.schema_name();
         assert_eq!(name, "com.example.v1.Widget");
         let mut definitions = Definitions::new();
-        definitions.insert_kind(&name, gvk, &json!({"type": "object", "properties": {"spec": {"type": "object"}}}));
+        definitions.insert_kind(
+            &name,
+            gvk,
+            &json!({"type": "object", "properties": {"spec": {"type": "object"}}}),
+        );
         let schemas = definitions.schemas();
         let widget = &schemas[&name];
-        assert_eq!(widget["x-kubernetes-group-version-kind"], json!([gvk.value()]));
+        assert_eq!(
+            widget["x-kubernetes-group-version-kind"],
+            json!([gvk.value()])
+        );
         let meta = &widget["properties"]["metadata"]["allOf"][0]["$ref"];
         assert!(schemas.contains_key(meta.as_str().unwrap().rsplit('/').next().unwrap()));
         let about = |field: &str| widget["properties"][field]["description"].as_str().unwrap();
@@ -215,31 +278,71 @@ mod tests {
         assert!(about("apiVersion").starts_with("APIVersion defines "));
         assert!(about("metadata").starts_with("Standard object's metadata"));
         assert_eq!(widget["properties"]["spec"]["type"], "object");
-        assert_eq!(schemas["com.example.v1.WidgetList"]["properties"]["items"]["type"], "array");
+        assert_eq!(
+            schemas["com.example.v1.WidgetList"]["properties"]["items"]["type"],
+            "array"
+        );
     }
 
     #[test]
     fn list_types_come_from_the_structural_schema() {
-        let shape = ObjectShape::of_custom(
-            &json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {
-                "ports": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["port", "protocol"],
-                    "items": {"type": "object", "properties": {"port": {"type": "integer"},
-                        "protocol": {"type": "string", "default": "TCP"}}}},
-                "names": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
-                "plain": {"type": "array", "items": {"type": "string"}},
-                "whole": {"type": "object", "x-kubernetes-map-type": "atomic", "properties": {"a": {"type": "string"}}},
-                "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
-            }}}}),
-        );
+        let shape = ObjectShape::of_custom(&json!({
+            "type": "object",
+            "properties": {
+                "spec": {
+                    "type": "object",
+                    "properties": {
+                        "ports": {
+                            "type": "array",
+                            "x-kubernetes-list-type": "map",
+                            "x-kubernetes-list-map-keys": ["port", "protocol"],
+                            "items": {
+                                "type": "object",
+                                "properties": {
+                                    "port": {"type": "integer"},
+                                    "protocol": {"type": "string", "default": "TCP"},
+                                },
+                            },
+                        },
+                        "names": {
+                            "type": "array",
+                            "x-kubernetes-list-type": "set",
+                            "items": {"type": "string"},
+                        },
+                        "plain": {"type": "array", "items": {"type": "string"}},
+                        "whole": {
+                            "type": "object",
+                            "x-kubernetes-map-type": "atomic",
+                            "properties": {"a": {"type": "string"}},
+                        },
+                        "free": {
+                            "type": "object",
+                            "x-kubernetes-preserve-unknown-fields": true,
+                        },
+                    },
+                },
+            },
+        }));
         let spec = |name| shape.shape(at(&shape, &["spec", name]));
-        let Shape::Keyed { keys, .. } = spec("ports") else { panic!() };
-        let key = |name: &str, default| Key { name: name.into(), default };
-        assert_eq!(**keys, [key("port", None), key("protocol", Some("TCP".into()))]);
+        let Shape::Keyed { keys, .. } = spec("ports") else {
+            panic!()
+        };
+        let key = |name: &str, default| Key {
+            name: name.into(),
+            default,
+        };
+        assert_eq!(
+            **keys,
+            [key("port", None), key("protocol", Some("TCP".into()))]
+        );
         assert_eq!(*spec("names"), Shape::Set);
         assert_eq!(*spec("plain"), Shape::Leaf);
         assert_eq!(*spec("whole"), Shape::Leaf);
         let free = at(&shape, &["spec", "free"]);
         assert_eq!(at(&shape, &["spec", "free", "a", "b"]), free);
-        assert!(matches!(shape.shape(at(&shape, &["metadata"])), Shape::Map { rest: None, .. }));
+        assert!(matches!(
+            shape.shape(at(&shape, &["metadata"])),
+            Shape::Map { rest: None, .. }
+        ));
     }
 }

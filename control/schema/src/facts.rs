@@ -5,7 +5,8 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value, json};
 
-static FACTS: LazyLock<HashMap<&'static str, TypeFacts>> = LazyLock::new(|| parse(include_str!("facts.tsv")));
+static FACTS: LazyLock<HashMap<&'static str, TypeFacts>> =
+    LazyLock::new(|| parse(include_str!("facts.tsv")));
 
 /// The facts about a type.
 #[derive(Debug, Default)]
@@ -23,7 +24,9 @@ fn parse(text: &'static str) -> HashMap<&'static str, TypeFacts> {
         if let Some(field) = line.strip_prefix('\t') {
             let mut columns = field.split('\t');
             let name = columns.next().unwrap_or_default();
-            let facts = columns.filter_map(|column| column.split_once('=')).collect();
+            let facts = columns
+                .filter_map(|column| column.split_once('='))
+                .collect();
             types.entry(current).or_default().fields.insert(name, facts);
         } else {
             let (name, rest) = line.split_once('\t').unwrap_or((line, ""));
@@ -41,18 +44,29 @@ pub(crate) fn add(name: &str, schema: &mut Map<String, Value>) {
         schema.insert("x-kubernetes-map-type".to_owned(), "atomic".into());
     }
     let required: Vec<String> = match schema.get("required") {
-        Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+        Some(Value::Array(names)) => names
+            .iter()
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect(),
         _ => Vec::new(),
     };
-    let Some(Value::Object(properties)) = schema.get_mut("properties") else { return };
+    let Some(Value::Object(properties)) = schema.get_mut("properties") else {
+        return;
+    };
     for (field, schema) in properties {
-        let Value::Object(schema) = schema else { continue };
+        let Value::Object(schema) = schema else {
+            continue;
+        };
         let facts = facts.and_then(|facts| facts.fields.get(field.as_str()));
         for (fact, value) in facts.into_iter().flatten() {
             add_fact(schema, fact, value);
         }
         // A required scalar is a plain value in Go: if it is missing, it is zero.
-        let said = facts.into_iter().flatten().any(|(fact, _)| *fact == "default");
+        let said = facts
+            .into_iter()
+            .flatten()
+            .any(|(fact, _)| *fact == "default");
         if !said
             && required.contains(field)
             && let Some(zero) = zero(schema)
@@ -154,7 +168,10 @@ mod tests {
         for (name, facts) in &*FACTS {
             assert!(schemas.contains_key(*name), "{name}");
             for field in facts.fields.keys() {
-                assert!(schemas[*name]["properties"].get(*field).is_some(), "{name}.{field}");
+                assert!(
+                    schemas[*name]["properties"].get(*field).is_some(),
+                    "{name}.{field}"
+                );
             }
         }
     }
@@ -165,9 +182,18 @@ mod tests {
         for (name, schema) in everything() {
             for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
                 let list = schema["type"] == "array" && !name.ends_with("APIResource");
-                assert!(!list || schema.get("x-kubernetes-list-type").is_some(), "{name}.{field}");
-                let keys = schema["x-kubernetes-list-map-keys"].as_array().map_or(0, Vec::len);
-                assert_eq!(schema["x-kubernetes-list-type"] == "map", keys > 0, "{name}.{field}");
+                assert!(
+                    !list || schema.get("x-kubernetes-list-type").is_some(),
+                    "{name}.{field}"
+                );
+                let keys = schema["x-kubernetes-list-map-keys"]
+                    .as_array()
+                    .map_or(0, Vec::len);
+                assert_eq!(
+                    schema["x-kubernetes-list-type"] == "map",
+                    keys > 0,
+                    "{name}.{field}"
+                );
             }
         }
     }
@@ -179,7 +205,10 @@ mod tests {
             let mut names = Vec::new();
             v3::references(schema, &mut names);
             for reference in names {
-                assert!(schemas.contains_key(reference), "{name} refers to {reference}");
+                assert!(
+                    schemas.contains_key(reference),
+                    "{name} refers to {reference}"
+                );
             }
         }
     }
@@ -193,10 +222,17 @@ mod tests {
                 for (fact, value) in columns {
                     let (kind, names) = value.split_once(':').unwrap_or((value, ""));
                     let known = match *fact {
-                        "list" => (kind == "map") != names.is_empty() && ["map", "set", "atomic"].contains(&kind),
+                        "list" => {
+                            (kind == "map") != names.is_empty()
+                                && ["map", "set", "atomic"].contains(&kind)
+                        }
                         "map" => ["atomic", "granular"].contains(&kind),
-                        "patch" => ["merge", "replace", "retainKeys", "merge,retainKeys"].contains(&kind),
-                        "default" => *value == "none" || serde_json::from_str::<Value>(value).is_ok(),
+                        "patch" => {
+                            ["merge", "replace", "retainKeys", "merge,retainKeys"].contains(&kind)
+                        }
+                        "default" => {
+                            *value == "none" || serde_json::from_str::<Value>(value).is_ok()
+                        }
                         "enum" => value.contains('|') || !value.is_empty(),
                         _ => false,
                     };

@@ -109,7 +109,13 @@ pub fn encode(document: &Value) -> Vec<u8> {
 
 fn path_item(item: &Value) -> Message {
     let mut out = Message::default();
-    for (tag, method) in [(2, "get"), (3, "put"), (4, "post"), (5, "delete"), (8, "patch")] {
+    for (tag, method) in [
+        (2, "get"),
+        (3, "put"),
+        (4, "post"),
+        (5, "delete"),
+        (8, "patch"),
+    ] {
         if let Some(Value::Object(fields)) = item.get(method) {
             out.message(tag, &operation(fields));
         }
@@ -143,7 +149,10 @@ fn operation(fields: &Map<String, Value>) -> Message {
 
 fn parameters(out: &mut Message, tag: u32, list: Option<&Value>) {
     for parameter in list.and_then(Value::as_array).into_iter().flatten() {
-        let place = parameter.get("in").and_then(Value::as_str).unwrap_or_default();
+        let place = parameter
+            .get("in")
+            .and_then(Value::as_str)
+            .unwrap_or_default();
         let mut message = Message::default();
         let wrapped = if place == "body" {
             message.text(2, parameter.get("name"));
@@ -170,18 +179,37 @@ fn parameters(out: &mut Message, tag: u32, list: Option<&Value>) {
 
 fn schema(schema_value: &Value) -> Message {
     let mut out = Message::default();
-    let Value::Object(fields) = schema_value else { return out };
+    let Value::Object(fields) = schema_value else {
+        return out;
+    };
     let of = |name: &str| fields.get(name);
-    for (tag, name) in [(1, "$ref"), (2, "format"), (3, "title"), (4, "description"), (13, "pattern")] {
+    for (tag, name) in [
+        (1, "$ref"),
+        (2, "format"),
+        (3, "title"),
+        (4, "description"),
+        (13, "pattern"),
+    ] {
         out.text(tag, of(name));
     }
     for (tag, name) in [(6, "multipleOf"), (7, "maximum"), (9, "minimum")] {
         out.double(tag, of(name));
     }
-    for (tag, name) in [(8, "exclusiveMaximum"), (10, "exclusiveMinimum"), (16, "uniqueItems")] {
+    for (tag, name) in [
+        (8, "exclusiveMaximum"),
+        (10, "exclusiveMinimum"),
+        (16, "uniqueItems"),
+    ] {
         out.flag(tag, of(name));
     }
-    let lengths = ["maxLength", "minLength", "maxItems", "minItems", "maxProperties", "minProperties"];
+    let lengths = [
+        "maxLength",
+        "minLength",
+        "maxItems",
+        "minItems",
+        "maxProperties",
+        "minProperties",
+    ];
     for (tag, name) in [11, 12, 14, 15, 17, 18].into_iter().zip(lengths) {
         out.integer(tag, of(name));
     }
@@ -234,9 +262,11 @@ mod tests {
         let expected: Vec<u8> = [
             &b"\x0a\x032.0\x12\x06\x0a\x01K\x12\x011"[..],
             // The path's name and item, GET without responses, and the extension.
-            b"\x42\x18\x12\x16\x0a\x02/a\x12\x10\x12\x0e\x4a\x00\x6a\x0a\x0a\x03x-b\x12\x03\x12\x011",
+            b"\x42\x18\x12\x16\x0a\x02/a\x12\x10\x12\x0e\x4a\x00\x6a\x0a\x0a\
+              \x03x-b\x12\x03\x12\x011",
             // The definition's name, type and property.
-            b"\x4a\x21\x0a\x1f\x0a\x01T\x12\x1a\xb2\x01\x08\x0a\x06object\xca\x01\x0c\x0a\x0a\x0a\x01f\x12\x05\x0a\x03#/T",
+            b"\x4a\x21\x0a\x1f\x0a\x01T\x12\x1a\xb2\x01\x08\x0a\x06object\
+              \xca\x01\x0c\x0a\x0a\x0a\x01f\x12\x05\x0a\x03#/T",
         ]
         .concat();
         assert_eq!(encode(&document), expected);

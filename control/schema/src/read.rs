@@ -14,11 +14,21 @@ const DEPTH_MAX: usize = 200;
 
 /// The shape of `schema`, which can refer to `definitions`.
 pub(crate) fn shape(definitions: &Map<String, Value>, schema: &Value) -> ObjectShape {
-    let any = Shape::Map { fields: BTreeMap::new(), rest: Some(ANY) };
-    let mut reader = Reader { definitions, all: vec![Shape::Leaf, any], named: HashMap::new() };
+    let any = Shape::Map {
+        fields: BTreeMap::new(),
+        rest: Some(ANY),
+    };
+    let mut reader = Reader {
+        definitions,
+        all: vec![Shape::Leaf, any],
+        named: HashMap::new(),
+    };
     let root = reader.read(schema, 0);
     reader.all.shrink_to_fit();
-    ObjectShape { shapes: Arc::new(Shapes { all: reader.all }), root }
+    ObjectShape {
+        shapes: Arc::new(Shapes { all: reader.all }),
+        root,
+    }
 }
 
 struct Reader<'a> {
@@ -38,7 +48,9 @@ impl<'a> Reader<'a> {
         if let Some(name) = reference(schema) {
             // A field can be merged although its type is replaced as a whole elsewhere.
             return match self.definitions.get(name) {
-                Some(of) if text(schema, "x-kubernetes-map-type") == Some("granular") => self.object(of, depth + 1),
+                Some(of) if text(schema, "x-kubernetes-map-type") == Some("granular") => {
+                    self.object(of, depth + 1)
+                }
                 _ => self.named(name, depth),
             };
         }
@@ -60,7 +72,9 @@ impl<'a> Reader<'a> {
             return *id;
         }
         let definitions = self.definitions;
-        let Some(schema) = definitions.get(name) else { return ANY };
+        let Some(schema) = definitions.get(name) else {
+            return ANY;
+        };
         // Reserve the ID first, since types can be recursive.
         let id = self.push(Shape::Leaf);
         self.named.insert(name, id);
@@ -81,18 +95,31 @@ impl<'a> Reader<'a> {
             Some("atomic") => return LEAF,
             Some("set") => return self.push(Shape::Set),
             Some("map") => {
-                let keys = schema.get("x-kubernetes-list-map-keys").and_then(Value::as_array);
-                keys.into_iter().flatten().filter_map(Value::as_str).collect()
+                let keys = schema
+                    .get("x-kubernetes-list-map-keys")
+                    .and_then(Value::as_array);
+                keys.into_iter()
+                    .flatten()
+                    .filter_map(Value::as_str)
+                    .collect()
             }
             // Older types have a patch strategy instead of a list type.
-            _ => match (patch(schema).strategy, text(schema, "x-kubernetes-patch-merge-key")) {
+            _ => match (
+                patch(schema).strategy,
+                text(schema, "x-kubernetes-patch-merge-key"),
+            ) {
                 (PatchStrategy::Merge, Some(key)) => vec![key],
                 (PatchStrategy::Merge, None) => return self.push(Shape::Set),
                 _ => return LEAF,
             },
         };
-        let Some(items) = schema.get("items") else { return LEAF };
-        let keys = keys.into_iter().map(|name| Key { name: name.into(), default: self.default_of(items, name) });
+        let Some(items) = schema.get("items") else {
+            return LEAF;
+        };
+        let keys = keys.into_iter().map(|name| Key {
+            name: name.into(),
+            default: self.default_of(items, name),
+        });
         let keys: Box<[Key]> = keys.collect();
         let item = self.read(items, depth + 1);
         self.push(Shape::Keyed { keys, item })
@@ -109,13 +136,22 @@ impl<'a> Reader<'a> {
         if properties.is_none_or(Map::is_empty) {
             return match rest {
                 Some(ANY) | None => ANY,
-                rest => self.push(Shape::Map { fields: BTreeMap::new(), rest }),
+                rest => self.push(Shape::Map {
+                    fields: BTreeMap::new(),
+                    rest,
+                }),
             };
         }
         let mut fields = BTreeMap::new();
         for (name, of) in properties.into_iter().flatten() {
             let shape = self.read(of, depth + 1);
-            fields.insert(name.as_str().into(), Field { shape, patch: patch(of) });
+            fields.insert(
+                name.as_str().into(),
+                Field {
+                    shape,
+                    patch: patch(of),
+                },
+            );
         }
         self.push(Shape::Map { fields, rest })
     }
@@ -130,7 +166,9 @@ impl<'a> Reader<'a> {
 
     fn push(&mut self, shape: Shape) -> ShapeId {
         // Four billion shapes do not fit into memory. If there were more, they would be leaves.
-        let Ok(id) = u32::try_from(self.all.len()) else { return LEAF };
+        let Ok(id) = u32::try_from(self.all.len()) else {
+            return LEAF;
+        };
         self.all.push(shape);
         ShapeId(id)
     }
@@ -150,7 +188,10 @@ pub(crate) fn reference(schema: &Value) -> Option<&str> {
 
 fn patch(schema: &Value) -> Patch {
     let mut patch = Patch::default();
-    for word in text(schema, "x-kubernetes-patch-strategy").unwrap_or_default().split(',') {
+    for word in text(schema, "x-kubernetes-patch-strategy")
+        .unwrap_or_default()
+        .split(',')
+    {
         match word {
             "merge" => patch.strategy = PatchStrategy::Merge,
             "replace" => patch.strategy = PatchStrategy::Replace,

@@ -17,7 +17,10 @@ pub enum Additional {
 
 /// The schema of one value.
 #[derive(Debug, Default)]
-#[allow(missing_docs, reason = "the fields are the keywords of OpenAPI and its extensions")]
+#[allow(
+    missing_docs,
+    reason = "the fields are the keywords of OpenAPI and its extensions"
+)]
 pub struct Structural {
     /// `object`, `array`, `string`, `integer`, `number`, `boolean`; empty for any.
     pub kind: String,
@@ -43,7 +46,10 @@ pub struct Structural {
 
 /// The value's constraints besides its type.
 #[derive(Debug, Default)]
-#[allow(missing_docs, reason = "the fields are the keywords of OpenAPI and its extensions")]
+#[allow(
+    missing_docs,
+    reason = "the fields are the keywords of OpenAPI and its extensions"
+)]
 pub struct Checks {
     pub format: String,
     pub maximum: Option<f64>,
@@ -70,7 +76,9 @@ impl Structural {
     /// Reads a schema from a definition. A value that is not a schema allows everything.
     #[must_use]
     pub fn read(schema: &Value) -> Self {
-        let Some(fields) = schema.as_object() else { return Self::default() };
+        let Some(fields) = schema.as_object() else {
+            return Self::default();
+        };
         let flag = |key: &str| fields.get(key).and_then(Value::as_bool).unwrap_or(false);
         let text = |key: &str| fields.get(key).and_then(Value::as_str).map(str::to_owned);
         let additional = match fields.get("additionalProperties") {
@@ -84,10 +92,20 @@ impl Structural {
             defaulted: Vec::new(),
             kind: text("type").unwrap_or_default(),
             nullable: flag("nullable"),
-            default: fields.get("default").filter(|value| !value.is_null()).cloned(),
-            properties: properties.into_iter().flatten().map(|(key, s)| (key.clone(), Self::read(s))).collect(),
+            default: fields
+                .get("default")
+                .filter(|value| !value.is_null())
+                .cloned(),
+            properties: properties
+                .into_iter()
+                .flatten()
+                .map(|(key, s)| (key.clone(), Self::read(s)))
+                .collect(),
             additional,
-            items: fields.get("items").filter(|items| items.is_object()).map(|items| Box::new(Self::read(items))),
+            items: fields
+                .get("items")
+                .filter(|items| items.is_object())
+                .map(|items| Box::new(Self::read(items))),
             preserve: flag("x-kubernetes-preserve-unknown-fields"),
             embedded: flag("x-kubernetes-embedded-resource"),
             int_or_string: flag("x-kubernetes-int-or-string"),
@@ -95,9 +113,16 @@ impl Structural {
             list_keys: strings(fields, "x-kubernetes-list-map-keys"),
             map_type: text("x-kubernetes-map-type"),
             checks: Checks::read(fields),
-            rules: fields.get("x-kubernetes-validations").and_then(Value::as_array).cloned().unwrap_or_default(),
+            rules: fields
+                .get("x-kubernetes-validations")
+                .and_then(Value::as_array)
+                .cloned()
+                .unwrap_or_default(),
         };
-        let defaulted = read.properties.iter().filter(|(_, property)| property.default.is_some());
+        let defaulted = read
+            .properties
+            .iter()
+            .filter(|(_, property)| property.default.is_some());
         read.defaulted = defaulted.map(|(key, _)| key.clone()).collect();
         read.default_bytes = default::default_bytes(&read);
         read
@@ -117,7 +142,9 @@ impl Structural {
     /// Whether the schema or one inside it has rules.
     #[must_use]
     pub fn has_rules(&self) -> bool {
-        self.any(&|schema| !schema.rules.is_empty() || schema.checks.all_of.iter().any(|s| !s.rules.is_empty()))
+        self.any(&|schema| {
+            !schema.rules.is_empty() || schema.checks.all_of.iter().any(|s| !s.rules.is_empty())
+        })
     }
 
     /// The schema of the field at a path like `.spec.size` or `.labels['a']`.
@@ -138,7 +165,10 @@ impl Structural {
             if key.is_empty() {
                 return Err("unexpected end of JSON path".to_owned());
             }
-            schema = schema.child(key).0.ok_or("does not refer to a valid field")?;
+            schema = schema
+                .child(key)
+                .0
+                .ok_or("does not refer to a valid field")?;
             rest = next;
         }
         if path.is_empty() {
@@ -161,8 +191,19 @@ impl Checks {
         let number = |key: &str| fields.get(key).and_then(Value::as_f64);
         let integer = |key: &str| fields.get(key).and_then(Value::as_i64);
         let flag = |key: &str| fields.get(key).and_then(Value::as_bool).unwrap_or(false);
-        let text = |key: &str| fields.get(key).and_then(Value::as_str).filter(|text| !text.is_empty());
-        let list = |key: &str| -> Vec<Value> { fields.get(key).and_then(Value::as_array).cloned().unwrap_or_default() };
+        let text = |key: &str| {
+            fields
+                .get(key)
+                .and_then(Value::as_str)
+                .filter(|text| !text.is_empty())
+        };
+        let list = |key: &str| -> Vec<Value> {
+            fields
+                .get(key)
+                .and_then(Value::as_array)
+                .cloned()
+                .unwrap_or_default()
+        };
         let schemas = |key: &str| list(key).iter().map(Structural::read).collect();
         Self {
             format: text("format").unwrap_or_default().to_owned(),
@@ -183,12 +224,18 @@ impl Checks {
             all_of: schemas("allOf"),
             any_of: schemas("anyOf"),
             one_of: schemas("oneOf"),
-            not: fields.get("not").filter(|not| not.is_object()).map(|not| Box::new(Structural::read(not))),
+            not: fields
+                .get("not")
+                .filter(|not| not.is_object())
+                .map(|not| Box::new(Structural::read(not))),
         }
     }
 }
 
 fn strings(fields: &Map<String, Value>, key: &str) -> Vec<String> {
     let list = fields.get(key).and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(|value| value.as_str().map(str::to_owned)).collect()
+    list.into_iter()
+        .flatten()
+        .filter_map(|value| value.as_str().map(str::to_owned))
+        .collect()
 }

@@ -9,20 +9,31 @@ pub(crate) const PREFIX: &str = "#/components/schemas/";
 
 /// Types with a custom JSON encoding. Their schemas are upstream's.
 fn special(name: &str) -> Option<Value> {
-    let last = name.strip_prefix("io.k8s.").and_then(|name| name.rsplit('.').next())?;
+    let last = name
+        .strip_prefix("io.k8s.")
+        .and_then(|name| name.rsplit('.').next())?;
     match last {
         "Quantity" => Some(json!({"oneOf": [{"type": "string"}, {"type": "number"}]})),
-        "IntOrString" => Some(json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]})),
-        "JSON" | "JSONSchemaPropsOrArray" | "JSONSchemaPropsOrBool" | "JSONSchemaPropsOrStringArray" => Some(json!({})),
+        "IntOrString" => Some(
+            json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]}),
+        ),
+        "JSON"
+        | "JSONSchemaPropsOrArray"
+        | "JSONSchemaPropsOrBool"
+        | "JSONSchemaPropsOrStringArray" => Some(json!({})),
         _ => None,
     }
 }
 
 /// Converts the schema that `schemars` generates for a type.
 pub(crate) fn normalize(name: &str, schema: &mut Value) {
-    let Value::Object(fields) = schema else { return };
+    let Value::Object(fields) = schema else {
+        return;
+    };
     if let Some(mut special) = special(name) {
-        if let (Some(description), Some(special)) = (fields.remove("description"), special.as_object_mut()) {
+        if let (Some(description), Some(special)) =
+            (fields.remove("description"), special.as_object_mut())
+        {
             special.shift_insert(0, "description".to_owned(), description);
         }
         *schema = special;
@@ -31,8 +42,11 @@ pub(crate) fn normalize(name: &str, schema: &mut Value) {
     fields.shift_remove("title");
     // The server sets the metadata if an object has none.
     let properties = fields.get("properties").and_then(Value::as_object);
-    let object =
-        properties.is_some_and(|p| ["apiVersion", "kind", "metadata"].iter().all(|name| p.contains_key(*name)));
+    let object = properties.is_some_and(|p| {
+        ["apiVersion", "kind", "metadata"]
+            .iter()
+            .all(|name| p.contains_key(*name))
+    });
     if object && let Some(Value::Array(required)) = fields.get_mut("required") {
         required.retain(|name| name != "metadata");
         if required.is_empty() {
@@ -52,7 +66,9 @@ pub(crate) fn normalize(name: &str, schema: &mut Value) {
 
 /// Other keywords beside a `$ref` are ignored, so the reference moves into an `allOf`.
 fn part(schema: &mut Value) {
-    let Value::Object(fields) = schema else { return };
+    let Value::Object(fields) = schema else {
+        return;
+    };
     if fields.len() > 1
         && let Some(path) = fields.shift_remove("$ref")
     {
@@ -80,7 +96,10 @@ pub(crate) fn list(kind: &str, item: &str, meta: &str) -> Map<String, Value> {
                 "items": {"$ref": format!("{PREFIX}{item}")},
             },
             "kind": text("The kind of this list."),
-            "metadata": {"description": "Standard list metadata.", "allOf": [{"$ref": format!("{PREFIX}{meta}")}]},
+            "metadata": {
+                "description": "Standard list metadata.",
+                "allOf": [{"$ref": format!("{PREFIX}{meta}")}],
+            },
         },
     });
     match schema {

@@ -18,7 +18,12 @@ pub(crate) const FRONT_PROXY: &str = "front-proxy-client";
 ///
 /// # Errors
 /// A ConfigMap cannot be read or written.
-pub(crate) async fn publish(client: &Client, server: &str, ca_pem: &str, front_proxy_pem: &str) -> Result<()> {
+pub(crate) async fn publish(
+    client: &Client,
+    server: &str,
+    ca_pem: &str,
+    front_proxy_pem: &str,
+) -> Result<()> {
     let info = json!({"kubeconfig": cluster_only(server, ca_pem)?});
     write_map(client, "kube-public", "cluster-info", info).await?;
     let trust = json!({
@@ -30,28 +35,50 @@ pub(crate) async fn publish(client: &Client, server: &str, ca_pem: &str, front_p
         "requestheader-group-headers": json!(["X-Remote-Group"]).to_string(),
         "requestheader-extra-headers-prefix": json!(["X-Remote-Extra-"]).to_string(),
     });
-    write_map(client, "kube-system", "extension-apiserver-authentication", trust).await
+    write_map(
+        client,
+        "kube-system",
+        "extension-apiserver-authentication",
+        trust,
+    )
+    .await
 }
 
 /// Publishes the CA of the nodes' serving certificates, for clients that scrape the kubelet API.
 pub(crate) async fn publish_node_ca(client: &Client, pem: &str) -> Result<()> {
-    write_map(client, "kube-public", "kubelet-serving-ca", json!({"ca.crt": pem})).await
+    write_map(
+        client,
+        "kube-public",
+        "kubelet-serving-ca",
+        json!({"ca.crt": pem}),
+    )
+    .await
 }
 
 async fn write_map(client: &Client, namespace: &str, name: &str, data: Value) -> Result<()> {
     let api = Api::<ConfigMap>::namespaced(client.clone(), namespace);
-    let current = api.get_opt(name).await.with_context(|| format!("read {name}"))?;
+    let current = api
+        .get_opt(name)
+        .await
+        .with_context(|| format!("read {name}"))?;
     if current.is_some() {
         let patch = Patch::Merge(json!({"data": data}));
-        api.patch(name, &PatchParams::default(), &patch).await.with_context(|| format!("update {name}"))?;
+        api.patch(name, &PatchParams::default(), &patch)
+            .await
+            .with_context(|| format!("update {name}"))?;
         return Ok(());
     }
     let map = ConfigMap {
-        metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            name: Some(name.to_owned()),
+            ..ObjectMeta::default()
+        },
         data: skep_codec::from_value(data).with_context(|| format!("the data of {name}"))?,
         ..ConfigMap::default()
     };
-    api.create(&PostParams::default(), &map).await.with_context(|| format!("create {name}"))?;
+    api.create(&PostParams::default(), &map)
+        .await
+        .with_context(|| format!("create {name}"))?;
     Ok(())
 }
 
@@ -60,7 +87,9 @@ async fn write_map(client: &Client, namespace: &str, name: &str, data: Value) ->
 /// # Errors
 /// A block is not a certificate.
 pub fn ca_hashes(bundle_pem: &str) -> Result<Vec<String>> {
-    certificates(bundle_pem).map(|block| ca_hash(&encode(&block))).collect()
+    certificates(bundle_pem)
+        .map(|block| ca_hash(&encode(&block)))
+        .collect()
 }
 
 /// The hash of the first CA's public key, in `kubeadm`'s format: `sha256:` and 64 hexadecimal
@@ -69,7 +98,12 @@ pub fn ca_hashes(bundle_pem: &str) -> Result<Vec<String>> {
 /// # Errors
 /// The text is not a certificate.
 pub fn ca_hash(pem: &str) -> Result<String> {
-    let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("CA certificate is not PEM")?;
-    let (_, certificate) = X509Certificate::from_der(&block.contents).context("parse CA certificate")?;
-    Ok(format!("sha256:{}", skep_https::sha256_hex(certificate.public_key().raw)))
+    let (_, block) =
+        x509_parser::pem::parse_x509_pem(pem.as_bytes()).context("CA certificate is not PEM")?;
+    let (_, certificate) =
+        X509Certificate::from_der(&block.contents).context("parse CA certificate")?;
+    Ok(format!(
+        "sha256:{}",
+        skep_https::sha256_hex(certificate.public_key().raw)
+    ))
 }

@@ -30,39 +30,55 @@ pub(crate) async fn publish(client: Client) {
     if let Err(error) = crate::startup::retry(|| create_missing(client.clone())).await {
         tracing::error!(
             error = format!("{error:#}"),
-            "failed to create Gateway API CRDs and classes; Gateways and Ingresses may not work until restart"
+            "failed to create Gateway API CRDs and classes; Gateways and Ingresses may not work \
+             until restart"
         );
     }
 }
 
 async fn create_missing(client: Client) -> Result<()> {
     // Only a new cluster gets HSTS, because browsers remember it.
-    let annotations = json!({"ingressclass.kubernetes.io/is-default-class": "true", HSTS.0: HSTS.1});
+    let annotations =
+        json!({"ingressclass.kubernetes.io/is-default-class": "true", HSTS.0: HSTS.1});
     let mut class: IngressClass = from_value(json!({
         "metadata": {"name": CLASS, "annotations": annotations},
         "spec": {"controller": GATEWAY_CONTROLLER},
     }))?;
     let classes = Api::<IngressClass>::all(client.clone());
-    let current = classes.list(&Default::default()).await.context("list the IngressClasses")?;
+    let current = classes
+        .list(&Default::default())
+        .await
+        .context("list the IngressClasses")?;
     if current.iter().all(|it| it.name_any() != CLASS) {
         // The newest default wins, and a cluster that has a class keeps using it.
-        class.metadata.annotations.take_if(|_| !current.items.is_empty());
-        unless_present(classes.create(&PostParams::default(), &class).await).context("create the IngressClass")?;
+        class
+            .metadata
+            .annotations
+            .take_if(|_| !current.items.is_empty());
+        unless_present(classes.create(&PostParams::default(), &class).await)
+            .context("create the IngressClass")?;
     }
     let definitions = Api::all(client.clone());
     let all = definitions::all()?;
-    futures::future::try_join_all(all.iter().map(|definition| define(&definitions, definition))).await?;
+    futures::future::try_join_all(
+        all.iter()
+            .map(|definition| define(&definitions, definition)),
+    )
+    .await?;
 
     let kind = GroupVersionKind::gvk(GROUP, "v1", "GatewayClass");
     let resource = ApiResource::from_gvk_with_plural(&kind, "gatewayclasses");
-    let class = DynamicObject::new(CLASS, &resource).data(json!({"spec": {"controllerName": GATEWAY_CONTROLLER}}));
-    let (classes, began) = (Api::<DynamicObject>::all_with(client, &resource), tokio::time::Instant::now());
+    let class = DynamicObject::new(CLASS, &resource)
+        .data(json!({"spec": {"controllerName": GATEWAY_CONTROLLER}}));
+    let classes = Api::<DynamicObject>::all_with(client, &resource);
+    let began = tokio::time::Instant::now();
     if let Ok(Some(_)) = classes.get_opt(CLASS).await {
         return Ok(());
     }
     loop {
         match unless_present(classes.create(&PostParams::default(), &class).await) {
-            Err(kube::Error::Api(status)) if status.code == 404 && began.elapsed() < SERVED_WITHIN => {}
+            Err(kube::Error::Api(status))
+                if status.code == 404 && began.elapsed() < SERVED_WITHIN => {}
             created => return created.context("create the GatewayClass"),
         }
         tokio::time::sleep(RETRY).await;

@@ -77,20 +77,36 @@ impl Candidate {
         identity: String,
         stop: &CancellationToken,
     ) -> Self {
-        MASTER.get_or_create(&vec![("name", lease.to_owned())]).set(0);
+        MASTER
+            .get_or_create(&vec![("name", lease.to_owned())])
+            .set(0);
         let recorder = Recorder::spawn(client.clone(), component, stop.clone());
         let tenure = watch::Sender::new(Instant::now());
-        Self { lease, identity, api: Api::namespaced(client, NAMESPACE), recorder, tenure }
+        Self {
+            lease,
+            identity,
+            api: Api::namespaced(client, NAMESPACE),
+            recorder,
+            tenure,
+        }
     }
 
     /// A client that can always read, but write only while this process holds the Lease. A write
     /// that the store has begun by then may still happen. Others wait longer for the Lease.
     pub(crate) fn client<S, B>(&self, service: S) -> Client
     where
-        S: Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send> + Send + 'static,
+        S: Service<Request<Body>, Response = Response<B>, Error = Infallible, Future: Send>
+            + Send
+            + 'static,
         B: http_body::Body<Data = Bytes, Error: Into<tower::BoxError>> + Send + 'static,
     {
-        Client::new(LeaderOnly { inner: service, tenure: Tenure(self.tenure.subscribe()) }, "default")
+        Client::new(
+            LeaderOnly {
+                inner: service,
+                tenure: Tenure(self.tenure.subscribe()),
+            },
+            "default",
+        )
     }
 
     /// Waits for the Lease, and then works until `stop` is cancelled, which must end `work`. If the
@@ -103,8 +119,14 @@ impl Candidate {
         stop: &CancellationToken,
         work: impl Future<Output = Result<()>> + Send + 'static,
     ) -> Result<()> {
-        let Some(mut current) = stop.run_until_cancelled(self.acquire()).await else { return Ok(()) };
-        tracing::info!(lease = self.lease, identity = self.identity, "became leader");
+        let Some(mut current) = stop.run_until_cancelled(self.acquire()).await else {
+            return Ok(());
+        };
+        tracing::info!(
+            lease = self.lease,
+            identity = self.identity,
+            "became leader"
+        );
         self.report(&current, true);
         let mut work = AbortOnDropHandle::new(tokio::spawn(work));
         let ended = tokio::select! {
@@ -125,9 +147,20 @@ impl Candidate {
     }
 
     fn report(&self, lease: &Lease, leads: bool) {
-        MASTER.get_or_create(&vec![("name", self.lease.to_owned())]).set(i64::from(leads));
-        let what = if leads { "became leader" } else { "stopped leading" };
-        self.recorder.event(EventType::Normal, reference(lease), "LeaderElection", format!("{} {what}", self.identity));
+        MASTER
+            .get_or_create(&vec![("name", self.lease.to_owned())])
+            .set(i64::from(leads));
+        let what = if leads {
+            "became leader"
+        } else {
+            "stopped leading"
+        };
+        self.recorder.event(
+            EventType::Normal,
+            reference(lease),
+            "LeaderElection",
+            format!("{} {what}", self.identity),
+        );
     }
 
     async fn acquire(&self) -> Lease {
@@ -142,9 +175,18 @@ impl Candidate {
                     return lease;
                 }
                 Ok(Ok(None)) => {}
-                Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "failed to acquire the Lease; retrying"),
+                Ok(Err(error)) => {
+                    tracing::debug!(
+                        lease = self.lease,
+                        %error,
+                        "failed to acquire the Lease; retrying"
+                    )
+                }
                 Err(_) => {
-                    tracing::debug!(lease = self.lease, "timed out acquiring the Lease; retrying");
+                    tracing::debug!(
+                        lease = self.lease,
+                        "timed out acquiring the Lease; retrying"
+                    );
                 }
             }
             // The holder may release the Lease at any time.
@@ -158,18 +200,26 @@ impl Candidate {
     /// Acquires the Lease if it is free. `None` if another process holds it.
     async fn try_acquire(&self, observed: &mut Observed) -> kube::Result<Option<Lease>> {
         let current = self.api.get_opt(self.lease).await?;
-        let spec = current.as_ref().and_then(|lease| lease.spec.clone()).unwrap_or_default();
+        let spec = current
+            .as_ref()
+            .and_then(|lease| lease.spec.clone())
+            .unwrap_or_default();
         if !self.is_free(&spec) && !observed.is_over(current.as_ref(), &spec) {
             return Ok(None);
         }
-        let (now, same) = (Some(MicroTime(Timestamp::now())), spec.holder_identity.as_ref() == Some(&self.identity));
+        let now = Some(MicroTime(Timestamp::now()));
+        let same = spec.holder_identity.as_ref() == Some(&self.identity);
         let next = LeaseSpec {
             holder_identity: Some(self.identity.clone()),
             lease_duration_seconds: Some(LEASE_DURATION_S),
             acquire_time: spec.acquire_time.filter(|_| same).or_else(|| now.clone()),
             renew_time: now,
             lease_transitions: match &current {
-                Some(_) => Some(spec.lease_transitions.unwrap_or(0).saturating_add(i32::from(!same))),
+                Some(_) => Some(
+                    spec.lease_transitions
+                        .unwrap_or(0)
+                        .saturating_add(i32::from(!same)),
+                ),
                 None => Some(0),
             },
             ..LeaseSpec::default()
@@ -177,8 +227,19 @@ impl Candidate {
         let written = match current {
             Some(current) => self.replace(&current, next).await,
             None => {
-                let metadata = ObjectMeta { name: Some(self.lease.to_owned()), ..ObjectMeta::default() };
-                self.api.create(&PostParams::default(), &Lease { metadata, spec: Some(next) }).await
+                let metadata = ObjectMeta {
+                    name: Some(self.lease.to_owned()),
+                    ..ObjectMeta::default()
+                };
+                self.api
+                    .create(
+                        &PostParams::default(),
+                        &Lease {
+                            metadata,
+                            spec: Some(next),
+                        },
+                    )
+                    .await
             }
         };
         match written {
@@ -197,8 +258,14 @@ impl Candidate {
     async fn renew(&self, current: &mut Lease) {
         loop {
             tokio::time::sleep(RETRY_PERIOD).await;
-            let (began, end) = (Instant::now(), *self.tenure.borrow());
-            match tokio::time::timeout_at(end.min(began.plus(REQUEST_TIMEOUT)), self.try_renew(current)).await {
+            let began = Instant::now();
+            let end = *self.tenure.borrow();
+            match tokio::time::timeout_at(
+                end.min(began.plus(REQUEST_TIMEOUT)),
+                self.try_renew(current),
+            )
+            .await
+            {
                 Ok(Ok(Some(lease))) => {
                     *current = lease;
                     self.tenure.send_replace(began.plus(RENEW_DEADLINE));
@@ -208,8 +275,13 @@ impl Candidate {
                     self.tenure.send_replace(began);
                     return;
                 }
-                Ok(Err(error)) => tracing::warn!(lease = self.lease, %error, "failed to renew the Lease"),
-                Err(_) => tracing::warn!(lease = self.lease, "failed to renew the Lease: request timed out"),
+                Ok(Err(error)) => {
+                    tracing::warn!(lease = self.lease, %error, "failed to renew the Lease")
+                }
+                Err(_) => tracing::warn!(
+                    lease = self.lease,
+                    "failed to renew the Lease: request timed out"
+                ),
             }
             if Instant::now() >= end {
                 return;
@@ -228,16 +300,28 @@ impl Candidate {
             renewed => return renewed.map(Some),
         }
         // Another client changed the Lease, or an earlier renewal was stored after its timeout.
-        let Some(now) = self.api.get_opt(self.lease).await? else { return Ok(None) };
-        if now.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref()) != Some(&self.identity) {
+        let Some(now) = self.api.get_opt(self.lease).await? else {
+            return Ok(None);
+        };
+        if now
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.holder_identity.as_ref())
+            != Some(&self.identity)
+        {
             return Ok(None);
         }
         self.replace(&now, renewed(&now)).await.map(Some)
     }
 
     async fn replace(&self, lease: &Lease, spec: LeaseSpec) -> kube::Result<Lease> {
-        let next = Lease { metadata: lease.metadata.clone(), spec: Some(spec) };
-        self.api.replace(self.lease, &PostParams::default(), &next).await
+        let next = Lease {
+            metadata: lease.metadata.clone(),
+            spec: Some(spec),
+        };
+        self.api
+            .replace(self.lease, &PostParams::default(), &next)
+            .await
     }
 
     /// Releases the Lease, so that the next process need not wait until it expires.
@@ -255,8 +339,13 @@ impl Candidate {
         };
         match tokio::time::timeout(RETRY_PERIOD, self.replace(current, free)).await {
             Ok(Ok(_)) => tracing::debug!(lease = self.lease, "released the Lease"),
-            Ok(Err(error)) => tracing::debug!(lease = self.lease, %error, "failed to release the Lease"),
-            Err(_) => tracing::debug!(lease = self.lease, "failed to release the Lease: request timed out"),
+            Ok(Err(error)) => {
+                tracing::debug!(lease = self.lease, %error, "failed to release the Lease")
+            }
+            Err(_) => tracing::debug!(
+                lease = self.lease,
+                "failed to release the Lease: request timed out"
+            ),
         }
     }
 }
@@ -268,8 +357,10 @@ impl Observed {
         if self.at.is_none() || self.version != version {
             (self.version, self.at) = (version, Some(Instant::now()));
         }
-        let duration = u64::try_from(spec.lease_duration_seconds.unwrap_or(LEASE_DURATION_S)).unwrap_or(0);
-        self.at.is_some_and(|at| at.elapsed() >= Duration::from_secs(duration))
+        let duration =
+            u64::try_from(spec.lease_duration_seconds.unwrap_or(LEASE_DURATION_S)).unwrap_or(0);
+        self.at
+            .is_some_and(|at| at.elapsed() >= Duration::from_secs(duration))
     }
 }
 

@@ -54,7 +54,10 @@ pub(crate) struct Ledger {
 /// # Errors
 /// [`LEDGER_FILE`] is unreadable or malformed.
 pub fn count_saved_revocations(state_dir: &Path) -> Result<usize> {
-    Ok(read(&state_dir.join(LEDGER_FILE))?.values().filter(|record| record.revoked).count())
+    Ok(read(&state_dir.join(LEDGER_FILE))?
+        .values()
+        .filter(|record| record.revoked)
+        .count())
 }
 
 impl Ledger {
@@ -69,23 +72,49 @@ impl Ledger {
         startup::retry(|| credentials::publish(&client)).await?;
         let file = state_dir.join(LEDGER_FILE);
         let state = watch::Sender::new(State::new(read(&file)?));
-        let this = Arc::new(Self { client, file, state, revoked: watch::Sender::default(), has_writes: Notify::new() });
+        let this = Arc::new(Self {
+            client,
+            file,
+            state,
+            revoked: watch::Sender::default(),
+            has_writes: Notify::new(),
+        });
         let ledger = Arc::clone(&this);
         tasks.spawn(async move {
-            let run =
-                || stop.run_until_cancelled(futures::future::join3(ledger.follow(), ledger.save(), ledger.write()));
+            let run = || {
+                stop.run_until_cancelled(futures::future::join3(
+                    ledger.follow(),
+                    ledger.save(),
+                    ledger.write(),
+                ))
+            };
             skep_supervisor::supervise("certificate-ledger", &stop, run).await;
             Ok(())
         });
         let mut revoked = this.revoked.subscribe();
-        let is_listed = timeout(LIST_TIMEOUT, revoked.wait_for(Option::is_some)).await.is_ok();
+        let is_listed = timeout(LIST_TIMEOUT, revoked.wait_for(Option::is_some))
+            .await
+            .is_ok();
         anyhow::ensure!(is_listed, "failed to list revoked certificates");
         let mut state = this.state.subscribe();
-        if timeout(WRITE_BACK_TIMEOUT, state.wait_for(|state| state.lost().is_empty())).await.is_err() {
+        if timeout(
+            WRITE_BACK_TIMEOUT,
+            state.wait_for(|state| state.lost().is_empty()),
+        )
+        .await
+        .is_err()
+        {
             let count = state.borrow().lost().len();
-            tracing::warn!(count, "certificate records are not restored yet; nodes may accept revoked certificates");
+            tracing::warn!(
+                count,
+                "certificate records are not restored yet; nodes may accept revoked certificates"
+            );
         }
-        Ok((api.with_revoked(revoked.clone()).on_certificate(move |credential| this.notice(credential)), revoked))
+        Ok((
+            api.with_revoked(revoked.clone())
+                .on_certificate(move |credential| this.notice(credential)),
+            revoked,
+        ))
     }
 
     /// Records a client's verified certificate if it is unknown, so that it can be revoked.
@@ -105,14 +134,19 @@ impl Ledger {
             selector: "",
             representation: Representation::Object,
         };
-        let (mut events, mut listing) = (std::pin::pin!(list_and_watch(self.client.clone(), watch)), None);
+        let mut events = std::pin::pin!(list_and_watch(self.client.clone(), watch));
+        let mut listing = None;
         while let Some(event) = events.next().await {
             match (event, &mut listing) {
                 (WatchEvent::Init, _) => listing = Some(Records::new()),
-                (WatchEvent::Apply(object), Some(listed)) => listed.extend(decode(&object).map(|it| (object.name, it))),
+                (WatchEvent::Apply(object), Some(listed)) => {
+                    listed.extend(decode(&object).map(|it| (object.name, it)))
+                }
                 (WatchEvent::Delete(object), Some(listed)) => drop(listed.remove(&object.name)),
                 (WatchEvent::InitDone(_), _) => {
-                    self.state.send_modify(|state| state.relist(listing.take().unwrap_or_default(), Timestamp::now()));
+                    self.state.send_modify(|state| {
+                        state.relist(listing.take().unwrap_or_default(), Timestamp::now())
+                    });
                     let revoked = self.state.borrow().revoked();
                     self.revoked.send_replace(Some(revoked));
                     self.has_writes.notify_one();
@@ -125,9 +159,20 @@ impl Ledger {
 
     fn change(&self, id: &str, stored: Option<IssuedCertificateSpec>) {
         self.state.send_modify(|state| state.change(id, stored));
-        let is_revoked = self.state.borrow().records.get(id).is_some_and(|record| record.revoked);
+        let is_revoked = self
+            .state
+            .borrow()
+            .records
+            .get(id)
+            .is_some_and(|record| record.revoked);
         self.revoked.send_if_modified(|ids| {
-            ids.as_mut().is_some_and(|ids| if is_revoked { ids.insert(id.to_owned()) } else { ids.remove(id) })
+            ids.as_mut().is_some_and(|ids| {
+                if is_revoked {
+                    ids.insert(id.to_owned())
+                } else {
+                    ids.remove(id)
+                }
+            })
         });
     }
 
@@ -136,8 +181,11 @@ impl Ledger {
         let mut state = self.state.subscribe();
         state.mark_changed();
         while state.changed().await.is_ok() {
-            let (file, records) = (self.file.clone(), state.borrow_and_update().records.clone());
-            let saved = tokio::task::spawn_blocking(move || write_private(&file, &serde_json::to_string(&records)?));
+            let file = self.file.clone();
+            let records = state.borrow_and_update().records.clone();
+            let saved = tokio::task::spawn_blocking(move || {
+                write_private(&file, &serde_json::to_string(&records)?)
+            });
             if let Err(error) = saved.await.map_err(Into::into).flatten() {
                 tracing::warn!(
                     error = format!("{error:#}"),
@@ -152,7 +200,10 @@ impl Ledger {
     async fn write(&self) {
         loop {
             if let Err(error) = self.write_missing().await {
-                tracing::warn!(error = format!("{error:#}"), "failed to record a certificate; retrying");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to record a certificate; retrying"
+                );
             }
             let _woken = timeout(RETRY_INTERVAL, self.has_writes.notified()).await;
         }
@@ -165,9 +216,20 @@ impl Ledger {
             // A joining node's UID is its request's. The controller must be first to record a join,
             // because it then revokes the node's earlier certificates.
             let requests = Api::<CertificateSigningRequest>::all(self.client.clone());
-            let requests = requests.list_metadata(&ListParams::default()).await.context("list certificate requests")?;
-            let joins: HashSet<_> = requests.into_iter().filter_map(|request| request.metadata.uid).collect();
-            missing.extend(presented.iter().filter(|it| !joins.contains(&it.uid)).map(|it| (it.id.clone(), it.into())));
+            let requests = requests
+                .list_metadata(&ListParams::default())
+                .await
+                .context("list certificate requests")?;
+            let joins: HashSet<_> = requests
+                .into_iter()
+                .filter_map(|request| request.metadata.uid)
+                .collect();
+            missing.extend(
+                presented
+                    .iter()
+                    .filter(|it| !joins.contains(&it.uid))
+                    .map(|it| (it.id.clone(), it.into())),
+            );
         }
         let mut outcome = Ok(());
         for (id, record) in missing {
@@ -177,7 +239,8 @@ impl Ledger {
     }
 
     async fn ensure_stored(&self, id: &str, record: IssuedCertificateSpec) -> kube::Result<()> {
-        let (api, params) = (Api::<IssuedCertificate>::all(self.client.clone()), PostParams::default());
+        let api = Api::<IssuedCertificate>::all(self.client.clone());
+        let params = PostParams::default();
         let written = match api.get_opt(id).await? {
             Some(stored) if merge(&stored.spec, &record) == stored.spec => return Ok(()),
             Some(mut stored) => {
@@ -188,7 +251,13 @@ impl Ledger {
             None => {
                 api.create(
                     &params,
-                    &IssuedCertificate::new(id.to_owned(), IssuedCertificateSpec { node_uid: None, ..record }),
+                    &IssuedCertificate::new(
+                        id.to_owned(),
+                        IssuedCertificateSpec {
+                            node_uid: None,
+                            ..record
+                        },
+                    ),
                 )
                 .await
             }
@@ -196,19 +265,29 @@ impl Ledger {
         match written {
             // Another server or the controller was faster. The next pass checks the result.
             Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
-            written => written
-                .map(|it| tracing::info!(id, user = it.spec.user, revoked = it.spec.revoked, "certificate recorded")),
+            written => written.map(|it| {
+                tracing::info!(
+                    id,
+                    user = it.spec.user,
+                    revoked = it.spec.revoked,
+                    "certificate recorded"
+                )
+            }),
         }
     }
 }
 
 /// The schema admits dates that do not decode. Such a record must still revoke.
 fn decode(object: &RawObject) -> Option<IssuedCertificateSpec> {
-    object.decode::<IssuedCertificate>().map(|record| record.spec).ok().or_else(|| {
-        let mut spec = object.decode::<Value>().ok()?.get_mut("spec")?.take();
-        *spec.get_mut("notAfter")? = "9999-01-01T00:00:00Z".into();
-        skep_codec::from_value(spec).ok()
-    })
+    object
+        .decode::<IssuedCertificate>()
+        .map(|record| record.spec)
+        .ok()
+        .or_else(|| {
+            let mut spec = object.decode::<Value>().ok()?.get_mut("spec")?.take();
+            *spec.get_mut("notAfter")? = "9999-01-01T00:00:00Z".into();
+            skep_codec::from_value(spec).ok()
+        })
 }
 
 fn read(file: &Path) -> Result<Records> {
@@ -216,5 +295,10 @@ fn read(file: &Path) -> Result<Records> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Records::new()),
         read => read.and_then(|json| Ok(serde_json::from_slice(&json)?)),
     };
-    records.with_context(|| format!("read {}; remove it to use only the store's revocations", file.display()))
+    records.with_context(|| {
+        format!(
+            "read {}; remove it to use only the store's revocations",
+            file.display()
+        )
+    })
 }

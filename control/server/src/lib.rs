@@ -80,9 +80,12 @@ pub use skep_etcd::{ClientOptions, Credentials};
 pub use skep_https::ClusterTrust;
 pub use skep_registry::check_pod;
 pub use store::{
-    Embedded, OverrideOptions, StoreOptions, StoreServerOptions, restore_store, serve_store, store_socket,
+    Embedded, OverrideOptions, StoreOptions, StoreServerOptions, restore_store, serve_store,
+    store_socket,
 };
-pub use token::{Entry as TokenEntry, Token, TokenError, TokenUse, create_token, delete_token, list_tokens};
+pub use token::{
+    Entry as TokenEntry, Token, TokenError, TokenUse, create_token, delete_token, list_tokens,
+};
 pub use without::Without;
 
 /// The store member ID of the server that bootstrapped the cluster.
@@ -150,17 +153,44 @@ pub struct ControlPlane {
 }
 
 fn network_settings(options: &Options, sockets: &[TcpSocket]) -> skep_netserver::Settings {
-    let external = if let StoreOptions::Etcd { client, .. } = &options.store { Some(client) } else { None };
-    let endpoints = options.overrides.iter().map(|other| &other.client).chain(external).flat_map(|it| &it.endpoints);
+    let external = if let StoreOptions::Etcd { client, .. } = &options.store {
+        Some(client)
+    } else {
+        None
+    };
+    let endpoints = options
+        .overrides
+        .iter()
+        .map(|other| &other.client)
+        .chain(external)
+        .flat_map(|it| &it.endpoints);
     let etcd = endpoints.map(|url| {
-        let port = url.trim_end_matches('/').rsplit(':').next().and_then(|port| port.parse().ok());
+        let port = url
+            .trim_end_matches('/')
+            .rsplit(':')
+            .next()
+            .and_then(|port| port.parse().ok());
         port.unwrap_or(if url.starts_with("https:") { 443 } else { 80 })
     });
-    let bound = sockets.iter().filter_map(|socket| socket.local_addr().ok()).filter(|own| !own.ip().is_loopback());
-    let own = bound.chain([options.advertise]).chain(options.peer).map(|own| own.port());
+    let bound = sockets
+        .iter()
+        .filter_map(|socket| socket.local_addr().ok())
+        .filter(|own| !own.ip().is_loopback());
+    let own = bound
+        .chain([options.advertise])
+        .chain(options.peer)
+        .map(|own| own.port());
     skep_netserver::Settings {
-        failsafe_ports: own.chain(etcd).collect::<std::collections::BTreeSet<_>>().into_iter().collect(),
-        pod_ranges: options.pod_ranges.iter().map(|range| range.parts().0).collect(),
+        failsafe_ports: own
+            .chain(etcd)
+            .collect::<std::collections::BTreeSet<_>>()
+            .into_iter()
+            .collect(),
+        pod_ranges: options
+            .pod_ranges
+            .iter()
+            .map(|range| range.parts().0)
+            .collect(),
     }
 }
 
@@ -189,18 +219,35 @@ impl ControlPlane {
         let scheduler = skep_scheduler::Options::read(options.scheduler_config.as_deref()).await?;
         let scheduler = (!options.without.scheduler).then_some(scheduler);
         let pki = Arc::new(Pki::open(options.state_dir.join("pki"))?);
-        let (clients, nodes) = (pki.authority(Ca::Cluster)?, pki.authority(Ca::Nodes)?);
+        let clients = pki.authority(Ca::Cluster)?;
+        let nodes = pki.authority(Ca::Nodes)?;
         let mut tasks = JoinSet::new();
-        let (settings, of_network) = (membership::settings(&options), network_settings(&options, &sockets));
+        let settings = membership::settings(&options);
+        let of_network = network_settings(&options, &sockets);
         let store = std::mem::take(&mut options.store);
-        let store = ClusterStore::open(store, options.peer, (&options.state_dir, &pki), &mut tasks, &stop).await?;
+        let store = ClusterStore::open(
+            store,
+            options.peer,
+            (&options.state_dir, &pki),
+            &mut tasks,
+            &stop,
+        )
+        .await?;
         let identity = server_id::server_id(&options.state_dir)?;
         let components = listen_for_components(&options);
         let mut overrides = Vec::new();
         for other in &options.overrides {
             overrides.push(other.open(&mut tasks, &stop).await?);
         }
-        let start = || start_api(&options, &components, &identity, &pki, (store.storage(), overrides.clone()));
+        let start = || {
+            start_api(
+                &options,
+                &components,
+                &identity,
+                &pki,
+                (store.storage(), overrides.clone()),
+            )
+        };
         let mut api = startup::retry(start).await?;
         let publisher = api.client("system:apiserver", &["system:masters"]);
         if !options.without.dashboard {
@@ -213,7 +260,11 @@ impl ControlPlane {
         let rotation = Arc::new(Rotation {
             pki: Arc::clone(&pki),
             store: store.storage(),
-            server: if members.is_some() { member.to_string() } else { identity.clone() },
+            server: if members.is_some() {
+                member.to_string()
+            } else {
+                identity.clone()
+            },
             members: members.clone(),
             url: format!("https://{}", options.advertise),
             api: api.clone(),
@@ -225,15 +276,33 @@ impl ControlPlane {
         let trust = rotation.trust.subscribe();
         // Other servers can join if they can share the store.
         let is_shared = members.is_none() || options.peer.is_some();
-        let (client, encryption_config) = (publisher.clone(), encryption_config(&options)?);
-        let membership = Membership { store: members, client, pki: Arc::clone(&pki), encryption_config, settings };
-        let site = SkepSite { membership: is_shared.then(|| Arc::new(membership)), rotation: Arc::clone(&rotation) };
+        let client = publisher.clone();
+        let encryption_config = encryption_config(&options)?;
+        let membership = Membership {
+            store: members,
+            client,
+            pki: Arc::clone(&pki),
+            encryption_config,
+            settings,
+        };
+        let site = SkepSite {
+            membership: is_shared.then(|| Arc::new(membership)),
+            rotation: Arc::clone(&rotation),
+        };
         api = api.with_site(Arc::new(site));
-        let (api, revoked) = Ledger::start(api, &options.state_dir, &mut tasks, stop.clone()).await?;
-        let listeners = sockets.into_iter().map(listen).collect::<Result<Vec<_>>>()?;
+        let (api, revoked) =
+            Ledger::start(api, &options.state_dir, &mut tasks, stop.clone()).await?;
+        let listeners = sockets
+            .into_iter()
+            .map(listen)
+            .collect::<Result<Vec<_>>>()?;
         let tls = serving_tls(&options, &clients, &listeners)?;
         serve(&api, listeners, components, &tls, &mut tasks, &stop);
-        let signer = RequestSigner { clients, nodes, lifetime_max: options.signing_lifetime };
+        let signer = RequestSigner {
+            clients,
+            nodes,
+            lifetime_max: options.signing_lifetime,
+        };
         let controllers = skep_controllers::Options {
             ingress: options.ingress && !options.without.controllers.contains(&Controller::Gateway),
             cloud: options.cloud,
@@ -246,7 +315,13 @@ impl ControlPlane {
         };
         let has_local_volumes = !controllers.disabled.contains(&Controller::LocalVolume);
         let threads = Threads::start()?;
-        let workers = Workers { threads: threads.handle.clone(), api: api.clone(), identity, controllers, scheduler };
+        let workers = Workers {
+            threads: threads.handle.clone(),
+            api: api.clone(),
+            identity,
+            controllers,
+            scheduler,
+        };
         startup::retry(|| rotation.sync()).await?;
         tasks.spawn(rotation.supervise(stop.clone()).map(Ok));
         if has_local_volumes {
@@ -259,7 +334,16 @@ impl ControlPlane {
         }
         // Controllers wait for the objects above.
         tasks.spawn(workers.run(stop).map(Ok));
-        Ok(ControlPlane { api, network, pki, trust, revoked, store, tasks, _threads: threads })
+        Ok(ControlPlane {
+            api,
+            network,
+            pki,
+            trust,
+            revoked,
+            store,
+            tasks,
+            _threads: threads,
+        })
     }
 
     /// A client in this process that acts as `user` in `groups`.
@@ -271,9 +355,15 @@ impl ControlPlane {
     /// A client and a transport of the network stream for a node in this process.
     #[must_use]
     pub fn node_clients(&self, node: &str) -> (Client, skep_netstream::Transport) {
-        let (user, groups) = (format!("system:node:{node}"), ["system:nodes"]);
-        let caller = self.api.caller(skep_apiserver::UserInfo::authenticated(&user, &groups));
-        (self.api.client(&user, &groups), self.network.transport(caller))
+        let user = format!("system:node:{node}");
+        let groups = ["system:nodes"];
+        let caller = self
+            .api
+            .caller(skep_apiserver::UserInfo::authenticated(&user, &groups));
+        (
+            self.api.client(&user, &groups),
+            self.network.transport(caller),
+        )
     }
 
     /// Issues a certificate for the cluster's administrator.
@@ -283,7 +373,10 @@ impl ControlPlane {
     pub async fn admin(&self) -> Result<Identity> {
         let client = self.api.client("system:apiserver", &["system:masters"]);
         let authority = self.pki.authority(Ca::Cluster)?;
-        startup::retry(|| credentials::issue_admin(&client, &authority, self.pki.dir(), &self.revoked)).await
+        startup::retry(|| {
+            credentials::issue_admin(&client, &authority, self.pki.dir(), &self.revoked)
+        })
+        .await
     }
 
     /// Issues a certificate for an upstream component that runs in a process of its own, e.g.
@@ -292,7 +385,9 @@ impl ControlPlane {
     /// # Errors
     /// Signing failed.
     pub fn component(&self, name: &str) -> Result<Identity> {
-        self.pki.authority(Ca::Cluster)?.issue_client(&format!("system:{name}"), &[])
+        self.pki
+            .authority(Ca::Cluster)?
+            .issue_client(&format!("system:{name}"), &[])
     }
 
     /// The CAs that clients trust. After a change, kubeconfigs need new certificates.
@@ -306,10 +401,19 @@ impl ControlPlane {
     /// # Errors
     /// Signing failed.
     pub fn node_tls(&self, node: &str, addresses: &[IpAddr]) -> Result<ServerTls> {
-        let (clients, node, addresses) = (self.pki.authority(Ca::Cluster)?, node.to_owned(), addresses.to_vec());
-        self.pki.authority(Ca::Nodes)?.server_tls(&clients, ClientAuth::Optional, move |ca| {
-            ca.issue_server(&format!("system:node:{node}"), &["system:nodes"], &[&node], &addresses)
-        })
+        let clients = self.pki.authority(Ca::Cluster)?;
+        let node = node.to_owned();
+        let addresses = addresses.to_vec();
+        self.pki
+            .authority(Ca::Nodes)?
+            .server_tls(&clients, ClientAuth::Optional, move |ca| {
+                ca.issue_server(
+                    &format!("system:node:{node}"),
+                    &["system:nodes"],
+                    &[&node],
+                    &addresses,
+                )
+            })
     }
 
     /// Drains clients to the other servers before this one stops. Returns at once if there are
@@ -347,7 +451,11 @@ impl ControlPlane {
 }
 
 fn exempt_from_proxy(options: &Options) {
-    let ranges = options.pod_ranges.iter().map(|range| range.parts().0).chain(options.service_cidrs.iter().copied());
+    let ranges = options
+        .pod_ranges
+        .iter()
+        .map(|range| range.parts().0)
+        .chain(options.service_cidrs.iter().copied());
     ranges.for_each(|range| skep_outbound::exempt(&range.to_string()));
     skep_outbound::exempt(&format!("{},.svc,.cluster.local", options.advertise.ip()));
 }
@@ -359,11 +467,20 @@ fn listen_for_components(options: &Options) -> Vec<(ComponentPort, TcpListener)>
     let listen = |port: ComponentPort| {
         let address = SocketAddr::new(options.advertise.ip(), port.port);
         let listener = TcpListener::bind(address).inspect_err(|error| {
-            tracing::warn!(%address, %error, "failed to listen; only the API server has the metrics of {}", port.name);
+            tracing::warn!(
+                %address,
+                %error,
+                "failed to listen; only the API server has the metrics of {}",
+                port.name
+            );
         });
         Some((port, listener.ok()?))
     };
-    ComponentPort::ALL.into_iter().filter(|port| !replaced.contains(&port.name)).filter_map(listen).collect()
+    ComponentPort::ALL
+        .into_iter()
+        .filter(|port| !replaced.contains(&port.name))
+        .filter_map(listen)
+        .collect()
 }
 
 /// A client that is refused tries another server at once. One that connected earlier would wait,
@@ -371,8 +488,11 @@ fn listen_for_components(options: &Options) -> Vec<(ComponentPort, TcpListener)>
 fn listen(socket: TcpSocket) -> Result<TcpListener> {
     let address = socket.local_addr()?;
     // The kernel lowers it to `net.core.somaxconn`.
-    let listener = socket.listen(i32::MAX.unsigned_abs()).and_then(tokio::net::TcpListener::into_std);
-    listener.with_context(|| format!("listen on {address}: stop the process that uses it (ss -ltnp)"))
+    let listener = socket
+        .listen(i32::MAX.unsigned_abs())
+        .and_then(tokio::net::TcpListener::into_std);
+    listener
+        .with_context(|| format!("listen on {address}: stop the process that uses it (ss -ltnp)"))
 }
 
 fn serve(
@@ -384,12 +504,24 @@ fn serve(
     stop: &CancellationToken,
 ) {
     for listener in listeners {
-        let (api, tls, stop) = (api.clone(), tls.clone(), stop.clone());
-        tasks.spawn(async move { api.serve(listener, tls, stop).await.context("serve the API") });
+        let api = api.clone();
+        let tls = tls.clone();
+        let stop = stop.clone();
+        tasks.spawn(async move {
+            api.serve(listener, tls, stop)
+                .await
+                .context("serve the API")
+        });
     }
     for (port, listener) in components {
-        let (api, tls, stop) = (api.clone(), tls.clone(), stop.clone());
-        tasks.spawn(async move { api.serve_component(port, listener, tls, stop).await.context("serve metrics") });
+        let api = api.clone();
+        let tls = tls.clone();
+        let stop = stop.clone();
+        tasks.spawn(async move {
+            api.serve_component(port, listener, tls, stop)
+                .await
+                .context("serve metrics")
+        });
     }
 }
 
@@ -405,15 +537,21 @@ async fn start_api(
     pki: &Pki,
     (store, overrides): (Arc<dyn Storage>, Vec<skep_apiserver::StoreOverride>),
 ) -> Result<ApiServer> {
-    let (clients, nodes, proxies) =
-        (pki.authority(Ca::Cluster)?, pki.authority(Ca::Nodes)?, pki.authority(Ca::FrontProxy)?);
-    let kubelet =
-        clients.client_tls(&nodes, |ca| ca.issue_client("kube-apiserver-kubelet-client", &["system:masters"]))?;
+    let clients = pki.authority(Ca::Cluster)?;
+    let nodes = pki.authority(Ca::Nodes)?;
+    let proxies = pki.authority(Ca::FrontProxy)?;
+    let kubelet = clients.client_tls(&nodes, |ca| {
+        ca.issue_client("kube-apiserver-kubelet-client", &["system:masters"])
+    })?;
     let proxy = proxies.client_tls(&proxies, |ca| ca.issue_client(discovery::FRONT_PROXY, &[]))?;
     let encryption = encryption_config(options)?;
     let api = skep_apiserver::Options {
         service_cidrs: options.service_cidrs.clone(),
-        pod_ranges: options.pod_ranges.iter().map(|range| range.parts()).collect(),
+        pod_ranges: options
+            .pod_ranges
+            .iter()
+            .map(|range| range.parts())
+            .collect(),
         allocates_pod_cidrs: !options.without.controllers.contains(&Controller::NodeIpam),
         deny_external_ips: options.deny_external_ips,
         external_ip_cidrs: options.external_ip_cidrs.clone(),
@@ -421,7 +559,11 @@ async fn start_api(
         advertise: Some(options.advertise),
         identity: Some(identity.to_owned()),
         component_ports: components.iter().map(|(port, _)| *port).collect(),
-        dns_address: options.service_cidrs.first().and_then(dns_address).filter(|_| !options.without.dns),
+        dns_address: options
+            .service_cidrs
+            .first()
+            .and_then(dns_address)
+            .filter(|_| !options.without.dns),
         kubelet_client: Some(kubelet),
         proxy_identity: Some(Arc::clone(&proxy.client_auth_cert_resolver)),
         service_account_key: Some(pki.token_keys()?),
@@ -431,7 +573,9 @@ async fn start_api(
         overrides,
         ..Default::default()
     };
-    ApiServer::start(api, Arc::new(Registry::builtin()), store).await.context("start the API server")
+    ApiServer::start(api, Arc::new(Registry::builtin()), store)
+        .await
+        .context("start the API server")
 }
 
 fn serving_tls(
@@ -441,7 +585,12 @@ fn serving_tls(
 ) -> Result<ServerTls> {
     let mut addresses = vec![options.advertise.ip(), IpAddr::from([127, 0, 0, 1])];
     // The Service `kubernetes` has the first address of the range.
-    addresses.extend(options.service_cidrs.iter().filter_map(skep_apiserver::own_address));
+    addresses.extend(
+        options
+            .service_cidrs
+            .iter()
+            .filter_map(skep_apiserver::own_address),
+    );
     for listener in listeners {
         let address = listener.local_addr().context("get listener address")?.ip();
         addresses.extend(Some(address).filter(|address| !address.is_unspecified()));

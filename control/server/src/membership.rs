@@ -70,7 +70,10 @@ pub(crate) fn member_id(state_dir: &Path) -> Result<Option<NodeId>> {
         return Ok(None);
     }
     let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
-    text.trim().parse().map(Some).with_context(|| format!("parse {}", path.display()))
+    text.trim()
+        .parse()
+        .map(Some)
+        .with_context(|| format!("parse {}", path.display()))
 }
 
 /// Sets the member ID that the store uses from its first start.
@@ -110,29 +113,52 @@ pub async fn join(client: &Client, options: &crate::Options) -> Result<()> {
         }
     };
     let address = options.peer.map(|peer| peer.to_string());
-    let body = JoinRequest { member, address, settings: settings(options) };
+    let body = JoinRequest {
+        member,
+        address,
+        settings: settings(options),
+    };
     let request = Request::post("/skep/join").header(header::CONTENT_TYPE, "application/json");
     let request = request.body(serde_json::to_vec(&body)?)?;
     let answer = tokio::time::timeout(JOIN_TIMEOUT, client.request::<JoinAnswer>(request)).await;
-    let answer = answer.context("the server does not respond to the join request")?.context("send join request")?;
-    let last = answer.files.get(LAST_FILE).with_context(|| format!("join response lacks {LAST_FILE}"))?;
+    let answer = answer
+        .context("the server does not respond to the join request")?
+        .context("send join request")?;
+    let last = answer
+        .files
+        .get(LAST_FILE)
+        .with_context(|| format!("join response lacks {LAST_FILE}"))?;
     for name in shared_files().filter(|name| name != LAST_FILE) {
-        answer.files.get(&name).map_or(Ok(()), |text| write_private(&pki.join(&name), text))?;
+        answer
+            .files
+            .get(&name)
+            .map_or(Ok(()), |text| write_private(&pki.join(&name), text))?;
     }
     write_private(&pki.join(LAST_FILE), last)
 }
 
 /// The files in `pki/` that all servers share. A cluster need not have all of them.
 fn shared_files() -> impl Iterator<Item = String> {
-    Ca::ALL.into_iter().flat_map(Ca::files).chain([ENCRYPTION_FILE, "sa.key", ROTATION_FILE].map(str::to_owned))
+    Ca::ALL
+        .into_iter()
+        .flat_map(Ca::files)
+        .chain([ENCRYPTION_FILE, "sa.key", ROTATION_FILE].map(str::to_owned))
 }
 
 /// The settings that must match on all servers.
 pub(crate) fn settings(options: &crate::Options) -> Settings {
     let list = |all: Vec<String>| all.join(",");
-    let services = options.service_cidrs.iter().map(ToString::to_string).collect();
+    let services = options
+        .service_cidrs
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     let pods = options.pod_ranges.iter().map(ToString::to_string).collect();
-    let mut overrides: Vec<String> = options.overrides.iter().flat_map(|it| it.resources.clone()).collect();
+    let mut overrides: Vec<String> = options
+        .overrides
+        .iter()
+        .flat_map(|it| it.resources.clone())
+        .collect();
     overrides.sort();
     [
         ("resources in --store-overrides", list(overrides)),
@@ -141,7 +167,12 @@ pub(crate) fn settings(options: &crate::Options) -> Settings {
         ("port in --advertise", options.advertise.port().to_string()),
         (
             "kind of --store",
-            if matches!(options.store, StoreOptions::Etcd { .. }) { "etcd" } else { "none" }.to_owned(),
+            if matches!(options.store, StoreOptions::Etcd { .. }) {
+                "etcd"
+            } else {
+                "none"
+            }
+            .to_owned(),
         ),
     ]
     .map(|(flag, value)| (flag.to_owned(), value))
@@ -153,7 +184,10 @@ pub(crate) fn settings(options: &crate::Options) -> Settings {
 /// # Errors
 /// The request fails or is forbidden.
 pub async fn list_servers(client: &Client) -> Result<Vec<ServerEntry>> {
-    client.request(Request::get("/skep/servers").body(Vec::new())?).await.context("list the servers")
+    client
+        .request(Request::get("/skep/servers").body(Vec::new())?)
+        .await
+        .context("list the servers")
 }
 
 /// Permanently removes a store member.
@@ -162,7 +196,11 @@ pub async fn list_servers(client: &Client) -> Result<Vec<ServerEntry>> {
 /// The ID is unknown or that of the last member, or the request fails.
 pub async fn remove_server(client: &Client, id: &str) -> Result<()> {
     let request = Request::delete(format!("/skep/servers/{id}")).body(Vec::new())?;
-    client.request::<Value>(request).await.with_context(|| format!("remove the server {id}")).map(drop)
+    client
+        .request::<Value>(request)
+        .await
+        .with_context(|| format!("remove the server {id}"))
+        .map(drop)
 }
 
 /// Handles join requests from other servers.
@@ -179,10 +217,21 @@ pub(crate) struct Membership {
 impl Membership {
     /// Refuses tokens that were not made for servers.
     pub(crate) async fn check_token(&self, token: &str) -> Result<(), Refusal> {
-        let spec = TokenReviewSpec { token: token.to_owned(), ..TokenReviewSpec::default() };
-        let review = TokenReview { spec, ..TokenReview::default() };
-        let reviewed = Api::<TokenReview>::all(self.client.clone()).create(&PostParams::default(), &review).await;
-        let status = reviewed.context("review the token")?.status.unwrap_or_default();
+        let spec = TokenReviewSpec {
+            token: token.to_owned(),
+            ..TokenReviewSpec::default()
+        };
+        let review = TokenReview {
+            spec,
+            ..TokenReview::default()
+        };
+        let reviewed = Api::<TokenReview>::all(self.client.clone())
+            .create(&PostParams::default(), &review)
+            .await;
+        let status = reviewed
+            .context("review the token")?
+            .status
+            .unwrap_or_default();
         if status.authenticated != Some(true) {
             let why = "token is unknown or expired: create one with `skep token create --server`";
             return Err(Refusal(StatusCode::UNAUTHORIZED, why.to_owned()));
@@ -197,35 +246,55 @@ impl Membership {
 
     pub(crate) async fn admit(&self, request: JoinRequest) -> Result<JoinAnswer, Refusal> {
         for (flag, own) in &self.settings {
-            let given = request.settings.get(flag).map(String::as_str).unwrap_or_default();
+            let given = request
+                .settings
+                .get(flag)
+                .map(String::as_str)
+                .unwrap_or_default();
             if given != own {
-                let why =
-                    format!("all servers need the same {flag}: the cluster has {own}, and the new server {given}");
+                let why = format!(
+                    "all servers need the same {flag}: the cluster has {own}, and the new server {given}"
+                );
                 return Err(Refusal(StatusCode::BAD_REQUEST, why));
             }
         }
         if let Some(store) = &self.store {
             let why = "the new server has no peer address: set --peer-port";
             let address = request.address.as_deref();
-            let address = address.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, why.to_owned()))?;
-            store.add_member(request.member, address).await.context("add a member to the store")?;
+            let address =
+                address.ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, why.to_owned()))?;
+            store
+                .add_member(request.member, address)
+                .await
+                .context("add a member to the store")?;
         }
         // After the member was added, so that no phase of a rotation ends without it.
         let mut files = self.pki.read(shared_files())?;
         let encryption = fs::read_to_string(&self.encryption_config);
-        let encryption = encryption.with_context(|| format!("read {}", self.encryption_config.display()))?;
+        let encryption =
+            encryption.with_context(|| format!("read {}", self.encryption_config.display()))?;
         files.insert(ENCRYPTION_FILE.to_owned(), encryption);
-        tracing::info!(member = request.member, address = request.address, "server is joining the cluster");
+        tracing::info!(
+            member = request.member,
+            address = request.address,
+            "server is joining the cluster"
+        );
         Ok(JoinAnswer { files })
     }
 
     fn store(&self) -> Result<&Store, Refusal> {
         let why = "the store is external and manages its own members: see `skep store members --endpoints …`";
-        self.store.as_ref().ok_or_else(|| Refusal(StatusCode::NOT_FOUND, why.to_owned()))
+        self.store
+            .as_ref()
+            .ok_or_else(|| Refusal(StatusCode::NOT_FOUND, why.to_owned()))
     }
 
     pub(crate) async fn list(&self) -> Result<Vec<ServerEntry>, Refusal> {
-        let members = self.store()?.members().await.context("list the members of the store")?;
+        let members = self
+            .store()?
+            .members()
+            .await
+            .context("list the members of the store")?;
         let entries = members.into_iter().map(|member| ServerEntry {
             id: member.id.to_string(),
             address: member.address,
@@ -242,9 +311,14 @@ impl Membership {
 
     pub(crate) async fn remove(&self, id: &str) -> Result<(), Refusal> {
         let store = self.store()?;
-        let members = store.members().await.context("list the members of the store")?;
+        let members = store
+            .members()
+            .await
+            .context("list the members of the store")?;
         // `skep store members` and etcdctl print it in hexadecimal.
-        let is_named = |member: &&skep_raft::Member| member.id.to_string() == id || format!("{:x}", member.id) == id;
+        let is_named = |member: &&skep_raft::Member| {
+            member.id.to_string() == id || format!("{:x}", member.id) == id
+        };
         let member = members.iter().find(is_named).ok_or_else(|| {
             let why = "no server has this ID: see `skep server list`".to_owned();
             Refusal(StatusCode::NOT_FOUND, why)
@@ -253,8 +327,15 @@ impl Membership {
             let why = "the last server cannot be removed".to_owned();
             return Err(Refusal(StatusCode::BAD_REQUEST, why));
         }
-        store.remove_member(member.id).await.context("remove a member of the store")?;
-        tracing::info!(member = id, address = member.address, "removed a server from the cluster");
+        store
+            .remove_member(member.id)
+            .await
+            .context("remove a member of the store")?;
+        tracing::info!(
+            member = id,
+            address = member.address,
+            "removed a server from the cluster"
+        );
         Ok(())
     }
 }

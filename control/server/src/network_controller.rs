@@ -21,19 +21,36 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// The controller has panicked.
-pub async fn run_network_controller(client: Client, identity: String, stop: CancellationToken) -> Result<()> {
+pub async fn run_network_controller(
+    client: Client,
+    identity: String,
+    stop: CancellationToken,
+) -> Result<()> {
     let publish = async {
         loop {
             if let Err(error) = load_balancer::publish(&client).await {
-                tracing::warn!(error = format!("{error:#}"), "failed to create the CRDs; retrying");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to create the CRDs; retrying"
+                );
             }
             cluster_policy::publish(&client).await;
             tokio::time::sleep(PUBLISH_INTERVAL).await;
         }
     };
-    let disabled = Controller::ALL.into_iter().filter(|it| *it != Controller::ServiceLb).collect();
+    let disabled = Controller::ALL
+        .into_iter()
+        .filter(|it| *it != Controller::ServiceLb)
+        .collect();
     let informers = Informers::new(client.clone(), stop.clone());
-    let assign = skep_controllers::run(informers, Options { disabled, ..Options::default() }, stop.clone());
+    let assign = skep_controllers::run(
+        informers,
+        Options {
+            disabled,
+            ..Options::default()
+        },
+        stop.clone(),
+    );
     let candidate = Candidate::new(client.clone(), LEASE, LEASE, identity, &stop);
     tokio::select! {
         never = publish => never,

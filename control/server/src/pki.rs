@@ -17,8 +17,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use parking_lot::{Mutex, RwLock};
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PublicKeyData, SanType, SerialNumber,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
 use rustls::client::WebPkiServerVerifier;
 use rustls_pki_types::pem::PemObject;
@@ -129,7 +129,10 @@ pub(crate) fn encryption_config(dir: &Path) -> Result<PathBuf> {
                 ],
             }],
         });
-        write_private(&path, &serde_saphyr::to_string(&config).context("encode the key for Secrets")?)?;
+        write_private(
+            &path,
+            &serde_saphyr::to_string(&config).context("encode the key for Secrets")?,
+        )?;
     }
     Ok(path)
 }
@@ -160,18 +163,32 @@ impl Keys {
         })
     }
 
-    fn certify(&self, mut params: CertificateParams, subject: Subject<'_>, key: &impl PublicKeyData) -> Result<String> {
+    fn certify(
+        &self,
+        mut params: CertificateParams,
+        subject: Subject<'_>,
+        key: &impl PublicKeyData,
+    ) -> Result<String> {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages.push(KeyUsagePurpose::DigitalSignature);
-        let is_serving = params.extended_key_usages.contains(&ExtendedKeyUsagePurpose::ServerAuth);
+        let is_serving = params
+            .extended_key_usages
+            .contains(&ExtendedKeyUsagePurpose::ServerAuth);
         let pem = subject.certificate_pem(self.sign(params, key)?.der(), self.issuer.key());
-        Ok(pem.context("set the subject of a certificate")? + if is_serving { &self.chain_pem } else { "" })
+        Ok(pem.context("set the subject of a certificate")?
+            + if is_serving { &self.chain_pem } else { "" })
     }
 
-    fn sign(&self, mut params: CertificateParams, key: &impl PublicKeyData) -> Result<rcgen::Certificate> {
+    fn sign(
+        &self,
+        mut params: CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<rcgen::Certificate> {
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
-        params.signed_by(key, &self.issuer).context("sign a certificate")
+        params
+            .signed_by(key, &self.issuer)
+            .context("sign a certificate")
     }
 }
 
@@ -183,17 +200,24 @@ impl CertificateAuthority {
         new_key: impl FnOnce() -> Result<KeyPair, rcgen::Error>,
         other_pem: &str,
     ) -> Result<CertificateAuthority> {
-        let (certificate_path, key_path) = (dir.join(ca.certificate_file()), dir.join(ca.key_file()));
+        let certificate_path = dir.join(ca.certificate_file());
+        let key_path = dir.join(ca.key_file());
         if !certificate_path.exists() || !key_path.exists() {
             create_private_dir(dir)?;
             let key = new_key().context("generate the CA's key")?;
-            let certificate = ca_params(format!("skep-{}", ca.name())).self_signed(&key).context("sign the CA")?;
+            let certificate = ca_params(format!("skep-{}", ca.name()))
+                .self_signed(&key)
+                .context("sign the CA")?;
             write_private(&key_path, &key.serialize_pem())?;
             write_private(&certificate_path, &certificate.pem())?;
         }
         let keys = Keys::read(dir, ca, other_pem)?;
         let clients = watch::Sender::new(ClientCas::new(&keys.bundle_pem, HashSet::new())?);
-        Ok(CertificateAuthority { keys: RwLock::new(Arc::new(keys)), pinned: Mutex::default(), clients })
+        Ok(CertificateAuthority {
+            keys: RwLock::new(Arc::new(keys)),
+            pinned: Mutex::default(),
+            clients,
+        })
     }
 
     fn reload(&self, dir: &Path, ca: Ca, other_pem: &str) -> Result<()> {
@@ -202,7 +226,8 @@ impl CertificateAuthority {
             return Ok(());
         }
         let pinned = self.pinned.lock();
-        self.clients.send_replace(ClientCas::new(&keys.bundle_pem, pinned.clone())?);
+        self.clients
+            .send_replace(ClientCas::new(&keys.bundle_pem, pinned.clone())?);
         *self.keys.write() = Arc::new(keys);
         Ok(())
     }
@@ -210,7 +235,10 @@ impl CertificateAuthority {
     fn pin(&self, fingerprints: HashSet<String>) -> Result<()> {
         let mut pinned = self.pinned.lock();
         if *pinned != fingerprints {
-            self.clients.send_replace(ClientCas::new(&self.keys().bundle_pem, fingerprints.clone())?);
+            self.clients.send_replace(ClientCas::new(
+                &self.keys().bundle_pem,
+                fingerprints.clone(),
+            )?);
             *pinned = fingerprints;
         }
         Ok(())
@@ -219,12 +247,21 @@ impl CertificateAuthority {
     /// The files of a new CA, which this one cross-signs. Clients that trust only this CA or an
     /// earlier one then accept the new one's certificates, which carry that chain.
     fn successor(&self, ca: Ca, id: i64) -> Result<Files> {
-        let (keys, key) = (self.keys(), KeyPair::generate().context("generate the CA's key")?);
+        let keys = self.keys();
+        let key = KeyPair::generate().context("generate the CA's key")?;
         let params = ca_params(format!("skep-{}@{id}", ca.name()));
         let certificate = params.self_signed(&key).context("sign the CA")?;
-        let earlier = certificates(&keys.chain_pem).take(CHAIN_LEN_MAX - 1).map(|block| encode(&block));
-        let chain = std::iter::once(keys.sign(params, &key)?.pem()).chain(earlier).collect();
-        Ok(ca.files().into_iter().zip([certificate.pem(), key.serialize_pem(), chain]).collect())
+        let earlier = certificates(&keys.chain_pem)
+            .take(CHAIN_LEN_MAX - 1)
+            .map(|block| encode(&block));
+        let chain = std::iter::once(keys.sign(params, &key)?.pem())
+            .chain(earlier)
+            .collect();
+        Ok(ca
+            .files()
+            .into_iter()
+            .zip([certificate.pem(), key.serialize_pem(), chain])
+            .collect())
     }
 
     fn keys(&self) -> Arc<Keys> {
@@ -243,9 +280,14 @@ impl CertificateAuthority {
 
     /// When the certificate of the key that signs expires.
     pub(crate) fn expiry(&self) -> Result<jiff::Timestamp> {
-        let block = certificates(&self.bundle_pem()).next().context("the CA has no certificate")?;
-        let (_, certificate) = x509_parser::parse_x509_certificate(block.contents()).context("parse the CA")?;
-        Ok(jiff::Timestamp::from_second(certificate.validity().not_after.timestamp())?)
+        let block = certificates(&self.bundle_pem())
+            .next()
+            .context("the CA has no certificate")?;
+        let (_, certificate) =
+            x509_parser::parse_x509_certificate(block.contents()).context("parse the CA")?;
+        Ok(jiff::Timestamp::from_second(
+            certificate.validity().not_after.timestamp(),
+        )?)
     }
 
     /// Issues a certificate for a server with these `names` and `addresses`.
@@ -262,18 +304,37 @@ impl CertificateAuthority {
         let mut params = params(LEAF_VALID);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         for name in names {
-            params.subject_alt_names.push(SanType::DnsName((*name).try_into().context("server name")?));
+            params
+                .subject_alt_names
+                .push(SanType::DnsName((*name).try_into().context("server name")?));
         }
-        params.subject_alt_names.extend(addresses.iter().map(|address| SanType::IpAddress(*address)));
-        self.issue(params, Subject { user: common_name, groups: organizations, uid: "" })
+        params
+            .subject_alt_names
+            .extend(addresses.iter().map(|address| SanType::IpAddress(*address)));
+        self.issue(
+            params,
+            Subject {
+                user: common_name,
+                groups: organizations,
+                uid: "",
+            },
+        )
     }
 
     /// Issues a certificate for the user `common_name` in the groups `organizations`.
     ///
     /// # Errors
     /// Signing failed.
-    pub(crate) fn issue_client(&self, common_name: &str, organizations: &[&str]) -> Result<Identity> {
-        self.issue_user(Subject { user: common_name, groups: organizations, uid: "" })
+    pub(crate) fn issue_client(
+        &self,
+        common_name: &str,
+        organizations: &[&str],
+    ) -> Result<Identity> {
+        self.issue_user(Subject {
+            user: common_name,
+            groups: organizations,
+            uid: "",
+        })
     }
 
     pub(crate) fn issue_user(&self, subject: Subject<'_>) -> Result<Identity> {
@@ -284,7 +345,10 @@ impl CertificateAuthority {
 
     fn issue(&self, params: CertificateParams, subject: Subject<'_>) -> Result<Identity> {
         let key = KeyPair::generate().context("generate a key")?;
-        Ok(Identity { certificate_pem: self.certify(params, subject, &key)?, key_pem: key.serialize_pem() })
+        Ok(Identity {
+            certificate_pem: self.certify(params, subject, &key)?,
+            key_pem: key.serialize_pem(),
+        })
     }
 
     /// Signs an end-entity certificate for a key. Returns PEM; for a server, with the chain to
@@ -301,7 +365,8 @@ impl CertificateAuthority {
 
 impl Identity {
     pub(crate) fn parse(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
-        let chain = CertificateDer::pem_slice_iter(self.certificate_pem.as_bytes()).collect::<Result<_, _>>();
+        let chain = CertificateDer::pem_slice_iter(self.certificate_pem.as_bytes())
+            .collect::<Result<_, _>>();
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes()).context("parse a key")?;
         Ok((chain.context("parse a certificate")?, key))
     }
@@ -310,15 +375,31 @@ impl Identity {
 /// Generates a key, and a CSR for it with this subject. Returns both in PEM, the request first.
 pub(crate) fn request(user: &str, groups: &[&str]) -> Result<(String, String)> {
     let key = KeyPair::generate().context("generate a key")?;
-    let request = CertificateParams::default().serialize_request(&key).context("encode a certificate request")?;
-    Ok((Subject { user, groups, uid: "" }.request_pem(request.der(), &key)?, key.serialize_pem()))
+    let request = CertificateParams::default()
+        .serialize_request(&key)
+        .context("encode a certificate request")?;
+    Ok((
+        Subject {
+            user,
+            groups,
+            uid: "",
+        }
+        .request_pem(request.der(), &key)?,
+        key.serialize_pem(),
+    ))
 }
 
 fn ca_params(common_name: String) -> CertificateParams {
     let mut params = params(CA_VALID);
-    params.distinguished_name.push(DnType::CommonName, common_name);
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.key_usages = vec![
+        KeyUsagePurpose::DigitalSignature,
+        KeyUsagePurpose::KeyCertSign,
+        KeyUsagePurpose::CrlSign,
+    ];
     params
 }
 
@@ -336,7 +417,10 @@ pub(crate) fn certificates(pem: &str) -> impl Iterator<Item = pem::Pem> + use<> 
 }
 
 pub(crate) fn encode(block: &pem::Pem) -> String {
-    pem::encode_config(block, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
+    pem::encode_config(
+        block,
+        pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
+    )
 }
 
 /// The text of a file, or nothing if it is missing.
@@ -351,13 +435,19 @@ pub(crate) fn read_if_present(path: &Path) -> Result<String> {
 /// containers in user namespaces must pass through the state directory.
 pub(crate) fn create_private_dir(dir: &Path) -> Result<()> {
     let parent = dir.parent().map_or(Ok(()), fs::create_dir_all);
-    let created = parent.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir));
+    let created = parent.and_then(|()| {
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+    });
     created.with_context(|| format!("create {}", dir.display()))
 }
 
 /// Writes a file atomically and durably. Only its owner can read it.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
-    skep_durable::write(path, text.as_bytes(), 0o600).with_context(|| format!("write {}", path.display()))
+    skep_durable::write(path, text.as_bytes(), 0o600)
+        .with_context(|| format!("write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -372,9 +462,19 @@ mod tests {
         let path = encryption_config(dir.path()).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         skep_encryption::Encryption::parse(&text).unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_to_string(encryption_config(dir.path()).unwrap()).unwrap(), text, "the key is kept");
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+        assert_eq!(
+            fs::read_to_string(encryption_config(dir.path()).unwrap()).unwrap(),
+            text,
+            "the key is kept"
+        );
         let other = tempfile::tempdir().unwrap();
-        assert_ne!(fs::read_to_string(encryption_config(other.path()).unwrap()).unwrap(), text);
+        assert_ne!(
+            fs::read_to_string(encryption_config(other.path()).unwrap()).unwrap(),
+            text
+        );
     }
 }

@@ -61,7 +61,10 @@ pub(crate) struct Progress {
 /// # Errors
 /// The request fails or is forbidden.
 pub async fn cluster_trust(client: &Client) -> Result<ClusterTrust> {
-    client.request(Request::get(TRUST_PATH).body(Vec::new())?).await.context("read the cluster's CAs")
+    client
+        .request(Request::get(TRUST_PATH).body(Vec::new())?)
+        .await
+        .context("read the cluster's CAs")
 }
 
 /// The progress of the latest rotation. `client` is an administrator's.
@@ -69,7 +72,10 @@ pub async fn cluster_trust(client: &Client) -> Result<ClusterTrust> {
 /// # Errors
 /// The request fails or is forbidden.
 pub async fn rotation_status(client: &Client) -> Result<RotationStatus> {
-    client.request(Request::get(ROTATION_PATH).body(Vec::new())?).await.context("read the state of the rotation")
+    client
+        .request(Request::get(ROTATION_PATH).body(Vec::new())?)
+        .await
+        .context("read the state of the rotation")
 }
 
 /// Begins the phase after `from`, or a new rotation after the last phase.
@@ -77,15 +83,25 @@ pub async fn rotation_status(client: &Client) -> Result<RotationStatus> {
 /// # Errors
 /// Status 409 if the rotation is not at `from`, or not [`RotationStatus::is_ready`]. Also if the
 /// request fails or is forbidden.
-pub async fn advance_rotation(client: &Client, from: Option<Version>, force: bool) -> Result<RotationStatus> {
+pub async fn advance_rotation(
+    client: &Client,
+    from: Option<Version>,
+    force: bool,
+) -> Result<RotationStatus> {
     let request = Request::post(ROTATION_PATH).header(header::CONTENT_TYPE, "application/json");
-    client.request(request.body(serde_json::to_vec(&Step { from, force })?)?).await.context("advance the rotation")
+    client
+        .request(request.body(serde_json::to_vec(&Step { from, force })?)?)
+        .await
+        .context("advance the rotation")
 }
 
 impl Rotation {
     /// Follows the record until `stop`.
     pub(crate) async fn supervise(self: Arc<Self>, stop: CancellationToken) {
-        skep_supervisor::supervise("ca-rotation", &stop, || stop.run_until_cancelled(self.run())).await;
+        skep_supervisor::supervise("ca-rotation", &stop, || {
+            stop.run_until_cancelled(self.run())
+        })
+        .await;
     }
 
     async fn run(&self) {
@@ -102,7 +118,10 @@ impl Rotation {
                     tracing::debug!(%error, "failed to sync CA rotation; retrying");
                 }
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "failed to follow the CA rotation; retrying");
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "failed to follow the CA rotation; retrying"
+                    );
                 }
             }
         }
@@ -113,7 +132,10 @@ impl Rotation {
     pub(crate) async fn sync(&self) -> Result<(Option<Record>, Revision)> {
         let mut progress = self.progress.lock().await;
         let (mut record, mut revision) = record::read(&*self.store).await?;
-        if let Some(changed) = self.exchange(record.as_ref(), &mut progress.transfer_key).await? {
+        if let Some(changed) = self
+            .exchange(record.as_ref(), &mut progress.transfer_key)
+            .await?
+        {
             // After a conflict, the next sync tries again.
             record::replace(&*self.store, revision, &changed, Vec::new()).await?;
             (record, revision) = record::read(&*self.store).await?;
@@ -129,10 +151,23 @@ impl Rotation {
             })
         });
         if is_changed {
-            let bundle = |ca| self.pki.authority(ca).map(|authority| authority.bundle_pem());
-            discovery::publish(&self.client, &self.url, &bundle(Ca::Cluster)?, &bundle(Ca::FrontProxy)?).await?;
+            let bundle = |ca| {
+                self.pki
+                    .authority(ca)
+                    .map(|authority| authority.bundle_pem())
+            };
+            discovery::publish(
+                &self.client,
+                &self.url,
+                &bundle(Ca::Cluster)?,
+                &bundle(Ca::FrontProxy)?,
+            )
+            .await?;
             discovery::publish_node_ca(&self.client, &bundle(Ca::Nodes)?).await?;
-            if let Some(record) = record.as_ref().filter(|record| own.is_some_and(|own| own.id == record.version.id)) {
+            if let Some(record) = record
+                .as_ref()
+                .filter(|record| own.is_some_and(|own| own.id == record.version.id))
+            {
                 record::acknowledge(&*self.store, &self.server, record.version).await?;
             }
             progress.applied = Some((revision, own));
@@ -148,23 +183,37 @@ impl Rotation {
 
     async fn use_keys(&self, record: Option<Record>) -> Result<()> {
         let pki = Arc::clone(&self.pki);
-        tokio::task::spawn_blocking(move || record.map_or(Ok(()), |record| apply(&pki, &record))).await??;
+        tokio::task::spawn_blocking(move || record.map_or(Ok(()), |record| apply(&pki, &record)))
+            .await??;
         let token_key_id = self.api.replace_token_keys(&self.pki.token_keys()?)?;
-        let mut trust = ClusterTrust { ca_bundle: self.pki.authority(Ca::Cluster)?.bundle_pem(), ..Default::default() };
+        let mut trust = ClusterTrust {
+            ca_bundle: self.pki.authority(Ca::Cluster)?.bundle_pem(),
+            ..Default::default()
+        };
         if let Some(version) = self.pki.version() {
             let retired_issuers = self.pki.retired_issuers()?;
-            trust = ClusterTrust { version: version.to_string(), retired_issuers, token_key_id, ..trust };
+            trust = ClusterTrust {
+                version: version.to_string(),
+                retired_issuers,
+                token_key_id,
+                ..trust
+            };
         }
-        self.trust.send_if_modified(|it| std::mem::replace(it, trust.clone()) != trust);
+        self.trust
+            .send_if_modified(|it| std::mem::replace(it, trust.clone()) != trust);
         Ok(())
     }
 
     /// Stops accepting the old certificates of nodes that have caught up or were deleted.
     async fn prune(&self, mut record: Record, revision: Revision) -> Result<()> {
-        let (nodes, version, before) =
-            (Api::<Node>::all(self.client.clone()), record.version.to_string(), record.late_nodes.len());
+        let nodes = Api::<Node>::all(self.client.clone());
+        let version = record.version.to_string();
+        let before = record.late_nodes.len();
         for name in record.late_nodes.keys().cloned().collect::<Vec<_>>() {
-            let node = nodes.get_metadata_opt(&name).await.with_context(|| format!("read the Node {name}"))?;
+            let node = nodes
+                .get_metadata_opt(&name)
+                .await
+                .with_context(|| format!("read the Node {name}"))?;
             if node.is_none_or(|node| node.annotations().get(TRUST_ANNOTATION) == Some(&version)) {
                 record.late_nodes.remove(&name);
             }
@@ -178,11 +227,20 @@ impl Rotation {
 
 /// Brings the keys on disk and in memory to the record's phase.
 fn apply(pki: &Pki, record: &Record) -> Result<()> {
-    let (Version { id, phase }, before) = (record.version, pki.version());
+    let Version { id, phase } = record.version;
+    let before = pki.version();
     // A restored record of an earlier rotation must not make its late nodes trusted again.
     let is_outdated = before.is_some_and(|own| own.id > id);
     // First, so that no connection of a late node is closed in between.
-    pki.pin(record.late_nodes.values().flatten().filter(|_| !is_outdated).cloned().collect())?;
+    pki.pin(
+        record
+            .late_nodes
+            .values()
+            .flatten()
+            .filter(|_| !is_outdated)
+            .cloned()
+            .collect(),
+    )?;
     if before.is_none_or(|own| own.id != id) {
         if phase != Phase::Trust && before.is_none_or(|own| own.id < id) {
             tracing::error!(

@@ -16,7 +16,10 @@ pub(crate) fn server_id(state_dir: &Path) -> Result<String> {
     let path = state_dir.join("server-id");
     if !path.exists() {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").context("read the host name")?;
-        write_private(&path, &format!("{}_{}\n", host.trim(), uuid::Uuid::new_v4()))?;
+        write_private(
+            &path,
+            &format!("{}_{}\n", host.trim(), uuid::Uuid::new_v4()),
+        )?;
     }
     let id = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     Ok(id.trim().to_owned())

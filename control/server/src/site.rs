@@ -45,20 +45,30 @@ impl Site for SkepSite {
         "skep"
     }
 
-    fn answer(&self, request: Request<Body>, caller: Caller) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>> {
+    fn answer(
+        &self,
+        request: Request<Body>,
+        caller: Caller,
+    ) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>> {
         let site = self.clone();
         Box::pin(async move {
             let (code, value) = match site.route(request, caller).await {
                 Ok(value) => (StatusCode::OK, value),
                 Err(Refusal(code, message)) => {
                     let status = json!({
-                        "kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "", "code": code.as_u16(),
+                        "kind": "Status",
+                        "apiVersion": "v1",
+                        "status": "Failure",
+                        "reason": "",
+                        "code": code.as_u16(),
                         "message": message,
                     });
                     (code, status)
                 }
             };
-            let body = Full::from(value.to_string()).map_err(|never| match never {}).boxed_unsync();
+            let body = Full::from(value.to_string())
+                .map_err(|never| match never {})
+                .boxed_unsync();
             let mut response = Response::new(body);
             *response.status_mut() = code;
             let json = header::HeaderValue::from_static("application/json");
@@ -72,10 +82,17 @@ impl SkepSite {
     async fn route(&self, request: Request<Body>, caller: Caller) -> Result<Value, Refusal> {
         let (parts, body) = request.into_parts();
         let segments: Vec<&str> = parts.uri.path().split('/').skip(2).collect();
-        let (method, token) = (&parts.method, bearer(&parts.headers));
+        let method = &parts.method;
+        let token = bearer(&parts.headers);
         if let (&Method::POST, ["join"]) = (method, segments.as_slice()) {
-            self.membership()?.check_token(token.unwrap_or_default()).await?;
-            return encode(self.membership()?.admit(read(&parts.headers, body).await?).await?);
+            self.membership()?
+                .check_token(token.unwrap_or_default())
+                .await?;
+            return encode(
+                self.membership()?
+                    .admit(read(&parts.headers, body).await?)
+                    .await?,
+            );
         }
         // Each node polls this every few seconds, and the response is public.
         if !(segments == ["trust"] && caller.has_certificate()) {
@@ -87,17 +104,25 @@ impl SkepSite {
         }
         match (method, segments.as_slice()) {
             (&Method::GET, ["servers"]) => encode(self.membership()?.list().await?),
-            (&Method::DELETE, ["servers", id]) => self.membership()?.remove(id).await.map(|()| json!({})),
+            (&Method::DELETE, ["servers", id]) => {
+                self.membership()?.remove(id).await.map(|()| json!({}))
+            }
             (&Method::GET, ["trust"]) => encode(&*self.rotation.trust.borrow()),
             (&Method::GET, ["rotation"]) => encode(self.rotation.status().await?),
-            (&Method::POST, ["rotation"]) => encode(self.rotation.step(read(&parts.headers, body).await?).await?),
+            (&Method::POST, ["rotation"]) => encode(
+                self.rotation
+                    .step(read(&parts.headers, body).await?)
+                    .await?,
+            ),
             _ => Err(not_found()),
         }
     }
 
     fn membership(&self) -> Result<&Membership, Refusal> {
         let why = "this server does not accept joins: set --peer-port on it";
-        self.membership.as_deref().ok_or_else(|| Refusal(StatusCode::NOT_FOUND, why.to_owned()))
+        self.membership
+            .as_deref()
+            .ok_or_else(|| Refusal(StatusCode::NOT_FOUND, why.to_owned()))
     }
 }
 
@@ -108,8 +133,14 @@ fn encode(answer: impl Serialize) -> Result<Value, Refusal> {
 async fn read<T: DeserializeOwned>(headers: &HeaderMap, mut body: Body) -> Result<T, Refusal> {
     let refused = |why: String| Refusal(StatusCode::BAD_REQUEST, why);
     // A browser with a client certificate sends other types to any origin.
-    if headers.get(header::CONTENT_TYPE).is_none_or(|given| given != "application/json") {
-        return Err(Refusal(StatusCode::UNSUPPORTED_MEDIA_TYPE, "Content-Type must be application/json".to_owned()));
+    if headers
+        .get(header::CONTENT_TYPE)
+        .is_none_or(|given| given != "application/json")
+    {
+        return Err(Refusal(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "Content-Type must be application/json".to_owned(),
+        ));
     }
     let mut bytes = Vec::new();
     while let Some(frame) = body.frame().await {
@@ -127,7 +158,11 @@ fn not_found() -> Refusal {
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
-    headers.get(header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+    headers
+        .get(header::AUTHORIZATION)?
+        .to_str()
+        .ok()?
+        .strip_prefix("Bearer ")
 }
 
 /// Rejects callers that are not authorized for the path.
@@ -136,16 +171,33 @@ async fn check_access(caller: &Caller, path: &str, method: &Method) -> Result<()
     let review = json!({"spec": {"nonResourceAttributes": {"path": path, "verb": verb}}});
     let request = Request::post("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews")
         .header(header::CONTENT_TYPE, "application/json")
-        .body(Full::from(review.to_string()).map_err(|never| match never {}).boxed_unsync());
-    let answer = caller.send(request.context("check access")?).await.into_body().collect().await;
-    let answer = answer.map_err(|error| anyhow::anyhow!("check access: {error}"))?.to_bytes();
+        .body(
+            Full::from(review.to_string())
+                .map_err(|never| match never {})
+                .boxed_unsync(),
+        );
+    let answer = caller
+        .send(request.context("check access")?)
+        .await
+        .into_body()
+        .collect()
+        .await;
+    let answer = answer
+        .map_err(|error| anyhow::anyhow!("check access: {error}"))?
+        .to_bytes();
     let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
     if answer.pointer("/status/allowed") == Some(&Value::Bool(true)) {
         return Ok(());
     }
     if answer["code"].as_u64().is_some_and(|code| code >= 500) {
-        let why = format!("failed to check permissions: {}", answer["message"].as_str().unwrap_or_default());
+        let why = format!(
+            "failed to check permissions: {}",
+            answer["message"].as_str().unwrap_or_default()
+        );
         return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, why));
     }
-    Err(Refusal(StatusCode::FORBIDDEN, format!("not allowed to {verb} {path}")))
+    Err(Refusal(
+        StatusCode::FORBIDDEN,
+        format!("not allowed to {verb} {path}"),
+    ))
 }

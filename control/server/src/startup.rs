@@ -17,12 +17,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// The first permanent error, or the last transient one after the timeout.
-pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(mut step: impl FnMut() -> F) -> Result<T> {
+pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(
+    mut step: impl FnMut() -> F,
+) -> Result<T> {
     let began = Instant::now();
     loop {
         match step().await {
             Err(error) if is_transient(&error) && began.elapsed() < STARTUP_RETRY_TIMEOUT => {
-                tracing::warn!(error = format!("{error:#}"), "startup step failed; retrying");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "startup step failed; retrying"
+                );
             }
             outcome => return outcome,
         }
@@ -32,9 +37,16 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(mut step: impl FnMut
 
 fn is_transient(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
-        matches!(cause.downcast_ref(), Some(StoreError::Unavailable { .. } | StoreError::DiskFull { .. }))
-            || matches!(cause.downcast_ref(), Some(skep_apiserver::Error::Bootstrap { .. }))
-            || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if matches!(status.code, 409 | 429 | 500..))
+        matches!(
+            cause.downcast_ref(),
+            Some(StoreError::Unavailable { .. } | StoreError::DiskFull { .. })
+        ) || matches!(
+            cause.downcast_ref(),
+            Some(skep_apiserver::Error::Bootstrap { .. })
+        ) || matches!(
+            cause.downcast_ref(),
+            Some(kube::Error::Api(status)) if matches!(status.code, 409 | 429 | 500..)
+        )
     })
 }
 
@@ -45,7 +57,11 @@ mod tests {
     /// Whether a step that fails `failures` times with `error` eventually succeeds.
     async fn succeeds(error: &StoreError, mut failures: u32) -> bool {
         let step = || {
-            let outcome = if failures == 0 { Ok(()) } else { Err(skep_apiserver::Error::Load(error.clone()).into()) };
+            let outcome = if failures == 0 {
+                Ok(())
+            } else {
+                Err(skep_apiserver::Error::Load(error.clone()).into())
+            };
             failures = failures.saturating_sub(1);
             std::future::ready(outcome)
         };
@@ -54,7 +70,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_transient_errors_are_retried_and_not_forever() {
-        let unavailable = StoreError::Unavailable { reason: "no leader".to_owned() };
+        let unavailable = StoreError::Unavailable {
+            reason: "no leader".to_owned(),
+        };
         assert!(succeeds(&unavailable, 10).await);
         assert!(!succeeds(&unavailable, u32::MAX).await);
         assert!(!succeeds(&StoreError::Stopped, 1).await);

@@ -15,7 +15,12 @@ use skep_controllers::LOCAL_VOLUME_DRIVER;
 /// The API rejects the StorageClass or the CSIDriver, or is unreachable.
 pub(crate) async fn publish(client: &Client) -> Result<()> {
     let drivers = Api::<CSIDriver>::all(client.clone());
-    if drivers.get_opt(LOCAL_VOLUME_DRIVER).await.context("read the CSIDriver of local volumes")?.is_some() {
+    if drivers
+        .get_opt(LOCAL_VOLUME_DRIVER)
+        .await
+        .context("read the CSIDriver of local volumes")?
+        .is_some()
+    {
         return Ok(());
     }
     let class: StorageClass = from_value(json!({
@@ -23,8 +28,7 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
             "name": "local",
             "annotations": {
                 "storageclass.kubernetes.io/is-default-class": "true",
-                "kubernetes.io/description":
-                    "Directories on the node of the first pod that uses the claim. Sizes are enforced if the node's file \
+                "kubernetes.io/description": "Directories on the node of the first pod that uses the claim. Sizes are enforced if the node's file \
                      system has project quotas: see the attribute sizeEnforced of the volume.",
             },
         },
@@ -33,13 +37,20 @@ pub(crate) async fn publish(client: &Client) -> Result<()> {
         "reclaimPolicy": "Delete",
         "volumeBindingMode": "WaitForFirstConsumer",
     }))?;
-    let created = Api::all(client.clone()).create(&PostParams::default(), &class).await;
+    let created = Api::all(client.clone())
+        .create(&PostParams::default(), &class)
+        .await;
     unless_present(created).context("create the default StorageClass")?;
     let driver: CSIDriver = from_value(json!({
         "metadata": {"name": LOCAL_VOLUME_DRIVER},
-        "spec": {"attachRequired": false, "fsGroupPolicy": "File", "volumeLifecycleModes": ["Persistent"]},
+        "spec": {
+            "attachRequired": false,
+            "fsGroupPolicy": "File",
+            "volumeLifecycleModes": ["Persistent"],
+        },
     }))?;
-    unless_present(drivers.create(&PostParams::default(), &driver).await).context("create the CSIDriver")
+    unless_present(drivers.create(&PostParams::default(), &driver).await)
+        .context("create the CSIDriver")
 }
 
 pub(crate) fn unless_present<T>(created: kube::Result<T>) -> kube::Result<()> {

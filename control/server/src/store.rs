@@ -74,7 +74,10 @@ impl OverrideOptions {
         if self.compact {
             tasks.spawn(compact(store.clone(), Retention::default(), stop.clone()));
         }
-        Ok(StoreOverride { resources: self.resources.clone(), store: Arc::new(store) })
+        Ok(StoreOverride {
+            resources: self.resources.clone(),
+            store: Arc::new(store),
+        })
     }
 }
 
@@ -120,7 +123,10 @@ impl ClusterStore {
                 tasks.spawn(compact(store.clone(), Retention::default(), stop.clone()));
                 Ok(ClusterStore::Embedded(store))
             }
-            StoreOptions::Etcd { client, compact: compacts } => {
+            StoreOptions::Etcd {
+                client,
+                compact: compacts,
+            } => {
                 let store = Client::new(&client)?;
                 store.ready().await;
                 claim(&store, state_dir, pki).await?;
@@ -158,18 +164,34 @@ impl ClusterStore {
 async fn claim(store: &impl Storage, state_dir: &Path, pki: &Pki) -> Result<()> {
     let bundle = pki.authority(Ca::Cluster)?.bundle_pem();
     let when = |target, success| Txn {
-        compare: vec![Compare { key: OWNER_KEY.into(), target, op: CompareOp::Equal }],
+        compare: vec![Compare {
+            key: OWNER_KEY.into(),
+            target,
+            op: CompareOp::Equal,
+        }],
         success,
         failure: Vec::new(),
     };
     let put = owner_update(discovery::ca_hash(&bundle)?);
     let hashes = discovery::ca_hashes(&bundle)?;
-    let is_own = hashes.into_iter().map(|own| when(CompareTarget::Value(own.into()), Vec::new()));
+    let is_own = hashes
+        .into_iter()
+        .map(|own| when(CompareTarget::Value(own.into()), Vec::new()));
     // The final attempts cover a race with another server that has the same keys.
-    for attempt in is_own.clone().chain([when(CompareTarget::Version(0), vec![put])]).chain(is_own).collect::<Vec<_>>()
+    for attempt in is_own
+        .clone()
+        .chain([when(CompareTarget::Version(0), vec![put])])
+        .chain(is_own)
+        .collect::<Vec<_>>()
     {
-        if store.txn(attempt).await.context("check which cluster owns the etcd")?.succeeded {
-            return std::fs::write(state_dir.join(OUTSIDE_FILE), "").context("record that the store is external");
+        if store
+            .txn(attempt)
+            .await
+            .context("check which cluster owns the etcd")?
+            .succeeded
+        {
+            return std::fs::write(state_dir.join(OUTSIDE_FILE), "")
+                .context("record that the store is external");
         }
     }
     bail!(
@@ -180,7 +202,11 @@ async fn claim(store: &impl Storage, state_dir: &Path, pki: &Pki) -> Result<()> 
 
 /// Assigns an external etcd to the cluster whose CA has this hash.
 pub(crate) fn owner_update(hash: String) -> Op {
-    Op::Put { key: OWNER_KEY.into(), value: hash.into(), lease: 0 }
+    Op::Put {
+        key: OWNER_KEY.into(),
+        value: hash.into(),
+        lease: 0,
+    }
 }
 
 /// Settings of a standalone store.
@@ -203,7 +229,10 @@ pub struct StoreServerOptions {
 /// # Errors
 /// The state cannot be read or written. The error names the directory.
 #[inline(never)]
-pub fn serve_store(options: StoreServerOptions, stop: CancellationToken) -> BoxFuture<'static, Result<()>> {
+pub fn serve_store(
+    options: StoreServerOptions,
+    stop: CancellationToken,
+) -> BoxFuture<'static, Result<()>> {
     // Boxed, so that it is compiled in this crate (ADR 361).
     Box::pin(serve_store_unboxed(options, stop))
 }
@@ -211,13 +240,25 @@ pub fn serve_store(options: StoreServerOptions, stop: CancellationToken) -> BoxF
 async fn serve_store_unboxed(options: StoreServerOptions, stop: CancellationToken) -> Result<()> {
     let mut tasks = JoinSet::new();
     if let Some(member) = &options.join {
-        join(member, options.peer, &options.state_dir).await.context("join the store's cluster")?;
+        join(member, options.peer, &options.state_dir)
+            .await
+            .context("join the store's cluster")?;
     }
     let pki = Pki::open(options.state_dir.join("pki"))?;
     let store = open(&options.store, options.peer, &options.state_dir, &pki).await?;
-    serve(&store, options.store, (&options.state_dir, &pki), &mut tasks, &stop).await?;
+    serve(
+        &store,
+        options.store,
+        (&options.state_dir, &pki),
+        &mut tasks,
+        &stop,
+    )
+    .await?;
     if let Some(age_max) = options.history {
-        let retention = Retention { age_max, revisions_max: u64::MAX };
+        let retention = Retention {
+            age_max,
+            revisions_max: u64::MAX,
+        };
         tasks.spawn(compact(store.clone(), retention, stop.clone()));
     }
     let mut outcome = Ok(());
@@ -236,38 +277,68 @@ async fn join(member: &str, peer: Option<SocketAddr>, state_dir: &Path) -> Resul
         return Ok(());
     }
     let store = state_dir.join("store");
-    ensure!(!store.exists(), "{} belongs to another cluster: remove it, or omit --join", store.display());
+    ensure!(
+        !store.exists(),
+        "{} belongs to another cluster: remove it, or omit --join",
+        store.display()
+    );
     let peer = peer.context("this member has no peer address: set --peer-listen")?;
     let file = |name| state_dir.join("pki").join(name);
     let identity = Some((file("etcd-client.crt"), file("etcd-client.key")));
-    let channel = skep_etcd::connect(member, &Credentials { ca: Some(file("etcd-ca.crt")), identity })?;
-    let request = MemberAddRequest { peer_urls: vec![format!("https://{peer}")], is_learner: true };
+    let channel = skep_etcd::connect(
+        member,
+        &Credentials {
+            ca: Some(file("etcd-ca.crt")),
+            identity,
+        },
+    )?;
+    let request = MemberAddRequest {
+        peer_urls: vec![format!("https://{peer}")],
+        is_learner: true,
+    };
     let added = ClusterClient::new(channel).member_add(request).await;
     let added = added
         .map_err(|status| anyhow!("{}", status.message()))
         .with_context(|| format!("send join request to {member}"))?;
-    let id = added.into_inner().member.context("join response contains no member")?.id;
+    let id = added
+        .into_inner()
+        .member
+        .context("join response contains no member")?
+        .id;
     membership::set_member_id(state_dir, id)
 }
 
 /// Opens the store, and waits for a quorum.
-async fn open(options: &Embedded, peer: Option<SocketAddr>, state_dir: &Path, pki: &Pki) -> Result<Store> {
+async fn open(
+    options: &Embedded,
+    peer: Option<SocketAddr>,
+    state_dir: &Path,
+    pki: &Pki,
+) -> Result<Store> {
     let joined = membership::member_id(state_dir)?;
     let mut raft = skep_raft::Options::new(state_dir.join("store"), joined.unwrap_or(FOUNDER));
     raft.quota_bytes = options.quota_bytes;
     if let Some(address) = peer {
         // Servers that join get it, too, whether or not this one has clients.
         pki.authority(Ca::Etcd)?;
-        let (authority, name) = (pki.authority(Ca::Store)?, skep_raft::SERVER_NAME);
-        let server = authority
-            .server_tls(&authority, ClientAuth::Required, move |ca| ca.issue_server(name, &[], &[name], &[]))?;
+        let authority = pki.authority(Ca::Store)?;
+        let name = skep_raft::SERVER_NAME;
+        let server = authority.server_tls(&authority, ClientAuth::Required, move |ca| {
+            ca.issue_server(name, &[], &[name], &[])
+        })?;
         let client = authority.client_tls(&authority, move |ca| ca.issue_client(name, &[]))?;
-        let listener = TcpListener::bind(address)
-            .with_context(|| format!("listen on {address} for other members of the store: see --peer-port"))?;
-        let transport =
-            skep_raft::Tls::new(listener, server, client).context("listen for other members of the store")?;
-        let (advertise, join) = (address.to_string(), joined.is_some());
-        raft.peers = Some(skep_raft::Peers { advertise, join, transport: Arc::new(transport) });
+        let listener = TcpListener::bind(address).with_context(|| {
+            format!("listen on {address} for other members of the store: see --peer-port")
+        })?;
+        let transport = skep_raft::Tls::new(listener, server, client)
+            .context("listen for other members of the store")?;
+        let advertise = address.to_string();
+        let join = joined.is_some();
+        raft.peers = Some(skep_raft::Peers {
+            advertise,
+            join,
+            transport: Arc::new(transport),
+        });
     }
     let store = Store::open(raft).await.context("open the store")?;
     store.ready().await.context("wait for the store")?;
@@ -282,7 +353,8 @@ async fn open(options: &Embedded, peer: Option<SocketAddr>, state_dir: &Path, pk
 /// The snapshot is damaged, or there is a store already.
 pub fn restore_store(snapshot: &Path, state_dir: &Path, keep_revision: bool) -> Result<()> {
     // Checked first, so that a corrupt file is not reported as a disk error.
-    skep_etcd::snapshot::status(snapshot).with_context(|| format!("read {}", snapshot.display()))?;
+    skep_etcd::snapshot::status(snapshot)
+        .with_context(|| format!("read {}", snapshot.display()))?;
     let options = skep_raft::Options::new(state_dir.join("store"), FOUNDER);
     let restored = skep_raft::import(&options, |put| {
         let mut header = skep_etcd::snapshot::records(snapshot, put)?;
@@ -299,8 +371,14 @@ pub fn restore_store(snapshot: &Path, state_dir: &Path, keep_revision: bool) -> 
 /// A revision that no client has seen, even after an earlier restore of the same snapshot: the Unix
 /// time in microseconds, which grows faster than any store's revision and fits into an `f64`.
 fn unused_revision(last: u64, now: SystemTime) -> u64 {
-    let micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
-    u64::try_from(micros).ok().filter(|micros| *micros > last).unwrap_or(last.saturating_add(REVISIONS_SKIPPED))
+    let micros = now
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_micros();
+    u64::try_from(micros)
+        .ok()
+        .filter(|micros| *micros > last)
+        .unwrap_or(last.saturating_add(REVISIONS_SKIPPED))
 }
 
 /// The socket on which the embedded store serves etcd's API to this machine's administrator.
@@ -317,27 +395,48 @@ async fn serve(
     stop: &CancellationToken,
 ) -> Result<()> {
     let socket = store_socket(state_dir);
-    let address = options.listener.as_ref().map(TcpListener::local_addr).transpose()?;
-    let url = address.map_or_else(|| format!("unix://{}", socket.display()), |address| format!("https://{address}"));
+    let address = options
+        .listener
+        .as_ref()
+        .map(TcpListener::local_addr)
+        .transpose()?;
+    let url = address.map_or_else(
+        || format!("unix://{}", socket.display()),
+        |address| format!("https://{address}"),
+    );
     let url_ref = &url;
     let start = || async move {
-        anyhow::Ok(skep_etcd::Server::new(Arc::new(store.clone()), url_ref, state_dir.join("store")).await?)
+        anyhow::Ok(
+            skep_etcd::Server::new(Arc::new(store.clone()), url_ref, state_dir.join("store"))
+                .await?,
+        )
     };
     let server = startup::retry(start).await?;
     tasks.spawn(fail_with(store.clone(), stop.clone()));
     match bind(&socket) {
         Ok(listener) => {
-            let (server, stop) = (server.clone(), stop.clone());
-            tasks.spawn(async move { server.serve_socket(listener, stop).await.context("serve the store's socket") });
+            let server = server.clone();
+            let stop = stop.clone();
+            tasks.spawn(async move {
+                server
+                    .serve_socket(listener, stop)
+                    .await
+                    .context("serve the store's socket")
+            });
         }
         Err(error) => {
-            tracing::warn!(socket = %socket.display(), %error, "failed to bind the store's socket; `skep store` needs --endpoints");
+            tracing::warn!(
+                socket = %socket.display(),
+                %error,
+                "failed to bind the store's socket; `skep store` needs --endpoints"
+            );
         }
     }
     if let (Some(listener), Some(address)) = (options.listener, address) {
         let tls = tls(pki, address, &options.names)?;
         listener.set_nonblocking(true)?;
-        let (listener, stop) = (tokio::net::TcpListener::from_std(listener)?, stop.clone());
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        let stop = stop.clone();
         tracing::info!(url, "serving the etcd API");
         tasks.spawn(async move {
             server.serve(listener, tls, stop).await;
@@ -345,7 +444,8 @@ async fn serve(
         });
     }
     if let Some(schedule) = options.backup {
-        let member = skep_etcd::connect(&format!("unix://{}", socket.display()), &Default::default())?;
+        let member =
+            skep_etcd::connect(&format!("unix://{}", socket.display()), &Default::default())?;
         let stop = stop.clone();
         tasks.spawn(async move {
             let run = || skep_backup::run(member.clone(), schedule.clone(), stop.clone());
@@ -374,7 +474,8 @@ fn bind(socket: &Path) -> std::io::Result<UnixListener> {
 /// do everything. There is one in `etcd-client.crt` and `etcd-client.key`.
 fn tls(pki: &Pki, address: SocketAddr, names: &[String]) -> Result<ServerTls> {
     write_client_files(pki)?;
-    let (mut addresses, mut hosts) = (vec![IpAddr::from([127, 0, 0, 1])], vec!["localhost"]);
+    let mut addresses = vec![IpAddr::from([127, 0, 0, 1])];
+    let mut hosts = vec!["localhost"];
     addresses.extend(Some(address.ip()).filter(|ip| !ip.is_unspecified() && !ip.is_loopback()));
     for name in names {
         match name.parse() {
@@ -391,20 +492,30 @@ fn tls(pki: &Pki, address: SocketAddr, names: &[String]) -> Result<ServerTls> {
 }
 
 fn write_client_files(pki: &Pki) -> Result<()> {
-    let client = pki.authority(Ca::Etcd)?.issue_client("skep-etcd-client", &[])?;
+    let client = pki
+        .authority(Ca::Etcd)?
+        .issue_client("skep-etcd-client", &[])?;
     pki::write_private(&pki.dir().join("etcd-client.crt"), &client.certificate_pem)?;
     pki::write_private(&pki.dir().join("etcd-client.key"), &client.key_pem)
 }
 
 /// Replaces the certificate for etcd's clients, if there is one, while new keys are being issued.
 pub(crate) fn renew_client_files(pki: &Pki) -> Result<()> {
-    let is_due = pki.version().is_some_and(|version| version.phase == Phase::Issue);
-    if is_due && pki.dir().join("etcd-client.crt").exists() { write_client_files(pki) } else { Ok(()) }
+    let is_due = pki
+        .version()
+        .is_some_and(|version| version.phase == Phase::Issue);
+    if is_due && pki.dir().join("etcd-client.crt").exists() {
+        write_client_files(pki)
+    } else {
+        Ok(())
+    }
 }
 
 /// Exits the process when the store fails, because only a restart can reopen it.
 async fn fail_with(store: Store, stop: CancellationToken) -> Result<()> {
-    stop.run_until_cancelled(store.failed()).await.map_or(Ok(()), |error| Err(error.into()))
+    stop.run_until_cancelled(store.failed())
+        .await
+        .map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Compacts history that no watch needs any more.
@@ -431,15 +542,30 @@ mod tests {
 
     /// A standalone store, a client on its socket, and its stop token.
     async fn serve(state_dir: &Path, backup: Option<Schedule>) -> (Client, impl AsyncFnOnce()) {
-        let store = Embedded { backup, ..Embedded::default() };
-        run(StoreServerOptions { state_dir: state_dir.to_owned(), store, history: None, peer: None, join: None }).await
+        let store = Embedded {
+            backup,
+            ..Embedded::default()
+        };
+        run(StoreServerOptions {
+            state_dir: state_dir.to_owned(),
+            store,
+            history: None,
+            peer: None,
+            join: None,
+        })
+        .await
     }
 
     async fn run(options: StoreServerOptions) -> (Client, impl AsyncFnOnce()) {
-        let (stop, socket) = (CancellationToken::new(), store_socket(&options.state_dir));
+        let stop = CancellationToken::new();
+        let socket = store_socket(&options.state_dir);
         let mut serving = tokio::spawn(serve_store(options, stop.clone()));
         let endpoints = vec![format!("unix://{}", socket.display())];
-        let client = Client::new(&ClientOptions { endpoints, ..ClientOptions::default() }).unwrap();
+        let client = Client::new(&ClientOptions {
+            endpoints,
+            ..ClientOptions::default()
+        })
+        .unwrap();
         tokio::select! {
             () = client.ready() => {}
             ended = &mut serving => panic!("the store did not start: {ended:?}"),
@@ -451,39 +577,71 @@ mod tests {
     }
 
     fn put(key: &'static str) -> Txn {
-        Txn { success: vec![Op::Put { key: key.into(), value: "v".into(), lease: 0 }], ..Txn::default() }
+        Txn {
+            success: vec![Op::Put {
+                key: key.into(),
+                value: "v".into(),
+                lease: 0,
+            }],
+            ..Txn::default()
+        }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn an_etcd_and_its_servers_stay_together() {
         let [etcd, first, stranger] = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let (client, stop) = serve(etcd.path(), None).await;
-        let [own, other] = [&first, &stranger].map(|dir| Pki::open(dir.path().join("pki")).unwrap());
+        let [own, other] =
+            [&first, &stranger].map(|dir| Pki::open(dir.path().join("pki")).unwrap());
         claim(&client, first.path(), &own).await.unwrap();
-        assert!(claim(&client, stranger.path(), &other).await.unwrap_err().to_string().contains("--join"));
+        assert!(
+            claim(&client, stranger.path(), &other)
+                .await
+                .unwrap_err()
+                .to_string()
+                .contains("--join")
+        );
         own.begin(1, own.successors(1).unwrap()).unwrap();
         own.advance(Phase::Issue).unwrap();
         claim(&client, first.path(), &own).await.unwrap();
-        let (mut tasks, never) = (JoinSet::new(), CancellationToken::new());
-        let empty = ClusterStore::open(StoreOptions::default(), None, (first.path(), &own), &mut tasks, &never).await;
+        let mut tasks = JoinSet::new();
+        let never = CancellationToken::new();
+        let empty = ClusterStore::open(
+            StoreOptions::default(),
+            None,
+            (first.path(), &own),
+            &mut tasks,
+            &never,
+        )
+        .await;
         assert!(empty.is_err_and(|error| error.to_string().contains("--store")));
         stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_backup_becomes_a_new_cluster() {
-        let (old, new, backups) =
-            (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let old = tempfile::tempdir().unwrap();
+        let new = tempfile::tempdir().unwrap();
+        let backups = tempfile::tempdir().unwrap();
         let (client, stop) = serve(old.path(), None).await;
         let revision = client.txn(put("a")).await.unwrap().revision;
         stop().await;
 
         let place = Place::Directory(backups.path().to_owned());
-        let schedule = Schedule { place, interval: Duration::from_secs(3600), keep: 1, scratch: old.path().to_owned() };
+        let schedule = Schedule {
+            place,
+            interval: Duration::from_secs(3600),
+            keep: 1,
+            scratch: old.path().to_owned(),
+        };
         let (client, stop) = serve(old.path(), Some(schedule)).await;
         let backup = loop {
-            let mut files = std::fs::read_dir(backups.path()).unwrap().map(|file| file.unwrap().path());
-            if let Some(file) = files.find(|file| file.extension().is_some_and(|kind| kind == "snapshot")) {
+            let mut files = std::fs::read_dir(backups.path())
+                .unwrap()
+                .map(|file| file.unwrap().path());
+            if let Some(file) =
+                files.find(|file| file.extension().is_some_and(|kind| kind == "snapshot"))
+            {
                 break file;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -492,50 +650,103 @@ mod tests {
         stop().await;
 
         restore_store(&backup, new.path(), false).unwrap();
-        let error = format!("{:#}", restore_store(&backup, new.path(), false).unwrap_err());
+        let error = format!(
+            "{:#}",
+            restore_store(&backup, new.path(), false).unwrap_err()
+        );
         assert!(error.contains("already contains a store"), "{error}");
         let (client, stop) = serve(new.path(), None).await;
-        let found = client.range(Range { end: Some("\0".into()), ..Range::default() }).await.unwrap();
+        let found = client
+            .range(Range {
+                end: Some("\0".into()),
+                ..Range::default()
+            })
+            .await
+            .unwrap();
         assert_eq!(
-            found.kvs.iter().map(|kv| (&kv.key[..], kv.mod_revision)).collect::<Vec<_>>(),
+            found
+                .kvs
+                .iter()
+                .map(|kv| (&kv.key[..], kv.mod_revision))
+                .collect::<Vec<_>>(),
             [(&b"a"[..], revision)]
         );
         // A client that has seen the later key must relist.
         let mut watch = client.watch("a".into(), None, revision + 2);
         let ended = futures::StreamExt::next(&mut watch).await.unwrap();
-        assert!(matches!(ended, Err(skep_store::StoreError::Compacted { .. })), "{ended:?}");
+        assert!(
+            matches!(ended, Err(skep_store::StoreError::Compacted { .. })),
+            "{ended:?}"
+        );
         assert!(client.txn(put("b")).await.unwrap().revision > revision + REVISIONS_SKIPPED);
         stop().await;
     }
 
     #[test]
     fn a_second_restore_of_a_snapshot_repeats_no_revision() {
-        let at = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap();
+        let at = |seconds| {
+            SystemTime::UNIX_EPOCH
+                .checked_add(Duration::from_secs(seconds))
+                .unwrap()
+        };
         let first = unused_revision(7, at(1_800_000_000));
         assert_eq!(unused_revision(7, at(1_800_000_001)), first + 1_000_000);
-        assert_eq!(unused_revision(first, at(0)), first + REVISIONS_SKIPPED, "the clock was reset");
+        assert_eq!(
+            unused_revision(first, at(0)),
+            first + REVISIONS_SKIPPED,
+            "the clock was reset"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_standalone_store_gets_a_second_member() {
-        let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let peer = || skep_guard::free_ports().map(|[port]| Some(([127, 0, 0, 1], port).into())).unwrap();
+        let first = tempfile::tempdir().unwrap();
+        let second = tempfile::tempdir().unwrap();
+        let peer = || {
+            skep_guard::free_ports()
+                .map(|[port]| Some(([127, 0, 0, 1], port).into()))
+                .unwrap()
+        };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let store = Embedded { listener: Some(listener), ..Embedded::default() };
+        let store = Embedded {
+            listener: Some(listener),
+            ..Embedded::default()
+        };
         let state_dir = first.path().to_owned();
-        let founder = run(StoreServerOptions { state_dir, store, history: None, peer: peer(), join: None }).await;
+        let founder = run(StoreServerOptions {
+            state_dir,
+            store,
+            history: None,
+            peer: peer(),
+            join: None,
+        })
+        .await;
         founder.0.txn(put("a")).await.unwrap();
 
         std::fs::create_dir(second.path().join("pki")).unwrap();
         for file in std::fs::read_dir(first.path().join("pki")).unwrap() {
             let file = file.unwrap();
-            std::fs::copy(file.path(), second.path().join("pki").join(file.file_name())).unwrap();
+            std::fs::copy(
+                file.path(),
+                second.path().join("pki").join(file.file_name()),
+            )
+            .unwrap();
         }
-        let (state_dir, store) = (second.path().to_owned(), Embedded::default());
-        let options = StoreServerOptions { state_dir, store, history: None, peer: peer(), join: Some(url) };
+        let state_dir = second.path().to_owned();
+        let store = Embedded::default();
+        let options = StoreServerOptions {
+            state_dir,
+            store,
+            history: None,
+            peer: peer(),
+            join: Some(url),
+        };
         let joined = run(options).await;
-        let all = Range { end: Some("\0".into()), ..Range::default() };
+        let all = Range {
+            end: Some("\0".into()),
+            ..Range::default()
+        };
         assert_eq!(joined.0.range(all.clone()).await.unwrap().count, 1);
         joined.0.txn(put("b")).await.unwrap();
         assert_eq!(founder.0.range(all).await.unwrap().count, 2);

@@ -41,7 +41,9 @@ pub enum TokenUse {
 
 /// The text is not a bootstrap token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a token consists of 6 and 16 lower-case letters or digits, separated by a dot, e.g. abcdef.0123456789abcdef")]
+#[error(
+    "a token consists of 6 and 16 lower-case letters or digits, separated by a dot, e.g. abcdef.0123456789abcdef"
+)]
 pub struct TokenError;
 
 /// A stored token.
@@ -59,8 +61,15 @@ impl Token {
     #[must_use]
     pub fn generate() -> Self {
         let mut rng = rand::rng();
-        let mut text = |len| (0..len).map(|_| char::from(ALPHABET[rng.random_range(0..ALPHABET.len())])).collect();
-        Self { id: text(ID_LEN), secret: text(SECRET_LEN) }
+        let mut text = |len| {
+            (0..len)
+                .map(|_| char::from(ALPHABET[rng.random_range(0..ALPHABET.len())]))
+                .collect()
+        };
+        Self {
+            id: text(ID_LEN),
+            secret: text(SECRET_LEN),
+        }
     }
 
     /// The public part.
@@ -87,11 +96,16 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let (id, secret) = text.split_once('.').ok_or(TokenError)?;
-        let fits = |text: &str, len| text.len() == len && text.bytes().all(|byte| ALPHABET.contains(&byte));
+        let fits = |text: &str, len| {
+            text.len() == len && text.bytes().all(|byte| ALPHABET.contains(&byte))
+        };
         if !fits(id, ID_LEN) || !fits(secret, SECRET_LEN) {
             return Err(TokenError);
         }
-        Ok(Self { id: id.to_owned(), secret: secret.to_owned() })
+        Ok(Self {
+            id: id.to_owned(),
+            secret: secret.to_owned(),
+        })
     }
 }
 
@@ -134,15 +148,28 @@ pub async fn create_token(
     }
     if let Some(expires) = expires {
         // In whole seconds, as upstream writes it.
-        data.insert("expiration", Timestamp::from_second(expires.as_second())?.to_string());
+        data.insert(
+            "expiration",
+            Timestamp::from_second(expires.as_second())?.to_string(),
+        );
     }
     let secret = Secret {
-        metadata: ObjectMeta { name: Some(format!("{NAME_PREFIX}{}", token.id)), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            name: Some(format!("{NAME_PREFIX}{}", token.id)),
+            ..ObjectMeta::default()
+        },
         type_: Some(TYPE.to_owned()),
-        data: Some(data.into_iter().map(|(key, value)| (key.to_owned(), ByteString(value.into_bytes()))).collect()),
+        data: Some(
+            data.into_iter()
+                .map(|(key, value)| (key.to_owned(), ByteString(value.into_bytes())))
+                .collect(),
+        ),
         ..Secret::default()
     };
-    api(client).create(&PostParams::default(), &secret).await.context("create the token")?;
+    api(client)
+        .create(&PostParams::default(), &secret)
+        .await
+        .context("create the token")?;
     Ok(())
 }
 
@@ -161,9 +188,15 @@ fn entry(secret: &Secret) -> Option<Entry> {
         let value = secret.data.as_ref().and_then(|data| data.get(key))?;
         String::from_utf8(value.0.clone()).ok()
     };
-    let token = format!("{}.{}", data("token-id")?, data("token-secret")?).parse().ok()?;
+    let token = format!("{}.{}", data("token-id")?, data("token-secret")?)
+        .parse()
+        .ok()?;
     let expires = data("expiration").and_then(|text| text.parse().ok());
-    Some(Entry { token, expires, description: data("description").unwrap_or_default() })
+    Some(Entry {
+        token,
+        expires,
+        description: data("description").unwrap_or_default(),
+    })
 }
 
 /// Deletes a token.
@@ -172,7 +205,10 @@ fn entry(secret: &Secret) -> Option<Entry> {
 /// The ID is unknown, or the request fails.
 pub async fn delete_token(client: &Client, id: &str) -> Result<()> {
     let name = format!("{NAME_PREFIX}{id}");
-    api(client).delete(&name, &DeleteParams::default()).await.with_context(|| format!("delete the token {id}"))?;
+    api(client)
+        .delete(&name, &DeleteParams::default())
+        .await
+        .with_context(|| format!("delete the token {id}"))?;
     Ok(())
 }
 
@@ -185,7 +221,12 @@ mod tests {
         let token = Token::generate();
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains(&token.secret));
-        for bad in ["", "abcdef", "abcdef.0123456789abcde", "Abcdef.0123456789abcdef"] {
+        for bad in [
+            "",
+            "abcdef",
+            "abcdef.0123456789abcde",
+            "Abcdef.0123456789abcdef",
+        ] {
             assert_eq!(bad.parse::<Token>(), Err(TokenError), "{bad}");
         }
     }

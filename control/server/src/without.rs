@@ -42,12 +42,16 @@ impl FromStr for Without {
                 "dashboard" => without.dashboard = true,
                 // kube-controller-manager neither approves the serving certificates of nodes nor
                 // revokes any, and scales nothing to zero.
-                "controllers" => without.controllers.extend(Controller::ALL.into_iter().filter(|controller| {
-                    !matches!(
-                        controller,
-                        Controller::CsrApproving | Controller::IssuedCertificate | Controller::ScaleToZero
-                    )
-                })),
+                "controllers" => without
+                    .controllers
+                    .extend(Controller::ALL.into_iter().filter(|controller| {
+                        !matches!(
+                            controller,
+                            Controller::CsrApproving
+                                | Controller::IssuedCertificate
+                                | Controller::ScaleToZero
+                        )
+                    })),
                 name => {
                     without.controllers.insert(name.parse()?);
                 }
@@ -64,7 +68,10 @@ mod tests {
     #[test]
     fn parts_are_listed_by_name() {
         let all: Without = "scheduler,controllers".parse().unwrap();
-        assert_eq!(all.components(), ["kube-scheduler", "kube-controller-manager"]);
+        assert_eq!(
+            all.components(),
+            ["kube-scheduler", "kube-controller-manager"]
+        );
         assert_eq!(all.controllers.len(), Controller::ALL.len() - 3);
         let one: Without = "deployment-controller,dns,dashboard".parse().unwrap();
         assert_eq!(

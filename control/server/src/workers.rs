@@ -30,16 +30,25 @@ pub(crate) struct Threads {
 
 impl Threads {
     pub(crate) fn start() -> Result<Self> {
-        let runtime = Builder::new_multi_thread().thread_name("skep:control").enable_all().build();
+        let runtime = Builder::new_multi_thread()
+            .thread_name("skep:control")
+            .enable_all()
+            .build();
         let runtime = runtime.context("start the threads of the controllers")?;
-        Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
+        Ok(Self {
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
     }
 }
 
 impl Drop for Threads {
     fn drop(&mut self) {
         // Dropping a runtime would wait for its threads, which a task must not do.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        self.runtime
+            .take()
+            .into_iter()
+            .for_each(Runtime::shutdown_background);
     }
 }
 
@@ -64,7 +73,10 @@ impl Workers {
                 let term = stop.child_token();
                 let _end = term.clone().drop_guard();
                 if let Err(error) = self.work(term).await {
-                    return tracing::error!(error = format!("{error:#}"), "controllers or scheduler failed");
+                    return tracing::error!(
+                        error = format!("{error:#}"),
+                        "controllers or scheduler failed"
+                    );
                 }
             }
         };
@@ -94,19 +106,25 @@ impl Workers {
             false => REMAINING_CONTROLLERS_LEASE,
         };
         let candidate = |lease, component| {
-            let client = self.api.client(&format!("system:{lease}"), &["system:masters"]);
+            let client = self
+                .api
+                .client(&format!("system:{lease}"), &["system:masters"]);
             Candidate::new(client, lease, component, self.identity.clone(), &stop)
         };
         let manager = candidate(lease, CONTROLLERS_LEASE);
         let client = self.client(&manager, "system:kube-controller-manager");
         let informers = Informers::new(client, stop.clone());
-        let controllers = skep_controllers::run(informers.clone(), self.controllers.clone(), stop.clone());
+        let controllers =
+            skep_controllers::run(informers.clone(), self.controllers.clone(), stop.clone());
         let controllers = manager.lead(&stop, self.isolate(controllers.map(Ok)));
-        let Some(options) = self.scheduler.clone() else { return controllers.await };
+        let Some(options) = self.scheduler.clone() else {
+            return controllers.await;
+        };
         let scheduler = candidate(SCHEDULER_LEASE, "default-scheduler");
         let client = self.client(&scheduler, "system:kube-scheduler");
         let scheduling = skep_scheduler::run(client, informers, options, stop.clone());
-        let (controlled, scheduled) = tokio::join!(controllers, scheduler.lead(&stop, self.isolate(scheduling)));
+        let (controlled, scheduled) =
+            tokio::join!(controllers, scheduler.lead(&stop, self.isolate(scheduling)));
         controlled.and(scheduled)
     }
 }

@@ -32,14 +32,23 @@ impl Position {
     }
 
     /// Where the cluster's ID is stored.
-    pub(crate) const CLUSTER: Position = Position { revision: Revision::MAX, sub: 0 };
+    pub(crate) const CLUSTER: Position = Position {
+        revision: Revision::MAX,
+        sub: 0,
+    };
 
     /// Where a lease is stored.
     #[must_use]
     pub const fn of_lease(id: i64) -> Position {
         let id = id.cast_unsigned();
-        #[allow(clippy::cast_possible_truncation, reason = "the other half is in the revision")]
-        Position { revision: LEASES | id >> 32, sub: id as u32 }
+        #[allow(
+            clippy::cast_possible_truncation,
+            reason = "the other half is in the revision"
+        )]
+        Position {
+            revision: LEASES | id >> 32,
+            sub: id as u32,
+        }
     }
 
     /// Encodes a position. Encoded positions sort in the same order.

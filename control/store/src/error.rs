@@ -8,7 +8,9 @@ use crate::{Position, Revision};
 #[derive(Clone, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
     /// The revision was compacted.
-    #[error("required revision has been compacted: the oldest that can be read is {compact_revision}")]
+    #[error(
+        "required revision has been compacted: the oldest that can be read is {compact_revision}"
+    )]
     Compacted {
         /// The last compacted revision. Reads at it and watches after it still work.
         compact_revision: Revision,
@@ -22,7 +24,10 @@ pub enum Refusal {
         current: Revision,
     },
     /// The transaction changes a key twice.
-    #[error("duplicate key {:?} given in txn request", String::from_utf8_lossy(key))]
+    #[error(
+        "duplicate key {:?} given in txn request",
+        String::from_utf8_lossy(key)
+    )]
     DuplicateKey {
         /// The key.
         key: Bytes,

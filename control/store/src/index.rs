@@ -20,10 +20,18 @@ pub(crate) struct Version {
 impl Version {
     pub(crate) fn of(at: Position, record: &Record) -> Version {
         match record {
-            Record::Put(kv) => {
-                Version { at, create_revision: kv.create_revision, version: kv.version, lease: kv.lease }
-            }
-            _ => Version { at, create_revision: 0, version: 0, lease: 0 },
+            Record::Put(kv) => Version {
+                at,
+                create_revision: kv.create_revision,
+                version: kv.version,
+                lease: kv.lease,
+            },
+            _ => Version {
+                at,
+                create_revision: 0,
+                version: 0,
+                lease: 0,
+            },
         }
     }
 
@@ -46,7 +54,8 @@ impl Index {
         match self.keys.get_mut(key) {
             Some(versions) => {
                 versions.push(version);
-                self.superseding.push_back((version.at.revision, key.clone()));
+                self.superseding
+                    .push_back((version.at.revision, key.clone()));
             }
             None => {
                 // Capacity for one, because most keys are written once or twice. The key is copied,
@@ -58,7 +67,9 @@ impl Index {
 
     /// The version of `key` at `revision`.
     pub(crate) fn get(&self, key: &[u8], revision: Revision) -> Option<Version> {
-        self.keys.get(key).and_then(|versions| at_revision(versions, revision))
+        self.keys
+            .get(key)
+            .and_then(|versions| at_revision(versions, revision))
     }
 
     /// The keys of a range that existed at `revision`, in order. `end` as in [`crate::Range`].
@@ -92,11 +103,20 @@ impl Index {
     /// Removes versions that no read at `revision` or later can see. Returns their positions.
     pub(crate) fn compact(&mut self, revision: Revision) -> Vec<Position> {
         let mut gone = Vec::new();
-        while let Some((superseded, key)) = self.superseding.pop_front_if(|(at, _)| *at <= revision) {
-            let Some(versions) = self.keys.get_mut(&key) else { continue };
+        while let Some((superseded, key)) = self.superseding.pop_front_if(|(at, _)| *at <= revision)
+        {
+            let Some(versions) = self.keys.get_mut(&key) else {
+                continue;
+            };
             let old = versions.partition_point(|v| v.at.revision <= superseded);
-            let Some(newest) = old.checked_sub(1) else { continue };
-            let keep_from = if versions[newest].live().is_some() { newest } else { old };
+            let Some(newest) = old.checked_sub(1) else {
+                continue;
+            };
+            let keep_from = if versions[newest].live().is_some() {
+                newest
+            } else {
+                old
+            };
             gone.extend(versions.drain(..keep_from).map(|v| v.at));
             if versions.is_empty() {
                 self.keys.remove(&key);

@@ -39,6 +39,7 @@ pub use memory::Memory;
 pub use replica::{LeaseState, Member, Replica, ReplicaStatus, Visit};
 pub use storage::{Statistics, Storage, StoreError};
 pub use types::{
-    Compare, CompareOp, CompareTarget, Event, KeyValue, Op, OpResult, Range, RangeResult, Revision, Txn, TxnResult,
+    Compare, CompareOp, CompareTarget, Event, KeyValue, Op, OpResult, Range, RangeResult, Revision,
+    Txn, TxnResult,
 };
 pub use watch_log::{WatchBatch, WatchLogLimits};

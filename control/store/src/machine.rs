@@ -10,8 +10,9 @@ use crate::index::{Index, Version};
 use crate::lease::Leases;
 use crate::watch_log::WatchLog;
 use crate::{
-    Backend, BackendMut, Compare, CompareTarget, Error, Event, KeyValue, Lease, LeaseOp, Op, OpResult, Position, Range,
-    RangeResult, Record, Refusal, Revision, Txn, TxnResult, WatchBatch, WatchLogLimits,
+    Backend, BackendMut, Compare, CompareTarget, Error, Event, KeyValue, Lease, LeaseOp, Op,
+    OpResult, Position, Range, RangeResult, Record, Refusal, Revision, Txn, TxnResult, WatchBatch,
+    WatchLogLimits,
 };
 
 /// The state that is not in the records. Must be stored with each change.
@@ -42,15 +43,25 @@ impl StateMachine {
     /// An empty state machine.
     #[must_use]
     pub fn new(limits: WatchLogLimits) -> StateMachine {
-        StateMachine { recent: WatchLog::new(limits), ..StateMachine::default() }
+        StateMachine {
+            recent: WatchLog::new(limits),
+            ..StateMachine::default()
+        }
     }
 
     /// Builds the index from the backend's records.
     ///
     /// # Errors
     /// The backend's error if a read fails.
-    pub fn restore<B: Backend>(header: Header, limits: WatchLogLimits, backend: &B) -> Result<Self, B::Error> {
-        let mut machine = StateMachine { header, ..StateMachine::new(limits) };
+    pub fn restore<B: Backend>(
+        header: Header,
+        limits: WatchLogLimits,
+        backend: &B,
+    ) -> Result<Self, B::Error> {
+        let mut machine = StateMachine {
+            header,
+            ..StateMachine::new(limits)
+        };
         backend.scan(Position::default(), &mut |at, record| {
             match &record {
                 Record::Lease(lease) => machine.leases.insert(*lease),
@@ -62,8 +73,11 @@ impl StateMachine {
             ControlFlow::Continue(())
         })?;
         if !machine.leases.is_empty() {
-            for (key, version) in machine.index.range(&Bytes::new(), Some(&Bytes::from_static(b"\0")), header.revision)
-            {
+            for (key, version) in machine.index.range(
+                &Bytes::new(),
+                Some(&Bytes::from_static(b"\0")),
+                header.revision,
+            ) {
                 machine.leases.attach(version.lease, key);
             }
         }
@@ -98,7 +112,14 @@ impl StateMachine {
         let mut change = self.change();
         let (succeeded, results) = self.run(txn, &mut path.into_iter(), &mut change, backend)?;
         let batch = self.commit(change);
-        Ok((TxnResult { revision: self.header.revision, succeeded, results }, batch))
+        Ok((
+            TxnResult {
+                revision: self.header.revision,
+                succeeded,
+                results,
+            },
+            batch,
+        ))
     }
 
     /// Applies a lease operation. Returns the lease, or `None` if it is gone.
@@ -111,14 +132,26 @@ impl StateMachine {
         op: LeaseOp,
         backend: &mut B,
     ) -> Result<Option<Lease>, Error<B::Error>> {
-        let found = |id| self.leases.get(id).map(|(lease, _)| lease).ok_or(Refusal::LeaseNotFound { id });
+        let found = |id| {
+            self.leases
+                .get(id)
+                .map(|(lease, _)| lease)
+                .ok_or(Refusal::LeaseNotFound { id })
+        };
         let lease = match op {
             LeaseOp::Grant { id, ttl_s, renewal } => match found(id) {
                 Ok(_) => return Err(Refusal::LeaseExists { id }.into()),
                 Err(_) => Lease { id, ttl_s, renewal },
             },
-            LeaseOp::Renew { id, renewal } => Lease { renewal, ..found(id)? },
-            LeaseOp::Revoke { id } => return found(id).map_err(Error::Refused).and_then(|_| self.end(id, backend)),
+            LeaseOp::Renew { id, renewal } => Lease {
+                renewal,
+                ..found(id)?
+            },
+            LeaseOp::Revoke { id } => {
+                return found(id)
+                    .map_err(Error::Refused)
+                    .and_then(|_| self.end(id, backend));
+            }
             LeaseOp::Expire { id, renewal } => match found(id) {
                 Ok(lease) if lease.renewal == renewal => return self.end(id, backend),
                 other => return Ok(other.ok()),
@@ -148,7 +181,9 @@ impl StateMachine {
     /// A lease with its keys.
     #[must_use]
     pub fn lease(&self, id: i64) -> Option<(Lease, Vec<Bytes>)> {
-        self.leases.get(id).map(|(lease, keys)| (lease, keys.iter().cloned().collect()))
+        self.leases
+            .get(id)
+            .map(|(lease, keys)| (lease, keys.iter().cloned().collect()))
     }
 
     /// All leases.
@@ -160,7 +195,11 @@ impl StateMachine {
     ///
     /// # Errors
     /// [`Error::Refused`] for a compacted or future revision; others if the backend fails.
-    pub fn range<B: Backend>(&self, range: &Range, backend: &B) -> Result<RangeResult, Error<B::Error>> {
+    pub fn range<B: Backend>(
+        &self,
+        range: &Range,
+        backend: &B,
+    ) -> Result<RangeResult, Error<B::Error>> {
         self.check_readable(range.revision)?;
         self.read(range, self.header.revision, backend)
     }
@@ -170,8 +209,15 @@ impl StateMachine {
     ///
     /// # Errors
     /// [`Refusal::Compacted`] or [`Refusal::FutureRevision`].
-    pub fn compact<B: BackendMut>(&mut self, revision: Revision, backend: &mut B) -> Result<(), Refusal> {
-        let Header { revision: current, compact_revision } = self.header;
+    pub fn compact<B: BackendMut>(
+        &mut self,
+        revision: Revision,
+        backend: &mut B,
+    ) -> Result<(), Refusal> {
+        let Header {
+            revision: current,
+            compact_revision,
+        } = self.header;
         if revision <= compact_revision {
             return Err(Refusal::Compacted { compact_revision });
         }
@@ -198,7 +244,10 @@ impl StateMachine {
         limit: usize,
         backend: &B,
     ) -> Result<Vec<Arc<WatchBatch>>, Error<B::Error>> {
-        let Header { revision, compact_revision } = self.header;
+        let Header {
+            revision,
+            compact_revision,
+        } = self.header;
         if from <= compact_revision {
             return Err(Refusal::Compacted { compact_revision }.into());
         }
@@ -210,13 +259,24 @@ impl StateMachine {
         }
         let mut batches: Vec<WatchBatch> = Vec::new();
         if from == 1 {
-            batches.push(WatchBatch { revision: 1, events: Vec::new() });
+            batches.push(WatchBatch {
+                revision: 1,
+                events: Vec::new(),
+            });
         }
         for (at, record) in history(from, limit, backend)? {
-            let Some(event) = self.event(at, record, backend)? else { continue };
-            match batches.last_mut().filter(|batch| batch.revision == at.revision) {
+            let Some(event) = self.event(at, record, backend)? else {
+                continue;
+            };
+            match batches
+                .last_mut()
+                .filter(|batch| batch.revision == at.revision)
+            {
                 Some(batch) => batch.events.push(event),
-                None => batches.push(WatchBatch { revision: at.revision, events: vec![event] }),
+                None => batches.push(WatchBatch {
+                    revision: at.revision,
+                    events: vec![event],
+                }),
             }
         }
         Ok(batches.into_iter().map(Arc::new).collect())
@@ -225,11 +285,18 @@ impl StateMachine {
     /// Like [`StateMachine::changes`], from memory only. `None` if the backend is needed.
     #[must_use]
     pub fn recent_changes(&self, from: Revision, limit: usize) -> Option<Vec<Arc<WatchBatch>>> {
-        if from > self.header.revision { Some(Vec::new()) } else { self.recent.read(from, limit) }
+        if from > self.header.revision {
+            Some(Vec::new())
+        } else {
+            self.recent.read(from, limit)
+        }
     }
 
     fn check_readable(&self, revision: Revision) -> Result<(), Refusal> {
-        let Header { revision: current, compact_revision } = self.header;
+        let Header {
+            revision: current,
+            compact_revision,
+        } = self.header;
         if revision > current {
             return Err(Refusal::FutureRevision { revision, current });
         }
@@ -241,7 +308,12 @@ impl StateMachine {
 
     /// Evaluates the comparisons of a transaction and of those nested in its chosen branch. Appends
     /// the results to `path`, and checks that the chosen steps can run.
-    fn decide<B: Backend>(&self, txn: &Txn, backend: &B, path: &mut Vec<bool>) -> Result<(), Error<B::Error>> {
+    fn decide<B: Backend>(
+        &self,
+        txn: &Txn,
+        backend: &B,
+        path: &mut Vec<bool>,
+    ) -> Result<(), Error<B::Error>> {
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded = succeeded && self.compare(compare, backend)?;
@@ -265,7 +337,11 @@ impl StateMachine {
     }
 
     fn check_lease(&self, id: i64) -> Result<(), Refusal> {
-        if id == 0 || self.leases.get(id).is_some() { Ok(()) } else { Err(Refusal::LeaseNotFound { id }) }
+        if id == 0 || self.leases.get(id).is_some() {
+            Ok(())
+        } else {
+            Err(Refusal::LeaseNotFound { id })
+        }
     }
 
     fn compare<B: Backend>(&self, compare: &Compare, backend: &B) -> Result<bool, Error<B::Error>> {
@@ -274,7 +350,10 @@ impl StateMachine {
             target => (None, target),
         };
         let keys_only = !matches!(target, CompareTarget::Value(_));
-        let mut found = self.index.range(&compare.key, end, self.header.revision).peekable();
+        let mut found = self
+            .index
+            .range(&compare.key, end, self.header.revision)
+            .peekable();
         if found.peek().is_none() {
             return Ok(target.holds(compare.op, None));
         }
@@ -287,14 +366,20 @@ impl StateMachine {
     }
 
     fn change(&self) -> Change {
-        Change { revision: self.header.revision + 1, events: Vec::new() }
+        Change {
+            revision: self.header.revision + 1,
+            events: Vec::new(),
+        }
     }
 
     /// Makes the revision of a change the newest one, unless nothing has changed.
     fn commit(&mut self, change: Change) -> Option<Arc<WatchBatch>> {
         (!change.events.is_empty()).then(|| {
             self.header.revision = change.revision;
-            let batch = Arc::new(WatchBatch { revision: change.revision, events: change.events });
+            let batch = Arc::new(WatchBatch {
+                revision: change.revision,
+                events: change.events,
+            });
             self.recent.push(batch.clone());
             batch
         })
@@ -313,13 +398,21 @@ impl StateMachine {
         let mut results = Vec::with_capacity(ops.len());
         for op in ops {
             results.push(match op {
-                Op::Put { key, value, lease } => self.put(change, backend, key, Some(value), Some(*lease))?,
-                Op::Update { key, value, lease } => self.put(change, backend, key, value.as_ref(), *lease)?,
+                Op::Put { key, value, lease } => {
+                    self.put(change, backend, key, Some(value), Some(*lease))?
+                }
+                Op::Update { key, value, lease } => {
+                    self.put(change, backend, key, value.as_ref(), *lease)?
+                }
                 Op::Delete { start, end } => self.delete(change, backend, start, end.as_ref())?,
                 Op::Range(range) => OpResult::Range(self.read(range, change.visible(), backend)?),
                 Op::Txn(txn) => {
                     let (succeeded, results) = self.run(txn, path, change, backend)?;
-                    OpResult::Txn(TxnResult { revision: change.visible(), succeeded, results })
+                    OpResult::Txn(TxnResult {
+                        revision: change.visible(),
+                        succeeded,
+                        results,
+                    })
                 }
             });
         }
@@ -327,7 +420,11 @@ impl StateMachine {
     }
 
     /// Removes a lease, and deletes its keys in one revision.
-    fn end<B: BackendMut>(&mut self, id: i64, backend: &mut B) -> Result<Option<Lease>, Error<B::Error>> {
+    fn end<B: BackendMut>(
+        &mut self,
+        id: i64,
+        backend: &mut B,
+    ) -> Result<Option<Lease>, Error<B::Error>> {
         let mut change = self.change();
         for key in self.leases.remove(id) {
             self.delete(&mut change, backend, &key, None)?;
@@ -357,14 +454,22 @@ impl StateMachine {
         }
         let kv = KeyValue {
             key: key.clone(),
-            value: value.or(prev.as_ref().map(|prev| &prev.value)).cloned().unwrap_or_default(),
-            create_revision: prev.as_ref().map_or(change.revision, |prev| prev.create_revision),
+            value: value
+                .or(prev.as_ref().map(|prev| &prev.value))
+                .cloned()
+                .unwrap_or_default(),
+            create_revision: prev
+                .as_ref()
+                .map_or(change.revision, |prev| prev.create_revision),
             mod_revision: change.revision,
             version: prev.as_ref().map_or(1, |prev| prev.version + 1),
             lease,
         };
         self.record(change.next(), key, Record::Put(kv.clone()), backend);
-        change.events.push(Event::Put { kv, prev: prev.clone() });
+        change.events.push(Event::Put {
+            kv,
+            prev: prev.clone(),
+        });
         Ok(OpResult::Put { prev })
     }
 
@@ -382,29 +487,58 @@ impl StateMachine {
         for prev in &gone {
             let key = prev.key.clone();
             self.leases.detach(prev.lease, &key);
-            self.record(change.next(), &key, Record::Delete { key: key.clone() }, backend);
-            change.events.push(Event::Delete { key, revision: change.revision, prev: Some(prev.clone()) });
+            self.record(
+                change.next(),
+                &key,
+                Record::Delete { key: key.clone() },
+                backend,
+            );
+            change.events.push(Event::Delete {
+                key,
+                revision: change.revision,
+                prev: Some(prev.clone()),
+            });
         }
         Ok(OpResult::Delete { prev: gone })
     }
 
-    fn record<B: BackendMut>(&mut self, at: Position, key: &Bytes, record: Record, backend: &mut B) {
+    fn record<B: BackendMut>(
+        &mut self,
+        at: Position,
+        key: &Bytes,
+        record: Record,
+        backend: &mut B,
+    ) {
         self.index.push(key, Version::of(at, &record));
         backend.put(at, record);
     }
 
-    fn read<B: Backend>(&self, range: &Range, newest: Revision, backend: &B) -> Result<RangeResult, Error<B::Error>> {
-        let revision = if range.revision == 0 { newest } else { range.revision };
+    fn read<B: Backend>(
+        &self,
+        range: &Range,
+        newest: Revision,
+        backend: &B,
+    ) -> Result<RangeResult, Error<B::Error>> {
+        let revision = if range.revision == 0 {
+            newest
+        } else {
+            range.revision
+        };
         let limit = match range.limit {
             _ if range.count_only => 0,
             0 => usize::MAX,
             limit => limit,
         };
-        let mut result = RangeResult { revision: newest, ..RangeResult::default() };
+        let mut result = RangeResult {
+            revision: newest,
+            ..RangeResult::default()
+        };
         for (key, version) in self.index.range(&range.start, range.end.as_ref(), revision) {
             result.count += 1;
             if result.kvs.len() < limit {
-                result.kvs.push(pair(key, version, range.keys_only, backend)?);
+                result
+                    .kvs
+                    .push(pair(key, version, range.keys_only, backend)?);
             }
         }
         result.more = !range.count_only && result.kvs.len() < result.count;
@@ -412,15 +546,26 @@ impl StateMachine {
     }
 
     /// `None` if the record is not part of the history.
-    fn event<B: Backend>(&self, at: Position, record: Record, backend: &B) -> Result<Option<Event>, Error<B::Error>> {
-        let Some(key) = record.key() else { return Ok(None) };
+    fn event<B: Backend>(
+        &self,
+        at: Position,
+        record: Record,
+        backend: &B,
+    ) -> Result<Option<Event>, Error<B::Error>> {
+        let Some(key) = record.key() else {
+            return Ok(None);
+        };
         let prev = match self.index.before(key, at) {
             Some(version) => Some(pair(key, version, false, backend)?),
             None => None,
         };
         Ok(match record {
             Record::Put(kv) => Some(Event::Put { kv, prev }),
-            Record::Delete { key } => Some(Event::Delete { key, revision: at.revision, prev }),
+            Record::Delete { key } => Some(Event::Delete {
+                key,
+                revision: at.revision,
+                prev,
+            }),
             Record::Lease(_) | Record::Cluster(_) => None,
         })
     }
@@ -434,17 +579,30 @@ struct Change {
 
 impl Change {
     fn next(&self) -> Position {
-        let sub = u32::try_from(self.events.len()).expect("a transaction that fits in memory changes fewer keys");
-        Position { revision: self.revision, sub }
+        let sub = u32::try_from(self.events.len())
+            .expect("a transaction that fits in memory changes fewer keys");
+        Position {
+            revision: self.revision,
+            sub,
+        }
     }
 
     /// The newest revision that reads in the transaction see.
     fn visible(&self) -> Revision {
-        if self.events.is_empty() { self.revision - 1 } else { self.revision }
+        if self.events.is_empty() {
+            self.revision - 1
+        } else {
+            self.revision
+        }
     }
 }
 
-fn pair<B: Backend>(key: &Bytes, version: Version, keys_only: bool, backend: &B) -> Result<KeyValue, Error<B::Error>> {
+fn pair<B: Backend>(
+    key: &Bytes,
+    version: Version,
+    keys_only: bool,
+    backend: &B,
+) -> Result<KeyValue, Error<B::Error>> {
     if keys_only {
         return Ok(KeyValue {
             key: key.clone(),
@@ -461,7 +619,11 @@ fn pair<B: Backend>(key: &Bytes, version: Version, keys_only: bool, backend: &B)
     }
 }
 
-fn history<B: Backend>(from: Revision, limit: usize, backend: &B) -> Result<Vec<(Position, Record)>, Error<B::Error>> {
+fn history<B: Backend>(
+    from: Revision,
+    limit: usize,
+    backend: &B,
+) -> Result<Vec<(Position, Record)>, Error<B::Error>> {
     let end = from.saturating_add(limit as Revision);
     let mut records = Vec::new();
     backend

@@ -104,7 +104,9 @@ pub struct Statistics {
 #[non_exhaustive]
 pub enum StoreError {
     /// The revision was compacted: read the current state, and watch from there.
-    #[error("required revision has been compacted: the oldest that can be read is {compact_revision}")]
+    #[error(
+        "required revision has been compacted: the oldest that can be read is {compact_revision}"
+    )]
     Compacted {
         /// The last compacted revision. Reads at it and watches after it still work.
         compact_revision: Revision,
@@ -174,7 +176,9 @@ impl From<Refusal> for StoreError {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Compacted { compact_revision } => StoreError::Compacted { compact_revision },
-            Refusal::FutureRevision { revision, current } => StoreError::FutureRevision { revision, current },
+            Refusal::FutureRevision { revision, current } => {
+                StoreError::FutureRevision { revision, current }
+            }
             refusal => StoreError::InvalidTxn(refusal),
         }
     }

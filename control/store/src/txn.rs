@@ -18,7 +18,11 @@ impl Txn {
 
     /// The steps after the comparisons.
     pub(crate) fn branch(&self, succeeded: bool) -> &[Op] {
-        if succeeded { &self.success } else { &self.failure }
+        if succeeded {
+            &self.success
+        } else {
+            &self.failure
+        }
     }
 
     /// Whether the transaction can add data. If not, it is allowed on a nearly full disk.
@@ -62,8 +66,19 @@ impl Compare {
 
 fn check_branch(ops: &[Op]) -> Result<(), Refusal> {
     // Most branches have one step, which cannot conflict.
-    if let [Op::Put { key, .. } | Op::Delete { start: key, end: None }] = ops {
-        return if key.is_empty() { Err(Refusal::EmptyKey) } else { Ok(()) };
+    if let [
+        Op::Put { key, .. }
+        | Op::Delete {
+            start: key,
+            end: None,
+        },
+    ] = ops
+    {
+        return if key.is_empty() {
+            Err(Refusal::EmptyKey)
+        } else {
+            Ok(())
+        };
     }
     writes(ops).map(|_| ())
 }
@@ -93,14 +108,28 @@ fn writes(ops: &[Op]) -> Result<Writes<'_>, Refusal> {
             // Only one branch runs, so the two may write the same keys.
             Op::Txn(txn) => {
                 for branch in [writes(&txn.success)?, writes(&txn.failure)?] {
-                    branch.puts.into_keys().try_for_each(|key| all.put(key, step))?;
-                    all.deletes.extend(branch.deletes.into_iter().map(|(start, end, _)| (start, end, step)));
+                    branch
+                        .puts
+                        .into_keys()
+                        .try_for_each(|key| all.put(key, step))?;
+                    all.deletes.extend(
+                        branch
+                            .deletes
+                            .into_iter()
+                            .map(|(start, end, _)| (start, end, step)),
+                    );
                 }
             }
         }
     }
-    match all.deletes.iter().find(|(start, end, step)| all.has_other_put(start, *end, *step)) {
-        Some((start, ..)) => Err(Refusal::DuplicateKey { key: (*start).clone() }),
+    match all
+        .deletes
+        .iter()
+        .find(|(start, end, step)| all.has_other_put(start, *end, *step))
+    {
+        Some((start, ..)) => Err(Refusal::DuplicateKey {
+            key: (*start).clone(),
+        }),
         None => Ok(all),
     }
 }
@@ -140,8 +169,12 @@ impl CompareTarget {
     pub(crate) fn holds(&self, op: CompareOp, stored: Option<&KeyValue>) -> bool {
         match self {
             CompareTarget::Version(given) => op.holds(&stored.map_or(0, |kv| kv.version), given),
-            CompareTarget::CreateRevision(given) => op.holds(&stored.map_or(0, |kv| kv.create_revision), given),
-            CompareTarget::ModRevision(given) => op.holds(&stored.map_or(0, |kv| kv.mod_revision), given),
+            CompareTarget::CreateRevision(given) => {
+                op.holds(&stored.map_or(0, |kv| kv.create_revision), given)
+            }
+            CompareTarget::ModRevision(given) => {
+                op.holds(&stored.map_or(0, |kv| kv.mod_revision), given)
+            }
             CompareTarget::Lease(given) => op.holds(&stored.map_or(0, |kv| kv.lease), given),
             CompareTarget::Value(given) => stored.is_some_and(|kv| op.holds(&kv.value, given)),
             CompareTarget::Each { target, .. } => target.holds(op, stored),

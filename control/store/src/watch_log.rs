@@ -37,7 +37,10 @@ pub struct WatchLogLimits {
 
 impl Default for WatchLogLimits {
     fn default() -> Self {
-        WatchLogLimits { revisions_max: 4096, bytes_max: 4 << 20 }
+        WatchLogLimits {
+            revisions_max: 4096,
+            bytes_max: 4 << 20,
+        }
     }
 }
 
@@ -51,11 +54,19 @@ pub(crate) struct WatchLog {
 
 impl WatchLog {
     pub(crate) fn new(limits: WatchLogLimits) -> WatchLog {
-        WatchLog { limits, batches: VecDeque::new(), bytes: 0 }
+        WatchLog {
+            limits,
+            batches: VecDeque::new(),
+            bytes: 0,
+        }
     }
 
     pub(crate) fn push(&mut self, batch: Arc<WatchBatch>) {
-        debug_assert!(self.batches.back().is_none_or(|last| last.revision + 1 == batch.revision));
+        debug_assert!(
+            self.batches
+                .back()
+                .is_none_or(|last| last.revision + 1 == batch.revision)
+        );
         self.bytes += batch.bytes();
         self.batches.push_back(batch);
         while self.batches.len() > self.limits.revisions_max || self.bytes > self.limits.bytes_max {
@@ -67,11 +78,22 @@ impl WatchLog {
     pub(crate) fn read(&self, from: Revision, limit: usize) -> Option<Vec<Arc<WatchBatch>>> {
         let first = self.batches.front()?.revision;
         let skip = usize::try_from(from.checked_sub(first)?).ok()?;
-        Some(self.batches.iter().skip(skip).take(limit).cloned().collect())
+        Some(
+            self.batches
+                .iter()
+                .skip(skip)
+                .take(limit)
+                .cloned()
+                .collect(),
+        )
     }
 
     pub(crate) fn compact(&mut self, revision: Revision) {
-        while self.batches.front().is_some_and(|batch| batch.revision <= revision) {
+        while self
+            .batches
+            .front()
+            .is_some_and(|batch| batch.revision <= revision)
+        {
             self.pop();
         }
     }

@@ -20,7 +20,12 @@ impl BackendKey {
     /// From its parts.
     #[inline(always)]
     pub const fn new(service: u32, addr: Ip, port: Be16) -> Self {
-        Self { addr, port, pad: [0; 2], service }
+        Self {
+            addr,
+            port,
+            pad: [0; 2],
+            service,
+        }
     }
 }
 

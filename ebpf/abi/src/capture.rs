@@ -72,6 +72,13 @@ pub enum TcProgram {
 
 impl TcProgram {
     /// The names, by number.
-    pub const NAMES: [&str; 7] =
-        ["pod_egress", "pod_ingress", "host_ingress", "host_egress", "overlay_ingress", "overlay_egress", "host_wait"];
+    pub const NAMES: [&str; 7] = [
+        "pod_egress",
+        "pod_ingress",
+        "host_ingress",
+        "host_egress",
+        "overlay_ingress",
+        "overlay_egress",
+        "host_wait",
+    ];
 }

@@ -97,15 +97,23 @@ pub struct Config {
 /// containerd. `start` has its first bytes, padded with zeros.
 #[inline(always)]
 pub const fn is_daemon_thread(start: [u8; 8]) -> bool {
-    matches!(&start, [b's', b'k', b'e', b'p', 0 | b':', ..] | b"skep-dns" | b"skep-pro" | b"containe")
+    matches!(
+        &start,
+        [b's', b'k', b'e', b'p', 0 | b':', ..] | b"skep-dns" | b"skep-pro" | b"containe"
+    )
 }
 
 impl Config {
     /// Whether an address is in [`Config::pod_cidrs`]; `None` if there is none of its family.
     #[inline(always)]
     pub fn is_in_pod_cidr(&self, addr: &Ip, v4: bool) -> Option<bool> {
-        let [network, mask] = if v4 { &self.pod_cidrs[0] } else { &self.pod_cidrs[1] };
-        let matches = |word: usize| addr.words()[word] & mask.words()[word] == network.words()[word];
+        let [network, mask] = if v4 {
+            &self.pod_cidrs[0]
+        } else {
+            &self.pod_cidrs[1]
+        };
+        let matches =
+            |word: usize| addr.words()[word] & mask.words()[word] == network.words()[word];
         (mask.words()[0] != 0).then(|| matches(3) && matches(2) && matches(1) && matches(0))
     }
 
@@ -117,7 +125,8 @@ impl Config {
 
     /// Sets [`Config::node_policy`].
     pub const fn set_node_policy(&mut self, flags: u32) {
-        self.flags = self.flags & !CONFIG_NODE_POLICY | flags << NODE_POLICY_SHIFT & CONFIG_NODE_POLICY;
+        self.flags =
+            self.flags & !CONFIG_NODE_POLICY | flags << NODE_POLICY_SHIFT & CONFIG_NODE_POLICY;
     }
 }
 

@@ -36,7 +36,13 @@ impl Tuple {
     #[inline(always)]
     #[must_use]
     pub const fn reversed(&self) -> Self {
-        Self { src: self.dst, dst: self.src, src_port: self.dst_port, dst_port: self.src_port, ..*self }
+        Self {
+            src: self.dst,
+            dst: self.src,
+            src_port: self.dst_port,
+            dst_port: self.src_port,
+            ..*self
+        }
     }
 
     /// Copies a tuple. For an assignment, the compiler spills all words to the stack first.
@@ -203,14 +209,23 @@ impl CtStatus {
     /// As a word, for atomic access.
     #[inline(always)]
     pub const fn to_bits(self) -> u64 {
-        self.seen as u64 | (self.serial as u64) << 32 | (self.state.0 as u64) << 48 | (self.flags as u64) << 56
+        self.seen as u64
+            | (self.serial as u64) << 32
+            | (self.state.0 as u64) << 48
+            | (self.flags as u64) << 56
     }
 
     /// The inverse of [`CtStatus::to_bits`].
     #[inline(always)]
     pub const fn from_bits(bits: u64) -> Self {
-        let (state, flags) = (CtState((bits >> 48) as u8), (bits >> 56) as u8);
-        Self { seen: bits as u32, serial: (bits >> 32) as u16, state, flags }
+        let state = CtState((bits >> 48) as u8);
+        let flags = (bits >> 56) as u8;
+        Self {
+            seen: bits as u32,
+            serial: (bits >> 32) as u16,
+            state,
+            flags,
+        }
     }
 }
 

@@ -30,7 +30,11 @@ impl Endpoint {
     #[inline(always)]
     pub const fn macs(&self) -> &[u32; 3] {
         // SAFETY: the two fields are adjacent, and follow whole words.
-        unsafe { &*core::ptr::from_ref(self).byte_add(core::mem::offset_of!(Self, pod_mac)).cast() }
+        unsafe {
+            &*core::ptr::from_ref(self)
+                .byte_add(core::mem::offset_of!(Self, pod_mac))
+                .cast()
+        }
     }
 }
 

@@ -138,6 +138,9 @@ pub fn reason_name(reason: u32) -> &'static str {
         REASON_UNKNOWN_BACKEND => "unknown_backend",
         REASON_ALLOWED => "allowed",
         REASON_PORT_UNREACHABLE => "port_unreachable",
-        reason => Metric::ALL.iter().find(|metric| **metric as u32 == reason).map_or("", |metric| metric.name()),
+        reason => Metric::ALL
+            .iter()
+            .find(|metric| **metric as u32 == reason)
+            .map_or("", |metric| metric.name()),
     }
 }

@@ -19,7 +19,8 @@ pub struct Ip(pub [u8; 16]);
 impl PartialEq for Ip {
     #[inline(always)]
     fn eq(&self, other: &Self) -> bool {
-        let ([a, b, c, d], [e, f, g, h]) = (self.words(), other.words());
+        let [a, b, c, d] = self.words();
+        let [e, f, g, h] = other.words();
         (a ^ e) | (b ^ f) | (c ^ g) | (d ^ h) == 0
     }
 }
@@ -61,13 +62,21 @@ impl Ip {
     /// The unspecified address of the same family, which is the key of node ports.
     #[inline(always)]
     pub fn any(&self) -> Self {
-        if self.is_v4() { Self::ANY_V4 } else { Self::NONE }
+        if self.is_v4() {
+            Self::ANY_V4
+        } else {
+            Self::NONE
+        }
     }
 
     /// Whether it is in 127.0.0.0/8, or is `::1`.
     #[inline(always)]
     pub fn is_loopback(&self) -> bool {
-        if self.is_v4() { self.0[12] == 127 } else { *self == Self::from_words([0, 0, 0, 1_u32.to_be()]) }
+        if self.is_v4() {
+            self.0[12] == 127
+        } else {
+            *self == Self::from_words([0, 0, 0, 1_u32.to_be()])
+        }
     }
 
     /// From the words that the kernel passes (`user_ip6`), whose bytes are in network order.
@@ -108,7 +117,11 @@ impl Ip {
     /// Whether the address is multicast or IPv4 broadcast.
     #[inline(always)]
     pub fn is_multicast(&self) -> bool {
-        if self.is_v4() { self.0[12] >= 0xe0 } else { self.0[0] == 0xff }
+        if self.is_v4() {
+            self.0[12] >= 0xe0
+        } else {
+            self.0[0] == 0xff
+        }
     }
 }
 
@@ -142,7 +155,11 @@ impl From<IpAddr> for Ip {
 
 impl From<Ip> for IpAddr {
     fn from(address: Ip) -> Self {
-        if address.is_v4() { Self::V4(address.v4().into()) } else { Self::V6(address.0.into()) }
+        if address.is_v4() {
+            Self::V4(address.v4().into())
+        } else {
+            Self::V6(address.0.into())
+        }
     }
 }
 
@@ -159,26 +176,43 @@ mod tests {
 
     #[test]
     fn both_families_come_back_as_they_went_in() {
-        for text in ["10.42.0.7", "0.0.0.0", "255.255.255.255", "fd00:42::7", "::", "::1"] {
+        for text in [
+            "10.42.0.7",
+            "0.0.0.0",
+            "255.255.255.255",
+            "fd00:42::7",
+            "::",
+            "::1",
+        ] {
             let address: IpAddr = text.parse().unwrap();
             assert_eq!(IpAddr::from(Ip::from(address)), address);
         }
         assert!(Ip::NONE.is_none() && !Ip::from(Ipv4Addr::UNSPECIFIED).is_none());
-        assert_eq!(Ip::from_words(Ip::from(Ipv4Addr::LOCALHOST).words()), Ip::from(Ipv4Addr::LOCALHOST));
+        assert_eq!(
+            Ip::from_words(Ip::from(Ipv4Addr::LOCALHOST).words()),
+            Ip::from(Ipv4Addr::LOCALHOST)
+        );
     }
 
     #[test]
     fn wildcards_and_loopback_are_of_a_family() {
         let ip = |text: &str| Ip::from(text.parse::<IpAddr>().unwrap());
-        assert_eq!((ip("192.0.2.1").any(), ip("2001:db8::1").any()), (ip("0.0.0.0"), ip("::")));
+        assert_eq!(
+            (ip("192.0.2.1").any(), ip("2001:db8::1").any()),
+            (ip("0.0.0.0"), ip("::"))
+        );
         assert!(ip("127.9.9.9").is_loopback() && ip("::1").is_loopback());
-        assert!(!ip("128.0.0.1").is_loopback() && !ip("::2").is_loopback() && !ip("::").is_loopback());
+        assert!(
+            !ip("128.0.0.1").is_loopback() && !ip("::2").is_loopback() && !ip("::").is_loopback()
+        );
     }
 
     #[test]
     fn what_is_not_for_one_host() {
         let many = |text: &str| Ip::from(text.parse::<IpAddr>().unwrap()).is_multicast();
         assert!(many("224.0.0.1") && many("255.255.255.255") && many("ff02::1"));
-        assert!(!many("10.0.0.1") && !many("223.255.255.255") && !many("fe80::1") && !many("fd00::1"));
+        assert!(
+            !many("10.0.0.1") && !many("223.255.255.255") && !many("fe80::1") && !many("fd00::1")
+        );
     }
 }

@@ -1,11 +1,12 @@
 //! The maps: names, types, layouts, flags and default sizes.
 
 use crate::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix, Capture, Config,
-    Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey, FragmentPorts, Interface, Ip,
-    KERNEL_REASONS, KernelLayout, MaglevRow, Metric, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix,
-    PolicyRow, PortPrefix, PrefixKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix,
-    RuleKey, Sealed, ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockPrefix,
+    Capture, Config, Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, FlowWatch, FragmentKey,
+    FragmentPorts, Interface, Ip, KERNEL_REASONS, KernelLayout, MaglevRow, Metric, Name, NameKey,
+    Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PortPrefix, PrefixKey,
+    RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, Sealed,
+    ServiceStats, SockOrigin, SourcePrefix, Svc, SvcKey, TrafficBytes, TrafficKey, Tuple,
     UdpOriginKey, Versioned, WATCHES_MAX,
 };
 
@@ -170,119 +171,183 @@ const fn map<K, V>(name: &'static str, kind: MapKind, flags: u32, entries: usize
 
 const fn sealed<K, V>(name: &'static str, kind: MapKind, flags: u32, entries: usize) -> MapSpec {
     assert!(align_of::<K>() >= 4 && align_of::<V>() >= 4);
-    MapSpec { is_sealed: true, ..map::<K, Sealed<V>>(name, kind, flags, entries) }
+    MapSpec {
+        is_sealed: true,
+        ..map::<K, Sealed<V>>(name, kind, flags, entries)
+    }
 }
 
 /// Services, by address and port.
 pub const SVC: MapSpec = sealed::<SvcKey, Svc>("SVC", MapKind::Hash, F_NO_PREALLOC, size::SVC);
 /// Backends. A service has a range of rows.
-pub const BACKENDS: MapSpec = map::<u32, Backend>("BACKENDS", MapKind::Array, F_MMAPABLE, size::BACKENDS);
+pub const BACKENDS: MapSpec =
+    map::<u32, Backend>("BACKENDS", MapKind::Array, F_MMAPABLE, size::BACKENDS);
 /// Maglev tables, and weighted round-robin schedules. A service has a range of rows.
-pub const MAGLEV: MapSpec = map::<u32, MaglevRow>("MAGLEV", MapKind::Array, F_MMAPABLE, size::MAGLEV);
+pub const MAGLEV: MapSpec =
+    map::<u32, MaglevRow>("MAGLEV", MapKind::Array, F_MMAPABLE, size::MAGLEV);
 /// Open TCP connections of backends, for least connections. A number may be below 0 for a while.
-pub const CONNECTIONS: MapSpec = map::<BackendKey, i32>("CONNECTIONS", MapKind::Hash, F_NO_PREALLOC, size::CONNECTIONS);
+pub const CONNECTIONS: MapSpec = map::<BackendKey, i32>(
+    "CONNECTIONS",
+    MapKind::Hash,
+    F_NO_PREALLOC,
+    size::CONNECTIONS,
+);
 /// The next position of round robin, by the service's id.
-pub const ROUND_ROBIN: MapSpec = map::<u32, u32>("ROUND_ROBIN", MapKind::Hash, F_NO_PREALLOC, size::ROUND_ROBIN);
+pub const ROUND_ROBIN: MapSpec = map::<u32, u32>(
+    "ROUND_ROBIN",
+    MapKind::Hash,
+    F_NO_PREALLOC,
+    size::ROUND_ROBIN,
+);
 /// Connection attempts that no backend has accepted yet.
 pub const ATTEMPTS: MapSpec = map::<u32, Attempt>("ATTEMPTS", MapKind::Array, 0, size::ATTEMPTS);
 /// Backends that have accepted no connection for a while, each as a [`BackendKey`].
 pub const SUSPECTS: MapSpec = map::<(), ()>("SUSPECTS", MapKind::RingBuf, 0, size::SUSPECTS);
 /// Client prefixes that may call a service with `loadBalancerSourceRanges`.
-pub const SOURCES: MapSpec = map::<SourcePrefix, u32>("SOURCES", MapKind::LpmTrie, F_NO_PREALLOC, size::SOURCES);
+pub const SOURCES: MapSpec =
+    map::<SourcePrefix, u32>("SOURCES", MapKind::LpmTrie, F_NO_PREALLOC, size::SOURCES);
 /// Blocks of ports that share the frontend of another port.
-pub const PORT_RANGES: MapSpec =
-    map::<PortPrefix, RangeTarget>("PORT_RANGES", MapKind::LpmTrie, F_NO_PREALLOC, size::PORT_RANGES);
+pub const PORT_RANGES: MapSpec = map::<PortPrefix, RangeTarget>(
+    "PORT_RANGES",
+    MapKind::LpmTrie,
+    F_NO_PREALLOC,
+    size::PORT_RANGES,
+);
 /// Packets that wait for a service to wake, each after a [`crate::WaitingHeader`].
 pub const WAITING: MapSpec = map::<(), ()>("WAITING", MapKind::RingBuf, 0, size::WAITING);
 /// When each service that scales to zero was last used, in nanoseconds of the monotonic clock.
-pub const LAST_USED: MapSpec = map::<u32, u64>("LAST_USED", MapKind::Array, F_MMAPABLE, size::LAST_USED);
+pub const LAST_USED: MapSpec =
+    map::<u32, u64>("LAST_USED", MapKind::Array, F_MMAPABLE, size::LAST_USED);
 /// The latest translation of a socket.
-pub const SOCK_ORIGIN: MapSpec = map::<i32, SockOrigin>("SOCK_ORIGIN", MapKind::SkStorage, F_NO_PREALLOC, 0);
+pub const SOCK_ORIGIN: MapSpec =
+    map::<i32, SockOrigin>("SOCK_ORIGIN", MapKind::SkStorage, F_NO_PREALLOC, 0);
 /// Earlier translations of UDP sockets.
-pub const UDP_ORIGIN: MapSpec = sealed::<UdpOriginKey, Origin>("UDP_ORIGIN", MapKind::LruHash, 0, size::UDP_ORIGIN);
+pub const UDP_ORIGIN: MapSpec =
+    sealed::<UdpOriginKey, Origin>("UDP_ORIGIN", MapKind::LruHash, 0, size::UDP_ORIGIN);
 /// Backends by client, for services with session affinity.
-pub const AFFINITY: MapSpec = sealed::<AffinityKey, Affinity>("AFFINITY", MapKind::LruHash, 0, size::AFFINITY);
+pub const AFFINITY: MapSpec =
+    sealed::<AffinityKey, Affinity>("AFFINITY", MapKind::LruHash, 0, size::AFFINITY);
 /// Endpoints of this node.
-pub const ENDPOINTS: MapSpec = sealed::<Ip, Endpoint>("ENDPOINTS", MapKind::Hash, F_NO_PREALLOC, size::ENDPOINTS);
+pub const ENDPOINTS: MapSpec =
+    sealed::<Ip, Endpoint>("ENDPOINTS", MapKind::Hash, F_NO_PREALLOC, size::ENDPOINTS);
 /// Network namespaces of the endpoints, for the socket hooks.
-pub const POD_NETNS: MapSpec = sealed::<u64, PodNetns>("POD_NETNS", MapKind::Hash, F_NO_PREALLOC, size::ENDPOINTS);
+pub const POD_NETNS: MapSpec =
+    sealed::<u64, PodNetns>("POD_NETNS", MapKind::Hash, F_NO_PREALLOC, size::ENDPOINTS);
 /// Cluster prefixes: the node that owns each, and how to reach it.
-pub const IPCACHE: MapSpec = map::<PrefixKey, Remote>("IPCACHE", MapKind::LpmTrie, F_NO_PREALLOC, size::IPCACHE);
+pub const IPCACHE: MapSpec =
+    map::<PrefixKey, Remote>("IPCACHE", MapKind::LpmTrie, F_NO_PREALLOC, size::IPCACHE);
 /// The node's own addresses, which serve node ports.
-pub const NODE_ADDRS: MapSpec = sealed::<Ip, u32>("NODE_ADDRS", MapKind::Hash, F_NO_PREALLOC, size::NODE_ADDRS);
+pub const NODE_ADDRS: MapSpec =
+    sealed::<Ip, u32>("NODE_ADDRS", MapKind::Hash, F_NO_PREALLOC, size::NODE_ADDRS);
 /// The node's external interfaces.
-pub const INTERFACES: MapSpec = sealed::<u32, Interface>("INTERFACES", MapKind::Hash, 0, size::INTERFACES);
+pub const INTERFACES: MapSpec =
+    sealed::<u32, Interface>("INTERFACES", MapKind::Hash, 0, size::INTERFACES);
 /// IPv6 routes that have an MTU, and the more specific ones that override them.
-pub const ROUTE_MTU: MapSpec = map::<RoutePrefix, u32>("ROUTE_MTU", MapKind::LpmTrie, F_NO_PREALLOC, size::ROUTE_MTU);
+pub const ROUTE_MTU: MapSpec = map::<RoutePrefix, u32>(
+    "ROUTE_MTU",
+    MapKind::LpmTrie,
+    F_NO_PREALLOC,
+    size::ROUTE_MTU,
+);
 /// Addresses for which the node answers ARP and neighbour discovery.
 pub const ANNOUNCED: MapSpec =
     sealed::<AnnouncedKey, Announced>("ANNOUNCED", MapKind::Hash, F_NO_PREALLOC, size::ANNOUNCED);
 /// Pods that leave the cluster with an egress address.
-pub const EGRESS: MapSpec = sealed::<Ip, Egress>("EGRESS", MapKind::Hash, F_NO_PREALLOC, size::EGRESS);
+pub const EGRESS: MapSpec =
+    sealed::<Ip, Egress>("EGRESS", MapKind::Hash, F_NO_PREALLOC, size::EGRESS);
 /// Pods of the cluster, with their identities.
 pub const IDENTITIES: MapSpec =
     sealed::<Ip, Versioned<Peer>>("IDENTITIES", MapKind::Hash, F_NO_PREALLOC, size::IDENTITIES);
 /// CIDRs that are peers in policies.
-pub const BLOCKS: MapSpec = map::<BlockPrefix, Versioned<u32>>("BLOCKS", MapKind::LpmTrie, F_NO_PREALLOC, size::BLOCKS);
+pub const BLOCKS: MapSpec =
+    map::<BlockPrefix, Versioned<u32>>("BLOCKS", MapKind::LpmTrie, F_NO_PREALLOC, size::BLOCKS);
 /// Rules of policies, by identities and ports.
-pub const POLICY: MapSpec =
-    map::<PolicyPrefix, Versioned<PolicyRow>>("POLICY", MapKind::LpmTrie, F_NO_PREALLOC, size::POLICY);
+pub const POLICY: MapSpec = map::<PolicyPrefix, Versioned<PolicyRow>>(
+    "POLICY",
+    MapKind::LpmTrie,
+    F_NO_PREALLOC,
+    size::POLICY,
+);
 /// The last committed transaction of `IDENTITIES`, `BLOCKS` and `POLICY`.
 pub const POLICY_VERSION: MapSpec = map::<u32, u64>("POLICY_VERSION", MapKind::Array, 0, 1);
 /// Peer ids of the `domainNames` in policies, by their lower-case text without a final dot. Only
 /// the DNS server reads it.
-pub const DOMAINS: MapSpec = map::<Name, u32>("DOMAINS", MapKind::Hash, F_NO_PREALLOC, size::DOMAINS);
+pub const DOMAINS: MapSpec =
+    map::<Name, u32>("DOMAINS", MapKind::Hash, F_NO_PREALLOC, size::DOMAINS);
 /// The addresses that pods have got for names in `DOMAINS`. The DNS server writes it.
-pub const RESOLVED: MapSpec = map::<ResolvedKey, Resolved>("RESOLVED", MapKind::Hash, F_NO_PREALLOC, size::RESOLVED);
+pub const RESOLVED: MapSpec =
+    map::<ResolvedKey, Resolved>("RESOLVED", MapKind::Hash, F_NO_PREALLOC, size::RESOLVED);
 /// Generation of the policy.
 pub const POLICY_STATE: MapSpec = map::<u32, PolicyEpoch>("POLICY_STATE", MapKind::Array, 0, 1);
 /// Tracked connections.
-pub const CONNTRACK: MapSpec = map::<u32, CtRow>("CONNTRACK", MapKind::Array, F_MMAPABLE, size::CONNTRACK);
+pub const CONNTRACK: MapSpec =
+    map::<u32, CtRow>("CONNTRACK", MapKind::Array, F_MMAPABLE, size::CONNTRACK);
 /// Their two directions, by tuple.
-pub const CT_INDEX: MapSpec = sealed::<Tuple, CtEntry>("CT_INDEX", MapKind::Hash, F_NO_PREALLOC, size::CT_INDEX);
+pub const CT_INDEX: MapSpec =
+    sealed::<Tuple, CtEntry>("CT_INDEX", MapKind::Hash, F_NO_PREALLOC, size::CT_INDEX);
 /// Their numbers.
 pub const CT_COUNTS: MapSpec = map::<u32, CtCounts>("CT_COUNTS", MapKind::Array, F_MMAPABLE, 1);
 /// The daemon's writes to sealed maps: those begun in the high half, those in progress in the low
 /// half. A lookup may miss a key that is being replaced, and is then repeated.
 pub const WRITES: MapSpec = map::<u32, u64>("WRITES", MapKind::Array, F_MMAPABLE, 1);
 /// Ports of fragmented datagrams, for their later fragments.
-pub const FRAGMENTS: MapSpec = sealed::<FragmentKey, FragmentPorts>("FRAGMENTS", MapKind::LruHash, 0, size::FRAGMENTS);
+pub const FRAGMENTS: MapSpec =
+    sealed::<FragmentKey, FragmentPorts>("FRAGMENTS", MapKind::LruHash, 0, size::FRAGMENTS);
 /// Tuples of the flows that kube-proxy translated before Skep took over, with their source address.
 /// For a local UDP socket, there is also a key whose source is [`Ip::of_cookie`].
-pub const INHERITED: MapSpec = map::<Tuple, Ip>("INHERITED", MapKind::Hash, F_NO_PREALLOC, size::INHERITED);
+pub const INHERITED: MapSpec =
+    map::<Tuple, Ip>("INHERITED", MapKind::Hash, F_NO_PREALLOC, size::INHERITED);
 /// Datapath configuration.
 pub const CONFIG: MapSpec = map::<u32, Config>("CONFIG", MapKind::Array, 0, 1);
 /// Counters.
-pub const METRICS: MapSpec = map::<u32, Counter>("METRICS", MapKind::PerCpuArray, 0, Metric::ROWS as usize);
+pub const METRICS: MapSpec =
+    map::<u32, Counter>("METRICS", MapKind::PerCpuArray, 0, Metric::ROWS as usize);
 /// Service stats, by id.
-pub const SVC_STATS: MapSpec =
-    map::<u32, ServiceStats>("SVC_STATS", MapKind::PerCpuHash, F_NO_PREALLOC, size::SVC_STATS);
+pub const SVC_STATS: MapSpec = map::<u32, ServiceStats>(
+    "SVC_STATS",
+    MapKind::PerCpuHash,
+    F_NO_PREALLOC,
+    size::SVC_STATS,
+);
 /// Bytes of connections that have ended.
-pub const TRAFFIC: MapSpec = map::<TrafficKey, TrafficBytes>("TRAFFIC", MapKind::Hash, F_NO_PREALLOC, size::TRAFFIC);
+pub const TRAFFIC: MapSpec =
+    map::<TrafficKey, TrafficBytes>("TRAFFIC", MapKind::Hash, F_NO_PREALLOC, size::TRAFFIC);
 /// Bytes of tracked connections, by their row in `CONNTRACK`.
-pub const CT_BYTES: MapSpec = map::<u32, TrafficBytes>("CT_BYTES", MapKind::Array, F_MMAPABLE, size::CONNTRACK);
+pub const CT_BYTES: MapSpec =
+    map::<u32, TrafficBytes>("CT_BYTES", MapKind::Array, F_MMAPABLE, size::CONNTRACK);
 /// Hit counters of policy rules.
-pub const POLICY_HITS: MapSpec =
-    map::<RuleKey, u64>("POLICY_HITS", MapKind::PerCpuHash, F_NO_PREALLOC, size::POLICY_HITS);
+pub const POLICY_HITS: MapSpec = map::<RuleKey, u64>(
+    "POLICY_HITS",
+    MapKind::PerCpuHash,
+    F_NO_PREALLOC,
+    size::POLICY_HITS,
+);
 /// Event filters of flow watchers.
 pub const WATCHES: MapSpec = map::<u32, FlowWatch>("WATCHES", MapKind::Array, 0, WATCHES_MAX);
 /// Flow events, while a watcher is active.
-pub const FLOW_EVENTS: MapSpec = map::<(), ()>("FLOW_EVENTS", MapKind::RingBuf, 0, size::FLOW_EVENTS);
+pub const FLOW_EVENTS: MapSpec =
+    map::<(), ()>("FLOW_EVENTS", MapKind::RingBuf, 0, size::FLOW_EVENTS);
 /// The flow history: the last time of each kind of connection, refusal and drop (ADR 322).
 pub const RECENT: MapSpec = map::<RecentKey, Recent>("RECENT", MapKind::LruHash, 0, size::RECENT);
 /// New entries of `RECENT`, by the hash of their sender: a minute in the high half, and their
 /// number in the low half.
-pub const RECENT_RATES: MapSpec = map::<u32, u32>("RECENT_RATES", MapKind::Array, 0, size::RECENT_RATES);
+pub const RECENT_RATES: MapSpec =
+    map::<u32, u32>("RECENT_RATES", MapKind::Array, 0, size::RECENT_RATES);
 /// Offsets and drop reasons of the running kernel.
 pub const KERNEL_LAYOUT: MapSpec = map::<u32, KernelLayout>("KERNEL_LAYOUT", MapKind::Array, 0, 1);
 /// The kernel's own drops, by reason.
-pub const KERNEL_DROPS: MapSpec = map::<u32, Counter>("KERNEL_DROPS", MapKind::PerCpuArray, 0, KERNEL_REASONS);
+pub const KERNEL_DROPS: MapSpec =
+    map::<u32, Counter>("KERNEL_DROPS", MapKind::PerCpuArray, 0, KERNEL_REASONS);
 /// The settings of the active capture.
 pub const CAPTURE: MapSpec = map::<u32, Capture>("CAPTURE", MapKind::Array, F_MMAPABLE, 1);
 /// The addresses and ports to capture, as a set. Port 0 is any, and the other fields are those of
 /// [`SvcKey::address`].
-pub const CAPTURE_FILTER: MapSpec =
-    map::<SvcKey, u32>("CAPTURE_FILTER", MapKind::Hash, F_NO_PREALLOC, size::CAPTURE_FILTER);
+pub const CAPTURE_FILTER: MapSpec = map::<SvcKey, u32>(
+    "CAPTURE_FILTER",
+    MapKind::Hash,
+    F_NO_PREALLOC,
+    size::CAPTURE_FILTER,
+);
 /// Captured packets, each after a [`crate::PacketHeader`].
 pub const PACKETS: MapSpec = map::<(), ()>("PACKETS", MapKind::RingBuf, 0, size::PACKETS);
 /// Names of ids, for `skep net`.

@@ -38,7 +38,10 @@ impl Name {
         let len = text.floor_char_boundary(NAME_LEN_MAX);
         let mut bytes = [0; NAME_LEN_MAX];
         bytes[..len].copy_from_slice(&text.as_bytes()[..len]);
-        Self { len: len as u16, bytes }
+        Self {
+            len: len as u16,
+            bytes,
+        }
     }
 
     /// The text; empty if it is not UTF-8.
@@ -50,6 +53,9 @@ impl Name {
 
 impl Default for Name {
     fn default() -> Self {
-        Self { len: 0, bytes: [0; NAME_LEN_MAX] }
+        Self {
+            len: 0,
+            bytes: [0; NAME_LEN_MAX],
+        }
     }
 }

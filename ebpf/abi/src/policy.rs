@@ -97,7 +97,11 @@ impl<T: Copy> Versioned<T> {
     /// The value while `POLICY_VERSION` is `version`.
     #[inline(always)]
     pub const fn at(&self, version: u64) -> T {
-        if version < self.since { self.before } else { self.after }
+        if version < self.since {
+            self.before
+        } else {
+            self.after
+        }
     }
 }
 
@@ -117,8 +121,12 @@ impl PolicyRule {
 
     /// A priority above 1,023 counts as that.
     pub fn new(policy: u32, tier: u8, priority: u16, index: u16, action: u8) -> Self {
-        let order = u32::from(Self::PRIORITY_MAX.saturating_sub(priority)) << 16 | u32::from(!index);
-        Self { policy, precedence: u32::from(tier) << 28 | order << 2 | u32::from(action) }
+        let order =
+            u32::from(Self::PRIORITY_MAX.saturating_sub(priority)) << 16 | u32::from(!index);
+        Self {
+            policy,
+            precedence: u32::from(tier) << 28 | order << 2 | u32::from(action),
+        }
     }
 
     /// `TIER_*`.
@@ -140,7 +148,11 @@ impl PolicyRule {
 
     #[inline(always)]
     const fn or_earlier(self, other: Self) -> Self {
-        if other.precedence > self.precedence { other } else { self }
+        if other.precedence > self.precedence {
+            other
+        } else {
+            self
+        }
     }
 }
 
@@ -159,13 +171,20 @@ impl PolicyRow {
     #[inline(always)]
     #[must_use]
     pub const fn merge(self, row: Self) -> Self {
-        Self { admin: self.admin.or_earlier(row.admin), other: self.other.or_earlier(row.other) }
+        Self {
+            admin: self.admin.or_earlier(row.admin),
+            other: self.other.or_earlier(row.other),
+        }
     }
 
     /// The rule that decides.
     #[inline(always)]
     pub const fn decider(self) -> PolicyRule {
-        if matches!(self.admin.action(), ACTION_ACCEPT | ACTION_DENY) { self.admin } else { self.other }
+        if matches!(self.admin.action(), ACTION_ACCEPT | ACTION_DENY) {
+            self.admin
+        } else {
+            self.other
+        }
     }
 
     /// Whether the traffic passes. Without any rule, it does not.

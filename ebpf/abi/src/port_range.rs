@@ -45,12 +45,21 @@ impl PortPrefix {
     /// The prefix that only has this destination, for lookups.
     #[inline(always)]
     pub const fn of(to: &SvcKey) -> Self {
-        Self { bits: Self::BITS, key: PortKey { addr: to.addr, proto: to.proto, pad: 0, port: to.port } }
+        Self {
+            bits: Self::BITS,
+            key: PortKey {
+                addr: to.addr,
+                proto: to.proto,
+                pad: 0,
+                port: to.port,
+            },
+        }
     }
 
     /// The first and the last port that it forwards. Port 0 is never forwarded.
     pub fn ports(&self) -> (u16, u16) {
-        let (first, free_bits) = (self.key.port.get(), Self::BITS.saturating_sub(self.bits).min(u16::BITS));
+        let first = self.key.port.get();
+        let free_bits = Self::BITS.saturating_sub(self.bits).min(u16::BITS);
         (first.max(1), first | ((1_u32 << free_bits) - 1) as u16)
     }
 }

@@ -36,7 +36,8 @@ impl<V: Copy> Sealed<V> {
         // SAFETY: by the caller. The checksum is that of the copy, because it is read as volatile.
         unsafe {
             core::ptr::copy_nonoverlapping(&raw const (*element).value, into, 1);
-            let [low, high] = [0, 1].map(|half| u64::from((&raw const (*element).seal[half]).read_volatile()));
+            let [low, high] =
+                [0, 1].map(|half| u64::from((&raw const (*element).seal[half]).read_volatile()));
             // Later uses of the copy must not read the element again.
             let into = core::hint::black_box(into);
             high | low == 0 || high << 32 | low == checksum(key, into)
@@ -58,16 +59,24 @@ unsafe fn add_words<T>(mut sum: u64, words: &T, position: usize) -> u64 {
         let word = unsafe { (&raw const *words).cast::<u32>().add(index).read_volatile() };
         let term = u64::from(word) * FACTORS[position + index];
         // With one operation, the compiler reorders the terms and runs out of registers.
-        sum = if index % 2 == 0 { sum.wrapping_add(term) } else { sum ^ term };
+        sum = if index % 2 == 0 {
+            sum.wrapping_add(term)
+        } else {
+            sum ^ term
+        };
     }
     sum
 }
 
 /// Pseudorandom numbers of 31 bits, which fit into an instruction. The generator is that of MMIX.
 const FACTORS: [u64; 24] = {
-    let (mut factors, mut state, mut index) = ([0; 24], 1_u64, 0);
+    let mut factors = [0; 24];
+    let mut state = 1_u64;
+    let mut index = 0;
     while index < factors.len() {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         factors[index] = state >> 33 | 1;
         index += 1;
     }
@@ -81,20 +90,33 @@ mod tests {
     #[test]
     fn only_a_whole_value_of_the_same_key_is_accepted() {
         let sealed = |key: u32, value: [u32; 8]| {
-            let mut element = Sealed { value, seal: [0; 2] };
+            let mut element = Sealed {
+                value,
+                seal: [0; 2],
+            };
             // SAFETY: both are words.
             unsafe { element.seal(&key) };
             element
         };
         // SAFETY: as above.
-        let is_read =
-            |element: Sealed<[u32; 8]>, key: u32| unsafe { Sealed::read(&raw const element, &key, &mut [0; 8]) };
-        let (old, new) = (sealed(1, [1 << 24; 8]), sealed(1, [2 << 24; 8]));
+        let is_read = |element: Sealed<[u32; 8]>, key: u32| unsafe {
+            Sealed::read(&raw const element, &key, &mut [0; 8])
+        };
+        let old = sealed(1, [1 << 24; 8]);
+        let new = sealed(1, [2 << 24; 8]);
         assert!(is_read(old, 1) && is_read(new, 1) && !is_read(old, 2));
         for mix in 1..255 {
-            let value = core::array::from_fn(|word| if mix >> word & 1 == 0 { old } else { new }.value[word]);
+            let value = core::array::from_fn(
+                |word| if mix >> word & 1 == 0 { old } else { new }.value[word],
+            );
             assert!(!is_read(Sealed { value, ..old }, 1) && !is_read(Sealed { value, ..new }, 1));
         }
-        assert!(is_read(Sealed { seal: [0; 2], ..old }, 2));
+        assert!(is_read(
+            Sealed {
+                seal: [0; 2],
+                ..old
+            },
+            2
+        ));
     }
 }

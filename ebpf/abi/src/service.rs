@@ -82,14 +82,22 @@ impl SvcKey {
     /// The wildcard key that covers a whole address.
     #[inline(always)]
     pub const fn address(addr: Ip) -> Self {
-        Self { addr, port: Be16::new(0), proto: 0, scope: SCOPE_EXTERNAL }
+        Self {
+            addr,
+            port: Be16::new(0),
+            proto: 0,
+            scope: SCOPE_EXTERNAL,
+        }
     }
 
     /// The same for an external IP or a load balancer's address. Its other ports may belong to
     /// another host, so only packets from outside that the node would forward are rejected.
     #[inline(always)]
     pub const fn external_address(addr: Ip) -> Self {
-        Self { scope: SCOPE_TRANSIT, ..Self::address(addr) }
+        Self {
+            scope: SCOPE_TRANSIT,
+            ..Self::address(addr)
+        }
     }
 }
 

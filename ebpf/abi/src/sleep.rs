@@ -62,7 +62,12 @@ impl Ip {
         if self.is_v4() {
             Self::from_v4(Ip4([169, 254, 2, 1]))
         } else {
-            Self::from_words([0xfd73_6b65_u32.to_be(), 0x7000_0000_u32.to_be(), 0, 1_u32.to_be()])
+            Self::from_words([
+                0xfd73_6b65_u32.to_be(),
+                0x7000_0000_u32.to_be(),
+                0,
+                1_u32.to_be(),
+            ])
         }
     }
 }

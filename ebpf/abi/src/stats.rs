@@ -20,7 +20,12 @@ pub struct ServiceStats {
 
 impl Default for ServiceStats {
     fn default() -> Self {
-        Self { connections: 0, refused: 0, retransmits: 0, latency: [0; LATENCY_BUCKETS] }
+        Self {
+            connections: 0,
+            refused: 0,
+            retransmits: 0,
+            latency: [0; LATENCY_BUCKETS],
+        }
     }
 }
 
@@ -30,7 +35,8 @@ pub const fn latency_floor_us(bucket: usize) -> u32 {
     match bucket {
         0 => 0,
         bucket => {
-            let (octave, upper_half) = ((bucket as u32).div_ceil(2), bucket.is_multiple_of(2));
+            let octave = (bucket as u32).div_ceil(2);
+            let upper_half = bucket.is_multiple_of(2);
             (1 << octave) + if upper_half { 1 << (octave - 1) } else { 0 }
         }
     }

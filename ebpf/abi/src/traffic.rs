@@ -29,7 +29,10 @@ impl TrafficBytes {
     /// From the counters of a client's TCP socket, which include its SYN.
     #[inline(always)]
     pub const fn of_socket(bytes_acked: u64, bytes_received: u64) -> Self {
-        Self { sent: bytes_acked.saturating_sub(1), received: bytes_received }
+        Self {
+            sent: bytes_acked.saturating_sub(1),
+            received: bytes_received,
+        }
     }
 }
 
@@ -37,7 +40,11 @@ impl TrafficKey {
     /// The key of a tracked connection. `entry` is the one for its client's packets.
     #[inline(always)]
     pub const fn of_connection(row: &crate::CtRow, entry: &crate::CtEntry) -> Self {
-        let mut key = Self { client: row.original.src, server: entry.to.dst, service: entry.service };
+        let mut key = Self {
+            client: row.original.src,
+            server: entry.to.dst,
+            service: entry.service,
+        };
         if row.owners[0] == OWNER_OUTSIDE {
             key.client = Ip::NONE;
         }

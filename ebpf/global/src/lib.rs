@@ -12,21 +12,42 @@ use syn::{FnArg, ItemFn, Pat, ReturnType, Type, parse_macro_input};
 /// argument must be used, and zero must be a valid result.
 #[proc_macro_attribute]
 pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
-    let ItemFn { attrs, vis, sig, block } = parse_macro_input!(item);
+    let ItemFn {
+        attrs,
+        vis,
+        sig,
+        block,
+    } = parse_macro_input!(item);
     let is = |ty: &Type, name| ty.to_token_stream().to_string() == name;
-    let (mut names, mut types, mut raw_types, mut lowered, mut lifted) = (vec![], vec![], vec![], vec![], vec![]);
+    let mut names = vec![];
+    let mut types = vec![];
+    let mut raw_types = vec![];
+    let mut lowered = vec![];
+    let mut lifted = vec![];
     for input in &sig.inputs {
-        let FnArg::Typed(input) = input else { panic!("a global function has no receiver") };
-        let Pat::Ident(syn::PatIdent { ident: name, .. }) = &*input.pat else { panic!("an argument has a name") };
+        let FnArg::Typed(input) = input else {
+            panic!("a global function has no receiver")
+        };
+        let Pat::Ident(syn::PatIdent { ident: name, .. }) = &*input.pat else {
+            panic!("an argument has a name")
+        };
         let (raw_type, lower, lift) = match &*input.ty {
-            Type::Reference(syn::TypeReference { mutability, elem, .. }) => {
-                let kind = if mutability.is_some() { quote!(mut) } else { quote!(const) };
+            Type::Reference(syn::TypeReference {
+                mutability, elem, ..
+            }) => {
+                let kind = if mutability.is_some() {
+                    quote!(mut)
+                } else {
+                    quote!(const)
+                };
                 let lift = quote!(if #name.is_null() { return core::mem::zeroed() } else { &#mutability *#name });
                 (quote!(*#kind #elem), quote!(#name), lift)
             }
-            ty if is(ty, "Skb") => {
-                (quote!(*mut aya_ebpf::bindings::__sk_buff), quote!(#name.raw()), quote!(Skb::new(#name)))
-            }
+            ty if is(ty, "Skb") => (
+                quote!(*mut aya_ebpf::bindings::__sk_buff),
+                quote!(#name.raw()),
+                quote!(Skb::new(#name)),
+            ),
             ty => (quote!(#ty), quote!(#name), quote!(#name)),
         };
         names.push(name);
@@ -35,13 +56,18 @@ pub fn global(_: TokenStream, item: TokenStream) -> TokenStream {
         lowered.push(lower);
         lifted.push(lift);
     }
-    let (name, inputs, output) = (&sig.ident, &sig.inputs, &sig.output);
-    let (body, call) = (quote!(body(#(#lifted),*)), quote!(#name(#(#lowered),*)));
+    let name = &sig.ident;
+    let inputs = &sig.inputs;
+    let output = &sig.output;
+    let body = quote!(body(#(#lifted),*));
+    let call = quote!(#name(#(#lowered),*));
     let (raw_output, body, call) = match output {
         ReturnType::Default => (quote!(u32), quote!(#body; 0), quote!(#call;)),
-        ReturnType::Type(_, ty) if is(ty, "Step") => {
-            (quote!(u32), quote!(crate::step::encode(#body)), quote!(crate::step::decode(#call)))
-        }
+        ReturnType::Type(_, ty) if is(ty, "Step") => (
+            quote!(u32),
+            quote!(crate::step::encode(#body)),
+            quote!(crate::step::decode(#call)),
+        ),
         ReturnType::Type(_, ty) => (quote!(#ty), body, call),
     };
     quote! {

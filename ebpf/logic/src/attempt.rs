@@ -14,10 +14,15 @@ const STALE_AFTER_MS: u32 = 1_500;
 pub fn attempt_slot(backend: &BackendKey, seed: u32) -> (u32, u32) {
     const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
     let [a, b, c, d] = backend.addr.words();
-    let address = (u64::from(a ^ c) << 32 | u64::from(b ^ d)).wrapping_add(seed.into()).wrapping_mul(FACTOR);
+    let address = (u64::from(a ^ c) << 32 | u64::from(b ^ d))
+        .wrapping_add(seed.into())
+        .wrapping_mul(FACTOR);
     let rest = u64::from(backend.service) << 16 | u64::from(backend.port.to_ne());
     let hash = (address ^ address >> 32 ^ rest).wrapping_mul(FACTOR);
-    ((hash >> 48) as u32 % size::ATTEMPTS as u32, (hash >> 16) as u32 | 1)
+    (
+        (hash >> 48) as u32 % size::ATTEMPTS as u32,
+        (hash >> 16) as u32 | 1,
+    )
 }
 
 /// Records a SYN. Returns whether the backend is to be reported, which is at most four times a
@@ -25,10 +30,16 @@ pub fn attempt_slot(backend: &BackendKey, seed: u32) -> (u32, u32) {
 #[inline(always)]
 pub fn note_attempt(row: &mut Attempt, tag: u32, now_ms: u32) -> bool {
     // Another CPU may have written a later time.
-    let age_ms = now_ms.wrapping_sub(row.since_ms).cast_signed().unsigned_abs();
+    let age_ms = now_ms
+        .wrapping_sub(row.since_ms)
+        .cast_signed()
+        .unsigned_abs();
     let is_suspect = row.tag == tag && age_ms >= SUSPECT_AFTER_MS;
     if is_suspect || row.tag == 0 || age_ms >= STALE_AFTER_MS {
-        *row = Attempt { tag, since_ms: now_ms };
+        *row = Attempt {
+            tag,
+            since_ms: now_ms,
+        };
     }
     is_suspect
 }
@@ -55,10 +66,16 @@ mod tests {
     fn a_backend_is_reported_while_it_accepts_nothing() {
         let mut row = Attempt::default();
         let mut reports = |times: [u32; 5]| times.map(|now_ms| note_attempt(&mut row, 1, now_ms));
-        assert_eq!(reports([0, 249, 250, 499, 500]), [false, false, true, false, true]);
+        assert_eq!(
+            reports([0, 249, 250, 499, 500]),
+            [false, false, true, false, true]
+        );
         note_answer(&mut row, 1);
         assert!(!note_attempt(&mut row, 1, 9_000));
-        assert!(!note_attempt(&mut row, 1, 8_999), "the clocks of two CPUs differ");
+        assert!(
+            !note_attempt(&mut row, 1, 8_999),
+            "the clocks of two CPUs differ"
+        );
     }
 
     #[test]
@@ -68,19 +85,31 @@ mod tests {
         assert!(!note_attempt(&mut row, 3, 300));
         note_answer(&mut row, 3);
         assert!(note_attempt(&mut row, 1, 1_000));
-        assert!(!note_attempt(&mut row, 3, 2_500) && note_attempt(&mut row, 3, 2_750), "the row is taken over");
+        assert!(
+            !note_attempt(&mut row, 3, 2_500) && note_attempt(&mut row, 3, 2_750),
+            "the row is taken over"
+        );
     }
 
     #[test]
     fn the_clock_may_wrap() {
         let mut row = Attempt::default();
         let times = [u32::MAX - 99, 149, 150, 150 + (1 << 31)];
-        assert_eq!(times.map(|now_ms| note_attempt(&mut row, 1, now_ms)), [false, false, true, true]);
+        assert_eq!(
+            times.map(|now_ms| note_attempt(&mut row, 1, now_ms)),
+            [false, false, true, true]
+        );
     }
 
     #[test]
     fn neighbouring_backends_have_different_rows() {
-        let key = |n: u16| BackendKey::new(7, Ip::from_v4(Ip4([10, 42, (n >> 8) as u8, n as u8])), Be16::new(80));
+        let key = |n: u16| {
+            BackendKey::new(
+                7,
+                Ip::from_v4(Ip4([10, 42, (n >> 8) as u8, n as u8])),
+                Be16::new(80),
+            )
+        };
         let rows: BTreeSet<u32> = (0..1_000).map(|n| attempt_slot(&key(n), 1).0).collect();
         assert!(rows.len() > 940, "{}", rows.len());
     }

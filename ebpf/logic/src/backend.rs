@@ -5,8 +5,8 @@
 //! weights say.
 
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, RangeTarget, SCOPE_EXTERNAL, SCOPE_INTERNAL,
-    SVC_LEAST_CONNECTIONS, SVC_ROUND_ROBIN, SVC_TWO_SCOPES, Svc, SvcKey,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, RangeTarget, SCOPE_EXTERNAL,
+    SCOPE_INTERNAL, SVC_LEAST_CONNECTIONS, SVC_ROUND_ROBIN, SVC_TWO_SCOPES, Svc, SvcKey,
 };
 
 use crate::maglev::scale;
@@ -124,24 +124,29 @@ pub fn find<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool
     }
     if !tables.service(key, frontend) {
         let (min, max) = tables.node_ports();
-        let is_found = if key.port.get() < min || key.port.get() > max || !tables.is_node_address(&key.addr) {
-            find_in_range(tables, key, frontend)
-        } else {
-            key.addr = key.addr.any();
-            tables.service(key, frontend)
-        };
+        let is_found =
+            if key.port.get() < min || key.port.get() > max || !tables.is_node_address(&key.addr) {
+                find_in_range(tables, key, frontend)
+            } else {
+                key.addr = key.addr.any();
+                tables.service(key, frontend)
+            };
         if !is_found {
             return false;
         }
     }
-    frontend.flags & SVC_TWO_SCOPES == 0 || !tables.is_inside() || find_internal(tables, key, frontend)
+    frontend.flags & SVC_TWO_SCOPES == 0
+        || !tables.is_inside()
+        || find_internal(tables, key, frontend)
 }
 
 /// A range never applies at a node's address, where it would take the ports of the host's servers
 /// and the replies to its clients.
 #[inline(always)]
 fn find_in_range<T: Tables>(tables: &T, key: &mut SvcKey, frontend: &mut Svc) -> bool {
-    let Some(target) = tables.port_range(key) else { return false };
+    let Some(target) = tables.port_range(key) else {
+        return false;
+    };
     if key.port.get() == 0 || tables.is_of_any_node(&key.addr) {
         return false;
     }
@@ -189,7 +194,12 @@ pub struct Previous {
 impl Previous {
     #[inline(always)]
     fn of(&self, service: u32) -> Backend {
-        Backend { addr: self.addr, port: self.port, service, ..Backend::default() }
+        Backend {
+            addr: self.addr,
+            port: self.port,
+            service,
+            ..Backend::default()
+        }
     }
 }
 
@@ -229,7 +239,9 @@ pub fn find_previous<T: Tables>(tables: &T, frontend: &Svc, last: &Previous) -> 
 #[inline(always)]
 pub fn is_in_place<T: Tables>(tables: &T, frontend: &Svc, last: &Previous) -> bool {
     last.row.wrapping_sub(frontend.base) < listed(frontend)
-        && tables.backend(last.row).is_some_and(|backend| is_same(&backend, &last.of(frontend.service)))
+        && tables
+            .backend(last.row)
+            .is_some_and(|backend| is_same(&backend, &last.of(frontend.service)))
 }
 
 /// Chooses a backend of the service in `picked`, by its algorithm. If the service changed
@@ -241,8 +253,11 @@ pub fn select<T: Tables>(tables: &T, key: &SvcKey, picked: &mut Selected) -> Sel
         if usable(frontend) == 0 {
             return Selection::NoBackend;
         }
-        let mut offset =
-            if is_uniform(frontend) { scale(tables.random(), usable(frontend)) } else { tables.place(frontend) };
+        let mut offset = if is_uniform(frontend) {
+            scale(tables.random(), usable(frontend))
+        } else {
+            tables.place(frontend)
+        };
         if frontend.flags & SVC_LEAST_CONNECTIONS != 0 {
             offset = tables.less_loaded(frontend, offset);
         }
@@ -269,7 +284,11 @@ pub fn is_same(a: &Backend, b: &Backend) -> bool {
 /// The number of backends that take new flows. They are the first of the list.
 #[inline(always)]
 pub(crate) fn usable(frontend: &Svc) -> u32 {
-    if frontend.active > 0 { frontend.active } else { frontend.terminating }
+    if frontend.active > 0 {
+        frontend.active
+    } else {
+        frontend.terminating
+    }
 }
 
 /// The number of backends that keep their flows.
@@ -291,14 +310,21 @@ pub fn place<T: Tables>(tables: &T, frontend: &Svc) -> u32 {
     let has_table = frontend.slots != 0 && frontend.active != 0;
     let len = if has_table { frontend.slots } else { count };
     let position = if frontend.flags & SVC_ROUND_ROBIN != 0 {
-        tables.next_round_robin(frontend.service).checked_rem(len).unwrap_or(0)
+        tables
+            .next_round_robin(frontend.service)
+            .checked_rem(len)
+            .unwrap_or(0)
     } else {
         scale(tables.flow_hash().unwrap_or_else(|| tables.random()), len)
     };
     if !has_table {
         return position;
     }
-    match tables.maglev(frontend.maglev.wrapping_add(position / MaglevRow::SLOTS as u32)) {
+    match tables.maglev(
+        frontend
+            .maglev
+            .wrapping_add(position / MaglevRow::SLOTS as u32),
+    ) {
         Some(row) if u32::from(row.slot(position)) < count => row.slot(position).into(),
         // The table is being rewritten.
         _ => scale(tables.random(), count),
@@ -314,14 +340,24 @@ pub fn less_loaded<T: Tables>(tables: &T, frontend: &Svc, first: u32) -> u32 {
     let second = first.wrapping_add(step).checked_rem(count).unwrap_or(first);
     let (first_open, first_weight) = load(tables, frontend.base.wrapping_add(first));
     let (second_open, second_weight) = load(tables, frontend.base.wrapping_add(second));
-    if second_open * first_weight < first_open * second_weight { second } else { first }
+    if second_open * first_weight < first_open * second_weight {
+        second
+    } else {
+        first
+    }
 }
 
 /// The open connections and the weight of the backend in a row.
 #[inline(always)]
 fn load<T: Tables>(tables: &T, row: u32) -> (u64, u64) {
-    let Some(backend) = tables.backend(row) else { return (0, 0) };
-    let open = tables.connections(&BackendKey::new(backend.service, backend.addr, backend.port));
+    let Some(backend) = tables.backend(row) else {
+        return (0, 0);
+    };
+    let open = tables.connections(&BackendKey::new(
+        backend.service,
+        backend.addr,
+        backend.port,
+    ));
     (open.into(), backend.weight.into())
 }
 

@@ -54,7 +54,9 @@ pub(crate) mod tests {
     /// The checksum of RFC 1071 over all bytes; 0 if they contain a correct one.
     pub(crate) fn full(parts: &[&[u8]]) -> u16 {
         let bytes: Vec<u8> = parts.concat();
-        let words = bytes.chunks(2).map(|word| u16::from_be_bytes([word[0], *word.get(1).unwrap_or(&0)]));
+        let words = bytes
+            .chunks(2)
+            .map(|word| u16::from_be_bytes([word[0], *word.get(1).unwrap_or(&0)]));
         let mut sum: u32 = words.map(u32::from).sum();
         while sum > 0xffff {
             sum = (sum & 0xffff) + (sum >> 16);

@@ -1,8 +1,8 @@
 //! The rules of the connection table: states, timeouts, eviction and shares (ADR 327).
 
 use skep_abi::{
-    CT_BY_SERVER, CT_CHARGED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_REPLY, CtState, CtStatus, CtTimeouts, PROTO_ICMP,
-    PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    CT_BY_SERVER, CT_CHARGED, CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_REPLY, CtState, CtStatus,
+    CtTimeouts, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
 };
 
 use crate::flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN};
@@ -26,14 +26,24 @@ pub fn first_status(flow: &Flow, is_reply: bool, now: u32) -> CtStatus {
     let state = match flow.tuple.proto {
         PROTO_TCP | PROTO_SCTP if flow.opens => CtState::SYN_SENT,
         _ if flow.tcp_flags & TCP_RST != 0 => {
-            return CtStatus { seen: now, serial: 0, state: CtState::CLOSE, flags: 0 };
+            return CtStatus {
+                seen: now,
+                serial: 0,
+                state: CtState::CLOSE,
+                flags: 0,
+            };
         }
         PROTO_TCP | PROTO_SCTP => CtState::UNACKNOWLEDGED,
         PROTO_UDP => CtState::UNREPLIED,
         PROTO_ICMP | PROTO_ICMPV6 => CtState::ICMP,
         _ => CtState::GENERIC,
     };
-    CtStatus { seen: now, serial: 0, state, flags: CT_CHARGED | if is_reply { CT_BY_SERVER } else { 0 } }
+    CtStatus {
+        seen: now,
+        serial: 0,
+        state,
+        flags: CT_CHARGED | if is_reply { CT_BY_SERVER } else { 0 },
+    }
 }
 
 /// The status after a packet. `entry_flags` are those of its direction, and `peer_ack` is the other
@@ -42,7 +52,11 @@ pub fn first_status(flow: &Flow, is_reply: bool, now: u32) -> CtStatus {
 pub fn advance(old: CtStatus, flow: &Flow, entry_flags: u8, peer_ack: u16, now: u32) -> CtStatus {
     let is_reply = entry_flags & CT_REPLY != 0;
     let (own, other) = if is_reply { (2, 0) } else { (0, 2) };
-    let mut new = CtStatus { seen: now, flags: old.flags & !(IN_VAIN << other), ..old };
+    let mut new = CtStatus {
+        seen: now,
+        flags: old.flags & !(IN_VAIN << other),
+        ..old
+    };
     if flow.has_data
         && now != old.seen
         && old.flags >> own & IN_VAIN != IN_VAIN
@@ -51,11 +65,14 @@ pub fn advance(old: CtStatus, flow: &Flow, entry_flags: u8, peer_ack: u16, now: 
         new.flags += 1 << own;
     }
     match old.state {
-        CtState::ESTABLISHED if flow.tcp_flags & (TCP_FIN | TCP_RST) | old.flags & CT_ENDED == 0 => {}
+        CtState::ESTABLISHED
+            if flow.tcp_flags & (TCP_FIN | TCP_RST) | old.flags & CT_ENDED == 0 => {}
         CtState::UNREPLIED if is_reply => new.state = CtState::REPLIED,
         CtState::REPLIED if idle_ticks(old, now) < STREAM_AFTER_TICKS => new.seen = old.seen,
         CtState::REPLIED => new.state = CtState::STREAM,
-        _ if flow.tcp_flags != 0 => advance_tcp(&mut new, credible_flags(flow, peer_ack), entry_flags),
+        _ if flow.tcp_flags != 0 => {
+            advance_tcp(&mut new, credible_flags(flow, peer_ack), entry_flags)
+        }
         _ => {}
     }
     new
@@ -65,8 +82,16 @@ pub fn advance(old: CtStatus, flow: &Flow, entry_flags: u8, peer_ack: u16, now: 
 /// connections of others by guessing their ports.
 #[inline(always)]
 fn credible_flags(flow: &Flow, peer_ack: u16) -> u8 {
-    let distance = if flow.tcp_flags & TCP_RST == 0 { FIN_DISTANCE } else { RST_DISTANCE };
-    if is_near(flow.seq, peer_ack, distance) { flow.tcp_flags } else { flow.tcp_flags & !(TCP_RST | TCP_FIN) }
+    let distance = if flow.tcp_flags & TCP_RST == 0 {
+        FIN_DISTANCE
+    } else {
+        RST_DISTANCE
+    };
+    if is_near(flow.seq, peer_ack, distance) {
+        flow.tcp_flags
+    } else {
+        flow.tcp_flags & !(TCP_RST | TCP_FIN)
+    }
 }
 
 #[inline(always)]
@@ -77,8 +102,17 @@ const fn is_near(number: u16, known: u16, ahead: u16) -> bool {
 /// Records a packet in [`skep_abi::CtRow::acks`], and returns the other end's number. `None` for an
 /// ACK from a client that has not seen the SYN-ACK, which must not complete the handshake.
 #[inline(always)]
-pub fn note_ack([client, server]: &mut [u16; 2], state: CtState, flow: &Flow, is_reply: bool) -> Option<u16> {
-    let (own, peer) = if is_reply { (server, client) } else { (client, server) };
+pub fn note_ack(
+    [client, server]: &mut [u16; 2],
+    state: CtState,
+    flow: &Flow,
+    is_reply: bool,
+) -> Option<u16> {
+    let (own, peer) = if is_reply {
+        (server, client)
+    } else {
+        (client, server)
+    };
     if flow.tcp_flags & (TCP_ACK | TCP_RST) == TCP_ACK && *own != flow.ack {
         if state == CtState::SYN_RECV && !is_reply && !is_near(flow.ack, *own, RST_DISTANCE) {
             return None;
@@ -93,7 +127,8 @@ pub fn note_ack([client, server]: &mut [u16; 2], state: CtState, flow: &Flow, is
 
 #[inline(always)]
 fn advance_tcp(status: &mut CtStatus, tcp_flags: u8, entry_flags: u8) {
-    let (is_reply, is_one_way) = (entry_flags & CT_REPLY != 0, entry_flags & CT_ONE_WAY != 0);
+    let is_reply = entry_flags & CT_REPLY != 0;
+    let is_one_way = entry_flags & CT_ONE_WAY != 0;
     let is_other_end = is_reply != (status.flags & CT_BY_SERVER != 0);
     let has = |flag| tcp_flags & flag != 0;
     status.state = match status.state {
@@ -113,7 +148,9 @@ fn advance_tcp(status: &mut CtStatus, tcp_flags: u8, entry_flags: u8) {
         CtState::UNACKNOWLEDGED => CtState::ESTABLISHED,
         // The server has accepted a new connection with the same ports.
         CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_reply && has(TCP_SYN) => CtState::ESTABLISHED,
-        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_other_end && has(TCP_FIN) => CtState::LAST_ACK,
+        CtState::FIN_WAIT | CtState::CLOSE_WAIT if is_other_end && has(TCP_FIN) => {
+            CtState::LAST_ACK
+        }
         CtState::FIN_WAIT if is_other_end => CtState::CLOSE_WAIT,
         CtState::LAST_ACK if !is_other_end => CtState::TIME_WAIT,
         state => state,
@@ -136,12 +173,17 @@ const fn idle_ticks(status: CtStatus, now: u32) -> i32 {
 #[inline(always)]
 pub fn ticks_left(status: CtStatus, timeouts: &CtTimeouts, now: u32) -> i32 {
     let is_unanswered = status.flags & status.flags >> 1 & 0b0101 != 0;
-    let state =
-        if status.state == CtState::ESTABLISHED && is_unanswered { CtState::UNACKNOWLEDGED } else { status.state };
+    let state = if status.state == CtState::ESTABLISHED && is_unanswered {
+        CtState::UNACKNOWLEDGED
+    } else {
+        status.state
+    };
     match state {
         CtState::FREE | CtState::DELETED => -1,
         CtState::BUSY => 0,
-        _ => timeouts[usize::from(state.0) % timeouts.len()].cast_signed().wrapping_sub(idle_ticks(status, now)),
+        _ => timeouts[usize::from(state.0) % timeouts.len()]
+            .cast_signed()
+            .wrapping_sub(idle_ticks(status, now)),
     }
 }
 
@@ -168,7 +210,9 @@ pub fn is_tentative(state: CtState) -> bool {
 #[inline(always)]
 pub fn exhausted_owner(owned: [i32; 2], charged: i32, rows: u32) -> Option<usize> {
     let left = i64::from(rows) - i64::from(charged);
-    [1, 0].into_iter().find(|&owner| i64::from(owned[owner]) >= SHARES[owner] * left)
+    [1, 0]
+        .into_iter()
+        .find(|&owner| i64::from(owned[owner]) >= SHARES[owner] * left)
 }
 
 /// The high bits of [`skep_abi::CtRow::verdict`]. With the serial number in them, a late write for

@@ -76,7 +76,9 @@ impl Flow {
             return false;
         }
         if ip.proto == PROTO_TCP {
-            let Some([ports, seq, ack, rest]) = packet.words(ip.l4) else { return false };
+            let Some([ports, seq, ack, rest]) = packet.words(ip.l4) else {
+                return false;
+            };
             let [offset, flags, ..] = rest.to_ne_bytes();
             [self.seq, self.ack] = [seq, ack].map(|number| (u32::from_be(number) >> 16) as u16 | 1);
             self.has_data = ip.payload_len != u16::from(offset >> 4) * 4;
@@ -84,7 +86,11 @@ impl Flow {
             self.set_flags(flags);
             return true;
         }
-        let ports = if ip.proto == PROTO_UDP { packet.words(ip.l4) } else { None };
+        let ports = if ip.proto == PROTO_UDP {
+            packet.words(ip.l4)
+        } else {
+            None
+        };
         self.opens = ports.map(|[ports]| self.set_ports(ports)).is_some();
         self.opens
     }
@@ -117,7 +123,8 @@ impl Flow {
     #[inline(always)]
     pub const fn is_midstream(&self) -> bool {
         !self.opens
-            && (self.tcp_flags != 0 || (self.tuple.proto == PROTO_TCP && matches!(self.transport, Transport::Ports)))
+            && (self.tcp_flags != 0
+                || (self.tuple.proto == PROTO_TCP && matches!(self.transport, Transport::Ports)))
     }
 
     /// Whether its protocol is tracked by addresses alone, as GRE and ESP are. DCCP and UDP-Lite
@@ -127,12 +134,16 @@ impl Flow {
         const DCCP: u8 = 33;
         const UDP_LITE: u8 = 136;
         self.transport == Transport::Portless
-            && !matches!(self.tuple.proto, PROTO_ICMP | PROTO_ICMPV6 | DCCP | UDP_LITE)
+            && !matches!(
+                self.tuple.proto,
+                PROTO_ICMP | PROTO_ICMPV6 | DCCP | UDP_LITE
+            )
     }
 
     #[inline(always)]
     const fn set_ports(&mut self, ports: u32) {
-        (self.tuple.src_port, self.tuple.dst_port) = (Be16::from_ne(ports), Be16::from_ne(ports >> 16));
+        (self.tuple.src_port, self.tuple.dst_port) =
+            (Be16::from_ne(ports), Be16::from_ne(ports >> 16));
         self.transport = Transport::Ports;
     }
 
@@ -150,11 +161,18 @@ impl Flow {
             self.opens = matches!(kind, 8 | 128);
             return Some(Transport::Ports);
         }
-        if ip.part != Part::Whole || !matches!((ip.v4, kind), (true, 3 | 11 | 12) | (false, 1..=4)) {
+        if ip.part != Part::Whole || !matches!((ip.v4, kind), (true, 3 | 11 | 12) | (false, 1..=4))
+        {
             return Some(Transport::Portless);
         }
-        let (quoted, at) = (&mut self.quoted, ip.l4 + ICMP_LEN);
-        if ip.v4 { quoted.read_v4(packet, at) } else { quoted.read_v6(packet, at) }.ok()?;
+        let quoted = &mut self.quoted;
+        let at = ip.l4 + ICMP_LEN;
+        if ip.v4 {
+            quoted.read_v4(packet, at)
+        } else {
+            quoted.read_v6(packet, at)
+        }
+        .ok()?;
         // An error goes to the sender of the packet that it quotes.
         if quoted.part == Part::Later || quoted.src != ip.dst {
             return Some(Transport::Portless);

@@ -25,11 +25,12 @@ mod watch;
 pub use affinity::{is_certain, pick};
 pub use attempt::{attempt_slot, note_answer, note_attempt};
 pub use backend::{
-    Previous, Selected, Selection, Tables, find, find_internal, find_previous, is_in_place, is_same,
-    is_service_address, less_loaded, place, select, target_port,
+    Previous, Selected, Selection, Tables, find, find_internal, find_previous, is_in_place,
+    is_same, is_service_address, less_loaded, place, select, target_port,
 };
 pub use conntrack::{
-    advance, exhausted_owner, first_status, is_closed, is_reopenable, is_tentative, note_ack, ticks_left, verdict_stamp,
+    advance, exhausted_owner, first_status, is_closed, is_reopenable, is_tentative, note_ack,
+    ticks_left, verdict_stamp,
 };
 pub use flow::{Flow, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport};
 pub use maglev::{flow_hash, hashed_port, is_hashed, socket_hash};

@@ -11,7 +11,13 @@ pub fn flow_hash(key: &SvcKey, client: &Ip, port: Be16) -> u32 {
     let [a, b, c, d] = client.words();
     let [e, f, g, h] = key.addr.words();
     let ports = (port.to_ne() << 16) | key.port.to_ne();
-    let words = [(a, b), (c, d), (e, f), (g, h), (ports, u32::from(key.proto))];
+    let words = [
+        (a, b),
+        (c, d),
+        (e, f),
+        (g, h),
+        (ports, u32::from(key.proto)),
+    ];
     let mut hash = FACTOR;
     for (high, low) in words {
         hash = (hash ^ (u64::from(high) << 32 | u64::from(low))).wrapping_mul(FACTOR);
@@ -24,21 +30,37 @@ pub fn flow_hash(key: &SvcKey, client: &Ip, port: Be16) -> u32 {
 /// Whether a client's backend is chosen by a hash. `inside` is for clients inside the cluster.
 #[inline(always)]
 pub const fn is_hashed(frontend: &Svc, inside: bool) -> bool {
-    frontend.slots != 0 && frontend.flags & if inside { SVC_SOURCE_HASH } else { SVC_SOURCE_HASH | SVC_MAGLEV } != 0
+    frontend.slots != 0
+        && frontend.flags
+            & if inside {
+                SVC_SOURCE_HASH
+            } else {
+                SVC_SOURCE_HASH | SVC_MAGLEV
+            }
+            != 0
 }
 
 /// The port for [`flow_hash`].
 #[inline(always)]
 pub const fn hashed_port(frontend: &Svc, port: Be16) -> Be16 {
-    if frontend.affinity_timeout_s == 0 && frontend.flags & SVC_SOURCE_HASH == 0 { port } else { Be16::new(0) }
+    if frontend.affinity_timeout_s == 0 && frontend.flags & SVC_SOURCE_HASH == 0 {
+        port
+    } else {
+        Be16::new(0)
+    }
 }
 
 /// Hash of a socket, whose `client` is its network namespace's cookie. Cookies repeat on every
 /// node, so the end of the node's address is included.
 #[inline(always)]
 pub fn socket_hash(key: &SvcKey, client: &Ip, config: &Config) -> u32 {
-    let ([.., a, b], [.., c, d]) = (config.node_v4.0, config.node_v6.0);
-    flow_hash(key, client, Be16::from_bytes([a.wrapping_add(c), b.wrapping_add(d)]))
+    let [.., a, b] = config.node_v4.0;
+    let [.., c, d] = config.node_v6.0;
+    flow_hash(
+        key,
+        client,
+        Be16::from_bytes([a.wrapping_add(c), b.wrapping_add(d)]),
+    )
 }
 
 /// Maps a 32-bit number evenly to `0..len`, without a division.
@@ -60,11 +82,20 @@ mod tests {
     #[test]
     fn flows_spread_evenly() {
         const SLOTS: usize = 251;
-        let key = SvcKey { addr: Ip::ANY_V4, port: Be16::new(30_080), proto: PROTO_TCP, scope: SCOPE_EXTERNAL };
+        let key = SvcKey {
+            addr: Ip::ANY_V4,
+            port: Be16::new(30_080),
+            proto: PROTO_TCP,
+            scope: SCOPE_EXTERNAL,
+        };
         let by_port = |n: u16| flow_hash(&key, &Ip::from_v4(Ip4([192, 0, 2, 1])), Be16::new(n));
         let by_host = |n: u16| {
             let [high, low] = n.to_be_bytes();
-            flow_hash(&key, &Ip::from_v4(Ip4([10, 0, high, low])), Be16::new(40_000))
+            flow_hash(
+                &key,
+                &Ip::from_v4(Ip4([10, 0, high, low])),
+                Be16::new(40_000),
+            )
         };
         let spread = |hash: &dyn Fn(u16) -> u32| {
             let mut slots = [0_u32; SLOTS];
@@ -74,15 +105,27 @@ mod tests {
             slots
         };
         for slots in [spread(&by_port), spread(&by_host)] {
-            let (least, most) = (slots.iter().min().unwrap(), slots.iter().max().unwrap());
+            let least = slots.iter().min().unwrap();
+            let most = slots.iter().max().unwrap();
             // The average is 261, and five standard deviations are 81.
-            assert!(*least > 180 && *most < 342, "{least} to {most} flows in a slot");
+            assert!(
+                *least > 180 && *most < 342,
+                "{least} to {most} flows in a slot"
+            );
         }
     }
 
     #[test]
     fn the_hash_is_the_same_everywhere() {
-        let key = SvcKey { addr: Ip::ANY_V4, port: Be16::new(80), proto: PROTO_TCP, scope: SCOPE_EXTERNAL };
-        assert_eq!(flow_hash(&key, &Ip::from_v4(Ip4([192, 0, 2, 1])), Be16::new(40_000)), 2_000_663_999);
+        let key = SvcKey {
+            addr: Ip::ANY_V4,
+            port: Be16::new(80),
+            proto: PROTO_TCP,
+            scope: SCOPE_EXTERNAL,
+        };
+        assert_eq!(
+            flow_hash(&key, &Ip::from_v4(Ip4([192, 0, 2, 1])), Be16::new(40_000)),
+            2_000_663_999
+        );
     }
 }

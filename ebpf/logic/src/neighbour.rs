@@ -37,22 +37,32 @@ impl Solicitation {
     /// The implied request of an unsolicited announcement (RFC 5227, 3; RFC 4861, 7.2.6).
     #[must_use]
     pub fn gratuitous(target: Ip) -> Self {
-        Self { target, source: if target.is_v4() { target } else { Ip::NONE }, source_mac: [0xff; 6] }
+        Self {
+            target,
+            source: if target.is_v4() { target } else { Ip::NONE },
+            source_mac: [0xff; 6],
+        }
     }
 
     /// Reads a frame; `false` if it is something else, or the announcement of another host.
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P) -> bool {
-        let Some(header) = packet.load::<10>(ETH_LEN - 2) else { return false };
+        let Some(header) = packet.load::<10>(ETH_LEN - 2) else {
+            return false;
+        };
         if header == ARP_REQUEST {
-            let (Some(source), Some(target)) = (packet.load(ETH_LEN + 14), packet.load(ETH_LEN + 24)) else {
+            let (Some(source), Some(target)) =
+                (packet.load(ETH_LEN + 14), packet.load(ETH_LEN + 24))
+            else {
                 return false;
             };
             (self.source, self.target) = (Ip::from_v4(Ip4(source)), Ip::from_v4(Ip4(target)));
             return source != target && packet.read(ETH_LEN + 8, &mut self.source_mac);
         }
-        matches!(header, [0x86, 0xdd, _, _, _, _, _, _, PROTO_ICMPV6, ON_LINK_HOPS])
-            && packet.load(ICMP) == Some(SOLICITATION)
+        matches!(
+            header,
+            [0x86, 0xdd, _, _, _, _, _, _, PROTO_ICMPV6, ON_LINK_HOPS]
+        ) && packet.load(ICMP) == Some(SOLICITATION)
             && packet.read(6, &mut self.source_mac)
             && packet.read(ETH_LEN + 8, &mut self.source.0)
             && packet.read(ICMP + 8, &mut self.target.0)
@@ -67,7 +77,15 @@ impl Solicitation {
         put(bytes, 6, mac);
         if self.target.is_v4() {
             // More hosts accept a gratuitous ARP if it is a request.
-            put(bytes, ETH_LEN - 2, if self.source == self.target { &ARP_REQUEST } else { &ARP_REPLY });
+            put(
+                bytes,
+                ETH_LEN - 2,
+                if self.source == self.target {
+                    &ARP_REQUEST
+                } else {
+                    &ARP_REPLY
+                },
+            );
             put(bytes, ETH_LEN + 8, mac);
             put(bytes, ETH_LEN + 14, &self.target.v4().0);
             put(bytes, ETH_LEN + 18, &self.source_mac);
@@ -75,7 +93,22 @@ impl Solicitation {
             reply.len = ARP_LEN as u32;
             return;
         }
-        put(bytes, ETH_LEN - 2, &[0x86, 0xdd, 0x60, 0, 0, 0, 0, ADVERTISEMENT_LEN as u8, PROTO_ICMPV6, ON_LINK_HOPS]);
+        put(
+            bytes,
+            ETH_LEN - 2,
+            &[
+                0x86,
+                0xdd,
+                0x60,
+                0,
+                0,
+                0,
+                0,
+                ADVERTISEMENT_LEN as u8,
+                PROTO_ICMPV6,
+                ON_LINK_HOPS,
+            ],
+        );
         put(bytes, ETH_LEN + 8, &self.target.0);
         put(bytes, ETH_LEN + 24, &self.source.0);
         put(bytes, ICMP, &[136, 0, 0, 0, SOLICITED | OVERRIDE, 0, 0, 0]);
@@ -88,7 +121,8 @@ impl Solicitation {
         put(bytes, ICMP + 24, &[2, 1]);
         put(bytes, ICMP + 26, mac);
         // The two addresses of the pseudo header are right before the message.
-        let rest = u32::from(u16::from(PROTO_ICMPV6).to_be()) + u32::from((ADVERTISEMENT_LEN as u16).to_be());
+        let rest = u32::from(u16::from(PROTO_ICMPV6).to_be())
+            + u32::from((ADVERTISEMENT_LEN as u16).to_be());
         let covered = sum::<{ 32 + ADVERTISEMENT_LEN }, _>(bytes, ETH_LEN + 8) + rest;
         put(bytes, ICMP + 2, &checksum(covered));
         reply.len = (ICMP + ADVERTISEMENT_LEN) as u32;

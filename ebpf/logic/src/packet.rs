@@ -38,13 +38,16 @@ pub trait Packet {
     #[inline(always)]
     fn words<const N: usize>(&self, offset: usize) -> Option<[u32; N]> {
         let mut bytes = [[0; 4]; N];
-        self.read(offset, bytes.as_flattened_mut()).then(|| bytes.map(u32::from_ne_bytes))
+        self.read(offset, bytes.as_flattened_mut())
+            .then(|| bytes.map(u32::from_ne_bytes))
     }
 }
 
 impl Packet for [u8] {
     fn read(&self, offset: usize, into: &mut [u8]) -> bool {
-        self.get(offset..offset + into.len()).map(|bytes| into.copy_from_slice(bytes)).is_some()
+        self.get(offset..offset + into.len())
+            .map(|bytes| into.copy_from_slice(bytes))
+            .is_some()
     }
 }
 
@@ -109,7 +112,10 @@ impl IpHeader {
     /// As for [`IpHeader::parse`].
     #[inline(always)]
     pub fn read<P: Packet + ?Sized>(&mut self, packet: &P) -> Result<bool, Malformed> {
-        match packet.words(ETH_LEN - 4).map(|[word]| u32::from_be(word) as u16) {
+        match packet
+            .words(ETH_LEN - 4)
+            .map(|[word]| u32::from_be(word) as u16)
+        {
             Some(0x0800) => self.read_v4(packet, ETH_LEN).map(|()| true),
             Some(0x86dd) => self.read_v6(packet, ETH_LEN).map(|()| true),
             _ => Ok(false),
@@ -126,7 +132,11 @@ impl IpHeader {
     /// The type of service, or the traffic class and flow label, as `bpf_fib_lookup` takes them.
     #[inline(always)]
     pub const fn flow_info(&self) -> u32 {
-        if self.v4 { self.first_word >> 8 & 0xfc } else { self.first_word & !0xf0 }
+        if self.v4 {
+            self.first_word >> 8 & 0xfc
+        } else {
+            self.first_word & !0xf0
+        }
     }
 
     /// Bytes of the options or extension headers.
@@ -143,7 +153,8 @@ impl IpHeader {
     pub fn read_v4<P: Packet + ?Sized>(&mut self, packet: &P, at: usize) -> Result<(), Malformed> {
         let [first, fragment, hop_word, src, dst] = packet.words(at).ok_or(Malformed)?;
         self.first_word = first;
-        let (first, fragment) = (u32::from_be(first), u32::from_be(fragment));
+        let first = u32::from_be(first);
+        let fragment = u32::from_be(fragment);
         if !(0x45..=0x4f).contains(&(first >> 24)) {
             return Err(Malformed);
         }
@@ -154,7 +165,11 @@ impl IpHeader {
         (self.l4, self.payload_len) = (at + len as usize, first.wrapping_sub(len) as u16);
         (self.unfragmented, self.part) = (fragment & 0x4000 != 0, Part::Whole);
         if fragment & 0x3fff != 0 {
-            self.part = if fragment & 0x1fff == 0 { Part::First } else { Part::Later };
+            self.part = if fragment & 0x1fff == 0 {
+                Part::First
+            } else {
+                Part::Later
+            };
             self.id = u32::from(self.proto) << 16 | fragment >> 16;
         }
         Ok(())
@@ -176,7 +191,11 @@ impl IpHeader {
         (self.v4, self.hop_word, self.proto) = (false, hop_word, hop_word.to_ne_bytes()[2]);
         (self.l4, self.payload_len) = (at + V6_LEN, (u32::from_be(hop_word) >> 16) as u16);
         (self.unfragmented, self.part, self.first_word) = (true, Part::Whole, first);
-        if is_extension(self.proto) { self.skip_extensions(packet) } else { Ok(()) }
+        if is_extension(self.proto) {
+            self.skip_extensions(packet)
+        } else {
+            Ok(())
+        }
     }
 
     /// Goes to the transport header, or to the payload of a later fragment.
@@ -191,7 +210,11 @@ impl IpHeader {
                 }
                 let word = u16::from_be_bytes([high, low]);
                 if word & 0xfff9 != 0 {
-                    self.part = if word & 0xfff8 == 0 { Part::First } else { Part::Later };
+                    self.part = if word & 0xfff8 == 0 {
+                        Part::First
+                    } else {
+                        Part::Later
+                    };
                 }
                 self.id = u32::from_be_bytes(packet.load(self.l4 + 4).ok_or(Malformed)?);
             }
@@ -213,7 +236,10 @@ impl IpHeader {
 
 #[inline(always)]
 const fn is_extension(proto: u8) -> bool {
-    matches!(proto, HOP_BY_HOP | ROUTING | FRAGMENT | AUTHENTICATION | DESTINATION_OPTIONS)
+    matches!(
+        proto,
+        HOP_BY_HOP | ROUTING | FRAGMENT | AUTHENTICATION | DESTINATION_OPTIONS
+    )
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Network policy: whether the policy tables allow a connection.
 
 use skep_abi::{
-    ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD,
-    PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyPrefix, PolicyRow, PolicyRule,
-    RESOLVED_PATTERNS_MAX, SUBJECT_NODE, Tuple, ZONE_NODE,
+    ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BlockPrefix, EP_EGRESS,
+    EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS,
+    POLICY_INGRESS, Peer, PolicyPrefix, PolicyRow, PolicyRule, RESOLVED_PATTERNS_MAX, SUBJECT_NODE,
+    Tuple, ZONE_NODE,
 };
 
 /// Evaluations of a flow that a commit may interrupt before its packet is dropped.
@@ -105,10 +106,17 @@ pub enum Verdict {
 /// its destination. If the opener is unknown, the policies must allow both directions. If it is
 /// guessed, the tier Admin must not deny the other direction.
 #[inline(always)]
-pub fn evaluate<T: Policies>(tables: &T, tuple: &Tuple, opened: Option<bool>, search: &mut Search) -> Verdict {
-    (search.row.bits, search.row.key.proto, search.is_node) = (POLICY_BITS, tuple.proto, tuple.zone == ZONE_NODE);
+pub fn evaluate<T: Policies>(
+    tables: &T,
+    tuple: &Tuple,
+    opened: Option<bool>,
+    search: &mut Search,
+) -> Verdict {
+    (search.row.bits, search.row.key.proto, search.is_node) =
+        (POLICY_BITS, tuple.proto, tuple.zone == ZONE_NODE);
     for _ in 0..ATTEMPTS {
-        (search.version, search.audit, search.is_admin_only) = (tables.version(), Verdict::Pass, false);
+        (search.version, search.audit, search.is_admin_only) =
+            (tables.version(), Verdict::Pass, false);
         let mut verdict = tables.evaluate_direction(tuple, opened.unwrap_or(true), search);
         if verdict == Verdict::Pass && (opened.is_none() || search.is_guessed) {
             search.is_admin_only = opened.is_some();
@@ -124,17 +132,32 @@ pub fn evaluate<T: Policies>(tables: &T, tuple: &Tuple, opened: Option<bool>, se
 
 /// The verdict on a connection that the packet's source has opened, or else its destination.
 #[inline(always)]
-pub fn evaluate_direction<T: Policies>(tables: &T, tuple: &Tuple, as_sent: bool, search: &mut Search) -> Verdict {
-    let (from, to, port) =
-        if as_sent { (&tuple.src, &tuple.dst, tuple.dst_port) } else { (&tuple.dst, &tuple.src, tuple.src_port) };
-    let (opener, target) = if as_sent { (search.src, search.dst) } else { (search.dst, search.src) };
+pub fn evaluate_direction<T: Policies>(
+    tables: &T,
+    tuple: &Tuple,
+    as_sent: bool,
+    search: &mut Search,
+) -> Verdict {
+    let (from, to, port) = if as_sent {
+        (&tuple.src, &tuple.dst, tuple.dst_port)
+    } else {
+        (&tuple.dst, &tuple.src, tuple.src_port)
+    };
+    let (opener, target) = if as_sent {
+        (search.src, search.dst)
+    } else {
+        (search.dst, search.src)
+    };
     // Protocols without ports match only all-port rows. An ICMP echo id is not a port.
     (search.row.key.port, search.opener) = (port, opener.ifindex);
     if opener.flags & EP_EGRESS != 0 && !passes(tables, search, POLICY_EGRESS, from, to) {
         return Verdict::Egress;
     }
     let by_node = (!as_sent || search.is_from_stack) && tables.is_node(from);
-    if target.flags & EP_INGRESS != 0 && !by_node && !passes(tables, search, POLICY_INGRESS, to, from) {
+    if target.flags & EP_INGRESS != 0
+        && !by_node
+        && !passes(tables, search, POLICY_INGRESS, to, from)
+    {
         return Verdict::Ingress;
     }
     Verdict::Pass
@@ -142,7 +165,13 @@ pub fn evaluate_direction<T: Policies>(tables: &T, tuple: &Tuple, as_sent: bool,
 
 /// Whether the enforced policies allow one direction. If so, audits it.
 #[inline(always)]
-fn passes<T: Policies>(tables: &T, search: &mut Search, direction: u8, own: &Ip, other: &Ip) -> bool {
+fn passes<T: Policies>(
+    tables: &T,
+    search: &mut Search,
+    direction: u8,
+    own: &Ip,
+    other: &Ip,
+) -> bool {
     search.row.key.direction = direction;
     if !tables.allows(search, own, other) {
         return false;
@@ -150,7 +179,11 @@ fn passes<T: Policies>(tables: &T, search: &mut Search, direction: u8, own: &Ip,
     (search.row.key.direction, search.found) = (direction | POLICY_AUDIT, PolicyRow::default());
     tables.add_row(search, PEER_ANYONE);
     if search.found.other.action() != 0 && !tables.allows(search, own, other) {
-        search.audit = if direction == POLICY_EGRESS { Verdict::Egress } else { Verdict::Ingress };
+        search.audit = if direction == POLICY_EGRESS {
+            Verdict::Egress
+        } else {
+            Verdict::Ingress
+        };
     }
     true
 }
@@ -160,12 +193,21 @@ fn passes<T: Policies>(tables: &T, search: &mut Search, direction: u8, own: &Ip,
 /// address blocks and its domain names.
 #[inline(always)]
 pub fn allows<T: Policies>(tables: &T, search: &mut Search, own: &Ip, other: &Ip) -> bool {
-    let subject = if search.is_node { Peer { identity: SUBJECT_NODE, namespace: 0 } } else { tables.peer(own, search) };
+    let subject = if search.is_node {
+        Peer {
+            identity: SUBJECT_NODE,
+            namespace: 0,
+        }
+    } else {
+        tables.peer(own, search)
+    };
     (search.row.key.subject, search.block.key.owner) = (subject.identity, subject.namespace);
     search.found = PolicyRow::default();
     let peer = tables.peer(other, search);
     if peer.identity != 0 {
-        [PEER_ANY_POD, peer.namespace, peer.identity].into_iter().for_each(|id| tables.add_row(search, id));
+        [PEER_ANY_POD, peer.namespace, peer.identity]
+            .into_iter()
+            .for_each(|id| tables.add_row(search, id));
     } else {
         add_peer(tables, search, tables.unidentified(other));
     }
@@ -207,7 +249,11 @@ fn add_peer<T: Policies>(tables: &T, search: &mut Search, id: u32) {
 /// The direction to report for a flow that is denied.
 #[inline(always)]
 pub const fn denied(dst: &End) -> Verdict {
-    if dst.flags & EP_INGRESS != 0 { Verdict::Ingress } else { Verdict::Egress }
+    if dst.flags & EP_INGRESS != 0 {
+        Verdict::Ingress
+    } else {
+        Verdict::Egress
+    }
 }
 
 #[cfg(test)]

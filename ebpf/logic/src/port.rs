@@ -24,26 +24,39 @@ const SERVICE_PORTS: (u16, u16) = (11_000, 29_999);
 /// The first and last port from which a connection of an unprivileged client gets its own.
 #[inline(always)]
 pub fn snat_range(config: &Config, kind: CtKind) -> (u16, u16) {
-    let (first, last) = (config.nat_port_min, config.nat_port_max);
-    let is_narrowed = kind != CtKind::MASQUERADE && first <= SERVICE_PORTS.0 && SERVICE_PORTS.1 <= last;
-    if is_narrowed { SERVICE_PORTS } else { (first, last) }
+    let first = config.nat_port_min;
+    let last = config.nat_port_max;
+    let is_narrowed =
+        kind != CtKind::MASQUERADE && first <= SERVICE_PORTS.0 && SERVICE_PORTS.1 <= last;
+    if is_narrowed {
+        SERVICE_PORTS
+    } else {
+        (first, last)
+    }
 }
 
 /// Whether a masqueraded connection may keep its client's port. A client that `is_busy` with many
 /// connections must leave the reserve alone.
 #[inline(always)]
 pub fn may_keep_port(config: &Config, port: u16, is_busy: bool) -> bool {
-    let (first, last) = (config.nat_port_min, config.nat_port_max);
+    let first = config.nat_port_min;
+    let last = config.nat_port_max;
     // An echo with the identifier 0 has the tuple of all other ICMP messages.
     (1..UNPRIVILEGED).contains(&port)
-        || (first <= port && port <= last && (!is_busy || u32::from(port - first) < divide(first, last).0))
+        || (first <= port
+            && port <= last
+            && (!is_busy || u32::from(port - first) < divide(first, last).0))
 }
 
 /// The number of common ports in a range, and of groups in the reserve after them.
 #[inline(always)]
 fn divide(first: u16, last: u16) -> (u32, u32) {
     let span = u32::from(last.saturating_sub(first)) + 1;
-    let groups = if span < RESERVE_SPAN_MIN { 0 } else { (span >> (3 + GROUP_BITS)).min(GROUPS_MAX) };
+    let groups = if span < RESERVE_SPAN_MIN {
+        0
+    } else {
+        (span >> (3 + GROUP_BITS)).min(GROUPS_MAX)
+    };
     (span - (groups << GROUP_BITS), groups)
 }
 
@@ -68,16 +81,24 @@ pub fn snat_port(config: &Config, client: &Tuple, kind: CtKind, attempt: u32, ra
     };
     let (common, groups) = divide(first, last);
     let offset = if attempt == 0 && is_for_service {
-        let to = SvcKey { addr: client.dst, port: client.dst_port, proto: client.proto, scope: SCOPE_EXTERNAL };
+        let to = SvcKey {
+            addr: client.dst,
+            port: client.dst_port,
+            proto: client.proto,
+            scope: SCOPE_EXTERNAL,
+        };
         // Linux connects from even ports. The range is larger, so a client's ports do not collide.
         let own = u32::from(client.src_port.get().rotate_right(1));
         ((flow_hash(&to, &client.src, Be16::new(0)) >> 16) + own) % common.max(1)
     } else if attempt < TRIES_COMMON || groups == 0 {
         scale(random, common)
     } else {
-        let (group, [a, b, c, d]) = (scale(random, groups), client.src.words());
+        let group = scale(random, groups);
+        let [a, b, c, d] = client.src.words();
         let mixed = (a ^ b ^ c ^ d ^ group.wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
-        common + (group << GROUP_BITS) + ((mixed ^ mixed >> 16).wrapping_mul(FACTOR) >> (32 - GROUP_BITS))
+        common
+            + (group << GROUP_BITS)
+            + ((mixed ^ mixed >> 16).wrapping_mul(FACTOR) >> (32 - GROUP_BITS))
     };
     Be16::new(first.wrapping_add(offset as u16))
 }
@@ -93,9 +114,21 @@ mod tests {
     use super::*;
 
     fn port(host: u8, own: u16, is_for_service: bool, attempt: u32, random: u32) -> u16 {
-        let config = Config { nat_port_min: 11_000, nat_port_max: 29_999, ..Config::default() };
-        let client = Tuple { src: Ip4([10, 42, 0, host]).into(), src_port: Be16::new(own), ..Tuple::default() };
-        let kind = if is_for_service { CtKind::SERVICE } else { CtKind::MASQUERADE };
+        let config = Config {
+            nat_port_min: 11_000,
+            nat_port_max: 29_999,
+            ..Config::default()
+        };
+        let client = Tuple {
+            src: Ip4([10, 42, 0, host]).into(),
+            src_port: Be16::new(own),
+            ..Tuple::default()
+        };
+        let kind = if is_for_service {
+            CtKind::SERVICE
+        } else {
+            CtKind::MASQUERADE
+        };
         let port = snat_port(&config, &client, kind, attempt, random).get();
         assert!((11_000..=29_999).contains(&port));
         port
@@ -103,26 +136,44 @@ mod tests {
 
     #[test]
     fn the_connections_of_one_client_have_different_first_ports_that_never_change() {
-        let ports = |random| (32_768..61_000).step_by(2).map(move |own| port(1, own, true, 0, random));
+        let ports = |random| {
+            (32_768..61_000)
+                .step_by(2)
+                .map(move |own| port(1, own, true, 0, random))
+        };
         assert!(ports(0).eq(ports(u32::MAX)));
         assert_eq!(ports(0).collect::<BTreeSet<_>>().len(), ports(0).count());
     }
 
     #[test]
     fn only_a_busy_pod_loses_its_port_in_the_reserve() {
-        let config = Config { nat_port_min: 1_024, nat_port_max: u16::MAX, ..Config::default() };
+        let config = Config {
+            nat_port_min: 1_024,
+            nat_port_max: u16::MAX,
+            ..Config::default()
+        };
         assert!((0..=u16::MAX).all(|port| may_keep_port(&config, port, false) == (port != 0)));
-        assert_eq!((1..=u16::MAX).find(|port| !may_keep_port(&config, *port, true)), Some(61_440));
+        assert_eq!(
+            (1..=u16::MAX).find(|port| !may_keep_port(&config, *port, true)),
+            Some(61_440)
+        );
     }
 
     #[test]
     fn a_few_pods_do_not_take_all_ports_towards_a_destination() {
         let reachable = |host| {
-            let both =
-                move |random: u32| [0, PORT_TRIES - 1].map(|attempt| port(host, 1, false, attempt, random << 17));
+            let both = move |random: u32| {
+                [0, PORT_TRIES - 1].map(|attempt| port(host, 1, false, attempt, random << 17))
+            };
             (0..1 << 15).flat_map(both)
         };
         let taken: BTreeSet<u16> = (1..=4).flat_map(reachable).collect();
-        assert!(reachable(5).filter(|port| !taken.contains(port)).collect::<BTreeSet<_>>().len() > 90);
+        assert!(
+            reachable(5)
+                .filter(|port| !taken.contains(port))
+                .collect::<BTreeSet<_>>()
+                .len()
+                > 90
+        );
     }
 }

@@ -56,7 +56,8 @@ impl Cause {
         } else {
             [[1, 3, 1, 1, 1, 2, 0, 0], [4, 0, 0, 0, 1, 0, 0, 0]]
         };
-        let [kind, code] = tables.map(|table| (u64::from_le_bytes(table) >> (8 * self.0.min(TOO_BIG))) as u8);
+        let [kind, code] =
+            tables.map(|table| (u64::from_le_bytes(table) >> (8 * self.0.min(TOO_BIG))) as u8);
         let [high, low] = if self.0 < TOO_BIG { 0 } else { self.0 }.to_be_bytes();
         [kind, code, 0, 0, 0, 0, high, low]
     }
@@ -79,7 +80,10 @@ pub fn refusal<P: Packet + ?Sized>(
         return Ok(());
     }
     let head = &mut reply.bytes;
-    if !(packet.read(6, &mut head[..6]) && packet.read(0, &mut head[6..12]) && packet.read(12, &mut head[12..14])) {
+    if !(packet.read(6, &mut head[..6])
+        && packet.read(0, &mut head[6..12])
+        && packet.read(12, &mut head[12..14]))
+    {
         return Err(Malformed);
     }
     match ip.proto {
@@ -93,18 +97,28 @@ pub fn refusal<P: Packet + ?Sized>(
 /// RFC 9293, 3.10.7.1: the reply to a segment without a connection. For a fragmented segment, it
 /// acknowledges the first fragment, which the sender accepts.
 #[inline(never)]
-fn reset<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, reply: &mut Reply) -> Result<(), Malformed> {
+fn reset<P: Packet + ?Sized>(
+    packet: &P,
+    ip: &IpHeader,
+    reply: &mut Reply,
+) -> Result<(), Malformed> {
     let header = packet.load::<14>(ip.l4).ok_or(Malformed)?;
     let flags = header[13];
     if flags & TCP_RST != 0 {
         return Ok(());
     }
-    let (mut seq, mut ack, mut out) = ([header[8], header[9], header[10], header[11]], [0; 4], TCP_RST);
+    let mut seq = [header[8], header[9], header[10], header[11]];
+    let mut ack = [0; 4];
+    let mut out = TCP_RST;
     if flags & TCP_ACK == 0 {
-        let (len, headers) = (u32::from(ip.payload_len), u32::from(header[12] >> 4) * 4);
+        let len = u32::from(ip.payload_len);
+        let headers = u32::from(header[12] >> 4) * 4;
         let phantom = u32::from(flags & TCP_SYN != 0) + u32::from(flags & TCP_FIN != 0);
         let began = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
-        ack = began.wrapping_add(len.wrapping_sub(headers)).wrapping_add(phantom).to_be_bytes();
+        ack = began
+            .wrapping_add(len.wrapping_sub(headers))
+            .wrapping_add(phantom)
+            .to_be_bytes();
         (seq, out) = ([0; 4], TCP_RST | TCP_ACK);
     }
     let ends = [header[2], header[3], header[0], header[1]];
@@ -126,20 +140,30 @@ fn segment<const AT: usize>(ip: &IpHeader, words: [[u8; 4]; 3], flags: u8, reply
     for (number, word) in words.iter().enumerate() {
         put(&mut reply.bytes, AT + 4 * number, word);
     }
-    put(&mut reply.bytes, AT + 12, &[(TCP_LEN as u8 / 4) << 4, flags, 0, 0, 0, 0, 0, 0]);
+    put(
+        &mut reply.bytes,
+        AT + 12,
+        &[(TCP_LEN as u8 / 4) << 4, flags, 0, 0, 0, 0, 0, 0],
+    );
     let covered = pseudo(ip, PROTO_TCP, TCP_LEN) + sum::<TCP_LEN, _>(&reply.bytes, AT);
     put(&mut reply.bytes, AT + 16, &checksum(covered));
 }
 
 /// RFC 792.
 #[inline(never)]
-fn error_v4<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, cause: Cause, reply: &mut Reply) -> Result<(), Malformed> {
+fn error_v4<P: Packet + ?Sized>(
+    packet: &P,
+    ip: &IpHeader,
+    cause: Cause,
+    reply: &mut Reply,
+) -> Result<(), Malformed> {
     const ICMP: usize = ETH_LEN + V4_LEN;
     let options = ip.l4 - ETH_LEN - V4_LEN;
     put(&mut reply.bytes, ICMP, &cause.header(true));
     let quoted = V4_QUOTE + options;
-    let covered = quote::<_, { V4_QUOTE + OPTIONS_MAX }>(packet, &mut reply.bytes, ICMP + ICMP_LEN, quoted)?
-        + sum::<ICMP_LEN, _>(&reply.bytes, ICMP);
+    let covered =
+        quote::<_, { V4_QUOTE + OPTIONS_MAX }>(packet, &mut reply.bytes, ICMP + ICMP_LEN, quoted)?
+            + sum::<ICMP_LEN, _>(&reply.bytes, ICMP);
     put(&mut reply.bytes, ICMP + 2, &checksum(covered));
     let len = ICMP_LEN + quoted;
     header_v4(ip, PROTO_ICMP, len, reply);
@@ -149,7 +173,12 @@ fn error_v4<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, cause: Cause, reply: 
 
 /// RFC 4443.
 #[inline(never)]
-fn error_v6<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, cause: Cause, reply: &mut Reply) -> Result<(), Malformed> {
+fn error_v6<P: Packet + ?Sized>(
+    packet: &P,
+    ip: &IpHeader,
+    cause: Cause,
+    reply: &mut Reply,
+) -> Result<(), Malformed> {
     const ICMP: usize = ETH_LEN + V6_LEN;
     let extensions = ip.l4 - ETH_LEN - V6_LEN;
     if extensions > EXTENSIONS_MAX {
@@ -158,8 +187,12 @@ fn error_v6<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, cause: Cause, reply: 
     put(&mut reply.bytes, ICMP, &cause.header(false));
     let quoted = V6_QUOTE + extensions;
     let len = ICMP_LEN + quoted;
-    let covered = quote::<_, { V6_QUOTE + EXTENSIONS_MAX }>(packet, &mut reply.bytes, ICMP + ICMP_LEN, quoted)?
-        + sum::<ICMP_LEN, _>(&reply.bytes, ICMP)
+    let covered = quote::<_, { V6_QUOTE + EXTENSIONS_MAX }>(
+        packet,
+        &mut reply.bytes,
+        ICMP + ICMP_LEN,
+        quoted,
+    )? + sum::<ICMP_LEN, _>(&reply.bytes, ICMP)
         + pseudo(ip, PROTO_ICMPV6, len);
     put(&mut reply.bytes, ICMP + 2, &checksum(covered));
     header_v6(ip, PROTO_ICMPV6, len, reply);
@@ -171,7 +204,11 @@ fn error_v6<P: Packet + ?Sized>(packet: &P, ip: &IpHeader, cause: Cause, reply: 
 #[inline(always)]
 fn header_v4(ip: &IpHeader, proto: u8, payload: usize, reply: &mut Reply) {
     let [high, low] = ((V4_LEN + payload) as u16).to_be_bytes();
-    put(&mut reply.bytes, ETH_LEN, &[0x45, 0, high, low, 0, 0, 0x40, 0, HOPS, proto, 0, 0]);
+    put(
+        &mut reply.bytes,
+        ETH_LEN,
+        &[0x45, 0, high, low, 0, 0, 0x40, 0, HOPS, proto, 0, 0],
+    );
     put(&mut reply.bytes, ETH_LEN + 12, &ip.dst.v4().0);
     put(&mut reply.bytes, ETH_LEN + 16, &ip.src.v4().0);
     let covered = sum::<V4_LEN, _>(&reply.bytes, ETH_LEN);
@@ -181,7 +218,11 @@ fn header_v4(ip: &IpHeader, proto: u8, payload: usize, reply: &mut Reply) {
 #[inline(always)]
 fn header_v6(ip: &IpHeader, proto: u8, payload: usize, reply: &mut Reply) {
     let [high, low] = (payload as u16).to_be_bytes();
-    put(&mut reply.bytes, ETH_LEN, &[0x60, 0, 0, 0, high, low, proto, HOPS]);
+    put(
+        &mut reply.bytes,
+        ETH_LEN,
+        &[0x60, 0, 0, 0, high, low, proto, HOPS],
+    );
     put(&mut reply.bytes, ETH_LEN + 8, &ip.dst.0);
     put(&mut reply.bytes, ETH_LEN + 24, &ip.src.0);
 }
@@ -219,7 +260,9 @@ pub(crate) fn put<const N: usize, const M: usize>(into: &mut [u8; M], at: usize,
 /// order does not matter as long as it is the same everywhere (RFC 1071, 2).
 #[inline(always)]
 pub(crate) fn sum<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> u32 {
-    bytes[at..at + N].chunks_exact(2).fold(0, |sum, word| sum + u32::from(u16::from_ne_bytes([word[0], word[1]])))
+    bytes[at..at + N].chunks_exact(2).fold(0, |sum, word| {
+        sum + u32::from(u16::from_ne_bytes([word[0], word[1]]))
+    })
 }
 
 /// Sum of the pseudo header of TCP and ICMPv6. The prefix of a mapped IPv4 address adds nothing.
@@ -227,7 +270,10 @@ pub(crate) fn sum<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) ->
 fn pseudo(ip: &IpHeader, proto: u8, len: usize) -> u32 {
     let halves = |word: u32| (word & 0xffff) + (word >> 16);
     let addresses = [ip.src.words(), ip.dst.words()];
-    let sum = addresses.iter().flatten().fold(0, |sum, word| sum + halves(*word));
+    let sum = addresses
+        .iter()
+        .flatten()
+        .fold(0, |sum, word| sum + halves(*word));
     sum + u32::from(u16::from(proto).to_be()) + u32::from((len as u16).to_be())
 }
 

@@ -13,14 +13,28 @@ use crate::sctp::update_crc32c;
 pub trait PacketMut: Packet {
     /// Writes words at an offset. `changes_sum` is set if no checksum field makes up for them, so
     /// that a sum which the NIC has computed (`CHECKSUM_COMPLETE`) must be corrected.
-    fn write<const N: usize>(&mut self, offset: usize, words: &[u32; N], changes_sum: bool) -> Result<(), Malformed>;
+    fn write<const N: usize>(
+        &mut self,
+        offset: usize,
+        words: &[u32; N],
+        changes_sum: bool,
+    ) -> Result<(), Malformed>;
 
     /// Updates the transport checksum at an offset by a difference of the pseudo header, or of
     /// other bytes. For UDP, zero means that there is no checksum.
     #[inline(always)]
-    fn update_checksum(&mut self, offset: usize, by: u16, _is_pseudo: bool, is_udp: bool) -> Result<(), Malformed> {
+    fn update_checksum(
+        &mut self,
+        offset: usize,
+        by: u16,
+        _is_pseudo: bool,
+        is_udp: bool,
+    ) -> Result<(), Malformed> {
         let [word] = self.words(offset - 2).ok_or(Malformed)?;
-        let new = match ((word >> 16) as u16, Sum::default().add(by.into()).update((word >> 16) as u16)) {
+        let new = match (
+            (word >> 16) as u16,
+            Sum::default().add(by.into()).update((word >> 16) as u16),
+        ) {
             (0, _) if is_udp => 0,
             (_, 0) if is_udp => u16::MAX,
             (_, new) => new,
@@ -34,10 +48,17 @@ pub trait PacketMut: Packet {
 /// # Errors
 /// The packet cannot be written.
 #[inline(always)]
-pub fn set_hops<P: PacketMut + ?Sized>(packet: &mut P, ip: &mut IpHeader, hops: u8) -> Result<(), Malformed> {
+pub fn set_hops<P: PacketMut + ?Sized>(
+    packet: &mut P,
+    ip: &mut IpHeader,
+    hops: u8,
+) -> Result<(), Malformed> {
     let old = ip.hop_word;
     if ip.v4 {
-        ip.hop_word = with_checksum(old & !0xff | u32::from(hops), Sum::default().replace(old & 0xff, hops.into()));
+        ip.hop_word = with_checksum(
+            old & !0xff | u32::from(hops),
+            Sum::default().replace(old & 0xff, hops.into()),
+        );
         packet.write(ETH_LEN + 8, &[ip.hop_word], false)
     } else {
         ip.hop_word = old & 0x00ff_ffff | u32::from(hops) << 24;
@@ -65,7 +86,9 @@ pub fn rewrite<P: PacketMut + ?Sized>(
     let by = set_addresses(packet, ip, &to.src, &to.dst)?;
     packet.update_checksum(checksum_at(ip), by, true, ip.proto == PROTO_UDP)?;
     if flow.tuple.ports() != to.ports() {
-        let by = Sum::default().replace(flow.tuple.ports(), to.ports()).fold();
+        let by = Sum::default()
+            .replace(flow.tuple.ports(), to.ports())
+            .fold();
         packet.update_checksum(checksum_at(ip), by, false, ip.proto == PROTO_UDP)?;
         packet.write(ip.l4, &[to.ports()], false)?;
     }
@@ -86,7 +109,11 @@ pub fn rewrite_rare<P: PacketMut + ?Sized>(
     multiply: impl Fn(u32, u32) -> u32,
 ) -> Result<(), Malformed> {
     // An error keeps the address of its router, unless that side of the connection is hidden.
-    let src = if flow.tuple.src == to.src { ip.src } else { to.src };
+    let src = if flow.tuple.src == to.src {
+        ip.src
+    } else {
+        to.src
+    };
     let by = set_addresses(packet, ip, &src, &to.dst)?;
     if ip.part != Part::Later && ip.proto == PROTO_ICMPV6 {
         packet.update_checksum(ip.l4 + 2, by, true, false)?;
@@ -107,9 +134,15 @@ pub fn rewrite_rare<P: PacketMut + ?Sized>(
 #[inline(always)]
 pub fn has_partial_checksum<P: Packet + ?Sized>(packet: &P, ip: &IpHeader) -> bool {
     let rest = (u32::from(ip.proto) << 16 | u32::from(ip.payload_len)).to_be();
-    let pseudo = Sum::default().add_address(&ip.src).add_address(&ip.dst).add(rest).fold();
+    let pseudo = Sum::default()
+        .add_address(&ip.src)
+        .add_address(&ip.dst)
+        .add(rest)
+        .fold();
     // Zero has two representations.
-    packet.load(checksum_at(ip)).is_none_or(|field| u16::from_ne_bytes(field) % u16::MAX == pseudo % u16::MAX)
+    packet
+        .load(checksum_at(ip))
+        .is_none_or(|field| u16::from_ne_bytes(field) % u16::MAX == pseudo % u16::MAX)
 }
 
 #[inline(always)]
@@ -127,11 +160,18 @@ const fn with_checksum(word: u32, by: Sum) -> u32 {
 #[inline(always)]
 fn difference(v4: bool, old: [&Ip; 2], new: [&Ip; 2]) -> Sum {
     if v4 {
-        let ([a, b], [c, d]) = (old.map(|ip| ip.v4().to_ne()), new.map(|ip| ip.v4().to_ne()));
+        let [a, b] = old.map(|ip| ip.v4().to_ne());
+        let [c, d] = new.map(|ip| ip.v4().to_ne());
         return Sum::default().replace(a, c).replace(b, d);
     }
-    let removed = !Sum::default().add_address(old[0]).add_address(old[1]).fold();
-    Sum::default().add(removed.into()).add_address(new[0]).add_address(new[1])
+    let removed = !Sum::default()
+        .add_address(old[0])
+        .add_address(old[1])
+        .fold();
+    Sum::default()
+        .add(removed.into())
+        .add_address(new[0])
+        .add_address(new[1])
 }
 
 /// Returns the difference for the transport checksum.
@@ -147,7 +187,11 @@ fn set_addresses<P: PacketMut + ?Sized>(
     ip.dst = *dst;
     if ip.v4 {
         ip.hop_word = with_checksum(ip.hop_word, by);
-        packet.write(ETH_LEN + 8, &[ip.hop_word, src.v4().to_ne(), dst.v4().to_ne()], false)?;
+        packet.write(
+            ETH_LEN + 8,
+            &[ip.hop_word, src.v4().to_ne(), dst.v4().to_ne()],
+            false,
+        )?;
     } else {
         packet.write(ETH_LEN + 8, &src.words(), true)?;
         packet.write(ETH_LEN + 24, &dst.words(), true)?;
@@ -164,17 +208,33 @@ fn rewrite_quote<P: PacketMut + ?Sized>(
     flow: &Flow,
     to: &Tuple,
 ) -> Result<(), Malformed> {
-    let by = difference(ip.v4, [&flow.tuple.src, &flow.tuple.dst], [&to.src, &to.dst]);
+    let by = difference(
+        ip.v4,
+        [&flow.tuple.src, &flow.tuple.dst],
+        [&to.src, &to.dst],
+    );
     let at = ip.l4 + ICMP_LEN + 8;
     if ip.v4 {
         let word = u32::from_ne_bytes(packet.load(at).ok_or(Malformed)?);
-        packet.write(at, &[with_checksum(word, by), to.dst.v4().to_ne(), to.src.v4().to_ne()], false)?;
+        packet.write(
+            at,
+            &[
+                with_checksum(word, by),
+                to.dst.v4().to_ne(),
+                to.src.v4().to_ne(),
+            ],
+            false,
+        )?;
     } else {
         packet.update_checksum(ip.l4 + 2, by.fold(), false, false)?;
         packet.write(at, &to.dst.words(), false)?;
         packet.write(at + 16, &to.src.words(), false)?;
     }
-    if flow.tuple.ports() == to.ports() { Ok(()) } else { set_icmp_ports(packet, ip, flow.quoted.l4, to) }
+    if flow.tuple.ports() == to.ports() {
+        Ok(())
+    } else {
+        set_icmp_ports(packet, ip, flow.quoted.l4, to)
+    }
 }
 
 /// Sets the identifier of an echo, or the quoted ports, whose header is at `l4`.
@@ -188,9 +248,17 @@ fn set_icmp_ports<P: PacketMut + ?Sized>(
     let is_echo = matches!(to.proto, PROTO_ICMP | PROTO_ICMPV6);
     let at = if is_echo { l4 + 4 } else { l4 };
     let old = u32::from_ne_bytes(packet.load(at).ok_or(Malformed)?);
-    let new =
-        if is_echo { old & !0xffff | to.src_port.to_ne() | to.dst_port.to_ne() } else { to.ports().rotate_left(16) };
-    packet.update_checksum(ip.l4 + 2, Sum::default().replace(old, new).fold(), false, false)?;
+    let new = if is_echo {
+        old & !0xffff | to.src_port.to_ne() | to.dst_port.to_ne()
+    } else {
+        to.ports().rotate_left(16)
+    };
+    packet.update_checksum(
+        ip.l4 + 2,
+        Sum::default().replace(old, new).fold(),
+        false,
+        false,
+    )?;
     packet.write(at, &[new], false)
 }
 
@@ -202,7 +270,10 @@ fn set_sctp_ports<P: PacketMut + ?Sized>(
     multiply: impl Fn(u32, u32) -> u32,
 ) -> Result<(), Malformed> {
     // The checksum depends on the packet's length, which a first fragment does not have.
-    let [old, tag, mut crc] = packet.words(ip.l4).filter(|_| ip.part == Part::Whole).ok_or(Malformed)?;
+    let [old, tag, mut crc] = packet
+        .words(ip.l4)
+        .filter(|_| ip.part == Part::Whole)
+        .ok_or(Malformed)?;
     // Linux leaves the field at zero if a device or GSO computes the checksum later.
     if crc != 0 {
         let [field, old, new] = [crc, old, ports].map(u32::to_ne_bytes);

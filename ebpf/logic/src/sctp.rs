@@ -16,7 +16,8 @@ pub(crate) fn update_crc32c(
     len: u16,
     multiply: impl Fn(u32, u32) -> u32,
 ) -> [u8; 4] {
-    let (mut difference, mut shift) = (u32::from_le_bytes(old) ^ u32::from_le_bytes(new), ONE_BYTE);
+    let mut difference = u32::from_le_bytes(old) ^ u32::from_le_bytes(new);
+    let mut shift = ONE_BYTE;
     let mut rest = len;
     for _ in 0..u16::BITS {
         if rest == 0 {
@@ -52,8 +53,17 @@ mod tests {
     use super::*;
 
     fn crc32c(bytes: &[u8]) -> [u8; 4] {
-        let step = |crc: u32, _| if crc & 1 == 0 { crc >> 1 } else { crc >> 1 ^ POLYNOMIAL };
-        (!bytes.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), step))).to_le_bytes()
+        let step = |crc: u32, _| {
+            if crc & 1 == 0 {
+                crc >> 1
+            } else {
+                crc >> 1 ^ POLYNOMIAL
+            }
+        };
+        (!bytes
+            .iter()
+            .fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), step)))
+        .to_le_bytes()
     }
 
     /// RFC 3720, B.4.

@@ -14,8 +14,9 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
     }
     // A packet that was translated before it is dropped has no service. The reader tells by its
     // destination.
-    let may_be_of_any =
-        event.service == 0 && event.verdict & (FLOW_DROPPED | FLOW_AUDITED) != 0 && event.dst_port.to_ne() != 0;
+    let may_be_of_any = event.service == 0
+        && event.verdict & (FLOW_DROPPED | FLOW_AUDITED) != 0
+        && event.dst_port.to_ne() != 0;
     if watch.services[0] != 0 && !may_be_of_any && !has_service(watch, event.service) {
         return false;
     }
@@ -24,7 +25,9 @@ pub fn is_wanted(watch: &FlowWatch, event: &FlowEvent) -> bool {
         return true;
     }
     let is_at = |addr| !event.src.is_none() && event.src == addr || event.dst == addr;
-    is_at(*first) || (!second.is_none() && is_at(*second)) || (event.netns != 0 && event.netns == watch.netns)
+    is_at(*first)
+        || (!second.is_none() && is_at(*second))
+        || (event.netns != 0 && event.netns == watch.netns)
 }
 
 #[inline(always)]
@@ -46,7 +49,11 @@ pub const fn latency_bucket(latency_us: u32) -> usize {
     let octave = latency_us.ilog2();
     let upper_half = (latency_us >> (octave - 1)) & 1;
     let bucket = (2 * octave - 1 + upper_half) as usize;
-    if bucket < LATENCY_BUCKETS { bucket } else { LATENCY_BUCKETS - 1 }
+    if bucket < LATENCY_BUCKETS {
+        bucket
+    } else {
+        LATENCY_BUCKETS - 1
+    }
 }
 
 #[cfg(test)]
@@ -60,9 +67,15 @@ mod tests {
         for latency in (0..5_000).chain([99_999, 1 << 20, 16_777_215, u32::MAX]) {
             let bucket = latency_bucket(latency);
             assert!(latency_floor_us(bucket) <= latency, "{latency}");
-            assert!(bucket == LATENCY_BUCKETS - 1 || latency < latency_floor_us(bucket + 1), "{latency}");
+            assert!(
+                bucket == LATENCY_BUCKETS - 1 || latency < latency_floor_us(bucket + 1),
+                "{latency}"
+            );
         }
-        assert_eq!([0, 1, 2, 3, 4, 5, 6].map(latency_floor_us), [0, 2, 3, 4, 6, 8, 12]);
+        assert_eq!(
+            [0, 1, 2, 3, 4, 5, 6].map(latency_floor_us),
+            [0, 2, 3, 4, 6, 8, 12]
+        );
     }
 
     #[test]
@@ -77,7 +90,10 @@ mod tests {
             verdict: FLOW_FORWARDED,
             ..FlowEvent::default()
         };
-        let all = FlowWatch { verdicts: u32::from(FLOW_FORWARDED | FLOW_REFUSED), ..FlowWatch::default() };
+        let all = FlowWatch {
+            verdicts: u32::from(FLOW_FORWARDED | FLOW_REFUSED),
+            ..FlowWatch::default()
+        };
         let services = |id| {
             let mut services = [0; 16];
             (services[0], services[1]) = (1, id);
@@ -86,25 +102,109 @@ mod tests {
         for (watch, wanted) in [
             (all, true),
             (FlowWatch::default(), false),
-            (FlowWatch { verdicts: u32::from(FLOW_DROPPED), ..all }, false),
-            (FlowWatch { port: Be16::new(80), ..all }, true),
-            (FlowWatch { port: Be16::new(8080), ..all }, true),
-            (FlowWatch { port: Be16::new(81), ..all }, false),
-            (FlowWatch { services: services(7), ..all }, true),
-            (FlowWatch { services: services(8), ..all }, false),
-            (FlowWatch { addrs: [ip(2), Ip::NONE], ..all }, true),
-            (FlowWatch { addrs: [ip(9), ip(3)], ..all }, true),
-            (FlowWatch { addrs: [ip(9), Ip::NONE], ..all }, false),
+            (
+                FlowWatch {
+                    verdicts: u32::from(FLOW_DROPPED),
+                    ..all
+                },
+                false,
+            ),
+            (
+                FlowWatch {
+                    port: Be16::new(80),
+                    ..all
+                },
+                true,
+            ),
+            (
+                FlowWatch {
+                    port: Be16::new(8080),
+                    ..all
+                },
+                true,
+            ),
+            (
+                FlowWatch {
+                    port: Be16::new(81),
+                    ..all
+                },
+                false,
+            ),
+            (
+                FlowWatch {
+                    services: services(7),
+                    ..all
+                },
+                true,
+            ),
+            (
+                FlowWatch {
+                    services: services(8),
+                    ..all
+                },
+                false,
+            ),
+            (
+                FlowWatch {
+                    addrs: [ip(2), Ip::NONE],
+                    ..all
+                },
+                true,
+            ),
+            (
+                FlowWatch {
+                    addrs: [ip(9), ip(3)],
+                    ..all
+                },
+                true,
+            ),
+            (
+                FlowWatch {
+                    addrs: [ip(9), Ip::NONE],
+                    ..all
+                },
+                false,
+            ),
         ] {
             assert_eq!(is_wanted(&watch, &event), wanted, "{watch:?}");
         }
         // A refused call has no source address yet.
-        let refused = FlowEvent { src: Ip::NONE, dst: ip(3), netns: 5, ..event };
-        let of_pod = FlowWatch { addrs: [ip(2), Ip::NONE], netns: 5, ..all };
-        assert!(is_wanted(&of_pod, &refused) && !is_wanted(&FlowWatch { netns: 6, ..of_pod }, &refused));
-        let without = FlowEvent { service: 0, ..event };
-        assert!(!is_wanted(&FlowWatch { services: services(7), ..all }, &without));
-        let dropped = FlowEvent { verdict: FLOW_DROPPED, ..without };
-        assert!(is_wanted(&FlowWatch { services: services(7), verdicts: FLOW_DROPPED.into(), ..all }, &dropped));
+        let refused = FlowEvent {
+            src: Ip::NONE,
+            dst: ip(3),
+            netns: 5,
+            ..event
+        };
+        let of_pod = FlowWatch {
+            addrs: [ip(2), Ip::NONE],
+            netns: 5,
+            ..all
+        };
+        assert!(
+            is_wanted(&of_pod, &refused) && !is_wanted(&FlowWatch { netns: 6, ..of_pod }, &refused)
+        );
+        let without = FlowEvent {
+            service: 0,
+            ..event
+        };
+        assert!(!is_wanted(
+            &FlowWatch {
+                services: services(7),
+                ..all
+            },
+            &without
+        ));
+        let dropped = FlowEvent {
+            verdict: FLOW_DROPPED,
+            ..without
+        };
+        assert!(is_wanted(
+            &FlowWatch {
+                services: services(7),
+                verdicts: FLOW_DROPPED.into(),
+                ..all
+            },
+            &dropped
+        ));
     }
 }

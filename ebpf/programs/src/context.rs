@@ -4,7 +4,8 @@
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    CtRow, EP_EGRESS, EP_INGRESS, Egress, Endpoint, FlowEvent, Interface, Ip, Metric, SvcKey, TcProgram, Tuple,
+    CtRow, EP_EGRESS, EP_INGRESS, Egress, Endpoint, FlowEvent, Interface, Ip, Metric, SvcKey,
+    TcProgram, Tuple,
 };
 use skep_logic::{Flow, IpHeader, Reply, Search, Selected};
 
@@ -92,10 +93,16 @@ impl Context {
     /// Nothing else uses the row until `program` has last used it. Packet hooks do not interrupt
     /// each other, but sending a clone out of an interface runs that interface's programs.
     #[inline(always)]
-    pub unsafe fn with<T>(row: u32, hook: TcProgram, program: impl FnOnce(&mut Self) -> T) -> Option<T> {
+    pub unsafe fn with<T>(
+        row: u32,
+        hook: TcProgram,
+        program: impl FnOnce(&mut Self) -> T,
+    ) -> Option<T> {
         // SAFETY: by the caller.
-        let (cx, config) = (unsafe { &mut *CONTEXT.get_ptr_mut(row)? }, config()?);
-        (cx.counted, cx.flags, cx.overlay, cx.service, cx.hook) = (0, config.flags, config.overlay, 0, hook);
+        let cx = unsafe { &mut *CONTEXT.get_ptr_mut(row)? };
+        let config = config()?;
+        (cx.counted, cx.flags, cx.overlay, cx.service, cx.hook) =
+            (0, config.flags, config.overlay, 0, hook);
         cx.is_rewritten = false;
         cx.conn.clear();
         clear_endpoint(&mut cx.src);
@@ -127,7 +134,10 @@ impl Context {
     /// Whether the packet arrives from another host.
     #[inline(always)]
     pub const fn is_inbound(&self) -> bool {
-        matches!(self.hook, TcProgram::HostIngress | TcProgram::OverlayIngress)
+        matches!(
+            self.hook,
+            TcProgram::HostIngress | TcProgram::OverlayIngress
+        )
     }
 
     /// Counts the packet.

@@ -81,6 +81,8 @@ pub unsafe fn compare_and_swap(word: *mut u64, old: u64, new: u64) -> bool {
         #[cfg(target_arch = "bpf")]
         return atomic_cxchg::<_, { SeqCst }, { Relaxed }>(word, old, new).1;
         #[cfg(not(target_arch = "bpf"))]
-        AtomicU64::from_ptr(word).compare_exchange(old, new, SeqCst, Relaxed).is_ok()
+        AtomicU64::from_ptr(word)
+            .compare_exchange(old, new, SeqCst, Relaxed)
+            .is_ok()
     }
 }

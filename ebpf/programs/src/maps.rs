@@ -1,13 +1,16 @@
 //! The maps of `skep-abi`, which are pinned and outlive the programs, and safe access to them.
 
-use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage};
+use aya_ebpf::btf_maps::{
+    Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf, SkStorage,
+};
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey, Capture, Config, Counter,
-    CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE, F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey,
-    FragmentPorts, Interface, Ip, KERNEL_REASONS, KernelLayout, MaglevRow, Metric, Origin, PacketHeader, Peer,
-    PodNetns, PolicyEpoch, PolicyKey, PolicyRow, PortKey, RangeTarget, Recent, RecentKey, Remote, Resolved,
-    ResolvedKey, RouteKey, RuleKey, Sealed, ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey,
+    Affinity, AffinityKey, Announced, AnnouncedKey, Attempt, Backend, BackendKey, BlockKey,
+    Capture, Config, Counter, CtCounts, CtEntry, CtRow, Egress, Endpoint, F_MMAPABLE,
+    F_NO_PREALLOC, FlowEvent, FlowWatch, FragmentKey, FragmentPorts, Interface, Ip, KERNEL_REASONS,
+    KernelLayout, MaglevRow, Metric, Origin, PacketHeader, Peer, PodNetns, PolicyEpoch, PolicyKey,
+    PolicyRow, PortKey, RangeTarget, Recent, RecentKey, Remote, Resolved, ResolvedKey, RouteKey,
+    RuleKey, Sealed, ServiceStats, SockOrigin, Source, Svc, SvcKey, TrafficBytes, TrafficKey,
     Tuple, UdpOriginKey, Versioned, WATCHES_MAX, WaitingHeader, size,
 };
 
@@ -23,7 +26,8 @@ pub static BACKENDS: Array<Backend, { size::BACKENDS }, MMAPABLE> = Array::new()
 #[btf_map]
 pub static MAGLEV: Array<MaglevRow, { size::MAGLEV }, MMAPABLE> = Array::new();
 #[btf_map]
-pub static CONNECTIONS: HashMap<BackendKey, i32, { size::CONNECTIONS }, NO_PREALLOC> = HashMap::new();
+pub static CONNECTIONS: HashMap<BackendKey, i32, { size::CONNECTIONS }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static ROUND_ROBIN: HashMap<u32, u32, { size::ROUND_ROBIN }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
@@ -41,13 +45,17 @@ pub static LAST_USED: Array<u64, { size::LAST_USED }, MMAPABLE> = Array::new();
 #[btf_map]
 pub static SOCK_ORIGIN: SkStorage<SockOrigin> = SkStorage::new();
 #[btf_map]
-pub static UDP_ORIGIN: LruHashMap<UdpOriginKey, Sealed<Origin>, { size::UDP_ORIGIN }> = LruHashMap::new();
+pub static UDP_ORIGIN: LruHashMap<UdpOriginKey, Sealed<Origin>, { size::UDP_ORIGIN }> =
+    LruHashMap::new();
 #[btf_map]
-pub static AFFINITY: LruHashMap<AffinityKey, Sealed<Affinity>, { size::AFFINITY }> = LruHashMap::new();
+pub static AFFINITY: LruHashMap<AffinityKey, Sealed<Affinity>, { size::AFFINITY }> =
+    LruHashMap::new();
 #[btf_map]
-pub static ENDPOINTS: HashMap<Ip, Sealed<Endpoint>, { size::ENDPOINTS }, NO_PREALLOC> = HashMap::new();
+pub static ENDPOINTS: HashMap<Ip, Sealed<Endpoint>, { size::ENDPOINTS }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
-pub static POD_NETNS: HashMap<u64, Sealed<PodNetns>, { size::ENDPOINTS }, NO_PREALLOC> = HashMap::new();
+pub static POD_NETNS: HashMap<u64, Sealed<PodNetns>, { size::ENDPOINTS }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static IPCACHE: LpmTrie<Ip, Remote, { size::IPCACHE }> = LpmTrie::new();
 #[btf_map]
@@ -57,7 +65,8 @@ pub static INTERFACES: HashMap<u32, Sealed<Interface>, { size::INTERFACES }> = H
 #[btf_map]
 pub static ROUTE_MTU: LpmTrie<RouteKey, u32, { size::ROUTE_MTU }> = LpmTrie::new();
 #[btf_map]
-pub static ANNOUNCED: HashMap<AnnouncedKey, Sealed<Announced>, { size::ANNOUNCED }, NO_PREALLOC> = HashMap::new();
+pub static ANNOUNCED: HashMap<AnnouncedKey, Sealed<Announced>, { size::ANNOUNCED }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static EGRESS: HashMap<Ip, Sealed<Egress>, { size::EGRESS }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
@@ -65,7 +74,8 @@ pub static CONFIG: Array<Config, 1> = Array::new();
 #[btf_map]
 pub static METRICS: PerCpuArray<Counter, { Metric::ROWS as usize }> = PerCpuArray::new();
 #[btf_map]
-pub static IDENTITIES: HashMap<Ip, Sealed<Versioned<Peer>>, { size::IDENTITIES }, NO_PREALLOC> = HashMap::new();
+pub static IDENTITIES: HashMap<Ip, Sealed<Versioned<Peer>>, { size::IDENTITIES }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static BLOCKS: LpmTrie<BlockKey, Versioned<u32>, { size::BLOCKS }> = LpmTrie::new();
 #[btf_map]
@@ -73,21 +83,26 @@ pub static POLICY: LpmTrie<PolicyKey, Versioned<PolicyRow>, { size::POLICY }> = 
 #[btf_map]
 pub static POLICY_VERSION: Array<u64, 1> = Array::new();
 #[btf_map]
-pub static RESOLVED: HashMap<ResolvedKey, Resolved, { size::RESOLVED }, NO_PREALLOC> = HashMap::new();
+pub static RESOLVED: HashMap<ResolvedKey, Resolved, { size::RESOLVED }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static POLICY_STATE: Array<PolicyEpoch, 1> = Array::new();
 #[btf_map]
-pub static FRAGMENTS: LruHashMap<FragmentKey, Sealed<FragmentPorts>, { size::FRAGMENTS }> = LruHashMap::new();
+pub static FRAGMENTS: LruHashMap<FragmentKey, Sealed<FragmentPorts>, { size::FRAGMENTS }> =
+    LruHashMap::new();
 #[btf_map]
 pub static INHERITED: HashMap<Tuple, Ip, { size::INHERITED }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
-pub static SVC_STATS: PerCpuHashMap<u32, ServiceStats, { size::SVC_STATS }, NO_PREALLOC> = PerCpuHashMap::new();
+pub static SVC_STATS: PerCpuHashMap<u32, ServiceStats, { size::SVC_STATS }, NO_PREALLOC> =
+    PerCpuHashMap::new();
 #[btf_map]
-pub static TRAFFIC: HashMap<TrafficKey, TrafficBytes, { size::TRAFFIC }, NO_PREALLOC> = HashMap::new();
+pub static TRAFFIC: HashMap<TrafficKey, TrafficBytes, { size::TRAFFIC }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static CT_BYTES: Array<TrafficBytes, { size::CONNTRACK }, MMAPABLE> = Array::new();
 #[btf_map]
-pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, NO_PREALLOC> = PerCpuHashMap::new();
+pub static POLICY_HITS: PerCpuHashMap<RuleKey, u64, { size::POLICY_HITS }, NO_PREALLOC> =
+    PerCpuHashMap::new();
 #[btf_map]
 pub static WATCHES: Array<FlowWatch, { WATCHES_MAX }> = Array::new();
 #[btf_map]
@@ -103,13 +118,15 @@ pub static KERNEL_DROPS: PerCpuArray<Counter, KERNEL_REASONS> = PerCpuArray::new
 #[btf_map]
 pub static CAPTURE: Array<Capture, 1, MMAPABLE> = Array::new();
 #[btf_map]
-pub static CAPTURE_FILTER: HashMap<SvcKey, u32, { size::CAPTURE_FILTER }, NO_PREALLOC> = HashMap::new();
+pub static CAPTURE_FILTER: HashMap<SvcKey, u32, { size::CAPTURE_FILTER }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static PACKETS: RingBuf<PacketHeader, { size::PACKETS }> = RingBuf::new();
 #[btf_map]
 pub static CONNTRACK: Array<CtRow, { size::CONNTRACK }, MMAPABLE> = Array::new();
 #[btf_map]
-pub static CT_INDEX: HashMap<Tuple, Sealed<CtEntry>, { size::CT_INDEX }, NO_PREALLOC> = HashMap::new();
+pub static CT_INDEX: HashMap<Tuple, Sealed<CtEntry>, { size::CT_INDEX }, NO_PREALLOC> =
+    HashMap::new();
 #[btf_map]
 pub static CT_COUNTS: Array<CtCounts, 1, MMAPABLE> = Array::new();
 #[btf_map]
@@ -158,7 +175,9 @@ pub trait SealedMap<K: Copy, V: Copy + Default> {
     /// Looks a key up until `accept` takes its element, or the key is certainly absent.
     #[inline(always)]
     fn search(&self, key: K, mut accept: impl FnMut(*const Sealed<V>, &K) -> bool) -> bool {
-        let Some(writes) = WRITES.get_ptr(0) else { return false };
+        let Some(writes) = WRITES.get_ptr(0) else {
+            return false;
+        };
         // SAFETY: the pointer is valid for the row, which the daemon may write at any time.
         let writes = || unsafe { writes.read_volatile() };
         let mut attempt = 0;
@@ -167,7 +186,8 @@ pub trait SealedMap<K: Copy, V: Copy + Default> {
             match self.element(&key) {
                 Some(element) if accept(element, &key) => return true,
                 Some(_) => count(Metric::MapReread),
-                None if Self::IS_REPLACED_BY_PROGRAMS || (before ^ writes()) | before << 32 != 0 => {}
+                None if Self::IS_REPLACED_BY_PROGRAMS
+                    || (before ^ writes()) | before << 32 != 0 => {}
                 None => break,
             }
             // Keeps the compiler from unrolling the loop.
@@ -197,13 +217,20 @@ pub trait SealedMap<K: Copy, V: Copy + Default> {
     #[inline(always)]
     fn read_or_default(&self, key: K) -> V {
         let mut value = V::default();
-        if self.read(key, &mut value) { value } else { V::default() }
+        if self.read(key, &mut value) {
+            value
+        } else {
+            V::default()
+        }
     }
 
     /// Seals and writes a value. The error is a negative `errno`.
     #[inline(always)]
     fn write(&self, key: K, value: V, flags: u32) -> Result<(), i32> {
-        let mut element = Sealed { value, seal: [0; 2] };
+        let mut element = Sealed {
+            value,
+            seal: [0; 2],
+        };
         // SAFETY: `skep-abi` asserts the layouts.
         unsafe { element.seal(&key) };
         self.update(&key, &element, flags.into())
@@ -212,7 +239,9 @@ pub trait SealedMap<K: Copy, V: Copy + Default> {
 
 macro_rules! sealed_map {
     ($map:ident, $is_replaced_by_programs:literal) => {
-        impl<K: Copy, V: Copy + Default, const N: usize, const F: usize> SealedMap<K, V> for $map<K, Sealed<V>, N, F> {
+        impl<K: Copy, V: Copy + Default, const N: usize, const F: usize> SealedMap<K, V>
+            for $map<K, Sealed<V>, N, F>
+        {
             const IS_REPLACED_BY_PROGRAMS: bool = $is_replaced_by_programs;
 
             #[inline(always)]

@@ -48,7 +48,11 @@ impl From<Malformed> for Stop {
 /// Drops the packet for a reason, if a condition holds.
 #[inline(always)]
 pub fn drop_if(condition: bool, reason: Metric) -> Step {
-    if condition { Err(reason.into()) } else { Ok(()) }
+    if condition {
+        Err(reason.into())
+    } else {
+        Ok(())
+    }
 }
 
 /// A step as the result of a global function.

@@ -80,7 +80,13 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    const ALL: [Self; 5] = [Self::Random, Self::Maglev, Self::SourceHash, Self::RoundRobin, Self::LeastConnections];
+    const ALL: [Self; 5] = [
+        Self::Random,
+        Self::Maglev,
+        Self::SourceHash,
+        Self::RoundRobin,
+        Self::LeastConnections,
+    ];
 
     /// Its name in the annotation.
     pub const fn name(self) -> &'static str {
@@ -137,7 +143,11 @@ pub struct Invalid {
 
 impl Invalid {
     fn new(annotation: &'static str, value: &str, detail: impl Into<String>) -> Self {
-        Self { annotation, value: value.to_owned(), detail: detail.into() }
+        Self {
+            annotation,
+            value: value.to_owned(),
+            detail: detail.into(),
+        }
     }
 }
 
@@ -152,14 +162,25 @@ impl Options {
         let mut invalid = Vec::new();
         // The first name is the default.
         let mut index = |annotation: &'static str, names: &[&str]| {
-            let Some(value) = annotations.get(annotation) else { return 0 };
-            names.iter().position(|name| name == value).unwrap_or_else(|| {
-                invalid.push(Invalid::new(annotation, value, format!("must be one of {}", names.join(", "))));
-                0
-            })
+            let Some(value) = annotations.get(annotation) else {
+                return 0;
+            };
+            names
+                .iter()
+                .position(|name| name == value)
+                .unwrap_or_else(|| {
+                    invalid.push(Invalid::new(
+                        annotation,
+                        value,
+                        format!("must be one of {}", names.join(", ")),
+                    ));
+                    0
+                })
         };
-        let mut algorithm =
-            Algorithm::ALL.get(index(ALGORITHM, &Algorithm::ALL.map(Algorithm::name))).copied().unwrap_or_default();
+        let mut algorithm = Algorithm::ALL
+            .get(index(ALGORITHM, &Algorithm::ALL.map(Algorithm::name)))
+            .copied()
+            .unwrap_or_default();
         let dsr = index(FORWARDING_MODE, &["snat", "dsr"]) == 1;
         let reset = index(REMOVED_BACKENDS, &["keep", "reset"]) == 1;
         // With direct server return, two nodes must choose the same backend.
@@ -171,19 +192,40 @@ impl Options {
             }
             algorithm = Algorithm::Maglev;
         }
-        let prefer = annotations.get(PREFER).map(|value| tiers::parse_prefer(value, algorithm));
+        let prefer = annotations
+            .get(PREFER)
+            .map(|value| tiers::parse_prefer(value, algorithm));
         let prefer = prefer.and_then(|parsed| parsed.map_err(|error| invalid.push(error)).ok());
-        let has_backup = parse_backup(annotations).map_err(|error| invalid.push(error)).is_ok_and(|it| it.is_some());
-        let slow_start = annotations.get(SLOW_START).map_or(Ok(0), |value| parse_slow_start(value, algorithm));
+        let has_backup = parse_backup(annotations)
+            .map_err(|error| invalid.push(error))
+            .is_ok_and(|it| it.is_some());
+        let slow_start = annotations
+            .get(SLOW_START)
+            .map_or(Ok(0), |value| parse_slow_start(value, algorithm));
         let slow_start_s = slow_start.map_err(|error| invalid.push(error)).unwrap_or(0);
-        (Self { algorithm, dsr, reset, keeps_outliers, prefer, has_backup, slow_start_s, ..Self::default() }, invalid)
+        (
+            Self {
+                algorithm,
+                dsr,
+                reset,
+                keeps_outliers,
+                prefer,
+                has_backup,
+                slow_start_s,
+                ..Self::default()
+            },
+            invalid,
+        )
     }
 }
 
 fn parse_slow_start(value: &str, algorithm: Algorithm) -> Result<u32, Invalid> {
     let detail = match value.parse() {
         Ok(1..=SLOW_START_MAX_S) if algorithm.is_hashed() => {
-            format!("must be 0 with the algorithm {}, whose table is the same on all nodes", algorithm.name())
+            format!(
+                "must be 0 with the algorithm {}, whose table is the same on all nodes",
+                algorithm.name()
+            )
         }
         Ok(seconds @ ..=SLOW_START_MAX_S) => return Ok(seconds),
         _ => format!("must be a number of seconds from 0 to {SLOW_START_MAX_S}"),
@@ -196,8 +238,12 @@ fn parse_slow_start(value: &str, algorithm: Algorithm) -> Result<u32, Invalid> {
 /// # Errors
 /// The value is not an integer from 1 to 1000.
 pub fn parse_weight(value: &str) -> Result<u16, Invalid> {
-    let detail = || format!("must be an integer from 1 to {WEIGHT_MAX}; the default is {WEIGHT_DEFAULT}");
-    let weight = value.parse().ok().filter(|weight| (1..=WEIGHT_MAX).contains(weight));
+    let detail =
+        || format!("must be an integer from 1 to {WEIGHT_MAX}; the default is {WEIGHT_DEFAULT}");
+    let weight = value
+        .parse()
+        .ok()
+        .filter(|weight| (1..=WEIGHT_MAX).contains(weight));
     weight.ok_or_else(|| Invalid::new(WEIGHT, value, detail()))
 }
 
@@ -210,15 +256,24 @@ pub fn parse_weights(value: &str) -> Result<BTreeMap<IpAddr, u16>, Invalid> {
         let (address, weight) = item.trim().split_once('=')?;
         Some((address.parse().ok()?, parse_weight(weight).ok()?))
     };
-    let detail = || format!("must be ADDRESS=WEIGHT, with weights from 1 to {WEIGHT_MAX}, separated by commas");
+    let detail = || {
+        format!("must be ADDRESS=WEIGHT, with weights from 1 to {WEIGHT_MAX}, separated by commas")
+    };
     let items = value.split(',').filter(|item| !item.is_empty());
-    items.map(|item| parse(item).ok_or_else(|| Invalid::new(WEIGHTS, item, detail()))).collect()
+    items
+        .map(|item| parse(item).ok_or_else(|| Invalid::new(WEIGHTS, item, detail())))
+        .collect()
 }
 
 /// The value of [`WEIGHTS`]; `None` if all weights are the default.
 pub fn format_weights<'a>(weights: impl Iterator<Item = (&'a str, u16)>) -> Option<String> {
-    let others: BTreeMap<&str, u16> = weights.filter(|(_, weight)| *weight != WEIGHT_DEFAULT).collect();
-    let items: Vec<String> = others.iter().map(|(address, weight)| format!("{address}={weight}")).collect();
+    let others: BTreeMap<&str, u16> = weights
+        .filter(|(_, weight)| *weight != WEIGHT_DEFAULT)
+        .collect();
+    let items: Vec<String> = others
+        .iter()
+        .map(|(address, weight)| format!("{address}={weight}"))
+        .collect();
     (!items.is_empty()).then(|| items.join(","))
 }
 
@@ -227,7 +282,10 @@ mod tests {
     use super::*;
 
     fn parse(annotations: &[(&str, &str)]) -> (Options, Vec<String>) {
-        let all = annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        let all = annotations
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect();
         let (options, invalid) = Options::parse(&all);
         (options, invalid.into_iter().map(|one| one.detail).collect())
     }
@@ -235,9 +293,22 @@ mod tests {
     #[test]
     fn invalid_values_keep_the_defaults() {
         for algorithm in Algorithm::ALL {
-            assert_eq!(parse(&[(ALGORITHM, algorithm.name())]), (Options { algorithm, ..Options::default() }, vec![]));
+            assert_eq!(
+                parse(&[(ALGORITHM, algorithm.name())]),
+                (
+                    Options {
+                        algorithm,
+                        ..Options::default()
+                    },
+                    vec![]
+                )
+            );
         }
-        let (options, invalid) = parse(&[(ALGORITHM, "wlc"), (OUTLIER_DETECTION, "no"), (SLOW_START, "3601")]);
+        let (options, invalid) = parse(&[
+            (ALGORITHM, "wlc"),
+            (OUTLIER_DETECTION, "no"),
+            (SLOW_START, "3601"),
+        ]);
         assert_eq!(options, Options::default());
         let expected = [
             "must be one of random, maglev, source-hash, round-robin, least-connections",
@@ -249,21 +320,48 @@ mod tests {
 
     #[test]
     fn tables_that_nodes_share_depend_on_no_local_state() {
-        let direct = Options { algorithm: Algorithm::Maglev, dsr: true, keeps_outliers: true, ..Options::default() };
+        let direct = Options {
+            algorithm: Algorithm::Maglev,
+            dsr: true,
+            keeps_outliers: true,
+            ..Options::default()
+        };
         assert_eq!(parse(&[(FORWARDING_MODE, "dsr")]), (direct, vec![]));
-        let (options, invalid) = parse(&[(FORWARDING_MODE, "dsr"), (ALGORITHM, "round-robin"), (SLOW_START, "30")]);
+        let (options, invalid) = parse(&[
+            (FORWARDING_MODE, "dsr"),
+            (ALGORITHM, "round-robin"),
+            (SLOW_START, "30"),
+        ]);
         assert_eq!((options, invalid.len()), (direct, 2));
-        assert_eq!(parse(&[(ALGORITHM, "round-robin"), (SLOW_START, "30")]).0.slow_start_s, 30);
+        assert_eq!(
+            parse(&[(ALGORITHM, "round-robin"), (SLOW_START, "30")])
+                .0
+                .slow_start_s,
+            30
+        );
     }
 
     #[test]
     fn weights_are_read_as_they_are_written() {
-        let text = format_weights([("fd00::2", 1_000), ("10.0.0.1", 5), ("10.0.0.2", 100)].into_iter()).unwrap();
+        let text =
+            format_weights([("fd00::2", 1_000), ("10.0.0.1", 5), ("10.0.0.2", 100)].into_iter())
+                .unwrap();
         assert_eq!(text, "10.0.0.1=5,fd00::2=1000");
-        assert_eq!(parse_weights(&text).unwrap().into_values().collect::<Vec<_>>(), [5, 1_000]);
+        assert_eq!(
+            parse_weights(&text)
+                .unwrap()
+                .into_values()
+                .collect::<Vec<_>>(),
+            [5, 1_000]
+        );
         assert_eq!(format_weights([("10.0.0.2", 100)].into_iter()), None);
         for item in ["10.0.0.1=0", "10.0.0.1=1001", "10.0.0.1", "web-0=5"] {
-            assert_eq!(parse_weights(&format!("10.0.0.9=1,{item}")).unwrap_err().value, item);
+            assert_eq!(
+                parse_weights(&format!("10.0.0.9=1,{item}"))
+                    .unwrap_err()
+                    .value,
+                item
+            );
         }
     }
 }

@@ -121,7 +121,10 @@ impl Target {
     /// Parses the value of [`TARGET`]. Each part is safe as a segment of a URL.
     pub fn parse(text: &str) -> Option<Self> {
         let is_label = |label: &str| {
-            !label.is_empty() && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+            !label.is_empty()
+                && label
+                    .bytes()
+                    .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
         };
         let (kind, name) = text.split_once('/')?;
         let (resource, group) = match kind {
@@ -132,7 +135,11 @@ impl Target {
         };
         let is_short = resource.len() + group.len() + name.len() + 2 <= TARGET_LEN_MAX;
         let is_valid = is_short && kind.split('.').chain(name.split('.')).all(is_label);
-        is_valid.then(|| Self { group: group.to_owned(), resource: resource.to_owned(), name: name.to_owned() })
+        is_valid.then(|| Self {
+            group: group.to_owned(),
+            resource: resource.to_owned(),
+            name: name.to_owned(),
+        })
     }
 }
 
@@ -149,24 +156,43 @@ impl Settings {
     /// # Errors
     /// An annotation is invalid or missing, or the Service is of a kind that cannot wake.
     pub fn parse(service: &Service) -> Result<Option<Self>, Invalid> {
-        let is_used =
-            |all: &&BTreeMap<String, String>| [IDLE, TARGET, WAKE_TIMEOUT].iter().any(|key| all.contains_key(*key));
-        let Some(all) = service.metadata.annotations.as_ref().filter(is_used) else { return Ok(None) };
+        let is_used = |all: &&BTreeMap<String, String>| {
+            [IDLE, TARGET, WAKE_TIMEOUT]
+                .iter()
+                .any(|key| all.contains_key(*key))
+        };
+        let Some(all) = service.metadata.annotations.as_ref().filter(is_used) else {
+            return Ok(None);
+        };
         let value = |key: &str| all.get(key).map_or("", String::as_str);
         let seconds = |key: &'static str, max: u32| {
-            let number = value(key).parse::<u32>().ok().filter(|number| (1..=max).contains(number));
-            number.ok_or_else(|| Invalid::new(key, value(key), format!("must be a number of seconds from 1 to {max}")))
+            let number = value(key)
+                .parse::<u32>()
+                .ok()
+                .filter(|number| (1..=max).contains(number));
+            number.ok_or_else(|| {
+                Invalid::new(
+                    key,
+                    value(key),
+                    format!("must be a number of seconds from 1 to {max}"),
+                )
+            })
         };
         let idle_s = seconds(IDLE, IDLE_MAX_S)?;
         let detail = "must be the workload to scale: deployment/NAME, statefulset/NAME or RESOURCE.GROUP/NAME";
-        let target = Target::parse(value(TARGET)).ok_or_else(|| Invalid::new(TARGET, value(TARGET), detail))?;
+        let target = Target::parse(value(TARGET))
+            .ok_or_else(|| Invalid::new(TARGET, value(TARGET), detail))?;
         let wake_timeout_s = match all.contains_key(WAKE_TIMEOUT) {
             true => seconds(WAKE_TIMEOUT, WAKE_TIMEOUT_MAX_S)?,
             false => WAKE_TIMEOUT_DEFAULT_S,
         };
         match obstacle(service) {
             Some(detail) => Err(Invalid::new(IDLE, value(IDLE), detail)),
-            None => Ok(Some(Self { target, idle_s, wake_timeout_s })),
+            None => Ok(Some(Self {
+                target,
+                idle_s,
+                wake_timeout_s,
+            })),
         }
     }
 
@@ -178,8 +204,15 @@ impl Settings {
 
 fn obstacle(service: &Service) -> Option<&'static str> {
     let spec = service.spec.as_ref()?;
-    let address = spec.cluster_ips.iter().flatten().next().or(spec.cluster_ip.as_ref());
-    if spec.type_.as_deref() == Some("ExternalName") || address.is_some_and(|address| address == "None") {
+    let address = spec
+        .cluster_ips
+        .iter()
+        .flatten()
+        .next()
+        .or(spec.cluster_ip.as_ref());
+    if spec.type_.as_deref() == Some("ExternalName")
+        || address.is_some_and(|address| address == "None")
+    {
         Some("must not be set without a cluster IP, at which connections wait")
     } else if spec.selector.as_ref().is_none_or(BTreeMap::is_empty) {
         Some("must not be set without spec.selector")
@@ -208,20 +241,31 @@ impl Phase {
     }
 
     fn of(condition: &Condition) -> Option<Self> {
-        Self::ALL.into_iter().find(|phase| phase.name() == condition.reason)
+        Self::ALL
+            .into_iter()
+            .find(|phase| phase.name() == condition.reason)
     }
 }
 
 impl State {
     /// The state of a Service that has just got its annotations.
     pub fn new(target: Target, now: Timestamp) -> Self {
-        Self { target, phase: Phase::Awake, since: now, replicas: 0, wake_requested: None }
+        Self {
+            target,
+            phase: Phase::Awake,
+            since: now,
+            replicas: 0,
+            wake_requested: None,
+        }
     }
 
     /// `None` if the Service has no valid one.
     pub fn of(service: &Service) -> Option<Self> {
         let own = condition(service, ASLEEP)?;
-        let (target, replicas) = own.message.split_once(", replicas when awake: ").unwrap_or((&own.message, "0"));
+        let (target, replicas) = own
+            .message
+            .split_once(", replicas when awake: ")
+            .unwrap_or((&own.message, "0"));
         Some(Self {
             target: Target::parse(target)?,
             phase: Phase::of(own)?,
@@ -236,21 +280,39 @@ impl State {
         let status = service.status.get_or_insert_default();
         let mut all = status.conditions.take().unwrap_or_default();
         all.retain(|one| one.type_ != ASLEEP && one.type_ != WAKE_REQUESTED);
-        let new = |type_: &str, is_true: bool, reason: &str, message: String, time: Timestamp| Condition {
-            type_: type_.to_owned(),
-            status: if is_true { "True" } else { "False" }.to_owned(),
-            reason: reason.to_owned(),
-            message,
-            last_transition_time: Time(time),
-            observed_generation: None,
+        let new = |type_: &str, is_true: bool, reason: &str, message: String, time: Timestamp| {
+            Condition {
+                type_: type_.to_owned(),
+                status: if is_true { "True" } else { "False" }.to_owned(),
+                reason: reason.to_owned(),
+                message,
+                last_transition_time: Time(time),
+                observed_generation: None,
+            }
         };
-        if let Some(Self { target, phase, since, replicas, wake_requested }) = state {
+        if let Some(Self {
+            target,
+            phase,
+            since,
+            replicas,
+            wake_requested,
+        }) = state
+        {
             let message = match replicas {
                 0 => target.to_string(),
                 _ => format!("{target}, replicas when awake: {replicas}"),
             };
-            all.push(new(ASLEEP, *phase == Phase::Asleep, phase.name(), message, *since));
-            all.extend(wake_requested.map(|time| new(WAKE_REQUESTED, true, "ConnectionWaits", String::new(), time)));
+            all.push(new(
+                ASLEEP,
+                *phase == Phase::Asleep,
+                phase.name(),
+                message,
+                *since,
+            ));
+            all.extend(
+                wake_requested
+                    .map(|time| new(WAKE_REQUESTED, true, "ConnectionWaits", String::new(), time)),
+            );
         }
         status.conditions = (!all.is_empty()).then_some(all);
     }
@@ -259,20 +321,46 @@ impl State {
 impl Sleep {
     /// `None` if the Service does not scale to zero.
     pub fn of(service: &Service) -> Option<Self> {
-        let (own, Settings { idle_s, wake_timeout_s, .. }) = (condition(service, ASLEEP)?, Settings::of(service)?);
-        let phase = Phase::of(own).map(|phase| if phase == Phase::Waking { Phase::Asleep } else { phase })?;
-        Some(Self { idle_s, wake_timeout_s, phase, since_s: own.last_transition_time.0.as_second() })
+        let own = condition(service, ASLEEP)?;
+        let Settings {
+            idle_s,
+            wake_timeout_s,
+            ..
+        } = Settings::of(service)?;
+        let phase = Phase::of(own).map(|phase| {
+            if phase == Phase::Waking {
+                Phase::Asleep
+            } else {
+                phase
+            }
+        })?;
+        Some(Self {
+            idle_s,
+            wake_timeout_s,
+            phase,
+            since_s: own.last_transition_time.0.as_second(),
+        })
     }
 
     /// The part of a Service's conditions that [`Sleep::of`] reads. Its size is bounded.
     pub fn conditions(service: &Service) -> Option<Vec<Condition>> {
         let own = condition(service, ASLEEP).filter(|own| Phase::of(own).is_some())?;
-        Some(vec![Condition { status: String::new(), message: String::new(), ..own.clone() }])
+        Some(vec![Condition {
+            status: String::new(),
+            message: String::new(),
+            ..own.clone()
+        }])
     }
 }
 
 fn condition<'a>(service: &'a Service, type_: &str) -> Option<&'a Condition> {
-    service.status.as_ref()?.conditions.as_ref()?.iter().find(|one| one.type_ == type_)
+    service
+        .status
+        .as_ref()?
+        .conditions
+        .as_ref()?
+        .iter()
+        .find(|one| one.type_ == type_)
 }
 
 #[cfg(test)]
@@ -289,38 +377,86 @@ mod tests {
     fn a_target_has_one_form_and_cannot_leave_its_path() {
         let parse = |text| Target::parse(text).map(|target| target.to_string());
         assert_eq!(parse("deployment/web").unwrap(), "deployments.apps/web");
-        for text in ["statefulsets.apps/db", "replicationcontrollers/a", "rollouts.example.com/a.b"] {
+        for text in [
+            "statefulsets.apps/db",
+            "replicationcontrollers/a",
+            "rollouts.example.com/a.b",
+        ] {
             assert_eq!(parse(text).unwrap(), text);
         }
-        for text in ["web", "pods/a", "pods./a", "deployment/", "deployment/..", "deployment/a/b", "deployment/a?b"] {
+        for text in [
+            "web",
+            "pods/a",
+            "pods./a",
+            "deployment/",
+            "deployment/..",
+            "deployment/a/b",
+            "deployment/a?b",
+        ] {
             assert_eq!(parse(text), None, "{text}");
         }
     }
 
     #[test]
     fn an_error_names_the_annotation_that_is_wrong_or_missing() {
-        let (valid, spec) = (json!({IDLE: "5", TARGET: "deployment/a"}), json!({"selector": {"a": "b"}}));
+        let valid = json!({IDLE: "5", TARGET: "deployment/a"});
+        let spec = json!({"selector": {"a": "b"}});
         for (annotations, spec, wrong) in [
             (&json!({IDLE: "5"}), &spec, TARGET),
             (&json!({TARGET: "deployment/a"}), &spec, IDLE),
-            (&json!({IDLE: "5", TARGET: "deployment/a", WAKE_TIMEOUT: "121"}), &spec, WAKE_TIMEOUT),
+            (
+                &json!({IDLE: "5", TARGET: "deployment/a", WAKE_TIMEOUT: "121"}),
+                &spec,
+                WAKE_TIMEOUT,
+            ),
             (&valid, &json!({}), IDLE),
-            (&valid, &json!({"selector": {"a": "b"}, "clusterIP": "None"}), IDLE),
-            (&valid, &json!({"selector": {"a": "b"}, "internalTrafficPolicy": "Local"}), IDLE),
+            (
+                &valid,
+                &json!({"selector": {"a": "b"}, "clusterIP": "None"}),
+                IDLE,
+            ),
+            (
+                &valid,
+                &json!({"selector": {"a": "b"}, "internalTrafficPolicy": "Local"}),
+                IDLE,
+            ),
         ] {
-            assert_eq!(Settings::parse(&service(annotations, spec)).unwrap_err().annotation, wrong);
+            assert_eq!(
+                Settings::parse(&service(annotations, spec))
+                    .unwrap_err()
+                    .annotation,
+                wrong
+            );
         }
     }
 
     #[test]
     fn the_annotations_do_nothing_without_a_state() {
-        let mut web = service(&json!({IDLE: "5", TARGET: "deployment/a"}), &json!({"selector": {"a": "b"}}));
+        let mut web = service(
+            &json!({IDLE: "5", TARGET: "deployment/a"}),
+            &json!({"selector": {"a": "b"}}),
+        );
         assert_eq!(Sleep::of(&web), None);
-        let (target, since) = (Settings::of(&web).unwrap().target, Timestamp::from_second(7).unwrap());
-        let state = State { target, phase: Phase::Waking, since, replicas: 3, wake_requested: Some(since) };
+        let target = Settings::of(&web).unwrap().target;
+        let since = Timestamp::from_second(7).unwrap();
+        let state = State {
+            target,
+            phase: Phase::Waking,
+            since,
+            replicas: 3,
+            wake_requested: Some(since),
+        };
         State::set(&mut web, Some(&state));
         assert_eq!(State::of(&web), Some(state));
         web.status.as_mut().unwrap().conditions = Sleep::conditions(&web);
-        assert_eq!(Sleep::of(&web), Some(Sleep { idle_s: 5, wake_timeout_s: 60, phase: Phase::Asleep, since_s: 7 }));
+        assert_eq!(
+            Sleep::of(&web),
+            Some(Sleep {
+                idle_s: 5,
+                wake_timeout_s: 60,
+                phase: Phase::Asleep,
+                since_s: 7
+            })
+        );
     }
 }

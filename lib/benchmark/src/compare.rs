@@ -91,7 +91,9 @@ impl Verdict {
 #[derive(Debug, Error)]
 pub enum CompareError {
     /// The runs are of different benchmarks.
-    #[error("the first is a run of `{a}`, the second of `{b}`: cannot compare different benchmarks")]
+    #[error(
+        "the first is a run of `{a}`, the second of `{b}`: cannot compare different benchmarks"
+    )]
     OtherBench {
         /// The first run's benchmark.
         a: String,
@@ -109,12 +111,20 @@ pub enum CompareError {
 /// [`CompareError`] if the runs have no measurement in common.
 pub fn compare(a: &Results, b: &Results) -> Result<Comparison, CompareError> {
     if a.bench != b.bench {
-        return Err(CompareError::OtherBench { a: a.bench.clone(), b: b.bench.clone() });
+        return Err(CompareError::OtherBench {
+            a: a.bench.clone(),
+            b: b.bench.clone(),
+        });
     }
     let noise = Noise::of([a, b]);
     let same = |ours: &Row, theirs: &Row| {
         (&ours.subject, &ours.metric, ours.unit, &ours.settings)
-            == (&theirs.subject, &theirs.metric, theirs.unit, &theirs.settings)
+            == (
+                &theirs.subject,
+                &theirs.metric,
+                theirs.unit,
+                &theirs.settings,
+            )
     };
     let mut differences = Vec::new();
     for ours in &a.rows {
@@ -130,14 +140,24 @@ pub fn compare(a: &Results, b: &Results) -> Result<Comparison, CompareError> {
         return Err(CompareError::NothingCommon);
     }
     let unmatched = a.rows.len() + b.rows.len() - 2 * differences.len();
-    Ok(Comparison { conditions: conditions(a, b), differences, unmatched })
+    Ok(Comparison {
+        conditions: conditions(a, b),
+        differences,
+        unmatched,
+    })
 }
 
 /// `None` if one has no samples.
 fn difference(a: &Row, b: &Row, noise: f64) -> Option<Difference> {
-    let (of_a, of_b) = (a.summary()?, b.summary()?);
+    let of_a = a.summary()?;
+    let of_b = b.summary()?;
     let found = compare_all(&a.samples, &b.samples, |a, b| b - a)?;
-    let Summary { median: change, low, high, .. } = found;
+    let Summary {
+        median: change,
+        low,
+        high,
+        ..
+    } = found;
     let verdict = if !found.has_confidence() {
         Verdict::TooFew
     } else if low <= 0.0 && high >= 0.0 {
@@ -151,9 +171,25 @@ fn difference(a: &Row, b: &Row, noise: f64) -> Option<Difference> {
             Some(_) => Verdict::Worse,
         }
     };
-    let (subject, metric, settings) = (a.subject.clone(), a.metric.clone(), a.settings.clone());
-    let (a, b, unit) = (of_a.median, of_b.median, a.unit);
-    Some(Difference { subject, metric, unit, settings, a, b, change, low, high, noise, verdict })
+    let subject = a.subject.clone();
+    let metric = a.metric.clone();
+    let settings = a.settings.clone();
+    let b = of_b.median;
+    let unit = a.unit;
+    let a = of_a.median;
+    Some(Difference {
+        subject,
+        metric,
+        unit,
+        settings,
+        a,
+        b,
+        change,
+        low,
+        high,
+        noise,
+        verdict,
+    })
 }
 
 fn conditions(a: &Results, b: &Results) -> Vec<String> {
@@ -167,8 +203,13 @@ fn conditions(a: &Results, b: &Results) -> Vec<String> {
             ("settings", describe(&run.settings)),
         ]
     };
-    let pairs = of(a).into_iter().zip(of(b)).filter(|(ours, theirs)| ours != theirs);
-    pairs.map(|((name, ours), (_, theirs))| format!("{name}: {ours} → {theirs}")).collect()
+    let pairs = of(a)
+        .into_iter()
+        .zip(of(b))
+        .filter(|(ours, theirs)| ours != theirs);
+    pairs
+        .map(|((name, ours), (_, theirs))| format!("{name}: {ours} → {theirs}"))
+        .collect()
 }
 
 const COLUMNS: [Column<'_>; 9] = [
@@ -187,14 +228,25 @@ impl Comparison {
     /// A table of the significant differences, or of all measurements, the largest change first,
     /// followed by a summary line.
     pub fn table(&self, all: bool) -> String {
-        let mut shown: Vec<&Difference> = self.differences.iter().filter(|row| all || row.verdict.is_real()).collect();
-        shown.sort_by(|a, b| a.verdict.cmp(&b.verdict).then(b.share().abs().total_cmp(&a.share().abs())));
+        let mut shown: Vec<&Difference> = self
+            .differences
+            .iter()
+            .filter(|row| all || row.verdict.is_real())
+            .collect();
+        shown.sort_by(|a, b| {
+            a.verdict
+                .cmp(&b.verdict)
+                .then(b.share().abs().total_cmp(&a.share().abs()))
+        });
         let mut text = String::new();
         for condition in &self.conditions {
             text.push_str(&format!("The runs differ in {condition}\n"));
         }
         if !shown.is_empty() {
-            text.push_str(&render(&COLUMNS, shown.iter().map(|row| row.cells()).collect()));
+            text.push_str(&render(
+                &COLUMNS,
+                shown.iter().map(|row| row.cells()).collect(),
+            ));
             text.push_str("\n\n");
         }
         text.push_str(&self.sum());
@@ -203,8 +255,12 @@ impl Comparison {
 
     /// How many measurements differ, and how many would by chance.
     fn sum(&self) -> String {
-        let count =
-            |wanted: &dyn Fn(Verdict) -> bool| self.differences.iter().filter(|row| wanted(row.verdict)).count();
+        let count = |wanted: &dyn Fn(Verdict) -> bool| {
+            self.differences
+                .iter()
+                .filter(|row| wanted(row.verdict))
+                .count()
+        };
         let compared = self.differences.len() - count(&|verdict| verdict == Verdict::TooFew);
         let mut text = format!(
             "{} of {} measurements differ; by chance alone, up to {:.0} would. {} have too few samples to tell.",
@@ -223,19 +279,40 @@ impl Comparison {
 impl Difference {
     /// The change as a share of the first run's median.
     fn share(&self) -> f64 {
-        if self.a == 0.0 { self.change.signum() * f64::INFINITY } else { self.change / self.a.abs() }
+        if self.a == 0.0 {
+            self.change.signum() * f64::INFINITY
+        } else {
+            self.change / self.a.abs()
+        }
     }
 
     fn cells(&self) -> [String; 9] {
         let percent = |change: f64| format!("{:+.1}", 100.0 * change / self.a.abs());
         let (change, interval) = if self.a == 0.0 {
-            (number(self.change), format!("{} – {}", number(self.low), number(self.high)))
+            (
+                number(self.change),
+                format!("{} – {}", number(self.low), number(self.high)),
+            )
         } else {
-            (format!("{} %", percent(self.change)), format!("{} – {} %", percent(self.low), percent(self.high)))
+            (
+                format!("{} %", percent(self.change)),
+                format!("{} – {} %", percent(self.low), percent(self.high)),
+            )
         };
-        let (verdict, unit) = (self.verdict.name().to_owned(), self.unit.to_string());
+        let verdict = self.verdict.name().to_owned();
+        let unit = self.unit.to_string();
         let [a, b] = [self.a, self.b].map(number);
-        [verdict, self.subject.clone(), self.metric.clone(), a, b, unit, change, interval, describe(&self.settings)]
+        [
+            verdict,
+            self.subject.clone(),
+            self.metric.clone(),
+            a,
+            b,
+            unit,
+            change,
+            interval,
+            describe(&self.settings),
+        ]
     }
 }
 
@@ -247,7 +324,11 @@ mod tests {
     use crate::{Results, Row, Unit};
 
     fn run(bench: &str, rows: Vec<Row>) -> Results {
-        Results { rows, reference: Some("direct".to_owned()), ..Results::begin("skep", bench, "?") }
+        Results {
+            rows,
+            reference: Some("direct".to_owned()),
+            ..Results::begin("skep", bench, "?")
+        }
     }
 
     fn row(subject: &str, samples: &[f64]) -> Row {
@@ -259,7 +340,15 @@ mod tests {
         let low = [10.0, 10.1, 10.2, 10.3, 10.4];
         let slower = |factor: f64| low.map(|sample| sample * factor);
         // The machine was 5 % slower in the second run.
-        let a = run("dispatch", vec![row("direct", &low), row("iptables", &low), row("skep", &low), row("few", &low)]);
+        let a = run(
+            "dispatch",
+            vec![
+                row("direct", &low),
+                row("iptables", &low),
+                row("skep", &low),
+                row("few", &low),
+            ],
+        );
         let b = run(
             "dispatch",
             vec![
@@ -271,13 +360,35 @@ mod tests {
             ],
         );
         let comparison = compare(&a, &b).unwrap();
-        let verdicts: Vec<Verdict> = comparison.differences.iter().map(|row| row.verdict).collect();
-        assert_eq!(verdicts, [Verdict::Noise, Verdict::Noise, Verdict::Worse, Verdict::TooFew]);
+        let verdicts: Vec<Verdict> = comparison
+            .differences
+            .iter()
+            .map(|row| row.verdict)
+            .collect();
+        assert_eq!(
+            verdicts,
+            [
+                Verdict::Noise,
+                Verdict::Noise,
+                Verdict::Worse,
+                Verdict::TooFew
+            ]
+        );
         let skep = &comparison.differences[2];
         assert_eq!((skep.a, skep.b), (10.2, 10.2 * 1.5));
-        assert!((skep.change - 5.1).abs() < 0.11 && skep.low < skep.change && skep.change < skep.high, "{skep:?}");
-        assert_eq!(compare(&b, &a).unwrap().differences[2].verdict, Verdict::Better);
-        assert!(comparison.table(false).contains("1 of 3 measurements differ"));
+        assert!(
+            (skep.change - 5.1).abs() < 0.11 && skep.low < skep.change && skep.change < skep.high,
+            "{skep:?}"
+        );
+        assert_eq!(
+            compare(&b, &a).unwrap().differences[2].verdict,
+            Verdict::Better
+        );
+        assert!(
+            comparison
+                .table(false)
+                .contains("1 of 3 measurements differ")
+        );
         assert_eq!(comparison.unmatched, 1);
     }
 
@@ -286,7 +397,11 @@ mod tests {
         let a = run("dispatch", vec![row("skep", &[1.0])]);
         let other = compare(&a, &run("smoke", vec![row("skep", &[1.0])])).unwrap_err();
         assert!(matches!(&other, CompareError::OtherBench { b, .. } if b == "smoke"));
-        let none = compare(&a, &run("dispatch", vec![row("skep", &[1.0]).with("services", 1)])).unwrap_err();
+        let none = compare(
+            &a,
+            &run("dispatch", vec![row("skep", &[1.0]).with("services", 1)]),
+        )
+        .unwrap_err();
         assert!(matches!(none, CompareError::NothingCommon));
     }
 

@@ -63,7 +63,11 @@ impl Ranged for Axis {
 
     fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
         // No minor grid lines.
-        if hint.weight().allow_light_points() { Vec::new() } else { self.lines() }
+        if hint.weight().allow_light_points() {
+            Vec::new()
+        } else {
+            self.lines()
+        }
     }
 
     fn range(&self) -> Range<f64> {
@@ -76,7 +80,10 @@ pub(crate) fn dark_rules() -> String {
     let mut rules = String::new();
     for Ink(RGBColor(red, green, blue), dark) in [PAPER, TITLE, NOTE, GRID].iter().chain(&LINES) {
         let light = format!("#{red:02X}{green:02X}{blue:02X}");
-        let _written = write!(rules, "svg [fill=\"{light}\"]{{fill:{dark}}}svg [stroke=\"{light}\"]{{stroke:{dark}}}");
+        let _written = write!(
+            rules,
+            "svg [fill=\"{light}\"]{{fill:{dark}}}svg [stroke=\"{light}\"]{{stroke:{dark}}}"
+        );
     }
     rules
 }
@@ -88,11 +95,33 @@ pub(crate) fn dark_rules() -> String {
 pub(crate) fn draw(picture: &Picture) -> Result<String, Failure> {
     let mut svg = String::new();
     {
-        let canvas = SVGBackend::with_string(&mut svg, (WIDTH as u32, HEIGHT as u32)).into_drawing_area();
+        let canvas =
+            SVGBackend::with_string(&mut svg, (WIDTH as u32, HEIGHT as u32)).into_drawing_area();
         canvas.fill(&PAPER.0)?;
-        write(&canvas, &picture.title, (24, 16), TITLE.0, (HPos::Left, VPos::Top), 1.25)?;
-        write(&canvas, &picture.subtitle, (24, 62), NOTE.0, (HPos::Left, VPos::Top), 0.85)?;
-        write(&canvas, &picture.settings, (24, 92), NOTE.0, (HPos::Left, VPos::Top), 0.85)?;
+        write(
+            &canvas,
+            &picture.title,
+            (24, 16),
+            TITLE.0,
+            (HPos::Left, VPos::Top),
+            1.25,
+        )?;
+        write(
+            &canvas,
+            &picture.subtitle,
+            (24, 62),
+            NOTE.0,
+            (HPos::Left, VPos::Top),
+            0.85,
+        )?;
+        write(
+            &canvas,
+            &picture.settings,
+            (24, 92),
+            NOTE.0,
+            (HPos::Left, VPos::Top),
+            0.85,
+        )?;
         marks(&canvas, picture)?;
         canvas.present()?;
     }
@@ -106,15 +135,25 @@ pub(crate) fn draw(picture: &Picture) -> Result<String, Failure> {
 
 /// Escapes text for XML and HTML.
 pub(crate) fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace('"', "&quot;")
 }
 
 /// The axes, and everything between them.
 fn marks(canvas: &Canvas<'_>, picture: &Picture) -> Result<(), Failure> {
-    let (below, beside) =
-        if picture.bars { (&picture.value_axis, &picture.places) } else { (&picture.places, &picture.value_axis) };
+    let (below, beside) = if picture.bars {
+        (&picture.value_axis, &picture.places)
+    } else {
+        (&picture.places, &picture.value_axis)
+    };
     let left = widest(beside.ticks.iter().map(|(_, label)| label)) + 44;
-    let right = if picture.bars { 150 } else { widest(picture.lines.iter().map(|line| &line.name)) + 108 };
+    let right = if picture.bars {
+        150
+    } else {
+        widest(picture.lines.iter().map(|line| &line.name)) + 108
+    };
     let mut chart = ChartBuilder::on(canvas)
         .margin_top(146)
         .margin_right(right)
@@ -123,10 +162,13 @@ fn marks(canvas: &Canvas<'_>, picture: &Picture) -> Result<(), Failure> {
         .x_label_area_size(if picture.below.is_empty() { 48 } else { 88 })
         .y_label_area_size(left)
         .build_cartesian_2d(below.clone(), beside.clone())?;
-    let (name_below, name_beside) = (|position: &f64| below.label(*position), |position: &f64| beside.label(*position));
+    let name_below = |position: &f64| below.label(*position);
+    let name_beside = |position: &f64| beside.label(*position);
     let style = font(1.0).color(&NOTE.0);
     let mut mesh = chart.configure_mesh();
-    mesh.light_line_style(TRANSPARENT).bold_line_style(GRID.0.stroke_width(2)).axis_style(NOTE.0.stroke_width(2));
+    mesh.light_line_style(TRANSPARENT)
+        .bold_line_style(GRID.0.stroke_width(2))
+        .axis_style(NOTE.0.stroke_width(2));
     if picture.bars && !picture.value_axis.logarithmic {
         mesh.disable_y_mesh();
     }
@@ -134,18 +176,31 @@ fn marks(canvas: &Canvas<'_>, picture: &Picture) -> Result<(), Failure> {
         mesh.x_desc(picture.below.clone());
     }
     mesh.label_style(style.clone()).axis_desc_style(style);
-    mesh.x_label_formatter(&name_below).y_label_formatter(&name_beside).draw()?;
+    mesh.x_label_formatter(&name_below)
+        .y_label_formatter(&name_beside)
+        .draw()?;
     let place = |position: f64, value: f64| {
-        let value = picture.value_axis.position(value).clamp(picture.value_axis.from, picture.value_axis.to);
-        chart.backend_coord(&if picture.bars { (value, position) } else { (position, value) })
+        let value = picture
+            .value_axis
+            .position(value)
+            .clamp(picture.value_axis.from, picture.value_axis.to);
+        chart.backend_coord(&if picture.bars {
+            (value, position)
+        } else {
+            (position, value)
+        })
     };
     if picture.bars {
-        return picture.lines.iter().try_for_each(|line| bar(canvas, picture, line, &place));
+        return picture
+            .lines
+            .iter()
+            .try_for_each(|line| bar(canvas, picture, line, &place));
     }
     let mut ends = Vec::new();
     for (index, line) in picture.lines.iter().enumerate() {
         // Offset the lines, so that their intervals do not overlap.
-        let aside = (2 * index as i32 + 1 - picture.lines.len() as i32) * if picture.connected { 3 } else { 10 };
+        let aside = (2 * index as i32 + 1 - picture.lines.len() as i32)
+            * if picture.connected { 3 } else { 10 };
         let place = |position, value| {
             let (x, y) = place(position, value);
             (x + aside, y)
@@ -164,22 +219,39 @@ fn curve<'l>(
     place: &dyn Fn(f64, f64) -> Point,
 ) -> Result<Option<(Point, &'l Line)>, Failure> {
     let ink = LINES[line.style % LINES.len()].0;
-    let points: Vec<Point> = line.points.iter().map(|(position, summary)| place(*position, summary.median)).collect();
+    let points: Vec<Point> = line
+        .points
+        .iter()
+        .map(|(position, summary)| place(*position, summary.median))
+        .collect();
     if picture.connected {
         connect(canvas, &points, line.style)?;
     }
     for ((position, summary), at) in line.points.iter().zip(&points) {
-        interval(canvas, [place(*position, summary.low), place(*position, summary.high)], ink)?;
+        interval(
+            canvas,
+            [
+                place(*position, summary.low),
+                place(*position, summary.high),
+            ],
+            ink,
+        )?;
         mark(canvas, *at, line.style)?;
     }
     Ok(points.last().map(|end| (*end, line)))
 }
 
 /// A subject's bar, from zero. A logarithmic axis has no zero, and gets a mark instead.
-fn bar(canvas: &Canvas<'_>, picture: &Picture, line: &Line, place: &dyn Fn(f64, f64) -> Point) -> Result<(), Failure> {
+fn bar(
+    canvas: &Canvas<'_>,
+    picture: &Picture,
+    line: &Line,
+    place: &dyn Fn(f64, f64) -> Point,
+) -> Result<(), Failure> {
     let ink = LINES[line.style % LINES.len()].0;
     for (position, summary) in &line.points {
-        let [low, at, high] = [summary.low, summary.median, summary.high].map(|value| place(*position, value));
+        let [low, at, high] =
+            [summary.low, summary.median, summary.high].map(|value| place(*position, value));
         let half = (360 / picture.lines.len().max(1) as i32).clamp(10, 30) / 2;
         if !picture.value_axis.logarithmic {
             let corner = (place(*position, 0.0).0, at.1 - half);
@@ -190,7 +262,14 @@ fn bar(canvas: &Canvas<'_>, picture: &Picture, line: &Line, place: &dyn Fn(f64, 
             mark(canvas, at, line.style)?;
         }
         let text = scaled(summary.median, picture.unit);
-        write(canvas, &text, (high.0.max(at.0) + 18, at.1), TITLE.0, (HPos::Left, VPos::Center), 1.0)?;
+        write(
+            canvas,
+            &text,
+            (high.0.max(at.0) + 18, at.1),
+            TITLE.0,
+            (HPos::Left, VPos::Center),
+            1.0,
+        )?;
     }
     Ok(())
 }
@@ -198,7 +277,8 @@ fn bar(canvas: &Canvas<'_>, picture: &Picture, line: &Line, place: &dyn Fn(f64, 
 /// An error bar. Omitted if it is smaller than a marker.
 fn interval(canvas: &Canvas<'_>, ends: [Point; 2], ink: RGBColor) -> Result<(), Failure> {
     let [low, high] = ends;
-    let (wide, tall) = ((high.0 - low.0).abs(), (high.1 - low.1).abs());
+    let wide = (high.0 - low.0).abs();
+    let tall = (high.1 - low.1).abs();
     if wide.max(tall) <= MARK {
         return Ok(());
     }
@@ -206,13 +286,21 @@ fn interval(canvas: &Canvas<'_>, ends: [Point; 2], ink: RGBColor) -> Result<(), 
     let thin = ink.stroke_width(3);
     canvas.draw(&PathElement::new(vec![low, high], thin))?;
     for (x, y) in ends {
-        canvas.draw(&PathElement::new(vec![(x - across.0, y - across.1), (x + across.0, y + across.1)], thin))?;
+        canvas.draw(&PathElement::new(
+            vec![(x - across.0, y - across.1), (x + across.0, y + across.1)],
+            thin,
+        ))?;
     }
     Ok(())
 }
 
 /// The names at the lines' ends, moved apart where they would touch.
-fn labels(canvas: &Canvas<'_>, mut ends: Vec<(Point, &Line)>, edge: i32, connected: bool) -> Result<(), Failure> {
+fn labels(
+    canvas: &Canvas<'_>,
+    mut ends: Vec<(Point, &Line)>,
+    edge: i32,
+    connected: bool,
+) -> Result<(), Failure> {
     ends.sort_by_key(|((_, y), _)| *y);
     let mut places: Vec<i32> = ends.iter().map(|((_, y), _)| *y).collect();
     // Down from the top, then up from the bottom.
@@ -230,7 +318,14 @@ fn labels(canvas: &Canvas<'_>, mut ends: Vec<(Point, &Line)>, edge: i32, connect
             connect(canvas, &[(from, y), (from + 54, y)], line.style)?;
         }
         mark(canvas, (from + 27, y), line.style)?;
-        write(canvas, &line.name, (from + 66, y), TITLE.0, (HPos::Left, VPos::Center), 1.0)?;
+        write(
+            canvas,
+            &line.name,
+            (from + 66, y),
+            TITLE.0,
+            (HPos::Left, VPos::Center),
+            1.0,
+        )?;
     }
     Ok(())
 }
@@ -241,7 +336,12 @@ fn connect(canvas: &Canvas<'_>, points: &[Point], style: usize) -> Result<(), Fa
     if dash == 0 {
         canvas.draw(&PathElement::new(points.to_vec(), ink))?;
     } else {
-        canvas.draw(&DashedPathElement::new(points.iter().copied(), dash, gap, ink))?;
+        canvas.draw(&DashedPathElement::new(
+            points.iter().copied(),
+            dash,
+            gap,
+            ink,
+        ))?;
     }
     Ok(())
 }
@@ -253,7 +353,10 @@ fn mark(canvas: &Canvas<'_>, (x, y): Point, style: usize) -> Result<(), Failure>
     let shape = |radius: f64| -> Vec<Point> {
         let corner = |index: i32| {
             let angle = (f64::from(index) / f64::from(corners) + turn) * TAU;
-            (x + (radius * angle.cos()).round() as i32, y + (radius * angle.sin()).round() as i32)
+            (
+                x + (radius * angle.cos()).round() as i32,
+                y + (radius * angle.sin()).round() as i32,
+            )
         };
         (0..corners).map(corner).collect()
     };
@@ -268,8 +371,14 @@ fn mark(canvas: &Canvas<'_>, (x, y): Point, style: usize) -> Result<(), Failure>
 
 fn font(size: f64) -> TextStyle<'static> {
     // The backend scales font sizes down by this factor.
-    let style = if size > 1.0 { FontStyle::Bold } else { FontStyle::Normal };
-    ("sans-serif", f64::from(TEXT) * size * 1.24, style).into_font().into()
+    let style = if size > 1.0 {
+        FontStyle::Bold
+    } else {
+        FontStyle::Normal
+    };
+    ("sans-serif", f64::from(TEXT) * size * 1.24, style)
+        .into_font()
+        .into()
 }
 
 fn write(
@@ -280,7 +389,11 @@ fn write(
     (h, v): (HPos, VPos),
     size: f64,
 ) -> Result<(), Failure> {
-    canvas.draw(&Text::new(text.to_owned(), at, font(size).color(&ink).pos(Pos::new(h, v))))?;
+    canvas.draw(&Text::new(
+        text.to_owned(),
+        at,
+        font(size).color(&ink).pos(Pos::new(h, v)),
+    ))?;
     Ok(())
 }
 

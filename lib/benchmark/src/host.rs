@@ -59,7 +59,9 @@ impl Host {
     pub fn read() -> Host {
         let cpuinfo = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let memory_kib: u64 = field(&memory, "MemTotal").and_then(|text| text.parse().ok()).unwrap_or(0);
+        let memory_kib: u64 = field(&memory, "MemTotal")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0);
         let load = first_line("/proc/loadavg").unwrap_or_default();
         let turbo = first_line(&format!("{CPU}/intel_pstate/no_turbo")).map(|text| text == "0");
         let sysctl = |name: &str| {
@@ -72,9 +74,13 @@ impl Host {
             cpus: std::thread::available_parallelism().map_or(1, usize::from),
             memory_mib: memory_kib / 1024,
             governor: first_line(&format!("{CPU}/cpu0/cpufreq/scaling_governor")),
-            turbo: turbo.or_else(|| first_line(&format!("{CPU}/cpufreq/boost")).map(|text| text == "1")),
-            virtualised: lines(&cpuinfo, "flags").any(|flags| flags.split(' ').any(|flag| flag == "hypervisor")),
-            load_at_start: field(&load, "").and_then(|text| text.parse().ok()).unwrap_or(0.0),
+            turbo: turbo
+                .or_else(|| first_line(&format!("{CPU}/cpufreq/boost")).map(|text| text == "1")),
+            virtualised: lines(&cpuinfo, "flags")
+                .any(|flags| flags.split(' ').any(|flag| flag == "hypervisor")),
+            load_at_start: field(&load, "")
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0.0),
             sysctls: SYSCTLS.into_iter().filter_map(sysctl).collect(),
             mitigations: mitigations(),
             tools: BTreeMap::new(),
@@ -84,9 +90,18 @@ impl Host {
     /// Records a tool's version: the first line that it prints with `argument`. A missing tool is
     /// skipped.
     pub fn add_tool(&mut self, program: &str, argument: &str) {
-        let Ok(output) = Command::new(program).arg(argument).output() else { return };
-        let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
-        if let Some(line) = String::from_utf8_lossy(&text).lines().find(|line| !line.trim().is_empty()) {
+        let Ok(output) = Command::new(program).arg(argument).output() else {
+            return;
+        };
+        let text = if output.stdout.is_empty() {
+            output.stderr
+        } else {
+            output.stdout
+        };
+        if let Some(line) = String::from_utf8_lossy(&text)
+            .lines()
+            .find(|line| !line.trim().is_empty())
+        {
             let name = program.rsplit('/').next().unwrap_or(program);
             self.tools.insert(name.to_owned(), line.trim().to_owned());
         }
@@ -95,11 +110,16 @@ impl Host {
 
 /// The mitigations that add work to each system call, context switch or indirect call.
 fn mitigations() -> BTreeMap<String, String> {
-    let vulnerabilities = fs::read_dir(format!("{CPU}/vulnerabilities")).into_iter().flatten().flatten();
+    let vulnerabilities = fs::read_dir(format!("{CPU}/vulnerabilities"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let read = |entry: fs::DirEntry| {
         let name = entry.file_name().to_string_lossy().into_owned();
         let state = first_line(&entry.path().to_string_lossy())?;
-        state.strip_prefix("Mitigation: ").map(|how| (name, how.to_owned()))
+        state
+            .strip_prefix("Mitigation: ")
+            .map(|how| (name, how.to_owned()))
     };
     vulnerabilities.filter_map(read).collect()
 }
@@ -112,12 +132,18 @@ fn first_line(path: &str) -> Option<String> {
 /// The values of `name : value` lines.
 fn lines<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = text.lines().filter_map(|line| line.split_once(':'));
-    pairs.filter(move |(key, _)| key.trim() == name).map(|(_, value)| value.trim())
+    pairs
+        .filter(move |(key, _)| key.trim() == name)
+        .map(|(_, value)| value.trim())
 }
 
 /// The first word of such a value; with an empty name, that of the text.
 fn field<'a>(text: &'a str, name: &'a str) -> Option<&'a str> {
-    let value = if name.is_empty() { Some(text) } else { lines(text, name).next() };
+    let value = if name.is_empty() {
+        Some(text)
+    } else {
+        lines(text, name).next()
+    };
     value?.split_whitespace().next()
 }
 
@@ -128,7 +154,10 @@ mod tests {
     #[test]
     fn a_machine_is_described() {
         let mut host = Host::read();
-        assert!(!host.kernel.is_empty() && host.cpus > 0 && host.memory_mib > 0, "{host:?}");
+        assert!(
+            !host.kernel.is_empty() && host.cpus > 0 && host.memory_mib > 0,
+            "{host:?}"
+        );
         host.add_tool("cargo-that-does-not-exist", "--version");
         assert!(host.tools.is_empty());
     }

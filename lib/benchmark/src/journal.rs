@@ -80,10 +80,22 @@ impl Journal {
         if path.exists() {
             return Err(JournalError::Exists { path });
         }
-        let failed = |source| JournalError::Io { path: path.clone(), source };
+        let failed = |source| JournalError::Io {
+            path: path.clone(),
+            source,
+        };
         fs::create_dir_all(directory).map_err(failed)?;
-        let file = OpenOptions::new().create_new(true).append(true).open(&path).map_err(failed)?;
-        let mut journal = Journal { directory: directory.to_owned(), file, results: start, done: Vec::new() };
+        let file = OpenOptions::new()
+            .create_new(true)
+            .append(true)
+            .open(&path)
+            .map_err(failed)?;
+        let mut journal = Journal {
+            directory: directory.to_owned(),
+            file,
+            results: start,
+            done: Vec::new(),
+        };
         let line = serde_json::to_string(&journal.results);
         journal.append(&path, line)?;
         Ok(journal)
@@ -97,28 +109,52 @@ impl Journal {
     /// is corrupt.
     pub fn resume(directory: &Path, start: &Results) -> Result<Journal, JournalError> {
         let path = directory.join(FILE);
-        let failed = |source| JournalError::Io { path: path.clone(), source };
+        let failed = |source| JournalError::Io {
+            path: path.clone(),
+            source,
+        };
         let text = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(JournalError::Missing { path }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(JournalError::Missing { path });
+            }
             read => read.map_err(failed)?,
         };
-        let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-        let mut lines = text[..whole].split_inclusive(|byte| *byte == b'\n').zip(1..);
-        let damaged = |line, source| JournalError::Damaged { path: path.clone(), line, source };
+        let whole = text
+            .iter()
+            .rposition(|byte| *byte == b'\n')
+            .map_or(0, |last| last + 1);
+        let mut lines = text[..whole]
+            .split_inclusive(|byte| *byte == b'\n')
+            .zip(1..);
+        let damaged = |line, source| JournalError::Damaged {
+            path: path.clone(),
+            line,
+            source,
+        };
         let first = lines.next().map_or(&b""[..], |(line, _)| line);
-        let mut results: Results = serde_json::from_slice(first).map_err(|source| damaged(1, source))?;
+        let mut results: Results =
+            serde_json::from_slice(first).map_err(|source| damaged(1, source))?;
         if let Some((theirs, ours)) = difference(&results, start) {
             return Err(JournalError::Differs { path, theirs, ours });
         }
         let mut done = Vec::new();
         for (line, number) in lines {
-            let world: World = serde_json::from_slice(line).map_err(|source| damaged(number, source))?;
+            let world: World =
+                serde_json::from_slice(line).map_err(|source| damaged(number, source))?;
             done.push(world.settings.clone());
             results.add(world);
         }
-        let file = OpenOptions::new().append(true).open(&path).map_err(failed)?;
+        let file = OpenOptions::new()
+            .append(true)
+            .open(&path)
+            .map_err(failed)?;
         file.set_len(whole as u64).map_err(failed)?;
-        Ok(Journal { directory: directory.to_owned(), file, results, done })
+        Ok(Journal {
+            directory: directory.to_owned(),
+            file,
+            results,
+            done,
+        })
     }
 
     /// Whether the world with these settings was measured.
@@ -155,13 +191,20 @@ impl Journal {
         Ok(self.results)
     }
 
-    fn append(&mut self, path: &Path, line: serde_json::Result<String>) -> Result<(), JournalError> {
+    fn append(
+        &mut self,
+        path: &Path,
+        line: serde_json::Result<String>,
+    ) -> Result<(), JournalError> {
         let line = line.map_err(io::Error::from);
         let written = line.and_then(|line| {
             self.file.write_all(format!("{line}\n").as_bytes())?;
             self.file.sync_data()
         });
-        written.map_err(|source| JournalError::Io { path: path.to_owned(), source })
+        written.map_err(|source| JournalError::Io {
+            path: path.to_owned(),
+            source,
+        })
     }
 }
 
@@ -171,10 +214,19 @@ fn difference(theirs: &Results, ours: &Results) -> Option<(String, String)> {
         let settings = format!("the settings {}", describe(&run.settings));
         let host = format!("kernel {} and {} CPUs", run.host.kernel, run.host.cpus);
         let version = format!("Skep {}", run.version);
-        [format!("schema {}", run.schema), version, format!("the bench {}", run.bench), settings, host]
+        [
+            format!("schema {}", run.schema),
+            version,
+            format!("the bench {}", run.bench),
+            settings,
+            host,
+        ]
     });
     let [theirs, ours] = pairs;
-    theirs.into_iter().zip(ours).find(|(theirs, ours)| theirs != ours)
+    theirs
+        .into_iter()
+        .zip(ours)
+        .find(|(theirs, ours)| theirs != ours)
 }
 
 #[cfg(test)]
@@ -209,14 +261,23 @@ mod tests {
         let mut file = OpenOptions::new().append(true).open(&path).unwrap();
         file.write_all(&line.as_bytes()[..line.len() / 2]).unwrap();
 
-        assert!(matches!(Journal::create(directory.path(), start(5)), Err(JournalError::Exists { .. })));
+        assert!(matches!(
+            Journal::create(directory.path(), start(5)),
+            Err(JournalError::Exists { .. })
+        ));
         let mut journal = Journal::resume(directory.path(), &start(5)).unwrap();
-        assert!(journal.has(&settings([("services", 1)])) && !journal.has(&settings([("services", 100)])));
+        assert!(
+            journal.has(&settings([("services", 1)]))
+                && !journal.has(&settings([("services", 100)]))
+        );
         assert_eq!(journal.results().seed, seed);
         journal.add(world(100)).unwrap();
         // The truncated line does not corrupt later ones.
         drop(journal);
-        let results = Journal::resume(directory.path(), &start(5)).unwrap().finish().unwrap();
+        let results = Journal::resume(directory.path(), &start(5))
+            .unwrap()
+            .finish()
+            .unwrap();
         assert_eq!(results.rows.len(), 2);
         assert_eq!(Results::read(directory.path()).unwrap(), results);
         assert!(!path.exists());
@@ -226,11 +287,18 @@ mod tests {
     fn another_run_is_not_continued() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(FILE);
-        let resume = |run: &Results| Journal::resume(directory.path(), run).unwrap_err().to_string();
+        let resume = |run: &Results| {
+            Journal::resume(directory.path(), run)
+                .unwrap_err()
+                .to_string()
+        };
         assert!(resume(&start(5)).contains("does not exist"));
         drop(Journal::create(directory.path(), start(5)).unwrap());
         let error = resume(&start(7));
-        assert!(error.contains("rounds=5") && error.contains("rounds=7") && error.contains(FILE), "{error}");
+        assert!(
+            error.contains("rounds=5") && error.contains("rounds=7") && error.contains(FILE),
+            "{error}"
+        );
         let mut other = start(5);
         other.host.kernel = "2.4".to_owned();
         assert!(resume(&other).contains("kernel 2.4"));

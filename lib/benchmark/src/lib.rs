@@ -8,7 +8,11 @@
 //! Nothing here starts threads or measures anything itself.
 
 #![forbid(unsafe_code)]
-#![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    clippy::disallowed_methods,
+    reason = "no duration comes from an object"
+)]
 
 mod axis;
 mod compare;

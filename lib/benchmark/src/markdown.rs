@@ -25,34 +25,94 @@ pub struct Contest<'a> {
 /// All measurements that both Skep and a peer have. The reference is not a peer.
 pub fn contests(results: &Results) -> Vec<Contest<'_>> {
     let noise = Noise::of([results]);
-    groups(results).iter().filter_map(|rows| contest(results, rows, &noise)).collect()
+    groups(results)
+        .iter()
+        .filter_map(|rows| contest(results, rows, &noise))
+        .collect()
 }
 
 /// The method, a table with a column for each subject, and what was skipped.
 pub fn markdown(results: &Results) -> String {
-    let (groups, noise) = (groups(results), Noise::of([results]));
-    let mut subjects: Vec<&str> = results.rows.iter().map(|row| row.subject.as_str()).collect();
+    let groups = groups(results);
+    let noise = Noise::of([results]);
+    let mut subjects: Vec<&str> = results
+        .rows
+        .iter()
+        .map(|row| row.subject.as_str())
+        .collect();
     subjects.sort_by_key(|name| (!name.starts_with(SKEP), *name));
     subjects.dedup();
-    let mut text: String = results.method.iter().flat_map(|paragraph| [paragraph.as_str(), "\n\n"]).collect();
-    text += &format!("| Metric | Settings | {} | Ratio | Samples |\n", subjects.join(" | "));
+    let mut text: String = results
+        .method
+        .iter()
+        .flat_map(|paragraph| [paragraph.as_str(), "\n\n"])
+        .collect();
+    text += &format!(
+        "| Metric | Settings | {} | Ratio | Samples |\n",
+        subjects.join(" | ")
+    );
     text += &format!("|---|---|{}\n", "--:|".repeat(subjects.len() + 2));
-    let mut common = results.rows.first().map(|row| row.settings.clone()).unwrap_or_default();
-    common.retain(|name, value| results.rows.iter().all(|row| row.settings.get(name) == Some(value)));
+    let mut common = results
+        .rows
+        .first()
+        .map(|row| row.settings.clone())
+        .unwrap_or_default();
+    common.retain(|name, value| {
+        results
+            .rows
+            .iter()
+            .all(|row| row.settings.get(name) == Some(value))
+    });
     for rows in &groups {
-        let cell = |name: &&str| rows.iter().find(|row| row.subject == *name).map(|row| scaled(median(row), row.unit));
-        let medians = subjects.iter().map(|name| cell(name).unwrap_or_default()).collect::<Vec<_>>().join(" | ");
-        let own: Settings =
-            rows[0].settings.clone().into_iter().filter(|(name, _)| !common.contains_key(name)).collect();
-        let [.., ratio] = contest(results, rows, &noise).map(|contest| contest.cells).unwrap_or_default();
-        let samples = rows.iter().map(|row| row.samples.len()).min().unwrap_or_default();
-        text += &format!("| `{}` | {} | {medians} | {ratio} | {samples} |\n", rows[0].metric, describe(&own));
+        let cell = |name: &&str| {
+            rows.iter()
+                .find(|row| row.subject == *name)
+                .map(|row| scaled(median(row), row.unit))
+        };
+        let medians = subjects
+            .iter()
+            .map(|name| cell(name).unwrap_or_default())
+            .collect::<Vec<_>>()
+            .join(" | ");
+        let own: Settings = rows[0]
+            .settings
+            .clone()
+            .into_iter()
+            .filter(|(name, _)| !common.contains_key(name))
+            .collect();
+        let [.., ratio] = contest(results, rows, &noise)
+            .map(|contest| contest.cells)
+            .unwrap_or_default();
+        let samples = rows
+            .iter()
+            .map(|row| row.samples.len())
+            .min()
+            .unwrap_or_default();
+        text += &format!(
+            "| `{}` | {} | {medians} | {ratio} | {samples} |\n",
+            rows[0].metric,
+            describe(&own)
+        );
     }
     common.extend(results.settings.clone());
-    text += &format!("\n* Measured on {}\n* Command: `{}`\n", origin(results), results.command);
+    text += &format!(
+        "\n* Measured on {}\n* Command: `{}`\n",
+        origin(results),
+        results.command
+    );
     text.extend((!common.is_empty()).then(|| format!("* Settings: `{}`\n", describe(&common))));
-    text.extend(results.host.tools.iter().map(|(name, version)| format!("* {name}: `{version}`\n")));
-    text.extend(left_out(results).iter().map(|line| format!("* Skipped: `{}`\n", line.replace(['\n', '`'], " "))));
+    text.extend(
+        results
+            .host
+            .tools
+            .iter()
+            .map(|(name, version)| format!("* {name}: `{version}`\n")),
+    );
+    text.extend(
+        left_out(results)
+            .iter()
+            .map(|line| format!("* Skipped: `{}`\n", line.replace(['\n', '`'], " "))),
+    );
     text
 }
 
@@ -60,7 +120,10 @@ pub fn markdown(results: &Results) -> String {
 fn groups(results: &Results) -> Vec<Vec<&Row>> {
     let mut groups: Vec<Vec<&Row>> = Vec::new();
     for row in results.rows.iter().filter(|row| !row.samples.is_empty()) {
-        match groups.iter_mut().find(|group| group[0].metric == row.metric && group[0].settings == row.settings) {
+        match groups
+            .iter_mut()
+            .find(|group| group[0].metric == row.metric && group[0].settings == row.settings)
+        {
             Some(group) => group.push(row),
             None => groups.push(vec![row]),
         }
@@ -69,21 +132,48 @@ fn groups(results: &Results) -> Vec<Vec<&Row>> {
 }
 
 fn contest<'a>(results: &Results, rows: &[&'a Row], noise: &Noise) -> Option<Contest<'a>> {
-    let (ours, mut peers): (Vec<&Row>, Vec<&Row>) = rows.iter().copied().partition(|row| row.subject.starts_with(SKEP));
+    let (ours, mut peers): (Vec<&Row>, Vec<&Row>) = rows
+        .iter()
+        .copied()
+        .partition(|row| row.subject.starts_with(SKEP));
     peers.retain(|row| Some(&row.subject) != results.reference.as_ref());
-    let ours = ours.into_iter().min_by_key(|row| row.subject.len()).filter(|row| row.unit != Unit::Ratio)?;
+    let ours = ours
+        .into_iter()
+        .min_by_key(|row| row.subject.len())
+        .filter(|row| row.unit != Unit::Ratio)?;
     // Counts are of failures.
-    let cost = |value: f64| if ours.unit.more_is_better() == Some(true) { value.recip() } else { value };
-    let peer = peers.into_iter().min_by(|a, b| cost(median(a)).total_cmp(&cost(median(b))))?;
+    let cost = |value: f64| {
+        if ours.unit.more_is_better() == Some(true) {
+            value.recip()
+        } else {
+            value
+        }
+    };
+    let peer = peers
+        .into_iter()
+        .min_by(|a, b| cost(median(a)).total_cmp(&cost(median(b))))?;
     // There is no ratio to a peer with a sample of zero.
-    let of_medians = if median(ours) == median(peer) { 1.0 } else { median(ours) / median(peer) };
+    let of_medians = if median(ours) == median(peer) {
+        1.0
+    } else {
+        median(ours) / median(peer)
+    };
     let deficit = cost(ours.over(peer).map_or(of_medians, |ratio| ratio.median));
     let ratio = match ratio(ours, peer, noise.share(ours)).map(|(text, _)| text) {
         text if deficit > 1.0 => format!("**{}**", text.as_deref().unwrap_or("worse")),
         text => text.unwrap_or_default(),
     };
-    let cells = [scaled(median(ours), ours.unit), peer.subject.clone(), scaled(median(peer), peer.unit), ratio];
-    Some(Contest { ours, deficit, cells })
+    let cells = [
+        scaled(median(ours), ours.unit),
+        peer.subject.clone(),
+        scaled(median(peer), peer.unit),
+        ratio,
+    ];
+    Some(Contest {
+        ours,
+        deficit,
+        cells,
+    })
 }
 
 fn median(row: &Row) -> f64 {
@@ -104,7 +194,9 @@ mod tests {
             ("failures", Unit::Count, [0.0, 8.0, 0.0, 2.0]),
         ] {
             let subjects = ["a", "b", "direct", "skep"].into_iter().zip(values);
-            run.rows.extend(subjects.map(|(subject, value)| Row::new(subject, metric, unit, vec![value; 6])));
+            run.rows.extend(
+                subjects.map(|(subject, value)| Row::new(subject, metric, unit, vec![value; 6])),
+            );
         }
         let expected = "\
 | Metric | Settings | skep | a | b | direct | Ratio | Samples |

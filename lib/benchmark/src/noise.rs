@@ -19,9 +19,15 @@ impl Noise {
     pub fn of<'a>(runs: impl IntoIterator<Item = &'a Results>) -> Noise {
         let mut measurements: BTreeMap<_, Vec<Summary>> = BTreeMap::new();
         for run in runs {
-            let rows = run.rows.iter().filter(|row| Some(&row.subject) == run.reference.as_ref());
+            let rows = run
+                .rows
+                .iter()
+                .filter(|row| Some(&row.subject) == run.reference.as_ref());
             for row in rows {
-                measurements.entry(key(row)).or_default().extend(row.summary());
+                measurements
+                    .entry(key(row))
+                    .or_default()
+                    .extend(row.summary());
             }
         }
         let share = |summaries: Vec<Summary>| {
@@ -29,10 +35,21 @@ impl Noise {
                 [only] => vec![only.low, only.high],
                 several => several.iter().map(|summary| summary.median).collect(),
             };
-            let least = ends.iter().copied().min_by(f64::total_cmp).filter(|least| *least > 0.0)?;
-            ends.into_iter().max_by(f64::total_cmp).map(|most| most / least - 1.0)
+            let least = ends
+                .iter()
+                .copied()
+                .min_by(f64::total_cmp)
+                .filter(|least| *least > 0.0)?;
+            ends.into_iter()
+                .max_by(f64::total_cmp)
+                .map(|most| most / least - 1.0)
         };
-        Noise(measurements.into_iter().filter_map(|(key, summaries)| Some((key, share(summaries)?))).collect())
+        Noise(
+            measurements
+                .into_iter()
+                .filter_map(|(key, summaries)| Some((key, share(summaries)?)))
+                .collect(),
+        )
     }
 
     /// The relative noise of a measurement, e.g. 0.02. It is 0 if the reference lacks this
@@ -51,7 +68,9 @@ impl Noise {
 /// The metric, and the settings that are names.
 fn key(row: &Row) -> (String, String) {
     let names = row.settings.iter().filter(|(_, value)| !value.is_number());
-    let names: Settings = names.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let names: Settings = names
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect();
     (row.metric.clone(), crate::row::describe(&names))
 }
 
@@ -63,14 +82,27 @@ mod tests {
     #[test]
     fn noise_is_the_variation_of_the_reference() {
         let row = |services: u32, samples: [f64; 3]| {
-            Row::new("direct", "connect_p50", Unit::Microseconds, samples.to_vec()).with("services", services)
+            Row::new(
+                "direct",
+                "connect_p50",
+                Unit::Microseconds,
+                samples.to_vec(),
+            )
+            .with("services", services)
         };
         let mut run = Results::begin("skep", "dispatch", "?");
-        run.rows = vec![row(1, [9.5, 10.0, 10.2]), row(100, [9.9, 10.1, 10.3]), row(1_000, [10.0, 10.8, 11.9])];
+        run.rows = vec![
+            row(1, [9.5, 10.0, 10.2]),
+            row(100, [9.9, 10.1, 10.3]),
+            row(1_000, [10.0, 10.8, 11.9]),
+        ];
         assert_eq!(Noise::of([&run]).range(), None);
         run.reference = Some("direct".to_owned());
         let noise = Noise::of([&run]);
-        assert!((noise.share(&row(5, [1.0; 3])) - 0.08).abs() < 1e-9, "{noise:?}");
+        assert!(
+            (noise.share(&row(5, [1.0; 3])) - 0.08).abs() < 1e-9,
+            "{noise:?}"
+        );
         assert_eq!(noise.share(&row(5, [1.0; 3]).with("path", "across")), 0.0);
         run.rows.truncate(1);
         assert_eq!(Noise::of([&run]).share(&row(5, [1.0; 3])), 10.2 / 9.5 - 1.0);

@@ -11,31 +11,76 @@ use crate::{Plot, PlotKind, Results, Row};
 /// One line for each plot, at its largest settings, with the ratio of `subject` to `peer`. If the
 /// run lacks `peer`, its baseline takes that place. A run without plots is shown as a [`table`].
 pub fn overview(results: &Results, subject: &str, peer: &str) -> String {
-    let lines: Vec<Vec<&Row>> = results.plots.iter().filter_map(|plot| largest(results, plot)).collect();
+    let lines: Vec<Vec<&Row>> = results
+        .plots
+        .iter()
+        .filter_map(|plot| largest(results, plot))
+        .collect();
     let mut subjects: Vec<&str> = Vec::new();
     for row in lines.iter().flatten() {
-        subjects.extend((!subjects.contains(&row.subject.as_str())).then_some(row.subject.as_str()));
+        subjects
+            .extend((!subjects.contains(&row.subject.as_str())).then_some(row.subject.as_str()));
     }
     if subjects.is_empty() {
         return table(results);
     }
     subjects.sort_by_key(|name| Some(*name) != results.baseline.as_deref());
-    let peer = if subjects.contains(&peer) { peer } else { results.baseline.as_deref().unwrap_or(peer) };
-    let mut common = lines.iter().flatten().next().map(|row| row.settings.clone()).unwrap_or_default();
-    common.retain(|name, value| lines.iter().flatten().all(|row| row.settings.get(name) == Some(value)));
+    let peer = if subjects.contains(&peer) {
+        peer
+    } else {
+        results.baseline.as_deref().unwrap_or(peer)
+    };
+    let mut common = lines
+        .iter()
+        .flatten()
+        .next()
+        .map(|row| row.settings.clone())
+        .unwrap_or_default();
+    common.retain(|name, value| {
+        lines
+            .iter()
+            .flatten()
+            .all(|row| row.settings.get(name) == Some(value))
+    });
     let noise = Noise::of([results]);
     let cells = |rows: &Vec<&Row>| {
-        let (first, of) = (rows.first()?, |name: &str| rows.iter().copied().find(|row| row.subject == name));
-        let own: Settings = first.settings.clone().into_iter().filter(|(name, _)| !common.contains_key(name)).collect();
-        let median = |name: &&str| of(name).and_then(Row::summary).map_or("-".to_owned(), |it| number(it.median));
-        let compared = of(subject).zip(of(peer)).and_then(|(ours, theirs)| verdict(ours, theirs, noise.share(ours)));
-        let medians = [first.metric.clone(), first.unit.to_string()].into_iter().chain(subjects.iter().map(median));
-        Some(medians.chain(compared.unwrap_or_default()).chain([describe(&own)]).collect())
+        let first = rows.first()?;
+        let of = |name: &str| rows.iter().copied().find(|row| row.subject == name);
+        let own: Settings = first
+            .settings
+            .clone()
+            .into_iter()
+            .filter(|(name, _)| !common.contains_key(name))
+            .collect();
+        let median = |name: &&str| {
+            of(name)
+                .and_then(Row::summary)
+                .map_or("-".to_owned(), |it| number(it.median))
+        };
+        let compared = of(subject)
+            .zip(of(peer))
+            .and_then(|(ours, theirs)| verdict(ours, theirs, noise.share(ours)));
+        let medians = [first.metric.clone(), first.unit.to_string()]
+            .into_iter()
+            .chain(subjects.iter().map(median));
+        Some(
+            medians
+                .chain(compared.unwrap_or_default())
+                .chain([describe(&own)])
+                .collect(),
+        )
     };
-    let last = [Column::Number("RATIO"), Column::Text("VERDICT"), Column::Text("SETTINGS")];
+    let last = [
+        Column::Number("RATIO"),
+        Column::Text("VERDICT"),
+        Column::Text("SETTINGS"),
+    ];
     let medians = subjects.iter().map(|name| Column::Number(name));
-    let columns: Vec<_> =
-        [Column::Text("METRIC"), Column::Text("UNIT")].into_iter().chain(medians).chain(last).collect();
+    let columns: Vec<_> = [Column::Text("METRIC"), Column::Text("UNIT")]
+        .into_iter()
+        .chain(medians)
+        .chain(last)
+        .collect();
     format!(
         "{}\n\nMedians{}{}. RATIO is {subject} over {peer}; ≈ where the difference is not certain.\n\
          -o wide shows all {} measurements.",
@@ -48,12 +93,27 @@ pub fn overview(results: &Results, subject: &str, peer: &str) -> String {
 
 /// The rows of a plot whose numeric settings are the largest. Of quantiles, that is the 99th.
 fn largest<'a>(results: &'a Results, plot: &Plot) -> Option<Vec<&'a Row>> {
-    let metric = format!("{}{}", plot.metric, if plot.kind == PlotKind::Quantiles { "_p99" } else { "" });
+    let metric = format!(
+        "{}{}",
+        plot.metric,
+        if plot.kind == PlotKind::Quantiles {
+            "_p99"
+        } else {
+            ""
+        }
+    );
     let is_shown = |row: &&Row| row.metric == metric && row.is_at(&plot.settings);
     let mut by_settings = BTreeMap::<_, Vec<&Row>>::new();
     for row in results.rows.iter().filter(is_shown) {
-        let numbers: Vec<u64> = row.settings.values().filter_map(serde_json::Value::as_u64).collect();
-        by_settings.entry((numbers, describe(&row.settings))).or_default().push(row);
+        let numbers: Vec<u64> = row
+            .settings
+            .values()
+            .filter_map(serde_json::Value::as_u64)
+            .collect();
+        by_settings
+            .entry((numbers, describe(&row.settings)))
+            .or_default()
+            .push(row);
     }
     by_settings.into_values().next_back()
 }
@@ -80,19 +140,27 @@ mod tests {
     fn subjects_are_side_by_side_at_the_largest_size() {
         let mut run = Results::begin("skep", "dispatch", "?");
         for (subject, factor) in [("skep", 1.0), ("nftables", 2.0)] {
-            for (metric, unit) in
-                [("connect_p99", Unit::Microseconds), ("rate", Unit::PerSecond), ("other", Unit::Count)]
-            {
-                let samples =
-                    |services: u32| [1.0, 1.2, 1.1, 1.3, 1.4, 1.0, 1.2].map(|it| it * factor * f64::from(services));
-                let row =
-                    |services| Row::new(subject, metric, unit, samples(services).into()).with("services", services);
+            for (metric, unit) in [
+                ("connect_p99", Unit::Microseconds),
+                ("rate", Unit::PerSecond),
+                ("other", Unit::Count),
+            ] {
+                let samples = |services: u32| {
+                    [1.0, 1.2, 1.1, 1.3, 1.4, 1.0, 1.2].map(|it| it * factor * f64::from(services))
+                };
+                let row = |services| {
+                    Row::new(subject, metric, unit, samples(services).into())
+                        .with("services", services)
+                };
                 run.rows.extend([100, 9].map(row));
             }
         }
         assert_eq!(overview(&run, "skep", "nftables"), table(&run));
         let rate = Plot::new("rate", "", "rate", PlotKind::Against("services".to_owned()));
-        run.plots = vec![Plot::new("connect", "", "connect", PlotKind::Quantiles), rate];
+        run.plots = vec![
+            Plot::new("connect", "", "connect", PlotKind::Quantiles),
+            rate,
+        ];
         let expected = "\
 METRIC       UNIT   skep  nftables  RATIO  VERDICT  SETTINGS
 connect_p99  us    120.0     240.0  0.500  better

@@ -8,20 +8,35 @@ const EXACT_MAX: usize = 50;
 /// Compares two measurements over all pairs of their samples: the median (the Hodges-Lehmann
 /// estimator), and an interval from the Mann-Whitney U distribution. With few samples, the interval
 /// contains all pairs, and its confidence is below 95%. `None` if one has no samples.
-pub(crate) fn compare_all(a: &[f64], b: &[f64], value: impl Fn(f64, f64) -> f64) -> Option<Summary> {
-    let mut values: Vec<f64> = a.iter().flat_map(|a| b.iter().map(|b| value(*a, *b))).collect();
+pub(crate) fn compare_all(
+    a: &[f64],
+    b: &[f64],
+    value: impl Fn(f64, f64) -> f64,
+) -> Option<Summary> {
+    let mut values: Vec<f64> = a
+        .iter()
+        .flat_map(|a| b.iter().map(|b| value(*a, *b)))
+        .collect();
     values.sort_by(f64::total_cmp);
     let median = middle(&values)?;
     let (outer, confidence) = outer_pairs(a.len(), b.len());
-    let (low, high) = (values[outer], values[values.len() - 1 - outer]);
-    Some(Summary { median, low, high, confidence, n: a.len().min(b.len()) })
+    let low = values[outer];
+    let high = values[values.len() - 1 - outer];
+    Some(Summary {
+        median,
+        low,
+        high,
+        confidence,
+        n: a.len().min(b.len()),
+    })
 }
 
 /// The most pairs that can lie outside the interval on each side at 95% confidence, and the actual
 /// confidence.
 fn outer_pairs(n: usize, m: usize) -> (usize, f64) {
     if n + m > EXACT_MAX {
-        let (n, m) = (n as f64, m as f64);
+        let n = n as f64;
+        let m = m as f64;
         let deviation = (n * m * (n + m + 1.0) / 12.0).sqrt();
         let outer = (n * m / 2.0 - 1.96 * deviation).floor() - 1.0;
         if outer >= 0.0 {
@@ -30,7 +45,8 @@ fn outer_pairs(n: usize, m: usize) -> (usize, f64) {
     }
     let ways = ways(n, m);
     let all: f64 = ways.iter().sum();
-    let (mut outer, mut below) = (0, ways[0]);
+    let mut outer = 0;
+    let mut below = ways[0];
     while let Some(next) = ways.get(outer + 1).map(|more| below + more)
         && 1.0 - 2.0 * next / all >= CONFIDENCE
     {
@@ -69,13 +85,19 @@ mod tests {
         // The normal approximation of 30 and 30 is one off the exact 317.
         assert_eq!(outer_pairs(30, 30).0, 316);
         // 1 − 2 / 20, and 1 − 2 / 2.
-        assert_eq!([(3, 3), (1, 1)].map(|(n, m)| outer_pairs(n, m).1), [0.9, 0.0]);
+        assert_eq!(
+            [(3, 3), (1, 1)].map(|(n, m)| outer_pairs(n, m).1),
+            [0.9, 0.0]
+        );
     }
 
     #[test]
     fn every_pair_counts() {
         let found = compare_all(&[1.0, 2.0, 4.0], &[8.0], |a, b| b / a).unwrap();
-        assert_eq!((found.median, found.low, found.high, found.n), (4.0, 2.0, 8.0, 1));
+        assert_eq!(
+            (found.median, found.low, found.high, found.n),
+            (4.0, 2.0, 8.0, 1)
+        );
         assert!(!found.has_confidence());
         assert_eq!(compare_all(&[], &[8.0], |a, b| b / a), None);
     }

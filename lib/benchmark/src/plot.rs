@@ -41,7 +41,14 @@ impl Plot {
     /// A plot of all subjects at all settings.
     pub fn new(name: &str, title: &str, metric: &str, kind: PlotKind) -> Plot {
         let [name, title, metric] = [name, title, metric].map(str::to_owned);
-        Plot { name, title, metric, kind, settings: Settings::new(), subjects: Vec::new() }
+        Plot {
+            name,
+            title,
+            metric,
+            kind,
+            settings: Settings::new(),
+            subjects: Vec::new(),
+        }
     }
 
     /// Restricts the plot to these settings.
@@ -54,7 +61,10 @@ impl Plot {
     /// Restricts the plot to these subjects.
     #[must_use]
     pub fn of(mut self, subjects: &[&str]) -> Plot {
-        self.subjects = subjects.iter().map(|subject| (*subject).to_owned()).collect();
+        self.subjects = subjects
+            .iter()
+            .map(|subject| (*subject).to_owned())
+            .collect();
         self
     }
 }

@@ -19,7 +19,13 @@ impl Progress {
     /// Starts, with an estimate for each world.
     pub fn start(expected: impl IntoIterator<Item = Duration>) -> Progress {
         let expected = expected.into_iter().collect();
-        Progress { expected, done: 0, measured: Duration::ZERO, took: Duration::ZERO, since: Instant::now() }
+        Progress {
+            expected,
+            done: 0,
+            measured: Duration::ZERO,
+            took: Duration::ZERO,
+            since: Instant::now(),
+        }
     }
 
     /// Skips a world that was measured before the run was interrupted.
@@ -54,7 +60,12 @@ impl Progress {
 impl fmt::Display for Progress {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let world = (self.done + 1).min(self.expected.len());
-        write!(formatter, "world {world} of {}, about {} left", self.expected.len(), rough(self.left()))
+        write!(
+            formatter,
+            "world {world} of {}, about {} left",
+            self.expected.len(),
+            rough(self.left())
+        )
     }
 }
 
@@ -88,6 +99,9 @@ mod tests {
 
     #[test]
     fn long_durations_are_rounded() {
-        assert_eq!([40, 130, 9_000].map(|seconds| rough(Duration::from_secs(seconds))), ["40 s", "2 min", "2.5 h"]);
+        assert_eq!(
+            [40, 130, 9_000].map(|seconds| rough(Duration::from_secs(seconds))),
+            ["40 s", "2 min", "2.5 h"]
+        );
     }
 }

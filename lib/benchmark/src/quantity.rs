@@ -14,7 +14,11 @@ pub(crate) fn number(value: f64) -> String {
 
 /// Up to three significant digits, without trailing zeros, with thousands separators.
 pub(crate) fn short(value: f64) -> String {
-    let magnitude = if value == 0.0 { 0 } else { value.abs().log10().floor() as i32 };
+    let magnitude = if value == 0.0 {
+        0
+    } else {
+        value.abs().log10().floor() as i32
+    };
     let decimals = usize::try_from((2 - magnitude).clamp(0, 6)).unwrap_or(0);
     let text = format!("{value:.decimals$}");
     let (whole, part) = text.split_once('.').unwrap_or((&text, ""));
@@ -26,7 +30,11 @@ pub(crate) fn short(value: f64) -> String {
         }
         grouped.push(digit);
     }
-    if part.is_empty() { grouped } else { format!("{grouped}.{part}") }
+    if part.is_empty() {
+        grouped
+    } else {
+        format!("{grouped}.{part}")
+    }
 }
 
 /// A value with the unit that makes it short: `17 µs`, `1.5 GiB`.
@@ -35,7 +43,12 @@ pub(crate) fn scaled(value: f64, unit: Unit) -> String {
         Unit::Nanoseconds | Unit::Microseconds | Unit::Milliseconds | Unit::Seconds => {
             &[(1.0, "ns"), (1e3, "µs"), (1e6, "ms"), (1e9, "s")]
         }
-        Unit::Bytes | Unit::Mebibytes => &[(1.0, "B"), (1024.0, "KiB"), (1_048_576.0, "MiB"), (1_073_741_824.0, "GiB")],
+        Unit::Bytes | Unit::Mebibytes => &[
+            (1.0, "B"),
+            (1024.0, "KiB"),
+            (1_048_576.0, "MiB"),
+            (1_073_741_824.0, "GiB"),
+        ],
         Unit::PerSecond => &[(1.0, "/s"), (1e3, "k/s"), (1e6, "M/s"), (1e9, "G/s")],
         Unit::Gigabits => &[(1e-3, "Mbit/s"), (1.0, "Gbit/s")],
         Unit::Count => &[(1.0, "")],
@@ -51,7 +64,13 @@ pub(crate) fn scaled(value: f64, unit: Unit) -> String {
     let base = value * factor;
     // A little less than a step counts as one, so that rounding does not print 1,000 µs.
     let fits = |(size, _): &&(f64, &str)| base.abs() >= size * 0.9995;
-    let (size, name) = steps.iter().rev().find(fits).or(steps.first()).copied().unwrap_or((1.0, ""));
+    let (size, name) = steps
+        .iter()
+        .rev()
+        .find(fits)
+        .or(steps.first())
+        .copied()
+        .unwrap_or((1.0, ""));
     let number = short(base / size);
     let close = matches!(unit, Unit::Count | Unit::Ratio | Unit::PerSecond);
     if value == 0.0 {
@@ -71,9 +90,23 @@ mod tests {
     #[test]
     fn numbers_have_the_digits_that_matter() {
         let found = [0.0, 17.2534, 1_234_567.8, 0.001_234_56, 999.96, -3.5].map(number);
-        assert_eq!(found, ["0", "17.25", "1234568", "0.001235", "1000.0", "-3.500"]);
+        assert_eq!(
+            found,
+            ["0", "17.25", "1234568", "0.001235", "1000.0", "-3.500"]
+        );
         let found = [0.0, 100_000.0, 1_234.0, 12.0, 0.5, 123_456_789.0, -1_500.0].map(short);
-        assert_eq!(found, ["0", "100,000", "1,234", "12", "0.5", "123,456,789", "-1,500"]);
+        assert_eq!(
+            found,
+            [
+                "0",
+                "100,000",
+                "1,234",
+                "12",
+                "0.5",
+                "123,456,789",
+                "-1,500"
+            ]
+        );
     }
 
     #[test]

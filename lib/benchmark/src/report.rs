@@ -47,10 +47,16 @@ pub enum ReportError {
 pub fn write_report(results: &Results, directory: &Path) -> Result<PathBuf, ReportError> {
     let write = |name: &str, text: &str| {
         let path = directory.join(name);
-        fs::write(&path, text).map_err(|source| ReportError::Io { path: path.clone(), source })?;
+        fs::write(&path, text).map_err(|source| ReportError::Io {
+            path: path.clone(),
+            source,
+        })?;
         Ok(path)
     };
-    fs::create_dir_all(directory).map_err(|source| ReportError::Io { path: directory.to_owned(), source })?;
+    fs::create_dir_all(directory).map_err(|source| ReportError::Io {
+        path: directory.to_owned(),
+        source,
+    })?;
     let pictures = draw_plots(results)?;
     for (plot, svg) in &pictures {
         write(&format!("{}.svg", plot.name), svg)?;
@@ -65,8 +71,13 @@ pub fn write_report(results: &Results, directory: &Path) -> Result<PathBuf, Repo
 pub fn draw_plots(results: &Results) -> Result<Vec<(&Plot, String)>, ReportError> {
     let mut pictures = Vec::new();
     for plot in &results.plots {
-        let Some(picture) = Picture::new(results, plot) else { continue };
-        let svg = draw(&picture).map_err(|source| ReportError::Draw { plot: plot.name.clone(), source })?;
+        let Some(picture) = Picture::new(results, plot) else {
+            continue;
+        };
+        let svg = draw(&picture).map_err(|source| ReportError::Draw {
+            plot: plot.name.clone(),
+            source,
+        })?;
         pictures.push((plot, svg));
     }
     Ok(pictures)
@@ -106,7 +117,11 @@ fn page(results: &Results, pictures: &[(&Plot, String)]) -> String {
 pub(crate) fn origin(results: &Results) -> String {
     let host = &results.host;
     let cpu = host.cpu.as_deref().unwrap_or("unknown CPU");
-    let machine = if host.virtualised { "virtual machine" } else { "machine" };
+    let machine = if host.virtualised {
+        "virtual machine"
+    } else {
+        "machine"
+    };
     format!(
         "{}, Skep {}, kernel {}, {machine} with {} × {cpu} and {} of memory.",
         results.started.strftime("%-d %B %Y, %H:%M UTC"),
@@ -118,7 +133,11 @@ pub(crate) fn origin(results: &Results) -> String {
 }
 
 fn summary(results: &Results) -> String {
-    let unfinished = if results.ended.is_none() { "<p><strong>The run was interrupted.</strong></p>\n" } else { "" };
+    let unfinished = if results.ended.is_none() {
+        "<p><strong>The run was interrupted.</strong></p>\n"
+    } else {
+        ""
+    };
     format!(
         "<p>{}</p>\n<p>{}</p>\n<pre><code>{}</code></pre>\n{unfinished}",
         escape(&origin(results)),
@@ -142,7 +161,11 @@ fn noise(results: &Results) -> String {
 fn table(results: &Results) -> String {
     let rows = measurements(results);
     let open = if rows.len() > OPEN_MAX { "" } else { " open" };
-    let ratio = results.baseline.as_deref().map(ratio_legend).unwrap_or_default();
+    let ratio = results
+        .baseline
+        .as_deref()
+        .map(ratio_legend)
+        .unwrap_or_default();
     let mut html = format!(
         "<section>\n<h2>Results</h2>\n<p>{LEGEND} {}</p>\n<details{open}><summary>{} results</summary>\n\
          <div class=\"wide\"><table>\n{}",
@@ -158,17 +181,28 @@ fn table(results: &Results) -> String {
 }
 
 fn header(columns: &[Column<'_>]) -> String {
-    let cells: String = columns.iter().map(|column| format!("<th{}>{}</th>", class(*column), column.name())).collect();
+    let cells: String = columns
+        .iter()
+        .map(|column| format!("<th{}>{}</th>", class(*column), column.name()))
+        .collect();
     format!("<tr>{cells}</tr>\n")
 }
 
 fn row(columns: &[Column<'_>], cells: &[String]) -> String {
-    let cell = |(column, cell): (&Column, &String)| format!("<td{}>{}</td>", class(*column), escape(cell));
-    format!("<tr>{}</tr>\n", columns.iter().zip(cells).map(cell).collect::<String>())
+    let cell =
+        |(column, cell): (&Column, &String)| format!("<td{}>{}</td>", class(*column), escape(cell));
+    format!(
+        "<tr>{}</tr>\n",
+        columns.iter().zip(cells).map(cell).collect::<String>()
+    )
 }
 
 fn class(column: Column) -> &'static str {
-    if let Column::Number(_) = column { " class=\"number\"" } else { "" }
+    if let Column::Number(_) = column {
+        " class=\"number\""
+    } else {
+        ""
+    }
 }
 
 /// The details needed to reproduce or assess the run.
@@ -184,12 +218,24 @@ fn method(results: &Results) -> String {
         format!("Load before the start: {}", host.load_at_start),
     ];
     facts.retain(|fact| !fact.ends_with(": "));
-    facts.extend(host.governor.iter().map(|governor| format!("Frequency governor: {governor}")));
-    facts.extend(host.turbo.map(|turbo| format!("Turbo: {}", if turbo { "on" } else { "off" })));
-    for (title, pairs) in
-        [("Tools", &host.tools), ("Kernel settings", &host.sysctls), ("Mitigations", &host.mitigations)]
-    {
-        let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}: {value}")).collect();
+    facts.extend(
+        host.governor
+            .iter()
+            .map(|governor| format!("Frequency governor: {governor}")),
+    );
+    facts.extend(
+        host.turbo
+            .map(|turbo| format!("Turbo: {}", if turbo { "on" } else { "off" })),
+    );
+    for (title, pairs) in [
+        ("Tools", &host.tools),
+        ("Kernel settings", &host.sysctls),
+        ("Mitigations", &host.mitigations),
+    ] {
+        let pairs: Vec<String> = pairs
+            .iter()
+            .map(|(name, value)| format!("{name}: {value}"))
+            .collect();
         if !pairs.is_empty() {
             facts.push(format!("{title}: {}", pairs.join("; ")));
         }
@@ -200,7 +246,10 @@ fn method(results: &Results) -> String {
 }
 
 fn list(lines: &[String]) -> String {
-    let items: String = lines.iter().map(|line| format!("<li>{}</li>\n", escape(line))).collect();
+    let items: String = lines
+        .iter()
+        .map(|line| format!("<li>{}</li>\n", escape(line)))
+        .collect();
     format!("<ul>\n{items}</ul>\n")
 }
 
@@ -214,12 +263,24 @@ mod tests {
     /// A run with every part, and with text that must be escaped.
     fn results() -> Results {
         let mut run = Results::begin("skep", "dispatch", "Is <b>Skep</b> & Co. fast?");
-        for (index, subject) in ["direct", "skep", "iptables", "a<b"].into_iter().enumerate() {
+        for (index, subject) in ["direct", "skep", "iptables", "a<b"]
+            .into_iter()
+            .enumerate()
+        {
             for (step, services) in [1, 100, 10_000].into_iter().enumerate() {
-                for (metric, tail) in [("connect_p50", 1.0), ("connect_p99", 3.0), ("connect_p99.9", 9.0)] {
+                for (metric, tail) in [
+                    ("connect_p50", 1.0),
+                    ("connect_p99", 3.0),
+                    ("connect_p99.9", 9.0),
+                ] {
                     let centre = tail * (10.0 + 4.0 * (index * step) as f64);
-                    let samples = (0..7).map(|round| centre * (1.0 + 0.02 * f64::from(round))).collect();
-                    run.rows.push(Row::new(subject, metric, Unit::Microseconds, samples).with("services", services));
+                    let samples = (0..7)
+                        .map(|round| centre * (1.0 + 0.02 * f64::from(round)))
+                        .collect();
+                    run.rows.push(
+                        Row::new(subject, metric, Unit::Microseconds, samples)
+                            .with("services", services),
+                    );
                 }
             }
         }
@@ -233,8 +294,15 @@ mod tests {
         let against = PlotKind::Against("services".to_owned());
         run.plots = vec![
             Plot::new("connect", "Time to connect", "connect_p50", against),
-            Plot::new("tail", "Slowest connections", "connect", PlotKind::Quantiles).at(settings([("services", 100)])),
-            Plot::new("bars", "At 10,000 Services", "connect_p99", PlotKind::Bars).at(settings([("services", 10_000)])),
+            Plot::new(
+                "tail",
+                "Slowest connections",
+                "connect",
+                PlotKind::Quantiles,
+            )
+            .at(settings([("services", 100)])),
+            Plot::new("bars", "At 10,000 Services", "connect_p99", PlotKind::Bars)
+                .at(settings([("services", 10_000)])),
             Plot::new("none", "Nothing", "unknown", PlotKind::Bars),
         ];
         run
@@ -246,11 +314,15 @@ mod tests {
         let page = fs::read_to_string(write_report(&results(), directory.path()).unwrap()).unwrap();
         // The only URL is the SVG namespace, which is never fetched.
         let page = page.replace("xmlns=\"http://www.w3.org/2000/svg\"", "");
-        for reference in ["://", "src=", "href=", "url(", "@import", "<script", "<link"] {
+        for reference in [
+            "://", "src=", "href=", "url(", "@import", "<script", "<link",
+        ] {
             assert!(!page.contains(reference), "{reference}");
         }
         assert!(
-            !page.contains("<b>Skep") && !page.contains("<IPVS>") && page.contains("the kernel has no &lt;IPVS&gt;")
+            !page.contains("<b>Skep")
+                && !page.contains("<IPVS>")
+                && page.contains("the kernel has no &lt;IPVS&gt;")
         );
         assert!(page.contains("direct never changes"));
         assert_eq!(page.matches("<figure").count(), 3);
@@ -264,7 +336,11 @@ mod tests {
             let svg = fs::read_to_string(directory.path().join(format!("{name}.svg"))).unwrap();
             let document = roxmltree::Document::parse(&svg).unwrap();
             assert_eq!(document.root_element().tag_name().name(), "svg");
-            let texts: Vec<&str> = document.descendants().filter_map(|node| node.text()).map(str::trim).collect();
+            let texts: Vec<&str> = document
+                .descendants()
+                .filter_map(|node| node.text())
+                .map(str::trim)
+                .collect();
             for subject in ["direct", "skep", "iptables", "a<b"] {
                 assert!(texts.contains(&subject), "{name}: {texts:?}");
             }

@@ -96,7 +96,9 @@ impl Results {
     /// arguments, e.g. `./x`.
     pub fn begin(program: &str, bench: &str, question: &str) -> Results {
         let arguments = std::env::args().skip(1);
-        let command: Vec<String> = std::iter::once(program.to_owned()).chain(arguments).collect();
+        let command: Vec<String> = std::iter::once(program.to_owned())
+            .chain(arguments)
+            .collect();
         Results {
             schema: SCHEMA,
             bench: bench.to_owned(),
@@ -134,9 +136,19 @@ impl Results {
     /// # Errors
     /// [`ResultsError`] if the file cannot be read, is malformed, or has another schema.
     pub fn read(path: &Path) -> Result<Results, ResultsError> {
-        let path = if path.is_dir() { path.join("results.json") } else { path.to_owned() };
-        let text = fs::read_to_string(&path).map_err(|source| ResultsError::Io { path: path.clone(), source })?;
-        let malformed = |source| ResultsError::Malformed { path: path.clone(), source };
+        let path = if path.is_dir() {
+            path.join("results.json")
+        } else {
+            path.to_owned()
+        };
+        let text = fs::read_to_string(&path).map_err(|source| ResultsError::Io {
+            path: path.clone(),
+            source,
+        })?;
+        let malformed = |source| ResultsError::Malformed {
+            path: path.clone(),
+            source,
+        };
         let value: Value = serde_json::from_str(&text).map_err(malformed)?;
         match value.get("schema").and_then(Value::as_u64) {
             Some(found) if found != SCHEMA => Err(ResultsError::Schema { path, found }),
@@ -149,9 +161,14 @@ impl Results {
     /// # Errors
     /// [`ResultsError::Io`] if the file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), ResultsError> {
-        let text = serde_json::to_vec_pretty(self)
-            .map_err(|source| ResultsError::Malformed { path: path.to_owned(), source })?;
-        fs::write(path, text).map_err(|source| ResultsError::Io { path: path.to_owned(), source })
+        let text = serde_json::to_vec_pretty(self).map_err(|source| ResultsError::Malformed {
+            path: path.to_owned(),
+            source,
+        })?;
+        fs::write(path, text).map_err(|source| ResultsError::Io {
+            path: path.to_owned(),
+            source,
+        })
     }
 }
 
@@ -170,7 +187,9 @@ mod tests {
         world.add("skep", "connect_p50", Unit::Microseconds, 17.25);
         world.skip("ipvs", "the kernel has no IPVS");
         results.add(world);
-        results.write(&directory.path().join("results.json")).unwrap();
+        results
+            .write(&directory.path().join("results.json"))
+            .unwrap();
         assert_eq!(Results::read(directory.path()).unwrap(), results);
     }
 
@@ -184,10 +203,22 @@ mod tests {
             assert!(error.to_string().contains("old.json"), "{error}");
             error
         };
-        assert!(matches!(read(r#"{"schema": 99}"#), ResultsError::Schema { found: 99, .. }));
-        assert!(matches!(read(r#"{"bench": "smoke", "rows": []}"#), ResultsError::Malformed { .. }));
-        assert!(matches!(read("subject metric"), ResultsError::Malformed { .. }));
+        assert!(matches!(
+            read(r#"{"schema": 99}"#),
+            ResultsError::Schema { found: 99, .. }
+        ));
+        assert!(matches!(
+            read(r#"{"bench": "smoke", "rows": []}"#),
+            ResultsError::Malformed { .. }
+        ));
+        assert!(matches!(
+            read("subject metric"),
+            ResultsError::Malformed { .. }
+        ));
         fs::remove_file(&path).unwrap();
-        assert!(matches!(Results::read(&path).unwrap_err(), ResultsError::Io { .. }));
+        assert!(matches!(
+            Results::read(&path).unwrap_err(),
+            ResultsError::Io { .. }
+        ));
     }
 }

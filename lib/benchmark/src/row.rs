@@ -18,18 +18,26 @@ pub type Settings = BTreeMap<String, Value>;
 /// assert_eq!(ours["services"], 10_000);
 /// ```
 pub fn settings<V: Into<Value>>(pairs: impl IntoIterator<Item = (&'static str, V)>) -> Settings {
-    pairs.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect()
+    pairs
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value.into()))
+        .collect()
 }
 
 /// Formats settings as `endpoints=25 services=10000`.
 pub fn describe(settings: &Settings) -> String {
-    let pairs: Vec<String> = settings.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect();
+    let pairs: Vec<String> = settings
+        .iter()
+        .map(|(name, value)| format!("{name}={}", plain(value)))
+        .collect();
     pairs.join(" ")
 }
 
 /// A setting's value without quotation marks.
 pub(crate) fn plain(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// One measurement of one subject.
@@ -52,7 +60,13 @@ pub struct Row {
 impl Row {
     /// A measurement without settings.
     pub fn new(subject: &str, metric: &str, unit: Unit, samples: Vec<f64>) -> Row {
-        Row { subject: subject.to_owned(), metric: metric.to_owned(), unit, settings: Settings::new(), samples }
+        Row {
+            subject: subject.to_owned(),
+            metric: metric.to_owned(),
+            unit,
+            settings: Settings::new(),
+            samples,
+        }
     }
 
     /// Adds a setting.
@@ -77,13 +91,20 @@ impl Row {
         if self.samples.len() != other.samples.len() {
             return compare_all(&self.samples, &other.samples, |ours, theirs| ours / theirs);
         }
-        let ratios: Vec<f64> = self.samples.iter().zip(&other.samples).map(|(ours, theirs)| ours / theirs).collect();
+        let ratios: Vec<f64> = self
+            .samples
+            .iter()
+            .zip(&other.samples)
+            .map(|(ours, theirs)| ours / theirs)
+            .collect();
         Summary::of(&ratios)
     }
 
     /// Whether the row's settings include these.
     pub fn is_at(&self, settings: &Settings) -> bool {
-        settings.iter().all(|(name, value)| self.settings.get(name) == Some(value))
+        settings
+            .iter()
+            .all(|(name, value)| self.settings.get(name) == Some(value))
     }
 }
 

@@ -28,8 +28,15 @@ impl Summary {
         sorted.sort_by(f64::total_cmp);
         let n = sorted.len();
         let (outer, confidence) = interval(n);
-        let (low, high) = (*sorted.get(outer)?, *sorted.get(n - 1 - outer)?);
-        Some(Summary { median: middle(&sorted)?, low, high, confidence, n })
+        let low = *sorted.get(outer)?;
+        let high = *sorted.get(n - 1 - outer)?;
+        Some(Summary {
+            median: middle(&sorted)?,
+            low,
+            high,
+            confidence,
+            n,
+        })
     }
 
     /// Whether the interval has 95% confidence.
@@ -42,7 +49,11 @@ impl Summary {
 pub(crate) fn middle(sorted: &[f64]) -> Option<f64> {
     let n = sorted.len();
     let upper = *sorted.get(n / 2)?;
-    Some(if n % 2 == 1 { upper } else { (sorted[n / 2 - 1] + upper) / 2.0 })
+    Some(if n % 2 == 1 {
+        upper
+    } else {
+        (sorted[n / 2 - 1] + upper) / 2.0
+    })
 }
 
 /// The most samples that can lie outside the interval on each side at 95% confidence, and the
@@ -76,7 +87,9 @@ mod tests {
     /// The published table of the sign test: with 6 to 8 samples all, from 9 all but the outermost.
     #[test]
     fn intervals_are_those_of_the_sign_test() {
-        let outer: Vec<usize> = [1, 5, 6, 8, 9, 11, 12, 15, 20, 25, 30, 100].map(|n| interval(n).0).into();
+        let outer: Vec<usize> = [1, 5, 6, 8, 9, 11, 12, 15, 20, 25, 30, 100]
+            .map(|n| interval(n).0)
+            .into();
         assert_eq!(outer, [0, 0, 0, 0, 1, 1, 2, 3, 5, 7, 9, 39]);
         // 1 − 2 · 2⁻⁵, 1 − 2 · 2⁻⁶, and 1 − 2 · (1 + 9) · 2⁻⁹.
         for (n, confidence) in [(1, 0.0), (5, 0.9375), (6, 0.968_75), (9, 0.960_937_5)] {
@@ -87,7 +100,10 @@ mod tests {
     #[test]
     fn order_does_not_matter() {
         let summary = Summary::of(&[9.0, 1.0, 5.0, 3.0, 7.0, 2.0, 8.0, 4.0, 6.0]).unwrap();
-        assert_eq!((summary.median, summary.low, summary.high, summary.n), (5.0, 2.0, 8.0, 9));
+        assert_eq!(
+            (summary.median, summary.low, summary.high, summary.n),
+            (5.0, 2.0, 8.0, 9)
+        );
         assert!(summary.has_confidence());
         let summary = Summary::of(&[4.0, 1.0]).unwrap();
         assert_eq!((summary.median, summary.low, summary.high), (2.5, 1.0, 4.0));
@@ -100,7 +116,10 @@ mod tests {
         let samples: Vec<f64> = (0..20_001).map(f64::from).collect();
         let summary = Summary::of(&samples).unwrap();
         // The normal approximation: ± 1.96 · √n / 2.
-        assert!((summary.high - summary.median - 138.6).abs() < 2.0, "{summary:?}");
+        assert!(
+            (summary.high - summary.median - 138.6).abs() < 2.0,
+            "{summary:?}"
+        );
     }
 
     proptest! {

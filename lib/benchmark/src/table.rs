@@ -63,12 +63,21 @@ pub(crate) fn measurements(results: &Results) -> Vec<[String; 8]> {
     let noise = Noise::of([results]);
     let baseline = results.baseline.as_deref();
     let key = |row: &Row| (row.metric.clone(), describe(&row.settings));
-    let others: HashMap<_, &Row> =
-        results.rows.iter().filter(|row| Some(row.subject.as_str()) == baseline).map(|row| (key(row), row)).collect();
+    let others: HashMap<_, &Row> = results
+        .rows
+        .iter()
+        .filter(|row| Some(row.subject.as_str()) == baseline)
+        .map(|row| (key(row), row))
+        .collect();
     let cells = |row: &Row| {
         let summary = row.summary()?;
-        let other = others.get(&key(row)).filter(|other| other.subject != row.subject);
-        let ratio = other.and_then(|other| ratio(row, other, noise.share(row))).unwrap_or_default().0;
+        let other = others
+            .get(&key(row))
+            .filter(|other| other.subject != row.subject);
+        let ratio = other
+            .and_then(|other| ratio(row, other, noise.share(row)))
+            .unwrap_or_default()
+            .0;
         Some([
             row.subject.clone(),
             row.metric.clone(),
@@ -85,14 +94,26 @@ pub(crate) fn measurements(results: &Results) -> Vec<[String; 8]> {
 
 /// Empty for a single sample.
 fn interval(summary: &Summary) -> String {
-    if summary.n < 2 { String::new() } else { format!("{} – {}", number(summary.low), number(summary.high)) }
+    if summary.n < 2 {
+        String::new()
+    } else {
+        format!("{} – {}", number(summary.low), number(summary.high))
+    }
 }
 
 /// The ratio as text, and whether the difference is certain.
 pub(crate) fn ratio(row: &Row, other: &Row, noise: f64) -> Option<(String, bool)> {
     let summary = row.over(other)?;
-    let is_certain = (summary.low > 1.0 || summary.high < 1.0) && (summary.median - 1.0).abs() > noise;
-    Some((format!("{}{:.3}", if is_certain { "" } else { "≈ " }, summary.median), is_certain))
+    let is_certain =
+        (summary.low > 1.0 || summary.high < 1.0) && (summary.median - 1.0).abs() > noise;
+    Some((
+        format!(
+            "{}{:.3}",
+            if is_certain { "" } else { "≈ " },
+            summary.median
+        ),
+        is_certain,
+    ))
 }
 
 /// The rows in columns, without lines between them.
@@ -103,7 +124,9 @@ pub(crate) fn render<const N: usize>(columns: &[Column<'_>; N], rows: Vec<[Strin
 /// As [`render`], for any number of columns.
 pub(crate) fn render_cells(columns: &[Column<'_>], rows: Vec<Vec<String>>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table
+        .load_preset(presets::NOTHING)
+        .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(columns.iter().map(|column| column.name()));
     table.add_rows(rows);
     for (column, kind) in table.column_iter_mut().zip(columns) {
@@ -124,7 +147,13 @@ pub(crate) fn left_out(results: &Results) -> Vec<String> {
         (subject, true) => subject.to_owned(),
         (subject, false) => format!("{subject} at {}", describe(settings)),
     };
-    let line = |skipped: &crate::Skipped| format!("{}: {}", name(&skipped.subject, &skipped.settings), skipped.reason);
+    let line = |skipped: &crate::Skipped| {
+        format!(
+            "{}: {}",
+            name(&skipped.subject, &skipped.settings),
+            skipped.reason
+        )
+    };
     results.skipped.iter().map(line).collect()
 }
 
@@ -138,16 +167,39 @@ mod tests {
         let mut run = Results::begin("skep", "dispatch", "?");
         let row = |subject: &str, factor: f64| {
             let samples = [10.0, 12.0, 11.0, 13.0, 14.0, 10.5, 11.5].map(|sample| sample * factor);
-            Row::new(subject, "connect_p50", Unit::Microseconds, samples.to_vec()).with("services", 100)
+            Row::new(subject, "connect_p50", Unit::Microseconds, samples.to_vec())
+                .with("services", 100)
         };
         run.rows = vec![row("direct", 1.0), row("skep", 1.0), row("iptables", 2.0)];
         run.baseline = Some("direct".to_owned());
         let text = table(&run);
-        let lines: Vec<Vec<&str>> = text.lines().take(4).map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[0], ["SUBJECT", "METRIC", "MEDIAN", "UNIT", "INTERVAL", "N", "RATIO", "SETTINGS"]);
+        let lines: Vec<Vec<&str>> = text
+            .lines()
+            .take(4)
+            .map(|line| line.split_whitespace().collect())
+            .collect();
+        assert_eq!(
+            lines[0],
+            [
+                "SUBJECT", "METRIC", "MEDIAN", "UNIT", "INTERVAL", "N", "RATIO", "SETTINGS"
+            ]
+        );
         // The middle of seven, and all but none outside: 1 − 2 · 2⁻⁷ is 0.98, 1 − 2 · 8 · 2⁻⁷ only
         // 0.88.
-        assert_eq!(lines[1], ["direct", "connect_p50", "11.50", "us", "10.00", "–", "14.00", "7", "services=100"]);
+        assert_eq!(
+            lines[1],
+            [
+                "direct",
+                "connect_p50",
+                "11.50",
+                "us",
+                "10.00",
+                "–",
+                "14.00",
+                "7",
+                "services=100"
+            ]
+        );
         assert_eq!(lines[2][8..], ["≈", "1.000", "services=100"]);
         assert_eq!(lines[3][8..], ["2.000", "services=100"]);
     }

@@ -30,8 +30,13 @@ impl Turns {
     /// The turns of a number of subjects. The same seed makes the same order, with the same version
     /// of Skep.
     pub fn new(subjects: usize, rounds: usize, seed: u64) -> Turns {
-        let mut turns =
-            Turns { subjects, rounds: 0..rounds, order: Vec::new(), round: None, random: StdRng::seed_from_u64(seed) };
+        let mut turns = Turns {
+            subjects,
+            rounds: 0..rounds,
+            order: Vec::new(),
+            round: None,
+            random: StdRng::seed_from_u64(seed),
+        };
         turns.shuffle();
         turns
     }
@@ -57,7 +62,10 @@ impl Iterator for Turns {
             self.shuffle();
         }
         let subject = self.order.pop()?;
-        Some(Turn { round: self.round, subject })
+        Some(Turn {
+            round: self.round,
+            subject,
+        })
     }
 }
 

@@ -59,7 +59,9 @@ impl Unit {
     /// Whether higher is better; `None` if that depends on the metric.
     pub fn more_is_better(self) -> Option<bool> {
         match self {
-            Unit::Nanoseconds | Unit::Microseconds | Unit::Milliseconds | Unit::Seconds => Some(false),
+            Unit::Nanoseconds | Unit::Microseconds | Unit::Milliseconds | Unit::Seconds => {
+                Some(false)
+            }
             Unit::Bytes | Unit::Mebibytes => Some(false),
             Unit::PerSecond | Unit::Gigabits => Some(true),
             Unit::Count | Unit::Ratio => None,
@@ -79,7 +81,9 @@ mod tests {
 
     #[test]
     fn names_are_those_of_the_schema() {
-        for name in ["ns", "us", "ms", "s", "B", "MiB", "1", "1/s", "Gbit/s", "ratio"] {
+        for name in [
+            "ns", "us", "ms", "s", "B", "MiB", "1", "1/s", "Gbit/s", "ratio",
+        ] {
             let unit: Unit = serde_json::from_value(name.into()).unwrap();
             assert_eq!(unit.name(), name);
         }

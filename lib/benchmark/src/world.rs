@@ -21,7 +21,10 @@ pub struct World {
 impl World {
     /// An empty world. Its settings apply to each of its rows.
     pub fn new(settings: Settings) -> World {
-        World { settings, ..World::default() }
+        World {
+            settings,
+            ..World::default()
+        }
     }
 
     /// Adds a sample to a measurement, creating it if needed.
@@ -30,21 +33,37 @@ impl World {
     }
 
     /// Adds a sample to a measurement that has settings in addition to the world's.
-    pub fn add_at(&mut self, subject: &str, metric: &str, unit: Unit, settings: &Settings, sample: f64) {
+    pub fn add_at(
+        &mut self,
+        subject: &str,
+        metric: &str,
+        unit: Unit,
+        settings: &Settings,
+        sample: f64,
+    ) {
         let mut all = self.settings.clone();
         all.extend(settings.clone());
-        let same = |row: &&mut Row| row.subject == subject && row.metric == metric && row.settings == all;
+        let same =
+            |row: &&mut Row| row.subject == subject && row.metric == metric && row.settings == all;
         if let Some(row) = self.rows.iter_mut().find(same) {
             row.samples.push(sample);
             return;
         }
-        self.rows.push(Row { settings: all, ..Row::new(subject, metric, unit, vec![sample]) });
+        self.rows.push(Row {
+            settings: all,
+            ..Row::new(subject, metric, unit, vec![sample])
+        });
     }
 
     /// Records that a subject was left out, and why.
     pub fn skip(&mut self, subject: &str, reason: impl Into<String>) {
-        let (subject, settings) = (subject.to_owned(), self.settings.clone());
-        self.skipped.push(Skipped { subject, settings, reason: reason.into() });
+        let subject = subject.to_owned();
+        let settings = self.settings.clone();
+        self.skipped.push(Skipped {
+            subject,
+            settings,
+            reason: reason.into(),
+        });
     }
 }
 
@@ -59,9 +78,19 @@ mod tests {
         for sample in [1.0, 2.0] {
             world.add("skep", "connect_p50", Unit::Microseconds, sample);
             world.add("iptables", "connect_p50", Unit::Microseconds, 10.0 * sample);
-            world.add_at("skep", "connect_p50", Unit::Microseconds, &settings([("path", "pod")]), 5.0);
+            world.add_at(
+                "skep",
+                "connect_p50",
+                Unit::Microseconds,
+                &settings([("path", "pod")]),
+                5.0,
+            );
         }
-        let found: Vec<_> = world.rows.iter().map(|row| (row.subject.as_str(), row.settings.len())).collect();
+        let found: Vec<_> = world
+            .rows
+            .iter()
+            .map(|row| (row.subject.as_str(), row.settings.len()))
+            .collect();
         assert_eq!(found, [("skep", 1), ("iptables", 1), ("skep", 2)]);
         assert_eq!(world.rows[0].samples, [1.0, 2.0]);
         assert_eq!(world.rows[1].samples, [10.0, 20.0]);

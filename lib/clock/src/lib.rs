@@ -20,17 +20,23 @@ pub const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// Converts a field such as `activeDeadlineSeconds`, clamped to `0..=`[`DURATION_MAX`].
 pub fn seconds(seconds: impl Into<i128>) -> Duration {
-    u64::try_from(seconds.into().max(0)).map_or(DURATION_MAX, Duration::from_secs).min(DURATION_MAX)
+    u64::try_from(seconds.into().max(0))
+        .map_or(DURATION_MAX, Duration::from_secs)
+        .min(DURATION_MAX)
 }
 
 /// Converts fractional seconds, clamped to `0..=`[`DURATION_MAX`]. NaN is zero.
 pub fn seconds_f64(seconds: f64) -> Duration {
-    Duration::try_from_secs_f64(seconds.max(0.0)).map_or(DURATION_MAX, |duration| duration.min(DURATION_MAX))
+    Duration::try_from_secs_f64(seconds.max(0.0))
+        .map_or(DURATION_MAX, |duration| duration.min(DURATION_MAX))
 }
 
 /// `duration` times `numerator / denominator`; zero if the denominator is.
 pub fn fraction(duration: Duration, numerator: u32, denominator: u32) -> Duration {
-    duration.saturating_mul(numerator).checked_div(denominator).unwrap_or_default()
+    duration
+        .saturating_mul(numerator)
+        .checked_div(denominator)
+        .unwrap_or_default()
 }
 
 /// Saturating arithmetic for the `Instant` of the standard library and of tokio.
@@ -39,14 +45,20 @@ pub trait InstantExt: From<Instant> + Into<Instant> {
     #[must_use]
     fn plus(self, duration: Duration) -> Self {
         let instant: Instant = self.into();
-        instant.checked_add(duration.min(DURATION_MAX)).unwrap_or(instant).into()
+        instant
+            .checked_add(duration.min(DURATION_MAX))
+            .unwrap_or(instant)
+            .into()
     }
 
     /// The instant `duration` earlier, at most [`DURATION_MAX`].
     #[must_use]
     fn minus(self, duration: Duration) -> Self {
         let instant: Instant = self.into();
-        instant.checked_sub(duration.min(DURATION_MAX)).unwrap_or(instant).into()
+        instant
+            .checked_sub(duration.min(DURATION_MAX))
+            .unwrap_or(instant)
+            .into()
     }
 }
 
@@ -88,10 +100,22 @@ mod tests {
 
     #[test]
     fn fields_are_clamped() {
-        assert_eq!([seconds(-1), seconds(0), seconds(1)], [Duration::ZERO, Duration::ZERO, SECOND]);
-        assert_eq!([seconds(DURATION_MAX.as_secs() + 1), seconds(i64::MAX)], [DURATION_MAX; 2]);
-        assert_eq!([seconds_f64(f64::NAN), seconds_f64(-1.0)], [Duration::ZERO; 2]);
-        assert_eq!([seconds_f64(1.0), seconds_f64(f64::INFINITY)], [SECOND, DURATION_MAX]);
+        assert_eq!(
+            [seconds(-1), seconds(0), seconds(1)],
+            [Duration::ZERO, Duration::ZERO, SECOND]
+        );
+        assert_eq!(
+            [seconds(DURATION_MAX.as_secs() + 1), seconds(i64::MAX)],
+            [DURATION_MAX; 2]
+        );
+        assert_eq!(
+            [seconds_f64(f64::NAN), seconds_f64(-1.0)],
+            [Duration::ZERO; 2]
+        );
+        assert_eq!(
+            [seconds_f64(1.0), seconds_f64(f64::INFINITY)],
+            [SECOND, DURATION_MAX]
+        );
     }
 
     #[test]
@@ -106,8 +130,14 @@ mod tests {
     fn timestamps_saturate() {
         let epoch = Timestamp::UNIX_EPOCH;
         assert_eq!(epoch.plus(SECOND).saturating_duration_since(epoch), SECOND);
-        assert_eq!(epoch.saturating_duration_since(epoch.plus(SECOND)), Duration::ZERO);
-        assert_eq!([Timestamp::MAX.plus(SECOND), epoch.plus(Duration::MAX)], [Timestamp::MAX; 2]);
+        assert_eq!(
+            epoch.saturating_duration_since(epoch.plus(SECOND)),
+            Duration::ZERO
+        );
+        assert_eq!(
+            [Timestamp::MAX.plus(SECOND), epoch.plus(Duration::MAX)],
+            [Timestamp::MAX; 2]
+        );
         assert_eq!(epoch.minus(Duration::MAX), Timestamp::MIN);
     }
 }

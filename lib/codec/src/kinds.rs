@@ -53,7 +53,10 @@ kinds! {
 
 fn cold<K: serde::de::DeserializeOwned + serde::Serialize + Clone + PartialEq>() {
     hot::<K>();
-    std::hint::black_box((crate::from_str::<K> as fn(&'static str) -> _, crate::to_value::<K> as fn(&K) -> _));
+    std::hint::black_box((
+        crate::from_str::<K> as fn(&'static str) -> _,
+        crate::to_value::<K> as fn(&K) -> _,
+    ));
 }
 
 /// Derived methods are inline, and so are compiled for each caller, but those of an `Option` are

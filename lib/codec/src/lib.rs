@@ -56,7 +56,10 @@ pub fn to_value<T: Serialize>(object: &T) -> Result<Value> {
 /// Removes the position in a text that the caller has never seen.
 fn without_position(error: Error) -> Error {
     let position = format!(" at line {} column {}", error.line(), error.column());
-    error.to_string().strip_suffix(&position).map_or(error, Error::custom)
+    error
+        .to_string()
+        .strip_suffix(&position)
+        .map_or(error, Error::custom)
 }
 
 #[cfg(test)]
@@ -79,7 +82,10 @@ mod tests {
         let message = |result: Result<Pod>| result.map(drop).unwrap_err().to_string();
         let wrong_type = "invalid type: integer `1`, expected PodSpec";
         assert_eq!(message(from_value(json!({"spec": 1}))), wrong_type);
-        assert_eq!(message(from_slice(br#"{"spec":1}"#)), format!("{wrong_type} at line 1 column 9"));
+        assert_eq!(
+            message(from_slice(br#"{"spec":1}"#)),
+            format!("{wrong_type} at line 1 column 9")
+        );
         assert!(message(from_slice(b"\xff")).contains("invalid utf-8"));
     }
 }

@@ -17,7 +17,9 @@ use std::path::Path;
 /// # Errors
 /// The directory is missing or not writable, or the disk is full.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    if path.symlink_metadata().is_ok_and(|it| it.is_file()) && fs::read(path).is_ok_and(|it| it == content) {
+    if path.symlink_metadata().is_ok_and(|it| it.is_file())
+        && fs::read(path).is_ok_and(|it| it == content)
+    {
         return Ok(());
     }
     write_with(path, mode, |file| file.write_all(content))
@@ -27,11 +29,19 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 ///
 /// # Errors
 /// `fill` fails, or as for [`write()`].
-pub fn write_with(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+pub fn write_with(
+    path: &Path,
+    mode: u32,
+    fill: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     // An existing file would keep its owner, and a symbolic link would be followed.
     let _missing = fs::remove_file(&temporary);
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&temporary)?;
     file.set_permissions(Permissions::from_mode(mode))
         .and_then(|()| fill(&mut file))
         .and_then(|()| file.sync_all())
@@ -58,13 +68,21 @@ mod tests {
     #[test]
     fn links_are_replaced_and_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let [path, temporary, other] = ["key", "key.new", "other"].map(|name| dir.path().join(name));
+        let [path, temporary, other] =
+            ["key", "key.new", "other"].map(|name| dir.path().join(name));
         fs::write(&other, "other").unwrap();
         symlink(&other, &path).unwrap();
         symlink(&other, temporary).unwrap();
         write(&path, b"secret", 0o660).unwrap();
-        assert_eq!(path.symlink_metadata().unwrap().mode(), 0o100_660, "a regular file");
-        assert_eq!([path, other].map(|path| fs::read_to_string(path).unwrap()), ["secret", "other"]);
+        assert_eq!(
+            path.symlink_metadata().unwrap().mode(),
+            0o100_660,
+            "a regular file"
+        );
+        assert_eq!(
+            [path, other].map(|path| fs::read_to_string(path).unwrap()),
+            ["secret", "other"]
+        );
     }
 
     #[test]
@@ -75,7 +93,13 @@ mod tests {
         let inode = path.metadata().unwrap().ino();
         write(&path, b"old", 0o600).unwrap();
         write_with(&path, 0o600, |_| Err(io::ErrorKind::StorageFull.into())).unwrap_err();
-        assert_eq!((path.metadata().unwrap().ino(), fs::read_dir(dir.path()).unwrap().count()), (inode, 1));
+        assert_eq!(
+            (
+                path.metadata().unwrap().ino(),
+                fs::read_dir(dir.path()).unwrap().count()
+            ),
+            (inode, 1)
+        );
         write(&path, b"new", 0o600).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"new");
     }

@@ -52,8 +52,13 @@ impl FairPool {
     /// A pool with all permits free.
     #[must_use]
     pub fn new(limits: PoolLimits) -> Self {
-        let (waiters, tenant_waiters) = (FairQueue::new(limits.tenant_permits), limits.tenant_waiters.max(1));
-        Self(Arc::new(Mutex::new(State { waiters, free: limits.permits, tenant_waiters })))
+        let waiters = FairQueue::new(limits.tenant_permits);
+        let tenant_waiters = limits.tenant_waiters.max(1);
+        Self(Arc::new(Mutex::new(State {
+            waiters,
+            free: limits.permits,
+            tenant_waiters,
+        })))
     }
 
     /// Waits for a permit. Cancel safe.
@@ -76,9 +81,11 @@ impl FairPool {
     /// Hands out the free permits. Sending may drop a permit, so it happens outside the lock.
     fn grant(&self) {
         while let Some((turn, waiter)) = self.next_waiter() {
-            if let Err(mut unwanted) =
-                waiter.send(Permit { pool: self.clone(), turn: Some(turn), since: Instant::now() })
-            {
+            if let Err(mut unwanted) = waiter.send(Permit {
+                pool: self.clone(),
+                turn: Some(turn),
+                since: Instant::now(),
+            }) {
                 unwanted.release();
             }
         }
@@ -96,7 +103,10 @@ impl FairPool {
 impl Permit {
     /// Runs CPU-bound work on a new thread of low priority, which keeps the permit even if the
     /// caller gives up. `None` if the work panics, or no thread can be started.
-    pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    pub async fn run<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
         let (sender, receiver) = oneshot::channel();
         let run = move || {
             // SAFETY: the call takes no pointer. On Linux, it affects only this thread.
@@ -111,7 +121,9 @@ impl Permit {
 
     /// Returns whether the permit was still held.
     fn release(&mut self) -> bool {
-        let Some(turn) = self.turn.take() else { return false };
+        let Some(turn) = self.turn.take() else {
+            return false;
+        };
         let mut state = self.pool.0.lock();
         state.waiters.finish(turn, self.since.elapsed());
         state.free += 1;
@@ -137,7 +149,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_flooding_tenant_is_refused_alone() {
-        let pool = FairPool::new(PoolLimits { permits: 2, tenant_permits: 1, tenant_waiters: 1 });
+        let pool = FairPool::new(PoolLimits {
+            permits: 2,
+            tenant_permits: 1,
+            tenant_waiters: 1,
+        });
         let first = pool.acquire("a").await.unwrap();
         let mut second = pin!(pool.acquire("a"));
         assert!(poll!(&mut second).is_pending());
@@ -153,7 +169,11 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_give_up_lose_no_permit() {
-        let pool = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX });
+        let pool = FairPool::new(PoolLimits {
+            permits: 1,
+            tenant_permits: 1,
+            tenant_waiters: usize::MAX,
+        });
         let first = pool.acquire("a").await.unwrap();
         for _ in 0..20_000 {
             assert!(pool.acquire("a").now_or_never().is_none());
@@ -161,6 +181,9 @@ mod tests {
         let mut granted = Box::pin(pool.acquire("a"));
         assert!(poll!(&mut granted).is_pending());
         drop((first, granted));
-        tokio::task::unconstrained(pool.acquire("a")).now_or_never().unwrap().unwrap();
+        tokio::task::unconstrained(pool.acquire("a"))
+            .now_or_never()
+            .unwrap()
+            .unwrap();
     }
 }

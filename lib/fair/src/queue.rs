@@ -47,8 +47,16 @@ impl<T> FairQueue<T> {
     /// A queue in which a tenant has at most `running_max` unfinished turns, and at least one.
     #[must_use]
     pub fn new(running_max: usize) -> Self {
-        let (tenants, order) = (HashMap::new(), BTreeMap::new());
-        Self { tenants, order, clock: Duration::ZERO, arrivals: 0, running_max: running_max.max(1), len: 0 }
+        let tenants = HashMap::new();
+        let order = BTreeMap::new();
+        Self {
+            tenants,
+            order,
+            clock: Duration::ZERO,
+            arrivals: 0,
+            running_max: running_max.max(1),
+            len: 0,
+        }
     }
 
     /// Number of waiting items.
@@ -66,13 +74,23 @@ impl<T> FairQueue<T> {
     /// Number of a tenant's waiting items.
     #[must_use]
     pub fn len_of(&self, tenant: &str) -> usize {
-        self.tenants.get(tenant).map_or(0, |tenant| tenant.items.len())
+        self.tenants
+            .get(tenant)
+            .map_or(0, |tenant| tenant.items.len())
     }
 
     /// Adds an item behind the tenant's others.
     pub fn push(&mut self, tenant: &str, item: T) {
-        let name = self.tenants.get_key_value(tenant).map_or_else(|| tenant.into(), |(name, _)| Arc::clone(name));
-        let new = Tenant { items: VecDeque::new(), running: 0, used: self.clock, place: None };
+        let name = self
+            .tenants
+            .get_key_value(tenant)
+            .map_or_else(|| tenant.into(), |(name, _)| Arc::clone(name));
+        let new = Tenant {
+            items: VecDeque::new(),
+            running: 0,
+            used: self.clock,
+            place: None,
+        };
         let tenant = self.tenants.entry(Arc::clone(&name)).or_insert(new);
         tenant.items.push_back(item);
         self.len += 1;
@@ -85,7 +103,9 @@ impl<T> FairQueue<T> {
     pub fn pop(&mut self) -> Option<(Turn, T)> {
         loop {
             let ((used, _), name) = self.order.pop_first()?;
-            let Some(tenant) = self.tenants.get_mut(&name) else { continue };
+            let Some(tenant) = self.tenants.get_mut(&name) else {
+                continue;
+            };
             tenant.place = None;
             if let Some(item) = tenant.items.pop_front() {
                 tenant.running += 1;
@@ -110,14 +130,17 @@ impl<T> FairQueue<T> {
 
     /// Adds to a tenant's time, and moves it to its place in the order.
     fn charge(&mut self, name: Arc<str>, cost: Duration) {
-        let Some(tenant) = self.tenants.get_mut(&name) else { return };
+        let Some(tenant) = self.tenants.get_mut(&name) else {
+            return;
+        };
         if let Some(place) = tenant.place.take() {
             self.order.remove(&place);
         }
         tenant.used = tenant.used.saturating_add(cost).max(self.clock);
         if tenant.running < self.running_max {
             self.arrivals += 1;
-            self.order.insert(*tenant.place.insert((tenant.used, self.arrivals)), name);
+            self.order
+                .insert(*tenant.place.insert((tenant.used, self.arrivals)), name);
         }
     }
 }
@@ -128,14 +151,19 @@ mod tests {
 
     /// Each letter is an item of the tenant with that name.
     fn push(queue: &mut FairQueue<char>, items: &str) {
-        items.chars().for_each(|item| queue.push(&item.to_string(), item));
+        items
+            .chars()
+            .for_each(|item| queue.push(&item.to_string(), item));
     }
 
     /// Capital letters take 35 ms, others 10 ms.
     fn serve(queue: &mut FairQueue<char>, count: usize) -> String {
         let next = || {
             let (turn, item) = queue.pop()?;
-            queue.finish(turn, Duration::from_millis(if item.is_uppercase() { 35 } else { 10 }));
+            queue.finish(
+                turn,
+                Duration::from_millis(if item.is_uppercase() { 35 } else { 10 }),
+            );
             Some(item)
         };
         std::iter::from_fn(next).take(count).collect()

@@ -13,7 +13,9 @@ pub fn cgroup2_root() -> Result<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").context("read /proc/self/mounts")?;
     for line in mounts.lines() {
         let mut fields = line.split(' ');
-        if let (Some(_), Some(target), Some("cgroup2")) = (fields.next(), fields.next(), fields.next()) {
+        if let (Some(_), Some(target), Some("cgroup2")) =
+            (fields.next(), fields.next(), fields.next())
+        {
             return Ok(PathBuf::from(target));
         }
     }
@@ -62,7 +64,9 @@ impl Drop for Cgroup {
 /// # Errors
 /// A process still runs in one of them.
 pub fn remove_cgroup_tree(path: &Path) -> Result<()> {
-    let Ok(entries) = fs::read_dir(path) else { return Ok(()) };
+    let Ok(entries) = fs::read_dir(path) else {
+        return Ok(());
+    };
     for entry in entries.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             remove_cgroup_tree(&entry.path())?;

@@ -25,7 +25,10 @@ impl Netns {
     /// The namespace already exists, or the caller is not root.
     pub fn create(name: &str) -> Result<Netns> {
         ip(&["netns", "add", name])?;
-        let netns = Netns { name: name.to_owned(), kept: false };
+        let netns = Netns {
+            name: name.to_owned(),
+            kept: false,
+        };
         ip(&["-n", name, "link", "set", "lo", "up"])?;
         Ok(netns)
     }
@@ -43,7 +46,10 @@ impl Netns {
     /// An existing namespace, by name or absolute path. It is not removed on drop.
     #[must_use]
     pub fn existing(name: &str) -> Netns {
-        Netns { name: name.to_owned(), kept: true }
+        Netns {
+            name: name.to_owned(),
+            kept: true,
+        }
     }
 
     /// Removes the namespace `name` if an earlier run left one.
@@ -76,7 +82,8 @@ impl Netns {
     pub fn command(&self, program: &str) -> Result<Command> {
         let file = self.open()?;
         let mut command = Command::new(program);
-        let enter = move || setns(file.as_fd(), CloneFlags::CLONE_NEWNET).map_err(std::io::Error::from);
+        let enter =
+            move || setns(file.as_fd(), CloneFlags::CLONE_NEWNET).map_err(std::io::Error::from);
         // SAFETY: between fork and exec the closure makes one system call, on a descriptor that it
         // owns.
         unsafe { command.pre_exec(enter) };
@@ -97,7 +104,9 @@ impl Netns {
                 setns(file.as_fd(), CloneFlags::CLONE_NEWNET).context("enter network namespace")?;
                 Ok(f())
             });
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
@@ -157,16 +166,24 @@ pub fn connect(a: &VethEnd<'_>, b: &VethEnd<'_>) -> Result<()> {
     ])?;
     for side in [a, b] {
         let address = format!("{}/{}", side.address.0, side.address.1);
-        side.netns.ip(&["addr", "add", &address, "dev", side.device])?;
+        side.netns
+            .ip(&["addr", "add", &address, "dev", side.device])?;
         side.netns.ip(&["link", "set", side.device, "up"])?;
     }
     Ok(())
 }
 
 fn ip(args: &[&str]) -> Result<()> {
-    let output = Command::new("ip").args(args).output().context("run ip (install iproute2)")?;
+    let output = Command::new("ip")
+        .args(args)
+        .output()
+        .context("run ip (install iproute2)")?;
     if !output.status.success() {
-        bail!("ip {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "ip {}: {}",
+            args.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(())
 }

@@ -20,7 +20,9 @@ impl Process {
     /// # Errors
     /// The command cannot be started.
     pub fn spawn(command: &mut Command, grace: Duration) -> Result<Process> {
-        let child = command.spawn().with_context(|| format!("start {}", command.get_program().display()))?;
+        let child = command
+            .spawn()
+            .with_context(|| format!("start {}", command.get_program().display()))?;
         Ok(Process { child, grace })
     }
 
@@ -60,14 +62,20 @@ impl Process {
             return Ok(status);
         }
         self.signal(Signal::SIGTERM)?;
-        if wait_until("the child to exit", self.grace, || Ok(self.child.try_wait()?.is_some())).is_err() {
+        if wait_until("the child to exit", self.grace, || {
+            Ok(self.child.try_wait()?.is_some())
+        })
+        .is_err()
+        {
             self.child.kill().context("kill child")?;
         }
         self.child.wait().context("wait for child")
     }
 
     fn pid(&self) -> Result<Pid> {
-        Ok(Pid::from_raw(i32::try_from(self.child.id()).context("process id")?))
+        Ok(Pid::from_raw(
+            i32::try_from(self.child.id()).context("process id")?,
+        ))
     }
 }
 
@@ -104,7 +112,11 @@ pub fn free_ports<const N: usize>() -> Result<[u16; N]> {
 ///
 /// # Errors
 /// An error of the condition, or a timeout after `bound`, which names `what`.
-pub fn wait_until(what: &str, bound: Duration, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+pub fn wait_until(
+    what: &str,
+    bound: Duration,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     let start = Instant::now();
     loop {
         let check = Instant::now();
@@ -114,7 +126,10 @@ pub fn wait_until(what: &str, bound: Duration, mut condition: impl FnMut() -> Re
         if start.elapsed() > bound {
             bail!("timed out after {} s waiting for {what}", bound.as_secs());
         }
-        let pause = check.elapsed().saturating_mul(3).min(start.elapsed().checked_div(4).unwrap_or_default());
+        let pause = check
+            .elapsed()
+            .saturating_mul(3)
+            .min(start.elapsed().checked_div(4).unwrap_or_default());
         std::thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_secs(1)));
     }
 }

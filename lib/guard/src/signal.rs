@@ -16,7 +16,11 @@ pub fn stop_on_signals() -> Result<()> {
     extern "C" fn stop(_: i32) {
         STOP.store(true, Ordering::Relaxed);
     }
-    let action = SigAction::new(SigHandler::Handler(stop), SaFlags::SA_RESTART, SigSet::empty());
+    let action = SigAction::new(
+        SigHandler::Handler(stop),
+        SaFlags::SA_RESTART,
+        SigSet::empty(),
+    );
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
         // SAFETY: the handler only stores to an atomic.
         let former = unsafe { sigaction(signal, &action) }.context("handle signals")?;

@@ -15,8 +15,12 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 /// The certificate or the key is invalid, or they do not match.
 pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain.as_bytes()).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or("tls.crt contains no PEM certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "tls.key contains no PEM private key")?;
+    let chain = chain
+        .ok()
+        .filter(|chain| !chain.is_empty())
+        .ok_or("tls.crt contains no PEM certificate")?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+        .map_err(|_| "tls.key contains no PEM private key")?;
     CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())
         .map_err(|error| format!("tls.crt and tls.key are not a usable pair: {error}"))
 }
@@ -25,7 +29,9 @@ pub fn certified_key(chain: &str, key: &str) -> Result<CertifiedKey, String> {
 #[must_use]
 pub fn trust_anchors(bundle: &str) -> Option<RootCertStore> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(bundle.as_bytes()).map_while(Result::ok));
+    roots.add_parsable_certificates(
+        CertificateDer::pem_slice_iter(bundle.as_bytes()).map_while(Result::ok),
+    );
     Some(roots).filter(|roots| !roots.is_empty())
 }
 
@@ -36,5 +42,7 @@ pub(crate) fn matches_hello(key: &Arc<CertifiedKey>, hello: &ClientHello<'_>) ->
         verify_server_name(&parsed, &ServerName::try_from(name).ok()?).ok()
     };
     key.key.choose_scheme(hello.signature_schemes()).is_some()
-        && hello.server_name().is_none_or(|name| has_name(name).is_some())
+        && hello
+            .server_name()
+            .is_none_or(|name| has_name(name).is_some())
 }

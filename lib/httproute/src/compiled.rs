@@ -61,27 +61,52 @@ pub(crate) struct Entry<T> {
 }
 
 fn plain_target(rule: &Rule) -> Option<Target> {
-    let [Backend { weight: 1.., target, filters, mirrors }] = &rule.backends[..] else { return None };
-    let is_plain = filters.is_empty() && mirrors.is_empty() && rule.filters.is_empty() && rule.mirrors.is_empty();
+    let [
+        Backend {
+            weight: 1..,
+            target,
+            filters,
+            mirrors,
+        },
+    ] = &rule.backends[..]
+    else {
+        return None;
+    };
+    let is_plain = filters.is_empty()
+        && mirrors.is_empty()
+        && rule.filters.is_empty()
+        && rule.mirrors.is_empty();
     target.clone().filter(|_| is_plain)
 }
 
 impl<T> Compiled<T> {
     /// Compiles a part, and skips its invalid entries.
     pub fn new(mut part: Part, state: T) -> Self {
-        let (mut problems, mut budget) = (Vec::new(), compile_budget());
+        let mut problems = Vec::new();
+        let mut budget = compile_budget();
         for certificate in &mut part.certificates {
             certificate.hosts.sort_unstable();
             certificate.hosts.dedup();
         }
-        let keys = part.certificates.iter().map(|it| (!it.is_default()).then(|| certified_key(&it.chain, &it.key)));
-        let keys = keys.map(|key| key?.map(Arc::new).map_err(|why| problems.push(why)).ok()).collect();
+        let keys = part
+            .certificates
+            .iter()
+            .map(|it| (!it.is_default()).then(|| certified_key(&it.chain, &it.key)));
+        let keys = keys
+            .map(|key| key?.map(Arc::new).map_err(|why| problems.push(why)).ok())
+            .collect();
         let has_policy = part.policy != Policy::default();
         let compile = |(source, rule): (_, &Rule)| {
             let all = rule.matches.is_empty().then(Match::default);
-            let matchers: Result<Box<[_]>, _> =
-                rule.matches.iter().chain(&all).map(|it| Matcher::new(it, &mut budget)).collect();
-            let matchers = matchers.map_err(|why| problems.push(why)).unwrap_or_default();
+            let matchers: Result<Box<[_]>, _> = rule
+                .matches
+                .iter()
+                .chain(&all)
+                .map(|it| Matcher::new(it, &mut budget))
+                .collect();
+            let matchers = matchers
+                .map_err(|why| problems.push(why))
+                .unwrap_or_default();
             CompiledRule {
                 source,
                 matchers,
@@ -92,24 +117,48 @@ impl<T> Compiled<T> {
             }
         };
         let rules = part.routes.iter().enumerate().flat_map(|(number, route)| {
-            route.rules.iter().enumerate().map(move |(index, rule)| ([number, index], rule))
+            route
+                .rules
+                .iter()
+                .enumerate()
+                .map(move |(index, rule)| ([number, index], rule))
         });
         let rules = rules.map(compile).collect();
         if budget.is_exhausted() {
             // A closed part has no regular expressions.
             part.close();
-            return Self { is_over_budget: true, ..Self::new(part, state) };
+            return Self {
+                is_over_budget: true,
+                ..Self::new(part, state)
+            };
         }
-        let pattern = part.policy.canary.as_ref().and_then(|canary| canary.header_pattern.as_deref());
-        let canary_pattern = pattern.and_then(|pattern| skep_ingress_annotations::header_pattern(pattern).ok());
+        let pattern = part
+            .policy
+            .canary
+            .as_ref()
+            .and_then(|canary| canary.header_pattern.as_deref());
+        let canary_pattern =
+            pattern.and_then(|pattern| skep_ingress_annotations::header_pattern(pattern).ok());
         let connect_timeout = part.policy.connect_timeout;
-        Self { part, state, connect_timeout, problems, is_over_budget: false, keys, rules, canary_pattern }
+        Self {
+            part,
+            state,
+            connect_timeout,
+            problems,
+            is_over_budget: false,
+            keys,
+            rules,
+            canary_pattern,
+        }
     }
 }
 
 impl<T> Clone for Entry<T> {
     fn clone(&self) -> Self {
-        Self { compiled: Arc::clone(&self.compiled), ..*self }
+        Self {
+            compiled: Arc::clone(&self.compiled),
+            ..*self
+        }
     }
 }
 
@@ -121,7 +170,10 @@ impl<T> Entry<T> {
 
     /// The rule, unless it only has a plain target.
     pub(crate) fn detailed_rule(&self) -> Option<&Rule> {
-        self.compiled_rule().plain_target.is_none().then(|| self.rule())
+        self.compiled_rule()
+            .plain_target
+            .is_none()
+            .then(|| self.rule())
     }
 
     pub(crate) fn compiled_rule(&self) -> &CompiledRule {
@@ -134,7 +186,10 @@ impl<T> Entry<T> {
 
     /// The path as it was written. Empty for a rule without matches.
     pub(crate) fn path(&self) -> &str {
-        self.rule().matches.get(self.place[1]).map_or("", Match::path)
+        self.rule()
+            .matches
+            .get(self.place[1])
+            .map_or("", Match::path)
     }
 
     pub(crate) fn is_ingress(&self) -> bool {
@@ -144,6 +199,10 @@ impl<T> Entry<T> {
     /// The lowest wins.
     pub(crate) fn order(&self) -> impl Ord + '_ {
         let precedence = (!self.rule().matches.is_empty()).then(|| self.matcher().precedence());
-        (std::cmp::Reverse(precedence), &self.compiled.part.rank, self.place)
+        (
+            std::cmp::Reverse(precedence),
+            &self.compiled.part.rank,
+            self.place,
+        )
     }
 }

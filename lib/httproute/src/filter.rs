@@ -10,7 +10,12 @@ use skep_ingress_annotations::Cors;
 use crate::cors;
 
 /// Framing headers. Connections are shared, so no route may change them.
-const FRAMING: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
+const FRAMING: [&str; 4] = [
+    "connection",
+    "content-length",
+    "transfer-encoding",
+    "upgrade",
+];
 
 /// `HTTPRouteFilter`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -76,34 +81,65 @@ impl Filter {
     /// A filter of the type `CORS`.
     #[must_use]
     pub fn of_cors(cors: Cors) -> Self {
-        Self { r#type: "CORS".to_owned(), cors: Some(cors), ..Self::default() }
+        Self {
+            r#type: "CORS".to_owned(),
+            cors: Some(cors),
+            ..Self::default()
+        }
     }
 
     /// A filter that sets the `Host` header.
     #[must_use]
     pub fn of_host(host: String) -> Self {
-        let set = vec![Header { name: HOST.to_string(), value: host }];
-        let request_header_modifier = Some(HeaderModifier { set, ..HeaderModifier::default() });
-        Self { r#type: "RequestHeaderModifier".to_owned(), request_header_modifier, ..Self::default() }
+        let set = vec![Header {
+            name: HOST.to_string(),
+            value: host,
+        }];
+        let request_header_modifier = Some(HeaderModifier {
+            set,
+            ..HeaderModifier::default()
+        });
+        Self {
+            r#type: "RequestHeaderModifier".to_owned(),
+            request_header_modifier,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn check(&self) -> Result<(), String> {
-        let headers = |modifier: &Option<HeaderModifier>| modifier.as_ref().map(HeaderModifier::check);
+        let headers =
+            |modifier: &Option<HeaderModifier>| modifier.as_ref().map(HeaderModifier::check);
         let url = |modifier: &Option<UrlModifier>| modifier.as_ref().map(UrlModifier::check);
         let (field, checked) = match self.r#type.as_str() {
-            "RequestHeaderModifier" => ("requestHeaderModifier", headers(&self.request_header_modifier)),
-            "ResponseHeaderModifier" => ("responseHeaderModifier", headers(&self.response_header_modifier)),
+            "RequestHeaderModifier" => (
+                "requestHeaderModifier",
+                headers(&self.request_header_modifier),
+            ),
+            "ResponseHeaderModifier" => (
+                "responseHeaderModifier",
+                headers(&self.response_header_modifier),
+            ),
             "RequestRedirect" => ("requestRedirect", url(&self.request_redirect)),
             "URLRewrite" => ("urlRewrite", url(&self.url_rewrite)),
             Self::MIRROR => return Ok(()),
             "CORS" => ("cors", self.cors.as_ref().map(cors::check)),
-            other => return Err(format!("type is {other}, which is not a filter of the standard channel")),
+            other => {
+                return Err(format!(
+                    "type is {other}, which is not a filter of the standard channel"
+                ));
+            }
         };
-        checked.unwrap_or_else(|| Err("must be set".to_owned())).map_err(|why| format!("{field}: {why}"))
+        checked
+            .unwrap_or_else(|| Err("must be set".to_owned()))
+            .map_err(|why| format!("{field}: {why}"))
     }
 
     pub(crate) fn replaces_prefix(&self) -> bool {
-        let mut paths = self.request_redirect.iter().chain(&self.url_rewrite).flat_map(|modifier| &modifier.path);
+        let mut paths = self
+            .request_redirect
+            .iter()
+            .chain(&self.url_rewrite)
+            .flat_map(|modifier| &modifier.path);
         paths.any(|path| path.replace_prefix_match.is_some())
     }
 
@@ -115,7 +151,11 @@ impl Filter {
         origin: Origin<'_>,
         prefix_len: usize,
     ) -> Option<Response<()>> {
-        if let Some(preflight) = self.cors.as_ref().and_then(|cors| cors::preflight(cors, request)) {
+        if let Some(preflight) = self
+            .cors
+            .as_ref()
+            .and_then(|cors| cors::preflight(cors, request))
+        {
             return Some(preflight);
         }
         if let Some(modifier) = &self.request_header_modifier {
@@ -127,7 +167,12 @@ impl Filter {
             (None, None) => Ok(None),
         };
         // The filter was validated, so the only possible error is a path that is too long.
-        done.unwrap_or_else(|_| Response::builder().status(StatusCode::URI_TOO_LONG).body(()).ok())
+        done.unwrap_or_else(|_| {
+            Response::builder()
+                .status(StatusCode::URI_TOO_LONG)
+                .body(())
+                .ok()
+        })
     }
 
     /// `origin` is the request's `Origin` header.
@@ -155,7 +200,11 @@ impl HeaderModifier {
         }
         let mut names = written().map(|header| &header.name).chain(&self.remove);
         let framing = names.find(|name| FRAMING.contains(&name.to_ascii_lowercase().as_str()));
-        framing.map_or(Ok(()), |name| Err(format!("the header {name} belongs to the connection and cannot be changed")))
+        framing.map_or(Ok(()), |name| {
+            Err(format!(
+                "the header {name} belongs to the connection and cannot be changed"
+            ))
+        })
     }
 
     fn apply(&self, headers: &mut HeaderMap) {
@@ -174,51 +223,108 @@ impl HeaderModifier {
 impl UrlModifier {
     fn check(&self) -> Result<(), String> {
         let is_path = |path: &String| {
-            path.is_empty() || (path.starts_with('/') && path.parse::<PathAndQuery>().is_ok_and(|p| p.path() == path))
+            path.is_empty()
+                || (path.starts_with('/')
+                    && path.parse::<PathAndQuery>().is_ok_and(|p| p.path() == path))
         };
-        let paths = self.path.iter().flat_map(|path| [&path.replace_full_path, &path.replace_prefix_match]);
-        let is_host = |name: &String| name.parse::<Authority>().is_ok_and(|parsed| parsed.host() == name);
+        let paths = self
+            .path
+            .iter()
+            .flat_map(|path| [&path.replace_full_path, &path.replace_prefix_match]);
+        let is_host = |name: &String| {
+            name.parse::<Authority>()
+                .is_ok_and(|parsed| parsed.host() == name)
+        };
         let checks = [
-            (paths.flatten().all(is_path), "path must begin with /, and have no query"),
-            (self.hostname.iter().all(is_host), "hostname must be a name without a port"),
-            (matches!(self.scheme.as_deref(), None | Some("http" | "https")), "scheme must be http or https"),
-            (matches!(self.status_code, None | Some(301..=303 | 307 | 308)), "statusCode must be a redirect status"),
+            (
+                paths.flatten().all(is_path),
+                "path must begin with /, and have no query",
+            ),
+            (
+                self.hostname.iter().all(is_host),
+                "hostname must be a name without a port",
+            ),
+            (
+                matches!(self.scheme.as_deref(), None | Some("http" | "https")),
+                "scheme must be http or https",
+            ),
+            (
+                matches!(self.status_code, None | Some(301..=303 | 307 | 308)),
+                "statusCode must be a redirect status",
+            ),
         ];
-        checks.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, why)| Err(why.to_owned()))
+        checks
+            .into_iter()
+            .find(|(holds, _)| !holds)
+            .map_or(Ok(()), |(_, why)| Err(why.to_owned()))
     }
 
     /// The new path, with the request's query.
     fn target(&self, request: &Parts, prefix_len: usize) -> String {
         let current = request.uri.path();
         let path = match &self.path {
-            Some(PathModifier { replace_full_path: Some(full), .. }) => full.clone(),
-            Some(PathModifier { replace_prefix_match: Some(prefix), .. }) => {
+            Some(PathModifier {
+                replace_full_path: Some(full),
+                ..
+            }) => full.clone(),
+            Some(PathModifier {
+                replace_prefix_match: Some(prefix),
+                ..
+            }) => {
                 // An escaped slash has matched as the end of the prefix.
                 let rest = current.get(prefix_len..).unwrap_or_default();
-                let (slash, rest) = rest.strip_prefix("%2F").map_or(("", rest), |rest| ("/", rest));
+                let (slash, rest) = rest
+                    .strip_prefix("%2F")
+                    .map_or(("", rest), |rest| ("/", rest));
                 [prefix.trim_end_matches('/'), slash, rest].concat()
             }
             _ => current.to_owned(),
         };
-        let path = if path.starts_with('/') { path } else { format!("/{path}") };
+        let path = if path.starts_with('/') {
+            path
+        } else {
+            format!("/{path}")
+        };
         match request.uri.query() {
             Some(query) => format!("{path}?{query}"),
             None => path,
         }
     }
 
-    fn redirect(&self, request: &Parts, origin: Origin<'_>, prefix_len: usize) -> http::Result<Response<()>> {
+    fn redirect(
+        &self,
+        request: &Parts,
+        origin: Origin<'_>,
+        prefix_len: usize,
+    ) -> http::Result<Response<()>> {
         let scheme = self.scheme.as_deref().unwrap_or(origin.scheme);
         let usual = if scheme == "https" { 443 } else { 80 };
-        let port = self.port.unwrap_or(if self.scheme.is_some() { usual } else { origin.port });
-        let port = if port == usual { String::new() } else { format!(":{port}") };
+        let port = self.port.unwrap_or(if self.scheme.is_some() {
+            usual
+        } else {
+            origin.port
+        });
+        let port = if port == usual {
+            String::new()
+        } else {
+            format!(":{port}")
+        };
         let host = self.hostname.as_deref().unwrap_or(origin.host);
-        let location = format!("{scheme}://{host}{port}{}", self.target(request, prefix_len));
-        Response::builder().status(self.status_code.unwrap_or(302)).header(LOCATION, location).body(())
+        let location = format!(
+            "{scheme}://{host}{port}{}",
+            self.target(request, prefix_len)
+        );
+        Response::builder()
+            .status(self.status_code.unwrap_or(302))
+            .header(LOCATION, location)
+            .body(())
     }
 
     fn rewrite(&self, request: &mut Parts, prefix_len: usize) -> http::Result<()> {
-        request.uri = self.target(request, prefix_len).parse::<PathAndQuery>()?.into();
+        request.uri = self
+            .target(request, prefix_len)
+            .parse::<PathAndQuery>()?
+            .into();
         if let Some(hostname) = &self.hostname {
             request.headers.insert(HOST, hostname.parse()?);
         }

@@ -7,8 +7,15 @@ pub(crate) fn key(hostname: &str) -> &str {
 
 /// The keys of the hostnames that match a host, the most specific first.
 pub(crate) fn candidates(host: &str) -> impl Iterator<Item = &str> {
-    let wildcards = host.match_indices('.').filter(|(at, _)| *at > 0).map(|(at, _)| &host[at..]);
-    Some(host).filter(|host| !host.starts_with('.')).into_iter().chain(wildcards).chain([""])
+    let wildcards = host
+        .match_indices('.')
+        .filter(|(at, _)| *at > 0)
+        .map(|(at, _)| &host[at..]);
+    Some(host)
+        .filter(|host| !host.starts_with('.'))
+        .into_iter()
+        .chain(wildcards)
+        .chain([""])
 }
 
 /// Whether a host matches both hostnames.

@@ -37,8 +37,9 @@ pub use hostname::intersects;
 pub use matched::{CanaryChoice, Matched};
 pub use matcher::{Match, ValueMatch, compile_budget};
 pub use part::{
-    Backend, BackendTls, Certificate, ClientValidation, Frontend, Listener, Mirror, Mode, NAMESPACE, PART_KEY,
-    PROXY_ANNOTATION, PROXY_PORTS, Part, REPORT_ANNOTATION, Report, Route, Rule, Socket, Target,
+    Backend, BackendTls, Certificate, ClientValidation, Frontend, Listener, Mirror, Mode,
+    NAMESPACE, PART_KEY, PROXY_ANNOTATION, PROXY_PORTS, Part, REPORT_ANNOTATION, Report, Route,
+    Rule, Socket, Target,
 };
 pub use path::{canonical, is_resolved, normalize};
 pub use table::{MATCH_STEPS_MAX, Open, Table, Unrouted};

@@ -108,8 +108,15 @@ pub fn compile_budget() -> Budget {
 
 impl Match {
     fn of_path(kind: &str, value: &str) -> Self {
-        let path = ValueMatch { r#type: kind.to_owned(), value: value.to_owned(), name: String::new() };
-        Self { path: Some(path), ..Self::default() }
+        let path = ValueMatch {
+            r#type: kind.to_owned(),
+            value: value.to_owned(),
+            name: String::new(),
+        };
+        Self {
+            path: Some(path),
+            ..Self::default()
+        }
     }
 
     /// The match for a path of an Ingress.
@@ -123,13 +130,23 @@ impl Match {
         budget: &mut Budget,
     ) -> Result<Self, String> {
         let restricts = annotations.restricts();
-        let one = Self::of_ingress_unchecked(path, path_type, annotations.is_regex(path, restricts), restricts);
+        let one = Self::of_ingress_unchecked(
+            path,
+            path_type,
+            annotations.is_regex(path, restricts),
+            restricts,
+        );
         Matcher::new(&one, budget).map(|_| one)
     }
 
     /// The same without compiling, for a part that will be closed.
     #[must_use]
-    pub fn of_ingress_unchecked(path: &str, path_type: &str, use_regex: bool, restricts: bool) -> Self {
+    pub fn of_ingress_unchecked(
+        path: &str,
+        path_type: &str,
+        use_regex: bool,
+        restricts: bool,
+    ) -> Self {
         // A restriction must cover all that it may in ingress-nginx, where `use-regex` of one
         // Ingress applies to the whole host.
         let kind = match path_type {
@@ -143,7 +160,15 @@ impl Match {
     }
 
     pub(crate) fn of_start(start: &str, outranks_prefixes: bool) -> Self {
-        Self::of_path(if outranks_prefixes { ALL_PATHS } else { PREFIX_REGEX }, start).without_regexes()
+        Self::of_path(
+            if outranks_prefixes {
+                ALL_PATHS
+            } else {
+                PREFIX_REGEX
+            },
+            start,
+        )
+        .without_regexes()
     }
 
     /// A match with the same precedence that accepts at least the same requests.
@@ -151,16 +176,26 @@ impl Match {
         let mut wider = self.clone();
         if let Some(path) = &mut wider.path {
             if path.value.len() > PATH_BYTES_MAX {
-                path.value = literal_start(&path.value).chars().take(PATH_BYTES_MAX).collect();
+                path.value = literal_start(&path.value)
+                    .chars()
+                    .take(PATH_BYTES_MAX)
+                    .collect();
                 PREFIX_REGEX.clone_into(&mut path.r#type);
             }
             match path.r#type.as_str() {
                 REGEX => REGEX_START.clone_into(&mut path.r#type),
-                PREFIX_REGEX => (path.name, path.value) = (START.to_owned(), padded_start(&path.value)),
+                PREFIX_REGEX => {
+                    (path.name, path.value) = (START.to_owned(), padded_start(&path.value))
+                }
                 _ => {}
             }
         }
-        for one in wider.headers.iter_mut().chain(&mut wider.query_params).filter(|one| one.r#type == REGEX) {
+        for one in wider
+            .headers
+            .iter_mut()
+            .chain(&mut wider.query_params)
+            .filter(|one| one.r#type == REGEX)
+        {
             (one.r#type, one.value) = (PRESENT.to_owned(), String::new());
         }
         wider
@@ -168,7 +203,11 @@ impl Match {
 
     /// Text with which all matching paths begin, apart from its case.
     pub(crate) fn path_start(&self) -> String {
-        match self.without_regexes().path.map(|path| Pattern::of_path(&path, &mut Budget::new(0))) {
+        match self
+            .without_regexes()
+            .path
+            .map(|path| Pattern::of_path(&path, &mut Budget::new(0)))
+        {
             Some(Ok(
                 Pattern::Exact(start)
                 | Pattern::Prefix(start)
@@ -185,10 +224,13 @@ impl Match {
         match (service, method) {
             (None, None) => Self::default(),
             _ if kind == REGEX => {
-                let [service, method] = [service, method].map(|it| it.unwrap_or("[^/]+").trim_matches(['^', '$']));
+                let [service, method] =
+                    [service, method].map(|it| it.unwrap_or("[^/]+").trim_matches(['^', '$']));
                 Self::of_path(kind, &format!("/(?:{service})/(?:{method})"))
             }
-            (Some(service), Some(method)) => Self::of_path("Exact", &format!("/{service}/{method}")),
+            (Some(service), Some(method)) => {
+                Self::of_path("Exact", &format!("/{service}/{method}"))
+            }
             (Some(service), None) => Self::of_path("PathPrefix", &format!("/{service}")),
             (None, Some(method)) => Self::of_path(LAST_SEGMENT, &format!("/{method}")),
         }
@@ -203,7 +245,10 @@ impl Match {
     /// The number of its regular expressions.
     #[must_use]
     pub fn regexes(&self) -> usize {
-        let path = self.path.iter().filter(|path| path.r#type != PREFIX_REGEX || path.name != START);
+        let path = self
+            .path
+            .iter()
+            .filter(|path| path.r#type != PREFIX_REGEX || path.name != START);
         let values = path.chain(&self.headers).chain(&self.query_params);
         values.filter(|value| value.r#type.ends_with(REGEX)).count()
     }
@@ -211,17 +256,32 @@ impl Match {
 
 /// A regular expression for the literal start of `pattern`, with the same rank among prefixes.
 fn padded_start(pattern: &str) -> String {
-    let (start, rank) = (literal_start(pattern), |text: &str| text.trim_end_matches('/').len());
-    std::iter::repeat_n('^', rank(pattern) - rank(start)).chain(start.chars()).take(PATH_BYTES_MAX).collect()
+    let start = literal_start(pattern);
+    let rank = |text: &str| text.trim_end_matches('/').len();
+    std::iter::repeat_n('^', rank(pattern) - rank(start))
+        .chain(start.chars())
+        .take(PATH_BYTES_MAX)
+        .collect()
 }
 
-const WHOLE_VALUE: Options = Options { anchor: Anchor::Both, ..Options::new(REGEX_BYTES_MAX) };
+const WHOLE_VALUE: Options = Options {
+    anchor: Anchor::Both,
+    ..Options::new(REGEX_BYTES_MAX)
+};
 /// The canonical form of a path is ASCII. Headers have no encoding, and are matched by bytes.
-const WHOLE_ASCII: Options = Options { is_for_ascii: true, ..WHOLE_VALUE };
-const PATH_PREFIX: Options = Options { anchor: Anchor::Start, ignores_case: true, ..WHOLE_ASCII };
+const WHOLE_ASCII: Options = Options {
+    is_for_ascii: true,
+    ..WHOLE_VALUE
+};
+const PATH_PREFIX: Options = Options {
+    anchor: Anchor::Start,
+    ignores_case: true,
+    ..WHOLE_ASCII
+};
 
 fn regex(value: &str, options: Options, budget: &mut Budget) -> Result<Regex, String> {
-    Regex::new(value, options, budget).map_err(|why| format!("value must be a regular expression: {why}"))
+    Regex::new(value, options, budget)
+        .map_err(|why| format!("value must be a regular expression: {why}"))
 }
 
 impl Pattern {
@@ -230,7 +290,9 @@ impl Pattern {
             "Exact" => Ok(Self::Exact(value.to_owned())),
             REGEX => Ok(Self::Regex(regex(value, options, budget)?, value.len())),
             PRESENT => Ok(Self::StringPrefix(String::new())),
-            other => Err(format!("type is {other:?}, but must be Exact or RegularExpression")),
+            other => Err(format!(
+                "type is {other:?}, but must be Exact or RegularExpression"
+            )),
         }
     }
 
@@ -238,8 +300,11 @@ impl Pattern {
         let too_long = || format!("value must have at most {PATH_BYTES_MAX} bytes");
         let normal = || {
             let normal = normalize(&path.value).map(|normal| canonical(&normal).into_owned());
-            let normal = normal.ok_or_else(|| format!("value {:?} is not an absolute path", path.value))?;
-            Some(normal).filter(|normal| normal.len() <= PATH_BYTES_MAX).ok_or_else(too_long)
+            let normal =
+                normal.ok_or_else(|| format!("value {:?} is not an absolute path", path.value))?;
+            Some(normal)
+                .filter(|normal| normal.len() <= PATH_BYTES_MAX)
+                .ok_or_else(too_long)
         };
         let prefix_len = path.value.trim_end_matches('/').len();
         match path.r#type.as_str() {
@@ -248,28 +313,45 @@ impl Pattern {
             "Exact" => Ok(Self::Exact(normal()?)),
             STRING_PREFIX => Ok(Self::StringPrefix(normal()?)),
             ALL_PATHS => Ok(Self::Start(path.value.clone(), (2, usize::MAX))),
-            REGEX_START => Ok(Self::Start(literal_start(&path.value).to_owned(), (2, path.value.len()))),
-            PREFIX_REGEX if path.name == START => {
-                Ok(Self::Start(literal_start(&path.value).to_owned(), (1, prefix_len)))
-            }
+            REGEX_START => Ok(Self::Start(
+                literal_start(&path.value).to_owned(),
+                (2, path.value.len()),
+            )),
+            PREFIX_REGEX if path.name == START => Ok(Self::Start(
+                literal_start(&path.value).to_owned(),
+                (1, prefix_len),
+            )),
             LAST_SEGMENT => Ok(Self::Suffix(normal()?)),
-            PREFIX_REGEX => Ok(Self::PrefixRegex(regex(&path.value, PATH_PREFIX, budget)?, prefix_len)),
+            PREFIX_REGEX => Ok(Self::PrefixRegex(
+                regex(&path.value, PATH_PREFIX, budget)?,
+                prefix_len,
+            )),
             other => Self::new(other, &path.value, WHOLE_ASCII, budget),
         }
     }
 
     fn matches(&self, text: &str, budget: &mut Budget) -> Result<bool, Exhausted> {
         let (own, is_match) = match self {
-            Self::Regex(regex, _) | Self::PrefixRegex(regex, _) => return regex.is_match(text.as_bytes(), budget),
+            Self::Regex(regex, _) | Self::PrefixRegex(regex, _) => {
+                return regex.is_match(text.as_bytes(), budget);
+            }
             Self::Exact(exact) => (exact, text == exact),
             Self::StringPrefix(prefix) => (prefix, text.starts_with(prefix)),
-            Self::Start(start, _) => (start, text.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start))),
+            Self::Start(start, _) => (
+                start,
+                text.get(..start.len())
+                    .is_some_and(|it| it.eq_ignore_ascii_case(start)),
+            ),
             Self::Suffix(suffix) => (suffix, text.ends_with(suffix)),
-            Self::Prefix(prefix) => {
-                (prefix, text.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')))
-            }
+            Self::Prefix(prefix) => (
+                prefix,
+                text.strip_prefix(prefix)
+                    .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+            ),
         };
-        budget.spend(CONDITION_STEPS + own.len() / BYTES_PER_STEP).map(|()| is_match)
+        budget
+            .spend(CONDITION_STEPS + own.len() / BYTES_PER_STEP)
+            .map(|()| is_match)
     }
 }
 
@@ -283,8 +365,8 @@ fn by_name<N: PartialEq>(
     let mut patterns: Vec<(N, Pattern)> = Vec::new();
     for (index, one) in all.iter().enumerate() {
         let name = parse(&one.name).ok_or_else(|| format!("{field}[{index}].name is not valid"))?;
-        let pattern =
-            Pattern::new(&one.r#type, &one.value, options, budget).map_err(|why| format!("{field}[{index}].{why}"))?;
+        let pattern = Pattern::new(&one.r#type, &one.value, options, budget)
+            .map_err(|why| format!("{field}[{index}].{why}"))?;
         if patterns.iter().all(|(earlier, _)| *earlier != name) {
             patterns.push((name, pattern));
         }
@@ -294,12 +376,34 @@ fn by_name<N: PartialEq>(
 
 impl Matcher {
     pub(crate) fn new(wanted: &Match, budget: &mut Budget) -> Result<Self, String> {
-        let path = wanted.path.as_ref().map_or(Ok(Pattern::Prefix(String::new())), |it| Pattern::of_path(it, budget));
+        let path = wanted
+            .path
+            .as_ref()
+            .map_or(Ok(Pattern::Prefix(String::new())), |it| {
+                Pattern::of_path(it, budget)
+            });
         Ok(Self {
             path: path.map_err(|why| format!("path.{why}"))?,
-            method: wanted.method.as_deref().map(str::parse).transpose().map_err(|_| "method is not valid")?,
-            headers: by_name("headers", &wanted.headers, |name| name.parse().ok(), WHOLE_ASCII, budget)?,
-            query: by_name("queryParams", &wanted.query_params, |name| Some(name.to_owned()), WHOLE_VALUE, budget)?,
+            method: wanted
+                .method
+                .as_deref()
+                .map(str::parse)
+                .transpose()
+                .map_err(|_| "method is not valid")?,
+            headers: by_name(
+                "headers",
+                &wanted.headers,
+                |name| name.parse().ok(),
+                WHOLE_ASCII,
+                budget,
+            )?,
+            query: by_name(
+                "queryParams",
+                &wanted.query_params,
+                |name| Some(name.to_owned()),
+                WHOLE_VALUE,
+                budget,
+            )?,
         })
     }
 
@@ -314,7 +418,13 @@ impl Matcher {
             Pattern::Suffix(_) => (1, 1),
             Pattern::Start(_, rank) => *rank,
         };
-        (kind, len, self.method.is_some(), self.headers.len(), self.query.len())
+        (
+            kind,
+            len,
+            self.method.is_some(),
+            self.headers.len(),
+            self.query.len(),
+        )
     }
 
     /// The whole segments with which all matching paths begin, if a table can be indexed by them.
@@ -327,7 +437,11 @@ impl Matcher {
 
     /// The groups of a matching path, by their numbers.
     pub(crate) fn groups(&self, path: &str, budget: &mut Budget) -> Result<Vec<String>, Exhausted> {
-        let groups = if let Pattern::PrefixRegex(regex, _) = &self.path { regex.groups(path, budget)? } else { None };
+        let groups = if let Pattern::PrefixRegex(regex, _) = &self.path {
+            regex.groups(path, budget)?
+        } else {
+            None
+        };
         // A template has at most as many variables as there are groups.
         budget.spend(groups.map_or(0, |all| all.len() * path.len() / BYTES_PER_STEP))?;
         Ok(groups.into_iter().flatten().map(str::to_owned).collect())
@@ -343,27 +457,46 @@ impl Matcher {
 
     /// The length of the matched path prefix.
     pub(crate) fn prefix_len(&self) -> usize {
-        if let Pattern::Prefix(prefix) = &self.path { prefix.len() } else { 0 }
+        if let Pattern::Prefix(prefix) = &self.path {
+            prefix.len()
+        } else {
+            0
+        }
     }
 
-    pub(crate) fn matches(&self, request: &Request<'_>, budget: &mut Budget) -> Result<bool, Exhausted> {
+    pub(crate) fn matches(
+        &self,
+        request: &Request<'_>,
+        budget: &mut Budget,
+    ) -> Result<bool, Exhausted> {
         if !self.path.matches(&request.path, budget)?
-            || self.method.as_ref().is_some_and(|it| it != request.head.method)
+            || self
+                .method
+                .as_ref()
+                .is_some_and(|it| it != request.head.method)
         {
             return Ok(false);
         }
         for (name, pattern) in &self.headers {
             let values = request.head.headers.get_all(name).iter();
-            let values = Vec::from_iter(values.map(|value| String::from_utf8_lossy(value.as_bytes())));
+            let values =
+                Vec::from_iter(values.map(|value| String::from_utf8_lossy(value.as_bytes())));
             let text = values.join(",");
-            budget.spend((values.len() + 1) * CONDITION_STEPS + (name.as_str().len() + text.len()) / BYTES_PER_STEP)?;
+            budget.spend(
+                (values.len() + 1) * CONDITION_STEPS
+                    + (name.as_str().len() + text.len()) / BYTES_PER_STEP,
+            )?;
             if values.is_empty() || !pattern.matches(&text, budget)? {
                 return Ok(false);
             }
         }
         for (name, pattern) in &self.query {
             budget.spend(CONDITION_STEPS + name.len() / BYTES_PER_STEP)?;
-            if !request.query().get(name.as_str()).map_or(Ok(false), |value| pattern.matches(value, budget))? {
+            if !request
+                .query()
+                .get(name.as_str())
+                .map_or(Ok(false), |value| pattern.matches(value, budget))?
+            {
                 return Ok(false);
             }
         }
@@ -381,13 +514,19 @@ pub(crate) struct Request<'a> {
 
 impl<'a> Request<'a> {
     pub(crate) fn new(head: &'a Parts) -> Self {
-        Self { head, path: canonical(head.uri.path()), query: OnceCell::new() }
+        Self {
+            head,
+            path: canonical(head.uri.path()),
+            query: OnceCell::new(),
+        }
     }
 
     /// The first value of each parameter.
     fn query(&self) -> &HashMap<Cow<'a, str>, Cow<'a, str>> {
         self.query.get_or_init(|| {
-            let all = Vec::from_iter(form_urlencoded::parse(self.head.uri.query().unwrap_or_default().as_bytes()));
+            let all = Vec::from_iter(form_urlencoded::parse(
+                self.head.uri.query().unwrap_or_default().as_bytes(),
+            ));
             all.into_iter().rev().collect()
         })
     }

@@ -101,9 +101,13 @@ impl Part {
     pub fn targets(&self) -> impl Iterator<Item = &Target> {
         let rules = || self.routes.iter().flat_map(|route| &route.rules);
         let backends = || rules().flat_map(|rule| &rule.backends);
-        let mirrors = rules().flat_map(|rule| &rule.mirrors).chain(backends().flat_map(|backend| &backend.mirrors));
+        let mirrors = rules()
+            .flat_map(|rule| &rule.mirrors)
+            .chain(backends().flat_map(|backend| &backend.mirrors));
         let targets = backends().filter_map(|backend| backend.target.as_ref());
-        targets.chain(mirrors.map(|mirror| &mirror.target)).chain(&self.auth_target)
+        targets
+            .chain(mirrors.map(|mirror| &mirror.target))
+            .chain(&self.auth_target)
     }
 }
 
@@ -284,19 +288,34 @@ impl Rule {
         }
         let check = |filters: &[Filter]| {
             let mut all = filters.iter().enumerate();
-            all.try_for_each(|(index, filter)| filter.check().map_err(|why| format!("filters[{index}].{why}")))
+            all.try_for_each(|(index, filter)| {
+                filter
+                    .check()
+                    .map_err(|why| format!("filters[{index}].{why}"))
+            })
         };
         for (index, backend) in self.backends.iter().enumerate() {
             check(&backend.filters).map_err(|why| format!("backendRefs[{index}].{why}"))?;
         }
         check(&self.filters)?;
-        if !self.backends.is_empty() && self.filters.iter().any(|filter| filter.r#type == "RequestRedirect") {
+        if !self.backends.is_empty()
+            && self
+                .filters
+                .iter()
+                .any(|filter| filter.r#type == "RequestRedirect")
+        {
             return Err("backendRefs must be empty with a RequestRedirect filter".to_owned());
         }
-        let mut filters = self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters));
+        let mut filters = self
+            .filters
+            .iter()
+            .chain(self.backends.iter().flat_map(|backend| &backend.filters));
         let mut paths = self.matches.iter().filter_map(|one| one.path.as_ref());
         if filters.any(Filter::replaces_prefix) && paths.any(|path| path.r#type != "PathPrefix") {
-            return Err("matches must have the type PathPrefix for a filter with replacePrefixMatch".to_owned());
+            return Err(
+                "matches must have the type PathPrefix for a filter with replacePrefixMatch"
+                    .to_owned(),
+            );
         }
         Ok(())
     }

@@ -15,9 +15,13 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     let mut pieces = path.strip_prefix('/')?.split('%');
     let mut decoded = pieces.next()?.to_owned();
     for piece in pieces {
-        let (digits, rest) = piece.split_at_checked(2).filter(|(digits, _)| !digits.starts_with('+'))?;
+        let (digits, rest) = piece
+            .split_at_checked(2)
+            .filter(|(digits, _)| !digits.starts_with('+'))?;
         match u8::from_str_radix(digits, 16).ok()? {
-            byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => decoded.push(byte.into()),
+            byte if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) => {
+                decoded.push(byte.into())
+            }
             _ => decoded.extend(["%", &digits.to_ascii_uppercase()]),
         }
         decoded.push_str(rest);
@@ -64,10 +68,16 @@ pub fn canonical(path: &str) -> Cow<'_, str> {
 
 /// The length of the prefix of `path` that corresponds to `prefix_len` bytes of its canonical form.
 pub(crate) fn prefix_len_in(path: &str, prefix_len: usize) -> usize {
-    let (mut bytes, mut taken, mut follows_slash) = (percent_decode_str(path), 0, false);
+    let mut bytes = percent_decode_str(path);
+    let mut taken = 0;
+    let mut follows_slash = false;
     let mut at = 0;
     while let Some(byte) = bytes.next().filter(|_| taken < prefix_len) {
-        at += if path.as_bytes().get(at) == Some(&b'%') { 3 } else { 1 };
+        at += if path.as_bytes().get(at) == Some(&b'%') {
+            3
+        } else {
+            1
+        };
         taken += if byte == b'/' {
             usize::from(!follows_slash)
         } else if is_plain(byte) {

@@ -78,13 +78,20 @@ struct Host<T> {
 
 impl<T> Default for Table<T> {
     fn default() -> Self {
-        Self { parts: HashMap::new(), servers: HashMap::new(), routes: HashMap::new() }
+        Self {
+            parts: HashMap::new(),
+            servers: HashMap::new(),
+            routes: HashMap::new(),
+        }
     }
 }
 
 impl<T> Clone for Open<T> {
     fn clone(&self) -> Self {
-        Self { compiled: Arc::clone(&self.compiled), index: self.index }
+        Self {
+            compiled: Arc::clone(&self.compiled),
+            index: self.index,
+        }
     }
 }
 
@@ -96,8 +103,11 @@ impl<T> Open<T> {
 
     /// The index of its entry in the part's `frontend.validations`.
     pub fn validation(&self) -> Option<usize> {
-        let (listener, mut all) = (self.listener(), self.compiled.part.frontend.validations.iter());
-        all.position(|it| listener.tls && listener.mode == Mode::Http && it.ports.contains(&listener.socket.port))
+        let listener = self.listener();
+        let mut all = self.compiled.part.frontend.validations.iter();
+        all.position(|it| {
+            listener.tls && listener.mode == Mode::Http && it.ports.contains(&listener.socket.port)
+        })
     }
 }
 
@@ -108,14 +118,32 @@ impl<T> Table<T> {
         let compiled = compiled.into();
         let part = &compiled.part;
         for (index, listener) in part.listeners.iter().enumerate() {
-            let all = self.server(&listener.socket).listeners.entry(key(&listener.hostname).into()).or_default();
-            all.push(Open { compiled: Arc::clone(&compiled), index });
-            all.sort_by_key(|open| (!open.listener().owner.is_empty(), open.compiled.part.rank.clone()));
+            let all = self
+                .server(&listener.socket)
+                .listeners
+                .entry(key(&listener.hostname).into())
+                .or_default();
+            all.push(Open {
+                compiled: Arc::clone(&compiled),
+                index,
+            });
+            all.sort_by_key(|open| {
+                (
+                    !open.listener().owner.is_empty(),
+                    open.compiled.part.rank.clone(),
+                )
+            });
         }
         let certificates = part.certificates.iter().zip(&compiled.keys);
-        for (certificate, certified) in certificates.filter(|(it, key)| key.is_some() || it.is_default()) {
+        for (certificate, certified) in
+            certificates.filter(|(it, key)| key.is_some() || it.is_default())
+        {
             for (socket, hostname) in &certificate.hosts {
-                let all = self.server(socket).certificates.entry(key(hostname).into()).or_default();
+                let all = self
+                    .server(socket)
+                    .certificates
+                    .entry(key(hostname).into())
+                    .or_default();
                 let at = all.partition_point(|(it, _)| it.part.rank <= part.rank);
                 all.insert(at, (Arc::clone(&compiled), certified.clone()));
             }
@@ -124,8 +152,18 @@ impl<T> Table<T> {
             let hosts = self.routes.entry(listener.clone()).or_default();
             let is_ingress = entries[0].is_ingress();
             let (indexed, others, merged, owners) = Default::default();
-            let empty = || Host { indexed, others, merged, owners, canaries: 0, is_ingress };
-            hosts.entry(hostname.into()).or_insert_with(empty).insert(key, entries);
+            let empty = || Host {
+                indexed,
+                others,
+                merged,
+                owners,
+                canaries: 0,
+                is_ingress,
+            };
+            hosts
+                .entry(hostname.into())
+                .or_insert_with(empty)
+                .insert(key, entries);
         }
         self.parts.insert(name.to_owned(), compiled);
     }
@@ -134,19 +172,39 @@ impl<T> Table<T> {
     pub fn remove(&mut self, name: &str) -> Option<Arc<Compiled<T>>> {
         let compiled = self.parts.remove(name)?;
         let is_other = |it: &Arc<Compiled<T>>| !Arc::ptr_eq(it, &compiled);
-        let listeners = compiled.part.listeners.iter().map(|listener| (&listener.socket, &listener.hostname));
-        let hosts = compiled.part.certificates.iter().flat_map(|one| &one.hosts).map(|(socket, name)| (socket, name));
+        let listeners = compiled
+            .part
+            .listeners
+            .iter()
+            .map(|listener| (&listener.socket, &listener.hostname));
+        let hosts = compiled
+            .part
+            .certificates
+            .iter()
+            .flat_map(|one| &one.hosts)
+            .map(|(socket, name)| (socket, name));
         for (socket, hostname) in listeners.chain(hosts).collect::<BTreeSet<_>>() {
-            let Some(server) = self.servers.get_mut(socket) else { continue };
-            retain(&mut server.listeners, key(hostname), |open| is_other(&open.compiled));
-            retain(&mut server.certificates, key(hostname), |(it, _)| is_other(it));
+            let Some(server) = self.servers.get_mut(socket) else {
+                continue;
+            };
+            retain(&mut server.listeners, key(hostname), |open| {
+                is_other(&open.compiled)
+            });
+            retain(&mut server.certificates, key(hostname), |(it, _)| {
+                is_other(it)
+            });
             if server.listeners.is_empty() && server.certificates.is_empty() {
                 self.servers.remove(socket);
             }
         }
         for ((listener, hostname, key), entries) in entries(&compiled) {
-            let Some(hosts) = self.routes.get_mut(listener) else { continue };
-            if hosts.get_mut(hostname).is_some_and(|host| host.remove(key, &entries)) {
+            let Some(hosts) = self.routes.get_mut(listener) else {
+                continue;
+            };
+            if hosts
+                .get_mut(hostname)
+                .is_some_and(|host| host.remove(key, &entries))
+            {
                 hosts.remove(hostname);
             }
             if hosts.is_empty() {
@@ -165,7 +223,10 @@ impl<T> Table<T> {
     /// The sockets that have a listener.
     #[must_use]
     pub fn sockets(&self) -> BTreeSet<Socket> {
-        let open = self.servers.iter().filter(|(_, server)| !server.listeners.is_empty());
+        let open = self
+            .servers
+            .iter()
+            .filter(|(_, server)| !server.listeners.is_empty());
         open.map(|(socket, _)| socket.clone()).collect()
     }
 
@@ -179,27 +240,47 @@ impl<T> Table<T> {
     #[must_use]
     pub fn listener(&self, socket: &Socket, host: &str) -> Option<&Open<T>> {
         let listeners = &self.servers.get(socket)?.listeners;
-        candidates(host).find_map(|name| listeners.get(name))?.first()
+        candidates(host)
+            .find_map(|name| listeners.get(name))?
+            .first()
     }
 
     /// The certificate for a client. The default one of the Ingresses has no namespace. No tenant
     /// can replace it for all hosts, or for a host of another that asks for it.
     #[must_use]
-    pub fn certificate(&self, socket: &Socket, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+    pub fn certificate(
+        &self,
+        socket: &Socket,
+        hello: &ClientHello<'_>,
+    ) -> Option<Arc<CertifiedKey>> {
         let certificates = &self.servers.get(socket)?.certificates;
         let mut asking = None;
-        for list in candidates(hello.server_name().unwrap_or_default()).filter_map(|name| certificates.get(name)) {
+        for list in candidates(hello.server_name().unwrap_or_default())
+            .filter_map(|name| certificates.get(name))
+        {
             let first = list.first()?.0.part.namespace();
-            let only = if first.is_empty() { Some(first) } else { asking };
-            let usable = list.iter().filter(|(it, _)| only.is_none_or(|only| it.part.namespace() == only));
-            let mut keys = usable.filter_map(|(_, key)| key.as_ref()).take(HOST_CERTIFICATES_MAX);
-            if let Some(key) =
-                keys.clone().find(|key| list.len() == 1 || matches_hello(key, hello)).or_else(|| keys.next())
+            let only = if first.is_empty() {
+                Some(first)
+            } else {
+                asking
+            };
+            let usable = list
+                .iter()
+                .filter(|(it, _)| only.is_none_or(|only| it.part.namespace() == only));
+            let mut keys = usable
+                .filter_map(|(_, key)| key.as_ref())
+                .take(HOST_CERTIFICATES_MAX);
+            if let Some(key) = keys
+                .clone()
+                .find(|key| list.len() == 1 || matches_hello(key, hello))
+                .or_else(|| keys.next())
             {
                 return Some(Arc::clone(key));
             }
             let default = certificates.get("").and_then(|list| list.first());
-            asking = asking.or(default.is_some_and(|(it, _)| it.part.namespace().is_empty()).then_some(first));
+            asking = asking.or(default
+                .is_some_and(|(it, _)| it.part.namespace().is_empty())
+                .then_some(first));
         }
         None
     }
@@ -208,7 +289,9 @@ impl<T> Table<T> {
     #[must_use]
     pub fn has_certificate(&self, socket: &Socket, host: &str, namespace: &str) -> bool {
         let lists = candidates(host).take(2).filter(|name| !name.is_empty());
-        let mut keys = lists.filter_map(|name| self.servers.get(socket)?.certificates.get(name)).flatten();
+        let mut keys = lists
+            .filter_map(|name| self.servers.get(socket)?.certificates.get(name))
+            .flatten();
         keys.any(|(it, _)| it.part.namespace() == namespace)
     }
 
@@ -231,36 +314,52 @@ impl<T> Table<T> {
         let is_other = |name: &str| {
             name != host
                 && (self.listener(socket, name).map(Open::listener) != Some(open.listener())
-                    || (!name.is_empty() && self.route_passthrough(open.listener(), host).is_some()))
+                    || (!name.is_empty()
+                        && self.route_passthrough(open.listener(), host).is_some()))
         };
         let Listener { tls, mode, .. } = open.listener();
-        if *tls != server_name.is_some() || *mode != Mode::Http || server_name.is_some_and(is_other) {
+        if *tls != server_name.is_some() || *mode != Mode::Http || server_name.is_some_and(is_other)
+        {
             return Err(Unrouted::Status(StatusCode::MISDIRECTED_REQUEST));
         }
         let hosts = self.routes.get(open.listener()).ok_or(NOT_FOUND)?;
-        let (request, mut budget) = (Request::new(request), Budget::new(steps));
+        let request = Request::new(request);
+        let mut budget = Budget::new(steps);
         // The Ingresses of the most specific host. Other namespaces get none of its requests.
         let mut closest: &[(CompactString, usize)] = &[];
         let mut payer: Option<&str> = None;
         for (labels, hostname) in candidates(host).enumerate() {
-            let Some(rules) = hosts.get(hostname) else { continue };
-            let (is_deep, owners) = (labels > 1 && !hostname.is_empty(), closest);
+            let Some(rules) = hosts.get(hostname) else {
+                continue;
+            };
+            let is_deep = labels > 1 && !hostname.is_empty();
+            let owners = closest;
             if closest.is_empty() && !is_deep {
                 closest = &rules.owners;
             }
-            let is_owner = |namespace: &str| owners.is_empty() || owners.iter().any(|(owner, _)| owner == namespace);
-            let may_serve = |namespace: &str| !rules.is_ingress || (!is_deep && is_owner(namespace));
+            let is_owner = |namespace: &str| {
+                owners.is_empty() || owners.iter().any(|(owner, _)| owner == namespace)
+            };
+            let may_serve =
+                |namespace: &str| !rules.is_ingress || (!is_deep && is_owner(namespace));
             // Rules that may not serve the request are not evaluated.
-            let Some((first, _)) = rules.owners.iter().find(|(owner, _)| may_serve(owner)) else { continue };
-            let is_alone = rules.owners.len() == 1 && payer.is_none_or(|earlier| earlier == first.as_str());
+            let Some((first, _)) = rules.owners.iter().find(|(owner, _)| may_serve(owner)) else {
+                continue;
+            };
+            let is_alone =
+                rules.owners.len() == 1 && payer.is_none_or(|earlier| earlier == first.as_str());
             let payer: &str = payer.insert(if is_alone { first.as_str() } else { "" });
             let exhausted = |_: Exhausted| Unrouted::Exhausted(payer.to_owned());
             let found = rules.find(&request.path, &mut budget, |entry, budget| {
                 budget.spend(1)?;
-                let is_permitted = rules.owners.len() == 1 || may_serve(entry.compiled.part.namespace());
-                Ok(is_permitted && (entry.is_prefix_only || entry.matcher().matches(&request, budget)?))
+                let is_permitted =
+                    rules.owners.len() == 1 || may_serve(entry.compiled.part.namespace());
+                Ok(is_permitted
+                    && (entry.is_prefix_only || entry.matcher().matches(&request, budget)?))
             });
-            let Some(entry) = found.map_err(exhausted)? else { continue };
+            let Some(entry) = found.map_err(exhausted)? else {
+                continue;
+            };
             let matched = Matched::of_request(entry, rules.canary(entry), &request, &mut budget);
             return Ok((open, matched.map_err(exhausted)?));
         }
@@ -271,7 +370,8 @@ impl<T> Table<T> {
     #[must_use]
     pub fn route_connection(&self, listener: &Listener, server_name: &str) -> Option<Matched<T>> {
         let hosts = self.routes.get(listener)?;
-        let entry = candidates(server_name).find_map(|hostname| hosts.get(hostname)?.others.first())?;
+        let entry =
+            candidates(server_name).find_map(|hostname| hosts.get(hostname)?.others.first())?;
         Some(Matched::new(entry.clone()))
     }
 
@@ -279,28 +379,57 @@ impl<T> Table<T> {
     /// applies, since the hosts below it may belong to other namespaces.
     #[must_use]
     pub fn route_passthrough(&self, https: &Listener, server_name: &str) -> Option<Matched<T>> {
-        let host = self.routes.get(&Listener { mode: Mode::Passthrough, ..https.clone() })?.get(server_name)?;
-        host.others.first().filter(|_| host.is_ingress).cloned().map(Matched::new)
+        let host = self
+            .routes
+            .get(&Listener {
+                mode: Mode::Passthrough,
+                ..https.clone()
+            })?
+            .get(server_name)?;
+        host.others
+            .first()
+            .filter(|_| host.is_ingress)
+            .cloned()
+            .map(Matched::new)
     }
 
     fn server(&mut self, socket: &Socket) -> &mut Server<T> {
-        let empty = || Server { listeners: HashMap::new(), certificates: HashMap::new() };
+        let empty = || Server {
+            listeners: HashMap::new(),
+            certificates: HashMap::new(),
+        };
         self.servers.entry(socket.clone()).or_insert_with(empty)
     }
 }
 
 /// Each match of a part, for each of its listeners and hostnames. They are grouped by their list,
 /// so that a change goes through each list once.
-fn entries<T>(compiled: &Arc<Compiled<T>>) -> HashMap<(&Listener, &str, Option<String>), Vec<Entry<T>>> {
+fn entries<T>(
+    compiled: &Arc<Compiled<T>>,
+) -> HashMap<(&Listener, &str, Option<String>), Vec<Entry<T>>> {
     let mut lists = HashMap::<_, Vec<_>>::new();
     for (number, rule) in compiled.rules.iter().enumerate() {
         let route = &compiled.part.routes[rule.source[0]];
-        for (index, is_prefix_only) in rule.matchers.iter().map(Matcher::is_prefix_only).enumerate() {
-            let entry = Entry { compiled: Arc::clone(compiled), place: [number, index], is_prefix_only };
-            for (listener, hostname) in
-                route.listeners.iter().flat_map(|on| route.hostnames.iter().map(move |name| (on, name)))
+        for (index, is_prefix_only) in rule
+            .matchers
+            .iter()
+            .map(Matcher::is_prefix_only)
+            .enumerate()
+        {
+            let entry = Entry {
+                compiled: Arc::clone(compiled),
+                place: [number, index],
+                is_prefix_only,
+            };
+            for (listener, hostname) in route
+                .listeners
+                .iter()
+                .flat_map(|on| route.hostnames.iter().map(move |name| (on, name)))
             {
-                lists.entry((listener, key(hostname), entry.key())).or_default().push(entry.clone());
+                lists
+                    .entry((listener, key(hostname), entry.key()))
+                    .or_default()
+                    .push(entry.clone());
             }
         }
     }
@@ -308,7 +437,9 @@ fn entries<T>(compiled: &Arc<Compiled<T>>) -> HashMap<(&Listener, &str, Option<S
 }
 
 fn retain<V>(lists: &mut Lists<V>, key: &str, keeps: impl Fn(&V) -> bool) {
-    let Some(list) = lists.get_mut(key) else { return };
+    let Some(list) = lists.get_mut(key) else {
+        return;
+    };
     list.retain(|value| keeps(value));
     if list.is_empty() {
         lists.remove(key);
@@ -329,7 +460,10 @@ impl<T> Entry<T> {
         if self.is_canary() {
             return Some(self.canary_key());
         }
-        self.matcher().key().filter(|_| !self.rule().matches.is_empty()).map(str::to_owned)
+        self.matcher()
+            .key()
+            .filter(|_| !self.rule().matches.is_empty())
+            .map(str::to_owned)
     }
 }
 
@@ -344,7 +478,10 @@ impl<T> Host<T> {
         }
         if entries[0].compiled.part.is_merged {
             let merged = self.merged.entry(namespace.into()).or_default();
-            merged.extend(entries.iter().map(|entry| Entry { is_prefix_only: false, ..entry.clone() }));
+            merged.extend(entries.iter().map(|entry| Entry {
+                is_prefix_only: false,
+                ..entry.clone()
+            }));
             merged.sort_by(|a, b| a.order().cmp(&b.order()));
         }
         let list = match key {
@@ -358,7 +495,8 @@ impl<T> Host<T> {
 
     /// Returns whether the host is empty afterwards.
     fn remove(&mut self, key: Option<String>, entries: &[Entry<T>]) -> bool {
-        let (compiled, is_canary) = (&entries[0].compiled, entries[0].is_canary());
+        let compiled = &entries[0].compiled;
+        let is_canary = entries[0].is_canary();
         self.canaries -= usize::from(is_canary);
         self.owners.retain_mut(|(owner, count)| {
             *count -= usize::from(!is_canary && *owner == compiled.part.namespace());
@@ -384,19 +522,36 @@ impl<T> Host<T> {
     ) -> Result<Option<&'a Entry<T>>, Exhausted> {
         let mut first = |list: &'a [Entry<T>], budget: &mut Budget| {
             list.iter()
-                .find_map(|it| matches(it, budget).map(|is_match| is_match.then_some(it)).transpose())
+                .find_map(|it| {
+                    matches(it, budget)
+                        .map(|is_match| is_match.then_some(it))
+                        .transpose()
+                })
                 .transpose()
         };
-        let slashes = path.get(..=PATH_BYTES_MAX).unwrap_or(path).rmatch_indices('/').map(|(at, _)| at);
+        let slashes = path
+            .get(..=PATH_BYTES_MAX)
+            .unwrap_or(path)
+            .rmatch_indices('/')
+            .map(|(at, _)| at);
         let mut indexed = None;
-        for end in Some(path.len()).filter(|len| *len <= PATH_BYTES_MAX).into_iter().chain(slashes) {
+        for end in Some(path.len())
+            .filter(|len| *len <= PATH_BYTES_MAX)
+            .into_iter()
+            .chain(slashes)
+        {
             budget.spend(1 + end / BYTES_PER_STEP)?;
-            indexed = first(self.indexed.get(&path[..end]).map_or(&[], List::as_slice), budget)?;
+            indexed = first(
+                self.indexed.get(&path[..end]).map_or(&[], List::as_slice),
+                budget,
+            )?;
             if indexed.is_some() {
                 break;
             }
         }
-        let better = self.others.partition_point(|entry| indexed.is_none_or(|found| entry.order() < found.order()));
+        let better = self
+            .others
+            .partition_point(|entry| indexed.is_none_or(|found| entry.order() < found.order()));
         let found = first(&self.others[..better], budget)?.or(indexed);
         // A merged rule stands for rules of any precedence. ACME challenges still pass.
         let rival = found.filter(|it| !self.merged.is_empty() && !it.rule().is_exempt);

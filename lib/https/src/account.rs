@@ -29,13 +29,24 @@ impl Account {
     #[must_use]
     pub fn of(user: &str, groups: &[String]) -> Self {
         let is_in = |wanted: &str| groups.iter().any(|group| group == wanted);
-        if is_in("system:masters") || matches!(user, "system:kube-controller-manager" | "system:kube-scheduler") {
+        if is_in("system:masters")
+            || matches!(
+                user,
+                "system:kube-controller-manager" | "system:kube-scheduler"
+            )
+        {
             return Self::ControlPlane;
         }
-        if let Some(node) = user.strip_prefix("system:node:").filter(|_| is_in("system:nodes")) {
+        if let Some(node) = user
+            .strip_prefix("system:node:")
+            .filter(|_| is_in("system:nodes"))
+        {
             return Self::Node(node.into());
         }
-        match user.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':')) {
+        match user
+            .strip_prefix("system:serviceaccount:")
+            .and_then(|rest| rest.split_once(':'))
+        {
             Some(("kube-system", _)) => Self::ControlPlane,
             Some((namespace, _)) => Self::Namespace(namespace.into()),
             None => Self::User(user.into()),
@@ -81,8 +92,16 @@ mod tests {
         for (user, group, expected) in [
             ("root", "system:masters", "the control plane"),
             ("system:kube-scheduler", "", "the control plane"),
-            ("system:serviceaccount:kube-system:cni", "", "the control plane"),
-            ("system:serviceaccount:shop:a", "", "the service accounts of namespace \"shop\""),
+            (
+                "system:serviceaccount:kube-system:cni",
+                "",
+                "the control plane",
+            ),
+            (
+                "system:serviceaccount:shop:a",
+                "",
+                "the service accounts of namespace \"shop\"",
+            ),
             ("system:node:a", "system:nodes", "node \"a\""),
             ("system:node:a", "", "user \"system:node:a\""),
         ] {
@@ -98,7 +117,10 @@ mod tests {
             ("2001:db8:0:1:2::3", "2001:db8:0:1::/64"),
             ("fd00:42::3", "fd00:42::3"),
         ] {
-            assert_eq!(Source::from(address.parse::<IpAddr>().unwrap()).to_string(), expected);
+            assert_eq!(
+                Source::from(address.parse::<IpAddr>().unwrap()).to_string(),
+                expected
+            );
         }
     }
 }

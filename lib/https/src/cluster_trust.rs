@@ -32,8 +32,9 @@ impl ClusterTrust {
     /// Whether the first certificate in PEM is from a retired CA.
     #[must_use]
     pub fn is_stale_certificate(&self, pem: &[u8]) -> bool {
-        let issuer =
-            parse_x509_pem(pem).ok().and_then(|(_, block)| Some(block.parse_x509().ok()?.issuer().to_string()));
+        let issuer = parse_x509_pem(pem)
+            .ok()
+            .and_then(|(_, block)| Some(block.parse_x509().ok()?.issuer().to_string()));
         issuer.is_some_and(|issuer| self.retired_issuers.contains(&issuer))
     }
 
@@ -44,8 +45,13 @@ impl ClusterTrust {
         struct Header {
             kid: String,
         }
-        let header = || URL_SAFE_NO_PAD.decode(token.split(|byte| *byte == b'.').next()?).ok();
+        let header = || {
+            URL_SAFE_NO_PAD
+                .decode(token.split(|byte| *byte == b'.').next()?)
+                .ok()
+        };
         let header = || serde_json::from_slice::<Header>(&header()?).ok();
-        !self.token_key_id.is_empty() && header().is_some_and(|header| header.kid != self.token_key_id)
+        !self.token_key_id.is_empty()
+            && header().is_some_and(|header| header.kid != self.token_key_id)
     }
 }

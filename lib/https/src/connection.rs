@@ -110,8 +110,15 @@ impl Connections {
     /// aside for unauthenticated ones, and the rest is a [`Quota`]. `what` is as in [`Quota::new`].
     #[must_use]
     pub fn new(what: &'static str, connections_max: usize) -> Self {
-        let unauthenticated = connections_max.div_ceil(4).min(UNAUTHENTICATED_CONNECTIONS_MAX);
-        Self::with(what, unauthenticated, connections_max - unauthenticated, CancellationToken::new())
+        let unauthenticated = connections_max
+            .div_ceil(4)
+            .min(UNAUTHENTICATED_CONNECTIONS_MAX);
+        Self::with(
+            what,
+            unauthenticated,
+            connections_max - unauthenticated,
+            CancellationToken::new(),
+        )
     }
 
     /// Limits for a port whose clients never authenticate. Idle connections are evicted before busy
@@ -121,10 +128,24 @@ impl Connections {
         Self::with(what, connections_max, 0, stop.clone())
     }
 
-    fn with(what: &'static str, unauthenticated_max: usize, authenticated_max: usize, stop: CancellationToken) -> Self {
+    fn with(
+        what: &'static str,
+        unauthenticated_max: usize,
+        authenticated_max: usize,
+        stop: CancellationToken,
+    ) -> Self {
         let authenticated = Quota::new(what, authenticated_max, USER_CONNECTIONS_MAX);
-        let table = Mutex::new(Table { next_id: 0, unauthenticated: Pool::new(unauthenticated_max) });
-        Self(Arc::new(Shared { what, authenticated, table, is_public: authenticated_max == 0, stop }))
+        let table = Mutex::new(Table {
+            next_id: 0,
+            unauthenticated: Pool::new(unauthenticated_max),
+        });
+        Self(Arc::new(Shared {
+            what,
+            authenticated,
+            table,
+            is_public: authenticated_max == 0,
+            stop,
+        }))
     }
 
     /// The next connection. At the limit, an older unauthenticated one is closed. Cancel safe.
@@ -139,10 +160,17 @@ impl Connections {
                     Some(socket) => return socket,
                     None => count_refusal(self.0.what, "full"),
                 },
-                Err(error) if matches!(error.kind(), ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::ConnectionAborted | ErrorKind::ConnectionReset
+                    ) => {}
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a connection; retrying");
-                    if matches!(error.raw_os_error(), Some(nix::libc::EMFILE | nix::libc::ENFILE)) {
+                    if matches!(
+                        error.raw_os_error(),
+                        Some(nix::libc::EMFILE | nix::libc::ENFILE)
+                    ) {
                         self.evict(&mut self.0.table.lock(), None);
                     }
                     tokio::time::sleep(ACCEPT_WAIT).await;
@@ -171,14 +199,25 @@ impl Connections {
             credentials: Mutex::default(),
             open: Mutex::new(Some((stream.as_raw_fd(), Vec::new()))),
         });
-        table.unauthenticated.insert(state.id, source, Arc::clone(&state));
-        Some(Socket { stream, connection: Connection { state, connections: self.clone() } })
+        table
+            .unauthenticated
+            .insert(state.id, source, Arc::clone(&state));
+        Some(Socket {
+            stream,
+            connection: Connection {
+                state,
+                connections: self.clone(),
+            },
+        })
     }
 
     fn evict(&self, table: &mut Table, source: Option<Source>) -> bool {
         // On a port with authentication, a slow request must not protect an unauthenticated client.
-        let is_idle = |state: &Arc<State>| !self.0.is_public || state.requests.load(Ordering::Relaxed) == 0;
-        let Some(state) = table.unauthenticated.evict(source, is_idle) else { return false };
+        let is_idle =
+            |state: &Arc<State>| !self.0.is_public || state.requests.load(Ordering::Relaxed) == 0;
+        let Some(state) = table.unauthenticated.evict(source, is_idle) else {
+            return false;
+        };
         state.close();
         count_refusal(self.0.what, "evicted");
         true
@@ -237,9 +276,16 @@ impl Connection {
     /// A refusal if the connection is unauthenticated and has too many requests in progress.
     pub fn try_busy(&self) -> Result<Busy, Refusal> {
         let busy = self.busy();
-        if self.account().is_none() && self.state.requests.load(Ordering::Relaxed) > UNAUTHENTICATED_REQUESTS_MAX {
+        if self.account().is_none()
+            && self.state.requests.load(Ordering::Relaxed) > UNAUTHENTICATED_REQUESTS_MAX
+        {
             let what = "unauthenticated requests";
-            return Err(Refusal::new(what, "connection", &"one connection", UNAUTHENTICATED_REQUESTS_MAX));
+            return Err(Refusal::new(
+                what,
+                "connection",
+                &"one connection",
+                UNAUTHENTICATED_REQUESTS_MAX,
+            ));
         }
         Ok(busy)
     }
@@ -253,13 +299,18 @@ impl Connection {
 
     /// When `distrust` completes, stops the connection from taking requests, and closes it after a
     /// timeout, also if it was upgraded. Only the first call for each `credential` counts.
-    pub fn drain_after<F: Future<Output = ()> + Send + 'static>(&self, credential: &str, distrust: impl FnOnce() -> F) {
+    pub fn drain_after<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        credential: &str,
+        distrust: impl FnOnce() -> F,
+    ) {
         let mut credentials = self.state.credentials.lock();
         if credentials.iter().any(|known| known == credential) {
             return;
         }
         credentials.push(credential.to_owned());
-        let (connection, distrust) = (self.clone(), distrust());
+        let connection = self.clone();
+        let distrust = distrust();
         tokio::spawn(self.closed().run_until_cancelled_owned(async move {
             distrust.await;
             connection.count_close("untrusted");
@@ -328,13 +379,21 @@ impl Drop for Socket {
 }
 
 impl AsyncRead for Socket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 

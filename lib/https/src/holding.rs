@@ -28,7 +28,10 @@ impl Permit {
     /// Keeps the permit as long as the bytes, which the HTTP server holds until they are sent.
     #[must_use]
     pub fn attach_to_chunk(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Chunk { bytes, _permit: self })
+        Bytes::from_owner(Chunk {
+            bytes,
+            _permit: self,
+        })
     }
 
     /// Keeps the permit until the body has been sent.
@@ -51,11 +54,16 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Holding<B> {
     type Data = Bytes;
     type Error = B::Error;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let Self(body, permit) = self.get_mut();
         let polled = Pin::new(&mut *body).poll_frame(cx);
         match permit.take_if(|_| body.is_end_stream()) {
-            Some(permit) => polled.map_ok(|frame| frame.map_data(|chunk| permit.attach_to_chunk(chunk))),
+            Some(permit) => {
+                polled.map_ok(|frame| frame.map_data(|chunk| permit.attach_to_chunk(chunk)))
+            }
             None => polled,
         }
     }

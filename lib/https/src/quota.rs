@@ -16,12 +16,20 @@ use crate::account::Account;
 const CROWDED_SOURCE_MAX: usize = 16;
 
 static REFUSALS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("skep_limit_refusals", "Connections and requests refused or ended at a limit")
+    Registry::global().counters(
+        "skep_limit_refusals",
+        "Connections and requests refused or ended at a limit",
+    )
 });
 
 /// Counts a connection or request that was refused or ended, in `skep_limit_refusals_total`.
 pub fn count_refusal(limit: &str, reason: &str) {
-    REFUSALS.get_or_create(&vec![("limit", limit.replace(' ', "_")), ("reason", reason.to_owned())]).inc();
+    REFUSALS
+        .get_or_create(&vec![
+            ("limit", limit.replace(' ', "_")),
+            ("reason", reason.to_owned()),
+        ])
+        .inc();
 }
 
 /// `wanted`, but at most `1 / divisor` of the process's open file limit. The first call raises the
@@ -47,9 +55,18 @@ pub struct Refusal {
 impl Refusal {
     /// Creates a refusal and counts it. `reason` is the metric label.
     #[must_use]
-    pub fn new(what: &'static str, reason: &str, whose: &dyn std::fmt::Display, limit: usize) -> Self {
+    pub fn new(
+        what: &'static str,
+        reason: &str,
+        whose: &dyn std::fmt::Display,
+        limit: usize,
+    ) -> Self {
         count_refusal(what, reason);
-        Self { what, whose: whose.to_string(), limit }
+        Self {
+            what,
+            whose: whose.to_string(),
+            limit,
+        }
     }
 
     /// Status 429 with `Retry-After`, and the message as plain text.
@@ -57,8 +74,13 @@ impl Refusal {
     pub fn response(&self) -> Response<String> {
         let mut response = Response::new(format!("{self}\n"));
         *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        response.headers_mut().insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("text/plain; charset=utf-8"),
+        );
         response
     }
 }
@@ -99,7 +121,8 @@ impl Quota {
     /// gets more than a quarter. `what` is a plural, such as `watches`, for messages and metrics.
     #[must_use]
     pub fn new(what: &'static str, total_max: usize, account_max: usize) -> Self {
-        let (users_max, account_max) = (total_max - total_max / 4, account_max.min(total_max.div_ceil(4)));
+        let users_max = total_max - total_max / 4;
+        let account_max = account_max.min(total_max.div_ceil(4));
         Self(Arc::new(Shared {
             what,
             total_max,
@@ -114,7 +137,8 @@ impl Quota {
     /// for sources with low usage, so a few cannot take everything.
     #[must_use]
     pub fn public(what: &'static str, total_max: usize) -> Self {
-        let (account_max, crowded_max) = (total_max.div_ceil(2), CROWDED_SOURCE_MAX);
+        let account_max = total_max.div_ceil(2);
+        let crowded_max = CROWDED_SOURCE_MAX;
         Self(Arc::new(Shared {
             what,
             total_max,
@@ -130,13 +154,27 @@ impl Quota {
     /// # Errors
     /// A [`Refusal`] if the account's share or the total is exhausted.
     pub fn take(&self, account: &Account, amount: usize) -> Result<Permit, Refusal> {
-        let Shared { what, total_max, users_max, account_max, crowded_max, .. } = *self.0;
+        let Shared {
+            what,
+            total_max,
+            users_max,
+            account_max,
+            crowded_max,
+            ..
+        } = *self.0;
         let amount = amount.min(account_max);
         let unreserved = if account.is_system() { 0 } else { amount };
         let mut used = self.0.used.lock();
         let is_crowded = used.total + amount > total_max - total_max / 4;
-        let account_max = if is_crowded { account_max.min(crowded_max) } else { account_max };
-        let own = used.accounts.get(account).map_or(amount, |own| own + amount);
+        let account_max = if is_crowded {
+            account_max.min(crowded_max)
+        } else {
+            account_max
+        };
+        let own = used
+            .accounts
+            .get(account)
+            .map_or(amount, |own| own + amount);
         let (reason, whose, limit): (_, &dyn std::fmt::Display, _) =
             if own > account_max && *account != Account::ControlPlane {
                 ("account", account, account_max)
@@ -148,7 +186,11 @@ impl Quota {
                 used.total += amount;
                 used.users += unreserved;
                 used.accounts.insert(account.clone(), own);
-                return Ok(Permit { quota: self.clone(), account: account.clone(), amount });
+                return Ok(Permit {
+                    quota: self.clone(),
+                    account: account.clone(),
+                    amount,
+                });
             };
         drop(used);
         Err(Refusal::new(what, reason, whose, limit))
@@ -159,7 +201,11 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut used = self.quota.0.used.lock();
         used.total -= self.amount;
-        used.users -= if self.account.is_system() { 0 } else { self.amount };
+        used.users -= if self.account.is_system() {
+            0
+        } else {
+            self.amount
+        };
         match used.accounts.get_mut(&self.account) {
             Some(own) if *own > self.amount => *own -= self.amount,
             _ => drop(used.accounts.remove(&self.account)),
@@ -176,13 +222,29 @@ mod tests {
         let quota = Quota::new("things", 8, 100);
         let take = |name: &str, amount| quota.take(&Account::User(name.into()), amount);
         let mut permits = vec![take("a", 1).unwrap(), take("a", 1).unwrap()];
-        assert_eq!(take("a", 1).unwrap_err().to_string(), "too many things: the limit for user \"a\" is 2");
+        assert_eq!(
+            take("a", 1).unwrap_err().to_string(),
+            "too many things: the limit for user \"a\" is 2"
+        );
         permits.extend([take("b", 2).unwrap(), take("c", 50).unwrap()]);
-        assert_eq!(take("d", 1).unwrap_err().to_string(), "too many things: the limit for all users together is 6");
-        permits.extend([Account::Node("n".into()), Account::ControlPlane].map(|own| quota.take(&own, 1).unwrap()));
+        assert_eq!(
+            take("d", 1).unwrap_err().to_string(),
+            "too many things: the limit for all users together is 6"
+        );
+        permits.extend(
+            [Account::Node("n".into()), Account::ControlPlane]
+                .map(|own| quota.take(&own, 1).unwrap()),
+        );
         let full = quota.take(&Account::ControlPlane, 1).unwrap_err();
-        assert_eq!(full.to_string(), "too many things: the limit for this server is 8");
-        assert!(Registry::global().encode().contains("skep_limit_refusals_total{limit=\"things\",reason=\"total\"} 2"));
+        assert_eq!(
+            full.to_string(),
+            "too many things: the limit for this server is 8"
+        );
+        assert!(
+            Registry::global()
+                .encode()
+                .contains("skep_limit_refusals_total{limit=\"things\",reason=\"total\"} 2")
+        );
         drop(permits);
         assert!(quota.0.used.lock().accounts.is_empty());
         let _all = [(); 4].map(|()| quota.take(&Account::ControlPlane, 2).unwrap());
@@ -191,8 +253,20 @@ mod tests {
     #[test]
     fn a_few_sources_do_not_use_up_a_public_quota() {
         let quota = Quota::public("public things", 4_000);
-        let take = |host| quota.take(&Account::Source(std::net::IpAddr::from([192, 0, 2, host]).into()), 1).ok();
-        let permits: Vec<Vec<Permit>> = (1..=4).map(|host| std::iter::from_fn(|| take(host)).collect()).collect();
-        assert_eq!(permits.iter().map(Vec::len).collect::<Vec<_>>(), [2_000, 1_000, 16, 16]);
+        let take = |host| {
+            quota
+                .take(
+                    &Account::Source(std::net::IpAddr::from([192, 0, 2, host]).into()),
+                    1,
+                )
+                .ok()
+        };
+        let permits: Vec<Vec<Permit>> = (1..=4)
+            .map(|host| std::iter::from_fn(|| take(host)).collect())
+            .collect();
+        assert_eq!(
+            permits.iter().map(Vec::len).collect::<Vec<_>>(),
+            [2_000, 1_000, 16, 16]
+        );
     }
 }

@@ -19,12 +19,14 @@ pub type Revoked = watch::Receiver<Option<HashSet<String>>>;
 /// Returns whether the credential is revoked. Otherwise the connection is revoked when that
 /// happens, also after an upgrade.
 pub(crate) fn is_revoked_or_watch(revoked: &Revoked, id: String, connection: &Connection) -> bool {
-    let is_listed = move |ids: &Option<HashSet<String>>| ids.as_ref().is_some_and(|ids| ids.contains(&id));
+    let is_listed =
+        move |ids: &Option<HashSet<String>>| ids.as_ref().is_some_and(|ids| ids.contains(&id));
     if is_listed(&revoked.borrow()) {
         connection.count_close("revoked");
         return true;
     }
-    let (mut revoked, connection) = (revoked.clone(), connection.clone());
+    let mut revoked = revoked.clone();
+    let connection = connection.clone();
     tokio::spawn(connection.closed().run_until_cancelled_owned(async move {
         if revoked.wait_for(is_listed).await.is_ok() {
             connection.count_close("revoked");

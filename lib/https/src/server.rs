@@ -125,9 +125,13 @@ pub async fn serve<F, S, B>(
 {
     let acceptor = Acceptor::new(tls.into());
     accept(listener, limits.clone(), stop.clone(), move |socket| {
-        let (connection, limits, stop) = (socket.connection().clone(), limits.clone(), stop.clone());
+        let connection = socket.connection().clone();
+        let limits = limits.clone();
+        let stop = stop.clone();
         let handshakes = acceptor.current();
-        let (handshake, service, peer) = (handshakes.acceptor.accept(socket), service.clone(), connection.peer());
+        let handshake = handshakes.acceptor.accept(socket);
+        let service = service.clone();
+        let peer = connection.peer();
         async move {
             let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
                 Ok(Ok(stream)) => stream,
@@ -140,11 +144,18 @@ pub async fn serve<F, S, B>(
             }
             let certificate = chain.first();
             let credential = certificate.and_then(Credential::of);
-            let is_revoked = (limits.revoked.as_ref().zip(credential.as_ref()))
-                .is_some_and(|(revoked, credential)| is_revoked_or_watch(revoked, credential.id.clone(), &connection));
-            let account = certificate.filter(|_| !is_revoked).and_then(|_| match limits.trusts_certificates {
-                true => Some(Account::ControlPlane),
-                false => credential.map(|Credential { subject, .. }| Account::of(&subject.user, &subject.groups)),
+            let is_revoked = (limits.revoked.as_ref().zip(credential.as_ref())).is_some_and(
+                |(revoked, credential)| {
+                    is_revoked_or_watch(revoked, credential.id.clone(), &connection)
+                },
+            );
+            let account = certificate.filter(|_| !is_revoked).and_then(|_| {
+                match limits.trusts_certificates {
+                    true => Some(Account::ControlPlane),
+                    false => credential.map(|Credential { subject, .. }| {
+                        Account::of(&subject.user, &subject.groups)
+                    }),
+                }
             });
             // The service retries, and can report the refusal to the client.
             let _refused = account.map(|account| connection.authenticate(|| account));
@@ -159,7 +170,10 @@ pub async fn serve<F, S, B>(
 /// ports of a process share one limit.
 pub async fn serve_health<S, B>(listener: TcpListener, stop: CancellationToken, service: S)
 where
-    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>
+        + Clone
+        + Send
+        + 'static,
     S::Future: Send + 'static,
     B: Body + Send + 'static,
     B::Data: Send,
@@ -175,14 +189,24 @@ where
     });
     accept(listener, LIMITS.clone(), stop.clone(), move |socket| {
         let connection = socket.connection().clone();
-        http(socket, connection, LIMITS.clone(), stop.clone(), Some(service.clone()))
+        http(
+            socket,
+            connection,
+            LIMITS.clone(),
+            stop.clone(),
+            Some(service.clone()),
+        )
     })
     .await;
 }
 
 /// Runs a task for each connection until `stop`, then drains them.
-async fn accept<T>(listener: TcpListener, limits: Limits, stop: CancellationToken, task: impl Fn(Socket) -> T)
-where
+async fn accept<T>(
+    listener: TcpListener,
+    limits: Limits,
+    stop: CancellationToken,
+    task: impl Fn(Socket) -> T,
+) where
     T: Future<Output = ()> + Send + 'static,
 {
     let tasks = TaskTracker::new();
@@ -192,10 +216,17 @@ where
     // Rust's listeners have a backlog of 128, and Go's that of `net.core.somaxconn`. After a
     // restart, thousands of nodes connect at once, and each dropped SYN doubles a client's timeout.
     if let Err(error) = listen(&listener, Backlog::MAXALLOWABLE) {
-        tracing::warn!(%error, "failed to raise the listener's backlog; bursts of connections are delayed");
+        tracing::warn!(
+            %error,
+            "failed to raise the listener's backlog; bursts of connections are delayed"
+        );
     }
-    while let Some(socket) = stop.run_until_cancelled(limits.connections.accept(&listener)).await {
-        let (evicted, cut) = (socket.connection().closing(), cut.clone());
+    while let Some(socket) = stop
+        .run_until_cancelled(limits.connections.accept(&listener))
+        .await
+    {
+        let evicted = socket.connection().closing();
+        let cut = cut.clone();
         let task = task(socket);
         tasks.spawn(async move {
             tokio::select! {
@@ -207,8 +238,14 @@ where
     }
     drop(listener);
     tasks.close();
-    if tokio::time::timeout(limits.drain_timeout, tasks.wait()).await.is_err() {
-        tracing::debug!(connections = tasks.len(), "drain timed out; closed the remaining connections");
+    if tokio::time::timeout(limits.drain_timeout, tasks.wait())
+        .await
+        .is_err()
+    {
+        tracing::debug!(
+            connections = tasks.len(),
+            "drain timed out; closed the remaining connections"
+        );
     }
 }
 
@@ -221,8 +258,13 @@ struct Requests {
 
 /// Serves a connection until it closes. After `stop`, it accepts no further requests. A client
 /// whose certificate is revoked gets no service.
-async fn http<I, S, B>(stream: I, connection: Connection, limits: Limits, stop: CancellationToken, service: Option<S>)
-where
+async fn http<I, S, B>(
+    stream: I,
+    connection: Connection,
+    limits: Limits,
+    stop: CancellationToken,
+    service: Option<S>,
+) where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -230,8 +272,10 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let (requests, peer) = (Arc::new(Requests::default()), connection.peer());
-    let (counted, own) = (Arc::clone(&requests), connection.clone());
+    let requests = Arc::new(Requests::default());
+    let peer = connection.peer();
+    let counted = Arc::clone(&requests);
+    let own = connection.clone();
     let service = service_fn(move |mut request: Request<Incoming>| {
         if counted.count.fetch_add(1, Ordering::Relaxed) + 1 == REQUESTS_BEFORE_AUTHENTICATION_MAX {
             counted.too_many.notify_one();
@@ -239,16 +283,34 @@ where
         request.extensions_mut().insert(own.clone());
         // hyper omits the body of a HEAD response in HTTP/1.1 only.
         let has_no_body = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
-        answer(service.as_ref().filter(|_| !own.is_revoked()).map(|service| service.call(request)), has_no_body)
+        answer(
+            service
+                .as_ref()
+                .filter(|_| !own.is_revoked())
+                .map(|service| service.call(request)),
+            has_no_body,
+        )
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(limits.header_timeout);
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits.header_timeout);
     builder.http1().max_buf_size(HTTP1_HEAD_BYTES_MAX);
-    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(HTTP2_STREAMS_MAX);
-    builder.http2().keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
-    let mut serving = std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(HTTP2_STREAMS_MAX);
+    builder
+        .http2()
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE);
+    let mut serving =
+        std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
     // hyper has no timeout for the first bytes, from which it detects HTTP/1.1 or HTTP/2.
-    let silent = only_if(tokio::time::sleep(limits.header_timeout), || requests.count.load(Ordering::Relaxed) == 0);
+    let silent = only_if(tokio::time::sleep(limits.header_timeout), || {
+        requests.count.load(Ordering::Relaxed) == 0
+    });
     let is_unauthenticated = || connection.account().is_none();
     let expiry = tokio::time::timeout(limits.unauthenticated_timeout, requests.too_many.notified());
     let is_silent = when_woken(async {
@@ -299,11 +361,19 @@ async fn answer<B: Body>(
     response: Option<impl Future<Output = Result<Response<B>, Infallible>>>,
     has_no_body: bool,
 ) -> Result<Response<Either<B, Empty<B::Data>>>, Infallible> {
-    let Some(response) = response else { return Ok(refusal(Either::Right(Empty::new()))) };
+    let Some(response) = response else {
+        return Ok(refusal(Either::Right(Empty::new())));
+    };
     let Ok(Ok(response)) = catch_future(response).await else {
         let mut failed = Response::new(Either::Right(Empty::new()));
         *failed.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
         return Ok(failed);
     };
-    Ok(response.map(|body| if has_no_body { Either::Right(Empty::new()) } else { Either::Left(body) }))
+    Ok(response.map(|body| {
+        if has_no_body {
+            Either::Right(Empty::new())
+        } else {
+            Either::Left(body)
+        }
+    }))
 }

@@ -49,25 +49,52 @@ impl Credential {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
         let subject = parsed.subject();
         let mut names = subject.iter_common_name();
-        let user = names.next()?.as_str().ok().filter(|user| !user.is_empty() && names.next().is_none())?;
-        let groups = subject.iter_organization().filter_map(|group| group.as_str().ok()).map(str::to_owned);
+        let user = names
+            .next()?
+            .as_str()
+            .ok()
+            .filter(|user| !user.is_empty() && names.next().is_none())?;
+        let groups = subject
+            .iter_organization()
+            .filter_map(|group| group.as_str().ok())
+            .map(str::to_owned);
         let is_uid = |attribute: &&AttributeTypeAndValue<'_>| {
-            attribute.attr_type().iter().is_some_and(|arcs| arcs.eq(UID_ATTRIBUTE))
+            attribute
+                .attr_type()
+                .iter()
+                .is_some_and(|arcs| arcs.eq(UID_ATTRIBUTE))
         };
-        let uid = subject.iter_attributes().find(is_uid).and_then(|uid| uid.as_str().ok()).unwrap_or_default();
+        let uid = subject
+            .iter_attributes()
+            .find(is_uid)
+            .and_then(|uid| uid.as_str().ok())
+            .unwrap_or_default();
         let id = match uid {
             "" => hex(parsed.raw_serial().iter().skip_while(|byte| **byte == 0)),
             uid => Self::id_of(user, uid),
         };
-        let subject = Subject { user: user.to_owned(), groups: groups.collect() };
-        let (uid, not_after_s) = (uid.to_owned(), parsed.validity().not_after.timestamp());
-        Some(Self { id, subject, uid, not_after_s, fingerprint: sha256_hex(certificate) })
+        let subject = Subject {
+            user: user.to_owned(),
+            groups: groups.collect(),
+        };
+        let uid = uid.to_owned();
+        let not_after_s = parsed.validity().not_after.timestamp();
+        Some(Self {
+            id,
+            subject,
+            uid,
+            not_after_s,
+            fingerprint: sha256_hex(certificate),
+        })
     }
 
     /// The ID of the certificates with this user and UID.
     #[must_use]
     pub fn id_of(user: &str, uid: &str) -> String {
-        hex(digest(&SHA256, format!("{user}\0{uid}").as_bytes()).as_ref().iter().take(16))
+        hex(digest(&SHA256, format!("{user}\0{uid}").as_bytes())
+            .as_ref()
+            .iter()
+            .take(16))
     }
 
     /// As [`Credential::of`], for the first certificate in PEM.

@@ -8,7 +8,9 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::ring::default_provider;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ResolvesServerCert, WebPkiClientVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{
+    DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
+};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::sync::watch;
@@ -40,7 +42,11 @@ pub struct ServerTls(Settings);
 #[derive(Clone, Debug)]
 enum Settings {
     Fixed(Arc<ServerConfig>),
-    Changing { certificate: Arc<dyn ResolvesServerCert>, cas: watch::Receiver<ClientCas>, auth: ClientAuth },
+    Changing {
+        certificate: Arc<dyn ResolvesServerCert>,
+        cas: watch::Receiver<ClientCas>,
+        auth: ClientAuth,
+    },
 }
 
 impl ClientCas {
@@ -51,15 +57,31 @@ impl ClientCas {
     /// The bundle contains no certificate.
     pub fn new(bundle_pem: &str, pinned: HashSet<String>) -> Result<Self, BundleError> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(bundle_pem.as_bytes()).flatten());
-        let webpki = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()));
-        Ok(Self { webpki: webpki.build().map_err(|_| BundleError)?, pinned: Arc::new(pinned) })
+        roots.add_parsable_certificates(
+            CertificateDer::pem_slice_iter(bundle_pem.as_bytes()).flatten(),
+        );
+        let webpki = WebPkiClientVerifier::builder_with_provider(
+            Arc::new(roots),
+            Arc::new(default_provider()),
+        );
+        Ok(Self {
+            webpki: webpki.build().map_err(|_| BundleError)?,
+            pinned: Arc::new(pinned),
+        })
     }
 
-    fn verify(&self, leaf: &CertificateDer<'_>, rest: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
         let is_pinned = || {
-            let pinned = Credential::of(leaf).filter(|credential| self.pinned.contains(&credential.fingerprint));
-            pinned.is_some_and(|pinned| u64::try_from(pinned.not_after_s).is_ok_and(|end| now.as_secs() <= end))
+            let pinned = Credential::of(leaf)
+                .filter(|credential| self.pinned.contains(&credential.fingerprint));
+            pinned.is_some_and(|pinned| {
+                u64::try_from(pinned.not_after_s).is_ok_and(|end| now.as_secs() <= end)
+            })
         };
         match self.webpki.verify_client_cert(leaf, rest, now) {
             Err(error) if self.pinned.is_empty() || !is_pinned() => Err(error),
@@ -76,8 +98,16 @@ impl ServerTls {
     /// Settings that follow `cas`. An open connection whose certificate is no longer accepted takes
     /// no further requests, and is closed soon after.
     #[must_use]
-    pub fn new(certificate: Arc<dyn ResolvesServerCert>, cas: watch::Receiver<ClientCas>, auth: ClientAuth) -> Self {
-        Self(Settings::Changing { certificate, cas, auth })
+    pub fn new(
+        certificate: Arc<dyn ResolvesServerCert>,
+        cas: watch::Receiver<ClientCas>,
+        auth: ClientAuth,
+    ) -> Self {
+        Self(Settings::Changing {
+            certificate,
+            cas,
+            auth,
+        })
     }
 }
 
@@ -110,12 +140,19 @@ pub(crate) struct Handshakes {
 
 impl Acceptor {
     pub(crate) fn new(tls: ServerTls) -> Self {
-        Self { current: Mutex::new(Handshakes::new(&tls)), tls }
+        Self {
+            current: Mutex::new(Handshakes::new(&tls)),
+            tls,
+        }
     }
 
     pub(crate) fn current(&self) -> Handshakes {
         let mut current = self.current.lock();
-        if current.cas.as_ref().is_some_and(|(used, latest)| !latest.borrow().is(used)) {
+        if current
+            .cas
+            .as_ref()
+            .is_some_and(|(used, latest)| !latest.borrow().is(used))
+        {
             *current = Handshakes::new(&self.tls);
         }
         current.clone()
@@ -126,27 +163,44 @@ impl Handshakes {
     fn new(tls: &ServerTls) -> Self {
         let (mut config, cas) = match &tls.0 {
             Settings::Fixed(config) => (ServerConfig::clone(config), None),
-            Settings::Changing { certificate, cas: latest, auth } => {
+            Settings::Changing {
+                certificate,
+                cas: latest,
+                auth,
+            } => {
                 let cas = latest.borrow().clone();
                 let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
                     .with_safe_default_protocol_versions()
                     .expect("ring has cipher suites for the default versions")
-                    .with_client_cert_verifier(Arc::new(Verifier { cas: cas.clone(), auth: *auth }))
+                    .with_client_cert_verifier(Arc::new(Verifier {
+                        cas: cas.clone(),
+                        auth: *auth,
+                    }))
                     .with_cert_resolver(Arc::clone(certificate));
                 (config, Some((cas, latest.clone())))
             }
         };
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Self { acceptor: TlsAcceptor::from(Arc::new(config)), cas }
+        Self {
+            acceptor: TlsAcceptor::from(Arc::new(config)),
+            cas,
+        }
     }
 
     /// A future that completes when a client's verified chain is no longer accepted. Its expiry
     /// does not count. `None` if the CAs cannot change.
-    pub(crate) fn distrust(self, chain: &[CertificateDer<'static>]) -> Option<impl Future<Output = ()> + use<>> {
-        let ((used, mut latest), (leaf, rest)) = (self.cas?, chain.split_first()?);
-        let (leaf, rest, verified_at) = (leaf.clone(), rest.to_vec(), UnixTime::now());
+    pub(crate) fn distrust(
+        self,
+        chain: &[CertificateDer<'static>],
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        let (used, mut latest) = self.cas?;
+        let (leaf, rest) = chain.split_first()?;
+        let leaf = leaf.clone();
+        let rest = rest.to_vec();
+        let verified_at = UnixTime::now();
         Some(async move {
-            let is_refused = |cas: &ClientCas| !cas.is(&used) && cas.verify(&leaf, &rest, verified_at).is_err();
+            let is_refused =
+                |cas: &ClientCas| !cas.is(&used) && cas.verify(&leaf, &rest, verified_at).is_err();
             if latest.wait_for(is_refused).await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -175,7 +229,9 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.cas.verify(leaf, intermediates, now).map(|()| ClientCertVerified::assertion())
+        self.cas
+            .verify(leaf, intermediates, now)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -184,7 +240,9 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.cas.webpki.verify_tls12_signature(message, certificate, signature)
+        self.cas
+            .webpki
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -193,7 +251,9 @@ impl ClientCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.cas.webpki.verify_tls13_signature(message, certificate, signature)
+        self.cas
+            .webpki
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -18,7 +18,10 @@ pub struct BundleError;
 ///
 /// # Errors
 /// [`BundleError`] if the bundle contains no certificate.
-pub fn client(bundle: &[u8], identity: Option<Arc<dyn ResolvesClientCert>>) -> Result<ClientConfig, BundleError> {
+pub fn client(
+    bundle: &[u8],
+    identity: Option<Arc<dyn ResolvesClientCert>>,
+) -> Result<ClientConfig, BundleError> {
     let given: Vec<CertificateDer<'static>> = match bundle {
         [] => skep_outbound::system_cas(),
         bundle => CertificateDer::pem_slice_iter(bundle).flatten().collect(),

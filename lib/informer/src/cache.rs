@@ -34,8 +34,17 @@ impl<K: Watchable> Change<K> {
     /// Turns the replacement of an object by another with its name into a deletion and a creation.
     /// A new list, or a write that overtakes the watch, hides the deletion between them.
     pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
-        let old = self.old.take_if(|old| self.new.as_ref().is_some_and(|new| new.meta().uid != old.meta().uid));
-        old.map(|old| Self { old: Some(old), new: None }).into_iter().chain([self])
+        let old = self.old.take_if(|old| {
+            self.new
+                .as_ref()
+                .is_some_and(|new| new.meta().uid != old.meta().uid)
+        });
+        old.map(|old| Self {
+            old: Some(old),
+            new: None,
+        })
+        .into_iter()
+        .chain([self])
     }
 }
 
@@ -81,7 +90,10 @@ impl<K: Watchable> Cache<K> {
     }
 
     fn decoded<'a>(&self, entries: impl IntoIterator<Item = &'a Arc<Entry<K>>>) -> Vec<Arc<K>> {
-        entries.into_iter().filter_map(|entry| entry.object(&self.recent)).collect()
+        entries
+            .into_iter()
+            .filter_map(|entry| entry.object(&self.recent))
+            .collect()
     }
 
     pub(crate) fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
@@ -89,7 +101,12 @@ impl<K: Watchable> Cache<K> {
     }
 
     pub(crate) fn list(&self, namespace: &str) -> Vec<Arc<K>> {
-        self.decoded(self.objects.get(namespace).into_iter().flat_map(BTreeMap::values))
+        self.decoded(
+            self.objects
+                .get(namespace)
+                .into_iter()
+                .flat_map(BTreeMap::values),
+        )
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<K>> {
@@ -99,7 +116,10 @@ impl<K: Watchable> Cache<K> {
     /// Namespace and name of every object.
     pub(crate) fn names(&self) -> Vec<(String, String)> {
         let named = |(namespace, objects): (&String, &BTreeMap<Box<str>, _>)| {
-            objects.keys().map(|name| (namespace.clone(), name.to_string())).collect::<Vec<_>>()
+            objects
+                .keys()
+                .map(|name| (namespace.clone(), name.to_string()))
+                .collect::<Vec<_>>()
         };
         self.objects.iter().flat_map(named).collect()
     }
@@ -130,14 +150,22 @@ impl<K: Watchable> Cache<K> {
     /// Decodes a change. This is the last use of the old version, so it does not stay decoded.
     pub(crate) fn decode_change(&self, change: &EntryChange<K>) -> Change<K> {
         let object = |entry: &Option<Arc<Entry<K>>>| entry.as_ref()?.object(&self.recent);
-        let decoded = Change { old: object(&change.old), new: object(&change.new) };
+        let decoded = Change {
+            old: object(&change.old),
+            new: object(&change.new),
+        };
         change.old.iter().for_each(|old| self.recent.remove(old));
         decoded
     }
 
     /// Stores an object that the watch delivered.
     pub(crate) fn update(&mut self, object: RawObject) -> Option<EntryChange<K>> {
-        let RawObject { namespace, name, version, json } = object;
+        let RawObject {
+            namespace,
+            name,
+            version,
+            json,
+        } = object;
         self.watched_version = self.watched_version.max(version);
         if let Some(known) = self.find(&namespace, &name)
             && version != 0
@@ -146,7 +174,11 @@ impl<K: Watchable> Cache<K> {
             known.confirm(json, &self.recent);
             return None;
         }
-        self.insert(&namespace, &name, Arc::new(Entry::from_watch(version, json)))
+        self.insert(
+            &namespace,
+            &name,
+            Arc::new(Entry::from_watch(version, json)),
+        )
     }
 
     /// Stores the response to a write of this process. An object that is older than what the watch
@@ -166,12 +198,27 @@ impl<K: Watchable> Cache<K> {
         change
     }
 
-    fn insert(&mut self, namespace: &str, name: &str, new: Arc<Entry<K>>) -> Option<EntryChange<K>> {
-        if self.find(namespace, name).is_some_and(|known| new.version != 0 && known.version >= new.version) {
+    fn insert(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        new: Arc<Entry<K>>,
+    ) -> Option<EntryChange<K>> {
+        if self
+            .find(namespace, name)
+            .is_some_and(|known| new.version != 0 && known.version >= new.version)
+        {
             return None;
         }
-        let old = self.objects.entry(namespace.to_owned()).or_default().insert(name.into(), Arc::clone(&new));
-        let change = EntryChange { old, new: Some(new) };
+        let old = self
+            .objects
+            .entry(namespace.to_owned())
+            .or_default()
+            .insert(name.into(), Arc::clone(&new));
+        let change = EntryChange {
+            old,
+            new: Some(new),
+        };
         self.index_change(&change);
         Some(change)
     }
@@ -183,12 +230,16 @@ impl<K: Watchable> Cache<K> {
         if let Some(old) = &change.old
             && let Some(object) = old.object(&self.recent)
         {
-            self.indexes.iter_mut().for_each(|entries| entries.remove(old, &object));
+            self.indexes
+                .iter_mut()
+                .for_each(|entries| entries.remove(old, &object));
         }
         if let Some(new) = &change.new
             && let Some(object) = new.object(&self.recent)
         {
-            self.indexes.iter_mut().for_each(|entries| entries.insert(new, &object));
+            self.indexes
+                .iter_mut()
+                .for_each(|entries| entries.insert(new, &object));
         }
     }
 
@@ -196,7 +247,10 @@ impl<K: Watchable> Cache<K> {
     /// same name, and stays.
     pub(crate) fn delete(&mut self, object: &RawObject) -> Option<EntryChange<K>> {
         if let Some(listing) = &mut self.listing {
-            listing.objects.get_mut(&object.namespace)?.remove(&*object.name);
+            listing
+                .objects
+                .get_mut(&object.namespace)?
+                .remove(&*object.name);
             return None;
         }
         self.watched_version = self.watched_version.max(object.version);
@@ -228,42 +282,75 @@ impl<K: Watchable> Cache<K> {
     }
 
     pub(crate) fn begin_list(&mut self) {
-        self.listing = Some(Listing { objects: HashMap::new(), written: Vec::new() });
+        self.listing = Some(Listing {
+            objects: HashMap::new(),
+            written: Vec::new(),
+        });
     }
 
     /// Handles an object from the watch: a part of the current list, or a change.
     pub(crate) fn on_apply(&mut self, object: RawObject) -> Option<EntryChange<K>> {
-        let Some(listing) = &mut self.listing else { return self.update(object) };
-        let RawObject { namespace, name, version, json } = object;
+        let Some(listing) = &mut self.listing else {
+            return self.update(object);
+        };
+        let RawObject {
+            namespace,
+            name,
+            version,
+            json,
+        } = object;
         let entry = Arc::new(Entry::from_watch(version, json));
-        listing.objects.entry(namespace).or_default().insert(name.into(), entry);
+        listing
+            .objects
+            .entry(namespace)
+            .or_default()
+            .insert(name.into(), entry);
         None
     }
 
     /// Replaces the cache with the complete list and returns the differences. `watched_version` is
     /// the version of the list.
     pub(crate) fn end_list(&mut self, watched_version: u64) -> Vec<EntryChange<K>> {
-        let Some(listing) = self.listing.take() else { return Vec::new() };
+        let Some(listing) = self.listing.take() else {
+            return Vec::new();
+        };
         let before = std::mem::replace(&mut self.objects, listing.objects);
         self.watched_version = watched_version;
-        for (meta, written) in listing.written.into_iter().filter(|(_, written)| written.version > watched_version) {
+        for (meta, written) in listing
+            .written
+            .into_iter()
+            .filter(|(_, written)| written.version > watched_version)
+        {
             let (namespace, name) = key(&meta);
-            self.objects.entry(namespace.to_owned()).or_default().insert(name.into(), written);
+            self.objects
+                .entry(namespace.to_owned())
+                .or_default()
+                .insert(name.into(), written);
         }
         let mut changes = Vec::new();
         for (namespace, objects) in &mut self.objects {
             for (name, new) in objects {
-                match before.get(namespace).and_then(|objects| objects.get(name)).cloned() {
+                match before
+                    .get(namespace)
+                    .and_then(|objects| objects.get(name))
+                    .cloned()
+                {
                     // Unchanged: keep the existing entry, because indexes know its address.
                     Some(old) if old.version == new.version && new.version != 0 => *new = old,
-                    old => changes.push(EntryChange { old, new: Some(Arc::clone(new)) }),
+                    old => changes.push(EntryChange {
+                        old,
+                        new: Some(Arc::clone(new)),
+                    }),
                 }
             }
         }
         for (namespace, objects) in before {
             for (name, old) in objects {
                 if self.find(&namespace, &name).is_none() {
-                    changes.push(EntryChange { old: Some(old), new: None });
+                    changes.push(EntryChange {
+                        old: Some(old),
+                        new: None,
+                    });
                 }
             }
         }
@@ -273,13 +360,19 @@ impl<K: Watchable> Cache<K> {
 }
 
 fn key(meta: &ObjectMeta) -> (&str, &str) {
-    (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
+    (
+        meta.namespace.as_deref().unwrap_or_default(),
+        meta.name.as_deref().unwrap_or_default(),
+    )
 }
 
 /// The resource version as a number; 0 if it is not a number. An object with version 0 replaces any
 /// other.
 fn version(meta: &ObjectMeta) -> u64 {
-    meta.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
+    meta.resource_version
+        .as_deref()
+        .and_then(|version| version.parse().ok())
+        .unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -298,12 +391,18 @@ mod tests {
             resource_version: Some(version.to_string()),
             ..ObjectMeta::default()
         };
-        ConfigMap { metadata, ..ConfigMap::default() }
+        ConfigMap {
+            metadata,
+            ..ConfigMap::default()
+        }
     }
 
     fn names(cache: &Cache<ConfigMap>) -> Vec<String> {
-        let mut names: Vec<_> =
-            cache.list("default").iter().filter_map(|object| object.metadata.name.clone()).collect();
+        let mut names: Vec<_> = cache
+            .list("default")
+            .iter()
+            .filter_map(|object| object.metadata.name.clone())
+            .collect();
         names.sort();
         names
     }
@@ -351,10 +450,18 @@ mod tests {
         let mut changes: Vec<_> = changes
             .iter()
             .map(|change| cache.decode_change(change))
-            .map(|change| (change.latest().unwrap().metadata.name.clone().unwrap(), change.new.is_some()))
+            .map(|change| {
+                (
+                    change.latest().unwrap().metadata.name.clone().unwrap(),
+                    change.new.is_some(),
+                )
+            })
             .collect();
         changes.sort();
-        assert_eq!(changes, [("changed".to_owned(), true), ("gone".to_owned(), false)]);
+        assert_eq!(
+            changes,
+            [("changed".to_owned(), true), ("gone".to_owned(), false)]
+        );
         assert_eq!(names(&cache), ["changed", "kept", "own"]);
     }
 
@@ -362,7 +469,9 @@ mod tests {
     fn an_index_holds_what_the_cache_holds() {
         let mut cache = Cache::default();
         cache.on_apply(raw(&object("early", 1)));
-        let initial = |object: &ConfigMap| vec![object.metadata.name.as_deref().unwrap_or_default()[..1].to_owned()];
+        let initial = |object: &ConfigMap| {
+            vec![object.metadata.name.as_deref().unwrap_or_default()[..1].to_owned()]
+        };
         let number = cache.index("by-initial", initial);
         assert_eq!(number, cache.index("by-initial", initial));
         cache.on_apply(raw(&object("early", 2)));

@@ -53,7 +53,10 @@ impl Correlator {
         }
         let object = regarding.uid.clone().or_else(|| regarding.name.clone());
         let key = ((object.clone(), regarding.field_path.clone()), kind, reason);
-        let (messages, last) = self.similar.entry(key).or_insert_with(|| (HashSet::new(), now));
+        let (messages, last) = self
+            .similar
+            .entry(key)
+            .or_insert_with(|| (HashSet::new(), now));
         if now.duration_since(*last) > REPEATED_WITHIN {
             messages.clear();
         }
@@ -67,7 +70,11 @@ impl Correlator {
             return Disposition::Dropped;
         }
         *whole_at = now.max(*whole_at).plus(REFILL);
-        if is_alone { Disposition::Alone } else { Disposition::Combined }
+        if is_alone {
+            Disposition::Alone
+        } else {
+            Disposition::Combined
+        }
     }
 }
 
@@ -77,26 +84,66 @@ mod tests {
 
     #[test]
     fn many_similar_events_are_combined_and_then_dropped() {
-        let (mut correlator, now) = (Correlator::default(), Instant::now());
-        let object = |uid: &str| ObjectReference { uid: Some(uid.to_owned()), ..ObjectReference::default() };
-        let mut disposition = |uid, message: &str, at| {
-            correlator.correlate(&object(uid), EventType::Normal, "SuccessfulCreate", message, at)
+        let mut correlator = Correlator::default();
+        let now = Instant::now();
+        let object = |uid: &str| ObjectReference {
+            uid: Some(uid.to_owned()),
+            ..ObjectReference::default()
         };
-        let fates: Vec<Disposition> =
-            (0..500).map(|number| disposition("a", &format!("Created pod: a-{number}"), now)).collect();
-        assert!(fates[..9].iter().all(|disposition| *disposition == Disposition::Alone));
-        assert!(fates[9..25].iter().all(|disposition| *disposition == Disposition::Combined));
-        assert!(fates[25..].iter().all(|disposition| *disposition == Disposition::Dropped));
-        assert_eq!(disposition("b", "Created pod: b-1", now), Disposition::Alone, "another object");
-        assert_eq!(disposition("a", "Created pod: a-1", now + REFILL), Disposition::Alone, "a repeated message");
-        assert_eq!(disposition("a", "Created pod: a-2", now + REFILL), Disposition::Dropped);
-        assert_eq!(disposition("a", "Created pod: a-99", now + REFILL * 4), Disposition::Alone, "after a long time");
+        let mut disposition = |uid, message: &str, at| {
+            correlator.correlate(
+                &object(uid),
+                EventType::Normal,
+                "SuccessfulCreate",
+                message,
+                at,
+            )
+        };
+        let fates: Vec<Disposition> = (0..500)
+            .map(|number| disposition("a", &format!("Created pod: a-{number}"), now))
+            .collect();
+        assert!(
+            fates[..9]
+                .iter()
+                .all(|disposition| *disposition == Disposition::Alone)
+        );
+        assert!(
+            fates[9..25]
+                .iter()
+                .all(|disposition| *disposition == Disposition::Combined)
+        );
+        assert!(
+            fates[25..]
+                .iter()
+                .all(|disposition| *disposition == Disposition::Dropped)
+        );
+        assert_eq!(
+            disposition("b", "Created pod: b-1", now),
+            Disposition::Alone,
+            "another object"
+        );
+        assert_eq!(
+            disposition("a", "Created pod: a-1", now + REFILL),
+            Disposition::Alone,
+            "a repeated message"
+        );
+        assert_eq!(
+            disposition("a", "Created pod: a-2", now + REFILL),
+            Disposition::Dropped
+        );
+        assert_eq!(
+            disposition("a", "Created pod: a-99", now + REFILL * 4),
+            Disposition::Alone,
+            "after a long time"
+        );
     }
 
     #[test]
     fn normal_events_do_not_suppress_a_warning() {
-        let (mut correlator, object) = (Correlator::default(), ObjectReference::default());
-        let mut disposition = |kind| correlator.correlate(&object, kind, "Reason", "message", Instant::now());
+        let mut correlator = Correlator::default();
+        let object = ObjectReference::default();
+        let mut disposition =
+            |kind| correlator.correlate(&object, kind, "Reason", "message", Instant::now());
         assert!((0..=BURST).any(|_| disposition(EventType::Normal) == Disposition::Dropped));
         assert_eq!(disposition(EventType::Warning), Disposition::Alone);
     }

@@ -35,7 +35,11 @@ enum Content<K> {
 impl<K: DeserializeOwned> Entry<K> {
     fn new(version: u64, content: Content<K>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self { version, id: NEXT.fetch_add(1, Ordering::Relaxed), content: Mutex::new(content) }
+        Self {
+            version,
+            id: NEXT.fetch_add(1, Ordering::Relaxed),
+            content: Mutex::new(content),
+        }
     }
 
     pub(crate) fn from_write(version: u64, object: K) -> Self {
@@ -76,7 +80,9 @@ impl<K: DeserializeOwned> Entry<K> {
         }
         let object = json
             .decode()
-            .inspect_err(|error| error!(%error, "failed to decode an object from the watch; ignoring it"))
+            .inspect_err(
+                |error| error!(%error, "failed to decode an object from the watch; ignoring it"),
+            )
             .ok()?;
         let object = Arc::new(object);
         recent.insert(self.id, &object, json.len());
@@ -96,7 +102,11 @@ struct Fifo<K> {
 
 impl<K> Default for RecentlyDecoded<K> {
     fn default() -> Self {
-        Self(Mutex::new(Fifo { objects: HashMap::new(), ids: VecDeque::new(), bytes: 0 }))
+        Self(Mutex::new(Fifo {
+            objects: HashMap::new(),
+            ids: VecDeque::new(),
+            bytes: 0,
+        }))
     }
 }
 
@@ -131,7 +141,11 @@ mod tests {
     #[test]
     fn decoded_objects_are_bounded_by_their_size() {
         let recent = RecentlyDecoded::default();
-        let kept = || (0..3).filter(|id| recent.find(*id).is_some()).collect::<Vec<_>>();
+        let kept = || {
+            (0..3)
+                .filter(|id| recent.find(*id).is_some())
+                .collect::<Vec<_>>()
+        };
         recent.insert(0, &Arc::new(()), RECENT_BYTES_MAX - 1);
         recent.insert(1, &Arc::new(()), 1);
         assert_eq!(kept(), [0, 1]);

@@ -16,7 +16,10 @@ pub fn describe(error: &(dyn Error + 'static)) -> String {
             break;
         }
         let part = cause.to_string();
-        if parts.last().is_none_or(|last| !last.ends_with(&format!(": {part}"))) {
+        if parts
+            .last()
+            .is_none_or(|last| !last.ends_with(&format!(": {part}")))
+        {
             parts.push(part);
         }
     }
@@ -33,7 +36,12 @@ mod tests {
 
     #[test]
     fn a_transport_error_names_each_cause_once() {
-        let error = kube::Error::Service(Box::new(Connect(std::io::ErrorKind::ConnectionRefused.into())));
-        assert_eq!(describe(&error), "ServiceError: client error (Connect): connection refused");
+        let error = kube::Error::Service(Box::new(Connect(
+            std::io::ErrorKind::ConnectionRefused.into(),
+        )));
+        assert_eq!(
+            describe(&error),
+            "ServiceError: client error (Connect): connection refused"
+        );
     }
 }

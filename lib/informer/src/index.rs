@@ -15,7 +15,10 @@ pub struct Index<K> {
 
 impl<K> Clone for Index<K> {
     fn clone(&self) -> Self {
-        Self { informer: self.informer.clone(), number: self.number }
+        Self {
+            informer: self.informer.clone(),
+            number: self.number,
+        }
     }
 }
 
@@ -27,14 +30,21 @@ impl<K: Watchable> Index<K> {
 
     /// All keys that have objects, in no order.
     pub fn keys(&self) -> Vec<String> {
-        self.informer.read(|cache| cache.entries(self.number).objects.keys().cloned().collect())
+        self.informer
+            .read(|cache| cache.entries(self.number).objects.keys().cloned().collect())
     }
 
     /// The fewest, largest objects under a key whose removal leaves at most `bytes_max` of JSON.
     /// Writes of this process count once the watch has delivered them.
-    pub fn largest_beyond(&self, key: &str, bytes_max: usize) -> impl Iterator<Item = Arc<K>> + Send + use<K> {
+    pub fn largest_beyond(
+        &self,
+        key: &str,
+        bytes_max: usize,
+    ) -> impl Iterator<Item = Arc<K>> + Send + use<K> {
         let sized = |entry: &Arc<Entry<K>>| (entry.bytes(), Arc::clone(entry));
-        let mut entries: Vec<_> = self.informer.read(|cache| cache.entries(self.number).get(key).map(sized).collect());
+        let mut entries: Vec<_> = self
+            .informer
+            .read(|cache| cache.entries(self.number).get(key).map(sized).collect());
         entries.sort_unstable_by_key(|(bytes, _)| *bytes);
         let mut total = 0;
         entries.retain(|(bytes, _)| {
@@ -42,12 +52,16 @@ impl<K: Watchable> Index<K> {
             total > bytes_max
         });
         // Decoded one at a time, since all of them at once may not fit into memory.
-        entries.into_iter().rev().filter_map(|(_, entry)| entry.object(&RecentlyDecoded::default()))
+        entries
+            .into_iter()
+            .rev()
+            .filter_map(|(_, entry)| entry.object(&RecentlyDecoded::default()))
     }
 
     /// The number of objects under a key.
     pub fn len(&self, key: &str) -> usize {
-        self.informer.read(|cache| cache.entries(self.number).len(key))
+        self.informer
+            .read(|cache| cache.entries(self.number).len(key))
     }
 }
 
@@ -64,12 +78,19 @@ pub(crate) struct Entries<K> {
 
 impl<K: Watchable> Entries<K> {
     pub(crate) fn new(name: &'static str, index_func: IndexFunc<K>) -> Self {
-        Self { name, index_func, objects: HashMap::new() }
+        Self {
+            name,
+            index_func,
+            objects: HashMap::new(),
+        }
     }
 
     pub(crate) fn insert(&mut self, entry: &Arc<Entry<K>>, object: &K) {
         for key in self.keys(object) {
-            self.objects.entry(key).or_default().insert(address(entry), Arc::clone(entry));
+            self.objects
+                .entry(key)
+                .or_default()
+                .insert(address(entry), Arc::clone(entry));
         }
     }
 

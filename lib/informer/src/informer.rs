@@ -38,7 +38,9 @@ struct Shared<K> {
 
 impl<K> Clone for Informer<K> {
     fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared) }
+        Self {
+            shared: Arc::clone(&self.shared),
+        }
     }
 }
 
@@ -53,7 +55,13 @@ impl<K: Watchable> Informer<K> {
     pub fn new() -> Self {
         let handlers = Mutex::new(Some(Arc::default()));
         let (synced, _) = watch::channel(false);
-        Self { shared: Arc::new(Shared { cache: RwLock::new(Cache::default()), handlers, synced }) }
+        Self {
+            shared: Arc::new(Shared {
+                cache: RwLock::new(Cache::default()),
+                handlers,
+                synced,
+            }),
+        }
     }
 
     /// The object with this name. The namespace is empty for cluster-scoped objects.
@@ -80,7 +88,10 @@ impl<K: Watchable> Informer<K> {
     /// with the same name returns the same index.
     pub fn index(&self, name: &'static str, index_func: fn(&K) -> Vec<String>) -> Index<K> {
         let number = self.write(|cache| cache.index(name, index_func));
-        Index { informer: self.clone(), number }
+        Index {
+            informer: self.clone(),
+            number,
+        }
     }
 
     /// Calls `handler` for each change from now on. It must not block. For objects that are already
@@ -97,7 +108,12 @@ impl<K: Watchable> Informer<K> {
     /// Waits until the first list is complete.
     pub async fn synced(&self) {
         // The sender lives as long as `self`, so this cannot fail.
-        let _ = self.shared.synced.subscribe().wait_for(|synced| *synced).await;
+        let _ = self
+            .shared
+            .synced
+            .subscribe()
+            .wait_for(|synced| *synced)
+            .await;
     }
 
     /// Stores the response to a write of this process before the watch delivers it.
@@ -119,8 +135,12 @@ impl<K: Watchable> Informer<K> {
         while let Some(event) = watch.next().await {
             match event {
                 WatchEvent::Init => self.write(Cache::begin_list),
-                WatchEvent::Apply(object) => self.notify(self.write(|cache| cache.on_apply(object))),
-                WatchEvent::Delete(object) => self.notify(self.write(|cache| cache.delete(&object))),
+                WatchEvent::Apply(object) => {
+                    self.notify(self.write(|cache| cache.on_apply(object)))
+                }
+                WatchEvent::Delete(object) => {
+                    self.notify(self.write(|cache| cache.delete(&object)))
+                }
                 WatchEvent::InitDone(version) => {
                     let changes = self.write(|cache| cache.end_list(version));
                     self.shared.synced.send_replace(true);
@@ -139,11 +159,21 @@ impl<K: Watchable> Informer<K> {
     /// Calls the handlers for each change. Only one change is decoded at a time.
     fn notify(&self, changes: impl IntoIterator<Item = EntryChange<K>>) {
         let handlers = self.shared.handlers.lock().clone().unwrap_or_default();
-        for change in changes.into_iter().flat_map(|change| self.read(|cache| cache.decode_change(&change)).split()) {
+        for change in changes
+            .into_iter()
+            .flat_map(|change| self.read(|cache| cache.decode_change(&change)).split())
+        {
             for handler in handlers.iter() {
                 if let (Err(error), Some(object)) = (catch(|| handler(&change)), change.latest()) {
-                    let ObjectMeta { namespace, name, .. } = object.meta();
-                    error!(namespace, name, %error, "event handler failed; change skipped for this handler");
+                    let ObjectMeta {
+                        namespace, name, ..
+                    } = object.meta();
+                    error!(
+                        namespace,
+                        name,
+                        %error,
+                        "event handler failed; change skipped for this handler"
+                    );
                 }
             }
         }
@@ -167,9 +197,17 @@ mod tests {
     use crate::list_watch::tests::raw;
 
     fn record(informer: &Informer<ConfigMap>, version: u64) -> std::sync::Weak<ConfigMap> {
-        let (name, resource_version) = (Some("a".into()), Some(version.to_string()));
-        let metadata = ObjectMeta { name, resource_version, ..Default::default() };
-        let object = raw(&ConfigMap { metadata, ..ConfigMap::default() });
+        let name = Some("a".into());
+        let resource_version = Some(version.to_string());
+        let metadata = ObjectMeta {
+            name,
+            resource_version,
+            ..Default::default()
+        };
+        let object = raw(&ConfigMap {
+            metadata,
+            ..ConfigMap::default()
+        });
         informer.notify(informer.write(|cache| cache.on_apply(object)));
         Arc::downgrade(&informer.get("", "a").unwrap())
     }
@@ -177,7 +215,8 @@ mod tests {
     #[test]
     fn replaced_and_deleted_objects_are_freed() {
         let informer = Informer::new();
-        let (first, second) = (record(&informer, 1), record(&informer, 2));
+        let first = record(&informer, 1);
+        let second = record(&informer, 2);
         assert_eq!((first.strong_count(), second.strong_count()), (0, 1));
         informer.forget(&second.upgrade().unwrap());
         assert_eq!(second.strong_count(), 0);
@@ -187,7 +226,8 @@ mod tests {
     fn a_stopped_informer_is_freed_although_its_handlers_own_it() {
         let informer = Informer::new();
         let object = record(&informer, 1);
-        let add_handler = |owned: Informer<ConfigMap>| informer.on_change(move |_| drop(owned.all()));
+        let add_handler =
+            |owned: Informer<ConfigMap>| informer.on_change(move |_| drop(owned.all()));
         add_handler(informer.clone());
         informer.stop();
         add_handler(informer.clone());
@@ -201,15 +241,22 @@ mod tests {
             assert_ne!(object.name_any(), "planted");
             object.name_any()
         }
-        let (informer, seen) = (Informer::<ConfigMap>::new(), Arc::new(Mutex::new(Vec::new())));
+        let informer = Informer::<ConfigMap>::new();
+        let seen = Arc::new(Mutex::new(Vec::new()));
         let index = informer.index("name", |object| vec![checked_name(object)]);
         informer.on_change(|change| drop(checked_name(change.latest().unwrap())));
         let names = Arc::clone(&seen);
         informer.on_change(move |change| names.lock().push(change.latest().unwrap().name_any()));
         for name in ["planted", "other"] {
-            let metadata =
-                ObjectMeta { name: Some(name.into()), resource_version: Some("1".into()), ..Default::default() };
-            informer.record(ConfigMap { metadata, ..ConfigMap::default() });
+            let metadata = ObjectMeta {
+                name: Some(name.into()),
+                resource_version: Some("1".into()),
+                ..Default::default()
+            };
+            informer.record(ConfigMap {
+                metadata,
+                ..ConfigMap::default()
+            });
         }
         assert_eq!(*seen.lock(), ["planted", "other"]);
         assert_eq!(index.keys(), ["other"]);
@@ -218,18 +265,31 @@ mod tests {
 
     #[test]
     fn an_object_with_a_new_uid_is_a_deletion_and_a_creation() {
-        let (informer, seen) = (Informer::<ConfigMap>::new(), Arc::new(Mutex::new(Vec::new())));
+        let informer = Informer::<ConfigMap>::new();
+        let seen = Arc::new(Mutex::new(Vec::new()));
         let changes = Arc::clone(&seen);
         informer.on_change(move |change| {
-            let [old, new] =
-                [&change.old, &change.new].map(|it| it.as_ref().and_then(|it| it.uid()).unwrap_or_default());
+            let [old, new] = [&change.old, &change.new]
+                .map(|it| it.as_ref().and_then(|it| it.uid()).unwrap_or_default());
             changes.lock().push(format!("{old}>{new}"));
         });
         for (version, uid) in [(1, "a"), (2, "a"), (3, "b")] {
-            let (name, uid, resource_version) = (Some("x".into()), Some(uid.into()), Some(version.to_string()));
-            let metadata = ObjectMeta { name, uid, resource_version, ..Default::default() };
+            let name = Some("x".into());
+            let uid = Some(uid.into());
+            let resource_version = Some(version.to_string());
+            let metadata = ObjectMeta {
+                name,
+                uid,
+                resource_version,
+                ..Default::default()
+            };
             informer.write(Cache::begin_list);
-            informer.write(|cache| cache.on_apply(raw(&ConfigMap { metadata, ..ConfigMap::default() })));
+            informer.write(|cache| {
+                cache.on_apply(raw(&ConfigMap {
+                    metadata,
+                    ..ConfigMap::default()
+                }))
+            });
             informer.notify(informer.write(|cache| cache.end_list(version)));
         }
         assert_eq!(*seen.lock(), [">a", "a>a", "a>", ">b"]);

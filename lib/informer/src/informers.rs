@@ -30,7 +30,11 @@ struct Known {
 impl Informers {
     /// Starts without informers. All watches end when `stop` is cancelled.
     pub fn new(client: Client, stop: CancellationToken) -> Self {
-        Self { client, stop, known: Arc::default() }
+        Self {
+            client,
+            stop,
+            known: Arc::default(),
+        }
     }
 
     /// The client that the watches use.
@@ -56,7 +60,11 @@ impl Informers {
     {
         let mut known = self.known.lock();
         let key = (TypeId::of::<K>(), selector);
-        if let Some(informer) = known.informers.get(&key).and_then(|any| any.downcast_ref::<Informer<K>>()) {
+        if let Some(informer) = known
+            .informers
+            .get(&key)
+            .and_then(|any| any.downcast_ref::<Informer<K>>())
+        {
             return informer.clone();
         }
         let informer = Informer::<K>::new();
@@ -71,7 +79,8 @@ impl Informers {
             selector,
             representation: Representation::Object,
         };
-        let (runs, watch) = (informer.clone(), list_and_watch(self.client.clone(), watch));
+        let runs = informer.clone();
+        let watch = list_and_watch(self.client.clone(), watch);
         let stop = self.stop.clone();
         tokio::spawn(async move {
             stop.run_until_cancelled(runs.run(watch)).await;

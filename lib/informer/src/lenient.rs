@@ -27,8 +27,11 @@ pub struct Lenient<K>(pub K);
 impl<'de, K: DeserializeOwned> Deserialize<'de> for Lenient<K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let json = <&RawValue>::deserialize(deserializer)?.get().as_bytes();
-        let object: serde_json::Result<K> = skep_codec::from_slice(&skep_json::null_managed_fields(json));
-        let object = object.or_else(|_| read_object(&Bytes::copy_from_slice(json)).and_then(|(raw, _)| raw.decode()));
+        let object: serde_json::Result<K> =
+            skep_codec::from_slice(&skep_json::null_managed_fields(json));
+        let object = object.or_else(|_| {
+            read_object(&Bytes::copy_from_slice(json)).and_then(|(raw, _)| raw.decode())
+        });
         object.map(Self).map_err(D::Error::custom)
     }
 }
@@ -84,7 +87,11 @@ fn replace_times(json: &[u8]) -> serde_json::Result<Value> {
                 left.extend(fields.iter_mut().map(|(key, field)| (key.as_str(), field)));
             }
             Value::String(text) if is_unreadable_time(key, text) => {
-                *text = if text.starts_with('-') { ZERO_TIME.to_owned() } else { Timestamp::MAX.to_string() };
+                *text = if text.starts_with('-') {
+                    ZERO_TIME.to_owned()
+                } else {
+                    Timestamp::MAX.to_string()
+                };
             }
             _ => {}
         }
@@ -94,7 +101,9 @@ fn replace_times(json: &[u8]) -> serde_json::Result<Value> {
 
 /// A label may have such a key too, but its value has no colon.
 fn is_unreadable_time(key: &str, text: &str) -> bool {
-    let is_time = ["Time", "Timestamp", "At", "timeAdded"].iter().any(|suffix| key.ends_with(suffix));
+    let is_time = ["Time", "Timestamp", "At", "timeAdded"]
+        .iter()
+        .any(|suffix| key.ends_with(suffix));
     is_time && text.contains(':') && text.parse::<Timestamp>().is_err()
 }
 
@@ -120,20 +129,38 @@ mod tests {
         ];
         for (managed, time) in cases {
             let object = json!({
-                "metadata": {"labels": {"runAt": "noon"}, "annotations": {"runAt": "12:00"}, "managedFields": [managed]},
-                "status": {"conditions": [{"type": "A", "lastTransitionTime": time}]}});
+                "metadata": {
+                    "labels": {"runAt": "noon"},
+                    "annotations": {"runAt": "12:00"},
+                    "managedFields": [managed],
+                },
+                "status": {"conditions": [{"type": "A", "lastTransitionTime": time}]},
+            });
             let list = json!({"items": [object]}).to_string();
             let list: ObjectList<Lenient<Service>> = serde_json::from_str(&list).unwrap();
-            assert_eq!([&list.items[0].labels()["runAt"], &list.items[0].annotations()["runAt"]], ["noon", "12:00"]);
+            assert_eq!(
+                [
+                    &list.items[0].labels()["runAt"],
+                    &list.items[0].annotations()["runAt"]
+                ],
+                ["noon", "12:00"]
+            );
             let event = json!({"type": "DELETED", "object": object}).to_string();
             let event: WatchEvent<Lenient<Service>> = serde_json::from_str(&event).unwrap();
-            assert!(matches!(event, WatchEvent::Deleted(Lenient(service)) if service == list.items[0].0));
+            assert!(
+                matches!(event, WatchEvent::Deleted(Lenient(service)) if service == list.items[0].0)
+            );
         }
     }
 
     #[test]
     fn other_errors_are_reported() {
-        let error = serde_json::from_str::<Lenient<Service>>(r#"{"spec":1}"#).map(drop).unwrap_err();
-        assert!(error.to_string().contains("expected ServiceSpec"), "{error}");
+        let error = serde_json::from_str::<Lenient<Service>>(r#"{"spec":1}"#)
+            .map(drop)
+            .unwrap_err();
+        assert!(
+            error.to_string().contains("expected ServiceSpec"),
+            "{error}"
+        );
     }
 }

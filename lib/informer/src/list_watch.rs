@@ -74,7 +74,8 @@ impl Json {
         if self.managed.is_empty() {
             return crate::lenient::decode(&self.object);
         }
-        let (before, after) = (&self.object[..self.managed.start], &self.object[self.managed.end..]);
+        let before = &self.object[..self.managed.start];
+        let after = &self.object[self.managed.end..];
         crate::lenient::decode(&[before, b"null", after].concat())
     }
 }
@@ -165,8 +166,12 @@ impl Representation {
     fn accept(self, list: bool) -> &'static str {
         match (self, list) {
             (Self::Object, _) => "application/json",
-            (Self::PartialObjectMetadata, false) => "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
-            (Self::PartialObjectMetadata, true) => "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1",
+            (Self::PartialObjectMetadata, false) => {
+                "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
+            }
+            (Self::PartialObjectMetadata, true) => {
+                "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
+            }
         }
     }
 }
@@ -179,7 +184,9 @@ impl Representation {
 pub fn list_and_watch(client: Client, watch: ListWatch) -> impl Stream<Item = WatchEvent> + Send {
     async_stream::stream! {
         // The version to continue from; none until the list is complete.
-        let (mut version, mut failures, mut in_pages) = (None::<String>, 0, false);
+        let mut version = None::<String>;
+        let mut failures = 0;
+        let mut in_pages = false;
         loop {
             let mut broken = None;
             if version.is_none() && in_pages {
@@ -211,7 +218,8 @@ pub fn list_and_watch(client: Client, watch: ListWatch) -> impl Stream<Item = Wa
                     if version.is_none() {
                         yield WatchEvent::Init;
                     }
-                    let (mut lines, mut heard) = (Lines { body, rest: BytesMut::new() }, false);
+                    let mut lines = Lines { body, rest: BytesMut::new() };
+                    let mut heard = false;
                     loop {
                         let parsed = match lines.next().await {
                             Ok(Some(line)) => parse_line(&line),
@@ -266,48 +274,92 @@ fn retry_after(failures: u32) -> Duration {
     Duration::from_millis(100 << failures.min(6)).min(Duration::from_secs(5))
 }
 
-async fn open(client: &Client, watch: &ListWatch, version: Option<&str>) -> Result<Body, WatchError> {
-    let ListWatch { path, selector, representation } = watch;
+async fn open(
+    client: &Client,
+    watch: &ListWatch,
+    version: Option<&str>,
+) -> Result<Body, WatchError> {
+    let ListWatch {
+        path,
+        selector,
+        representation,
+    } = watch;
     let begin = match version {
         Some(version) => format!("resourceVersion={version}"),
         None => "sendInitialEvents=true&resourceVersionMatch=NotOlderThan".to_owned(),
     };
-    let select = if selector.is_empty() { String::new() } else { format!("&fieldSelector={selector}") };
-    let uri = format!("{path}?watch=true&allowWatchBookmarks=true&timeoutSeconds={LASTS_SECONDS}&{begin}{select}");
+    let select = if selector.is_empty() {
+        String::new()
+    } else {
+        format!("&fieldSelector={selector}")
+    };
+    let uri = format!(
+        "{path}?watch=true&allowWatchBookmarks=true&timeoutSeconds={LASTS_SECONDS}&{begin}{select}"
+    );
     get(client, uri, representation.accept(false)).await
 }
 
 /// A page of the list. `token` is empty for the first one.
-async fn page(client: &Client, watch: &ListWatch, token: &str) -> Result<(Vec<RawObject>, ListMeta), WatchError> {
-    let ListWatch { path, selector, representation } = watch;
+async fn page(
+    client: &Client,
+    watch: &ListWatch,
+    token: &str,
+) -> Result<(Vec<RawObject>, ListMeta), WatchError> {
+    let ListWatch {
+        path,
+        selector,
+        representation,
+    } = watch;
     let mut uri = format!("{path}?limit={PAGE_LEN}");
     for (name, value) in [("continue", token), ("fieldSelector", selector)] {
         if !value.is_empty() {
-            uri = format!("{uri}&{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC));
+            uri = format!(
+                "{uri}&{name}={}",
+                utf8_percent_encode(value, NON_ALPHANUMERIC)
+            );
         }
     }
-    let body = get(client, uri, representation.accept(true)).await?.collect_bytes().await?;
+    let body = get(client, uri, representation.accept(true))
+        .await?
+        .collect_bytes()
+        .await?;
     let List { metadata, items } = serde_json::from_slice(&body)?;
     // Copied, so that an object does not keep the page in memory.
-    let object = |item: &RawValue| Ok(read_object(&Bytes::copy_from_slice(item.get().as_bytes()))?.0);
-    let objects = items.into_iter().flatten().map(object).collect::<serde_json::Result<_>>()?;
+    let object =
+        |item: &RawValue| Ok(read_object(&Bytes::copy_from_slice(item.get().as_bytes()))?.0);
+    let objects = items
+        .into_iter()
+        .flatten()
+        .map(object)
+        .collect::<serde_json::Result<_>>()?;
     Ok((objects, metadata))
 }
 
 async fn get(client: &Client, uri: String, accept: &str) -> Result<Body, WatchError> {
-    let request = http::Request::get(uri).header(http::header::ACCEPT, accept).body(Body::empty());
-    let answer = client.send(request.map_err(kube::Error::HttpError)?).await?;
+    let request = http::Request::get(uri)
+        .header(http::header::ACCEPT, accept)
+        .body(Body::empty());
+    let answer = client
+        .send(request.map_err(kube::Error::HttpError)?)
+        .await?;
     if answer.status().is_success() {
         return Ok(answer.into_body());
     }
     let code = answer.status().as_u16();
     let why = answer.into_body().collect_bytes().await?;
     let status = skep_codec::from_slice::<Status>(&why).ok();
-    Err(refused(code, status.map_or_else(|| code.to_string(), |status| status.message)))
+    Err(refused(
+        code,
+        status.map_or_else(|| code.to_string(), |status| status.message),
+    ))
 }
 
 fn refused(code: u16, why: String) -> WatchError {
-    if code == GONE { WatchError::Expired } else { WatchError::Refused { code, why } }
+    if code == GONE {
+        WatchError::Expired
+    } else {
+        WatchError::Refused { code, why }
+    }
 }
 
 struct Lines<B> {
@@ -322,12 +374,18 @@ impl<B: http_body::Body<Data = Bytes, Error = kube::Error> + Unpin> Lines<B> {
         let mut searched = 0;
         loop {
             if let Some(end) = self.rest[searched..].iter().position(|byte| *byte == b'\n') {
-                return Ok(Some(Bytes::copy_from_slice(&self.rest.split_to(searched + end + 1))));
+                return Ok(Some(Bytes::copy_from_slice(
+                    &self.rest.split_to(searched + end + 1),
+                )));
             }
             searched = self.rest.len();
-            let frame = tokio::time::timeout(SILENCE_MAX, self.body.frame()).await.map_err(|_| WatchError::Silent)?;
+            let frame = tokio::time::timeout(SILENCE_MAX, self.body.frame())
+                .await
+                .map_err(|_| WatchError::Silent)?;
             let Some(frame) = frame else { return Ok(None) };
-            let Ok(data) = frame?.into_data() else { continue };
+            let Ok(data) = frame?.into_data() else {
+                continue;
+            };
             if self.rest.is_empty()
                 && let Some((b'\n', line)) = data.split_last()
                 && !line.contains(&b'\n')
@@ -359,11 +417,18 @@ fn parse_line(line: &Bytes) -> Result<ParsedLine, WatchError> {
         let version = metadata.resource_version;
         // A bookmark with this annotation marks the end of the initial list.
         let ends = object.get().contains("\"k8s.io/initial-events-end\"");
-        return Ok(ParsedLine { event: ends.then(|| WatchEvent::InitDone(version.parse().unwrap_or(0))), version });
+        return Ok(ParsedLine {
+            event: ends.then(|| WatchEvent::InitDone(version.parse().unwrap_or(0))),
+            version,
+        });
     }
     let (object, version) = read_object(&line.slice_ref(object.get().as_bytes()))?;
     Ok(ParsedLine {
-        event: Some(if kind == "DELETED" { WatchEvent::Delete(object) } else { WatchEvent::Apply(object) }),
+        event: Some(if kind == "DELETED" {
+            WatchEvent::Delete(object)
+        } else {
+            WatchEvent::Apply(object)
+        }),
         version,
     })
 }
@@ -371,10 +436,15 @@ fn parse_line(line: &Bytes) -> Result<ParsedLine, WatchError> {
 /// A new or changed object as Skep's API server writes it. Only its metadata is read.
 fn parse_own_line(line: &Bytes) -> Option<ParsedLine> {
     let rest = line.strip_prefix(br#"{"type":""#)?;
-    let rest = rest.strip_prefix(b"MODIFIED").or_else(|| rest.strip_prefix(b"ADDED"))?;
+    let rest = rest
+        .strip_prefix(b"MODIFIED")
+        .or_else(|| rest.strip_prefix(b"ADDED"))?;
     let json = rest.strip_prefix(br#"","object":"#)?.strip_suffix(b"}\n")?;
     let (object, version) = with_metadata(skep_json::leading_metadata(json)?, line.slice_ref(json));
-    Some(ParsedLine { event: Some(WatchEvent::Apply(object)), version })
+    Some(ParsedLine {
+        event: Some(WatchEvent::Apply(object)),
+        version,
+    })
 }
 
 /// An object and its resource version.
@@ -385,11 +455,27 @@ pub(crate) fn read_object(json: &Bytes) -> serde_json::Result<(RawObject, String
 
 /// `metadata` borrows from the memory of `json`.
 fn with_metadata(metadata: Meta<'_>, json: Bytes) -> (RawObject, String) {
-    let Meta { namespace, name, resource_version, managed_fields } = metadata;
+    let Meta {
+        namespace,
+        name,
+        resource_version,
+        managed_fields,
+    } = metadata;
     let managed = managed_fields.map_or(0..0, |managed| byte_range(&json, managed.get()));
     let version = resource_version.parse().unwrap_or(0);
-    let json = Json { object: json, managed };
-    (RawObject { namespace, name, version, json }, resource_version)
+    let json = Json {
+        object: json,
+        managed,
+    };
+    (
+        RawObject {
+            namespace,
+            name,
+            version,
+            json,
+        },
+        resource_version,
+    )
 }
 
 /// The byte range of `part` in `whole`.
@@ -417,16 +503,38 @@ pub(crate) mod tests {
 
     #[test]
     fn an_object_is_decoded_without_its_managed_fields() {
-        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"managedFields": "mine"}, "metadata": {
-            "name": "a", "namespace": "b", "resourceVersion": "7",
-            "managedFields": [{"manager": "x", "fieldsV1": {"f:data": {}}}], "labels": {"c": "d"}}});
+        let object = json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "data": {"managedFields": "mine"},
+            "metadata": {
+                "name": "a",
+                "namespace": "b",
+                "resourceVersion": "7",
+                "managedFields": [{"manager": "x", "fieldsV1": {"f:data": {}}}],
+                "labels": {"c": "d"},
+            },
+        });
         let line = Bytes::from(json!({"type": "MODIFIED", "object": object}).to_string());
-        let ParsedLine { event: Some(WatchEvent::Apply(sent)), version } = parse_line(&line).unwrap() else {
+        let ParsedLine {
+            event: Some(WatchEvent::Apply(sent)),
+            version,
+        } = parse_line(&line).unwrap()
+        else {
             panic!("it is there")
         };
-        assert_eq!((&*sent.namespace, &*sent.name, sent.version, &*version), ("b", "a", 7, "7"));
+        assert_eq!(
+            (&*sent.namespace, &*sent.name, sent.version, &*version),
+            ("b", "a", 7, "7")
+        );
         let decoded: ConfigMap = sent.decode().unwrap();
-        assert_eq!((&decoded.metadata.managed_fields, decoded.data.unwrap().len()), (&None, 1));
+        assert_eq!(
+            (
+                &decoded.metadata.managed_fields,
+                decoded.data.unwrap().len()
+            ),
+            (&None, 1)
+        );
         assert_eq!(decoded.metadata.labels.unwrap()["c"], "d");
     }
 
@@ -435,11 +543,22 @@ pub(crate) mod tests {
         let line = |value: serde_json::Value| Bytes::from(value.to_string());
         let bookmark = |annotations| {
             let meta = json!({"resourceVersion": "9", "annotations": annotations});
-            parse_line(&line(json!({"type": "BOOKMARK", "object": {"metadata": meta}}))).unwrap()
+            parse_line(&line(
+                json!({"type": "BOOKMARK", "object": {"metadata": meta}}),
+            ))
+            .unwrap()
         };
-        assert!(matches!(bookmark(json!({"k8s.io/initial-events-end": "true"})).event, Some(WatchEvent::InitDone(9))));
+        assert!(matches!(
+            bookmark(json!({"k8s.io/initial-events-end": "true"})).event,
+            Some(WatchEvent::InitDone(9))
+        ));
         assert!(bookmark(json!({})).event.is_none());
-        let error = |code| parse_line(&line(json!({"type": "ERROR", "object": {"code": code, "message": "no"}}))).err();
+        let error = |code| {
+            parse_line(&line(
+                json!({"type": "ERROR", "object": {"code": code, "message": "no"}}),
+            ))
+            .err()
+        };
         assert!(matches!(error(410), Some(WatchError::Expired)));
         assert!(matches!(error(500), Some(WatchError::Refused { why, .. }) if why == "no"));
     }
@@ -448,41 +567,75 @@ pub(crate) mod tests {
     fn answer(uri: &str) -> (u16, serde_json::Value) {
         let object = |name: &str| json!({"metadata": {"name": name, "resourceVersion": "3"}});
         if uri.contains("sendInitialEvents") {
-            return (422, json!({"kind": "Status", "message": "sendInitialEvents: Forbidden", "code": 422}));
+            return (
+                422,
+                json!({"kind": "Status", "message": "sendInitialEvents: Forbidden", "code": 422}),
+            );
         }
         if uri.contains("watch=true") {
             assert!(uri.contains("resourceVersion=7"), "{uri}");
             return (200, json!({"type": "ADDED", "object": object("c")}));
         }
-        let (item, next) = if uri.contains("continue=a%2Fb") { ("b", "") } else { ("a", "a/b") };
-        (200, json!({"metadata": {"resourceVersion": "7", "continue": next}, "items": [object(item)]}))
+        let (item, next) = if uri.contains("continue=a%2Fb") {
+            ("b", "")
+        } else {
+            ("a", "a/b")
+        };
+        (
+            200,
+            json!({
+                "metadata": {"resourceVersion": "7", "continue": next},
+                "items": [object(item)],
+            }),
+        )
     }
 
     #[tokio::test]
     async fn servers_without_streaming_lists_are_asked_for_pages() {
         let service = tower::service_fn(|request: http::Request<Body>| async move {
             let (code, body) = answer(&request.uri().to_string());
-            http::Response::builder().status(code).body(Body::from(format!("{body}\n").into_bytes()))
+            http::Response::builder()
+                .status(code)
+                .body(Body::from(format!("{body}\n").into_bytes()))
         });
-        let watch = ListWatch { path: "/api/v1/x".to_owned(), selector: "", representation: Representation::Object };
-        let events = list_and_watch(Client::new(service, "default"), watch).take(5).map(|event| match event {
-            WatchEvent::Init => "init".to_owned(),
-            WatchEvent::Apply(object) => object.name,
-            WatchEvent::Delete(object) => format!("no {}", object.name),
-            WatchEvent::InitDone(version) => version.to_string(),
-        });
-        assert_eq!(events.collect::<Vec<_>>().await, ["init", "a", "b", "7", "c"]);
+        let watch = ListWatch {
+            path: "/api/v1/x".to_owned(),
+            selector: "",
+            representation: Representation::Object,
+        };
+        let events = list_and_watch(Client::new(service, "default"), watch)
+            .take(5)
+            .map(|event| match event {
+                WatchEvent::Init => "init".to_owned(),
+                WatchEvent::Apply(object) => object.name,
+                WatchEvent::Delete(object) => format!("no {}", object.name),
+                WatchEvent::InitDone(version) => version.to_string(),
+            });
+        assert_eq!(
+            events.collect::<Vec<_>>().await,
+            ["init", "a", "b", "7", "c"]
+        );
     }
 
     #[tokio::test]
     async fn lines_are_reassembled_across_frames() {
         let whole = Bytes::from_static(b"one\n");
         let frames = [&whole[..], b"tw", b"o\nthree\nfo", b"ur\n"].map(Bytes::copy_from_slice);
-        let frames = [whole.clone()].into_iter().chain(frames).map(|data| Ok(http_body::Frame::data(data)));
+        let frames = [whole.clone()]
+            .into_iter()
+            .chain(frames)
+            .map(|data| Ok(http_body::Frame::data(data)));
         let body = http_body_util::StreamBody::new(futures::stream::iter(frames));
-        let mut lines = Lines { body, rest: BytesMut::new() };
+        let mut lines = Lines {
+            body,
+            rest: BytesMut::new(),
+        };
         let first = lines.next().await.unwrap().unwrap();
-        assert_eq!(first.as_ptr(), whole.as_ptr(), "a line in a frame of its own is not copied");
+        assert_eq!(
+            first.as_ptr(),
+            whole.as_ptr(),
+            "a line in a frame of its own is not copied"
+        );
         let mut rest = Vec::new();
         while let Some(line) = lines.next().await.unwrap() {
             rest.push(line);
@@ -492,14 +645,26 @@ pub(crate) mod tests {
 
     #[test]
     fn a_line_of_skep_gives_the_same_object_on_both_paths() {
-        let metadata = json!({"resourceVersion": "7", "managedFields": [{}], "name": "a", "namespace": "b"});
-        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {}});
+        let metadata =
+            json!({"resourceVersion": "7", "managedFields": [{}], "name": "a", "namespace": "b"});
+        let object =
+            json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {}});
         let line = |kind| Bytes::from(format!("{}\n", json!({"type": kind, "object": object})));
-        let Some(WatchEvent::Apply(own)) = parse_own_line(&line("ADDED")).unwrap().event else { panic!("not added") };
+        let Some(WatchEvent::Apply(own)) = parse_own_line(&line("ADDED")).unwrap().event else {
+            panic!("not added")
+        };
         let Some(WatchEvent::Delete(other)) = parse_line(&line("DELETED")).unwrap().event else {
             panic!("not deleted")
         };
-        let parts = |it: RawObject| (it.namespace, it.name, it.version, it.json.object, it.json.managed);
+        let parts = |it: RawObject| {
+            (
+                it.namespace,
+                it.name,
+                it.version,
+                it.json.object,
+                it.json.managed,
+            )
+        };
         assert_eq!(parts(own), parts(other));
     }
 }

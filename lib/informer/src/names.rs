@@ -16,8 +16,13 @@ pub async fn follow_names(
     (path, selector): (&str, &'static str),
     names: &watch::Sender<Option<HashSet<String>>>,
 ) {
-    let watch = ListWatch { path: path.to_owned(), selector, representation: Representation::PartialObjectMetadata };
-    let (mut events, mut listing) = (pin!(list_and_watch(client, watch)), None::<HashSet<String>>);
+    let watch = ListWatch {
+        path: path.to_owned(),
+        selector,
+        representation: Representation::PartialObjectMetadata,
+    };
+    let mut events = pin!(list_and_watch(client, watch));
+    let mut listing = None::<HashSet<String>>;
     while let Some(event) = events.next().await {
         let (name, exists) = match event {
             WatchEvent::Init => {
@@ -31,7 +36,13 @@ pub async fn follow_names(
             WatchEvent::Apply(object) => (object.name, true),
             WatchEvent::Delete(object) => (object.name, false),
         };
-        let change = |set: &mut HashSet<String>| if exists { set.insert(name) } else { set.remove(&name) };
+        let change = |set: &mut HashSet<String>| {
+            if exists {
+                set.insert(name)
+            } else {
+                set.remove(&name)
+            }
+        };
         match &mut listing {
             Some(listing) => change(listing),
             None => names.send_if_modified(|names| names.as_mut().is_some_and(change)),

@@ -76,7 +76,13 @@ struct Emitted {
 
 /// The key that identifies a repeated event: object, field path, type, reason and message. Combined
 /// events have no message of their own.
-type FoldKey = (Option<String>, Option<String>, EventType, &'static str, Option<String>);
+type FoldKey = (
+    Option<String>,
+    Option<String>,
+    EventType,
+    &'static str,
+    Option<String>,
+);
 
 struct Folded {
     namespace: String,
@@ -88,29 +94,59 @@ struct Folded {
 impl Recorder {
     /// Starts the task that writes. `component` is e.g. `replicaset-controller`.
     pub fn spawn(client: Client, component: &'static str, stop: CancellationToken) -> Self {
-        Self::spawn_as(client, EventSource { component: Some(component.to_owned()), host: None }, stop)
+        Self::spawn_as(
+            client,
+            EventSource {
+                component: Some(component.to_owned()),
+                host: None,
+            },
+            stop,
+        )
     }
 
     /// Like [`Recorder::spawn`], for a component that runs on every node, such as the kubelet.
     pub fn spawn_as(client: Client, source: EventSource, stop: CancellationToken) -> Self {
-        let (queue, (wake, woken)) = (Queue::default(), mpsc::channel(1));
+        let queue = Queue::default();
+        let (wake, woken) = mpsc::channel(1);
         tokio::spawn(write_all(client, source, queue.clone(), woken, stop));
         Self { queue, wake }
     }
 
     /// Records an event about an object. It never blocks: when the queue is full, the event is
     /// dropped.
-    pub fn event(&self, kind: EventType, regarding: ObjectReference, reason: &'static str, message: impl Into<String>) {
+    pub fn event(
+        &self,
+        kind: EventType,
+        regarding: ObjectReference,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) {
         let mut message = message.into();
         if message.len() > MESSAGE_BYTES_MAX {
             message = format!("{} ...", prefix(&message, MESSAGE_BYTES_MAX - " ...".len()));
         }
-        let (namespace, mut queue) = (regarding.namespace.clone().unwrap_or_default(), self.queue.0.lock());
+        let namespace = regarding.namespace.clone().unwrap_or_default();
+        let mut queue = self.queue.0.lock();
         let has_few = queue.len_of(&namespace) < CROWDED_NAMESPACE_LEN_MAX;
-        if queue.len() >= if has_few { 4 * QUEUE_LEN_MAX } else { QUEUE_LEN_MAX } {
+        if queue.len()
+            >= if has_few {
+                4 * QUEUE_LEN_MAX
+            } else {
+                QUEUE_LEN_MAX
+            }
+        {
             return debug!(reason, namespace, "event queue full; dropping event");
         }
-        queue.push(&namespace, Emitted { kind, regarding, reason, message, at: Timestamp::now() });
+        queue.push(
+            &namespace,
+            Emitted {
+                kind,
+                regarding,
+                reason,
+                message,
+                at: Timestamp::now(),
+            },
+        );
         let _already_woken = self.wake.try_send(());
     }
 }
@@ -146,14 +182,22 @@ async fn write_all(
                 None => return,
             }
         };
-        let Emitted { kind, regarding, reason, message, .. } = &emitted;
+        let Emitted {
+            kind,
+            regarding,
+            reason,
+            message,
+            ..
+        } = &emitted;
         let disposition = correlator.correlate(regarding, *kind, reason, message, Instant::now());
         if disposition == Disposition::Dropped {
             continue;
         }
         let is_combined = disposition == Disposition::Combined;
         if is_combined {
-            emitted.message.insert_str(0, "(combined from similar events): ");
+            emitted
+                .message
+                .insert_str(0, "(combined from similar events): ");
         }
         if let Err(error) = write(&client, &source, &mut known, &emitted, is_combined).await {
             debug!(reason = emitted.reason, error = %error, "failed to write event");
@@ -168,7 +212,9 @@ async fn write(
     emitted: &Emitted,
     is_combined: bool,
 ) -> kube::Result<()> {
-    let ObjectReference { uid, field_path, .. } = emitted.regarding.clone();
+    let ObjectReference {
+        uid, field_path, ..
+    } = emitted.regarding.clone();
     let message = (!is_combined).then(|| emitted.message.clone());
     let key = (uid, field_path, emitted.kind, emitted.reason, message);
     if let Some(folded) = known.get_mut(&key)
@@ -176,8 +222,12 @@ async fn write(
     {
         let api: Api<Event> = Api::namespaced(client.clone(), &folded.namespace);
         let count = folded.count.saturating_add(1);
-        let patch = json!({"count": count, "lastTimestamp": Time(emitted.at), "message": emitted.message});
-        match api.patch(&folded.name, &PatchParams::default(), &Patch::Merge(patch)).await {
+        let patch =
+            json!({"count": count, "lastTimestamp": Time(emitted.at), "message": emitted.message});
+        match api
+            .patch(&folded.name, &PatchParams::default(), &Patch::Merge(patch))
+            .await
+        {
             Ok(_) => {
                 folded.count = count;
                 folded.last = Instant::now();
@@ -193,12 +243,23 @@ async fn write(
     let name = event.metadata.name.clone().unwrap_or_default();
     // `Api::create` would decode the response.
     let body = serde_json::to_vec(&event).map_err(kube::Error::SerdeError)?;
-    let request = kube::core::Request::new(Event::url_path(&(), Some(&namespace))).create(&PostParams::default(), body);
-    client.request_text(request.map_err(kube::Error::BuildRequest)?).await?;
+    let request = kube::core::Request::new(Event::url_path(&(), Some(&namespace)))
+        .create(&PostParams::default(), body);
+    client
+        .request_text(request.map_err(kube::Error::BuildRequest)?)
+        .await?;
     if known.len() >= KNOWN_LEN_MAX {
         known.clear();
     }
-    known.insert(key, Folded { namespace, name, count: 1, last: Instant::now() });
+    known.insert(
+        key,
+        Folded {
+            namespace,
+            name,
+            count: 1,
+            last: Instant::now(),
+        },
+    );
     Ok(())
 }
 
@@ -210,7 +271,11 @@ fn build(source: &EventSource, emitted: &Emitted) -> Event {
     let object = emitted.regarding.name.as_deref().unwrap_or_default();
     let object = prefix(object, NAME_PREFIX_BYTES_MAX).trim_end_matches(['.', '-']);
     // Events of cluster-scoped objects live in `default`.
-    let namespace = emitted.regarding.namespace.clone().unwrap_or_else(|| "default".to_owned());
+    let namespace = emitted
+        .regarding
+        .namespace
+        .clone()
+        .unwrap_or_else(|| "default".to_owned());
     let kind = match emitted.kind {
         EventType::Normal => "Normal",
         EventType::Warning => "Warning",
@@ -242,25 +307,47 @@ mod tests {
 
     #[test]
     fn the_longest_names_and_messages_give_valid_events() {
-        let recorder = Recorder { queue: Queue::default(), wake: mpsc::channel(1).0 };
-        let regarding = ObjectReference { name: Some("a".repeat(253)), ..ObjectReference::default() };
+        let recorder = Recorder {
+            queue: Queue::default(),
+            wake: mpsc::channel(1).0,
+        };
+        let regarding = ObjectReference {
+            name: Some("a".repeat(253)),
+            ..ObjectReference::default()
+        };
         for (bytes, is_truncated) in [(MESSAGE_BYTES_MAX, false), (MESSAGE_BYTES_MAX + 1, true)] {
-            recorder.event(EventType::Warning, regarding.clone(), "Test", "m".repeat(bytes));
+            recorder.event(
+                EventType::Warning,
+                regarding.clone(),
+                "Test",
+                "m".repeat(bytes),
+            );
             let event = build(&EventSource::default(), &recorder.queue.pop().unwrap());
             let message = event.message.unwrap();
-            assert_eq!((message.len(), message.ends_with("...")), (MESSAGE_BYTES_MAX, is_truncated));
+            assert_eq!(
+                (message.len(), message.ends_with("...")),
+                (MESSAGE_BYTES_MAX, is_truncated)
+            );
             assert_eq!(event.metadata.name.unwrap().len(), 253);
         }
     }
 
     #[test]
     fn a_namespace_that_fills_the_queue_neither_drops_nor_delays_other_events() {
-        let recorder = Recorder { queue: Queue::default(), wake: mpsc::channel(1).0 };
+        let recorder = Recorder {
+            queue: Queue::default(),
+            wake: mpsc::channel(1).0,
+        };
         for namespace in std::iter::repeat_n("a", QUEUE_LEN_MAX + 1).chain(["b"]) {
-            let regarding = ObjectReference { namespace: Some(namespace.to_owned()), ..ObjectReference::default() };
+            let regarding = ObjectReference {
+                namespace: Some(namespace.to_owned()),
+                ..ObjectReference::default()
+            };
             recorder.event(EventType::Normal, regarding, "Test", namespace);
         }
-        let order: String = std::iter::from_fn(|| recorder.queue.pop()).map(|event| event.message).collect();
+        let order: String = std::iter::from_fn(|| recorder.queue.pop())
+            .map(|event| event.message)
+            .collect();
         assert!(order.starts_with("aba") && order.len() == QUEUE_LEN_MAX + 1);
     }
 }

@@ -31,11 +31,18 @@ where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
     // Later pages are read from the store, which has no index for a selected field.
-    let config = Config { page_size: config.field_selector.is_none().then_some(PAGE), ..config };
+    let config = Config {
+        page_size: config.field_selector.is_none().then_some(PAGE),
+        ..config
+    };
     let events = watcher(Api::<Lenient<K>>::all(client.clone()), config).default_backoff();
     let shared = events.filter_map(|event| {
         let event = event.inspect_err(|error| {
-            tracing::warn!(kind = %K::kind(&()), error = error as &dyn std::error::Error, "watch failed; retrying");
+            tracing::warn!(
+                kind = %K::kind(&()),
+                error = error as &dyn std::error::Error,
+                "watch failed; retrying"
+            );
         });
         future::ready(event.ok().map(share))
     });
@@ -60,7 +67,9 @@ pub struct SharedWatch<K> {
 
 impl<K> Default for SharedWatch<K> {
     fn default() -> Self {
-        Self { readers: Vec::new() }
+        Self {
+            readers: Vec::new(),
+        }
     }
 }
 
@@ -91,22 +100,35 @@ pub struct Feed<K> {
     config: Config,
 }
 
-impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static> Feed<K> {
+impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static>
+    Feed<K>
+{
     /// The object with a name. `shared` must watch only that one.
     pub fn named(client: &Client, shared: &mut SharedWatch<K>, name: &str) -> Self {
-        Self::new(client, Some(shared.subscribe()), Config::default().fields(&format!("metadata.name={name}")))
+        Self::new(
+            client,
+            Some(shared.subscribe()),
+            Config::default().fields(&format!("metadata.name={name}")),
+        )
     }
 
     /// The objects that `config` selects. `shared` must have the same ones.
     pub fn new(client: &Client, shared: Option<Events<K>>, config: Config) -> Self {
-        Self { shared: Mutex::new(shared), client: client.clone(), config }
+        Self {
+            shared: Mutex::new(shared),
+            client: client.clone(),
+            config,
+        }
     }
 
     /// The events for one run. The stream never ends: if the shared watch does, a private one takes
     /// over.
     pub fn events(&self) -> Events<K> {
         let shared = self.shared.lock().take();
-        futures::stream::iter(shared).flatten().chain(watch(&self.client, self.config.clone())).boxed()
+        futures::stream::iter(shared)
+            .flatten()
+            .chain(watch(&self.client, self.config.clone()))
+            .boxed()
     }
 }
 
@@ -120,13 +142,23 @@ mod tests {
         let [first, gone, last] = [(); 3].map(|()| watch.subscribe());
         drop(gone);
         let [one, two, three] = [1, 2, 3].map(Lenient);
-        let events = [Event::Init, Event::InitApply(one), Event::InitApply(two), Event::InitDone, Event::Apply(three)];
-        watch.run(futures::stream::iter(events.map(share)).boxed()).await;
+        let events = [
+            Event::Init,
+            Event::InitApply(one),
+            Event::InitApply(two),
+            Event::InitDone,
+            Event::Apply(three),
+        ];
+        watch
+            .run(futures::stream::iter(events.map(share)).boxed())
+            .await;
         let text = async |events: Events<u32>| {
             let events = events.map(|event| match event {
                 Event::Init => "[".to_owned(),
                 Event::InitDone => "]".to_owned(),
-                Event::Apply(number) | Event::Delete(number) | Event::InitApply(number) => number.to_string(),
+                Event::Apply(number) | Event::Delete(number) | Event::InitApply(number) => {
+                    number.to_string()
+                }
             });
             events.collect::<String>().await
         };

@@ -75,7 +75,8 @@ impl BasicAuth {
                 continue;
             }
             let mut fields = line.split(':');
-            let (user, hash) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+            let user = fields.next().unwrap_or_default();
+            let hash = fields.next().unwrap_or_default();
             let hash = Hash::parse(hash).map_err(|why| format!("line {}: {why}", index + 1))?;
             self.users.entry(user.to_owned()).or_insert(hash);
         }
@@ -93,28 +94,40 @@ impl Hash {
             ["", "apr1", _, _] => true,
             ["", "2a" | "2b" | "2y", cost, _] => is_within(cost, BCRYPT_COST_MAX),
             ["", "5" | "6", salt, _] => !salt.contains('='),
-            ["", "5" | "6", rounds, _, _] => {
-                rounds.strip_prefix("rounds=").is_some_and(|rounds| is_within(rounds, SHA_CRYPT_ROUNDS_MAX))
-            }
+            ["", "5" | "6", rounds, _, _] => rounds
+                .strip_prefix("rounds=")
+                .is_some_and(|rounds| is_within(rounds, SHA_CRYPT_ROUNDS_MAX)),
             _ => false,
         };
-        (is_usable && hash.len() < 160 && hash.is_ascii()).then(|| Self::Crypt(hash.to_owned())).ok_or_else(|| {
-            format!(
-                "must be USER:HASH, with apr1, SHA-1, bcrypt up to cost {BCRYPT_COST_MAX}, or SHA-crypt up to \
-                 {SHA_CRYPT_ROUNDS_MAX} rounds"
-            )
-        })
+        (is_usable && hash.len() < 160 && hash.is_ascii())
+            .then(|| Self::Crypt(hash.to_owned()))
+            .ok_or_else(|| {
+                format!(
+                    "must be USER:HASH, with apr1, SHA-1, bcrypt up to cost {BCRYPT_COST_MAX}, or \
+                     SHA-crypt up to {SHA_CRYPT_ROUNDS_MAX} rounds"
+                )
+            })
     }
 }
 
 impl ExternalAuth {
     pub(crate) fn of_url(url: &str) -> Parsed<Self> {
         let invalid = || "must be an http or https URL".to_owned();
-        let (scheme, rest) = url.split_once("://").filter(|it| matches!(it.0, "http" | "https")).ok_or_else(invalid)?;
+        let (scheme, rest) = url
+            .split_once("://")
+            .filter(|it| matches!(it.0, "http" | "https"))
+            .ok_or_else(invalid)?;
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         // Only the host may be a variable.
-        let is_variable = authority.split(':').next().is_some_and(|host| matches!(host, "$host" | "$http_host"));
-        let parsed = authority.parse::<Authority>().ok().filter(|_| !authority.contains('@')).ok_or_else(invalid)?;
+        let is_variable = authority
+            .split(':')
+            .next()
+            .is_some_and(|host| matches!(host, "$host" | "$http_host"));
+        let parsed = authority
+            .parse::<Authority>()
+            .ok()
+            .filter(|_| !authority.contains('@'))
+            .ok_or_else(invalid)?;
         let has_port = parsed.host().len() < authority.len();
         if (!is_variable && authority.contains('$')) || (has_port && parsed.port_u16().is_none()) {
             return Err(invalid());
@@ -122,7 +135,13 @@ impl ExternalAuth {
         // Otherwise a client could choose the path of the server that decides about it.
         let is_safe = |name: &str| {
             ["scheme", "host", "request_uri", "request_method"].contains(&name)
-                || ["pass_access_scheme", "http_host", "best_http_host", "escaped_request_uri"].contains(&name)
+                || [
+                    "pass_access_scheme",
+                    "http_host",
+                    "best_http_host",
+                    "escaped_request_uri",
+                ]
+                .contains(&name)
         };
         with_variables(target.split('?').next().unwrap_or_default(), is_safe)?;
         let tls = scheme == "https";
@@ -140,9 +159,14 @@ impl ExternalAuth {
     /// # Errors
     /// The server is the request's host, which a client could choose.
     pub fn check_hosts(&self, hosts: &[String]) -> Parsed<()> {
-        let is_open = hosts.is_empty() || hosts.iter().any(|host| host.is_empty() || host.starts_with('*'));
+        let is_open = hosts.is_empty()
+            || hosts
+                .iter()
+                .any(|host| host.is_empty() || host.starts_with('*'));
         if self.host.is_none() && is_open {
-            return Err("an auth-url with $host needs rules whose hosts have no wildcard".to_owned());
+            return Err(
+                "an auth-url with $host needs rules whose hosts have no wildcard".to_owned(),
+            );
         }
         Ok(())
     }

@@ -27,8 +27,13 @@ pub(crate) fn get<T: Default>(
     name: &str,
     parse: impl Fn(&str) -> Parsed<T>,
 ) -> Parsed<T> {
-    let parsed = all.get(&format!("{PREFIX}{name}")).map(|value| parse(value.trim())).transpose();
-    parsed.map(Option::unwrap_or_default).map_err(|why| format!("metadata.annotations[{PREFIX}{name}]: {why}"))
+    let parsed = all
+        .get(&format!("{PREFIX}{name}"))
+        .map(|value| parse(value.trim()))
+        .transpose();
+    parsed
+        .map(Option::unwrap_or_default)
+        .map_err(|why| format!("metadata.annotations[{PREFIX}{name}]: {why}"))
 }
 
 impl Edge {
@@ -42,7 +47,11 @@ impl Edge {
             true if trusted_proxies.is_empty() => Err(format!("needs {PREFIX}trusted-proxies")),
             is_on => Ok(is_on),
         })?;
-        Ok(Self { trusted_proxies, proxy_protocol, access_log: get(all, "access-log", boolean)? })
+        Ok(Self {
+            trusted_proxies,
+            proxy_protocol,
+            access_log: get(all, "access-log", boolean)?,
+        })
     }
 }
 
@@ -57,6 +66,12 @@ impl Limits {
         if per_second == 0 && concurrent == 0 {
             return Ok(Self::default());
         }
-        Ok(Self { per_second, concurrent, burst_multiplier: 5, status: 429, ..Self::default() })
+        Ok(Self {
+            per_second,
+            concurrent,
+            burst_multiplier: 5,
+            status: 429,
+            ..Self::default()
+        })
     }
 }

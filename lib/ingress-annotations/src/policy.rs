@@ -67,7 +67,9 @@ impl Policy {
     /// The `rewrite_target` for a rule's path. A target that equals the path rewrites nothing.
     #[must_use]
     pub fn rewrite_of(&self, path: &str) -> Option<&str> {
-        self.rewrite_target.as_deref().filter(|target| *target != if path.is_empty() { "/" } else { path })
+        self.rewrite_target
+            .as_deref()
+            .filter(|target| *target != if path.is_empty() { "/" } else { path })
     }
 }
 

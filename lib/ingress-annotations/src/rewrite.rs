@@ -22,7 +22,9 @@ pub struct ResponseRewrites {
 /// Whether a `rewrite-target` redirects.
 #[must_use]
 pub fn is_url(target: &str) -> bool {
-    ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start))
+    ["http://", "https://", "$scheme"]
+        .iter()
+        .any(|start| target.starts_with(start))
 }
 
 /// Whether a path was probably meant as a regular expression.
@@ -37,13 +39,24 @@ impl Annotations {
     pub fn is_regex(&self, path: &str, restricts: bool) -> bool {
         // In ingress-nginx, one rewritten path makes all paths of its host regular expressions. A
         // restriction must cover all that it may there.
-        self.use_regex || self.policy.rewrite_of(path).is_some() || (restricts && self.policy.rewrite_target.is_some())
+        self.use_regex
+            || self.policy.rewrite_of(path).is_some()
+            || (restricts && self.policy.rewrite_target.is_some())
     }
 
     /// The `Host` header for a Service.
     #[must_use]
     pub fn upstream_host_of(&self, namespace: &str, service: &str) -> Option<String> {
-        let value = |name: &str| Some(if name == "namespace" { namespace } else { service }.into());
+        let value = |name: &str| {
+            Some(
+                if name == "namespace" {
+                    namespace
+                } else {
+                    service
+                }
+                .into(),
+            )
+        };
         substitute(self.upstream_host.as_ref()?, value)
     }
 }
@@ -53,16 +66,24 @@ pub(crate) fn upstream_host(value: &str) -> Parsed<String> {
 }
 
 pub(crate) fn with_groups(value: &str) -> Parsed<String> {
-    with_variables(value, |name| matches!(name.as_bytes(), [b'1'..=b'9']) || is_known(name))
+    with_variables(value, |name| {
+        matches!(name.as_bytes(), [b'1'..=b'9']) || is_known(name)
+    })
 }
 
 pub(crate) fn target(value: &str) -> Parsed<String> {
     let target = with_groups(value)?;
     // A variable may bring the first slash.
     let is_path = value.starts_with(['/', '$'])
-        && format!("/{value}").parse::<PathAndQuery>().is_ok_and(|parsed| {
-            !value.contains('#') && !parsed.path().split('/').any(|segment| matches!(segment, "." | ".."))
-        });
+        && format!("/{value}")
+            .parse::<PathAndQuery>()
+            .is_ok_and(|parsed| {
+                !value.contains('#')
+                    && !parsed
+                        .path()
+                        .split('/')
+                        .any(|segment| matches!(segment, "." | ".."))
+            });
     let is_valid = is_path || (is_url(value) && !value.contains(' '));
     is_valid
         .then_some(target)
@@ -82,7 +103,12 @@ pub(crate) fn location(value: &str) -> Parsed<Option<String>> {
 pub(crate) fn cookie_attribute(value: &str) -> Parsed<Option<(String, String)>> {
     match Vec::from_iter(literal(value)?.split_whitespace())[..] {
         ["off"] => Ok(None),
-        [from, to] if !value.contains(['~', '"', '\'']) => Ok(Some((from.to_owned(), to.to_owned()))),
-        _ => Err("must be off, or the old and the new value, without quotes and regular expressions".to_owned()),
+        [from, to] if !value.contains(['~', '"', '\'']) => {
+            Ok(Some((from.to_owned(), to.to_owned())))
+        }
+        _ => Err(
+            "must be off, or the old and the new value, without quotes and regular expressions"
+                .to_owned(),
+        ),
     }
 }

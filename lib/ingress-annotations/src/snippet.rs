@@ -15,9 +15,18 @@ const AUTOMATIC: [&str; 12] = [
 pub(crate) fn advice(snippet: &str) -> String {
     let mut hints = Vec::new();
     for statement in statements(snippet).take(STATEMENTS_MAX) {
-        let mut words = statement.split([' ', '\t', '\n', '"', '\'', ':', '(']).filter(|word| !word.is_empty());
-        let is_name = |word: &&str| word.len() < 40 && word.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_');
-        let Some(directive) = words.next().filter(is_name) else { continue };
+        let mut words = statement
+            .split([' ', '\t', '\n', '"', '\'', ':', '('])
+            .filter(|word| !word.is_empty());
+        let is_name = |word: &&str| {
+            word.len() < 40
+                && word
+                    .bytes()
+                    .all(|it| it.is_ascii_alphanumeric() || it == b'_')
+        };
+        let Some(directive) = words.next().filter(is_name) else {
+            continue;
+        };
         let argument = words.next().unwrap_or_default().to_ascii_lowercase();
         let hint = format!("{directive}: {}", replacement(directive, &argument));
         if !hints.contains(&hint) {
@@ -47,15 +56,19 @@ fn statements(snippet: &str) -> impl Iterator<Item = &str> {
 
 fn replacement(directive: &str, argument: &str) -> &'static str {
     match directive {
-        "proxy_set_header" | "grpc_set_header" | "more_set_input_headers" | "more_clear_input_headers" => {
-            match argument {
-                _ if AUTOMATIC.contains(&argument) => "not needed for WebSocket and the usual forwarding headers",
-                "host" => "use upstream-vhost, if the backend needs another Host than the client's",
-                "x-forwarded-prefix" => "use x-forwarded-prefix",
-                _ => "use an HTTPRoute with a RequestHeaderModifier",
+        "proxy_set_header"
+        | "grpc_set_header"
+        | "more_set_input_headers"
+        | "more_clear_input_headers" => match argument {
+            _ if AUTOMATIC.contains(&argument) => {
+                "not needed for WebSocket and the usual forwarding headers"
             }
-        }
-        "add_header" | "more_set_headers" | "more_clear_headers" | "proxy_hide_header" | "expires" => match argument {
+            "host" => "use upstream-vhost, if the backend needs another Host than the client's",
+            "x-forwarded-prefix" => "use x-forwarded-prefix",
+            _ => "use an HTTPRoute with a RequestHeaderModifier",
+        },
+        "add_header" | "more_set_headers" | "more_clear_headers" | "proxy_hide_header"
+        | "expires" => match argument {
             "strict-transport-security" => "use ingress.skep.io/hsts on the IngressClass",
             _ if argument.starts_with("access-control-") => "use enable-cors",
             _ => "use an HTTPRoute with a ResponseHeaderModifier",
@@ -77,11 +90,18 @@ fn replacement(directive: &str, argument: &str) -> &'static str {
         "auth_request" | "auth_request_set" => "use auth-url and auth-response-headers",
         "auth_basic" | "auth_basic_user_file" => "use auth-type and auth-secret",
         "limit_req" | "limit_conn" => "use limit-rps or limit-connections",
-        "set_real_ip_from" | "real_ip_header" => "use ingress.skep.io/trusted-proxies on the IngressClass",
-        "server_tokens" | "proxy_http_version" | "proxy_cache_bypass" | "underscores_in_headers" => "not needed",
+        "set_real_ip_from" | "real_ip_header" => {
+            "use ingress.skep.io/trusted-proxies on the IngressClass"
+        }
+        "server_tokens"
+        | "proxy_http_version"
+        | "proxy_cache_bypass"
+        | "underscores_in_headers" => "not needed",
         _ if directive.contains("buffer") => "not needed",
         _ if directive.starts_with("proxy_ssl") => "use a BackendTLSPolicy",
-        _ if directive.starts_with("gzip") || directive.starts_with("proxy_cache") => "leave it to the backend",
+        _ if directive.starts_with("gzip") || directive.starts_with("proxy_cache") => {
+            "leave it to the backend"
+        }
         _ => "no replacement",
     }
 }

@@ -44,16 +44,25 @@ pub fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
 }
 
 fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    headers.get_all(COOKIE).iter().flat_map(|list| list.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
+    headers
+        .get_all(COOKIE)
+        .iter()
+        .flat_map(|list| list.as_bytes().split(|byte| *byte == b';'))
+        .map(<[u8]>::trim_ascii)
 }
 
 /// Replaces each `$name`, `${name}` and `$1` to `$9`. `None` if one has no value, or if the result
 /// is too long.
-pub fn substitute<'a>(template: &str, mut value: impl FnMut(&str) -> Option<Cow<'a, str>>) -> Option<String> {
+pub fn substitute<'a>(
+    template: &str,
+    mut value: impl FnMut(&str) -> Option<Cow<'a, str>>,
+) -> Option<String> {
     let mut pieces = template.split('$');
     let mut text = pieces.next()?.to_owned();
     for piece in pieces {
-        let end = piece.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(piece.len());
+        let end = piece
+            .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+            .unwrap_or(piece.len());
         let (name, rest) = match piece.as_bytes().first()? {
             b'{' => piece[1..].split_once('}')?,
             b'1'..=b'9' => piece.split_at(1),
@@ -69,7 +78,11 @@ pub fn substitute<'a>(template: &str, mut value: impl FnMut(&str) -> Option<Cow<
 
 /// Text without spaces, whose variables are those of [`Variables`].
 pub(crate) fn template(value: &str) -> Parsed<String> {
-    if value.contains(' ') { Err("must have no spaces".to_owned()) } else { with_variables(value, is_known) }
+    if value.contains(' ') {
+        Err("must have no spaces".to_owned())
+    } else {
+        with_variables(value, is_known)
+    }
 }
 
 pub(crate) fn is_known(name: &str) -> bool {
@@ -78,7 +91,8 @@ pub(crate) fn is_known(name: &str) -> bool {
 
 /// Text whose variables are all allowed.
 pub(crate) fn with_variables(value: &str, is_allowed: impl Fn(&str) -> bool) -> Parsed<String> {
-    let (value, mut names) = (text(value)?, Vec::new());
+    let value = text(value)?;
+    let mut names = Vec::new();
     let collect = |name: &str| {
         names.push(name.to_owned());
         Some("".into())
@@ -88,7 +102,9 @@ pub(crate) fn with_variables(value: &str, is_allowed: impl Fn(&str) -> bool) -> 
         Some(name) => Err(format!(
             "cannot have the variable ${name} here; docs/guides/networking/ingress-nginx.md lists the variables"
         )),
-        None if names.len() > VARIABLES_MAX => Err(format!("must have at most {VARIABLES_MAX} variables")),
+        None if names.len() > VARIABLES_MAX => {
+            Err(format!("must have at most {VARIABLES_MAX} variables"))
+        }
         None => Ok(value),
     }
 }
@@ -104,7 +120,11 @@ impl<'a> Variables<'a> {
     #[must_use]
     pub fn get(&self, name: &str, headers: &'a HeaderMap) -> Option<Cow<'a, str>> {
         let query = self.target.split_once('?').unwrap_or_default().1;
-        let header = |name: &str| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let header = |name: &str| {
+            headers
+                .get(name)
+                .map(|value| String::from_utf8_lossy(value.as_bytes()))
+        };
         Some(match name.to_ascii_lowercase().as_str() {
             "request_method" => self.method.into(),
             "scheme" | "pass_access_scheme" => self.scheme.into(),
@@ -116,7 +136,11 @@ impl<'a> Variables<'a> {
             "uri" | "document_uri" => self.path.into(),
             "args" | "query_string" => query.into(),
             "is_args" => if query.is_empty() { "" } else { "?" }.into(),
-            "remote_addr" | "binary_remote_addr" => self.client.map(|ip| ip.to_string()).unwrap_or_default().into(),
+            "remote_addr" | "binary_remote_addr" => self
+                .client
+                .map(|ip| ip.to_string())
+                .unwrap_or_default()
+                .into(),
             "req_id" | "request_id" => header("x-request-id").unwrap_or_default(),
             // The proxy has replaced the client's header.
             "http_x_forwarded_for" => header("x-original-forwarded-for").unwrap_or_default(),
@@ -134,11 +158,18 @@ impl<'a> Variables<'a> {
 fn find<'a>(pairs: impl Iterator<Item = &'a [u8]>, name: &str) -> Cow<'a, str> {
     let split = pairs.filter_map(|pair| pair.split_at_checked(name.len()));
     let mut named = split.filter(|(start, _)| start.eq_ignore_ascii_case(name.as_bytes()));
-    String::from_utf8_lossy(named.find_map(|(_, rest)| rest.strip_prefix(b"=")).unwrap_or_default())
+    String::from_utf8_lossy(
+        named
+            .find_map(|(_, rest)| rest.strip_prefix(b"="))
+            .unwrap_or_default(),
+    )
 }
 
 fn escape(text: &str) -> String {
-    const RESERVED: &percent_encoding::AsciiSet =
-        &percent_encoding::NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    const RESERVED: &percent_encoding::AsciiSet = &percent_encoding::NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
     percent_encoding::utf8_percent_encode(text, RESERVED).to_string()
 }

@@ -10,14 +10,18 @@ pub fn check_encoded(json: &[u8]) -> Result<(), Excess> {
     if is_plain(json) {
         return Ok(());
     }
-    let (mut rest, mut depth) = (json, 0_usize);
+    let mut rest = json;
+    let mut depth = 0_usize;
     while let Some((byte, after)) = rest.split_first() {
         rest = after;
         match byte {
             b'{' | b'[' if depth == OBJECT_DEPTH_MAX => return Err(Excess::Depth),
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth = depth.saturating_sub(1),
-            b'"' if rest.strip_prefix(RESERVED_KEY.as_bytes()).is_some_and(|after| after.starts_with(b"\":")) => {
+            b'"' if rest
+                .strip_prefix(RESERVED_KEY.as_bytes())
+                .is_some_and(|after| after.starts_with(b"\":")) =>
+            {
                 return Err(Excess::Key);
             }
             b'"' => rest = after_string(rest),
@@ -30,8 +34,16 @@ pub fn check_encoded(json: &[u8]) -> Result<(), Excess> {
 /// Whether the text has too few brackets to be too deep, and no `$`. Most objects do, and these
 /// loops are vectorized.
 fn is_plain(json: &[u8]) -> bool {
-    let opened = |chunk: &[u8]| chunk.iter().fold(0_u8, |sum, byte| sum + u8::from(matches!(byte, b'{' | b'[')));
-    json.chunks(128).map(|chunk| usize::from(opened(chunk))).sum::<usize>() <= OBJECT_DEPTH_MAX && !json.contains(&b'$')
+    let opened = |chunk: &[u8]| {
+        chunk.iter().fold(0_u8, |sum, byte| {
+            sum + u8::from(matches!(byte, b'{' | b'['))
+        })
+    };
+    json.chunks(128)
+        .map(|chunk| usize::from(opened(chunk)))
+        .sum::<usize>()
+        <= OBJECT_DEPTH_MAX
+        && !json.contains(&b'$')
 }
 
 /// The text after the quote that closes the current string.

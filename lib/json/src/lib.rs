@@ -59,11 +59,17 @@ pub enum Excess {
 pub fn measure(value: &Value, above: usize) -> Result<usize, Excess> {
     match value {
         Value::Array(_) | Value::Object(_) if above >= OBJECT_DEPTH_MAX => Err(Excess::Depth),
-        Value::Array(items) => items.iter().try_fold(2, |sum, item| Ok(sum + 1 + measure(item, above + 1)?)),
-        Value::Object(fields) => fields.iter().try_fold(2, |sum, (key, value)| match key.as_str() {
-            RESERVED_KEY => Err(Excess::Key),
-            _ => Ok(sum + key.len() + 4 + measure(value, above + 1)?),
-        }),
+        Value::Array(items) => items
+            .iter()
+            .try_fold(2, |sum, item| Ok(sum + 1 + measure(item, above + 1)?)),
+        Value::Object(fields) => {
+            fields
+                .iter()
+                .try_fold(2, |sum, (key, value)| match key.as_str() {
+                    RESERVED_KEY => Err(Excess::Key),
+                    _ => Ok(sum + key.len() + 4 + measure(value, above + 1)?),
+                })
+        }
         Value::String(text) => Ok(text.len() + 2),
         Value::Null | Value::Bool(_) | Value::Number(_) => Ok(1),
     }
@@ -85,12 +91,19 @@ mod tests {
 
     fn verdicts(value: &Value) -> [bool; 3] {
         let text = value.to_string();
-        [measure(value, 0).is_ok(), parse(text.as_bytes()).is_ok(), check_encoded(text.as_bytes()).is_ok()]
+        [
+            measure(value, 0).is_ok(),
+            parse(text.as_bytes()).is_ok(),
+            check_encoded(text.as_bytes()).is_ok(),
+        ]
     }
 
     #[test]
     fn all_checks_agree_on_the_depth() {
-        for wrap in [|inner| json!([inner]), |inner| json!({"]}\"\\": "]}", "a": inner})] {
+        for wrap in [
+            |inner| json!([inner]),
+            |inner| json!({"]}\"\\": "]}", "a": inner}),
+        ] {
             let deepest = (0..OBJECT_DEPTH_MAX).fold(json!("[{"), |inner, _| wrap(inner));
             assert_eq!(verdicts(&deepest), [true; 3]);
             assert_eq!(parse(deepest.to_string().as_bytes()).unwrap(), deepest);
@@ -109,7 +122,9 @@ mod tests {
     fn the_size_is_limited() {
         let text = |len: usize| format!("\"{}\"", "a".repeat(len));
         assert!(parse(text(EXPANDED_BYTES_MAX - 2).as_bytes()).is_ok());
-        let error = parse(text(EXPANDED_BYTES_MAX - 1).as_bytes()).unwrap_err().to_string();
+        let error = parse(text(EXPANDED_BYTES_MAX - 1).as_bytes())
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("may not expand to more than"), "{error}");
     }
 }

@@ -22,7 +22,12 @@ pub struct Bounded(pub Value);
 
 impl<'de> Deserialize<'de> for Bounded {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Builder { above: 0, bytes: &Cell::new(0) }.deserialize(deserializer).map(Self)
+        Builder {
+            above: 0,
+            bytes: &Cell::new(0),
+        }
+        .deserialize(deserializer)
+        .map(Self)
     }
 }
 
@@ -37,7 +42,11 @@ struct Builder<'a> {
 impl Builder<'_> {
     fn add<E: Error>(self, bytes: usize) -> Result<(), E> {
         self.bytes.set(self.bytes.get() + bytes);
-        if self.bytes.get() > EXPANDED_BYTES_MAX { Err(E::custom(Excess::Size)) } else { Ok(()) }
+        if self.bytes.get() > EXPANDED_BYTES_MAX {
+            Err(E::custom(Excess::Size))
+        } else {
+            Ok(())
+        }
     }
 
     fn scalar<E: Error>(self, value: impl Into<Value>) -> Result<Value, E> {
@@ -48,7 +57,10 @@ impl Builder<'_> {
         if self.above == OBJECT_DEPTH_MAX {
             return Err(E::custom(Excess::Depth));
         }
-        self.add(2).map(|()| Self { above: self.above + 1, ..self })
+        self.add(2).map(|()| Self {
+            above: self.above + 1,
+            ..self
+        })
     }
 }
 
@@ -100,7 +112,8 @@ impl<'de> Visitor<'de> for Builder<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Value, A::Error> {
-        let (below, mut items) = (self.below()?, Vec::new());
+        let below = self.below()?;
+        let mut items = Vec::new();
         while let Some(item) = sequence.next_element_seed(below)? {
             items.push(item);
         }
@@ -108,7 +121,8 @@ impl<'de> Visitor<'de> for Builder<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
-        let (below, mut fields) = (self.below()?, Map::new());
+        let below = self.below()?;
+        let mut fields = Map::new();
         while let Some(key) = map.next_key::<String>()? {
             if key == RESERVED_KEY {
                 return Err(A::Error::custom(Excess::Key));

@@ -9,10 +9,13 @@ use serde_json::value::RawValue;
 /// `metadata.resourceVersion`. `None` for any other text. What follows the metadata is not checked.
 #[must_use]
 pub fn leading_metadata<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<T> {
-    let after_name = |text: &'a [u8]| text.get(text.iter().position(|byte| matches!(byte, b'"' | b'\\'))?..);
+    let after_name =
+        |text: &'a [u8]| text.get(text.iter().position(|byte| matches!(byte, b'"' | b'\\'))?..);
     let rest = after_name(json.strip_prefix(br#"{"apiVersion":""#)?)?;
     let rest = after_name(rest.strip_prefix(br#"","kind":""#)?)?;
-    let rest = rest.strip_prefix(br#"","metadata":"#).filter(|rest| rest.starts_with(br#"{"resourceVersion":"#))?;
+    let rest = rest
+        .strip_prefix(br#"","metadata":"#)
+        .filter(|rest| rest.starts_with(br#"{"resourceVersion":"#))?;
     T::deserialize(&mut serde_json::Deserializer::from_slice(rest)).ok()
 }
 
@@ -28,7 +31,14 @@ pub fn null_managed_fields(json: &[u8]) -> Cow<'_, [u8]> {
     let replaced = leading_metadata::<Metadata<'_>>(json).and_then(|metadata| {
         let managed = metadata.managed_fields?.get();
         let start = managed.as_ptr().addr() - json.as_ptr().addr();
-        Some([json.get(..start)?, b"null", json.get(start + managed.len()..)?].concat())
+        Some(
+            [
+                json.get(..start)?,
+                b"null",
+                json.get(start + managed.len()..)?,
+            ]
+            .concat(),
+        )
     });
     replaced.map_or(Cow::Borrowed(json), Cow::Owned)
 }
@@ -43,12 +53,26 @@ mod tests {
     fn only_the_objects_own_managed_fields_are_replaced() {
         let object = |managed: Value| {
             let annotations = json!({"managedFields": "\"managedFields\":[]"});
-            let metadata = json!({"resourceVersion": "1", "annotations": annotations, "managedFields": managed});
-            json!({"apiVersion": "v1", "kind": "A", "metadata": metadata, "spec": {"managedFields": []}}).to_string()
+            let metadata = json!({
+                "resourceVersion": "1",
+                "annotations": annotations,
+                "managedFields": managed,
+            });
+            json!({
+                "apiVersion": "v1",
+                "kind": "A",
+                "metadata": metadata,
+                "spec": {"managedFields": []},
+            })
+            .to_string()
         };
-        let (with, without) = (object(json!([{"manager": "]"}])), object(Value::Null));
+        let with = object(json!([{"manager": "]"}]));
+        let without = object(Value::Null);
         for text in [&with, &without] {
-            assert_eq!(str::from_utf8(&null_managed_fields(text.as_bytes())).unwrap(), without);
+            assert_eq!(
+                str::from_utf8(&null_managed_fields(text.as_bytes())).unwrap(),
+                without
+            );
         }
     }
 

@@ -115,8 +115,16 @@ impl FromStr for JsonPath {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let path = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text).trim();
-        let dot = if path.starts_with(['.', '[', '$', '@', '{']) { "" } else { "." };
+        let path = text
+            .strip_prefix('{')
+            .and_then(|rest| rest.strip_suffix('}'))
+            .unwrap_or(text)
+            .trim();
+        let dot = if path.starts_with(['.', '[', '$', '@', '{']) {
+            ""
+        } else {
+            "."
+        };
         Self::parse(&format!("{dot}{path}")).ok_or_else(|| Error::Path(text.to_owned()))
     }
 }
@@ -131,7 +139,8 @@ impl Budget {
 
 /// Reads a name up to the next `.` or `[`. A backslash escapes a character.
 fn read_name(text: &str) -> (String, &str) {
-    let (mut name, mut chars) = (String::new(), text.chars());
+    let mut name = String::new();
+    let mut chars = text.chars();
     loop {
         let rest = chars.as_str();
         match chars.next() {
@@ -144,7 +153,9 @@ fn read_name(text: &str) -> (String, &str) {
 
 /// Splits at the first `separator` outside of quotes and brackets.
 pub(crate) fn split_outside<'a>(text: &'a str, separator: &str) -> Option<(&'a str, &'a str)> {
-    let (mut depth, mut quote, mut chars) = (0_usize, None, text.char_indices());
+    let mut depth = 0_usize;
+    let mut quote = None;
+    let mut chars = text.char_indices();
     while let Some((at, c)) = chars.next() {
         let (before, rest) = text.split_at(at);
         match (quote, c) {
@@ -169,14 +180,21 @@ fn union(mut inner: &str) -> Option<Step> {
         inner = rest;
     }
     steps.push(bracket(inner.trim())?);
-    if steps.len() == 1 { steps.pop() } else { Some(Step::Union(steps)) }
+    if steps.len() == 1 {
+        steps.pop()
+    } else {
+        Some(Step::Union(steps))
+    }
 }
 
 fn bracket(inner: &str) -> Option<Step> {
     if inner == "*" {
         return Some(Step::All);
     }
-    if let Some(filter) = inner.strip_prefix("?(").and_then(|rest| rest.strip_suffix(')')) {
+    if let Some(filter) = inner
+        .strip_prefix("?(")
+        .and_then(|rest| rest.strip_suffix(')'))
+    {
         return self::filter(filter.trim());
     }
     if let Some(Value::String(key)) = literal(inner) {
@@ -188,7 +206,9 @@ fn bracket(inner: &str) -> Option<Step> {
             text => text.parse::<i64>().ok().map(Some),
         };
         let (to, stride) = to.split_once(':').unwrap_or((to, ""));
-        let stride = usize::try_from(bound(stride)?.unwrap_or(1_i64)).ok().filter(|stride| *stride > 0)?;
+        let stride = usize::try_from(bound(stride)?.unwrap_or(1_i64))
+            .ok()
+            .filter(|stride| *stride > 0)?;
         return Some(Step::Slice(bound(from)?, bound(to)?, stride));
     }
     inner.parse().ok().map(Step::Index)
@@ -196,7 +216,10 @@ fn bracket(inner: &str) -> Option<Step> {
 
 fn filter(text: &str) -> Option<Step> {
     // kubectl has no logical operators or regular expressions.
-    if ["&&", "||", "=~"].iter().any(|sign| split_outside(text, sign).is_some()) {
+    if ["&&", "||", "=~"]
+        .iter()
+        .any(|sign| split_outside(text, sign).is_some())
+    {
         return None;
     }
     let operators = [
@@ -209,7 +232,11 @@ fn filter(text: &str) -> Option<Step> {
     ];
     for (sign, operator) in operators {
         if let Some((path, value)) = split_outside(text, sign) {
-            return Some(Step::Filter { path: JsonPath::parse(path)?, operator, literal: literal(value.trim())? });
+            return Some(Step::Filter {
+                path: JsonPath::parse(path)?,
+                operator,
+                literal: literal(value.trim())?,
+            });
         }
     }
     JsonPath::parse(text).map(Step::Has)
@@ -217,8 +244,13 @@ fn filter(text: &str) -> Option<Step> {
 
 fn literal(text: &str) -> Option<Value> {
     for quote in ['\'', '"'] {
-        if let Some(inner) = text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote)) {
-            return Some(Value::from(inner.replace(&format!("\\{quote}"), &quote.to_string())));
+        if let Some(inner) = text
+            .strip_prefix(quote)
+            .and_then(|rest| rest.strip_suffix(quote))
+        {
+            return Some(Value::from(
+                inner.replace(&format!("\\{quote}"), &quote.to_string()),
+            ));
         }
     }
     skep_json::parse(text.as_bytes()).ok()
@@ -236,8 +268,13 @@ impl Step {
         match self {
             Self::Key(key) => value.get(key).into_iter().collect(),
             Self::Index(index) => {
-                let Some(items) = value.as_array() else { return Vec::new() };
-                place(*index, items.len()).and_then(|index| items.get(index)).into_iter().collect()
+                let Some(items) = value.as_array() else {
+                    return Vec::new();
+                };
+                place(*index, items.len())
+                    .and_then(|index| items.get(index))
+                    .into_iter()
+                    .collect()
             }
             Self::All => elements(value),
             Self::Below => {
@@ -249,13 +286,22 @@ impl Step {
                 }
                 all
             }
-            Self::Union(steps) => {
-                steps.iter().take_while(|_| budget.charge(1)).flat_map(|step| step.of(value, budget)).collect()
-            }
+            Self::Union(steps) => steps
+                .iter()
+                .take_while(|_| budget.charge(1))
+                .flat_map(|step| step.of(value, budget))
+                .collect(),
             Self::Slice(from, to, stride) => {
-                let Some(items) = value.as_array() else { return Vec::new() };
-                let from = from.map_or(Some(0), |from| place(from, items.len())).unwrap_or(items.len());
-                let to = to.map_or(Some(items.len()), |to| place(to, items.len())).unwrap_or(0).min(items.len());
+                let Some(items) = value.as_array() else {
+                    return Vec::new();
+                };
+                let from = from
+                    .map_or(Some(0), |from| place(from, items.len()))
+                    .unwrap_or(items.len());
+                let to = to
+                    .map_or(Some(items.len()), |to| place(to, items.len()))
+                    .unwrap_or(0)
+                    .min(items.len());
                 items
                     .get(from..to)
                     .unwrap_or_default()
@@ -264,14 +310,22 @@ impl Step {
                     .take_while(|_| budget.charge(1))
                     .collect()
             }
-            Self::Filter { path, operator, literal } => {
-                let holds =
-                    |value: &&Value| path.search(value, budget).first().is_some_and(|v| operator.holds(v, literal));
+            Self::Filter {
+                path,
+                operator,
+                literal,
+            } => {
+                let holds = |value: &&Value| {
+                    path.search(value, budget)
+                        .first()
+                        .is_some_and(|v| operator.holds(v, literal))
+                };
                 elements(value).into_iter().filter(holds).collect()
             }
-            Self::Has(path) => {
-                elements(value).into_iter().filter(|value| !path.search(value, budget).is_empty()).collect()
-            }
+            Self::Has(path) => elements(value)
+                .into_iter()
+                .filter(|value| !path.search(value, budget).is_empty())
+                .collect(),
         }
     }
 }
@@ -288,7 +342,10 @@ impl Operator {
     fn holds(self, value: &Value, literal: &Value) -> bool {
         let order = match (value, literal) {
             (Value::String(a), Value::String(b)) => a.partial_cmp(b),
-            _ => value.as_f64().zip(literal.as_f64()).and_then(|(a, b)| a.partial_cmp(&b)),
+            _ => value
+                .as_f64()
+                .zip(literal.as_f64())
+                .and_then(|(a, b)| a.partial_cmp(&b)),
         };
         match self {
             Self::Equal => value == literal || order.is_some_and(|order| order.is_eq()),
@@ -312,30 +369,57 @@ mod tests {
         let object = json!({
             "metadata": {"annotations": {"example.com/a": "b"}},
             "spec": {"list": [1, 2, 3]},
-            "status": {"conditions": [{"type": "A", "status": "False"}, {"type": "Ready", "status": "True"}]},
+            "status": {
+                "conditions": [
+                    {"type": "A", "status": "False"},
+                    {"type": "Ready", "status": "True"},
+                ],
+            },
         });
-        let find =
-            |path: &str| -> Vec<Value> { JsonPath::parse(path).unwrap().find(&object).into_iter().cloned().collect() };
+        let find = |path: &str| -> Vec<Value> {
+            JsonPath::parse(path)
+                .unwrap()
+                .find(&object)
+                .into_iter()
+                .cloned()
+                .collect()
+        };
         assert_eq!(find(".spec.list[0]"), [json!(1)]);
         assert_eq!(find(".spec.list[-1]"), [json!(3)]);
         assert_eq!(find(".spec.list[1:]"), [json!(2), json!(3)]);
         assert_eq!(find(".spec.list[*]").len(), 3);
         assert_eq!(find(r".metadata.annotations.example\.com/a"), [json!("b")]);
         assert_eq!(find(".metadata.annotations['example.com/a']"), [json!("b")]);
-        assert_eq!(find(".status.conditions[?(@.type==\"Ready\")].status"), [json!("True")]);
-        assert_eq!(find(".status.conditions[?(@.type=='No')].status"), Vec::<Value>::new());
+        assert_eq!(
+            find(".status.conditions[?(@.type==\"Ready\")].status"),
+            [json!("True")]
+        );
+        assert_eq!(
+            find(".status.conditions[?(@.type=='No')].status"),
+            Vec::<Value>::new()
+        );
         assert_eq!(find(".spec.list[::2]"), [json!(1), json!(3)]);
         assert_eq!(find(".spec.list[2, 0]"), [json!(3), json!(1)]);
-        assert_eq!(find(".status.conditions[?(@.type!='==,]')]['type','status']").len(), 4);
+        assert_eq!(
+            find(".status.conditions[?(@.type!='==,]')]['type','status']").len(),
+            4
+        );
         assert_eq!(find("..type").len(), 2);
         assert_eq!(find(".nothing.here"), Vec::<Value>::new());
         assert!(JsonPath::parse("spec").is_none() && JsonPath::parse(".a[").is_none());
-        assert!(JsonPath::parse(".a[::0]").is_none() && JsonPath::parse(".a[?(@.b=='x' && @.c=='y')]").is_none());
+        assert!(
+            JsonPath::parse(".a[::0]").is_none()
+                && JsonPath::parse(".a[?(@.b=='x' && @.c=='y')]").is_none()
+        );
     }
 
     #[test]
     fn only_untrusted_paths_have_a_budget() {
-        let (path, list) = (JsonPath::parse("[*]").unwrap(), json!(vec![0; VISITED_VALUES_MAX]));
-        assert_eq!((path.find(&list).len(), path.find_bounded(&list).len()), (VISITED_VALUES_MAX, 0));
+        let path = JsonPath::parse("[*]").unwrap();
+        let list = json!(vec![0; VISITED_VALUES_MAX]);
+        assert_eq!(
+            (path.find(&list).len(), path.find_bounded(&list).len()),
+            (VISITED_VALUES_MAX, 0)
+        );
     }
 }

@@ -33,7 +33,11 @@ impl FromStr for Template {
     type Err = Error;
 
     fn from_str(mut text: &str) -> Result<Self, Error> {
-        Ok(Self(if text.contains('{') { parse(&mut text, 0)? } else { vec![Part::Path(Query::parse(text)?)] }))
+        Ok(Self(if text.contains('{') {
+            parse(&mut text, 0)?
+        } else {
+            vec![Part::Path(Query::parse(text)?)]
+        }))
     }
 }
 
@@ -48,11 +52,15 @@ impl Template {
 
 impl Query {
     fn parse(text: &str) -> Result<Self, Error> {
-        Ok(Self { path: text.parse()?, is_absolute: text.starts_with('$') })
+        Ok(Self {
+            path: text.parse()?,
+            is_absolute: text.starts_with('$'),
+        })
     }
 
     fn find<'a>(&self, root: &'a Value, current: &'a Value) -> Vec<&'a Value> {
-        self.path.find(if self.is_absolute { root } else { current })
+        self.path
+            .find(if self.is_absolute { root } else { current })
     }
 }
 
@@ -61,13 +69,18 @@ fn parse(rest: &mut &str, depth: usize) -> Result<Vec<Part>, Error> {
     let mut parts = Vec::new();
     while let Some((text, next)) = rest.split_once('{') {
         parts.push(Part::Text(text.to_owned()));
-        let (inner, next) = split_outside(next, "}").ok_or(Error::Template("unclosed brace, bracket or quote"))?;
+        let (inner, next) =
+            split_outside(next, "}").ok_or(Error::Template("unclosed brace, bracket or quote"))?;
         *rest = next;
         let inner = inner.trim();
         parts.push(match inner.strip_prefix("range ") {
-            Some(_) if depth == RANGE_DEPTH_MAX => return Err(Error::Template("too many nested ranges")),
+            Some(_) if depth == RANGE_DEPTH_MAX => {
+                return Err(Error::Template("too many nested ranges"));
+            }
             Some(path) => Part::Range(Query::parse(path.trim())?, parse(rest, depth + 1)?),
-            None if inner == "end" && depth == 0 => return Err(Error::Template("{end} without {range …}")),
+            None if inner == "end" && depth == 0 => {
+                return Err(Error::Template("{end} without {range …}"));
+            }
             None if inner == "end" => return Ok(parts),
             None if inner.starts_with(['"', '\'']) => {
                 Part::Text(unquote(inner).ok_or(Error::Template("invalid string literal"))?)
@@ -76,12 +89,19 @@ fn parse(rest: &mut &str, depth: usize) -> Result<Vec<Part>, Error> {
         });
     }
     parts.push(Part::Text((*rest).to_owned()));
-    if depth == 0 { Ok(parts) } else { Err(Error::Template("{range …} without {end}")) }
+    if depth == 0 {
+        Ok(parts)
+    } else {
+        Err(Error::Template("{range …} without {end}"))
+    }
 }
 
 fn unquote(literal: &str) -> Option<String> {
-    let single = literal.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
-    let double = single.map(|text| format!("\"{}\"", text.replace("\\'", "'").replace('"', "\\\"")));
+    let single = literal
+        .strip_prefix('\'')
+        .and_then(|rest| rest.strip_suffix('\''));
+    let double =
+        single.map(|text| format!("\"{}\"", text.replace("\\'", "'").replace('"', "\\\"")));
     serde_json::from_str(double.as_deref().unwrap_or(literal)).ok()
 }
 
@@ -103,7 +123,9 @@ fn render(parts: &[Part], root: &Value, current: &Value, out: &mut String) {
 }
 
 fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
 }
 
 #[cfg(test)]

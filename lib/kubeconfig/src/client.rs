@@ -19,28 +19,51 @@ use crate::error::Error;
 /// The credentials, the CAs or the proxy's URL are invalid, or the credential plugin fails.
 pub fn client(mut config: Config) -> Result<Client, Error> {
     let connector = Connector {
-        proxy: config.proxy_url.as_ref().map(|url| url.to_string().parse()).transpose()?,
-        proxy_cas: config.root_cert.iter().flatten().map(|ca| ca.clone().into()).collect(),
+        proxy: config
+            .proxy_url
+            .as_ref()
+            .map(|url| url.to_string().parse())
+            .transpose()?,
+        proxy_cas: config
+            .root_cert
+            .iter()
+            .flatten()
+            .map(|ca| ca.clone().into())
+            .collect(),
     };
-    let auth = config.auth_layer().map_err(|error| match (error, &config.auth_info.exec) {
-        (kube::Error::Auth(AuthError::AuthExecStart(source)), Some(exec)) => {
-            let hint = exec.install_hint.as_ref().map(|hint| format!(" ({})", hint.trim())).unwrap_or_default();
-            Error::Plugin(exec.command.clone().unwrap_or_default() + &hint, source)
-        }
-        // kube's message has the plugin's arguments and environment, which may be secret.
-        (kube::Error::Auth(AuthError::AuthExecRun { out, .. }), Some(exec)) => {
-            let reason = format!("{} {}", out.status, String::from_utf8_lossy(&out.stderr));
-            Error::Plugin(exec.command.clone().unwrap_or_default(), std::io::Error::other(reason.trim()))
-        }
-        (error, _) => error.into(),
-    })?;
+    let auth = config
+        .auth_layer()
+        .map_err(|error| match (error, &config.auth_info.exec) {
+            (kube::Error::Auth(AuthError::AuthExecStart(source)), Some(exec)) => {
+                let hint = exec
+                    .install_hint
+                    .as_ref()
+                    .map(|hint| format!(" ({})", hint.trim()))
+                    .unwrap_or_default();
+                Error::Plugin(exec.command.clone().unwrap_or_default() + &hint, source)
+            }
+            // kube's message has the plugin's arguments and environment, which may be secret.
+            (kube::Error::Auth(AuthError::AuthExecRun { out, .. }), Some(exec)) => {
+                let reason = format!("{} {}", out.status, String::from_utf8_lossy(&out.stderr));
+                Error::Plugin(
+                    exec.command.clone().unwrap_or_default(),
+                    std::io::Error::other(reason.trim()),
+                )
+            }
+            (error, _) => error.into(),
+        })?;
     if auth.is_some() {
         // kube would run the plugin again to ask for a certificate, and it may prompt the user.
         config.auth_info.exec = None;
     }
     let verifies = config.cluster_url.scheme_str() != Some("http") && !config.accept_invalid_certs;
     config.root_cert.get_or_insert_with(|| {
-        verifies.then(skep_outbound::system_cas).iter().flatten().map(|ca| ca.to_vec()).collect()
+        verifies
+            .then(skep_outbound::system_cas)
+            .iter()
+            .flatten()
+            .map(|ca| ca.to_vec())
+            .collect()
     });
     let mut timed = TimeoutConnector::new(with_tls(connector.clone(), &config)?);
     timed.set_connect_timeout(config.connect_timeout);
@@ -49,7 +72,11 @@ pub fn client(mut config: Config) -> Result<Client, Error> {
     let url = config.cluster_url.clone();
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
-        .option_layer(config.default_retry.then(|| RetryLayer::new(RetryPolicy::server_retry())))
+        .option_layer(
+            config
+                .default_retry
+                .then(|| RetryLayer::new(RetryPolicy::server_retry())),
+        )
         .option_layer(auth)
         .layer(config.extra_headers_layer()?)
         .map_request(move |mut request: Request<Body>| {
@@ -57,14 +84,20 @@ pub fn client(mut config: Config) -> Result<Client, Error> {
             request
         })
         .map_err(BoxError::from)
-        .service(hyper_util::client::legacy::Builder::new(TokioExecutor::new()).build::<_, Body>(timed));
+        .service(
+            hyper_util::client::legacy::Builder::new(TokioExecutor::new()).build::<_, Body>(timed),
+        );
     Ok(Client::new(service, config.default_namespace))
 }
 
 /// Unlike kube's own connector, this accepts a server certificate that is also the CA.
 fn with_tls(connector: Connector, config: &Config) -> Result<HttpsConnector<Connector>, Error> {
     let mut tls = config.rustls_client_config()?;
-    let cas = config.root_cert.iter().flatten().map(|ca| ca.clone().into());
+    let cas = config
+        .root_cert
+        .iter()
+        .flatten()
+        .map(|ca| ca.clone().into());
     // In a pod, kube's verifier reloads the CA.
     if !config.accept_invalid_certs
         && config.root_cert_file.is_none()
@@ -73,9 +106,14 @@ fn with_tls(connector: Connector, config: &Config) -> Result<HttpsConnector<Conn
         own.client_auth_cert_resolver = tls.client_auth_cert_resolver;
         tls = own;
     }
-    let mut builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
+    let mut builder = HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_or_http();
     if let Some(name) = &config.tls_server_name {
-        let name = name.clone().try_into().map_err(|_| Error::ServerName(name.clone()))?;
+        let name = name
+            .clone()
+            .try_into()
+            .map_err(|_| Error::ServerName(name.clone()))?;
         builder = builder.with_server_name_resolver(FixedServerNameResolver::new(name));
     }
     Ok(builder.enable_http1().wrap_connector(connector))
@@ -97,18 +135,23 @@ mod tests {
 
     /// A server with a certificate like that of `openssl req -x509`.
     fn self_signed(name: &str) -> (Vec<u8>, TlsAcceptor) {
-        let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new([name.to_owned()]).unwrap());
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let der = params.self_signed(&key).unwrap().der().clone();
         let config = ServerConfig::builder().with_no_client_auth();
-        let config = config.with_single_cert(vec![der.clone()], key.serialize_der().try_into().unwrap()).unwrap();
+        let config = config
+            .with_single_cert(vec![der.clone()], key.serialize_der().try_into().unwrap())
+            .unwrap();
         (der.to_vec(), Arc::new(config).into())
     }
 
     async fn respond(tls: &TlsAcceptor, stream: impl Stream) -> io::Result<impl Stream> {
         let mut stream = BufReader::new(tls.accept(stream).await?);
         while stream.read_line(&mut String::new()).await? > 2 {}
-        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await?;
+        stream
+            .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+            .await?;
         stream.flush().await.map(|()| stream)
     }
 
@@ -118,16 +161,31 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let get = async |cas: &[&Vec<u8>], name: &str| {
             let mut config = Config::new("https://192.0.2.1".parse().unwrap());
-            config.proxy_url = format!("https://{}", listener.local_addr().unwrap()).parse().ok();
+            config.proxy_url = format!("https://{}", listener.local_addr().unwrap())
+                .parse()
+                .ok();
             config.root_cert = Some(cas.iter().copied().cloned().collect());
             config.tls_server_name = Some(name.to_owned());
-            let serve = async { respond(&server, respond(&proxy, listener.accept().await?.0).await?).await };
+            let serve = async {
+                respond(&server, respond(&proxy, listener.accept().await?.0).await?).await
+            };
             let client = client(config).unwrap();
-            format!("{:?}", tokio::join!(client.request_text(Request::default()), serve).0)
+            format!(
+                "{:?}",
+                tokio::join!(client.request_text(Request::default()), serve).0
+            )
         };
         assert_eq!(get(&[&proxy_ca, &server_ca], "api.test").await, r#"Ok("")"#);
-        assert!(get(&[&proxy_ca, &server_ca], "other.test").await.contains("NotValidForName"));
-        assert!(get(&[&proxy_ca], "api.test").await.contains("InvalidCertificate"));
+        assert!(
+            get(&[&proxy_ca, &server_ca], "other.test")
+                .await
+                .contains("NotValidForName")
+        );
+        assert!(
+            get(&[&proxy_ca], "api.test")
+                .await
+                .contains("InvalidCertificate")
+        );
         assert!(get(&[&server_ca], "api.test").await.contains("proxy-url"));
     }
 }

@@ -3,8 +3,16 @@
 use jiff::SignedDuration;
 
 /// Units in nanoseconds.
-const UNITS: [(&str, f64); 8] =
-    [("ns", 1.0), ("us", 1e3), ("µs", 1e3), ("μs", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9), ("h", 3600e9)];
+const UNITS: [(&str, f64); 8] = [
+    ("ns", 1.0),
+    ("us", 1e3),
+    ("µs", 1e3),
+    ("μs", 1e3),
+    ("ms", 1e6),
+    ("s", 1e9),
+    ("m", 60e9),
+    ("h", 3600e9),
+];
 
 /// Parses a duration, to the nearest nanosecond.
 ///
@@ -24,9 +32,14 @@ pub fn parse(text: &str) -> Result<SignedDuration, String> {
     }
     let mut nanoseconds = 0.0_f64;
     while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c: char| c != '.' && !c.is_ascii_digit()).unwrap_or(rest.len()));
+        let (number, after) = rest.split_at(
+            rest.find(|c: char| c != '.' && !c.is_ascii_digit())
+                .unwrap_or(rest.len()),
+        );
         let value: f64 = number.parse().map_err(|_| invalid())?;
-        let end = after.find(|c: char| c == '.' || c.is_ascii_digit()).unwrap_or(after.len());
+        let end = after
+            .find(|c: char| c == '.' || c.is_ascii_digit())
+            .unwrap_or(after.len());
         let (unit, next) = after.split_at(end);
         if unit.is_empty() {
             return Err(format!("time: missing unit in duration \"{text}\""));
@@ -42,7 +55,11 @@ pub fn parse(text: &str) -> Result<SignedDuration, String> {
         return Err(invalid());
     }
     let whole = nanoseconds.round() as i64;
-    Ok(SignedDuration::from_nanos(if negative { -whole } else { whole }))
+    Ok(SignedDuration::from_nanos(if negative {
+        -whole
+    } else {
+        whole
+    }))
 }
 
 #[cfg(test)]
@@ -51,8 +68,18 @@ mod tests {
 
     #[test]
     fn durations_parse_as_in_go() {
-        for (text, milliseconds) in [("1s", 1_000), ("1m1.5s", 61_500), ("+2h", 7_200_000), ("0", 0), ("-5s", -5_000)] {
-            assert_eq!(parse(text), Ok(SignedDuration::from_millis(milliseconds)), "{text}");
+        for (text, milliseconds) in [
+            ("1s", 1_000),
+            ("1m1.5s", 61_500),
+            ("+2h", 7_200_000),
+            ("0", 0),
+            ("-5s", -5_000),
+        ] {
+            assert_eq!(
+                parse(text),
+                Ok(SignedDuration::from_millis(milliseconds)),
+                "{text}"
+            );
         }
         assert_eq!(parse("7µs"), Ok(SignedDuration::from_micros(7)));
         for (text, why) in [
@@ -62,7 +89,10 @@ mod tests {
             ("1.2.3s", "time: invalid duration \"1.2.3s\""),
             ("9999999h", "time: invalid duration \"9999999h\""),
             ("5", "time: missing unit in duration \"5\""),
-            ("5parsecs", "time: unknown unit \"parsecs\" in duration \"5parsecs\""),
+            (
+                "5parsecs",
+                "time: unknown unit \"parsecs\" in duration \"5parsecs\"",
+            ),
         ] {
             assert_eq!(parse(text), Err(why.to_owned()), "{text}");
         }

@@ -1,27 +1,39 @@
 //! Node selectors: which nodes the affinity of a pod or of a volume matches.
 //! Upstream: `k8s.io/component-helpers/scheduling/corev1/nodeaffinity`.
 
-use k8s_openapi::api::core::v1::{Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec};
+use k8s_openapi::api::core::v1::{
+    Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PodSpec,
+};
 
 use crate::selector::{Operator, matches_map};
 
 /// Whether `nodeSelector` and the required node affinity of a pod match a node.
 #[must_use]
 pub fn selects_node(spec: &PodSpec, node: &Node) -> bool {
-    spec.node_selector.as_ref().is_none_or(|pairs| matches_map(pairs, node.metadata.labels.as_ref()))
+    spec.node_selector
+        .as_ref()
+        .is_none_or(|pairs| matches_map(pairs, node.metadata.labels.as_ref()))
         && required_node_affinity(spec).is_none_or(|required| selector_matches(required, node))
 }
 
 /// The node affinity that a pod requires.
 #[must_use]
 pub fn required_node_affinity(spec: &PodSpec) -> Option<&NodeSelector> {
-    spec.affinity.as_ref()?.node_affinity.as_ref()?.required_during_scheduling_ignored_during_execution.as_ref()
+    spec.affinity
+        .as_ref()?
+        .node_affinity
+        .as_ref()?
+        .required_during_scheduling_ignored_during_execution
+        .as_ref()
 }
 
 /// Whether a node selector matches a node. One matching term is enough.
 #[must_use]
 pub fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
-    selector.node_selector_terms.iter().any(|term| term_matches(term, node))
+    selector
+        .node_selector_terms
+        .iter()
+        .any(|term| term_matches(term, node))
 }
 
 /// Whether a node matches a term. A term without requirements matches no node.
@@ -31,10 +43,25 @@ fn term_matches(term: &NodeSelectorTerm, node: &Node) -> bool {
     if expressions.is_empty() && fields.is_empty() {
         return false;
     }
-    let label = |key: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(key)).map(String::as_str);
-    let field = |key: &str| node.metadata.name.as_deref().filter(|_| key == "metadata.name");
-    expressions.iter().all(|requirement| meets(requirement, label(&requirement.key)))
-        && fields.iter().all(|requirement| meets(requirement, field(&requirement.key)))
+    let label = |key: &str| {
+        node.metadata
+            .labels
+            .as_ref()
+            .and_then(|labels| labels.get(key))
+            .map(String::as_str)
+    };
+    let field = |key: &str| {
+        node.metadata
+            .name
+            .as_deref()
+            .filter(|_| key == "metadata.name")
+    };
+    expressions
+        .iter()
+        .all(|requirement| meets(requirement, label(&requirement.key)))
+        && fields
+            .iter()
+            .all(|requirement| meets(requirement, field(&requirement.key)))
 }
 
 fn meets(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
@@ -54,17 +81,26 @@ mod tests {
     use super::*;
 
     fn node() -> Node {
-        from_value(json!({"metadata": {"name": "a", "labels": {"zone": "x", "disks": "4"}}})).unwrap()
+        from_value(json!({"metadata": {"name": "a", "labels": {"zone": "x", "disks": "4"}}}))
+            .unwrap()
     }
 
     fn matches(term: Value) -> bool {
-        selector_matches(&from_value(json!({"nodeSelectorTerms": [term]})).unwrap(), &node())
+        selector_matches(
+            &from_value(json!({"nodeSelectorTerms": [term]})).unwrap(),
+            &node(),
+        )
     }
 
     #[test]
     fn all_requirements_of_one_term_must_hold() {
-        let requirement =
-            |key: &str, operator: &str, values: &[&str]| json!({"key": key, "operator": operator, "values": values});
+        let requirement = |key: &str, operator: &str, values: &[&str]| {
+            json!({
+                "key": key,
+                "operator": operator,
+                "values": values,
+            })
+        };
         for (key, operator, values, expected) in [
             ("zone", "In", ["x", "y"].as_slice(), true),
             ("zone", "In", &["y"], false),
@@ -80,11 +116,19 @@ mod tests {
             let term = json!({"matchExpressions": [requirement(key, operator, values)]});
             assert_eq!(matches(term), expected, "{key} {operator} {values:?}");
         }
-        let both = [requirement("zone", "In", &["x"]), requirement("rack", "Exists", &[])];
+        let both = [
+            requirement("zone", "In", &["x"]),
+            requirement("rack", "Exists", &[]),
+        ];
         assert!(!matches(json!({"matchExpressions": both})));
-        assert!(matches(json!({"matchFields": [requirement("metadata.name", "In", &["a"])]})));
+        assert!(matches(
+            json!({"matchFields": [requirement("metadata.name", "In", &["a"])]})
+        ));
         assert!(!matches(json!({})), "an empty term");
         let terms = json!([{}, {"matchExpressions": [requirement("zone", "Exists", &[])]}]);
-        assert!(selector_matches(&from_value(json!({"nodeSelectorTerms": terms})).unwrap(), &node()));
+        assert!(selector_matches(
+            &from_value(json!({"nodeSelectorTerms": terms})).unwrap(),
+            &node()
+        ));
     }
 }

@@ -15,7 +15,9 @@ const NANO: i128 = 1_000_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     /// The text is not a number with a suffix.
-    #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
+    #[error(
+        "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
+    )]
     Format,
     /// The suffix is unknown.
     #[error("unable to parse quantity's suffix")]
@@ -37,19 +39,25 @@ impl Quantity {
     /// From a whole number.
     #[must_use]
     pub const fn from_value(value: i64) -> Self {
-        Self { nanos: value as i128 * NANO }
+        Self {
+            nanos: value as i128 * NANO,
+        }
     }
 
     /// From thousandths.
     #[must_use]
     pub const fn from_millis(millis: i64) -> Self {
-        Self { nanos: millis as i128 * (NANO / 1000) }
+        Self {
+            nanos: millis as i128 * (NANO / 1000),
+        }
     }
 
     /// From billionths.
     #[must_use]
     pub const fn from_nanos(nanos: i64) -> Self {
-        Self { nanos: nanos as i128 }
+        Self {
+            nanos: nanos as i128,
+        }
     }
 
     /// The amount, rounded up to a whole number.
@@ -106,7 +114,9 @@ impl Quantity {
     }
 
     fn capped(nanos: i128) -> Self {
-        Self { nanos: nanos.clamp(-Self::MAX_NANOS, Self::MAX_NANOS) }
+        Self {
+            nanos: nanos.clamp(-Self::MAX_NANOS, Self::MAX_NANOS),
+        }
     }
 }
 
@@ -122,7 +132,10 @@ pub fn canonical_quantity(text: String) -> String {
     let unsigned = text.trim().strip_prefix(['-', '+']).unwrap_or(text.trim());
     match text.trim().parse::<Quantity>() {
         // Upstream reads a missing number as 0: templates with an empty value produce `Mi`.
-        Err(_) if !text.trim().is_empty() && unit(unsigned.strip_prefix('.').unwrap_or(unsigned)).is_ok() => {
+        Err(_)
+            if !text.trim().is_empty()
+                && unit(unsigned.strip_prefix('.').unwrap_or(unsigned)).is_ok() =>
+        {
             "0".to_owned()
         }
         Err(_) => text,
@@ -174,10 +187,24 @@ impl fmt::Display for Quantity {
         if self.nanos == 0 {
             return f.write_str("0");
         }
-        let steps =
-            [("n", 0), ("u", 3), ("m", 6), ("", 9), ("k", 12), ("M", 15), ("G", 18), ("T", 21), ("P", 24), ("E", 27)];
+        let steps = [
+            ("n", 0),
+            ("u", 3),
+            ("m", 6),
+            ("", 9),
+            ("k", 12),
+            ("M", 15),
+            ("G", 18),
+            ("T", 21),
+            ("P", 24),
+            ("E", 27),
+        ];
         let fits = |exponent: u32| self.nanos % 10_i128.pow(exponent) == 0;
-        let (suffix, exponent) = steps.into_iter().rev().find(|(_, exponent)| fits(*exponent)).unwrap_or(("n", 0));
+        let (suffix, exponent) = steps
+            .into_iter()
+            .rev()
+            .find(|(_, exponent)| fits(*exponent))
+            .unwrap_or(("n", 0));
         write!(f, "{}{suffix}", self.nanos / 10_i128.pow(exponent))
     }
 }
@@ -186,8 +213,11 @@ impl FromStr for Quantity {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        let (negative, unsigned) = (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text));
-        let digits = unsigned.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(unsigned.len());
+        let negative = text.starts_with('-');
+        let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+        let digits = unsigned
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .unwrap_or(unsigned.len());
         let (number, suffix) = unsigned.split_at(digits);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
@@ -228,7 +258,10 @@ fn unit(suffix: &str) -> Result<Unit, QuantityError> {
                 let exponent: i32 = exponent.parse().map_err(|_| exponent_error(exponent))?;
                 Unit::Decimal(exponent)
             }
-            None if suffix.bytes().all(|b| b"eEinumkKMGTP+-0123456789".contains(&b)) => {
+            None if suffix
+                .bytes()
+                .all(|b| b"eEinumkKMGTP+-0123456789".contains(&b)) =>
+            {
                 return Err(QuantityError::Suffix);
             }
             None => return Err(QuantityError::Format),
@@ -238,7 +271,11 @@ fn unit(suffix: &str) -> Result<Unit, QuantityError> {
 
 fn exponent_error(exponent: &str) -> QuantityError {
     let digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-    if digits.bytes().all(|b| b.is_ascii_digit()) { QuantityError::Suffix } else { QuantityError::Format }
+    if digits.bytes().all(|b| b.is_ascii_digit()) {
+        QuantityError::Suffix
+    } else {
+        QuantityError::Format
+    }
 }
 
 /// `whole.fraction` times the unit in billionths, rounded up and limited to the largest value.
@@ -253,30 +290,42 @@ fn scaled(whole: &str, fraction: &str, unit: Unit) -> i128 {
     if whole.len() > 28 {
         return Quantity::MAX_NANOS;
     }
-    let (kept, dropped) = fraction.split_at_checked(15.min(34 - whole.len())).unwrap_or((fraction, ""));
+    let (kept, dropped) = fraction
+        .split_at_checked(15.min(34 - whole.len()))
+        .unwrap_or((fraction, ""));
     let rest = dropped.bytes().any(|b| b != b'0');
     let mut mantissa: i128 = 0;
     for digit in whole.bytes().chain(kept.bytes()) {
-        mantissa = mantissa.saturating_mul(10).saturating_add(i128::from(digit - b'0'));
+        mantissa = mantissa
+            .saturating_mul(10)
+            .saturating_add(i128::from(digit - b'0'));
     }
     if mantissa == 0 {
         return i128::from(rest);
     }
-    let exponent = decimal.saturating_add(9).saturating_sub(i32::try_from(kept.len()).unwrap_or(0));
+    let exponent = decimal
+        .saturating_add(9)
+        .saturating_sub(i32::try_from(kept.len()).unwrap_or(0));
     let mut amount = mantissa;
     match exponent.cmp(&0) {
         Ordering::Less => {
             // Multiply first, so that binary units keep their fraction.
             let divisor = 10_i128.checked_pow(exponent.unsigned_abs());
-            let Some(product) = amount.checked_mul(factor) else { return Quantity::MAX_NANOS };
+            let Some(product) = amount.checked_mul(factor) else {
+                return Quantity::MAX_NANOS;
+            };
             amount = divisor.map_or(1, |d| product / d + i128::from(product % d != 0));
         }
         Ordering::Equal | Ordering::Greater => {
-            let scale = 10_i128.checked_pow(exponent.unsigned_abs()).unwrap_or(i128::MAX);
+            let scale = 10_i128
+                .checked_pow(exponent.unsigned_abs())
+                .unwrap_or(i128::MAX);
             amount = amount.saturating_mul(scale).saturating_mul(factor);
         }
     }
-    amount.saturating_add(i128::from(rest)).min(Quantity::MAX_NANOS)
+    amount
+        .saturating_add(i128::from(rest))
+        .min(Quantity::MAX_NANOS)
 }
 
 #[cfg(test)]
@@ -336,24 +385,46 @@ mod tests {
 
     #[test]
     fn malformed_quantities_are_refused() {
-        for text in ["", ".", "a", "1.2.3", "1 Gi", "--1", "1Gib", "Gi", "1,5", "1é"] {
-            assert_eq!(text.parse::<Quantity>(), Err(QuantityError::Format), "{text}");
+        for text in [
+            "", ".", "a", "1.2.3", "1 Gi", "--1", "1Gib", "Gi", "1,5", "1é",
+        ] {
+            assert_eq!(
+                text.parse::<Quantity>(),
+                Err(QuantityError::Format),
+                "{text}"
+            );
         }
         for text in ["1i", "1mm", "1K", "1e+"] {
-            assert_eq!(text.parse::<Quantity>(), Err(QuantityError::Suffix), "{text}");
+            assert_eq!(
+                text.parse::<Quantity>(),
+                Err(QuantityError::Suffix),
+                "{text}"
+            );
         }
     }
 
     #[test]
     fn prints_the_shortest_decimal_form() {
-        for (text, printed) in [("1000m", "1"), ("1500m", "1500m"), ("12000", "12k"), ("0", "0"), ("1Ki", "1024")] {
+        for (text, printed) in [
+            ("1000m", "1"),
+            ("1500m", "1500m"),
+            ("12000", "12k"),
+            ("0", "0"),
+            ("1Ki", "1024"),
+        ] {
             assert_eq!(q(text).to_string(), printed);
         }
     }
 
     #[test]
     fn binary_amounts_keep_their_suffix() {
-        for (text, printed) in [("1.5Gi", "1536Mi"), ("1Ki", "1Ki"), ("0", "0"), ("100m", "100m"), ("1023", "1023")] {
+        for (text, printed) in [
+            ("1.5Gi", "1536Mi"),
+            ("1Ki", "1Ki"),
+            ("0", "0"),
+            ("100m", "100m"),
+            ("1023", "1023"),
+        ] {
             assert_eq!(q(text).in_binary(), printed);
         }
     }

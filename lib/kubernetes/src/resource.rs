@@ -43,8 +43,12 @@ impl Aggregate for Quantity {
 /// The total of all containers and sidecars, or of an init container and the sidecars before it,
 /// whichever is larger. Pod-level resources and overhead are not included.
 pub fn aggregate_containers<T: Aggregate>(spec: &PodSpec, of: impl Fn(&Container) -> T) -> T {
-    let (mut total, mut sidecars, mut peak) = (T::default(), T::default(), T::default());
-    spec.containers.iter().for_each(|container| total.increase(&of(container)));
+    let mut total = T::default();
+    let mut sidecars = T::default();
+    let mut peak = T::default();
+    spec.containers
+        .iter()
+        .for_each(|container| total.increase(&of(container)));
     for container in spec.init_containers.iter().flatten() {
         let mut step = of(container);
         if container.restart_policy.as_deref() == Some("Always") {

@@ -5,9 +5,15 @@ use k8s_openapi::api::core::v1::{Taint, Toleration};
 /// Whether a toleration matches a taint.
 #[must_use]
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    let Toleration { key, operator, value, effect, .. } = toleration;
-    let [key, operator, value, effect, taint_value] =
-        [key, operator, value, effect, &taint.value].map(|text| text.as_deref().unwrap_or_default());
+    let Toleration {
+        key,
+        operator,
+        value,
+        effect,
+        ..
+    } = toleration;
+    let [key, operator, value, effect, taint_value] = [key, operator, value, effect, &taint.value]
+        .map(|text| text.as_deref().unwrap_or_default());
     (effect.is_empty() || effect == taint.effect)
         && match operator {
             // Without a key it matches every taint.
@@ -26,15 +32,22 @@ mod tests {
 
     #[test]
     fn tolerations_cover_taints_as_upstream_says() {
-        let taint: Taint = from_value(json!({"key": "k", "value": "v", "effect": "NoSchedule"})).unwrap();
+        let taint: Taint =
+            from_value(json!({"key": "k", "value": "v", "effect": "NoSchedule"})).unwrap();
         for (expected, toleration) in [
-            (true, json!({"key": "k", "value": "v", "effect": "NoSchedule"})),
+            (
+                true,
+                json!({"key": "k", "value": "v", "effect": "NoSchedule"}),
+            ),
             (true, json!({"key": "k", "operator": "Equal", "value": "v"})),
             (true, json!({"key": "k", "operator": "Exists"})),
             (true, json!({"operator": "Exists"})),
             (false, json!({"key": "k", "value": "w"})),
             (false, json!({"key": "other", "operator": "Exists"})),
-            (false, json!({"key": "k", "operator": "Exists", "effect": "NoExecute"})),
+            (
+                false,
+                json!({"key": "k", "operator": "Exists", "effect": "NoExecute"}),
+            ),
             (false, json!({"value": "v"})),
         ] {
             let parsed: Toleration = from_value(toleration.clone()).unwrap();

@@ -68,11 +68,22 @@ struct PageMeta {
 
 impl Kind {
     /// The kinds that have findings.
-    pub const CHECKED: [Self; 5] =
-        [Self::Service, Self::Ingress, Self::NetworkPolicy, Self::ClusterNetworkPolicy, Self::NodeNetworkPolicy];
+    pub const CHECKED: [Self; 5] = [
+        Self::Service,
+        Self::Ingress,
+        Self::NetworkPolicy,
+        Self::ClusterNetworkPolicy,
+        Self::NodeNetworkPolicy,
+    ];
     /// The kinds that tell why a Service has no backend.
-    pub const BACKENDS: [Self; 6] =
-        [Self::Pod, Self::EndpointSlice, Self::Deployment, Self::StatefulSet, Self::DaemonSet, Self::CronJob];
+    pub const BACKENDS: [Self; 6] = [
+        Self::Pod,
+        Self::EndpointSlice,
+        Self::Deployment,
+        Self::StatefulSet,
+        Self::DaemonSet,
+        Self::CronJob,
+    ];
 
     /// The path of its API group, and its plural name.
     pub fn resource(self) -> (&'static str, &'static str) {
@@ -90,7 +101,10 @@ impl Kind {
             Self::Ingress => ("/apis/networking.k8s.io/v1", "ingresses"),
             Self::IngressClass => ("/apis/networking.k8s.io/v1", "ingressclasses"),
             Self::NetworkPolicy => ("/apis/networking.k8s.io/v1", "networkpolicies"),
-            Self::ClusterNetworkPolicy => ("/apis/policy.networking.k8s.io/v1alpha2", "clusternetworkpolicies"),
+            Self::ClusterNetworkPolicy => (
+                "/apis/policy.networking.k8s.io/v1alpha2",
+                "clusternetworkpolicies",
+            ),
             Self::NodeNetworkPolicy => ("/apis/skep.io/v1alpha1", "nodenetworkpolicies"),
         }
     }
@@ -99,7 +113,11 @@ impl Kind {
     pub fn is_namespaced(self) -> bool {
         !matches!(
             self,
-            Self::Namespace | Self::Node | Self::IngressClass | Self::ClusterNetworkPolicy | Self::NodeNetworkPolicy
+            Self::Namespace
+                | Self::Node
+                | Self::IngressClass
+                | Self::ClusterNetworkPolicy
+                | Self::NodeNetworkPolicy
         )
     }
 
@@ -114,7 +132,11 @@ impl Cluster {
     pub fn new(namespace: Option<&str>) -> Self {
         let dns = skep_netmodel::dns_server_pod(&[Ipv4Addr::UNSPECIFIED.into()]);
         let dns = serde_json::to_string(&dns).and_then(|json| serde_json::from_str(&json));
-        Self { scope: namespace.map(str::to_owned), dns: dns.expect("the pod is a constant"), ..Self::default() }
+        Self {
+            scope: namespace.map(str::to_owned),
+            dns: dns.expect("the pod is a constant"),
+            ..Self::default()
+        }
     }
 
     /// Adds a page of a list, and returns the token of the next. A kind counts as listed after its
@@ -123,7 +145,8 @@ impl Cluster {
     /// # Errors
     /// The page is not a JSON list of this kind.
     pub fn add(&mut self, kind: Kind, page: &str) -> Result<Option<String>> {
-        let (mut workloads, mut policies) = (Vec::<Workload>::new(), Vec::<&RawValue>::new());
+        let mut workloads = Vec::<Workload>::new();
+        let mut policies = Vec::<&RawValue>::new();
         let next = match kind {
             Kind::Service => decode(page, &mut self.services),
             Kind::EndpointSlice => decode(page, &mut self.slices),
@@ -133,10 +156,18 @@ impl Cluster {
             Kind::Secret => decode(page, &mut self.secrets),
             Kind::Namespace => decode(page, &mut self.namespaces),
             Kind::Node => decode(page, &mut self.nodes),
-            Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet | Kind::CronJob => decode(page, &mut workloads),
-            Kind::NetworkPolicy | Kind::ClusterNetworkPolicy | Kind::NodeNetworkPolicy => decode(page, &mut policies),
+            Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet | Kind::CronJob => {
+                decode(page, &mut workloads)
+            }
+            Kind::NetworkPolicy | Kind::ClusterNetworkPolicy | Kind::NodeNetworkPolicy => {
+                decode(page, &mut policies)
+            }
         }?;
-        self.templates.extend(workloads.into_iter().map(|workload| workload.into_template(kind)));
+        self.templates.extend(
+            workloads
+                .into_iter()
+                .map(|workload| workload.into_template(kind)),
+        );
         for policy in policies {
             self.policies.push(Policy::decode(kind, policy.get())?);
         }
@@ -148,20 +179,41 @@ impl Cluster {
     pub fn referenced(&self) -> Vec<Kind> {
         let kinds = [
             (Kind::IngressClass, !self.ingresses.is_empty()),
-            (Kind::Secret, self.ingresses.iter().any(|ingress| !ingress::secrets(ingress).is_empty())),
+            (
+                Kind::Secret,
+                self.ingresses
+                    .iter()
+                    .any(|ingress| !ingress::secrets(ingress).is_empty()),
+            ),
             (Kind::Namespace, !self.policies.is_empty()),
-            (Kind::Node, self.scope.is_none() && self.policies.iter().any(|it| it.kind != Kind::NetworkPolicy)),
+            (
+                Kind::Node,
+                self.scope.is_none()
+                    && self
+                        .policies
+                        .iter()
+                        .any(|it| it.kind != Kind::NetworkPolicy),
+            ),
         ];
-        kinds.into_iter().filter_map(|(kind, is_needed)| is_needed.then_some(kind)).collect()
+        kinds
+            .into_iter()
+            .filter_map(|(kind, is_needed)| is_needed.then_some(kind))
+            .collect()
     }
 
     /// The kind, namespace and name of each Service, Ingress and policy.
     pub fn names(&self) -> BTreeSet<(Kind, &str, &str)> {
         let services = self.services.iter().map(|it| (Kind::Service, &it.metadata));
         let others = services.chain(self.policies.iter().map(|it| (it.kind, &it.metadata)));
-        let ingresses =
-            self.ingresses.iter().map(ingress::key).map(|(namespace, name)| (Kind::Ingress, namespace, name));
-        others.map(|(kind, meta)| (kind, meta.namespace.as_str(), meta.name.as_str())).chain(ingresses).collect()
+        let ingresses = self
+            .ingresses
+            .iter()
+            .map(ingress::key)
+            .map(|(namespace, name)| (Kind::Ingress, namespace, name));
+        others
+            .map(|(kind, meta)| (kind, meta.namespace.as_str(), meta.name.as_str()))
+            .chain(ingresses)
+            .collect()
     }
 
     /// All findings, the worst first.
@@ -175,7 +227,8 @@ impl Cluster {
 
     /// Whether all objects of a kind are known in a namespace.
     pub(crate) fn knows(&self, kind: Kind, namespace: &str) -> bool {
-        self.listed.contains(&kind) && (!kind.is_namespaced() || self.scope.as_ref().is_none_or(|it| it == namespace))
+        self.listed.contains(&kind)
+            && (!kind.is_namespaced() || self.scope.as_ref().is_none_or(|it| it == namespace))
     }
 }
 

@@ -50,7 +50,12 @@ pub(crate) struct Problem {
 
 impl Severity {
     pub(crate) fn of(self, reason: &'static str, cause: &str, remedy: &str) -> Problem {
-        Problem { severity: self, reason, cause: cut(cause), remedy: cut(remedy) }
+        Problem {
+            severity: self,
+            reason,
+            cause: cut(cause),
+            remedy: cut(remedy),
+        }
     }
 
     /// This severity, or a note if the state is expected.
@@ -61,8 +66,21 @@ impl Severity {
 
 impl Problem {
     pub(crate) fn at(self, kind: Kind, meta: &Meta) -> Finding {
-        let Self { severity, reason, cause, remedy } = self;
-        Finding { severity, kind, namespace: meta.namespace.clone(), name: meta.name.clone(), reason, cause, remedy }
+        let Self {
+            severity,
+            reason,
+            cause,
+            remedy,
+        } = self;
+        Finding {
+            severity,
+            kind,
+            namespace: meta.namespace.clone(),
+            name: meta.name.clone(),
+            reason,
+            cause,
+            remedy,
+        }
     }
 }
 

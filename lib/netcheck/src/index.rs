@@ -59,12 +59,25 @@ struct Account {
 
 impl<'a> Index<'a> {
     pub(crate) fn new(cluster: &'a Cluster, now: Timestamp) -> Self {
-        let key = |service: &'a Service| (service.metadata.namespace.as_str(), service.metadata.name.as_str());
+        let key = |service: &'a Service| {
+            (
+                service.metadata.namespace.as_str(),
+                service.metadata.name.as_str(),
+            )
+        };
         let mut index = Self {
             cluster,
             now,
-            services: cluster.services.iter().map(|service| (key(service), service)).collect(),
-            namespaces: cluster.namespaces.iter().map(|it| (it.metadata.name.as_str(), &it.metadata)).collect(),
+            services: cluster
+                .services
+                .iter()
+                .map(|service| (key(service), service))
+                .collect(),
+            namespaces: cluster
+                .namespaces
+                .iter()
+                .map(|it| (it.metadata.name.as_str(), &it.metadata))
+                .collect(),
             slices: HashMap::new(),
             pods: HashMap::new(),
             policies: HashMap::new(),
@@ -74,15 +87,28 @@ impl<'a> Index<'a> {
         };
         for slice in &cluster.slices {
             if let Some(service) = slice.metadata.labels.get("kubernetes.io/service-name") {
-                index.slices.entry((&slice.metadata.namespace, service)).or_default().push(slice);
+                index
+                    .slices
+                    .entry((&slice.metadata.namespace, service))
+                    .or_default()
+                    .push(slice);
             }
         }
-        for pod in cluster.pods.iter().chain(&cluster.templates).chain([&cluster.dns]) {
+        for pod in cluster
+            .pods
+            .iter()
+            .chain(&cluster.templates)
+            .chain([&cluster.dns])
+        {
             for key in keys(&pod.metadata.namespace, Some(&pod.metadata.labels)) {
                 index.pods.entry(key).or_default().push(pod);
             }
         }
-        for policy in cluster.policies.iter().filter(|it| !it.is_audit && it.kind != Kind::NodeNetworkPolicy) {
+        for policy in cluster
+            .policies
+            .iter()
+            .filter(|it| !it.is_audit && it.kind != Kind::NodeNetworkPolicy)
+        {
             let key = index.rarest(&policy.metadata.namespace, policy.subject.pod_selector());
             index.policies.entry(key).or_default().push(policy);
         }
@@ -90,30 +116,65 @@ impl<'a> Index<'a> {
     }
 
     /// Checks one object on the budget of its namespace.
-    pub(crate) fn check(&mut self, kind: Kind, meta: &Meta, check: impl FnOnce(&Self) -> Vec<Problem>) {
+    pub(crate) fn check(
+        &mut self,
+        kind: Kind,
+        meta: &Meta,
+        check: impl FnOnce(&Self) -> Vec<Problem>,
+    ) {
         self.account = self.accounts.remove(&meta.namespace).unwrap_or_default();
-        let mut problems = if self.charge(1) && meta.deletion_timestamp.is_none() { check(self) } else { Vec::new() };
+        let mut problems = if self.charge(1) && meta.deletion_timestamp.is_none() {
+            check(self)
+        } else {
+            Vec::new()
+        };
         // A search that was cut short proves nothing.
         if !self.charge(0) {
             problems.clear();
             self.account.skipped += 1;
         }
-        self.accounts.insert(meta.namespace.clone(), std::mem::take(&mut self.account));
+        self.accounts
+            .insert(meta.namespace.clone(), std::mem::take(&mut self.account));
         problems.sort_by_key(|problem| problem.severity);
         if let Some(severity) = problems.get(OBJECT_FINDINGS_MAX).map(|next| next.severity) {
-            let cause = format!("{} more findings are not shown", problems.len() - OBJECT_FINDINGS_MAX);
+            let cause = format!(
+                "{} more findings are not shown",
+                problems.len() - OBJECT_FINDINGS_MAX
+            );
             problems.truncate(OBJECT_FINDINGS_MAX);
             problems.push(severity.of("Truncated", &cause, "fix the others, and check again"));
         }
-        self.findings.extend(problems.into_iter().map(|problem| problem.at(kind, meta)));
+        self.findings
+            .extend(problems.into_iter().map(|problem| problem.at(kind, meta)));
     }
 
     pub(crate) fn into_findings(mut self) -> Vec<Finding> {
-        for (name, account) in self.accounts.into_iter().filter(|(_, account)| account.skipped > 0) {
-            let cause = format!("{} objects were not checked, because they need too many comparisons", account.skipped);
-            let problem = Severity::Warning.of("NotChecked", &cause, "use fewer or narrower selectors and ports");
-            let kind = if name.is_empty() { Kind::ClusterNetworkPolicy } else { Kind::Namespace };
-            self.findings.push(problem.at(kind, &Meta { name, ..Meta::default() }));
+        for (name, account) in self
+            .accounts
+            .into_iter()
+            .filter(|(_, account)| account.skipped > 0)
+        {
+            let cause = format!(
+                "{} objects were not checked, because they need too many comparisons",
+                account.skipped
+            );
+            let problem = Severity::Warning.of(
+                "NotChecked",
+                &cause,
+                "use fewer or narrower selectors and ports",
+            );
+            let kind = if name.is_empty() {
+                Kind::ClusterNetworkPolicy
+            } else {
+                Kind::Namespace
+            };
+            self.findings.push(problem.at(
+                kind,
+                &Meta {
+                    name,
+                    ..Meta::default()
+                },
+            ));
         }
         self.findings.sort();
         self.findings.dedup();
@@ -132,7 +193,9 @@ impl<'a> Index<'a> {
 
     /// The seconds since a time. A missing one is long ago.
     pub(crate) fn age_s(&self, time: &Time) -> i64 {
-        let time = time.as_ref().and_then(|text| text.parse::<Timestamp>().ok());
+        let time = time
+            .as_ref()
+            .and_then(|text| text.parse::<Timestamp>().ok());
         time.map_or(i64::MAX, |time| self.now.as_second() - time.as_second())
     }
 
@@ -142,7 +205,9 @@ impl<'a> Index<'a> {
     }
 
     pub(crate) fn matches(&self, selector: &LabelSelector, meta: &Meta) -> bool {
-        self.charge(0) && self.charge(cost(selector)) && selector::matches(selector, Some(&meta.labels))
+        self.charge(0)
+            && self.charge(cost(selector))
+            && selector::matches(selector, Some(&meta.labels))
     }
 
     /// All pods and templates of a namespace.
@@ -156,20 +221,35 @@ impl<'a> Index<'a> {
         namespace: &'s str,
         selector: &'s LabelSelector,
     ) -> Box<dyn Iterator<Item = &'s Pod> + 's> {
-        let pods = if self.charge(cost(selector)) { self.pods_with(self.rarest(namespace, selector)) } else { &[] };
-        let pods = pods.iter().copied().take_while(move |pod| self.charge(pod.cost()));
+        let pods = if self.charge(cost(selector)) {
+            self.pods_with(self.rarest(namespace, selector))
+        } else {
+            &[]
+        };
+        let pods = pods
+            .iter()
+            .copied()
+            .take_while(move |pod| self.charge(pod.cost()));
         Box::new(pods.filter(move |pod| self.matches(selector, &pod.metadata)))
     }
 
     /// The enforced policies whose subject includes a pod.
     pub(crate) fn policies_of<'s>(&'s self, pod: &'s Pod) -> Vec<&'s Policy> {
-        let Meta { namespace, labels, .. } = &pod.metadata;
+        let Meta {
+            namespace, labels, ..
+        } = &pod.metadata;
         if self.policies.is_empty() || pod.spec.host_network || !self.charge(labels.len()) {
             return Vec::new();
         }
         let policies: &HashMap<LabelKey<'s>, Vec<&'s Policy>> = &self.policies;
-        let lists = keys(namespace, Some(labels)).chain(keys("", Some(labels))).filter_map(|key| policies.get(&key));
-        lists.flatten().copied().filter(|policy| policy.may_include(self, &policy.subject, pod)).collect()
+        let lists = keys(namespace, Some(labels))
+            .chain(keys("", Some(labels)))
+            .filter_map(|key| policies.get(&key));
+        lists
+            .flatten()
+            .copied()
+            .filter(|policy| policy.may_include(self, &policy.subject, pod))
+            .collect()
     }
 
     fn pods_with<'s>(&'s self, key: LabelKey<'s>) -> &'s [&'s Pod] {
@@ -178,23 +258,37 @@ impl<'a> Index<'a> {
     }
 
     fn rarest<'k>(&self, namespace: &'k str, selector: &'k LabelSelector) -> LabelKey<'k> {
-        let required = selector.match_expressions.iter().flatten().filter_map(|it| match it.values.as_deref() {
-            Some([value]) if it.operator == "In" => Some((namespace, it.key.as_str(), value.as_str())),
-            _ => None,
-        });
+        let required = selector
+            .match_expressions
+            .iter()
+            .flatten()
+            .filter_map(|it| match it.values.as_deref() {
+                Some([value]) if it.operator == "In" => {
+                    Some((namespace, it.key.as_str(), value.as_str()))
+                }
+                _ => None,
+            });
         let all = required.chain(keys(namespace, selector.match_labels.as_ref()));
-        all.min_by_key(|key| self.pods_with(*key).len()).unwrap_or((namespace, "", ""))
+        all.min_by_key(|key| self.pods_with(*key).len())
+            .unwrap_or((namespace, "", ""))
     }
 }
 
 /// The steps of matching a selector once.
 pub(crate) fn cost(selector: &LabelSelector) -> usize {
-    let values = selector.match_expressions.iter().flatten().map(|it| 1 + it.values.as_ref().map_or(0, Vec::len));
+    let values = selector
+        .match_expressions
+        .iter()
+        .flatten()
+        .map(|it| 1 + it.values.as_ref().map_or(0, Vec::len));
     1 + selector.match_labels.as_ref().map_or(0, Labels::len) + values.sum::<usize>()
 }
 
 fn keys<'k>(namespace: &'k str, labels: Option<&'k Labels>) -> impl Iterator<Item = LabelKey<'k>> {
-    let labels = labels.into_iter().flatten().map(move |(key, value)| (namespace, key.as_str(), value.as_str()));
+    let labels = labels
+        .into_iter()
+        .flatten()
+        .map(move |(key, value)| (namespace, key.as_str(), value.as_str()));
     labels.chain([(namespace, "", "")])
 }
 

@@ -42,27 +42,60 @@ pub(crate) fn explain<'a, N: Display>(
     candidates: impl Iterator<Item = (N, &'a Labels)>,
 ) -> Miss {
     let pairs = selector.match_labels.iter().flatten();
-    let pairs = pairs.map(|(key, value)| Requirement { key, operator: "In", values: std::slice::from_ref(value) });
-    let expressions = selector.match_expressions.iter().flatten().map(|it| Requirement {
-        key: &it.key,
-        operator: &it.operator,
-        values: it.values.as_deref().unwrap_or_default(),
+    let pairs = pairs.map(|(key, value)| Requirement {
+        key,
+        operator: "In",
+        values: std::slice::from_ref(value),
     });
-    let (wanted, cost) = (Vec::from_iter(pairs.chain(expressions)), cost(selector));
+    let expressions = selector
+        .match_expressions
+        .iter()
+        .flatten()
+        .map(|it| Requirement {
+            key: &it.key,
+            operator: &it.operator,
+            values: it.values.as_deref().unwrap_or_default(),
+        });
+    let wanted = Vec::from_iter(pairs.chain(expressions));
+    let cost = cost(selector);
     let nearest = candidates
         .take_while(|(_, labels)| index.charge_hint(cost * labels.len().max(1)))
-        .map(|(name, labels)| (name, Vec::from_iter(wanted.iter().filter_map(|it| it.difference(labels)))))
-        .filter(|(_, all)| !all.is_empty() && (all.len() < wanted.len() || all.iter().any(|it| it.label.is_some())))
+        .map(|(name, labels)| {
+            (
+                name,
+                Vec::from_iter(wanted.iter().filter_map(|it| it.difference(labels))),
+            )
+        })
+        .filter(|(_, all)| {
+            !all.is_empty() && (all.len() < wanted.len() || all.iter().any(|it| it.label.is_some()))
+        })
         .min_by_key(|(_, all)| (all.len(), all.iter().map(|it| it.distance).max()));
     let mut miss = Miss {
-        cause: format!("no {noun} matches {}", some_of(wanted.iter().map(Requirement::text))),
+        cause: format!(
+            "no {noun} matches {}",
+            some_of(wanted.iter().map(Requirement::text))
+        ),
         remedy: format!("correct the selector, or create or label the {noun}s"),
         is_typo: false,
     };
     if let Some((name, all)) = nearest.filter(|_| index.charge_hint(0)) {
-        miss.cause = format!("{}; the nearest, {name}, has {}", miss.cause, some_of(all.iter().map(Difference::text)));
-        if let [Difference { wanted, label: Some((key, value)), distance: ..=TYPO_DISTANCE }] = all.as_slice() {
-            miss.remedy = format!("change {} to {key}={value} in the selector, or label the {noun}s", wanted.text());
+        miss.cause = format!(
+            "{}; the nearest, {name}, has {}",
+            miss.cause,
+            some_of(all.iter().map(Difference::text))
+        );
+        if let [
+            Difference {
+                wanted,
+                label: Some((key, value)),
+                distance: ..=TYPO_DISTANCE,
+            },
+        ] = all.as_slice()
+        {
+            miss.remedy = format!(
+                "change {} to {key}={value} in the selector, or label the {noun}s",
+                wanted.text()
+            );
             miss.is_typo = true;
         }
     }
@@ -71,16 +104,28 @@ pub(crate) fn explain<'a, N: Display>(
 
 impl Requirement<'_> {
     fn difference<'a>(&'a self, labels: &'a Labels) -> Option<Difference<'a>> {
-        let (own, operator) = (labels.get_key_value(self.key), Operator::from_api(self.operator)?);
+        let own = labels.get_key_value(self.key);
+        let operator = Operator::from_api(self.operator)?;
         if operator.holds(own.map(|(_, value)| value.as_str()), Some(self.values)) {
             return None;
         }
-        let alike = labels.iter().filter(|(_, value)| self.values.contains(value));
+        let alike = labels
+            .iter()
+            .filter(|(_, value)| self.values.contains(value));
         let label = own.or_else(|| alike.min_by_key(|(key, _)| distance(key, self.key)));
-        let near = label.filter(|_| operator == Operator::In).and_then(|(key, value)| {
-            self.values.iter().map(|wanted| distance(wanted, value).max(distance(key, self.key))).min()
-        });
-        Some(Difference { wanted: self, label, distance: near.unwrap_or(usize::MAX) })
+        let near = label
+            .filter(|_| operator == Operator::In)
+            .and_then(|(key, value)| {
+                self.values
+                    .iter()
+                    .map(|wanted| distance(wanted, value).max(distance(key, self.key)))
+                    .min()
+            });
+        Some(Difference {
+            wanted: self,
+            label,
+            distance: near.unwrap_or(usize::MAX),
+        })
     }
 
     fn text(&self) -> String {
@@ -88,14 +133,22 @@ impl Requirement<'_> {
             ("In", [value]) => format!("{}={value}", self.key),
             ("Exists", _) => self.key.to_owned(),
             ("DoesNotExist", _) => format!("!{}", self.key),
-            (operator, values) => format!("{} {} ({})", self.key, operator.to_lowercase(), some_of(values.iter())),
+            (operator, values) => format!(
+                "{} {} ({})",
+                self.key,
+                operator.to_lowercase(),
+                some_of(values.iter())
+            ),
         }
     }
 }
 
 impl Difference<'_> {
     fn text(&self) -> String {
-        self.label.map_or_else(|| format!("no label {}", self.wanted.key), |(key, value)| format!("{key}={value}"))
+        self.label.map_or_else(
+            || format!("no label {}", self.wanted.key),
+            |(key, value)| format!("{key}={value}"),
+        )
     }
 }
 
@@ -104,7 +157,12 @@ impl Difference<'_> {
 fn distance(a: &str, b: &str) -> usize {
     let same = |(a, b): &(u8, u8)| a.eq_ignore_ascii_case(b);
     let start = a.bytes().zip(b.bytes()).take_while(same).count();
-    let end = a.bytes().rev().zip(b.bytes().rev()).take_while(same).count();
+    let end = a
+        .bytes()
+        .rev()
+        .zip(b.bytes().rev())
+        .take_while(same)
+        .count();
     match (start + end).min(a.len()).min(b.len()) {
         0 => a.len().max(b.len()) + TYPO_DISTANCE,
         common => a.len().max(b.len()) - common,

@@ -186,9 +186,23 @@ pub(crate) struct WorkloadSpec {
 
 impl Workload {
     pub(crate) fn into_template(self, kind: Kind) -> Pod {
-        let template = Some(Template { kind, is_idle: self.spec.replicas.unwrap_or(0) == 0 });
-        let Pod { metadata, spec, .. } = self.spec.job_template.map_or(self.spec.template, |job| job.spec.template);
-        Pod { metadata: Meta { labels: metadata.labels, ..self.metadata }, spec, status: self.status, template }
+        let template = Some(Template {
+            kind,
+            is_idle: self.spec.replicas.unwrap_or(0) == 0,
+        });
+        let Pod { metadata, spec, .. } = self
+            .spec
+            .job_template
+            .map_or(self.spec.template, |job| job.spec.template);
+        Pod {
+            metadata: Meta {
+                labels: metadata.labels,
+                ..self.metadata
+            },
+            spec,
+            status: self.status,
+            template,
+        }
     }
 }
 
@@ -196,7 +210,11 @@ impl Service {
     /// `None` without the annotation.
     pub(crate) fn port_ranges(&self) -> Option<Result<Vec<RangedPort<'_>>, Invalid>> {
         let annotations = self.metadata.annotations.as_ref()?;
-        Some(parse_port_ranges(annotations.port_ranges.as_ref()?, annotations.algorithm.as_deref(), &self.spec))
+        Some(parse_port_ranges(
+            annotations.port_ranges.as_ref()?,
+            annotations.algorithm.as_deref(),
+            &self.spec,
+        ))
     }
 
     pub(crate) fn ports(&self) -> &[ServicePort] {
@@ -214,13 +232,19 @@ impl Service {
 
 impl Slice {
     pub(crate) fn is_ready(&self) -> bool {
-        self.endpoints.iter().flatten().any(|endpoint| endpoint.conditions.ready != Some(false))
+        self.endpoints
+            .iter()
+            .flatten()
+            .any(|endpoint| endpoint.conditions.ready != Some(false))
     }
 }
 
 impl Pod {
     pub(crate) fn condition(&self, name: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|condition| condition.r#type == name)
+        self.status
+            .conditions
+            .iter()
+            .find(|condition| condition.r#type == name)
     }
 
     /// Whether it is a real pod that has not finished and is not being deleted.
@@ -231,12 +255,18 @@ impl Pod {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.condition("Ready").is_some_and(|condition| condition.status == "True")
+        self.condition("Ready")
+            .is_some_and(|condition| condition.status == "True")
     }
 
     /// The containers that keep running, including sidecars.
     pub(crate) fn containers(&self) -> impl Iterator<Item = &Container> {
-        self.spec.containers.iter().chain(self.spec.init_containers.iter().filter(|it| it.restart_policy == "Always"))
+        self.spec.containers.iter().chain(
+            self.spec
+                .init_containers
+                .iter()
+                .filter(|it| it.restart_policy == "Always"),
+        )
     }
 
     pub(crate) fn ports(&self) -> impl Iterator<Item = &ContainerPort> {
@@ -244,7 +274,9 @@ impl Pod {
     }
 
     pub(crate) fn port_named(&self, name: &str, of_protocol: &str) -> Option<i32> {
-        let found = self.ports().find(|it| it.name.as_deref() == Some(name) && protocol(&it.protocol) == of_protocol);
+        let found = self
+            .ports()
+            .find(|it| it.name.as_deref() == Some(name) && protocol(&it.protocol) == of_protocol);
         found.map(|port| port.container_port)
     }
 
@@ -259,8 +291,15 @@ impl Pod {
 
     /// The cost of searching its containers, ports and conditions once.
     pub(crate) fn cost(&self) -> usize {
-        let containers = self.spec.containers.iter().chain(&self.spec.init_containers);
-        1 + self.status.conditions.len() + containers.map(|container| 1 + container.ports.len()).sum::<usize>()
+        let containers = self
+            .spec
+            .containers
+            .iter()
+            .chain(&self.spec.init_containers);
+        1 + self.status.conditions.len()
+            + containers
+                .map(|container| 1 + container.ports.len())
+                .sum::<usize>()
     }
 }
 
@@ -279,6 +318,10 @@ pub(crate) fn protocol(field: &Option<String>) -> &str {
 
 /// `8080/TCP (http)`.
 pub(crate) fn port_text(port: &ContainerPort) -> String {
-    let name = port.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
+    let name = port
+        .name
+        .as_ref()
+        .map(|name| format!(" ({name})"))
+        .unwrap_or_default();
     format!("{}/{}{name}", port.container_port, protocol(&port.protocol))
 }

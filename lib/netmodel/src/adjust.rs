@@ -48,7 +48,10 @@ impl Adjustments {
 
     /// A backend's recorded failure.
     pub fn failure(&self, backend: SocketAddr) -> Option<Ejection> {
-        self.failed.iter().find(|(failed, _)| *failed == backend).map(|(_, reason)| *reason)
+        self.failed
+            .iter()
+            .find(|(failed, _)| *failed == backend)
+            .map(|(_, reason)| *reason)
     }
 
     /// Follows a change of the spec. Backends that become active begin their slow start.
@@ -56,22 +59,35 @@ impl Adjustments {
         if self.is_empty() && spec.options.slow_start_s == 0 {
             return;
         }
-        let [before, after] =
-            [former, spec].map(|spec| spec.healthy().iter().map(Backend::end).collect::<BTreeSet<_>>());
-        self.failed.retain(|(backend, _)| after.contains(backend) && !spec.options.keeps_outliers);
+        let [before, after] = [former, spec].map(|spec| {
+            spec.healthy()
+                .iter()
+                .map(Backend::end)
+                .collect::<BTreeSet<_>>()
+        });
+        self.failed
+            .retain(|(backend, _)| after.contains(backend) && !spec.options.keeps_outliers);
         self.starting.retain(|backend, _| after.contains(backend));
-        self.starting.extend(after.difference(&before).map(|backend| (*backend, now)));
+        self.starting
+            .extend(after.difference(&before).map(|backend| (*backend, now)));
     }
 
     /// As [`Adjustments::follow`], but looks only at the backends that change.
     pub fn follow_edit(&mut self, edit: &Edit, now: Duration) {
         let healthy = [&edit.removed, &edit.added].map(|all| {
-            BTreeSet::from_iter(all.iter().filter(|it| it.state <= BackendState::Standby).map(Backend::end))
+            BTreeSet::from_iter(
+                all.iter()
+                    .filter(|it| it.state <= BackendState::Standby)
+                    .map(Backend::end),
+            )
         });
         let [gone, new] = differences(&healthy);
-        self.failed.retain(|(backend, _)| gone.binary_search(backend).is_err());
-        self.starting.retain(|backend, _| gone.binary_search(backend).is_err());
-        self.starting.extend(new.into_iter().map(|backend| (backend, now)));
+        self.failed
+            .retain(|(backend, _)| gone.binary_search(backend).is_err());
+        self.starting
+            .retain(|backend, _| gone.binary_search(backend).is_err());
+        self.starting
+            .extend(new.into_iter().map(|backend| (backend, now)));
     }
 
     /// Ends all ejections and slow starts.
@@ -83,7 +99,10 @@ impl Adjustments {
     /// Records that an active backend has failed, or with `None` that it has recovered. It then
     /// begins a slow start.
     pub fn set_failure(&mut self, backend: SocketAddr, failure: Option<Ejection>, now: Duration) {
-        let at = self.failed.iter().position(|(failed, _)| *failed == backend);
+        let at = self
+            .failed
+            .iter()
+            .position(|(failed, _)| *failed == backend);
         match (at.and_then(|at| self.failed.get_mut(at)), failure) {
             (Some((_, current)), Some(reason)) => *current = reason,
             (None, Some(reason)) => self.failed.push((backend, reason)),
@@ -104,7 +123,10 @@ impl Adjustments {
             None => self.applied.adjust(spec, spec.backends.iter()),
         };
         backends.sort_unstable();
-        ServiceSpec { backends, ..spec.clone() }
+        ServiceSpec {
+            backends,
+            ..spec.clone()
+        }
     }
 
     /// As [`Adjustments::apply`] for `edit.next`, but looks only at the backends that change or are
@@ -114,50 +136,115 @@ impl Adjustments {
         if self.is_empty() && Arc::ptr_eq(written, &edit.former) {
             return edit.clone();
         }
-        let ends: BTreeSet<_> = edit.ends().chain(former.ends()).chain(self.applied.ends()).collect();
-        let changed = differences(&match edit.former.tiers.as_deref().zip(edit.next.tiers.as_deref()) {
-            Some((before, after)) => Tiers::compare([(before, &former), (after, &self.applied)], ends),
-            None => [(&edit.former, &former), (&edit.next, &self.applied)].map(|(spec, overlay)| {
-                BTreeSet::from_iter(overlay.adjust(spec, ends.iter().filter_map(|end| spec.backend(*end))))
-            }),
-        });
+        let ends: BTreeSet<_> = edit
+            .ends()
+            .chain(former.ends())
+            .chain(self.applied.ends())
+            .collect();
+        let changed =
+            differences(
+                &match edit.former.tiers.as_deref().zip(edit.next.tiers.as_deref()) {
+                    Some((before, after)) => {
+                        Tiers::compare([(before, &former), (after, &self.applied)], ends)
+                    }
+                    None => [(&edit.former, &former), (&edit.next, &self.applied)].map(
+                        |(spec, overlay)| {
+                            BTreeSet::from_iter(
+                                overlay
+                                    .adjust(spec, ends.iter().filter_map(|end| spec.backend(*end))),
+                            )
+                        },
+                    ),
+                },
+            );
         let adjusted = Edit::new(written, changed, edit.next.tiers.clone());
-        if self.is_empty() { Edit { next: Arc::clone(&edit.next), ..adjusted } } else { adjusted }
+        if self.is_empty() {
+            Edit {
+                next: Arc::clone(&edit.next),
+                ..adjusted
+            }
+        } else {
+            adjusted
+        }
     }
 
     /// Brings the overlay up to date, and returns the former one.
     fn advance(&mut self, spec: &ServiceSpec, now: Duration) -> Overlay {
-        let step = Duration::from_millis(u64::from(spec.options.slow_start_s) * 1_000 / u64::from(SLOW_START_STEPS));
+        let step = Duration::from_millis(
+            u64::from(spec.options.slow_start_s) * 1_000 / u64::from(SLOW_START_STEPS),
+        );
         let steps = |since: &Duration| {
-            let passed = now.saturating_sub(*since).as_millis().checked_div(step.as_millis())?;
-            u32::try_from(passed + 1).ok().filter(|steps| *steps <= SLOW_START_STEPS)
+            let passed = now
+                .saturating_sub(*since)
+                .as_millis()
+                .checked_div(step.as_millis())?;
+            u32::try_from(passed + 1)
+                .ok()
+                .filter(|steps| *steps <= SLOW_START_STEPS)
         };
         self.starting.retain(|_, since| steps(since).is_some());
-        self.due = self.starting.values().filter_map(|since| since.checked_add(step.checked_mul(steps(since)?)?)).min();
-        let steps = self.starting.iter().filter_map(|(backend, since)| Some((*backend, steps(since)?))).collect();
-        std::mem::replace(&mut self.applied, Overlay { failed: self.failed.clone(), steps })
+        self.due = self
+            .starting
+            .values()
+            .filter_map(|since| since.checked_add(step.checked_mul(steps(since)?)?))
+            .min();
+        let steps = self
+            .starting
+            .iter()
+            .filter_map(|(backend, since)| Some((*backend, steps(since)?)))
+            .collect();
+        std::mem::replace(
+            &mut self.applied,
+            Overlay {
+                failed: self.failed.clone(),
+                steps,
+            },
+        )
     }
 }
 
 impl Overlay {
     /// The backends that it may change.
     pub(crate) fn ends(&self) -> impl Iterator<Item = SocketAddr> {
-        self.failed.iter().map(|(backend, _)| backend).chain(self.steps.keys()).copied()
+        self.failed
+            .iter()
+            .map(|(backend, _)| backend)
+            .chain(self.steps.keys())
+            .copied()
     }
 
     /// A backend's weight, which is lower during its slow start.
     pub(crate) fn weight(&self, backend: &Backend) -> u16 {
-        let steps = self.steps.get(&backend.end()).copied().unwrap_or(SLOW_START_STEPS);
+        let steps = self
+            .steps
+            .get(&backend.end())
+            .copied()
+            .unwrap_or(SLOW_START_STEPS);
         (u32::from(backend.weight) * steps).div_ceil(SLOW_START_STEPS) as u16
     }
 
     /// Adjusts some backends of a spec without tiers.
-    fn adjust<'a>(&self, spec: &ServiceSpec, backends: impl Iterator<Item = &'a Backend>) -> Vec<Backend> {
-        let ejected: BTreeMap<_, _> = self.failed.iter().copied().take(spec.healthy().len() / 2).collect();
+    fn adjust<'a>(
+        &self,
+        spec: &ServiceSpec,
+        backends: impl Iterator<Item = &'a Backend>,
+    ) -> Vec<Backend> {
+        let ejected: BTreeMap<_, _> = self
+            .failed
+            .iter()
+            .copied()
+            .take(spec.healthy().len() / 2)
+            .collect();
         let adjust = |backend: &Backend| match ejected.get(&backend.end()) {
             _ if backend.state != BackendState::Active => *backend,
-            Some(reason) => Backend { state: BackendState::Ejected(*reason), ..*backend },
-            None => Backend { weight: self.weight(backend), ..*backend },
+            Some(reason) => Backend {
+                state: BackendState::Ejected(*reason),
+                ..*backend
+            },
+            None => Backend {
+                weight: self.weight(backend),
+                ..*backend
+            },
         };
         backends.map(adjust).collect()
     }
@@ -174,15 +261,26 @@ mod tests {
 
     fn spec(hosts: &[u8], slow_start_s: u32) -> ServiceSpec {
         ServiceSpec {
-            name: PortName { service: ObjectName::new("a", "web"), port: String::new(), external: false, v6: false },
+            name: PortName {
+                service: ObjectName::new("a", "web"),
+                port: String::new(),
+                external: false,
+                v6: false,
+            },
             protocol: Protocol::Tcp,
             frontends: Vec::new(),
-            backends: hosts.iter().map(|host| Backend::active(end(*host).ip(), 80)).collect(),
+            backends: hosts
+                .iter()
+                .map(|host| Backend::active(end(*host).ip(), 80))
+                .collect(),
             affinity_timeout_s: 0,
             remote_only: false,
             tiers: None,
             sources: Vec::new(),
-            options: Options { slow_start_s, ..Options::default() },
+            options: Options {
+                slow_start_s,
+                ..Options::default()
+            },
         }
     }
 
@@ -190,38 +288,74 @@ mod tests {
     fn active(adjustments: &mut Adjustments, spec: &ServiceSpec, at_s: u64) -> Vec<(u8, u16)> {
         let host = |backend: &Backend| (1..9).find(|host| end(*host) == backend.end()).unwrap();
         let spec = adjustments.apply(spec, Duration::from_secs(at_s));
-        spec.active().map(|backend| (host(backend), backend.weight)).collect()
+        spec.active()
+            .map(|backend| (host(backend), backend.weight))
+            .collect()
     }
 
     #[test]
     fn at_most_half_of_the_backends_are_ejected() {
-        let (mut adjustments, five) = (Adjustments::default(), spec(&[1, 2, 3, 4, 5], 0));
+        let mut adjustments = Adjustments::default();
+        let five = spec(&[1, 2, 3, 4, 5], 0);
         for host in [5, 2, 1, 3, 4] {
             adjustments.set_failure(end(host), Some(Ejection::Refused), Duration::ZERO);
         }
-        assert_eq!(active(&mut adjustments, &five, 0), [(1, 100), (3, 100), (4, 100)]);
+        assert_eq!(
+            active(&mut adjustments, &five, 0),
+            [(1, 100), (3, 100), (4, 100)]
+        );
         adjustments.set_failure(end(2), None, Duration::ZERO);
-        assert_eq!(active(&mut adjustments, &five, 0), [(2, 100), (3, 100), (4, 100)]);
+        assert_eq!(
+            active(&mut adjustments, &five, 0),
+            [(2, 100), (3, 100), (4, 100)]
+        );
         let one = spec(&[5], 0);
         adjustments.follow(&five, &one, Duration::ZERO);
-        assert_eq!(active(&mut adjustments, &one, 0), [(5, 100)], "the last backend stays");
+        assert_eq!(
+            active(&mut adjustments, &one, 0),
+            [(5, 100)],
+            "the last backend stays"
+        );
         adjustments.follow(&one, &spec(&[1], 0), Duration::ZERO);
-        assert_eq!(active(&mut adjustments, &five, 0).len(), 5, "a new pod may have a failed one's address");
+        assert_eq!(
+            active(&mut adjustments, &five, 0).len(),
+            5,
+            "a new pod may have a failed one's address"
+        );
         assert!(adjustments.is_empty());
     }
 
     #[test]
     fn a_new_backends_weight_rises_in_steps() {
-        let (mut adjustments, two) = (Adjustments::default(), spec(&[1, 2], 30));
+        let mut adjustments = Adjustments::default();
+        let two = spec(&[1, 2], 30);
         adjustments.follow(&spec(&[1], 30), &two, Duration::from_secs(100));
-        for (at_s, weight) in [(100, 10), (102, 10), (103, 20), (115, 60), (127, 100), (130, 100)] {
-            assert_eq!(active(&mut adjustments, &two, at_s), [(1, 100), (2, weight)], "at {at_s} s");
-            assert_eq!(adjustments.is_due(Duration::from_secs(at_s + 1)), at_s == 102);
+        for (at_s, weight) in [
+            (100, 10),
+            (102, 10),
+            (103, 20),
+            (115, 60),
+            (127, 100),
+            (130, 100),
+        ] {
+            assert_eq!(
+                active(&mut adjustments, &two, at_s),
+                [(1, 100), (2, weight)],
+                "at {at_s} s"
+            );
+            assert_eq!(
+                adjustments.is_due(Duration::from_secs(at_s + 1)),
+                at_s == 102
+            );
         }
         assert!(adjustments.is_empty());
         for failure in [Some(Ejection::Unanswered), None] {
             adjustments.set_failure(end(1), failure, Duration::from_secs(200));
         }
-        assert_eq!(active(&mut adjustments, &two, 200), [(1, 10), (2, 100)], "a recovered backend starts again");
+        assert_eq!(
+            active(&mut adjustments, &two, 200),
+            [(1, 10), (2, 100)],
+            "a recovered backend starts again"
+        );
     }
 }

@@ -23,8 +23,11 @@ impl Backups {
     /// Records a Service, or with `None` its removal. Returns the Services whose backups may have
     /// changed.
     pub fn set(&mut self, name: &ObjectName, service: Option<&Service>) -> Vec<ObjectName> {
-        let backup = service.and_then(|service| parse_backup(service.metadata.annotations.as_ref()?).ok()?);
-        let backup = backup.filter(|backup| *backup != name.name).map(|it| ObjectName::new(&name.namespace, it));
+        let backup = service
+            .and_then(|service| parse_backup(service.metadata.annotations.as_ref()?).ok()?);
+        let backup = backup
+            .filter(|backup| *backup != name.name)
+            .map(|it| ObjectName::new(&name.namespace, it));
         if self.named.get(name) == backup.as_ref() {
             return Vec::new();
         }
@@ -34,7 +37,8 @@ impl Backups {
         {
             changed.extend(users.iter().nth(BACKUP_USERS_MAX).cloned());
             users.remove(name);
-            self.users.extend((!users.is_empty()).then_some((former, users)));
+            self.users
+                .extend((!users.is_empty()).then_some((former, users)));
         }
         if let Some(backup) = backup {
             let users = self.users.entry(backup.clone()).or_default();
@@ -47,12 +51,18 @@ impl Backups {
 
     /// A Service's backup.
     pub fn of(&self, service: &ObjectName) -> Option<&ObjectName> {
-        self.named.get(service).filter(|backup| self.users(backup).any(|user| user == service))
+        self.named
+            .get(service)
+            .filter(|backup| self.users(backup).any(|user| user == service))
     }
 
     /// The Services that have this backup.
     pub fn users(&self, backup: &ObjectName) -> impl Iterator<Item = &ObjectName> + use<'_> {
-        self.users.get(backup).into_iter().flatten().take(BACKUP_USERS_MAX)
+        self.users
+            .get(backup)
+            .into_iter()
+            .flatten()
+            .take(BACKUP_USERS_MAX)
     }
 
     /// The Services that name a backup.

@@ -55,7 +55,9 @@ impl NodeId {
 
     /// From a node's name, or from the text of an id.
     pub fn of(name: &str) -> Self {
-        let hashed = name.strip_prefix('#').and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        let hashed = name
+            .strip_prefix('#')
+            .and_then(|digits| u64::from_str_radix(digits, 16).ok());
         hashed.map_or_else(|| Self(hash(name)), Self::from_hash)
     }
 }
@@ -69,12 +71,26 @@ impl fmt::Display for NodeId {
 impl Census {
     /// Adds or updates a Node. Returns whether the census has changed.
     pub fn upsert(&mut self, node: &Node) -> bool {
-        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let site = conditions.any(|it| it.type_ == "Ready" && it.status == "True").then(|| Site {
-            zone: node.metadata.labels.as_ref().and_then(|labels| Some(hash(labels.get(ZONE)?))),
-            address: addresses.filter(|it| it.type_ == "InternalIP").find_map(|it| it.address.parse().ok()),
-        });
+        let mut conditions = node
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
+        let addresses = node
+            .status
+            .iter()
+            .flat_map(|status| status.addresses.iter().flatten());
+        let site = conditions
+            .any(|it| it.type_ == "Ready" && it.status == "True")
+            .then(|| Site {
+                zone: node
+                    .metadata
+                    .labels
+                    .as_ref()
+                    .and_then(|labels| Some(hash(labels.get(ZONE)?))),
+                address: addresses
+                    .filter(|it| it.type_ == "InternalIP")
+                    .find_map(|it| it.address.parse().ok()),
+            });
         self.set(node, site)
     }
 
@@ -93,9 +109,22 @@ impl Census {
     }
 
     pub(crate) fn areas(&self, node: NodeId) -> Areas {
-        let Some(site) = self.nodes.get(&node) else { return Areas::default() };
-        let zone = site.zone.and_then(|id| Some(Area { id, nodes: *self.zones.get(&id)? }));
-        Areas { node: Some(Area { id: node.0, nodes: 1 }), zone }
+        let Some(site) = self.nodes.get(&node) else {
+            return Areas::default();
+        };
+        let zone = site.zone.and_then(|id| {
+            Some(Area {
+                id,
+                nodes: *self.zones.get(&id)?,
+            })
+        });
+        Areas {
+            node: Some(Area {
+                id: node.0,
+                nodes: 1,
+            }),
+            zone,
+        }
     }
 
     fn set(&mut self, node: &Node, site: Option<Site>) -> bool {
@@ -115,5 +144,8 @@ impl Census {
 }
 
 fn hash(name: &str) -> [u8; 8] {
-    Sha256::digest(name).first_chunk().copied().unwrap_or_default()
+    Sha256::digest(name)
+        .first_chunk()
+        .copied()
+        .unwrap_or_default()
 }

@@ -45,17 +45,29 @@ impl Claims {
         let claim = |spec: &ServiceSpec, frontend: &Frontend| {
             Some((
                 key(spec.protocol, frontend)?,
-                (!matches!(frontend.address, FrontendAddress::Balancer(_)), created_s),
+                (
+                    !matches!(frontend.address, FrontendAddress::Balancer(_)),
+                    created_s,
+                ),
             ))
         };
-        let claims: BTreeSet<(Key, Rank)> =
-            wanted.flat_map(|spec| spec.frontends.iter().filter_map(move |frontend| claim(spec, frontend))).collect();
+        let claims: BTreeSet<(Key, Rank)> = wanted
+            .flat_map(|spec| {
+                spec.frontends
+                    .iter()
+                    .filter_map(move |frontend| claim(spec, frontend))
+            })
+            .collect();
         let former = self.by_owner.remove(owner).unwrap_or_default();
         for claim @ (key, rank) in claims.symmetric_difference(&former) {
             let claimants = self.claimants.entry(*key).or_default();
             let before = claimants.first().map(|(_, first)| first.clone());
             let entry = (*rank, owner.clone());
-            let _changed = if claims.contains(claim) { claimants.insert(entry) } else { claimants.remove(&entry) };
+            let _changed = if claims.contains(claim) {
+                claimants.insert(entry)
+            } else {
+                claimants.remove(&entry)
+            };
             let after = claimants.first().map(|(_, first)| first.clone());
             if before != after {
                 others.extend(before.into_iter().chain(after));
@@ -72,7 +84,12 @@ impl Claims {
     }
 
     /// Whether the owner gets one of its frontends.
-    pub(crate) fn is_granted(&self, owner: &ObjectName, protocol: Protocol, frontend: &Frontend) -> bool {
+    pub(crate) fn is_granted(
+        &self,
+        owner: &ObjectName,
+        protocol: Protocol,
+        frontend: &Frontend,
+    ) -> bool {
         key(protocol, frontend).is_none_or(|key| {
             let first = self.claimants.get(&key).and_then(BTreeSet::first);
             let yields = |(is_external, created_s): Rank| {
@@ -86,7 +103,11 @@ impl Claims {
     /// Returns the first claimants of the address if it has become or ceased to be a cluster IP.
     fn count_cluster_ip(&mut self, ip: IpAddr, is_added: bool) -> Vec<ObjectName> {
         let frontends = self.cluster_ips.entry(ip).or_default();
-        let count = if is_added { *frontends + 1 } else { frontends.saturating_sub(1) };
+        let count = if is_added {
+            *frontends + 1
+        } else {
+            frontends.saturating_sub(1)
+        };
         let before = std::mem::replace(frontends, count);
         if count == 0 {
             self.cluster_ips.remove(&ip);
@@ -94,19 +115,31 @@ impl Claims {
         if (before == 0) == (count == 0) {
             return Vec::new();
         }
-        let at_address = self.claimants.range((ip, 0, Protocol::Tcp)..).take_while(|((it, ..), _)| *it == ip);
-        at_address.filter_map(|(_, claimants)| Some(claimants.first()?.1.clone())).collect()
+        let at_address = self
+            .claimants
+            .range((ip, 0, Protocol::Tcp)..)
+            .take_while(|((it, ..), _)| *it == ip);
+        at_address
+            .filter_map(|(_, claimants)| Some(claimants.first()?.1.clone()))
+            .collect()
     }
 }
 
 /// `None` for cluster IPs and node ports, which the API server gives to one Service only. The maps
 /// hold an IPv4 address and its mapped IPv6 form under the same key.
 fn key(protocol: Protocol, frontend: &Frontend) -> Option<Key> {
-    let ip = frontend.address.ip().filter(|_| !frontend.address.is_internal())?;
+    let ip = frontend
+        .address
+        .ip()
+        .filter(|_| !frontend.address.is_internal())?;
     Some((ip.to_canonical(), frontend.port, protocol))
 }
 
 fn cluster_ips<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> impl Iterator<Item = IpAddr> {
-    let addresses = specs.flat_map(|spec| &spec.frontends).map(|frontend| frontend.address);
-    addresses.filter(|address| address.is_internal()).filter_map(FrontendAddress::ip)
+    let addresses = specs
+        .flat_map(|spec| &spec.frontends)
+        .map(|frontend| frontend.address);
+    addresses
+        .filter(|address| address.is_internal())
+        .filter_map(FrontendAddress::ip)
 }

@@ -26,17 +26,42 @@ pub struct Edit {
 impl Edit {
     /// The edit that changes nothing. `None` if the spec is always written whole.
     pub fn unchanged(spec: &Arc<ServiceSpec>) -> Option<Self> {
-        let edit = Self { former: Arc::clone(spec), next: Arc::clone(spec), removed: Vec::new(), added: Vec::new() };
+        let edit = Self {
+            former: Arc::clone(spec),
+            next: Arc::clone(spec),
+            removed: Vec::new(),
+            added: Vec::new(),
+        };
         (edit.is_long() && !spec.options.algorithm.is_hashed()).then_some(edit)
     }
 
     /// Replaces some backends of a port that has endpoints before and after.
-    pub(crate) fn new(former: &Arc<ServiceSpec>, changed: [Vec<Backend>; 2], tiers: Option<Arc<Tiers>>) -> Self {
+    pub(crate) fn new(
+        former: &Arc<ServiceSpec>,
+        changed: [Vec<Backend>; 2],
+        tiers: Option<Arc<Tiers>>,
+    ) -> Self {
         let backends = splice(&former.backends, &changed);
-        let (name, frontends, sources) = (former.name.clone(), former.frontends.clone(), former.sources.clone());
-        let ([removed, added], remote_only) = (changed, backends.is_empty());
-        let next = ServiceSpec { name, frontends, backends, remote_only, sources, tiers, ..**former };
-        Self { former: Arc::clone(former), next: Arc::new(next), removed, added }
+        let name = former.name.clone();
+        let frontends = former.frontends.clone();
+        let sources = former.sources.clone();
+        let [removed, added] = changed;
+        let remote_only = backends.is_empty();
+        let next = ServiceSpec {
+            name,
+            frontends,
+            backends,
+            remote_only,
+            sources,
+            tiers,
+            ..**former
+        };
+        Self {
+            former: Arc::clone(former),
+            next: Arc::new(next),
+            removed,
+            added,
+        }
     }
 
     pub(crate) fn is_long(&self) -> bool {
@@ -51,13 +76,20 @@ impl Edit {
 
 /// The items that only the first set has, and those that only the second has.
 pub(crate) fn differences<T: Copy + Ord>([before, after]: &[BTreeSet<T>; 2]) -> [Vec<T>; 2] {
-    [before.difference(after).copied().collect(), after.difference(before).copied().collect()]
+    [
+        before.difference(after).copied().collect(),
+        after.difference(before).copied().collect(),
+    ]
 }
 
 /// A sorted list without some items and with others. The rest is copied without comparisons.
 pub(crate) fn splice<T: Copy + Ord>(mut rest: &[T], [removed, added]: &[Vec<T>; 2]) -> Vec<T> {
-    let mut steps =
-        Vec::from_iter(removed.iter().map(|item| (item, false)).chain(added.iter().map(|item| (item, true))));
+    let mut steps = Vec::from_iter(
+        removed
+            .iter()
+            .map(|item| (item, false))
+            .chain(added.iter().map(|item| (item, true))),
+    );
     steps.sort_unstable();
     let mut all = Vec::with_capacity((rest.len() + added.len()).saturating_sub(removed.len()));
     for (item, is_added) in steps {

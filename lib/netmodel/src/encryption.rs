@@ -14,7 +14,10 @@ use serde::Serialize;
 use crate::{NodeSpec, RemoteKind, RemoteSpec};
 
 /// The annotations with a node's [`PublicKey`] in each slot.
-pub const WIREGUARD_KEYS: [&str; 2] = ["network.skep.io/wireguard-key-0", "network.skep.io/wireguard-key-1"];
+pub const WIREGUARD_KEYS: [&str; 2] = [
+    "network.skep.io/wireguard-key-0",
+    "network.skep.io/wireguard-key-1",
+];
 /// The annotation that asks a node to rotate its key. The node removes it.
 pub const WIREGUARD_ROTATE: &str = "network.skep.io/wireguard-rotate";
 /// The annotation with the cluster's pod ranges, separated by commas. Only the network stream sets
@@ -76,7 +79,10 @@ pub fn wireguard_ports() -> impl Iterator<Item = u16> {
 impl WireGuardSpec {
     /// Whether the best path to some node awaits its handshake.
     pub fn is_pending(&self) -> bool {
-        self.peers.iter().flat_map(BTreeMap::values).any(|peer| peer.is_probed)
+        self.peers
+            .iter()
+            .flat_map(BTreeMap::values)
+            .any(|peer| peer.is_probed)
     }
 }
 
@@ -91,30 +97,57 @@ pub fn plan_wireguard<'a>(
     is_committed: impl Fn(IpAddr) -> bool,
 ) -> WireGuardSpec {
     let mut claimed = BTreeMap::<&str, Vec<&RemoteSpec>>::new();
-    for remote in remotes.iter().filter(|remote| remote.kind == RemoteKind::Node && remote.tunnel) {
+    for remote in remotes
+        .iter()
+        .filter(|remote| remote.kind == RemoteKind::Node && remote.tunnel)
+    {
         claimed.entry(&remote.name).or_default().push(remote);
     }
     let mut spec = WireGuardSpec::default();
     let mut taken: BTreeSet<&str> = own.iter().flatten().map(|own| own.key.as_str()).collect();
-    let (nodes, mut claims) = (Vec::from_iter(nodes), BTreeMap::<IpAddr, usize>::new());
-    let with_keys = nodes.iter().filter(|node| node.keys.iter().any(Option::is_some));
-    with_keys.flat_map(|node| BTreeSet::from_iter(&node.addresses)).for_each(|it| *claims.entry(*it).or_default() += 1);
+    let nodes = Vec::from_iter(nodes);
+    let mut claims = BTreeMap::<IpAddr, usize>::new();
+    let with_keys = nodes
+        .iter()
+        .filter(|node| node.keys.iter().any(Option::is_some));
+    with_keys
+        .flat_map(|node| BTreeSet::from_iter(&node.addresses))
+        .for_each(|it| *claims.entry(*it).or_default() += 1);
     // Whoever got an address that two nodes claim could read the other's traffic.
-    for node in nodes.into_iter().filter(|node| node.addresses.iter().all(|it| claims.get(it) == Some(&1))) {
+    for node in nodes
+        .into_iter()
+        .filter(|node| node.addresses.iter().all(|it| claims.get(it) == Some(&1)))
+    {
         let remotes = claimed.remove(node.name.as_str()).unwrap_or_default();
         let addresses: Vec<IpAddr> = remotes.iter().map(|remote| remote.prefix.addr()).collect();
-        let Some(end) = remotes.first().and_then(|it| it.node).filter(|end| addresses.contains(end)) else { continue };
-        let keys: Vec<_> = newest_first(&node.keys).filter(|(_, key)| taken.insert(key)).collect();
-        let paths: Vec<(usize, usize, &str)> =
-            newest_first(own).flat_map(|(own, _)| keys.iter().map(move |&(other, key)| (own, other, key))).collect();
-        let working = paths.iter().find(|(own, other, key)| has_handshake(2 * own + other, key));
+        let Some(end) = remotes
+            .first()
+            .and_then(|it| it.node)
+            .filter(|end| addresses.contains(end))
+        else {
+            continue;
+        };
+        let keys: Vec<_> = newest_first(&node.keys)
+            .filter(|(_, key)| taken.insert(key))
+            .collect();
+        let paths: Vec<(usize, usize, &str)> = newest_first(own)
+            .flat_map(|(own, _)| keys.iter().map(move |&(other, key)| (own, other, key)))
+            .collect();
+        let working = paths
+            .iter()
+            .find(|(own, other, key)| has_handshake(2 * own + other, key));
         // Without any handshake, the other node is most likely to know the oldest keys.
         let chosen = working.or_else(|| paths.last().filter(|_| is_committed(end)));
-        spec.routes.extend(chosen.map(|(own, other, _)| (end, 2 * own + other)));
+        spec.routes
+            .extend(chosen.map(|(own, other, _)| (end, 2 * own + other)));
         for path @ &(own, other, key) in &paths {
             let endpoint = SocketAddr::new(end, FIRST_PORT + (2 * other + own) as u16);
             let is_probed = Some(path) == paths.first() && Some(path) != working;
-            let peer = WireGuardPeer { endpoint, addresses: addresses.clone(), is_probed };
+            let peer = WireGuardPeer {
+                endpoint,
+                addresses: addresses.clone(),
+                is_probed,
+            };
             spec.peers[2 * own + other].insert(key.to_owned(), peer);
         }
     }
@@ -124,18 +157,31 @@ pub fn plan_wireguard<'a>(
 /// Slots and keys.
 fn newest_first(keys: &Keys) -> impl Iterator<Item = (usize, &str)> {
     let created = |slot: usize| keys[slot].as_ref().map(|key| key.created_s);
-    let order = if created(1) > created(0) { [1, 0] } else { [0, 1] };
-    order.into_iter().filter_map(|slot| Some((slot, keys[slot].as_ref()?.key.as_str())))
+    let order = if created(1) > created(0) {
+        [1, 0]
+    } else {
+        [0, 1]
+    };
+    order
+        .into_iter()
+        .filter_map(|slot| Some((slot, keys[slot].as_ref()?.key.as_str())))
 }
 
 impl PublicKey {
     /// `None` unless the key is in canonical Base64, so that equal keys have equal texts.
     pub fn parse(text: &str) -> Option<Self> {
         let (key, created) = text.split_once(',')?;
-        let [digits @ .., last, b'='] = <&[u8; 44]>::try_from(key.as_bytes()).ok()? else { return None };
-        let is_valid = digits.iter().all(|digit| digit.is_ascii_alphanumeric() || b"+/".contains(digit))
+        let [digits @ .., last, b'='] = <&[u8; 44]>::try_from(key.as_bytes()).ok()? else {
+            return None;
+        };
+        let is_valid = digits
+            .iter()
+            .all(|digit| digit.is_ascii_alphanumeric() || b"+/".contains(digit))
             && b"AEIMQUYcgkosw048".contains(last);
-        Some(Self { key: is_valid.then(|| key.to_owned())?, created_s: created.parse().ok()? })
+        Some(Self {
+            key: is_valid.then(|| key.to_owned())?,
+            created_s: created.parse().ok()?,
+        })
     }
 }
 
@@ -159,9 +205,14 @@ impl FromStr for Encryption {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = [Self::None, Self::Permissive, Self::Required].into_iter().find(|mode| mode.to_string() == text);
+        let found = [Self::None, Self::Permissive, Self::Required]
+            .into_iter()
+            .find(|mode| mode.to_string() == text);
         found.ok_or_else(|| {
-            format!("{text:?} is not an encryption mode: expected none, wireguard or wireguard-permissive")
+            format!(
+                "{text:?} is not an encryption mode: expected none, wireguard or \
+                 wireguard-permissive"
+            )
         })
     }
 }
@@ -172,19 +223,38 @@ mod tests {
     use crate::{RoutingMode, plan_routing};
 
     fn node(host: u8, keys: [(&str, i64); 2]) -> NodeSpec {
-        let keys = keys.map(|(key, created_s)| (!key.is_empty()).then(|| PublicKey { key: key.to_owned(), created_s }));
-        NodeSpec { name: format!("n{host}"), addresses: vec![[192, 0, 2, host].into()], keys, ..NodeSpec::default() }
+        let keys = keys.map(|(key, created_s)| {
+            (!key.is_empty()).then(|| PublicKey {
+                key: key.to_owned(),
+                created_s,
+            })
+        });
+        NodeSpec {
+            name: format!("n{host}"),
+            addresses: vec![[192, 0, 2, host].into()],
+            keys,
+            ..NodeSpec::default()
+        }
     }
 
     /// The plan of the first node.
     fn plan(nodes: &[NodeSpec], handshakes: &[usize], is_committed: bool) -> WireGuardSpec {
         let remotes = plan_routing(nodes, &nodes[0].name, RoutingMode::Vxlan, &[]).remotes;
-        plan_wireguard(&nodes[0].keys, nodes, &remotes, |device, _| handshakes.contains(&device), |_| is_committed)
+        plan_wireguard(
+            &nodes[0].keys,
+            nodes,
+            &remotes,
+            |device, _| handshakes.contains(&device),
+            |_| is_committed,
+        )
     }
 
     #[test]
     fn traffic_moves_to_a_new_key_only_after_its_handshake() {
-        let nodes = [node(1, [("old", 1), ("new", 2)]), node(2, [("b", 1), ("", 0)])];
+        let nodes = [
+            node(1, [("old", 1), ("new", 2)]),
+            node(2, [("b", 1), ("", 0)]),
+        ];
         let mirrored = [nodes[1].clone(), nodes[0].clone()];
         let used = |spec: WireGuardSpec| (spec.routes.values().next().copied(), spec.is_pending());
         assert_eq!(used(plan(&nodes, &[], true)), (Some(0), true));
@@ -193,14 +263,23 @@ mod tests {
         assert_eq!(used(plan(&mirrored, &[0, 1], true)), (Some(1), false));
         assert_eq!(used(plan(&nodes, &[], false)), (None, true));
         // Each end sends to the port of the other's device.
-        assert_eq!(plan(&nodes, &[], true).peers[2]["b"].endpoint, "192.0.2.2:51872".parse().unwrap());
-        assert_eq!(plan(&mirrored, &[], true).peers[1]["new"].endpoint, "192.0.2.1:51873".parse().unwrap());
+        assert_eq!(
+            plan(&nodes, &[], true).peers[2]["b"].endpoint,
+            "192.0.2.2:51872".parse().unwrap()
+        );
+        assert_eq!(
+            plan(&mirrored, &[], true).peers[1]["new"].endpoint,
+            "192.0.2.1:51873".parse().unwrap()
+        );
     }
 
     #[test]
     fn no_key_or_address_has_two_peers() {
         let keys = |key| [(key, 1), ("", 0)];
-        let same_address = NodeSpec { name: "n9".to_owned(), ..node(6, keys("d")) };
+        let same_address = NodeSpec {
+            name: "n9".to_owned(),
+            ..node(6, keys("d"))
+        };
         let nodes = [
             node(1, keys("a")),
             node(2, keys("b")),
@@ -212,14 +291,23 @@ mod tests {
         ];
         let spec = plan(&nodes, &[0], true);
         assert_eq!(spec.routes, [([192, 0, 2, 2].into(), 0)].into());
-        assert_eq!(spec.peers.iter().flat_map(BTreeMap::keys).collect::<Vec<_>>(), ["b"]);
+        assert_eq!(
+            spec.peers
+                .iter()
+                .flat_map(BTreeMap::keys)
+                .collect::<Vec<_>>(),
+            ["b"]
+        );
         assert!(!spec.is_pending());
     }
 
     #[test]
     fn only_canonical_keys_are_valid() {
         let text = |end: &str| format!("{}{end}", "a+/0".repeat(10));
-        assert_eq!(PublicKey::parse(&text("abc=,7")).unwrap().to_string(), text("abc=,7"));
+        assert_eq!(
+            PublicKey::parse(&text("abc=,7")).unwrap().to_string(),
+            text("abc=,7")
+        );
         for end in ["abd=,7", "abc=", "abc=,x", "abcc,7", "a-c=,7", "ac=,7"] {
             assert_eq!(PublicKey::parse(&text(end)), None, "{end}");
         }

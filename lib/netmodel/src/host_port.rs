@@ -46,7 +46,10 @@ pub(crate) fn owner(pod: &ObjectName) -> ObjectName {
 
 /// The inverse of [`owner`]. `None` for a Service.
 pub(crate) fn pod_of(owner: &ObjectName) -> Option<ObjectName> {
-    Some(ObjectName::new(&owner.namespace, owner.name.strip_prefix(OWNER_PREFIX)?))
+    Some(ObjectName::new(
+        &owner.namespace,
+        owner.name.strip_prefix(OWNER_PREFIX)?,
+    ))
 }
 
 /// The specs of a pod's host ports, by name. `node` has the node's addresses. A host port at
@@ -60,7 +63,12 @@ pub(crate) fn specs_of(
     let mut specs = BTreeMap::new();
     for (index, port) in current.ports.iter().enumerate() {
         let mut unusable = |field: &str, value: &str| {
-            problems.push(Problem::new("Pod", pod, format!("host ports[{index}].{field}"), value));
+            problems.push(Problem::new(
+                "Pod",
+                pod,
+                format!("host ports[{index}].{field}"),
+                value,
+            ));
         };
         let protocol = match port.protocol.to_ascii_lowercase().as_str() {
             "tcp" => Protocol::Tcp,
@@ -114,7 +122,18 @@ pub(crate) fn specs_of(
 
 /// `PORT-PROTOCOL`, with the host address if there is one. A pod has each combination once.
 fn name_of(pod: &ObjectName, port: &HostPort, protocol: Protocol, v6: bool) -> PortName {
-    let text = format!("{}-{}", port.host_port, protocol.to_string().to_ascii_lowercase());
-    let port = port.host_ip.map_or_else(|| text.clone(), |ip| format!("{text}@{ip}"));
-    PortName { service: owner(pod), port, external: false, v6 }
+    let text = format!(
+        "{}-{}",
+        port.host_port,
+        protocol.to_string().to_ascii_lowercase()
+    );
+    let port = port
+        .host_ip
+        .map_or_else(|| text.clone(), |ip| format!("{text}@{ip}"));
+    PortName {
+        service: owner(pod),
+        port,
+        external: false,
+        v6,
+    }
 }

@@ -42,9 +42,16 @@ impl Identity {
     pub(crate) fn of(namespace: &str, pod: &Pod) -> Self {
         let spec = pod.spec.as_ref();
         let sidecar = |one: &&Container| one.restart_policy.as_deref() == Some("Always");
-        let sidecars = spec.into_iter().flat_map(|spec| spec.init_containers.iter().flatten()).filter(sidecar);
-        let containers = spec.into_iter().flat_map(|spec| spec.containers.iter()).chain(sidecars);
-        let (mut ports, mut host_ports) = (BTreeMap::new(), BTreeSet::new());
+        let sidecars = spec
+            .into_iter()
+            .flat_map(|spec| spec.init_containers.iter().flatten())
+            .filter(sidecar);
+        let containers = spec
+            .into_iter()
+            .flat_map(|spec| spec.containers.iter())
+            .chain(sidecars);
+        let mut ports = BTreeMap::new();
+        let mut host_ports = BTreeSet::new();
         for port in containers.flat_map(|one| one.ports.iter().flatten()) {
             let number = u16::try_from(port.container_port).ok();
             let proto = proto_number(port.protocol.as_deref());
@@ -58,7 +65,12 @@ impl Identity {
             }
         }
         let labels = pod.metadata.labels.clone().unwrap_or_default();
-        Self { namespace: namespace.to_owned(), labels, ports, host_ports }
+        Self {
+            namespace: namespace.to_owned(),
+            labels,
+            ports,
+            host_ports,
+        }
     }
 }
 
@@ -69,8 +81,12 @@ impl fmt::Display for Identity {
             write!(f, "{}{key}={value}", if index == 0 { "" } else { "," })?;
         }
         f.write_str("}")?;
-        self.host_ports.iter().try_for_each(|(proto, host, number)| write!(f, " host:{host}={number}/{proto}"))?;
-        self.ports.iter().try_for_each(|((name, proto), number)| write!(f, " {name}={number}/{proto}"))
+        self.host_ports
+            .iter()
+            .try_for_each(|(proto, host, number)| write!(f, " host:{host}={number}/{proto}"))?;
+        self.ports
+            .iter()
+            .try_for_each(|((name, proto), number)| write!(f, " {name}={number}/{proto}"))
     }
 }
 
@@ -103,9 +119,18 @@ pub(crate) struct Ids {
 
 impl Ids {
     pub(crate) fn new(former: impl IntoIterator<Item = (u32, String)>) -> Self {
-        let (inherited, former): (HashSet<_>, _) = former.into_iter().map(|(id, text)| (id, (text, id))).unzip();
+        let (inherited, former): (HashSet<_>, _) = former
+            .into_iter()
+            .map(|(id, text)| (id, (text, id)))
+            .unzip();
         let last = inherited.iter().copied().max().unwrap_or(0);
-        Self { by_text: HashMap::new(), former, inherited, used: HashSet::new(), last }
+        Self {
+            by_text: HashMap::new(),
+            former,
+            inherited,
+            used: HashSet::new(),
+            last,
+        }
     }
 
     /// The ID of a text that [`shorten`] returned.
@@ -141,8 +166,15 @@ pub(crate) fn shorten(text: String) -> String {
     if text.len() <= TEXT_LEN_MAX {
         return text;
     }
-    let hash = Sha256::digest(&text).iter().take(20).map(|byte| format!("{byte:02x}")).collect::<String>();
-    format!("{}...#{hash}", &text[..text.floor_char_boundary(TEXT_LEN_MAX - hash.len() - 4)])
+    let hash = Sha256::digest(&text)
+        .iter()
+        .take(20)
+        .map(|byte| format!("{byte:02x}"))
+        .collect::<String>();
+    format!(
+        "{}...#{hash}",
+        &text[..text.floor_char_boundary(TEXT_LEN_MAX - hash.len() - 4)]
+    )
 }
 
 #[cfg(test)]
@@ -152,7 +184,10 @@ mod tests {
     #[test]
     fn numbers_stay_with_their_texts_and_are_given_once() {
         let mut ids = Ids::new([(20, "a".to_owned()), (30, "b".to_owned())]);
-        assert_eq!((ids.allocate("b"), ids.allocate("c"), ids.allocate("b")), (30, 31, 30));
+        assert_eq!(
+            (ids.allocate("b"), ids.allocate("c"), ids.allocate("b")),
+            (30, 31, 30)
+        );
         ids.release("b");
         assert_eq!((ids.allocate("b"), ids.allocate("a")), (32, 20));
     }
@@ -160,7 +195,10 @@ mod tests {
     #[test]
     fn ids_wrap_around_those_that_are_reserved_or_in_use() {
         let mut ids = Ids::new([16, 18, u32::MAX - 1].map(|id| (id, String::new())));
-        assert_eq!(["a", "b", "c"].map(|text| ids.allocate(text)), [u32::MAX, 17, 19]);
+        assert_eq!(
+            ["a", "b", "c"].map(|text| ids.allocate(text)),
+            [u32::MAX, 17, 19]
+        );
         ids.release("c");
         ids.last = u32::MAX - 2;
         assert_eq!(ids.allocate("d"), 19);
@@ -169,7 +207,8 @@ mod tests {
 
     #[test]
     fn long_texts_differ_when_cut() {
-        let (a, b) = (shorten("x".repeat(300)), shorten("x".repeat(301)));
+        let a = shorten("x".repeat(300));
+        let b = shorten("x".repeat(301));
         assert!(a != b && a.len() <= TEXT_LEN_MAX && a.starts_with("xxx"));
         assert_eq!(shorten("short".to_owned()), "short");
     }

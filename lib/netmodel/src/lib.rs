@@ -54,8 +54,8 @@ pub use backups::Backups;
 pub use census::{Census, NodeId};
 pub use edit::Edit;
 pub use encryption::{
-    Encryption, Keys, PublicKey, WIREGUARD_DEVICES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
-    WireGuardPeer, WireGuardSpec, plan_wireguard, wireguard_ports,
+    Encryption, Keys, PublicKey, WIREGUARD_DEVICES, WIREGUARD_KEYS, WIREGUARD_POD_RANGES,
+    WIREGUARD_ROTATE, WireGuardPeer, WireGuardSpec, plan_wireguard, wireguard_ports,
 };
 pub use host_port::{HostPort, HostPorts};
 pub use identity::{ANY_POD, ANYONE, NODE};
@@ -66,17 +66,25 @@ pub use node::{NodeSpec, Nodes};
 pub use observed::{Connection, Observed, Owner, dns_server_pod};
 pub use policy::failsafe::Failsafe;
 pub use policy::{
-    AUDIT, Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement, HAS_POLICIES,
-    NODE_POLICY_PREFIX, ON_OTHER_NODE, PeerIds, PodGroup, PolicyDelta, PolicyModel, PolicyScope, PolicyState, Ports,
-    Row, RowKey, Rule, Tier,
+    AUDIT, Action, Block, ClusterNetworkPolicy, ClusterPolicySpec, Direction, Enforcement,
+    HAS_POLICIES, NODE_POLICY_PREFIX, ON_OTHER_NODE, PeerIds, PodGroup, PolicyDelta, PolicyModel,
+    PolicyScope, PolicyState, Ports, Row, RowKey, Rule, Tier,
 };
 pub use problem::{Cause, Problem};
 pub use quota::{Quota, Refusal};
 pub use round_robin::{gcd, weighted_round_robin};
 pub use route_mtu::{NextHop, RouteMtu, plan_route_mtus};
-pub use routing::{Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_mixed_routing, plan_routing};
-pub use skep_balancing::{Algorithm, Options, PortRange, WEIGHT_DEFAULT, WEIGHTS, port_ranges, sleep};
-pub use spec::{Backend, BackendState, Ejection, Frontend, FrontendAddress, HealthCheck, Protocol, Scope, ServiceSpec};
+pub use routing::{
+    Hop, RemoteKind, RemoteSpec, RouteSpec, RoutingMode, RoutingSpec, plan_mixed_routing,
+    plan_routing,
+};
+pub use skep_balancing::{
+    Algorithm, Options, PortRange, WEIGHT_DEFAULT, WEIGHTS, port_ranges, sleep,
+};
+pub use spec::{
+    Backend, BackendState, Ejection, Frontend, FrontendAddress, HealthCheck, Protocol, Scope,
+    ServiceSpec,
+};
 pub use suggest::suggest_policies;
 pub use tiers::{BackendTier, Tiers};
 pub use traffic::NodeIdentity;

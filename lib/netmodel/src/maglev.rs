@@ -15,7 +15,9 @@ use sha2::{Digest as _, Sha256};
 use crate::weighted_round_robin;
 
 /// Sizes of tables. They are primes, so that every stride visits all slots.
-const SIZES: [u32; 10] = [251, 509, 1_021, 2_039, 4_093, 8_191, 16_381, 32_749, 65_521, 131_071];
+const SIZES: [u32; 10] = [
+    251, 509, 1_021, 2_039, 4_093, 8_191, 16_381, 32_749, 65_521, 131_071,
+];
 
 /// Minimum slots for each backend, up to the largest table. The shares of two backends then differ
 /// by 1 % at most, and if a backend is removed, 2 to 3 % of the other flows change theirs.
@@ -35,7 +37,10 @@ pub fn maglev_size(backends: usize) -> u32 {
         return 0;
     }
     let enough = |size: &u32| *size as usize >= backends * SLOTS_PER_BACKEND;
-    SIZES.into_iter().find(enough).unwrap_or(SIZES[SIZES.len() - 1])
+    SIZES
+        .into_iter()
+        .find(enough)
+        .unwrap_or(SIZES[SIZES.len() - 1])
 }
 
 /// Slots that give shares as precise as those of [`maglev_size`], for a table without a hash.
@@ -56,10 +61,17 @@ fn fill(backends: &[SocketAddr], weights: &[u16], size: u32, mut probes: usize) 
         return Vec::new();
     }
     let mut table = vec![FREE; size as usize];
-    let mut orders: Vec<Order> = backends.iter().map(|backend| Order::of(*backend, size)).collect();
+    let mut orders: Vec<Order> = backends
+        .iter()
+        .map(|backend| Order::of(*backend, size))
+        .collect();
     let mut in_order = Order { slot: 0, stride: 1 };
     for place in weighted_round_robin(weights).take(table.len()) {
-        let order = if probes == 0 { &mut in_order } else { &mut orders[usize::from(place)] };
+        let order = if probes == 0 {
+            &mut in_order
+        } else {
+            &mut orders[usize::from(place)]
+        };
         let mut slot = order.next(size);
         while table[slot] != FREE {
             probes = probes.saturating_sub(1);
@@ -82,12 +94,21 @@ impl Order {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
             IpAddr::V6(ip) => ip,
         };
-        let hash =
-            Sha256::new().chain_update(SEED).chain_update(ip.octets()).chain_update(backend.port().to_be_bytes());
+        let hash = Sha256::new()
+            .chain_update(SEED)
+            .chain_update(ip.octets())
+            .chain_update(backend.port().to_be_bytes());
         let digest = hash.finalize();
-        let word = |at: usize| digest[at..at + 8].iter().fold(0_u64, |word, byte| word << 8 | u64::from(*byte));
+        let word = |at: usize| {
+            digest[at..at + 8]
+                .iter()
+                .fold(0_u64, |word, byte| word << 8 | u64::from(*byte))
+        };
         let size = u64::from(size);
-        Self { slot: (word(0) % size) as u32, stride: (word(8) % (size - 1)) as u32 + 1 }
+        Self {
+            slot: (word(0) % size) as u32,
+            stride: (word(8) % (size - 1)) as u32 + 1,
+        }
     }
 
     /// The next slot.
@@ -109,11 +130,17 @@ mod tests {
 
     fn backends(count: u16) -> Vec<SocketAddr> {
         let address = |n: u16| Ipv4Addr::from(0x0a2a_0000 + u32::from(n) * 7);
-        (0..count).map(|n| SocketAddr::from((address(n), 8080))).collect()
+        (0..count)
+            .map(|n| SocketAddr::from((address(n), 8080)))
+            .collect()
     }
 
     fn maglev_table(backends: &[SocketAddr]) -> Vec<u16> {
-        super::maglev_table(backends, &vec![100; backends.len()], maglev_size(backends.len()))
+        super::maglev_table(
+            backends,
+            &vec![100; backends.len()],
+            maglev_size(backends.len()),
+        )
     }
 
     fn shares(table: &[u16], count: usize) -> Vec<usize> {
@@ -126,10 +153,24 @@ mod tests {
 
     #[test]
     fn sizes_follow_the_number_of_backends() {
-        let sizes = [0, 1, 2, 3, 25, 160, 163, 164, 1_000, 1_310, 5_000, 65_535, 65_536].map(maglev_size);
-        assert_eq!(sizes, [0, 0, 251, 509, 4_093, 16_381, 16_381, 32_749, 131_071, 131_071, 131_071, 131_071, 0]);
+        let sizes = [
+            0, 1, 2, 3, 25, 160, 163, 164, 1_000, 1_310, 5_000, 65_535, 65_536,
+        ]
+        .map(maglev_size);
+        assert_eq!(
+            sizes,
+            [
+                0, 0, 251, 509, 4_093, 16_381, 16_381, 32_749, 131_071, 131_071, 131_071, 131_071,
+                0
+            ]
+        );
         for size in SIZES {
-            assert!((2..size).take_while(|n| n * n <= size).all(|n| !size.is_multiple_of(n)), "{size} is not prime");
+            assert!(
+                (2..size)
+                    .take_while(|n| n * n <= size)
+                    .all(|n| !size.is_multiple_of(n)),
+                "{size} is not prime"
+            );
         }
     }
 
@@ -138,19 +179,27 @@ mod tests {
         for count in [2, 3, 10, 25, 100, 1_000] {
             let table = maglev_table(&backends(count));
             let shares = shares(&table, usize::from(count));
-            let (least, most) = (shares.iter().min().unwrap(), shares.iter().max().unwrap());
-            assert!(most - least <= 1, "{count} backends have {least} to {most} slots");
+            let least = shares.iter().min().unwrap();
+            let most = shares.iter().max().unwrap();
+            assert!(
+                most - least <= 1,
+                "{count} backends have {least} to {most} slots"
+            );
         }
     }
 
     #[test]
     fn shares_follow_the_weights() {
-        assert_eq!(shares(&super::maglev_table(&backends(3), &[100, 300, 1], 509), 3), [127, 380, 2]);
+        assert_eq!(
+            shares(&super::maglev_table(&backends(3), &[100, 300, 1], 509), 3),
+            [127, 380, 2]
+        );
     }
 
     #[test]
     fn a_table_that_runs_out_of_probes_keeps_its_shares() {
-        let [cut, whole] = [100, usize::MAX].map(|probes| fill(&backends(3), &[100, 300, 1], 509, probes));
+        let [cut, whole] =
+            [100, usize::MAX].map(|probes| fill(&backends(3), &[100, 300, 1], 509, probes));
         assert!(cut != whole && shares(&cut, 3) == shares(&whole, 3));
     }
 
@@ -168,12 +217,14 @@ mod tests {
                     continue;
                 }
                 let after = maglev_table(&rest);
-                let moved = before
-                    .iter()
-                    .zip(&after)
-                    .filter(|(a, b)| usize::from(**a) != gone && all[usize::from(**a)] != rest[usize::from(**b)]);
+                let moved = before.iter().zip(&after).filter(|(a, b)| {
+                    usize::from(**a) != gone && all[usize::from(**a)] != rest[usize::from(**b)]
+                });
                 let moved = moved.count();
-                assert!(moved * 100 <= before.len() * 4, "{moved} of {size} slots moved with one of {count} gone");
+                assert!(
+                    moved * 100 <= before.len() * 4,
+                    "{moved} of {size} slots moved with one of {count} gone"
+                );
             }
         }
     }
@@ -182,7 +233,9 @@ mod tests {
     #[test]
     fn the_table_is_the_same_everywhere() {
         let table = maglev_table(&backends(5));
-        let sum = table.iter().fold(0_u32, |sum, place| sum.wrapping_mul(31).wrapping_add(u32::from(*place)));
+        let sum = table.iter().fold(0_u32, |sum, place| {
+            sum.wrapping_mul(31).wrapping_add(u32::from(*place))
+        });
         assert_eq!((table.len(), sum), (509, SUM_OF_FIVE));
     }
 

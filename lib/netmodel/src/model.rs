@@ -18,7 +18,9 @@ use crate::claims::{Claims, HOST_PORT_CREATED_S};
 use crate::host_port::{self, HostPorts};
 use crate::service::{Decoded, Port, decode_service, is_own};
 use crate::slice::{Slice, decode_slice, service_of};
-use crate::spec::{Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Scope, ServiceSpec, table_size};
+use crate::spec::{
+    Backend, BackendState, Frontend, FrontendAddress, HealthCheck, Scope, ServiceSpec, table_size,
+};
 use crate::traffic::{Hints, Locality, NodeIdentity, Policy};
 use crate::{Cause, Edit, ObjectName, PortName, Problem, Quota};
 
@@ -139,7 +141,10 @@ impl Model {
     pub fn upsert_service(&mut self, service: &Service) -> Outcome {
         let mut problems = Vec::new();
         let Some(name) = object_name("Service", &service.metadata, &mut problems) else {
-            return Outcome { problems, ..Outcome::default() };
+            return Outcome {
+                problems,
+                ..Outcome::default()
+            };
         };
         let decoded = match is_own(service, &self.node.dns_addresses) {
             true => Decoded::default(),
@@ -165,11 +170,17 @@ impl Model {
     pub fn upsert_slice(&mut self, slice: &EndpointSlice) -> Outcome {
         let mut problems = Vec::new();
         let Some(name) = object_name("EndpointSlice", &slice.metadata, &mut problems) else {
-            return Outcome { problems, ..Outcome::default() };
+            return Outcome {
+                problems,
+                ..Outcome::default()
+            };
         };
         let decoded = decode_slice(slice, &name, &self.node, &mut problems);
         let service = service_of(slice).map(|service| ObjectName::new(&name.namespace, service));
-        let mut outcome = Outcome { problems, ..Outcome::default() };
+        let mut outcome = Outcome {
+            problems,
+            ..Outcome::default()
+        };
         // Added before the old slice is removed, so that addresses in both do not change.
         if service.is_some() {
             self.add_local(&decoded, &mut outcome.local);
@@ -186,15 +197,21 @@ impl Model {
             self.slice_service.insert(name, service.clone());
             touched.insert(service);
         }
-        touched.iter().for_each(|service| outcome.extend(self.refresh_slices(service)));
-        touched.iter().for_each(|service| outcome.extend(self.refresh_backed(service)));
+        touched
+            .iter()
+            .for_each(|service| outcome.extend(self.refresh_slices(service)));
+        touched
+            .iter()
+            .for_each(|service| outcome.extend(self.refresh_backed(service)));
         outcome
     }
 
     /// Removes an EndpointSlice.
     pub fn remove_slice(&mut self, namespace: &str, name: &str) -> Outcome {
         let mut outcome = Outcome::default();
-        if let Some(service) = self.unlink_slice(&ObjectName::new(namespace, name), &mut outcome.local) {
+        if let Some(service) =
+            self.unlink_slice(&ObjectName::new(namespace, name), &mut outcome.local)
+        {
             outcome.extend(self.refresh_slices(&service));
             outcome.extend(self.refresh_backed(&service));
         }
@@ -223,7 +240,12 @@ impl Model {
     /// `NAMESPACE/pod/NAME:PORT-PROTOCOL`.
     pub fn replace_host_ports(&mut self, pods: &BTreeMap<ObjectName, HostPorts>) -> Outcome {
         let mut all = Outcome::default();
-        let gone: Vec<ObjectName> = self.host_ports.keys().filter(|pod| !pods.contains_key(*pod)).cloned().collect();
+        let gone: Vec<ObjectName> = self
+            .host_ports
+            .keys()
+            .filter(|pod| !pods.contains_key(*pod))
+            .cloned()
+            .collect();
         for pod in gone {
             self.host_ports.remove(&pod);
             all.extend(self.refresh_specs(&host_port::owner(&pod)));
@@ -246,7 +268,10 @@ impl Model {
         self.node.addresses = addresses;
         let pods = std::mem::take(&mut self.host_ports);
         let mut all = self.replace_host_ports(&pods);
-        self.claims.range_owners().iter().for_each(|service| all.extend(self.refresh(service)));
+        self.claims
+            .range_owners()
+            .iter()
+            .for_each(|service| all.extend(self.refresh(service)));
         all
     }
 
@@ -260,10 +285,16 @@ impl Model {
         let mut hinted = BTreeSet::new();
         for (service, slices) in &mut self.slices {
             for (_, slice) in slices {
-                hinted.extend(slice.set_zone(self.node.zone.as_ref()).then(|| service.clone()));
+                hinted.extend(
+                    slice
+                        .set_zone(self.node.zone.as_ref())
+                        .then(|| service.clone()),
+                );
             }
         }
-        hinted.iter().for_each(|service| all.extend(self.refresh(service)));
+        hinted
+            .iter()
+            .for_each(|service| all.extend(self.refresh(service)));
         all
     }
 
@@ -286,7 +317,11 @@ impl Model {
 
     /// Computes the specs of a Service, if they are out of date.
     pub fn flush_service(&mut self, service: &ObjectName) -> Outcome {
-        if self.is_deferred(service) { self.refresh_specs(service) } else { Outcome::default() }
+        if self.is_deferred(service) {
+            self.refresh_specs(service)
+        } else {
+            Outcome::default()
+        }
     }
 
     /// Whether the specs of a Service are out of date.
@@ -294,10 +329,16 @@ impl Model {
         self.deferred.contains(service)
     }
 
-    fn unlink_slice(&mut self, name: &ObjectName, local: &mut Vec<(IpAddr, bool)>) -> Option<ObjectName> {
+    fn unlink_slice(
+        &mut self,
+        name: &ObjectName,
+        local: &mut Vec<(IpAddr, bool)>,
+    ) -> Option<ObjectName> {
         let service = self.slice_service.remove(name)?;
         if let Some(slices) = self.slices.get_mut(&service) {
-            let former = slices.binary_search_by(|(it, _)| it.cmp(&name.name)).map(|at| slices.remove(at));
+            let former = slices
+                .binary_search_by(|(it, _)| it.cmp(&name.name))
+                .map(|at| slices.remove(at));
             if slices.is_empty() {
                 self.slices.remove(&service);
             }
@@ -340,7 +381,11 @@ impl Model {
     /// Follows a change of a Service's slices alone.
     fn refresh_slices(&mut self, service: &ObjectName) -> Outcome {
         let is_known = self.services.contains_key(service) || self.is_deferred(service);
-        if is_known { self.invalidate(service) } else { Outcome::default() }
+        if is_known {
+            self.invalidate(service)
+        } else {
+            Outcome::default()
+        }
     }
 
     /// Computes the specs of a Service, or marks them as out of date if that is deferred.
@@ -350,44 +395,85 @@ impl Model {
         }
         let is_new = self.deferred.insert(service.clone());
         if is_new {
-            let current: Vec<_> = self.allocated(service).map(|key| (key, service.clone())).collect();
+            let current: Vec<_> = self
+                .allocated(service)
+                .map(|key| (key, service.clone()))
+                .collect();
             self.outdated.extend(current);
         }
-        Outcome { deferred: Vec::from_iter(is_new.then(|| service.clone())), ..Outcome::default() }
+        Outcome {
+            deferred: Vec::from_iter(is_new.then(|| service.clone())),
+            ..Outcome::default()
+        }
     }
 
     /// The cluster IPs, with port 0, and the node ports that a Service is served at.
-    fn allocated<'a>(&'a self, service: &'a ObjectName) -> impl Iterator<Item = (FrontendAddress, u16)> {
-        let frontends = self.specs.get(service).into_iter().flatten().flat_map(|spec| &spec.frontends);
+    fn allocated<'a>(
+        &'a self,
+        service: &'a ObjectName,
+    ) -> impl Iterator<Item = (FrontendAddress, u16)> {
+        let frontends = self
+            .specs
+            .get(service)
+            .into_iter()
+            .flatten()
+            .flat_map(|spec| &spec.frontends);
         let keys = frontends.filter_map(|frontend| match frontend.address {
             FrontendAddress::Ip(_) => Some((frontend.address, 0)),
             FrontendAddress::Node => Some((frontend.address, frontend.port)),
             _ => None,
         });
-        keys.chain(self.health.get(service).map(|check| (FrontendAddress::Node, check.port)))
+        keys.chain(
+            self.health
+                .get(service)
+                .map(|check| (FrontendAddress::Node, check.port)),
+        )
     }
 
     /// Takes the deferred Services that hold one of a Service's cluster IPs or node ports.
     fn take_outdated(&mut self, service: &ObjectName) -> Vec<ObjectName> {
-        let keys = if self.outdated.is_empty() { Vec::new() } else { self.allocated(service).collect() };
-        keys.iter().filter_map(|key| self.outdated.remove(key)).filter(|other| other != service).collect()
+        let keys = if self.outdated.is_empty() {
+            Vec::new()
+        } else {
+            self.allocated(service).collect()
+        };
+        keys.iter()
+            .filter_map(|key| self.outdated.remove(key))
+            .filter(|other| other != service)
+            .collect()
     }
 
     /// Counts a Service's entries. Returns the others that its change admits or displaces.
     fn admit(&mut self, service: &ObjectName, outcome: &mut Outcome) -> Vec<ObjectName> {
-        let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let slices = self
+            .slices
+            .get(service)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let slices = slices.iter().chain(self.tier_context(service).backup);
-        let size = self.services.get(service).map_or(0, |decoded| entries(decoded, slices));
+        let size = self
+            .services
+            .get(service)
+            .map_or(0, |decoded| entries(decoded, slices));
         outcome.entries += size.max(self.quota.size(service));
         let fits = size <= SERVICE_ENTRIES_MAX;
-        let _changed = if fits { self.oversized.remove(service) } else { self.oversized.insert(service.clone()) };
-        self.quota.set(service, if fits { size } else { 0 }).into_iter().map(Arc::unwrap_or_clone).collect()
+        let _changed = if fits {
+            self.oversized.remove(service)
+        } else {
+            self.oversized.insert(service.clone())
+        };
+        self.quota
+            .set(service, if fits { size } else { 0 })
+            .into_iter()
+            .map(Arc::unwrap_or_clone)
+            .collect()
     }
 
     /// Computes the specs of a Service or a pod, and of those that gain or lose room or an address
     /// by it. No two specs have the same frontend afterwards, even if Services are deferred.
     fn refresh_specs(&mut self, owner: &ObjectName) -> Outcome {
-        let (mut all, mut owners) = (Outcome::default(), BTreeSet::from([owner.clone()]));
+        let mut all = Outcome::default();
+        let mut owners = BTreeSet::from([owner.clone()]);
         // Only for the first owner. For the others, more than their slices has changed.
         let mut summary = self.summaries.remove(owner);
         while let Some(owner) = owners.pop_first() {
@@ -395,18 +481,34 @@ impl Model {
                 owners.extend(self.take_outdated(&owner));
             }
             owners.extend(self.admit(&owner, &mut all));
-            if let Some(edited) = summary.take().and_then(|summary| self.edit(&owner, summary)) {
+            if let Some(edited) = summary
+                .take()
+                .and_then(|summary| self.edit(&owner, summary))
+            {
                 all.extend(edited);
                 continue;
             }
             let (mut next, created_s) = match host_port::pod_of(&owner) {
                 Some(pod) => {
-                    let specs = |ports| host_port::specs_of(&pod, ports, &self.node.addresses, &mut all.problems);
-                    (self.host_ports.get(&pod).map(specs).unwrap_or_default(), HOST_PORT_CREATED_S)
+                    let specs = |ports| {
+                        host_port::specs_of(&pod, ports, &self.node.addresses, &mut all.problems)
+                    };
+                    (
+                        self.host_ports.get(&pod).map(specs).unwrap_or_default(),
+                        HOST_PORT_CREATED_S,
+                    )
                 }
-                None => (self.service_specs(&owner, &mut all), self.services.get(&owner).map_or(0, |it| it.created_s)),
+                None => (
+                    self.service_specs(&owner, &mut all),
+                    self.services.get(&owner).map_or(0, |it| it.created_s),
+                ),
             };
-            let current = self.specs.get(&owner).into_iter().flatten().map(|spec| &**spec);
+            let current = self
+                .specs
+                .get(&owner)
+                .into_iter()
+                .flatten()
+                .map(|spec| &**spec);
             owners.extend(self.claims.set((&owner, created_s), current, next.values()));
             owners.extend(self.claims.set_ranges(
                 (&owner, created_s),
@@ -426,57 +528,131 @@ impl Model {
     }
 
     /// Removes the frontends that other owners hold. The problem names the first.
-    fn remove_taken(&self, owner: &ObjectName, specs: &mut BTreeMap<PortName, ServiceSpec>) -> Option<Problem> {
+    fn remove_taken(
+        &self,
+        owner: &ObjectName,
+        specs: &mut BTreeMap<PortName, ServiceSpec>,
+    ) -> Option<Problem> {
         let mut first = None;
-        specs.retain(|_, ServiceSpec { frontends, protocol, .. }| {
-            let taken = frontends.extract_if(.., |frontend| !self.claims.is_granted(owner, *protocol, frontend));
-            first = first.or(taken.min().map(|frontend| (Frontend { scope: Scope::External, ..frontend }, *protocol)));
-            !frontends.is_empty()
-        });
-        let cause = first.map(|(frontend, protocol)| Cause::Taken(format!("{frontend}/{protocol}")))?;
+        specs.retain(
+            |_,
+             ServiceSpec {
+                 frontends,
+                 protocol,
+                 ..
+             }| {
+                let taken = frontends.extract_if(.., |frontend| {
+                    !self.claims.is_granted(owner, *protocol, frontend)
+                });
+                first = first.or(taken.min().map(|frontend| {
+                    (
+                        Frontend {
+                            scope: Scope::External,
+                            ..frontend
+                        },
+                        *protocol,
+                    )
+                }));
+                !frontends.is_empty()
+            },
+        );
+        let cause =
+            first.map(|(frontend, protocol)| Cause::Taken(format!("{frontend}/{protocol}")))?;
         Some(match host_port::pod_of(owner) {
             Some(pod) => Problem::limit("Pod", &pod, "hostPort", cause),
-            None => Problem::limit("Service", owner, "spec.externalIPs or status.loadBalancer.ingress", cause),
+            None => Problem::limit(
+                "Service",
+                owner,
+                "spec.externalIPs or status.loadBalancer.ingress",
+                cause,
+            ),
         })
     }
 
     /// The specs that a Service asks for. Its health check and problems are added to `outcome`.
-    fn service_specs(&mut self, service: &ObjectName, outcome: &mut Outcome) -> BTreeMap<PortName, ServiceSpec> {
-        let oversized = || format!("more than the limit of {SERVICE_ENTRIES_MAX} entries for one Service are needed");
-        let refusal = self.quota.refusal(service).map(|refusal| refusal.to_string());
-        let problem = self.oversized.contains(service).then(oversized).or(refusal).map(|refusal| {
-            let cause = Cause::Limit(format!("for its frontends and backends, {refusal}; the Service is not served"));
-            Problem::limit("Service", service, "spec.ports", cause)
-        });
+    fn service_specs(
+        &mut self,
+        service: &ObjectName,
+        outcome: &mut Outcome,
+    ) -> BTreeMap<PortName, ServiceSpec> {
+        let oversized = || {
+            format!(
+                "more than the limit of {SERVICE_ENTRIES_MAX} entries for one Service are needed"
+            )
+        };
+        let refusal = self
+            .quota
+            .refusal(service)
+            .map(|refusal| refusal.to_string());
+        let problem = self
+            .oversized
+            .contains(service)
+            .then(oversized)
+            .or(refusal)
+            .map(|refusal| {
+                let cause = Cause::Limit(format!(
+                    "for its frontends and backends, {refusal}; the Service is not served"
+                ));
+                Problem::limit("Service", service, "spec.ports", cause)
+            });
         let none = Decoded::default();
-        let decoded = self.services.get(service).filter(|_| problem.is_none()).unwrap_or(&none);
-        let slices = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let decoded = self
+            .services
+            .get(service)
+            .filter(|_| problem.is_none())
+            .unwrap_or(&none);
+        let slices = self
+            .slices
+            .get(service)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let around = self.tier_context(service);
         outcome.problems.extend(self.backup_problem(service));
         let check = decoded.health_port.map(|port| {
-            let local: BTreeSet<IpAddr> =
-                decoded.ports.iter().flat_map(|port| around.local_backends(port, slices)).collect();
-            HealthCheck { port, local: local.len() }
+            let local: BTreeSet<IpAddr> = decoded
+                .ports
+                .iter()
+                .flat_map(|port| around.local_backends(port, slices))
+                .collect();
+            HealthCheck {
+                port,
+                local: local.len(),
+            }
         });
-        let specs = decoded.ports.iter().flat_map(|port| specs_of(decoded, port, slices, around));
-        let next: BTreeMap<PortName, ServiceSpec> = specs.map(|spec| (spec.name.clone(), spec)).collect();
+        let specs = decoded
+            .ports
+            .iter()
+            .flat_map(|port| specs_of(decoded, port, slices, around));
+        let next: BTreeMap<PortName, ServiceSpec> =
+            specs.map(|spec| (spec.name.clone(), spec)).collect();
         let current = match check {
             Some(check) => self.health.insert(service.clone(), check),
             None => self.health.remove(service),
         };
-        outcome.health.extend((current != check).then(|| (service.clone(), check)));
+        outcome
+            .health
+            .extend((current != check).then(|| (service.clone(), check)));
         outcome.problems.extend(problem);
         next
     }
 
     /// Sets all specs of an owner, and returns the changes.
-    fn replace_specs(&mut self, owner: &ObjectName, next: BTreeMap<PortName, ServiceSpec>) -> Vec<Change> {
+    fn replace_specs(
+        &mut self,
+        owner: &ObjectName,
+        next: BTreeMap<PortName, ServiceSpec>,
+    ) -> Vec<Change> {
         let previous = self.specs.remove(owner).unwrap_or_default();
-        let gone = previous.iter().filter(|spec| !next.contains_key(&spec.name));
+        let gone = previous
+            .iter()
+            .filter(|spec| !next.contains_key(&spec.name));
         let mut changes: Vec<Change> = gone.map(|spec| Change::Remove(spec.name.clone())).collect();
         let mut specs = Vec::with_capacity(next.len());
         for (name, spec) in next {
-            let same = previous.binary_search_by(|it| it.name.cmp(&name)).ok().filter(|at| *previous[*at] == spec);
+            let same = previous
+                .binary_search_by(|it| it.name.cmp(&name))
+                .ok()
+                .filter(|at| *previous[*at] == spec);
             let spec = same.map_or_else(|| Arc::new(spec), |at| Arc::clone(&previous[at]));
             changes.extend(same.is_none().then(|| Change::Set(Arc::clone(&spec))));
             specs.push(spec);
@@ -517,31 +693,56 @@ impl fmt::Display for Change {
             Self::Remove(name) => write!(f, "remove {name}"),
             Self::Set(spec) => {
                 write!(f, "set {} {} at", spec.name, spec.protocol)?;
-                spec.frontends.iter().try_for_each(|frontend| write!(f, " {frontend}"))?;
+                spec.frontends
+                    .iter()
+                    .try_for_each(|frontend| write!(f, " {frontend}"))?;
                 f.write_str(" to")?;
-                spec.backends.iter().try_for_each(|backend| write!(f, " [{backend}]"))
+                spec.backends
+                    .iter()
+                    .try_for_each(|backend| write!(f, " [{backend}]"))
             }
         }
     }
 }
 
 /// The entries of a Service. Counting stops soon after its limit.
-fn entries<'a>(service: &Decoded, slices: impl Iterator<Item = &'a (String, Slice)> + Clone) -> u64 {
-    let (mut total, has_weights) = (0, slices.clone().any(|(_, slice)| slice.has_weights()));
+fn entries<'a>(
+    service: &Decoded,
+    slices: impl Iterator<Item = &'a (String, Slice)> + Clone,
+) -> u64 {
+    let mut total = 0;
+    let has_weights = slices.clone().any(|(_, slice)| slice.has_weights());
     for port in &service.ports {
         // A slice without backends costs time for each port too.
-        let backends = slices.clone().map(|(_, slice)| slice.backends_len(port)).sum::<usize>();
+        let backends = slices
+            .clone()
+            .map(|(_, slice)| slice.backends_len(port))
+            .sum::<usize>();
         let backends = backends.max(slices.clone().count());
-        let has_table = has_weights || port.options.algorithm.is_hashed() || port.options.slow_start_s > 0;
+        let has_table =
+            has_weights || port.options.algorithm.is_hashed() || port.options.slow_start_s > 0;
         let has_table = has_table || port.options.prefer.is_some();
-        let slots =
-            if has_table { table_size(port.options.algorithm, backends.min(u16::MAX.into())) as usize } else { 0 };
-        let blocks = port.options.port_range.map_or(0, |range| range.blocks().count());
-        let frontends = service.frontends(port).count() * (1 + blocks) + service.sources(port).count();
-        let backends = backends * if port.options.has_tiers() { TIERED_BACKEND_ENTRIES } else { 1 };
+        let slots = if has_table {
+            table_size(port.options.algorithm, backends.min(u16::MAX.into())) as usize
+        } else {
+            0
+        };
+        let blocks = port
+            .options
+            .port_range
+            .map_or(0, |range| range.blocks().count());
+        let frontends =
+            service.frontends(port).count() * (1 + blocks) + service.sources(port).count();
+        let backends = backends
+            * if port.options.has_tiers() {
+                TIERED_BACKEND_ENTRIES
+            } else {
+                1
+            };
         let specs = if is_split(service, port) { 2 } else { 1 };
         // The second table is only for this node's backends, and usually small.
-        total += (specs * (frontends * FRONTEND_ENTRIES + backends) + slots.div_ceil(MAGLEV_SLOTS)) as u64;
+        total += (specs * (frontends * FRONTEND_ENTRIES + backends) + slots.div_ceil(MAGLEV_SLOTS))
+            as u64;
         if total > SERVICE_ENTRIES_MAX {
             break;
         }
@@ -552,7 +753,9 @@ fn entries<'a>(service: &Decoded, slices: impl Iterator<Item = &'a (String, Slic
 /// Whether the backends depend on the frontend or the client.
 fn is_split(service: &Decoded, port: &Port) -> bool {
     [port.internal, port.external].contains(&Policy::Local)
-        && service.frontends(port).any(|frontend| !frontend.address.is_internal())
+        && service
+            .frontends(port)
+            .any(|frontend| !frontend.address.is_internal())
 }
 
 /// Addresses of active backends on this node.
@@ -564,7 +767,10 @@ fn local_backends(port: &Port, slices: &[(String, Slice)]) -> impl Iterator<Item
 
 /// Backends of a port, in its family. If several slices have a backend, its best state counts.
 fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Locality)> {
-    let mut best: Vec<_> = slices.iter().flat_map(|(_, slice)| slice.backends(port)).collect();
+    let mut best: Vec<_> = slices
+        .iter()
+        .flat_map(|(_, slice)| slice.backends(port))
+        .collect();
     best.sort_by_key(|(backend, _)| (backend.address, backend.port, backend.state, backend.weight));
     best.dedup_by_key(|(backend, _)| (backend.address, backend.port));
     best
@@ -572,7 +778,12 @@ fn backends_of(port: &Port, slices: &[(String, Slice)]) -> Vec<(Backend, Localit
 
 /// One spec for each traffic policy in use. The internal policy applies to the cluster IP, and the
 /// external one to the other frontends. There, clients inside the cluster reach any backend.
-fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: TierContext<'_>) -> Vec<ServiceSpec> {
+fn specs_of(
+    service: &Decoded,
+    port: &Port,
+    slices: &[(String, Slice)],
+    around: TierContext<'_>,
+) -> Vec<ServiceSpec> {
     let best = backends_of(port, slices);
     let spec = |external: bool, policy: Policy, mut frontends: Vec<Frontend>| {
         frontends.shrink_to_fit();
@@ -580,7 +791,10 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: 
         backends.sort_unstable();
         backends.shrink_to_fit();
         let mut spec = ServiceSpec {
-            name: PortName { external, ..port.name.clone() },
+            name: PortName {
+                external,
+                ..port.name.clone()
+            },
             protocol: port.protocol,
             frontends,
             remote_only: backends.is_empty() && !best.is_empty(),
@@ -594,7 +808,11 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: 
         spec
     };
     if !is_split(service, port) {
-        return vec![spec(false, port.internal, service.frontends(port).collect())];
+        return vec![spec(
+            false,
+            port.internal,
+            service.frontends(port).collect(),
+        )];
     }
     let policy_of = |frontend: &Frontend| match frontend.scope {
         _ if frontend.address.is_internal() => port.internal,
@@ -602,24 +820,43 @@ fn specs_of(service: &Decoded, port: &Port, slices: &[(String, Slice)], around: 
         Scope::Internal => Policy::Cluster,
     };
     let scopes = |frontend: Frontend| {
-        let inside = Frontend { scope: Scope::Internal, ..frontend };
+        let inside = Frontend {
+            scope: Scope::Internal,
+            ..frontend
+        };
         std::iter::once(frontend).chain((!frontend.address.is_internal()).then_some(inside))
     };
     let with_policy = |policy| {
-        let frontends = service.frontends(port).flat_map(scopes).filter(|frontend| policy_of(frontend) == policy);
+        let frontends = service
+            .frontends(port)
+            .flat_map(scopes)
+            .filter(|frontend| policy_of(frontend) == policy);
         spec(policy == port.external, policy, frontends.collect())
     };
     [Policy::Cluster, Policy::Local].map(with_policy).into()
 }
 
 /// Names in `current` that are not listed.
-fn missing<'a>(current: impl Iterator<Item = &'a ObjectName>, listed: &[ObjectName]) -> BTreeSet<ObjectName> {
+fn missing<'a>(
+    current: impl Iterator<Item = &'a ObjectName>,
+    listed: &[ObjectName],
+) -> BTreeSet<ObjectName> {
     let listed: HashSet<&ObjectName> = listed.iter().collect();
-    current.filter(|name| !listed.contains(name)).cloned().collect()
+    current
+        .filter(|name| !listed.contains(name))
+        .cloned()
+        .collect()
 }
 
-fn object_name(kind: &'static str, meta: &ObjectMeta, problems: &mut Vec<Problem>) -> Option<ObjectName> {
-    let name = ObjectName::new(meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default());
+fn object_name(
+    kind: &'static str,
+    meta: &ObjectMeta,
+    problems: &mut Vec<Problem>,
+) -> Option<ObjectName> {
+    let name = ObjectName::new(
+        meta.namespace.clone().unwrap_or_default(),
+        meta.name.clone().unwrap_or_default(),
+    );
     let field = if name.namespace.is_empty() {
         "metadata.namespace"
     } else if name.name.is_empty() {

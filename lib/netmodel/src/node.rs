@@ -55,7 +55,9 @@ impl Nodes {
     /// Adds or updates a Node. Returns whether its spec has changed, and invalid fields.
     pub fn upsert(&mut self, node: &Node) -> (bool, Vec<Problem>) {
         let mut problems = Vec::new();
-        let Some(spec) = decode_node(node, &mut problems) else { return (false, problems) };
+        let Some(spec) = decode_node(node, &mut problems) else {
+            return (false, problems);
+        };
         let changed = self.specs.get(&spec.name) != Some(&spec);
         if changed {
             self.specs.insert(spec.name.clone(), spec);
@@ -71,7 +73,10 @@ impl Nodes {
     /// Replaces all Nodes, after a relist.
     pub fn replace<'a>(&mut self, nodes: impl IntoIterator<Item = &'a Node>) -> Vec<Problem> {
         self.specs.clear();
-        nodes.into_iter().flat_map(|node| self.upsert(node).1).collect()
+        nodes
+            .into_iter()
+            .flat_map(|node| self.upsert(node).1)
+            .collect()
     }
 }
 
@@ -79,11 +84,20 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
     let name = node.metadata.name.clone().unwrap_or_default();
     let object = ObjectName::new("", name.as_str());
     if name.is_empty() {
-        problems.push(Problem::new("Node", &object, "metadata.name".to_owned(), ""));
+        problems.push(Problem::new(
+            "Node",
+            &object,
+            "metadata.name".to_owned(),
+            "",
+        ));
         return None;
     }
     let mut addresses = Vec::new();
-    let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten()).enumerate();
+    let listed = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten())
+        .enumerate();
     for (index, one) in listed.filter(|(_, one)| one.type_ == INTERNAL) {
         match one.address.parse::<IpAddr>() {
             Ok(address) if !addresses.contains(&address) => addresses.push(address),
@@ -99,27 +113,50 @@ fn decode_node(node: &Node, problems: &mut Vec<Problem>) -> Option<NodeSpec> {
         }
     }
     let spec = node.spec.as_ref();
-    let listed = spec.and_then(|spec| spec.pod_cidrs.as_deref()).filter(|cidrs| !cidrs.is_empty());
-    let single = spec.and_then(|spec| spec.pod_cidr.as_ref()).map(std::slice::from_ref);
+    let listed = spec
+        .and_then(|spec| spec.pod_cidrs.as_deref())
+        .filter(|cidrs| !cidrs.is_empty());
+    let single = spec
+        .and_then(|spec| spec.pod_cidr.as_ref())
+        .map(std::slice::from_ref);
     let mut pod_cidrs = Vec::new();
     for (index, text) in listed.or(single).unwrap_or_default().iter().enumerate() {
         match text.parse::<IpNet>() {
             Ok(cidr) => pod_cidrs.push(cidr.trunc()),
-            Err(_) => problems.push(Problem::new("Node", &object, format!("spec.podCIDRs[{index}]"), text)),
+            Err(_) => problems.push(Problem::new(
+                "Node",
+                &object,
+                format!("spec.podCIDRs[{index}]"),
+                text,
+            )),
         }
     }
     let annotation = |key: &str| node.metadata.annotations.as_ref()?.get(key);
     let keys = WIREGUARD_KEYS.map(|slot| {
         let text = annotation(slot)?;
         let key = PublicKey::parse(text);
-        problems.extend(
-            key.is_none().then(|| Problem::new("Node", &object, format!("metadata.annotations[{slot}]"), text)),
-        );
+        problems.extend(key.is_none().then(|| {
+            Problem::new(
+                "Node",
+                &object,
+                format!("metadata.annotations[{slot}]"),
+                text,
+            )
+        }));
         key
     });
-    let ranges = annotation(WIREGUARD_POD_RANGES).into_iter().flat_map(|text| text.split(','));
+    let ranges = annotation(WIREGUARD_POD_RANGES)
+        .into_iter()
+        .flat_map(|text| text.split(','));
     let pod_ranges = ranges.filter_map(|text| text.parse().ok()).collect();
-    Some(NodeSpec { name, addresses, pod_cidrs, keys, must_rotate: annotation(WIREGUARD_ROTATE).is_some(), pod_ranges })
+    Some(NodeSpec {
+        name,
+        addresses,
+        pod_cidrs,
+        keys,
+        must_rotate: annotation(WIREGUARD_ROTATE).is_some(),
+        pod_ranges,
+    })
 }
 
 #[cfg(test)]
@@ -149,22 +186,54 @@ mod tests {
             ]),
         );
         assert_eq!(nodes.upsert(&one), (true, Vec::new()));
-        assert_eq!(nodes.upsert(&one), (false, Vec::new()), "what does not concern the network is no change");
+        assert_eq!(
+            nodes.upsert(&one),
+            (false, Vec::new()),
+            "what does not concern the network is no change"
+        );
         let spec = nodes.specs().next().unwrap();
-        assert_eq!(spec.addresses, ["192.168.0.1".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]);
-        assert_eq!(spec.pod_cidrs, ["10.42.1.0/24".parse::<IpNet>().unwrap(), "fd00:42:1::/64".parse().unwrap()]);
+        assert_eq!(
+            spec.addresses,
+            [
+                "192.168.0.1".parse::<IpAddr>().unwrap(),
+                "fd00::1".parse().unwrap()
+            ]
+        );
+        assert_eq!(
+            spec.pod_cidrs,
+            [
+                "10.42.1.0/24".parse::<IpNet>().unwrap(),
+                "fd00:42:1::/64".parse().unwrap()
+            ]
+        );
         assert!(nodes.remove("a") && !nodes.remove("a"));
     }
 
     #[test]
     fn invalid_fields_are_reported_and_the_rest_is_used() {
         let mut nodes = Nodes::new();
-        let bad = node("b", json!({"podCIDR": "10.42.2.7/24"}), json!([{"type": "InternalIP", "address": "b.local"}]));
+        let bad = node(
+            "b",
+            json!({"podCIDR": "10.42.2.7/24"}),
+            json!([{"type": "InternalIP", "address": "b.local"}]),
+        );
         let (changed, problems) = nodes.upsert(&bad);
         assert!(changed);
-        assert_eq!(problems[0].to_string(), "Node /b: status.addresses[0].address: invalid value \"b.local\"");
-        assert_eq!(nodes.specs().next().unwrap().pod_cidrs, ["10.42.2.0/24".parse::<IpNet>().unwrap()]);
+        assert_eq!(
+            problems[0].to_string(),
+            "Node /b: status.addresses[0].address: invalid value \"b.local\""
+        );
+        assert_eq!(
+            nodes.specs().next().unwrap().pod_cidrs,
+            ["10.42.2.0/24".parse::<IpNet>().unwrap()]
+        );
         assert_eq!(nodes.replace([&node("c", json!({}), json!([]))]), []);
-        assert_eq!(nodes.specs().map(|spec| spec.name.as_str()).collect::<Vec<_>>(), ["c"]);
+        assert_eq!(
+            nodes
+                .specs()
+                .map(|spec| spec.name.as_str())
+                .collect::<Vec<_>>(),
+            ["c"]
+        );
     }
 }

@@ -53,12 +53,20 @@ pub enum Owner {
 /// upstream's DNS pods have.
 pub fn dns_server_pod(addresses: &[IpAddr]) -> Option<Pod> {
     let first = addresses.first()?;
-    let pod_ips = addresses.iter().map(|address| PodIP { ip: address.to_string() }).collect();
+    let pod_ips = addresses
+        .iter()
+        .map(|address| PodIP {
+            ip: address.to_string(),
+        })
+        .collect();
     Some(Pod {
         metadata: ObjectMeta {
             namespace: Some("kube-system".to_owned()),
             name: Some("kube-dns".to_owned()),
-            labels: Some(BTreeMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())])),
+            labels: Some(BTreeMap::from([(
+                "k8s-app".to_owned(),
+                "kube-dns".to_owned(),
+            )])),
             ..ObjectMeta::default()
         },
         spec: Some(PodSpec {
@@ -68,7 +76,11 @@ pub fn dns_server_pod(addresses: &[IpAddr]) -> Option<Pod> {
             }],
             ..PodSpec::default()
         }),
-        status: Some(PodStatus { pod_ip: Some(first.to_string()), pod_ips: Some(pod_ips), ..PodStatus::default() }),
+        status: Some(PodStatus {
+            pod_ip: Some(first.to_string()),
+            pod_ips: Some(pod_ips),
+            ..PodStatus::default()
+        }),
     })
 }
 

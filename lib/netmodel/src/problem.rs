@@ -44,19 +44,39 @@ pub enum Cause {
 
 impl Problem {
     pub(crate) fn new(kind: &'static str, object: &ObjectName, field: String, value: &str) -> Self {
-        Self { kind, object: object.clone(), field, cause: Cause::Invalid(value.to_owned()) }
+        Self {
+            kind,
+            object: object.clone(),
+            field,
+            cause: Cause::Invalid(value.to_owned()),
+        }
     }
 
     pub(crate) fn annotation(kind: &'static str, object: &ObjectName, invalid: &Invalid) -> Self {
         let cause = Cause::Unsupported(invalid.value.clone(), invalid.detail.clone());
-        Self { kind, object: object.clone(), field: format!("metadata.annotations[{}]", invalid.annotation), cause }
+        Self {
+            kind,
+            object: object.clone(),
+            field: format!("metadata.annotations[{}]", invalid.annotation),
+            cause,
+        }
     }
 
-    pub(crate) fn limit(kind: &'static str, object: &ObjectName, field: &str, cause: Cause) -> Self {
+    pub(crate) fn limit(
+        kind: &'static str,
+        object: &ObjectName,
+        field: &str,
+        cause: Cause,
+    ) -> Self {
         let (kind, object) = match object.name.strip_prefix(NODE_POLICY_PREFIX) {
             Some(name) => ("NodeNetworkPolicy", ObjectName::new("", name)),
             None => (kind, object.clone()),
         };
-        Self { kind, object, field: field.to_owned(), cause }
+        Self {
+            kind,
+            object,
+            field: field.to_owned(),
+            cause,
+        }
     }
 }

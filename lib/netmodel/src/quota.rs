@@ -61,7 +61,10 @@ impl Quota {
             return BTreeSet::new();
         }
         self.ensure_ordered();
-        let namespace = self.namespaces.entry(name.namespace.clone()).or_insert_with(|| Level::new(self.namespace_max));
+        let namespace = self
+            .namespaces
+            .entry(name.namespace.clone())
+            .or_insert_with(|| Level::new(self.namespace_max));
         if let Some((name, former)) = self.sizes.remove_entry(name) {
             let claim = (former, name);
             namespace.remove(&claim);
@@ -86,7 +89,11 @@ impl Quota {
             self.namespaces.remove(&name.namespace);
         }
         moved.extend(self.total.balance());
-        moved.into_iter().map(|(_, other)| other).filter(|other| **other != *name).collect()
+        moved
+            .into_iter()
+            .map(|(_, other)| other)
+            .filter(|other| **other != *name)
+            .collect()
     }
 
     /// The size of an object, whether it is admitted or not.
@@ -101,15 +108,28 @@ impl Quota {
         }
         let (name, &size) = self.sizes.get_key_value(name)?;
         let claim = (size, Arc::clone(name));
-        let levels = [(self.namespaces.get(&name.namespace)?, "the namespace"), (&self.total, "all namespaces")];
-        let (level, scope) = levels.into_iter().find(|(level, _)| level.refused.contains(&claim))?;
-        Some(Refusal { size, limit: level.limit, scope })
+        let levels = [
+            (self.namespaces.get(&name.namespace)?, "the namespace"),
+            (&self.total, "all namespaces"),
+        ];
+        let (level, scope) = levels
+            .into_iter()
+            .find(|(level, _)| level.refused.contains(&claim))?;
+        Some(Refusal {
+            size,
+            limit: level.limit,
+            scope,
+        })
     }
 
     /// Sets a size while all objects are admitted. Returns `false` if it does not fit.
     fn set_within_limits(&mut self, name: &ObjectName, former: u64, size: u64) -> bool {
-        let namespace = self.namespaces.entry(name.namespace.clone()).or_insert_with(|| Level::new(self.namespace_max));
-        let [own, all] = [namespace.used, self.total.used].map(|used| used + u128::from(size) - u128::from(former));
+        let namespace = self
+            .namespaces
+            .entry(name.namespace.clone())
+            .or_insert_with(|| Level::new(self.namespace_max));
+        let [own, all] = [namespace.used, self.total.used]
+            .map(|used| used + u128::from(size) - u128::from(former));
         if own > u128::from(namespace.limit) || all > u128::from(self.total.limit) {
             return false;
         }
@@ -117,7 +137,11 @@ impl Quota {
         if own == 0 {
             self.namespaces.remove(&name.namespace);
         }
-        let _former = if size > 0 { self.sizes.insert(Arc::new(name.clone()), size) } else { self.sizes.remove(name) };
+        let _former = if size > 0 {
+            self.sizes.insert(Arc::new(name.clone()), size)
+        } else {
+            self.sizes.remove(name)
+        };
         true
     }
 
@@ -125,7 +149,11 @@ impl Quota {
         if std::mem::replace(&mut self.is_ordered, true) {
             return;
         }
-        self.total.admitted = self.sizes.iter().map(|(name, size)| (*size, Arc::clone(name))).collect();
+        self.total.admitted = self
+            .sizes
+            .iter()
+            .map(|(name, size)| (*size, Arc::clone(name)))
+            .collect();
         for claim in &self.total.admitted {
             if let Some(namespace) = self.namespaces.get_mut(&claim.1.namespace) {
                 namespace.admitted.insert(claim.clone());
@@ -136,7 +164,12 @@ impl Quota {
 
 impl Level {
     fn new(limit: u64) -> Self {
-        Self { limit, used: 0, admitted: BTreeSet::new(), refused: BTreeSet::new() }
+        Self {
+            limit,
+            used: 0,
+            admitted: BTreeSet::new(),
+            refused: BTreeSet::new(),
+        }
     }
 
     /// Returns whether the claim is admitted until the next [`Level::balance`].
@@ -158,7 +191,8 @@ impl Level {
 
     /// Moves the boundary to where the claims fit. Returns those that changed sides.
     fn balance(&mut self) -> Vec<Claim> {
-        let (limit, mut moved) = (u128::from(self.limit), Vec::new());
+        let limit = u128::from(self.limit);
+        let mut moved = Vec::new();
         while self.used > limit
             && let Some(last) = self.admitted.pop_last()
         {
@@ -166,7 +200,10 @@ impl Level {
             self.refused.insert(last.clone());
             moved.push(last);
         }
-        while self.refused.first().is_some_and(|first| self.used + u128::from(first.0) <= limit)
+        while self
+            .refused
+            .first()
+            .is_some_and(|first| self.used + u128::from(first.0) <= limit)
             && let Some(first) = self.refused.pop_first()
         {
             self.used += u128::from(first.0);
@@ -180,7 +217,10 @@ impl Level {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { size, limit, scope } = self;
-        write!(f, "at least {size} entries are needed, and the limit for {scope} is {limit} in total")
+        write!(
+            f,
+            "at least {size} entries are needed, and the limit for {scope} is {limit} in total"
+        )
     }
 }
 
@@ -194,7 +234,8 @@ mod tests {
     fn admitted(sizes: &BTreeMap<ObjectName, u64>) -> BTreeSet<ObjectName> {
         let mut sorted: Vec<_> = sizes.iter().map(|(name, size)| (*size, name)).collect();
         sorted.sort_unstable();
-        let (mut by_namespace, mut total) = (BTreeMap::new(), 0);
+        let mut by_namespace = BTreeMap::new();
+        let mut total = 0;
         sorted.retain(|(size, name)| {
             let used: &mut u64 = by_namespace.entry(&name.namespace).or_default();
             *used += size;
@@ -211,12 +252,14 @@ mod tests {
         fn the_smallest_objects_are_admitted_in_any_order(
             changes in prop::collection::vec((0..3_u8, 0..5_u8, 0..12_u64), 1..60),
         ) {
-            let (mut quota, mut sizes) = (Quota::new(10, 16), BTreeMap::new());
+            let mut quota = Quota::new(10, 16);
+            let mut sizes = BTreeMap::new();
             for (namespace, name, size) in changes {
                 let name = ObjectName::new(namespace.to_string(), name.to_string());
                 let before = admitted(&sizes);
                 sizes.insert(name.clone(), size);
-                let (moved, after) = (quota.set(&name, size), admitted(&sizes));
+                let moved = quota.set(&name, size);
+                let after = admitted(&sizes);
                 let served: BTreeSet<_> = sizes.keys().filter(|name| quota.refusal(name).is_none()).cloned().collect();
                 prop_assert_eq!(&served, &after);
                 prop_assert!(before.symmetric_difference(&after).all(|other| *other == name || moved.contains(other)));

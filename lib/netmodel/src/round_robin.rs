@@ -8,7 +8,10 @@ use std::collections::BinaryHeap;
 ///
 /// This is earliest deadline first scheduling: turn `n` of a backend is due at `n / weight`.
 pub fn weighted_round_robin(weights: &[u16]) -> impl Iterator<Item = u16> {
-    let mut due: BinaryHeap<_> = (0..u16::MAX).zip(weights).map(|(index, _)| Reverse((0, index, 0_u64))).collect();
+    let mut due: BinaryHeap<_> = (0..u16::MAX)
+        .zip(weights)
+        .map(|(index, _)| Reverse((0, index, 0_u64)))
+        .collect();
     std::iter::from_fn(move || {
         let mut first = due.peek_mut()?;
         let Reverse((_, index, taken)) = *first;
@@ -41,7 +44,9 @@ mod tests {
     fn turns_are_interleaved() {
         assert_eq!(cycle([300, 100, 200].into_iter()), 6);
         assert_eq!(
-            weighted_round_robin(&[300, 100, 200]).take(12).collect::<Vec<_>>(),
+            weighted_round_robin(&[300, 100, 200])
+                .take(12)
+                .collect::<Vec<_>>(),
             [[0, 1, 2, 0, 2, 0]; 2].concat()
         );
     }
@@ -49,7 +54,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_cycle_has_exact_shares(weights in prop::collection::vec(1_u16..=1_000, 1..12)) {
-            let (len, sum) = (cycle(weights.iter().copied()), weights.iter().copied().map(u64::from).sum::<u64>());
+            let len = cycle(weights.iter().copied());
+            let sum = weights.iter().copied().map(u64::from).sum::<u64>();
             let mut shares = vec![0; weights.len()];
             weighted_round_robin(&weights).take(len as usize).for_each(|index| shares[usize::from(index)] += 1);
             for (share, weight) in shares.into_iter().zip(weights) {

@@ -39,25 +39,38 @@ pub struct RouteMtu {
 #[must_use]
 pub fn plan_route_mtus<Table: Ord>(routes: &[(Table, RouteMtu)]) -> Vec<RouteMtu> {
     let mut by_hop: BTreeMap<NextHop, BTreeMap<Ipv6Net, Vec<_>>> = BTreeMap::new();
-    by_hop
-        .extend(routes.iter().filter(|(_, route)| route.mtu.is_some()).map(|(_, route)| (route.hop, BTreeMap::new())));
+    by_hop.extend(
+        routes
+            .iter()
+            .filter(|(_, route)| route.mtu.is_some())
+            .map(|(_, route)| (route.hop, BTreeMap::new())),
+    );
     for (table, route) in routes {
         if let Some(prefixes) = by_hop.get_mut(&route.hop) {
-            prefixes.entry(route.prefix.trunc()).or_default().push((table, route.mtu));
+            prefixes
+                .entry(route.prefix.trunc())
+                .or_default()
+                .push((table, route.mtu));
         }
     }
     let mut planned = Vec::new();
     for (&hop, prefixes) in &by_hop {
         for &prefix in prefixes.keys() {
-            let (mut longest, mut is_relevant) = (BTreeMap::new(), false);
-            for &(table, mtu) in
-                successors(Some(prefix), Ipv6Net::supernet).filter_map(|net| prefixes.get(&net)).flatten()
+            let mut longest = BTreeMap::new();
+            let mut is_relevant = false;
+            for &(table, mtu) in successors(Some(prefix), Ipv6Net::supernet)
+                .filter_map(|net| prefixes.get(&net))
+                .flatten()
             {
                 longest.entry(table).or_insert(mtu);
                 is_relevant |= mtu.is_some();
             }
             if is_relevant {
-                let mtu = longest.into_values().flatten().min().map(|mtu| mtu.max(IPV6_MTU_MIN));
+                let mtu = longest
+                    .into_values()
+                    .flatten()
+                    .min()
+                    .map(|mtu| mtu.max(IPV6_MTU_MIN));
                 planned.push(RouteMtu { hop, prefix, mtu });
             }
         }
@@ -70,7 +83,15 @@ mod tests {
     use super::{NextHop, RouteMtu, plan_route_mtus};
 
     fn route(prefix: &str, mtu: Option<u32>) -> RouteMtu {
-        RouteMtu { hop: NextHop { ifindex: 2, metric: 1_024, gateway: None }, prefix: prefix.parse().unwrap(), mtu }
+        RouteMtu {
+            hop: NextHop {
+                ifindex: 2,
+                metric: 1_024,
+                gateway: None,
+            },
+            prefix: prefix.parse().unwrap(),
+            mtu,
+        }
     }
 
     #[test]

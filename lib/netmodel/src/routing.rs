@@ -99,18 +99,30 @@ pub fn plan_mixed_routing<'a>(
     // The node itself comes first, so that no other node can claim its prefixes.
     let mut nodes: Vec<&NodeSpec> = nodes.into_iter().collect();
     nodes.sort_by_key(|node| (node.name != own, node.name.as_str()));
-    let family =
-        nodes.first().filter(|node| node.name == own).and_then(|node| node.addresses.first()).map(IpAddr::is_ipv4);
+    let family = nodes
+        .first()
+        .filter(|node| node.name == own)
+        .and_then(|node| node.addresses.first())
+        .map(IpAddr::is_ipv4);
     let mut draft = Draft::default();
     for node in nodes {
         let is_own = node.name == own;
         let Some(end) = preferred(&node.addresses, family) else {
-            draft.problems.push(format!("node {} has no address to route its pods through", node.name));
+            draft.problems.push(format!(
+                "node {} has no address to route its pods through",
+                node.name
+            ));
             continue;
         };
         let tunnel = !is_own && is_tunneled(end);
         for &address in &node.addresses {
-            draft.claim(RemoteKind::Node, address.into(), node, if tunnel { end } else { address }, tunnel);
+            draft.claim(
+                RemoteKind::Node,
+                address.into(),
+                node,
+                if tunnel { end } else { address },
+                tunnel,
+            );
         }
         for &prefix in &node.pod_cidrs {
             if !draft.claim(RemoteKind::Pods, prefix, node, end, tunnel) {
@@ -122,7 +134,10 @@ pub fn plan_mixed_routing<'a>(
                 (false, false) => match preferred(&node.addresses, Some(prefix_is_v4(&prefix))) {
                     Some(via) if via.is_ipv4() == prefix_is_v4(&prefix) => Hop::Via(via),
                     _ => {
-                        draft.problems.push(format!("node {} has no address of the family of {prefix}", node.name));
+                        draft.problems.push(format!(
+                            "node {} has no address of the family of {prefix}",
+                            node.name
+                        ));
                         continue;
                     }
                 },
@@ -141,7 +156,11 @@ pub fn plan_mixed_routing<'a>(
         draft.remotes.entry(spec.prefix).or_insert(spec);
     }
     RoutingSpec {
-        routes: draft.routes.into_iter().map(|(prefix, hop)| RouteSpec { prefix, hop }).collect(),
+        routes: draft
+            .routes
+            .into_iter()
+            .map(|(prefix, hop)| RouteSpec { prefix, hop })
+            .collect(),
         remotes: draft.remotes.into_values().collect(),
         problems: draft.problems,
     }
@@ -156,20 +175,41 @@ struct Draft {
 
 impl Draft {
     /// Whether the node gets the prefix. The first claim wins.
-    fn claim(&mut self, kind: RemoteKind, prefix: IpNet, node: &NodeSpec, end: IpAddr, tunnel: bool) -> bool {
+    fn claim(
+        &mut self,
+        kind: RemoteKind,
+        prefix: IpNet,
+        node: &NodeSpec,
+        end: IpAddr,
+        tunnel: bool,
+    ) -> bool {
         if let Some(current) = self.remotes.get(&prefix) {
-            self.problems.push(format!("nodes {} and {} both have {prefix}", current.name, node.name));
+            self.problems.push(format!(
+                "nodes {} and {} both have {prefix}",
+                current.name, node.name
+            ));
             return false;
         }
         let name = node.name.clone();
-        self.remotes.insert(prefix, RemoteSpec { prefix, kind, node: Some(end), name, tunnel });
+        self.remotes.insert(
+            prefix,
+            RemoteSpec {
+                prefix,
+                kind,
+                node: Some(end),
+                name,
+                tunnel,
+            },
+        );
         true
     }
 }
 
 /// An address of the requested family, if there is one.
 fn preferred(addresses: &[IpAddr], v4: Option<bool>) -> Option<IpAddr> {
-    let of_family = addresses.iter().find(|one| v4.is_none_or(|v4| one.is_ipv4() == v4));
+    let of_family = addresses
+        .iter()
+        .find(|one| v4.is_none_or(|v4| one.is_ipv4() == v4));
     of_family.or(addresses.first()).copied()
 }
 
@@ -193,7 +233,9 @@ impl std::str::FromStr for RoutingMode {
         match text {
             "native" => Ok(Self::Native),
             "vxlan" => Ok(Self::Vxlan),
-            other => Err(format!("{other:?} is not a routing mode: expected native or vxlan")),
+            other => Err(format!(
+                "{other:?} is not a routing mode: expected native or vxlan"
+            )),
         }
     }
 }

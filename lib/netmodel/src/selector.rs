@@ -40,11 +40,16 @@ impl Selector {
 
     /// The cost of matching and comparing it: one for each requirement, and for each 16 values.
     pub(crate) fn cost(&self) -> usize {
-        self.requirements.iter().map(|(_, _, values)| 1 + values.len() / 16).sum()
+        self.requirements
+            .iter()
+            .map(|(_, _, values)| 1 + values.len() / 16)
+            .sum()
     }
 
     pub(crate) fn matches(&self, labels: &Labels) -> bool {
         let value = |key: &str| labels.get(key).map(String::as_str);
-        self.requirements.iter().all(|(operator, key, values)| operator.holds_in_set(value(key), values))
+        self.requirements
+            .iter()
+            .all(|(operator, key, values)| operator.holds_in_set(value(key), values))
     }
 }

@@ -89,29 +89,51 @@ pub enum FrontendAddress {
 impl ServiceSpec {
     /// The backends that get new connections.
     pub fn active(&self) -> impl Iterator<Item = &Backend> + Clone {
-        self.backends.iter().take_while(|backend| backend.state == BackendState::Active)
+        self.backends
+            .iter()
+            .take_while(|backend| backend.state == BackendState::Active)
     }
 
     /// The backends that are active or stand by.
     pub fn healthy(&self) -> &[Backend] {
-        self.backends.split_at(self.backends.partition_point(|backend| backend.state <= BackendState::Standby)).0
+        self.backends
+            .split_at(
+                self.backends
+                    .partition_point(|backend| backend.state <= BackendState::Standby),
+            )
+            .0
     }
 
     /// The backend with this address and port, unless it is ejected.
     pub fn backend(&self, end: SocketAddr) -> Option<&Backend> {
-        [BackendState::Active, BackendState::Standby, BackendState::Terminating].into_iter().find_map(|state| {
+        [
+            BackendState::Active,
+            BackendState::Standby,
+            BackendState::Terminating,
+        ]
+        .into_iter()
+        .find_map(|state| {
             let key = (state, end.ip(), end.port());
-            self.backends.get(self.backends.binary_search_by_key(&key, |it| (it.state, it.address, it.port)).ok()?)
+            self.backends.get(
+                self.backends
+                    .binary_search_by_key(&key, |it| (it.state, it.address, it.port))
+                    .ok()?,
+            )
         })
     }
 
     /// The frontends that have the port's range, in one scope.
     pub fn ranges(&self) -> impl Iterator<Item = (&Frontend, IpAddr, PortRange)> {
         self.options.port_range.into_iter().flat_map(move |range| {
-            let frontends = self.frontends.iter().filter(|frontend| frontend.scope == Scope::External);
+            let frontends = self
+                .frontends
+                .iter()
+                .filter(|frontend| frontend.scope == Scope::External);
             frontends.filter_map(move |frontend| match frontend.address {
                 FrontendAddress::Ip(ip) => Some((frontend, ip, range)),
-                FrontendAddress::Balancer(ip) if !self.options.is_range_internal => Some((frontend, ip, range)),
+                FrontendAddress::Balancer(ip) if !self.options.is_range_internal => {
+                    Some((frontend, ip, range))
+                }
                 _ => None,
             })
         })
@@ -119,8 +141,14 @@ impl ServiceSpec {
 
     /// The active backend that has got a connection to `end` through the port's range.
     pub fn range_backend(&self, end: SocketAddr) -> Option<SocketAddr> {
-        self.options.port_range.filter(|range| range.contains(end.port()))?;
-        let at = self.backends.binary_search_by_key(&(BackendState::Active, end.ip()), |it| (it.state, it.address));
+        self.options
+            .port_range
+            .filter(|range| range.contains(end.port()))?;
+        let at = self
+            .backends
+            .binary_search_by_key(&(BackendState::Active, end.ip()), |it| {
+                (it.state, it.address)
+            });
         self.backends.get(at.ok()?).map(Backend::end)
     }
 
@@ -128,27 +156,42 @@ impl ServiceSpec {
     /// Maglev table if the algorithm is hashed, and otherwise a cycle of
     /// [`crate::weighted_round_robin`].
     pub fn slots(&self) -> impl Iterator<Item = u32> {
-        let (algorithm, weights) = (self.options.algorithm, self.active().map(|backend| backend.weight));
-        let (count, cycle) = (weights.clone().count(), cycle(weights));
+        let algorithm = self.options.algorithm;
+        let weights = self.active().map(|backend| backend.weight);
+        let count = weights.clone().count();
+        let cycle = cycle(weights);
         // Neither an ejection nor an unused backup may change the size.
         let is_backup = self.backends.first().is_some_and(Backend::is_backup);
-        let listed = self.backends.iter().filter(|backend| backend.is_backup() == is_backup);
-        let listed = listed.filter(|backend| backend.state != BackendState::Terminating).count();
+        let listed = self
+            .backends
+            .iter()
+            .filter(|backend| backend.is_backup() == is_backup);
+        let listed = listed
+            .filter(|backend| backend.state != BackendState::Terminating)
+            .count();
         let size = match table_size(algorithm, listed) {
             _ if count < 2 => 0,
             size if algorithm.is_hashed() => size,
             size => cycle.min(size.into()) as u32,
         };
         let by_all = cycle != count as u64 || algorithm == Algorithm::SourceHash;
-        let uses = move |frontend: &Frontend| by_all || (algorithm == Algorithm::Maglev && frontend.is_for_outside());
-        self.frontends.iter().map(move |frontend| if uses(frontend) { size } else { 0 })
+        let uses = move |frontend: &Frontend| {
+            by_all || (algorithm == Algorithm::Maglev && frontend.is_for_outside())
+        };
+        self.frontends
+            .iter()
+            .map(move |frontend| if uses(frontend) { size } else { 0 })
     }
 }
 
 /// The most slots that the table of a number of backends has.
 pub(crate) fn table_size(algorithm: Algorithm, backends: usize) -> u32 {
     let is_padded = algorithm == Algorithm::SourceHash && backends > 1;
-    maglev_size(if is_padded { backends.max(SOURCE_HASH_BACKENDS_MIN) } else { backends })
+    maglev_size(if is_padded {
+        backends.max(SOURCE_HASH_BACKENDS_MIN)
+    } else {
+        backends
+    })
 }
 
 impl Frontend {
@@ -200,7 +243,13 @@ pub struct Backend {
 impl Backend {
     /// An active backend with the default weight.
     pub const fn active(address: IpAddr, port: u16) -> Self {
-        Self { state: BackendState::Active, address, port, weight: WEIGHT_DEFAULT, tier: None }
+        Self {
+            state: BackendState::Active,
+            address,
+            port,
+            weight: WEIGHT_DEFAULT,
+            tier: None,
+        }
     }
 
     /// Whether it belongs to the backup Service.
@@ -266,7 +315,11 @@ impl fmt::Display for Frontend {
             Some(ip) => SocketAddr::new(ip, self.port).fmt(f)?,
             None => write!(f, "node:{}", self.port)?,
         }
-        f.write_str(if self.scope == Scope::Internal { " inside" } else { "" })
+        f.write_str(if self.scope == Scope::Internal {
+            " inside"
+        } else {
+            ""
+        })
     }
 }
 
@@ -276,7 +329,8 @@ impl fmt::Display for Backend {
         if self.weight != WEIGHT_DEFAULT {
             write!(f, " weight {}", self.weight)?;
         }
-        self.tier.map_or(Ok(()), |tier| write!(f, " tier {}", tier.name()))?;
+        self.tier
+            .map_or(Ok(()), |tier| write!(f, " tier {}", tier.name()))?;
         match self.state {
             BackendState::Active => Ok(()),
             BackendState::Standby => f.write_str(" standby"),

@@ -113,12 +113,25 @@ impl BackendTier {
     /// The fraction of new connections that each tier of a list gets. Empty if it has no tiers.
     pub fn shares(backends: impl IntoIterator<Item = Backend>) -> Vec<(Self, f64)> {
         let mut weights = BTreeMap::<Self, u64>::new();
-        for Backend { tier, state, weight, .. } in backends {
+        for Backend {
+            tier,
+            state,
+            weight,
+            ..
+        } in backends
+        {
             let Some(tier) = tier else { break };
-            *weights.entry(tier).or_default() += if state == BackendState::Active { u64::from(weight) } else { 0 };
+            *weights.entry(tier).or_default() += if state == BackendState::Active {
+                u64::from(weight)
+            } else {
+                0
+            };
         }
         let total = weights.values().sum::<u64>().max(1) as f64;
-        weights.into_iter().map(|(tier, weight)| (tier, weight as f64 / total)).collect()
+        weights
+            .into_iter()
+            .map(|(tier, weight)| (tier, weight as f64 / total))
+            .collect()
     }
 }
 
@@ -128,22 +141,53 @@ impl Tiers {
         self.member(backend).map(|member| member.node)
     }
 
-    pub(crate) fn new(mut members: Vec<Member>, own: Areas, nodes: u32, prefer: Option<Prefer>) -> Self {
+    pub(crate) fn new(
+        mut members: Vec<Member>,
+        own: Areas,
+        nodes: u32,
+        prefer: Option<Prefer>,
+    ) -> Self {
         members.sort_unstable();
         members.shrink_to_fit();
-        let mut tiers = Self { members, by_node: Vec::new(), classes: BTreeMap::new(), own, nodes, prefer };
+        let mut tiers = Self {
+            members,
+            by_node: Vec::new(),
+            classes: BTreeMap::new(),
+            own,
+            nodes,
+            prefer,
+        };
         tiers.by_node = tiers.node_keys(&tiers.members);
         tiers.by_node.sort_unstable();
-        tiers.classes = tiers.recount([Vec::new(), tiers.classify(&tiers.members, |it| Some(it.weight))]);
+        tiers.classes = tiers.recount([
+            Vec::new(),
+            tiers.classify(&tiers.members, |it| Some(it.weight)),
+        ]);
         tiers
     }
 
     /// These tiers without some members and with others.
     pub(crate) fn edited(&self, changed: &[Vec<Member>; 2]) -> Self {
-        let by_node = splice(&self.by_node, &changed.each_ref().map(|members| self.node_keys(members)));
-        let mut next = Self { members: splice(&self.members, changed), by_node, classes: BTreeMap::new(), ..*self };
-        let affected = Self::affected([self, &next], changed.iter().flatten().map(|it| it.backend.end()).collect());
-        next.classes = self.recount(affected.map(|members| self.classify(&members, |it| Some(it.weight))));
+        let by_node = splice(
+            &self.by_node,
+            &changed.each_ref().map(|members| self.node_keys(members)),
+        );
+        let mut next = Self {
+            members: splice(&self.members, changed),
+            by_node,
+            classes: BTreeMap::new(),
+            ..*self
+        };
+        let affected = Self::affected(
+            [self, &next],
+            changed
+                .iter()
+                .flatten()
+                .map(|it| it.backend.end())
+                .collect(),
+        );
+        next.classes =
+            self.recount(affected.map(|members| self.classify(&members, |it| Some(it.weight))));
         next
     }
 
@@ -156,18 +200,27 @@ impl Tiers {
 
     /// The parts of two lists outside of which they are equal, if members and overlays differ only
     /// at `ends`. These are the whole lists if the weight of a class has changed.
-    pub(crate) fn compare(versions: [(&Self, &Overlay); 2], ends: BTreeSet<SocketAddr>) -> [BTreeSet<Backend>; 2] {
+    pub(crate) fn compare(
+        versions: [(&Self, &Overlay); 2],
+        ends: BTreeSet<SocketAddr>,
+    ) -> [BTreeSet<Backend>; 2] {
         let [former, next] = versions.map(|(tiers, overlay)| tiers.view(overlay));
-        let stays = |(class, weight): (&Class, &u16)| next.weights.get(class).is_none_or(|it| it == weight);
+        let stays =
+            |(class, weight): (&Class, &u16)| next.weights.get(class).is_none_or(|it| it == weight);
         if former.serving != next.serving || !former.weights.iter().all(stays) {
-            return [former, next].map(|view| BTreeSet::from_iter(view.backends(&view.tiers.members)));
+            return [former, next]
+                .map(|view| BTreeSet::from_iter(view.backends(&view.tiers.members)));
         }
         let [before, after] = Self::affected([former.tiers, next.tiers], ends);
         [former.backends(&before), next.backends(&after)].map(BTreeSet::from_iter)
     }
 
     fn member(&self, end: SocketAddr) -> Option<&Member> {
-        self.members.get(self.members.binary_search_by_key(&end, |it| it.backend.end()).ok()?)
+        self.members.get(
+            self.members
+                .binary_search_by_key(&end, |it| it.backend.end())
+                .ok()?,
+        )
     }
 
     /// The node whose demand a member gets first.
@@ -176,14 +229,23 @@ impl Tiers {
     }
 
     fn node_keys(&self, members: &[Member]) -> Vec<(NodeId, SocketAddr)> {
-        members.iter().filter_map(|it| Some((self.home(it)?, it.backend.end()))).collect()
+        members
+            .iter()
+            .filter_map(|it| Some((self.home(it)?, it.backend.end())))
+            .collect()
     }
 
     /// The members of each version whose class may depend on those at `ends`.
-    fn affected<const N: usize>(versions: [&Self; N], mut ends: BTreeSet<SocketAddr>) -> [Vec<Member>; N] {
+    fn affected<const N: usize>(
+        versions: [&Self; N],
+        mut ends: BTreeSet<SocketAddr>,
+    ) -> [Vec<Member>; N] {
         let mut nodes = BTreeSet::new();
         for tiers in versions {
-            nodes.extend(ends.iter().filter_map(|end| tiers.home(tiers.member(*end)?)));
+            nodes.extend(
+                ends.iter()
+                    .filter_map(|end| tiers.home(tiers.member(*end)?)),
+            );
         }
         for node in nodes {
             for Self { by_node, .. } in versions {
@@ -191,20 +253,37 @@ impl Tiers {
                 ends.extend(rest.iter().take_while(|it| it.0 == node).map(|it| it.1));
             }
         }
-        versions.map(|tiers| ends.iter().filter_map(|end| tiers.member(*end)).copied().collect())
+        versions.map(|tiers| {
+            ends.iter()
+                .filter_map(|end| tiers.member(*end))
+                .copied()
+                .collect()
+        })
     }
 
     /// The class of each member that is ready and has a capacity. The members of one
     /// [home](Self::home) must be given together.
-    fn classify(&self, members: &[Member], capacity: impl Fn(&Backend) -> Option<u16>) -> Vec<Option<Class>> {
+    fn classify(
+        &self,
+        members: &[Member],
+        capacity: impl Fn(&Backend) -> Option<u16>,
+    ) -> Vec<Option<Class>> {
         let capacity = |member: &Member| capacity(&member.backend).filter(|_| member.is_active());
         let mut totals = BTreeMap::<(NodeId, Rank), u64>::new();
         for member in members.iter().filter(|it| self.home(it).is_some()) {
-            *totals.entry((member.node, member.rank)).or_default() += capacity(member).map_or(0, u64::from);
+            *totals.entry((member.node, member.rank)).or_default() +=
+                capacity(member).map_or(0, u64::from);
         }
         let class = |it: &Member| {
-            let node = totals.get(&(it.node, it.rank)).map(|total| (it.areas.node == self.own.node, *total));
-            Some(Class { rank: it.rank, zone: it.areas.zone, node, capacity: capacity(it)? })
+            let node = totals
+                .get(&(it.node, it.rank))
+                .map(|total| (it.areas.node == self.own.node, *total));
+            Some(Class {
+                rank: it.rank,
+                zone: it.areas.zone,
+                node,
+                capacity: capacity(it)?,
+            })
         };
         members.iter().map(class).collect()
     }
@@ -212,37 +291,74 @@ impl Tiers {
     /// The sizes of the classes after some members have left, and others have joined.
     fn recount(&self, [left, joined]: [Vec<Option<Class>>; 2]) -> BTreeMap<Class, usize> {
         let mut classes = self.classes.clone();
-        joined.into_iter().flatten().for_each(|class| *classes.entry(class).or_default() += 1);
-        left.into_iter().flatten().for_each(|class| *classes.entry(class).or_default() -= 1);
+        joined
+            .into_iter()
+            .flatten()
+            .for_each(|class| *classes.entry(class).or_default() += 1);
+        left.into_iter()
+            .flatten()
+            .for_each(|class| *classes.entry(class).or_default() -= 1);
         classes.retain(|_, count| *count > 0);
         classes
     }
 
     fn view<'a>(&'a self, overlay: &'a Overlay) -> View<'a> {
         let (serving, ejected) = self.plan_ejections(&overlay.failed);
-        let mut view = View { tiers: self, overlay, serving, ejected, weights: BTreeMap::new() };
+        let mut view = View {
+            tiers: self,
+            overlay,
+            serving,
+            ejected,
+            weights: BTreeMap::new(),
+        };
         let [adjusted] = Self::affected([self], overlay.ends().collect());
-        let mut classes = self.recount([self.classify(&adjusted, |it| Some(it.weight)), view.classify(&adjusted)]);
+        let mut classes = self.recount([
+            self.classify(&adjusted, |it| Some(it.weight)),
+            view.classify(&adjusted),
+        ]);
         classes.retain(|class, _| Some(class.rank) == serving);
         // A failed backend that stays in use could otherwise get all connections.
         view.weights = match self.prefer.is_some() && view.ejected.len() == overlay.failed.len() {
             true => self.weigh(&classes),
-            false => classes.into_keys().map(|class| (class, class.capacity)).collect(),
+            false => classes
+                .into_keys()
+                .map(|class| (class, class.capacity))
+                .collect(),
         };
         view
     }
 
     /// The rank that gets connections, and the backends to eject. At most half of that rank is
     /// ejected, unless a healthy backup stands behind it.
-    fn plan_ejections(&self, failed: &[(SocketAddr, Ejection)]) -> (Option<Rank>, BTreeMap<SocketAddr, Ejection>) {
+    fn plan_ejections(
+        &self,
+        failed: &[(SocketAddr, Ejection)],
+    ) -> (Option<Rank>, BTreeMap<SocketAddr, Ejection>) {
         let mut ejected: BTreeMap<_, _> = failed.iter().copied().collect();
         let mut ready = BTreeMap::<Rank, usize>::new();
-        self.classes.iter().for_each(|(class, count)| *ready.entry(class.rank).or_default() += *count);
-        let failed = Vec::from_iter(failed.iter().filter_map(|(end, _)| self.member(*end)).filter(|it| it.is_active()));
+        self.classes
+            .iter()
+            .for_each(|(class, count)| *ready.entry(class.rank).or_default() += *count);
+        let failed = Vec::from_iter(
+            failed
+                .iter()
+                .filter_map(|(end, _)| self.member(*end))
+                .filter(|it| it.is_active()),
+        );
         let failed_in = |rank: Rank| failed.iter().filter(move |it| it.rank == rank);
-        let is_healthy = |rank: &Rank| ready.get(rank).is_some_and(|count| *count > failed_in(*rank).count());
-        let serving = ready.keys().copied().find(is_healthy).or_else(|| ready.keys().next().copied());
-        if let Some(rank) = serving.filter(|rank| *rank == Rank::Backup || !is_healthy(&Rank::Backup)) {
+        let is_healthy = |rank: &Rank| {
+            ready
+                .get(rank)
+                .is_some_and(|count| *count > failed_in(*rank).count())
+        };
+        let serving = ready
+            .keys()
+            .copied()
+            .find(is_healthy)
+            .or_else(|| ready.keys().next().copied());
+        if let Some(rank) =
+            serving.filter(|rank| *rank == Rank::Backup || !is_healthy(&Rank::Backup))
+        {
             for kept in failed_in(rank).skip(ready[&rank] / 2) {
                 ejected.remove(&kept.backend.end());
             }
@@ -253,34 +369,69 @@ impl Tiers {
     /// Assigns each node's demand to its own backends if nodes are preferred, then each zone's, and
     /// the rest to all that have spare capacity. Returns this node's part as weights.
     fn weigh(&self, classes: &BTreeMap<Class, usize>) -> BTreeMap<Class, u16> {
-        let total: f64 = classes.iter().map(|(class, count)| f64::from(class.capacity) * *count as f64).sum();
+        let total: f64 = classes
+            .iter()
+            .map(|(class, count)| f64::from(class.capacity) * *count as f64)
+            .sum();
         let unit = f64::from(self.nodes) / total;
-        let (mut loads, mut served) = (Vec::new(), BTreeMap::<Option<Area>, f64>::new());
+        let mut loads = Vec::new();
+        let mut served = BTreeMap::<Option<Area>, f64>::new();
         for (&class, &count) in classes {
-            let (capacity, count) = (f64::from(class.capacity) * unit, count as f64);
-            let taken = class.node.map_or(0.0, |(_, on_node)| capacity / (on_node as f64 * unit).max(1.0));
+            let capacity = f64::from(class.capacity) * unit;
+            let count = count as f64;
+            let taken = class.node.map_or(0.0, |(_, on_node)| {
+                capacity / (on_node as f64 * unit).max(1.0)
+            });
             *served.entry(class.zone).or_default() += taken * count;
-            let share = if matches!(class.node, Some((true, _))) { taken } else { 0.0 };
-            loads.push(Load { class, count, spare: capacity - taken, share });
+            let share = if matches!(class.node, Some((true, _))) {
+                taken
+            } else {
+                0.0
+            };
+            loads.push(Load {
+                class,
+                count,
+                spare: capacity - taken,
+                share,
+            });
         }
         self.fill_zones(&mut loads, &served);
         let left = unassigned(&loads);
-        let spare = loads.iter().map(|load| load.spare * load.count).sum::<f64>().max(NEGLIGIBLE);
-        loads.iter_mut().for_each(|load| load.share += left * load.spare / spare);
+        let spare = loads
+            .iter()
+            .map(|load| load.spare * load.count)
+            .sum::<f64>()
+            .max(NEGLIGIBLE);
+        loads
+            .iter_mut()
+            .for_each(|load| load.share += left * load.spare / spare);
 
-        let largest = loads.iter().map(|load| load.share).fold(NEGLIGIBLE, f64::max);
+        let largest = loads
+            .iter()
+            .map(|load| load.share)
+            .fold(NEGLIGIBLE, f64::max);
         let backends = classes.values().sum::<usize>() as f64;
-        let scale = total.max(backends * f64::from(WEIGHT_DEFAULT)).min(f64::from(u16::MAX) / largest);
-        loads.iter().map(|load| (load.class, (load.share * scale).round() as u16)).collect()
+        let scale = total
+            .max(backends * f64::from(WEIGHT_DEFAULT))
+            .min(f64::from(u16::MAX) / largest);
+        loads
+            .iter()
+            .map(|load| (load.class, (load.share * scale).round() as u16))
+            .collect()
     }
 
     /// Assigns each zone's demand, less what is `served` on its nodes, to its own backends, as far
     /// as they have spare capacity.
     fn fill_zones(&self, loads: &mut [Load], served: &BTreeMap<Option<Area>, f64>) {
-        let (left, mut spare) = (unassigned(loads), BTreeMap::<Option<Area>, f64>::new());
-        loads.iter().for_each(|load| *spare.entry(load.class.zone).or_default() += load.spare * load.count);
+        let left = unassigned(loads);
+        let mut spare = BTreeMap::<Option<Area>, f64>::new();
+        loads
+            .iter()
+            .for_each(|load| *spare.entry(load.class.zone).or_default() += load.spare * load.count);
         for load in loads {
-            let key @ Some(zone) = load.class.zone else { continue };
+            let key @ Some(zone) = load.class.zone else {
+                continue;
+            };
             let demand = (f64::from(zone.nodes) - served[&key]).max(NEGLIGIBLE);
             let taken = load.spare * demand / spare[&key].max(demand);
             load.spare -= taken;
@@ -293,21 +444,36 @@ impl Tiers {
 
 impl View<'_> {
     fn classify(&self, members: &[Member]) -> Vec<Option<Class>> {
-        self.tiers.classify(members, |it| (!self.ejected.contains_key(&it.end())).then(|| self.overlay.weight(it)))
+        self.tiers.classify(members, |it| {
+            (!self.ejected.contains_key(&it.end())).then(|| self.overlay.weight(it))
+        })
     }
 
     /// Some members with their states and weights for the kernel.
     fn backends(&self, members: &[Member]) -> Vec<Backend> {
         let backend = |(member, class): (&Member, Option<Class>)| {
             let backend = member.backend;
-            match (self.ejected.get(&backend.end()), class.and_then(|class| self.weights.get(&class))) {
+            match (
+                self.ejected.get(&backend.end()),
+                class.and_then(|class| self.weights.get(&class)),
+            ) {
                 _ if !member.is_active() => backend,
-                (Some(reason), _) => Backend { state: BackendState::Ejected(*reason), ..backend },
-                (None, None | Some(0)) => Backend { state: BackendState::Standby, ..backend },
+                (Some(reason), _) => Backend {
+                    state: BackendState::Ejected(*reason),
+                    ..backend
+                },
+                (None, None | Some(0)) => Backend {
+                    state: BackendState::Standby,
+                    ..backend
+                },
                 (None, Some(&weight)) => Backend { weight, ..backend },
             }
         };
-        members.iter().zip(self.classify(members)).map(backend).collect()
+        members
+            .iter()
+            .zip(self.classify(members))
+            .map(backend)
+            .collect()
     }
 }
 
@@ -321,7 +487,10 @@ impl Member {
 impl Ord for Member {
     fn cmp(&self, other: &Self) -> Ordering {
         let rest = |it: &Self| (it.backend, it.rank, it.node, it.areas);
-        self.backend.end().cmp(&other.backend.end()).then_with(|| rest(self).cmp(&rest(other)))
+        self.backend
+            .end()
+            .cmp(&other.backend.end())
+            .then_with(|| rest(self).cmp(&rest(other)))
     }
 }
 
@@ -333,7 +502,10 @@ impl PartialOrd for Member {
 
 /// The fraction of this node's connections that no backend has yet.
 fn unassigned(loads: &[Load]) -> f64 {
-    1.0 - loads.iter().map(|load| load.share * load.count).sum::<f64>()
+    1.0 - loads
+        .iter()
+        .map(|load| load.share * load.count)
+        .sum::<f64>()
 }
 
 #[cfg(test)]

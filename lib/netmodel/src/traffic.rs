@@ -32,7 +32,11 @@ pub(crate) enum Policy {
 
 impl Policy {
     pub(crate) fn of(text: Option<&str>) -> Self {
-        if text == Some("Local") { Self::Local } else { Self::Cluster }
+        if text == Some("Local") {
+            Self::Local
+        } else {
+            Self::Cluster
+        }
     }
 }
 
@@ -57,10 +61,15 @@ impl Locality {
     /// Leaves out the zone, which can change.
     pub(crate) fn of(endpoint: &Endpoint, node: &NodeIdentity) -> Self {
         let hints = endpoint.hints.as_ref();
-        let nodes = hints.and_then(|hints| hints.for_nodes.as_deref()).filter(|nodes| !nodes.is_empty());
+        let nodes = hints
+            .and_then(|hints| hints.for_nodes.as_deref())
+            .filter(|nodes| !nodes.is_empty());
         Self {
             local: endpoint.node_name.as_deref() == Some(&node.name),
-            id: endpoint.node_name.as_deref().map_or(NodeId::NONE, NodeId::of),
+            id: endpoint
+                .node_name
+                .as_deref()
+                .map_or(NodeId::NONE, NodeId::of),
             zone: None,
             node: nodes.map(|nodes| nodes.iter().any(|one| one.name == node.name)),
         }
@@ -102,28 +111,41 @@ impl Hints {
         self.backends = self.backends + added.backends - removed.backends;
         self.active = self.active + added.active - removed.active;
         self.remote = self.remote + added.remote - removed.remote;
-        self.missing = [0, 1].map(|level: usize| self.missing[level] + added.missing[level] - removed.missing[level]);
-        self.matching =
-            [0, 1].map(|level: usize| self.matching[level] + added.matching[level] - removed.matching[level]);
+        self.missing = [0, 1].map(|level: usize| {
+            self.missing[level] + added.missing[level] - removed.missing[level]
+        });
+        self.matching = [0, 1].map(|level: usize| {
+            self.matching[level] + added.matching[level] - removed.matching[level]
+        });
         before == (self.level(), self.backends == 0, self.has_active())
     }
 
     /// The candidates that a traffic policy and the hints allow.
-    pub(crate) fn select(&self, policy: Policy, candidates: impl Iterator<Item = (Backend, Locality)>) -> Vec<Backend> {
-        candidates.filter(|one| self.selects(policy, one)).map(|(backend, _)| backend).collect()
+    pub(crate) fn select(
+        &self,
+        policy: Policy,
+        candidates: impl Iterator<Item = (Backend, Locality)>,
+    ) -> Vec<Backend> {
+        candidates
+            .filter(|one| self.selects(policy, one))
+            .map(|(backend, _)| backend)
+            .collect()
     }
 
     pub(crate) fn selects(&self, policy: Policy, (backend, place): &(Backend, Locality)) -> bool {
         match (policy, self.level()) {
             (Policy::Local, _) => place.local,
-            (_, Some(level)) if backend.state == BackendState::Active => [place.node, place.zone][level] == Some(true),
+            (_, Some(level)) if backend.state == BackendState::Active => {
+                [place.node, place.zone][level] == Some(true)
+            }
             _ => true,
         }
     }
 
     /// Whether the hints give no backend to other nodes only.
     pub(crate) fn allow_all(&self) -> bool {
-        self.level().is_none_or(|level| self.matching[level] == self.active)
+        self.level()
+            .is_none_or(|level| self.matching[level] == self.active)
     }
 
     pub(crate) fn has_active(&self) -> bool {

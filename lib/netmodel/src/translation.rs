@@ -29,15 +29,22 @@ impl ServiceTranslation {
 
     /// The mode that a pod's annotations ask for; `None` leaves it to the node.
     pub fn of_pod(annotations: &BTreeMap<String, String>) -> Option<Self> {
-        let has_sidecar = SIDECAR_ANNOTATIONS.iter().any(|key| annotations.contains_key(*key));
-        let chosen = annotations.get(Self::ANNOTATION).and_then(|value| value.parse().ok());
+        let has_sidecar = SIDECAR_ANNOTATIONS
+            .iter()
+            .any(|key| annotations.contains_key(*key));
+        let chosen = annotations
+            .get(Self::ANNOTATION)
+            .and_then(|value| value.parse().ok());
         chosen.or(has_sidecar.then_some(Self::Packet))
     }
 
     /// The mode that a RuntimeClass's handler needs, if any. The sockets of a guest kernel run no
     /// hooks.
     pub fn of_handler(handler: &str) -> Option<Self> {
-        GUEST_KERNEL_HANDLERS.iter().any(|prefix| handler.starts_with(prefix)).then_some(Self::Packet)
+        GUEST_KERNEL_HANDLERS
+            .iter()
+            .any(|prefix| handler.starts_with(prefix))
+            .then_some(Self::Packet)
     }
 }
 
@@ -57,7 +64,9 @@ impl FromStr for ServiceTranslation {
         match text {
             "socket" => Ok(Self::Socket),
             "packet" => Ok(Self::Packet),
-            _ => Err(format!("invalid service translation {text:?}: expected socket or packet")),
+            _ => Err(format!(
+                "invalid service translation {text:?}: expected socket or packet"
+            )),
         }
     }
 }
@@ -68,18 +77,29 @@ mod tests {
 
     #[test]
     fn the_annotation_overrides_the_marks_of_a_mesh() {
-        let (own, istio) = (ServiceTranslation::ANNOTATION, ("sidecar.istio.io/status", "{}"));
+        let own = ServiceTranslation::ANNOTATION;
+        let istio = ("sidecar.istio.io/status", "{}");
         for (annotations, expected) in [
             (vec![("sidecar.istio.io/inject", "false")], None),
             (vec![istio], Some(Packet)),
-            (vec![("linkerd.io/proxy-version", "edge-26.1.1")], Some(Packet)),
+            (
+                vec![("linkerd.io/proxy-version", "edge-26.1.1")],
+                Some(Packet),
+            ),
             (vec![(own, "packet")], Some(Packet)),
             (vec![(own, "socket"), istio], Some(Socket)),
             (vec![(own, "yes"), istio], Some(Packet)),
             (vec![(own, "yes")], None),
         ] {
-            let annotations = annotations.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-            assert_eq!(ServiceTranslation::of_pod(&annotations), expected, "{annotations:?}");
+            let annotations = annotations
+                .into_iter()
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect();
+            assert_eq!(
+                ServiceTranslation::of_pod(&annotations),
+                expected,
+                "{annotations:?}"
+            );
         }
     }
 

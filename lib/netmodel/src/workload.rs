@@ -9,7 +9,9 @@ pub fn workload(pod: &str) -> String {
         lens.contains(&part.len()) && part.chars().all(|character| GENERATED.contains(character))
     };
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    let Some((rest, last)) = pod.rsplit_once('-') else { return pod.to_owned() };
+    let Some((rest, last)) = pod.rsplit_once('-') else {
+        return pod.to_owned();
+    };
     // A StatefulSet's pods are numbered.
     if is_number(last) && !is_generated(last, 5..=5) {
         return rest.to_owned();

@@ -37,7 +37,13 @@ pub fn pause_after(cost: Duration) -> Duration {
 impl Default for Backlog {
     fn default() -> Self {
         let (waiting, paused, updates, marks) = Default::default();
-        Self { queue: FairQueue::new(1), waiting, paused, updates, marks }
+        Self {
+            queue: FairQueue::new(1),
+            waiting,
+            paused,
+            updates,
+            marks,
+        }
     }
 }
 
@@ -49,7 +55,10 @@ impl Backlog {
 
     /// Adds a Service of the current update. The caller avoids duplicates.
     pub fn push(&mut self, service: ObjectName) {
-        self.waiting.entry(service.namespace.clone()).or_default().push_back(self.updates);
+        self.waiting
+            .entry(service.namespace.clone())
+            .or_default()
+            .push_back(self.updates);
         self.queue.push(&service.namespace.clone(), service);
     }
 
@@ -65,7 +74,11 @@ impl Backlog {
         let ended = self.paused.extract_if(.., |(until, ..)| *until <= now);
         ended.for_each(|(_, turn, cost)| self.queue.finish(turn, cost));
         let (turn, service) = self.queue.pop()?;
-        if self.waiting.get_mut(&service.namespace).is_some_and(|all| all.pop_front().is_some() && all.is_empty()) {
+        if self
+            .waiting
+            .get_mut(&service.namespace)
+            .is_some_and(|all| all.pop_front().is_some() && all.is_empty())
+        {
             self.waiting.remove(&service.namespace);
         }
         Some((turn, service))
@@ -87,10 +100,16 @@ impl Backlog {
     /// Marks the updates as far as they are written. All Services that were popped must be.
     pub fn mark(&mut self) {
         let oldest = self.waiting.values().filter_map(VecDeque::front).min();
-        while let Some((_, mark)) = self.marks.pop_front_if(|(number, _)| oldest.is_none_or(|it| *number < *it)) {
+        while let Some((_, mark)) = self
+            .marks
+            .pop_front_if(|(number, _)| oldest.is_none_or(|it| *number < *it))
+        {
             mark.done();
         }
-        self.marks.back().into_iter().for_each(|(_, mark)| mark.done_except(self.waiting.keys()));
+        self.marks
+            .back()
+            .into_iter()
+            .for_each(|(_, mark)| mark.done_except(self.waiting.keys()));
     }
 }
 
@@ -104,26 +123,55 @@ mod tests {
 
     #[test]
     fn large_services_delay_neither_the_writes_nor_the_acknowledgement_of_another_namespace() {
-        let (mut backlog, replica, start) = (Backlog::default(), Replica::new("here"), Instant::now());
-        for (namespace, name) in [("large", "a"), ("large", "b"), ("small", "c"), ("small", "d")] {
+        let mut backlog = Backlog::default();
+        let replica = Replica::new("here");
+        let start = Instant::now();
+        for (namespace, name) in [
+            ("large", "a"),
+            ("large", "b"),
+            ("small", "c"),
+            ("small", "d"),
+        ] {
             backlog.push(ObjectName::new(namespace, name));
         }
-        let update = |revision| replica.apply(Vec::new(), &Commit { revision, ..Commit::default() }).unwrap();
+        let update = |revision| {
+            replica
+                .apply(
+                    Vec::new(),
+                    &Commit {
+                        revision,
+                        ..Commit::default()
+                    },
+                )
+                .unwrap()
+        };
         update(7);
         let mut items = replica.reader(&[Kind::Service]).items().skip(2);
-        let Some(Some(Item::End(mark))) = items.next().now_or_never() else { panic!("an empty list has ended") };
+        let Some(Some(Item::End(mark))) = items.next().now_or_never() else {
+            panic!("an empty list has ended")
+        };
         backlog.end(mark);
         let mut written_at = |seconds| {
-            let (now, mut names) = (start + Duration::from_secs(seconds), String::new());
+            let now = start + Duration::from_secs(seconds);
+            let mut names = String::new();
             while let Some((turn, service)) = backlog.pop(now) {
                 let entries = LARGE_SERVICE_ENTRIES - u64::from(service.namespace == "small");
                 backlog.finish(turn, entries, Duration::from_secs(1), now);
                 names.push_str(&service.name);
             }
             backlog.mark();
-            (names, *replica.marked().borrow(), replica.partial().borrow().clone())
+            (
+                names,
+                *replica.marked().borrow(),
+                replica.partial().borrow().clone(),
+            )
         };
-        let partial = |revision| Some(Partial { revision, behind: vec![hash("large")] });
+        let partial = |revision| {
+            Some(Partial {
+                revision,
+                behind: vec![hash("large")],
+            })
+        };
         assert_eq!(written_at(0), ("acd".to_owned(), 0, partial(7)));
         update(8);
         assert_eq!(written_at(2), (String::new(), 0, partial(8)));

@@ -23,7 +23,8 @@ use crate::fallback;
 use crate::replica::Replica;
 use crate::v1::network_client::NetworkClient;
 use crate::v1::{
-    Commit, FindPodRequest, FindPodResponse, FollowRequest, Partial, Phase, WaitRequest, WaitResponse, WakeRequest,
+    Commit, FindPodRequest, FindPodResponse, FollowRequest, Partial, Phase, WaitRequest,
+    WaitResponse, WakeRequest,
 };
 
 /// How long the start, the availability or the termination of a pod waits for other nodes. The pod
@@ -37,7 +38,11 @@ pub const WAKES_MAX: usize = 16;
 
 const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Concurrent waits of a node. Each takes one of its connection's HTTP/2 streams.
-const WAITS: PoolLimits = PoolLimits { permits: 128, tenant_permits: 110, tenant_waiters: usize::MAX };
+const WAITS: PoolLimits = PoolLimits {
+    permits: 128,
+    tenant_permits: 110,
+    tenant_waiters: usize::MAX,
+};
 /// How long after its timeout the response to a wait may arrive.
 const WAIT_SLACK: Duration = Duration::from_millis(500);
 /// The largest part of an update. The last one may list the hashes of all entries.
@@ -108,7 +113,11 @@ impl std::fmt::Debug for Client {
 impl Client {
     /// A client that has not connected yet.
     pub fn new(transport: Transport) -> Self {
-        Self(Arc::new(Shared { transport, waits: FairPool::new(WAITS), is_unsupported: AtomicBool::new(false) }))
+        Self(Arc::new(Shared {
+            transport,
+            waits: FairPool::new(WAITS),
+            is_unsupported: AtomicBool::new(false),
+        }))
     }
 
     /// Keeps a replica up to date, and never returns. While the server is too old for the stream,
@@ -122,7 +131,9 @@ impl Client {
     async fn run_unboxed(&self, replica: &Replica, api: &kube::Client) {
         loop {
             self.follow(replica).await;
-            tracing::info!("the API server has no network stream; using watches until it is upgraded");
+            tracing::info!(
+                "the API server has no network stream; using watches until it is upgraded"
+            );
             self.0.is_unsupported.store(true, Ordering::Relaxed);
             let watching = async {
                 loop {
@@ -144,25 +155,46 @@ impl Client {
             let began = Instant::now();
             match self.stream(sink).await {
                 Err(status) if is_unsupported(&status) => return,
-                Err(status) => tracing::warn!(error = describe(&status), "network stream failed; reconnecting"),
+                Err(status) => tracing::warn!(
+                    error = describe(&status),
+                    "network stream failed; reconnecting"
+                ),
                 Ok(()) => tracing::debug!("network stream ended; reconnecting"),
             }
-            backoff = if began.elapsed() > RETRY_MAX { RETRY_MIN } else { backoff.saturating_mul(2).min(RETRY_MAX) };
-            sleep(skep_clock::fraction(backoff, rand::random_range(50..100), 100)).await;
+            backoff = if began.elapsed() > RETRY_MAX {
+                RETRY_MIN
+            } else {
+                backoff.saturating_mul(2).min(RETRY_MAX)
+            };
+            sleep(skep_clock::fraction(
+                backoff,
+                rand::random_range(50..100),
+                100,
+            ))
+            .await;
         }
     }
 
     /// Waits until the nodes that a pod concerns are ready for its next phase, for at most
     /// `longest` or [`WAIT_MAX`]. `addresses` are those of its sandbox. Returns at once if the
     /// server is too old.
-    pub async fn wait(&self, phase: Phase, pod: &Pod, addresses: &[IpAddr], longest: Duration) -> Waited {
+    pub async fn wait(
+        &self,
+        phase: Phase,
+        pod: &Pod,
+        addresses: &[IpAddr],
+        longest: Duration,
+    ) -> Waited {
         let deadline = Instant::now().plus(longest.min(WAIT_MAX));
         let mut request = WaitRequest {
             phase: phase.into(),
             namespace: pod.namespace().unwrap_or_default(),
             name: pod.name_any(),
             uid: pod.uid().unwrap_or_default(),
-            revision: pod.resource_version().and_then(|text| text.parse().ok()).unwrap_or(0),
+            revision: pod
+                .resource_version()
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0),
             labels: pod.labels().clone(),
             addresses: addresses.iter().map(ToString::to_string).collect(),
             timeout_ms: 0,
@@ -171,12 +203,21 @@ impl Client {
         let attempts = async {
             let _permit = self.0.waits.acquire(&request.namespace).await;
             while self.is_supported() {
-                request.timeout_ms = deadline.duration_since(Instant::now()).as_millis().try_into().unwrap_or(0);
+                request.timeout_ms = deadline
+                    .duration_since(Instant::now())
+                    .as_millis()
+                    .try_into()
+                    .unwrap_or(0);
                 match self.grpc().wait(request.clone()).await {
                     Ok(response) => return response.into_inner(),
                     Err(status) if is_unsupported(&status) => break,
-                    Err(status) if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange) => {
-                        return WaitResponse { problem: describe(&status), has_service: false };
+                    Err(status)
+                        if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange) =>
+                    {
+                        return WaitResponse {
+                            problem: describe(&status),
+                            has_service: false,
+                        };
                     }
                     Err(status) => failure = describe(&status),
                 }
@@ -185,12 +226,17 @@ impl Client {
             WaitResponse::default()
         };
         match timeout_at(deadline.plus(WAIT_SLACK), attempts).await {
-            Ok(WaitResponse { problem, has_service }) => {
-                Waited { problem: (!problem.is_empty()).then_some(problem), has_service }
-            }
-            Err(_) => {
-                Waited { problem: Some(format!("the API server did not respond: {failure}")), has_service: false }
-            }
+            Ok(WaitResponse {
+                problem,
+                has_service,
+            }) => Waited {
+                problem: (!problem.is_empty()).then_some(problem),
+                has_service,
+            },
+            Err(_) => Waited {
+                problem: Some(format!("the API server did not respond: {failure}")),
+                has_service: false,
+            },
         }
     }
 
@@ -201,7 +247,13 @@ impl Client {
 
     /// Looks up a pod of the cluster. `None` if the server does not respond in time.
     pub async fn find_pod(&self, request: FindPodRequest) -> Option<FindPodResponse> {
-        Some(timeout(FIND_TIMEOUT, self.grpc().find_pod(request)).await.ok()?.ok()?.into_inner())
+        Some(
+            timeout(FIND_TIMEOUT, self.grpc().find_pod(request))
+                .await
+                .ok()?
+                .ok()?
+                .into_inner(),
+        )
     }
 
     /// Reports a connection that waits for a Service to wake. Returns whether the policies would
@@ -211,7 +263,10 @@ impl Client {
     /// The server is unreachable or busy, or does not know the Service or the client yet.
     pub async fn wake(&self, request: WakeRequest) -> Result<bool, Status> {
         let response = timeout(WAKE_TIMEOUT, self.grpc().wake(request)).await;
-        Ok(response.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner().is_allowed)
+        Ok(response
+            .map_err(|_| Status::deadline_exceeded("timed out"))??
+            .into_inner()
+            .is_allowed)
     }
 
     fn grpc(&self) -> NetworkClient<Transport> {
@@ -233,18 +288,32 @@ impl Client {
         // Acknowledgements begin after the first update. Earlier marks may be of another history.
         let (begin, begun) = tokio::sync::oneshot::channel::<Marks>();
         let later = stream::once(begun).flat_map(|marks| stream::iter(marks).flat_map(acks));
-        let requests =
-            stream::iter([FollowRequest { revision, digest, partial: None, accepts_patches: true }]).chain(later);
+        let requests = stream::iter([FollowRequest {
+            revision,
+            digest,
+            partial: None,
+            accepts_patches: true,
+        }])
+        .chain(later);
         let opened = timeout(OPEN_TIMEOUT, self.grpc().follow(requests)).await;
-        let mut updates = opened.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner();
-        let (mut entries, mut begin) = (Vec::new(), Some(begin));
+        let mut updates = opened
+            .map_err(|_| Status::deadline_exceeded("timed out"))??
+            .into_inner();
+        let mut entries = Vec::new();
+        let mut begin = Some(begin);
         while let Some(mut update) = updates.message().await? {
             entries.append(&mut update.entries);
-            let Some(commit) = update.commit else { continue };
+            let Some(commit) = update.commit else {
+                continue;
+            };
             let applied = sink.apply(std::mem::take(&mut entries), &commit);
             applied.map_err(|error| Status::data_loss(error.to_string()))?;
             if let Some(begin) = begin.take() {
-                tracing::debug!(from = revision, to = commit.revision, "network stream opened");
+                tracing::debug!(
+                    from = revision,
+                    to = commit.revision,
+                    "network stream opened"
+                );
                 let _ended = begin.send((sink.marked(), sink.partial()));
             }
         }
@@ -276,5 +345,8 @@ fn is_unsupported(status: &Status) -> bool {
 /// The message of a status, and its root cause.
 fn describe(status: &Status) -> String {
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
-    causes.last().map_or_else(|| status.message().to_owned(), |cause| format!("{}: {cause}", status.message()))
+    causes.last().map_or_else(
+        || status.message().to_owned(),
+        |cause| format!("{}: {cause}", status.message()),
+    )
 }

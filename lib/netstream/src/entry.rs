@@ -19,7 +19,10 @@ pub struct Key {
 impl Key {
     /// The key of an object.
     pub fn new(kind: Kind, name: ObjectName) -> Self {
-        Self { kind: kind.into(), name }
+        Self {
+            kind: kind.into(),
+            name,
+        }
     }
 
     /// Whether all nodes get the entry.
@@ -30,9 +33,25 @@ impl Key {
     /// The entry with this key. Without a value, it is a deletion.
     pub fn entry(&self, value: Option<Bytes>, revision: u64) -> Entry {
         let ObjectName { namespace, name } = self.name.clone();
-        let parts = |value| [&self.kind.to_be_bytes()[..], namespace.as_bytes(), name.as_bytes(), value].join(&0);
+        let parts = |value| {
+            [
+                &self.kind.to_be_bytes()[..],
+                namespace.as_bytes(),
+                name.as_bytes(),
+                value,
+            ]
+            .join(&0)
+        };
         let hash = value.as_deref().map_or(0, |value| hash(parts(value)));
-        Entry { kind: self.kind, namespace, name, value, hash, revision, ..Entry::default() }
+        Entry {
+            kind: self.kind,
+            namespace,
+            name,
+            value,
+            hash,
+            revision,
+            ..Entry::default()
+        }
     }
 }
 
@@ -41,5 +60,9 @@ impl Key {
 pub fn hash(bytes: impl AsRef<[u8]>) -> u64 {
     let mut context = Context::new(&SHA256);
     context.update(bytes.as_ref());
-    context.finish().as_ref().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
+    context
+        .finish()
+        .as_ref()
+        .first_chunk()
+        .map_or(0, |first| u64::from_be_bytes(*first))
 }

@@ -69,9 +69,16 @@ async fn follow_watches_unboxed(client: &kube::Client, replica: &Replica, pod_ra
 
 /// Returns when a watch has to list again. The replica changes only after all kinds are listed,
 /// because a namespace without its policies would leave new pods open.
-pub(crate) async fn watch(client: &kube::Client, replica: &Replica, pod_ranges: &[IpNet], has_crds: bool) {
+pub(crate) async fn watch(
+    client: &kube::Client,
+    replica: &Replica,
+    pod_ranges: &[IpNet],
+    has_crds: bool,
+) {
     let mut events = select_all([
-        objects(client, |it: Namespace| Object::Namespace(it.name_any(), it.labels().clone())),
+        objects(client, |it: Namespace| {
+            Object::Namespace(it.name_any(), it.labels().clone())
+        }),
         objects(client, |it| Object::Node(Box::new(it))),
         objects(client, |it: Service| Object::Other(it.entry())),
         objects(client, |it: EndpointSlice| Object::Other(it.entry())),
@@ -80,21 +87,31 @@ pub(crate) async fn watch(client: &kube::Client, replica: &Replica, pod_ranges: 
     ]);
     if has_crds {
         events.push(objects(client, |it| Object::ClusterPolicy(Box::new(it))));
-        events.push(objects(client, |it: NodeNetworkPolicy| Object::ClusterPolicy(Box::new(it.0.for_nodes(&[])))));
+        events.push(objects(client, |it: NodeNetworkPolicy| {
+            Object::ClusterPolicy(Box::new(it.0.for_nodes(&[])))
+        }));
     }
-    let mut resolver =
-        Resolver { own: replica.node().to_owned(), pod_ranges: pod_ranges.to_vec(), ..Resolver::default() };
-    let (mut unlisted, mut listed) = (events.len(), HashMap::<_, Entry>::new());
+    let mut resolver = Resolver {
+        own: replica.node().to_owned(),
+        pod_ranges: pod_ranges.to_vec(),
+        ..Resolver::default()
+    };
+    let mut unlisted = events.len();
+    let mut listed = HashMap::<_, Entry>::new();
     while let Some((is_relist, event)) = events.next().await {
         let entries = match event {
             _ if is_relist => return,
-            Event::Apply(object) | Event::InitApply(object) => resolver.update(object, true, unlisted == 0),
+            Event::Apply(object) | Event::InitApply(object) => {
+                resolver.update(object, true, unlisted == 0)
+            }
             Event::Delete(object) => resolver.update(object, false, unlisted == 0),
             Event::Init => continue,
             Event::InitDone => {
                 unlisted -= 1;
                 if unlisted == 0 {
-                    let all = std::mem::take(&mut listed).into_values().chain(resolver.selecting_nodes());
+                    let all = std::mem::take(&mut listed)
+                        .into_values()
+                        .chain(resolver.selecting_nodes());
                     replica.load(&all.collect::<Vec<_>>(), true);
                 }
                 continue;
@@ -102,13 +119,20 @@ pub(crate) async fn watch(client: &kube::Client, replica: &Replica, pod_ranges: 
         };
         match unlisted {
             0 => replica.load(&entries, false),
-            _ => listed.extend(entries.into_iter().map(|it| ((it.kind, it.namespace.clone(), it.name.clone()), it))),
+            _ => listed.extend(
+                entries
+                    .into_iter()
+                    .map(|it| ((it.kind, it.namespace.clone(), it.name.clone()), it)),
+            ),
         }
     }
 }
 
 /// The events of a kind, and whether each begins a list that replaces earlier events.
-fn objects<K>(client: &kube::Client, reduce: fn(K) -> Object) -> BoxStream<'static, (bool, Event<Object>)>
+fn objects<K>(
+    client: &kube::Client,
+    reduce: fn(K) -> Object,
+) -> BoxStream<'static, (bool, Event<Object>)>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
@@ -116,14 +140,18 @@ where
     let convert = move |event: Event<Arc<K>>| {
         let event = match event {
             Event::Init => return (has_events, Event::Init),
-            Event::Apply(object) | Event::InitApply(object) => Event::Apply(reduce(Arc::unwrap_or_clone(object))),
+            Event::Apply(object) | Event::InitApply(object) => {
+                Event::Apply(reduce(Arc::unwrap_or_clone(object)))
+            }
             Event::Delete(object) => Event::Delete(reduce(Arc::unwrap_or_clone(object))),
             Event::InitDone => Event::InitDone,
         };
         has_events = true;
         (false, event)
     };
-    skep_informer::watch(client, Config::default()).map(convert).boxed()
+    skep_informer::watch(client, Config::default())
+        .map(convert)
+        .boxed()
 }
 
 impl Resolver {
@@ -147,18 +175,34 @@ impl Resolver {
                 node.entry()
             }
             Object::ClusterPolicy(policy) => {
-                let (name, entry, had_policies) = (policy.name_any(), self.policy(&policy), self.has_policies());
+                let name = policy.name_any();
+                let entry = self.policy(&policy);
+                let had_policies = self.has_policies();
                 if exists && policy.has_domains() {
-                    tracing::warn!(policy = name, "domainNames requires Skep's DNS server; these peers allow nothing");
+                    tracing::warn!(
+                        policy = name,
+                        "domainNames requires Skep's DNS server; these peers allow nothing"
+                    );
                 }
                 set(&mut self.policies, name, exists.then_some(*policy));
                 if had_policies != self.has_policies() {
-                    entries.extend(self.namespaces.iter().map(|(name, labels)| self.namespace(name, labels)));
+                    entries.extend(
+                        self.namespaces
+                            .iter()
+                            .map(|(name, labels)| self.namespace(name, labels)),
+                    );
                 }
                 entry
             }
         };
-        entries.push(if exists { entry } else { Entry { value: None, ..entry } });
+        entries.push(if exists {
+            entry
+        } else {
+            Entry {
+                value: None,
+                ..entry
+            }
+        });
         entries
     }
 
@@ -173,14 +217,27 @@ impl Resolver {
     }
 
     fn selecting_nodes(&self) -> impl Iterator<Item = Entry> {
-        self.policies.values().filter(|policy| policy.selects_nodes()).map(|policy| self.policy(policy))
+        self.policies
+            .values()
+            .filter(|policy| policy.selects_nodes())
+            .map(|policy| self.policy(policy))
     }
 
     /// A NodeNetworkPolicy for other nodes has no value.
     fn policy(&self, policy: &ClusterNetworkPolicy) -> Entry {
-        let is_subject = self.nodes.get(&self.own).is_some_and(|(labels, _)| policy.has_subject_node(labels));
+        let is_subject = self
+            .nodes
+            .get(&self.own)
+            .is_some_and(|(labels, _)| policy.has_subject_node(labels));
         let entry = policy.with_nodes(self.nodes.values()).entry();
-        if is_subject || !policy.is_for_nodes() { entry } else { Entry { value: None, ..entry } }
+        if is_subject || !policy.is_for_nodes() {
+            entry
+        } else {
+            Entry {
+                value: None,
+                ..entry
+            }
+        }
     }
 }
 
@@ -220,30 +277,68 @@ mod tests {
 
     fn policy() -> ClusterNetworkPolicy {
         let edge = json!({"nodes": {"matchLabels": {"role": "edge"}}});
-        let spec = json!({"tier": "Admin", "subject": edge, "egress": [{"action": "Deny", "to": [edge]}]});
+        let spec =
+            json!({"tier": "Admin", "subject": edge, "egress": [{"action": "Deny", "to": [edge]}]});
         serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()
     }
 
     #[test]
     fn a_node_policy_follows_the_labels_of_its_subject_and_its_peers() {
-        let mut resolver = Resolver { own: "n1".to_owned(), ..Resolver::default() };
-        resolver.update(Object::ClusterPolicy(Box::new(policy().for_nodes(&[]))), true, true);
-        for (number, role, peers) in [(2, "edge", None), (1, "edge", Some(2)), (2, "db", Some(1)), (1, "db", None)] {
-            let node = json!({"metadata": {"name": format!("n{number}"), "labels": {"role": role}},
-                "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}]}});
-            let entries = resolver.update(Object::Node(Box::new(skep_codec::from_value(node).unwrap())), true, true);
-            let current = entries[0].value.as_ref().map(|value| ClusterNetworkPolicy::from_value(value, "n1").unwrap());
-            assert_eq!(current.map(|it| format!("{it:?}").matches("/32").count()), peers, "{number} {role}");
+        let mut resolver = Resolver {
+            own: "n1".to_owned(),
+            ..Resolver::default()
+        };
+        resolver.update(
+            Object::ClusterPolicy(Box::new(policy().for_nodes(&[]))),
+            true,
+            true,
+        );
+        for (number, role, peers) in [
+            (2, "edge", None),
+            (1, "edge", Some(2)),
+            (2, "db", Some(1)),
+            (1, "db", None),
+        ] {
+            let node = json!({
+                "metadata": {"name": format!("n{number}"), "labels": {"role": role}},
+                "status": {
+                    "addresses": [{
+                        "type": "InternalIP",
+                        "address": format!("192.0.2.{number}"),
+                    }],
+                },
+            });
+            let entries = resolver.update(
+                Object::Node(Box::new(skep_codec::from_value(node).unwrap())),
+                true,
+                true,
+            );
+            let current = entries[0]
+                .value
+                .as_ref()
+                .map(|value| ClusterNetworkPolicy::from_value(value, "n1").unwrap());
+            assert_eq!(
+                current.map(|it| format!("{it:?}").matches("/32").count()),
+                peers,
+                "{number} {role}"
+            );
         }
     }
 
     #[test]
     fn unknown_pods_are_closed_while_there_is_a_cluster_policy() {
         let mut resolver = Resolver::default();
-        resolver.update(Object::Namespace("shop".to_owned(), Labels::new()), true, true);
+        resolver.update(
+            Object::Namespace("shop".to_owned(), Labels::new()),
+            true,
+            true,
+        );
         for exists in [true, false] {
             let entries = resolver.update(Object::ClusterPolicy(Box::new(policy())), exists, true);
-            assert_eq!(entries[0].value, Some(namespace_value(&Labels::new(), exists)));
+            assert_eq!(
+                entries[0].value,
+                Some(namespace_value(&Labels::new(), exists))
+            );
         }
     }
 }

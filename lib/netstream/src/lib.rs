@@ -35,7 +35,9 @@ pub use backlog::{Backlog, pause_after};
 pub use client::{Client, Diverged, Sink, Transport, WAIT_MAX, WAKES_MAX, Waited};
 pub use entry::{Key, hash};
 pub use fallback::follow_watches;
-pub use object::{PEER_ADDRESSES_MAX, Streamed, host_ports, namespace_value, peer_addresses, set_pod_ranges};
+pub use object::{
+    PEER_ADDRESSES_MAX, Streamed, host_ports, namespace_value, peer_addresses, set_pod_ranges,
+};
 pub use partial::BEHIND_NAMESPACES_MAX;
 pub use reader::{Item, Mark, Reader};
 pub use replica::Replica;
@@ -44,7 +46,12 @@ pub use replica::Replica;
 pub const NODE_FEATURE: &str = "SkepNetworkStream";
 
 /// The gRPC service and its messages.
-#[allow(missing_docs, clippy::all, clippy::arithmetic_side_effects, reason = "generated")]
+#[allow(
+    missing_docs,
+    clippy::all,
+    clippy::arithmetic_side_effects,
+    reason = "generated"
+)]
 pub mod v1 {
     tonic::include_proto!("skep.network.v1");
 }

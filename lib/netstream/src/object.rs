@@ -12,8 +12,9 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{
-    Container, ContainerPort, LoadBalancerIngress, LoadBalancerStatus, Namespace, Node, NodeAddress, NodeCondition,
-    NodeSpec, NodeStatus, Pod, PodIP, PodSpec, PodStatus, Service, ServicePort, ServiceSpec, ServiceStatus,
+    Container, ContainerPort, LoadBalancerIngress, LoadBalancerStatus, Namespace, Node,
+    NodeAddress, NodeCondition, NodeSpec, NodeStatus, Pod, PodIP, PodSpec, PodStatus, Service,
+    ServicePort, ServiceSpec, ServiceStatus,
 };
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointPort, EndpointSlice, ForNode, ForZone,
@@ -25,8 +26,8 @@ use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_netmodel::{
-    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, NodeId, ON_OTHER_NODE, ObjectName, WEIGHTS, WIREGUARD_KEYS,
-    WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
+    AUDIT, ClusterNetworkPolicy, HAS_POLICIES, NodeId, ON_OTHER_NODE, ObjectName, WEIGHTS,
+    WIREGUARD_KEYS, WIREGUARD_POD_RANGES, WIREGUARD_ROTATE,
 };
 
 use crate::entry::{Key, hash};
@@ -68,15 +69,32 @@ pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static
 
     /// The object's entry, with its resource version as revision.
     fn entry(&self) -> Entry {
-        let key = Key::new(Self::STREAM_KIND, ObjectName::new(self.namespace().unwrap_or_default(), self.name_any()));
-        let revision = self.meta().resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
-        let time = self.annotations().get(TRIGGER_TIME).and_then(|text| text.parse::<jiff::Timestamp>().ok());
-        Entry { trigger_time_us: time.map_or(0, |time| time.as_microsecond()), ..key.entry(self.value(), revision) }
+        let key = Key::new(
+            Self::STREAM_KIND,
+            ObjectName::new(self.namespace().unwrap_or_default(), self.name_any()),
+        );
+        let revision = self
+            .meta()
+            .resource_version
+            .as_deref()
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(0);
+        let time = self
+            .annotations()
+            .get(TRIGGER_TIME)
+            .and_then(|text| text.parse::<jiff::Timestamp>().ok());
+        Entry {
+            trigger_time_us: time.map_or(0, |time| time.as_microsecond()),
+            ..key.entry(self.value(), revision)
+        }
     }
 
     /// The object of an entry. For a deletion, it has only a name. Its UID is made of its key.
     fn from_entry(entry: &Entry, node: &str) -> Option<Self> {
-        let mut object = entry.value.as_ref().map_or_else(|| Some(Self::default()), |it| Self::from_value(it, node))?;
+        let mut object = entry
+            .value
+            .as_ref()
+            .map_or_else(|| Some(Self::default()), |it| Self::from_value(it, node))?;
         let meta = object.meta_mut();
         meta.uid = Some(format!("{}/{}/{}", entry.kind, entry.namespace, entry.name));
         (meta.namespace, meta.name) = (filled(entry.namespace.clone()), Some(entry.name.clone()));
@@ -84,7 +102,9 @@ pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static
         if let Ok(time) = jiff::Timestamp::from_microsecond(entry.trigger_time_us)
             && entry.trigger_time_us != 0
         {
-            object.annotations_mut().insert(TRIGGER_TIME.to_owned(), time.to_string());
+            object
+                .annotations_mut()
+                .insert(TRIGGER_TIME.to_owned(), time.to_string());
         }
         Some(object)
     }
@@ -92,14 +112,22 @@ pub trait Streamed: Resource<DynamicType = ()> + Default + Send + Sync + 'static
 
 /// The value of a Namespace's entry.
 pub fn namespace_value(labels: &BTreeMap<String, String>, has_policies: bool) -> Bytes {
-    v1::Namespace { labels: labels.clone(), has_policies }.encode_to_vec().into()
+    v1::Namespace {
+        labels: labels.clone(),
+        has_policies,
+    }
+    .encode_to_vec()
+    .into()
 }
 
 /// Adds the ranges of all pod CIDRs to a Node that uses WireGuard. A node cannot set them itself.
 pub fn set_pod_ranges(node: &mut Node, ranges: &[IpNet]) {
     let annotations = node.annotations_mut();
     annotations.remove(WIREGUARD_POD_RANGES);
-    if WIREGUARD_KEYS.iter().any(|slot| annotations.contains_key(*slot)) {
+    if WIREGUARD_KEYS
+        .iter()
+        .any(|slot| annotations.contains_key(*slot))
+    {
         let ranges: Vec<String> = ranges.iter().map(ToString::to_string).collect();
         annotations.insert(WIREGUARD_POD_RANGES.to_owned(), ranges.join(","));
     }
@@ -107,17 +135,30 @@ pub fn set_pod_ranges(node: &mut Node, ranges: &[IpNet]) {
 
 /// The addresses for which a Node stands as the peer of a policy.
 pub fn peer_addresses(node: &Node) -> Vec<IpAddr> {
-    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    all.filter_map(|one| one.address.parse().ok()).take(PEER_ADDRESSES_MAX).collect()
+    let all = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
+    all.filter_map(|one| one.address.parse().ok())
+        .take(PEER_ADDRESSES_MAX)
+        .collect()
 }
 
 /// The host ports in a pod's entry.
 pub fn host_ports(spec: &PodSpec) -> impl Iterator<Item = v1::Port> {
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    containers.flat_map(|one| one.ports.iter().flatten()).filter_map(|one| {
-        let host_port = one.host_port.filter(|number| *number != 0)?;
-        Some(v1::Port { host_port, ..port(None, one.protocol.as_ref(), one.container_port) })
-    })
+    let containers = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten());
+    containers
+        .flat_map(|one| one.ports.iter().flatten())
+        .filter_map(|one| {
+            let host_port = one.host_port.filter(|number| *number != 0)?;
+            Some(v1::Port {
+                host_port,
+                ..port(None, one.protocol.as_ref(), one.container_port)
+            })
+        })
 }
 
 impl Streamed for Namespace {
@@ -128,10 +169,17 @@ impl Streamed for Namespace {
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        let v1::Namespace { labels, has_policies } = v1::Namespace::decode(value).ok()?;
+        let v1::Namespace {
+            labels,
+            has_policies,
+        } = v1::Namespace::decode(value).ok()?;
         let annotations = has_policies.then(|| [(HAS_POLICIES.to_owned(), String::new())].into());
         Some(Self {
-            metadata: ObjectMeta { labels: Some(labels), annotations, ..Default::default() },
+            metadata: ObjectMeta {
+                labels: Some(labels),
+                annotations,
+                ..Default::default()
+            },
             ..Self::default()
         })
     }
@@ -141,34 +189,73 @@ impl Streamed for Node {
     const STREAM_KIND: Kind = Kind::Node;
 
     fn value(&self) -> Option<Bytes> {
-        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
-        let addresses = status.iter().flat_map(|status| status.addresses.iter().flatten());
-        let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let listed = spec.and_then(|spec| spec.pod_cidrs.clone()).filter(|cidrs| !cidrs.is_empty());
-        let annotations = WIREGUARD_KEYS.into_iter().chain([WIREGUARD_ROTATE, WIREGUARD_POD_RANGES]);
+        let spec = self.spec.as_ref();
+        let status = self.status.as_ref();
+        let addresses = status
+            .iter()
+            .flat_map(|status| status.addresses.iter().flatten());
+        let mut conditions = status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
+        let listed = spec
+            .and_then(|spec| spec.pod_cidrs.clone())
+            .filter(|cidrs| !cidrs.is_empty());
+        let annotations = WIREGUARD_KEYS
+            .into_iter()
+            .chain([WIREGUARD_ROTATE, WIREGUARD_POD_RANGES]);
         let annotation = |key| self.annotations().get(key).map(cut);
         let node = v1::Node {
-            addresses: ips(addresses.filter(|one| one.type_ == INTERNAL_IP).map(|one| &one.address)),
-            pod_cidrs: short(
-                listed.unwrap_or_else(|| spec.and_then(|spec| spec.pod_cidr.clone()).into_iter().collect()),
-            ),
+            addresses: ips(addresses
+                .filter(|one| one.type_ == INTERNAL_IP)
+                .map(|one| &one.address)),
+            pod_cidrs: short(listed.unwrap_or_else(|| {
+                spec.and_then(|spec| spec.pod_cidr.clone())
+                    .into_iter()
+                    .collect()
+            })),
             is_ready: conditions.any(|one| one.type_ == "Ready" && one.status == "True"),
-            annotations: annotations.filter_map(|key| Some((key.to_owned(), annotation(key)?))).collect(),
+            annotations: annotations
+                .filter_map(|key| Some((key.to_owned(), annotation(key)?)))
+                .collect(),
             zone: self.labels().get(skep_netmodel::ZONE).map(cut),
         };
         Some(node.encode_to_vec().into())
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        let v1::Node { addresses, pod_cidrs, is_ready, annotations, zone } = v1::Node::decode(value).ok()?;
+        let v1::Node {
+            addresses,
+            pod_cidrs,
+            is_ready,
+            annotations,
+            zone,
+        } = v1::Node::decode(value).ok()?;
         let labels = zone.map(|zone| [(skep_netmodel::ZONE.to_owned(), zone)].into());
-        let addresses = addresses.into_iter().map(|address| NodeAddress { address, type_: INTERNAL_IP.to_owned() });
-        let ready = NodeCondition { type_: "Ready".to_owned(), status: "True".to_owned(), ..Default::default() };
+        let addresses = addresses.into_iter().map(|address| NodeAddress {
+            address,
+            type_: INTERNAL_IP.to_owned(),
+        });
+        let ready = NodeCondition {
+            type_: "Ready".to_owned(),
+            status: "True".to_owned(),
+            ..Default::default()
+        };
         let conditions = is_ready.then(|| vec![ready]);
         Some(Self {
-            spec: Some(NodeSpec { pod_cidrs: Some(pod_cidrs), ..NodeSpec::default() }),
-            status: Some(NodeStatus { addresses: Some(addresses.collect()), conditions, ..NodeStatus::default() }),
-            metadata: ObjectMeta { labels, annotations: Some(annotations), ..ObjectMeta::default() },
+            spec: Some(NodeSpec {
+                pod_cidrs: Some(pod_cidrs),
+                ..NodeSpec::default()
+            }),
+            status: Some(NodeStatus {
+                addresses: Some(addresses.collect()),
+                conditions,
+                ..NodeStatus::default()
+            }),
+            metadata: ObjectMeta {
+                labels,
+                annotations: Some(annotations),
+                ..ObjectMeta::default()
+            },
         })
     }
 }
@@ -200,18 +287,37 @@ impl Streamed for Service {
                 .map(|(key, value)| (cut(key), cut(value)))
                 .collect()
         };
-        let ingress = self.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+        let ingress = self
+            .status
+            .as_ref()
+            .and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
         let address = |one: &LoadBalancerIngress| {
-            let [ip, ip_mode, hostname] = [&one.ip, &one.ip_mode, &one.hostname].map(|text| text.as_ref().map(cut));
-            LoadBalancerIngress { ip, ip_mode, hostname, ports: None }
+            let [ip, ip_mode, hostname] =
+                [&one.ip, &one.ip_mode, &one.hostname].map(|text| text.as_ref().map(cut));
+            LoadBalancerIngress {
+                ip,
+                ip_mode,
+                hostname,
+                ports: None,
+            }
         };
-        let balancer = ingress.map(|all| LoadBalancerStatus { ingress: Some(all.iter().map(address).collect()) });
-        let status =
-            ServiceStatus { load_balancer: balancer, conditions: skep_netmodel::sleep::Sleep::conditions(self) };
+        let balancer = ingress.map(|all| LoadBalancerStatus {
+            ingress: Some(all.iter().map(address).collect()),
+        });
+        let status = ServiceStatus {
+            load_balancer: balancer,
+            conditions: skep_netmodel::sleep::Sleep::conditions(self),
+        };
         let value = ServiceValue {
             labels: kept(self.labels(), |key| [HEADLESS, PROXY_NAME].contains(&key)),
-            annotations: kept(self.annotations(), |key| key.starts_with(SERVICE_ANNOTATIONS)),
-            created: self.metadata.creation_timestamp.as_ref().map(|time| time.0.as_second()),
+            annotations: kept(self.annotations(), |key| {
+                key.starts_with(SERVICE_ANNOTATIONS)
+            }),
+            created: self
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .map(|time| time.0.as_second()),
             spec: self.spec.clone().map(without_unused),
             status: (status != ServiceStatus::default()).then_some(status),
         };
@@ -219,11 +325,25 @@ impl Streamed for Service {
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        let ServiceValue { labels, annotations, created, spec, status } = skep_codec::from_slice(value).ok()?;
-        let creation_timestamp = created.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok()).map(Time);
-        let (labels, annotations) = (Some(labels), Some(annotations));
+        let ServiceValue {
+            labels,
+            annotations,
+            created,
+            spec,
+            status,
+        } = skep_codec::from_slice(value).ok()?;
+        let creation_timestamp = created
+            .and_then(|seconds| jiff::Timestamp::from_second(seconds).ok())
+            .map(Time);
+        let labels = Some(labels);
+        let annotations = Some(annotations);
         Some(Self {
-            metadata: ObjectMeta { labels, annotations, creation_timestamp, ..Default::default() },
+            metadata: ObjectMeta {
+                labels,
+                annotations,
+                creation_timestamp,
+                ..Default::default()
+            },
             spec,
             status,
         })
@@ -233,12 +353,23 @@ impl Streamed for Service {
 /// Also drops values that equal the defaults that readers assume.
 fn without_unused(spec: ServiceSpec) -> ServiceSpec {
     let unless = |value: Option<String>, default: &str| value.filter(|value| value != default);
-    let port = |port: ServicePort| ServicePort { target_port: None, protocol: unless(port.protocol, "TCP"), ..port };
+    let port = |port: ServicePort| ServicePort {
+        target_port: None,
+        protocol: unless(port.protocol, "TCP"),
+        ..port
+    };
     ServiceSpec {
         // Nodes only ask whether there is one.
-        selector: spec.selector.filter(|selector| !selector.is_empty()).map(|_| [Default::default()].into()),
-        cluster_ips: spec.cluster_ips.filter(|ips| ips != spec.cluster_ip.as_slice()),
-        ports: spec.ports.map(|ports| ports.into_iter().map(port).collect()),
+        selector: spec
+            .selector
+            .filter(|selector| !selector.is_empty())
+            .map(|_| [Default::default()].into()),
+        cluster_ips: spec
+            .cluster_ips
+            .filter(|ips| ips != spec.cluster_ip.as_slice()),
+        ports: spec
+            .ports
+            .map(|ports| ports.into_iter().map(port).collect()),
         type_: unless(spec.type_, "ClusterIP"),
         session_affinity: unless(spec.session_affinity, "None"),
         internal_traffic_policy: unless(spec.internal_traffic_policy, "Cluster"),
@@ -262,11 +393,25 @@ impl Streamed for EndpointSlice {
         let labels = self.labels();
         let ports = self.ports.iter().flatten();
         let slice = v1::Slice {
-            service: labels.get(SERVICE_NAME).filter(|name| !name.is_empty())?.clone(),
+            service: labels
+                .get(SERVICE_NAME)
+                .filter(|name| !name.is_empty())?
+                .clone(),
             is_headless: labels.contains_key(HEADLESS) || labels.contains_key(PROXY_NAME),
-            address_type: if self.address_type == "IPv4" { String::new() } else { self.address_type.clone() },
-            ports: ports.filter_map(|one| Some(port(one.name.as_ref(), one.protocol.as_ref(), one.port?))).collect(),
-            endpoints: self.endpoints.iter().flatten().filter_map(encode_endpoint).collect(),
+            address_type: if self.address_type == "IPv4" {
+                String::new()
+            } else {
+                self.address_type.clone()
+            },
+            ports: ports
+                .filter_map(|one| Some(port(one.name.as_ref(), one.protocol.as_ref(), one.port?)))
+                .collect(),
+            endpoints: self
+                .endpoints
+                .iter()
+                .flatten()
+                .filter_map(encode_endpoint)
+                .collect(),
             weights: self
                 .annotations()
                 .get(WEIGHTS)
@@ -278,12 +423,28 @@ impl Streamed for EndpointSlice {
     }
 
     fn from_value(value: &[u8], node: &str) -> Option<Self> {
-        let v1::Slice { service, is_headless, address_type, ports, endpoints, weights } =
-            v1::Slice::decode(value).ok()?;
+        let v1::Slice {
+            service,
+            is_headless,
+            address_type,
+            ports,
+            endpoints,
+            weights,
+        } = v1::Slice::decode(value).ok()?;
         let annotations = filled(weights).map(|weights| [(WEIGHTS.to_owned(), weights)].into());
         let headless = is_headless.then(|| (HEADLESS.to_owned(), String::new()));
-        let labels = Some([(SERVICE_NAME.to_owned(), service)].into_iter().chain(headless).collect());
-        let port = |v1::Port { name, protocol, number, .. }| EndpointPort {
+        let labels = Some(
+            [(SERVICE_NAME.to_owned(), service)]
+                .into_iter()
+                .chain(headless)
+                .collect(),
+        );
+        let port = |v1::Port {
+                        name,
+                        protocol,
+                        number,
+                        ..
+                    }| EndpointPort {
             name: Some(name),
             protocol: filled(protocol),
             port: Some(number),
@@ -291,28 +452,53 @@ impl Streamed for EndpointSlice {
         };
         let own = hash(node);
         Some(Self {
-            metadata: ObjectMeta { labels, annotations, ..ObjectMeta::default() },
+            metadata: ObjectMeta {
+                labels,
+                annotations,
+                ..ObjectMeta::default()
+            },
             address_type: filled(address_type).unwrap_or_else(|| "IPv4".to_owned()),
             ports: Some(ports.into_iter().map(port).collect()),
-            endpoints: Some(endpoints.into_iter().map(|endpoint| decode_endpoint(endpoint, node, own)).collect()),
+            endpoints: Some(
+                endpoints
+                    .into_iter()
+                    .map(|endpoint| decode_endpoint(endpoint, node, own))
+                    .collect(),
+            ),
         })
     }
 }
 
 /// `None` for an endpoint that gets no traffic, so that adding one changes no entry.
 fn encode_endpoint(endpoint: &Endpoint) -> Option<v1::Endpoint> {
-    let EndpointConditions { ready, serving, terminating } = endpoint.conditions.clone().unwrap_or_default();
+    let EndpointConditions {
+        ready,
+        serving,
+        terminating,
+    } = endpoint.conditions.clone().unwrap_or_default();
     if ready == Some(false) && serving == Some(false) {
         return None;
     }
-    let ip = match endpoint.addresses.first().and_then(|text| text.parse().ok()) {
+    let ip = match endpoint
+        .addresses
+        .first()
+        .and_then(|text| text.parse().ok())
+    {
         Some(IpAddr::V4(ip)) => Bytes::copy_from_slice(&ip.octets()),
         Some(IpAddr::V6(ip)) => Bytes::copy_from_slice(&ip.octets()),
         None => Bytes::new(),
     };
-    let EndpointHints { for_nodes, for_zones } = endpoint.hints.clone().unwrap_or_default();
+    let EndpointHints {
+        for_nodes,
+        for_zones,
+    } = endpoint.hints.clone().unwrap_or_default();
     Some(v1::Endpoint {
-        addresses: endpoint.addresses.iter().skip(usize::from(!ip.is_empty())).map(cut).collect(),
+        addresses: endpoint
+            .addresses
+            .iter()
+            .skip(usize::from(!ip.is_empty()))
+            .map(cut)
+            .collect(),
         ip,
         // Readers take an absent `ready` as true, and then ignore `serving`.
         ready: ready.filter(|ready| !ready),
@@ -328,14 +514,27 @@ fn encode_endpoint(endpoint: &Endpoint) -> Option<v1::Endpoint> {
 /// `own` is the hash of `node`.
 fn decode_endpoint(endpoint: v1::Endpoint, node: &str, own: u64) -> Endpoint {
     let ip = endpoint.address().map(|ip| ip.to_string());
-    let v1::Endpoint { addresses, ready, serving, terminating, hostname, for_zones, for_nodes, .. } = endpoint;
+    let v1::Endpoint {
+        addresses,
+        ready,
+        serving,
+        terminating,
+        hostname,
+        for_zones,
+        for_nodes,
+        ..
+    } = endpoint;
     let hints = (!for_zones.is_empty() || !for_nodes.is_empty()).then(|| EndpointHints {
         for_zones: Some(for_zones.into_iter().map(|name| ForZone { name }).collect()),
         for_nodes: Some(for_nodes.into_iter().map(|name| ForNode { name }).collect()),
     });
     Endpoint {
         addresses: ip.into_iter().chain(addresses).collect(),
-        conditions: Some(EndpointConditions { ready, serving, terminating: Some(terminating) }),
+        conditions: Some(EndpointConditions {
+            ready,
+            serving,
+            terminating: Some(terminating),
+        }),
         node_name: match endpoint.node {
             0 => None,
             id if id == own => Some(node.to_owned()),
@@ -351,7 +550,8 @@ impl v1::Endpoint {
     /// The first address, if it is an IP address.
     pub fn address(&self) -> Option<IpAddr> {
         let v4 = <[u8; 4]>::try_from(&*self.ip).map(IpAddr::from);
-        v4.or_else(|_| <[u8; 16]>::try_from(&*self.ip).map(IpAddr::from)).ok()
+        v4.or_else(|_| <[u8; 16]>::try_from(&*self.ip).map(IpAddr::from))
+            .ok()
     }
 }
 
@@ -359,43 +559,96 @@ impl Streamed for Pod {
     const STREAM_KIND: Kind = Kind::Pod;
 
     fn value(&self) -> Option<Bytes> {
-        let (spec, status) = (self.spec.as_ref()?, self.status.as_ref());
-        let has_ended = matches!(status.and_then(|status| status.phase.as_deref()), Some("Succeeded" | "Failed"));
-        let listed = status.into_iter().flat_map(|status| status.pod_ips.iter().flatten());
+        let spec = self.spec.as_ref()?;
+        let status = self.status.as_ref();
+        let has_ended = matches!(
+            status.and_then(|status| status.phase.as_deref()),
+            Some("Succeeded" | "Failed")
+        );
+        let listed = status
+            .into_iter()
+            .flat_map(|status| status.pod_ips.iter().flatten());
         let mut addresses = ips(listed.map(|one| &one.ip));
         if addresses.is_empty() {
             addresses = ips(status.and_then(|status| status.pod_ip.as_ref()));
         }
         let node = spec.node_name.as_ref().filter(|name| !name.is_empty());
-        if has_ended || spec.host_network == Some(true) || (node.is_none() && addresses.is_empty()) {
+        if has_ended || spec.host_network == Some(true) || (node.is_none() && addresses.is_empty())
+        {
             return None;
         }
         let is_sidecar = |one: &&Container| one.restart_policy.as_deref() == Some("Always");
-        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten().filter(is_sidecar));
-        let named = containers.flat_map(|one| one.ports.iter().flatten()).filter(|one| one.name.is_some());
-        let ports = named.map(|one| port(one.name.as_ref(), one.protocol.as_ref(), one.container_port)).collect();
-        let (labels, node, host_ports) = (self.labels().clone(), node.map_or(0, hash), host_ports(spec).collect());
-        Some(v1::Pod { labels, node, addresses, ports, host_ports }.encode_to_vec().into())
+        let containers = spec
+            .containers
+            .iter()
+            .chain(spec.init_containers.iter().flatten().filter(is_sidecar));
+        let named = containers
+            .flat_map(|one| one.ports.iter().flatten())
+            .filter(|one| one.name.is_some());
+        let ports = named
+            .map(|one| port(one.name.as_ref(), one.protocol.as_ref(), one.container_port))
+            .collect();
+        let labels = self.labels().clone();
+        let node = node.map_or(0, hash);
+        let host_ports = host_ports(spec).collect();
+        Some(
+            v1::Pod {
+                labels,
+                node,
+                addresses,
+                ports,
+                host_ports,
+            }
+            .encode_to_vec()
+            .into(),
+        )
     }
 
     fn from_value(value: &[u8], node: &str) -> Option<Self> {
         let pod = v1::Pod::decode(value).ok()?;
-        let port = |v1::Port { name, protocol, number, host_port }| ContainerPort {
+        let port = |v1::Port {
+                        name,
+                        protocol,
+                        number,
+                        host_port,
+                    }| ContainerPort {
             name: (host_port == 0).then_some(name),
             host_port: (host_port != 0).then_some(host_port),
             protocol: filled(protocol),
             container_port: number,
             ..ContainerPort::default()
         };
-        let ports = Some(pod.ports.into_iter().chain(pod.host_ports).map(port).collect());
-        let (containers, node_name) =
-            (vec![Container { ports, ..Container::default() }], (pod.node == hash(node)).then(|| node.to_owned()));
-        let annotations = node_name.is_none().then(|| [(ON_OTHER_NODE.to_owned(), String::new())].into());
+        let ports = Some(
+            pod.ports
+                .into_iter()
+                .chain(pod.host_ports)
+                .map(port)
+                .collect(),
+        );
+        let containers = vec![Container {
+            ports,
+            ..Container::default()
+        }];
+        let node_name = (pod.node == hash(node)).then(|| node.to_owned());
+        let annotations = node_name
+            .is_none()
+            .then(|| [(ON_OTHER_NODE.to_owned(), String::new())].into());
         let pod_ips = Some(pod.addresses.into_iter().map(|ip| PodIP { ip }).collect());
         Some(Self {
-            metadata: ObjectMeta { labels: Some(pod.labels), annotations, ..ObjectMeta::default() },
-            spec: Some(PodSpec { containers, node_name, ..PodSpec::default() }),
-            status: Some(PodStatus { pod_ips, ..PodStatus::default() }),
+            metadata: ObjectMeta {
+                labels: Some(pod.labels),
+                annotations,
+                ..ObjectMeta::default()
+            },
+            spec: Some(PodSpec {
+                containers,
+                node_name,
+                ..PodSpec::default()
+            }),
+            status: Some(PodStatus {
+                pod_ips,
+                ..PodStatus::default()
+            }),
         })
     }
 }
@@ -411,12 +664,23 @@ struct PolicyValue<S> {
 }
 
 fn encode_policy(spec: &impl Serialize, annotations: &BTreeMap<String, String>) -> Option<Bytes> {
-    serde_json::to_vec(&PolicyValue { spec, audit: annotations.get(AUDIT).map(cut) }).ok().map(Bytes::from)
+    serde_json::to_vec(&PolicyValue {
+        spec,
+        audit: annotations.get(AUDIT).map(cut),
+    })
+    .ok()
+    .map(Bytes::from)
 }
 
 fn decode_policy<S: DeserializeOwned>(value: &[u8]) -> Option<(ObjectMeta, S)> {
     let PolicyValue { spec, audit } = skep_codec::from_slice(value).ok()?;
-    Some((ObjectMeta { annotations: audit.map(|it| [(AUDIT.to_owned(), it)].into()), ..Default::default() }, spec))
+    Some((
+        ObjectMeta {
+            annotations: audit.map(|it| [(AUDIT.to_owned(), it)].into()),
+            ..Default::default()
+        },
+        spec,
+    ))
 }
 
 impl Streamed for NetworkPolicy {
@@ -427,7 +691,10 @@ impl Streamed for NetworkPolicy {
     }
 
     fn from_value(value: &[u8], _: &str) -> Option<Self> {
-        decode_policy(value).map(|(metadata, spec)| Self { metadata, spec: Some(spec) })
+        decode_policy(value).map(|(metadata, spec)| Self {
+            metadata,
+            spec: Some(spec),
+        })
     }
 }
 
@@ -444,8 +711,16 @@ impl Streamed for ClusterNetworkPolicy {
 }
 
 fn port(name: Option<&String>, protocol: Option<&String>, number: i32) -> v1::Port {
-    let protocol = protocol.filter(|protocol| *protocol != "TCP").cloned().unwrap_or_default();
-    v1::Port { name: name.map(cut).unwrap_or_default(), protocol, number, host_port: 0 }
+    let protocol = protocol
+        .filter(|protocol| *protocol != "TCP")
+        .cloned()
+        .unwrap_or_default();
+    v1::Port {
+        name: name.map(cut).unwrap_or_default(),
+        protocol,
+        number,
+        host_port: 0,
+    }
 }
 
 fn cut(text: impl AsRef<str>) -> String {
@@ -459,7 +734,11 @@ fn short(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
 
 /// A short list of the texts that are IP addresses.
 fn ips<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-    short(texts.into_iter().filter(|text| text.parse::<IpAddr>().is_ok()))
+    short(
+        texts
+            .into_iter()
+            .filter(|text| text.parse::<IpAddr>().is_ok()),
+    )
 }
 
 fn filled(text: String) -> Option<String> {

@@ -11,7 +11,10 @@ impl Partial {
     /// A revision that is in force for all namespaces.
     #[must_use]
     pub fn whole(revision: u64) -> Self {
-        Self { revision, behind: Vec::new() }
+        Self {
+            revision,
+            behind: Vec::new(),
+        }
     }
 
     /// The revision in force for the namespace with this [hash](crate::hash), or with `None` for
@@ -33,6 +36,9 @@ impl Partial {
                 return Self::default();
             }
         }
-        Self { revision: self.revision.min(other.revision), ..self }
+        Self {
+            revision: self.revision.min(other.revision),
+            ..self
+        }
     }
 }

@@ -15,34 +15,52 @@ impl Patch {
     /// such as the endpoints of a slice, and refers to the others.
     pub fn between(base: &[u8], value: &[u8]) -> Self {
         let offsets: HashMap<&[u8], u32> = fields(base).collect();
-        let (mut pieces, mut last, mut literal) = (Vec::new(), Piece::default(), Vec::new());
+        let mut pieces = Vec::new();
+        let mut last = Piece::default();
+        let mut literal = Vec::new();
         for (field, _) in fields(value) {
             if literal.is_empty() && base[(last.offset + last.len) as usize..].starts_with(field) {
                 last.len += field.len() as u32;
             } else if let Some(&offset) = offsets.get(field) {
-                pieces.push(Piece { literal: std::mem::take(&mut literal).into(), ..last });
+                pieces.push(Piece {
+                    literal: std::mem::take(&mut literal).into(),
+                    ..last
+                });
                 (last.offset, last.len) = (offset, field.len() as u32);
             } else {
                 literal.extend_from_slice(field);
             }
         }
-        pieces.push(Piece { literal: literal.into(), ..last });
+        pieces.push(Piece {
+            literal: literal.into(),
+            ..last
+        });
         Self { pieces }
     }
 
     fn apply(&self, base: &[u8]) -> Option<Vec<u8>> {
-        self.pieces.iter().try_fold(Vec::with_capacity(base.len()), |mut value, piece| {
-            value.extend_from_slice(base.get(piece.offset as usize..)?.get(..piece.len as usize)?);
-            value.extend_from_slice(&piece.literal);
-            (value.len() <= VALUE_BYTES_MAX).then_some(value)
-        })
+        self.pieces
+            .iter()
+            .try_fold(Vec::with_capacity(base.len()), |mut value, piece| {
+                value.extend_from_slice(
+                    base.get(piece.offset as usize..)?
+                        .get(..piece.len as usize)?,
+                );
+                value.extend_from_slice(&piece.literal);
+                (value.len() <= VALUE_BYTES_MAX).then_some(value)
+            })
     }
 }
 
 /// The entry with a value instead of its patches. `None` if they were made for another base.
 pub(crate) fn expand(key: &Key, entry: &Entry, base: Entry) -> Option<Entry> {
-    let value = entry.patches.iter().try_fold(base.value?, |value, patch| patch.apply(&value).map(Into::into))?;
-    let whole = Entry { trigger_time_us: entry.trigger_time_us, ..key.entry(Some(value), entry.revision) };
+    let value = entry.patches.iter().try_fold(base.value?, |value, patch| {
+        patch.apply(&value).map(Into::into)
+    })?;
+    let whole = Entry {
+        trigger_time_us: entry.trigger_time_us,
+        ..key.entry(Some(value), entry.revision)
+    };
     (whole.hash == entry.hash).then_some(whole)
 }
 
@@ -60,7 +78,8 @@ fn fields(message: &[u8]) -> impl Iterator<Item = (&[u8], u32)> {
 fn skip_field(mut rest: &[u8]) -> Option<&[u8]> {
     const VARINT: usize = 0;
     const LENGTH_DELIMITED: usize = 2;
-    let (tag, number) = (decode_length_delimiter(&mut rest).ok()?, decode_length_delimiter(&mut rest).ok()?);
+    let tag = decode_length_delimiter(&mut rest).ok()?;
+    let number = decode_length_delimiter(&mut rest).ok()?;
     match tag & 7 {
         VARINT => Some(rest),
         LENGTH_DELIMITED => rest.get(number..),
@@ -78,9 +97,14 @@ mod tests {
     #[test]
     fn any_value_is_restored_from_any_base() {
         let parts: [&[u8]; 5] = [b"", b"\x2a\x01a", b"\x2a\x02bc", b"\x10\x01", b"\x2a\x7f"];
-        let all = || (0..125).map(|number| [1, 5, 25].map(|digit| parts[number / digit % 5]).concat());
+        let all =
+            || (0..125).map(|number| [1, 5, 25].map(|digit| parts[number / digit % 5]).concat());
         for (base, value) in all().flat_map(|base| all().map(move |value| (base.clone(), value))) {
-            assert_eq!(Patch::between(&base, &value).apply(&base), Some(value), "{base:?}");
+            assert_eq!(
+                Patch::between(&base, &value).apply(&base),
+                Some(value),
+                "{base:?}"
+            );
         }
     }
 
@@ -88,8 +112,13 @@ mod tests {
     fn a_patch_for_another_base_is_refused() {
         let key = Key::new(Kind::Slice, ObjectName::new("a", "web"));
         let entry = |value: &'static [u8]| key.entry(Some(value.into()), 1);
-        let (base, value) = (b"\x2a\x01a\x2a\x01b", b"\x2a\x01a\x2a\x01c");
-        let patched = Entry { value: None, patches: vec![Patch::between(base, value)], ..entry(value) };
+        let base = b"\x2a\x01a\x2a\x01b";
+        let value = b"\x2a\x01a\x2a\x01c";
+        let patched = Entry {
+            value: None,
+            patches: vec![Patch::between(base, value)],
+            ..entry(value)
+        };
         assert_eq!(expand(&key, &patched, entry(base)), Some(entry(value)));
         assert_eq!(expand(&key, &patched, entry(b"\x2a\x01x")), None);
         assert_eq!(expand(&key, &patched, entry(b"")), None);

@@ -72,7 +72,10 @@ impl Mark {
     pub fn done_except<'a>(&self, namespaces: impl ExactSizeIterator<Item = &'a String>) {
         if namespaces.len() <= BEHIND_NAMESPACES_MAX {
             let Registration { replica, id, .. } = &*self.reader.0;
-            let partial = Partial { revision: self.revision, behind: namespaces.map(hash).collect() };
+            let partial = Partial {
+                revision: self.revision,
+                behind: namespaces.map(hash).collect(),
+            };
             replica.change(|state| state.mark_partial(*id, self.number, partial));
         }
     }
@@ -87,11 +90,13 @@ impl Replica {
     /// The events of one kind, beginning with a list. Acknowledgements do not wait for them. The
     /// stream never ends.
     pub fn events<K: Streamed>(&self) -> Events<K> {
-        let (replica, batches) = (self.clone(), self.register(vec![K::STREAM_KIND], false).batches());
+        let replica = self.clone();
+        let batches = self.register(vec![K::STREAM_KIND], false).batches();
         let events = move |(_, batch): (Reader, Batch)| {
             let replica = replica.clone();
             let events = steps(batch, vec![K::STREAM_KIND]);
-            stream::iter(events).filter_map(move |(_, event)| future::ready(decode(event, replica.node())))
+            stream::iter(events)
+                .filter_map(move |(_, event)| future::ready(decode(event, replica.node())))
         };
         batches.flat_map(events).boxed()
     }
@@ -99,7 +104,11 @@ impl Replica {
     fn register(&self, mut kinds: Vec<Kind>, marks: bool) -> Reader {
         kinds.sort_unstable();
         let id = self.change(|state| state.add_cursor(kinds.clone(), marks));
-        Reader(Arc::new(Registration { replica: self.clone(), kinds, id }))
+        Reader(Arc::new(Registration {
+            replica: self.clone(),
+            kinds,
+            id,
+        }))
     }
 }
 
@@ -108,10 +117,16 @@ impl Reader {
     /// deletions come last. The stream never ends; drop it before the next call.
     pub fn items(&self) -> BoxStream<'static, Item> {
         let items = |(reader, batch): (Reader, Batch)| {
-            let (number, revision, replica) = (batch.number, batch.revision, reader.0.replica.clone());
+            let number = batch.number;
+            let revision = batch.revision;
+            let replica = reader.0.replica.clone();
             let events = steps(batch, reader.0.kinds.clone());
             let events = events.filter_map(move |(kind, event)| item(kind, event, replica.node()));
-            stream::iter(events.chain([Item::End(Mark { reader, number, revision })]))
+            stream::iter(events.chain([Item::End(Mark {
+                reader,
+                number,
+                revision,
+            })]))
         };
         self.clone().batches().flat_map(items).boxed()
     }
@@ -138,15 +153,36 @@ impl Reader {
 /// The events of a batch, with their kinds. Entries are decoded on demand, because all objects of a
 /// list would dominate the daemon's memory.
 fn steps(batch: Batch, kinds: Vec<Kind>) -> impl Iterator<Item = (i32, Event<Entry>)> + Send {
-    let Batch { is_list, mut applied, deleted, revision, .. } = batch;
+    let Batch {
+        is_list,
+        mut applied,
+        deleted,
+        revision,
+        ..
+    } = batch;
     // In a list, Services come after their slices, so that each is computed only once.
     applied.sort_by_key(|(kind, _)| is_list && *kind == i32::from(Kind::Service));
-    let listed: Vec<i32> = kinds.into_iter().filter(|_| is_list).map(i32::from).collect();
-    let apply = if is_list { Event::InitApply } else { Event::Apply };
-    let applied = applied.into_iter().filter_map(move |(kind, entry)| Some((kind, apply(Entry::decode(entry).ok()?))));
-    let deleted = deleted.into_iter().map(move |key| (key.kind, Event::Delete(key.entry(None, revision))));
+    let listed: Vec<i32> = kinds
+        .into_iter()
+        .filter(|_| is_list)
+        .map(i32::from)
+        .collect();
+    let apply = if is_list {
+        Event::InitApply
+    } else {
+        Event::Apply
+    };
+    let applied = applied
+        .into_iter()
+        .filter_map(move |(kind, entry)| Some((kind, apply(Entry::decode(entry).ok()?))));
+    let deleted = deleted
+        .into_iter()
+        .map(move |key| (key.kind, Event::Delete(key.entry(None, revision))));
     let begun = listed.clone().into_iter().map(|kind| (kind, Event::Init));
-    begun.chain(applied).chain(deleted).chain(listed.into_iter().map(|kind| (kind, Event::InitDone)))
+    begun
+        .chain(applied)
+        .chain(deleted)
+        .chain(listed.into_iter().map(|kind| (kind, Event::InitDone)))
 }
 
 fn item(kind: i32, event: Event<Entry>, node: &str) -> Option<Item> {
@@ -166,8 +202,16 @@ fn decode<K: Streamed>(event: Event<Entry>, node: &str) -> Option<Event<Arc<K>>>
     let object = |entry: Entry| {
         let object = K::from_entry(&entry, node);
         if object.is_none() {
-            let (kind, Entry { namespace, name, .. }) = (K::kind(&()), entry);
-            tracing::error!(%kind, namespace, name, "failed to decode an entry of the network stream; ignoring it");
+            let kind = K::kind(&());
+            let Entry {
+                namespace, name, ..
+            } = entry;
+            tracing::error!(
+                %kind,
+                namespace,
+                name,
+                "failed to decode an entry of the network stream; ignoring it"
+            );
         }
         object.map(Arc::new)
     };

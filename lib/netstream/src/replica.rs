@@ -85,9 +85,13 @@ impl Cursor {
     fn partial(&self, revision: u64) -> Partial {
         match self.partial.clone() {
             Some((number, partial))
-                if number == self.taken && self.pending.as_ref().is_some_and(BTreeSet::is_empty) =>
+                if number == self.taken
+                    && self.pending.as_ref().is_some_and(BTreeSet::is_empty) =>
             {
-                Partial { revision, ..partial }
+                Partial {
+                    revision,
+                    ..partial
+                }
             }
             Some((_, partial)) => partial,
             None => Partial::whole(self.marked),
@@ -103,13 +107,22 @@ impl Replica {
     /// An empty replica for the node with this name. Readers get nothing before the first update.
     pub fn new(node: &str) -> Self {
         let (state, marked, partial) = Default::default();
-        Self(Arc::new(Shared { node: node.to_owned(), state, marked, partial }))
+        Self(Arc::new(Shared {
+            node: node.to_owned(),
+            state,
+            marked,
+            partial,
+        }))
     }
 
     /// Whether the readers of a kind have written a revision to the kernel.
     pub fn has_marked(&self, kind: Kind, revision: u64) -> bool {
         let is_behind = |cursor: &Cursor| !cursor.is_settled() && cursor.marked < revision;
-        !self.state().cursors.values().any(|cursor| cursor.marks && cursor.kinds.contains(&kind) && is_behind(cursor))
+        !self
+            .state()
+            .cursors
+            .values()
+            .any(|cursor| cursor.marks && cursor.kinds.contains(&kind) && is_behind(cursor))
     }
 
     pub(crate) fn node(&self) -> &str {
@@ -124,21 +137,39 @@ impl Replica {
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let changed = change(&mut state);
-        let unsettled = state.cursors.values().filter(|cursor| cursor.marks && !cursor.is_settled());
+        let unsettled = state
+            .cursors
+            .values()
+            .filter(|cursor| cursor.marks && !cursor.is_settled());
         let revision = state.revision.unwrap_or(0);
-        let marked = unsettled.clone().map(|cursor| cursor.marked).fold(revision, u64::min);
-        let partial = unsettled.map(|cursor| cursor.partial(revision)).fold(Partial::whole(revision), Partial::and);
+        let marked = unsettled
+            .clone()
+            .map(|cursor| cursor.marked)
+            .fold(revision, u64::min);
+        let partial = unsettled
+            .map(|cursor| cursor.partial(revision))
+            .fold(Partial::whole(revision), Partial::and);
         let partial = (partial.revision > marked).then_some(partial);
-        self.0.marked.send_if_modified(|it| std::mem::replace(it, marked) != marked);
-        self.0.partial.send_if_modified(|it| std::mem::replace(it, partial) != *it);
+        self.0
+            .marked
+            .send_if_modified(|it| std::mem::replace(it, marked) != marked);
+        self.0
+            .partial
+            .send_if_modified(|it| std::mem::replace(it, partial) != *it);
         changed
     }
 
     /// Applies entries from another source than the stream. With `is_all`, all others are dropped.
     pub(crate) fn load(&self, entries: &[Entry], is_all: bool) {
         let none = is_all.then(Hashes::default);
-        let commit = Commit { retain_shared: none.clone(), retain_private: none, ..Commit::default() };
-        let encoded = entries.iter().map(|entry| (entry.clone(), entry.encode_to_vec().into()));
+        let commit = Commit {
+            retain_shared: none.clone(),
+            retain_private: none,
+            ..Commit::default()
+        };
+        let encoded = entries
+            .iter()
+            .map(|entry| (entry.clone(), entry.encode_to_vec().into()));
         self.change(|state| state.apply(state.plan(encoded, &commit), 0));
     }
 }
@@ -146,15 +177,25 @@ impl Replica {
 impl Sink for Replica {
     fn position(&self) -> (u64, u64) {
         let state = self.state();
-        if state.has_diverged { (0, 0) } else { (state.revision.unwrap_or(0), state.digest) }
+        if state.has_diverged {
+            (0, 0)
+        } else {
+            (state.revision.unwrap_or(0), state.digest)
+        }
     }
 
     fn apply(&self, entries: Vec<Bytes>, commit: &Commit) -> Result<(), Diverged> {
         // A copy, because a slice would keep the whole message allocated.
-        let decode = |encoded: &Bytes| Some((Entry::decode(encoded.clone()).ok()?, Bytes::copy_from_slice(encoded)));
+        let decode = |encoded: &Bytes| {
+            Some((
+                Entry::decode(encoded.clone()).ok()?,
+                Bytes::copy_from_slice(encoded),
+            ))
+        };
         let entries = entries.iter().map(decode).collect::<Option<Vec<_>>>();
         self.change(|state| {
-            let entries: Option<Vec<_>> = entries.and_then(|all| all.into_iter().map(|it| state.expand(it)).collect());
+            let entries: Option<Vec<_>> =
+                entries.and_then(|all| all.into_iter().map(|it| state.expand(it)).collect());
             let changes = entries.map(|entries| state.plan(entries, commit));
             let changes = changes.filter(|changes| state.digest_after(changes) == commit.digest);
             state.has_diverged = changes.is_none();
@@ -181,21 +222,45 @@ impl State {
         if entry.patches.is_empty() {
             return Some((entry, encoded));
         }
-        let key = Key { kind: entry.kind, name: ObjectName::new(&entry.namespace, &entry.name) };
-        let entry = patch::expand(&key, &entry, Entry::decode(self.entries.get(&key)?.encoded.clone()).ok()?)?;
+        let key = Key {
+            kind: entry.kind,
+            name: ObjectName::new(&entry.namespace, &entry.name),
+        };
+        let entry = patch::expand(
+            &key,
+            &entry,
+            Entry::decode(self.entries.get(&key)?.encoded.clone()).ok()?,
+        )?;
         let encoded = entry.encode_to_vec().into();
         Some((entry, encoded))
     }
 
     fn plan(&self, entries: impl IntoIterator<Item = (Entry, Bytes)>, commit: &Commit) -> Changes {
         let mut changes = Changes::new();
-        for (Entry { kind, namespace, name, value, hash, .. }, encoded) in entries {
+        for (
+            Entry {
+                kind,
+                namespace,
+                name,
+                value,
+                hash,
+                ..
+            },
+            encoded,
+        ) in entries
+        {
             changes.insert(
-                Key { kind, name: ObjectName { namespace, name } },
+                Key {
+                    kind,
+                    name: ObjectName { namespace, name },
+                },
                 value.map(|_| StoredEntry { hash, encoded }),
             );
         }
-        for (is_shared, retain) in [(true, &commit.retain_shared), (false, &commit.retain_private)] {
+        for (is_shared, retain) in [
+            (true, &commit.retain_shared),
+            (false, &commit.retain_private),
+        ] {
             let Some(retain) = retain else { continue };
             let retain: HashSet<u64> = retain.hashes.iter().copied().collect();
             for (key, entry) in &self.entries {
@@ -204,15 +269,22 @@ impl State {
                 }
             }
         }
-        changes.retain(|key, new| self.entries.get(key).map(|entry| entry.hash) != new.as_ref().map(|new| new.hash));
+        changes.retain(|key, new| {
+            self.entries.get(key).map(|entry| entry.hash) != new.as_ref().map(|new| new.hash)
+        });
         changes
     }
 
     fn digest_after(&self, changes: &Changes) -> u64 {
         let hash = |entry: Option<&StoredEntry>| entry.map_or(0, |it| it.hash);
-        changes.iter().filter(|(key, _)| key.is_shared()).fold(self.digest, |digest, (key, new)| {
-            digest.wrapping_sub(hash(self.entries.get(key))).wrapping_add(hash(new.as_ref()))
-        })
+        changes
+            .iter()
+            .filter(|(key, _)| key.is_shared())
+            .fold(self.digest, |digest, (key, new)| {
+                digest
+                    .wrapping_sub(hash(self.entries.get(key)))
+                    .wrapping_add(hash(new.as_ref()))
+            })
     }
 
     fn apply(&mut self, changes: Changes, revision: u64) {
@@ -221,7 +293,8 @@ impl State {
         for cursor in self.cursors.values_mut() {
             if revision < before {
                 // The store was restored. Marks from before say nothing about the new revisions.
-                (cursor.pending, cursor.marked, cursor.done, cursor.partial) = (None, 0, cursor.taken, None);
+                (cursor.pending, cursor.marked, cursor.done, cursor.partial) =
+                    (None, 0, cursor.taken, None);
             } else if cursor.is_settled() {
                 cursor.marked = before;
             } else if let Some((number, _)) = cursor.partial {
@@ -231,8 +304,14 @@ impl State {
             if let Some(pending) = &mut cursor.pending {
                 pending.extend(wanted.into_iter().cloned());
             }
-            cursor.pending.take_if(|pending| pending.len() > self.entries.len() + PENDING_EXCESS_MAX);
-            if cursor.pending.as_ref().is_none_or(|pending| !pending.is_empty()) {
+            cursor
+                .pending
+                .take_if(|pending| pending.len() > self.entries.len() + PENDING_EXCESS_MAX);
+            if cursor
+                .pending
+                .as_ref()
+                .is_none_or(|pending| !pending.is_empty())
+            {
                 cursor.wake.notify_one();
             }
         }
@@ -247,32 +326,70 @@ impl State {
     /// Adds a reader of some kinds, and returns its ID.
     pub(crate) fn add_cursor(&mut self, kinds: Vec<Kind>, marks: bool) -> u64 {
         self.next_cursor += 1;
-        let cursor =
-            Cursor { kinds, pending: None, marks, taken: 0, done: 0, marked: 0, partial: None, wake: Arc::default() };
+        let cursor = Cursor {
+            kinds,
+            pending: None,
+            marks,
+            taken: 0,
+            done: 0,
+            marked: 0,
+            partial: None,
+            wake: Arc::default(),
+        };
         self.cursors.insert(self.next_cursor, cursor);
         self.next_cursor
     }
 
     /// A reader's next batch, if there is one.
     pub(crate) fn take(&mut self, id: u64) -> Option<Batch> {
-        let (revision, cursor) = (self.revision?, self.cursors.get_mut(&id)?);
+        let revision = self.revision?;
+        let cursor = self.cursors.get_mut(&id)?;
         let pending = cursor.pending.replace(BTreeSet::new());
         let encoded = |(key, it): (&Key, &StoredEntry)| (key.kind, it.encoded.clone());
         let (is_list, applied, deleted) = match pending {
-            None => (true, self.entries.iter().filter(|(key, _)| cursor.wants(key)).map(encoded).collect(), Vec::new()),
+            None => (
+                true,
+                self.entries
+                    .iter()
+                    .filter(|(key, _)| cursor.wants(key))
+                    .map(encoded)
+                    .collect(),
+                Vec::new(),
+            ),
             Some(keys) if keys.is_empty() => return None,
             Some(keys) => {
-                let applied = keys.iter().filter_map(|key| self.entries.get_key_value(key)).map(encoded).collect();
-                (false, applied, keys.into_iter().rev().filter(|key| !self.entries.contains_key(key)).collect())
+                let applied = keys
+                    .iter()
+                    .filter_map(|key| self.entries.get_key_value(key))
+                    .map(encoded)
+                    .collect();
+                (
+                    false,
+                    applied,
+                    keys.into_iter()
+                        .rev()
+                        .filter(|key| !self.entries.contains_key(key))
+                        .collect(),
+                )
             }
         };
         cursor.taken += 1;
-        Some(Batch { is_list, applied, deleted, number: cursor.taken, revision })
+        Some(Batch {
+            is_list,
+            applied,
+            deleted,
+            number: cursor.taken,
+            revision,
+        })
     }
 
     /// Records that a reader has written its batch `number`, which had `revision`.
     pub(crate) fn mark(&mut self, id: u64, number: u64, revision: u64) {
-        if let Some(cursor) = self.cursors.get_mut(&id).filter(|cursor| number > cursor.done) {
+        if let Some(cursor) = self
+            .cursors
+            .get_mut(&id)
+            .filter(|cursor| number > cursor.done)
+        {
             (cursor.done, cursor.marked) = (number, revision);
             cursor.partial.take_if(|(partial, _)| *partial <= number);
         }
@@ -280,7 +397,11 @@ impl State {
 
     /// Records that a reader has written its batch `number`, except for some namespaces.
     pub(crate) fn mark_partial(&mut self, id: u64, number: u64, partial: Partial) {
-        if let Some(cursor) = self.cursors.get_mut(&id).filter(|cursor| number > cursor.done) {
+        if let Some(cursor) = self
+            .cursors
+            .get_mut(&id)
+            .filter(|cursor| number > cursor.done)
+        {
             cursor.partial = Some((number, partial));
         }
     }

@@ -42,7 +42,9 @@ pub fn channel(endpoint: &Endpoint) -> Channel {
         let (Protocol::Http, host, port) = destination(&url) else {
             return Err(io::Error::other("gRPC with TLS is not supported"));
         };
-        connect(proxy_for(Protocol::Https, host, port).as_ref(), host, port).await.map(TokioIo::new)
+        connect(proxy_for(Protocol::Https, host, port).as_ref(), host, port)
+            .await
+            .map(TokioIo::new)
     }))
 }
 
@@ -54,7 +56,10 @@ impl Connector {
     pub async fn connect(&self, url: &Uri) -> io::Result<Box<dyn Stream>> {
         let (_, host, port) = destination(url);
         match self.forwarder(url) {
-            Some(proxy) => proxy.open().await.map_err(|error| proxy.failed(host, &error)),
+            Some(proxy) => proxy
+                .open()
+                .await
+                .map_err(|error| proxy.failed(host, &error)),
             None => connect(self.proxy_for(url).as_ref(), host, port).await,
         }
     }
@@ -62,23 +67,38 @@ impl Connector {
     /// Returns whether a proxy reads the request for `url`, and if so adds its credentials. The
     /// request's target must then be the whole URL.
     pub fn prepare(&self, url: &Uri, headers: &mut HeaderMap) -> bool {
-        self.forwarder(url).inspect(|proxy| proxy.authorize(headers)).is_some()
+        self.forwarder(url)
+            .inspect(|proxy| proxy.authorize(headers))
+            .is_some()
     }
 
     fn proxy_for(&self, url: &Uri) -> Option<Proxy> {
         let (protocol, host, port) = destination(url);
-        let proxy = self.proxy.clone().map(Proxy::ignoring_no_proxy).or_else(|| proxy_for(protocol, host, port))?;
+        let proxy = self
+            .proxy
+            .clone()
+            .map(Proxy::ignoring_no_proxy)
+            .or_else(|| proxy_for(protocol, host, port))?;
         Some(proxy.trusting(Arc::clone(&self.proxy_cas)))
     }
 
     fn forwarder(&self, url: &Uri) -> Option<Proxy> {
-        self.proxy_for(url).filter(|proxy| destination(url).0 == Protocol::Http && proxy.forwards_requests())
+        self.proxy_for(url)
+            .filter(|proxy| destination(url).0 == Protocol::Http && proxy.forwards_requests())
     }
 }
 
 fn destination(url: &Uri) -> (Protocol, &str, u16) {
-    let (protocol, port) = if url.scheme_str() == Some("http") { (Protocol::Http, 80) } else { (Protocol::Https, 443) };
-    (protocol, url.host().unwrap_or_default(), url.port_u16().unwrap_or(port))
+    let (protocol, port) = if url.scheme_str() == Some("http") {
+        (Protocol::Http, 80)
+    } else {
+        (Protocol::Https, 443)
+    };
+    (
+        protocol,
+        url.host().unwrap_or_default(),
+        url.port_u16().unwrap_or(port),
+    )
 }
 
 impl tower::Service<Uri> for Connector {
@@ -91,8 +111,14 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let (this, is_forwarded) = (self.clone(), self.forwarder(&url).is_some());
-        Box::pin(async move { Ok(Connection { stream: TokioIo::new(this.connect(&url).await?), is_forwarded }) })
+        let this = self.clone();
+        let is_forwarded = self.forwarder(&url).is_some();
+        Box::pin(async move {
+            Ok(Connection {
+                stream: TokioIo::new(this.connect(&url).await?),
+                is_forwarded,
+            })
+        })
     }
 }
 
@@ -103,13 +129,21 @@ impl connect::Connection for Connection {
 }
 
 impl Read for Connection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
 impl Write for Connection {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -130,14 +164,20 @@ mod tests {
 
     #[test]
     fn the_destination_never_sees_the_proxys_credentials() {
-        for (proxy, scheme, is_forwarded) in
-            [("http", "http", true), ("http", "https", false), ("socks5", "http", false)]
-        {
-            let (connector, mut headers) = (
-                Connector { proxy: format!("{proxy}://a:b@c").parse().ok(), ..Connector::default() },
-                HeaderMap::new(),
+        for (proxy, scheme, is_forwarded) in [
+            ("http", "http", true),
+            ("http", "https", false),
+            ("socks5", "http", false),
+        ] {
+            let connector = Connector {
+                proxy: format!("{proxy}://a:b@c").parse().ok(),
+                ..Connector::default()
+            };
+            let mut headers = HeaderMap::new();
+            assert_eq!(
+                connector.prepare(&format!("{scheme}://x.test").parse().unwrap(), &mut headers),
+                is_forwarded
             );
-            assert_eq!(connector.prepare(&format!("{scheme}://x.test").parse().unwrap(), &mut headers), is_forwarded);
             assert_eq!(headers.is_empty(), !is_forwarded);
         }
     }
@@ -145,7 +185,10 @@ mod tests {
     #[tokio::test]
     async fn a_channel_to_a_unix_socket_uses_no_tcp() {
         let channel = channel(&Endpoint::from_static("unix:///nonexistent"));
-        let error = format!("{:?}", channel.oneshot(http::Request::default()).await.unwrap_err());
+        let error = format!(
+            "{:?}",
+            channel.oneshot(http::Request::default()).await.unwrap_err()
+        );
         assert!(error.contains("No such file"), "{error}");
     }
 }

@@ -22,11 +22,13 @@ pub(crate) struct Offload(Arc<Mutex<HashMap<String, Instant>>>);
 impl Offload {
     pub(crate) async fn run<F: Future>(&self, namespace: &str, mut work: Pin<&mut F>) -> F::Output {
         let poll = std::future::poll_fn(|context| {
-            let (is_slow, began) = (self.0.lock().get(namespace).is_some_and(is_recent), Instant::now());
-            let polled = match is_slow && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
-                true => tokio::task::block_in_place(|| work.as_mut().poll(context)),
-                false => work.as_mut().poll(context),
-            };
+            let is_slow = self.0.lock().get(namespace).is_some_and(is_recent);
+            let began = Instant::now();
+            let polled =
+                match is_slow && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
+                    true => tokio::task::block_in_place(|| work.as_mut().poll(context)),
+                    false => work.as_mut().poll(context),
+                };
             self.record(namespace, began.elapsed());
             polled
         });
@@ -52,12 +54,16 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_slow_namespace_computes() {
-        let (offload, (sender, receiver)) = (Offload::default(), std::sync::mpsc::channel());
+        let offload = Offload::default();
+        let (sender, receiver) = std::sync::mpsc::channel();
         offload.record("a", POLL_TIME_MAX + Duration::from_nanos(1));
         let work = async move {
             tokio::spawn(async move { sender.send(()) });
             receiver.recv_timeout(Duration::from_secs(60))
         };
-        tokio::spawn(async move { offload.run("a", std::pin::pin!(work)).await }).await.unwrap().unwrap();
+        tokio::spawn(async move { offload.run("a", std::pin::pin!(work)).await })
+            .await
+            .unwrap()
+            .unwrap();
     }
 }

@@ -39,13 +39,18 @@ impl Default for Options {
 impl Options {
     /// How many reconciles of all namespaces may run at once.
     pub(crate) fn workers_total(&self) -> usize {
-        if self.workers > 1 { self.workers.saturating_mul(2) } else { 1 }
+        if self.workers > 1 {
+            self.workers.saturating_mul(2)
+        } else {
+            1
+        }
     }
 
     /// The delay after this number of failures in a row.
     pub(crate) fn backoff(&self, failures: u32) -> Duration {
-        let doubled =
-            1u32.checked_shl(failures.saturating_sub(1)).and_then(|factor| self.backoff_min.checked_mul(factor));
+        let doubled = 1u32
+            .checked_shl(failures.saturating_sub(1))
+            .and_then(|factor| self.backoff_min.checked_mul(factor));
         doubled.map_or(self.backoff_max, |delay| delay.min(self.backoff_max))
     }
 }

@@ -58,7 +58,10 @@ pub trait Reconciler: Send + Sync + 'static {
     fn regarding(&self, key: &Self::Key) -> Option<ObjectReference>;
 
     /// Reads the current state. `None` ends the reconcile: there is nothing to do.
-    fn observe(&self, key: &Self::Key) -> impl Future<Output = Result<Option<Self::Observed>, Self::Error>> + Send;
+    fn observe(
+        &self,
+        key: &Self::Key,
+    ) -> impl Future<Output = Result<Option<Self::Observed>, Self::Error>> + Send;
 
     /// Decides what to change. It is pure, and has no `self`, so its only input is `observed`.
     fn plan(observed: &Self::Observed) -> Self::Plan;

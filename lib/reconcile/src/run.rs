@@ -43,9 +43,18 @@ pub async fn run<R: Reconciler>(
     stop: CancellationToken,
 ) {
     queue.resync();
-    let (tasks, running, on_failing) = (JoinSet::new(), HashMap::new(), Box::new(on_failing));
-    let mut dispatcher =
-        Dispatcher { reconciler, queue, options, on_failing, tasks, running, offload: Offload::default() };
+    let tasks = JoinSet::new();
+    let running = HashMap::new();
+    let on_failing = Box::new(on_failing);
+    let mut dispatcher = Dispatcher {
+        reconciler,
+        queue,
+        options,
+        on_failing,
+        tasks,
+        running,
+        offload: Offload::default(),
+    };
     dispatcher.run(&stop).await;
     dispatcher.drain().await;
 }
@@ -72,7 +81,11 @@ enum Failure {
 impl<R: Reconciler> Dispatcher<R> {
     async fn run(&mut self, stop: &CancellationToken) {
         let resyncs = !self.options.resync.is_zero();
-        let period = if resyncs { self.options.resync } else { DELAY_MAX };
+        let period = if resyncs {
+            self.options.resync
+        } else {
+            DELAY_MAX
+        };
         let mut resync = tokio::time::interval_at(Instant::now().plus(period), period);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -95,30 +108,49 @@ impl<R: Reconciler> Dispatcher<R> {
             if let Resync::Namespaces(stale) = resync {
                 keys.retain(|key| stale.contains(key.namespace()));
             }
-            self.queue.with(|state| state.set_backlog(keys, Instant::now()));
+            self.queue
+                .with(|state| state.set_backlog(keys, Instant::now()));
         }
         while self.tasks.len() < self.options.workers_total() {
-            let Some((key, cause, added)) = self.queue.with(|state| state.next(Instant::now())) else { break };
-            METRICS.waited.get_or_create(&queue_labels(self.queue.name())).observe(added.elapsed().as_secs_f64());
+            let Some((key, cause, added)) = self.queue.with(|state| state.next(Instant::now()))
+            else {
+                break;
+            };
+            METRICS
+                .waited
+                .get_or_create(&queue_labels(self.queue.name()))
+                .observe(added.elapsed().as_secs_f64());
             self.spawn(key, cause);
         }
         let (depth, failing) = self.queue.with(|state| (state.depth(), state.failing()));
         let labels = queue_labels(self.queue.name());
-        METRICS.depth.get_or_create(&labels).set(i64::try_from(depth).unwrap_or(i64::MAX));
-        METRICS.failing.get_or_create(&labels).set(i64::try_from(failing).unwrap_or(i64::MAX));
+        METRICS
+            .depth
+            .get_or_create(&labels)
+            .set(i64::try_from(depth).unwrap_or(i64::MAX));
+        METRICS
+            .failing
+            .get_or_create(&labels)
+            .set(i64::try_from(failing).unwrap_or(i64::MAX));
     }
 
     fn spawn(&mut self, key: R::Key, cause: &'static str) {
         let kind = self.queue.name();
-        let span = info_span!("reconcile", kind, key = %key, cause, generation = tracing::field::Empty);
+        let span =
+            info_span!("reconcile", kind, key = %key, cause, generation = tracing::field::Empty);
         let reconciler = Arc::clone(&self.reconciler);
         let task_key = key.clone();
-        let (deadline, offload) = (self.options.deadline, self.offload.clone());
+        let deadline = self.options.deadline;
+        let offload = self.offload.clone();
         let task = async move {
             let began = Instant::now();
             let work = std::pin::pin!(reconcile(&*reconciler, &task_key));
-            let result = tokio::time::timeout(deadline, offload.run(task_key.namespace(), work)).await;
-            METRICS.duration.get_or_create(&queue_labels(kind)).observe(began.elapsed().as_secs_f64());
+            let result =
+                tokio::time::timeout(deadline, offload.run(task_key.namespace(), work)).await;
+            METRICS
+                .duration
+                .get_or_create(&queue_labels(kind))
+                .observe(began.elapsed().as_secs_f64());
             match result {
                 Ok(Ok(next)) => Ok(next),
                 Ok(Err(error)) if error.is_transient() => {
@@ -132,7 +164,10 @@ impl<R: Reconciler> Dispatcher<R> {
                 }
                 Err(_) => {
                     warn!(deadline_s = deadline.as_secs(), "reconcile timed out");
-                    Err(Failure::Aborted(format!("timed out after {}s", deadline.as_secs())))
+                    Err(Failure::Aborted(format!(
+                        "timed out after {}s",
+                        deadline.as_secs()
+                    )))
                 }
             }
         };
@@ -143,11 +178,16 @@ impl<R: Reconciler> Dispatcher<R> {
     fn end(&mut self, ended: Result<(Id, Result<Requeue, Failure>), JoinError>) {
         let (id, result) = ended.unwrap_or_else(|join| {
             let id = join.id();
-            let message = join.try_into_panic().map_or_else(|join| join.to_string(), |it| Panic::from(it).to_string());
+            let message = join
+                .try_into_panic()
+                .map_or_else(|join| join.to_string(), |it| Panic::from(it).to_string());
             (id, Err(Failure::Aborted(message)))
         });
-        let Some(key) = self.running.remove(&id) else { return };
-        let (kind, now) = (self.queue.name(), Instant::now());
+        let Some(key) = self.running.remove(&id) else {
+            return;
+        };
+        let kind = self.queue.name();
+        let now = Instant::now();
         let outcome = match result {
             Ok(Requeue::No) => {
                 self.queue.with(|state| state.forget(&key));
@@ -178,7 +218,11 @@ impl<R: Reconciler> Dispatcher<R> {
     fn retry(&self, key: &R::Key, now: Instant) -> u32 {
         self.queue.with(|state| {
             let failures = state.count_failure(key);
-            state.add_at(key.clone(), now.plus(self.options.backoff(failures)), "retry");
+            state.add_at(
+                key.clone(),
+                now.plus(self.options.backoff(failures)),
+                "retry",
+            );
             failures
         })
     }
@@ -190,21 +234,30 @@ impl<R: Reconciler> Dispatcher<R> {
             Failure::Error(message) => message,
             Failure::Aborted(message) => {
                 let delay = self.options.backoff(failures).min(SET_ASIDE_MAX);
-                self.queue.with(|state| state.set_aside(key.clone(), now.plus(delay)));
+                self.queue
+                    .with(|state| state.set_aside(key.clone(), now.plus(delay)));
                 message
             }
         };
         self.queue.with(|state| state.mark_failing(key));
         if let Some(object) = self.reconciler.regarding(key) {
-            (self.on_failing)(object, format!("The {} controller failed and will retry: {message}", self.queue.name()));
+            (self.on_failing)(
+                object,
+                format!(
+                    "The {} controller failed and will retry: {message}",
+                    self.queue.name()
+                ),
+            );
         }
     }
 
     /// Waits for running reconciles, and aborts them after the grace period.
     async fn drain(&mut self) {
         let tasks = &mut self.tasks;
-        let drained =
-            tokio::time::timeout(self.options.grace, async { while tasks.join_next().await.is_some() {} }).await;
+        let drained = tokio::time::timeout(self.options.grace, async {
+            while tasks.join_next().await.is_some() {}
+        })
+        .await;
         if drained.is_err() {
             warn!(
                 kind = self.queue.name(),
@@ -217,7 +270,9 @@ impl<R: Reconciler> Dispatcher<R> {
 }
 
 async fn reconcile<R: Reconciler>(reconciler: &R, key: &R::Key) -> Result<Requeue, R::Error> {
-    let Some(observed) = reconciler.observe(key).await? else { return Ok(Requeue::No) };
+    let Some(observed) = reconciler.observe(key).await? else {
+        return Ok(Requeue::No);
+    };
     let plan = R::plan(&observed);
     let applied = reconciler.apply(key, &observed, &plan).await;
     let reported = reconciler.report(key, &observed, &plan, &applied).await;

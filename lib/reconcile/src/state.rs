@@ -84,7 +84,9 @@ impl<K: Key> State<K> {
             Some(KeyState::Queued(..) | KeyState::ProcessingAndDirty(..)) => {}
             Some(state @ KeyState::Processing) => *state = KeyState::ProcessingAndDirty(cause, now),
             None if self.set_aside.contains(&key) => {}
-            None if self.waiting.len_of(key.namespace()) >= self.len_max => self.mark_stale(key.namespace()),
+            None if self.waiting.len_of(key.namespace()) >= self.len_max => {
+                self.mark_stale(key.namespace())
+            }
             None => self.enqueue(key, cause, now),
         }
     }
@@ -131,17 +133,21 @@ impl<K: Key> State<K> {
         if std::mem::take(&mut self.resync) {
             return Some(Resync::All);
         }
-        let is_due = |it: &String| self.backlog.len_of(it) == 0 && self.waiting.len_of(it) < self.len_max;
+        let is_due =
+            |it: &String| self.backlog.len_of(it) == 0 && self.waiting.len_of(it) < self.len_max;
         let due: HashSet<String> = self.stale.extract_if(is_due).collect();
         (!due.is_empty()).then_some(Resync::Namespaces(due))
     }
 
     /// Begins a resync. A namespace that is still in one becomes stale instead.
     pub(crate) fn set_backlog(&mut self, keys: Vec<K>, now: Instant) {
-        let (idle, busy): (Vec<K>, Vec<K>) =
-            keys.into_iter().partition(|key| self.backlog.len_of(key.namespace()) == 0);
+        let (idle, busy): (Vec<K>, Vec<K>) = keys
+            .into_iter()
+            .partition(|key| self.backlog.len_of(key.namespace()) == 0);
         busy.iter().for_each(|key| self.mark_stale(key.namespace()));
-        idle.iter().rev().for_each(|key| self.backlog.push(key.namespace(), (key.clone(), now)));
+        idle.iter()
+            .rev()
+            .for_each(|key| self.backlog.push(key.namespace(), (key.clone(), now)));
     }
 
     /// The next key to process, and when it was added. Queued keys have priority over those of a
@@ -203,7 +209,10 @@ impl<K: Key> State<K> {
     pub(crate) fn done(&mut self, key: &K, now: Instant) {
         if let Some((turn, began)) = self.turns.remove(key) {
             self.waiting.finish(turn, now - began);
-            self.backlog_turns.remove(key).into_iter().for_each(|turn| self.backlog.finish(turn, now - began));
+            self.backlog_turns
+                .remove(key)
+                .into_iter()
+                .for_each(|turn| self.backlog.finish(turn, now - began));
         }
         if let Some(KeyState::ProcessingAndDirty(cause, added)) = self.keys.remove(key) {
             self.add(key.clone(), cause, added);
@@ -296,7 +305,11 @@ mod tests {
         assert!(state.take_resync().is_some());
         state.set_backlog(vec!["c", "b", "a"], now);
         assert_eq!(state.next(now), Some(("b", "event", now)));
-        assert_eq!(state.next(now), Some(("c", "resync", now)), "a and b run already");
+        assert_eq!(
+            state.next(now),
+            Some(("c", "resync", now)),
+            "a and b run already"
+        );
         state.done(&"a", now);
         assert_eq!(state.next(now), Some(("a", "resync", now)));
     }
@@ -319,17 +332,27 @@ mod tests {
 
     #[test]
     fn namespaces_take_turns_and_overflow_separately() {
-        let (mut state, now) = (State::new(3, 5), Instant::now());
+        let mut state = State::new(3, 5);
+        let now = Instant::now();
         for key in ["a1", "a2", "a3", "a4", "b1", "b2", "c1"] {
             state.add(Namespaced(key), "event", now);
         }
-        let order: Vec<_> = std::iter::from_fn(|| state.next(now)).map(|(key, ..)| key.0).collect();
+        let order: Vec<_> = std::iter::from_fn(|| state.next(now))
+            .map(|(key, ..)| key.0)
+            .collect();
         assert_eq!(order, ["a1", "b1", "c1", "a2", "b2", "a3"]);
         state.set_backlog(vec![Namespaced("b3")], now);
         state.set_backlog(vec![Namespaced("b3")], now);
-        assert_eq!(state.take_resync(), Some(Resync::Namespaces(["a".to_owned()].into())), "b is still in one");
+        assert_eq!(
+            state.take_resync(),
+            Some(Resync::Namespaces(["a".to_owned()].into())),
+            "b is still in one"
+        );
         assert!(state.next(now).is_some());
-        assert_eq!(state.take_resync(), Some(Resync::Namespaces(["b".to_owned()].into())));
+        assert_eq!(
+            state.take_resync(),
+            Some(Resync::Namespaces(["b".to_owned()].into()))
+        );
     }
 
     #[test]
@@ -347,14 +370,22 @@ mod tests {
 
     #[test]
     fn a_namespace_has_limited_workers_and_is_charged_their_time() {
-        let (mut state, now) = (State::new(8, 1), Instant::now());
-        ["a1", "a2", "b1", "b2", "b3"].into_iter().for_each(|key| state.add(Namespaced(key), "event", now));
+        let mut state = State::new(8, 1);
+        let now = Instant::now();
+        ["a1", "a2", "b1", "b2", "b3"]
+            .into_iter()
+            .for_each(|key| state.add(Namespaced(key), "event", now));
         state.set_backlog(vec![Namespaced("a3")], now);
-        let running: Vec<_> = std::iter::from_fn(|| state.next(now)).map(|(key, ..)| key.0).collect();
+        let running: Vec<_> = std::iter::from_fn(|| state.next(now))
+            .map(|(key, ..)| key.0)
+            .collect();
         assert_eq!(running, ["a1", "b1"]);
         state.done(&Namespaced("a1"), now + Duration::from_secs(1));
         state.done(&Namespaced("b1"), now);
         let rest = std::iter::from_fn(|| state.next(now).inspect(|(key, ..)| state.done(key, now)));
-        assert_eq!(rest.map(|(key, ..)| key.0).collect::<Vec<_>>(), ["b2", "b3", "a2", "a3"]);
+        assert_eq!(
+            rest.map(|(key, ..)| key.0).collect::<Vec<_>>(),
+            ["b2", "b3", "a2", "a3"]
+        );
     }
 }

@@ -16,7 +16,11 @@ use crate::state::State;
 /// matched in the background, where namespaces take turns.
 #[doc(alias = "limit")]
 const INLINE_SELECTORS_MAX: usize = 4;
-const SEARCHES: PoolLimits = PoolLimits { permits: 2, tenant_permits: 1, tenant_waiters: 1024 };
+const SEARCHES: PoolLimits = PoolLimits {
+    permits: 2,
+    tenant_permits: 1,
+    tenant_waiters: 1024,
+};
 
 /// The work queue of one controller. Clones share it. Adding a key never blocks and never fails.
 pub struct WorkQueue<K> {
@@ -32,7 +36,9 @@ struct Shared<K> {
 
 impl<K> Clone for WorkQueue<K> {
     fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared) }
+        Self {
+            shared: Arc::clone(&self.shared),
+        }
     }
 }
 
@@ -41,7 +47,14 @@ impl<K: Key> WorkQueue<K> {
     /// Pass the same options to [`crate::run`].
     pub fn new(name: &'static str, options: &Options) -> Self {
         let state = Mutex::new(State::new(options.queue_len_max, options.workers));
-        Self { shared: Arc::new(Shared { name, state, changed: Notify::new(), searches: FairPool::new(SEARCHES) }) }
+        Self {
+            shared: Arc::new(Shared {
+                name,
+                state,
+                changed: Notify::new(),
+                searches: FairPool::new(SEARCHES),
+            }),
+        }
     }
 
     /// Adds a key. `cause` says why, e.g. `Pod`; it is only logged.
@@ -59,14 +72,24 @@ impl<K: Key> WorkQueue<K> {
         search: impl FnOnce(&ObjectMeta) -> Vec<K> + Send + 'static,
     ) {
         if selectors <= INLINE_SELECTORS_MAX {
-            return search(object).into_iter().for_each(|key| self.add(key, cause));
+            return search(object)
+                .into_iter()
+                .for_each(|key| self.add(key, cause));
         }
-        let (namespace, labels) = (object.namespace.clone(), object.labels.clone());
-        let (queue, object) = (self.clone(), ObjectMeta { namespace, labels, ..ObjectMeta::default() });
+        let namespace = object.namespace.clone();
+        let labels = object.labels.clone();
+        let queue = self.clone();
+        let object = ObjectMeta {
+            namespace,
+            labels,
+            ..ObjectMeta::default()
+        };
         tokio::spawn(async move {
             let namespace = object.namespace.clone().unwrap_or_default();
             let resync = || queue.change(|state| state.mark_stale(&namespace));
-            let Ok(_permit) = queue.shared.searches.acquire(&namespace).await else { return resync() };
+            let Ok(_permit) = queue.shared.searches.acquire(&namespace).await else {
+                return resync();
+            };
             match tokio::task::spawn_blocking(move || search(&object)).await {
                 Ok(keys) => keys.into_iter().for_each(|key| queue.add(key, cause)),
                 Err(_) => resync(),
@@ -106,9 +129,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_search_blocks_neither_the_watch_nor_other_namespaces() {
-        let (queue, (release, released)) = (WorkQueue::new("test", &Options::default()), std::sync::mpsc::channel());
-        let [a, b] = ["a", "b"].map(|name| ObjectMeta { namespace: Some(name.to_owned()), ..ObjectMeta::default() });
-        let blocked = move |_: &ObjectMeta| Vec::from_iter(released.recv_timeout(std::time::Duration::from_secs(60)));
+        let queue = WorkQueue::new("test", &Options::default());
+        let (release, released) = std::sync::mpsc::channel();
+        let [a, b] = ["a", "b"].map(|name| ObjectMeta {
+            namespace: Some(name.to_owned()),
+            ..ObjectMeta::default()
+        });
+        let blocked = move |_: &ObjectMeta| {
+            Vec::from_iter(released.recv_timeout(std::time::Duration::from_secs(60)))
+        };
         queue.add_selecting(&a, INLINE_SELECTORS_MAX + 1, "Pod", blocked);
         queue.add_selecting(&b, INLINE_SELECTORS_MAX + 1, "Pod", |_| vec!["b"]);
         let next = async || {

@@ -51,7 +51,12 @@ impl Options {
     /// For a search anywhere in a Unicode text.
     #[must_use]
     pub const fn new(bytes_max: usize) -> Self {
-        Self { anchor: Anchor::None, ignores_case: false, is_for_ascii: false, bytes_max }
+        Self {
+            anchor: Anchor::None,
+            ignores_case: false,
+            is_for_ascii: false,
+            bytes_max,
+        }
     }
 }
 
@@ -63,22 +68,38 @@ impl Regex {
     pub fn new(pattern: &str, options: Options, budget: &mut Budget) -> Result<Self, Error> {
         budget.spend(cost::of_parsing(pattern))?;
         let ast = parse(pattern)?;
-        let names_unicode =
-            !pattern.is_ascii() || [r"\p", r"\P", r"\u", r"\U", r"\x{"].iter().any(|it| pattern.contains(it));
+        let names_unicode = !pattern.is_ascii()
+            || [r"\p", r"\P", r"\u", r"\U", r"\x{"]
+                .iter()
+                .any(|it| pattern.contains(it));
         let is_unicode = !options.is_for_ascii || names_unicode;
-        ast::visit(&ast, cost::Translation::new(budget, is_unicode, options.ignores_case))?;
+        ast::visit(
+            &ast,
+            cost::Translation::new(budget, is_unicode, options.ignores_case),
+        )?;
         let mut translator = TranslatorBuilder::new();
-        translator.unicode(is_unicode).utf8(is_unicode).case_insensitive(options.ignores_case);
-        let hir = translator.build().translate(pattern, &ast).map_err(|it| Error::Syntax(it.kind().to_string()))?;
+        translator
+            .unicode(is_unicode)
+            .utf8(is_unicode)
+            .case_insensitive(options.ignores_case);
+        let hir = translator
+            .build()
+            .translate(pattern, &ast)
+            .map_err(|it| Error::Syntax(it.kind().to_string()))?;
         let hir = match options.anchor {
             Anchor::None => hir,
             Anchor::Start => Hir::concat(vec![Hir::look(Look::Start), hir]),
             Anchor::Both => Hir::concat(vec![Hir::look(Look::Start), hir, Hir::look(Look::End)]),
         };
         budget.spend(cost::of_building(&hir))?;
-        let config = Config::new().utf8(is_unicode).nfa_size_limit(Some(options.bytes_max.min(budget.left())));
+        let config = Config::new()
+            .utf8(is_unicode)
+            .nfa_size_limit(Some(options.bytes_max.min(budget.left())));
         #[expect(clippy::disallowed_methods, reason = "this is the one constructor")]
-        let nfa = Compiler::new().configure(config).build_from_hir(&hir).map_err(|_| budget.exhaust())?;
+        let nfa = Compiler::new()
+            .configure(config)
+            .build_from_hir(&hir)
+            .map_err(|_| budget.exhaust())?;
         budget.spend(nfa.memory_usage())?;
         Ok(Self(nfa))
     }
@@ -96,9 +117,14 @@ impl Regex {
 /// # Errors
 /// The pattern is malformed, or names an unknown Unicode class.
 pub fn check(pattern: &str) -> Result<(), Error> {
-    ast::visit(&parse(pattern)?, cost::Translation::new(&mut Budget::new(usize::MAX), false, false))
+    ast::visit(
+        &parse(pattern)?,
+        cost::Translation::new(&mut Budget::new(usize::MAX), false, false),
+    )
 }
 
 fn parse(pattern: &str) -> Result<Ast, Error> {
-    ast::parse::Parser::new().parse(pattern).map_err(|error| Error::Syntax(error.kind().to_string()))
+    ast::parse::Parser::new()
+        .parse(pattern)
+        .map_err(|error| Error::Syntax(error.kind().to_string()))
 }

@@ -23,7 +23,10 @@ const PROPERTY_STEPS: usize = 1 << 17;
 
 /// Group names and the members of a class are inserted into sorted lists, hence the square.
 pub(crate) fn of_parsing(pattern: &str) -> usize {
-    pattern.len().saturating_mul(BYTE_STEPS + pattern.len() / 128).saturating_add(PATTERN_STEPS)
+    pattern
+        .len()
+        .saturating_mul(BYTE_STEPS + pattern.len() / 128)
+        .saturating_add(PATTERN_STEPS)
 }
 
 /// The size of the expression with all repetitions written out. The parser limits the depth.
@@ -32,11 +35,18 @@ pub(crate) fn of_building(hir: &Hir) -> usize {
         HirKind::Literal(literal) => (literal.0.len(), 1),
         HirKind::Class(Class::Unicode(class)) => (class.ranges().len(), 1),
         HirKind::Class(Class::Bytes(class)) => (class.ranges().len(), 1),
-        HirKind::Repetition(repetition) => (0, repetition.max.unwrap_or(repetition.min).max(1) as usize),
+        HirKind::Repetition(repetition) => {
+            (0, repetition.max.unwrap_or(repetition.min).max(1) as usize)
+        }
         _ => (0, 1),
     };
     let own = (members + 1) * NODE_STEPS;
-    hir.kind().subs().iter().map(of_building).fold(own, usize::saturating_add).saturating_mul(copies)
+    hir.kind()
+        .subs()
+        .iter()
+        .map(of_building)
+        .fold(own, usize::saturating_add)
+        .saturating_mul(copies)
 }
 
 /// Pays for translating a syntax tree, which is mostly merging classes and folding their case. A
@@ -54,7 +64,14 @@ pub(crate) struct Translation<'a> {
 
 impl<'a> Translation<'a> {
     pub(crate) fn new(budget: &'a mut Budget, is_unicode: bool, ignores_case: bool) -> Self {
-        Self { budget, is_unicode, ignores_case, depth: 0, ranges: 0, width: 0 }
+        Self {
+            budget,
+            is_unicode,
+            ignores_case,
+            depth: 0,
+            ranges: 0,
+            width: 0,
+        }
     }
 
     fn add(&mut self, ranges: usize, width: usize) {
@@ -69,7 +86,8 @@ impl<'a> Translation<'a> {
     /// Folding visits each code point, and sorts those that it adds.
     fn fold(&mut self, is_negated: bool) -> Result<(), Error> {
         if self.ignores_case && self.is_unicode {
-            self.budget.spend(self.width * FOLD_STEPS + self.width.min(CASED) * NODE_STEPS)?;
+            self.budget
+                .spend(self.width * FOLD_STEPS + self.width.min(CASED) * NODE_STEPS)?;
         }
         self.add(1, if is_negated { CODE_POINTS } else { 0 });
         self.merge()
@@ -78,9 +96,14 @@ impl<'a> Translation<'a> {
     /// Looks up a class by itself, without folding.
     fn table(&mut self, class: &Ast) -> Result<(), Error> {
         self.budget.spend(TABLE_RANGES * RANGE_STEPS)?;
-        let hir = Translator::new().translate("", class).map_err(|error| Error::Syntax(error.kind().to_string()))?;
+        let hir = Translator::new()
+            .translate("", class)
+            .map_err(|error| Error::Syntax(error.kind().to_string()))?;
         if let HirKind::Class(Class::Unicode(class)) = hir.kind() {
-            self.add(class.ranges().len(), class.iter().map(|range| range.len()).sum());
+            self.add(
+                class.ranges().len(),
+                class.iter().map(|range| range.len()).sum(),
+            );
         }
         Ok(())
     }
@@ -90,7 +113,10 @@ impl<'a> Translation<'a> {
             self.budget.spend(PROPERTY_STEPS)?;
             self.add(TABLE_RANGES, CODE_POINTS);
         } else {
-            self.table(&Ast::class_unicode(ast::ClassUnicode { negated: false, ..class.clone() }))?;
+            self.table(&Ast::class_unicode(ast::ClassUnicode {
+                negated: false,
+                ..class.clone()
+            }))?;
         }
         self.fold(class.negated)
     }
@@ -145,7 +171,9 @@ impl ast::Visitor for Translation<'_> {
         match item {
             ClassSetItem::Empty(_) | ClassSetItem::Union(_) => {}
             ClassSetItem::Literal(_) => self.add(1, 1),
-            ClassSetItem::Range(range) => self.add(1, range.end.c as usize - range.start.c as usize + 1),
+            ClassSetItem::Range(range) => {
+                self.add(1, range.end.c as usize - range.start.c as usize + 1)
+            }
             ClassSetItem::Ascii(class) => {
                 self.add(4, 128);
                 self.fold(class.negated)?;

@@ -77,8 +77,15 @@ impl Regex {
     ///
     /// # Errors
     /// The budget ends before the answer is known.
-    pub fn find(&self, text: &str, count_max: usize, budget: &mut Budget) -> Result<Vec<Range<usize>>, Exhausted> {
-        let (mut search, mut all, mut from) = (self.search(text.as_bytes(), Goal::Range), Vec::<Range<_>>::new(), 0);
+    pub fn find(
+        &self,
+        text: &str,
+        count_max: usize,
+        budget: &mut Budget,
+    ) -> Result<Vec<Range<usize>>, Exhausted> {
+        let mut search = self.search(text.as_bytes(), Goal::Range);
+        let mut all = Vec::<Range<_>>::new();
+        let mut from = 0;
         while all.len() < count_max
             && let Some((Thread { start, .. }, end)) = search.run(from, budget)?
         {
@@ -95,51 +102,95 @@ impl Regex {
     ///
     /// # Errors
     /// The budget ends before the answer is known.
-    pub fn groups<'t>(&self, text: &'t str, budget: &mut Budget) -> Result<Option<Groups<'t>>, Exhausted> {
+    pub fn groups<'t>(
+        &self,
+        text: &'t str,
+        budget: &mut Budget,
+    ) -> Result<Option<Groups<'t>>, Exhausted> {
         let mut search = self.search(text.as_bytes(), Goal::Groups);
-        let Some((thread, _)) = search.run(0, budget)? else { return Ok(None) };
-        let (mut slots, all) = ([[None; 2]; GROUPS], &search.boundaries);
+        let Some((thread, _)) = search.run(0, budget)? else {
+            return Ok(None);
+        };
+        let mut slots = [[None; 2]; GROUPS];
+        let all = &search.boundaries;
         for boundary in std::iter::successors(all.get(thread.boundary), |it| all.get(it.previous)) {
             slots[boundary.slot / 2][boundary.slot % 2].get_or_insert(boundary.at);
         }
-        Ok(Some(slots.map(|[start, end]| text.get(start?..end?)).map(Option::unwrap_or_default)))
+        Ok(Some(
+            slots
+                .map(|[start, end]| text.get(start?..end?))
+                .map(Option::unwrap_or_default),
+        ))
     }
 
     fn search<'a>(&'a self, text: &'a [u8], goal: Goal) -> Search<'a> {
-        Search { nfa: &self.0, text, goal, boundaries: Vec::new() }
+        Search {
+            nfa: &self.0,
+            text,
+            goal,
+            boundaries: Vec::new(),
+        }
     }
 }
 
 impl Search<'_> {
     /// The preferred one of the leftmost matches, and its end.
-    fn run(&mut self, from: usize, budget: &mut Budget) -> Result<Option<(Thread, usize)>, Exhausted> {
+    fn run(
+        &mut self,
+        from: usize,
+        budget: &mut Budget,
+    ) -> Result<Option<(Thread, usize)>, Exhausted> {
         budget.spend(SEARCH_STEPS)?;
         SCRATCH.with_borrow_mut(|scratch| {
-            scratch.visited.resize(scratch.visited.len().max(self.nfa.states().len()), 0);
+            scratch
+                .visited
+                .resize(scratch.visited.len().max(self.nfa.states().len()), 0);
             scratch.next.clear();
             let mut found = None;
             for at in from..=self.text.len() {
-                let may_start = found.is_none() && (at == 0 || !self.nfa.is_always_start_anchored());
-                if (!may_start && scratch.next.is_empty()) || (found.is_some() && self.goal == Goal::AnyMatch) {
+                let may_start =
+                    found.is_none() && (at == 0 || !self.nfa.is_always_start_anchored());
+                if (!may_start && scratch.next.is_empty())
+                    || (found.is_some() && self.goal == Goal::AnyMatch)
+                {
                     break;
                 }
                 budget.spend(1)?;
                 scratch.stack.clear();
-                let splits_char = self.nfa.is_utf8() && at > 0 && matches!(self.text.get(at), Some(0x80..0xC0));
+                let splits_char =
+                    self.nfa.is_utf8() && at > 0 && matches!(self.text.get(at), Some(0x80..0xC0));
                 if may_start && !splits_char {
-                    scratch.stack.push(Thread { state: self.nfa.start_anchored(), start: at, boundary: usize::MAX });
+                    scratch.stack.push(Thread {
+                        state: self.nfa.start_anchored(),
+                        start: at,
+                        boundary: usize::MAX,
+                    });
                 }
                 scratch.stack.extend(scratch.next.drain(..).rev());
-                found = self.advance(scratch, at, budget)?.map(|thread| (thread, at)).or(found);
+                found = self
+                    .advance(scratch, at, budget)?
+                    .map(|thread| (thread, at))
+                    .or(found);
             }
             Ok(found)
         })
     }
 
     /// Moves the threads past the byte at `at`, up to the first one that has matched.
-    fn advance(&mut self, scratch: &mut Scratch, at: usize, budget: &mut Budget) -> Result<Option<Thread>, Exhausted> {
+    fn advance(
+        &mut self,
+        scratch: &mut Scratch,
+        at: usize,
+        budget: &mut Budget,
+    ) -> Result<Option<Thread>, Exhausted> {
         scratch.round += 1;
-        let (Scratch { stack, next, visited, round }, byte) = (scratch, self.text.get(at).copied());
+        let Scratch {
+            stack,
+            next,
+            visited,
+            round,
+        } = scratch;
+        let byte = self.text.get(at).copied();
         while let Some(thread) = stack.pop() {
             budget.spend(1)?;
             if std::mem::replace(&mut visited[thread.state.as_usize()], *round) == *round {
@@ -148,25 +199,46 @@ impl Search<'_> {
             let to = |state| Thread { state, ..thread };
             match self.nfa.state(thread.state) {
                 State::ByteRange { trans } => {
-                    next.extend(byte.filter(|it| trans.matches_byte(*it)).map(|_| to(trans.next)));
+                    next.extend(
+                        byte.filter(|it| trans.matches_byte(*it))
+                            .map(|_| to(trans.next)),
+                    );
                 }
                 State::Sparse(sparse) => next.extend(byte.and_then(|byte| {
-                    let trans = sparse.transitions.get(sparse.transitions.partition_point(|it| it.end < byte))?;
+                    let trans = sparse
+                        .transitions
+                        .get(sparse.transitions.partition_point(|it| it.end < byte))?;
                     trans.matches_byte(byte).then(|| to(trans.next))
                 })),
-                State::Dense(dense) => next.extend(byte.and_then(|byte| dense.matches_byte(byte)).map(to)),
+                State::Dense(dense) => {
+                    next.extend(byte.and_then(|byte| dense.matches_byte(byte)).map(to))
+                }
                 State::Look { look, next } => {
                     budget.spend(LOOK_STEPS)?;
-                    stack.extend(self.nfa.look_matcher().matches(*look, self.text, at).then(|| to(*next)));
+                    stack.extend(
+                        self.nfa
+                            .look_matcher()
+                            .matches(*look, self.text, at)
+                            .then(|| to(*next)),
+                    );
                 }
                 State::Union { alternates } => {
                     budget.spend(alternates.len())?;
                     stack.extend(alternates.iter().rev().copied().map(to));
                 }
                 State::BinaryUnion { alt1, alt2 } => stack.extend([to(*alt2), to(*alt1)]),
-                State::Capture { next, slot, .. } if self.goal == Goal::Groups && slot.as_usize() < 2 * GROUPS => {
-                    stack.push(Thread { boundary: self.boundaries.len(), ..to(*next) });
-                    self.boundaries.push(Boundary { slot: slot.as_usize(), at, previous: thread.boundary });
+                State::Capture { next, slot, .. }
+                    if self.goal == Goal::Groups && slot.as_usize() < 2 * GROUPS =>
+                {
+                    stack.push(Thread {
+                        boundary: self.boundaries.len(),
+                        ..to(*next)
+                    });
+                    self.boundaries.push(Boundary {
+                        slot: slot.as_usize(),
+                        at,
+                        previous: thread.boundary,
+                    });
                 }
                 State::Capture { next, .. } => stack.push(to(*next)),
                 State::Fail => {}

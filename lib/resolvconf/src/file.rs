@@ -24,13 +24,20 @@ impl ResolvConf {
     pub fn parse(text: &str) -> Self {
         let mut conf = Self::default();
         for line in text.lines() {
-            let mut words = line.split(['#', ';']).next().unwrap_or_default().split_whitespace();
+            let mut words = line
+                .split(['#', ';'])
+                .next()
+                .unwrap_or_default()
+                .split_whitespace();
             match words.next() {
                 Some("nameserver") => conf.servers.extend(words.next().map(str::to_owned)),
                 Some("search") => {
                     // systemd-resolved writes `search .` for an empty list.
                     let domains = words.map(|domain| domain.trim_end_matches('.'));
-                    conf.searches = domains.filter(|domain| !domain.is_empty()).map(str::to_owned).collect();
+                    conf.searches = domains
+                        .filter(|domain| !domain.is_empty())
+                        .map(str::to_owned)
+                        .collect();
                 }
                 Some("options") => conf.options.extend(words.map(str::to_owned)),
                 _ => {}
@@ -42,13 +49,20 @@ impl ResolvConf {
     /// The servers' addresses, except those with a zone, such as `fe80::1%eth0`.
     #[must_use]
     pub fn addresses(&self) -> Vec<IpAddr> {
-        self.servers.iter().filter_map(|server| server.parse().ok()).collect()
+        self.servers
+            .iter()
+            .filter_map(|server| server.parse().ok())
+            .collect()
     }
 
     /// A name with this many dots is tried before the search list.
     #[must_use]
     pub fn ndots(&self) -> usize {
-        let last = self.options.iter().rev().find_map(|option| option.strip_prefix("ndots:")?.parse::<usize>().ok());
+        let last = self
+            .options
+            .iter()
+            .rev()
+            .find_map(|option| option.strip_prefix("ndots:")?.parse::<usize>().ok());
         last.unwrap_or(1).min(NDOTS_MAX)
     }
 
@@ -60,7 +74,14 @@ impl ResolvConf {
         }
         let below = |domain: &String| format!("{name}.{domain}").trim_end_matches('.').to_owned();
         let mut all: Vec<String> = self.searches.iter().map(below).collect();
-        all.insert(if name.matches('.').count() >= self.ndots() { 0 } else { all.len() }, name.to_owned());
+        all.insert(
+            if name.matches('.').count() >= self.ndots() {
+                0
+            } else {
+                all.len()
+            },
+            name.to_owned(),
+        );
         all
     }
 }
@@ -75,7 +96,10 @@ mod tests {
             "# nameserver 192.0.2.9\nnameserver 192.0.2.1\nnameserver fe80::1%eth0\n\tnameserver  2001:db8::1 # x\n\
              search a\nsearch b. c ; d",
         );
-        assert_eq!(format!("{:?}", conf.addresses()), "[192.0.2.1, 2001:db8::1]");
+        assert_eq!(
+            format!("{:?}", conf.addresses()),
+            "[192.0.2.1, 2001:db8::1]"
+        );
         assert_eq!(conf.searches, ["b", "c"]);
     }
 

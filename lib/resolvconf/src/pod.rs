@@ -53,7 +53,8 @@ impl NodeDns {
             _ => spec.host_network != Some(true),
         };
         if asks_cluster && self.cluster_dns.is_empty() {
-            let (name, uid) = (pod.metadata.name.as_deref(), pod.metadata.uid.as_deref());
+            let name = pod.metadata.name.as_deref();
+            let uid = pod.metadata.uid.as_deref();
             let message = format!(
                 "pod: \"{}_{namespace}({})\". kubelet does not have ClusterDNS IP configured and cannot create Pod using \
              \"ClusterFirst\" policy. Falling back to \"Default\" policy.",
@@ -64,9 +65,14 @@ impl NodeDns {
         } else if asks_cluster {
             let domain = &self.cluster_domain;
             config.servers = self.cluster_dns.iter().map(ToString::to_string).collect();
-            config
-                .searches
-                .splice(0..0, [format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()]);
+            config.searches.splice(
+                0..0,
+                [
+                    format!("{namespace}.svc.{domain}"),
+                    format!("svc.{domain}"),
+                    domain.clone(),
+                ],
+            );
             config.options = vec!["ndots:5".to_owned()];
         }
         if let Some(own) = &spec.dns_config {
@@ -82,8 +88,12 @@ impl NodeDns {
 }
 
 fn add_dns_config(config: &mut ResolvConf, own: &PodDNSConfig) {
-    config.servers.extend(own.nameservers.iter().flatten().cloned());
-    config.searches.extend(own.searches.iter().flatten().cloned());
+    config
+        .servers
+        .extend(own.nameservers.iter().flatten().cloned());
+    config
+        .searches
+        .extend(own.searches.iter().flatten().cloned());
     for option in own.options.iter().flatten() {
         let name = option.name.as_deref().unwrap_or_default();
         config.options.push(match option.value.as_deref() {
@@ -94,7 +104,9 @@ fn add_dns_config(config: &mut ResolvConf, own: &PodDNSConfig) {
     // The last option of each name wins.
     let mut seen = BTreeSet::new();
     config.options.reverse();
-    config.options.retain(|option| seen.insert(option.split(':').next().unwrap_or_default().to_owned()));
+    config
+        .options
+        .retain(|option| seen.insert(option.split(':').next().unwrap_or_default().to_owned()));
     config.options.reverse();
 }
 
@@ -104,7 +116,8 @@ fn limit(config: &mut ResolvConf) -> impl Iterator<Item = String> + use<> {
     if config.servers.len() > SERVERS_MAX {
         config.servers.truncate(SERVERS_MAX);
         messages.push(format!(
-            "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is: {}",
+            "Nameserver limits were exceeded, some nameservers have been omitted, the applied \
+             nameserver line is: {}",
             config.servers.join(" ")
         ));
     }
@@ -115,7 +128,8 @@ fn limit(config: &mut ResolvConf) -> impl Iterator<Item = String> + use<> {
     }
     if config.searches.len() < listed {
         messages.push(format!(
-            "Search Line limits were exceeded, some search paths have been omitted, the applied search line is: {}",
+            "Search Line limits were exceeded, some search paths have been omitted, the applied \
+             search line is: {}",
             config.searches.join(" ")
         ));
     }
@@ -130,12 +144,18 @@ mod tests {
 
     fn settings(spec: &Value, cluster_dns: &[&str]) -> PodDns {
         let cluster_dns = cluster_dns.iter().map(|ip| ip.parse().unwrap()).collect();
-        let host =
-            ResolvConf::parse("nameserver 192.0.2.53\nsearch corp.example. .\noptions rotate\noptions timeout:1\n");
-        let mut pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec});
+        let host = ResolvConf::parse(
+            "nameserver 192.0.2.53\nsearch corp.example. .\noptions rotate\noptions timeout:1\n",
+        );
+        let mut pod =
+            json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}, "spec": spec});
         pod["spec"]["containers"] = json!([]);
-        NodeDns { cluster_dns, cluster_domain: "cluster.local".to_owned(), host }
-            .for_pod(&skep_codec::from_value(pod).unwrap())
+        NodeDns {
+            cluster_dns,
+            cluster_domain: "cluster.local".to_owned(),
+            host,
+        }
+        .for_pod(&skep_codec::from_value(pod).unwrap())
     }
 
     /// The settings as lines of a `resolv.conf`.
@@ -147,12 +167,22 @@ mod tests {
 
     #[test]
     fn policies_choose_between_the_cluster_and_the_node() {
-        let cluster = ["10.96.0.10", "ns.svc.cluster.local svc.cluster.local cluster.local corp.example", "ndots:5"];
+        let cluster = [
+            "10.96.0.10",
+            "ns.svc.cluster.local svc.cluster.local cluster.local corp.example",
+            "ndots:5",
+        ];
         let node = ["192.0.2.53", "corp.example", "rotate timeout:1"];
         for (spec, expected) in [
             (json!({"dnsPolicy": "ClusterFirst"}), cluster),
-            (json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true}), node),
-            (json!({"dnsPolicy": "ClusterFirstWithHostNet", "hostNetwork": true}), cluster),
+            (
+                json!({"dnsPolicy": "ClusterFirst", "hostNetwork": true}),
+                node,
+            ),
+            (
+                json!({"dnsPolicy": "ClusterFirstWithHostNet", "hostNetwork": true}),
+                cluster,
+            ),
             (json!({"dnsPolicy": "Default"}), node),
             (json!({"dnsPolicy": "None"}), ["", "", ""]),
         ] {
@@ -166,22 +196,41 @@ mod tests {
             "nameservers": ["192.0.2.7", "10.96.0.10"], "searches": ["corp.example", "a.example"],
             "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}],
         });
-        let searches = "ns.svc.cluster.local svc.cluster.local cluster.local corp.example a.example";
-        assert_eq!(lines(&json!({"dnsConfig": own})), ["10.96.0.10 192.0.2.7", searches, "ndots:2 edns0"]);
-        let alone = ["192.0.2.7 10.96.0.10", "corp.example a.example", "ndots:2 edns0"];
-        assert_eq!(lines(&json!({"dnsPolicy": "None", "dnsConfig": own})), alone);
+        let searches =
+            "ns.svc.cluster.local svc.cluster.local cluster.local corp.example a.example";
+        assert_eq!(
+            lines(&json!({"dnsConfig": own})),
+            ["10.96.0.10 192.0.2.7", searches, "ndots:2 edns0"]
+        );
+        let alone = [
+            "192.0.2.7 10.96.0.10",
+            "corp.example a.example",
+            "ndots:2 edns0",
+        ];
+        assert_eq!(
+            lines(&json!({"dnsPolicy": "None", "dnsConfig": own})),
+            alone
+        );
     }
 
     #[test]
     fn entries_beyond_the_limits_are_omitted_with_a_warning() {
         let searches: Vec<String> = (0..40).map(|number| format!("d{number}.example")).collect();
-        let own = json!({"nameservers": ["192.0.2.1", "192.0.2.2", "192.0.2.3"], "searches": searches});
+        let own =
+            json!({"nameservers": ["192.0.2.1", "192.0.2.2", "192.0.2.3"], "searches": searches});
         let PodDns { config, warnings } = settings(&json!({"dnsConfig": own}), &["10.96.0.10"]);
         assert_eq!((config.servers.len(), config.searches.len()), (3, 32));
-        assert!(warnings[0].1.ends_with("the applied nameserver line is: 10.96.0.10 192.0.2.1 192.0.2.2"));
+        assert!(
+            warnings[0]
+                .1
+                .ends_with("the applied nameserver line is: 10.96.0.10 192.0.2.1 192.0.2.2")
+        );
         assert!(warnings[1].1.ends_with(" d27.example"), "{}", warnings[1].1);
-        let long: Vec<String> = (0..12).map(|number| format!("{number}{}", ".abcdefghi".repeat(20))).collect();
-        let PodDns { config, .. } = settings(&json!({"dnsConfig": {"searches": long}}), &["10.96.0.10"]);
+        let long: Vec<String> = (0..12)
+            .map(|number| format!("{number}{}", ".abcdefghi".repeat(20)))
+            .collect();
+        let PodDns { config, .. } =
+            settings(&json!({"dnsConfig": {"searches": long}}), &["10.96.0.10"]);
         let len = config.searches.join(" ").len();
         assert!((1_800..=2_048).contains(&len), "{len}");
     }
@@ -191,6 +240,12 @@ mod tests {
         let PodDns { config, warnings } = settings(&json!({}), &[]);
         assert_eq!(config.servers, ["192.0.2.53"]);
         assert_eq!(warnings[0].0, "MissingClusterDNS");
-        assert!(warnings[0].1.starts_with("pod: \"p_ns(u)\". kubelet does not have"), "{}", warnings[0].1);
+        assert!(
+            warnings[0]
+                .1
+                .starts_with("pod: \"p_ns(u)\". kubelet does not have"),
+            "{}",
+            warnings[0].1
+        );
     }
 }

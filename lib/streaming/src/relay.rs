@@ -30,7 +30,9 @@ pub fn relay<G: Send + 'static>(
         let _guard = guard;
         let joined = async {
             let (client, server) = tokio::try_join!(client, server)?;
-            pipe(TokioIo::new(client), TokioIo::new(server)).await.map_err(Error::Io)
+            pipe(TokioIo::new(client), TokioIo::new(server))
+                .await
+                .map_err(Error::Io)
         };
         let ended: Result<(), Error> = tokio::select! {
             ended = joined => ended,
@@ -100,8 +102,12 @@ where
 /// Runs both directions of a connection. When one has ended, the other gets a few seconds to
 /// finish, because a process that does not read all of its input may still have written output.
 /// Returns the result that came first.
-pub async fn join_directions<T>(forth: impl Future<Output = T>, back: impl Future<Output = T>) -> T {
-    let (mut forth, mut back) = (std::pin::pin!(forth), std::pin::pin!(back));
+pub async fn join_directions<T>(
+    forth: impl Future<Output = T>,
+    back: impl Future<Output = T>,
+) -> T {
+    let mut forth = std::pin::pin!(forth);
+    let mut back = std::pin::pin!(back);
     tokio::select! {
         ended = &mut forth => {
             let _rest = tokio::time::timeout(LAST_BYTES, back).await;

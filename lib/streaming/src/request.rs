@@ -25,12 +25,17 @@ const PASSED: [HeaderName; 6] = [
 /// Whether a request asks for a protocol upgrade.
 #[must_use]
 pub fn is_upgrade(headers: &HeaderMap) -> bool {
-    headers.contains_key(header::UPGRADE) && connection_tokens(headers).any(|token| token.contains("upgrade"))
+    headers.contains_key(header::UPGRADE)
+        && connection_tokens(headers).any(|token| token.contains("upgrade"))
 }
 
 /// Kubernetes searches for the word anywhere in the header, because some proxies change the header.
 fn connection_tokens(headers: &HeaderMap) -> impl Iterator<Item = String> + '_ {
-    headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok()).map(str::to_lowercase)
+    headers
+        .get_all(header::CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .map(str::to_lowercase)
 }
 
 /// The connection after a 101 response. `None` if it cannot be upgraded, as in HTTP/2.
@@ -58,9 +63,14 @@ pub fn headers_to_pass(from: &HeaderMap) -> HeaderMap {
 
 /// The WebSocket subprotocols that a client offers, in its order of preference, without a token.
 pub(crate) fn protocols(headers: &HeaderMap) -> Vec<String> {
-    let lists = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
+    let lists = headers
+        .get_all(header::SEC_WEBSOCKET_PROTOCOL)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
     let all = lists.flat_map(|list| list.split(',')).map(str::trim);
-    all.filter(|one| !one.is_empty() && !one.starts_with(BEARER_PREFIX)).map(str::to_owned).collect()
+    all.filter(|one| !one.is_empty() && !one.starts_with(BEARER_PREFIX))
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Sends one request over a new HTTP/1.1 connection. If the response is 101, the connection can be
@@ -75,7 +85,8 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) =
+        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // Ends when the response body ends or is dropped, or when the connection is upgraded.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
@@ -99,8 +110,14 @@ mod tests {
 
     #[test]
     fn an_upgrade_needs_both_headers() {
-        assert!(is_upgrade(&headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "SPDY/3.1")])));
-        assert!(!is_upgrade(&headers(&[("connection", "close"), ("upgrade", "SPDY/3.1")])));
+        assert!(is_upgrade(&headers(&[
+            ("connection", "keep-alive, Upgrade"),
+            ("upgrade", "SPDY/3.1")
+        ])));
+        assert!(!is_upgrade(&headers(&[
+            ("connection", "close"),
+            ("upgrade", "SPDY/3.1")
+        ])));
         assert!(!is_upgrade(&headers(&[("connection", "Upgrade")])));
     }
 
@@ -112,18 +129,30 @@ mod tests {
             ("authorization", "Bearer x"),
             ("cookie", "a=b"),
             ("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ=="),
-            ("sec-websocket-protocol", "base64url.bearer.authorization.k8s.io.eA, v5.channel.k8s.io"),
+            (
+                "sec-websocket-protocol",
+                "base64url.bearer.authorization.k8s.io.eA, v5.channel.k8s.io",
+            ),
             ("sec-websocket-protocol", "v4.channel.k8s.io"),
         ]);
         let passed = headers_to_pass(&given);
         assert!(passed.get("authorization").is_none() && passed.get("cookie").is_none());
-        assert_eq!(passed["sec-websocket-protocol"], "v5.channel.k8s.io, v4.channel.k8s.io");
+        assert_eq!(
+            passed["sec-websocket-protocol"],
+            "v5.channel.k8s.io, v4.channel.k8s.io"
+        );
         assert_eq!(passed["upgrade"], "websocket");
         let spdy = headers(&[
             ("upgrade", "SPDY/3.1"),
             ("x-stream-protocol-version", "v4.channel.k8s.io"),
             ("x-stream-protocol-version", "channel.k8s.io"),
         ]);
-        assert_eq!(headers_to_pass(&spdy).get_all("x-stream-protocol-version").iter().count(), 2);
+        assert_eq!(
+            headers_to_pass(&spdy)
+                .get_all("x-stream-protocol-version")
+                .iter()
+                .count(),
+            2
+        );
     }
 }

@@ -38,12 +38,21 @@ impl WebSocketOffer {
     /// `None` if the request does not ask for WebSocket.
     #[must_use]
     pub fn of(headers: &HeaderMap) -> Option<Self> {
-        let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-        let websocket = text(header::UPGRADE).is_some_and(|protocol| protocol.eq_ignore_ascii_case("websocket"));
-        let key = text(header::SEC_WEBSOCKET_KEY).filter(|key| STANDARD.decode(key).is_ok_and(|raw| raw.len() == 16));
+        let text = |name| {
+            headers
+                .get(name)
+                .and_then(|value: &HeaderValue| value.to_str().ok())
+        };
+        let websocket = text(header::UPGRADE)
+            .is_some_and(|protocol| protocol.eq_ignore_ascii_case("websocket"));
+        let key = text(header::SEC_WEBSOCKET_KEY)
+            .filter(|key| STANDARD.decode(key).is_ok_and(|raw| raw.len() == 16));
         let version = text(header::SEC_WEBSOCKET_VERSION) == Some("13");
         let key = key.filter(|_| websocket && version && is_upgrade(headers))?;
-        Some(Self { key: key.to_owned(), protocols: protocols(headers) })
+        Some(Self {
+            key: key.to_owned(),
+            protocols: protocols(headers),
+        })
     }
 
     /// The client's subprotocols, in its order of preference.
@@ -85,7 +94,10 @@ impl WebSocketOffer {
 
 /// Closes the connection normally. Ignores errors, because the client may be gone.
 pub async fn close(socket: &mut (impl Sink<Message> + Unpin)) {
-    let frame = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+    let frame = CloseFrame {
+        code: CloseCode::Normal,
+        reason: "".into(),
+    };
     let _sent = tokio::time::timeout(CLOSE_TIMEOUT, socket.send(Message::Close(Some(frame)))).await;
 }
 
@@ -108,7 +120,10 @@ mod tests {
         let offer = WebSocketOffer::of(&headers).unwrap();
         assert_eq!(offer.protocols(), ["chat", "superchat"]);
         let answer = offer.accept(Some("chat"));
-        assert_eq!(answer.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+        assert_eq!(
+            answer.headers()["sec-websocket-accept"],
+            "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
+        );
         assert_eq!(answer.headers()["sec-websocket-protocol"], "chat");
         headers.insert("sec-websocket-version", HeaderValue::from_static("8"));
         assert!(WebSocketOffer::of(&headers).is_none());

@@ -24,7 +24,9 @@ pub struct Panic {
 
 impl From<Box<dyn Any + Send>> for Panic {
     fn from(payload: Box<dyn Any + Send>) -> Self {
-        Self { message: message(&*payload) }
+        Self {
+            message: message(&*payload),
+        }
     }
 }
 
@@ -39,7 +41,9 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, Panic> {
 
 /// Like [`catch`], for a future.
 pub fn catch_future<F: Future>(work: F) -> impl Future<Output = Result<F::Output, Panic>> {
-    AssertUnwindSafe(work).catch_unwind().map(|result| result.map_err(Panic::from))
+    AssertUnwindSafe(work)
+        .catch_unwind()
+        .map(|result| result.map_err(Panic::from))
 }
 
 /// Runs `work`, whose state must not be used after a panic. A daemon then aborts. In a process
@@ -49,7 +53,11 @@ pub fn fail_stop<T>(component: &'static str, work: impl FnOnce() -> T) -> T {
         if !IS_DAEMON.load(Ordering::Relaxed) {
             std::panic::resume_unwind(panic);
         }
-        tracing::error!(component, error = message(&*panic), "state may be inconsistent after a panic; aborting");
+        tracing::error!(
+            component,
+            error = message(&*panic),
+            "state may be inconsistent after a panic; aborting"
+        );
         std::process::abort()
     })
 }
@@ -71,15 +79,28 @@ pub fn install_panic_hook() {
         panics.inc();
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         let is_first = seen.lock().insert(location.clone());
-        let backtrace = is_first.then(Backtrace::force_capture).map(tracing::field::display);
+        let backtrace = is_first
+            .then(Backtrace::force_capture)
+            .map(tracing::field::display);
         let error = message(info.payload());
-        tracing::error!(location, error, backtrace, "panicked; this is a bug in Skep, please report it");
+        tracing::error!(
+            location,
+            error,
+            backtrace,
+            "panicked; this is a bug in Skep, please report it"
+        );
     }));
 }
 
 fn message(payload: &(dyn Any + Send)) -> String {
-    let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("no message").chars().take(MESSAGE_CHARS_MAX).collect()
+    let text = payload
+        .downcast_ref::<&str>()
+        .copied()
+        .or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+    text.unwrap_or("no message")
+        .chars()
+        .take(MESSAGE_CHARS_MAX)
+        .collect()
 }
 
 #[cfg(test)]
@@ -89,7 +110,10 @@ mod tests {
     #[tokio::test]
     async fn a_panic_becomes_an_error_with_a_bounded_message() {
         assert_eq!(catch(|| 1), Ok(1));
-        assert_eq!(catch::<()>(|| panic!("planted")).unwrap_err().to_string(), "panicked: planted");
+        assert_eq!(
+            catch::<()>(|| panic!("planted")).unwrap_err().to_string(),
+            "panicked: planted"
+        );
         let long = catch_future(async { panic!("{}", "é".repeat(MESSAGE_CHARS_MAX + 1)) }).await;
         assert_eq!(long.unwrap_err().message.chars().count(), MESSAGE_CHARS_MAX);
     }

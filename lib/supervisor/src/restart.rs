@@ -14,12 +14,19 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 static RESTARTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Registry::global().counters("skep_task_restarts", "Restarts of controllers and other long-running tasks")
+    Registry::global().counters(
+        "skep_task_restarts",
+        "Restarts of controllers and other long-running tasks",
+    )
 });
 
 /// Runs the task that `start` creates until `stop` is cancelled and the task has ended. If it
 /// panics or ends before that, it is started again after an exponential backoff.
-pub async fn supervise<F: Future>(task: &'static str, stop: &CancellationToken, mut start: impl FnMut() -> F) {
+pub async fn supervise<F: Future>(
+    task: &'static str,
+    stop: &CancellationToken,
+    mut start: impl FnMut() -> F,
+) {
     let mut backoff = BACKOFF_MIN;
     loop {
         let started = Instant::now();
@@ -30,9 +37,20 @@ pub async fn supervise<F: Future>(task: &'static str, stop: &CancellationToken, 
         if started.elapsed() > BACKOFF_MAX {
             backoff = BACKOFF_MIN;
         }
-        tracing::error!(task, panicked, ?backoff, "task ended unexpectedly; restarting it");
-        RESTARTS.get_or_create(&vec![("task", task.to_owned())]).inc();
-        if stop.run_until_cancelled(tokio::time::sleep(backoff)).await.is_none() {
+        tracing::error!(
+            task,
+            panicked,
+            ?backoff,
+            "task ended unexpectedly; restarting it"
+        );
+        RESTARTS
+            .get_or_create(&vec![("task", task.to_owned())])
+            .inc();
+        if stop
+            .run_until_cancelled(tokio::time::sleep(backoff))
+            .await
+            .is_none()
+        {
             return;
         }
         backoff = backoff.saturating_mul(2).min(BACKOFF_MAX);
@@ -45,11 +63,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_that_panics_or_ends_is_restarted_with_back_off() {
-        let (stop, began) = (CancellationToken::new(), Instant::now());
+        let stop = CancellationToken::new();
+        let began = Instant::now();
         let mut starts_ms = Vec::new();
         supervise("planted", &stop, || {
             starts_ms.push(began.elapsed().as_millis());
-            let (start, stop) = (starts_ms.len(), &stop);
+            let start = starts_ms.len();
+            let stop = &stop;
             async move {
                 match start {
                     1 | 3 => panic!("planted"),
@@ -60,6 +80,10 @@ mod tests {
         })
         .await;
         assert_eq!(starts_ms, [0, 100, 300, 700]);
-        assert!(Registry::global().encode().contains("skep_task_restarts_total{task=\"planted\"} 3"));
+        assert!(
+            Registry::global()
+                .encode()
+                .contains("skep_task_restarts_total{task=\"planted\"} 3")
+        );
     }
 }

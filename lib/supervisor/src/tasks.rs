@@ -15,7 +15,10 @@ impl Tasks {
     /// An empty set. [`Tasks::stop`] cancels `stop`.
     #[must_use]
     pub fn new(stop: &CancellationToken) -> Self {
-        Self { set: JoinSet::new(), stop: stop.clone() }
+        Self {
+            set: JoinSet::new(),
+            stop: stop.clone(),
+        }
     }
 
     /// `start` creates one run of the loop, which ends when its token is cancelled.
@@ -25,7 +28,8 @@ impl Tasks {
         start: impl Fn(CancellationToken) -> F + Send + Sync + 'static,
     ) {
         let stop = self.stop.clone();
-        self.set.spawn(async move { supervise(name, &stop, || start(stop.clone())).await });
+        self.set
+            .spawn(async move { supervise(name, &stop, || start(stop.clone())).await });
     }
 
     /// Stops all loops, and waits until they have ended.

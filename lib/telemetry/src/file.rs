@@ -40,7 +40,11 @@ impl LogFile {
     /// # Errors
     /// The file cannot be opened.
     pub fn open(options: &LogFileOptions) -> io::Result<Self> {
-        let mut new = Self { options: options.clone(), file: None, len: 0 };
+        let mut new = Self {
+            options: options.clone(),
+            file: None,
+            len: 0,
+        };
         if options.path != Path::new("-") {
             new.reopen()?;
         }
@@ -48,7 +52,11 @@ impl LogFile {
     }
 
     fn reopen(&mut self) -> io::Result<()> {
-        let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.options.path)?;
+        let file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o600)
+            .open(&self.options.path)?;
         self.len = file.metadata()?.len();
         self.file = Some(file);
         Ok(())
@@ -59,7 +67,8 @@ impl LogFile {
     /// # Errors
     /// The file cannot be written or rotated.
     pub fn write(&mut self, events: &[impl AsRef<[u8]>]) -> io::Result<()> {
-        let mut text = Vec::with_capacity(events.iter().map(|event| event.as_ref().len() + 1).sum());
+        let mut text =
+            Vec::with_capacity(events.iter().map(|event| event.as_ref().len() + 1).sum());
         for event in events {
             text.extend_from_slice(event.as_ref());
             text.push(b'\n');
@@ -69,7 +78,10 @@ impl LogFile {
         }
         let len = u64::try_from(text.len()).unwrap_or(u64::MAX);
         if self.len > 0 && self.len.saturating_add(len) > self.options.size_max_mb << 20 {
-            fs::rename(&self.options.path, self.backup(&Timestamp::now().strftime(TIME_FORMAT).to_string()))?;
+            fs::rename(
+                &self.options.path,
+                self.backup(&Timestamp::now().strftime(TIME_FORMAT).to_string()),
+            )?;
             self.reopen()?;
             self.remove_old()?;
         }
@@ -82,29 +94,47 @@ impl LogFile {
 
     fn backup(&self, time: &str) -> PathBuf {
         let (start, end) = self.name_around_time();
-        self.options.path.with_file_name(format!("{start}{time}{end}"))
+        self.options
+            .path
+            .with_file_name(format!("{start}{time}{end}"))
     }
 
     fn name_around_time(&self) -> (String, String) {
-        let text = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
+        let text = |part: Option<&std::ffi::OsStr>| {
+            part.unwrap_or_default().to_string_lossy().into_owned()
+        };
         let extension = text(self.options.path.extension());
-        let end = if extension.is_empty() { extension } else { format!(".{extension}") };
+        let end = if extension.is_empty() {
+            extension
+        } else {
+            format!(".{extension}")
+        };
         (format!("{}-", text(self.options.path.file_stem())), end)
     }
 
     fn remove_old(&self) -> io::Result<()> {
         let (start, end) = self.name_around_time();
-        let dir = self.options.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let dir = self
+            .options
+            .path
+            .parent()
+            .filter(|dir| !dir.as_os_str().is_empty())
+            .unwrap_or(Path::new("."));
         let mut times = Vec::new();
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            let time = name.strip_prefix(&start).and_then(|rest| rest.strip_suffix(&end));
-            let parsed = time.and_then(|time| jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok());
+            let time = name
+                .strip_prefix(&start)
+                .and_then(|rest| rest.strip_suffix(&end));
+            let parsed =
+                time.and_then(|time| jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok());
             times.extend(time.map(str::to_owned).zip(parsed));
         }
         times.sort_by_key(|(_, time)| std::cmp::Reverse(*time));
         let days = i64::try_from(self.options.age_max_days.min(DAYS_MAX)).unwrap_or_default();
-        let now = Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC).datetime();
+        let now = Timestamp::now()
+            .to_zoned(jiff::tz::TimeZone::UTC)
+            .datetime();
         let oldest = now.saturating_sub(SignedDuration::from_hours(days * 24));
         for (number, (name, time)) in times.iter().enumerate() {
             let surplus = self.options.backups_max > 0 && number >= self.options.backups_max;
@@ -126,18 +156,28 @@ mod tests {
         let path = dir.path().join("audit.log");
         fs::write(dir.path().join("audit-2020-01-02T15-04-05.000.log"), "old").unwrap();
         fs::write(dir.path().join("audit-other.log"), "not a log").unwrap();
-        let options = LogFileOptions { path: path.clone(), size_max_mb: 1, backups_max: 2, age_max_days: 30 };
+        let options = LogFileOptions {
+            path: path.clone(),
+            size_max_mb: 1,
+            backups_max: 2,
+            age_max_days: 30,
+        };
         let mut log = LogFile::open(&options).unwrap();
         let event = vec![b'x'; 700 << 10];
         for files in [1, 2, 3, 3] {
             log.write(std::slice::from_ref(&event)).unwrap();
-            let names =
-                fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+            let names = fs::read_dir(dir.path())
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name().into_string().unwrap());
             let mut names: Vec<String> = names.filter(|name| !name.contains("other")).collect();
             names.sort();
             // The first write finds the file empty, and leaves the old one.
             assert_eq!(names.len(), if files == 1 { 2 } else { files }, "{names:?}");
-            assert_eq!(names.iter().any(|name| name.contains("2020")), files == 1, "{names:?}");
+            assert_eq!(
+                names.iter().any(|name| name.contains("2020")),
+                files == 1,
+                "{names:?}"
+            );
             // Names have milliseconds.
             std::thread::sleep(std::time::Duration::from_millis(2));
         }

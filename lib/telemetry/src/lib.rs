@@ -25,5 +25,9 @@ pub use file::{LogFile, LogFileOptions};
 pub use logging::{InitError, Settings, init};
 pub use metrics::{Buckets, Counter, Family, Gauge, Histogram, Histograms, Labels, Registry};
 pub use series::SeriesCache;
-pub use text::{CONTENT_TYPE, Distribution, Sample, labels, write_histograms, write_metric, write_pressure};
-pub use traces::{RecordedSpans, TracesError, finish_traces, layer as traces_layer, receive_span, send_span};
+pub use text::{
+    CONTENT_TYPE, Distribution, Sample, labels, write_histograms, write_metric, write_pressure,
+};
+pub use traces::{
+    RecordedSpans, TracesError, finish_traces, layer as traces_layer, receive_span, send_span,
+};

@@ -50,29 +50,53 @@ pub fn init(settings: &Settings) -> Result<(), InitError> {
     let filter = parse_filter(&settings.filter)?;
     let stderr = std::io::stderr;
     if let Some(path) = &settings.traces {
-        let lines = tracing_subscriber::fmt::layer().with_writer(stderr).log_internal_errors(false);
+        let lines = tracing_subscriber::fmt::layer()
+            .with_writer(stderr)
+            .log_internal_errors(false);
         let lines = if settings.json {
             lines.json().flatten_event(true).with_filter(filter).boxed()
         } else {
-            lines.with_ansi(stderr().is_terminal()).with_filter(filter).boxed()
+            lines
+                .with_ansi(stderr().is_terminal())
+                .with_filter(filter)
+                .boxed()
         };
         let spans = traces::start(path, settings.service)?;
         let subscriber = tracing_subscriber::registry().with(spans).with(lines);
-        return subscriber.try_init().map_err(|error| InitError::Installed(error.into()));
+        return subscriber
+            .try_init()
+            .map_err(|error| InitError::Installed(error.into()));
     }
     // Lines that cannot be written are dropped. Reporting the error would also fail on a full disk,
     // and would panic.
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr).log_internal_errors(false);
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(stderr)
+        .log_internal_errors(false);
     if settings.json {
-        builder.json().flatten_event(true).try_init().map_err(InitError::Installed)
+        builder
+            .json()
+            .flatten_event(true)
+            .try_init()
+            .map_err(InitError::Installed)
     } else {
-        builder.with_ansi(stderr().is_terminal()).try_init().map_err(InitError::Installed)
+        builder
+            .with_ansi(stderr().is_terminal())
+            .try_init()
+            .map_err(InitError::Installed)
     }
 }
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, InitError> {
-    let directives = if filter.trim().is_empty() { "info" } else { filter };
-    EnvFilter::try_new(directives).map_err(|source| InitError::Filter { filter: filter.to_owned(), source })
+    let directives = if filter.trim().is_empty() {
+        "info"
+    } else {
+        filter
+    };
+    EnvFilter::try_new(directives).map_err(|source| InitError::Filter {
+        filter: filter.to_owned(),
+        source,
+    })
 }
 
 #[cfg(test)]

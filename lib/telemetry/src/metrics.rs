@@ -37,14 +37,18 @@ impl Buckets {
     /// Bounds that grow by a factor, with the rounding errors of Go's `ExponentialBuckets`.
     #[must_use]
     pub fn exponential(first: f64, factor: f64, count: usize) -> Self {
-        Self::of(std::iter::successors(Some(first), |bound: &f64| Some(*bound * factor)).take(count))
+        Self::of(
+            std::iter::successors(Some(first), |bound: &f64| Some(*bound * factor)).take(count),
+        )
     }
 }
 
 /// Go's `DefBuckets`.
 impl Default for Buckets {
     fn default() -> Self {
-        Self::of([0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0])
+        Self::of([
+            0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
+        ])
     }
 }
 
@@ -100,7 +104,9 @@ impl Registry {
     /// appended to the name.
     pub fn durations(&self, name: &str, help: &str) -> Family<Labels, Histogram> {
         let family = Family::<Labels, Histogram>::new_with_constructor(duration_histogram);
-        self.with(|registry| registry.register_with_unit(name, help, Unit::Seconds, family.clone()));
+        self.with(|registry| {
+            registry.register_with_unit(name, help, Unit::Seconds, family.clone())
+        });
         family
     }
 
@@ -146,7 +152,9 @@ mod tests {
     #[test]
     fn whole_bounds_are_written_as_go_writes_them() {
         let registry = Registry::default();
-        registry.histogram("took_seconds", "Time", &Buckets::exponential(0.5, 2.0, 2)).observe(1.0);
+        registry
+            .histogram("took_seconds", "Time", &Buckets::exponential(0.5, 2.0, 2))
+            .observe(1.0);
         let text = registry.encode();
         let buckets = "took_seconds_bucket{le=\"0.5\"} 0\ntook_seconds_bucket{le=\"1\"} 1\n";
         assert!(text.contains(buckets), "{text}");
@@ -158,16 +166,33 @@ mod tests {
         let retries = registry.counters("skep_retries", "Retries");
         let depth = registry.gauges("skep_depth", "Depth");
         let took = registry.durations("skep_took", "Time");
-        retries.get_or_create(&vec![("kind", "Pod".to_owned())]).inc();
-        depth.get_or_create(&vec![("kind", "Pod".to_owned())]).set(3);
-        took.get_or_create(&vec![("kind", "Pod".to_owned())]).observe(0.2);
+        retries
+            .get_or_create(&vec![("kind", "Pod".to_owned())])
+            .inc();
+        depth
+            .get_or_create(&vec![("kind", "Pod".to_owned())])
+            .set(3);
+        took.get_or_create(&vec![("kind", "Pod".to_owned())])
+            .observe(0.2);
         registry.add_source(|text| text.push_str("own 1\n"));
         let text = registry.encode();
-        assert!(text.contains("# TYPE skep_retries_total counter\n"), "{text}");
-        assert!(text.contains("skep_retries_total{kind=\"Pod\"} 1\n"), "{text}");
+        assert!(
+            text.contains("# TYPE skep_retries_total counter\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("skep_retries_total{kind=\"Pod\"} 1\n"),
+            "{text}"
+        );
         assert!(text.contains("skep_depth{kind=\"Pod\"} 3\n"), "{text}");
-        assert!(text.contains("skep_took_seconds_count{kind=\"Pod\"} 1\n"), "{text}");
-        assert!(text.contains("# TYPE skep_took_seconds histogram\n"), "{text}");
+        assert!(
+            text.contains("skep_took_seconds_count{kind=\"Pod\"} 1\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("# TYPE skep_took_seconds histogram\n"),
+            "{text}"
+        );
         assert!(!text.contains("EOF") && text.ends_with("own 1\n"), "{text}");
     }
 }

@@ -10,7 +10,13 @@ const TICKS_PER_S: f64 = 100.0;
 /// Writes the kernel's stats of this process.
 pub(crate) fn write(text: &mut String) {
     let mut metric = |name: &str, kind: &str, help: &str, value: Option<f64>| {
-        write_metric(text, name, kind, help, value.map(|value| Sample::new("", value)));
+        write_metric(
+            text,
+            name,
+            kind,
+            help,
+            value.map(|value| Sample::new("", value)),
+        );
     };
     let usage = getrusage(UsageWho::RUSAGE_SELF).ok();
     let cpu = usage.map(|usage| {
@@ -22,24 +28,59 @@ pub(crate) fn write(text: &mut String) {
     metric("process_cpu_seconds_total", "counter", "CPU time", cpu);
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let memory = |name: &str| {
-        let kibibytes = status.lines().find_map(|line| line.strip_prefix(name))?.trim().strip_suffix(" kB")?;
+        let kibibytes = status
+            .lines()
+            .find_map(|line| line.strip_prefix(name))?
+            .trim()
+            .strip_suffix(" kB")?;
         Some(kibibytes.parse::<f64>().ok()? * 1024.0)
     };
-    metric("process_virtual_memory_bytes", "gauge", "Virtual memory", memory("VmSize:"));
-    metric("process_resident_memory_bytes", "gauge", "Resident memory", memory("VmRSS:"));
-    let files = std::fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
+    metric(
+        "process_virtual_memory_bytes",
+        "gauge",
+        "Virtual memory",
+        memory("VmSize:"),
+    );
+    metric(
+        "process_resident_memory_bytes",
+        "gauge",
+        "Resident memory",
+        memory("VmRSS:"),
+    );
+    let files = std::fs::read_dir("/proc/self/fd")
+        .ok()
+        .map(|files| files.count() as f64);
     metric("process_open_fds", "gauge", "Open files", files);
-    let files_max = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft as f64);
-    metric("process_max_fds", "gauge", "Maximum number of open files", files_max);
+    let files_max = getrlimit(Resource::RLIMIT_NOFILE)
+        .ok()
+        .map(|(soft, _)| soft as f64);
+    metric(
+        "process_max_fds",
+        "gauge",
+        "Maximum number of open files",
+        files_max,
+    );
     write_start_time(text);
     let version = labels([("version", env!("CARGO_PKG_VERSION"))]);
-    write_metric(text, "skep_build_info", "gauge", "The version, as a label", [Sample::new(version, 1.0)]);
+    write_metric(
+        text,
+        "skep_build_info",
+        "gauge",
+        "The version, as a label",
+        [Sample::new(version, 1.0)],
+    );
 }
 
 /// Writes the only metric of the process that `/metrics/slis` has too.
 pub(crate) fn write_start_time(text: &mut String) {
     let started = started_s().map(|value| Sample::new("", value));
-    write_metric(text, "process_start_time_seconds", "gauge", "Process start time since the Unix epoch", started);
+    write_metric(
+        text,
+        "process_start_time_seconds",
+        "gauge",
+        "Process start time since the Unix epoch",
+        started,
+    );
 }
 
 fn started_s() -> Option<f64> {
@@ -47,6 +88,10 @@ fn started_s() -> Option<f64> {
     // The second field is the command name, which can contain anything.
     let ticks: f64 = stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()?;
     let system = std::fs::read_to_string("/proc/stat").ok()?;
-    let booted: f64 = system.lines().find_map(|line| line.strip_prefix("btime "))?.parse().ok()?;
+    let booted: f64 = system
+        .lines()
+        .find_map(|line| line.strip_prefix("btime "))?
+        .parse()
+        .ok()?;
     Some(booted + ticks / TICKS_PER_S)
 }

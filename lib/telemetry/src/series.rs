@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn each_list_of_values_is_found_once() {
-        let (cache, mut recorded) = (SeriesCache::new(), Vec::new());
+        let cache = SeriesCache::new();
+        let mut recorded = Vec::new();
         for (index, values) in [["a", ""], ["", "a"], ["a", ""]].iter().enumerate() {
             cache.record(values, || index, |series| recorded.push(*series));
         }

@@ -73,14 +73,29 @@ struct Config {
 impl Config {
     fn parse(text: &str) -> Result<Self, String> {
         let config: Self = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
-        let version = config.api_version.strip_prefix("apiserver.config.k8s.io/").unwrap_or_default();
-        if config.kind != "TracingConfiguration" || !["v1", "v1beta1", "v1alpha1"].contains(&version) {
-            let Self { api_version, kind, .. } = config;
-            return Err(format!("no kind {kind:?} is registered for version {api_version:?}"));
+        let version = config
+            .api_version
+            .strip_prefix("apiserver.config.k8s.io/")
+            .unwrap_or_default();
+        if config.kind != "TracingConfiguration"
+            || !["v1", "v1beta1", "v1alpha1"].contains(&version)
+        {
+            let Self {
+                api_version, kind, ..
+            } = config;
+            return Err(format!(
+                "no kind {kind:?} is registered for version {api_version:?}"
+            ));
         }
-        if config.sampling_rate_per_million.is_some_and(|rate| rate > MILLION) {
-            return Err("samplingRatePerMillion: sampling rate per million must be less than or equal to one million"
-                .to_owned());
+        if config
+            .sampling_rate_per_million
+            .is_some_and(|rate| rate > MILLION)
+        {
+            return Err(
+                "samplingRatePerMillion: sampling rate per million must be less than or equal to \
+                 one million"
+                    .to_owned(),
+            );
         }
         Ok(config)
     }
@@ -96,11 +111,17 @@ impl Config {
 ///
 /// # Errors
 /// [`TracesError`] if the file is invalid, or the exporter cannot be started.
-pub(crate) fn start<S>(path: &Path, service: &'static str) -> Result<impl Layer<S> + use<S>, TracesError>
+pub(crate) fn start<S>(
+    path: &Path,
+    service: &'static str,
+) -> Result<impl Layer<S> + use<S>, TracesError>
 where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
 {
-    let invalid = |reason| TracesError::Config { path: path.to_owned(), reason };
+    let invalid = |reason| TracesError::Config {
+        path: path.to_owned(),
+        reason,
+    };
     let text = std::fs::read_to_string(path).map_err(|error| invalid(error.to_string()))?;
     let config = Config::parse(&text).map_err(invalid)?;
     let failed = |error: Box<dyn std::error::Error + Send + Sync>| TracesError::Export(error);
@@ -110,17 +131,32 @@ where
         .enable_all()
         .build()
         .map_err(|error| failed(error.into()))?;
-    let endpoint = config.endpoint.as_deref().unwrap_or(ENDPOINT).trim_start_matches("dns:///");
-    let endpoint = if endpoint.contains("//") { endpoint.to_owned() } else { format!("http://{endpoint}") };
+    let endpoint = config
+        .endpoint
+        .as_deref()
+        .unwrap_or(ENDPOINT)
+        .trim_start_matches("dns:///");
+    let endpoint = if endpoint.contains("//") {
+        endpoint.to_owned()
+    } else {
+        format!("http://{endpoint}")
+    };
     if endpoint.starts_with("https:") {
-        return Err(invalid("endpoint: expected HOST:PORT; TLS is not supported".to_owned()));
+        return Err(invalid(
+            "endpoint: expected HOST:PORT; TLS is not supported".to_owned(),
+        ));
     }
-    let endpoint = tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| failed(error.into()))?;
+    let endpoint =
+        tonic::transport::Endpoint::from_shared(endpoint).map_err(|error| failed(error.into()))?;
     let exporter = {
         let _tasks = tasks.enter();
         opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
-            .with_channel(skep_outbound::channel(&endpoint.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT)))
+            .with_channel(skep_outbound::channel(
+                &endpoint
+                    .connect_timeout(EXPORT_TIMEOUT)
+                    .timeout(EXPORT_TIMEOUT),
+            ))
             .build()
             .map_err(|error| failed(error.into()))?
     };
@@ -131,7 +167,10 @@ where
         .build();
     let layer = layer(&spans);
     // A second call fails later, because a subscriber is already installed.
-    let _ = EXPORT.set(Export { spans, _tasks: tasks });
+    let _ = EXPORT.set(Export {
+        spans,
+        _tasks: tasks,
+    });
     Ok(layer)
 }
 
@@ -150,7 +189,8 @@ where
     S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
 {
     IS_ON.store(true, Ordering::Relaxed);
-    let is_own = |metadata: &Metadata<'_>| metadata.is_span() && metadata.target().starts_with("skep");
+    let is_own =
+        |metadata: &Metadata<'_>| metadata.is_span() && metadata.target().starts_with("skep");
     // Source locations mean nothing to users, and would double the size of a span.
     tracing_opentelemetry::layer()
         .with_tracer(spans.tracer("skep"))
@@ -211,7 +251,10 @@ struct Headers<'a>(&'a mut HeaderMap);
 
 impl Injector for Headers<'_> {
     fn set(&mut self, key: &str, value: String) {
-        if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(key.as_bytes()), HeaderValue::from_str(&value)) {
+        if let (Ok(name), Ok(value)) = (
+            HeaderName::from_bytes(key.as_bytes()),
+            HeaderValue::from_str(&value),
+        ) {
             self.0.insert(name, value);
         }
     }
@@ -240,7 +283,10 @@ mod tests {
     /// The spans that `work` makes.
     fn record(sampler: Sampler, work: impl FnOnce()) -> Vec<SpanData> {
         let spans = RecordedSpans::default();
-        let provider = SdkTracerProvider::builder().with_simple_exporter(spans.clone()).with_sampler(sampler).build();
+        let provider = SdkTracerProvider::builder()
+            .with_simple_exporter(spans.clone())
+            .with_sampler(sampler)
+            .build();
         let subscriber = tracing_subscriber::registry().with(layer(&provider));
         tracing::subscriber::with_default(subscriber, work);
         spans.take()
@@ -253,23 +299,52 @@ mod tests {
             let call = trace_span!("call");
             send_span(&call, &mut headers);
         });
-        assert!(headers["traceparent"].to_str().unwrap().ends_with("-01"), "{headers:?}");
+        assert!(
+            headers["traceparent"].to_str().unwrap().ends_with("-01"),
+            "{headers:?}"
+        );
         // The receiver's own rate is 0.
-        let never = || Config::parse("{apiVersion: apiserver.config.k8s.io/v1, kind: TracingConfiguration}").unwrap();
-        let trusted = record(never().sampler(), || receive_span(&trace_span!("request"), &headers, true));
-        assert_eq!(trusted[0].span_context.trace_id(), sent[0].span_context.trace_id());
+        let never = || {
+            Config::parse("{apiVersion: apiserver.config.k8s.io/v1, kind: TracingConfiguration}")
+                .unwrap()
+        };
+        let trusted = record(never().sampler(), || {
+            receive_span(&trace_span!("request"), &headers, true)
+        });
+        assert_eq!(
+            trusted[0].span_context.trace_id(),
+            sent[0].span_context.trace_id()
+        );
         assert_eq!(trusted[0].parent_span_id, sent[0].span_context.span_id());
-        assert!(record(never().sampler(), || receive_span(&trace_span!("request"), &headers, false)).is_empty());
-        let linked = record(Sampler::AlwaysOn, || receive_span(&trace_span!("request"), &headers, false));
-        assert_eq!((linked[0].parent_span_id, linked[0].links.len()), (SpanId::INVALID, 1));
+        assert!(
+            record(never().sampler(), || receive_span(
+                &trace_span!("request"),
+                &headers,
+                false
+            ))
+            .is_empty()
+        );
+        let linked = record(Sampler::AlwaysOn, || {
+            receive_span(&trace_span!("request"), &headers, false)
+        });
+        assert_eq!(
+            (linked[0].parent_span_id, linked[0].links.len()),
+            (SpanId::INVALID, 1)
+        );
     }
 
     #[test]
     fn the_configuration_matches_upstream() {
-        let parse = |text: &str| Config::parse(&format!("kind: TracingConfiguration\napiVersion: {text}"));
-        let config = parse("apiserver.config.k8s.io/v1beta1\nendpoint: collector:4317\nsamplingRatePerMillion: 100");
+        let parse =
+            |text: &str| Config::parse(&format!("kind: TracingConfiguration\napiVersion: {text}"));
+        let config = parse(
+            "apiserver.config.k8s.io/v1beta1\nendpoint: collector:4317\nsamplingRatePerMillion: 100",
+        );
         let config = config.unwrap();
-        assert_eq!((config.endpoint.as_deref(), config.sampling_rate_per_million), (Some("collector:4317"), Some(100)));
+        assert_eq!(
+            (config.endpoint.as_deref(), config.sampling_rate_per_million),
+            (Some("collector:4317"), Some(100))
+        );
         for bad in [
             "v1",
             "apiserver.config.k8s.io/v2",

@@ -21,8 +21,10 @@ use crate::{Netns, Process, VethEnd, cgroup2_root, connect, wait_until};
 pub const PAUSE: &str = "docker.io/library/skep-pause:1";
 /// These nodes share their disk with everything else on the machine. With the defaults, they would
 /// run no pod on a large disk that is nine tenths full.
-pub const SHARED_DISK: [&str; 2] =
-    ["--eviction-hard=nodefs.available<100Mi,nodefs.inodesFree<1000", "--image-gc-high-threshold=100"];
+pub const SHARED_DISK: [&str; 2] = [
+    "--eviction-hard=nodefs.available<100Mi,nodefs.inodesFree<1000",
+    "--image-gc-high-threshold=100",
+];
 /// The node's address.
 pub const NODE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 /// A host outside the cluster on the same subnet.
@@ -49,7 +51,10 @@ impl Artifacts {
     pub(crate) fn kubectl_command(&self, kubeconfig: &Path, args: &[&str]) -> Command {
         let mut command = Command::new(&self.kubectl);
         // Collecting garbage takes a fifth of a short run's CPU time.
-        command.args(args).env("KUBECONFIG", kubeconfig).envs([("GOGC", "off"), ("GOMEMLIMIT", "256MiB")]);
+        command
+            .args(args)
+            .env("KUBECONFIG", kubeconfig)
+            .envs([("GOGC", "off"), ("GOMEMLIMIT", "256MiB")]);
         command
     }
 }
@@ -105,24 +110,55 @@ impl Cluster {
     ///
     /// # Errors
     /// As for [`Cluster::start`].
-    pub fn start_with(name: &str, artifacts: &Artifacts, listen: SocketAddr, options: &[&str]) -> Result<Cluster> {
+    pub fn start_with(
+        name: &str,
+        artifacts: &Artifacts,
+        listen: SocketAddr,
+        options: &[&str],
+    ) -> Result<Cluster> {
         remove(name, &artifacts.skep)?;
         let [node_name, outside_name] = netns_names(name);
         let node = Netns::create(&node_name)?;
         let outside = Netns::create(&outside_name)?;
         connect(
-            &VethEnd { netns: &node, device: INTERFACE, address: (NODE, PREFIX_LEN) },
-            &VethEnd { netns: &outside, device: INTERFACE, address: (OUTSIDE, PREFIX_LEN) },
+            &VethEnd {
+                netns: &node,
+                device: INTERFACE,
+                address: (NODE, PREFIX_LEN),
+            },
+            &VethEnd {
+                netns: &outside,
+                device: INTERFACE,
+                address: (OUTSIDE, PREFIX_LEN),
+            },
         )?;
         node.ip(&["route", "add", "default", "via", &OUTSIDE.to_string()])?;
 
         fs::create_dir_all(state_dir(name))?;
         let started = Instant::now();
         let options: Vec<String> = options.iter().map(|option| (*option).to_owned()).collect();
-        let process = Some(spawn(name, artifacts, node.path().as_path(), listen, &options)?);
+        let process = Some(spawn(
+            name,
+            artifacts,
+            node.path().as_path(),
+            listen,
+            &options,
+        )?);
         let kubeconfig = kubeconfig(name);
-        let (name, artifacts, ready_after) = (name.to_owned(), artifacts.clone(), Duration::ZERO);
-        let mut cluster = Cluster { name, artifacts, listen, options, process, kubeconfig, ready_after, outside, node };
+        let name = name.to_owned();
+        let artifacts = artifacts.clone();
+        let ready_after = Duration::ZERO;
+        let mut cluster = Cluster {
+            name,
+            artifacts,
+            listen,
+            options,
+            process,
+            kubeconfig,
+            ready_after,
+            outside,
+            node,
+        };
         cluster.wait_ready()?;
         cluster.ready_after = started.elapsed();
         Ok(cluster)
@@ -153,9 +189,17 @@ impl Cluster {
         let own = state_dir(&self.name).join(format!("{namespace}.kubeconfig"));
         fs::copy(&self.kubeconfig, &own).context("copy the kubeconfig")?;
         self.kubeconfig = own;
-        self.kubectl(&["config", "set-context", "--current", "--namespace", namespace])?;
+        self.kubectl(&[
+            "config",
+            "set-context",
+            "--current",
+            "--namespace",
+            namespace,
+        ])?;
         self.kubectl(&["create", "namespace", namespace])?;
-        wait_until("a service account", READY_WITHIN, || Ok(self.kubectl(&["get", "sa", "default"]).is_ok()))
+        wait_until("a service account", READY_WITHIN, || {
+            Ok(self.kubectl(&["get", "sa", "default"]).is_ok())
+        })
     }
 
     /// Kills `skep up` with SIGKILL. Containers and the BPF programs keep running.
@@ -164,7 +208,10 @@ impl Cluster {
     /// The process has already exited.
     pub fn kill(&mut self) -> Result<()> {
         self.process().signal(Signal::SIGKILL)?;
-        self.process().child().wait().context("wait for the killed process")?;
+        self.process()
+            .child()
+            .wait()
+            .context("wait for the killed process")?;
         Ok(())
     }
 
@@ -176,11 +223,15 @@ impl Cluster {
         let record = state_dir(&self.name).join("containerd/process.json");
         let pid = || -> Result<i32> {
             let record: serde_json::Value = serde_json::from_slice(&fs::read(&record)?)?;
-            Ok(i32::try_from(record["pid"].as_i64().context("the record has no pid")?)?)
+            Ok(i32::try_from(
+                record["pid"].as_i64().context("the record has no pid")?,
+            )?)
         };
         let first = pid().context("read containerd's record")?;
         kill(Pid::from_raw(first), Signal::SIGKILL).context("kill containerd")?;
-        wait_until("another containerd", READY_WITHIN, || Ok(pid().is_ok_and(|pid| pid != first)))
+        wait_until("another containerd", READY_WITHIN, || {
+            Ok(pid().is_ok_and(|pid| pid != first))
+        })
     }
 
     /// Kills every process of the node with SIGKILL: containerd, its shims and all containers. This
@@ -207,18 +258,28 @@ impl Cluster {
     /// As for [`Cluster::start`].
     pub fn restart(&mut self) -> Result<()> {
         fs::remove_file(kubeconfig(&self.name)).context("remove the old kubeconfig")?;
-        self.process = Some(spawn(&self.name, &self.artifacts, &self.node.path(), self.listen, &self.options)?);
+        self.process = Some(spawn(
+            &self.name,
+            &self.artifacts,
+            &self.node.path(),
+            self.listen,
+            &self.options,
+        )?);
         self.wait_ready()
     }
 
     fn wait_ready(&mut self) -> Result<()> {
-        let (name, kubeconfig) = (self.name.clone(), kubeconfig(&self.name));
+        let name = self.name.clone();
+        let kubeconfig = kubeconfig(&self.name);
         wait_until("the node to be Ready", READY_WITHIN, || {
             if let Some(status) = self.process().try_wait()? {
                 bail!("skep up ended with {status}:\n{}", log_tail(&name));
             }
             let status = "jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}";
-            Ok(kubeconfig.exists() && self.kubectl(&["get", "nodes", "-o", status]).is_ok_and(|text| text == "True"))
+            Ok(kubeconfig.exists()
+                && self
+                    .kubectl(&["get", "nodes", "-o", status])
+                    .is_ok_and(|text| text == "True"))
         })
         .with_context(|| log_tail(&name))
     }
@@ -249,7 +310,11 @@ impl Cluster {
     #[must_use]
     pub fn skep_net_command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.artifacts.skep);
-        command.arg("net").arg("--socket").arg(state_dir(&self.name).join("run/skep.sock")).args(args);
+        command
+            .arg("net")
+            .arg("--socket")
+            .arg(state_dir(&self.name).join("run/skep.sock"))
+            .args(args);
         command
     }
 
@@ -266,7 +331,12 @@ impl Cluster {
     /// # Errors
     /// The process has ended.
     pub fn rss_mib(&self) -> Result<u64> {
-        rss_mib(self.process.as_ref().context("another process owns the cluster")?.id())
+        rss_mib(
+            self.process
+                .as_ref()
+                .context("another process owns the cluster")?
+                .id(),
+        )
     }
 
     /// The process of `skep up`.
@@ -274,7 +344,9 @@ impl Cluster {
     /// # Panics
     /// The cluster is from [`Cluster::existing`].
     pub fn process(&mut self) -> &mut Process {
-        self.process.as_mut().expect("only the owner of a cluster controls its process")
+        self.process
+            .as_mut()
+            .expect("only the owner of a cluster controls its process")
     }
 
     /// Keeps the cluster running after this process ends, until [`remove`].
@@ -283,7 +355,8 @@ impl Cluster {
     /// The process has ended, or cannot be recorded.
     pub fn keep_running(mut self) -> Result<()> {
         let process = serde_json::to_vec(&BackgroundProcess::of(self.process().id())?)?;
-        fs::write(state_dir(&self.name).join(KEPT_PROCESS), process).context("record the process")?;
+        fs::write(state_dir(&self.name).join(KEPT_PROCESS), process)
+            .context("record the process")?;
         let _kept = ManuallyDrop::new(self);
         Ok(())
     }
@@ -297,7 +370,8 @@ impl Cluster {
         if !status.success() {
             bail!("skep up ended with {status}:\n{}", log_tail(&self.name));
         }
-        let (name, skep) = (self.name.clone(), self.artifacts.skep.clone());
+        let name = self.name.clone();
+        let skep = self.artifacts.skep.clone();
         drop(self);
         remove(&name, &skep)
     }
@@ -305,9 +379,16 @@ impl Cluster {
 
 pub(crate) fn rss_mib(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line =
-        status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS in the process' status")?;
-    let kib: u64 = line.trim().trim_end_matches(" kB").trim().parse().context("parse VmRSS")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))
+        .context("no VmRSS in the process' status")?;
+    let kib: u64 = line
+        .trim()
+        .trim_end_matches(" kB")
+        .trim()
+        .parse()
+        .context("parse VmRSS")?;
     Ok(kib / 1024)
 }
 
@@ -326,7 +407,8 @@ pub(crate) fn kill_processes(node: &str) -> Result<()> {
 
 /// The processes in a cgroup and below it.
 pub(crate) fn processes(cgroup: &Path) -> Result<Vec<i32>> {
-    let text = fs::read_to_string(cgroup.join("cgroup.procs")).with_context(|| format!("read {}", cgroup.display()))?;
+    let text = fs::read_to_string(cgroup.join("cgroup.procs"))
+        .with_context(|| format!("read {}", cgroup.display()))?;
     let mut pids: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
     for entry in fs::read_dir(cgroup).with_context(|| format!("read {}", cgroup.display()))? {
         let path = entry?.path();
@@ -345,21 +427,52 @@ pub(crate) fn on_node(netns: &Netns, name: &str, program: &str) -> Result<Comman
     let procs = procs.join("cgroup.procs");
     // SAFETY: between fork and exec the closure only opens a file and writes one byte; it allocates
     // nothing shared.
-    unsafe { command.pre_exec(move || OpenOptions::new().write(true).open(&procs)?.write_all(b"0")) };
+    unsafe {
+        command.pre_exec(move || OpenOptions::new().write(true).open(&procs)?.write_all(b"0"))
+    };
     Ok(command)
 }
 
-fn spawn(name: &str, artifacts: &Artifacts, netns: &Path, listen: SocketAddr, options: &[String]) -> Result<Process> {
+fn spawn(
+    name: &str,
+    artifacts: &Artifacts,
+    netns: &Path,
+    listen: SocketAddr,
+    options: &[String],
+) -> Result<Process> {
     let mut command = Command::new(&artifacts.skep);
-    command.arg("up").args(["--name", name]).arg("--netns").arg(netns).arg("--state-dir").arg(state_dir(name));
-    command.args(["--node-ip", &NODE.to_string(), "--link", INTERFACE, "--listen", &listen.to_string()]);
-    command.arg("--kubeconfig").arg(kubeconfig(name)).args(["--sandbox-image", PAUSE]);
+    command
+        .arg("up")
+        .args(["--name", name])
+        .arg("--netns")
+        .arg(netns)
+        .arg("--state-dir")
+        .arg(state_dir(name));
+    command.args([
+        "--node-ip",
+        &NODE.to_string(),
+        "--link",
+        INTERFACE,
+        "--listen",
+        &listen.to_string(),
+    ]);
+    command
+        .arg("--kubeconfig")
+        .arg(kubeconfig(name))
+        .args(["--sandbox-image", PAUSE]);
     command.args(SHARED_DISK).args(options);
     for archive in &artifacts.images {
         command.arg("--image").arg(archive);
     }
-    let log = OpenOptions::new().create(true).append(true).open(log_path(name)).context("open the log")?;
-    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    let log = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(log_path(name))
+        .context("open the log")?;
+    command
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log);
     Process::spawn(&mut command, STOP_WITHIN)
 }
 
@@ -393,14 +506,21 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
         background::stop(&[&serde_json::from_slice(&process)?], STOP_WITHIN)?;
     }
     if state.exists() && skep.exists() {
-        read(Command::new(skep).args(["clean", "--name", name, "--state-dir"]).arg(&state)).context("clean up")?;
+        read(
+            Command::new(skep)
+                .args(["clean", "--name", name, "--state-dir"])
+                .arg(&state),
+        )
+        .context("clean up")?;
     }
     for netns in netns_names(name) {
         Netns::remove_stale(&netns)?;
     }
     match fs::remove_dir_all(&state) {
         // Keeps a directory on which someone has mounted a disk, but empties it.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy) => Ok(()),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ResourceBusy) => {
+            Ok(())
+        }
         removed => removed.with_context(|| format!("remove {}", state.display())),
     }
 }
@@ -410,15 +530,25 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
 /// # Errors
 /// The command fails. The error contains its stderr.
 pub fn read(command: &mut Command) -> Result<String> {
-    let output =
-        command.stdin(Stdio::null()).output().with_context(|| format!("start {}", command.get_program().display()))?;
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("start {}", command.get_program().display()))?;
     if !output.status.success() {
-        let words: Vec<_> = command.get_args().map(|word| word.to_string_lossy()).collect();
+        let words: Vec<_> = command
+            .get_args()
+            .map(|word| word.to_string_lossy())
+            .collect();
         bail!(
             "{} {}: {}",
             command.get_program().display(),
             words.join(" "),
-            String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr }).trim()
+            String::from_utf8_lossy(if output.stderr.is_empty() {
+                &output.stdout
+            } else {
+                &output.stderr
+            })
+            .trim()
         );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -23,9 +23,18 @@ impl Disk {
     pub fn mount(path: &Path, size_mib: u32) -> Result<Disk> {
         fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
         let options = format!("size={size_mib}m");
-        mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
-            .with_context(|| format!("mount {}", path.display()))?;
-        Ok(Disk { path: path.to_owned(), kept: false })
+        mount(
+            Some("tmpfs"),
+            path,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some(options.as_str()),
+        )
+        .with_context(|| format!("mount {}", path.display()))?;
+        Ok(Disk {
+            path: path.to_owned(),
+            kept: false,
+        })
     }
 
     /// Keeps it mounted until [`Disk::unmount`].
@@ -51,7 +60,8 @@ impl Disk {
     pub fn used_bytes(&self) -> Option<u64> {
         let was_filled = self.filler().exists();
         let stat = nix::sys::statvfs::statvfs(&self.path).ok()?;
-        (!was_filled && !self.filler().exists()).then(|| (stat.blocks() - stat.blocks_free()) * stat.fragment_size())
+        (!was_filled && !self.filler().exists())
+            .then(|| (stat.blocks() - stat.blocks_free()) * stat.fragment_size())
     }
 
     /// Fills all free space. A further call fills what was freed since.
@@ -59,7 +69,10 @@ impl Disk {
     /// # Errors
     /// A write fails for a reason other than a full disk.
     pub fn fill(&self) -> Result<()> {
-        let mut file = File::options().create(true).append(true).open(self.filler())?;
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(self.filler())?;
         for size in [1 << 20, 1 << 12, 1] {
             let block = vec![0_u8; size];
             loop {

@@ -25,7 +25,10 @@ impl Etcd {
     /// # Errors
     /// etcd does not start in time.
     pub fn start(directory: &Path) -> Result<Etcd> {
-        Etcd::with_data(directory, &std::env::temp_dir().join(format!("skep-etcd-{:x}", rand::random::<u64>())))
+        Etcd::with_data(
+            directory,
+            &std::env::temp_dir().join(format!("skep-etcd-{:x}", rand::random::<u64>())),
+        )
     }
 
     /// Like [`Etcd::start`], with an existing data directory.
@@ -34,7 +37,13 @@ impl Etcd {
     /// etcd does not start in time.
     pub fn with_data(directory: &Path, dir: &Path) -> Result<Etcd> {
         let [client, peer] = free_ports()?.map(|port| (Ipv4Addr::LOCALHOST, port).into());
-        let mut etcd = Etcd { program: directory.join("etcd"), dir: dir.to_owned(), client, peer, process: None };
+        let mut etcd = Etcd {
+            program: directory.join("etcd"),
+            dir: dir.to_owned(),
+            client,
+            peer,
+            process: None,
+        };
         etcd.resume()?;
         Ok(etcd)
     }
@@ -62,11 +71,25 @@ impl Etcd {
     /// # Errors
     /// etcd does not start in time.
     pub fn resume(&mut self) -> Result<()> {
-        let (client, peer) = (self.endpoint(), format!("http://{}", self.peer));
+        let client = self.endpoint();
+        let peer = format!("http://{}", self.peer);
         let mut command = Command::new(&self.program);
-        command.arg("--data-dir").arg(&self.dir).args(["--name", "test", "--log-level", "error"]);
-        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        command
+            .arg("--data-dir")
+            .arg(&self.dir)
+            .args(["--name", "test", "--log-level", "error"]);
+        command.args([
+            "--listen-client-urls",
+            &client,
+            "--advertise-client-urls",
+            &client,
+        ]);
+        command.args([
+            "--listen-peer-urls",
+            &peer,
+            "--initial-advertise-peer-urls",
+            &peer,
+        ]);
         command.args(["--initial-cluster", &format!("test={peer}")]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut process = Process::spawn(&mut command, Duration::from_secs(5))?;

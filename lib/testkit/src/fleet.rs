@@ -56,13 +56,29 @@ impl Fleet {
     /// # Errors
     /// A process ended, or a node was not Ready in time. The error has the last lines of its log.
     pub fn start(name: &str, artifacts: &Artifacts, options: Options) -> Result<Fleet> {
-        ensure!((1..=NODES_MAX).contains(&options.nodes), "nodes: 1 to {NODES_MAX}");
-        ensure!((1..=NODES_MAX).contains(&options.servers), "servers: 1 to {NODES_MAX}");
+        ensure!(
+            (1..=NODES_MAX).contains(&options.nodes),
+            "nodes: 1 to {NODES_MAX}"
+        );
+        ensure!(
+            (1..=NODES_MAX).contains(&options.servers),
+            "servers: 1 to {NODES_MAX}"
+        );
         remove(name, &artifacts.skep)?;
-        let record = Record { name: name.to_owned(), options, processes: BTreeMap::new() };
+        let record = Record {
+            name: name.to_owned(),
+            options,
+            processes: BTreeMap::new(),
+        };
         record.save()?;
         let artifacts = artifacts.clone();
-        let mut fleet = Fleet { record, artifacts, keep: false, ready_after: Duration::ZERO, environment: Vec::new() };
+        let mut fleet = Fleet {
+            record,
+            artifacts,
+            keep: false,
+            ready_after: Duration::ZERO,
+            environment: Vec::new(),
+        };
         fleet.switch().create(&fleet.record)?;
         if let Some(size_mib) = fleet.record.options.disk_mib {
             for daemon in fleet.record.daemons() {
@@ -130,9 +146,14 @@ impl Fleet {
     /// There is no such node.
     pub fn find(&self, node: &str) -> Result<String> {
         let nodes = self.nodes();
-        let by_number = node.parse::<usize>().ok().and_then(|number| nodes.get(number.checked_sub(1)?));
+        let by_number = node
+            .parse::<usize>()
+            .ok()
+            .and_then(|number| nodes.get(number.checked_sub(1)?));
         let found = by_number.or_else(|| nodes.iter().find(|name| *name == node));
-        found.cloned().with_context(|| format!("there is no node {node}: there are {}", nodes.join(", ")))
+        found
+            .cloned()
+            .with_context(|| format!("there is no node {node}: there are {}", nodes.join(", ")))
     }
 
     /// A node's address. Prefers IPv4.
@@ -140,7 +161,9 @@ impl Fleet {
     /// # Errors
     /// There is no such node.
     pub fn address(&self, node: &str) -> Result<IpAddr> {
-        self.record.number(node).map(|number| self.record.address(number))
+        self.record
+            .number(node)
+            .map(|number| self.record.address(number))
     }
 
     /// Runs kubectl and returns its output.
@@ -156,20 +179,28 @@ impl Fleet {
     /// # Errors
     /// kubectl fails. The error contains its stderr.
     pub fn kubectl_at(&self, server: &str, args: &[&str]) -> Result<String> {
-        read(self.kubectl_command(args).env("KUBECONFIG", self.kubeconfig(server)))
+        read(
+            self.kubectl_command(args)
+                .env("KUBECONFIG", self.kubeconfig(server)),
+        )
     }
 
     /// The kubeconfig of the administrator, for one of the control planes.
     #[must_use]
     pub fn kubeconfig(&self, server: &str) -> PathBuf {
         let name = &self.record.name;
-        if server == SERVER { kubeconfig(name) } else { state_dir(name).join(format!("{server}.kubeconfig")) }
+        if server == SERVER {
+            kubeconfig(name)
+        } else {
+            state_dir(name).join(format!("{server}.kubeconfig"))
+        }
     }
 
     /// A kubectl command with `args` for this cluster.
     #[must_use]
     pub fn kubectl_command(&self, args: &[&str]) -> Command {
-        self.artifacts.kubectl_command(&kubeconfig(&self.record.name), args)
+        self.artifacts
+            .kubectl_command(&kubeconfig(&self.record.name), args)
     }
 
     /// Runs skep with `args` for this cluster.
@@ -184,7 +215,9 @@ impl Fleet {
     #[must_use]
     pub fn skep_command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.artifacts.skep);
-        command.args(args).env("KUBECONFIG", kubeconfig(&self.record.name));
+        command
+            .args(args)
+            .env("KUBECONFIG", kubeconfig(&self.record.name));
         command
     }
 
@@ -194,11 +227,19 @@ impl Fleet {
     /// # Errors
     /// The node does not exist.
     pub fn on_node(&self, node: &str, program: &str) -> Result<Command> {
-        let program = self.artifacts.skep.to_str().filter(|_| program == "skep").unwrap_or(program);
+        let program = self
+            .artifacts
+            .skep
+            .to_str()
+            .filter(|_| program == "skep")
+            .unwrap_or(program);
         let mut command = cluster::on_node(&Netns::existing(&netns_name(node)), node, program)?;
         let own = self.artifacts.skep.parent().map(Path::to_owned);
         let others = env::var_os("PATH").unwrap_or_default();
-        command.env("PATH", env::join_paths(own.into_iter().chain(env::split_paths(&others)))?);
+        command.env(
+            "PATH",
+            env::join_paths(own.into_iter().chain(env::split_paths(&others)))?,
+        );
         command.env("SKEP_SOCKET", self.node_dir(node).join("run/skep.sock"));
         Ok(command)
     }
@@ -228,7 +269,10 @@ impl Fleet {
     /// # Errors
     /// The cluster was started without [`Options::disk_mib`].
     pub fn disk(&self, daemon: &str) -> Result<Disk> {
-        ensure!(self.record.options.disk_mib.is_some(), "{daemon} has no file system of its own");
+        ensure!(
+            self.record.options.disk_mib.is_some(),
+            "{daemon} has no file system of its own"
+        );
         Ok(Disk::existing(state_dir(&self.record.name).join(daemon)))
     }
 
@@ -255,7 +299,8 @@ impl Fleet {
     /// # Errors
     /// `nft` fails.
     pub fn cut(&self, a: &str, b: &str) -> Result<()> {
-        self.switch().cut(self.record.number(a)?, self.record.number(b)?)
+        self.switch()
+            .cut(self.record.number(a)?, self.record.number(b)?)
     }
 
     /// Blocks all packets to and from a node.
@@ -272,20 +317,47 @@ impl Fleet {
     /// # Errors
     /// `ip` or kubectl fails, or the binary cannot be started.
     pub fn start_kube_proxy(&self, binary: &Path, target: &str) -> Result<Process> {
-        let (host, nodes) = (self.router(), self.nodes());
+        let host = self.router();
+        let nodes = self.nodes();
         let name = nodes.first().context("the cluster has no node")?;
         let first = self.address(name)?.to_string();
-        host.ip(&["route", "add", &target.parse::<SocketAddr>()?.ip().to_string(), "via", &first])?;
+        host.ip(&[
+            "route",
+            "add",
+            &target.parse::<SocketAddr>()?.ip().to_string(),
+            "via",
+            &first,
+        ])?;
         for node in &nodes {
             let cidr = self.kubectl(&["get", "node", node, "-o", "jsonpath={.spec.podCIDR}"])?;
-            host.ip(&["route", "add", &cidr, "via", &self.address(node)?.to_string()])?;
+            host.ip(&[
+                "route",
+                "add",
+                &cidr,
+                "via",
+                &self.address(node)?.to_string(),
+            ])?;
         }
         let mut command = host.command(&binary.to_string_lossy())?;
-        command.arg("--kubeconfig").arg(self.kubeconfig(SERVER)).arg(format!("--master=https://{first}:{API_PORT}"));
-        command.args(["--proxy-mode=nftables", "--oom-score-adj=0", "--hostname-override", name]);
+        command
+            .arg("--kubeconfig")
+            .arg(self.kubeconfig(SERVER))
+            .arg(format!("--master=https://{first}:{API_PORT}"));
+        command.args([
+            "--proxy-mode=nftables",
+            "--oom-score-adj=0",
+            "--hostname-override",
+            name,
+        ]);
         // These settings would change the whole machine.
-        let conntrack = ["max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait"];
-        command.args(conntrack.map(|flag| format!("--conntrack-{flag}=0"))).stderr(std::process::Stdio::null());
+        let conntrack = [
+            "max-per-core",
+            "tcp-timeout-established",
+            "tcp-timeout-close-wait",
+        ];
+        command
+            .args(conntrack.map(|flag| format!("--conntrack-{flag}=0")))
+            .stderr(std::process::Stdio::null());
         Process::spawn(&mut command, Duration::ZERO)
     }
 
@@ -303,7 +375,9 @@ impl Fleet {
     /// `ctr` fails.
     pub fn load_image(&self, archive: &Path) -> Result<()> {
         let archive = archive.to_str().context("the path of the archive")?;
-        self.nodes().iter().try_for_each(|node| self.images(node, &["import", archive]).map(drop))
+        self.nodes()
+            .iter()
+            .try_for_each(|node| self.images(node, &["import", archive]).map(drop))
     }
 
     /// Runs `ctr images …` for a node's containerd, in the node's network namespace.
@@ -313,7 +387,11 @@ impl Fleet {
     pub fn images(&self, node: &str, args: &[&str]) -> Result<String> {
         let socket = self.node_dir(node).join("run/containerd.sock");
         let mut command = self.on_node(node, "ctr")?;
-        command.arg("--address").arg(socket).args(["--namespace", IMAGES_NAMESPACE, "images"]).args(args);
+        command
+            .arg("--address")
+            .arg(socket)
+            .args(["--namespace", IMAGES_NAMESPACE, "images"])
+            .args(args);
         read(&mut command).with_context(|| format!("ctr images {} on {node}", args.join(" ")))
     }
 
@@ -371,7 +449,10 @@ impl Fleet {
         self.spawn_server(server, join)?;
         wait_until(&format!("the control plane {server}"), READY_WITHIN, || {
             self.check_processes()?;
-            Ok(self.kubeconfig(server).exists() && self.kubectl_at(server, &["get", "--raw", "/readyz"]).is_ok())
+            Ok(self.kubeconfig(server).exists()
+                && self
+                    .kubectl_at(server, &["get", "--raw", "/readyz"])
+                    .is_ok())
         })
     }
 
@@ -380,21 +461,40 @@ impl Fleet {
     /// # Errors
     /// The binary does not start.
     pub fn spawn_server(&mut self, server: &str, join: &[String]) -> Result<()> {
-        let (name, options) = (self.record.name.clone(), &self.record.options);
+        let name = self.record.name.clone();
+        let options = &self.record.options;
         let number = self.record.server_number(server)?;
-        let listen = if number == 1 { options.listen } else { ([127, 0, 0, 1], 0).into() };
+        let listen = if number == 1 {
+            options.listen
+        } else {
+            ([127, 0, 0, 1], 0).into()
+        };
         let mut command = Command::new(&self.artifacts.skep);
         command.args(["server", "--name", &name, "--listen", &listen.to_string()]);
         command.args(["--advertise", &self.server_address(number).to_string()]);
-        command.arg("--netns").arg(Netns::existing(&netns_name(&self.record.host(number))).path());
+        command
+            .arg("--netns")
+            .arg(Netns::existing(&netns_name(&self.record.host(number))).path());
         let kubeconfig = self.kubeconfig(server);
-        command.arg("--state-dir").arg(state_dir(&name).join(server)).arg("--kubeconfig").arg(&kubeconfig);
-        if options.server_args.iter().all(|arg| arg != "--cluster-cidr") {
+        command
+            .arg("--state-dir")
+            .arg(state_dir(&name).join(server))
+            .arg("--kubeconfig")
+            .arg(&kubeconfig);
+        if options
+            .server_args
+            .iter()
+            .all(|arg| arg != "--cluster-cidr")
+        {
             command.args(["--cluster-cidr", &options.cluster_cidr()]);
         }
-        command.args(["--service-cidr", &options.service_cidr()]).args(&options.server_args);
+        command
+            .args(["--service-cidr", &options.service_cidr()])
+            .args(&options.server_args);
         if !join.is_empty() {
-            command.args(["--join", &format!("https://{}", self.server_address(1))]).args(join);
+            command
+                .args(["--join", &format!("https://{}", self.server_address(1))])
+                .args(join);
         }
         // The old kubeconfig names another port.
         if kubeconfig.exists() {
@@ -422,11 +522,20 @@ impl Fleet {
         let mut last = String::new();
         let waited = wait_until("all nodes to be Ready", READY_WITHIN, || {
             self.check_processes()?;
-            last = self.kubectl(&["get", "nodes", "-o", query]).unwrap_or_else(|error| format!("{error:#}"));
-            Ok(self.nodes().iter().all(|node| last.split(' ').any(|one| one == format!("{node}=True"))))
+            last = self
+                .kubectl(&["get", "nodes", "-o", query])
+                .unwrap_or_else(|error| format!("{error:#}"));
+            Ok(self
+                .nodes()
+                .iter()
+                .all(|node| last.split(' ').any(|one| one == format!("{node}=True"))))
         });
         waited.with_context(|| {
-            let logs: Vec<String> = self.nodes().iter().map(|node| cluster::tail(&self.log_path(node))).collect();
+            let logs: Vec<String> = self
+                .nodes()
+                .iter()
+                .map(|node| cluster::tail(&self.log_path(node)))
+                .collect();
             format!("the nodes are: {last}\n{}", logs.join("\n"))
         })
     }
@@ -439,10 +548,22 @@ impl Fleet {
     pub fn join_unknown_node(&self, dir: &Path, args: &[&str]) -> Result<Output> {
         let first = self.nodes().swap_remove(0);
         let mut command = Command::new(&self.artifacts.skep);
-        command.args(["node", "--name", &format!("{}-stranger", self.record.name), "--link", switch::INTERFACE]);
+        command.args([
+            "node",
+            "--name",
+            &format!("{}-stranger", self.record.name),
+            "--link",
+            switch::INTERFACE,
+        ]);
         command.args(["--server", &format!("https://{}", self.server_address(1))]);
-        command.arg("--netns").arg(Netns::existing(&netns_name(&first)).path());
-        command.arg("--state-dir").arg(dir).args(args).stdin(Stdio::null());
+        command
+            .arg("--netns")
+            .arg(Netns::existing(&netns_name(&first)).path());
+        command
+            .arg("--state-dir")
+            .arg(dir)
+            .args(args)
+            .stdin(Stdio::null());
         command.output().context("start skep node")
     }
 
@@ -472,13 +593,18 @@ impl Fleet {
     }
 
     fn running(&self, key: &str) -> Result<&BackgroundProcess> {
-        self.record.processes.get(key).with_context(|| format!("{key} is not running"))
+        self.record
+            .processes
+            .get(key)
+            .with_context(|| format!("{key} is not running"))
     }
 
     fn end(&mut self, key: &str, signal: Signal) -> Result<()> {
         let process = self.running(key)?;
         process.signal(signal)?;
-        wait_until(&format!("{key} to exit"), STOP_WITHIN, || Ok(!process.is_alive()))?;
+        wait_until(&format!("{key} to exit"), STOP_WITHIN, || {
+            Ok(!process.is_alive())
+        })?;
         self.record.processes.remove(key);
         self.record.save()
     }
@@ -513,7 +639,10 @@ impl Fleet {
     pub fn join_command(&self, more: &[&str]) -> Result<Vec<String>> {
         let line = self.skep(&[&["token", "create", "--print-join-command"], more].concat())?;
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let from = words.iter().position(|word| word == "--token").context("the join command has no --token")?;
+        let from = words
+            .iter()
+            .position(|word| word == "--token")
+            .context("the join command has no --token")?;
         Ok(words[from..].to_vec())
     }
 
@@ -529,8 +658,16 @@ impl Fleet {
     /// There is no such node.
     pub fn node_command(&self, node: &str) -> Result<Command> {
         let mut command = Command::new(&self.artifacts.skep);
-        command.args(["node", "--name", node, "--server", &format!("https://{}", self.server_address(1))]);
-        command.arg("--netns").arg(Netns::existing(&netns_name(node)).path());
+        command.args([
+            "node",
+            "--name",
+            node,
+            "--server",
+            &format!("https://{}", self.server_address(1)),
+        ]);
+        command
+            .arg("--netns")
+            .arg(Netns::existing(&netns_name(node)).path());
         command.arg("--state-dir").arg(self.node_dir(node));
         let addresses = self.record.addresses(self.record.number(node)?);
         command.args(["--link", switch::INTERFACE, "--node-ip", &addresses]);
@@ -539,7 +676,9 @@ impl Fleet {
         if !self.artifacts.images.is_empty() {
             command.args(["--sandbox-image", cluster::PAUSE]);
         }
-        command.args(cluster::SHARED_DISK).args(&self.record.options.node_args);
+        command
+            .args(cluster::SHARED_DISK)
+            .args(&self.record.options.node_args);
         for archive in &self.artifacts.images {
             command.arg("--image").arg(archive);
         }
@@ -570,23 +709,43 @@ pub fn remove(name: &str, skep: &Path) -> Result<()> {
     }
     let record = Record::load(name)?;
     let names = record.servers();
-    let (servers, nodes): (Vec<_>, Vec<_>) = record.processes.iter().partition(|(key, _)| names.contains(key));
+    let (servers, nodes): (Vec<_>, Vec<_>) = record
+        .processes
+        .iter()
+        .partition(|(key, _)| names.contains(key));
     // Control planes stop last, because nodes write their final status and that of their pods.
     for processes in [nodes, servers] {
-        background::stop(&processes.into_iter().map(|(_, process)| process).collect::<Vec<_>>(), STOP_WITHIN)?;
+        background::stop(
+            &processes
+                .into_iter()
+                .map(|(_, process)| process)
+                .collect::<Vec<_>>(),
+            STOP_WITHIN,
+        )?;
     }
     for node in record.nodes() {
         let dir = state_dir(name).join(&node);
         if dir.exists() {
-            read(Command::new(skep).args(["clean", "--name", &node, "--state-dir"]).arg(&dir)).context("clean up")?;
+            read(
+                Command::new(skep)
+                    .args(["clean", "--name", &node, "--state-dir"])
+                    .arg(&dir),
+            )
+            .context("clean up")?;
         }
     }
     if record.options.disk_mib.is_some() {
-        record.daemons().iter().try_for_each(|daemon| Disk::existing(state_dir(name).join(daemon)).unmount())?;
+        record
+            .daemons()
+            .iter()
+            .try_for_each(|daemon| Disk::existing(state_dir(name).join(daemon)).unmount())?;
     }
     for host in record.hosts() {
-        [netns_name(&host), rack_netns_name(&host)].iter().try_for_each(|name| Netns::remove_stale(name))?;
+        [netns_name(&host), rack_netns_name(&host)]
+            .iter()
+            .try_for_each(|name| Netns::remove_stale(name))?;
     }
     Switch::new(name).remove()?;
-    fs::remove_dir_all(state_dir(name)).with_context(|| format!("remove {}", state_dir(name).display()))
+    fs::remove_dir_all(state_dir(name))
+        .with_context(|| format!("remove {}", state_dir(name).display()))
 }

@@ -45,7 +45,11 @@ struct SharedMount(PathBuf);
 impl SharedMount {
     fn create(dir: PathBuf) -> Result<Self> {
         fs::create_dir_all(&dir)?;
-        read(Command::new("mount").args(["--bind", "--make-private", "--make-shared"]).args([&dir, &dir]))?;
+        read(
+            Command::new("mount")
+                .args(["--bind", "--make-private", "--make-shared"])
+                .args([&dir, &dir]),
+        )?;
         Ok(Self(dir))
     }
 }
@@ -64,49 +68,114 @@ impl Kubelet {
     pub fn start(fleet: &Fleet, program: &Path, images: &[PathBuf]) -> Result<Self> {
         let host = fleet.find("1")?;
         let node = fleet.node_dir(&host);
-        let (dir, at) = (node.join("peer"), |part: &str| node.join(part).display().to_string());
+        let dir = node.join("peer");
+        let at = |part: &str| node.join(part).display().to_string();
         let root = SharedMount::create(dir.join("kubelet"))?;
         let settings = fs::read_to_string(node.join("containerd/config.toml"))?;
-        let settings = settings.replace(&at("containerd"), &at("peer")).replace(&at("run"), &at("peer"));
+        let settings = settings
+            .replace(&at("containerd"), &at("peer"))
+            .replace(&at("run"), &at("peer"));
         fs::write(dir.join("config.toml"), settings)?;
         let mut command = fleet.on_node(&host, "containerd")?;
-        command.arg("--config").arg(dir.join("config.toml")).stderr(fs::File::create(dir.join("containerd.log"))?);
-        let (containerd, socket) = (Process::spawn(&mut command, WITHIN)?, dir.join("containerd.sock"));
+        command
+            .arg("--config")
+            .arg(dir.join("config.toml"))
+            .stderr(fs::File::create(dir.join("containerd.log"))?);
+        let containerd = Process::spawn(&mut command, WITHIN)?;
+        let socket = dir.join("containerd.sock");
         wait_until("the kubelet's containerd", WITHIN, || Ok(socket.exists()))?;
         for image in images {
             let mut ctr = Command::new("ctr");
-            read(ctr.arg("--address").arg(&socket).args(["--namespace=k8s.io", "images", "import"]).arg(image))?;
+            read(
+                ctr.arg("--address")
+                    .arg(&socket)
+                    .args(["--namespace=k8s.io", "images", "import"])
+                    .arg(image),
+            )?;
         }
 
-        let mut kubeconfig: Value = serde_json::from_str(&fleet.kubectl(&["config", "view", "--raw", "-o=json"])?)?;
-        kubeconfig["clusters"][0]["cluster"]["server"] = json!(format!("https://{}:6443", fleet.address(&host)?));
+        let mut kubeconfig: Value =
+            serde_json::from_str(&fleet.kubectl(&["config", "view", "--raw", "-o=json"])?)?;
+        kubeconfig["clusters"][0]["cluster"]["server"] =
+            json!(format!("https://{}:6443", fleet.address(&host)?));
         fs::write(dir.join("kubeconfig"), serde_json::to_vec(&kubeconfig)?)?;
         let config = json!({
-            "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
+            "apiVersion": "kubelet.config.k8s.io/v1beta1",
+            "kind": "KubeletConfiguration",
             "containerRuntimeEndpoint": format!("unix://{}", socket.display()),
-            "cgroupRoot": format!("/skep-{host}"), "failCgroupV1": false, "failSwapOn": false,
-            "port": 10260, "healthzPort": 0, "podLogsDir": dir.join("logs"), "oomScoreAdj": 0,
-            "makeIPTablesUtilChains": false, "evictionHard": {"memory.available": "100Mi"},
-            "imageGCHighThresholdPercent": 100, "clusterDNS": ["10.96.0.10"], "clusterDomain": "cluster.local",
-            "featureGates": {"KubeletInUserNamespace": true, "EnvFiles": true, "KubeletEnsureSecretPulledImages": true},
-            "serializeImagePulls": false, "registryPullQPS": 0,
+            "cgroupRoot": format!("/skep-{host}"),
+            "failCgroupV1": false,
+            "failSwapOn": false,
+            "port": 10260,
+            "healthzPort": 0,
+            "podLogsDir": dir.join("logs"),
+            "oomScoreAdj": 0,
+            "makeIPTablesUtilChains": false,
+            "evictionHard": {"memory.available": "100Mi"},
+            "imageGCHighThresholdPercent": 100,
+            "clusterDNS": ["10.96.0.10"],
+            "clusterDomain": "cluster.local",
+            "featureGates": {
+                "KubeletInUserNamespace": true,
+                "EnvFiles": true,
+                "KubeletEnsureSecretPulledImages": true,
+            },
+            "serializeImagePulls": false,
+            "registryPullQPS": 0,
         });
         fs::write(dir.join("config.json"), config.to_string())?;
         let mut command = fleet.on_node(&host, "unshare")?;
         command
-            .args(["--mount", "--propagation=unchanged", "sh", "-c", CONFINED, "sh"])
+            .args([
+                "--mount",
+                "--propagation=unchanged",
+                "sh",
+                "-c",
+                CONFINED,
+                "sh",
+            ])
             .arg(std::path::absolute(program)?)
             .current_dir(&dir);
-        command.args(["--config=config.json", "--kubeconfig=kubeconfig", "--hostname-override", NODE]);
-        let ips =
-            fleet.kubectl(&["get", "node", &host, "-o=jsonpath={..addresses[?(@.type=='InternalIP')].address}"])?;
+        command.args([
+            "--config=config.json",
+            "--kubeconfig=kubeconfig",
+            "--hostname-override",
+            NODE,
+        ]);
+        let ips = fleet.kubectl(&[
+            "get",
+            "node",
+            &host,
+            "-o=jsonpath={..addresses[?(@.type=='InternalIP')].address}",
+        ])?;
         command.arg(format!("--node-ip={}", ips.replace(' ', ",")));
-        command.args(["--root-dir", &at("peer/kubelet"), "--cert-dir", &at("peer/pki")]);
+        command.args([
+            "--root-dir",
+            &at("peer/kubelet"),
+            "--cert-dir",
+            &at("peer/pki"),
+        ]);
         let process = Process::spawn(command.stderr(fs::File::create(dir.join("log"))?), WITHIN)?;
-        let is_ready = || fleet.kubectl(&["wait", "--for=condition=Ready", "--timeout=1s", "node", NODE]).is_ok();
+        let is_ready = || {
+            fleet
+                .kubectl(&[
+                    "wait",
+                    "--for=condition=Ready",
+                    "--timeout=1s",
+                    "node",
+                    NODE,
+                ])
+                .is_ok()
+        };
         wait_until("the kubelet's Node", WITHIN, || Ok(is_ready()))
             .with_context(|| fs::read_to_string(dir.join("log")).unwrap_or_default())?;
-        Ok(Self { process, _containerd: containerd, command, root, socket })
+        Ok(Self {
+            process,
+            _containerd: containerd,
+            command,
+            root,
+            socket,
+        })
     }
 
     /// Kills the kubelet with SIGKILL, and starts it again.

@@ -21,7 +21,12 @@ impl Cluster {
     /// The API server does not respond, or the node is not running.
     pub fn leaks(&self) -> Result<Vec<String>> {
         let pods = self.kubectl(&["get", "--raw", "/api/v1/pods"])?;
-        find(&self.name, &state_dir(&self.name), self.node.command("ip")?, &pods)
+        find(
+            &self.name,
+            &state_dir(&self.name),
+            self.node.command("ip")?,
+            &pods,
+        )
     }
 }
 
@@ -32,14 +37,23 @@ impl Fleet {
     /// The API server does not respond.
     pub fn leaks(&self) -> Result<Vec<String>> {
         let get = |what: &[&str]| self.kubectl(&[&["get", "--request-timeout=5s"], what].concat());
-        let (nodes, pods) = (get(&["nodes", "--no-headers"])?, get(&["--raw", "/api/v1/pods"])?);
+        let nodes = get(&["nodes", "--no-headers"])?;
+        let pods = get(&["--raw", "/api/v1/pods"])?;
         let mut leaks = Vec::new();
         for node in self.nodes() {
-            let is_ready = nodes
-                .lines()
-                .any(|line| line.split([' ', ',']).filter(|word| !word.is_empty()).take(2).eq([&*node, "Ready"]));
+            let is_ready = nodes.lines().any(|line| {
+                line.split([' ', ','])
+                    .filter(|word| !word.is_empty())
+                    .take(2)
+                    .eq([&*node, "Ready"])
+            });
             if is_ready && UnixStream::connect(self.node_dir(&node).join("run/skep.sock")).is_ok() {
-                let found = find(&node, &self.node_dir(&node), self.on_node(&node, "ip")?, &pods)?;
+                let found = find(
+                    &node,
+                    &self.node_dir(&node),
+                    self.on_node(&node, "ip")?,
+                    &pods,
+                )?;
                 leaks.extend(found.iter().map(|leak| format!("{node}: {leak}")));
             }
         }
@@ -51,34 +65,87 @@ impl Fleet {
 fn find(node: &str, state: &Path, mut ip: Command, pods: &str) -> Result<Vec<String>> {
     let cgroup = cgroup2_root()?.join(format!("skep-{node}"));
     let list: Value = serde_json::from_str(pods)?;
-    let pods: Vec<&Value> =
-        list["items"].as_array().into_iter().flatten().filter(|pod| pod["spec"]["nodeName"] == node).collect();
+    let pods: Vec<&Value> = list["items"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|pod| pod["spec"]["nodeName"] == node)
+        .collect();
     let uids: BTreeSet<&str> = pods.iter().copied().filter_map(uid_on_node).collect();
     let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
-    let mounts = || mountinfo.lines().filter_map(|line| line.split(' ').nth(4)).map(Path::new);
+    let mounts = || {
+        mountinfo
+            .lines()
+            .filter_map(|line| line.split(' ').nth(4))
+            .map(Path::new)
+    };
 
     let mut paths = Vec::new();
     for dir in [state.join("pods"), cgroup.join("pods")] {
-        paths.extend(fs::read_dir(dir)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()));
+        paths.extend(
+            fs::read_dir(dir)?
+                .flatten()
+                .map(|entry| entry.path())
+                .filter(|path| path.is_dir()),
+        );
     }
     paths.extend(
-        mounts().filter(|mount| mount.parent().is_some_and(|up| up.starts_with(state.join("pods")))).map(Into::into),
+        mounts()
+            .filter(|mount| {
+                mount
+                    .parent()
+                    .is_some_and(|up| up.starts_with(state.join("pods")))
+            })
+            .map(Into::into),
     );
     let paths = paths.iter().map(|path| path.display().to_string());
-    let mut leaks: Vec<String> = paths.filter(|path| !uids.iter().any(|uid| path.contains(uid))).collect();
+    let mut leaks: Vec<String> = paths
+        .filter(|path| !uids.iter().any(|uid| path.contains(uid)))
+        .collect();
 
-    let running = || pods.iter().filter(|pod| !matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")));
+    let running = || {
+        pods.iter().filter(|pod| {
+            !matches!(
+                pod["status"]["phase"].as_str(),
+                Some("Succeeded" | "Failed")
+            )
+        })
+    };
 
-    let connected = running().filter(|pod| pod["spec"]["hostNetwork"] != true).count();
+    let connected = running()
+        .filter(|pod| pod["spec"]["hostNetwork"] != true)
+        .count();
     let leases = fs::read_to_string(state.join("cni/leases.json")).unwrap_or_default();
-    let is_shim = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("shim"));
+    let is_shim = |pid: &i32| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.contains("shim"))
+    };
     let interfaces = read(ip.args(["-brief", "link"]))?;
-    let namespaces = mounts().filter(|mount| mount.starts_with(state) && mount.iter().any(|part| part == "netns"));
+    let namespaces = mounts()
+        .filter(|mount| mount.starts_with(state) && mount.iter().any(|part| part == "netns"));
     for (kind, count, most) in [
-        ("veths", interfaces.lines().filter(|line| line.starts_with("skp")).count(), connected),
-        ("addresses", leases.matches("containerId").count(), connected),
-        ("network namespaces", namespaces.collect::<BTreeSet<_>>().len(), connected),
-        ("shims", processes(&cgroup)?.into_iter().filter(is_shim).count(), running().count()),
+        (
+            "veths",
+            interfaces
+                .lines()
+                .filter(|line| line.starts_with("skp"))
+                .count(),
+            connected,
+        ),
+        (
+            "addresses",
+            leases.matches("containerId").count(),
+            connected,
+        ),
+        (
+            "network namespaces",
+            namespaces.collect::<BTreeSet<_>>().len(),
+            connected,
+        ),
+        (
+            "shims",
+            processes(&cgroup)?.into_iter().filter(is_shim).count(),
+            running().count(),
+        ),
     ] {
         leaks.extend((count > most).then(|| format!("{count} {kind} for {most} pods")));
     }
@@ -87,5 +154,7 @@ fn find(node: &str, state: &Path, mut ip: Command, pods: &str) -> Result<Vec<Str
 
 /// A static pod has another UID than its mirror.
 fn uid_on_node(pod: &Value) -> Option<&str> {
-    pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str().or(pod["metadata"]["uid"].as_str())
+    pod["metadata"]["annotations"]["kubernetes.io/config.mirror"]
+        .as_str()
+        .or(pod["metadata"]["uid"].as_str())
 }

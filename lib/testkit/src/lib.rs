@@ -11,7 +11,10 @@
 //!
 //! Invariant: a guard only kills and removes what it created itself, by pid or name.
 
-#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "no duration comes from an object"
+)]
 
 mod background;
 pub mod cluster;

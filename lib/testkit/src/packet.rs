@@ -5,8 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use etherparse::icmpv4::DestUnreachableHeader as Unreachable4;
 use etherparse::icmpv6::DestUnreachableCode as Unreachable6;
 use etherparse::{
-    Icmpv4Type, Icmpv6Type, IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv4Options, Ipv6Extensions,
-    Ipv6FragmentHeader, Ipv6Header, Ipv6RawExtHeader, PacketBuilder, PacketBuilderStep, TcpHeader,
+    Icmpv4Type, Icmpv6Type, IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv4Options,
+    Ipv6Extensions, Ipv6FragmentHeader, Ipv6Header, Ipv6RawExtHeader, PacketBuilder,
+    PacketBuilderStep, TcpHeader,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -38,7 +39,10 @@ pub struct Packets {
 impl Packets {
     /// Generates packets between `ends`, which must have a port and an address of each family.
     pub fn new(seed: u64, ends: Ends) -> Self {
-        Self { rng: StdRng::seed_from_u64(seed), ends }
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            ends,
+        }
     }
 
     fn v4(&mut self) -> Ipv4Addr {
@@ -46,7 +50,13 @@ impl Packets {
             .ends
             .addresses
             .iter()
-            .filter_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })
+            .filter_map(|ip| {
+                if let IpAddr::V4(ip) = ip {
+                    Some(*ip)
+                } else {
+                    None
+                }
+            })
             .collect();
         *own.choose(&mut self.rng).expect("an IPv4 address")
     }
@@ -56,7 +66,13 @@ impl Packets {
             .ends
             .addresses
             .iter()
-            .filter_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None })
+            .filter_map(|ip| {
+                if let IpAddr::V6(ip) = ip {
+                    Some(*ip)
+                } else {
+                    None
+                }
+            })
             .collect();
         *own.choose(&mut self.rng).expect("an IPv6 address")
     }
@@ -74,9 +90,14 @@ impl Packets {
     fn ip(&mut self) -> IpHeaders {
         let fragment = self.rng.random_bool(0.1);
         let offset = IpFragOffset::try_new(self.rng.random_range(0..3)).expect("13 bits");
-        let (more, identification) = (self.rng.random_bool(0.5), self.rng.random());
+        let more = self.rng.random_bool(0.5);
+        let identification = self.rng.random();
         if self.rng.random_bool(0.5) {
-            let options = [Ipv4Options::new(), Ipv4Options::from([1; 4]), Ipv4Options::from([0; 40])];
+            let options = [
+                Ipv4Options::new(),
+                Ipv4Options::from([1; 4]),
+                Ipv4Options::from([0; 40]),
+            ];
             let mut header = Ipv4Header {
                 source: self.v4().octets(),
                 destination: self.v4().octets(),
@@ -90,7 +111,11 @@ impl Packets {
                 ..Ipv4Header::default()
             };
             if fragment {
-                (header.fragment_offset, header.more_fragments, header.dont_fragment) = (offset, more, false);
+                (
+                    header.fragment_offset,
+                    header.more_fragments,
+                    header.dont_fragment,
+                ) = (offset, more, false);
             }
             return IpHeaders::Ipv4(header, Default::default());
         }
@@ -101,16 +126,24 @@ impl Packets {
             ..Ipv6Header::default()
         };
         let mut extensions = Ipv6Extensions::default();
-        let option =
-            |len: usize| Ipv6RawExtHeader::new_raw(IpNumber(0), &vec![0; len]).expect("a multiple of eight, less two");
+        let option = |len: usize| {
+            Ipv6RawExtHeader::new_raw(IpNumber(0), &vec![0; len])
+                .expect("a multiple of eight, less two")
+        };
         if self.rng.random_bool(0.2) {
             extensions.hop_by_hop_options = Some(option(6));
         }
         if self.rng.random_bool(0.2) {
-            extensions.destination_options = Some(option(if self.rng.random_bool(0.9) { 14 } else { 1278 }));
+            extensions.destination_options =
+                Some(option(if self.rng.random_bool(0.9) { 14 } else { 1278 }));
         }
         if fragment {
-            extensions.fragment = Some(Ipv6FragmentHeader::new(IpNumber(0), offset, more, identification.into()));
+            extensions.fragment = Some(Ipv6FragmentHeader::new(
+                IpNumber(0),
+                offset,
+                more,
+                identification.into(),
+            ));
         }
         IpHeaders::Ipv6(header, extensions)
     }
@@ -120,30 +153,56 @@ impl Packets {
         let ip = self.ip();
         let is_v4 = matches!(ip, IpHeaders::Ipv4(..));
         let builder = PacketBuilder::ethernet2(self.ends.macs[0], self.ends.macs[1]).ip(ip);
-        let (source, destination) = (self.port(), self.port());
+        let source = self.port();
+        let destination = self.port();
         let payload = self.bytes(64);
         match self.rng.random_range(0..10) {
             0..=3 => {
-                let mut header = TcpHeader::new(source, destination, self.rng.random(), self.rng.random());
+                let mut header =
+                    TcpHeader::new(source, destination, self.rng.random(), self.rng.random());
                 (header.syn, header.ack) = (self.rng.random_bool(0.4), self.rng.random_bool(0.6));
                 (header.fin, header.rst) = (self.rng.random_bool(0.2), self.rng.random_bool(0.1));
-                written(&payload, |out| builder.tcp_header(header).write(out, &payload))
+                written(&payload, |out| {
+                    builder.tcp_header(header).write(out, &payload)
+                })
             }
-            4..=6 => written(&payload, |out| builder.udp(source, destination).write(out, &payload)),
+            4..=6 => written(&payload, |out| {
+                builder.udp(source, destination).write(out, &payload)
+            }),
             7 => self.other(builder, is_v4, &payload),
             _ if deep => self.error(builder, is_v4),
-            _ => written(&payload, |out| builder.udp(source, destination).write(out, &payload)),
+            _ => written(&payload, |out| {
+                builder.udp(source, destination).write(out, &payload)
+            }),
         }
     }
 
     /// An echo, or a protocol without ports.
-    fn other(&mut self, builder: PacketBuilderStep<IpHeaders>, is_v4: bool, payload: &[u8]) -> Vec<u8> {
-        let (id, sequence) = (self.rng.random(), self.rng.random());
+    fn other(
+        &mut self,
+        builder: PacketBuilderStep<IpHeaders>,
+        is_v4: bool,
+        payload: &[u8],
+    ) -> Vec<u8> {
+        let id = self.rng.random();
+        let sequence = self.rng.random();
         match (self.rng.random_bool(0.7), is_v4) {
-            (true, true) => written(payload, |out| builder.icmpv4_echo_request(id, sequence).write(out, payload)),
-            (true, false) => written(payload, |out| builder.icmpv6_echo_request(id, sequence).write(out, payload)),
+            (true, true) => written(payload, |out| {
+                builder
+                    .icmpv4_echo_request(id, sequence)
+                    .write(out, payload)
+            }),
+            (true, false) => written(payload, |out| {
+                builder
+                    .icmpv6_echo_request(id, sequence)
+                    .write(out, payload)
+            }),
             (false, _) => {
-                let protocol = IpNumber(*[2, 47, 50, 51, 132, 255].choose(&mut self.rng).expect("some"));
+                let protocol = IpNumber(
+                    *[2, 47, 50, 51, 132, 255]
+                        .choose(&mut self.rng)
+                        .expect("some"),
+                );
                 written(payload, |out| builder.write(out, protocol, payload))
             }
         }
@@ -157,8 +216,12 @@ impl Packets {
         if is_v4 {
             let kind = match self.rng.random_range(0..3) {
                 0 => Icmpv4Type::DestinationUnreachable(Unreachable4::Port),
-                1 => Icmpv4Type::DestinationUnreachable(Unreachable4::FragmentationNeeded { next_hop_mtu: mtu }),
-                _ => Icmpv4Type::TimeExceeded(etherparse::icmpv4::TimeExceededCode::TtlExceededInTransit),
+                1 => Icmpv4Type::DestinationUnreachable(Unreachable4::FragmentationNeeded {
+                    next_hop_mtu: mtu,
+                }),
+                _ => Icmpv4Type::TimeExceeded(
+                    etherparse::icmpv4::TimeExceededCode::TtlExceededInTransit,
+                ),
             };
             return written(quote, |out| builder.icmpv4(kind).write(out, quote));
         }
@@ -186,7 +249,10 @@ impl Packets {
     }
 }
 
-fn written<E: std::fmt::Debug>(payload: &[u8], write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
+fn written<E: std::fmt::Debug>(
+    payload: &[u8],
+    write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+) -> Vec<u8> {
     let mut frame = Vec::with_capacity(128 + payload.len());
     write(&mut frame).expect("headers that hold their payload");
     frame
@@ -218,7 +284,10 @@ mod tests {
         let first: Vec<_> = Packets::new(7, ends.clone()).take(500).collect();
         assert_eq!(first, Packets::new(7, ends).take(500).collect::<Vec<_>>());
         assert!(first.iter().all(|frame| frame.len() >= ETHERNET_LEN));
-        let whole = first.iter().filter(|frame| etherparse::SlicedPacket::from_ethernet(frame).is_ok()).count();
+        let whole = first
+            .iter()
+            .filter(|frame| etherparse::SlicedPacket::from_ethernet(frame).is_ok())
+            .count();
         assert!((250..500).contains(&whole), "{whole}");
     }
 }

@@ -41,14 +41,21 @@ impl RandomObjects {
         if self.one_in(2) {
             labels["disk"] = "ssd".into();
         }
-        let taint = json!({"key": "special", "effect": self.one_of(&["NoSchedule", "PreferNoSchedule"])});
-        let spec = json!({"taints": Vec::from_iter(self.one_in(4).then_some(taint)), "unschedulable": self.one_in(15)});
+        let taint =
+            json!({"key": "special", "effect": self.one_of(&["NoSchedule", "PreferNoSchedule"])});
+        let spec = json!({
+            "taints": Vec::from_iter(self.one_in(4).then_some(taint)),
+            "unschedulable": self.one_in(15),
+        });
         let resources = json!({
             "cpu": format!("{}m", self.one_of(&[1000, 2000, 4000])),
             "memory": format!("{}Mi", self.one_of(&[1024, 2048, 8192])),
             "pods": self.one_of(&["3", "6", "20"]),
         });
-        let images = Vec::from_iter(self.one_in(3).then(|| json!({"names": [IMAGES[1]], "sizeBytes": 900 << 20})));
+        let images = Vec::from_iter(
+            self.one_in(3)
+                .then(|| json!({"names": [IMAGES[1]], "sizeBytes": 900 << 20})),
+        );
         let status = json!({"allocatable": resources, "capacity": resources, "images": images});
         json!({"metadata": {"name": name, "labels": labels}, "spec": spec, "status": status})
     }
@@ -57,15 +64,20 @@ impl RandomObjects {
     pub fn pod(&mut self, name: &str) -> Value {
         let mut container = json!({"name": "c", "image": self.one_of(&IMAGES)});
         if !self.one_in(6) {
-            let (cpu, memory) = (self.one_of(&[100, 300, 700, 1500]), self.one_of(&[64, 256, 900]));
-            container["resources"] = json!({"requests": {"cpu": format!("{cpu}m"), "memory": format!("{memory}Mi")}});
+            let cpu = self.one_of(&[100, 300, 700, 1500]);
+            let memory = self.one_of(&[64, 256, 900]);
+            container["resources"] =
+                json!({"requests": {"cpu": format!("{cpu}m"), "memory": format!("{memory}Mi")}});
         }
         if self.one_in(8) {
             container["ports"] = json!([{"containerPort": 80, "hostPort": 80}]);
         }
         let priority = self.one_of(&PRIORITIES);
-        let mut spec =
-            json!({"containers": [container], "priority": priority, "priorityClassName": format!("p{priority}")});
+        let mut spec = json!({
+            "containers": [container],
+            "priority": priority,
+            "priorityClassName": format!("p{priority}"),
+        });
         if self.one_in(3) {
             spec["tolerations"] = json!([{"key": "special", "operator": "Exists"}]);
         }
@@ -73,32 +85,53 @@ impl RandomObjects {
             spec["nodeSelector"] = json!({"disk": "ssd"});
         }
         if self.one_in(5) {
-            let preference =
-                json!({"matchExpressions": [{"key": ZONE, "operator": "In", "values": [self.one_of(&ZONES)]}]});
+            let preference = json!({
+                "matchExpressions": [{
+                    "key": ZONE,
+                    "operator": "In",
+                    "values": [self.one_of(&ZONES)],
+                }],
+            });
             let terms = json!([{"weight": 10, "preference": preference}]);
-            spec["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] = terms;
+            spec["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] =
+                terms;
         }
         for kind in ["podAffinity", "podAntiAffinity"] {
             if self.one_in(6) {
                 let terms: Vec<_> = (0..=self.below(5) / 4).map(|_| self.term()).collect();
-                spec["affinity"][kind]["requiredDuringSchedulingIgnoredDuringExecution"] = terms.into();
+                spec["affinity"][kind]["requiredDuringSchedulingIgnoredDuringExecution"] =
+                    terms.into();
             }
             if self.one_in(5) {
-                let terms = json!([{"weight": self.one_of(&[1, 30, 100]), "podAffinityTerm": self.term()}]);
+                let terms =
+                    json!([{"weight": self.one_of(&[1, 30, 100]), "podAffinityTerm": self.term()}]);
                 spec["affinity"][kind]["preferredDuringSchedulingIgnoredDuringExecution"] = terms;
             }
         }
         let constraints = [ZONE, HOSTNAME].map(|key| self.one_in(4).then(|| self.constraint(key)));
         spec["topologySpreadConstraints"] = constraints.into_iter().flatten().collect();
         let namespace = NAMESPACES[self.below(4) / 3].0;
-        json!({"metadata": {"name": name, "namespace": namespace, "labels": {"app": self.one_of(&APPS)}}, "spec": spec})
+        json!({
+            "metadata": {
+                "name": name,
+                "namespace": namespace,
+                "labels": {"app": self.one_of(&APPS)},
+            },
+            "spec": spec,
+        })
     }
 
     fn term(&mut self) -> Value {
-        let mut term = json!({"topologyKey": self.one_of(&[ZONE, HOSTNAME]), "labelSelector": self.selector()});
+        let mut term = json!({
+            "topologyKey": self.one_of(&[ZONE, HOSTNAME]),
+            "labelSelector": self.selector(),
+        });
         match self.below(6) {
             0 => term["namespaces"] = json!([self.one_of(&NAMESPACES).0]),
-            1 => term["namespaceSelector"] = json!({"matchLabels": {"team": self.one_of(&NAMESPACES).1}}),
+            1 => {
+                term["namespaceSelector"] =
+                    json!({"matchLabels": {"team": self.one_of(&NAMESPACES).1}})
+            }
             2 => term["namespaceSelector"] = json!({}),
             _ => {}
         }
@@ -123,7 +156,9 @@ impl RandomObjects {
     fn selector(&mut self) -> Value {
         let app = self.one_of(&APPS);
         match self.one_in(3) {
-            true => json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": [app]}]}),
+            true => {
+                json!({"matchExpressions": [{"key": "app", "operator": "NotIn", "values": [app]}]})
+            }
             false => json!({"matchLabels": {"app": app}}),
         }
     }

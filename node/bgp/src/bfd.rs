@@ -63,15 +63,26 @@ impl BfdSession {
     /// The thread cannot be started.
     pub fn start(peer: IpAddr, timers: BfdTimers) -> io::Result<Self> {
         let (orders, ordered) = watch::channel(Order::Run(timers));
-        let (reports, status) = watch::channel(BfdStatus { state: BfdState::Down, downs: 0, error: String::new() });
-        let driver = Driver { peer, orders: ordered, status: reports };
-        std::thread::Builder::new().name("skep:bfd".to_owned()).spawn(move || driver.run())?;
+        let (reports, status) = watch::channel(BfdStatus {
+            state: BfdState::Down,
+            downs: 0,
+            error: String::new(),
+        });
+        let driver = Driver {
+            peer,
+            orders: ordered,
+            status: reports,
+        };
+        std::thread::Builder::new()
+            .name("skep:bfd".to_owned())
+            .spawn(move || driver.run())?;
         Ok(Self { orders, status })
     }
 
     /// Changes the timers. The session stays up.
     pub fn set_timers(&self, timers: BfdTimers) {
-        self.orders.send_if_modified(|order| std::mem::replace(order, Order::Run(timers)) != *order);
+        self.orders
+            .send_if_modified(|order| std::mem::replace(order, Order::Run(timers)) != *order);
     }
 
     /// Watches the session's status.
@@ -93,7 +104,10 @@ impl BfdSession {
     async fn end(self, order: Order) {
         self.orders.send_replace(order);
         if timeout(CLOSE_TIMEOUT, self.orders.closed()).await.is_err() {
-            tracing::warn!(?order, "the router did not acknowledge the end of BFD; it may drop the node's routes");
+            tracing::warn!(
+                ?order,
+                "the router did not acknowledge the end of BFD; it may drop the node's routes"
+            );
         }
     }
 }
@@ -108,7 +122,10 @@ impl Driver {
     fn run(mut self) {
         // SAFETY: the call takes no pointer. On Linux, it affects only this thread.
         let _best_effort = unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) };
-        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        match tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+        {
             Ok(runtime) => runtime.block_on(self.retry()),
             Err(error) => self.report(BfdState::Down, &format!("cannot start BFD: {error}")),
         }
@@ -133,16 +150,25 @@ impl Driver {
     /// Runs until the session is dropped, or the router has acknowledged its end.
     async fn attempt(&mut self, timers: BfdTimers) -> io::Result<()> {
         let mut sockets = Sockets::open(self.peer)?;
-        let (mut machine, mut is_ending) = (Machine::new(timers, rand::random(), Instant::now()), false);
+        let mut machine = Machine::new(timers, rand::random(), Instant::now());
+        let mut is_ending = false;
         let mut send_error = None;
         loop {
             while let Some(packet) = machine.transmit(Instant::now(), rand::random()) {
-                send_error = sockets.send(&packet).err().map(|error| format!("cannot send BFD packets: {error}"));
+                send_error = sockets
+                    .send(&packet)
+                    .err()
+                    .map(|error| format!("cannot send BFD packets: {error}"));
             }
             if is_ending && machine.is_settled() {
                 return Ok(());
             }
-            self.report(machine.state(), send_error.as_deref().unwrap_or_else(|| why_not_up(&machine)));
+            self.report(
+                machine.state(),
+                send_error
+                    .as_deref()
+                    .unwrap_or_else(|| why_not_up(&machine)),
+            );
             // After a stall of this process, queued packets count before the detection time.
             tokio::select! {
                 biased;
@@ -168,8 +194,10 @@ impl Driver {
     }
 
     fn report(&self, state: BfdState, error: &str) {
-        let (before, error) = (self.status.borrow().clone(), if state == BfdState::Up { "" } else { error });
-        let went_down = before.state == BfdState::Up && matches!(state, BfdState::Down | BfdState::Init);
+        let before = self.status.borrow().clone();
+        let error = if state == BfdState::Up { "" } else { error };
+        let went_down =
+            before.state == BfdState::Up && matches!(state, BfdState::Down | BfdState::Init);
         if went_down {
             tracing::warn!(peer = %self.peer, error, "BFD session down");
         } else if state == BfdState::Up && before.state != state {

@@ -15,8 +15,9 @@ use netgauze_bgp_pkt::nlri::{Ipv4Unicast, Ipv4UnicastAddress, Ipv6Unicast, Ipv6U
 use netgauze_bgp_pkt::notification::OpenMessageError;
 use netgauze_bgp_pkt::open::{BgpOpenMessage, BgpOpenMessageParameter};
 use netgauze_bgp_pkt::path_attribute::{
-    As2PathSegment, As4PathSegment, AsPath, AsPathSegmentType, Communities, LargeCommunities, LocalPreference, MpReach,
-    MpUnreach, NextHop, Origin, PathAttribute, PathAttributeValue as Value,
+    As2PathSegment, As4PathSegment, AsPath, AsPathSegmentType, Communities, LargeCommunities,
+    LocalPreference, MpReach, MpUnreach, NextHop, Origin, PathAttribute,
+    PathAttributeValue as Value,
 };
 use netgauze_bgp_pkt::update::BgpUpdateMessage;
 use netgauze_iana::address_family::AddressType;
@@ -51,7 +52,9 @@ impl Decoder for Reader {
     type Error = BgpCodecDecoderError;
 
     fn decode(&mut self, bytes: &mut BytesMut) -> Result<Option<BgpMessage>, Self::Error> {
-        let Some(&[.., high, low, kind]) = bytes.first_chunk::<HEADER_LEN>() else { return Ok(None) };
+        let Some(&[.., high, low, kind]) = bytes.first_chunk::<HEADER_LEN>() else {
+            return Ok(None);
+        };
         let len = usize::from(u16::from_be_bytes([high, low]));
         if kind == UPDATE && (HEADER_LEN..=bytes.len()).contains(&len) {
             bytes.advance(len);
@@ -62,26 +65,42 @@ impl Decoder for Reader {
 }
 
 fn family(address: &IpAddr) -> AddressType {
-    if address.is_ipv4() { AddressType::Ipv4Unicast } else { AddressType::Ipv6Unicast }
+    if address.is_ipv4() {
+        AddressType::Ipv4Unicast
+    } else {
+        AddressType::Ipv6Unicast
+    }
 }
 
 /// `is_restarting` asks the router not to wait for our routes before it sends its own.
 pub(crate) fn open(settings: &Settings, next_hops: &[IpAddr], is_restarting: bool) -> BgpMessage {
     let families = || next_hops.iter().map(family);
     let mut capabilities: Vec<_> = families()
-        .map(|one| BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(one)))
+        .map(|one| {
+            BgpCapability::MultiProtocolExtensions(MultiProtocolExtensionsCapability::new(one))
+        })
         .collect();
     capabilities.push(BgpCapability::RouteRefresh);
-    capabilities.push(BgpCapability::FourOctetAs(FourOctetAsCapability::new(settings.local_asn)));
+    capabilities.push(BgpCapability::FourOctetAs(FourOctetAsCapability::new(
+        settings.local_asn,
+    )));
     if settings.restart_time_s > 0 {
         // The kernel keeps forwarding while the daemon is down.
-        let kept: Vec<_> = families().map(|one| GracefulRestartAddressFamily::new(true, one)).collect();
-        let restart = GracefulRestartCapability::new(is_restarting, false, settings.restart_time_s, kept);
+        let kept: Vec<_> = families()
+            .map(|one| GracefulRestartAddressFamily::new(true, one))
+            .collect();
+        let restart =
+            GracefulRestartCapability::new(is_restarting, false, settings.restart_time_s, kept);
         capabilities.push(BgpCapability::GracefulRestartCapability(restart));
     }
     let asn = u16::try_from(settings.local_asn).unwrap_or(AS_TRANS);
     let parameters = [BgpOpenMessageParameter::new_capabilities(capabilities)];
-    BgpMessage::Open(BgpOpenMessage::new(asn, settings.hold_time_s, settings.router_id, parameters))
+    BgpMessage::Open(BgpOpenMessage::new(
+        asn,
+        settings.hold_time_s,
+        settings.router_id,
+        parameters,
+    ))
 }
 
 /// Validates the router's OPEN against ours. An error has a NOTIFICATION code and a log message.
@@ -90,10 +109,17 @@ pub(crate) fn agree(
     mut next_hops: Vec<IpAddr>,
     theirs: &BgpOpenMessage,
 ) -> Result<Agreement, (OpenMessageError, String)> {
-    let (value, capabilities) = (Box::default(), theirs.capabilities());
-    let has_four_octets = capabilities.iter().any(|one| matches!(one, BgpCapability::FourOctetAs(_)));
+    let value = Box::default();
+    let capabilities = theirs.capabilities();
+    let has_four_octets = capabilities
+        .iter()
+        .any(|one| matches!(one, BgpCapability::FourOctetAs(_)));
     if theirs.my_asn4() != settings.peer_asn {
-        let why = format!("the router is in AS {}, not in {}", theirs.my_asn4(), settings.peer_asn);
+        let why = format!(
+            "the router is in AS {}, not in {}",
+            theirs.my_asn4(),
+            settings.peer_asn
+        );
         return Err((OpenMessageError::BadPeerAs { value }, why));
     }
     if matches!(theirs.hold_time(), 1 | 2) {
@@ -114,16 +140,33 @@ pub(crate) fn agree(
     let families = Some(families.collect::<Vec<_>>()).filter(|all| !all.is_empty());
     let families = families.unwrap_or_else(|| vec![AddressType::Ipv4Unicast]);
     next_hops.retain(|hop| families.contains(&family(hop)));
-    Ok(Agreement { hold_time_s: theirs.hold_time().min(settings.hold_time_s), next_hops, has_four_octets })
+    Ok(Agreement {
+        hold_time_s: theirs.hold_time().min(settings.hold_time_s),
+        next_hops,
+        has_four_octets,
+    })
 }
 
 /// The updates that announce prefixes with a next hop. Those of another family are left out.
-pub(crate) fn announce(settings: &Settings, agreed: &Agreement, hop: IpAddr, prefixes: &[IpNet]) -> Vec<BgpMessage> {
+pub(crate) fn announce(
+    settings: &Settings,
+    agreed: &Agreement,
+    hop: IpAddr,
+    prefixes: &[IpNet],
+) -> Vec<BgpMessage> {
     let update = |chunk: &[IpNet]| {
         let (next_hop, reach, routes) = match hop {
-            IpAddr::V4(hop) => (Some(Value::NextHop(NextHop::new(hop))), None, routes_v4(chunk)),
+            IpAddr::V4(hop) => (
+                Some(Value::NextHop(NextHop::new(hop))),
+                None,
+                routes_v4(chunk),
+            ),
             IpAddr::V6(next_hop_global) => {
-                let reach = MpReach::Ipv6Unicast { next_hop_global, next_hop_local: None, nlri: routes_v6(chunk) };
+                let reach = MpReach::Ipv6Unicast {
+                    next_hop_global,
+                    next_hop_local: None,
+                    nlri: routes_v6(chunk),
+                };
                 (None, Some(Value::MpReach(reach)), Box::default())
             }
         };
@@ -135,15 +178,28 @@ pub(crate) fn announce(settings: &Settings, agreed: &Agreement, hop: IpAddr, pre
             next_hop,
             is_internal.then(|| Value::LocalPreference(LocalPreference::new(LOCAL_PREFERENCE))),
         ];
-        let values = values.into_iter().flatten().chain(communities(&settings.communities));
-        BgpMessage::Update(BgpUpdateMessage::new([], values.map(attribute).collect::<Vec<_>>(), routes))
+        let values = values
+            .into_iter()
+            .flatten()
+            .chain(communities(&settings.communities));
+        BgpMessage::Update(BgpUpdateMessage::new(
+            [],
+            values.map(attribute).collect::<Vec<_>>(),
+            routes,
+        ))
     };
-    of_family(hop, prefixes).chunks(ROUTES_MAX).map(update).collect()
+    of_family(hop, prefixes)
+        .chunks(ROUTES_MAX)
+        .map(update)
+        .collect()
 }
 
 /// The updates that withdraw the prefixes of a next hop's family.
 pub(crate) fn withdraw(hop: IpAddr, prefixes: &[IpNet]) -> Vec<BgpMessage> {
-    of_family(hop, prefixes).chunks(ROUTES_MAX).map(|chunk| withdrawal(hop, chunk)).collect()
+    of_family(hop, prefixes)
+        .chunks(ROUTES_MAX)
+        .map(|chunk| withdrawal(hop, chunk))
+        .collect()
 }
 
 /// The End-of-RIB marker for a next hop's family (RFC 4724, 2).
@@ -152,12 +208,24 @@ pub(crate) fn end_of_rib(hop: IpAddr) -> BgpMessage {
 }
 
 fn withdrawal(hop: IpAddr, prefixes: &[IpNet]) -> BgpMessage {
-    let unreach = || attribute(Value::MpUnreach(MpUnreach::Ipv6Unicast { nlri: routes_v6(prefixes) }));
-    BgpMessage::Update(BgpUpdateMessage::new(routes_v4(prefixes), Vec::from_iter(hop.is_ipv6().then(unreach)), []))
+    let unreach = || {
+        attribute(Value::MpUnreach(MpUnreach::Ipv6Unicast {
+            nlri: routes_v6(prefixes),
+        }))
+    };
+    BgpMessage::Update(BgpUpdateMessage::new(
+        routes_v4(prefixes),
+        Vec::from_iter(hop.is_ipv6().then(unreach)),
+        [],
+    ))
 }
 
 fn of_family(hop: IpAddr, prefixes: &[IpNet]) -> Vec<IpNet> {
-    prefixes.iter().copied().filter(|prefix| prefix.addr().is_ipv4() == hop.is_ipv4()).collect()
+    prefixes
+        .iter()
+        .copied()
+        .filter(|prefix| prefix.addr().is_ipv4() == hop.is_ipv4())
+        .collect()
 }
 
 fn routes_v4(prefixes: &[IpNet]) -> Box<[Ipv4UnicastAddress]> {
@@ -165,7 +233,11 @@ fn routes_v4(prefixes: &[IpNet]) -> Box<[Ipv4UnicastAddress]> {
         IpNet::V4(prefix) => Ipv4Unicast::from_net(*prefix).ok(),
         IpNet::V6(_) => None,
     };
-    prefixes.iter().filter_map(route).map(Ipv4UnicastAddress::new_no_path_id).collect()
+    prefixes
+        .iter()
+        .filter_map(route)
+        .map(Ipv4UnicastAddress::new_no_path_id)
+        .collect()
 }
 
 fn routes_v6(prefixes: &[IpNet]) -> Box<[Ipv6UnicastAddress]> {
@@ -173,38 +245,54 @@ fn routes_v6(prefixes: &[IpNet]) -> Box<[Ipv6UnicastAddress]> {
         IpNet::V6(prefix) => Ipv6Unicast::from_net(*prefix).ok(),
         IpNet::V4(_) => None,
     };
-    prefixes.iter().filter_map(route).map(|route| Ipv6UnicastAddress::new(None, route)).collect()
+    prefixes
+        .iter()
+        .filter_map(route)
+        .map(|route| Ipv6UnicastAddress::new(None, route))
+        .collect()
 }
 
 /// Within an autonomous system, the path is empty.
 fn path(settings: &Settings, agreed: &Agreement) -> AsPath {
-    let own = (settings.local_asn != settings.peer_asn).then_some(settings.local_asn).into_iter();
+    let own = (settings.local_asn != settings.peer_asn)
+        .then_some(settings.local_asn)
+        .into_iter();
     let kind = AsPathSegmentType::AsSequence;
     if agreed.has_four_octets {
         return AsPath::As4PathSegments(own.map(|asn| As4PathSegment::new(kind, [asn])).collect());
     }
     AsPath::As2PathSegments(
-        own.map(|asn| As2PathSegment::new(kind, [u16::try_from(asn).unwrap_or(AS_TRANS)])).collect(),
+        own.map(|asn| As2PathSegment::new(kind, [u16::try_from(asn).unwrap_or(AS_TRANS)]))
+            .collect(),
     )
 }
 
 fn communities(all: &[Community]) -> impl Iterator<Item = Value> {
-    let (mut standard, mut large) = (Vec::new(), Vec::new());
+    let mut standard = Vec::new();
+    let mut large = Vec::new();
     for community in all {
         match *community {
-            Community::Standard(asn, value) => standard.push(Standard::new(u32::from(asn) << 16 | u32::from(value))),
-            Community::Large(asn, function, value) => large.push(LargeCommunity::new(asn, function, value)),
+            Community::Standard(asn, value) => {
+                standard.push(Standard::new(u32::from(asn) << 16 | u32::from(value)))
+            }
+            Community::Large(asn, function, value) => {
+                large.push(LargeCommunity::new(asn, function, value))
+            }
         }
     }
     let standard = (!standard.is_empty()).then(|| Value::Communities(Communities::new(standard)));
-    standard.into_iter().chain((!large.is_empty()).then(|| Value::LargeCommunities(LargeCommunities::new(large))))
+    standard
+        .into_iter()
+        .chain((!large.is_empty()).then(|| Value::LargeCommunities(LargeCommunities::new(large))))
 }
 
 fn attribute(value: Value) -> PathAttribute {
     let is_routes = matches!(value, Value::MpReach(_) | Value::MpUnreach(_));
-    let is_optional = is_routes || matches!(value, Value::Communities(_) | Value::LargeCommunities(_));
+    let is_optional =
+        is_routes || matches!(value, Value::Communities(_) | Value::LargeCommunities(_));
     // Only optional attributes can be longer than 255 bytes.
-    PathAttribute::from(is_optional, !is_routes, false, is_optional, value).expect("these are the flags of the RFCs")
+    PathAttribute::from(is_optional, !is_routes, false, is_optional, value)
+        .expect("these are the flags of the RFCs")
 }
 
 #[cfg(test)]
@@ -232,27 +320,43 @@ mod tests {
     #[test]
     fn a_router_of_another_system_is_refused() {
         let hops = [IpAddr::from([192, 0, 2, 2]), Ipv6Addr::LOCALHOST.into()];
-        let BgpMessage::Open(theirs) = open(&settings(4_200_000_000, 1), &hops[1..], false) else { unreachable!() };
+        let BgpMessage::Open(theirs) = open(&settings(4_200_000_000, 1), &hops[1..], false) else {
+            unreachable!()
+        };
         let agreed = agree(&settings(1, 4_200_000_000), hops.to_vec(), &theirs).unwrap();
-        assert_eq!(agreed.next_hops, hops[1..], "only the family that both have");
         assert_eq!(
-            agree(&settings(1, 2), hops.to_vec(), &theirs).unwrap_err().1,
+            agreed.next_hops,
+            hops[1..],
+            "only the family that both have"
+        );
+        assert_eq!(
+            agree(&settings(1, 2), hops.to_vec(), &theirs)
+                .unwrap_err()
+                .1,
             "the router is in AS 4200000000, not in 2"
         );
     }
 
     #[test]
     fn many_routes_take_several_messages() {
-        let prefixes: Vec<IpNet> =
-            (0..1000).map(|host| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, host]).into()).collect();
-        let agreed = Agreement { hold_time_s: 9, next_hops: Vec::new(), has_four_octets: true };
+        let prefixes: Vec<IpNet> = (0..1000)
+            .map(|host| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, host]).into())
+            .collect();
+        let agreed = Agreement {
+            hold_time_s: 9,
+            next_hops: Vec::new(),
+            has_four_octets: true,
+        };
         let messages = announce(&settings(1, 2), &agreed, prefixes[0].addr(), &prefixes);
         assert_eq!(messages.len(), 7);
         for message in messages {
             let mut bytes = BytesMut::new();
             BgpCodec::new(true).encode(message, &mut bytes).unwrap();
             assert!(bytes.len() <= 4096, "{}", bytes.len());
-            assert_eq!((Reader::default().decode(&mut bytes), bytes.len()), (Ok(Some(BgpMessage::KeepAlive)), 0));
+            assert_eq!(
+                (Reader::default().decode(&mut bytes), bytes.len()),
+                (Ok(Some(BgpMessage::KeepAlive)), 0)
+            );
         }
     }
 }

@@ -10,7 +10,8 @@ use ipnet::IpNet;
 use netgauze_bgp_pkt::BgpMessage;
 use netgauze_bgp_pkt::codec::{BgpCodec, BgpCodecDecoderError};
 use netgauze_bgp_pkt::notification::{
-    BgpNotificationMessage as Notification, CeaseError, FiniteStateMachineError, HoldTimerExpiredError,
+    BgpNotificationMessage as Notification, CeaseError, FiniteStateMachineError,
+    HoldTimerExpiredError,
 };
 use netgauze_bgp_pkt::wire::deserializer::BgpMessageParsingError::BgpNotificationMessageParsingError;
 use skep_clock::InstantExt as _;
@@ -75,11 +76,25 @@ impl Session {
     /// Starts announcing the prefixes. Must be called inside a Tokio runtime.
     #[must_use]
     pub fn start(settings: Settings, prefixes: watch::Receiver<BTreeSet<IpNet>>) -> Self {
-        let first =
-            Status { state: State::Idle, since: Instant::now(), announced: BTreeSet::new(), error: String::new() };
-        let ((reports, status), cease) = (watch::channel(first), CancellationToken::new());
-        let speaker = Speaker { settings, prefixes, status: reports, is_restarting: true };
-        Self { status, task: tokio::spawn(speaker.run(cease.clone())), cease }
+        let first = Status {
+            state: State::Idle,
+            since: Instant::now(),
+            announced: BTreeSet::new(),
+            error: String::new(),
+        };
+        let (reports, status) = watch::channel(first);
+        let cease = CancellationToken::new();
+        let speaker = Speaker {
+            settings,
+            prefixes,
+            status: reports,
+            is_restarting: true,
+        };
+        Self {
+            status,
+            task: tokio::spawn(speaker.run(cease.clone())),
+            cease,
+        }
     }
 
     /// Watches the session's status.
@@ -109,7 +124,10 @@ struct End {
 
 impl<E: std::fmt::Display> From<E> for End {
     fn from(error: E) -> Self {
-        Self { why: error.to_string(), notice: None }
+        Self {
+            why: error.to_string(),
+            notice: None,
+        }
     }
 }
 
@@ -121,12 +139,21 @@ struct Connection {
 
 impl Connection {
     async fn open(settings: &Settings) -> Result<Self, End> {
-        let stream = timeout(OPEN_TIMEOUT, socket::connect(settings.peer, &settings.password)).await;
-        let stream = stream.map_err(|_| "connection timed out: check the router's address and the password")??;
+        let stream = timeout(
+            OPEN_TIMEOUT,
+            socket::connect(settings.peer, &settings.password),
+        )
+        .await;
+        let stream = stream
+            .map_err(|_| "connection timed out: check the router's address and the password")??;
         let local = stream.local_addr()?.ip();
         let (reads, writes) = stream.into_split();
         let writer = FramedWrite::new(writes, BgpCodec::default());
-        Ok(Self { reader: FramedRead::new(reads, Reader::default()), writer, local })
+        Ok(Self {
+            reader: FramedRead::new(reads, Reader::default()),
+            writer,
+            local,
+        })
     }
 
     async fn send(&mut self, messages: Vec<BgpMessage>, until: Instant) -> Result<(), End> {
@@ -139,28 +166,42 @@ impl Connection {
     /// The next message other than a NOTIFICATION. Cancel-safe.
     async fn receive(&mut self, until: Instant) -> Result<BgpMessage, End> {
         let Ok(next) = timeout_at(until, self.reader.next()).await else {
-            let expired = HoldTimerExpiredError::Unspecific { sub_code: 0, value: Box::default() };
+            let expired = HoldTimerExpiredError::Unspecific {
+                sub_code: 0,
+                value: Box::default(),
+            };
             let notice = Some(Notification::HoldTimerExpiredError(expired));
-            return Err(End { why: "hold timer expired".to_owned(), notice });
+            return Err(End {
+                why: "hold timer expired".to_owned(),
+                notice,
+            });
         };
         match next.ok_or("the router has closed the connection")? {
-            Ok(BgpMessage::Notification(notice)) => Err(format!("the router sent NOTIFICATION {notice:?}").into()),
+            Ok(BgpMessage::Notification(notice)) => {
+                Err(format!("the router sent NOTIFICATION {notice:?}").into())
+            }
             Ok(message) => Ok(message),
             // The parser does not know all subcodes, such as BIRD's Cease 0 after a BFD failure.
-            Err(BgpCodecDecoderError::BgpMessageParsingError(BgpNotificationMessageParsingError(error))) => {
-                Err(format!("the router sent NOTIFICATION ({error})").into())
-            }
-            Err(BgpCodecDecoderError::BgpMessageParsingError(error)) => {
-                Err(End { why: format!("invalid message: {error}"), notice: Some(error.into()) })
-            }
+            Err(BgpCodecDecoderError::BgpMessageParsingError(
+                BgpNotificationMessageParsingError(error),
+            )) => Err(format!("the router sent NOTIFICATION ({error})").into()),
+            Err(BgpCodecDecoderError::BgpMessageParsingError(error)) => Err(End {
+                why: format!("invalid message: {error}"),
+                notice: Some(error.into()),
+            }),
             Err(error) => Err(error.into()),
         }
     }
 }
 
 fn unexpected() -> End {
-    let notice = Notification::FiniteStateMachineError(FiniteStateMachineError::Unspecific { value: Box::default() });
-    End { why: "the router sent an unexpected message".to_owned(), notice: Some(notice) }
+    let notice = Notification::FiniteStateMachineError(FiniteStateMachineError::Unspecific {
+        value: Box::default(),
+    });
+    End {
+        why: "the router sent an unexpected message".to_owned(),
+        notice: Some(notice),
+    }
 }
 
 struct Speaker {
@@ -174,15 +215,27 @@ struct Speaker {
 impl Speaker {
     async fn run(mut self, cease: CancellationToken) {
         let mut pause = RETRY_MIN;
-        while let Some(why) = catch_future(self.attempt(&cease)).await.unwrap_or_else(|panic| Some(panic.to_string())) {
+        while let Some(why) = catch_future(self.attempt(&cease))
+            .await
+            .unwrap_or_else(|panic| Some(panic.to_string()))
+        {
             let before = self.status.borrow().clone();
             if why != before.error {
                 tracing::warn!(peer = %self.settings.peer, error = why, "BGP session down");
             }
             let was_up = before.state == State::Established;
-            pause = if was_up { RETRY_MIN } else { pause.saturating_mul(2).min(RETRY_MAX) };
+            pause = if was_up {
+                RETRY_MIN
+            } else {
+                pause.saturating_mul(2).min(RETRY_MAX)
+            };
             let since = if was_up { Instant::now() } else { before.since };
-            self.status.send_replace(Status { state: State::Idle, since, announced: BTreeSet::new(), error: why });
+            self.status.send_replace(Status {
+                state: State::Idle,
+                since,
+                announced: BTreeSet::new(),
+                error: why,
+            });
             if cease.run_until_cancelled(sleep(pause)).await.is_none() {
                 return;
             }
@@ -192,16 +245,26 @@ impl Speaker {
     /// One connection. Returns why it has ended, or `None` after `cease`.
     async fn attempt(&mut self, cease: &CancellationToken) -> Option<String> {
         self.enter(State::Connect);
-        let mut connection = match cease.run_until_cancelled(Connection::open(&self.settings)).await? {
+        let mut connection = match cease
+            .run_until_cancelled(Connection::open(&self.settings))
+            .await?
+        {
             Ok(connection) => connection,
             Err(end) => return Some(end.why),
         };
         let (why, notice) = match cease.run_until_cancelled(self.speak(&mut connection)).await {
             Some(Err(End { why, notice })) => (Some(why), notice),
-            None => (None, Some(Notification::CeaseError(CeaseError::PeerDeConfigured { value: Box::default() }))),
+            None => (
+                None,
+                Some(Notification::CeaseError(CeaseError::PeerDeConfigured {
+                    value: Box::default(),
+                })),
+            ),
         };
         let last = Vec::from_iter(notice.map(BgpMessage::Notification));
-        let _maybe_lost = connection.send(last, Instant::now().plus(CLOSE_TIMEOUT)).await;
+        let _maybe_lost = connection
+            .send(last, Instant::now().plus(CLOSE_TIMEOUT))
+            .await;
         why
     }
 
@@ -210,27 +273,63 @@ impl Speaker {
     }
 
     async fn open(&mut self, connection: &mut Connection) -> Result<Agreement, End> {
-        let others = self.settings.next_hops.iter().filter(|hop| hop.is_ipv4() != connection.local.is_ipv4());
-        let next_hops: Vec<IpAddr> = [connection.local].into_iter().chain(others.take(1).copied()).collect();
+        let others = self
+            .settings
+            .next_hops
+            .iter()
+            .filter(|hop| hop.is_ipv4() != connection.local.is_ipv4());
+        let next_hops: Vec<IpAddr> = [connection.local]
+            .into_iter()
+            .chain(others.take(1).copied())
+            .collect();
         let until = || Instant::now().plus(OPEN_TIMEOUT);
-        connection.send(vec![message::open(&self.settings, &next_hops, self.is_restarting)], until()).await?;
+        connection
+            .send(
+                vec![message::open(
+                    &self.settings,
+                    &next_hops,
+                    self.is_restarting,
+                )],
+                until(),
+            )
+            .await?;
         self.enter(State::OpenSent);
-        let BgpMessage::Open(theirs) = connection.receive(until()).await? else { return Err(unexpected()) };
+        let BgpMessage::Open(theirs) = connection.receive(until()).await? else {
+            return Err(unexpected());
+        };
         let agreed = message::agree(&self.settings, next_hops, &theirs);
-        let agreed = agreed.map_err(|(error, why)| End { why, notice: Some(Notification::OpenMessageError(error)) })?;
-        connection.send(vec![BgpMessage::KeepAlive], until()).await?;
+        let agreed = agreed.map_err(|(error, why)| End {
+            why,
+            notice: Some(Notification::OpenMessageError(error)),
+        })?;
+        connection
+            .send(vec![BgpMessage::KeepAlive], until())
+            .await?;
         self.enter(State::OpenConfirm);
-        let BgpMessage::KeepAlive = connection.receive(until()).await? else { return Err(unexpected()) };
+        let BgpMessage::KeepAlive = connection.receive(until()).await? else {
+            return Err(unexpected());
+        };
         tracing::info!(peer = %self.settings.peer, "BGP session established");
         self.is_restarting = false;
-        let (since, announced, error) = (Instant::now(), BTreeSet::new(), String::new());
-        self.status.send_replace(Status { state: State::Established, since, announced, error });
+        let since = Instant::now();
+        let announced = BTreeSet::new();
+        let error = String::new();
+        self.status.send_replace(Status {
+            state: State::Established,
+            since,
+            announced,
+            error,
+        });
         Ok(agreed)
     }
 
     async fn speak(&mut self, connection: &mut Connection) -> Result<Infallible, End> {
         let agreed = self.open(connection).await?;
-        let hold = if agreed.hold_time_s == 0 { FOR_EVER } else { Duration::from_secs(agreed.hold_time_s.into()) };
+        let hold = if agreed.hold_time_s == 0 {
+            FOR_EVER
+        } else {
+            Duration::from_secs(agreed.hold_time_s.into())
+        };
         let period = hold.checked_div(3).unwrap_or(hold);
         let mut keepalives = tokio::time::interval_at(Instant::now().plus(period), period);
         keepalives.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -257,13 +356,26 @@ impl Speaker {
     /// The updates that sync the router with the current prefixes. `repeats` resends all routes.
     fn updates(&mut self, agreed: &Agreement, repeats: bool) -> Vec<BgpMessage> {
         let mut wanted = self.prefixes.borrow_and_update().clone();
-        wanted.retain(|prefix| agreed.next_hops.iter().any(|hop| hop.is_ipv4() == prefix.addr().is_ipv4()));
+        wanted.retain(|prefix| {
+            agreed
+                .next_hops
+                .iter()
+                .any(|hop| hop.is_ipv4() == prefix.addr().is_ipv4())
+        });
         let announced = self.status.borrow().announced.clone();
-        let new: Vec<IpNet> = wanted.iter().copied().filter(|prefix| repeats || !announced.contains(prefix)).collect();
+        let new: Vec<IpNet> = wanted
+            .iter()
+            .copied()
+            .filter(|prefix| repeats || !announced.contains(prefix))
+            .collect();
         let gone: Vec<IpNet> = announced.difference(&wanted).copied().collect();
         self.status.send_modify(|status| status.announced = wanted);
         let of_family = |hop: &IpAddr| {
-            [message::withdraw(*hop, &gone), message::announce(&self.settings, agreed, *hop, &new)].concat()
+            [
+                message::withdraw(*hop, &gone),
+                message::announce(&self.settings, agreed, *hop, &new),
+            ]
+            .concat()
         };
         agreed.next_hops.iter().flat_map(of_family).collect()
     }

@@ -30,7 +30,9 @@ pub struct Settings {
 
 impl std::fmt::Debug for Settings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Settings").field("peer", &self.peer).finish_non_exhaustive()
+        f.debug_struct("Settings")
+            .field("peer", &self.peer)
+            .finish_non_exhaustive()
     }
 }
 
@@ -45,7 +47,9 @@ pub enum Community {
 
 /// The text is not a valid community.
 #[derive(Debug, thiserror::Error)]
-#[error("invalid community {0:?}: expected two numbers below 65536 or three below 2^32, such as 64512:100")]
+#[error(
+    "invalid community {0:?}: expected two numbers below 65536 or three below 2^32, such as 64512:100"
+)]
 pub struct CommunityError(String);
 
 impl FromStr for Community {
@@ -54,7 +58,11 @@ impl FromStr for Community {
     fn from_str(text: &str) -> Result<Self, CommunityError> {
         let parse = || match text.split(':').collect::<Vec<_>>()[..] {
             [asn, value] => Some(Self::Standard(asn.parse().ok()?, value.parse().ok()?)),
-            [asn, function, value] => Some(Self::Large(asn.parse().ok()?, function.parse().ok()?, value.parse().ok()?)),
+            [asn, function, value] => Some(Self::Large(
+                asn.parse().ok()?,
+                function.parse().ok()?,
+                value.parse().ok()?,
+            )),
             _ => None,
         };
         parse().ok_or_else(|| CommunityError(text.to_owned()))

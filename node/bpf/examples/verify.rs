@@ -35,11 +35,16 @@ fn main() -> Result<ExitCode> {
         [verb, path] if verb == "load" => load(&std::fs::read(path)?)?,
         _ => return Err("usage: verify stack|load OBJECT".into()),
     };
-    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn load(elf: &[u8]) -> Result<bool> {
-    let (mut object, mut passed) = (EbpfLoader::new().btf(None).load(elf)?, true);
+    let mut object = EbpfLoader::new().btf(None).load(elf)?;
+    let mut passed = true;
     for (name, program) in object.programs_mut().collect::<BTreeMap<_, _>>() {
         let loaded = match program {
             Program::CgroupSockAddr(program) => program.load(),
@@ -53,10 +58,16 @@ fn load(elf: &[u8]) -> Result<bool> {
         if let Err(error) = loaded {
             let log = error.to_string();
             let lines: Vec<_> = log.lines().collect();
-            println!("{name} is refused:\n{}", lines[lines.len().saturating_sub(24)..].join("\n"));
+            println!(
+                "{name} is refused:\n{}",
+                lines[lines.len().saturating_sub(24)..].join("\n")
+            );
             passed = false;
         } else {
-            println!("{name:16} {:7} verified instructions", program.info()?.verified_instruction_count().unwrap_or(0));
+            println!(
+                "{name:16} {:7} verified instructions",
+                program.info()?.verified_instruction_count().unwrap_or(0)
+            );
         }
     }
     Ok(passed)
@@ -64,15 +75,32 @@ fn load(elf: &[u8]) -> Result<bool> {
 
 fn stack(elf: &[u8]) -> Result<bool> {
     let file = object::File::parse(elf)?;
-    let text = file.section_by_name(".text").ok_or("no section .text")?.index().0;
-    let symbols = file.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text);
-    let functions = symbols.map(|symbol| function(&file, &symbol)).collect::<Result<BTreeMap<_, _>>>()?;
+    let text = file
+        .section_by_name(".text")
+        .ok_or("no section .text")?
+        .index()
+        .0;
+    let symbols = file
+        .symbols()
+        .filter(|symbol| symbol.kind() == SymbolKind::Text);
+    let functions = symbols
+        .map(|symbol| function(&file, &symbol))
+        .collect::<Result<BTreeMap<_, _>>>()?;
     let mut passed = true;
-    for (_, program) in functions.iter().filter(|((section, _), _)| *section != text) {
+    for (_, program) in functions
+        .iter()
+        .filter(|((section, _), _)| *section != text)
+    {
         let (bytes, by_bytes) = heaviest(&functions, program, |function| function.stack_bytes);
         let (frames, by_frames) = heaviest(&functions, program, |_| 1);
-        println!("{:16} {bytes:3} bytes of stack, {frames} frames", program.name);
-        for (exceeds, chain) in [(bytes > STACK_BYTES_MAX, by_bytes), (frames as usize > FRAMES_MAX, by_frames)] {
+        println!(
+            "{:16} {bytes:3} bytes of stack, {frames} frames",
+            program.name
+        );
+        for (exceeds, chain) in [
+            (bytes > STACK_BYTES_MAX, by_bytes),
+            (frames as usize > FRAMES_MAX, by_frames),
+        ] {
             if exceeds {
                 println!("  over {STACK_BYTES_MAX} bytes or {FRAMES_MAX} frames: {chain}");
                 passed = false;
@@ -83,10 +111,20 @@ fn stack(elf: &[u8]) -> Result<bool> {
 }
 
 /// The call chain from a function with the highest sum of `weight`. eBPF has no recursion.
-fn heaviest(all: &BTreeMap<Place, Function>, from: &Function, weight: fn(&Function) -> u32) -> (u32, String) {
+fn heaviest(
+    all: &BTreeMap<Place, Function>,
+    from: &Function,
+    weight: fn(&Function) -> u32,
+) -> (u32, String) {
     let callees = from.uses.iter().filter_map(|place| all.get(place));
-    let (sum, chain) = callees.map(|callee| heaviest(all, callee, weight)).max().unwrap_or_default();
-    (sum + weight(from), format!("{} ({}) {chain}", from.name, from.stack_bytes))
+    let (sum, chain) = callees
+        .map(|callee| heaviest(all, callee, weight))
+        .max()
+        .unwrap_or_default();
+    (
+        sum + weight(from),
+        format!("{} ({}) {chain}", from.name, from.stack_bytes),
+    )
 }
 
 /// Decodes a function's instructions (RFC 9669).
@@ -95,30 +133,56 @@ fn function(file: &object::File<'_>, symbol: &object::Symbol<'_, '_>) -> Result<
     const LOAD_ADDRESS: u8 = 0x18;
     const CALL: u8 = 0x85;
     const MOVE: u8 = 0xbf;
-    let section = file.section_by_index(symbol.section_index().ok_or("a function has no section")?)?;
-    let relocations: BTreeMap<_, _> = section.relocations().map(|(at, relocation)| (at, relocation.target())).collect();
-    let code = section.data_range(symbol.address(), symbol.size())?.ok_or("a function has no code")?;
-    let (mut lowest, mut uses, mut is_frame_pointer) = (-1, Vec::new(), [false; 16]);
-    for (at, &[opcode, registers, a, b, c, d, e, f]) in (symbol.address()..).step_by(8).zip(code.as_chunks().0) {
-        let (dst, src, offset, value) =
-            (registers & 15, registers >> 4, i16::from_le_bytes([a, b]), i32::from_le_bytes([c, d, e, f]));
+    let section =
+        file.section_by_index(symbol.section_index().ok_or("a function has no section")?)?;
+    let relocations: BTreeMap<_, _> = section
+        .relocations()
+        .map(|(at, relocation)| (at, relocation.target()))
+        .collect();
+    let code = section
+        .data_range(symbol.address(), symbol.size())?
+        .ok_or("a function has no code")?;
+    let mut lowest = -1;
+    let mut uses = Vec::new();
+    let mut is_frame_pointer = [false; 16];
+    for (at, &[opcode, registers, a, b, c, d, e, f]) in
+        (symbol.address()..).step_by(8).zip(code.as_chunks().0)
+    {
+        let dst = registers & 15;
+        let src = registers >> 4;
+        let offset = i16::from_le_bytes([a, b]);
+        let value = i32::from_le_bytes([c, d, e, f]);
         let target = match relocations.get(&at) {
             Some(RelocationTarget::Symbol(index)) => Some(file.symbol_by_index(*index)?),
             _ => None,
         };
         let base = target.and_then(|target| Some((target.section_index()?.0, target.address())));
-        let beyond = |(section, at): Place, bytes: i32| (section, at.wrapping_add_signed(bytes.into()));
+        let beyond =
+            |(section, at): Place, bytes: i32| (section, at.wrapping_add_signed(bytes.into()));
         match opcode {
-            CALL if src == 1 => uses.push(beyond(base.unwrap_or((section.index().0, at)), (value + 1) * 8)),
+            CALL if src == 1 => uses.push(beyond(
+                base.unwrap_or((section.index().0, at)),
+                (value + 1) * 8,
+            )),
             LOAD_ADDRESS => uses.extend(base.map(|base| beyond(base, value))),
             MOVE => is_frame_pointer[usize::from(dst)] = src == FRAME_POINTER,
-            ADD if std::mem::take(&mut is_frame_pointer[usize::from(dst)]) => lowest = lowest.min(value),
+            ADD if std::mem::take(&mut is_frame_pointer[usize::from(dst)]) => {
+                lowest = lowest.min(value)
+            }
             _ if dst == FRAME_POINTER || src == FRAME_POINTER => lowest = lowest.min(offset.into()),
             _ => {}
         }
     }
     uses.sort_unstable();
     uses.dedup();
-    let (name, stack_bytes) = (symbol.name()?.to_owned(), lowest.unsigned_abs().next_multiple_of(FRAME_BYTES));
-    Ok(((section.index().0, symbol.address()), Function { name, stack_bytes, uses }))
+    let name = symbol.name()?.to_owned();
+    let stack_bytes = lowest.unsigned_abs().next_multiple_of(FRAME_BYTES);
+    Ok((
+        (section.index().0, symbol.address()),
+        Function {
+            name,
+            stack_bytes,
+            uses,
+        },
+    ))
 }

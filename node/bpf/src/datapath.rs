@@ -27,10 +27,11 @@ use std::time::{Duration, Instant};
 use nix::fcntl::Flock;
 use parking_lot::{Mutex, RwLock};
 use skep_abi::{
-    ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_DETACHED, CONFIG_DRAINING,
-    CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_MASQUERADE,
-    CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY, CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip,
-    MAGLEV, MaglevRow, NAME_SERVICE, NAMES, Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
+    ABI_VERSION, BACKENDS, Backend, CONFIG_CUSTOM_ROUTING, CONFIG_DEBUG, CONFIG_DETACHED,
+    CONFIG_DRAINING, CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_FOREIGN, CONFIG_INHERITS,
+    CONFIG_JOINING, CONFIG_MASQUERADE, CONFIG_METERED, CONFIG_MIXED_ROUTING, CONFIG_NODE_POLICY,
+    CONNTRACK, Config, CtRow, EP_EGRESS, EP_INGRESS, Ip, MAGLEV, MaglevRow, NAME_SERVICE, NAMES,
+    Name, NameKey, OVERLAY_VNI, PROTO_UDP, WRITES,
 };
 use skep_netmodel::{Change, Edit, RemoteSpec, ServiceSpec};
 use skep_tables::{Difference, Full, Limits, Plan, Tables};
@@ -49,7 +50,10 @@ use crate::loader::tracepoint::trace_drops;
 use crate::loader::{attach, grow, uplink};
 use crate::{DebugLines, EndpointSpec, Error, InterfaceSpec, RemovedBackend, Xdp};
 
-#[expect(clippy::disallowed_types, reason = "after a panic, the state is read from the kernel again")]
+#[expect(
+    clippy::disallowed_types,
+    reason = "after a panic, the state is read from the kernel again"
+)]
 type PoisoningMutex<T> = std::sync::Mutex<T>;
 
 /// A node's attached datapath. The programs keep running when this is dropped.
@@ -127,33 +131,55 @@ impl Datapath {
     /// # Errors
     /// The host lacks a feature, which the error names, or another daemon serves the node.
     pub fn open(options: &Options) -> Result<Self, Error> {
-        Self::start(options, |pins| Programs::load(pins, &options.sizes, options.foreign_pods))
+        Self::start(options, |pins| {
+            Programs::load(pins, &options.sizes, options.foreign_pods)
+        })
     }
 
-    pub(crate) fn start(options: &Options, load: impl FnOnce(&Pins) -> Result<Programs, Error>) -> Result<Self, Error> {
+    pub(crate) fn start(
+        options: &Options,
+        load: impl FnOnce(&Pins) -> Result<Programs, Error>,
+    ) -> Result<Self, Error> {
         probe::probe_host(&options.cgroup)?;
         let mut pins = Pins::new(&options.pin_dir);
         if options.prefers_clsact || !probe::has_tcx() {
-            pins.clsact = Some(Arc::new(Clsact::open().context(|| "open a netlink socket".to_owned())?));
+            pins.clsact = Some(Arc::new(
+                Clsact::open().context(|| "open a netlink socket".to_owned())?,
+            ));
         }
         let lock = pins.ensure()?;
         let views = [TableSet::Services, TableSet::Remotes, TableSet::Policy];
-        let migration =
-            Migration::begin(&pins, &options.sizes, if options.foreign_pods { &views[..1] } else { &views })?;
+        let migration = Migration::begin(
+            &pins,
+            &options.sizes,
+            if options.foreign_pods {
+                &views[..1]
+            } else {
+                &views
+            },
+        )?;
         let programs = load(&pins)?;
         // An earlier daemon may have been killed during a write.
         MappedRows::open(&pins, &WRITES, true)?.store(0, &[0_u64]);
         let inspector = Inspector::open(&options.pin_dir)?;
         let attach_points = AttachPoints {
             cgroup: options.cgroup.clone(),
-            overlay: options.overlay.as_deref().map(attach::interface_index).transpose()?,
+            overlay: options
+                .overlay
+                .as_deref()
+                .map(attach::interface_index)
+                .transpose()?,
             wireguard: attach::wireguard_interfaces(),
             xdp: options.xdp,
             is_detached: (options.starts_detached && pins.links()?.is_empty()).into(),
         };
         let config = write_config(&inspector, options, &attach_points)?;
         let tracer = trace_drops(&pins, &programs)?;
-        let state = State { migration, tracer, ..State::restore(&pins, &inspector, Arc::new(programs), config)? };
+        let state = State {
+            migration,
+            tracer,
+            ..State::restore(&pins, &inspector, Arc::new(programs), config)?
+        };
         if state.migration.is_none() {
             attach_points.attach(&pins, &state.programs)?;
         }
@@ -184,14 +210,21 @@ impl Datapath {
     /// # Errors
     /// As for [`Datapath::apply_services`].
     pub fn edit_services(&self, changes: &[Change], edits: &[Edit]) -> Result<Applied, Error> {
-        self.apply_plan(|state| state.tables.plan_edits(changes, edits, state.grace.settled()))
+        self.apply_plan(|state| {
+            state
+                .tables
+                .plan_edits(changes, edits, state.grace.settled())
+        })
     }
 
     /// Replaces all services in the kernel with these.
     ///
     /// # Errors
     /// As for [`Datapath::apply_services`].
-    pub fn sync_services<'a>(&self, specs: impl IntoIterator<Item = &'a ServiceSpec>) -> Result<Applied, Error> {
+    pub fn sync_services<'a>(
+        &self,
+        specs: impl IntoIterator<Item = &'a ServiceSpec>,
+    ) -> Result<Applied, Error> {
         let specs: Vec<&ServiceSpec> = specs.into_iter().collect();
         let applied = self.apply_plan(|state| state.tables.plan_full(specs.iter().copied()))?;
         self.complete(TableSet::Services)?;
@@ -203,7 +236,10 @@ impl Datapath {
     ///
     /// # Errors
     /// As for [`Datapath::apply_services`].
-    pub fn repair_services<'a>(&self, specs: impl IntoIterator<Item = &'a ServiceSpec>) -> Result<Applied, Error> {
+    pub fn repair_services<'a>(
+        &self,
+        specs: impl IntoIterator<Item = &'a ServiceSpec>,
+    ) -> Result<Applied, Error> {
         self.state().reload(&self.pins, &self.inspect())?;
         self.sync_services(specs)
     }
@@ -236,8 +272,14 @@ impl Datapath {
         }
         self.attach_points.attach(&self.pins, &state.programs)?;
         self.attach_points.attach_uplinks(&self.pins, &state)?;
-        let pods: HashSet<u32> = self.inspect().endpoints()?.into_iter().map(|row| row.ifindex).collect();
-        pods.into_iter().try_for_each(|ifindex| attach::attach_pod(&self.pins, &state.programs, ifindex))?;
+        let pods: HashSet<u32> = self
+            .inspect()
+            .endpoints()?
+            .into_iter()
+            .map(|row| row.ifindex)
+            .collect();
+        pods.into_iter()
+            .try_for_each(|ifindex| attach::attach_pod(&self.pins, &state.programs, ifindex))?;
         drop(state);
         self.repair_wait_device()
     }
@@ -264,7 +306,10 @@ impl Datapath {
     /// The map cannot be read.
     pub fn verify_remotes(&self) -> Result<Vec<Difference>, Error> {
         let state = self.state();
-        state.remotes.as_ref().map_or_else(|| Ok(Vec::new()), |specs| remote::verify(&self.inspect().maps, specs))
+        state.remotes.as_ref().map_or_else(
+            || Ok(Vec::new()),
+            |specs| remote::verify(&self.inspect().maps, specs),
+        )
     }
 
     /// Writes the prefixes of the last [`Datapath::sync_remotes`] again.
@@ -283,7 +328,10 @@ impl Datapath {
     /// The pod's interface is gone, or a map cannot be written.
     pub fn upsert_endpoint(&self, spec: &EndpointSpec) -> Result<u32, Error> {
         self.with_growth(|state, inspector| {
-            let enforced = spec.addresses.iter().filter_map(|address| state.enforced.get(address));
+            let enforced = spec
+                .addresses
+                .iter()
+                .filter_map(|address| state.enforced.get(address));
             let flags = enforced.fold(0, |all, flags| all | flags);
             endpoint::upsert(&inspector.maps, spec, flags)
         })
@@ -297,7 +345,9 @@ impl Datapath {
         let one_at_a_time = self.state();
         let was_known = endpoint::remove(&self.inspect().maps, addresses)?;
         drop(one_at_a_time);
-        addresses.iter().try_for_each(|address| self.sweep_connections(Some(*address)))?;
+        addresses
+            .iter()
+            .try_for_each(|address| self.sweep_connections(Some(*address)))?;
         Ok(was_known)
     }
 
@@ -361,8 +411,8 @@ impl Datapath {
     /// There is another reader, or the log cannot be opened.
     pub fn debug_lines(&self) -> Result<DebugLines, Error> {
         let programs = Arc::clone(&self.state().programs);
-        let info: sys::ProgInfo =
-            sys::info(programs.get("connect4").as_fd()).context(|| "inspect program connect4".to_owned())?;
+        let info: sys::ProgInfo = sys::info(programs.get("connect4").as_fd())
+            .context(|| "inspect program connect4".to_owned())?;
         DebugLines::follow(info.id, &self.following)
     }
 
@@ -391,17 +441,24 @@ impl Datapath {
     /// maps.
     pub(crate) fn complete(&self, tables: TableSet) -> Result<(), Error> {
         let mut state = self.state();
-        let is_filled = state.migration.as_mut().is_some_and(|migration| migration.fill(tables));
-        let Some(migration) = state.migration.as_ref().filter(|_| is_filled) else { return Ok(()) };
+        let is_filled = state
+            .migration
+            .as_mut()
+            .is_some_and(|migration| migration.fill(tables));
+        let Some(migration) = state.migration.as_ref().filter(|_| is_filled) else {
+            return Ok(());
+        };
         migration.switch(&self.pins, &state.programs, || {
             // From now on, a new daemon adopts the new maps.
             self.pins.forget_former()?;
-            self.attach_points.attach_interfaces(&self.pins, &state.programs)?;
+            self.attach_points
+                .attach_interfaces(&self.pins, &state.programs)?;
             self.attach_points.attach_uplinks(&self.pins, &state)
         })?;
         // The new socket programs may leave more flows to the packet programs, which refuse new
         // ones during the switch.
-        self.attach_points.attach_sockets(&self.pins, &state.programs)?;
+        self.attach_points
+            .attach_sockets(&self.pins, &state.programs)?;
         attach::forget_others(&self.pins, &state.programs)?;
         // Programs have written to the old maps until they were replaced.
         migration.copy_former(&self.pins)?;
@@ -410,7 +467,10 @@ impl Datapath {
         Ok(())
     }
 
-    fn apply_plan(&self, plan: impl Fn(&mut State) -> Result<Plan, Full>) -> Result<Applied, Error> {
+    fn apply_plan(
+        &self,
+        plan: impl Fn(&mut State) -> Result<Plan, Full>,
+    ) -> Result<Applied, Error> {
         let start = Instant::now();
         let plan = self.with_growth(|state, inspector| {
             let plan = match plan(state) {
@@ -425,12 +485,31 @@ impl Datapath {
                 return Err(error);
             }
             state.grace.written(state.tables.edits());
-            let removed =
-                |&Backend { service, addr, port, proto, .. }: &Backend| RemovedBackend { service, addr, port, proto };
-            state.removed_backends.extend(plan.removed_backends.iter().map(removed));
-            let mut keys = plan.frontends.iter().map(|(key, _)| key).chain(&plan.removed_frontends);
+            let removed = |&Backend {
+                               service,
+                               addr,
+                               port,
+                               proto,
+                               ..
+                           }: &Backend| RemovedBackend {
+                service,
+                addr,
+                port,
+                proto,
+            };
+            state
+                .removed_backends
+                .extend(plan.removed_backends.iter().map(removed));
+            let mut keys = plan
+                .frontends
+                .iter()
+                .map(|(key, _)| key)
+                .chain(&plan.removed_frontends);
             state.udp_changed |= keys.any(|key| key.proto == PROTO_UDP);
-            state.udp_changed |= plan.port_ranges.iter().any(|(block, _)| block.key.proto == PROTO_UDP);
+            state.udp_changed |= plan
+                .port_ranges
+                .iter()
+                .any(|(block, _)| block.key.proto == PROTO_UDP);
             Ok(plan)
         })?;
         Ok(Applied {
@@ -464,16 +543,29 @@ impl Datapath {
     pub(crate) fn grow(&self, state: &mut State, full: Full) -> Result<(), Error> {
         let start = Instant::now();
         let entries = grow::replace(&self.pins, &self.inspect(), full.clone())?;
-        let (capacity, needed) = (self.inspect().maps.names.info()?.max_entries, state.tables.last_id());
-        let names =
-            (needed >= capacity && full.map != NAMES.name).then_some(Full { map: NAMES.name, capacity, needed });
+        let capacity = self.inspect().maps.names.info()?.max_entries;
+        let needed = state.tables.last_id();
+        let names = (needed >= capacity && full.map != NAMES.name).then_some(Full {
+            map: NAMES.name,
+            capacity,
+            needed,
+        });
         // Loading takes most of the time. If one of these fails, the next attempt reports it.
         for other in state.tables.take_also_full().into_iter().chain(names) {
             if let Ok(to) = grow::replace(&self.pins, &self.inspect(), other.clone()) {
-                tracing::info!(map = other.map, from = other.capacity, to, "resized full map");
+                tracing::info!(
+                    map = other.map,
+                    from = other.capacity,
+                    to,
+                    "resized full map"
+                );
             }
         }
-        let programs = Programs::load(&self.pins, &self.sizes, state.config.flags & CONFIG_FOREIGN != 0)?;
+        let programs = Programs::load(
+            &self.pins,
+            &self.sizes,
+            state.config.flags & CONFIG_FOREIGN != 0,
+        )?;
         if state.migration.is_none() {
             self.attach_points.attach(&self.pins, &programs)?;
         }
@@ -485,7 +577,13 @@ impl Datapath {
             state.tracer = trace_drops(&self.pins, &state.programs)?;
         }
         let took_ms = start.elapsed().as_millis();
-        tracing::info!(map = full.map, from = full.capacity, to = entries, took_ms, "resized full map");
+        tracing::info!(
+            map = full.map,
+            from = full.capacity,
+            to = entries,
+            took_ms,
+            "resized full map"
+        );
         Ok(())
     }
 }
@@ -498,12 +596,18 @@ impl AttachPoints {
     }
 
     fn attach_sockets(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
-        if self.is_detached.load(Relaxed) { Ok(()) } else { attach::attach_cgroup(pins, programs, &self.cgroup) }
+        if self.is_detached.load(Relaxed) {
+            Ok(())
+        } else {
+            attach::attach_cgroup(pins, programs, &self.cgroup)
+        }
     }
 
     fn attach_interfaces(&self, pins: &Pins, programs: &Programs) -> Result<(), Error> {
         attach::adopt_links(pins, programs)?;
-        self.wireguard.iter().try_for_each(|&ifindex| attach::attach_wireguard(pins, programs, ifindex))?;
+        self.wireguard
+            .iter()
+            .try_for_each(|&ifindex| attach::attach_wireguard(pins, programs, ifindex))?;
         attach::attach_overlay(pins, programs, self.overlay)
     }
 
@@ -511,16 +615,28 @@ impl AttachPoints {
         if self.is_detached.load(Relaxed) {
             return Ok(());
         }
-        uplink::attach(pins, &state.programs, &state.interfaces, self.xdp, self.overlay.is_some())
+        uplink::attach(
+            pins,
+            &state.programs,
+            &state.interfaces,
+            self.xdp,
+            self.overlay.is_some(),
+        )
     }
 }
 
 impl State {
     /// Reads the state from the kernel.
-    fn restore(pins: &Pins, inspector: &Inspector, programs: Arc<Programs>, config: Config) -> Result<Self, Error> {
+    fn restore(
+        pins: &Pins,
+        inspector: &Inspector,
+        programs: Arc<Programs>,
+        config: Config,
+    ) -> Result<Self, Error> {
         // A list that was removed just before is not in the dump, but a program may still read it.
         sys::grace_period().context(|| "wait for a grace period".to_owned())?;
-        let (rows, maglev) = (MappedRows::open(pins, &BACKENDS, true)?, MappedRows::open(pins, &MAGLEV, true)?);
+        let rows = MappedRows::open(pins, &BACKENDS, true)?;
+        let maglev = MappedRows::open(pins, &MAGLEV, true)?;
         let maps = &inspector.maps;
         let limits = Limits {
             frontends: maps.services.info()?.max_entries,
@@ -529,8 +645,9 @@ impl State {
             sources: maps.sources.info()?.max_entries,
         };
         let endpoints = maps.endpoints.dump()?.into_iter();
-        let enforced =
-            endpoints.map(|(address, endpoint)| (address.into(), endpoint.flags & (EP_INGRESS | EP_EGRESS))).collect();
+        let enforced = endpoints
+            .map(|(address, endpoint)| (address.into(), endpoint.flags & (EP_INGRESS | EP_EGRESS)))
+            .collect();
         let tables = Tables::restore(limits, &inspector.dump()?);
         let (interfaces, remotes, removed_backends) = Default::default();
         // The previous daemon may have left sockets parked.
@@ -556,7 +673,8 @@ impl State {
     /// Rereads the tables from the kernel, and keeps all other state.
     fn reload(&mut self, pins: &Pins, inspector: &Inspector) -> Result<(), Error> {
         let fresh = Self::restore(pins, inspector, Arc::clone(&self.programs), self.config)?;
-        (self.tables, self.grace, self.rows, self.maglev) = (fresh.tables, fresh.grace, fresh.rows, fresh.maglev);
+        (self.tables, self.grace, self.rows, self.maglev) =
+            (fresh.tables, fresh.grace, fresh.rows, fresh.maglev);
         Ok(())
     }
 }
@@ -564,12 +682,17 @@ impl State {
 /// Writes the fields of a plan in their order.
 fn write(state: &mut State, inspector: &Inspector, plan: &Plan) -> Result<(), Error> {
     let maps = &inspector.maps;
-    let key = |id| NameKey { kind: NAME_SERVICE, id };
+    let key = |id| NameKey {
+        kind: NAME_SERVICE,
+        id,
+    };
     // The map is a set, so values have no meaning.
     let sources: Vec<_> = plan.sources.iter().map(|&source| (source, 0)).collect();
     // In batches, because each name is padded to 256 bytes.
     for names in plan.names.chunks(1_024) {
-        maps.names.put_all(&Vec::from_iter(names.iter().map(|(id, name)| (key(*id), Name::new(name)))))?;
+        maps.names.put_all(&Vec::from_iter(
+            names.iter().map(|(id, name)| (key(*id), Name::new(name))),
+        ))?;
     }
     // The id may have belonged to another service, whose stats must not carry over.
     for (id, _) in &plan.names {
@@ -607,22 +730,59 @@ fn reclaim(tables: &mut Tables) -> Result<(), Error> {
     Ok(())
 }
 
-fn write_config(inspector: &Inspector, options: &Options, attach_points: &AttachPoints) -> Result<Config, Error> {
-    let (node_ports, nat_ports) = (&options.node_ports, &options.nat_ports);
+fn write_config(
+    inspector: &Inspector,
+    options: &Options,
+    attach_points: &AttachPoints,
+) -> Result<Config, Error> {
+    let node_ports = &options.node_ports;
+    let nat_ports = &options.nat_ports;
     let first = |addresses: &[IpAddr], v4: bool| {
-        addresses.iter().find(|one| one.is_ipv4() == v4).map_or(Ip::NONE, |&one| one.into())
+        addresses
+            .iter()
+            .find(|one| one.is_ipv4() == v4)
+            .map_or(Ip::NONE, |&one| one.into())
     };
     let current = inspector.maps.config.get(&0)?.unwrap_or_default();
     let config = Config {
         netns_cookie: probe::netns_cookie()?,
-        flags: current.flags & (CONFIG_CUSTOM_ROUTING | CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
-            | if options.requires_encryption { CONFIG_ENCRYPTED } else { 0 }
-            | if options.has_mixed_routing { CONFIG_MIXED_ROUTING } else { 0 }
-            | if options.starts_detached { current.flags & (CONFIG_DRAINING | CONFIG_JOINING) } else { 0 }
-            | if attach_points.is_detached.load(Relaxed) { CONFIG_DETACHED } else { 0 }
-            | if options.foreign_pods { CONFIG_FOREIGN | CONFIG_INHERITS } else { 0 }
-            | if options.traffic_accounting { CONFIG_METERED } else { 0 }
-            | if options.masquerade { CONFIG_MASQUERADE } else { 0 },
+        flags: current.flags
+            & (CONFIG_CUSTOM_ROUTING | CONFIG_DEBUG | CONFIG_EGRESS | CONFIG_NODE_POLICY)
+            | if options.requires_encryption {
+                CONFIG_ENCRYPTED
+            } else {
+                0
+            }
+            | if options.has_mixed_routing {
+                CONFIG_MIXED_ROUTING
+            } else {
+                0
+            }
+            | if options.starts_detached {
+                current.flags & (CONFIG_DRAINING | CONFIG_JOINING)
+            } else {
+                0
+            }
+            | if attach_points.is_detached.load(Relaxed) {
+                CONFIG_DETACHED
+            } else {
+                0
+            }
+            | if options.foreign_pods {
+                CONFIG_FOREIGN | CONFIG_INHERITS
+            } else {
+                0
+            }
+            | if options.traffic_accounting {
+                CONFIG_METERED
+            } else {
+                0
+            }
+            | if options.masquerade {
+                CONFIG_MASQUERADE
+            } else {
+                0
+            },
         abi: ABI_VERSION,
         node_port_min: *node_ports.start(),
         node_port_max: *node_ports.end(),
@@ -630,7 +790,11 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         nat_port_max: *nat_ports.end(),
         overlay: attach_points.overlay.unwrap_or(0),
         vni: OVERLAY_VNI,
-        tunnel_port: if options.tunnel_port == crate::TUNNEL_PORT { 0 } else { options.tunnel_port },
+        tunnel_port: if options.tunnel_port == crate::TUNNEL_PORT {
+            0
+        } else {
+            options.tunnel_port
+        },
         node_v4: first(&options.addresses, true),
         node_v6: first(&options.addresses, false),
         secondary_interfaces: current.secondary_interfaces,
@@ -638,7 +802,11 @@ fn write_config(inspector: &Inspector, options: &Options, attach_points: &Attach
         route_mtu_min: current.route_mtu_min,
         ct_rows: MappedRows::<CtRow>::open(&inspector.pins, &CONNTRACK, false)?.len(),
         ct_timeouts: options.timeouts.0,
-        pods_cgroup: if options.foreign_pods { 0 } else { probe::cgroup_id(&options.pods_cgroup)? },
+        pods_cgroup: if options.foreign_pods {
+            0
+        } else {
+            probe::cgroup_id(&options.pods_cgroup)?
+        },
         ephemeral_ports: probe::ephemeral_ports()?,
     };
     inspector.maps.config.put(&0, &config)?;

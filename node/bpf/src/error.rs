@@ -54,7 +54,9 @@ pub enum Error {
         expected: u32,
     },
     /// The pinned maps are too old to be migrated.
-    #[error("pinned maps have ABI version {found}, from before Skep 0.2: upgrade to 0.2 first, or reboot the node")]
+    #[error(
+        "pinned maps have ABI version {found}, from before Skep 0.2: upgrade to 0.2 first, or reboot the node"
+    )]
     TooOld {
         /// The version in `CONFIG`.
         found: u32,
@@ -106,7 +108,9 @@ pub enum Error {
         name: String,
     },
     /// The caller is in another network namespace than the node.
-    #[error("not in the node's network namespace: query the daemon, or enter it with `nsenter --net=…`")]
+    #[error(
+        "not in the node's network namespace: query the daemon, or enter it with `nsenter --net=…`"
+    )]
     OtherNetns,
     /// A system call failed.
     #[error("cannot {what}")]
@@ -126,6 +130,9 @@ pub(crate) trait Context<T> {
 
 impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     fn context(self, what: impl FnOnce() -> String) -> Result<T, Error> {
-        self.map_err(|source| Error::Sys { what: what(), source: source.into() })
+        self.map_err(|source| Error::Sys {
+            what: what(),
+            source: source.into(),
+        })
     }
 }

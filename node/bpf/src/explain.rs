@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU16;
 
 use skep_abi::{
-    BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, MAGLEV, MaglevRow, NAME_ENDPOINT, NODE_ADDRS, NODE_OWN,
-    NameKey, POD_NETNS, PROTO_TCP, PROTO_UDP,
+    BACKENDS, Backend, Config, ENDPOINTS, Endpoint, Ip, MAGLEV, MaglevRow, NAME_ENDPOINT,
+    NODE_ADDRS, NODE_OWN, NameKey, POD_NETNS, PROTO_TCP, PROTO_UDP,
 };
 use skep_tables::{MapEntry, Show};
 
@@ -155,7 +155,15 @@ impl<'a> Explainer<'a> {
         let config = kernel.maps.config.get(&0)?.unwrap_or_default();
         let rows = MappedRows::open(&kernel.pins, &BACKENDS, false)?;
         let tables = MappedRows::open(&kernel.pins, &MAGLEV, false)?;
-        Ok(Self { kernel, trial: Trial::open(kernel)?, rows, tables, config, around, port: AtomicU16::new(FIRST_PORT) })
+        Ok(Self {
+            kernel,
+            trial: Trial::open(kernel)?,
+            rows,
+            tables,
+            config,
+            around,
+            port: AtomicU16::new(FIRST_PORT),
+        })
     }
 
     /// Follows a new connection.
@@ -170,8 +178,16 @@ impl<'a> Explainer<'a> {
             Err(elsewhere) => return Ok(elsewhere),
         };
         steps.extend(self.port_range(asked, question.proto));
-        steps.extend(self.ejections(asked, question.proto, !matches!(origin, Origin::Outside(..))));
-        steps.extend(self.tiers(asked, question.proto, !matches!(origin, Origin::Outside(..))));
+        steps.extend(self.ejections(
+            asked,
+            question.proto,
+            !matches!(origin, Origin::Outside(..)),
+        ));
+        steps.extend(self.tiers(
+            asked,
+            question.proto,
+            !matches!(origin, Origin::Outside(..)),
+        ));
         let has_socket = matches!(question.proto, PROTO_TCP | PROTO_UDP)
             && question.has_socket
             && !matches!(origin, Origin::Outside(..));
@@ -179,18 +195,30 @@ impl<'a> Explainer<'a> {
             || !has_socket
             || !self.has_socket_program(question, &mut steps)?
         {
-            if let Some((frontend, _)) =
-                self.service_entry(asked, question.proto, !matches!(origin, Origin::Outside(..)))
-            {
+            if let Some((frontend, _)) = self.service_entry(
+                asked,
+                question.proto,
+                !matches!(origin, Origin::Outside(..)),
+            ) {
                 self.renew_affinity(question, &frontend)?;
             }
             let outcome = self.follow(question, &origin, asked, &mut steps)?;
             let others = self.other_backends(question, &origin, asked, &outcome)?;
-            return Ok(Explanation { steps, outcome, others });
+            return Ok(Explanation {
+                steps,
+                outcome,
+                others,
+            });
         }
         let targets = match self.connect(question, &origin, &mut steps)? {
             Ok(targets) => targets,
-            Err(outcome) => return Ok(Explanation { steps, outcome, others: Vec::new() }),
+            Err(outcome) => {
+                return Ok(Explanation {
+                    steps,
+                    outcome,
+                    others: Vec::new(),
+                });
+            }
         };
         let mut outcomes = Vec::new();
         for (number, target) in targets.into_iter().enumerate() {
@@ -199,14 +227,27 @@ impl<'a> Explainer<'a> {
             outcomes.push(self.follow(question, &origin, target, steps)?);
         }
         let outcome = outcomes.remove(0);
-        Ok(Explanation { steps, outcome, others: outcomes })
+        Ok(Explanation {
+            steps,
+            outcome,
+            others: outcomes,
+        })
     }
 
     /// Whether the socket programs leave the connection to `pod_egress`. If so, adds a step.
-    fn is_per_packet(&self, question: &Question, origin: &Origin, steps: &mut Vec<Step>) -> Result<bool, Error> {
-        let Origin::Pod(own, _) = origin else { return Ok(false) };
+    fn is_per_packet(
+        &self,
+        question: &Question,
+        origin: &Origin,
+        steps: &mut Vec<Step>,
+    ) -> Result<bool, Error> {
+        let Origin::Pod(own, _) = origin else {
+            return Ok(false);
+        };
         let pods = self.kernel.maps.pod_netns.dump()?;
-        let Some((cookie, pod)) = pods.iter().find(|(_, pod)| pod.endpoint == own.id) else { return Ok(false) };
+        let Some((cookie, pod)) = pods.iter().find(|(_, pod)| pod.endpoint == own.id) else {
+            return Ok(false);
+        };
         let decision = if pod.is_per_packet != 0 {
             "not translated here: this pod's Services are translated per packet"
         } else if question.proto == PROTO_UDP && question.has_socket {
@@ -214,12 +255,20 @@ impl<'a> Explainer<'a> {
         } else {
             return Ok(false);
         };
-        steps.push(step("socket", decision, vec![entry(POD_NETNS.name, cookie, pod)]));
+        steps.push(step(
+            "socket",
+            decision,
+            vec![entry(POD_NETNS.name, cookie, pod)],
+        ));
         Ok(true)
     }
 
     /// Whether the socket program is attached. If not, adds a step; the tc programs then translate.
-    fn has_socket_program(&self, question: &Question, steps: &mut Vec<Step>) -> Result<bool, Error> {
+    fn has_socket_program(
+        &self,
+        question: &Question,
+        steps: &mut Vec<Step>,
+    ) -> Result<bool, Error> {
         let program = socket::program(question.destination);
         let is_attached = self.kernel.is_at_sockets(program)?;
         if !is_attached {
@@ -231,7 +280,9 @@ impl<'a> Explainer<'a> {
 
     /// Where the connection starts. If that is another node, the explanation says so.
     fn origin(&self, question: &Question) -> Result<Result<Origin, Explanation>, Error> {
-        let Some(address) = question.source else { return Ok(Ok(Origin::Node)) };
+        let Some(address) = question.source else {
+            return Ok(Ok(Origin::Node));
+        };
         if let Some(endpoint) = self.endpoint(address)? {
             return Ok(Ok(Origin::Pod(endpoint, address)));
         }
@@ -266,7 +317,9 @@ impl<'a> Explainer<'a> {
         match *origin {
             Origin::Pod(own, address) => {
                 let source = SocketAddr::new(address, self.free_port(address, target, proto)?);
-                let is_own = self.endpoint(target.ip())?.is_some_and(|peer| peer.ifindex == own.ifindex);
+                let is_own = self
+                    .endpoint(target.ip())?
+                    .is_some_and(|peer| peer.ifindex == own.ifindex);
                 if is_own || target.ip().is_loopback() {
                     return Ok(self.arrive_at_pod(source, target, proto, address, steps));
                 }
@@ -286,9 +339,13 @@ impl<'a> Explainer<'a> {
                 let outcome = self.run_from("host_ingress", ifindex, &mut packet, steps)?;
                 match self.service_entry(target, proto, false) {
                     // The node's routes lead out of the cluster, where no host has the address.
-                    Some((frontend, entry)) if socket::is_cluster_ip(&frontend) && outcome.receiver == "outside" => {
+                    Some((frontend, entry))
+                        if socket::is_cluster_ip(&frontend) && outcome.receiver == "outside" =>
+                    {
                         let name = self.service_name(&frontend);
-                        let decision = format!("the cluster IP of Service {name} is not served to clients outside");
+                        let decision = format!(
+                            "the cluster IP of Service {name} is not served to clients outside"
+                        );
                         steps.push(step("route", &decision, vec![entry]));
                         Ok(stopped(source, target, "not_exposed"))
                     }
@@ -299,19 +356,40 @@ impl<'a> Explainer<'a> {
     }
 
     /// A process of the node sends the packet, by the host stack.
-    fn send_from_node(&self, target: SocketAddr, proto: u8, steps: &mut Vec<Step>) -> Result<Outcome, Error> {
-        let any = if target.is_ipv4() { self.config.node_v4 } else { self.config.node_v6 };
+    fn send_from_node(
+        &self,
+        target: SocketAddr,
+        proto: u8,
+        steps: &mut Vec<Step>,
+    ) -> Result<Outcome, Error> {
+        let any = if target.is_ipv4() {
+            self.config.node_v4
+        } else {
+            self.config.node_v6
+        };
         let Ok(route) = route(target, proto, None)? else {
-            steps.push(step("route", &format!("the node has no route to {}", target.ip()), Vec::new()));
+            steps.push(step(
+                "route",
+                &format!("the node has no route to {}", target.ip()),
+                Vec::new(),
+            ));
             let source = SocketAddr::new(any.into(), 0);
-            return Ok(Outcome { verdict: Verdict::Refused, ..stopped(source, target, "no_route") });
+            return Ok(Outcome {
+                verdict: Verdict::Refused,
+                ..stopped(source, target, "no_route")
+            });
         };
         let address = route.source.unwrap_or_else(|| any.into());
         let source = SocketAddr::new(address, self.free_port(address, target, proto)?);
         if route.is_local {
             return Ok(self.arrive_at_node(source, target, proto, steps));
         }
-        self.send_by_interface(frame::make([[0; 6]; 2], source, target, proto), target, route.ifindex, steps)
+        self.send_by_interface(
+            frame::make([[0; 6]; 2], source, target, proto),
+            target,
+            route.ifindex,
+            steps,
+        )
     }
 
     /// The host stack sends a packet to a pod, or out of an interface.
@@ -342,24 +420,47 @@ impl<'a> Explainer<'a> {
         let name = self.pod_name(pod);
         // Without the namespace path, the pod's listeners are unknown.
         let listens = self.around.netns.get(&pod).and_then(|netns| {
-            let at = if target.ip().is_loopback() { target.ip() } else { pod };
+            let at = if target.ip().is_loopback() {
+                target.ip()
+            } else {
+                pod
+            };
             in_netns(netns, || is_listening(at, target.port(), proto))
         });
         arrive(&name, source, target, proto, listens, steps)
     }
 
-    fn arrive_at_node(&self, source: SocketAddr, target: SocketAddr, proto: u8, steps: &mut Vec<Step>) -> Outcome {
+    fn arrive_at_node(
+        &self,
+        source: SocketAddr,
+        target: SocketAddr,
+        proto: u8,
+        steps: &mut Vec<Step>,
+    ) -> Outcome {
         let listens = is_listening(target.ip(), target.port(), proto);
         arrive("node", source, target, proto, Some(listens), steps)
     }
 
     /// Whether an address is on this node.
     fn is_here(&self, address: IpAddr) -> Result<bool, Error> {
-        let (maps, key) = (&self.kernel.maps, address.into());
+        let maps = &self.kernel.maps;
+        let key = address.into();
         // An address of the node's range is here even if no pod has it.
-        let owner = maps.ipcache.get(&skep_abi::PrefixKey { bits: 128, addr: key })?.map_or(key, |range| range.node);
-        let is_own = |address| maps.node_addresses.get(&address).map(|found| found.is_some());
-        Ok(maps.endpoints.get(&key)?.is_some() || is_own(key)? || (!owner.is_none() && is_own(owner)?))
+        let owner = maps
+            .ipcache
+            .get(&skep_abi::PrefixKey {
+                bits: 128,
+                addr: key,
+            })?
+            .map_or(key, |range| range.node);
+        let is_own = |address| {
+            maps.node_addresses
+                .get(&address)
+                .map(|found| found.is_some())
+        };
+        Ok(maps.endpoints.get(&key)?.is_some()
+            || is_own(key)?
+            || (!owner.is_none() && is_own(owner)?))
     }
 
     fn endpoint(&self, address: IpAddr) -> Result<Option<Endpoint>, Error> {
@@ -367,15 +468,30 @@ impl<'a> Explainer<'a> {
     }
 
     fn pod_name(&self, address: IpAddr) -> String {
-        let id = self.endpoint(address).ok().flatten().map_or(0, |endpoint| endpoint.id);
+        let id = self
+            .endpoint(address)
+            .ok()
+            .flatten()
+            .map_or(0, |endpoint| endpoint.id);
         let name = self.name(NAME_ENDPOINT, id);
-        if name.is_empty() { address.to_string() } else { name }
+        if name.is_empty() {
+            address.to_string()
+        } else {
+            name
+        }
     }
 
     /// The name of an id; empty if the tables have none.
     fn name(&self, kind: u32, id: u32) -> String {
-        let name = self.kernel.maps.names.get(&NameKey { kind, id }).ok().flatten();
-        name.map(|name| name.as_str().to_owned()).unwrap_or_default()
+        let name = self
+            .kernel
+            .maps
+            .names
+            .get(&NameKey { kind, id })
+            .ok()
+            .flatten();
+        name.map(|name| name.as_str().to_owned())
+            .unwrap_or_default()
     }
 
     /// The entry for the owner of a local address.
@@ -390,12 +506,21 @@ impl<'a> Explainer<'a> {
 }
 
 /// The answer about a connection that another node's programs see first.
-fn starts_elsewhere(question: &Question, source: IpAddr, entry: MapEntry, node: &str) -> Explanation {
+fn starts_elsewhere(
+    question: &Question,
+    source: IpAddr,
+    entry: MapEntry,
+    node: &str,
+) -> Explanation {
     let decision = format!("{source} is on node {node}, and the connection starts there");
-    let (source, asked) = (SocketAddr::new(source, 0), SocketAddr::new(question.destination, question.port));
+    let source = SocketAddr::new(source, 0);
+    let asked = SocketAddr::new(question.destination, question.port);
     Explanation {
         steps: vec![step("route", &decision, vec![entry])],
-        outcome: Outcome { next: Some(node.to_owned()), ..forwarded(source, asked, node) },
+        outcome: Outcome {
+            next: Some(node.to_owned()),
+            ..forwarded(source, asked, node)
+        },
         others: Vec::new(),
     }
 }
@@ -408,7 +533,11 @@ fn entry(map: &'static str, key: &impl Show, value: &impl Show) -> MapEntry {
 }
 
 fn step(at: &str, decision: &str, entries: Vec<MapEntry>) -> Step {
-    Step { at: at.to_owned(), decision: decision.to_owned(), entries }
+    Step {
+        at: at.to_owned(),
+        decision: decision.to_owned(),
+        entries,
+    }
 }
 
 fn forwarded(source: SocketAddr, destination: SocketAddr, receiver: &str) -> Outcome {
@@ -425,7 +554,11 @@ fn forwarded(source: SocketAddr, destination: SocketAddr, receiver: &str) -> Out
 
 fn stopped(source: SocketAddr, destination: SocketAddr, reason: &str) -> Outcome {
     let verdict = Verdict::Dropped;
-    Outcome { verdict, reason: reason.to_owned(), ..forwarded(source, destination, "") }
+    Outcome {
+        verdict,
+        reason: reason.to_owned(),
+        ..forwarded(source, destination, "")
+    }
 }
 
 /// The packet reaches the network stack of its destination.
@@ -441,15 +574,28 @@ fn arrive(
         steps.push(step(receiver, "answers the echo request", Vec::new()));
         return forwarded(source, target, receiver);
     }
-    let port = format!("port {}/{}", target.port(), if proto == PROTO_TCP { "TCP" } else { "UDP" });
+    let port = format!(
+        "port {}/{}",
+        target.port(),
+        if proto == PROTO_TCP { "TCP" } else { "UDP" }
+    );
     let (decision, refuses) = match listens {
         Some(true) => (format!("a process listens on {port}"), false),
-        Some(false) => (format!("no process listens on {port}, so the connection is refused"), true),
-        None => (format!("receives the packet; unknown whether a process listens on {port}"), false),
+        Some(false) => (
+            format!("no process listens on {port}, so the connection is refused"),
+            true,
+        ),
+        None => (
+            format!("receives the packet; unknown whether a process listens on {port}"),
+            false,
+        ),
     };
     steps.push(step(receiver, &decision, Vec::new()));
     if refuses {
-        return Outcome { verdict: Verdict::Refused, ..stopped(source, target, "not_listening") };
+        return Outcome {
+            verdict: Verdict::Refused,
+            ..stopped(source, target, "not_listening")
+        };
     }
     forwarded(source, target, receiver)
 }

@@ -26,14 +26,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS, BackendKey, BlockPrefix,
-    CAPTURE_FILTER, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, Config, Counter, CtEntry, DOMAINS, EGRESS, ENDPOINTS,
-    Egress, Endpoint, FlowWatch, IDENTITIES, INTERFACES, IPCACHE, Interface, Ip, MAGLEV, MAPS, METRICS, Mac, MaglevRow,
-    MapKind, MapSpec, Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin,
-    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, PORT_RANGES, Peer, PodNetns, PolicyEpoch,
-    PolicyPrefix, PolicyRow, PortPrefix, PrefixKey, RESOLVED, ROUND_ROBIN, ROUTE_MTU, RangeTarget, Remote, Resolved,
-    ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS, ServiceStats, SourcePrefix, Svc, SvcKey, TRAFFIC,
-    Tuple, UDP_ORIGIN, UdpOriginKey, Versioned, WATCHES, WRITES,
+    AFFINITY, ANNOUNCED, Affinity, AffinityKey, Announced, AnnouncedKey, BACKENDS, BLOCKS,
+    BackendKey, BlockPrefix, CAPTURE_FILTER, CONFIG, CONNECTIONS, CONNTRACK, CT_INDEX, Config,
+    Counter, CtEntry, DOMAINS, EGRESS, ENDPOINTS, Egress, Endpoint, FlowWatch, IDENTITIES,
+    INTERFACES, IPCACHE, Interface, Ip, MAGLEV, MAPS, METRICS, Mac, MaglevRow, MapKind, MapSpec,
+    Metric, NAME_ENDPOINT, NAME_SERVICE, NAMES, NODE_ADDRS, NODE_OWN, Name, NameKey, Origin,
+    POD_NETNS, POLICY, POLICY_HITS, POLICY_STATE, POLICY_VERSION, PORT_RANGES, Peer, PodNetns,
+    PolicyEpoch, PolicyPrefix, PolicyRow, PortPrefix, PrefixKey, RESOLVED, ROUND_ROBIN, ROUTE_MTU,
+    RangeTarget, Remote, Resolved, ResolvedKey, RoutePrefix, RuleKey, SOURCES, SVC, SVC_STATS,
+    ServiceStats, SourcePrefix, Svc, SvcKey, TRAFFIC, Tuple, UDP_ORIGIN, UdpOriginKey, Versioned,
+    WATCHES, WRITES,
 };
 use skep_netmodel::ServiceTranslation;
 use skep_tables::{Dump, ServiceRow, decode_frontends, decode_services};
@@ -46,7 +48,8 @@ use crate::kernel::mapped::MappedRows;
 use crate::kernel::sys;
 use crate::kernel::table::{Table, possible_cpus};
 use crate::loader::attach::{
-    AT_NETKIT, LINK_CGROUP, LINK_CLSACT, LINK_NETKIT, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS, find, link_info,
+    AT_NETKIT, LINK_CGROUP, LINK_CLSACT, LINK_NETKIT, LINK_TCX, LINK_XDP, TCX_EGRESS, TCX_INGRESS,
+    find, link_info,
 };
 use crate::loader::pin::Pins;
 
@@ -182,7 +185,8 @@ impl Inspector {
             endpoints: Table::new(pins.require_map(&ENDPOINTS)?, ENDPOINTS).announced(&writes),
             pod_netns: Table::new(pins.require_map(&POD_NETNS)?, POD_NETNS).announced(&writes),
             ipcache: Table::new(pins.require_map(&IPCACHE)?, IPCACHE),
-            node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS).announced(&writes),
+            node_addresses: Table::new(pins.require_map(&NODE_ADDRS)?, NODE_ADDRS)
+                .announced(&writes),
             interfaces: Table::new(pins.require_map(&INTERFACES)?, INTERFACES).announced(&writes),
             route_mtus: Table::new(pins.require_map(&ROUTE_MTU)?, ROUTE_MTU),
             announced: Table::new(pins.require_map(&ANNOUNCED)?, ANNOUNCED).announced(&writes),
@@ -211,13 +215,34 @@ impl Inspector {
     pub(crate) fn dump(&self) -> Result<Dump, Error> {
         // Services are read before backends, so that every list is complete.
         let frontends = self.maps.services.dump()?;
-        let end = frontends.iter().map(|(_, frontend)| list_end(frontend)).max().unwrap_or(0);
+        let end = frontends
+            .iter()
+            .map(|(_, frontend)| list_end(frontend))
+            .max()
+            .unwrap_or(0);
         let rows = MappedRows::open(&self.pins, &BACKENDS, false)?.load(end);
-        let end = frontends.iter().map(|(_, frontend)| table_end(frontend)).max().unwrap_or(0);
+        let end = frontends
+            .iter()
+            .map(|(_, frontend)| table_end(frontend))
+            .max()
+            .unwrap_or(0);
         let tables = MappedRows::open(&self.pins, &MAGLEV, false)?.load(end);
         let names = self.names(NAME_SERVICE)?.into_iter().collect();
-        let sources = self.maps.sources.dump()?.into_iter().map(|(source, _)| source).collect();
-        Ok(Dump { frontends, rows, tables, names, sources, port_ranges: self.maps.port_ranges.dump()? })
+        let sources = self
+            .maps
+            .sources
+            .dump()?
+            .into_iter()
+            .map(|(source, _)| source)
+            .collect();
+        Ok(Dump {
+            frontends,
+            rows,
+            tables,
+            names,
+            sources,
+            port_ranges: self.maps.port_ranges.dump()?,
+        })
     }
 
     /// Services with their backends, sorted by name.
@@ -225,8 +250,14 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn services(&self) -> Result<Vec<ServiceRow>, Error> {
-        let pods: HashMap<IpAddr, String> = self.endpoints()?.into_iter().map(|row| (row.address, row.pod)).collect();
-        Ok(decode_services(&self.dump()?, |address| pods.get(&address).cloned()))
+        let pods: HashMap<IpAddr, String> = self
+            .endpoints()?
+            .into_iter()
+            .map(|row| (row.address, row.pod))
+            .collect();
+        Ok(decode_services(&self.dump()?, |address| {
+            pods.get(&address).cloned()
+        }))
     }
 
     /// Services with a Maglev table, and the number of slots that each of their backends has.
@@ -235,22 +266,35 @@ impl Inspector {
     /// A map cannot be read.
     pub fn maglev(&self) -> Result<Vec<(ServiceRow, Vec<u32>)>, Error> {
         let mut dump = self.dump()?;
-        dump.frontends
-            .retain(|(_, frontend)| frontend.slots != 0 && skep_tables::decode_algorithm(frontend).is_hashed());
+        dump.frontends.retain(|(_, frontend)| {
+            frontend.slots != 0 && skep_tables::decode_algorithm(frontend).is_hashed()
+        });
         let rows = decode_services(&dump, |_| None);
         let shares = |row: &ServiceRow| {
             let mut counts = vec![0; row.backends.len()];
-            let frontend =
-                dump.frontends.iter().find(|(_, frontend)| frontend.service == row.id && frontend.base == row.base);
-            let table = frontend.map(|(_, frontend)| dump.table(frontend)).unwrap_or_default();
-            for slot in table.iter().flat_map(|row| row.0).take(row.maglev_slots as usize) {
+            let frontend = dump
+                .frontends
+                .iter()
+                .find(|(_, frontend)| frontend.service == row.id && frontend.base == row.base);
+            let table = frontend
+                .map(|(_, frontend)| dump.table(frontend))
+                .unwrap_or_default();
+            for slot in table
+                .iter()
+                .flat_map(|row| row.0)
+                .take(row.maglev_slots as usize)
+            {
                 if let Some(count) = counts.get_mut(usize::from(slot)) {
                     *count += 1;
                 }
             }
             counts
         };
-        Ok(rows.into_iter().map(|row| (shares(&row), row)).map(|(counts, row)| (row, counts)).collect())
+        Ok(rows
+            .into_iter()
+            .map(|row| (shares(&row), row))
+            .map(|(counts, row)| (row, counts))
+            .collect())
     }
 
     /// As [`Inspector::services`], without backends and Maglev tables.
@@ -268,8 +312,13 @@ impl Inspector {
     pub fn endpoints(&self) -> Result<Vec<EndpointRow>, Error> {
         let names = self.names(NAME_ENDPOINT)?;
         let per_packet = endpoint::per_packet(&self.maps)?;
-        let translation =
-            |id| if per_packet.contains(&id) { ServiceTranslation::Packet } else { ServiceTranslation::Socket };
+        let translation = |id| {
+            if per_packet.contains(&id) {
+                ServiceTranslation::Packet
+            } else {
+                ServiceTranslation::Socket
+            }
+        };
         let mut rows: Vec<EndpointRow> = self
             .maps
             .endpoints
@@ -294,7 +343,12 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn node_addresses(&self) -> Result<Vec<IpAddr>, Error> {
-        let own = self.maps.node_addresses.dump()?.into_iter().filter(|(_, kind)| *kind == NODE_OWN);
+        let own = self
+            .maps
+            .node_addresses
+            .dump()?
+            .into_iter()
+            .filter(|(_, kind)| *kind == NODE_OWN);
         let mut addresses: Vec<IpAddr> = own.map(|(address, _)| address.into()).collect();
         addresses.sort_unstable();
         Ok(addresses)
@@ -305,7 +359,10 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn maps(&self) -> Result<Vec<MapRow>, Error> {
-        let mut rows = MAPS.iter().map(|spec| self.map_row(spec)).collect::<Result<Vec<_>, _>>()?;
+        let mut rows = MAPS
+            .iter()
+            .map(|spec| self.map_row(spec))
+            .collect::<Result<Vec<_>, _>>()?;
         rows.sort_unstable_by_key(|row| row.name);
         Ok(rows)
     }
@@ -319,8 +376,14 @@ impl Inspector {
         for name in self.pins.links()? {
             let path = self.pins.link(&name);
             let what = || format!("inspect {}", path.display());
-            let Some(link) = link_info(&path).context(what)? else { continue };
-            rows.extend(program_info(link.prog_id).context(what)?.map(|program| program_row(&name, &link, &program)));
+            let Some(link) = link_info(&path).context(what)? else {
+                continue;
+            };
+            rows.extend(
+                program_info(link.prog_id)
+                    .context(what)?
+                    .map(|program| program_row(&name, &link, &program)),
+            );
         }
         Ok(rows)
     }
@@ -360,7 +423,8 @@ impl Inspector {
     /// # Errors
     /// There is no such pinned link, or the frame is too short.
     pub fn test_run(&self, link: &str, packet: &mut Vec<u8>, ifindex: u32) -> Result<i32, Error> {
-        self.time_run(link, packet, ifindex, 1).map(|(verdict, _)| verdict)
+        self.time_run(link, packet, ifindex, 1)
+            .map(|(verdict, _)| verdict)
     }
 
     /// As [`Inspector::test_run`], repeated on the resulting packet. Also returns the time of one
@@ -378,7 +442,9 @@ impl Inspector {
         let path = self.pins.link(link);
         let what = || format!("run {}", path.display());
         let missing = || io::Error::from(io::ErrorKind::NotFound);
-        let info = link_info(&path).and_then(|link| link.ok_or_else(missing)).context(what)?;
+        let info = link_info(&path)
+            .and_then(|link| link.ok_or_else(missing))
+            .context(what)?;
         let program = sys::program_by_id(info.prog_id).context(what)?;
         let mut context = sys::RunContext::default();
         if info.kind == LINK_XDP {
@@ -400,19 +466,31 @@ impl Inspector {
             let per_cpu = self.maps.metrics.per_cpu(metric as u32, cpus)?;
             let packets = per_cpu.iter().map(|counter| counter.packets).sum();
             let bytes = per_cpu.iter().map(|counter| counter.bytes).sum();
-            Ok(CounterRow { metric, packets, bytes })
+            Ok(CounterRow {
+                metric,
+                packets,
+                bytes,
+            })
         };
         Metric::ALL.iter().map(row).collect()
     }
 
     pub(crate) fn names(&self, kind: u32) -> Result<HashMap<u32, String>, Error> {
-        let names = self.maps.names.dump()?.into_iter().filter(|(key, _)| key.kind == kind);
-        Ok(names.map(|(key, name)| (key.id, name.as_str().to_owned())).collect())
+        let names = self
+            .maps
+            .names
+            .dump()?
+            .into_iter()
+            .filter(|(key, _)| key.kind == kind);
+        Ok(names
+            .map(|(key, name)| (key.id, name.as_str().to_owned()))
+            .collect())
     }
 
     fn map_row(&self, spec: &MapSpec) -> Result<MapRow, Error> {
         let fd = self.pins.require_map(spec)?;
-        let info: sys::MapInfo = sys::info(fd.as_fd()).context(|| format!("inspect map {}", spec.name))?;
+        let info: sys::MapInfo =
+            sys::info(fd.as_fd()).context(|| format!("inspect map {}", spec.name))?;
         let maps = &self.maps;
         let entries = match spec.name {
             name if name == SVC.name => Some(maps.services.dump()?.len()),
@@ -439,9 +517,16 @@ impl Inspector {
             name if name == CONNTRACK.name => Some(self.connection_counts()?.open as usize),
             name if name == AFFINITY.name => Some(maps.affinity.dump()?.len()),
             name if name == IPCACHE.name => Some(maps.ipcache.dump()?.len()),
-            name if name == BACKENDS.name => Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?),
-            name if name == MAGLEV.name => Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?),
-            name if spec.kind == MapKind::LruHash || name == CAPTURE_FILTER.name || name == TRAFFIC.name => {
+            name if name == BACKENDS.name => {
+                Some(self.rows_in_use(|frontend| (frontend.base, list_end(frontend)))?)
+            }
+            name if name == MAGLEV.name => {
+                Some(self.rows_in_use(|frontend| (frontend.maglev, table_end(frontend)))?)
+            }
+            name if spec.kind == MapKind::LruHash
+                || name == CAPTURE_FILTER.name
+                || name == TRAFFIC.name =>
+            {
                 Some(self.keys(name)?.len())
             }
             _ => None,
@@ -452,7 +537,11 @@ impl Inspector {
             kind: spec.kind.name(),
             key_size: info.key_size,
             value_size: info.value_size,
-            max_entries: if spec.kind == MapKind::SkStorage { 0 } else { info.max_entries },
+            max_entries: if spec.kind == MapKind::SkStorage {
+                0
+            } else {
+                info.max_entries
+            },
             entries: entries.map(|count| count as u32),
             memory_bytes: memory_bytes(&fd),
         })
@@ -460,8 +549,13 @@ impl Inspector {
 
     /// Number of rows that services use of an array. `range` is the range of one service.
     fn rows_in_use(&self, range: impl Fn(&Svc) -> (u32, u32)) -> Result<usize, Error> {
-        let mut lists: Vec<(u32, u32)> =
-            self.maps.services.dump()?.iter().map(|(_, frontend)| range(frontend)).collect();
+        let mut lists: Vec<(u32, u32)> = self
+            .maps
+            .services
+            .dump()?
+            .iter()
+            .map(|(_, frontend)| range(frontend))
+            .collect();
         lists.sort_unstable();
         lists.dedup();
         Ok(lists.iter().map(|&(base, end)| (end - base) as usize).sum())
@@ -470,28 +564,53 @@ impl Inspector {
 
 /// End of a service's range of backends.
 fn list_end(frontend: &Svc) -> u32 {
-    frontend.base.saturating_add(frontend.active).saturating_add(frontend.terminating)
+    frontend
+        .base
+        .saturating_add(frontend.active)
+        .saturating_add(frontend.terminating)
 }
 
 /// End of a service's Maglev table.
 fn table_end(frontend: &Svc) -> u32 {
-    frontend.maglev.saturating_add(frontend.slots.div_ceil(MaglevRow::SLOTS as u32))
+    frontend
+        .maglev
+        .saturating_add(frontend.slots.div_ceil(MaglevRow::SLOTS as u32))
 }
 
 fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> ProgramRow {
-    let name = info.name.split(|&byte| byte == 0).next().unwrap_or_default();
+    let name = info
+        .name
+        .split(|&byte| byte == 0)
+        .next()
+        .unwrap_or_default();
     let (attach, ifindex, cgroup_id) = match link.kind {
-        LINK_CGROUP => (format!("cgroup {}", pin.trim_start_matches("cgroup_")), None, Some(link.target)),
+        LINK_CGROUP => (
+            format!("cgroup {}", pin.trim_start_matches("cgroup_")),
+            None,
+            Some(link.target),
+        ),
         LINK_TCX | LINK_CLSACT => {
             let direction = match (link.target >> 32) as u32 {
                 TCX_INGRESS => "ingress",
                 TCX_EGRESS => "egress",
                 _ => "unknown",
             };
-            let hook = if link.kind == LINK_TCX { "tcx" } else { "clsact" };
-            (format!("{hook} {direction}"), Some(link.target as u32), None)
+            let hook = if link.kind == LINK_TCX {
+                "tcx"
+            } else {
+                "clsact"
+            };
+            (
+                format!("{hook} {direction}"),
+                Some(link.target as u32),
+                None,
+            )
         }
-        LINK_NETKIT => ("netkit peer".to_owned(), find(&AT_NETKIT, pin).map(|(ifindex, ..)| ifindex), None),
+        LINK_NETKIT => (
+            "netkit peer".to_owned(),
+            find(&AT_NETKIT, pin).map(|(ifindex, ..)| ifindex),
+            None,
+        ),
         LINK_XDP => ("xdp".to_owned(), Some(link.target as u32), None),
         kind => (format!("link type {kind}"), None, None),
     };
@@ -511,7 +630,9 @@ fn program_row(pin: &str, link: &sys::LinkInfo, info: &sys::ProgInfo) -> Program
 /// Memory of a map. Only the descriptor's information in `/proc` has it.
 fn memory_bytes(fd: &std::os::fd::OwnedFd) -> u64 {
     use std::os::fd::AsRawFd as _;
-    let text = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd())).unwrap_or_default();
+    let text = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd()))
+        .unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix("memlock:"));
-    line.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
+    line.and_then(|value| value.trim().parse().ok())
+        .unwrap_or(0)
 }

@@ -67,6 +67,7 @@ pub use maintenance::domains::{DomainRecorder, ResolvedRow};
 pub use maintenance::reconnect::reconnect_udp_sockets;
 pub use maintenance::traffic::{MeteredConnection, TrafficMeter, TrafficReading};
 pub use skep_abi::{
-    BackendKey, Be16, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowWatch,
-    Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX, WATCHES_MAX,
+    BackendKey, Be16, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED,
+    FlowEvent, FlowWatch, Metric, OVERLAY_VNI, SNAP_LEN_MAX, TUNNEL_PORT, WATCHED_SERVICES_MAX,
+    WATCHES_MAX,
 };

@@ -36,16 +36,24 @@ impl Bandwidth {
     /// The limits that the plugin in the configuration list `conf_file` applies to a pod that asks
     /// for `requested`. None if the file has no such plugin.
     pub(crate) fn chained(conf_file: &Path, requested: Self) -> Self {
-        let list = fs::read(conf_file).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let list = fs::read(conf_file)
+            .ok()
+            .and_then(|text| serde_json::from_slice(&text).ok());
         Self::plan(&list.unwrap_or_default(), requested)
     }
 
     /// The plugin's own rates take precedence over the pod's.
     fn plan(list: &Value, requested: Self) -> Self {
         let mut plugins = list["plugins"].as_array().into_iter().flatten();
-        let Some(plugin) = plugins.find(|plugin| plugin["type"] == PLUGIN) else { return Self::default() };
+        let Some(plugin) = plugins.find(|plugin| plugin["type"] == PLUGIN) else {
+            return Self::default();
+        };
         let own = Self::deserialize(plugin).unwrap_or_default();
-        if own == Self::default() && plugin["capabilities"][PLUGIN] == true { requested } else { own }
+        if own == Self::default() && plugin["capabilities"][PLUGIN] == true {
+            requested
+        } else {
+            own
+        }
     }
 
     /// Limits the interface `index` in the pod's namespace.
@@ -64,8 +72,11 @@ impl Bandwidth {
 
 async fn limit(inside: &Interfaces, index: u32, bits_per_s: u64) -> io::Result<()> {
     let bytes_per_s = bits_per_s.div_ceil(8);
-    let burst_bytes = (bytes_per_s / BURSTS_PER_SECOND).clamp(BURST_BYTES_MIN, BURST_BYTES_MAX) as u32;
-    inside.add_token_bucket(index, bytes_per_s, burst_bytes).await
+    let burst_bytes =
+        (bytes_per_s / BURSTS_PER_SECOND).clamp(BURST_BYTES_MIN, BURST_BYTES_MAX) as u32;
+    inside
+        .add_token_bucket(index, bytes_per_s, burst_bytes)
+        .await
 }
 
 #[cfg(test)]
@@ -76,16 +87,33 @@ mod tests {
 
     #[test]
     fn a_pod_is_limited_only_as_the_chained_plugin_would_limit_it() {
-        let requested: Bandwidth = serde_json::from_value(json!({"IngressRate": 1, "EgressRate": 2})).unwrap();
+        let requested: Bandwidth =
+            serde_json::from_value(json!({"IngressRate": 1, "EgressRate": 2})).unwrap();
         let capabilities = json!({"bandwidth": true});
         for (plugin, (ingress_rate, egress_rate)) in [
-            (json!({"type": "bandwidth", "capabilities": capabilities}), (1, 2)),
-            (json!({"type": "bandwidth", "capabilities": capabilities, "egressRate": 9}), (0, 9)),
+            (
+                json!({"type": "bandwidth", "capabilities": capabilities}),
+                (1, 2),
+            ),
+            (
+                json!({"type": "bandwidth", "capabilities": capabilities, "egressRate": 9}),
+                (0, 9),
+            ),
             (json!({"type": "bandwidth"}), (0, 0)),
-            (json!({"type": "tuning", "capabilities": capabilities}), (0, 0)),
+            (
+                json!({"type": "tuning", "capabilities": capabilities}),
+                (0, 0),
+            ),
         ] {
             let list = json!({"plugins": [{"type": "skep-cni"}, plugin]});
-            assert_eq!(Bandwidth::plan(&list, requested), Bandwidth { ingress_rate, egress_rate }, "{list}");
+            assert_eq!(
+                Bandwidth::plan(&list, requested),
+                Bandwidth {
+                    ingress_rate,
+                    egress_rate
+                },
+                "{list}"
+            );
         }
     }
 }

@@ -40,7 +40,11 @@ impl Request {
     #[must_use]
     pub fn arg(&self, key: &str) -> &str {
         let pairs = self.args.split(';').filter_map(|pair| pair.split_once('='));
-        pairs.filter(|(name, _)| *name == key).map(|(_, value)| value).next_back().unwrap_or("")
+        pairs
+            .filter(|(name, _)| *name == key)
+            .map(|(_, value)| value)
+            .next_back()
+            .unwrap_or("")
     }
 
     /// # Errors
@@ -50,9 +54,14 @@ impl Request {
         if self.container_id.is_empty() || !self.container_id.bytes().enumerate().all(is_id_byte) {
             return Err(Error::environment("CNI_CONTAINERID", &self.container_id));
         }
-        let bad_name = |byte: u8| byte == b'/' || byte == b':' || byte.is_ascii_whitespace() || byte == 0;
+        let bad_name =
+            |byte: u8| byte == b'/' || byte == b':' || byte.is_ascii_whitespace() || byte == 0;
         let name = self.ifname.as_str();
-        if name.is_empty() || name.len() > NAME_LEN_MAX || matches!(name, "." | "..") || name.bytes().any(bad_name) {
+        if name.is_empty()
+            || name.len() > NAME_LEN_MAX
+            || matches!(name, "." | "..")
+            || name.bytes().any(bad_name)
+        {
             return Err(Error::environment("CNI_IFNAME", name));
         }
         if self.netns.as_os_str().is_empty() && self.command != "DEL" {
@@ -105,12 +114,25 @@ impl Error {
     #[must_use]
     pub fn new(code: u32, msg: impl Into<String>, details: impl Into<String>) -> Self {
         let cni_version = VERSIONS[3].to_owned();
-        Error { cni_version, code, msg: msg.into(), details: details.into() }
+        Error {
+            cni_version,
+            code,
+            msg: msg.into(),
+            details: details.into(),
+        }
     }
 
     pub(crate) fn environment(name: &str, value: &str) -> Self {
-        let details = if value.is_empty() { "it is not set".to_owned() } else { format!("{value:?} is malformed") };
-        Error::new(Self::ENVIRONMENT, format!("environment variable {name}"), details)
+        let details = if value.is_empty() {
+            "it is not set".to_owned()
+        } else {
+            format!("{value:?} is malformed")
+        };
+        Error::new(
+            Self::ENVIRONMENT,
+            format!("environment variable {name}"),
+            details,
+        )
     }
 
     pub(crate) fn io(msg: impl Into<String>, source: &io::Error) -> Self {
@@ -147,15 +169,63 @@ mod tests {
     #[test]
     fn variables_are_checked_by_name() {
         request().validate().unwrap();
-        Request { command: "DEL".to_owned(), netns: PathBuf::new(), ..request() }.validate().unwrap();
+        Request {
+            command: "DEL".to_owned(),
+            netns: PathBuf::new(),
+            ..request()
+        }
+        .validate()
+        .unwrap();
         for (bad, name) in [
-            (Request { container_id: String::new(), ..request() }, "CNI_CONTAINERID"),
-            (Request { container_id: "-a".to_owned(), ..request() }, "CNI_CONTAINERID"),
-            (Request { container_id: "a/b".to_owned(), ..request() }, "CNI_CONTAINERID"),
-            (Request { ifname: String::new(), ..request() }, "CNI_IFNAME"),
-            (Request { ifname: "a b".to_owned(), ..request() }, "CNI_IFNAME"),
-            (Request { ifname: "sixteen-bytes-xx".to_owned(), ..request() }, "CNI_IFNAME"),
-            (Request { netns: PathBuf::new(), ..request() }, "CNI_NETNS"),
+            (
+                Request {
+                    container_id: String::new(),
+                    ..request()
+                },
+                "CNI_CONTAINERID",
+            ),
+            (
+                Request {
+                    container_id: "-a".to_owned(),
+                    ..request()
+                },
+                "CNI_CONTAINERID",
+            ),
+            (
+                Request {
+                    container_id: "a/b".to_owned(),
+                    ..request()
+                },
+                "CNI_CONTAINERID",
+            ),
+            (
+                Request {
+                    ifname: String::new(),
+                    ..request()
+                },
+                "CNI_IFNAME",
+            ),
+            (
+                Request {
+                    ifname: "a b".to_owned(),
+                    ..request()
+                },
+                "CNI_IFNAME",
+            ),
+            (
+                Request {
+                    ifname: "sixteen-bytes-xx".to_owned(),
+                    ..request()
+                },
+                "CNI_IFNAME",
+            ),
+            (
+                Request {
+                    netns: PathBuf::new(),
+                    ..request()
+                },
+                "CNI_NETNS",
+            ),
         ] {
             let error = bad.validate().unwrap_err();
             assert_eq!(error.code, Error::ENVIRONMENT);

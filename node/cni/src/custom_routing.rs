@@ -10,7 +10,9 @@ use ipnet::IpNet;
 use rtnetlink::IpVersion;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, DelRule, NewRoute, NewRule};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteType};
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteType,
+};
 use rtnetlink::packet_route::rule::RuleAttribute;
 
 use crate::interface::{Interfaces, into_io};
@@ -29,22 +31,44 @@ impl Routing {
         // The default rules have this protocol, and so do those of Skep's encryption.
         let standard = RuleAttribute::Protocol(RouteProtocol::Kernel);
         for family in [IpVersion::V4, IpVersion::V6] {
-            let rules: Vec<_> = match interfaces.handle.rule().get(family).execute().try_collect().await {
+            let rules: Vec<_> = match interfaces
+                .handle
+                .rule()
+                .get(family)
+                .execute()
+                .try_collect()
+                .await
+            {
                 // The kernel has no policy routing for the family.
                 Err(rtnetlink::Error::NetlinkError(_)) => Vec::new(),
                 listed => listed.map_err(into_io)?,
             };
-            if rules.iter().any(|rule| !rule.attributes.contains(&standard)) {
-                return Ok(Self { pods: BTreeMap::new(), is_custom: true });
+            if rules
+                .iter()
+                .any(|rule| !rule.attributes.contains(&standard))
+            {
+                return Ok(Self {
+                    pods: BTreeMap::new(),
+                    is_custom: true,
+                });
             }
         }
-        let (own, others): (Vec<_>, Vec<_>) =
-            interfaces.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
+        let (own, others): (Vec<_>, Vec<_>) = interfaces
+            .routes()
+            .await?
+            .into_iter()
+            .partition(|route| route.header.protocol == PROTOCOL);
         let routing = Self {
-            pods: own.iter().filter_map(|route| Some((prefix(route)?, route.header.kind))).collect(),
+            pods: own
+                .iter()
+                .filter_map(|route| Some((prefix(route)?, route.header.kind)))
+                .collect(),
             is_custom: false,
         };
-        Ok(Self { is_custom: others.iter().any(|route| routing.is_overridden_by(route)), ..routing })
+        Ok(Self {
+            is_custom: others.iter().any(|route| routing.is_overridden_by(route)),
+            ..routing
+        })
     }
 
     /// Whether they must be read again after an event, or after lost events.
@@ -60,12 +84,20 @@ impl Routing {
 
     fn is_overridden_by(&self, route: &RouteMessage) -> bool {
         use RouteAttribute::{Gateway, Metrics, MultiPath, Via};
-        let Some(to) = prefix(route) else { return false };
-        let Some(own) = successors(Some(to), IpNet::supernet).find_map(|net| self.pods.get(&net)) else { return false };
+        let Some(to) = prefix(route) else {
+            return false;
+        };
+        let Some(own) = successors(Some(to), IpNet::supernet).find_map(|net| self.pods.get(&net))
+        else {
+            return false;
+        };
         let is_of_local_pod = *own == RouteType::Unreachable
             && route.header.kind == RouteType::Unicast
             && to.prefix_len() == to.max_prefix_len()
-            && !route.attributes.iter().any(|one| matches!(one, Gateway(_) | Via(_) | MultiPath(_) | Metrics(_)));
+            && !route
+                .attributes
+                .iter()
+                .any(|one| matches!(one, Gateway(_) | Via(_) | MultiPath(_) | Metrics(_)));
         !is_of_local_pod
             && route.header.protocol != RouteProtocol::Kernel
             && !route.header.flags.contains(RouteFlags::Cloned)

@@ -41,7 +41,11 @@ impl Install {
         if has_other_loopback {
             return Ok(());
         }
-        skep_durable::write(&self.bin_dir.join(LOOPBACK), LOOPBACK_SCRIPT.as_bytes(), 0o755)
+        skep_durable::write(
+            &self.bin_dir.join(LOOPBACK),
+            LOOPBACK_SCRIPT.as_bytes(),
+            0o755,
+        )
     }
 
     /// Writes the network configuration, and keeps the plugins that others have chained to it. From
@@ -59,7 +63,10 @@ impl Install {
             "socket": self.socket,
             "confFile": conf_file,
             "capabilities": {
-                "portMappings": true, "dns": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true,
+                "portMappings": true,
+                "dns": true,
+                "bandwidth": true,
+                "io.kubernetes.cri.pod-annotations": true,
             },
         });
         let plugins = [vec![own], self.chained()].concat();
@@ -81,7 +88,11 @@ impl Install {
     /// # Errors
     /// The directory is not writable.
     pub fn withdraw(&self) -> io::Result<()> {
-        if self.chained().is_empty() { remove(&self.conf_dir.join(CONF_FILE)) } else { Ok(()) }
+        if self.chained().is_empty() {
+            remove(&self.conf_dir.join(CONF_FILE))
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes the network configuration and the plugins.
@@ -99,19 +110,27 @@ impl Install {
     /// A network configuration that the runtime would use instead of ours, because it sorts first.
     #[must_use]
     pub fn preceding_config(&self) -> Option<PathBuf> {
-        self.first_config().filter(|first| *first < self.conf_dir.join(CONF_FILE))
+        self.first_config()
+            .filter(|first| *first < self.conf_dir.join(CONF_FILE))
     }
 
     /// The configuration of a plugin that was here before ours.
     #[must_use]
     pub fn foreign_config(&self) -> Option<PathBuf> {
-        self.first_config().filter(|_| !self.conf_dir.join(CONF_FILE).exists())
+        self.first_config()
+            .filter(|_| !self.conf_dir.join(CONF_FILE).exists())
     }
 
     fn first_config(&self) -> Option<PathBuf> {
-        let is_config =
-            |path: &PathBuf| path.extension().is_some_and(|end| CONF_EXTENSIONS.iter().any(|one| end == *one));
-        let files = fs::read_dir(&self.conf_dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_config = |path: &PathBuf| {
+            path.extension()
+                .is_some_and(|end| CONF_EXTENSIONS.iter().any(|one| end == *one))
+        };
+        let files = fs::read_dir(&self.conf_dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path());
         files.filter(is_config).min()
     }
 
@@ -167,15 +186,18 @@ fn install(program: &Path, to: &Path) -> io::Result<()> {
 /// Whether `to` is `program`, or a copy of it on another file system.
 fn is_installed(program: &Path, to: &Path) -> io::Result<bool> {
     const CHUNK_BYTES: u64 = 1 << 16;
-    let (mut program, mut to) = (fs::File::open(program)?, fs::File::open(to)?);
-    let (wanted, installed) = (program.metadata()?, to.metadata()?);
+    let mut program = fs::File::open(program)?;
+    let mut to = fs::File::open(to)?;
+    let wanted = program.metadata()?;
+    let installed = to.metadata()?;
     if (wanted.dev(), wanted.ino()) == (installed.dev(), installed.ino()) {
         return Ok(true);
     }
     if wanted.dev() == installed.dev() || wanted.len() != installed.len() {
         return Ok(false);
     }
-    let (mut ours, mut theirs) = (vec![0; CHUNK_BYTES as usize], vec![0; CHUNK_BYTES as usize]);
+    let mut ours = vec![0; CHUNK_BYTES as usize];
+    let mut theirs = vec![0; CHUNK_BYTES as usize];
     for offset in (0..wanted.len()).step_by(CHUNK_BYTES as usize) {
         let len = (wanted.len() - offset).min(CHUNK_BYTES) as usize;
         program.read_exact(&mut ours[..len])?;
@@ -194,36 +216,77 @@ mod tests {
     #[test]
     fn loopback_runs_the_main_plugin_and_can_be_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let install = Install { bin_dir: dir.path().into(), conf_dir: dir.path().into(), socket: "".into() };
+        let install = Install {
+            bin_dir: dir.path().into(),
+            conf_dir: dir.path().into(),
+            socket: "".into(),
+        };
         let [plugin, loopback] = [PLUGIN, LOOPBACK].map(|name| dir.path().join(name));
         install.install_plugins(Path::new("/bin/false")).unwrap();
-        assert_eq!(std::process::Command::new("sh").arg(&loopback).status().unwrap().code(), Some(1));
-        assert_ne!(plugin.metadata().unwrap().ino(), loopback.metadata().unwrap().ino());
+        assert_eq!(
+            std::process::Command::new("sh")
+                .arg(&loopback)
+                .status()
+                .unwrap()
+                .code(),
+            Some(1)
+        );
+        assert_ne!(
+            plugin.metadata().unwrap().ino(),
+            loopback.metadata().unwrap().ino()
+        );
         fs::write(&loopback, "standard").unwrap();
         install.install_plugins(Path::new("/bin/false")).unwrap();
         install.uninstall().unwrap();
-        assert_eq!((plugin.exists(), fs::read_to_string(loopback).unwrap().as_str()), (false, "standard"));
+        assert_eq!(
+            (
+                plugin.exists(),
+                fs::read_to_string(loopback).unwrap().as_str()
+            ),
+            (false, "standard")
+        );
     }
 
     #[test]
     fn chained_plugins_survive_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let install = Install { bin_dir: dir.path().into(), conf_dir: dir.path().into(), socket: "/new".into() };
+        let install = Install {
+            bin_dir: dir.path().into(),
+            conf_dir: dir.path().into(),
+            socket: "/new".into(),
+        };
         let chained = json!({"type": "istio-cni", "log_level": "info"});
         let earlier = json!({"plugins": [{"type": PLUGIN, "socket": "/old"}, chained]});
         fs::write(dir.path().join(CONF_FILE), earlier.to_string()).unwrap();
         install.withdraw().unwrap();
         install.publish(false).unwrap();
-        assert_eq!((&install.installed()["plugins"][0]["socket"], install.chained()), (&json!("/new"), vec![chained]));
+        assert_eq!(
+            (
+                &install.installed()["plugins"][0]["socket"],
+                install.chained()
+            ),
+            (&json!("/new"), vec![chained])
+        );
     }
 
     #[test]
     fn only_a_configuration_that_sorts_first_takes_precedence() {
         let dir = tempfile::tempdir().unwrap();
-        let install = Install { bin_dir: dir.path().into(), conf_dir: dir.path().into(), socket: "".into() };
-        for (name, precedes) in [("87-podman.conflist", false), ("05-a.conf.old", false), ("10-a.conflist", true)] {
+        let install = Install {
+            bin_dir: dir.path().into(),
+            conf_dir: dir.path().into(),
+            socket: "".into(),
+        };
+        for (name, precedes) in [
+            ("87-podman.conflist", false),
+            ("05-a.conf.old", false),
+            ("10-a.conflist", true),
+        ] {
             fs::write(dir.path().join(name), "").unwrap();
-            assert_eq!(install.preceding_config(), precedes.then(|| dir.path().join(name)));
+            assert_eq!(
+                install.preceding_config(),
+                precedes.then(|| dir.path().join(name))
+            );
         }
     }
 
@@ -231,15 +294,25 @@ mod tests {
     fn installed_published_withdrawn_and_again() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
-        let install = Install { bin_dir: at("bin"), conf_dir: at("net.d"), socket: at("skep.sock") };
+        let install = Install {
+            bin_dir: at("bin"),
+            conf_dir: at("net.d"),
+            socket: at("skep.sock"),
+        };
         for _ in 0..2 {
             install.install_plugins(Path::new("/bin/true")).unwrap();
             install.publish(true).unwrap();
-            let names: Vec<_> = fs::read_dir(at("net.d")).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+            let names: Vec<_> = fs::read_dir(at("net.d"))
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name())
+                .collect();
             assert_eq!(names, [CONF_FILE]);
             let text = fs::read_to_string(at("net.d").join(CONF_FILE)).unwrap();
             let value: serde_json::Value = serde_json::from_str(&text).unwrap();
-            assert_eq!(value["plugins"][0]["socket"], at("skep.sock").to_str().unwrap());
+            assert_eq!(
+                value["plugins"][0]["socket"],
+                at("skep.sock").to_str().unwrap()
+            );
             assert_eq!(fs::read_dir(at("bin")).unwrap().count(), 2);
             install.withdraw().unwrap();
             install.withdraw().unwrap();

@@ -4,16 +4,22 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use rtnetlink::packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
+use rtnetlink::packet_core::{
+    DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+};
 use rtnetlink::packet_route::RouteNetlinkMessage;
-use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
+use rtnetlink::packet_route::address::{
+    AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope,
+};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoNetkit, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
-    NetkitMode,
+    InfoData, InfoNetkit, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType,
+    LinkMessage, NetkitMode,
 };
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
-use rtnetlink::{Handle, LinkIfb, LinkNetkit, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder};
+use rtnetlink::{
+    Handle, LinkIfb, LinkNetkit, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
+};
 use tokio::task::JoinHandle;
 
 use crate::mac::Mac;
@@ -50,8 +56,13 @@ pub(crate) struct GsoMax {
 impl GsoMax {
     /// The sizes that exceed the default.
     fn attributes(self) -> impl Iterator<Item = LinkAttribute> {
-        let both = [(self.v6, LinkAttribute::GsoMaxSize(self.v6)), (self.v4, LinkAttribute::GsoIpv4MaxSize(self.v4))];
-        both.into_iter().filter(|(size, _)| *size > GSO_MAX_DEFAULT).map(|(_, attribute)| attribute)
+        let both = [
+            (self.v6, LinkAttribute::GsoMaxSize(self.v6)),
+            (self.v4, LinkAttribute::GsoIpv4MaxSize(self.v4)),
+        ];
+        both.into_iter()
+            .filter(|(size, _)| *size > GSO_MAX_DEFAULT)
+            .map(|(_, attribute)| attribute)
     }
 }
 
@@ -79,7 +90,10 @@ impl Interfaces {
     /// Opens a socket in `netns`. The socket stays in that namespace, whichever thread uses it.
     pub(crate) async fn connect(netns: &Netns) -> io::Result<Self> {
         let (connection, handle, _messages) = netns.run(rtnetlink::new_connection).await?;
-        Ok(Interfaces { handle, connection: tokio::spawn(connection) })
+        Ok(Interfaces {
+            handle,
+            connection: tokio::spawn(connection),
+        })
     }
 
     /// Creates both ends of a veth or netkit pair in one request, the pod's end directly in its
@@ -88,27 +102,51 @@ impl Interfaces {
     /// # Errors
     /// [`io::ErrorKind::Unsupported`] if the kernel lacks that type.
     pub(crate) async fn add_pair(&self, pair: &Pair<'_>, is_netkit: bool) -> io::Result<()> {
-        let end = |mac: Mac| [LinkAttribute::Address(mac.0.to_vec()), LinkAttribute::Mtu(pair.mtu)];
+        let end = |mac: Mac| {
+            [
+                LinkAttribute::Address(mac.0.to_vec()),
+                LinkAttribute::Mtu(pair.mtu),
+            ]
+        };
         let mut pod_end = rtnetlink::LinkMessageBuilder::<LinkUnspec>::new()
             .name(pair.pod_ifname)
             .setns_by_fd(pair.pod_netns.raw_fd())
             .build();
-        pod_end.attributes.extend(end(pair.pod_mac).into_iter().chain(pair.gso.attributes()));
+        pod_end
+            .attributes
+            .extend(end(pair.pod_mac).into_iter().chain(pair.gso.attributes()));
         let mut message = if is_netkit {
-            let data = InfoData::Netkit(vec![InfoNetkit::Mode(NetkitMode::L2), InfoNetkit::Peer(pod_end)]);
-            LinkNetkit::new(pair.host_ifname, pair.pod_ifname, NetkitMode::L2).set_info_data(data).build()
+            let data = InfoData::Netkit(vec![
+                InfoNetkit::Mode(NetkitMode::L2),
+                InfoNetkit::Peer(pod_end),
+            ]);
+            LinkNetkit::new(pair.host_ifname, pair.pod_ifname, NetkitMode::L2)
+                .set_info_data(data)
+                .build()
         } else {
             LinkVeth::new(pair.host_ifname, pair.pod_ifname)
                 .set_info_data(InfoData::Veth(InfoVeth::Peer(pod_end)))
                 .build()
         };
-        message.attributes.extend(end(pair.host_mac).into_iter().chain(pair.gso.attributes()));
-        self.handle.link().add(message).execute().await.map_err(into_io)
+        message
+            .attributes
+            .extend(end(pair.host_mac).into_iter().chain(pair.gso.attributes()));
+        self.handle
+            .link()
+            .add(message)
+            .execute()
+            .await
+            .map_err(into_io)
     }
 
     pub(crate) async fn set_up(&self, index: u32) -> io::Result<()> {
         let message = LinkUnspec::new_with_index(index).up().build();
-        self.handle.link().change(message).execute().await.map_err(into_io)
+        self.handle
+            .link()
+            .change(message)
+            .execute()
+            .await
+            .map_err(into_io)
     }
 
     /// The interface with this name, if there is one.
@@ -134,7 +172,14 @@ impl Interfaces {
 
     /// Removes the interface. A missing interface is not an error.
     pub(crate) async fn delete(&self, index: u32) -> io::Result<()> {
-        match self.handle.link().del(index).execute().await.map_err(into_io) {
+        match self
+            .handle
+            .link()
+            .del(index)
+            .execute()
+            .await
+            .map_err(into_io)
+        {
             Err(error) if error.raw_os_error() == Some(nix::libc::ENODEV) => Ok(()),
             other => other,
         }
@@ -142,19 +187,30 @@ impl Interfaces {
 
     /// Adds an address as a /32 or /128.
     pub(crate) async fn add_address(&self, index: u32, address: IpAddr) -> io::Result<()> {
-        self.add_with_scope(index, address, AddressScope::Universe).await
+        self.add_with_scope(index, address, AddressScope::Universe)
+            .await
     }
 
     /// As [`Interfaces::add_address`]. Packets to other hosts never have this address as their
     /// source.
     pub(crate) async fn add_host_address(&self, index: u32, address: IpAddr) -> io::Result<()> {
-        self.add_with_scope(index, address, AddressScope::Host).await
+        self.add_with_scope(index, address, AddressScope::Host)
+            .await
     }
 
     /// Duplicate address detection is off, since no other host can have the address. With it, no
     /// socket could use the address at first.
-    async fn add_with_scope(&self, index: u32, address: IpAddr, scope: AddressScope) -> io::Result<()> {
-        let mut request = self.handle.address().add(index, address, host_prefix_len(address)).replace();
+    async fn add_with_scope(
+        &self,
+        index: u32,
+        address: IpAddr,
+        scope: AddressScope,
+    ) -> io::Result<()> {
+        let mut request = self
+            .handle
+            .address()
+            .add(index, address, host_prefix_len(address))
+            .replace();
         let header = &mut request.message_mut().header;
         header.scope = scope;
         if address.is_ipv6() {
@@ -166,28 +222,46 @@ impl Interfaces {
     /// Removes an address. A missing one is not an error.
     pub(crate) async fn remove_address(&self, index: u32, address: IpAddr) -> io::Result<()> {
         let current = self.address_messages(index).await?;
-        match current.into_iter().find(|message| own_address(message) == Some(address)) {
-            Some(message) => self.handle.address().del(message).execute().await.map_err(into_io),
+        match current
+            .into_iter()
+            .find(|message| own_address(message) == Some(address))
+        {
+            Some(message) => self
+                .handle
+                .address()
+                .del(message)
+                .execute()
+                .await
+                .map_err(into_io),
             None => Ok(()),
         }
     }
 
     /// The addresses of an interface.
     pub(crate) async fn addresses(&self, index: u32) -> io::Result<Vec<IpAddr>> {
-        Ok(self.address_messages(index).await?.iter().filter_map(own_address).collect())
+        Ok(self
+            .address_messages(index)
+            .await?
+            .iter()
+            .filter_map(own_address)
+            .collect())
     }
 
     /// The interface's global addresses, except tentative ones. Each family is sorted from the
     /// oldest to the newest, then the deprecated and secondary addresses.
     pub(crate) async fn addresses_beyond(&self, index: u32) -> io::Result<Vec<IpAddr>> {
-        const UNUSABLE: AddressHeaderFlags = AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed);
-        const PASSING: AddressHeaderFlags = AddressHeaderFlags::Deprecated.union(AddressHeaderFlags::Secondary);
+        const UNUSABLE: AddressHeaderFlags =
+            AddressHeaderFlags::Tentative.union(AddressHeaderFlags::Dadfailed);
+        const PASSING: AddressHeaderFlags =
+            AddressHeaderFlags::Deprecated.union(AddressHeaderFlags::Secondary);
         let mut found: Vec<(bool, IpAddr)> = Vec::new();
         for message in self.address_messages(index).await? {
             let header = &message.header;
-            if matches!(header.scope, AddressScope::Universe | AddressScope::Site) && !header.flags.intersects(UNUSABLE)
+            if matches!(header.scope, AddressScope::Universe | AddressScope::Site)
+                && !header.flags.intersects(UNUSABLE)
             {
-                found.extend(own_address(&message).map(|ip| (header.flags.intersects(PASSING), ip)));
+                found
+                    .extend(own_address(&message).map(|ip| (header.flags.intersects(PASSING), ip)));
             }
         }
         // The kernel lists the newest IPv6 address first.
@@ -198,12 +272,26 @@ impl Interfaces {
     }
 
     async fn address_messages(&self, index: u32) -> io::Result<Vec<AddressMessage>> {
-        self.handle.address().get().set_link_index_filter(index).execute().try_collect().await.map_err(into_io)
+        self.handle
+            .address()
+            .get()
+            .set_link_index_filter(index)
+            .execute()
+            .try_collect()
+            .await
+            .map_err(into_io)
     }
 
     /// Adds an on-link host route. `source` is the node's preferred source address.
-    pub(crate) async fn add_host_route(&self, to: IpAddr, index: u32, source: Option<IpAddr>) -> io::Result<()> {
-        let route = route_to(to, host_prefix_len(to))?.output_interface(index).scope(RouteScope::Link);
+    pub(crate) async fn add_host_route(
+        &self,
+        to: IpAddr,
+        index: u32,
+        source: Option<IpAddr>,
+    ) -> io::Result<()> {
+        let route = route_to(to, host_prefix_len(to))?
+            .output_interface(index)
+            .scope(RouteScope::Link);
         let route = match source {
             Some(source) => route.pref_source(source).map_err(io::Error::other)?,
             None => route,
@@ -216,17 +304,33 @@ impl Interfaces {
             IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
         };
-        let route = route_to(any, 0)?.gateway(via).map_err(io::Error::other)?.output_interface(index);
+        let route = route_to(any, 0)?
+            .gateway(via)
+            .map_err(io::Error::other)?
+            .output_interface(index);
         self.replace_route(route.build()).await
     }
 
     pub(crate) async fn replace_route(&self, route: RouteMessage) -> io::Result<()> {
-        self.handle.route().add(route).replace().execute().await.map_err(into_io)
+        self.handle
+            .route()
+            .add(route)
+            .replace()
+            .execute()
+            .await
+            .map_err(into_io)
     }
 
     /// Removes a route. A missing route is not an error.
     pub(crate) async fn remove_route(&self, route: RouteMessage) -> io::Result<()> {
-        match self.handle.route().del(route).execute().await.map_err(into_io) {
+        match self
+            .handle
+            .route()
+            .del(route)
+            .execute()
+            .await
+            .map_err(into_io)
+        {
             Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => Ok(()),
             other => other,
         }
@@ -234,10 +338,20 @@ impl Interfaces {
 
     /// All routes of both families.
     pub(crate) async fn routes(&self) -> io::Result<Vec<RouteMessage>> {
-        let queries = [RouteMessageBuilder::<Ipv4Addr>::new().build(), RouteMessageBuilder::<Ipv6Addr>::new().build()];
+        let queries = [
+            RouteMessageBuilder::<Ipv4Addr>::new().build(),
+            RouteMessageBuilder::<Ipv6Addr>::new().build(),
+        ];
         let mut routes = Vec::new();
         for query in queries {
-            let found: Vec<_> = self.handle.route().get(query).execute().try_collect().await.map_err(into_io)?;
+            let found: Vec<_> = self
+                .handle
+                .route()
+                .get(query)
+                .execute()
+                .try_collect()
+                .await
+                .map_err(into_io)?;
             routes.extend(found);
         }
         Ok(routes)
@@ -246,14 +360,30 @@ impl Interfaces {
     /// The IPv6 routes of all tables. A host without IPv6 returns those of other families.
     pub(crate) async fn routes_v6(&self) -> io::Result<Vec<RouteMessage>> {
         let query = RouteMessageBuilder::<Ipv6Addr>::new().build();
-        self.handle.route().get(query).execute().try_collect().await.map_err(into_io)
+        self.handle
+            .route()
+            .get(query)
+            .execute()
+            .try_collect()
+            .await
+            .map_err(into_io)
     }
 
     /// Creates a VXLAN device in external mode: each packet's metadata selects its tunnel. Learning
     /// and ARP are off.
     pub(crate) async fn add_overlay(&self, name: &str, port: u16, mtu: u32) -> io::Result<()> {
-        let interface = LinkVxlan::new(name, 0).collect_metadata(true).learning(false).port(port).mtu(mtu).arp(false);
-        self.handle.link().add(interface.build()).execute().await.map_err(into_io)
+        let interface = LinkVxlan::new(name, 0)
+            .collect_metadata(true)
+            .learning(false)
+            .port(port)
+            .mtu(mtu)
+            .arp(false);
+        self.handle
+            .link()
+            .add(interface.build())
+            .execute()
+            .await
+            .map_err(into_io)
     }
 
     /// Creates an IFB device that is up, in place of any with this name. Returns its index.
@@ -261,7 +391,12 @@ impl Interfaces {
         if let Some(earlier) = self.get(name).await? {
             self.delete(earlier.index).await?;
         }
-        self.handle.link().add(LinkIfb::new(name).up().build()).execute().await.map_err(into_io)?;
+        self.handle
+            .link()
+            .add(LinkIfb::new(name).up().build())
+            .execute()
+            .await
+            .map_err(into_io)?;
         Ok(self.get(name).await?.ok_or(io::ErrorKind::NotFound)?.index)
     }
 
@@ -269,14 +404,29 @@ impl Interfaces {
     pub(crate) async fn redirect_ingress(&self, index: u32, ifb: u32) -> io::Result<()> {
         const INGRESS_QDISC: u32 = 0xffff_0000;
         const ETH_P_ALL: u16 = 3;
-        self.handle.qdisc().add(index.cast_signed()).ingress().execute().await.map_err(into_io)?;
+        self.handle
+            .qdisc()
+            .add(index.cast_signed())
+            .ingress()
+            .execute()
+            .await
+            .map_err(into_io)?;
         let filter = self.handle.traffic_filter(index.cast_signed()).add();
-        let filter = filter.parent(INGRESS_QDISC).protocol(ETH_P_ALL.to_be()).redirect(ifb).map_err(into_io)?;
+        let filter = filter
+            .parent(INGRESS_QDISC)
+            .protocol(ETH_P_ALL.to_be())
+            .redirect(ifb)
+            .map_err(into_io)?;
         filter.execute().await.map_err(into_io)
     }
 
     /// Adds a root qdisc of the kind `tbf`, see tc-tbf(8). Its queue holds two bursts.
-    pub(crate) async fn add_token_bucket(&self, index: u32, bytes_per_s: u64, burst_bytes: u32) -> io::Result<()> {
+    pub(crate) async fn add_token_bucket(
+        &self,
+        index: u32,
+        bytes_per_s: u64,
+        burst_bytes: u32,
+    ) -> io::Result<()> {
         const TCA_TBF_PARMS: u16 = 1;
         const TCA_TBF_RATE64: u16 = 4;
         const TCA_TBF_BURST: u16 = 6;
@@ -284,7 +434,8 @@ impl Interfaces {
         // `struct tc_tbf_qopt`: two `tc_ratespec` of 12 bytes, then `limit`, `buffer` and `mtu`.
         let mut parameters = vec![0; 36];
         parameters[1] = TC_LINKLAYER_ETHERNET;
-        parameters[8..12].copy_from_slice(&u32::try_from(bytes_per_s).unwrap_or(u32::MAX).to_ne_bytes());
+        parameters[8..12]
+            .copy_from_slice(&u32::try_from(bytes_per_s).unwrap_or(u32::MAX).to_ne_bytes());
         parameters[24..28].copy_from_slice(&burst_bytes.saturating_mul(2).to_ne_bytes());
         let options = [
             (TCA_TBF_PARMS, parameters),
@@ -294,7 +445,10 @@ impl Interfaces {
         let options = options.map(|(kind, value)| TcOption::Other(DefaultNla::new(kind, value)));
         let mut qdisc = TcMessage::with_index(index.cast_signed());
         qdisc.header.parent = TcHandle::ROOT;
-        qdisc.attributes = vec![TcAttribute::Kind("tbf".to_owned()), TcAttribute::Options(options.into())];
+        qdisc.attributes = vec![
+            TcAttribute::Kind("tbf".to_owned()),
+            TcAttribute::Options(options.into()),
+        ];
         let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(qdisc));
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE;
         let mut replies = self.handle.clone().request(request).map_err(into_io)?;
@@ -306,21 +460,44 @@ impl Interfaces {
 
     pub(crate) async fn set_mtu(&self, index: u32, mtu: u32) -> io::Result<()> {
         let message = LinkUnspec::new_with_index(index).mtu(mtu).build();
-        self.handle.link().change(message).execute().await.map_err(into_io)
+        self.handle
+            .link()
+            .change(message)
+            .execute()
+            .await
+            .map_err(into_io)
     }
 
     /// Sets the MTU and the GSO sizes of an end of a pod's pair.
     pub(crate) async fn resize(&self, index: u32, mtu: u32, gso: GsoMax) -> io::Result<()> {
         let mut message = LinkUnspec::new_with_index(index).mtu(mtu).build();
         let [v6, v4] = [gso.v6, gso.v4].map(|size| size.max(GSO_MAX_DEFAULT));
-        message.attributes.extend([LinkAttribute::GsoMaxSize(v6), LinkAttribute::GsoIpv4MaxSize(v4)]);
-        self.handle.link().change(message).execute().await.map_err(into_io)
+        message.attributes.extend([
+            LinkAttribute::GsoMaxSize(v6),
+            LinkAttribute::GsoIpv4MaxSize(v4),
+        ]);
+        self.handle
+            .link()
+            .change(message)
+            .execute()
+            .await
+            .map_err(into_io)
     }
 
     /// Adds a permanent neighbour entry.
-    pub(crate) async fn add_neighbour(&self, index: u32, address: IpAddr, mac: Mac) -> io::Result<()> {
+    pub(crate) async fn add_neighbour(
+        &self,
+        index: u32,
+        address: IpAddr,
+        mac: Mac,
+    ) -> io::Result<()> {
         let request = self.handle.neighbours().add(index, address);
-        request.link_layer_address(&mac.0).replace().execute().await.map_err(into_io)
+        request
+            .link_layer_address(&mac.0)
+            .replace()
+            .execute()
+            .await
+            .map_err(into_io)
     }
 
     /// Next hop of an interface's IPv6 default route, also if another interface's has a lower
@@ -328,7 +505,8 @@ impl Interfaces {
     pub(crate) async fn gateway_v6(&self, index: u32) -> io::Result<Option<Ipv6Addr>> {
         // Given an interface and no source address, the kernel returns only that interface's
         // routes.
-        let query = RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(Ipv6Addr::UNSPECIFIED, 128);
+        let query =
+            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(Ipv6Addr::UNSPECIFIED, 128);
         let query = query.output_interface(index).build();
         let mut found = std::pin::pin!(self.handle.route().get(query).execute());
         let route = match found.try_next().await {
@@ -348,16 +526,32 @@ impl Interfaces {
     /// The default route's interface.
     pub(crate) async fn uplink(&self) -> io::Result<Option<Interface>> {
         let query = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes: Vec<_> = self.handle.route().get(query).execute().try_collect().await.map_err(into_io)?;
-        let default = routes.iter().find(|route| route.header.destination_prefix_length == 0);
+        let routes: Vec<_> = self
+            .handle
+            .route()
+            .get(query)
+            .execute()
+            .try_collect()
+            .await
+            .map_err(into_io)?;
+        let default = routes
+            .iter()
+            .find(|route| route.header.destination_prefix_length == 0);
         let index = default.and_then(|route| {
-            route
-                .attributes
-                .iter()
-                .find_map(|one| if let RouteAttribute::Oif(index) = one { Some(*index) } else { None })
+            route.attributes.iter().find_map(|one| {
+                if let RouteAttribute::Oif(index) = one {
+                    Some(*index)
+                } else {
+                    None
+                }
+            })
         });
         let Some(index) = index else { return Ok(None) };
-        Ok(self.list().await?.into_iter().find(|interface| interface.index == index))
+        Ok(self
+            .list()
+            .await?
+            .into_iter()
+            .find(|interface| interface.index == index))
     }
 }
 
@@ -369,7 +563,9 @@ impl Drop for Interfaces {
 
 /// A route to a prefix.
 pub(crate) fn route_to(to: IpAddr, len: u8) -> io::Result<RouteMessageBuilder<IpAddr>> {
-    RouteMessageBuilder::<IpAddr>::new().destination_prefix(to, len).map_err(io::Error::other)
+    RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(to, len)
+        .map_err(io::Error::other)
 }
 
 /// The prefix length of a single address.
@@ -379,19 +575,34 @@ pub(crate) const fn host_prefix_len(address: IpAddr) -> u8 {
 
 /// The interface's own address. On a point-to-point link, `Address` holds the peer's.
 fn own_address(message: &AddressMessage) -> Option<IpAddr> {
-    let local =
-        message.attributes.iter().find_map(|one| if let AddressAttribute::Local(ip) = one { Some(*ip) } else { None });
+    let local = message.attributes.iter().find_map(|one| {
+        if let AddressAttribute::Local(ip) = one {
+            Some(*ip)
+        } else {
+            None
+        }
+    });
     let only = || {
-        message.attributes.iter().find_map(|one| if let AddressAttribute::Address(ip) = one { Some(*ip) } else { None })
+        message.attributes.iter().find_map(|one| {
+            if let AddressAttribute::Address(ip) = one {
+                Some(*ip)
+            } else {
+                None
+            }
+        })
     };
     local.or_else(only)
 }
 
 fn decode_interface(message: &LinkMessage) -> Interface {
     let kind = message.attributes.iter().find_map(|one| match one {
-        LinkAttribute::LinkInfo(infos) => {
-            infos.iter().find_map(|info| if let LinkInfo::Kind(kind) = info { Some(kind.to_string()) } else { None })
-        }
+        LinkAttribute::LinkInfo(infos) => infos.iter().find_map(|info| {
+            if let LinkInfo::Kind(kind) = info {
+                Some(kind.to_string())
+            } else {
+                None
+            }
+        }),
         _ => None,
     });
     // Packets keep outer headers at other tunnels, such as those of IPsec and of multipoint GRE.
@@ -399,7 +610,10 @@ fn decode_interface(message: &LinkMessage) -> Interface {
         Some("ipip" | "sit" | "ip6tnl") => true,
         Some("gre") => message.header.flags.contains(LinkFlags::Pointopoint),
         Some("xfrm" | "ifb") => false,
-        _ => matches!(message.header.link_layer_type, LinkLayerType::Ether | LinkLayerType::None),
+        _ => matches!(
+            message.header.link_layer_type,
+            LinkLayerType::Ether | LinkLayerType::None
+        ),
     };
     let index = message.header.index;
     let mut interface = Interface {
@@ -424,7 +638,9 @@ fn decode_interface(message: &LinkMessage) -> Interface {
             LinkAttribute::Controller(index) => {
                 (interface.controller, interface.may_have_routes) = (Some(*index), false);
             }
-            LinkAttribute::Address(bytes) => interface.mac = bytes.as_slice().try_into().ok().map(Mac),
+            LinkAttribute::Address(bytes) => {
+                interface.mac = bytes.as_slice().try_into().ok().map(Mac)
+            }
             _ => {}
         }
     }
@@ -432,8 +648,16 @@ fn decode_interface(message: &LinkMessage) -> Interface {
 }
 
 fn vxlan_port(info: &LinkInfo) -> Option<u16> {
-    let LinkInfo::Data(InfoData::Vxlan(fields)) = info else { return None };
-    fields.iter().find_map(|field| if let InfoVxlan::Port(port) = field { Some(*port) } else { None })
+    let LinkInfo::Data(InfoData::Vxlan(fields)) = info else {
+        return None;
+    };
+    fields.iter().find_map(|field| {
+        if let InfoVxlan::Port(port) = field {
+            Some(*port)
+        } else {
+            None
+        }
+    })
 }
 
 pub(crate) fn into_io(error: rtnetlink::Error) -> io::Error {

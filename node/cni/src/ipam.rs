@@ -13,9 +13,18 @@ pub(crate) struct Pools {
 
 impl Pools {
     /// `last_allocated` holds the addresses that were allocated last, in any order.
-    pub(crate) fn new(ranges: &[IpNet], taken: impl IntoIterator<Item = IpAddr>, last_allocated: &[IpAddr]) -> Self {
+    pub(crate) fn new(
+        ranges: &[IpNet],
+        taken: impl IntoIterator<Item = IpAddr>,
+        last_allocated: &[IpAddr],
+    ) -> Self {
         let taken: BTreeSet<IpAddr> = taken.into_iter().collect();
-        Pools { pools: ranges.iter().map(|&range| Pool::new(range, &taken, last_allocated)).collect() }
+        Pools {
+            pools: ranges
+                .iter()
+                .map(|&range| Pool::new(range, &taken, last_allocated))
+                .collect(),
+        }
     }
 
     /// Allocates an address from each range. If a range is full, returns that range and allocates
@@ -42,12 +51,19 @@ impl Pools {
 
     /// The addresses that were allocated last.
     pub(crate) fn last_allocated(&self) -> Vec<IpAddr> {
-        self.pools.iter().filter_map(|pool| pool.last_allocated.map(|last| pool.address(last))).collect()
+        self.pools
+            .iter()
+            .filter_map(|pool| pool.last_allocated.map(|last| pool.address(last)))
+            .collect()
     }
 
     /// For messages.
     pub(crate) fn ranges(&self) -> String {
-        self.pools.iter().map(|pool| pool.range.to_string()).collect::<Vec<_>>().join(", ")
+        self.pools
+            .iter()
+            .map(|pool| pool.range.to_string())
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 }
 
@@ -64,7 +80,11 @@ impl Pool {
     fn new(range: IpNet, taken: &BTreeSet<IpAddr>, last_allocated: &[IpAddr]) -> Self {
         let own = |address: &&IpAddr| range.contains(*address);
         let taken = taken.iter().filter(own).copied().map(number).collect();
-        Pool { range, taken, last_allocated: last_allocated.iter().find(own).copied().map(number) }
+        Pool {
+            range,
+            taken,
+            last_allocated: last_allocated.iter().find(own).copied().map(number),
+        }
     }
 
     /// The next free address after the last allocated one.
@@ -74,7 +94,9 @@ impl Pool {
             Some(last) if (first..end).contains(&last) => last + 1,
             _ => first,
         };
-        let found = (start..=end).chain(first..start).find(|one| !self.taken.contains(one))?;
+        let found = (start..=end)
+            .chain(first..start)
+            .find(|one| !self.taken.contains(one))?;
         self.taken.insert(found);
         self.last_allocated = Some(found);
         Some(self.address(found))
@@ -89,7 +111,8 @@ impl Pool {
     /// The first and the last usable address. A range with enough room leaves out the network
     /// address, and for IPv4 also the broadcast address, because software treats them specially.
     fn bounds(&self) -> (u128, u128) {
-        let (first, last) = (number(self.range.network()), number(self.range.broadcast()));
+        let first = number(self.range.network());
+        let last = number(self.range.broadcast());
         let is_v4 = matches!(self.range, IpNet::V4(_));
         if self.range.max_prefix_len() - self.range.prefix_len() < 2 {
             return (first, last);
@@ -133,8 +156,15 @@ mod tests {
         let first = pools.allocate().unwrap();
         assert_eq!(first, [ip("10.0.0.1")]);
         pools.release(&first);
-        let rest: Vec<String> = (0..6).map(|_| pools.allocate().unwrap()[0].to_string()).collect();
-        assert_eq!(rest, ["10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.1"]);
+        let rest: Vec<String> = (0..6)
+            .map(|_| pools.allocate().unwrap()[0].to_string())
+            .collect();
+        assert_eq!(
+            rest,
+            [
+                "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5", "10.0.0.6", "10.0.0.1"
+            ]
+        );
         assert_eq!(pools.allocate(), Err("10.0.0.0/29".parse().unwrap()));
     }
 
@@ -169,7 +199,10 @@ mod tests {
         assert_eq!(two.allocate().unwrap(), [ip("255.255.255.255")]);
         two.allocate().unwrap_err();
         let mut six = pools(&["fd00::4/126"]);
-        assert_eq!((six.allocate().unwrap(), six.allocate().unwrap()), (vec![ip("fd00::5")], vec![ip("fd00::6")]));
+        assert_eq!(
+            (six.allocate().unwrap(), six.allocate().unwrap()),
+            (vec![ip("fd00::5")], vec![ip("fd00::6")])
+        );
     }
 
     proptest! {

@@ -95,7 +95,10 @@ fn address_or_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<IpAddr>
 
 impl Attachment {
     pub(crate) fn key(&self) -> AttachmentKey {
-        AttachmentKey { container_id: self.container_id.clone(), ifname: self.ifname.clone() }
+        AttachmentKey {
+            container_id: self.container_id.clone(),
+            ifname: self.ifname.clone(),
+        }
     }
 }
 
@@ -153,7 +156,11 @@ impl Leases {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Stored::default(),
             Err(error) => return Err(error),
         };
-        let by_key = stored.leases.into_iter().map(|lease| (lease.key(), lease)).collect();
+        let by_key = stored
+            .leases
+            .into_iter()
+            .map(|lease| (lease.key(), lease))
+            .collect();
         Ok((Leases { path, by_key }, stored.last))
     }
 
@@ -166,7 +173,8 @@ impl Leases {
     }
 
     pub(crate) fn put(&mut self, lease: Attachment, last: Vec<IpAddr>) -> io::Result<()> {
-        let (key, mut next) = (lease.key(), self.by_key.clone());
+        let key = lease.key();
+        let mut next = self.by_key.clone();
         next.insert(key, lease);
         self.commit(next, last)
     }
@@ -187,8 +195,15 @@ impl Leases {
     }
 
     /// Changes memory only after the disk: a lease that could not be written does not exist.
-    fn commit(&mut self, next: BTreeMap<AttachmentKey, Attachment>, last: Vec<IpAddr>) -> io::Result<()> {
-        let stored = Stored { last, leases: next.values().cloned().collect() };
+    fn commit(
+        &mut self,
+        next: BTreeMap<AttachmentKey, Attachment>,
+        last: Vec<IpAddr>,
+    ) -> io::Result<()> {
+        let stored = Stored {
+            last,
+            leases: next.values().cloned().collect(),
+        };
         let bytes = serde_json::to_vec_pretty(&stored).map_err(io::Error::other)?;
         let fresh = self.path.with_added_extension("new");
         self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -210,14 +225,23 @@ mod tests {
         let path = dir.path().join("leases.json");
         let lease = r#"{"containerId":"c","ifname":"eth0","netns":"/run/netns/x","address":"10.42.0.5","hostIfname":"skp1",
             "hostIfindex":7,"hostMac":"0a:68:0a:2a:00:05","podMac":"0a:70:0a:2a:00:05","mtu":1500}"#;
-        fs::write(&path, format!(r#"{{"last":"10.42.0.5","leases":[{lease}]}}"#)).unwrap();
+        fs::write(
+            &path,
+            format!(r#"{{"last":"10.42.0.5","leases":[{lease}]}}"#),
+        )
+        .unwrap();
         let (mut leases, last) = Leases::load(path.clone(), true).unwrap();
         assert_eq!(last, ["10.42.0.5".parse::<IpAddr>().unwrap()]);
         let mut by_key = leases.iter().next().unwrap().clone();
         by_key.addresses.push("fd00::5".parse().unwrap());
-        leases.put(by_key.clone(), by_key.addresses.clone()).unwrap();
+        leases
+            .put(by_key.clone(), by_key.addresses.clone())
+            .unwrap();
         let (again, last) = Leases::load(path.clone(), true).unwrap();
-        assert_eq!((again.get(&by_key.key()), last), (Some(&by_key), by_key.addresses.clone()));
+        assert_eq!(
+            (again.get(&by_key.key()), last),
+            (Some(&by_key), by_key.addresses.clone())
+        );
         fs::write(&path, r#"{"last":null,"leases":[]}"#).unwrap();
         assert_eq!(Leases::load(path, true).unwrap().1, [] as [IpAddr; 0]);
     }
@@ -225,7 +249,14 @@ mod tests {
     #[test]
     fn a_damaged_file_is_ignored_only_if_no_pod_could_lose_its_address() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        assert_eq!(Leases::load(file.path().into(), false).unwrap().0.iter().count(), 0);
+        assert_eq!(
+            Leases::load(file.path().into(), false)
+                .unwrap()
+                .0
+                .iter()
+                .count(),
+            0
+        );
         Leases::load(file.path().into(), true).unwrap_err();
     }
 }

@@ -65,5 +65,6 @@ pub use service::CniService;
 pub use sysctl::{Sysctls, accept_router_advertisements};
 pub use uplink::{Uplink, Uplinks};
 pub use wireguard::{
-    PeerStatus, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, WireGuardStatus, remove_wireguard,
+    PeerStatus, WIREGUARD_OVERHEAD_V4, WIREGUARD_OVERHEAD_V6, WireGuard, WireGuardStatus,
+    remove_wireguard,
 };

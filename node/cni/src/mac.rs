@@ -72,9 +72,15 @@ impl FromStr for Mac {
         let mut parts = text.split(':');
         for byte in &mut bytes {
             let part = parts.next().filter(|part| part.len() == 2);
-            *byte = part.and_then(|part| u8::from_str_radix(part, 16).ok()).ok_or_else(|| bad(text))?;
+            *byte = part
+                .and_then(|part| u8::from_str_radix(part, 16).ok())
+                .ok_or_else(|| bad(text))?;
         }
-        if parts.next().is_some() { Err(bad(text)) } else { Ok(Mac(bytes)) }
+        if parts.next().is_some() {
+            Err(bad(text))
+        } else {
+            Ok(Mac(bytes))
+        }
     }
 }
 
@@ -91,8 +97,18 @@ mod tests {
         let mac = Mac::of_pod("10.42.0.255".parse().unwrap());
         assert_eq!(mac.to_string(), "0a:70:0a:2a:00:ff");
         assert_eq!(mac.to_string().parse::<Mac>().unwrap(), mac);
-        assert_eq!(Mac::of_host("fd00::1:2".parse().unwrap()).to_string(), "0a:68:00:01:00:02");
-        for bad in ["", "0a", "0a:70:0a:2a:00", "0a:70:0a:2a:00:ff:00", "0a:70:0a:2a:00:fg", "a:7:0:2:0:f"] {
+        assert_eq!(
+            Mac::of_host("fd00::1:2".parse().unwrap()).to_string(),
+            "0a:68:00:01:00:02"
+        );
+        for bad in [
+            "",
+            "0a",
+            "0a:70:0a:2a:00",
+            "0a:70:0a:2a:00:ff:00",
+            "0a:70:0a:2a:00:fg",
+            "a:7:0:2:0:f",
+        ] {
             bad.parse::<Mac>().unwrap_err();
         }
     }

@@ -23,7 +23,9 @@ impl Netns {
 
     /// The namespace at `path`.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
-        Ok(Netns { file: Arc::new(File::open(path)?) })
+        Ok(Netns {
+            file: Arc::new(File::open(path)?),
+        })
     }
 
     pub(crate) fn raw_fd(&self) -> RawFd {
@@ -44,10 +46,14 @@ impl Netns {
             let _entered = runtime.enter();
             work()
         };
-        std::thread::Builder::new().name("netns".to_owned()).spawn(move || {
-            // The caller may have gone away.
-            let _ = answer.send(inside());
-        })?;
-        answered.await.map_err(|_| io::Error::other("the thread in the network namespace panicked"))?
+        std::thread::Builder::new()
+            .name("netns".to_owned())
+            .spawn(move || {
+                // The caller may have gone away.
+                let _ = answer.send(inside());
+            })?;
+        answered
+            .await
+            .map_err(|_| io::Error::other("the thread in the network namespace panicked"))?
     }
 }

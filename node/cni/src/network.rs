@@ -133,32 +133,68 @@ impl Network {
             move |source: io::Error| OpenError { what, source }
         };
         let node = match &options.netns {
-            Some(path) => Netns::open(path).map_err(at(&format!("namespace {}", path.display())))?,
+            Some(path) => {
+                Netns::open(path).map_err(at(&format!("namespace {}", path.display())))?
+            }
             None => Netns::current().map_err(at("own namespace"))?,
         };
         let v6 = options.pod_cidrs.iter().any(|range| range.addr().is_ipv6());
-        node.run(move || sysctl::prepare_node(v6)).await.map_err(at("kernel settings"))?;
-        let interfaces = Interfaces::connect(&node).await.map_err(at("netlink socket"))?;
-        let uplink = uplink(&interfaces, options.interface.as_deref()).await.map_err(at("MTU of the uplink"))?;
-        let mtu = options
-            .mtu
-            .unwrap_or_else(|| uplink.as_ref().map_or(MTU_DEFAULT, |interface| interface.mtu) - options.mtu_overhead);
+        node.run(move || sysctl::prepare_node(v6))
+            .await
+            .map_err(at("kernel settings"))?;
+        let interfaces = Interfaces::connect(&node)
+            .await
+            .map_err(at("netlink socket"))?;
+        let uplink = uplink(&interfaces, options.interface.as_deref())
+            .await
+            .map_err(at("MTU of the uplink"))?;
+        let mtu = options.mtu.unwrap_or_else(|| {
+            uplink
+                .as_ref()
+                .map_or(MTU_DEFAULT, |interface| interface.mtu)
+                - options.mtu_overhead
+        });
         // Pods use BIG TCP if the operator has enabled it on the uplink. Few kernels can tunnel it.
-        let gso = uplink.filter(|_| options.mtu_overhead == 0).map(|interface| interface.gso).unwrap_or_default();
+        let gso = uplink
+            .filter(|_| options.mtu_overhead == 0)
+            .map(|interface| interface.gso)
+            .unwrap_or_default();
         let lease_path = options.lease_file.clone();
         let all_interfaces = interfaces.list().await.map_err(at("interfaces"))?;
-        let has_pods = all_interfaces.iter().any(|interface| interface.name.starts_with(HOST_PREFIX));
-        let (leases, last) =
-            Leases::load(options.lease_file, has_pods).map_err(at(&format!("lease file {}", lease_path.display())))?;
-        let taken = leases.iter().flat_map(|lease| lease.addresses.iter().copied());
+        let has_pods = all_interfaces
+            .iter()
+            .any(|interface| interface.name.starts_with(HOST_PREFIX));
+        let (leases, last) = Leases::load(options.lease_file, has_pods)
+            .map_err(at(&format!("lease file {}", lease_path.display())))?;
+        let taken = leases
+            .iter()
+            .flat_map(|lease| lease.addresses.iter().copied());
         let pools = Pools::new(&options.pod_cidrs, taken, &last);
         let (sender, published) = watch::channel(Vec::new());
-        let state = State { pools, leases, published: sender };
+        let state = State {
+            pools,
+            leases,
+            published: sender,
+        };
         state.publish();
         let state = Mutex::new(state);
-        let (node_ips, netkit) = (options.node_ips, AtomicBool::new(options.netkit));
-        let network = Network { node, interfaces, node_ips, mtu, gso, netkit, endpoints, state, published };
-        network.adopt().await.map_err(at("interfaces of an earlier daemon"))?;
+        let node_ips = options.node_ips;
+        let netkit = AtomicBool::new(options.netkit);
+        let network = Network {
+            node,
+            interfaces,
+            node_ips,
+            mtu,
+            gso,
+            netkit,
+            endpoints,
+            state,
+            published,
+        };
+        network
+            .adopt()
+            .await
+            .map_err(at("interfaces of an earlier daemon"))?;
         Ok(network)
     }
 
@@ -192,28 +228,54 @@ impl Network {
         let interfaces = self.interfaces.list().await?;
         let leases: Vec<Attachment> = state.leases.iter().cloned().collect();
         for lease in leases {
-            let there =
-                |interface: &Interface| interface.name == lease.host_ifname && interface.index == lease.host_ifindex;
+            let there = |interface: &Interface| {
+                interface.name == lease.host_ifname && interface.index == lease.host_ifindex
+            };
             if !interfaces.iter().any(there) {
-                tracing::info!(container_id = lease.container_id, addresses = ?lease.addresses, "removed the lease of a pod that no longer exists");
+                tracing::info!(
+                    container_id = lease.container_id,
+                    addresses = ?lease.addresses,
+                    "removed the lease of a pod that no longer exists"
+                );
                 state.release_lease(&lease)?;
                 continue;
             }
             if let Err(error) = self.endpoints.attached(&lease) {
-                tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "failed to add endpoint to the datapath");
+                tracing::error!(
+                    addresses = ?lease.addresses,
+                    error = format!("{error:#}"),
+                    "failed to add endpoint to the datapath"
+                );
             }
             if lease.mtu != self.mtu {
                 match self.resize(&lease).await {
-                    Ok(()) => state.record_lease(&Attachment { mtu: self.mtu, ..lease })?,
+                    Ok(()) => state.record_lease(&Attachment {
+                        mtu: self.mtu,
+                        ..lease
+                    })?,
                     Err(error) => {
-                        tracing::warn!(addresses = ?lease.addresses, %error, "failed to change a pod's MTU; recreate the pod");
+                        tracing::warn!(
+                            addresses = ?lease.addresses,
+                            %error,
+                            "failed to change a pod's MTU; recreate the pod"
+                        );
                     }
                 }
             }
         }
-        for interface in interfaces.iter().filter(|interface| interface.name.starts_with(HOST_PREFIX)) {
-            if !state.leases.iter().any(|lease| lease.host_ifindex == interface.index) {
-                tracing::info!(interface = interface.name, "removing an interface without a pod");
+        for interface in interfaces
+            .iter()
+            .filter(|interface| interface.name.starts_with(HOST_PREFIX))
+        {
+            if !state
+                .leases
+                .iter()
+                .any(|lease| lease.host_ifindex == interface.index)
+            {
+                tracing::info!(
+                    interface = interface.name,
+                    "removing an interface without a pod"
+                );
                 self.interfaces.delete(interface.index).await?;
             }
         }
@@ -223,9 +285,14 @@ impl Network {
     /// Gives a running pod the current MTU, after a change of routing or encryption.
     async fn resize(&self, lease: &Attachment) -> io::Result<()> {
         let inside = Interfaces::connect(&Netns::open(&lease.netns)?).await?;
-        let interface = inside.get(&lease.ifname).await?.ok_or(io::ErrorKind::NotFound)?;
+        let interface = inside
+            .get(&lease.ifname)
+            .await?
+            .ok_or(io::ErrorKind::NotFound)?;
         inside.resize(interface.index, self.mtu, self.gso).await?;
-        self.interfaces.resize(lease.host_ifindex, self.mtu, self.gso).await
+        self.interfaces
+            .resize(lease.host_ifindex, self.mtu, self.gso)
+            .await
     }
 
     /// Whether a pod could be attached now.
@@ -251,16 +318,26 @@ impl Network {
             }
             self.detach(&interfaces, &mut state, &lease).await?;
         }
-        let netns = Netns::open(&pod.netns)
-            .map_err(|error| cni::Error::io(format!("network namespace {}", pod.netns.display()), &error))?;
+        let netns = Netns::open(&pod.netns).map_err(|error| {
+            cni::Error::io(format!("network namespace {}", pod.netns.display()), &error)
+        })?;
         let addresses = state.pools.allocate().map_err(|range| {
             let details = format!("every address of {range} is in use");
-            cni::Error::new(cni::Error::POOL_EXHAUSTED, "no address for the pod", details)
+            cni::Error::new(
+                cni::Error::POOL_EXHAUSTED,
+                "no address for the pod",
+                details,
+            )
         })?;
         let bandwidth = pod.bandwidth;
         let mut attachment = self.new_attachment(pod, addresses);
-        let made = match self.attach(&interfaces, &mut attachment, &netns, bandwidth).await {
-            Ok(()) => state.record_lease(&attachment).map_err(|error| cni::Error::io("lease file", &error)),
+        let made = match self
+            .attach(&interfaces, &mut attachment, &netns, bandwidth)
+            .await
+        {
+            Ok(()) => state
+                .record_lease(&attachment)
+                .map_err(|error| cni::Error::io("lease file", &error)),
             Err(error) => Err(error),
         };
         if let Err(error) = made {
@@ -268,7 +345,12 @@ impl Network {
             state.pools.release(&attachment.addresses);
             return Err(error);
         }
-        tracing::debug!(container_id = attachment.container_id, addresses = ?attachment.addresses, interface = attachment.host_ifname, "pod attached");
+        tracing::debug!(
+            container_id = attachment.container_id,
+            addresses = ?attachment.addresses,
+            interface = attachment.host_ifname,
+            "pod attached"
+        );
         Ok(attachment)
     }
 
@@ -284,24 +366,45 @@ impl Network {
 
     /// # Errors
     /// Code 101 if the kernel's state does not match the lease.
-    pub(crate) async fn check(&self, key: &AttachmentKey, netns: &Path) -> Result<Attachment, cni::Error> {
+    pub(crate) async fn check(
+        &self,
+        key: &AttachmentKey,
+        netns: &Path,
+    ) -> Result<Attachment, cni::Error> {
         let state = self.state.lock().await;
         let failed = |details: String| {
-            cni::Error::new(cni::Error::CHECK_FAILED, format!("attachment of {}", key.container_id), details)
+            cni::Error::new(
+                cni::Error::CHECK_FAILED,
+                format!("attachment of {}", key.container_id),
+                details,
+            )
         };
-        let lease = state.leases.get(key).ok_or_else(|| failed(format!("no lease for {}", key.ifname)))?;
+        let lease = state
+            .leases
+            .get(key)
+            .ok_or_else(|| failed(format!("no lease for {}", key.ifname)))?;
         if lease.netns != netns {
-            return Err(failed(format!("the lease is for {}", lease.netns.display())));
+            return Err(failed(format!(
+                "the lease is for {}",
+                lease.netns.display()
+            )));
         }
         self.verify_attachment(lease).await.map_err(failed)?;
         Ok(lease.clone())
     }
 
     /// Removes all attachments that are not in `valid`.
-    pub(crate) async fn garbage_collect(&self, valid: &BTreeSet<AttachmentKey>) -> Result<(), cni::Error> {
+    pub(crate) async fn garbage_collect(
+        &self,
+        valid: &BTreeSet<AttachmentKey>,
+    ) -> Result<(), cni::Error> {
         let mut state = self.state.lock().await;
-        let stale: Vec<Attachment> =
-            state.leases.iter().filter(|lease| !valid.contains(&lease.key())).cloned().collect();
+        let stale: Vec<Attachment> = state
+            .leases
+            .iter()
+            .filter(|lease| !valid.contains(&lease.key()))
+            .cloned()
+            .collect();
         let mut outcome = Ok(());
         for lease in stale {
             let removed = self.detach(&self.interfaces, &mut state, &lease).await;
@@ -313,11 +416,16 @@ impl Network {
     /// A netlink socket on the caller's runtime. The kernel executes a request while it is sent, so
     /// slow ones on the shared socket would block a thread of the daemon's runtime.
     async fn connect(&self) -> Result<Interfaces, cni::Error> {
-        Interfaces::connect(&self.node).await.map_err(|error| cni::Error::io("netlink socket", &error))
+        Interfaces::connect(&self.node)
+            .await
+            .map_err(|error| cni::Error::io("netlink socket", &error))
     }
 
     fn new_attachment(&self, pod: Pod, addresses: Vec<IpAddr>) -> Attachment {
-        let first = addresses.first().copied().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let first = addresses
+            .first()
+            .copied()
+            .unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         Attachment {
             host_ifname: host_ifname(&pod.key),
             container_id: pod.key.container_id,
@@ -350,8 +458,15 @@ impl Network {
         };
         let host_ifname = attachment.host_ifname.clone();
         // Left by an ADD that was killed halfway.
-        if let Some(interface) = interfaces.get(&host_ifname).await.map_err(failed("interface"))? {
-            interfaces.delete(interface.index).await.map_err(failed("stale interface"))?;
+        if let Some(interface) = interfaces
+            .get(&host_ifname)
+            .await
+            .map_err(failed("interface"))?
+        {
+            interfaces
+                .delete(interface.index)
+                .await
+                .map_err(failed("stale interface"))?;
         }
         let pair = Pair {
             host_ifname: &host_ifname,
@@ -373,24 +488,48 @@ impl Network {
             added => added,
         }
         .map_err(failed("interface pair"))?;
-        let interface = interfaces.get(&host_ifname).await.map_err(failed("interface"))?;
-        let index = interface.ok_or_else(|| failed("interface")(io::ErrorKind::NotFound.into()))?.index;
-        self.attach_host_end(interfaces, attachment, index).await.map_err(failed("interface on the node"))?;
-        attach_pod_end(attachment, netns, bandwidth).await.map_err(failed("interface in the pod"))?;
+        let interface = interfaces
+            .get(&host_ifname)
+            .await
+            .map_err(failed("interface"))?;
+        let index = interface
+            .ok_or_else(|| failed("interface")(io::ErrorKind::NotFound.into()))?
+            .index;
+        self.attach_host_end(interfaces, attachment, index)
+            .await
+            .map_err(failed("interface on the node"))?;
+        attach_pod_end(attachment, netns, bandwidth)
+            .await
+            .map_err(failed("interface in the pod"))?;
         attachment.host_ifindex = index;
         self.endpoints.attached(attachment).map_err(|error| {
-            cni::Error::new(cni::Error::IO, format!("datapath for {}", attachment.container_id), format!("{error:#}"))
+            cni::Error::new(
+                cni::Error::IO,
+                format!("datapath for {}", attachment.container_id),
+                format!("{error:#}"),
+            )
         })
     }
 
-    async fn attach_host_end(&self, interfaces: &Interfaces, attachment: &Attachment, index: u32) -> io::Result<()> {
+    async fn attach_host_end(
+        &self,
+        interfaces: &Interfaces,
+        attachment: &Attachment,
+        index: u32,
+    ) -> io::Result<()> {
         let name = attachment.host_ifname.clone();
         let v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
-        self.node.run(move || sysctl::prepare_host_interface(&name, v6)).await?;
+        self.node
+            .run(move || sysctl::prepare_host_interface(&name, v6))
+            .await?;
         interfaces.set_up(index).await?;
         for &address in &attachment.addresses {
-            interfaces.add_host_route(address, index, self.node_ip(address)).await?;
-            interfaces.add_neighbour(index, address, attachment.pod_mac).await?;
+            interfaces
+                .add_host_route(address, index, self.node_ip(address))
+                .await?;
+            interfaces
+                .add_neighbour(index, address, attachment.pod_mac)
+                .await?;
         }
         Ok(())
     }
@@ -398,12 +537,19 @@ impl Network {
     /// Writes the routes to local pods that are not among `current`, and returns their number. The
     /// kernel removes them with the node's address, which is their source.
     pub(crate) async fn restore_pod_routes(&self, current: &BTreeSet<IpNet>) -> io::Result<usize> {
-        let (state, mut written) = (self.state.lock().await, 0);
+        let state = self.state.lock().await;
+        let mut written = 0;
         for lease in state.leases.iter() {
-            for &address in lease.addresses.iter().filter(|address| !current.contains(&IpNet::from(**address))) {
+            for &address in lease
+                .addresses
+                .iter()
+                .filter(|address| !current.contains(&IpNet::from(**address)))
+            {
                 // The interface disappears with the pod's network namespace, possibly before DEL.
                 if self.interfaces.get(&lease.host_ifname).await?.is_some() {
-                    self.interfaces.add_host_route(address, lease.host_ifindex, self.node_ip(address)).await?;
+                    self.interfaces
+                        .add_host_route(address, lease.host_ifindex, self.node_ip(address))
+                        .await?;
                     written += 1;
                 }
             }
@@ -413,19 +559,34 @@ impl Network {
 
     /// The node's own address of the same family.
     pub(crate) fn node_ip(&self, towards: IpAddr) -> Option<IpAddr> {
-        self.node_ips.iter().find(|own| own.is_ipv4() == towards.is_ipv4()).copied()
+        self.node_ips
+            .iter()
+            .find(|own| own.is_ipv4() == towards.is_ipv4())
+            .copied()
     }
 
-    async fn detach(&self, interfaces: &Interfaces, state: &mut State, lease: &Attachment) -> Result<(), cni::Error> {
+    async fn detach(
+        &self,
+        interfaces: &Interfaces,
+        state: &mut State,
+        lease: &Attachment,
+    ) -> Result<(), cni::Error> {
         if let Err(error) = self.endpoints.detached(lease) {
-            tracing::error!(addresses = ?lease.addresses, error = format!("{error:#}"), "failed to remove endpoint from the datapath");
+            tracing::error!(
+                addresses = ?lease.addresses,
+                error = format!("{error:#}"),
+                "failed to remove endpoint from the datapath"
+            );
         }
-        let failed = |error: io::Error| cni::Error::io(format!("removal of {}", lease.host_ifname), &error);
+        let failed =
+            |error: io::Error| cni::Error::io(format!("removal of {}", lease.host_ifname), &error);
         if let Some(interface) = interfaces.get(&lease.host_ifname).await.map_err(failed)? {
             interfaces.delete(interface.index).await.map_err(failed)?;
         }
         self.release_programs(lease);
-        state.release_lease(lease).map_err(|error| cni::Error::io("lease file", &error))
+        state
+            .release_lease(lease)
+            .map_err(|error| cni::Error::io("lease file", &error))
     }
 
     fn release_programs(&self, attachment: &Attachment) {
@@ -433,7 +594,8 @@ impl Network {
             tracing::warn!(
                 interface = attachment.host_ifname,
                 error = format!("{error:#}"),
-                "failed to unpin the programs of a removed pod interface; the next start removes them"
+                "failed to unpin the programs of a removed pod interface; the next start \
+                 removes them"
             );
         }
     }
@@ -453,26 +615,57 @@ impl Network {
         };
         match removed {
             Ok(()) => self.release_programs(attachment),
-            Err(error) => tracing::warn!(interface = attachment.host_ifname, %error, "failed to remove pod interface"),
+            Err(error) => {
+                tracing::warn!(
+                    interface = attachment.host_ifname,
+                    %error,
+                    "failed to remove pod interface"
+                )
+            }
         }
     }
 
     /// Compares an attachment with the kernel's state.
     async fn verify_attachment(&self, lease: &Attachment) -> Result<(), String> {
-        let interface = self.interfaces.get(&lease.host_ifname).await.map_err(|error| error.to_string())?;
+        let interface = self
+            .interfaces
+            .get(&lease.host_ifname)
+            .await
+            .map_err(|error| error.to_string())?;
         if interface.is_none_or(|interface| interface.index != lease.host_ifindex) {
             return Err(format!("interface {} does not exist", lease.host_ifname));
         }
-        let netns = Netns::open(&lease.netns).map_err(|error| format!("{}: {error}", lease.netns.display()))?;
-        let inside = Interfaces::connect(&netns).await.map_err(|error| error.to_string())?;
-        let interface = inside.get(&lease.ifname).await.map_err(|error| error.to_string())?;
-        let Some(interface) = interface else { return Err(format!("{} does not exist", lease.ifname)) };
+        let netns = Netns::open(&lease.netns)
+            .map_err(|error| format!("{}: {error}", lease.netns.display()))?;
+        let inside = Interfaces::connect(&netns)
+            .await
+            .map_err(|error| error.to_string())?;
+        let interface = inside
+            .get(&lease.ifname)
+            .await
+            .map_err(|error| error.to_string())?;
+        let Some(interface) = interface else {
+            return Err(format!("{} does not exist", lease.ifname));
+        };
         if interface.mac != Some(lease.pod_mac) {
-            return Err(format!("{} has another MAC address: {:?}", lease.ifname, interface.mac));
+            return Err(format!(
+                "{} has another MAC address: {:?}",
+                lease.ifname, interface.mac
+            ));
         }
-        let addresses = inside.addresses(interface.index).await.map_err(|error| error.to_string())?;
-        match lease.addresses.iter().find(|address| !addresses.contains(address)) {
-            Some(address) => Err(format!("{} does not have the address {address}", lease.ifname)),
+        let addresses = inside
+            .addresses(interface.index)
+            .await
+            .map_err(|error| error.to_string())?;
+        match lease
+            .addresses
+            .iter()
+            .find(|address| !addresses.contains(address))
+        {
+            Some(address) => Err(format!(
+                "{} does not have the address {address}",
+                lease.ifname
+            )),
             None => Ok(()),
         }
     }
@@ -480,13 +673,15 @@ impl Network {
 
 impl State {
     fn record_lease(&mut self, attachment: &Attachment) -> io::Result<()> {
-        self.leases.put(attachment.clone(), self.pools.last_allocated())?;
+        self.leases
+            .put(attachment.clone(), self.pools.last_allocated())?;
         self.publish();
         Ok(())
     }
 
     fn release_lease(&mut self, lease: &Attachment) -> io::Result<()> {
-        self.leases.remove(&lease.key(), self.pools.last_allocated())?;
+        self.leases
+            .remove(&lease.key(), self.pools.last_allocated())?;
         self.pools.release(&lease.addresses);
         self.publish();
         Ok(())
@@ -504,7 +699,11 @@ impl State {
 
 /// The gateway of a pod's default route, for the family of `address`.
 pub(crate) const fn gateway(address: IpAddr) -> IpAddr {
-    if address.is_ipv4() { GATEWAY_V4 } else { GATEWAY_V6 }
+    if address.is_ipv4() {
+        GATEWAY_V4
+    } else {
+        GATEWAY_V6
+    }
 }
 
 /// The MTU of the node's interface, or of the default route's interface.
@@ -518,21 +717,34 @@ async fn uplink(interfaces: &Interfaces, name: Option<&str>) -> io::Result<Optio
 }
 
 /// Sets up loopback, addresses, neighbours, default routes and bandwidth limits inside the pod.
-async fn attach_pod_end(attachment: &Attachment, netns: &Netns, bandwidth: Bandwidth) -> io::Result<()> {
+async fn attach_pod_end(
+    attachment: &Attachment,
+    netns: &Netns,
+    bandwidth: Bandwidth,
+) -> io::Result<()> {
     let name = attachment.ifname.clone();
     let v6 = attachment.addresses.iter().any(IpAddr::is_ipv6);
-    netns.run(move || sysctl::prepare_pod_interface(&name, v6)).await?;
+    netns
+        .run(move || sysctl::prepare_pod_interface(&name, v6))
+        .await?;
     let inside = Interfaces::connect(netns).await?;
     if let Some(loopback) = inside.get("lo").await? {
         inside.set_up(loopback.index).await?;
     }
-    let interface = inside.get(&attachment.ifname).await?.ok_or(io::ErrorKind::NotFound)?;
+    let interface = inside
+        .get(&attachment.ifname)
+        .await?
+        .ok_or(io::ErrorKind::NotFound)?;
     inside.set_up(interface.index).await?;
     for &address in &attachment.addresses {
         let gateway = gateway(address);
         inside.add_address(interface.index, address).await?;
-        inside.add_neighbour(interface.index, gateway, attachment.host_mac).await?;
-        inside.add_host_route(gateway, interface.index, None).await?;
+        inside
+            .add_neighbour(interface.index, gateway, attachment.host_mac)
+            .await?;
+        inside
+            .add_host_route(gateway, interface.index, None)
+            .await?;
         inside.add_default_route(gateway, interface.index).await?;
     }
     let limited = bandwidth.apply(&inside, interface.index).await;
@@ -542,9 +754,14 @@ async fn attach_pod_end(attachment: &Attachment, netns: &Netns, bandwidth: Bandw
 /// A name of 14 bytes for an attachment: a prefix and the upper 44 bits of a 64-bit FNV-1a hash of
 /// its key.
 fn host_ifname(key: &AttachmentKey) -> String {
-    let bytes = key.container_id.bytes().chain([0]).chain(key.ifname.bytes());
-    let hash =
-        bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+    let bytes = key
+        .container_id
+        .bytes()
+        .chain([0])
+        .chain(key.ifname.bytes());
+    let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
+    });
     format!("{HOST_PREFIX}{:011x}", hash >> 20)
 }
 
@@ -554,7 +771,12 @@ fn host_ifname(key: &AttachmentKey) -> String {
 /// A netlink request fails.
 pub async fn remove_pod_interfaces() -> io::Result<()> {
     let interfaces = Interfaces::connect(&Netns::current()?).await?;
-    for interface in interfaces.list().await?.iter().filter(|interface| interface.name.starts_with(HOST_PREFIX)) {
+    for interface in interfaces
+        .list()
+        .await?
+        .iter()
+        .filter(|interface| interface.name.starts_with(HOST_PREFIX))
+    {
         interfaces.delete(interface.index).await?;
     }
     Ok(())
@@ -566,8 +788,10 @@ mod tests {
 
     #[test]
     fn interface_names_are_stable_and_short() {
-        let key =
-            |container_id: &str| AttachmentKey { container_id: container_id.to_owned(), ifname: "eth0".to_owned() };
+        let key = |container_id: &str| AttachmentKey {
+            container_id: container_id.to_owned(),
+            ifname: "eth0".to_owned(),
+        };
         let name = host_ifname(&key("a"));
         assert_eq!(name.len(), 14);
         assert_eq!(name, host_ifname(&key("a")));

@@ -20,22 +20,36 @@ pub const OVERHEAD_V6: u32 = 40 + 8 + 8 + 14;
 ///
 /// # Errors
 /// The kernel has no VXLAN, or another device has the name.
-pub async fn ensure_overlay(netns: Option<&Path>, interface: &str, port: u16, overhead: u32) -> io::Result<()> {
+pub async fn ensure_overlay(
+    netns: Option<&Path>,
+    interface: &str,
+    port: u16,
+    overhead: u32,
+) -> io::Result<()> {
     let node = open(netns)?;
     let interfaces = Interfaces::connect(&node).await?;
-    let below = interfaces
-        .get(interface)
-        .await?
-        .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("interface {interface} not found")))?;
+    let below = interfaces.get(interface).await?.ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::NotFound,
+            format!("interface {interface} not found"),
+        )
+    })?;
     let mtu = below.mtu.saturating_sub(overhead);
     // The kernel cannot change the port of a device.
-    if let Some(device) = interfaces.get(OVERLAY).await?.filter(|device| device.port.is_some_and(|it| it != port)) {
+    if let Some(device) = interfaces
+        .get(OVERLAY)
+        .await?
+        .filter(|device| device.port.is_some_and(|it| it != port))
+    {
         interfaces.delete(device.index).await?;
     }
     if interfaces.get(OVERLAY).await?.is_none() {
         interfaces.add_overlay(OVERLAY, port, mtu).await?;
     }
-    let device = interfaces.get(OVERLAY).await?.ok_or(io::ErrorKind::NotFound)?;
+    let device = interfaces
+        .get(OVERLAY)
+        .await?
+        .ok_or(io::ErrorKind::NotFound)?;
     if device.mtu != mtu {
         interfaces.set_mtu(device.index, mtu).await?;
     }

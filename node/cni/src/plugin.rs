@@ -29,7 +29,9 @@ const CONFIG_BYTES_MAX: u64 = 1 << 20;
 /// Whether the binary was invoked under the plugin's name, according to `argv0`.
 #[must_use]
 pub fn is_plugin(argv0: &OsStr) -> bool {
-    Path::new(argv0).file_name().is_some_and(|name| name == PLUGIN)
+    Path::new(argv0)
+        .file_name()
+        .is_some_and(|name| name == PLUGIN)
 }
 
 /// Runs the plugin and returns its exit code.
@@ -46,7 +48,9 @@ pub fn plugin_main() -> ExitCode {
 
 fn run() -> Result<String, Error> {
     let mut input = Vec::new();
-    let read = std::io::stdin().take(CONFIG_BYTES_MAX).read_to_end(&mut input);
+    let read = std::io::stdin()
+        .take(CONFIG_BYTES_MAX)
+        .read_to_end(&mut input);
     read.map_err(|error| Error::io("standard input", &error))?;
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     let request = Request {
@@ -72,23 +76,46 @@ fn run() -> Result<String, Error> {
             call_daemon(request, &config).await
         }
     });
-    answer.map_err(|error| Error { cni_version: config.cni_version, ..error })
+    answer.map_err(|error| Error {
+        cni_version: config.cni_version,
+        ..error
+    })
 }
 
 /// The daemon's answer. An error in it is printed unchanged.
 async fn call_daemon(request: Request, config: &Config) -> Result<String, Error> {
     if !config.socket.is_absolute() {
         let details = format!("socket is {:?}, not an absolute path", config.socket);
-        return Err(Error::new(Error::INVALID_CONFIG, "network configuration", details));
+        return Err(Error::new(
+            Error::INVALID_CONFIG,
+            "network configuration",
+            details,
+        ));
     }
     let unreachable = |details: String| {
-        let code = if request.command == "STATUS" { Error::NOT_AVAILABLE } else { Error::TRY_AGAIN };
-        Error::new(code, format!("cannot reach the node daemon on {}", config.socket.display()), details)
+        let code = if request.command == "STATUS" {
+            Error::NOT_AVAILABLE
+        } else {
+            Error::TRY_AGAIN
+        };
+        Error::new(
+            code,
+            format!(
+                "cannot reach the node daemon on {}",
+                config.socket.display()
+            ),
+            details,
+        )
     };
     let endpoint = Endpoint::from_shared(format!("unix:{}", config.socket.display()))
         .map_err(|error| unreachable(error.to_string()))?;
-    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT);
-    let channel = endpoint.connect().await.map_err(|error| unreachable(format!("{:#}", anyhow::Error::from(error))))?;
+    let endpoint = endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT);
+    let channel = endpoint
+        .connect()
+        .await
+        .map_err(|error| unreachable(format!("{:#}", anyhow::Error::from(error))))?;
     let call = CallRequest {
         command: request.command.clone(),
         container_id: request.container_id.clone(),
@@ -97,7 +124,10 @@ async fn call_daemon(request: Request, config: &Config) -> Result<String, Error>
         args: request.args.clone(),
         config: request.config.clone(),
     };
-    let reply = CniClient::new(channel).call(call).await.map_err(|status| unreachable(status.message().to_owned()))?;
+    let reply = CniClient::new(channel)
+        .call(call)
+        .await
+        .map_err(|status| unreachable(status.message().to_owned()))?;
     let reply = reply.into_inner();
     if reply.ok {
         return Ok(reply.output);
@@ -107,7 +137,16 @@ async fn call_daemon(request: Request, config: &Config) -> Result<String, Error>
 
 fn decode_error(output: &str) -> Error {
     let value: serde_json::Value = serde_json::from_str(output).unwrap_or_default();
-    let text = |name: &str| value.get(name).and_then(serde_json::Value::as_str).unwrap_or_default().to_owned();
-    let code = value.get("code").and_then(serde_json::Value::as_u64).and_then(|code| u32::try_from(code).ok());
+    let text = |name: &str| {
+        value
+            .get(name)
+            .and_then(serde_json::Value::as_str)
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let code = value
+        .get("code")
+        .and_then(serde_json::Value::as_u64)
+        .and_then(|code| u32::try_from(code).ok());
     Error::new(code.unwrap_or(Error::DECODE), text("msg"), text("details"))
 }

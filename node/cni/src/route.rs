@@ -11,8 +11,8 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel, RouteLwTunnelEncap, RouteMessage,
-    RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel,
+    RouteLwTunnelEncap, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use skep_netmodel::{Hop, RouteSpec};
 
@@ -56,7 +56,12 @@ pub struct RouteRefused {
 /// Routes cannot be listed or removed.
 pub async fn remove_routes() -> io::Result<()> {
     let interfaces = Interfaces::connect(&Netns::current()?).await?;
-    for route in interfaces.routes().await?.into_iter().filter(|route| route.header.protocol == PROTOCOL) {
+    for route in interfaces
+        .routes()
+        .await?
+        .into_iter()
+        .filter(|route| route.header.protocol == PROTOCOL)
+    {
         interfaces.remove_route(route).await?;
     }
     Ok(())
@@ -69,8 +74,13 @@ impl Network {
     /// No netlink socket can be opened.
     pub async fn route_losses(&self) -> io::Result<BoxStream<'static, ()>> {
         let groups = [MulticastGroup::Ipv4Route, MulticastGroup::Ipv6Route];
-        let (connection, _, events) = self.node.run(move || rtnetlink::new_multicast_connection(&groups)).await?;
-        let losses = events.filter(|(event, _)| std::future::ready(may_follow_loss(event))).map(drop);
+        let (connection, _, events) = self
+            .node
+            .run(move || rtnetlink::new_multicast_connection(&groups))
+            .await?;
+        let losses = events
+            .filter(|(event, _)| std::future::ready(may_follow_loss(event)))
+            .map(drop);
         Ok(losses.take_until(connection).boxed())
     }
 
@@ -80,9 +90,17 @@ impl Network {
     /// # Errors
     /// Routes cannot be listed, restored or removed.
     pub async fn sync_routes(&self, specs: &[RouteSpec], vni: u32) -> io::Result<RoutesApplied> {
-        let (existing, others): (Vec<_>, Vec<_>) =
-            self.interfaces.routes().await?.into_iter().partition(|route| route.header.protocol == PROTOCOL);
-        let overlay = self.interfaces.get(OVERLAY).await?.map(|interface| interface.index);
+        let (existing, others): (Vec<_>, Vec<_>) = self
+            .interfaces
+            .routes()
+            .await?
+            .into_iter()
+            .partition(|route| route.header.protocol == PROTOCOL);
+        let overlay = self
+            .interfaces
+            .get(OVERLAY)
+            .await?
+            .map(|interface| interface.index);
         let mut applied = RoutesApplied::default();
         let current: BTreeSet<RouteSpec> = existing.iter().filter_map(decode).collect();
         for spec in specs.iter().filter(|spec| !current.contains(spec)) {
@@ -92,7 +110,10 @@ impl Network {
                 Err(error) if matches!(spec.hop, Hop::Via(_)) && is_off_link(&error) => {
                     applied.indirect.push(spec.clone());
                 }
-                Err(source) => applied.refused.push(RouteRefused { route: spec.clone(), source }),
+                Err(source) => applied.refused.push(RouteRefused {
+                    route: spec.clone(),
+                    source,
+                }),
             }
         }
         let mut prefixes: BTreeSet<IpNet> = specs.iter().map(|spec| spec.prefix).collect();
@@ -108,7 +129,9 @@ impl Network {
             }
         }
         if !specs.is_empty() {
-            applied.written += self.restore_pod_routes(&others.iter().filter_map(prefix).collect()).await?;
+            applied.written += self
+                .restore_pod_routes(&others.iter().filter_map(prefix).collect())
+                .await?;
         }
         Ok(applied)
     }
@@ -119,7 +142,9 @@ impl Network {
     /// A netlink request fails.
     pub async fn routes(&self) -> io::Result<Vec<RouteSpec>> {
         let routes = self.interfaces.routes().await?;
-        let own = routes.iter().filter(|route| route.header.protocol == PROTOCOL);
+        let own = routes
+            .iter()
+            .filter(|route| route.header.protocol == PROTOCOL);
         let mut specs: Vec<RouteSpec> = own.filter_map(decode).collect();
         specs.sort_unstable();
         Ok(specs)
@@ -135,13 +160,20 @@ impl Network {
             Hop::Unreachable => route.kind(RouteType::Unreachable),
             Hop::Via(node) => route.gateway(node).map_err(io::Error::other)?,
             Hop::Tunnel(node) => {
-                let missing = || io::Error::new(io::ErrorKind::NotFound, format!("no device {OVERLAY}"));
-                let route = route.output_interface(overlay.ok_or_else(missing)?).scope(RouteScope::Link);
+                let missing =
+                    || io::Error::new(io::ErrorKind::NotFound, format!("no device {OVERLAY}"));
+                let route = route
+                    .output_interface(overlay.ok_or_else(missing)?)
+                    .scope(RouteScope::Link);
                 let id = u64::from(vni);
                 // The receiver knows this node by the address in its Node.
                 match (node, self.node_ip(node)) {
                     (IpAddr::V4(node), own) => {
-                        let own = if let Some(IpAddr::V4(own)) = own { own } else { Ipv4Addr::UNSPECIFIED };
+                        let own = if let Some(IpAddr::V4(own)) = own {
+                            own
+                        } else {
+                            Ipv4Addr::UNSPECIFIED
+                        };
                         route.encap_ip(vec![
                             RouteIpTunnel::Id(id),
                             RouteIpTunnel::Destination(node),
@@ -168,17 +200,26 @@ impl Network {
 
 /// Whether the kernel refused a gateway that is on none of the host's links.
 fn is_off_link(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NetworkUnreachable | io::ErrorKind::HostUnreachable)
+    matches!(
+        error.kind(),
+        io::ErrorKind::NetworkUnreachable | io::ErrorKind::HostUnreachable
+    )
 }
 
 /// The kernel removes IPv4 routes without an event if their interface goes down, or their source
 /// address is removed. It does announce its own routes when the interface or the address is back.
 fn may_follow_loss(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
     match &event.payload {
-        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(RouteMessage { header, .. })) => {
-            header.protocol == RouteProtocol::Kernel && matches!(header.kind, RouteType::Unicast | RouteType::Local)
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(RouteMessage {
+            header,
+            ..
+        })) => {
+            header.protocol == RouteProtocol::Kernel
+                && matches!(header.kind, RouteType::Unicast | RouteType::Local)
         }
-        NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelRoute(route)) => route.header.protocol == PROTOCOL,
+        NetlinkPayload::InnerMessage(RouteNetlinkMessage::DelRoute(route)) => {
+            route.header.protocol == PROTOCOL
+        }
         NetlinkPayload::InnerMessage(_) => false,
         // Events were lost.
         _ => true,
@@ -198,14 +239,25 @@ pub(crate) fn prefix(route: &RouteMessage) -> Option<IpNet> {
 fn decode(route: &RouteMessage) -> Option<RouteSpec> {
     let prefix = prefix(route)?;
     if route.header.kind == RouteType::Unreachable {
-        return Some(RouteSpec { prefix, hop: Hop::Unreachable });
+        return Some(RouteSpec {
+            prefix,
+            hop: Hop::Unreachable,
+        });
     }
     let hop = route.attributes.iter().find_map(|one| match one {
-        RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(Hop::Via(IpAddr::V4(*address))),
-        RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some(Hop::Via(IpAddr::V6(*address))),
+        RouteAttribute::Gateway(RouteAddress::Inet(address)) => {
+            Some(Hop::Via(IpAddr::V4(*address)))
+        }
+        RouteAttribute::Gateway(RouteAddress::Inet6(address)) => {
+            Some(Hop::Via(IpAddr::V6(*address)))
+        }
         RouteAttribute::Encap(parts) => parts.iter().find_map(|part| match part {
-            RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(address)) => Some(Hop::Tunnel(IpAddr::V4(*address))),
-            RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(address)) => Some(Hop::Tunnel(IpAddr::V6(*address))),
+            RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(address)) => {
+                Some(Hop::Tunnel(IpAddr::V4(*address)))
+            }
+            RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(address)) => {
+                Some(Hop::Tunnel(IpAddr::V6(*address)))
+            }
             _ => None,
         }),
         _ => None,

@@ -5,7 +5,9 @@ use std::net::Ipv6Addr;
 
 use ipnet::Ipv6Net;
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteType,
+};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use skep_netmodel::{NextHop, RouteMtu, plan_route_mtus};
 
@@ -17,15 +19,24 @@ type Table = (u32, Ipv6Net);
 /// The routes that have an MTU, and those that override them.
 pub(crate) async fn observe_route_mtus(interfaces: &Interfaces) -> io::Result<Vec<RouteMtu>> {
     let routes = interfaces.routes_v6().await?;
-    Ok(plan_route_mtus(&routes.iter().filter_map(decode).flatten().collect::<Vec<_>>()))
+    Ok(plan_route_mtus(
+        &routes
+            .iter()
+            .filter_map(decode)
+            .flatten()
+            .collect::<Vec<_>>(),
+    ))
 }
 
 /// Whether routes must be read after an event. They can be many, so that is only done while one may
 /// have an MTU.
 pub(crate) fn may_change_mtus(event: &NetlinkMessage<RouteNetlinkMessage>, has_mtus: bool) -> bool {
     match &event.payload {
-        NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route)) => {
-            route.header.address_family == AddressFamily::Inet6 && (has_mtus || mtu(route).is_some())
+        NetlinkPayload::InnerMessage(
+            RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route),
+        ) => {
+            route.header.address_family == AddressFamily::Inet6
+                && (has_mtus || mtu(route).is_some())
         }
         NetlinkPayload::InnerMessage(_) => has_mtus,
         _ => true,
@@ -42,8 +53,11 @@ fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
     {
         return None;
     }
-    let (mut table, mut metric, mut hops) = (u32::from(header.table), 0, Vec::new());
-    let (mut src, mut dst) = (Ipv6Addr::UNSPECIFIED, Ipv6Addr::UNSPECIFIED);
+    let mut table = u32::from(header.table);
+    let mut metric = 0;
+    let mut hops = Vec::new();
+    let mut src = Ipv6Addr::UNSPECIFIED;
+    let mut dst = Ipv6Addr::UNSPECIFIED;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Table(id) => table = *id,
@@ -52,14 +66,32 @@ fn decode(route: &RouteMessage) -> Option<Vec<(Table, RouteMtu)>> {
             RouteAttribute::Destination(RouteAddress::Inet6(address)) => dst = *address,
             RouteAttribute::Oif(ifindex) => hops.push((*ifindex, gateway(&route.attributes))),
             RouteAttribute::MultiPath(paths) => {
-                hops.extend(paths.iter().map(|path| (path.interface_index, gateway(&path.attributes))));
+                hops.extend(
+                    paths
+                        .iter()
+                        .map(|path| (path.interface_index, gateway(&path.attributes))),
+                );
             }
             _ => {}
         }
     }
     let table = (table, Ipv6Net::new(src, header.source_prefix_length).ok()?);
-    let (prefix, mtu) = (Ipv6Net::new(dst, header.destination_prefix_length).ok()?, mtu(route));
-    let by = |(ifindex, gateway)| (table, RouteMtu { hop: NextHop { ifindex, metric, gateway }, prefix, mtu });
+    let prefix = Ipv6Net::new(dst, header.destination_prefix_length).ok()?;
+    let mtu = mtu(route);
+    let by = |(ifindex, gateway)| {
+        (
+            table,
+            RouteMtu {
+                hop: NextHop {
+                    ifindex,
+                    metric,
+                    gateway,
+                },
+                prefix,
+                mtu,
+            },
+        )
+    };
     Some(hops.into_iter().map(by).collect())
 }
 
@@ -71,9 +103,18 @@ fn gateway(attributes: &[RouteAttribute]) -> Option<Ipv6Addr> {
 }
 
 fn mtu(route: &RouteMessage) -> Option<u32> {
-    let metrics = route
-        .attributes
-        .iter()
-        .find_map(|one| if let RouteAttribute::Metrics(all) = one { Some(all) } else { None })?;
-    metrics.iter().find_map(|one| if let RouteMetric::Mtu(mtu @ 1..) = one { Some(*mtu) } else { None })
+    let metrics = route.attributes.iter().find_map(|one| {
+        if let RouteAttribute::Metrics(all) = one {
+            Some(all)
+        } else {
+            None
+        }
+    })?;
+    metrics.iter().find_map(|one| {
+        if let RouteMetric::Mtu(mtu @ 1..) = one {
+            Some(*mtu)
+        } else {
+            None
+        }
+    })
 }

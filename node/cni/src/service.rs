@@ -41,18 +41,31 @@ impl Cni for CniService {
         // grace periods, and would stall the kubelet. Also, if the plugin is killed while it waits,
         // the pod must not stay half attached.
         let answer = tokio::task::spawn_blocking(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
             let runtime = runtime.map_err(|error| cni::Error::io("runtime of the call", &error));
-            let answer = runtime.and_then(|runtime| runtime.block_on(cni::handle(&network, &request)));
+            let answer =
+                runtime.and_then(|runtime| runtime.block_on(cni::handle(&network, &request)));
             if let Err(error) = &answer {
-                tracing::warn!(command = request.command, container_id = request.container_id, %error, "CNI call failed");
+                tracing::warn!(
+                    command = request.command,
+                    container_id = request.container_id,
+                    %error,
+                    "CNI call failed"
+                );
             }
             answer
         });
-        let answer = answer.await.map_err(|error| Status::internal(error.to_string()))?;
+        let answer = answer
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?;
         let reply = match answer {
             Ok(output) => CallReply { ok: true, output },
-            Err(error) => CallReply { ok: false, output: error.to_json() },
+            Err(error) => CallReply {
+                ok: false,
+                output: error.to_json(),
+            },
         };
         Ok(Response::new(reply))
     }

@@ -26,7 +26,11 @@ impl Sysctls {
     /// Reads the current values.
     #[must_use]
     pub fn observe() -> Self {
-        Self(NODE.iter().filter_map(|(name, _)| Some((path(name), fs::read_to_string(path(name)).ok()?))).collect())
+        Self(
+            NODE.iter()
+                .filter_map(|(name, _)| Some((path(name), fs::read_to_string(path(name)).ok()?)))
+                .collect(),
+        )
     }
 
     /// Writes the values back, except where an administrator has since replaced the node's.
@@ -46,7 +50,9 @@ impl Sysctls {
 }
 
 pub(crate) fn prepare_node(v6: bool) -> io::Result<()> {
-    NODE.iter().filter(|(name, _)| v6 || name.starts_with("ipv4")).try_for_each(|(name, value)| set(name, value))
+    NODE.iter()
+        .filter(|(name, _)| v6 || name.starts_with("ipv4"))
+        .try_for_each(|(name, value)| set(name, value))
 }
 
 /// Makes an external interface accept router advertisements although the node forwards. Otherwise
@@ -84,7 +90,11 @@ pub(crate) fn prepare_overlay(name: &str) -> io::Result<()> {
 /// For the pod's end of the veth pair. Its configuration comes from the node alone.
 pub(crate) fn prepare_pod_interface(ifname: &str, v6: bool) -> io::Result<()> {
     disable_autoconfiguration(ifname)?;
-    if v6 { set(&format!("ipv6/conf/{ifname}/disable_ipv6"), "0") } else { Ok(()) }
+    if v6 {
+        set(&format!("ipv6/conf/{ifname}/disable_ipv6"), "0")
+    } else {
+        Ok(())
+    }
 }
 
 /// Turns off generated addresses, duplicate address detection and router discovery on an interface.
@@ -107,10 +117,15 @@ fn set(name: &str, value: &str) -> io::Result<()> {
     if fs::read_to_string(&path).is_ok_and(|it| it.trim() == value) {
         return Ok(());
     }
-    fs::write(&path, value).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    fs::write(&path, value)
+        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
 /// For settings that a kernel may have been built without.
 fn set_if_there(name: &str, value: &str) -> io::Result<()> {
-    if path(name).exists() { set(name, value) } else { Ok(()) }
+    if path(name).exists() {
+        set(name, value)
+    } else {
+        Ok(())
+    }
 }

@@ -73,7 +73,9 @@ impl Uplinks {
         let node = netns.map_or_else(Netns::current, Netns::open)?;
         // Events have their own socket. Replies are matched by sequence number, and events carry
         // numbers that other processes chose.
-        let (connection, _, mut events) = node.run(|| rtnetlink::new_multicast_connection(&EVENTS)).await?;
+        let (connection, _, mut events) = node
+            .run(|| rtnetlink::new_multicast_connection(&EVENTS))
+            .await?;
         let reader = tokio::spawn(connection);
         let interfaces = Interfaces::connect(&node).await?;
         let mut ignored = BTreeSet::new();
@@ -82,16 +84,32 @@ impl Uplinks {
         let (routing_sender, custom_routing) = watch::channel(routing.is_custom);
         let (mtu_sender, route_mtus) = watch::channel(observe_route_mtus(&interfaces).await?);
         let observer = tokio::spawn(async move {
-            let [mut interfaces_changed, mut mtus_changed, mut routing_changed] = [false; 3];
+            let [
+                mut interfaces_changed,
+                mut mtus_changed,
+                mut routing_changed,
+            ] = [false; 3];
             while let Some(first) = events.next().await {
                 // One read covers all pending events, and those that the kernel dropped.
-                for (event, _) in std::iter::successors(Some(first), |_| events.next().now_or_never().flatten()) {
+                for (event, _) in
+                    std::iter::successors(Some(first), |_| events.next().now_or_never().flatten())
+                {
                     interfaces_changed |= may_change_uplinks(&event);
                     mtus_changed |= may_change_mtus(&event, !mtu_sender.borrow().is_empty());
                     routing_changed |= routing.is_outdated_by(&event);
                 }
-                publish(&sender, &mut interfaces_changed, observe(&interfaces, &names, &mut ignored)).await;
-                publish(&mtu_sender, &mut mtus_changed, observe_route_mtus(&interfaces)).await;
+                publish(
+                    &sender,
+                    &mut interfaces_changed,
+                    observe(&interfaces, &names, &mut ignored),
+                )
+                .await;
+                publish(
+                    &mtu_sender,
+                    &mut mtus_changed,
+                    observe_route_mtus(&interfaces),
+                )
+                .await;
                 let is_custom = async {
                     routing = Routing::observe(&interfaces).await?;
                     Ok(routing.is_custom)
@@ -100,7 +118,12 @@ impl Uplinks {
             }
             tracing::error!("netlink event stream ended; interface changes are no longer tracked");
         });
-        Ok(Uplinks { seen, route_mtus, custom_routing, tasks: [reader, observer] })
+        Ok(Uplinks {
+            seen,
+            route_mtus,
+            custom_routing,
+            tasks: [reader, observer],
+        })
     }
 
     /// The existing interfaces, now and after every change, in the order of the given names. The
@@ -140,22 +163,34 @@ async fn publish<T: PartialEq>(
     if !*is_outdated {
         return;
     }
-    match skep_supervisor::catch_future(observation).await.map_err(io::Error::other).flatten() {
+    match skep_supervisor::catch_future(observation)
+        .await
+        .map_err(io::Error::other)
+        .flatten()
+    {
         Ok(now) => {
             *is_outdated = false;
             sender.send_if_modified(|it| std::mem::replace(it, now) != *it);
         }
-        Err(error) => tracing::warn!(%error, "failed to list interfaces or routes; retrying at the next event"),
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "failed to list interfaces or routes; retrying at the next event"
+            )
+        }
     }
 }
 
 /// Most events are about pods, and cause no work.
 fn may_change_uplinks(event: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
-    let NetlinkPayload::InnerMessage(message) = &event.payload else { return true };
+    let NetlinkPayload::InnerMessage(message) = &event.payload else {
+        return true;
+    };
     match message {
-        NewLink(interface) | DelLink(interface) => {
-            !interface.attributes.iter().any(|one| matches!(one, LinkAttribute::IfName(name) if is_internal(name)))
-        }
+        NewLink(interface) | DelLink(interface) => !interface
+            .attributes
+            .iter()
+            .any(|one| matches!(one, LinkAttribute::IfName(name) if is_internal(name))),
         NewAddress(address) | DelAddress(address) => address.header.scope != AddressScope::Link,
         NewRoute(route) | DelRoute(route) => route.header.destination_prefix_length <= 1,
         _ => true,
@@ -168,22 +203,48 @@ fn is_internal(name: &str) -> bool {
 }
 
 /// `ignored` has the interfaces that a warning has named.
-async fn observe(interfaces: &Interfaces, names: &[String], ignored: &mut BTreeSet<u32>) -> io::Result<Vec<Uplink>> {
+async fn observe(
+    interfaces: &Interfaces,
+    names: &[String],
+    ignored: &mut BTreeSet<u32>,
+) -> io::Result<Vec<Uplink>> {
     let mut all = Vec::new();
     for name in names {
         // This also finds an interface by its alternative name.
-        all.extend(interfaces.get(name).await?.map(|interface| (Interface { name: name.clone(), ..interface }, false)));
+        all.extend(interfaces.get(name).await?.map(|interface| {
+            (
+                Interface {
+                    name: name.clone(),
+                    ..interface
+                },
+                false,
+            )
+        }));
     }
     let mut others = interfaces.list().await?;
-    let shared: BTreeSet<_> =
-        others.iter().filter(|port| port.kind.as_deref() != Some("veth")).filter_map(|port| port.controller).collect();
+    let shared: BTreeSet<_> = others
+        .iter()
+        .filter(|port| port.kind.as_deref() != Some("veth"))
+        .filter_map(|port| port.controller)
+        .collect();
     others.retain(|interface| {
         !is_internal(&interface.name) && all.iter().all(|(named, _)| named.index != interface.index)
     });
     all.extend(others.into_iter().map(|interface| (interface, true)));
     ignored.retain(|index| all.iter().any(|(interface, _)| interface.index == *index));
     let mut uplinks = Vec::new();
-    for (Interface { name, index, may_have_routes, has_known_header, kind, .. }, is_secondary) in all {
+    for (
+        Interface {
+            name,
+            index,
+            may_have_routes,
+            has_known_header,
+            kind,
+            ..
+        },
+        is_secondary,
+    ) in all
+    {
         let addresses = interfaces.addresses_beyond(index).await?;
         if is_secondary && addresses.is_empty() && !(may_have_routes && has_known_header) {
             continue;
@@ -192,11 +253,20 @@ async fn observe(interfaces: &Interfaces, names: &[String], ignored: &mut BTreeS
             let gateway_v6 = interfaces.gateway_v6(index).await?;
             let [is_veth, is_bridge] = ["veth", "bridge"].map(|it| kind.as_deref() == Some(it));
             let has_containers = is_bridge && !shared.contains(&index);
-            uplinks.push(Uplink { name, index, addresses, gateway_v6, is_veth, is_secondary, has_containers });
+            uplinks.push(Uplink {
+                name,
+                index,
+                addresses,
+                gateway_v6,
+                is_veth,
+                is_secondary,
+                has_containers,
+            });
         } else if ignored.insert(index) {
             tracing::warn!(
                 name,
-                "unsupported interface type; it has no node ports, and pods are not masqueraded there"
+                "unsupported interface type; it has no node ports, and pods are not masqueraded \
+                 there"
             );
         }
     }

@@ -11,11 +11,13 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures::TryStreamExt as _;
 use nl_wireguard::{
-    WireguardHandle, WireguardIpAddress, WireguardParsed, WireguardParsedDeviceFlags, WireguardParsedPeerFlags,
-    WireguardPeerParsed,
+    WireguardHandle, WireguardIpAddress, WireguardParsed, WireguardParsedDeviceFlags,
+    WireguardParsedPeerFlags, WireguardPeerParsed,
 };
 use rtnetlink::packet_route::IpProtocol;
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use rtnetlink::packet_route::route::{
+    RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};
 use rtnetlink::{IpVersion, LinkWireguard};
 use skep_netmodel::{WIREGUARD_DEVICES, WireGuardPeer, WireGuardSpec, wireguard_ports};
@@ -81,22 +83,55 @@ impl WireGuard {
     pub async fn open(netns: Option<&Path>, interface: &str, overhead: u32) -> io::Result<Self> {
         let node = netns.map_or_else(Netns::current, Netns::open)?;
         let interfaces = Interfaces::connect(&node).await?;
-        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("interface {interface} not found"));
-        let mtu = interfaces.get(interface).await?.ok_or_else(missing)?.mtu.saturating_sub(overhead);
+        let missing = || {
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("interface {interface} not found"),
+            )
+        };
+        let mtu = interfaces
+            .get(interface)
+            .await?
+            .ok_or_else(missing)?
+            .mtu
+            .saturating_sub(overhead);
         let (connection, handle, _messages) = node.run(nl_wireguard::new_connection).await?;
-        let mut new = Self { interfaces, handle, connection: tokio::spawn(connection), devices: Vec::new() };
-        for (device, (name, port)) in WIREGUARD_DEVICES.into_iter().zip(wireguard_ports()).enumerate() {
+        let mut new = Self {
+            interfaces,
+            handle,
+            connection: tokio::spawn(connection),
+            devices: Vec::new(),
+        };
+        for (device, (name, port)) in WIREGUARD_DEVICES
+            .into_iter()
+            .zip(wireguard_ports())
+            .enumerate()
+        {
             if new.interfaces.get(name).await?.is_none() {
-                let added = new.interfaces.handle.link().add(LinkWireguard::new(name).build()).execute().await;
+                let added = new
+                    .interfaces
+                    .handle
+                    .link()
+                    .add(LinkWireguard::new(name).build())
+                    .execute()
+                    .await;
                 added.map_err(into_io).map_err(explain_missing_module)?;
             }
-            let index = new.interfaces.get(name).await?.ok_or(io::ErrorKind::NotFound)?.index;
+            let index = new
+                .interfaces
+                .get(name)
+                .await?
+                .ok_or(io::ErrorKind::NotFound)?
+                .index;
             new.devices.push(index);
-            new.configure(device, |config| config.listen_port = Some(port)).await?;
+            new.configure(device, |config| config.listen_port = Some(port))
+                .await?;
             new.interfaces.set_mtu(index, mtu).await?;
             node.run(|| crate::sysctl::prepare_overlay(name)).await?;
             let up = new.interfaces.set_up(index).await;
-            up.map_err(|error| io::Error::new(error.kind(), format!("listen on UDP port {port}: {error}")))?;
+            up.map_err(|error| {
+                io::Error::new(error.kind(), format!("listen on UDP port {port}: {error}"))
+            })?;
         }
         Ok(new)
     }
@@ -106,18 +141,30 @@ impl WireGuard {
     /// # Errors
     /// A netlink request fails.
     pub async fn status(&self) -> io::Result<WireGuardStatus> {
-        let (mut status, mut keys) = (WireGuardStatus::default(), Vec::new());
+        let mut status = WireGuardStatus::default();
+        let mut keys = Vec::new();
         for (name, peers) in WIREGUARD_DEVICES.into_iter().zip(&mut status.peers) {
-            let device = self.handle.clone().get_by_name(name).await.map_err(io::Error::other)?;
+            let device = self
+                .handle
+                .clone()
+                .get_by_name(name)
+                .await
+                .map_err(io::Error::other)?;
             peers.extend(device.peers.into_iter().flatten().filter_map(decode_peer));
             keys.push(device.public_key);
         }
-        status.keys = [0, 2].map(|first| keys[first].clone().filter(|_| keys[first] == keys[first + 1]));
+        status.keys = [0, 2].map(|first| {
+            keys[first]
+                .clone()
+                .filter(|_| keys[first] == keys[first + 1])
+        });
         for route in own_routes(&self.interfaces).await? {
             let is_device = |index: &u32| route.attributes.contains(&RouteAttribute::Oif(*index));
-            status
-                .routes
-                .extend(prefix(&route).map(|prefix| prefix.addr()).zip(self.devices.iter().position(is_device)));
+            status.routes.extend(
+                prefix(&route)
+                    .map(|prefix| prefix.addr())
+                    .zip(self.devices.iter().position(is_device)),
+            );
         }
         Ok(status)
     }
@@ -128,7 +175,11 @@ impl WireGuard {
     /// A netlink request fails.
     pub async fn set_key(&self, slot: usize, has_key: bool) -> io::Result<()> {
         // The kernel clamps the key, and takes zeros for none.
-        let key = BASE64_STANDARD.encode(if has_key { rand::random::<[u8; 32]>() } else { [0; 32] });
+        let key = BASE64_STANDARD.encode(if has_key {
+            rand::random::<[u8; 32]>()
+        } else {
+            [0; 32]
+        });
         for device in [2 * slot, 2 * slot + 1] {
             let set = self.configure(device, |config| {
                 config.private_key = Some(key.clone());
@@ -144,29 +195,61 @@ impl WireGuard {
     ///
     /// # Errors
     /// Another netlink request fails.
-    pub async fn apply(&self, spec: &WireGuardSpec, status: &WireGuardStatus) -> io::Result<Vec<(IpAddr, io::Error)>> {
+    pub async fn apply(
+        &self,
+        spec: &WireGuardSpec,
+        status: &WireGuardStatus,
+    ) -> io::Result<Vec<(IpAddr, io::Error)>> {
         for (device, (wanted, entry)) in spec.peers.iter().zip(&status.peers).enumerate() {
             let is_configured = |key: &String, peer: &WireGuardPeer| {
-                entry
-                    .get(key)
-                    .is_some_and(|it| it.spec.addresses == peer.addresses && it.spec.is_probed == peer.is_probed)
+                entry.get(key).is_some_and(|it| {
+                    it.spec.addresses == peer.addresses && it.spec.is_probed == peer.is_probed
+                })
             };
-            let changed = wanted.iter().filter(|(key, peer)| !is_configured(key, peer));
+            let changed = wanted
+                .iter()
+                .filter(|(key, peer)| !is_configured(key, peer));
             let encode = |(key, peer): (&String, _)| encode_peer(key, peer, entry.get(key));
-            self.set_peers(device, changed.map(encode).collect()).await?;
+            self.set_peers(device, changed.map(encode).collect())
+                .await?;
         }
         let mut refused = Vec::new();
-        for (&end, &device) in spec.routes.iter().filter(|(end, device)| status.routes.get(end) != Some(device)) {
-            let route =
-                route(end, host_prefix_len(end))?.output_interface(self.devices[device]).scope(RouteScope::Link);
-            refused.extend(self.interfaces.replace_route(route.build()).await.err().map(|error| (end, error)));
+        for (&end, &device) in spec
+            .routes
+            .iter()
+            .filter(|(end, device)| status.routes.get(end) != Some(device))
+        {
+            let route = route(end, host_prefix_len(end))?
+                .output_interface(self.devices[device])
+                .scope(RouteScope::Link);
+            refused.extend(
+                self.interfaces
+                    .replace_route(route.build())
+                    .await
+                    .err()
+                    .map(|error| (end, error)),
+            );
         }
-        for &end in status.routes.keys().filter(|end| !spec.routes.contains_key(end)) {
-            self.interfaces.remove_route(route(end, host_prefix_len(end))?.scope(RouteScope::NoWhere).build()).await?;
+        for &end in status
+            .routes
+            .keys()
+            .filter(|end| !spec.routes.contains_key(end))
+        {
+            self.interfaces
+                .remove_route(
+                    route(end, host_prefix_len(end))?
+                        .scope(RouteScope::NoWhere)
+                        .build(),
+                )
+                .await?;
         }
         for (device, (wanted, entry)) in spec.peers.iter().zip(&status.peers).enumerate() {
             let gone = entry.keys().filter(|key| !wanted.contains_key(*key));
-            self.set_peers(device, gone.map(|key| WireguardPeerParsed::remove(key)).collect()).await?;
+            self.set_peers(
+                device,
+                gone.map(|key| WireguardPeerParsed::remove(key)).collect(),
+            )
+            .await?;
         }
         Ok(refused)
     }
@@ -177,7 +260,11 @@ impl WireGuard {
     /// # Errors
     /// A netlink request fails.
     pub async fn ensure_rule(&self, own: IpAddr, port: u16, is_required: bool) -> io::Result<()> {
-        let any: IpAddr = if own.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr = if own.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         let unreachable = route(any, 0)?.kind(RouteType::Unreachable).build();
         match is_required {
             // Rewriting it would be taken for a change of the node's routes.
@@ -188,7 +275,10 @@ impl WireGuard {
             true => self.interfaces.replace_route(unreachable.clone()).await?,
             false => self.interfaces.remove_route(unreachable.clone()).await?,
         }
-        let ports = RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port });
+        let ports = RuleAttribute::DestinationPortRange(RulePortRange {
+            start: port,
+            end: port,
+        });
         let mut rule = self
             .interfaces
             .handle
@@ -212,14 +302,27 @@ impl WireGuard {
     }
 
     async fn set_peers(&self, device: usize, peers: Vec<WireguardPeerParsed>) -> io::Result<()> {
-        if peers.is_empty() { Ok(()) } else { self.configure(device, |config| config.peers = Some(peers)).await }
+        if peers.is_empty() {
+            Ok(())
+        } else {
+            self.configure(device, |config| config.peers = Some(peers))
+                .await
+        }
     }
 
-    async fn configure(&self, device: usize, change: impl FnOnce(&mut WireguardParsed)) -> io::Result<()> {
+    async fn configure(
+        &self,
+        device: usize,
+        change: impl FnOnce(&mut WireguardParsed),
+    ) -> io::Result<()> {
         let mut config = WireguardParsed::default();
         config.iface_index = Some(self.devices[device]);
         change(&mut config);
-        self.handle.clone().set(config).await.map_err(io::Error::other)
+        self.handle
+            .clone()
+            .set(config)
+            .await
+            .map_err(io::Error::other)
     }
 }
 
@@ -254,14 +357,31 @@ pub async fn remove_wireguard() -> io::Result<()> {
 /// Removes the routing table's rules, except those with the attribute `kept`.
 async fn remove_rules(interfaces: &Interfaces, kept: Option<&RuleAttribute>) -> io::Result<()> {
     for family in [IpVersion::V4, IpVersion::V6] {
-        let rules: Vec<_> = interfaces.handle.rule().get(family).execute().try_collect().await.map_err(into_io)?;
+        let rules: Vec<_> = interfaces
+            .handle
+            .rule()
+            .get(family)
+            .execute()
+            .try_collect()
+            .await
+            .map_err(into_io)?;
         let is_stale = |attributes: &[RuleAttribute]| {
             attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
                 && kept.is_none_or(|kept| !attributes.contains(kept))
         };
-        for rule in rules.into_iter().filter(|rule| rule.header.table == TABLE && is_stale(&rule.attributes)) {
+        for rule in rules
+            .into_iter()
+            .filter(|rule| rule.header.table == TABLE && is_stale(&rule.attributes))
+        {
             // A host without IPv6 lists the rules of IPv4 again, and finds none to remove.
-            match interfaces.handle.rule().del(rule).execute().await.map_err(into_io) {
+            match interfaces
+                .handle
+                .rule()
+                .del(rule)
+                .execute()
+                .await
+                .map_err(into_io)
+            {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
@@ -285,30 +405,66 @@ fn route(to: IpAddr, len: u8) -> io::Result<rtnetlink::RouteMessageBuilder<IpAdd
 }
 
 async fn own_routes(interfaces: &Interfaces) -> io::Result<Vec<RouteMessage>> {
-    let is_own = |route: &RouteMessage| route.header.table == TABLE && route.header.protocol == PROTOCOL;
-    Ok(interfaces.routes().await?.into_iter().filter(is_own).collect())
+    let is_own =
+        |route: &RouteMessage| route.header.table == TABLE && route.header.protocol == PROTOCOL;
+    Ok(interfaces
+        .routes()
+        .await?
+        .into_iter()
+        .filter(is_own)
+        .collect())
 }
 
-fn encode_peer(key: &str, spec: &WireGuardPeer, current: Option<&PeerStatus>) -> WireguardPeerParsed {
-    let allowed =
-        |&ip_addr: &IpAddr| WireguardIpAddress { ip_addr, prefix_length: host_prefix_len(ip_addr), flags: None };
+fn encode_peer(
+    key: &str,
+    spec: &WireGuardPeer,
+    current: Option<&PeerStatus>,
+) -> WireguardPeerParsed {
+    let allowed = |&ip_addr: &IpAddr| WireguardIpAddress {
+        ip_addr,
+        prefix_length: host_prefix_len(ip_addr),
+        flags: None,
+    };
     let mut peer = WireguardPeerParsed::default();
     peer.public_key = Some(key.to_owned());
     peer.persistent_keepalive = Some(if spec.is_probed { PROBE_INTERVAL_S } else { 0 });
     // While the kernel replaces the addresses, it drops the peer's packets.
     if current.is_none_or(|it| it.spec.addresses != spec.addresses) {
-        (peer.endpoint, peer.allowed_ips) = (Some(spec.endpoint), Some(spec.addresses.iter().map(allowed).collect()));
+        (peer.endpoint, peer.allowed_ips) = (
+            Some(spec.endpoint),
+            Some(spec.addresses.iter().map(allowed).collect()),
+        );
         peer.flags = Some(vec![WireguardParsedPeerFlags::ReplaceAllowedIps]);
     }
     peer
 }
 
 fn decode_peer(peer: WireguardPeerParsed) -> Option<(String, PeerStatus)> {
-    let mut addresses: Vec<IpAddr> = peer.allowed_ips.iter().flatten().map(|allowed| allowed.ip_addr).collect();
+    let mut addresses: Vec<IpAddr> = peer
+        .allowed_ips
+        .iter()
+        .flatten()
+        .map(|allowed| allowed.ip_addr)
+        .collect();
     addresses.sort_unstable();
     let endpoint = peer.endpoint.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
-    let spec = WireGuardPeer { endpoint, addresses, is_probed: peer.persistent_keepalive.is_some_and(|it| it != 0) };
-    let handshake = peer.last_handshake.and_then(|since: Duration| SystemTime::UNIX_EPOCH.checked_add(since));
-    let (rx_bytes, tx_bytes) = (peer.rx_bytes.unwrap_or(0), peer.tx_bytes.unwrap_or(0));
-    Some((peer.public_key?, PeerStatus { spec, handshake, rx_bytes, tx_bytes }))
+    let spec = WireGuardPeer {
+        endpoint,
+        addresses,
+        is_probed: peer.persistent_keepalive.is_some_and(|it| it != 0),
+    };
+    let handshake = peer
+        .last_handshake
+        .and_then(|since: Duration| SystemTime::UNIX_EPOCH.checked_add(since));
+    let rx_bytes = peer.rx_bytes.unwrap_or(0);
+    let tx_bytes = peer.tx_bytes.unwrap_or(0);
+    Some((
+        peer.public_key?,
+        PeerStatus {
+            spec,
+            handshake,
+            rx_bytes,
+            tx_bytes,
+        },
+    ))
 }

@@ -93,7 +93,10 @@ impl Cgroups {
     /// The cgroup2 hierarchy.
     #[must_use]
     pub fn unified(&self) -> &Hierarchy {
-        self.hierarchies.iter().find(|hierarchy| hierarchy.unified).expect("detect refuses a host without one")
+        self.hierarchies
+            .iter()
+            .find(|hierarchy| hierarchy.unified)
+            .expect("detect refuses a host without one")
     }
 
     /// Creates `cgroup` and its parents in every hierarchy, as a parent of other cgroups. In
@@ -103,7 +106,9 @@ impl Cgroups {
     /// # Errors
     /// A directory cannot be created.
     pub fn ensure(&self, cgroup: &str) -> Result<(), CgroupError> {
-        self.hierarchies.iter().try_for_each(|hierarchy| ensure_in(hierarchy, cgroup))?;
+        self.hierarchies
+            .iter()
+            .try_for_each(|hierarchy| ensure_in(hierarchy, cgroup))?;
         enable_controllers(&self.unified().dir(cgroup));
         Ok(())
     }
@@ -138,7 +143,10 @@ impl Cgroups {
                 return Ok(());
             }
             if began.elapsed() > KILL_TIMEOUT {
-                return Err(CgroupError::Survivors { cgroup: cgroup.to_owned(), pids });
+                return Err(CgroupError::Survivors {
+                    cgroup: cgroup.to_owned(),
+                    pids,
+                });
             }
             for pid in pids {
                 // An error means that the process has exited in the meantime.
@@ -170,12 +178,17 @@ impl Cgroups {
     /// A directory still holds processes.
     pub fn remove(&self, cgroup: &str) -> Result<(), CgroupError> {
         crate::slice::stop(cgroup)?;
-        self.hierarchies.iter().try_for_each(|hierarchy| remove_tree(&hierarchy.dir(cgroup)))
+        self.hierarchies
+            .iter()
+            .try_for_each(|hierarchy| remove_tree(&hierarchy.dir(cgroup)))
     }
 }
 
 fn file(path: &Path, source: io::Error) -> CgroupError {
-    CgroupError::File { path: path.to_owned(), source }
+    CgroupError::File {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// Parses `/proc/PID/mountinfo`, see proc(5). If a hierarchy is mounted twice, the first mount is
@@ -183,17 +196,35 @@ fn file(path: &Path, source: io::Error) -> CgroupError {
 fn decode_mounts(mountinfo: &str) -> Vec<Hierarchy> {
     let mut found: Vec<Hierarchy> = Vec::new();
     for line in mountinfo.lines() {
-        let Some((before, after)) = line.split_once(" - ") else { continue };
-        let Some(mount) = before.split(' ').nth(4) else { continue };
+        let Some((before, after)) = line.split_once(" - ") else {
+            continue;
+        };
+        let Some(mount) = before.split(' ').nth(4) else {
+            continue;
+        };
         let mut after = after.split(' ');
-        let (kind, options) = (after.next().unwrap_or(""), after.nth(1).unwrap_or(""));
+        let kind = after.next().unwrap_or("");
+        let options = after.nth(1).unwrap_or("");
         let (unified, controllers) = match kind {
             "cgroup2" => (true, Vec::new()),
-            "cgroup" => (false, options.split(',').filter(|option| is_controller(option)).map(str::to_owned).collect()),
+            "cgroup" => (
+                false,
+                options
+                    .split(',')
+                    .filter(|option| is_controller(option))
+                    .map(str::to_owned)
+                    .collect(),
+            ),
             _ => continue,
         };
-        let hierarchy = Hierarchy { mount: PathBuf::from(mount), controllers, unified };
-        let known = |other: &Hierarchy| other.unified == unified && other.controllers == hierarchy.controllers;
+        let hierarchy = Hierarchy {
+            mount: PathBuf::from(mount),
+            controllers,
+            unified,
+        };
+        let known = |other: &Hierarchy| {
+            other.unified == unified && other.controllers == hierarchy.controllers
+        };
         if !found.iter().any(known) {
             found.push(hierarchy);
         }
@@ -202,8 +233,10 @@ fn decode_mounts(mountinfo: &str) -> Vec<Hierarchy> {
 }
 
 fn is_controller(option: &str) -> bool {
-    !matches!(option, "rw" | "ro" | "none" | "noprefix" | "clone_children" | "xattr" | "all" | "favordynmods")
-        && (!option.contains('=') || option.starts_with("name="))
+    !matches!(
+        option,
+        "rw" | "ro" | "none" | "noprefix" | "clone_children" | "xattr" | "all" | "favordynmods"
+    ) && (!option.contains('=') || option.starts_with("name="))
 }
 
 fn ensure_in(hierarchy: &Hierarchy, cgroup: &str) -> Result<(), CgroupError> {
@@ -218,7 +251,11 @@ fn ensure_in(hierarchy: &Hierarchy, cgroup: &str) -> Result<(), CgroupError> {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(source) => return Err(file(&dir, source)),
         }
-        if hierarchy.controllers.iter().any(|controller| controller == "cpuset") {
+        if hierarchy
+            .controllers
+            .iter()
+            .any(|controller| controller == "cpuset")
+        {
             inherit_cpuset(&dir)?;
         }
     }
@@ -228,12 +265,16 @@ fn ensure_in(hierarchy: &Hierarchy, cgroup: &str) -> Result<(), CgroupError> {
 /// Enables the controllers one by one. A host may withhold some of them; their limits are then not
 /// enforced.
 fn enable_controllers(dir: &Path) {
-    let Ok(controllers) = fs::read_to_string(dir.join("cgroup.controllers")) else { return };
+    let Ok(controllers) = fs::read_to_string(dir.join("cgroup.controllers")) else {
+        return;
+    };
     // Each write takes the kernel's global cgroup lock, even if it changes nothing.
     let enabled = fs::read_to_string(dir.join("cgroup.subtree_control")).unwrap_or_default();
-    let is_missing = |controller: &&str| enabled.split_ascii_whitespace().all(|it| it != *controller);
+    let is_missing =
+        |controller: &&str| enabled.split_ascii_whitespace().all(|it| it != *controller);
     for controller in controllers.split_ascii_whitespace().filter(is_missing) {
-        if let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}")) {
+        if let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"))
+        {
             tracing::debug!(controller, ?dir, %error, "failed to enable cgroup controller");
         }
     }
@@ -242,12 +283,15 @@ fn enable_controllers(dir: &Path) {
 /// A new cpuset cgroup of version 1 accepts no process until `cpuset.cpus` and `cpuset.mems` are
 /// set.
 fn inherit_cpuset(dir: &Path) -> Result<(), CgroupError> {
-    let Some(parent) = dir.parent() else { return Ok(()) };
+    let Some(parent) = dir.parent() else {
+        return Ok(());
+    };
     for name in ["cpuset.cpus", "cpuset.mems"] {
         let path = dir.join(name);
         let current = fs::read_to_string(&path).map_err(|source| file(&path, source))?;
         if current.trim().is_empty() {
-            let inherited = fs::read_to_string(parent.join(name)).map_err(|source| file(&parent.join(name), source))?;
+            let inherited = fs::read_to_string(parent.join(name))
+                .map_err(|source| file(&parent.join(name), source))?;
             fs::write(&path, inherited.trim()).map_err(|source| file(&path, source))?;
         }
     }
@@ -264,7 +308,9 @@ fn collect_processes(dir: &Path, pids: &mut Vec<i32>) {
 }
 
 fn children(dir: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
+    let Ok(entries) = fs::read_dir(dir) else {
+        return Vec::new();
+    };
     entries
         .flatten()
         .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
@@ -282,7 +328,9 @@ fn remove_tree(dir: &Path) -> Result<(), CgroupError> {
             Ok(()) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             // A killed process leaves the list slightly before it leaves the cgroup.
-            Err(error) if error.raw_os_error() == Some(libc::EBUSY) && began.elapsed() < KILL_TIMEOUT => {
+            Err(error)
+                if error.raw_os_error() == Some(libc::EBUSY) && began.elapsed() < KILL_TIMEOUT =>
+            {
                 std::thread::sleep(POLL_INTERVAL);
             }
             Err(source) => return Err(file(dir, source)),
@@ -302,11 +350,24 @@ mod tests {
             32 29 0:28 / /sys/fs/cgroup/unified rw shared:4 - cgroup2 cgroup2 rw,nsdelegate\n\
             33 29 0:28 / /mnt/again rw - cgroup2 cgroup2 rw\n";
         let found = decode_mounts(text);
-        let mounts: Vec<_> = found.iter().map(|hierarchy| hierarchy.mount.to_str().unwrap()).collect();
-        assert_eq!(mounts, ["/sys/fs/cgroup/cpu", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified"]);
+        let mounts: Vec<_> = found
+            .iter()
+            .map(|hierarchy| hierarchy.mount.to_str().unwrap())
+            .collect();
+        assert_eq!(
+            mounts,
+            [
+                "/sys/fs/cgroup/cpu",
+                "/sys/fs/cgroup/systemd",
+                "/sys/fs/cgroup/unified"
+            ]
+        );
         assert_eq!(found[0].controllers, ["cpu", "cpuacct"]);
         assert_eq!(found[1].controllers, ["name=systemd"]);
         assert!(found[2].unified);
-        assert_eq!(found[2].dir("/skep-a/pods"), Path::new("/sys/fs/cgroup/unified/skep-a/pods"));
+        assert_eq!(
+            found[2].dir("/skep-a/pods"),
+            Path::new("/sys/fs/cgroup/unified/skep-a/pods")
+        );
     }
 }

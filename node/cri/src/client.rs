@@ -62,7 +62,8 @@ impl Error {
             Error::Socket { .. } => false,
             Error::Call(status) => {
                 status.code() == tonic::Code::DeadlineExceeded
-                    || (status.code() == tonic::Code::Cancelled && status.message().contains("Timeout"))
+                    || (status.code() == tonic::Code::Cancelled
+                        && status.message().contains("Timeout"))
             }
         }
     }
@@ -107,18 +108,24 @@ impl Client {
     /// # Errors
     /// The path is not UTF-8, or too long for a unix socket.
     pub fn connect(socket: &Path) -> Result<Self, Error> {
-        let refuse = |reason: &str| Error::Socket { path: socket.to_owned(), reason: reason.to_owned() };
+        let refuse = |reason: &str| Error::Socket {
+            path: socket.to_owned(),
+            reason: reason.to_owned(),
+        };
         let text = socket.to_str().ok_or_else(|| refuse("not UTF-8"))?;
         let path = text.strip_prefix("unix://").unwrap_or(text);
         if path.len() > crate::SOCKET_PATH_LEN_MAX {
-            return Err(refuse("longer than 107 bytes, the limit for the path of a unix socket"));
+            return Err(refuse(
+                "longer than 107 bytes, the limit for the path of a unix socket",
+            ));
         }
         let endpoint = Endpoint::from_shared(format!("unix:{path}"))
             .map_err(|error| refuse(&error.to_string()))?
             .connect_timeout(CONNECT_TIMEOUT);
         let channel = endpoint.connect_lazy();
         Ok(Client {
-            runtime: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            runtime: RuntimeServiceClient::new(channel.clone())
+                .max_decoding_message_size(MESSAGE_BYTES_MAX),
             containers: ContainersClient::new(channel.clone()),
             content: ContentClient::new(channel.clone()),
             leases: LeasesClient::new(channel.clone()),
@@ -161,7 +168,12 @@ pub(crate) async fn observed<T>(
     method: &str,
     call: impl Future<Output = tonic::Result<tonic::Response<T>>>,
 ) -> Result<T, Error> {
-    let span = trace_span!("runtime", otel.kind = "client", otel.name = method, rpc.system = "grpc");
+    let span = trace_span!(
+        "runtime",
+        otel.kind = "client",
+        otel.name = method,
+        rpc.system = "grpc"
+    );
     let began = Instant::now();
     let answer = call.instrument(span).await;
     metrics::observe(name, began.elapsed(), answer.is_ok());

@@ -162,10 +162,25 @@ impl Containerd {
             Some(process) => (process, true),
             None => (start_and_wait(&launch, &client).await?, false),
         };
-        tracing::info!(pid = process.pid(), adopted, socket = ?launch.socket(), "containerd is ready");
+        tracing::info!(
+            pid = process.pid(),
+            adopted,
+            socket = ?launch.socket(),
+            "containerd is ready"
+        );
         let current = Arc::new(Mutex::new(Arc::new(process)));
-        let supervisor = tokio::spawn(supervise(Arc::clone(&launch), Arc::clone(&current), client.clone()));
-        Ok(Containerd { launch, current, client, adopted, supervisor })
+        let supervisor = tokio::spawn(supervise(
+            Arc::clone(&launch),
+            Arc::clone(&current),
+            client.clone(),
+        ));
+        Ok(Containerd {
+            launch,
+            current,
+            client,
+            adopted,
+            supervisor,
+        })
     }
 
     /// A client for this containerd.
@@ -208,10 +223,14 @@ impl Containerd {
         let process = Arc::clone(&self.current.lock());
         let launch = Arc::clone(&self.launch);
         let end = move || {
-            process.terminate(STOP_GRACE).map_err(ContainerdError::Process)?;
+            process
+                .terminate(STOP_GRACE)
+                .map_err(ContainerdError::Process)?;
             launch.end_containers()
         };
-        tokio::task::spawn_blocking(end).await.map_err(|error| ContainerdError::Process(error.into()))?
+        tokio::task::spawn_blocking(end)
+            .await
+            .map_err(|error| ContainerdError::Process(error.into()))?
     }
 
     /// Imports an image archive (an OCI layout or the output of `docker save`), and waits until CRI
@@ -231,8 +250,15 @@ impl Containerd {
     /// # Errors
     /// The CRI call fails.
     pub async fn list_images(&self) -> Result<Vec<String>, ContainerdError> {
-        let answer = self.client.list_images(v1::ListImagesRequest::default()).await?;
-        let mut names: Vec<String> = answer.images.into_iter().flat_map(|image| image.repo_tags).collect();
+        let answer = self
+            .client
+            .list_images(v1::ListImagesRequest::default())
+            .await?;
+        let mut names: Vec<String> = answer
+            .images
+            .into_iter()
+            .flat_map(|image| image.repo_tags)
+            .collect();
         names.sort();
         Ok(names)
     }
@@ -247,11 +273,19 @@ impl Drop for Containerd {
 /// Returns the running containerd if it has the same settings. A containerd with other settings is
 /// stopped first, because two cannot share a directory.
 async fn adopt(launch: &Arc<Launch>, client: &Client) -> Result<Option<Process>, ContainerdError> {
-    let Some(process) = launch.recorded()? else { return Ok(None) };
+    let Some(process) = launch.recorded()? else {
+        return Ok(None);
+    };
     if launch.config_is_current() {
         match wait_ready(launch, client, &process, ADOPT_TIMEOUT).await {
             Ok(()) => return Ok(Some(process)),
-            Err(error) => tracing::warn!(pid = process.pid(), %error, "replacing the containerd of an earlier daemon"),
+            Err(error) => {
+                tracing::warn!(
+                    pid = process.pid(),
+                    %error,
+                    "replacing the containerd of an earlier daemon"
+                )
+            }
         }
     }
     tokio::task::spawn_blocking(move || process.terminate(STOP_GRACE))
@@ -301,8 +335,10 @@ async fn wait_ready(
 
 /// Restarts containerd whenever it exits. The task ends when its [`Containerd`] is dropped.
 async fn supervise(launch: Arc<Launch>, current: Arc<Mutex<Arc<Process>>>, client: Client) {
-    skep_supervisor::supervise("containerd", &CancellationToken::new(), || keep_running(&launch, &current, &client))
-        .await;
+    skep_supervisor::supervise("containerd", &CancellationToken::new(), || {
+        keep_running(&launch, &current, &client)
+    })
+    .await;
 }
 
 async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &Client) {
@@ -319,7 +355,11 @@ async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &C
             tracing::error!(%error, "failed to wait for containerd to exit");
             return;
         }
-        tracing::warn!(pid = process.pid(), tail = launch.log_tail(), "containerd exited; restarting it");
+        tracing::warn!(
+            pid = process.pid(),
+            tail = launch.log_tail(),
+            "containerd exited; restarting it"
+        );
         if began.elapsed() > HEALTHY_AFTER {
             backoff = BACKOFF_MIN;
         }
@@ -332,7 +372,10 @@ async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &C
                     break;
                 }
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, "failed to start containerd; retrying");
+                    tracing::error!(
+                        error = &error as &dyn std::error::Error,
+                        "failed to start containerd; retrying"
+                    );
                 }
             }
         }
@@ -342,7 +385,8 @@ async fn keep_running(launch: &Launch, current: &Mutex<Arc<Process>>, client: &C
 async fn rotate_log(log: &Path) -> std::convert::Infallible {
     loop {
         let path = log.to_owned();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || launch::rotate_log(&path)).await {
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || launch::rotate_log(&path)).await
+        {
             tracing::warn!(?log, %error, "failed to rotate containerd's log");
         }
         tokio::time::sleep(LOG_CHECK_INTERVAL).await;
@@ -357,7 +401,9 @@ async fn rotate_log(log: &Path) -> std::convert::Infallible {
 /// Some processes do not exit, or something cannot be removed.
 pub fn kill_all(state_dir: &Path, cgroup: &str) -> Result<(), ContainerdError> {
     if let Some(process) = launch::recorded(state_dir)? {
-        process.terminate(STOP_GRACE).map_err(ContainerdError::Process)?;
+        process
+            .terminate(STOP_GRACE)
+            .map_err(ContainerdError::Process)?;
     }
     let cgroups = Cgroups::detect()?;
     cgroups.kill(cgroup)?;

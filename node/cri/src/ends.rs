@@ -18,14 +18,21 @@ impl Client {
     /// The runtime has no events, or the connection broke.
     pub async fn follow_ends(&self, on_end: impl Fn() + Sync) -> Result<(), Error> {
         let followed = match self.follow_cri(&on_end).await {
-            Err(status) if status.code() == Code::Unimplemented => self.follow_containerd(&on_end).await,
+            Err(status) if status.code() == Code::Unimplemented => {
+                self.follow_containerd(&on_end).await
+            }
             followed => followed,
         };
         Ok(followed.map_err(Box::new)?)
     }
 
     async fn follow_cri(&self, on_end: impl Fn()) -> Result<(), Status> {
-        let mut events = self.runtime.clone().get_container_events(GetEventsRequest {}).await?.into_inner();
+        let mut events = self
+            .runtime
+            .clone()
+            .get_container_events(GetEventsRequest {})
+            .await?
+            .into_inner();
         while let Some(event) = events.message().await? {
             if event.container_event_type() == ContainerEventType::ContainerStoppedEvent {
                 on_end();
@@ -35,7 +42,9 @@ impl Client {
     }
 
     async fn follow_containerd(&self, on_end: impl Fn()) -> Result<(), Status> {
-        let request = SubscribeRequest { filters: vec![DELETED_TASKS.to_owned()] };
+        let request = SubscribeRequest {
+            filters: vec![DELETED_TASKS.to_owned()],
+        };
         let mut events = self.events.clone().subscribe(request).await?.into_inner();
         while events.message().await?.is_some() {
             on_end();

@@ -15,7 +15,10 @@ use nix::mount::{MsFlags, mount};
 /// `/proc` is not readable.
 pub fn mounts_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mountinfo = fs::read("/proc/self/mountinfo")?;
-    let points = mountinfo.split(|byte| *byte == b'\n').rev().filter_map(point);
+    let points = mountinfo
+        .split(|byte| *byte == b'\n')
+        .rev()
+        .filter_map(point);
     Ok(points.filter(|point| point.starts_with(dir)).collect())
 }
 
@@ -36,12 +39,24 @@ pub fn make_shared(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     match mounts_below(&dir)?.as_slice() {
-        [] => mount(Some(&dir), &dir, None::<&str>, MsFlags::MS_BIND, None::<&str>)?,
+        [] => mount(
+            Some(&dir),
+            &dir,
+            None::<&str>,
+            MsFlags::MS_BIND,
+            None::<&str>,
+        )?,
         // It was mounted on itself before, or is a file system of its own.
         mounts if mounts.contains(&dir) => {}
         _ => return Err(io::Error::other("something is mounted in it already")),
     }
-    mount(None::<&str>, &dir, None::<&str>, MsFlags::MS_SHARED, None::<&str>)?;
+    mount(
+        None::<&str>,
+        &dir,
+        None::<&str>,
+        MsFlags::MS_SHARED,
+        None::<&str>,
+    )?;
     Ok(())
 }
 
@@ -60,11 +75,15 @@ fn is_shared_or_slave(mountinfo: &[u8], path: &Path) -> bool {
         let fields: Vec<_> = line.split(|byte| *byte == b' ').collect();
         let point = decode_octal(fields.get(4)?);
         let mut propagation = fields.iter().skip(6).take_while(|field| **field != b"-");
-        let receives = propagation.any(|field| field.starts_with(b"shared:") || field.starts_with(b"master:"));
-        path.starts_with(OsStr::from_bytes(&point)).then_some((point.len(), receives))
+        let receives =
+            propagation.any(|field| field.starts_with(b"shared:") || field.starts_with(b"master:"));
+        path.starts_with(OsStr::from_bytes(&point))
+            .then_some((point.len(), receives))
     });
     // Of several mounts at one point, the last covers the others.
-    mounts.max_by_key(|(len, _)| *len).is_some_and(|(_, receives)| receives)
+    mounts
+        .max_by_key(|(len, _)| *len)
+        .is_some_and(|(_, receives)| receives)
 }
 
 /// mountinfo escapes space, tab, newline and backslash as `\` and three octal digits.
@@ -72,10 +91,16 @@ fn decode_octal(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&byte, after)) = rest.split_first() {
-        let digits = after.get(..3).filter(|digits| digits.iter().all(|digit| (b'0'..=b'7').contains(digit)));
+        let digits = after
+            .get(..3)
+            .filter(|digits| digits.iter().all(|digit| (b'0'..=b'7').contains(digit)));
         match digits {
             Some(digits) if byte == b'\\' => {
-                out.push(digits.iter().fold(0u8, |value, digit| (value << 3) | (digit - b'0')));
+                out.push(
+                    digits
+                        .iter()
+                        .fold(0u8, |value, digit| (value << 3) | (digit - b'0')),
+                );
                 rest = &after[3..];
             }
             _ => {
@@ -97,8 +122,17 @@ mod tests {
             29 28 0:5 / /run rw,nosuid shared:5 - tmpfs none rw\n\
             30 29 0:6 / /run/user rw - tmpfs none rw\n\
             31 30 0:7 / /run/user rw master:5 propagate_from:2 - tmpfs none rw\n";
-        for (path, expected) in [("/", false), ("/runs", false), ("/run/x", true), ("/run/user/0", true)] {
-            assert_eq!(is_shared_or_slave(mountinfo, Path::new(path)), expected, "{path}");
+        for (path, expected) in [
+            ("/", false),
+            ("/runs", false),
+            ("/run/x", true),
+            ("/run/user/0", true),
+        ] {
+            assert_eq!(
+                is_shared_or_slave(mountinfo, Path::new(path)),
+                expected,
+                "{path}"
+            );
         }
     }
 

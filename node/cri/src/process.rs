@@ -30,12 +30,18 @@ impl Identity {
             Err(error) => return Err(error),
         };
         let Some((state, start_ticks)) = decode_stat(&stat) else {
-            return Err(io::Error::other(format!("/proc/{pid}/stat has an unknown format")));
+            return Err(io::Error::other(format!(
+                "/proc/{pid}/stat has an unknown format"
+            )));
         };
         if matches!(state, "Z" | "X") {
             return Ok(None);
         }
-        Ok(Some(Identity { pid, start_ticks, boot_id: boot_id()? }))
+        Ok(Some(Identity {
+            pid,
+            start_ticks,
+            boot_id: boot_id()?,
+        }))
     }
 }
 
@@ -53,7 +59,9 @@ fn decode_stat(stat: &str) -> Option<(&str, u64)> {
 }
 
 fn boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
+        .trim()
+        .to_owned())
 }
 
 /// A handle (pidfd) for one process, running or exited.
@@ -79,7 +87,10 @@ impl Process {
         if Identity::of(identity.pid)?.as_ref() != Some(identity) {
             return Ok(None);
         }
-        Ok(Some(Process { identity: identity.clone(), fd }))
+        Ok(Some(Process {
+            identity: identity.clone(),
+            fd,
+        }))
     }
 
     pub(crate) fn pid(&self) -> i32 {
@@ -95,7 +106,13 @@ impl Process {
         // SAFETY: the descriptor is a pidfd held by self; a null siginfo is allowed and means
         // kill(2)'s.
         let result = unsafe {
-            libc::syscall(libc::SYS_pidfd_send_signal, self.fd.as_raw_fd(), signal as i32, std::ptr::null::<u8>(), 0)
+            libc::syscall(
+                libc::SYS_pidfd_send_signal,
+                self.fd.as_raw_fd(),
+                signal as i32,
+                std::ptr::null::<u8>(),
+                0,
+            )
         };
         if result == 0 {
             return Ok(());
@@ -133,7 +150,10 @@ impl Process {
         if self.wait_exit(grace)? {
             return Ok(());
         }
-        Err(io::Error::other(format!("process {} survived SIGKILL", self.pid())))
+        Err(io::Error::other(format!(
+            "process {} survived SIGKILL",
+            self.pid()
+        )))
     }
 
     fn reap(&self) {
@@ -145,7 +165,11 @@ impl Process {
 fn poll_readable(fd: BorrowedFd<'_>, timeout: Duration) -> io::Result<bool> {
     let timeout_ms = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
     loop {
-        let mut entry = libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        let mut entry = libc::pollfd {
+            fd: fd.as_raw_fd(),
+            events: libc::POLLIN,
+            revents: 0,
+        };
         // SAFETY: one entry, which lives on this frame for the length of the call.
         let ready = unsafe { libc::poll(&raw mut entry, 1, timeout_ms) };
         if ready >= 0 {
@@ -163,13 +187,18 @@ fn poll_readable(fd: BorrowedFd<'_>, timeout: Duration) -> io::Result<bool> {
 #[must_use]
 pub fn has_sys_resource() -> bool {
     const CAP_SYS_RESOURCE: u32 = 24;
-    has_capability(&fs::read_to_string("/proc/self/status").unwrap_or_default(), CAP_SYS_RESOURCE)
+    has_capability(
+        &fs::read_to_string("/proc/self/status").unwrap_or_default(),
+        CAP_SYS_RESOURCE,
+    )
 }
 
 /// Whether this capability is set in `CapEff` of `/proc/PID/status`, see capabilities(7).
 fn has_capability(status: &str, bit: u32) -> bool {
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let set = effective.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0);
+    let set = effective
+        .and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok())
+        .unwrap_or(0);
     set & (1 << bit) != 0
 }
 
@@ -194,11 +223,17 @@ mod tests {
     #[test]
     #[expect(clippy::zombie_processes, reason = "what is tested reaps it")]
     fn a_process_ends_and_its_identity_with_it() {
-        let child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+        let child = std::process::Command::new("sleep")
+            .arg("600")
+            .spawn()
+            .unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         let identity = Identity::of(pid).unwrap().unwrap();
         let process = Process::open(&identity).unwrap().unwrap();
-        let stranger = Identity { start_ticks: identity.start_ticks + 1, ..identity.clone() };
+        let stranger = Identity {
+            start_ticks: identity.start_ticks + 1,
+            ..identity.clone()
+        };
         assert!(Process::open(&stranger).unwrap().is_none());
         process.terminate(Duration::from_secs(10)).unwrap();
         assert!(Process::open(&identity).unwrap().is_none());

@@ -46,9 +46,13 @@ impl Client {
     ) -> Result<v1::PullImageResponse, Error> {
         let runtime = self.version(v1::VersionRequest::default()).await?;
         let version = runtime.runtime_version.trim_start_matches('v');
-        let (mut request, mut images) = (Request::new(request), self.image.clone());
+        let mut request = Request::new(request);
+        let mut images = self.image.clone();
         let pull = async {
-            if runtime.runtime_name != "containerd" || !version.starts_with("1.6.") || progress_timeout.is_zero() {
+            if runtime.runtime_name != "containerd"
+                || !version.starts_with("1.6.")
+                || progress_timeout.is_zero()
+            {
                 return images.pull_image(request).await;
             }
             let lease = Lease::create(self).await?;
@@ -67,22 +71,54 @@ impl Client {
 
 impl Lease {
     async fn create(client: &Client) -> Result<Self, Status> {
-        let lease = Self { client: client.clone(), id: format!("skep-pull-{:016x}", rand::random::<u64>()) };
+        let lease = Self {
+            client: client.clone(),
+            id: format!("skep-pull-{:016x}", rand::random::<u64>()),
+        };
         let expiry = jiff::Timestamp::now().plus(LEASE_TTL);
-        let labels = HashMap::from([("containerd.io/gc.expire".to_owned(), format!("{expiry:.0}"))]);
-        client.leases.clone().create(in_namespace(leases::CreateRequest { id: lease.id.clone(), labels })).await?;
+        let labels =
+            HashMap::from([("containerd.io/gc.expire".to_owned(), format!("{expiry:.0}"))]);
+        client
+            .leases
+            .clone()
+            .create(in_namespace(leases::CreateRequest {
+                id: lease.id.clone(),
+                labels,
+            }))
+            .await?;
         Ok(lease)
     }
 
     async fn progress(&self) -> Option<Progress> {
-        let request = in_namespace(leases::Lease { id: self.id.clone() });
-        let resources = self.client.leases.clone().list_resources(request).await.ok()?.into_inner().resources;
-        let mut progress = Progress { resources: resources.len(), downloads: Vec::new() };
+        let request = in_namespace(leases::Lease {
+            id: self.id.clone(),
+        });
+        let resources = self
+            .client
+            .leases
+            .clone()
+            .list_resources(request)
+            .await
+            .ok()?
+            .into_inner()
+            .resources;
+        let mut progress = Progress {
+            resources: resources.len(),
+            downloads: Vec::new(),
+        };
         for resource in resources {
             if resource.r#type == "ingests" {
-                let status =
-                    self.client.content.clone().status(in_namespace(StatusRequest { r#ref: resource.id })).await;
-                progress.downloads.extend(status.ok().and_then(|status| Some(status.into_inner().status?.offset)));
+                let status = self
+                    .client
+                    .content
+                    .clone()
+                    .status(in_namespace(StatusRequest { r#ref: resource.id }))
+                    .await;
+                progress.downloads.extend(
+                    status
+                        .ok()
+                        .and_then(|status| Some(status.into_inner().status?.offset)),
+                );
             }
         }
         Some(progress)
@@ -91,20 +127,29 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let (mut leases, id) = (self.client.leases.clone(), std::mem::take(&mut self.id));
+        let mut leases = self.client.leases.clone();
+        let id = std::mem::take(&mut self.id);
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             // If this fails, the lease expires.
-            runtime.spawn(async move { leases.delete(in_namespace(leases::Lease { id })).await.is_ok() });
+            runtime.spawn(async move {
+                leases
+                    .delete(in_namespace(leases::Lease { id }))
+                    .await
+                    .is_ok()
+            });
         }
     }
 }
 
 /// Returns when a pull has waited for the registry for `timeout`.
 async fn stalled<F: Future<Output = Option<Progress>>>(observe: impl Fn() -> F, timeout: Duration) {
-    let (mut last, mut since) = (Progress::default(), Instant::now());
+    let mut last = Progress::default();
+    let mut since = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(progress) = observe().await else { continue };
+        let Some(progress) = observe().await else {
+            continue;
+        };
         // The pull unpacks layers, or waits for those that another pull downloads.
         let is_local = progress.resources > 0 && progress.downloads.is_empty();
         if is_local || progress != last {
@@ -124,13 +169,27 @@ mod tests {
         let ends = async |resources, downloads: fn(i64) -> Vec<i64>| {
             let began = Instant::now();
             let observe = || async {
-                Some(Progress { resources, downloads: downloads(began.elapsed().as_secs().cast_signed()) })
+                Some(Progress {
+                    resources,
+                    downloads: downloads(began.elapsed().as_secs().cast_signed()),
+                })
             };
-            tokio::time::timeout(Duration::from_secs(600), stalled(observe, Duration::from_secs(60))).await.is_ok()
+            tokio::time::timeout(
+                Duration::from_secs(600),
+                stalled(observe, Duration::from_secs(60)),
+            )
+            .await
+            .is_ok()
         };
         assert!(ends(0, |_| vec![]).await, "no manifest arrives");
-        assert!(ends(3, |seconds| vec![seconds.min(100)]).await, "a download stops");
-        assert!(!ends(3, |seconds| vec![0, seconds / 50]).await, "a download is slow");
+        assert!(
+            ends(3, |seconds| vec![seconds.min(100)]).await,
+            "a download stops"
+        );
+        assert!(
+            !ends(3, |seconds| vec![0, seconds / 50]).await,
+            "a download is slow"
+        );
         assert!(!ends(3, |_| vec![]).await, "a layer is being unpacked");
     }
 }

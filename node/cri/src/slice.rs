@@ -9,8 +9,12 @@ use std::process::Command;
 use crate::cgroup::CgroupError;
 
 const SUFFIX: &str = ".slice";
-const MANAGER: [&str; 4] =
-    ["call", "org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"];
+const MANAGER: [&str; 4] = [
+    "call",
+    "org.freedesktop.systemd1",
+    "/org/freedesktop/systemd1",
+    "org.freedesktop.systemd1.Manager",
+];
 
 /// The cgroup driver. The node and its runtime must agree on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -35,7 +39,11 @@ impl CgroupDriver {
     /// The driver that names cgroups like this one.
     #[must_use]
     pub fn of(cgroup: &str) -> Self {
-        if cgroup.ends_with(SUFFIX) { Self::Systemd } else { Self::Cgroupfs }
+        if cgroup.ends_with(SUFFIX) {
+            Self::Systemd
+        } else {
+            Self::Cgroupfs
+        }
     }
 
     /// The cgroup with everything that a node runs, from the root of each hierarchy.
@@ -75,12 +83,29 @@ pub fn container_cgroup(pod: &str, runtime: &str, id: &str) -> String {
 /// # Errors
 /// systemd rejects the request, or is not running.
 pub fn ensure_slice(cgroup: &str, properties: &[(&str, u64)]) -> Result<(), CgroupError> {
-    let each = properties.iter().flat_map(|(name, value)| [(*name).to_owned(), "t".to_owned(), value.to_string()]);
-    let list: Vec<String> = std::iter::once(properties.len().to_string()).chain(each).collect();
+    let each = properties
+        .iter()
+        .flat_map(|(name, value)| [(*name).to_owned(), "t".to_owned(), value.to_string()]);
+    let list: Vec<String> = std::iter::once(properties.len().to_string())
+        .chain(each)
+        .collect();
     let list: Vec<&str> = list.iter().map(String::as_str).collect();
     let unit = unit(cgroup);
-    call(unit, &[&["StartTransientUnit", "ssa(sv)a(sa(sv))", unit, "replace"], &list[..], &["0"]].concat())
-        .or_else(|_exists| call(unit, &[&["SetUnitProperties", "sba(sv)", unit, "true"], &list[..]].concat()))
+    call(
+        unit,
+        &[
+            &["StartTransientUnit", "ssa(sv)a(sa(sv))", unit, "replace"],
+            &list[..],
+            &["0"],
+        ]
+        .concat(),
+    )
+    .or_else(|_exists| {
+        call(
+            unit,
+            &[&["SetUnitProperties", "sba(sv)", unit, "true"], &list[..]].concat(),
+        )
+    })
 }
 
 /// Stops a slice and its descendants through systemd. Does nothing for other cgroups.
@@ -89,7 +114,12 @@ pub(crate) fn stop(cgroup: &str) -> Result<(), CgroupError> {
         return Ok(());
     }
     // Unlike busctl, this also works on a machine without D-Bus.
-    run(unit(cgroup), "systemctl", &["stop", "--no-block", unit(cgroup)]).or_else(|error| match &error {
+    run(
+        unit(cgroup),
+        "systemctl",
+        &["stop", "--no-block", unit(cgroup)],
+    )
+    .or_else(|error| match &error {
         CgroupError::Systemd { reason, .. } if reason.contains("not loaded") => Ok(()),
         _ => Err(error),
     })
@@ -111,13 +141,18 @@ fn call(unit: &str, arguments: &[&str]) -> Result<(), CgroupError> {
 }
 
 fn run(unit: &str, binary: &str, arguments: &[&str]) -> Result<(), CgroupError> {
-    let failed = |reason: String| CgroupError::Systemd { unit: unit.to_owned(), reason };
+    let failed = |reason: String| CgroupError::Systemd {
+        unit: unit.to_owned(),
+        reason,
+    };
     let output = Command::new(binary).args(arguments).output();
     let output = output.map_err(|error| failed(format!("{binary}: {error}")))?;
     if output.status.success() {
         Ok(())
     } else {
-        Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
+        Err(failed(
+            String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        ))
     }
 }
 
@@ -127,8 +162,13 @@ mod tests {
 
     #[test]
     fn each_driver_names_cgroups_as_its_runtimes_do() {
-        let pod = |driver: CgroupDriver| child_cgroup(&child_cgroup(&driver.node_cgroup("n-1"), "pods"), "poda-b");
-        assert_eq!(container_cgroup(&pod(CgroupDriver::Cgroupfs), "containerd", "c"), "/skep-n-1/pods/poda-b/c");
+        let pod = |driver: CgroupDriver| {
+            child_cgroup(&child_cgroup(&driver.node_cgroup("n-1"), "pods"), "poda-b")
+        };
+        assert_eq!(
+            container_cgroup(&pod(CgroupDriver::Cgroupfs), "containerd", "c"),
+            "/skep-n-1/pods/poda-b/c"
+        );
         assert_eq!(
             container_cgroup(&pod(CgroupDriver::Systemd), "cri-o", "c"),
             "/skep.slice/skep-n_1.slice/skep-n_1-pods.slice/skep-n_1-pods-poda_b.slice/crio-c.scope"

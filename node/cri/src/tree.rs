@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{
-    AtFlags, Gid, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, chownat, openat2, renameat, seek, statvfs, unlinkat,
+    AtFlags, Gid, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, chownat, openat2, renameat, seek,
+    statvfs, unlinkat,
 };
 use rustix::io::Errno;
 
@@ -70,7 +71,10 @@ struct Frame {
 /// # Errors
 /// `visit` or a file system call fails. `Interrupted` if a directory was moved meanwhile.
 /// `InvalidData` if the tree is too deep.
-pub fn walk_tree(root: &Path, mut visit: impl FnMut(&TreeEntry<'_>) -> io::Result<()>) -> io::Result<()> {
+pub fn walk_tree(
+    root: &Path,
+    mut visit: impl FnMut(&TreeEntry<'_>) -> io::Result<()>,
+) -> io::Result<()> {
     walk(root, Mounts::Skip, &mut visit)
 }
 
@@ -79,10 +83,15 @@ pub fn walk_tree(root: &Path, mut visit: impl FnMut(&TreeEntry<'_>) -> io::Resul
 /// # Errors
 /// A file system call fails.
 pub fn tree_usage(root: &Path) -> io::Result<TreeUsage> {
-    let (mut blocks, mut inodes) = (0.0_f64, 0.0_f64);
+    let mut blocks = 0.0_f64;
+    let mut inodes = 0.0_f64;
     let walked = walk_tree(root, |TreeEntry { metadata, .. }| {
         // Each hard link counts a share of the file, so that no set of inodes is needed.
-        let names = if metadata.is_dir() { 1.0 } else { metadata.nlink().max(1) as f64 };
+        let names = if metadata.is_dir() {
+            1.0
+        } else {
+            metadata.nlink().max(1) as f64
+        };
         blocks += metadata.blocks() as f64 / names;
         inodes += 1.0 / names;
         Ok(())
@@ -91,12 +100,21 @@ pub fn tree_usage(root: &Path) -> io::Result<TreeUsage> {
         // Use the upper bound: a pod must not hide its usage from eviction.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             let all = statvfs(root)?;
-            let bytes = all.f_blocks.saturating_sub(all.f_bfree).saturating_mul(all.f_frsize);
-            Ok(TreeUsage { bytes, inodes: all.f_files.saturating_sub(all.f_ffree) })
+            let bytes = all
+                .f_blocks
+                .saturating_sub(all.f_bfree)
+                .saturating_mul(all.f_frsize);
+            Ok(TreeUsage {
+                bytes,
+                inodes: all.f_files.saturating_sub(all.f_ffree),
+            })
         }
         Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
         // The unit does not depend on the file system: stat(2).
-        _ => Ok(TreeUsage { bytes: (blocks * 512.0).round() as u64, inodes: inodes.round() as u64 }),
+        _ => Ok(TreeUsage {
+            bytes: (blocks * 512.0).round() as u64,
+            inodes: inodes.round() as u64,
+        }),
     }
 }
 
@@ -106,9 +124,14 @@ pub fn tree_usage(root: &Path) -> io::Result<TreeUsage> {
 /// An unmount or a removal fails.
 pub fn remove_tree(root: &Path) -> io::Result<()> {
     loop {
-        let (mut has_removed, mut is_left) = (false, false);
+        let mut has_removed = false;
+        let mut is_left = false;
         let walked = walk(root, Mounts::Detach, &mut |entry| {
-            let flags = if entry.metadata.is_dir() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+            let flags = if entry.metadata.is_dir() {
+                AtFlags::REMOVEDIR
+            } else {
+                AtFlags::empty()
+            };
             match unlinkat(entry.parent, entry.name, flags) {
                 Ok(()) | Err(Errno::NOENT) => has_removed = true,
                 // On some file systems, a removal shifts the offsets of the other entries.
@@ -118,7 +141,9 @@ pub fn remove_tree(root: &Path) -> io::Result<()> {
             Ok(())
         });
         match walked {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !root.exists() => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !root.exists() => {
+                return Ok(());
+            }
             Ok(()) if is_left && has_removed => {}
             Ok(()) if is_left => return Err(Errno::NOTEMPTY.into()),
             ended => return ended,
@@ -132,7 +157,13 @@ impl TreeEntry<'_> {
     /// # Errors
     /// `chown(2)` fails.
     pub fn set_group(&self, group: u32) -> io::Result<()> {
-        Ok(chownat(self.file, c"", None, Some(Gid::from_raw_unchecked(group)), AtFlags::EMPTY_PATH)?)
+        Ok(chownat(
+            self.file,
+            c"",
+            None,
+            Some(Gid::from_raw_unchecked(group)),
+            AtFlags::EMPTY_PATH,
+        )?)
     }
 
     /// Changes the permissions. A link has none, and stays as it is.
@@ -150,9 +181,16 @@ impl TreeEntry<'_> {
 type Visit<'a> = &'a mut dyn FnMut(&TreeEntry<'_>) -> io::Result<()>;
 
 fn walk(root: &Path, mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
-    let (Some(parent), Some(name)) = (root.parent(), root.file_name()) else { return Err(Errno::INVAL.into()) };
-    let (parent, name) = (Path::new(".").join(parent), CString::new(name.as_bytes())?);
-    let parent = File::from(rustix::fs::open(&parent, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+    let (Some(parent), Some(name)) = (root.parent(), root.file_name()) else {
+        return Err(Errno::INVAL.into());
+    };
+    let parent = Path::new(".").join(parent);
+    let name = CString::new(name.as_bytes())?;
+    let parent = File::from(rustix::fs::open(
+        &parent,
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?);
     let file = match mounts {
         Mounts::Skip => open(&parent, &name, OFlags::PATH, ResolveFlags::empty())?,
         Mounts::Detach => open_entry(&parent, &name, mounts)?.ok_or(io::ErrorKind::NotFound)?,
@@ -161,20 +199,32 @@ fn walk(root: &Path, mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
     if metadata.is_dir() {
         walk_below(&file, mounts, visit)?;
     }
-    visit(&TreeEntry { parent: &parent, name: &name, file: &file, metadata: &metadata })
+    visit(&TreeEntry {
+        parent: &parent,
+        name: &name,
+        file: &file,
+        metadata: &metadata,
+    })
 }
 
 fn walk_below(root: &File, mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
-    let (mut dir, root_id) = (open_dir(root, c".")?, id(&root.metadata()?));
+    let mut dir = open_dir(root, c".")?;
+    let root_id = id(&root.metadata()?);
     let mut frames = Vec::<Frame>::new();
     loop {
-        let subdirectory = scan(&dir, mounts, |entry| match (entry.metadata.is_dir(), mounts) {
-            (false, _) => visit(entry).map(|()| None),
-            (true, _) if frames.len() < DIRECTORY_DEPTH_MAX => open_dir(entry.file, c".").map(Some),
-            (true, Mounts::Detach) => move_up(entry, root).map(|()| None),
-            (true, Mounts::Skip) => {
-                let why = format!("directories are nested more than {DIRECTORY_DEPTH_MAX} levels deep");
-                Err(io::Error::new(io::ErrorKind::InvalidData, why))
+        let subdirectory = scan(&dir, mounts, |entry| {
+            match (entry.metadata.is_dir(), mounts) {
+                (false, _) => visit(entry).map(|()| None),
+                (true, _) if frames.len() < DIRECTORY_DEPTH_MAX => {
+                    open_dir(entry.file, c".").map(Some)
+                }
+                (true, Mounts::Detach) => move_up(entry, root).map(|()| None),
+                (true, Mounts::Skip) => {
+                    let why = format!(
+                        "directories are nested more than {DIRECTORY_DEPTH_MAX} levels deep"
+                    );
+                    Err(io::Error::new(io::ErrorKind::InvalidData, why))
+                }
             }
         })?;
         if let Some((child, frame)) = subdirectory {
@@ -182,14 +232,25 @@ fn walk_below(root: &File, mounts: Mounts, visit: Visit<'_>) -> io::Result<()> {
             dir = child;
             continue;
         }
-        let Some(frame) = frames.pop() else { return Ok(()) };
-        let (parent, metadata) = (open_dir(&dir, c"..")?, dir.metadata()?);
+        let Some(frame) = frames.pop() else {
+            return Ok(());
+        };
+        let parent = open_dir(&dir, c"..")?;
+        let metadata = dir.metadata()?;
         // If a directory was moved, `..` leads elsewhere. The walk must not pass the root then.
         let reached = id(&parent.metadata()?);
         if frame.parent != reached || (reached == root_id) != frames.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::Interrupted, "a directory was moved during the walk"));
+            return Err(io::Error::new(
+                io::ErrorKind::Interrupted,
+                "a directory was moved during the walk",
+            ));
         }
-        visit(&TreeEntry { parent: &parent, name: &frame.name, file: &dir, metadata: &metadata })?;
+        visit(&TreeEntry {
+            parent: &parent,
+            name: &frame.name,
+            file: &dir,
+            metadata: &metadata,
+        })?;
         seek(&parent, SeekFrom::Start(frame.resume_at))?;
         dir = parent;
     }
@@ -219,10 +280,25 @@ fn scan<T>(
         if name == c"." || name == c".." {
             continue;
         }
-        let Some(file) = open_entry(dir, name, mounts)? else { continue };
-        if let Some(picked) = pick(&TreeEntry { parent: dir, name, file: &file, metadata: &file.metadata()? })? {
-            let (parent, resume_at) = (id(&dir.metadata()?), entry.next_entry_cookie());
-            return Ok(Some((picked, Frame { parent, name: name.to_owned(), resume_at })));
+        let Some(file) = open_entry(dir, name, mounts)? else {
+            continue;
+        };
+        if let Some(picked) = pick(&TreeEntry {
+            parent: dir,
+            name,
+            file: &file,
+            metadata: &file.metadata()?,
+        })? {
+            let parent = id(&dir.metadata()?);
+            let resume_at = entry.next_entry_cookie();
+            return Ok(Some((
+                picked,
+                Frame {
+                    parent,
+                    name: name.to_owned(),
+                    resume_at,
+                },
+            )));
         }
     }
     Ok(None)
@@ -244,11 +320,23 @@ fn open_entry(dir: &File, name: &CStr, mounts: Mounts) -> io::Result<Option<File
 }
 
 fn open_dir(dir: &File, name: &CStr) -> io::Result<File> {
-    Ok(open(dir, name, OFlags::RDONLY | OFlags::DIRECTORY, ResolveFlags::NO_XDEV)?)
+    Ok(open(
+        dir,
+        name,
+        OFlags::RDONLY | OFlags::DIRECTORY,
+        ResolveFlags::NO_XDEV,
+    )?)
 }
 
 fn open(dir: impl AsFd, name: &CStr, flags: OFlags, resolve: ResolveFlags) -> Result<File, Errno> {
-    openat2(dir, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), resolve).map(File::from)
+    openat2(
+        dir,
+        name,
+        flags | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+        resolve,
+    )
+    .map(File::from)
 }
 
 fn path_of(file: &File) -> PathBuf {
@@ -280,16 +368,34 @@ mod tests {
 
     #[test]
     fn trees_of_any_depth_are_removed_and_never_count_as_smaller() {
-        for depth in [0, DIRECTORY_DEPTH_MAX, DIRECTORY_DEPTH_MAX + 1, 3 * DIRECTORY_DEPTH_MAX] {
+        for depth in [
+            0,
+            DIRECTORY_DEPTH_MAX,
+            DIRECTORY_DEPTH_MAX + 1,
+            3 * DIRECTORY_DEPTH_MAX,
+        ] {
             let dir = tempfile::tempdir().unwrap();
             let root = dir.path().join("root");
             chain(&root, depth);
-            assert_eq!(walk_tree(&root, |_| Ok(())).is_ok(), depth <= DIRECTORY_DEPTH_MAX);
-            let walk = || (tree_usage(&root).unwrap().inodes, remove_tree(&root).unwrap());
+            assert_eq!(
+                walk_tree(&root, |_| Ok(())).is_ok(),
+                depth <= DIRECTORY_DEPTH_MAX
+            );
+            let walk = || {
+                (
+                    tree_usage(&root).unwrap().inodes,
+                    remove_tree(&root).unwrap(),
+                )
+            };
             let small = std::thread::Builder::new().stack_size(128 << 10);
-            let (inodes, ()) = std::thread::scope(|scope| small.spawn_scoped(scope, walk).unwrap().join().unwrap());
+            let (inodes, ()) = std::thread::scope(|scope| {
+                small.spawn_scoped(scope, walk).unwrap().join().unwrap()
+            });
             let exact = 3 * depth as u64 + 1;
-            assert!(inodes == exact || (depth > DIRECTORY_DEPTH_MAX && inodes > exact), "{inodes} at {depth}");
+            assert!(
+                inodes == exact || (depth > DIRECTORY_DEPTH_MAX && inodes > exact),
+                "{inodes} at {depth}"
+            );
             assert!(!root.exists());
             remove_tree(&root).unwrap();
         }
@@ -309,11 +415,21 @@ mod tests {
         chain(&outside, 1);
         fs::create_dir_all(root.join("mounted")).unwrap();
         std::os::unix::fs::symlink(&outside, root.join("link")).unwrap();
-        mount(Some(&outside), &root.join("mounted"), None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
+        mount(
+            Some(&outside),
+            &root.join("mounted"),
+            None::<&str>,
+            MsFlags::MS_BIND,
+            None::<&str>,
+        )
+        .unwrap();
         let usage = tree_usage(&root);
         remove_tree(&root).unwrap();
         assert_eq!(usage.unwrap().inodes, 2);
-        assert_eq!((root.exists(), tree_usage(&outside).unwrap().inodes), (false, 4));
+        assert_eq!(
+            (root.exists(), tree_usage(&outside).unwrap().inodes),
+            (false, 4)
+        );
     }
 
     #[test]
@@ -326,6 +442,9 @@ mod tests {
             visited.push(entry.name.to_owned());
             fs::rename(root.join("a/b"), root.join("b"))
         });
-        assert_eq!((walked.unwrap_err().kind(), visited), (io::ErrorKind::Interrupted, vec![c"c".to_owned()]));
+        assert_eq!(
+            (walked.unwrap_err().kind(), visited),
+            (io::ErrorKind::Interrupted, vec![c"c".to_owned()])
+        );
     }
 }

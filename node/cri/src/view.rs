@@ -27,7 +27,10 @@ struct ImageInfo {
 
 pub(crate) fn in_namespace<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert("containerd-namespace", tonic::metadata::MetadataValue::from_static(NAMESPACE));
+    request.metadata_mut().insert(
+        "containerd-namespace",
+        tonic::metadata::MetadataValue::from_static(NAMESPACE),
+    );
     request
 }
 
@@ -38,14 +41,32 @@ impl Client {
     /// The runtime is not containerd, or has no such image.
     pub async fn view_image(&self, image: &str, key: &str) -> Result<Vec<Mount>, Error> {
         let mut snapshots = self.snapshots.clone();
-        let request = MountsRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.to_owned() };
+        let request = MountsRequest {
+            snapshotter: SNAPSHOTTER.to_owned(),
+            key: key.to_owned(),
+        };
         if let Ok(request) = snapshots.mounts(in_namespace(request)).await {
             return Ok(request.into_inner().mounts);
         }
-        let named = Some(v1::ImageSpec { image: image.to_owned(), ..v1::ImageSpec::default() });
-        let status = self.image_status(v1::ImageStatusRequest { image: named, verbose: true }).await?;
-        let info = status.info.get("info").and_then(|info| serde_json::from_str::<ImageInfo>(info).ok());
-        let unknown = || Box::new(tonic::Status::unimplemented("image volumes need containerd as the runtime"));
+        let named = Some(v1::ImageSpec {
+            image: image.to_owned(),
+            ..v1::ImageSpec::default()
+        });
+        let status = self
+            .image_status(v1::ImageStatusRequest {
+                image: named,
+                verbose: true,
+            })
+            .await?;
+        let info = status
+            .info
+            .get("info")
+            .and_then(|info| serde_json::from_str::<ImageInfo>(info).ok());
+        let unknown = || {
+            Box::new(tonic::Status::unimplemented(
+                "image volumes need containerd as the runtime",
+            ))
+        };
         let ImageInfo { chain_id } = info.ok_or_else(unknown)?;
         let view = ViewSnapshotRequest {
             snapshotter: SNAPSHOTTER.to_owned(),
@@ -62,9 +83,17 @@ impl Client {
     /// # Errors
     /// The view is still in use. A missing view is not an error, nor is a runtime without views.
     pub async fn remove_view(&self, key: &str) -> Result<(), Error> {
-        let request = RemoveSnapshotRequest { snapshotter: SNAPSHOTTER.to_owned(), key: key.to_owned() };
+        let request = RemoveSnapshotRequest {
+            snapshotter: SNAPSHOTTER.to_owned(),
+            key: key.to_owned(),
+        };
         match self.snapshots.clone().remove(in_namespace(request)).await {
-            Err(status) if !matches!(status.code(), tonic::Code::NotFound | tonic::Code::Unimplemented) => {
+            Err(status)
+                if !matches!(
+                    status.code(),
+                    tonic::Code::NotFound | tonic::Code::Unimplemented
+                ) =>
+            {
                 Err(Box::new(status).into())
             }
             _ => Ok(()),

@@ -39,9 +39,16 @@ impl Error {
     /// progress, or may have succeeded.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
-        let Self::Call(status) = self else { return true };
-        let may_go_on =
-            [Code::Cancelled, Code::DeadlineExceeded, Code::Unavailable, Code::ResourceExhausted, Code::Aborted];
+        let Self::Call(status) = self else {
+            return true;
+        };
+        let may_go_on = [
+            Code::Cancelled,
+            Code::DeadlineExceeded,
+            Code::Unavailable,
+            Code::ResourceExhausted,
+            Code::Aborted,
+        ];
         // tonic reports a broken connection as `Unknown` or `Internal`, but with a source.
         !may_go_on.contains(&status.code()) && std::error::Error::source(status).is_none()
     }
@@ -49,8 +56,13 @@ impl Error {
     /// Whether a retry can never succeed.
     #[must_use]
     pub fn is_infeasible(&self) -> bool {
-        let Self::Call(status) = self else { return false };
-        matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound)
+        let Self::Call(status) = self else {
+            return false;
+        };
+        matches!(
+            status.code(),
+            Code::InvalidArgument | Code::OutOfRange | Code::NotFound
+        )
     }
 
     /// Whether the driver has no room for the volume.
@@ -66,8 +78,14 @@ impl Error {
 /// The path is not valid for a socket.
 pub fn channel(socket: &Path) -> Result<Channel, Error> {
     let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display()));
-    let endpoint = endpoint.map_err(|source| Error::Socket { path: socket.to_owned(), source })?;
-    Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(CALL_TIMEOUT).connect_lazy())
+    let endpoint = endpoint.map_err(|source| Error::Socket {
+        path: socket.to_owned(),
+        source,
+    })?;
+    Ok(endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(CALL_TIMEOUT)
+        .connect_lazy())
 }
 
 /// Extracts the message from a response.
@@ -75,7 +93,9 @@ pub fn channel(socket: &Path) -> Result<Channel, Error> {
 /// # Errors
 /// The call failed.
 pub fn answer<T>(result: Result<tonic::Response<T>, Status>) -> Result<T, Error> {
-    result.map(tonic::Response::into_inner).map_err(|status| Error::Call(Box::new(status)))
+    result
+        .map(tonic::Response::into_inner)
+        .map_err(|status| Error::Call(Box::new(status)))
 }
 
 /// The socket by which a driver registers itself.
@@ -104,8 +124,17 @@ impl Registrar {
     /// # Errors
     /// The call failed.
     pub async fn notify(&self, refusal: Option<String>) -> Result<(), Error> {
-        let status = RegistrationStatus { plugin_registered: refusal.is_none(), error: refusal.unwrap_or_default() };
-        answer(self.0.clone().notify_registration_status(Request::new(status)).await).map(drop)
+        let status = RegistrationStatus {
+            plugin_registered: refusal.is_none(),
+            error: refusal.unwrap_or_default(),
+        };
+        answer(
+            self.0
+                .clone()
+                .notify_registration_status(Request::new(status))
+                .await,
+        )
+        .map(drop)
     }
 }
 
@@ -123,7 +152,10 @@ impl Driver {
     /// The path is not valid for a socket.
     pub fn new(socket: &Path) -> Result<Self, Error> {
         let channel = channel(socket)?;
-        Ok(Self { node: NodeClient::new(channel.clone()), controller: ControllerClient::new(channel) })
+        Ok(Self {
+            node: NodeClient::new(channel.clone()),
+            controller: ControllerClient::new(channel),
+        })
     }
 
     /// The driver's node ID, volume limit and topology.
@@ -131,7 +163,12 @@ impl Driver {
     /// # Errors
     /// The call failed.
     pub async fn info(&self) -> Result<v1::NodeGetInfoResponse, Error> {
-        answer(self.node.clone().node_get_info(v1::NodeGetInfoRequest {}).await)
+        answer(
+            self.node
+                .clone()
+                .node_get_info(v1::NodeGetInfoRequest {})
+                .await,
+        )
     }
 
     /// The capabilities of the node service.
@@ -139,11 +176,19 @@ impl Driver {
     /// # Errors
     /// The call failed.
     pub async fn capabilities(&self) -> Result<Vec<Capability>, Error> {
-        let capabilities = answer(self.node.clone().node_get_capabilities(v1::NodeGetCapabilitiesRequest {}).await)?;
-        let types = capabilities.capabilities.into_iter().filter_map(|capability| match capability.r#type {
-            Some(Type::Rpc(Rpc { r#type })) => Capability::try_from(r#type).ok(),
-            None => None,
-        });
+        let capabilities = answer(
+            self.node
+                .clone()
+                .node_get_capabilities(v1::NodeGetCapabilitiesRequest {})
+                .await,
+        )?;
+        let types = capabilities
+            .capabilities
+            .into_iter()
+            .filter_map(|capability| match capability.r#type {
+                Some(Type::Rpc(Rpc { r#type })) => Capability::try_from(r#type).ok(),
+                None => None,
+            });
         Ok(types.collect())
     }
 
@@ -183,7 +228,10 @@ impl Driver {
     ///
     /// # Errors
     /// The call failed.
-    pub async fn usage(&self, request: v1::NodeGetVolumeStatsRequest) -> Result<Vec<v1::VolumeUsage>, Error> {
+    pub async fn usage(
+        &self,
+        request: v1::NodeGetVolumeStatsRequest,
+    ) -> Result<Vec<v1::VolumeUsage>, Error> {
         answer(self.node.clone().node_get_volume_stats(request).await).map(|stats| stats.usage)
     }
 
@@ -209,9 +257,21 @@ impl Driver {
     /// # Errors
     /// The call failed.
     pub async fn grow(&self, volume_id: String, required_bytes: i64) -> Result<(), Error> {
-        let capacity_range = Some(v1::CapacityRange { required_bytes, limit_bytes: 0 });
-        let request = v1::ControllerExpandVolumeRequest { volume_id, capacity_range };
-        answer(self.controller.clone().controller_expand_volume(request).await).map(drop)
+        let capacity_range = Some(v1::CapacityRange {
+            required_bytes,
+            limit_bytes: 0,
+        });
+        let request = v1::ControllerExpandVolumeRequest {
+            volume_id,
+            capacity_range,
+        };
+        answer(
+            self.controller
+                .clone()
+                .controller_expand_volume(request)
+                .await,
+        )
+        .map(drop)
     }
 
     /// Deletes a volume with its data. A missing volume is not an error.

@@ -127,16 +127,37 @@ impl CdiEdits {
     ///
     /// # Errors
     /// A device is unknown or described twice, or its device file is missing.
-    pub fn resolve(dirs: &[PathBuf], names: &[String], on_node: impl Fn(&Path) -> PathBuf) -> Result<Self, CdiError> {
+    pub fn resolve(
+        dirs: &[PathBuf],
+        names: &[String],
+        on_node: impl Fn(&Path) -> PathBuf,
+    ) -> Result<Self, CdiError> {
         let mut skipped = Vec::new();
-        let specs: Vec<BTreeMap<PathBuf, Spec>> = dirs.iter().map(|dir| read_dir(dir, &mut skipped)).collect();
-        let (mut edits, mut seen_files, mut seen_names) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let specs: Vec<BTreeMap<PathBuf, Spec>> =
+            dirs.iter().map(|dir| read_dir(dir, &mut skipped)).collect();
+        let mut edits = Vec::new();
+        let mut seen_files = BTreeSet::new();
+        let mut seen_names = BTreeSet::new();
         for name in names.iter().filter(|name| seen_names.insert(*name)) {
-            let found = specs.iter().rev().map(|specs| find(specs, name)).find(|found| !found.is_empty());
+            let found = specs
+                .iter()
+                .rev()
+                .map(|specs| find(specs, name))
+                .find(|found| !found.is_empty());
             match found.unwrap_or_default()[..] {
-                [] => return Err(CdiError::Unknown { name: name.clone(), dirs: dirs.to_vec(), skipped }),
+                [] => {
+                    return Err(CdiError::Unknown {
+                        name: name.clone(),
+                        dirs: dirs.to_vec(),
+                        skipped,
+                    });
+                }
                 [(file, spec, device)] => {
-                    edits.extend(seen_files.insert(file).then(|| spec.container_edits.clone()));
+                    edits.extend(
+                        seen_files
+                            .insert(file)
+                            .then(|| spec.container_edits.clone()),
+                    );
                     edits.push(device.container_edits.clone());
                 }
                 [(one, ..), (other, ..), ..] => {
@@ -145,11 +166,20 @@ impl CdiEdits {
             }
         }
         for edits in &mut edits {
-            edits.mounts.iter_mut().flatten().for_each(|mount| mount.host_path = on_node(&mount.host_path));
-            edits.hooks.iter_mut().flatten().for_each(|hook| hook.path = on_node(&hook.path));
+            edits
+                .mounts
+                .iter_mut()
+                .flatten()
+                .for_each(|mount| mount.host_path = on_node(&mount.host_path));
+            edits
+                .hooks
+                .iter_mut()
+                .flatten()
+                .for_each(|hook| hook.path = on_node(&hook.path));
             for node in edits.device_nodes.iter_mut().flatten() {
                 let path = on_node(node.host_path.as_ref().unwrap_or(&node.path));
-                node.complete(&path).map_err(|source| CdiError::DeviceNode(path, source))?;
+                node.complete(&path)
+                    .map_err(|source| CdiError::DeviceNode(path, source))?;
             }
         }
         Ok(Self(edits))
@@ -161,27 +191,46 @@ impl CdiEdits {
     }
 }
 
-fn find<'a>(specs: &'a BTreeMap<PathBuf, Spec>, name: &str) -> Vec<(&'a PathBuf, &'a Spec, &'a Device)> {
+fn find<'a>(
+    specs: &'a BTreeMap<PathBuf, Spec>,
+    name: &str,
+) -> Vec<(&'a PathBuf, &'a Spec, &'a Device)> {
     let (kind, name) = name.split_once('=').unwrap_or_default();
     let of_kind = specs.iter().filter(|(_, spec)| spec.kind == kind);
-    let found =
-        of_kind.filter_map(|(file, spec)| Some((file, spec, spec.devices.iter().find(|one| one.name == name)?)));
+    let found = of_kind.filter_map(|(file, spec)| {
+        Some((
+            file,
+            spec,
+            spec.devices.iter().find(|one| one.name == name)?,
+        ))
+    });
     found.collect()
 }
 
 /// One driver's broken file must not take the devices of others away.
 fn read_dir(dir: &Path, skipped: &mut Vec<String>) -> BTreeMap<PathBuf, Spec> {
     let mut specs = BTreeMap::new();
-    for file in fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
+    for file in fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+    {
         let text = || fs::read_to_string(&file).map_err(|error| error.to_string());
         let spec = match file.extension().and_then(|extension| extension.to_str()) {
-            Some("json") => text().and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string())),
-            Some("yaml") => text().and_then(|text| serde_saphyr::from_str(&text).map_err(|error| error.to_string())),
+            Some("json") => text()
+                .and_then(|text| serde_json::from_str(&text).map_err(|error| error.to_string())),
+            Some("yaml") => text()
+                .and_then(|text| serde_saphyr::from_str(&text).map_err(|error| error.to_string())),
             _ => continue,
         };
         match spec {
             Ok(spec) => drop(specs.insert(file, spec)),
-            Err(why) => skipped.push(format!("; {}: {}", file.display(), why.lines().next().unwrap_or_default())),
+            Err(why) => skipped.push(format!(
+                "; {}: {}",
+                file.display(),
+                why.lines().next().unwrap_or_default()
+            )),
         }
     }
     specs

@@ -44,7 +44,9 @@ pub mod pod_resources {
 // The generated code of the older services finds the messages under this name.
 mod v1 {
     pub(crate) use crate::dra::{Claims, PrepareResponse, UnprepareResponse};
-    pub(crate) use crate::pod_resources::{ListPodResourcesRequest, ListPodResourcesResponse, TopologyInfo};
+    pub(crate) use crate::pod_resources::{
+        ListPodResourcesRequest, ListPodResourcesResponse, TopologyInfo,
+    };
 }
 
 pub use cdi::{CdiEdits, CdiError};

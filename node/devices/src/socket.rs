@@ -45,7 +45,10 @@ async fn relay(mut client: UnixStream, server: DuplexStream) {
     }
 }
 
-async fn copy_frames(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn copy_frames(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
     let mut preface = [0; PREFACE_BYTES];
     from.read_exact(&mut preface).await?;
     to.write_all(&preface).await?;
@@ -128,18 +131,49 @@ mod tests {
     use super::*;
 
     fn headers(block: &[u8]) -> Vec<u8> {
-        [&[0, 0, u8::try_from(block.len()).unwrap(), HEADERS, 4, 0, 0, 0, 1], block].concat()
+        [
+            &[
+                0,
+                0,
+                u8::try_from(block.len()).unwrap(),
+                HEADERS,
+                4,
+                0,
+                0,
+                0,
+                1,
+            ],
+            block,
+        ]
+        .concat()
     }
 
     #[tokio::test]
     async fn a_path_as_the_authority_is_replaced() {
         let block = |authority: &[u8]| {
             let length = [u8::try_from(authority.len()).unwrap()];
-            [b"\x83\x86\x44\x02/a\x40\x02te\x01t\x41", &length[..], authority, b"\xbe"].concat()
+            [
+                b"\x83\x86\x44\x02/a\x40\x02te\x01t\x41",
+                &length[..],
+                authority,
+                b"\xbe",
+            ]
+            .concat()
         };
-        let stream = |authority| [vec![b'p'; PREFACE_BYTES], headers(&block(authority)), headers(b"\x83\xbe")].concat();
+        let stream = |authority| {
+            [
+                vec![b'p'; PREFACE_BYTES],
+                headers(&block(authority)),
+                headers(b"\x83\xbe"),
+            ]
+            .concat()
+        };
         let mut copied = Vec::new();
-        let ended = copy_frames(&stream(b"/var/lib/kubelet/device-plugins/kubelet.sock")[..], &mut copied).await;
+        let ended = copy_frames(
+            &stream(b"/var/lib/kubelet/device-plugins/kubelet.sock")[..],
+            &mut copied,
+        )
+        .await;
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         assert_eq!(copied, stream(b"x"));
         let whole = block(b"/a/b");

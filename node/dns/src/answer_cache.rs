@@ -28,12 +28,18 @@ impl AnswerCache {
 
     /// The fraction of the cache that holds answers from this version of the zone.
     pub(crate) fn pressure(&self, version: u32) -> f64 {
-        if self.version == version { self.answers.len() as f64 / LEN_MAX as f64 } else { 0.0 }
+        if self.version == version {
+            self.answers.len() as f64 / LEN_MAX as f64
+        } else {
+            0.0
+        }
     }
 
     /// Caches an answer from this version of the zone.
     pub(crate) fn insert(&mut self, query: &[u8], answer: &[u8], version: u32) {
-        let (Some(query), Some(answer)) = (query.get(ID_LEN..), answer.get(ID_LEN..)) else { return };
+        let (Some(query), Some(answer)) = (query.get(ID_LEN..), answer.get(ID_LEN..)) else {
+            return;
+        };
         if query.len() > QUERY_LEN_MAX {
             return;
         }
@@ -53,7 +59,10 @@ mod tests {
     fn an_answer_has_the_id_of_its_query_and_expires_with_the_zone_version() {
         let mut cache = AnswerCache::default();
         cache.insert(b"12question", b"12answer", 7);
-        assert_eq!(cache.get(b"34question", 7).as_deref(), Some(&b"34answer"[..]));
+        assert_eq!(
+            cache.get(b"34question", 7).as_deref(),
+            Some(&b"34answer"[..])
+        );
         assert_eq!(cache.get(b"34other", 7), None);
         assert_eq!(cache.get(b"34question", 8), None);
         cache.insert(b"12other", b"12more", 8);

@@ -38,13 +38,20 @@ pub fn stop(dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// `dir` is not writable. The running server then continues.
-pub(crate) fn take_over(dir: &Path, load: impl FnOnce(&[u8])) -> io::Result<(UnixListener, Inherited)> {
+pub(crate) fn take_over(
+    dir: &Path,
+    load: impl FnOnce(&[u8]),
+) -> io::Result<(UnixListener, Inherited)> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     // Otherwise two new servers could both take over from the same one.
     let lock = File::open(dir)?;
     lock.lock()?;
     let running = connect(dir)?.map(|(stream, server)| (receive(&stream), server));
-    load(if let Some((Ok((_, zone)), _)) = &running { zone } else { &[] });
+    load(if let Some((Ok((_, zone)), _)) = &running {
+        zone
+    } else {
+        &[]
+    });
     let path = dir.join(SOCKET_FILE);
     let _missing = fs::remove_file(&path);
     let listener = UnixListener::bind(path)?;
@@ -52,7 +59,11 @@ pub(crate) fn take_over(dir: &Path, load: impl FnOnce(&[u8])) -> io::Result<(Uni
         None => Vec::new(),
         Some((Ok((sockets, _)), server)) => server.terminate().map(|()| sockets)?,
         Some((Err(error), server)) => {
-            tracing::warn!(%error, pid = server.id(), "the running DNS server failed to hand over; killing it");
+            tracing::warn!(
+                %error,
+                pid = server.id(),
+                "the running DNS server failed to hand over; killing it"
+            );
             server.kill()?;
             Vec::new()
         }
@@ -64,19 +75,31 @@ pub(crate) fn take_over(dir: &Path, load: impl FnOnce(&[u8])) -> io::Result<(Uni
 ///
 /// # Errors
 /// The new server has exited, or hangs.
-pub(crate) fn send(stream: &UnixStream, sockets: &[Arc<Sockets>], zone: &[Change]) -> io::Result<()> {
-    send_sockets(stream, sockets.iter().map(|it| [it.udp.as_fd(), it.tcp.as_fd()]), ZONE, &serde_json::to_vec(zone)?)
+pub(crate) fn send(
+    stream: &UnixStream,
+    sockets: &[Arc<Sockets>],
+    zone: &[Change],
+) -> io::Result<()> {
+    send_sockets(
+        stream,
+        sockets.iter().map(|it| [it.udp.as_fd(), it.tcp.as_fd()]),
+        ZONE,
+        &serde_json::to_vec(zone)?,
+    )
 }
 
 fn receive(stream: &UnixStream) -> io::Result<(Inherited, Vec<u8>)> {
-    let ((sockets, mut rest), mut zone) = (receive_sockets(stream, ZONE)?, Vec::new());
+    let (sockets, mut rest) = receive_sockets(stream, ZONE)?;
+    let mut zone = Vec::new();
     rest.read_to_end(&mut zone).map(|_| (sockets, zone))
 }
 
 /// A connection to the running server, and its process.
 fn connect(dir: &Path) -> io::Result<Option<(UnixStream, Peer)>> {
     let stream = skep_handover::connect(&dir.join(SOCKET_FILE))?;
-    stream.map(|stream| Peer::of(&stream).map(|server| (stream, server))).transpose()
+    stream
+        .map(|stream| Peer::of(&stream).map(|server| (stream, server)))
+        .transpose()
 }
 
 #[cfg(test)]
@@ -91,7 +114,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join(SOCKET_FILE)).unwrap();
         std::thread::spawn(move || send(&listener.accept().unwrap().0, &[], &[]));
-        let zone = catch_unwind(|| take_over(dir.path(), |zone| resume_unwind(Box::new(zone.to_vec())))).unwrap_err();
+        let zone =
+            catch_unwind(|| take_over(dir.path(), |zone| resume_unwind(Box::new(zone.to_vec()))))
+                .unwrap_err();
         assert_eq!(zone.downcast_ref::<Vec<u8>>().unwrap(), b"[]");
     }
 }

@@ -49,16 +49,28 @@ pub(crate) struct CountingConnection(SocketAddr, DnsExchange<TokioRuntimeProvide
 
 /// Forgets all servers but these, and checks the suspect ones in the background.
 pub(crate) fn check(defaults: impl Iterator<Item = SocketAddr>, stubs: &[Stub]) {
-    let of_stubs = stubs.iter().flat_map(|stub| stub.servers.iter().map(|server| (*server, stub.domain.to_ascii())));
+    let of_stubs = stubs.iter().flat_map(|stub| {
+        stub.servers
+            .iter()
+            .map(|server| (*server, stub.domain.to_ascii()))
+    });
     let mut servers = SERVERS.lock();
-    servers.values_mut().for_each(|health| health.domains.clear());
-    for (server, domain) in defaults.map(|server| (server, ".".to_owned())).chain(of_stubs) {
+    servers
+        .values_mut()
+        .for_each(|health| health.domains.clear());
+    for (server, domain) in defaults
+        .map(|server| (server, ".".to_owned()))
+        .chain(of_stubs)
+    {
         servers.entry(server).or_default().domains.push(domain);
     }
     servers.retain(|_, health| !health.domains.is_empty());
     for (&server, _) in servers.iter().filter(|(_, health)| health.is_suspect) {
         tokio::spawn(async move {
-            let answers = matches!(tokio::time::timeout(CHECK_TIMEOUT, probe(server)).await, Ok(Ok(())));
+            let answers = matches!(
+                tokio::time::timeout(CHECK_TIMEOUT, probe(server)).await,
+                Ok(Ok(()))
+            );
             update(server, |health| {
                 health.failed_checks += u64::from(!answers);
                 health.is_suspect &= !answers;
@@ -75,7 +87,10 @@ pub(crate) fn servers() -> BTreeMap<SocketAddr, Health> {
 pub(crate) fn report() -> Vec<report::Upstream> {
     let row = |(server, health): (SocketAddr, Health)| report::Upstream {
         server: server.to_string(),
-        health: health.is_up.map_or("unknown", |is_up| if is_up { "up" } else { "down" }).to_owned(),
+        health: health
+            .is_up
+            .map_or("unknown", |is_up| if is_up { "up" } else { "down" })
+            .to_owned(),
         requests: health.requests,
         failed_checks: health.failed_checks,
         responses: health.responses.report(),
@@ -92,8 +107,14 @@ fn update(server: SocketAddr, change: impl FnOnce(&mut Health)) {
 
 /// Waits for any response, because the server of a stub domain may refuse the query.
 async fn probe(server: SocketAddr) -> io::Result<()> {
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let query = Message::query().add_query(Query::query(Name::root(), RecordType::NS)).to_vec();
+    let any: IpAddr = if server.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let query = Message::query()
+        .add_query(Query::query(Name::root(), RecordType::NS))
+        .to_vec();
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(&query.map_err(io::Error::other)?).await?;
@@ -112,7 +133,11 @@ impl ConnectionProvider for CountingProvider {
         context: &PoolContext,
     ) -> Result<Self::FutureConn, NetError> {
         let server = SocketAddr::new(ip, config.port);
-        Ok(self.0.new_connection(ip, config, context)?.map_ok(move |inner| CountingConnection(server, inner)).boxed())
+        Ok(self
+            .0
+            .new_connection(ip, config, context)?
+            .map_ok(move |inner| CountingConnection(server, inner))
+            .boxed())
     }
 
     fn runtime_provider(&self) -> &TokioRuntimeProvider {
@@ -125,14 +150,19 @@ impl DnsHandle for CountingConnection {
     type Runtime = TokioRuntimeProvider;
 
     fn send(&self, request: DnsRequest) -> Self::Response {
-        let (server, began) = (self.0, Instant::now());
+        let server = self.0;
+        let began = Instant::now();
         update(server, |health| {
             health.requests += 1;
             health.is_suspect = true;
         });
         let count = move |response: &DnsResponse| {
             update(server, |health| {
-                health.responses.count(response.response_code.into(), micros(began.elapsed()), true);
+                health.responses.count(
+                    response.response_code.into(),
+                    micros(began.elapsed()),
+                    true,
+                );
                 (health.is_suspect, health.is_up) = (false, Some(true));
             });
         };

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::Name;
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt,
+};
 use skep_fair::{FairPool, PoolLimits};
 use skep_https::{Connections, Socket, within_file_limit};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -76,7 +78,8 @@ impl Sockets {
     /// # Errors
     /// The interface no longer exists.
     pub(crate) fn adopt([udp, tcp]: [OwnedFd; 2]) -> io::Result<((String, IpAddr), Self)> {
-        let (udp, tcp) = (UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?);
+        let udp = UdpSocket::from_std(udp.into())?;
+        let tcp = TcpListener::from_std(tcp.into())?;
         let interface = String::from_utf8_lossy(&udp.device()?.unwrap_or_default()).into_owned();
         Ok(((interface, udp.local_addr()?.ip()), Self { udp, tcp }))
     }
@@ -90,8 +93,16 @@ pub(crate) async fn serve(
     log: Arc<PodLog>,
     stop: CancellationToken,
 ) {
-    let client = Arc::new(Client { resolver, search, waiting: Semaphore::new(WAITING_MAX), log });
-    tokio::join!(serve_udp(&sockets, &client, &stop), serve_tcp(&sockets.tcp, &client, &stop));
+    let client = Arc::new(Client {
+        resolver,
+        search,
+        waiting: Semaphore::new(WAITING_MAX),
+        log,
+    });
+    tokio::join!(
+        serve_udp(&sockets, &client, &stop),
+        serve_tcp(&sockets.tcp, &client, &stop)
+    );
 }
 
 /// A fallback socket at a server address, for queries on interfaces without their own socket. It
@@ -104,7 +115,11 @@ pub fn reserve(address: IpAddr) -> io::Result<OwnedFd> {
 }
 
 fn bind_udp(interface: Option<&str>, address: SocketAddr) -> io::Result<OwnedFd> {
-    let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let family = if address.is_ipv4() {
+        AddressFamily::Inet
+    } else {
+        AddressFamily::Inet6
+    };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(family, SockType::Datagram, flags, None)?;
     if let Some(interface) = interface {
@@ -118,7 +133,11 @@ fn bind_udp(interface: Option<&str>, address: SocketAddr) -> io::Result<OwnedFd>
 }
 
 fn bind_tcp(interface: &str, address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     socket.bind_device(Some(interface.as_bytes()))?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
@@ -126,8 +145,11 @@ fn bind_tcp(interface: &str, address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &CancellationToken) {
-    let (socket, mut buffer, mut stopped) = (&sockets.udp, vec![0; QUERY_LEN_MAX], pin!(stop.cancelled()));
-    let (mut outbox, mut waiting) = (Outbox::default(), JoinSet::new());
+    let socket = &sockets.udp;
+    let mut buffer = vec![0; QUERY_LEN_MAX];
+    let mut stopped = pin!(stop.cancelled());
+    let mut outbox = Outbox::default();
+    let mut waiting = JoinSet::new();
     // Whether several queries were queued last time. If not, the answer is not batched.
     let mut is_busy = false;
     loop {
@@ -137,15 +159,18 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
             () = &mut stopped => break,
             received = socket.recv_from(&mut buffer) => received,
         };
-        let (mut answered, began) = (0, Instant::now());
+        let mut answered = 0;
+        let began = Instant::now();
         while let Ok((len, from)) = received {
-            let (step, exchange) = client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp, began);
+            let (step, exchange) =
+                client.answer(buffer.get(..len).unwrap_or_default(), Transport::Udp, began);
             match step {
                 Step::Send(answer) if is_busy => outbox.add(from, &answer),
                 Step::Send(answer) => send(socket, &answer, from).await,
                 Step::Nothing => {}
                 Step::Ask(request) => {
-                    let (sockets, client) = (Arc::clone(sockets), Arc::clone(client));
+                    let sockets = Arc::clone(sockets);
+                    let client = Arc::clone(client);
                     waiting.spawn(async move {
                         if let Some(answer) = client.resolve(&request, from.ip(), exchange).await {
                             send(&sockets.udp, &answer, from).await;
@@ -179,13 +204,18 @@ async fn serve_udp(sockets: &Arc<Sockets>, client: &Arc<Client>, stop: &Cancella
 
 async fn serve_tcp(listener: &TcpListener, client: &Arc<Client>, stop: &CancellationToken) {
     static LIMIT: LazyLock<Connections> = LazyLock::new(|| {
-        Connections::public("DNS connections", within_file_limit(CONNECTIONS_MAX, 32), &CancellationToken::new())
+        Connections::public(
+            "DNS connections",
+            within_file_limit(CONNECTIONS_MAX, 32),
+            &CancellationToken::new(),
+        )
     });
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             stream = LIMIT.accept(listener) => {
-                let (client, closing) = (Arc::clone(client), stream.connection().closing());
+                let client = Arc::clone(client);
+                let closing = stream.connection().closing();
                 connections.spawn(closing.run_until_cancelled_owned(async move {
                     if let Err(error) = serve_connection(stream, &client).await {
                         tracing::debug!(%error, "DNS client's TCP connection closed");
@@ -212,13 +242,19 @@ async fn serve_connection(mut stream: Socket, client: &Client) -> io::Result<()>
         client.end_turn(exchange.began).await;
         let answer = match step {
             Step::Send(answer) => Some(answer),
-            Step::Ask(request) => client.resolve(&request, stream.connection().peer().ip(), exchange).await,
+            Step::Ask(request) => {
+                client
+                    .resolve(&request, stream.connection().peer().ip(), exchange)
+                    .await
+            }
             Step::Nothing => None,
         };
         let Some(answer) = answer else { return Ok(()) };
         let len = u16::try_from(answer.len()).map_err(io::Error::other)?;
         let write = async {
-            stream.write_all(&[&len.to_be_bytes()[..], &answer].concat()).await?;
+            stream
+                .write_all(&[&len.to_be_bytes()[..], &answer].concat())
+                .await?;
             stream.flush().await
         };
         tokio::time::timeout(IDLE_MAX, write).await??;
@@ -237,7 +273,11 @@ impl Client {
     /// After a long turn, waits so that only one slow client continues per round of the event loop.
     async fn end_turn(&self, began: Instant) {
         // Sockets and connections bound the waiters.
-        const ONE: PoolLimits = PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX };
+        const ONE: PoolLimits = PoolLimits {
+            permits: 1,
+            tenant_permits: 1,
+            tenant_waiters: usize::MAX,
+        };
         static SLOW: LazyLock<FairPool> = LazyLock::new(|| FairPool::new(ONE));
         if began.elapsed() > TURN_TIME_MAX {
             let _permit = SLOW.acquire(&self.resolver.namespace).await;
@@ -247,8 +287,14 @@ impl Client {
 
     fn answer(&self, message: &[u8], transport: Transport, began: Instant) -> (Step, Exchange) {
         // This only reads the zone, and each entry of the cache is written in one step.
-        let step = skep_supervisor::catch(|| self.look_up(message, transport)).unwrap_or(Step::Nothing);
-        let exchange = Exchange { transport, forwarded: false, began, took: began.elapsed() };
+        let step =
+            skep_supervisor::catch(|| self.look_up(message, transport)).unwrap_or(Step::Nothing);
+        let exchange = Exchange {
+            transport,
+            forwarded: false,
+            began,
+            took: began.elapsed(),
+        };
         match &step {
             Step::Send(answer) => self.log.record(answer, exchange),
             Step::Nothing => metrics::count(&metrics::IGNORED),
@@ -270,18 +316,27 @@ impl Client {
             Decoded::Refusal(answer) => return Step::Send(answer),
             Decoded::Nothing => return Step::Nothing,
         };
-        let Some(reply) = self.resolver.answer(&request.query, &self.search) else { return Step::Ask(request) };
+        let Some(reply) = self.resolver.answer(&request.query, &self.search) else {
+            return Step::Ask(request);
+        };
         // A missing name may exist for a pod with another search list. Multiple records are
         // rotated.
         let is_constant = reply.code == ResponseCode::NoError && reply.answers.len() < 2;
-        let Some(answer) = encode(&request, reply) else { return Step::Nothing };
+        let Some(answer) = encode(&request, reply) else {
+            return Step::Nothing;
+        };
         if transport == Transport::Udp && is_constant {
             self.resolver.known().1.insert(message, &answer, version);
         }
         Step::Send(answer)
     }
 
-    async fn resolve(&self, request: &Request, from: IpAddr, mut exchange: Exchange) -> Option<Vec<u8>> {
+    async fn resolve(
+        &self,
+        request: &Request,
+        from: IpAddr,
+        mut exchange: Exchange,
+    ) -> Option<Vec<u8>> {
         let reply = match self.waiting.try_acquire() {
             Ok(_permit) => {
                 let mut reply = pin!(self.resolver.resolve(&request.query, &self.search));
@@ -296,12 +351,24 @@ impl Client {
             // A failure would end musl's search, though the zone may have the name that it wants.
             Err(_) => {
                 metrics::count(&metrics::REJECTS);
-                self.resolver.answer(&request.query, &[]).unwrap_or_else(|| Reply::empty(ResponseCode::ServFail))
+                self.resolver
+                    .answer(&request.query, &[])
+                    .unwrap_or_else(|| Reply::empty(ResponseCode::ServFail))
             }
         };
-        self.resolver.policy.iter().for_each(|policy| policy.record(from, &reply));
-        encode(request, reply)
-            .inspect(|answer| self.log.record(answer, Exchange { took: exchange.began.elapsed(), ..exchange }))
+        self.resolver
+            .policy
+            .iter()
+            .for_each(|policy| policy.record(from, &reply));
+        encode(request, reply).inspect(|answer| {
+            self.log.record(
+                answer,
+                Exchange {
+                    took: exchange.began.elapsed(),
+                    ..exchange
+                },
+            )
+        })
     }
 }
 
@@ -316,14 +383,25 @@ mod tests {
     fn client(search: Vec<Name>, waiting_max: usize) -> Arc<Client> {
         let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
         zone.apply(crate::Change::complete());
-        let resolver = Arc::new(Resolver::new(Arc::new(parking_lot::RwLock::new(zone)), Vec::new()));
-        Arc::new(Client { resolver, search, waiting: Semaphore::new(waiting_max), log: Arc::default() })
+        let resolver = Arc::new(Resolver::new(
+            Arc::new(parking_lot::RwLock::new(zone)),
+            Vec::new(),
+        ));
+        Arc::new(Client {
+            resolver,
+            search,
+            waiting: Semaphore::new(waiting_max),
+            log: Arc::default(),
+        })
     }
 
     #[tokio::test]
     async fn a_client_with_too_many_waiting_queries_searches_by_itself() {
         let client = client(vec!["a.svc.cluster.local.".parse().unwrap()], 0);
-        for (name, code) in [("web.b.a.svc.cluster.local.", ResponseCode::NXDomain), ("b.", ResponseCode::ServFail)] {
+        for (name, code) in [
+            ("web.b.a.svc.cluster.local.", ResponseCode::NXDomain),
+            ("b.", ResponseCode::ServFail),
+        ] {
             let mut question = Message::query();
             question.add_query(Query::query(name.parse().unwrap(), RecordType::A));
             let (Step::Ask(request), exchange) =
@@ -332,9 +410,14 @@ mod tests {
                 panic!()
             };
             assert_eq!(
-                Message::from_vec(&client.resolve(&request, [0; 4].into(), exchange).await.unwrap())
-                    .unwrap()
-                    .response_code,
+                Message::from_vec(
+                    &client
+                        .resolve(&request, [0; 4].into(), exchange)
+                        .await
+                        .unwrap()
+                )
+                .unwrap()
+                .response_code,
                 code
             );
         }
@@ -347,9 +430,16 @@ mod tests {
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move { serve_tcp(&listener, &client, &CancellationToken::new()).await });
         let mut question = Message::query();
-        question.add_query(Query::query("a.b.svc.cluster.local.".parse().unwrap(), RecordType::A));
+        question.add_query(Query::query(
+            "a.b.svc.cluster.local.".parse().unwrap(),
+            RecordType::A,
+        ));
         let question = question.to_vec().unwrap();
-        let framed = [&u16::try_from(question.len()).unwrap().to_be_bytes()[..], &question].concat();
+        let framed = [
+            &u16::try_from(question.len()).unwrap().to_be_bytes()[..],
+            &question,
+        ]
+        .concat();
         let mut current = Vec::new();
         for _ in 0..=within_file_limit(CONNECTIONS_MAX, 32) {
             let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
@@ -361,7 +451,12 @@ mod tests {
         let _closed = current[0].write_all(&framed).await;
         let kind = current[0].read_u16().await.unwrap_err().kind();
         assert!(
-            matches!(kind, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe),
+            matches!(
+                kind,
+                io::ErrorKind::UnexpectedEof
+                    | io::ErrorKind::ConnectionReset
+                    | io::ErrorKind::BrokenPipe
+            ),
             "the oldest connection made room"
         );
     }

@@ -51,21 +51,42 @@ struct Served {
 }
 
 impl Interfaces {
-    pub(crate) fn new(addresses: Vec<IpAddr>, resolver: Arc<Resolver>, inherited: Vec<[OwnedFd; 2]>) -> Self {
+    pub(crate) fn new(
+        addresses: Vec<IpAddr>,
+        resolver: Arc<Resolver>,
+        inherited: Vec<[OwnedFd; 2]>,
+    ) -> Self {
         // An error means that the interface is gone.
-        let inherited = inherited.into_iter().filter_map(|fds| Sockets::adopt(fds).ok()).collect();
+        let inherited = inherited
+            .into_iter()
+            .filter_map(|fds| Sockets::adopt(fds).ok())
+            .collect();
         let logs = Arc::new(QueryLogs::new());
-        Self { addresses, resolver, logs, inherited, served: BTreeMap::new(), stop: CancellationToken::new() }
+        Self {
+            addresses,
+            resolver,
+            logs,
+            inherited,
+            served: BTreeMap::new(),
+            stop: CancellationToken::new(),
+        }
     }
 
     /// Opens sockets on new interfaces, and closes those of removed ones.
     pub(crate) fn sync(&mut self, interfaces: &[PodInterface]) {
-        let own = PodInterface { name: LOOPBACK.to_owned(), ..PodInterface::default() };
-        let wanted: BTreeMap<&str, &PodInterface> =
-            interfaces.iter().chain([&own]).map(|interface| (interface.name.as_str(), interface)).collect();
+        let own = PodInterface {
+            name: LOOPBACK.to_owned(),
+            ..PodInterface::default()
+        };
+        let wanted: BTreeMap<&str, &PodInterface> = interfaces
+            .iter()
+            .chain([&own])
+            .map(|interface| (interface.name.as_str(), interface))
+            .collect();
         // An interface's task only ends by a panic. Its sockets are then reopened.
         self.served.retain(|name, served| {
-            wanted.get(name.as_str()) == Some(&&served.interface) && served.tasks.try_join_next().is_none()
+            wanted.get(name.as_str()) == Some(&&served.interface)
+                && served.tasks.try_join_next().is_none()
         });
         for (name, interface) in wanted {
             if self.served.contains_key(name) {
@@ -76,7 +97,11 @@ impl Interfaces {
                     self.served.insert(name.to_owned(), served);
                 }
                 Err(error) => {
-                    tracing::warn!(interface = name, %error, "failed to serve DNS on the interface; retrying");
+                    tracing::warn!(
+                        interface = name,
+                        %error,
+                        "failed to serve DNS on the interface; retrying"
+                    );
                 }
             }
         }
@@ -84,7 +109,11 @@ impl Interfaces {
     }
 
     pub(crate) fn sockets(&self) -> Vec<Arc<Sockets>> {
-        self.served.values().flat_map(|served| &served.sockets).cloned().collect()
+        self.served
+            .values()
+            .flat_map(|served| &served.sockets)
+            .cloned()
+            .collect()
     }
 
     /// Stops reading from the sockets, and waits until all that was read is answered.
@@ -96,16 +125,43 @@ impl Interfaces {
     }
 
     fn open(&mut self, pod: &PodInterface) -> io::Result<Served> {
-        let PodInterface { name: interface, namespace, pod: name, search } = pod;
-        let shared = self.served.values().map(|served| &served.resolver).find(|it| it.namespace == *namespace);
-        let resolver = shared.cloned().unwrap_or_else(|| self.resolver.for_namespace(namespace));
-        let mut served = Served { interface: pod.clone(), resolver, sockets: Vec::new(), tasks: JoinSet::new() };
-        let search: Vec<Name> = search.iter().filter_map(|domain| absolute(domain)).collect();
+        let PodInterface {
+            name: interface,
+            namespace,
+            pod: name,
+            search,
+        } = pod;
+        let shared = self
+            .served
+            .values()
+            .map(|served| &served.resolver)
+            .find(|it| it.namespace == *namespace);
+        let resolver = shared
+            .cloned()
+            .unwrap_or_else(|| self.resolver.for_namespace(namespace));
+        let mut served = Served {
+            interface: pod.clone(),
+            resolver,
+            sockets: Vec::new(),
+            tasks: JoinSet::new(),
+        };
+        let search: Vec<Name> = search
+            .iter()
+            .filter_map(|domain| absolute(domain))
+            .collect();
         for &address in &self.addresses {
             let inherited = self.inherited.remove(&(interface.to_owned(), address));
-            let sockets = Arc::new(inherited.map_or_else(|| Sockets::open(interface, address), Ok)?);
-            let (log, stop) = (self.logs.open(namespace, name), self.stop.child_token());
-            served.tasks.spawn(serve(Arc::clone(&sockets), Arc::clone(&served.resolver), search.clone(), log, stop));
+            let sockets =
+                Arc::new(inherited.map_or_else(|| Sockets::open(interface, address), Ok)?);
+            let log = self.logs.open(namespace, name);
+            let stop = self.stop.child_token();
+            served.tasks.spawn(serve(
+                Arc::clone(&sockets),
+                Arc::clone(&served.resolver),
+                search.clone(),
+                log,
+                stop,
+            ));
             served.sockets.push(sockets);
         }
         Ok(served)

@@ -1,8 +1,12 @@
 //! The DNS wire format (RFC 1035, EDNS: RFC 6891).
 
-use hickory_proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::op::{
+    Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode,
+};
 use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
-use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder};
+use hickory_proto::serialize::binary::{
+    BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
+};
 
 /// The largest answer over UDP. It fits into a packet on any path (RFC 9715).
 const PAYLOAD_MAX: u16 = 1_232;
@@ -48,7 +52,10 @@ pub(crate) struct Reply {
 impl Reply {
     /// A reply without records.
     pub(crate) fn empty(code: ResponseCode) -> Self {
-        Self { code, ..Self::default() }
+        Self {
+            code,
+            ..Self::default()
+        }
     }
 }
 
@@ -65,7 +72,9 @@ pub(crate) enum Decoded {
 
 /// Decodes a message from a client.
 pub(crate) fn decode(bytes: &[u8], transport: Transport) -> Decoded {
-    let Ok(Header { metadata, .. }) = Header::read(&mut BinDecoder::new(bytes)) else { return Decoded::Nothing };
+    let Ok(Header { metadata, .. }) = Header::read(&mut BinDecoder::new(bytes)) else {
+        return Decoded::Nothing;
+    };
     if metadata.message_type != MessageType::Query {
         return Decoded::Nothing;
     }
@@ -77,20 +86,37 @@ pub(crate) fn decode(bytes: &[u8], transport: Transport) -> Decoded {
     if metadata.op_code != OpCode::Query {
         return refuse(ResponseCode::NotImp, None);
     }
-    let Ok(message) = Message::from_vec(bytes) else { return refuse(ResponseCode::FormErr, None) };
-    if message.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
+    let Ok(message) = Message::from_vec(bytes) else {
+        return refuse(ResponseCode::FormErr, None);
+    };
+    if message
+        .edns
+        .as_ref()
+        .is_some_and(|edns| edns.version() != 0)
+    {
         return refuse(ResponseCode::BADVERS, Some(own_edns()));
     }
-    let (payload, has_edns, queries) = (message.max_payload(), message.edns.is_some(), message.queries);
-    let Ok([query]) = <[Query; 1]>::try_from(queries) else { return refuse(ResponseCode::FormErr, None) };
-    if query.query_class() != DNSClass::IN || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR) {
+    let payload = message.max_payload();
+    let has_edns = message.edns.is_some();
+    let queries = message.queries;
+    let Ok([query]) = <[Query; 1]>::try_from(queries) else {
+        return refuse(ResponseCode::FormErr, None);
+    };
+    if query.query_class() != DNSClass::IN
+        || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR)
+    {
         return refuse(ResponseCode::Refused, None);
     }
     let answer_len_max = match transport {
         Transport::Udp => payload.clamp(PAYLOAD_MIN, PAYLOAD_MAX),
         Transport::Tcp => u16::MAX,
     };
-    Decoded::Request(Request { query, metadata, has_edns, answer_len_max })
+    Decoded::Request(Request {
+        query,
+        metadata,
+        has_edns,
+        answer_len_max,
+    })
 }
 
 /// Encodes the answer to a request. An answer that is too long is truncated, and the client retries

@@ -23,9 +23,17 @@ struct Group {
 
 impl Outbox {
     pub(crate) fn add(&mut self, client: SocketAddr, answer: &[u8]) {
-        match self.0.iter_mut().find(|group| group.client == client && group.len == answer.len()) {
+        match self
+            .0
+            .iter_mut()
+            .find(|group| group.client == client && group.len == answer.len())
+        {
             Some(group) => group.answers.extend_from_slice(answer),
-            None => self.0.push(Group { client, len: answer.len(), answers: answer.to_vec() }),
+            None => self.0.push(Group {
+                client,
+                len: answer.len(),
+                answers: answer.to_vec(),
+            }),
         }
     }
 
@@ -47,9 +55,18 @@ impl Group {
     /// The interface lacks segmentation offload, or the socket's queue is full. Nothing was sent.
     fn send_as_one(&self, socket: &UdpSocket) -> io::Result<()> {
         let len = u16::try_from(self.len).map_err(io::Error::other)?;
-        let (answers, divide) = ([IoSlice::new(&self.answers)], [ControlMessage::UdpGsoSegments(&len)]);
+        let answers = [IoSlice::new(&self.answers)];
+        let divide = [ControlMessage::UdpGsoSegments(&len)];
         let client = SockaddrStorage::from(self.client);
-        let send = || Ok(sendmsg(socket.as_raw_fd(), &answers, &divide, MsgFlags::empty(), Some(&client))?);
+        let send = || {
+            Ok(sendmsg(
+                socket.as_raw_fd(),
+                &answers,
+                &divide,
+                MsgFlags::empty(),
+                Some(&client),
+            )?)
+        };
         socket.try_io(Interest::WRITABLE, send).map(|_| ())
     }
 }
@@ -68,10 +85,13 @@ mod tests {
     #[tokio::test]
     async fn each_client_gets_its_answers_one_by_one() {
         let open = || UdpSocket::bind("127.0.0.1:0");
-        let (server, clients) = (open().await.unwrap(), [open().await.unwrap(), open().await.unwrap()]);
-        let (mut outbox, mut expected) = (Outbox::default(), [Vec::new(), Vec::new()]);
+        let server = open().await.unwrap();
+        let clients = [open().await.unwrap(), open().await.unwrap()];
+        let mut outbox = Outbox::default();
+        let mut expected = [Vec::new(), Vec::new()];
         for number in 0..40_u8 {
-            let (answer, client) = (vec![number; 20 + usize::from(number % 3)], usize::from(number % 2));
+            let answer = vec![number; 20 + usize::from(number % 3)];
+            let client = usize::from(number % 2);
             outbox.add(clients[client].local_addr().unwrap(), &answer);
             expected[client].push(answer);
         }

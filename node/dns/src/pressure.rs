@@ -24,7 +24,10 @@ impl CacheUsage {
         let mut answers = self.0.lock();
         if (answers.len() as u64) < CACHE_LEN_MAX {
             let hash = answers.hasher().hash_one(query);
-            if answers.get(&hash).is_none_or(|(at, ttl, _)| at.elapsed() >= *ttl) {
+            if answers
+                .get(&hash)
+                .is_none_or(|(at, ttl, _)| at.elapsed() >= *ttl)
+            {
                 answers.insert(hash, (Instant::now(), ttl, Arc::new(answer())));
             }
         }
@@ -32,17 +35,21 @@ impl CacheUsage {
 
     /// Forgets the expired answers, and returns the number of the others.
     pub(crate) fn sweep(&self) -> usize {
-        let (mut answers, now) = (self.0.lock(), Instant::now());
+        let mut answers = self.0.lock();
+        let now = Instant::now();
         answers.retain(|_, (at, ttl, _)| now - *at < *ttl);
         answers.len()
     }
 
     /// The unexpired answers, each with its remaining seconds.
     pub(crate) fn list(&self) -> Vec<(Arc<Answer>, u64)> {
-        let (answers, now) = (self.0.lock(), Instant::now());
+        let answers = self.0.lock();
+        let now = Instant::now();
         answers
             .values()
-            .filter_map(|(at, ttl, answer)| Some((Arc::clone(answer), ttl.checked_sub(now - *at)?.as_secs())))
+            .filter_map(|(at, ttl, answer)| {
+                Some((Arc::clone(answer), ttl.checked_sub(now - *at)?.as_secs()))
+            })
             .collect()
     }
 }
@@ -50,7 +57,9 @@ impl CacheUsage {
 /// How full each cache is, from 0 to 1. Empty until a server of this process has reported.
 pub fn cache_pressure() -> impl Iterator<Item = (&'static str, f64)> {
     let report = *LAST_REPORT.lock();
-    ["dns_cluster", "dns_external"].into_iter().zip(report.into_iter().flatten())
+    ["dns_cluster", "dns_external"]
+        .into_iter()
+        .zip(report.into_iter().flatten())
 }
 
 pub(crate) async fn read_reports(server: ChildStdout) {
@@ -72,7 +81,13 @@ mod tests {
             usage.sweep() as u64
         };
         assert_eq!(entries_after(0..9, Duration::ZERO), 0);
-        assert_eq!([0..2, 1..3].map(|queries| entries_after(queries, Duration::MAX)), [2, 3]);
-        assert_eq!(entries_after(0..CACHE_LEN_MAX + 1, Duration::MAX), CACHE_LEN_MAX);
+        assert_eq!(
+            [0..2, 1..3].map(|queries| entries_after(queries, Duration::MAX)),
+            [2, 3]
+        );
+        assert_eq!(
+            entries_after(0..CACHE_LEN_MAX + 1, Duration::MAX),
+            CACHE_LEN_MAX
+        );
     }
 }

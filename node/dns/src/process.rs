@@ -86,7 +86,13 @@ impl Process {
         tokio::spawn(read_reports(output));
         let mut process = Self { child, input };
         let log_filter = format!("warn,skep_dns={}", LevelFilter::current());
-        process.send(&Start { options, interfaces, log_filter }).await?;
+        process
+            .send(&Start {
+                options,
+                interfaces,
+                log_filter,
+            })
+            .await?;
         Ok(process)
     }
 

@@ -96,13 +96,24 @@ struct Entry {
 
 impl QueryLogs {
     pub(crate) fn new() -> Self {
-        Self { started: (Instant::now(), unix_time_us()), state: Mutex::default() }
+        Self {
+            started: (Instant::now(), unix_time_us()),
+            state: Mutex::default(),
+        }
     }
 
     /// The log of a pod. The pod counts as deleted when the result is dropped.
     pub(crate) fn open(&self, namespace: &str, name: &str) -> Arc<PodLog> {
-        let pod = if name.is_empty() { String::new() } else { format!("{namespace}/{name}") };
-        let new = PodLog { namespace: namespace.to_owned(), pod: pod.clone(), tables: Mutex::default() };
+        let pod = if name.is_empty() {
+            String::new()
+        } else {
+            format!("{namespace}/{name}")
+        };
+        let new = PodLog {
+            namespace: namespace.to_owned(),
+            pod: pod.clone(),
+            tables: Mutex::default(),
+        };
         let mut state = self.state.lock();
         let (log, deleted) = state.pods.entry(pod).or_insert((Arc::new(new), None));
         *deleted = None;
@@ -112,8 +123,12 @@ impl QueryLogs {
     /// Removes the logs of pods that were deleted long ago, or before too many others.
     pub(crate) fn sweep(&self, now: Instant) {
         let State { pods, removed } = &mut *self.state.lock();
-        let unused = pods.values_mut().filter(|(log, _)| Arc::strong_count(log) == 1);
-        let mut deleted: Vec<_> = unused.map(|(log, since)| (*since.get_or_insert(now), Arc::clone(log))).collect();
+        let unused = pods
+            .values_mut()
+            .filter(|(log, _)| Arc::strong_count(log) == 1);
+        let mut deleted: Vec<_> = unused
+            .map(|(log, since)| (*since.get_or_insert(now), Arc::clone(log)))
+            .collect();
         deleted.sort_by_key(|(since, _)| Reverse(*since));
         let mut counts = HashMap::<&str, usize>::new();
         for (since, log) in &deleted {
@@ -130,21 +145,34 @@ impl QueryLogs {
     pub(crate) fn sums(&self) -> Sums {
         let state = self.state.lock();
         let mut sums = state.removed.clone();
-        state.pods.values().for_each(|(log, _)| log.add_to(&mut sums));
+        state
+            .pods
+            .values()
+            .for_each(|(log, _)| log.add_to(&mut sums));
         sums
     }
 
     /// The logs of one namespace, or all.
     pub(crate) fn of(&self, namespace: Option<&str>) -> Vec<Arc<PodLog>> {
-        let is_wanted = |log: &&Arc<PodLog>| namespace.is_none_or(|namespace| log.namespace == namespace);
-        self.state.lock().pods.values().map(|(log, _)| log).filter(is_wanted).cloned().collect()
+        let is_wanted =
+            |log: &&Arc<PodLog>| namespace.is_none_or(|namespace| log.namespace == namespace);
+        self.state
+            .lock()
+            .pods
+            .values()
+            .map(|(log, _)| log)
+            .filter(is_wanted)
+            .cloned()
+            .collect()
     }
 
     /// The recent queries after a cursor, oldest first.
     pub(crate) fn queries(&self, namespace: Option<&str>, after: u64) -> Vec<report::Query> {
-        let ((started, origin), now_us) = (self.started, unix_time_us());
-        let cursor =
-            |entry: &Entry| origin + micros((entry.exchange.began - started).saturating_add(entry.exchange.took));
+        let (started, origin) = self.started;
+        let now_us = unix_time_us();
+        let cursor = |entry: &Entry| {
+            origin + micros((entry.exchange.began - started).saturating_add(entry.exchange.took))
+        };
         // A later query of a pod that is read last would move the cursor past those of other pods.
         let until = origin + micros(started.elapsed());
         // The clock was set back between two servers.
@@ -152,17 +180,31 @@ impl QueryLogs {
         let mut rows = Vec::new();
         for log in self.of(namespace) {
             let is_new = |entry: &&Entry| (after + 1..=until).contains(&cursor(entry));
-            let entries: Vec<Entry> = log.tables.lock().recent.iter().filter(is_new).cloned().collect();
-            rows.extend(entries.iter().map(|entry| report::Query {
-                time_us: now_us.saturating_sub(until - cursor(entry)),
-                cursor: cursor(entry),
-                number: entry.number,
-                namespace: log.namespace.clone(),
-                pod: log.pod.clone(),
-                protocol: if entry.exchange.transport == Transport::Udp { "UDP" } else { "TCP" }.to_owned(),
-                forwarded: entry.exchange.forwarded,
-                latency_us: micros(entry.exchange.took),
-                answer: decode(&entry.answer),
+            let entries: Vec<Entry> = log
+                .tables
+                .lock()
+                .recent
+                .iter()
+                .filter(is_new)
+                .cloned()
+                .collect();
+            rows.extend(entries.iter().map(|entry| {
+                report::Query {
+                    time_us: now_us.saturating_sub(until - cursor(entry)),
+                    cursor: cursor(entry),
+                    number: entry.number,
+                    namespace: log.namespace.clone(),
+                    pod: log.pod.clone(),
+                    protocol: if entry.exchange.transport == Transport::Udp {
+                        "UDP"
+                    } else {
+                        "TCP"
+                    }
+                    .to_owned(),
+                    forwarded: entry.exchange.forwarded,
+                    latency_us: micros(entry.exchange.took),
+                    answer: decode(&entry.answer),
+                }
             }));
         }
         rows.sort_by_key(|row| row.cursor);
@@ -174,25 +216,45 @@ impl PodLog {
     /// Records an encoded answer of this server.
     pub(crate) fn record(&self, answer: &[u8], exchange: Exchange) {
         let tables = &mut *self.tables.lock();
-        let oldest = if tables.recent.len() == POD_QUERIES_MAX { tables.recent.pop_front() } else { None };
+        let oldest = if tables.recent.len() == POD_QUERIES_MAX {
+            tables.recent.pop_front()
+        } else {
+            None
+        };
         let mut kept = oldest.map(|entry| entry.answer).unwrap_or_default();
         kept.clear();
         kept.extend_from_slice(answer.get(..ANSWER_LEN_MAX).unwrap_or(answer));
 
         let (end, kind) = question(answer).unwrap_or((HEADER_LEN, 0));
         let [udp, tcp] = &mut tables.rest.requests;
-        let requests = if exchange.transport == Transport::Udp { udp } else { tcp };
-        increment(requests, TYPES.iter().position(|known| *known == kind).unwrap_or(TYPES.len()));
+        let requests = if exchange.transport == Transport::Udp {
+            udp
+        } else {
+            tcp
+        };
+        increment(
+            requests,
+            TYPES
+                .iter()
+                .position(|known| *known == kind)
+                .unwrap_or(TYPES.len()),
+        );
         // The lengths of labels are below 64, so they are not letters.
         let name = kept.get_mut(HEADER_LEN..end).unwrap_or_default();
         name.make_ascii_lowercase();
-        let count = |tally: &mut Tally| tally.count(code(answer), micros(exchange.took), exchange.forwarded);
+        let count = |tally: &mut Tally| {
+            tally.count(code(answer), micros(exchange.took), exchange.forwarded)
+        };
         match tables.names.get_mut(&*name) {
             Some(tally) => count(tally),
             None => count(tables.insert(name)),
         }
         tables.recorded += 1;
-        tables.recent.push_back(Entry { number: tables.recorded, exchange, answer: kept });
+        tables.recent.push_back(Entry {
+            number: tables.recorded,
+            exchange,
+            answer: kept,
+        });
     }
 
     /// The pod's total, if it has sent a query.
@@ -205,24 +267,38 @@ impl PodLog {
     /// The pod's totals by name.
     pub(crate) fn names(&self) -> Vec<report::Total> {
         let tables = self.tables.lock();
-        let (names, rest) = (tables.names.clone(), tables.rest.responses.clone());
+        let names = tables.names.clone();
+        let rest = tables.rest.responses.clone();
         drop(tables);
-        names.iter().filter_map(|(name, tally)| self.row(name, tally)).chain(self.row(&[], &rest)).collect()
+        names
+            .iter()
+            .filter_map(|(name, tally)| self.row(name, tally))
+            .chain(self.row(&[], &rest))
+            .collect()
     }
 
     fn row(&self, name: &[u8], tally: &Tally) -> Option<report::Total> {
         (tally.queries() > 0).then(|| report::Total {
             namespace: self.namespace.clone(),
             pod: self.pod.clone(),
-            domain: Name::from_bytes(name).map(|name| name.to_ascii()).unwrap_or_default(),
+            domain: Name::from_bytes(name)
+                .map(|name| name.to_ascii())
+                .unwrap_or_default(),
             counts: tally.report(),
         })
     }
 
     fn add_to(&self, sums: &mut Sums) {
         let tables = self.tables.lock();
-        add_each(sums.requests.as_flattened_mut(), tables.rest.requests.as_flattened());
-        tables.names.values().chain([&tables.rest.responses]).for_each(|tally| sums.responses.add(tally));
+        add_each(
+            sums.requests.as_flattened_mut(),
+            tables.rest.requests.as_flattened(),
+        );
+        tables
+            .names
+            .values()
+            .chain([&tables.rest.responses])
+            .for_each(|tally| sums.responses.add(tally));
     }
 }
 
@@ -242,22 +318,46 @@ impl Tables {
     }
 }
 
-pub(crate) fn describe(name: &Name, kind: RecordType, code: u16, records: &[Record]) -> report::Answer {
+pub(crate) fn describe(
+    name: &Name,
+    kind: RecordType,
+    code: u16,
+    records: &[Record],
+) -> report::Answer {
     report::Answer {
         domain: name.to_lowercase().to_ascii(),
-        kind: if let RecordType::Unknown(number) = kind { format!("TYPE{number}") } else { kind.to_string() },
+        kind: if let RecordType::Unknown(number) = kind {
+            format!("TYPE{number}")
+        } else {
+            kind.to_string()
+        },
         code: code_name(code),
-        addresses: records.iter().filter_map(|record| record.data.ip_addr()).take(ADDRESSES_MAX).collect(),
+        addresses: records
+            .iter()
+            .filter_map(|record| record.data.ip_addr())
+            .take(ADDRESSES_MAX)
+            .collect(),
     }
 }
 
 /// Decodes an answer as far as it was kept.
 fn decode(answer: &[u8]) -> report::Answer {
     let mut decoder = BinDecoder::new(answer);
-    let query = question(answer).and_then(|_| decoder.read_slice(HEADER_LEN).ok().and(Query::read(&mut decoder).ok()));
-    let Some(query) = query else { return report::Answer { code: code_name(code(answer)), ..Default::default() } };
-    let records: Vec<Record> =
-        (0..word(answer, 6).unwrap_or(0)).map_while(|_| Record::read(&mut decoder).ok()).collect();
+    let query = question(answer).and_then(|_| {
+        decoder
+            .read_slice(HEADER_LEN)
+            .ok()
+            .and(Query::read(&mut decoder).ok())
+    });
+    let Some(query) = query else {
+        return report::Answer {
+            code: code_name(code(answer)),
+            ..Default::default()
+        };
+    };
+    let records: Vec<Record> = (0..word(answer, 6).unwrap_or(0))
+        .map_while(|_| Record::read(&mut decoder).ok())
+        .collect();
     describe(query.name(), query.query_type(), code(answer), &records)
 }
 
@@ -284,7 +384,12 @@ fn code(answer: &[u8]) -> u16 {
 }
 
 fn code_name(code: u16) -> String {
-    CODES.get(usize::from(code)).or(CODES.last()).copied().unwrap_or_default().to_owned()
+    CODES
+        .get(usize::from(code))
+        .or(CODES.last())
+        .copied()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn word(message: &[u8], at: usize) -> Option<u16> {
@@ -304,41 +409,85 @@ mod tests {
     use super::*;
 
     fn ask(log: &PodLog, label: &str) {
-        let (mut message, name) = (Message::query(), Name::from_labels([label.as_bytes()]).unwrap());
-        message.add_answers((0..40).map(|last| Record::from_rdata(name.clone(), 5, RData::A(A::new(10, 0, 0, last)))));
-        let answer = message.add_query(Query::query(name, RecordType::A)).to_vec().unwrap();
-        let (began, took) = (Instant::now(), Duration::ZERO);
-        log.record(&answer, Exchange { transport: Transport::Udp, forwarded: false, began, took });
+        let mut message = Message::query();
+        let name = Name::from_labels([label.as_bytes()]).unwrap();
+        message.add_answers(
+            (0..40)
+                .map(|last| Record::from_rdata(name.clone(), 5, RData::A(A::new(10, 0, 0, last)))),
+        );
+        let answer = message
+            .add_query(Query::query(name, RecordType::A))
+            .to_vec()
+            .unwrap();
+        let began = Instant::now();
+        let took = Duration::ZERO;
+        log.record(
+            &answer,
+            Exchange {
+                transport: Transport::Udp,
+                forwarded: false,
+                began,
+                took,
+            },
+        );
     }
 
     #[test]
     fn a_flood_of_names_displaces_neither_frequent_ones_nor_another_pod() {
         let logs = QueryLogs::new();
-        let (noisy, quiet) = (logs.open("a", "noisy"), logs.open("b", "quiet"));
+        let noisy = logs.open("a", "noisy");
+        let quiet = logs.open("b", "quiet");
         ask(&quiet, "x\x1b");
-        ["web", "WEB"].into_iter().for_each(|name| ask(&noisy, name));
+        ["web", "WEB"]
+            .into_iter()
+            .for_each(|name| ask(&noisy, name));
         (0..1_000).for_each(|number| ask(&noisy, &format!("n{number}")));
         let names = noisy.names();
         assert!(names.len() <= POD_NAMES_MAX + 1);
-        assert_eq!(names.iter().map(|row| row.counts.queries).sum::<u64>(), 1_002);
-        assert_eq!(names.iter().find(|row| row.domain == "web.").unwrap().counts.queries, 2);
+        assert_eq!(
+            names.iter().map(|row| row.counts.queries).sum::<u64>(),
+            1_002
+        );
+        assert_eq!(
+            names
+                .iter()
+                .find(|row| row.domain == "web.")
+                .unwrap()
+                .counts
+                .queries,
+            2
+        );
         assert_eq!(quiet.names()[0].domain, "x\\033.");
 
         let all = logs.queries(None, 0);
-        assert_eq!((all.len(), &*all[0].pod, all[0].answer.addresses.len()), (POD_QUERIES_MAX + 1, "b/quiet", 8));
+        assert_eq!(
+            (all.len(), &*all[0].pod, all[0].answer.addresses.len()),
+            (POD_QUERIES_MAX + 1, "b/quiet", 8)
+        );
         assert_eq!(logs.queries(Some("b"), 0).len(), 1);
         assert!(logs.queries(None, all.last().unwrap().cursor).is_empty());
     }
 
     #[test]
     fn deleted_pods_are_removed_by_namespace_and_stay_in_the_sums() {
-        let (logs, now) = (QueryLogs::new(), Instant::now());
+        let logs = QueryLogs::new();
+        let now = Instant::now();
         let _running = logs.open("a", "running");
         ask(&logs.open("b", "job"), "web");
         (0..50).for_each(|number| ask(&logs.open("a", &format!("job-{number}")), "web"));
         logs.sweep(now);
-        assert_eq!(["a", "b"].map(|namespace| logs.of(Some(namespace)).len()), [DELETED_PODS_MAX + 1, 1]);
+        assert_eq!(
+            ["a", "b"].map(|namespace| logs.of(Some(namespace)).len()),
+            [DELETED_PODS_MAX + 1, 1]
+        );
         logs.sweep(now.checked_add(DELETED_AGE_MAX).unwrap());
-        assert_eq!((logs.of(None).len(), logs.sums().responses.queries(), logs.sums().requests[0][0]), (1, 51, 51));
+        assert_eq!(
+            (
+                logs.of(None).len(),
+                logs.sums().responses.queries(),
+                logs.sums().requests[0][0]
+            ),
+            (1, 51, 51)
+        );
     }
 }

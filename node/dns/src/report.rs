@@ -122,14 +122,23 @@ impl Counts {
         let add = |sum: &mut u64, count: u64| *sum = sum.saturating_add(count);
         add(&mut self.queries, other.queries);
         add(&mut self.forwarded, other.forwarded);
-        other.codes.iter().for_each(|(code, count)| add(self.codes.entry(code.clone()).or_default(), *count));
-        self.latency.iter_mut().zip(other.latency).for_each(|(sum, count)| add(sum, count));
+        other
+            .codes
+            .iter()
+            .for_each(|(code, count)| add(self.codes.entry(code.clone()).or_default(), *count));
+        self.latency
+            .iter_mut()
+            .zip(other.latency)
+            .for_each(|(sum, count)| add(sum, count));
     }
 
     /// The latency bucket of a percentile. `None` without queries.
     #[must_use]
     pub fn percentile(&self, percent: u8) -> Option<usize> {
-        let (rank, mut seen) = ((u128::from(self.queries) * u128::from(percent)).div_ceil(100).max(1), 0_u128);
+        let rank = (u128::from(self.queries) * u128::from(percent))
+            .div_ceil(100)
+            .max(1);
+        let mut seen = 0_u128;
         self.latency.iter().position(|count| {
             seen += u128::from(*count);
             seen >= rank

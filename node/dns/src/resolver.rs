@@ -51,14 +51,31 @@ impl Resolver {
     pub(crate) fn new(zone: Arc<RwLock<Zone>>, stubs: Vec<Stub>) -> Self {
         let (namespace, servers, children, upstreams, turn, known) = Default::default();
         let domain = zone.read().domain().clone();
-        Self { namespace, zone, domain, servers, children, upstreams, stubs, turn, known, policy: None }
+        Self {
+            namespace,
+            zone,
+            domain,
+            servers,
+            children,
+            upstreams,
+            stubs,
+            turn,
+            known,
+            policy: None,
+        }
     }
 
     /// A resolver with the same zone, servers and policy, and empty caches.
     pub(crate) fn for_namespace(&self, namespace: &str) -> Arc<Self> {
-        let (namespace, servers, policy) = (namespace.to_owned(), Arc::clone(&self.servers), self.policy.clone());
-        let child =
-            Arc::new(Self { namespace, servers, policy, ..Self::new(Arc::clone(&self.zone), self.stubs.clone()) });
+        let namespace = namespace.to_owned();
+        let servers = Arc::clone(&self.servers);
+        let policy = self.policy.clone();
+        let child = Arc::new(Self {
+            namespace,
+            servers,
+            policy,
+            ..Self::new(Arc::clone(&self.zone), self.stubs.clone())
+        });
         let mut children = self.children.lock();
         children.retain(|child| child.strong_count() > 0);
         children.push(Arc::downgrade(&child));
@@ -74,14 +91,25 @@ impl Resolver {
         let servers = Arc::clone(&self.servers.lock());
         let mut upstreams = self.upstreams.lock();
         upstreams.take_if(|(former, _)| !Arc::ptr_eq(former, &servers));
-        let new = || (Arc::clone(&servers), Arc::new(Upstreams::new(&servers, &self.stubs)));
+        let new = || {
+            (
+                Arc::clone(&servers),
+                Arc::new(Upstreams::new(&servers, &self.stubs)),
+            )
+        };
         Arc::clone(&upstreams.get_or_insert_with(new).1)
     }
 
     /// The resolver of one namespace, or those of all.
     pub(crate) fn children(&self, namespace: Option<&str>) -> Vec<Arc<Self>> {
-        let is_wanted = |child: &Arc<Self>| namespace.is_none_or(|namespace| child.namespace == namespace);
-        self.children.lock().iter().filter_map(Weak::upgrade).filter(is_wanted).collect()
+        let is_wanted =
+            |child: &Arc<Self>| namespace.is_none_or(|namespace| child.namespace == namespace);
+        self.children
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(is_wanted)
+            .collect()
     }
 
     /// The caches of external names, if they are in use.
@@ -105,16 +133,25 @@ impl Resolver {
     pub(crate) fn pressure(&self) -> [f64; 2] {
         let (version, known) = self.known();
         let upstreams = self.upstreams.lock();
-        let own = [known.pressure(version), upstreams.as_ref().map_or(0.0, |(_, upstreams)| upstreams.pressure())];
+        let own = [
+            known.pressure(version),
+            upstreams
+                .as_ref()
+                .map_or(0.0, |(_, upstreams)| upstreams.pressure()),
+        ];
         let children = self.children.lock();
-        let others = children.iter().filter_map(Weak::upgrade).map(|child| child.pressure());
+        let others = children
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|child| child.pressure());
         others.fold(own, |[a, b], [c, d]| [a.max(c), b.max(d)])
     }
 
     /// The answer, if the zone alone gives it. `search` is the client's search list.
     pub(crate) fn answer(&self, query: &Query, search: &[Name]) -> Option<Reply> {
         let reply = self.local(query.name(), query.query_type())?.ok()?;
-        let is_final = reply.code != ResponseCode::NXDomain || self.candidates(query, search).is_none();
+        let is_final =
+            reply.code != ResponseCode::NXDomain || self.candidates(query, search).is_none();
         is_final.then_some(reply)
     }
 
@@ -129,7 +166,9 @@ impl Resolver {
         if reply.code != ResponseCode::NXDomain {
             return reply;
         }
-        let Some(candidates) = self.candidates(query, search) else { return reply };
+        let Some(candidates) = self.candidates(query, search) else {
+            return reply;
+        };
         let found = tokio::time::timeout(SEARCH_TIMEOUT, self.search(query, candidates)).await;
         found.ok().flatten().unwrap_or(reply)
     }
@@ -138,20 +177,32 @@ impl Resolver {
     /// name without one: glibc and Go try the next domain, and musl stops.
     async fn search(&self, query: &Query, candidates: Vec<Name>) -> Option<Reply> {
         let kind = query.query_type();
-        let has = |reply: &Reply, kind| reply.answers.iter().any(|record| record.record_type() == kind);
+        let has = |reply: &Reply, kind| {
+            reply
+                .answers
+                .iter()
+                .any(|record| record.record_type() == kind)
+        };
         for candidate in candidates {
             let mut found = self.chase(&candidate, kind).await;
             match found.code {
                 ResponseCode::NXDomain => {}
                 ResponseCode::NoError if has(&found, kind) => {
                     let alias = RData::CNAME(CNAME(candidate));
-                    found.answers.insert(0, Record::from_rdata(query.name().clone(), SEARCH_TTL_S, alias));
+                    found.answers.insert(
+                        0,
+                        Record::from_rdata(query.name().clone(), SEARCH_TTL_S, alias),
+                    );
                     return Some(found);
                 }
                 ResponseCode::NoError => {
                     // Without the alias, which would end the search of a client that wants only
                     // this family.
-                    let other = if kind == RecordType::A { RecordType::AAAA } else { RecordType::A };
+                    let other = if kind == RecordType::A {
+                        RecordType::AAAA
+                    } else {
+                        RecordType::A
+                    };
                     return has(&self.chase(&candidate, other).await, other).then(Reply::default);
                 }
                 _ => return None,
@@ -175,19 +226,28 @@ impl Resolver {
             Found::Unknown => Reply::empty(ResponseCode::ServFail),
             Found::Alias(record, target) => return Some(Err((record, target))),
             Found::Answer(answer) if answer.records.is_empty() => negative(ResponseCode::NoError),
-            Found::Answer(Answer { records: mut answers, additionals }) => {
+            Found::Answer(Answer {
+                records: mut answers,
+                additionals,
+            }) => {
                 if answers.len() > 1 {
                     let turn = self.turn.fetch_add(1, Ordering::Relaxed) % answers.len();
                     answers.rotate_left(turn);
                 }
-                Reply { authoritative: true, answers, additionals, ..Reply::default() }
+                Reply {
+                    authoritative: true,
+                    answers,
+                    additionals,
+                    ..Reply::default()
+                }
             }
         }))
     }
 
     /// Follows CNAMEs in the zone. Upstream servers follow their own.
     async fn chase(&self, name: &Name, kind: RecordType) -> Reply {
-        let (mut name, mut aliases) = (name.clone(), Vec::new());
+        let mut name = name.clone();
+        let mut aliases = Vec::new();
         while aliases.len() < ALIASES_MAX {
             let mut reply = match self.local(&name, kind) {
                 Some(Err((alias, target))) => {
@@ -208,7 +268,9 @@ impl Resolver {
     /// list. Clients search only for addresses.
     fn candidates(&self, query: &Query, search: &[Name]) -> Option<Vec<Name>> {
         let (first, rest) = search.split_first()?;
-        if !matches!(query.query_type(), RecordType::A | RecordType::AAAA) || !first.zone_of(query.name()) {
+        if !matches!(query.query_type(), RecordType::A | RecordType::AAAA)
+            || !first.zone_of(query.name())
+        {
             return None;
         }
         // The client may mean this very name, and must not get another host instead.
@@ -216,17 +278,25 @@ impl Resolver {
             return None;
         }
         let own = query.name().iter().len() - first.iter().len();
-        let bare = Name::from_labels(query.name().iter().take(own)).ok().filter(|_| own > 0)?;
+        let bare = Name::from_labels(query.name().iter().take(own))
+            .ok()
+            .filter(|_| own > 0)?;
         // musl ignores an alias whose target is not a host name, and reports the wrong canonical
         // name.
-        if bare.iter().flatten().any(|byte| !byte.is_ascii_alphanumeric() && *byte != b'-') {
+        if bare
+            .iter()
+            .flatten()
+            .any(|byte| !byte.is_ascii_alphanumeric() && *byte != b'-')
+        {
             return None;
         }
         if self.domain.zone_of(&bare) {
             // The name was already fully qualified, so other search domains do not apply.
             return Some(vec![bare]);
         }
-        let searched = rest.iter().filter_map(|domain| bare.clone().append_domain(domain).ok());
+        let searched = rest
+            .iter()
+            .filter_map(|domain| bare.clone().append_domain(domain).ok());
         Some(searched.chain([bare.clone()]).collect())
     }
 }

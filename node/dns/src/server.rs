@@ -43,7 +43,10 @@ struct Server {
 #[must_use]
 pub fn server_main() -> ExitCode {
     skep_handover::detach(NAME);
-    let runtime = tokio::runtime::Builder::new_current_thread().thread_name(NAME).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .thread_name(NAME)
+        .enable_all()
+        .build();
     match runtime.and_then(|runtime| runtime.block_on(run())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -54,10 +57,21 @@ pub fn server_main() -> ExitCode {
 }
 
 async fn run() -> io::Result<()> {
-    let mut daemon = BufReader::new(pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?).lines();
-    let Start { options, interfaces: wanted, log_filter } =
-        serde_json::from_str(&daemon.next_line().await?.unwrap_or_default())?;
-    let log = skep_telemetry::Settings { json: true, filter: log_filter, traces: None, service: NAME };
+    let mut daemon = BufReader::new(pipe::Receiver::from_owned_fd(
+        io::stdin().as_fd().try_clone_to_owned()?,
+    )?)
+    .lines();
+    let Start {
+        options,
+        interfaces: wanted,
+        log_filter,
+    } = serde_json::from_str(&daemon.next_line().await?.unwrap_or_default())?;
+    let log = skep_telemetry::Settings {
+        json: true,
+        filter: log_filter,
+        traces: None,
+        service: NAME,
+    };
     skep_telemetry::init(&log).map_err(io::Error::other)?;
     skep_supervisor::install_panic_hook();
     let mut terminate = signal(SignalKind::terminate())?;
@@ -65,22 +79,40 @@ async fn run() -> io::Result<()> {
     let _files = skep_https::within_file_limit(usize::MAX, 1);
 
     let file = ZoneFile::new(&options.dir);
-    let zone = Arc::new(RwLock::new(Zone::new(options.domain.clone(), options.addresses.clone())));
+    let zone = Arc::new(RwLock::new(Zone::new(
+        options.domain.clone(),
+        options.addresses.clone(),
+    )));
     let (listener, sockets) = handover::take_over(&options.dir, |snapshot| {
-        let snapshot: Vec<Change> = serde_json::from_slice(snapshot).unwrap_or_else(|_| file.load());
+        let snapshot: Vec<Change> =
+            serde_json::from_slice(snapshot).unwrap_or_else(|_| file.load());
         snapshot.into_iter().for_each(|change| apply(&zone, change));
     })?;
     listener.set_nonblocking(true)?;
     let listener = UnixListener::from_std(listener)?;
     let mut resolver = Resolver::new(Arc::clone(&zone), options.stubs.clone());
-    resolver.policy =
-        options.pin_dir.as_deref().and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s)).map(Arc::new);
+    resolver.policy = options
+        .pin_dir
+        .as_deref()
+        .and_then(|dir| Policy::open(dir, options.fqdn_ttl_min_s))
+        .map(Arc::new);
     let resolver = Arc::new(resolver);
     let interfaces = Interfaces::new(options.addresses.clone(), Arc::clone(&resolver), sockets);
-    if let Err(error) = control::start(&options.dir, Arc::clone(&interfaces.logs), Arc::clone(&resolver)) {
+    if let Err(error) = control::start(
+        &options.dir,
+        Arc::clone(&interfaces.logs),
+        Arc::clone(&resolver),
+    ) {
         tracing::warn!(%error, "failed to open the stats socket; DNS metrics are unavailable");
     }
-    let mut server = Server { options, zone: Arc::clone(&zone), resolver, wanted, interfaces, upstreams: Vec::new() };
+    let mut server = Server {
+        options,
+        zone: Arc::clone(&zone),
+        resolver,
+        wanted,
+        interfaces,
+        upstreams: Vec::new(),
+    };
     server.check();
     let output = pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?;
     tokio::select! {
@@ -102,14 +134,22 @@ fn apply(zone: &RwLock<Zone>, change: Change) {
 
 async fn report_pressure(resolver: Arc<Resolver>, mut daemon: pipe::Sender) -> Infallible {
     loop {
-        let _daemon_has_exited = daemon.write_all(format!("{:?}\n", resolver.pressure()).as_bytes()).await;
+        let _daemon_has_exited = daemon
+            .write_all(format!("{:?}\n", resolver.pressure()).as_bytes())
+            .await;
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
 impl Server {
-    async fn follow(&mut self, mut daemon: Daemon, listener: &UnixListener, file: &ZoneFile) -> Infallible {
-        let (mut check, mut has_daemon) = (tokio::time::interval(CHECK_INTERVAL), true);
+    async fn follow(
+        &mut self,
+        mut daemon: Daemon,
+        listener: &UnixListener,
+        file: &ZoneFile,
+    ) -> Infallible {
+        let mut check = tokio::time::interval(CHECK_INTERVAL);
+        let mut has_daemon = true;
         loop {
             tokio::select! {
                 line = daemon.next_line(), if has_daemon => match line.ok().flatten() {
@@ -143,9 +183,13 @@ impl Server {
     }
 
     fn hand_over(&self, stream: UnixStream) {
-        let (sockets, zone) = (self.interfaces.sockets(), self.zone.read().snapshot());
+        let sockets = self.interfaces.sockets();
+        let zone = self.zone.read().snapshot();
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = stream.into_std().and_then(|stream| handover::send(&stream, &sockets, &zone)) {
+            if let Err(error) = stream
+                .into_std()
+                .and_then(|stream| handover::send(&stream, &sockets, &zone))
+            {
                 tracing::warn!(%error, "failed to hand over to a new DNS server");
             }
         });
@@ -153,9 +197,15 @@ impl Server {
 
     fn check(&mut self) {
         self.read_upstreams();
-        health::check(self.upstreams.iter().map(|ip| (*ip, PORT).into()), &self.options.stubs);
+        health::check(
+            self.upstreams.iter().map(|ip| (*ip, PORT).into()),
+            &self.options.stubs,
+        );
         self.interfaces.logs.sweep(Instant::now());
-        self.resolver.policy.iter().for_each(|policy| policy.sweep());
+        self.resolver
+            .policy
+            .iter()
+            .for_each(|policy| policy.sweep());
         self.interfaces.sync(&self.wanted);
     }
 
@@ -164,7 +214,11 @@ impl Server {
         let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) => {
-                tracing::debug!(path = %path.display(), %error, "failed to read the upstream DNS servers");
+                tracing::debug!(
+                    path = %path.display(),
+                    %error,
+                    "failed to read the upstream DNS servers"
+                );
                 return;
             }
         };

@@ -5,7 +5,9 @@ use std::time::Duration;
 use crate::report::{BOUND_MIN_US, BUCKETS, Counts};
 
 /// The response codes by number. The last stands for all others.
-pub(crate) const CODES: [&str; 7] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "OTHER"];
+pub(crate) const CODES: [&str; 7] = [
+    "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED", "OTHER",
+];
 
 #[derive(Clone, Default)]
 pub(crate) struct Tally {
@@ -36,9 +38,19 @@ impl Tally {
     }
 
     pub(crate) fn report(&self) -> Counts {
-        let codes = CODES.into_iter().zip(self.codes).filter(|(_, count)| *count > 0);
-        let codes = codes.map(|(code, count)| (code.to_owned(), count)).collect();
-        Counts { queries: self.queries(), forwarded: self.forwarded, codes, latency: self.latency }
+        let codes = CODES
+            .into_iter()
+            .zip(self.codes)
+            .filter(|(_, count)| *count > 0);
+        let codes = codes
+            .map(|(code, count)| (code.to_owned(), count))
+            .collect();
+        Counts {
+            queries: self.queries(),
+            forwarded: self.forwarded,
+            codes,
+            latency: self.latency,
+        }
     }
 }
 
@@ -50,7 +62,9 @@ pub(crate) fn increment<const N: usize>(counters: &mut [u64; N], at: usize) {
 }
 
 pub(crate) fn add_each(sums: &mut [u64], counts: &[u64]) {
-    sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+    sums.iter_mut()
+        .zip(counts)
+        .for_each(|(sum, count)| *sum += count);
 }
 
 pub(crate) fn micros(duration: Duration) -> u64 {
@@ -69,7 +83,8 @@ mod tests {
         for latency_us in [15, 16, 1_000, 60_000_000] {
             tally.count(23, latency_us, false);
         }
-        let bounds = [25, 50, 75, 99].map(|percent| bound_us(tally.report().percentile(percent).unwrap()));
+        let bounds =
+            [25, 50, 75, 99].map(|percent| bound_us(tally.report().percentile(percent).unwrap()));
         assert_eq!(bounds, [Some(16), Some(32), Some(1_024), None]);
         assert_eq!(tally.report().codes["OTHER"], 4);
     }

@@ -41,7 +41,11 @@ const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(30);
 
 static QUERIES: LazyLock<FairPool> = LazyLock::new(|| {
     let permits = within_file_limit(UPSTREAM_QUERIES_MAX, 4);
-    FairPool::new(PoolLimits { permits, tenant_permits: permits / 16, tenant_waiters: permits })
+    FairPool::new(PoolLimits {
+        permits,
+        tenant_permits: permits / 16,
+        tenant_waiters: permits,
+    })
 });
 
 /// The servers for a domain and all names below it.
@@ -75,10 +79,15 @@ struct Group {
 
 impl Upstreams {
     pub(crate) fn new(servers: &[SocketAddr], stubs: &[Stub]) -> Self {
-        let mut stubs: Vec<(Name, Group)> =
-            stubs.iter().map(|stub| (stub.domain.clone(), Group::new(&stub.servers))).collect();
+        let mut stubs: Vec<(Name, Group)> = stubs
+            .iter()
+            .map(|stub| (stub.domain.clone(), Group::new(&stub.servers)))
+            .collect();
         stubs.sort_by_key(|(domain, _)| std::cmp::Reverse(domain.iter().len()));
-        Self { default: Group::new(servers), stubs }
+        Self {
+            default: Group::new(servers),
+            stubs,
+        }
     }
 
     pub(crate) fn pressure(&self) -> f64 {
@@ -97,11 +106,18 @@ impl Upstreams {
             ttl_s,
             answer: Arc::unwrap_or_clone(answer),
         };
-        self.usages().flat_map(CacheUsage::list).take(len_max).map(row).collect()
+        self.usages()
+            .flat_map(CacheUsage::list)
+            .take(len_max)
+            .map(row)
+            .collect()
     }
 
     fn usages(&self) -> impl Iterator<Item = &CacheUsage> {
-        self.stubs.iter().map(|(_, group)| &group.usage).chain([&self.default.usage])
+        self.stubs
+            .iter()
+            .map(|(_, group)| &group.usage)
+            .chain([&self.default.usage])
     }
 
     /// Asks the servers of a name, or the cache. If they do not answer, the code is `ServFail`.
@@ -109,10 +125,24 @@ impl Upstreams {
         let stub = self.stubs.iter().find(|(domain, _)| domain.zone_of(name));
         let group = stub.map_or(&self.default, |(_, group)| group);
         let reply = group.lookup(namespace, name, kind).await;
-        if let Some(ttl_s) = reply.answers.iter().chain(&reply.authorities).map(|record| record.ttl).min() {
-            let ttl_max = if reply.answers.is_empty() { NEGATIVE_TTL_MAX } else { TTL_MAX };
+        if let Some(ttl_s) = reply
+            .answers
+            .iter()
+            .chain(&reply.authorities)
+            .map(|record| record.ttl)
+            .min()
+        {
+            let ttl_max = if reply.answers.is_empty() {
+                NEGATIVE_TTL_MAX
+            } else {
+                TTL_MAX
+            };
             let answer = || describe(name, kind, reply.code.into(), &reply.answers);
-            group.usage.record((name, kind), ttl_max.min(Duration::from_secs(ttl_s.into())), answer);
+            group.usage.record(
+                (name, kind),
+                ttl_max.min(Duration::from_secs(ttl_s.into())),
+                answer,
+            );
         }
         // Some servers fail for record types that they do not know. A client would treat that as a
         // failure of the whole name, and musl waits for 5 s.
@@ -122,7 +152,10 @@ impl Upstreams {
         {
             return Reply::default();
         }
-        Reply { forwarded: Some(name.clone()), ..reply }
+        Reply {
+            forwarded: Some(name.clone()),
+            ..reply
+        }
     }
 }
 
@@ -141,27 +174,49 @@ impl Group {
             let config = ResolverConfig::from_name_servers(servers);
             let builder = Resolver::builder_with_config(config, CountingProvider::default());
             builder.with_options(options).build().inspect_err(|error| {
-                tracing::error!(%error, "failed to create a resolver; external names cannot be resolved");
+                tracing::error!(
+                    %error,
+                    "failed to create a resolver; external names cannot be resolved"
+                );
             })
         };
-        let resolver = if servers.is_empty() { None } else { build(servers).ok() };
-        Self { id, resolver, is_broken: Arc::default(), usage: CacheUsage::default() }
+        let resolver = if servers.is_empty() {
+            None
+        } else {
+            build(servers).ok()
+        };
+        Self {
+            id,
+            resolver,
+            is_broken: Arc::default(),
+            usage: CacheUsage::default(),
+        }
     }
 
     async fn lookup(&self, namespace: &str, name: &Name, kind: RecordType) -> Reply {
         // Without servers, no other names exist. An error would make clients try for seconds.
-        let Some(resolver) = self.resolver.clone() else { return Reply::empty(ResponseCode::NXDomain) };
-        let timeout = if self.is_broken.load(Ordering::Relaxed) { TIMEOUT_BROKEN } else { TIMEOUT };
-        let (name, is_broken) = (name.clone(), Arc::clone(&self.is_broken));
+        let Some(resolver) = self.resolver.clone() else {
+            return Reply::empty(ResponseCode::NXDomain);
+        };
+        let timeout = if self.is_broken.load(Ordering::Relaxed) {
+            TIMEOUT_BROKEN
+        } else {
+            TIMEOUT
+        };
+        let name = name.clone();
+        let is_broken = Arc::clone(&self.is_broken);
         let mut lookup = Box::pin(async move { resolver.lookup(name, kind).await });
         // A cached answer needs no permit.
-        if let Poll::Ready(found) = std::future::poll_fn(|context| Poll::Ready(lookup.as_mut().poll(context))).await {
+        if let Poll::Ready(found) =
+            std::future::poll_fn(|context| Poll::Ready(lookup.as_mut().poll(context))).await
+        {
             metrics::count(&metrics::CACHE_HITS);
             return reply(found);
         }
         metrics::count(&metrics::CACHE_MISSES);
         let tenant = format!("{namespace} {}", self.id);
-        let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(&tenant)).await else {
+        let Ok(Ok(permit)) = tokio::time::timeout(TIMEOUT_BROKEN, QUERIES.acquire(&tenant)).await
+        else {
             metrics::count(&metrics::REJECTS);
             return Reply::empty(ResponseCode::ServFail);
         };
@@ -170,7 +225,10 @@ impl Group {
         let asked = tokio::spawn(async move {
             let found = lookup.await;
             drop(permit);
-            let silent = matches!(found, Err(NetError::Timeout | NetError::NoConnections | NetError::Io(_)));
+            let silent = matches!(
+                found,
+                Err(NetError::Timeout | NetError::NoConnections | NetError::Io(_))
+            );
             is_broken.store(silent, Ordering::Relaxed);
             found
         });
@@ -187,10 +245,22 @@ impl Group {
 
 fn reply(found: Result<Lookup, NetError>) -> Reply {
     match found {
-        Ok(found) => Reply { answers: found.answers().to_vec(), ..Reply::default() },
-        Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords { response_code, soa, .. }))) => {
-            let authorities = soa.into_iter().map(|soa| soa.into_record_of_rdata()).collect();
-            Reply { code: response_code, authorities, ..Reply::default() }
+        Ok(found) => Reply {
+            answers: found.answers().to_vec(),
+            ..Reply::default()
+        },
+        Err(NetError::Dns(DnsError::NoRecordsFound(NoRecords {
+            response_code, soa, ..
+        }))) => {
+            let authorities = soa
+                .into_iter()
+                .map(|soa| soa.into_record_of_rdata())
+                .collect();
+            Reply {
+                code: response_code,
+                authorities,
+                ..Reply::default()
+            }
         }
         Err(_) => Reply::empty(ResponseCode::ServFail),
     }
@@ -198,6 +268,9 @@ fn reply(found: Result<Lookup, NetError>) -> Reply {
 
 fn name_server(address: &SocketAddr) -> NameServerConfig {
     let mut config = NameServerConfig::udp_and_tcp(address.ip());
-    config.connections.iter_mut().for_each(|connection| connection.port = address.port());
+    config
+        .connections
+        .iter_mut()
+        .for_each(|connection| connection.port = address.port());
     config
 }

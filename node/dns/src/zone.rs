@@ -90,31 +90,54 @@ impl Zone {
         let mut changes = Vec::new();
         for (namespace, objects) in &self.namespaces {
             let named = |name: &str| ObjectName::new(&**namespace, name);
-            changes
-                .extend(objects.services.iter().map(|(name, records)| Kind::Service(named(name), Arc::clone(records))));
+            changes.extend(
+                objects
+                    .services
+                    .iter()
+                    .map(|(name, records)| Kind::Service(named(name), Arc::clone(records))),
+            );
             for (service, slices) in &objects.slices {
-                let change =
-                    |(name, slice): &(Box<str>, _)| Kind::Slice(named(name), service.to_string(), Arc::clone(slice));
+                let change = |(name, slice): &(Box<str>, _)| {
+                    Kind::Slice(named(name), service.to_string(), Arc::clone(slice))
+                };
                 changes.extend(slices.iter().map(change));
             }
         }
-        changes.into_iter().chain(self.complete.then_some(Kind::Complete)).map(Change).collect()
+        changes
+            .into_iter()
+            .chain(self.complete.then_some(Kind::Complete))
+            .map(Change)
+            .collect()
     }
 
     fn upsert_service(&mut self, name: &ObjectName, records: Arc<Records>) {
         self.remove_service(&name.namespace, &name.name);
-        self.cluster_ips.extend(records.cluster_ips().into_iter().map(|address| (address, name.clone())));
-        self.namespace(&name.namespace).services.insert(name.name.as_str().into(), records);
+        self.cluster_ips.extend(
+            records
+                .cluster_ips()
+                .into_iter()
+                .map(|address| (address, name.clone())),
+        );
+        self.namespace(&name.namespace)
+            .services
+            .insert(name.name.as_str().into(), records);
     }
 
     fn remove_service(&mut self, namespace: &str, name: &str) {
-        let Some(records) = self.namespaces.get_mut(namespace).and_then(|namespace| namespace.services.remove(name))
+        let Some(records) = self
+            .namespaces
+            .get_mut(namespace)
+            .and_then(|namespace| namespace.services.remove(name))
         else {
             return;
         };
         for address in records.cluster_ips() {
             // In a new list, the next owner of the address comes before the removal of the last.
-            if self.cluster_ips.get(&address).is_some_and(|owner| owner.namespace == namespace && owner.name == name) {
+            if self
+                .cluster_ips
+                .get(&address)
+                .is_some_and(|owner| owner.namespace == namespace && owner.name == name)
+            {
                 self.cluster_ips.remove(&address);
             }
         }
@@ -125,16 +148,29 @@ impl Zone {
         self.remove_slice(&name.namespace, &name.name);
         let service = Arc::new(ObjectName::new(&*name.namespace, service));
         self.add_owner(&slice.addresses(), &service);
-        let slices = self.namespace(&name.namespace).slices.entry(service.name.as_str().into()).or_default();
+        let slices = self
+            .namespace(&name.namespace)
+            .slices
+            .entry(service.name.as_str().into())
+            .or_default();
         slices.push((name.name.as_str().into(), slice));
         self.slice_service.insert(name, service);
     }
 
     fn remove_slice(&mut self, namespace: &str, name: &str) {
-        let Some(service) = self.slice_service.remove(&ObjectName::new(namespace, name)) else { return };
-        let Some(objects) = self.namespaces.get_mut(namespace) else { return };
-        let Some(slices) = objects.slices.get_mut(service.name.as_str()) else { return };
-        let removed = slices.iter().position(|(it, _)| **it == *name).map(|at| slices.remove(at));
+        let Some(service) = self.slice_service.remove(&ObjectName::new(namespace, name)) else {
+            return;
+        };
+        let Some(objects) = self.namespaces.get_mut(namespace) else {
+            return;
+        };
+        let Some(slices) = objects.slices.get_mut(service.name.as_str()) else {
+            return;
+        };
+        let removed = slices
+            .iter()
+            .position(|(it, _)| **it == *name)
+            .map(|at| slices.remove(at));
         if slices.is_empty() {
             objects.slices.remove(service.name.as_str());
         }
@@ -145,17 +181,25 @@ impl Zone {
     }
 
     fn retain_services(&mut self, listed: &BTreeSet<ObjectName>) {
-        let current = self
-            .namespaces
-            .iter()
-            .flat_map(|(namespace, it)| it.services.keys().map(move |name| ObjectName::new(&**namespace, &**name)));
+        let current = self.namespaces.iter().flat_map(|(namespace, it)| {
+            it.services
+                .keys()
+                .map(move |name| ObjectName::new(&**namespace, &**name))
+        });
         let gone: Vec<ObjectName> = current.filter(|name| !listed.contains(name)).collect();
-        gone.iter().for_each(|name| self.remove_service(&name.namespace, &name.name));
+        gone.iter()
+            .for_each(|name| self.remove_service(&name.namespace, &name.name));
     }
 
     fn retain_slices(&mut self, listed: &BTreeSet<ObjectName>) {
-        let gone: Vec<ObjectName> = self.slice_service.keys().filter(|name| !listed.contains(name)).cloned().collect();
-        gone.iter().for_each(|name| self.remove_slice(&name.namespace, &name.name));
+        let gone: Vec<ObjectName> = self
+            .slice_service
+            .keys()
+            .filter(|name| !listed.contains(name))
+            .cloned()
+            .collect();
+        gone.iter()
+            .for_each(|name| self.remove_slice(&name.namespace, &name.name));
     }
 
     fn namespace(&mut self, name: &str) -> &mut Namespace {
@@ -171,14 +215,19 @@ impl Zone {
 
     fn add_owner(&mut self, addresses: &[IpAddr], service: &Arc<ObjectName>) {
         for address in addresses {
-            self.owners.entry(*address).or_default().push(Arc::clone(service));
+            self.owners
+                .entry(*address)
+                .or_default()
+                .push(Arc::clone(service));
         }
     }
 
     /// Removes one entry for each address. Another slice of the Service may have it too.
     fn remove_owner(&mut self, addresses: &[IpAddr], service: &ObjectName) {
         for address in addresses {
-            let Some(owners) = self.owners.get_mut(address) else { continue };
+            let Some(owners) = self.owners.get_mut(address) else {
+                continue;
+            };
             if let Some(at) = owners.iter().position(|owner| **owner == *service) {
                 owners.remove(at);
             }

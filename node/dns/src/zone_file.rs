@@ -27,15 +27,24 @@ pub(crate) struct ZoneFile {
 
 impl ZoneFile {
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { path: dir.join("zone.json"), changed: Notify::new(), settled: CancellationToken::new() }
+        Self {
+            path: dir.join("zone.json"),
+            changed: Notify::new(),
+            settled: CancellationToken::new(),
+        }
     }
 
     /// The saved snapshot. Empty if there is none.
     pub(crate) fn load(&self) -> Vec<Change> {
-        let loaded = std::fs::read(&self.path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let loaded =
+            std::fs::read(&self.path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         loaded.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(path = %self.path.display(), %error, "failed to read the saved DNS zone; ignoring it");
+                tracing::warn!(
+                    path = %self.path.display(),
+                    %error,
+                    "failed to read the saved DNS zone; ignoring it"
+                );
             }
             Vec::new()
         })
@@ -62,11 +71,18 @@ impl ZoneFile {
             let Some(snapshot) = snapshot else { continue };
             match self.write(snapshot).await {
                 Ok(len) => {
-                    let interval = INTERVAL_MIN.max(Duration::from_secs(len / BYTES_PER_SECOND_MAX));
-                    self.settled.run_until_cancelled(tokio::time::sleep(interval)).await;
+                    let interval =
+                        INTERVAL_MIN.max(Duration::from_secs(len / BYTES_PER_SECOND_MAX));
+                    self.settled
+                        .run_until_cancelled(tokio::time::sleep(interval))
+                        .await;
                 }
                 Err(error) => {
-                    tracing::warn!(path = %self.path.display(), %error, "failed to save the DNS zone; retrying");
+                    tracing::warn!(
+                        path = %self.path.display(),
+                        %error,
+                        "failed to save the DNS zone; retrying"
+                    );
                     tokio::time::sleep(INTERVAL_MIN).await;
                     self.mark_changed();
                 }
@@ -95,8 +111,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_complete_zone_is_saved_and_not_for_each_change() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, zone) = (ZoneFile::new(dir.path()), RwLock::new(Zone::new("a.".parse().unwrap(), Vec::new())));
-        let service = |name| Change::service(&from_value(json!({"metadata": {"name": name}})).unwrap());
+        let file = ZoneFile::new(dir.path());
+        let zone = RwLock::new(Zone::new("a.".parse().unwrap(), Vec::new()));
+        let service =
+            |name| Change::service(&from_value(json!({"metadata": {"name": name}})).unwrap());
         // The paused clock does not advance during a write.
         let saved_after = async |change: Option<Change>, wait: Duration| {
             if let Some(change) = change {

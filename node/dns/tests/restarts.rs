@@ -38,18 +38,37 @@ fn main() -> ExitCode {
         return skep_dns::server_main();
     }
     let tests: [(&str, fn(&Node)); 5] = [
-        ("the_cache_and_the_upstream_health_are_reported", the_cache_and_the_upstream_health_are_reported),
-        ("no_query_is_lost_when_servers_take_over", no_query_is_lost_when_servers_take_over),
-        ("a_replaced_server_answers_what_it_has_read", a_replaced_server_answers_what_it_has_read),
-        ("the_zone_outlives_the_daemon_and_the_server", the_zone_outlives_the_daemon_and_the_server),
-        ("a_server_that_hangs_is_killed", a_server_that_hangs_is_killed),
+        (
+            "the_cache_and_the_upstream_health_are_reported",
+            the_cache_and_the_upstream_health_are_reported,
+        ),
+        (
+            "no_query_is_lost_when_servers_take_over",
+            no_query_is_lost_when_servers_take_over,
+        ),
+        (
+            "a_replaced_server_answers_what_it_has_read",
+            a_replaced_server_answers_what_it_has_read,
+        ),
+        (
+            "the_zone_outlives_the_daemon_and_the_server",
+            the_zone_outlives_the_daemon_and_the_server,
+        ),
+        (
+            "a_server_that_hangs_is_killed",
+            a_server_that_hangs_is_killed,
+        ),
     ];
-    let trials = tests.into_iter().enumerate().map(|(at, (name, test))| Trial::test(name, move || on_node(at, test)));
+    let trials = tests
+        .into_iter()
+        .enumerate()
+        .map(|(at, (name, test))| Trial::test(name, move || on_node(at, test)));
     libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
 }
 
 fn no_query_is_lost_when_servers_take_over(node: &Node) {
-    let (mut server, done) = (node.start_with_web("10.96.0.1"), AtomicBool::new(false));
+    let mut server = node.start_with_web("10.96.0.1");
+    let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _done = SetOnDrop(&done);
         for ask in [over_udp, over_tcp, over_udp] {
@@ -87,18 +106,31 @@ fn the_zone_outlives_the_daemon_and_the_server(node: &Node) {
     std::fs::write(&file, "[{\"Service\"").unwrap();
     let mut server = node.start();
     node.wait_for(WEB, "ServFail ");
-    node.runtime.block_on(server.apply(Change::complete())).unwrap();
+    node.runtime
+        .block_on(server.apply(Change::complete()))
+        .unwrap();
     node.set_web(&mut server, "10.96.0.2");
     drop(server);
-    wait_until("the file", WITHIN, || Ok(std::fs::read_to_string(&file)?.contains("10.96.0.2"))).unwrap();
+    wait_until("the file", WITHIN, || {
+        Ok(std::fs::read_to_string(&file)?.contains("10.96.0.2"))
+    })
+    .unwrap();
     assert_eq!(node.ask(WEB).unwrap(), "NoError 10.96.0.2");
 
     skep_dns::stop(node.dir.path()).unwrap();
-    wait_until("the server to exit", WITHIN, || Ok(TcpStream::connect((SERVER, PORT)).is_err())).unwrap();
+    wait_until("the server to exit", WITHIN, || {
+        Ok(TcpStream::connect((SERVER, PORT)).is_err())
+    })
+    .unwrap();
     let mut server = node.start();
     node.wait_for(WEB, "NoError 10.96.0.2");
-    assert_eq!(node.ask("web.shop.other.svc.cluster.local.").unwrap(), "NXDomain ");
-    node.runtime.block_on(server.apply(Change::retain_services([].into()))).unwrap();
+    assert_eq!(
+        node.ask("web.shop.other.svc.cluster.local.").unwrap(),
+        "NXDomain "
+    );
+    node.runtime
+        .block_on(server.apply(Change::retain_services([].into())))
+        .unwrap();
     node.wait_for(WEB, "NXDomain ");
 }
 
@@ -113,17 +145,29 @@ fn a_server_that_hangs_is_killed(node: &Node) {
 fn the_cache_and_the_upstream_health_are_reported(node: &Node) {
     let _server = node.start_with_web("10.96.0.1");
     let ask = |verb, namespace: &str| {
-        skep_dns::ask(node.dir.path(), &Request { verb, namespace: Some(namespace.to_owned()) }).unwrap()
+        skep_dns::ask(
+            node.dir.path(),
+            &Request {
+                verb,
+                namespace: Some(namespace.to_owned()),
+            },
+        )
+        .unwrap()
     };
     let has = |verb, part: &str| ask(verb, "shop").contains(part);
-    let (resolved, done) = (|| node.ask(SILENT).unwrap() == "NoError 192.0.2.9", AtomicBool::new(false));
-    node.silent.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+    let resolved = || node.ask(SILENT).unwrap() == "NoError 192.0.2.9";
+    let done = AtomicBool::new(false);
+    node.silent
+        .set_read_timeout(Some(Duration::from_millis(50)))
+        .unwrap();
     std::thread::scope(|scope| {
         let _done = SetOnDrop(&done);
         scope.spawn(|| {
             let mut buffer = [0; 512];
             while !done.load(Ordering::Relaxed) {
-                let Ok((len, from)) = node.silent.recv_from(&mut buffer) else { continue };
+                let Ok((len, from)) = node.silent.recv_from(&mut buffer) else {
+                    continue;
+                };
                 let query = Message::from_vec(&buffer[..len]).unwrap();
                 let mut answer = Message::response(query.id, query.op_code);
                 answer.queries = query.queries;
@@ -132,33 +176,67 @@ fn the_cache_and_the_upstream_health_are_reported(node: &Node) {
                     600,
                     RData::A("192.0.2.9".parse().unwrap()),
                 ));
-                node.silent.send_to(&answer.to_vec().unwrap(), from).unwrap();
+                node.silent
+                    .send_to(&answer.to_vec().unwrap(), from)
+                    .unwrap();
             }
         });
         assert!(resolved());
     });
     assert_eq!(ask(Verb::Flush, "other"), "0\n");
-    assert!(resolved() && has(Verb::Cache, "192.0.2.9") && has(Verb::Upstreams, r#""health":"up""#));
-    assert!(has(Verb::Names, r#""queries":2,"forwarded":1"#) && has(Verb::Metrics, "skep_dns_cache_hits_total 1\n"));
-    assert_eq!([Verb::Pods, Verb::Names, Verb::Queries(0), Verb::Cache].map(|verb| ask(verb, "other")), ["[]\n"; 4]);
+    assert!(
+        resolved() && has(Verb::Cache, "192.0.2.9") && has(Verb::Upstreams, r#""health":"up""#)
+    );
+    assert!(
+        has(Verb::Names, r#""queries":2,"forwarded":1"#)
+            && has(Verb::Metrics, "skep_dns_cache_hits_total 1\n")
+    );
+    assert_eq!(
+        [Verb::Pods, Verb::Names, Verb::Queries(0), Verb::Cache].map(|verb| ask(verb, "other")),
+        ["[]\n"; 4]
+    );
 
     assert_eq!(ask(Verb::Flush, "shop"), "1\n");
     assert!(!resolved());
-    wait_until("a failed health check", WITHIN, || Ok(has(Verb::Upstreams, r#""health":"down""#))).unwrap();
+    wait_until("a failed health check", WITHIN, || {
+        Ok(has(Verb::Upstreams, r#""health":"down""#))
+    })
+    .unwrap();
 }
 
 fn on_node(number: usize, test: fn(&Node)) -> Result<(), Failed> {
-    let create = |role: &str| Netns::create(&format!("skep-test-dns-{}-{number}-{role}", std::process::id()));
-    let (host, pod) = (create("node")?, create("pod")?);
+    let create = |role: &str| {
+        Netns::create(&format!(
+            "skep-test-dns-{}-{number}-{role}",
+            std::process::id()
+        ))
+    };
+    let host = create("node")?;
+    let pod = create("pod")?;
     connect(
-        &VethEnd { netns: &host, device: "pod", address: (SERVER, 24) },
-        &VethEnd { netns: &pod, device: "eth0", address: ([192, 0, 2, 2].into(), 24) },
+        &VethEnd {
+            netns: &host,
+            device: "pod",
+            address: (SERVER, 24),
+        },
+        &VethEnd {
+            netns: &pod,
+            device: "eth0",
+            address: ([192, 0, 2, 2].into(), 24),
+        },
     )?;
     host.enter(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let silent = UdpSocket::bind("127.0.0.1:0")?;
         silent.set_read_timeout(Some(WITHIN))?;
-        test(&Node { pod, dir: tempfile::tempdir()?, runtime, silent });
+        test(&Node {
+            pod,
+            dir: tempfile::tempdir()?,
+            runtime,
+            silent,
+        });
         Ok(())
     })?
 }
@@ -169,7 +247,10 @@ impl Node {
             addresses: vec![SERVER.into()],
             domain: "cluster.local.".parse().unwrap(),
             resolv_conf: "/dev/null".into(),
-            stubs: vec![Stub { domain: SILENT.parse().unwrap(), servers: vec![self.silent.local_addr().unwrap()] }],
+            stubs: vec![Stub {
+                domain: SILENT.parse().unwrap(),
+                servers: vec![self.silent.local_addr().unwrap()],
+            }],
             dir: self.dir.path().to_owned(),
             pin_dir: None,
             fqdn_ttl_min_s: 60,
@@ -180,19 +261,28 @@ impl Node {
             pod: "client".to_owned(),
             search: Vec::new(),
         }];
-        self.runtime.block_on(Process::start(options, interfaces)).unwrap()
+        self.runtime
+            .block_on(Process::start(options, interfaces))
+            .unwrap()
     }
 
     fn start_with_web(&self, address: &str) -> Process {
         let mut server = self.start();
-        self.runtime.block_on(server.apply(Change::complete())).unwrap();
+        self.runtime
+            .block_on(server.apply(Change::complete()))
+            .unwrap();
         self.set_web(&mut server, address);
         server
     }
 
     fn set_web(&self, server: &mut Process, address: &str) {
-        let service = json!({"metadata": {"namespace": "shop", "name": "web"}, "spec": {"clusterIP": address}});
-        self.runtime.block_on(server.apply(Change::service(&skep_codec::from_value(service).unwrap()))).unwrap();
+        let service = json!({
+            "metadata": {"namespace": "shop", "name": "web"},
+            "spec": {"clusterIP": address},
+        });
+        self.runtime
+            .block_on(server.apply(Change::service(&skep_codec::from_value(service).unwrap())))
+            .unwrap();
         self.wait_for(WEB, &format!("NoError {address}"));
     }
 
@@ -202,13 +292,18 @@ impl Node {
 
     /// Over TCP, because a refused connection is never rate limited.
     fn wait_for(&self, name: &str, expected: &str) {
-        let is_answered = || self.pod.enter(|| over_tcp(name).is_ok_and(|answer| answer == expected));
+        let is_answered = || {
+            self.pod
+                .enter(|| over_tcp(name).is_ok_and(|answer| answer == expected))
+        };
         wait_until(&format!("{name} to be {expected}"), WITHIN, is_answered).unwrap();
     }
 
     fn pid(&self) -> Option<Pid> {
         let stream = UnixStream::connect(self.dir.path().join("server.sock")).ok()?;
-        Some(Pid::from_raw(getsockopt(&stream, sockopt::PeerCredentials).ok()?.pid()))
+        Some(Pid::from_raw(
+            getsockopt(&stream, sockopt::PeerCredentials).ok()?.pid(),
+        ))
     }
 }
 
@@ -228,7 +323,8 @@ impl Drop for SetOnDrop<'_> {
 
 /// Sends one query, without retries.
 fn over_udp(name: &str) -> io::Result<String> {
-    let (socket, mut answer) = (UdpSocket::bind("0.0.0.0:0")?, [0; 512]);
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    let mut answer = [0; 512];
     socket.set_read_timeout(Some(WITHIN))?;
     socket.connect((SERVER, PORT))?;
     socket.send(&query(name))?;
@@ -237,11 +333,26 @@ fn over_udp(name: &str) -> io::Result<String> {
 }
 
 fn over_tcp(name: &str) -> io::Result<String> {
-    let (mut stream, query, mut len) = (TcpStream::connect((SERVER, PORT))?, query(name), [0; 2]);
+    let mut stream = TcpStream::connect((SERVER, PORT))?;
+    let query = query(name);
+    let mut len = [0; 2];
     stream.set_read_timeout(Some(WITHIN))?;
     // A reset frees the port at once.
-    nix::sys::socket::setsockopt(&stream, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
-    stream.write_all(&[&u16::try_from(query.len()).unwrap().to_be_bytes()[..], &query].concat())?;
+    nix::sys::socket::setsockopt(
+        &stream,
+        sockopt::Linger,
+        &nix::libc::linger {
+            l_onoff: 1,
+            l_linger: 0,
+        },
+    )?;
+    stream.write_all(
+        &[
+            &u16::try_from(query.len()).unwrap().to_be_bytes()[..],
+            &query,
+        ]
+        .concat(),
+    )?;
     stream.read_exact(&mut len)?;
     let mut answer = vec![0; usize::from(u16::from_be_bytes(len))];
     stream.read_exact(&mut answer)?;
@@ -249,11 +360,18 @@ fn over_tcp(name: &str) -> io::Result<String> {
 }
 
 fn query(name: &str) -> Vec<u8> {
-    Message::query().add_query(Query::query(name.parse().unwrap(), RecordType::A)).to_vec().unwrap()
+    Message::query()
+        .add_query(Query::query(name.parse().unwrap(), RecordType::A))
+        .to_vec()
+        .unwrap()
 }
 
 fn describe(answer: &[u8]) -> String {
     let answer = Message::from_vec(answer).unwrap();
-    let data: Vec<String> = answer.answers.iter().map(|record| record.data.to_string()).collect();
+    let data: Vec<String> = answer
+        .answers
+        .iter()
+        .map(|record| record.data.to_string())
+        .collect();
     format!("{:?} {}", answer.response_code, data.join(" "))
 }

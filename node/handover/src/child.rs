@@ -12,7 +12,12 @@ use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio_util::codec::{FramedRead, LinesCodec};
 
 /// The variables that a child gets. The daemon's others may hold credentials.
-const INHERITED: [&str; 4] = ["LD_LIBRARY_PATH", "RUST_BACKTRACE", "SSL_CERT_DIR", "SSL_CERT_FILE"];
+const INHERITED: [&str; 4] = [
+    "LD_LIBRARY_PATH",
+    "RUST_BACKTRACE",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
+];
 const LOG_LINE_BYTES_MAX: usize = 64 << 10;
 
 /// The command that runs the caller's binary under another name.
@@ -21,7 +26,11 @@ pub fn own_binary(name: &str) -> Command {
     // An upgrade may have replaced the file at the binary's path.
     let mut command = Command::new("/proc/self/exe");
     command.arg0(name).env_clear();
-    command.envs(INHERITED.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+    command.envs(
+        INHERITED
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?))),
+    );
     command
 }
 
@@ -30,9 +39,20 @@ pub fn own_binary(name: &str) -> Command {
 ///
 /// # Errors
 /// The process cannot be started.
-pub fn spawn(name: &'static str, mut command: Command) -> io::Result<(Child, ChildStdin, ChildStdout)> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
+pub fn spawn(
+    name: &'static str,
+    mut command: Command,
+) -> io::Result<(Child, ChildStdin, ChildStdout)> {
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let pipes = child
+        .stdin
+        .take()
+        .zip(child.stdout.take())
+        .zip(child.stderr.take());
     let ((input, output), log) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
     tokio::spawn(copy_log(name, log));
     Ok((child, input, output))
@@ -64,9 +84,13 @@ async fn copy_log(process: &str, log: ChildStderr) {
     let mut lines = FramedRead::new(log, LinesCodec::new_with_max_length(LOG_LINE_BYTES_MAX));
     while let Some(Ok(line)) = lines.next().await {
         let mut fields: Map<String, Value> = serde_json::from_str(&line).unwrap_or_default();
-        let [level, message, _] = ["level", "message", "timestamp"].map(|key| fields.remove(key).unwrap_or_default());
-        let (message, fields) =
-            (message.as_str().unwrap_or(&line).replace(char::is_control, " "), Value::Object(fields));
+        let [level, message, _] =
+            ["level", "message", "timestamp"].map(|key| fields.remove(key).unwrap_or_default());
+        let message = message
+            .as_str()
+            .unwrap_or(&line)
+            .replace(char::is_control, " ");
+        let fields = Value::Object(fields);
         match level.as_str() {
             Some("TRACE" | "DEBUG") => tracing::debug!(process, %fields, "{message}"),
             Some("INFO") => tracing::info!(process, %fields, "{message}"),

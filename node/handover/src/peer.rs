@@ -46,8 +46,13 @@ impl Peer {
     /// The process runs in another PID namespace.
     pub fn of(stream: &UnixStream) -> io::Result<Self> {
         match getsockopt(stream, sockopt::PeerCredentials)?.pid() {
-            0 => Err(io::Error::other("the running server is in another PID namespace")),
-            id => Ok(Self { id: Pid::from_raw(id), status: File::open(format!("/proc/{id}/status")).ok() }),
+            0 => Err(io::Error::other(
+                "the running server is in another PID namespace",
+            )),
+            id => Ok(Self {
+                id: Pid::from_raw(id),
+                status: File::open(format!("/proc/{id}/status")).ok(),
+            }),
         }
     }
 
@@ -61,7 +66,9 @@ impl Peer {
     #[must_use]
     pub fn is_running(&self) -> bool {
         let mut bytes = [0; 4_096];
-        let Some(Ok(len)) = self.status.as_ref().map(|file| file.read_at(&mut bytes, 0)) else { return false };
+        let Some(Ok(len)) = self.status.as_ref().map(|file| file.read_at(&mut bytes, 0)) else {
+            return false;
+        };
         let status = String::from_utf8_lossy(&bytes[..len]);
         !(status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n"))
     }
@@ -91,7 +98,11 @@ impl Peer {
             if started.elapsed() > TIMEOUT {
                 return false;
             }
-            std::thread::sleep(started.elapsed().clamp(POLL_INTERVAL, Duration::from_secs(1)));
+            std::thread::sleep(
+                started
+                    .elapsed()
+                    .clamp(POLL_INTERVAL, Duration::from_secs(1)),
+            );
         }
         true
     }

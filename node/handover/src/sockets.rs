@@ -9,8 +9,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 
 /// The time for a DNS server or an ingress proxy to hand over to its successor. Then it is killed.
@@ -42,7 +42,12 @@ pub fn send_sockets<'a, const N: usize>(
         let mut space = [MaybeUninit::uninit(); SPACE_BYTES];
         let mut attached = SendAncillaryBuffer::new(&mut space);
         attached.push(SendAncillaryMessage::ScmRights(&group));
-        sendmsg(stream, &[IoSlice::new(&[GROUP])], &mut attached, SendFlags::NOSIGNAL)?;
+        sendmsg(
+            stream,
+            &[IoSlice::new(&[GROUP])],
+            &mut attached,
+            SendFlags::NOSIGNAL,
+        )?;
     }
     stream.write_all(&[end])?;
     stream.write_all(state)
@@ -52,15 +57,32 @@ pub fn send_sockets<'a, const N: usize>(
 ///
 /// # Errors
 /// The predecessor has exited, hangs, or sends something else.
-pub fn receive_sockets<const N: usize>(stream: &UnixStream, end: u8) -> io::Result<(Vec<[OwnedFd; N]>, Deadline<'_>)> {
-    let (mut groups, deadline) = (Vec::new(), Deadline { stream, started: Instant::now() });
+pub fn receive_sockets<const N: usize>(
+    stream: &UnixStream,
+    end: u8,
+) -> io::Result<(Vec<[OwnedFd; N]>, Deadline<'_>)> {
+    let mut groups = Vec::new();
+    let deadline = Deadline {
+        stream,
+        started: Instant::now(),
+    };
     loop {
-        let (mut tag, mut space) = ([0], [MaybeUninit::uninit(); SPACE_BYTES]);
+        let mut tag = [0];
+        let mut space = [MaybeUninit::uninit(); SPACE_BYTES];
         let mut attached = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(deadline.limited()?, &mut [IoSliceMut::new(&mut tag)], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
+        recvmsg(
+            deadline.limited()?,
+            &mut [IoSliceMut::new(&mut tag)],
+            &mut attached,
+            RecvFlags::CMSG_CLOEXEC,
+        )?;
         match (tag, attached.drain().next()) {
             ([GROUP], Some(RecvAncillaryMessage::ScmRights(fds))) => {
-                groups.push(Vec::from_iter(fds).try_into().map_err(|_| io::ErrorKind::InvalidData)?);
+                groups.push(
+                    Vec::from_iter(fds)
+                        .try_into()
+                        .map_err(|_| io::ErrorKind::InvalidData)?,
+                );
             }
             _ if tag == [end] => return Ok((groups, deadline)),
             _ => return Err(io::ErrorKind::InvalidData.into()),
@@ -70,8 +92,12 @@ pub fn receive_sockets<const N: usize>(stream: &UnixStream, end: u8) -> io::Resu
 
 impl Deadline<'_> {
     fn limited(&self) -> io::Result<&UnixStream> {
-        let left = TIMEOUT.checked_sub(self.started.elapsed()).ok_or(io::ErrorKind::TimedOut)?;
-        self.stream.set_read_timeout(Some(left)).map(|()| self.stream)
+        let left = TIMEOUT
+            .checked_sub(self.started.elapsed())
+            .ok_or(io::ErrorKind::TimedOut)?;
+        self.stream
+            .set_read_timeout(Some(left))
+            .map(|()| self.stream)
     }
 }
 

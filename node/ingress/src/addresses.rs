@@ -23,10 +23,18 @@ pub(crate) struct Addresses {
 
 impl Addresses {
     /// The result is consistent only at the end of an update.
-    pub(crate) fn observe<K: Streamed>(&mut self, event: Event<Arc<K>>, of: fn(&K) -> Vec<ClusterAddress>) {
+    pub(crate) fn observe<K: Streamed>(
+        &mut self,
+        event: Event<Arc<K>>,
+        of: fn(&K) -> Vec<ClusterAddress>,
+    ) {
         let key = |object: &K| (K::STREAM_KIND, object.namespace(), object.name_any());
         let former = match event {
-            Event::Init => self.objects.extract_if(|key, _| key.0 == K::STREAM_KIND).flat_map(|it| it.1).collect(),
+            Event::Init => self
+                .objects
+                .extract_if(|key, _| key.0 == K::STREAM_KIND)
+                .flat_map(|it| it.1)
+                .collect(),
             Event::Apply(object) | Event::InitApply(object) => {
                 let addresses = of(&object);
                 for address in &addresses {
@@ -34,7 +42,9 @@ impl Addresses {
                     self.changed.extend((*users == 0).then_some(address));
                     *users += 1;
                 }
-                self.objects.insert(key(&object), addresses).unwrap_or_default()
+                self.objects
+                    .insert(key(&object), addresses)
+                    .unwrap_or_default()
             }
             Event::Delete(object) => self.objects.remove(&key(&object)).unwrap_or_default(),
             Event::InitDone => Vec::new(),
@@ -54,34 +64,68 @@ impl Addresses {
 
     /// The changes since the last call.
     pub(crate) fn take_changed(&mut self) -> impl Iterator<Item = Input> {
-        std::mem::take(&mut self.changed).into_iter().map(|it| Input::Address(it, self.users.contains_key(&it)))
+        std::mem::take(&mut self.changed)
+            .into_iter()
+            .map(|it| Input::Address(it, self.users.contains_key(&it)))
     }
 }
 
 pub(crate) fn of_node(node: &Node) -> Vec<ClusterAddress> {
-    let pods = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let pods = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.pod_cidrs.iter().flatten());
     let pods = pods.filter_map(|cidr| Some(cidr.parse::<ipnet::IpNet>().ok()?.trunc()));
-    let own = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let own = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
     let own = own.filter_map(|it| ip(&it.address));
-    let subnets = own.clone().filter_map(|ip| ipnet::IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 }).ok());
+    let subnets = own
+        .clone()
+        .filter_map(|ip| ipnet::IpNet::new(ip, if ip.is_ipv4() { 24 } else { 64 }).ok());
     let subnets = subnets.map(|subnet| ClusterAddress::NodeSubnet(subnet.trunc()));
-    pods.chain(own.map(Into::into)).map(ClusterAddress::Range).chain(subnets).collect()
+    pods.chain(own.map(Into::into))
+        .map(ClusterAddress::Range)
+        .chain(subnets)
+        .collect()
 }
 
 pub(crate) fn of_service(service: &Service) -> Vec<ClusterAddress> {
-    let Some(spec) = &service.spec else { return Vec::new() };
-    let balancers = service.status.iter().flat_map(|it| &it.load_balancer).flat_map(|it| it.ingress.iter().flatten());
+    let Some(spec) = &service.spec else {
+        return Vec::new();
+    };
+    let balancers = service
+        .status
+        .iter()
+        .flat_map(|it| &it.load_balancer)
+        .flat_map(|it| it.ingress.iter().flatten());
     let is_ingress = service.metadata.namespace.as_deref() == Some(NAMESPACE);
     // The external IPs of tenants do not apply to the proxy, and must not block their real owners.
-    let listed = spec.cluster_ips.iter().chain(spec.external_ips.iter().filter(|_| is_ingress)).flatten();
-    let ips =
-        Vec::from_iter(listed.chain(&spec.cluster_ip).chain(balancers.flat_map(|it| &it.ip)).filter_map(|it| ip(it)));
+    let listed = spec
+        .cluster_ips
+        .iter()
+        .chain(spec.external_ips.iter().filter(|_| is_ingress))
+        .flatten();
+    let ips = Vec::from_iter(
+        listed
+            .chain(&spec.cluster_ip)
+            .chain(balancers.flat_map(|it| &it.ip))
+            .filter_map(|it| ip(it)),
+    );
     let ports = || spec.ports.iter().flatten();
     let mut all = Vec::from_iter(ips.iter().map(|ip| ClusterAddress::Range((*ip).into())));
-    all.extend(ports().filter_map(|port| port.node_port?.try_into().ok()).map(ClusterAddress::NodePort));
+    all.extend(
+        ports()
+            .filter_map(|port| port.node_port?.try_into().ok())
+            .map(ClusterAddress::NodePort),
+    );
     if is_ingress {
         for port in ports().filter_map(|port| port.port.try_into().ok()) {
-            all.extend(ips.iter().map(|ip| ClusterAddress::Ingress(SocketAddr::new(*ip, port))));
+            all.extend(
+                ips.iter()
+                    .map(|ip| ClusterAddress::Ingress(SocketAddr::new(*ip, port))),
+            );
         }
     }
     all
@@ -99,7 +143,11 @@ mod tests {
     use super::*;
 
     fn changes(addresses: &mut Addresses) -> String {
-        let mut all = Vec::from_iter(addresses.take_changed().map(|it| format!("{it:?}").replace("Address", "")));
+        let mut all = Vec::from_iter(
+            addresses
+                .take_changed()
+                .map(|it| format!("{it:?}").replace("Address", "")),
+        );
         all.sort();
         all.concat()
     }
@@ -114,9 +162,15 @@ mod tests {
             changes(&mut addresses),
             "(NodeSubnet(10.0.0.0/24), true)(Range(10.0.0.1/32), true)(Range(10.1.0.0/24), true)"
         );
-        let service = json!({"metadata": {"namespace": "a", "name": "web"},
-            "spec": {"clusterIP": "10.2.0.1", "externalIPs": ["10.4.0.1"], "ports": [{"port": 80, "nodePort": 30080}]},
-            "status": {"loadBalancer": {"ingress": [{"ip": "10.3.0.1"}, {"ip": "10.0.0.1"}]}}});
+        let service = json!({
+            "metadata": {"namespace": "a", "name": "web"},
+            "spec": {
+                "clusterIP": "10.2.0.1",
+                "externalIPs": ["10.4.0.1"],
+                "ports": [{"port": 80, "nodePort": 30080}],
+            },
+            "status": {"loadBalancer": {"ingress": [{"ip": "10.3.0.1"}, {"ip": "10.0.0.1"}]}},
+        });
         let mut service: Service = from_value(service).unwrap();
         addresses.observe(Event::Apply(service.clone().into()), of_service);
         let added = "(NodePort(30080), true)(Range(10.2.0.1/32), true)(Range(10.3.0.1/32), true)";
@@ -124,6 +178,8 @@ mod tests {
         addresses.observe(Event::Init, of_service);
         assert_eq!(changes(&mut addresses), added.replace("true", "false"));
         service.metadata.namespace = Some(NAMESPACE.to_owned());
-        assert!(of_service(&service).contains(&ClusterAddress::Ingress("10.4.0.1:80".parse().unwrap())));
+        assert!(
+            of_service(&service).contains(&ClusterAddress::Ingress("10.4.0.1:80".parse().unwrap()))
+        );
     }
 }

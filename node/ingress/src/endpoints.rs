@@ -65,7 +65,8 @@ type Frontends = Vec<(String, SocketAddr)>;
 
 impl Endpoints {
     pub(crate) fn new() -> Self {
-        let (informer, changed) = (Informer::new(), Arc::<Mutex<BTreeSet<String>>>::default());
+        let informer = Informer::new();
+        let changed = Arc::<Mutex<BTreeSet<String>>>::default();
         let shared = Arc::clone(&changed);
         informer.on_change(move |change| {
             let services = change.each().flat_map(|slice| service(slice));
@@ -82,7 +83,11 @@ impl Endpoints {
     }
 
     pub(crate) fn observe(&mut self, event: Event<Arc<EndpointSlice>>) {
-        let Self { informer: slices, unlisted, .. } = self;
+        let Self {
+            informer: slices,
+            unlisted,
+            ..
+        } = self;
         match event {
             Event::Init => *unlisted = slices.names().into_iter().collect(),
             Event::Apply(slice) | Event::InitApply(slice) => {
@@ -95,7 +100,8 @@ impl Endpoints {
             Event::Delete(slice) => slices.forget(&slice),
             Event::InitDone => {
                 let gone = std::mem::take(unlisted).into_iter();
-                gone.filter_map(|(namespace, name)| slices.get(&namespace, &name)).for_each(|it| slices.forget(&it));
+                gone.filter_map(|(namespace, name)| slices.get(&namespace, &name))
+                    .for_each(|it| slices.forget(&it));
             }
         }
     }
@@ -110,7 +116,11 @@ impl Endpoints {
             Event::Delete(service) => (service, None),
             Event::InitDone => return,
         };
-        let name = format!("{}/{}", service.namespace().unwrap_or_default(), service.name_any());
+        let name = format!(
+            "{}/{}",
+            service.namespace().unwrap_or_default(),
+            service.name_any()
+        );
         if self.frontends.remove(&name) != new {
             changed.insert(name.clone());
         }
@@ -118,27 +128,48 @@ impl Endpoints {
     }
 
     fn observe_backup(&mut self, event: &Event<Arc<Service>>) {
-        let name = |service: &Service| ObjectName::new(service.namespace().unwrap_or_default(), service.name_any());
+        let name = |service: &Service| {
+            ObjectName::new(service.namespace().unwrap_or_default(), service.name_any())
+        };
         let changed: Vec<ObjectName> = match event {
-            Event::Init => std::mem::take(&mut self.backups).services().cloned().collect(),
-            Event::Apply(service) | Event::InitApply(service) => self.backups.set(&name(service), Some(service)),
+            Event::Init => std::mem::take(&mut self.backups)
+                .services()
+                .cloned()
+                .collect(),
+            Event::Apply(service) | Event::InitApply(service) => {
+                self.backups.set(&name(service), Some(service))
+            }
             Event::Delete(service) => self.backups.set(&name(service), None),
             Event::InitDone => return,
         };
-        self.changed.lock().extend(changed.iter().map(ToString::to_string));
+        self.changed
+            .lock()
+            .extend(changed.iter().map(ToString::to_string));
     }
 
     /// The change for a Service that scales to zero, with the ports that routes use.
     pub(crate) fn frontends(&self, service: &str, backends: &Backends) -> Option<Input> {
-        let ((all, wait_s), used) = (self.frontends.get(service)?, backends.users.get(service)?);
-        let ports = all.iter().filter(|(name, _)| used.contains_key(name)).map(|(name, it)| (name.clone(), vec![*it]));
-        Some(Input::Frontends(service.to_owned(), ports.collect(), *wait_s))
+        let (all, wait_s) = self.frontends.get(service)?;
+        let used = backends.users.get(service)?;
+        let ports = all
+            .iter()
+            .filter(|(name, _)| used.contains_key(name))
+            .map(|(name, it)| (name.clone(), vec![*it]));
+        Some(Input::Frontends(
+            service.to_owned(),
+            ports.collect(),
+            *wait_s,
+        ))
     }
 
     /// The Services whose slices have changed since the last call.
     pub(crate) fn take_changed(&self) -> BTreeSet<String> {
         let mut changed = std::mem::take(&mut *self.changed.lock());
-        let users = Vec::from_iter(changed.iter().flat_map(|backup| self.backups.users(&object_name(backup))));
+        let users = Vec::from_iter(
+            changed
+                .iter()
+                .flat_map(|backup| self.backups.users(&object_name(backup))),
+        );
         changed.extend(users.into_iter().map(ToString::to_string));
         changed
     }
@@ -148,7 +179,11 @@ impl Endpoints {
     pub(crate) fn slices(&self, service: &str) -> Vec<Arc<EndpointSlice>> {
         let mut slices = self.slices.get(service);
         let has_ready = |slice: &Arc<EndpointSlice>| {
-            slice.endpoints.iter().flatten().any(|it| it.conditions.as_ref().and_then(|all| all.ready) != Some(false))
+            slice
+                .endpoints
+                .iter()
+                .flatten()
+                .any(|it| it.conditions.as_ref().and_then(|all| all.ready) != Some(false))
         };
         if let Some(backup) = self.backups.of(&object_name(service))
             && !slices.iter().any(has_ready)
@@ -164,18 +199,31 @@ impl Backends {
     pub(crate) fn new() -> Self {
         let (users, backlog, queued, has_work) = Default::default();
         let quota = Quota::new(NAMESPACE_ENDPOINTS_MAX, NAMESPACE_ENDPOINTS_MAX * 8);
-        Self { users, quota, backlog, queued, has_work }
+        Self {
+            users,
+            quota,
+            backlog,
+            queued,
+            has_work,
+        }
     }
 
     /// Adds a user of a port. Returns whether it is the first.
     pub(crate) fn acquire(&mut self, service: &str, port: &str) -> bool {
-        let users = self.users.entry(service.to_owned()).or_default().entry(port.to_owned()).or_default();
+        let users = self
+            .users
+            .entry(service.to_owned())
+            .or_default()
+            .entry(port.to_owned())
+            .or_default();
         *users += 1;
         *users == 1
     }
 
     pub(crate) fn release(&mut self, service: &str, port: String) {
-        let Some(ports) = self.users.get_mut(service) else { return };
+        let Some(ports) = self.users.get_mut(service) else {
+            return;
+        };
         match ports.remove(&port) {
             Some(users @ 2..) => _ = ports.insert(port, users - 1),
             _ => self.push(service),
@@ -192,7 +240,10 @@ impl Backends {
 
     /// The Service whose turn it is.
     pub(crate) fn pop(&mut self, now: Instant) -> Option<(Turn, String)> {
-        let next = self.backlog.pop(now).map(|(turn, it)| (turn, format!("{}/{}", it.namespace, it.name)));
+        let next = self
+            .backlog
+            .pop(now)
+            .map(|(turn, it)| (turn, format!("{}/{}", it.namespace, it.name)));
         self.has_work = next.is_some();
         next.inspect(|(_, service)| _ = self.queued.remove(service))
     }
@@ -202,28 +253,55 @@ impl Backends {
         if self.users.get(service).is_some_and(BTreeMap::is_empty) {
             self.users.remove(service);
         }
-        let (used, mut by_name) = (self.users.get(service), BTreeMap::<&str, (usize, Vec<_>)>::new());
-        for (slice, port) in slices.iter().flat_map(|it| it.ports.iter().flatten().map(move |port| (&**it, port))) {
+        let used = self.users.get(service);
+        let mut by_name = BTreeMap::<&str, (usize, Vec<_>)>::new();
+        for (slice, port) in slices
+            .iter()
+            .flat_map(|it| it.ports.iter().flatten().map(move |port| (&**it, port)))
+        {
             let name = port.name.as_deref().unwrap_or_default();
-            let number = port.port.filter(|_| used.is_some_and(|used| used.contains_key(name)));
-            let Some(Ok(number)) = number.map(u16::try_from) else { continue };
+            let number = port
+                .port
+                .filter(|_| used.is_some_and(|used| used.contains_key(name)));
+            let Some(Ok(number)) = number.map(u16::try_from) else {
+                continue;
+            };
             let (len, slices) = by_name.entry(name).or_default();
             *len += slice.endpoints.as_ref().map_or(0, Vec::len);
             slices.push((slice, number));
         }
-        let size = |share: usize| by_name.values().map(|(len, _)| share.min(*len)).sum::<usize>();
-        let (key, share) = (object_name(service), SERVICE_ENDPOINTS_MAX / by_name.len().max(1));
+        let size = |share: usize| {
+            by_name
+                .values()
+                .map(|(len, _)| share.min(*len))
+                .sum::<usize>()
+        };
+        let key = object_name(service);
+        let share = SERVICE_ENDPOINTS_MAX / by_name.len().max(1);
         for other in self.quota.set(&key, size(share) as u64) {
             self.push(&format!("{}/{}", other.namespace, other.name));
         }
         let refusal = self.quota.refusal(&key);
         let share = refusal.map_or(share, |_| share.min(REFUSED_PORT_ENDPOINTS));
         let problem = (size(share) < size(usize::MAX)).then(|| {
-            let why = refusal.map_or_else(|| format!("the limit is {SERVICE_ENDPOINTS_MAX}"), |it| it.to_string());
-            format!("for its endpoints times ports, {why}; the ingress proxy uses {share} endpoints of each port")
+            let why = refusal.map_or_else(
+                || format!("the limit is {SERVICE_ENDPOINTS_MAX}"),
+                |it| it.to_string(),
+            );
+            format!(
+                "for its endpoints times ports, {why}; the ingress proxy uses {share} endpoints \
+                 of each port"
+            )
         });
-        let ports = by_name.iter().map(|(name, (_, slices))| ((*name).to_owned(), usable(slices, share))).collect();
-        Update { ports, entries: size(share), problem }
+        let ports = by_name
+            .iter()
+            .map(|(name, (_, slices))| ((*name).to_owned(), usable(slices, share)))
+            .collect();
+        Update {
+            ports,
+            entries: size(share),
+            problem,
+        }
     }
 }
 
@@ -233,11 +311,16 @@ pub(crate) fn object_name(service: &str) -> ObjectName {
 }
 
 fn frontends(service: &Service) -> Option<(Frontends, u32)> {
-    let (sleep, spec) = (Sleep::of(service)?, service.spec.as_ref()?);
+    let sleep = Sleep::of(service)?;
+    let spec = service.spec.as_ref()?;
     let ip: IpAddr = spec.cluster_ip.as_ref()?.parse().ok()?;
     let ports = spec.ports.iter().flatten();
-    let ports = ports
-        .filter_map(|it| Some((it.name.clone().unwrap_or_default(), SocketAddr::new(ip, it.port.try_into().ok()?))));
+    let ports = ports.filter_map(|it| {
+        Some((
+            it.name.clone().unwrap_or_default(),
+            SocketAddr::new(ip, it.port.try_into().ok()?),
+        ))
+    });
     Some((ports.collect(), sleep.wake_timeout_s))
 }
 
@@ -252,10 +335,19 @@ fn usable(slices: &[(&EndpointSlice, u16)], len_max: usize) -> Vec<SocketAddr> {
     // The first ones may not be ready.
     let read_max = len_max.saturating_mul(16);
     let mut all = Vec::new();
-    let endpoints = slices.iter().flat_map(|port| port.0.endpoints.iter().flatten().map(move |it| (*port, it)));
+    let endpoints = slices
+        .iter()
+        .flat_map(|port| port.0.endpoints.iter().flatten().map(move |it| (*port, it)));
     for ((slice, number), endpoint) in endpoints.take(read_max) {
-        let Some(ip) = endpoint.addresses.first().and_then(|text| text.parse::<IpAddr>().ok()) else { continue };
-        let EndpointConditions { ready, serving, .. } = endpoint.conditions.clone().unwrap_or_default();
+        let Some(ip) = endpoint
+            .addresses
+            .first()
+            .and_then(|text| text.parse::<IpAddr>().ok())
+        else {
+            continue;
+        };
+        let EndpointConditions { ready, serving, .. } =
+            endpoint.conditions.clone().unwrap_or_default();
         let is_ready = ready != Some(false);
         if slice.address_type != "FQDN" && (is_ready || serving == Some(true)) {
             all.push(((!is_ready, ip.is_ipv6()), SocketAddr::new(ip, number)));
@@ -264,7 +356,11 @@ fn usable(slices: &[(&EndpointSlice, u16)], len_max: usize) -> Vec<SocketAddr> {
     all.sort_unstable();
     all.dedup();
     let best = all.first().map(|(class, _)| *class);
-    all.into_iter().filter(|(class, _)| Some(*class) == best).map(|(_, address)| address).take(len_max).collect()
+    all.into_iter()
+        .filter(|(class, _)| Some(*class) == best)
+        .map(|(_, address)| address)
+        .take(len_max)
+        .collect()
 }
 
 #[cfg(test)]
@@ -277,42 +373,81 @@ mod tests {
     #[test]
     fn terminating_endpoints_serve_only_if_none_is_ready() {
         let slice = |ip: &str, ready: bool, serving: bool| -> Arc<EndpointSlice> {
-            let endpoints = json!([{"addresses": [ip], "conditions": {"ready": ready, "serving": serving}}]);
+            let endpoints =
+                json!([{"addresses": [ip], "conditions": {"ready": ready, "serving": serving}}]);
             let ports = json!([{"name": "other", "port": 1}, {"name": "http", "port": 80}]);
-            from_value(json!({"addressType": "IPv4", "endpoints": endpoints, "ports": ports})).unwrap()
+            from_value(json!({"addressType": "IPv4", "endpoints": endpoints, "ports": ports}))
+                .unwrap()
         };
-        let slices = [slice("10.0.0.1", true, true), slice("10.0.0.2", false, true), slice("10.0.0.3", false, false)];
+        let slices = [
+            slice("10.0.0.1", true, true),
+            slice("10.0.0.2", false, true),
+            slice("10.0.0.3", false, false),
+        ];
         let found = |slices, port: &str| {
             let mut backends = Backends::new();
             backends.acquire("a/web", port);
-            format!("{:?}", Vec::from_iter(backends.update("a/web", slices).ports.into_values().flatten()))
+            format!(
+                "{:?}",
+                Vec::from_iter(
+                    backends
+                        .update("a/web", slices)
+                        .ports
+                        .into_values()
+                        .flatten()
+                )
+            )
         };
         assert_eq!(found(&slices[..], "http"), "[10.0.0.1:80]");
         assert_eq!(found(&slices[1..], "http"), "[10.0.0.2:80]");
-        assert_eq!([found(&slices[2..], "http"), found(&slices[..], "")], ["[]", "[]"]);
+        assert_eq!(
+            [found(&slices[2..], "http"), found(&slices[..], "")],
+            ["[]", "[]"]
+        );
     }
 
     #[test]
     fn a_backup_serves_while_no_endpoint_is_ready() {
-        let metadata = json!({"namespace": "a", "name": "web", "annotations": {"service.skep.io/backup": "spare"}});
+        let metadata = json!({
+            "namespace": "a",
+            "name": "web",
+            "annotations": {"service.skep.io/backup": "spare"},
+        });
         let mut endpoints = Endpoints::new();
-        endpoints.observe_service(&Event::Apply(from_value(json!({"metadata": metadata})).unwrap()));
+        endpoints.observe_service(&Event::Apply(
+            from_value(json!({"metadata": metadata})).unwrap(),
+        ));
         endpoints.take_changed();
         for name in ["spare", "web"] {
-            let metadata = json!({"namespace": "a", "name": name, "uid": name, "resourceVersion": "1", "labels": {"kubernetes.io/service-name": name}});
-            let slice =
-                json!({"metadata": metadata, "addressType": "IPv4", "endpoints": [{"addresses": ["10.0.0.1"]}]});
+            let metadata = json!({
+                "namespace": "a",
+                "name": name,
+                "uid": name,
+                "resourceVersion": "1",
+                "labels": {"kubernetes.io/service-name": name},
+            });
+            let slice = json!({
+                "metadata": metadata,
+                "addressType": "IPv4",
+                "endpoints": [{"addresses": ["10.0.0.1"]}],
+            });
             endpoints.observe(Event::Apply(from_value(slice).unwrap()));
             assert!(endpoints.take_changed().contains("a/web"));
-            assert_eq!(Vec::from_iter(endpoints.slices("a/web").iter().map(|it| it.name_any())), [name]);
+            assert_eq!(
+                Vec::from_iter(endpoints.slices("a/web").iter().map(|it| it.name_any())),
+                [name]
+            );
         }
     }
 
     /// Uses the first `used` of 100 ports.
     fn add(backends: &mut Backends, service: &str, used: usize, endpoints: usize) -> Update {
-        let endpoints = (0..endpoints).map(|it| json!({"addresses": [format!("10.0.{}.{}", it / 256, it % 256)]}));
-        let ports = Vec::from_iter((1..=100).map(|it| json!({"name": format!("p{it}"), "port": it})));
-        let slice = json!({"addressType": "IPv4", "endpoints": Vec::from_iter(endpoints), "ports": ports});
+        let endpoints = (0..endpoints)
+            .map(|it| json!({"addresses": [format!("10.0.{}.{}", it / 256, it % 256)]}));
+        let ports =
+            Vec::from_iter((1..=100).map(|it| json!({"name": format!("p{it}"), "port": it})));
+        let slice =
+            json!({"addressType": "IPv4", "endpoints": Vec::from_iter(endpoints), "ports": ports});
         (1..=used).for_each(|it| _ = backends.acquire(service, &format!("p{it}")));
         backends.update(service, &[from_value(slice).unwrap()])
     }
@@ -320,7 +455,9 @@ mod tests {
     fn drain(backends: &mut Backends) -> Vec<String> {
         let next = || {
             let (turn, service) = backends.pop(Instant::now())?;
-            backends.backlog.finish(turn, 1, std::time::Duration::ZERO, Instant::now());
+            backends
+                .backlog
+                .finish(turn, 1, std::time::Duration::ZERO, Instant::now());
             Some(service)
         };
         std::iter::from_fn(next).collect()
@@ -328,27 +465,61 @@ mod tests {
 
     #[test]
     fn a_service_and_a_namespace_have_budgets_of_endpoints() {
-        let sent = |update: Update| (update.ports.values().flatten().count(), update.problem.is_some());
-        assert_eq!(sent(add(&mut Backends::new(), "a/web", 100, 655)), (65_500, false));
-        assert_eq!(sent(add(&mut Backends::new(), "a/web", 100, 656)), (65_500, true));
+        let sent = |update: Update| {
+            (
+                update.ports.values().flatten().count(),
+                update.problem.is_some(),
+            )
+        };
+        assert_eq!(
+            sent(add(&mut Backends::new(), "a/web", 100, 655)),
+            (65_500, false)
+        );
+        assert_eq!(
+            sent(add(&mut Backends::new(), "a/web", 100, 656)),
+            (65_500, true)
+        );
 
-        let mut backends = Backends { quota: Quota::new(40, 100), ..Backends::new() };
-        for (service, ports, endpoints) in [("a/large", 2, 20), ("b/large", 2, 20), ("a/small", 1, 1)] {
-            assert_eq!(sent(add(&mut backends, service, ports, endpoints)), (ports * endpoints, false));
+        let mut backends = Backends {
+            quota: Quota::new(40, 100),
+            ..Backends::new()
+        };
+        for (service, ports, endpoints) in
+            [("a/large", 2, 20), ("b/large", 2, 20), ("a/small", 1, 1)]
+        {
+            assert_eq!(
+                sent(add(&mut backends, service, ports, endpoints)),
+                (ports * endpoints, false)
+            );
         }
         assert_eq!(drain(&mut backends), ["a/large"]);
-        assert_eq!(sent(add(&mut backends, "a/large", 0, 20)), (2 * REFUSED_PORT_ENDPOINTS, true));
+        assert_eq!(
+            sent(add(&mut backends, "a/large", 0, 20)),
+            (2 * REFUSED_PORT_ENDPOINTS, true)
+        );
         backends.release("a/small", "p1".to_owned());
         assert_eq!(sent(add(&mut backends, "a/small", 0, 1)), (0, false));
         assert_eq!(drain(&mut backends), ["a/small", "a/large"]);
-        assert_eq!((sent(add(&mut backends, "a/large", 0, 20)), backends.users.len()), ((40, false), 2));
+        assert_eq!(
+            (
+                sent(add(&mut backends, "a/large", 0, 20)),
+                backends.users.len()
+            ),
+            ((40, false), 2)
+        );
     }
 
     #[test]
     fn namespaces_take_turns_with_the_services_that_routes_use() {
-        let (mut backends, used) = (Backends::new(), ["a/1", "a/2", "a/3", "a/1", "b/1"]);
-        assert_eq!(used.map(|service| backends.acquire(service, "")), [true, true, true, false, true]);
-        used.into_iter().chain(["c/unused"]).for_each(|service| backends.push(service));
+        let mut backends = Backends::new();
+        let used = ["a/1", "a/2", "a/3", "a/1", "b/1"];
+        assert_eq!(
+            used.map(|service| backends.acquire(service, "")),
+            [true, true, true, false, true]
+        );
+        used.into_iter()
+            .chain(["c/unused"])
+            .for_each(|service| backends.push(service));
         assert_eq!(drain(&mut backends), ["a/1", "b/1", "a/2", "a/3"]);
         assert!(!backends.has_work);
     }

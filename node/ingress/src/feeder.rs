@@ -79,9 +79,15 @@ struct Running {
 }
 
 impl<'a> Feeder<'a> {
-    pub(crate) fn new(name: &'a str, options: &'a Options, client: &'a Client, recorder: &'a Recorder) -> Self {
+    pub(crate) fn new(
+        name: &'a str,
+        options: &'a Options,
+        client: &'a Client,
+        recorder: &'a Recorder,
+    ) -> Self {
         let (changed, unlisted, is_listed, running, report) = Default::default();
-        let (routes, endpoints) = (Routes::new(), Endpoints::new());
+        let routes = Routes::new();
+        let endpoints = Endpoints::new();
         let (addresses, queue, suspects) = Default::default();
         Self {
             name,
@@ -111,14 +117,25 @@ impl<'a> Feeder<'a> {
         let secrets = Api::<Secret>::namespaced(self.client.clone(), NAMESPACE);
         let mut events = pin!(watcher(secrets, Config::default().page_size(100)).default_backoff());
         let reader = replica.reader(&[Kind::Node, Kind::Service, Kind::Slice]);
-        let (mut items, mut tick) = (reader.items(), interval(INTERVAL));
+        let mut items = reader.items();
+        let mut tick = interval(INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.report = role.borrow().report.clone();
-        let (mut mark, mut has_endpoints, mut has_failed, mut reported) = (None, false, false, self.report.clone());
+        let mut mark = None;
+        let mut has_endpoints = false;
+        let mut has_failed = false;
+        let mut reported = self.report.clone();
         loop {
-            let (mut is_tick, mut failure) = (false, None);
-            let has_work = self.running.as_ref().is_some_and(|it| it.backends.has_work || !self.queue.is_empty());
-            let resumes_at = self.running.as_ref().and_then(|it| it.backends.backlog.resumes_at());
+            let mut is_tick = false;
+            let mut failure = None;
+            let has_work = self
+                .running
+                .as_ref()
+                .is_some_and(|it| it.backends.has_work || !self.queue.is_empty());
+            let resumes_at = self
+                .running
+                .as_ref()
+                .and_then(|it| it.backends.backlog.resumes_at());
             tokio::select! {
                 Some(first) = events.next() => {
                     let ready = std::iter::from_fn(|| events.next().now_or_never()?).take(EVENTS_PER_TURN);
@@ -149,7 +166,9 @@ impl<'a> Feeder<'a> {
                 self.replace(&error).await;
             }
             if let Some(Running { backends, .. }) = &mut self.running {
-                mark.take().into_iter().for_each(|mark| backends.backlog.end(mark));
+                mark.take()
+                    .into_iter()
+                    .for_each(|mark| backends.backlog.end(mark));
                 backends.backlog.mark();
             }
             if self.report != reported && !has_failed {
@@ -165,20 +184,31 @@ impl<'a> Feeder<'a> {
     }
 
     async fn answer(&mut self, (request, sender): Question) -> io::Result<()> {
-        let Some(running) = &mut self.running else { return Ok(()) };
+        let Some(running) = &mut self.running else {
+            return Ok(());
+        };
         let mut trace = running.process.trace(request).await?;
         if let Some(trace) = &mut trace {
-            trace.decisions.extend(self.routes.refusal(&trace.object).map(|skipped| skipped.message));
+            trace.decisions.extend(
+                self.routes
+                    .refusal(&trace.object)
+                    .map(|skipped| skipped.message),
+            );
             let labels = self.routes.labels(&trace.object);
-            trace.object =
-                labels.map(|[kind, namespace, name]| format!("{kind} {namespace}/{name}")).unwrap_or_default();
+            trace.object = labels
+                .map(|[kind, namespace, name]| format!("{kind} {namespace}/{name}"))
+                .unwrap_or_default();
         }
         let _canceled = sender.send(trace);
         Ok(())
     }
 
     /// Reads one update of the network stream, and returns its end.
-    async fn observe_update(&mut self, mut item: Item, rest: &mut BoxStream<'static, Item>) -> Option<Mark> {
+    async fn observe_update(
+        &mut self,
+        mut item: Item,
+        rest: &mut BoxStream<'static, Item>,
+    ) -> Option<Mark> {
         loop {
             match item {
                 Item::End(mark) => return Some(mark),
@@ -200,22 +230,32 @@ impl<'a> Feeder<'a> {
             Event::Init => self.unlisted = self.routes.names(),
             Event::Apply(secret) | Event::InitApply(secret) => {
                 self.unlisted.remove(&secret.name_any());
-                decode(&secret).into_iter().for_each(|part| self.set(&secret.name_any(), Some(part)));
+                decode(&secret)
+                    .into_iter()
+                    .for_each(|part| self.set(&secret.name_any(), Some(part)));
             }
             Event::Delete(secret) => self.set(&secret.name_any(), None),
             Event::InitDone => {
-                std::mem::take(&mut self.unlisted).iter().for_each(|name| self.set(name, None));
+                std::mem::take(&mut self.unlisted)
+                    .iter()
+                    .for_each(|name| self.set(name, None));
                 self.is_listed = true;
             }
         }
     }
 
     fn set(&mut self, name: &str, part: Option<Part>) {
-        self.routes.set(name, part).into_iter().for_each(|key| self.enqueue(key));
+        self.routes
+            .set(name, part)
+            .into_iter()
+            .for_each(|key| self.enqueue(key));
     }
 
     fn enqueue(&mut self, ObjectName { namespace, name }: ObjectName) {
-        self.routes.refusal(&name).into_iter().for_each(|skipped| warn(self.recorder, &name, skipped));
+        self.routes
+            .refusal(&name)
+            .into_iter()
+            .for_each(|skipped| warn(self.recorder, &name, skipped));
         if self.changed.insert(name.clone()) {
             self.queue.push(&namespace, name);
         }
@@ -235,21 +275,29 @@ impl<'a> Feeder<'a> {
             self.queue.finish(turn, began.elapsed());
             sent?;
         }
-        let Some(running) = &mut self.running else { return Ok(()) };
+        let Some(running) = &mut self.running else {
+            return Ok(());
+        };
         if std::mem::take(&mut running.must_sync) || (is_tick && !running.is_synced) {
             let synced = running.process.sync(self.report.clone()).await?;
             (self.report, running.is_synced) = (synced.report, synced.is_complete);
         }
         if is_tick {
-            running.metrics.update(running.process.stats().await?, |name| self.routes.labels(name));
+            running
+                .metrics
+                .update(running.process.stats().await?, |name| {
+                    self.routes.labels(name)
+                });
         }
         Ok(())
     }
 
     /// Starts a process with all parts. It takes over at its first sync.
     async fn start(&mut self) -> io::Result<()> {
-        let (process, metrics) = (Process::start(self.options).await?, Metrics::new());
-        let ((parts, listening), backends) = (Default::default(), Backends::new());
+        let process = Process::start(self.options).await?;
+        let metrics = Metrics::new();
+        let (parts, listening) = Default::default();
+        let backends = Backends::new();
         let running = Running {
             process,
             parts,
@@ -272,12 +320,16 @@ impl<'a> Feeder<'a> {
         for name in self.changed.clone() {
             self.send_part(&name).await?;
         }
-        self.running.iter_mut().for_each(|running| running.ahead_max = SERVICE_ENDPOINTS_MAX);
+        self.running
+            .iter_mut()
+            .for_each(|running| running.ahead_max = SERVICE_ENDPOINTS_MAX);
         Ok(())
     }
 
     async fn send_endpoints(&mut self) -> io::Result<()> {
-        let Some(running) = &mut self.running else { return Ok(()) };
+        let Some(running) = &mut self.running else {
+            return Ok(());
+        };
         let addresses = Vec::from_iter(self.addresses.take_changed());
         if !addresses.is_empty() {
             for change in addresses {
@@ -285,22 +337,41 @@ impl<'a> Feeder<'a> {
             }
             running.process.flush().await?;
         }
-        self.endpoints.take_changed().iter().for_each(|service| running.backends.push(service));
+        self.endpoints
+            .take_changed()
+            .iter()
+            .for_each(|service| running.backends.push(service));
         let first = Instant::now();
         while first.elapsed() < ENDPOINTS_TURN {
             let began = Instant::now();
-            let Some((turn, service)) = running.backends.pop(began) else { break };
-            let entries = running.set_endpoints(&service, &self.endpoints, self.recorder).await?;
+            let Some((turn, service)) = running.backends.pop(began) else {
+                break;
+            };
+            let entries = running
+                .set_endpoints(&service, &self.endpoints, self.recorder)
+                .await?;
             running.process.flush().await?;
-            running.backends.backlog.finish(turn, entries as u64, began.elapsed(), Instant::now());
+            running
+                .backends
+                .backlog
+                .finish(turn, entries as u64, began.elapsed(), Instant::now());
         }
         Ok(())
     }
 
     /// Each part has the process's timeout to itself, so a failure has one suspect.
     async fn send_part(&mut self, name: &str) -> io::Result<()> {
-        let Some(running) = &mut self.running else { return Ok(()) };
-        let sent = running.set_part(name, self.routes.served(name), &self.endpoints, self.recorder).await;
+        let Some(running) = &mut self.running else {
+            return Ok(());
+        };
+        let sent = running
+            .set_part(
+                name,
+                self.routes.served(name),
+                &self.endpoints,
+                self.recorder,
+            )
+            .await;
         let why = match &sent {
             Ok(why) => {
                 self.suspects.remove(name);
@@ -309,13 +380,19 @@ impl<'a> Feeder<'a> {
             Err(_) => (!self.suspects.insert(name.to_owned())).then_some(SetAside::Failed),
         };
         if let Some(why) = why {
-            self.routes.set_aside(name, why).into_iter().for_each(|key| self.enqueue(key));
+            self.routes
+                .set_aside(name, why)
+                .into_iter()
+                .for_each(|key| self.enqueue(key));
         }
         sent.map(drop)
     }
 
     async fn replace(&mut self, error: &io::Error) {
-        tracing::error!(%error, "the ingress proxy failed, and its connections are closed; restarting it");
+        tracing::error!(
+            %error,
+            "the ingress proxy failed, and its connections are closed; restarting it"
+        );
         if let Some(running) = self.running.take() {
             running.process.kill().await;
             // So that a proxy that crashes at once takes little CPU time.
@@ -324,9 +401,13 @@ impl<'a> Feeder<'a> {
     }
 
     async fn patch_node(&self) -> io::Result<()> {
-        let patch =
-            Patch::Merge(json!({"metadata": {"annotations": {REPORT_ANNOTATION: json!(self.report).to_string()}}}));
-        let (nodes, params) = (Api::<Node>::all(self.client.clone()), PatchParams::default());
+        let patch = Patch::Merge(json!({
+            "metadata": {
+                "annotations": {REPORT_ANNOTATION: json!(self.report).to_string()},
+            },
+        }));
+        let nodes = Api::<Node>::all(self.client.clone());
+        let params = PatchParams::default();
         tokio::time::timeout(REPORT_TIMEOUT, nodes.patch(self.name, &params, &patch))
             .await?
             .map(drop)
@@ -346,9 +427,14 @@ impl Running {
         let listens = part.as_ref().is_some_and(|part| !part.listeners.is_empty());
         self.must_sync |= self.listening.remove(name) || listens;
         self.listening.extend(listens.then(|| name.to_owned()));
-        let used =
-            BTreeSet::from_iter(part.iter().flat_map(Part::targets).map(|it| (it.service.clone(), it.port.clone())));
-        let new = used.iter().filter_map(|(service, port)| self.backends.acquire(service, port).then_some(service));
+        let used = BTreeSet::from_iter(
+            part.iter()
+                .flat_map(Part::targets)
+                .map(|it| (it.service.clone(), it.port.clone())),
+        );
+        let new = used
+            .iter()
+            .filter_map(|(service, port)| self.backends.acquire(service, port).then_some(service));
         let mut sent = 0;
         for service in BTreeSet::from_iter(new) {
             match sent < self.ahead_max {
@@ -359,21 +445,44 @@ impl Running {
 
         let former = match part {
             Some(_) => self.parts.insert(name.to_owned(), used),
-            None => self.parts.remove(name).inspect(|_| self.metrics.remove(name)),
+            None => self
+                .parts
+                .remove(name)
+                .inspect(|_| self.metrics.remove(name)),
         };
-        self.process.apply(Input::Part(name.to_owned(), part.map(Box::new))).await?;
-        former.into_iter().flatten().for_each(|(service, port)| self.backends.release(&service, port));
+        self.process
+            .apply(Input::Part(name.to_owned(), part.map(Box::new)))
+            .await?;
+        former
+            .into_iter()
+            .flatten()
+            .for_each(|(service, port)| self.backends.release(&service, port));
         self.process.flush().await
     }
 
     /// Returns the number of entries.
-    async fn set_endpoints(&mut self, service: &str, endpoints: &Endpoints, recorder: &Recorder) -> io::Result<usize> {
-        let Update { ports, entries, problem } = self.backends.update(service, &endpoints.slices(service));
+    async fn set_endpoints(
+        &mut self,
+        service: &str,
+        endpoints: &Endpoints,
+        recorder: &Recorder,
+    ) -> io::Result<usize> {
+        let Update {
+            ports,
+            entries,
+            problem,
+        } = self.backends.update(service, &endpoints.slices(service));
         if let Some(message) = problem {
             let ObjectName { namespace, name } = object_name(service);
             let [api_version, kind, namespace, name] =
                 ["v1".to_owned(), "Service".to_owned(), namespace, name].map(Some);
-            let object = ObjectReference { api_version, kind, namespace, name, ..Default::default() };
+            let object = ObjectReference {
+                api_version,
+                kind,
+                namespace,
+                name,
+                ..Default::default()
+            };
             recorder.event(EventType::Warning, object, "LimitExceeded", message);
         }
         let change = endpoints.frontends(service, &self.backends);
@@ -384,7 +493,15 @@ impl Running {
     }
 }
 
-fn warn(recorder: &Recorder, secret: &str, Skipped { object, reason, message }: Skipped) {
+fn warn(
+    recorder: &Recorder,
+    secret: &str,
+    Skipped {
+        object,
+        reason,
+        message,
+    }: Skipped,
+) {
     tracing::warn!(secret, problem = message, "ignoring a part of the routes");
     recorder.event(EventType::Warning, object, reason, message);
 }
@@ -393,7 +510,11 @@ fn decode(secret: &Secret) -> Option<Part> {
     let decoded = serde_json::from_slice(&secret.data.as_ref()?.get(PART_KEY)?.0);
     // The error's text may quote a key.
     let warn = |error: &serde_json::Error| {
-        tracing::warn!(secret = secret.name_any(), column = error.column(), "ignoring routes that are not valid JSON");
+        tracing::warn!(
+            secret = secret.name_any(),
+            column = error.column(),
+            "ignoring routes that are not valid JSON"
+        );
     };
     decoded.inspect_err(warn).ok()
 }

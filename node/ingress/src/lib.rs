@@ -39,10 +39,16 @@ use tokio_util::sync::CancellationToken;
 use self::feeder::Feeder;
 
 pub use self::tracer::Tracer;
-pub use skep_proxy::{Options, is_server as is_proxy, server_main as proxy_main, stop as stop_proxy};
+pub use skep_proxy::{
+    Options, is_server as is_proxy, server_main as proxy_main, stop as stop_proxy,
+};
 
 /// A proxy that is just starting cannot be stopped yet.
-const STOP_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(2), Duration::from_secs(30)];
+const STOP_DELAYS: [Duration; 3] = [
+    Duration::ZERO,
+    Duration::from_secs(2),
+    Duration::from_secs(30),
+];
 
 /// The proxy's role, from the Node object.
 #[derive(Default, PartialEq)]
@@ -76,27 +82,47 @@ async fn run_unboxed(
     let (sender, mut role) = watch::channel(Role::default());
     let follow = async {
         while let Some(event) = node.next().await {
-            let (Event::Apply(node) | Event::InitApply(node)) = event else { continue };
-            let report = node.annotations().get(REPORT_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
+            let (Event::Apply(node) | Event::InitApply(node)) = event else {
+                continue;
+            };
+            let report = node
+                .annotations()
+                .get(REPORT_ANNOTATION)
+                .and_then(|text| serde_json::from_str(text).ok());
             let is_chosen = Some(node.annotations().contains_key(PROXY_ANNOTATION));
-            let new = Role { is_chosen, report: report.unwrap_or_default() };
+            let new = Role {
+                is_chosen,
+                report: report.unwrap_or_default(),
+            };
             sender.send_if_modified(|it| std::mem::replace(it, new) != *it);
         }
     };
     let work = async {
-        while let Ok(is_chosen) = role.wait_for(|role| role.is_chosen.is_some()).await.map(|role| role.is_chosen) {
+        while let Ok(is_chosen) = role
+            .wait_for(|role| role.is_chosen.is_some())
+            .await
+            .map(|role| role.is_chosen)
+        {
             let own = role.clone();
             let act = async {
                 if is_chosen == Some(true) {
                     tracing::info!("this node serves Gateways and Ingresses");
-                    return Box::pin(Feeder::new(&name, &options, &client, &recorder).run(own, &replica, &tracer))
-                        .await;
+                    return Box::pin(
+                        Feeder::new(&name, &options, &client, &recorder)
+                            .run(own, &replica, &tracer),
+                    )
+                    .await;
                 }
                 for delay in STOP_DELAYS {
                     tokio::time::sleep(delay).await;
                     let dir = options.dir.clone();
-                    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || stop_proxy(&dir)).await {
-                        tracing::warn!(%error, "failed to stop the ingress proxy; it keeps its last routes");
+                    if let Ok(Err(error)) =
+                        tokio::task::spawn_blocking(move || stop_proxy(&dir)).await
+                    {
+                        tracing::warn!(
+                            %error,
+                            "failed to stop the ingress proxy; it keeps its last routes"
+                        );
                     }
                 }
                 std::future::pending().await
@@ -107,5 +133,6 @@ async fn run_unboxed(
             }
         }
     };
-    stop.run_until_cancelled(async { tokio::join!(follow, work) }).await;
+    stop.run_until_cancelled(async { tokio::join!(follow, work) })
+        .await;
 }

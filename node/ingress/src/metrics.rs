@@ -37,18 +37,36 @@ impl Metrics {
 
     /// `object` gives the kind, the namespace and the name for a Secret, or `None` if it is
     /// unknown.
-    pub(crate) fn update<'a>(&self, mut stats: Stats, object: impl Fn(&str) -> Option<[&'a str; 3]>) {
+    pub(crate) fn update<'a>(
+        &self,
+        mut stats: Stats,
+        object: impl Fn(&str) -> Option<[&'a str; 3]>,
+    ) {
         let mut exported = exported();
         let exported = exported.get_or_insert_default();
         for (name, counters) in stats.routes.drain(..) {
-            let Some(values) = (if name.is_empty() { Some([""; 3]) } else { object(&name) }) else { continue };
-            exported.routes.insert(name, (labels(["kind", "namespace", "name"].into_iter().zip(values)), counters));
+            let Some(values) = (if name.is_empty() {
+                Some([""; 3])
+            } else {
+                object(&name)
+            }) else {
+                continue;
+            };
+            exported.routes.insert(
+                name,
+                (
+                    labels(["kind", "namespace", "name"].into_iter().zip(values)),
+                    counters,
+                ),
+            );
         }
         exported.totals = stats;
     }
 
     pub(crate) fn remove(&self, secret: &str) {
-        exported().iter_mut().for_each(|exported| drop(exported.routes.remove(secret)));
+        exported()
+            .iter_mut()
+            .for_each(|exported| drop(exported.routes.remove(secret)));
     }
 }
 
@@ -59,30 +77,76 @@ impl Drop for Metrics {
 }
 
 fn write(text: &mut String) {
-    let Some(Exported { routes, totals }) = &*exported() else { return };
+    let Some(Exported { routes, totals }) = &*exported() else {
+        return;
+    };
     let help = "Open client connections of the ingress proxy";
-    write_metric(text, "skep_ingress_connections", "gauge", help, [Sample::new("", totals.connections as f64)]);
-    let refusals = REFUSALS.iter().zip(totals.refusals).map(|((limit, reason), count)| {
-        Sample::new(labels([("limit", limit.trim_start_matches("ingress_")), ("reason", reason)]), count as f64)
-    });
-    write_metric(text, "skep_ingress_refusals_total", "counter", "What the ingress proxy refused at a limit", refusals);
+    write_metric(
+        text,
+        "skep_ingress_connections",
+        "gauge",
+        help,
+        [Sample::new("", totals.connections as f64)],
+    );
+    let refusals = REFUSALS
+        .iter()
+        .zip(totals.refusals)
+        .map(|((limit, reason), count)| {
+            Sample::new(
+                labels([
+                    ("limit", limit.trim_start_matches("ingress_")),
+                    ("reason", reason),
+                ]),
+                count as f64,
+            )
+        });
+    write_metric(
+        text,
+        "skep_ingress_refusals_total",
+        "counter",
+        "What the ingress proxy refused at a limit",
+        refusals,
+    );
     let requests = routes.values().flat_map(|(labels, stats)| {
         let used = (1..).zip(stats.statuses).filter(|(_, count)| *count > 0);
-        used.map(move |(class, count)| Sample::new(format!("{labels},code=\"{class}xx\""), count as f64))
+        used.map(move |(class, count)| {
+            Sample::new(format!("{labels},code=\"{class}xx\""), count as f64)
+        })
     });
-    write_metric(text, "skep_ingress_requests_total", "counter", "Finished requests of each route", requests);
+    write_metric(
+        text,
+        "skep_ingress_requests_total",
+        "counter",
+        "Finished requests of each route",
+        requests,
+    );
     if !routes.is_empty() {
-        let _ = writeln!(text, "# HELP {DURATION} Duration of each route's requests.\n# TYPE {DURATION} histogram");
+        let _ = writeln!(
+            text,
+            "# HELP {DURATION} Duration of each route's requests.\n# TYPE {DURATION} histogram"
+        );
     }
     for (labels, stats) in routes.values() {
         let mut passed = 0_u64;
         for (bound_ms, count) in DURATION_BOUNDS_MS.into_iter().zip(stats.durations) {
             passed = passed.saturating_add(count);
-            let _ = writeln!(text, "{DURATION}_bucket{{{labels},le=\"{}\"}} {passed}", bound_ms as f64 / 1e3);
+            let _ = writeln!(
+                text,
+                "{DURATION}_bucket{{{labels},le=\"{}\"}} {passed}",
+                bound_ms as f64 / 1e3
+            );
         }
-        let total = stats.statuses.into_iter().fold(0, u64::saturating_add).max(passed);
+        let total = stats
+            .statuses
+            .into_iter()
+            .fold(0, u64::saturating_add)
+            .max(passed);
         let _ = writeln!(text, "{DURATION}_bucket{{{labels},le=\"+Inf\"}} {total}");
-        let _ = writeln!(text, "{DURATION}_sum{{{labels}}} {}", stats.duration_us as f64 / 1e6);
+        let _ = writeln!(
+            text,
+            "{DURATION}_sum{{{labels}}} {}",
+            stats.duration_us as f64 / 1e6
+        );
         let _ = writeln!(text, "{DURATION}_count{{{labels}}} {total}");
     }
 }

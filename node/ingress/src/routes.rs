@@ -29,7 +29,13 @@ const HEAVY_ENTRIES: usize = 1_024;
 const CONDITIONAL_ENTRIES: usize = 32;
 
 /// The kinds of the Gateway API that have parts.
-const KINDS: [&str; 5] = ["Gateway", "ListenerSet", "HTTPRoute", "GRPCRoute", "TLSRoute"];
+const KINDS: [&str; 5] = [
+    "Gateway",
+    "ListenerSet",
+    "HTTPRoute",
+    "GRPCRoute",
+    "TLSRoute",
+];
 
 /// All parts, including those that are not in the table.
 pub(crate) struct Routes {
@@ -52,8 +58,14 @@ pub(crate) struct Skipped {
 
 impl Routes {
     pub(crate) fn new() -> Self {
-        let [quota, closed] = [(); 2].map(|()| Quota::new(NAMESPACE_ROUTE_ENTRIES_MAX, PROXY_ROUTE_ENTRIES_MAX));
-        Self { parts: HashMap::new(), quota, closed, set_aside: HashMap::new() }
+        let [quota, closed] =
+            [(); 2].map(|()| Quota::new(NAMESPACE_ROUTE_ENTRIES_MAX, PROXY_ROUTE_ENTRIES_MAX));
+        Self {
+            parts: HashMap::new(),
+            quota,
+            closed,
+            set_aside: HashMap::new(),
+        }
     }
 
     pub(crate) fn names(&self) -> BTreeSet<String> {
@@ -67,17 +79,38 @@ impl Routes {
             return Vec::new();
         }
         let former = self.parts.remove(name);
-        let Some(key) = part.as_ref().or(former.as_ref()).map(|part| key(name, part)) else { return Vec::new() };
-        let size = part.as_ref().filter(|part| part.entries() <= PART_ENTRIES_MAX).map_or(0, entries);
+        let Some(key) = part
+            .as_ref()
+            .or(former.as_ref())
+            .map(|part| key(name, part))
+        else {
+            return Vec::new();
+        };
+        let size = part
+            .as_ref()
+            .filter(|part| part.entries() <= PART_ENTRIES_MAX)
+            .map_or(0, entries);
         let others = self.quota.set(&key, size);
         self.set_aside.remove(name);
         self.parts.extend(part.map(|part| (name.to_owned(), part)));
-        self.fit_closed(others.into_iter().map(Arc::unwrap_or_clone).chain([key]).collect())
+        self.fit_closed(
+            others
+                .into_iter()
+                .map(Arc::unwrap_or_clone)
+                .chain([key])
+                .collect(),
+        )
     }
 
     /// Stops serving a part. Returns those that have changed by that.
     pub(crate) fn set_aside(&mut self, name: &str, why: SetAside) -> Vec<ObjectName> {
-        let Some(part) = self.parts.get(name).filter(|_| !self.set_aside.contains_key(name)) else { return Vec::new() };
+        let Some(part) = self
+            .parts
+            .get(name)
+            .filter(|_| !self.set_aside.contains_key(name))
+        else {
+            return Vec::new();
+        };
         // The listeners that all Ingresses share belong to no tenant.
         if part.namespace().is_empty() {
             return Vec::new();
@@ -90,10 +123,16 @@ impl Routes {
     fn fit_closed(&mut self, changed: Vec<ObjectName>) -> Vec<ObjectName> {
         let mut others = BTreeSet::new();
         for key in &changed {
-            let size = self.closed_form(&key.name).map_or(0, |part| part.entries() as u64);
+            let size = self
+                .closed_form(&key.name)
+                .map_or(0, |part| part.entries() as u64);
             others.extend(self.closed.set(key, size));
         }
-        others.into_iter().map(Arc::unwrap_or_clone).chain(changed).collect()
+        others
+            .into_iter()
+            .map(Arc::unwrap_or_clone)
+            .chain(changed)
+            .collect()
     }
 
     /// `None` if the part is served.
@@ -109,19 +148,24 @@ impl Routes {
     /// The part of a Secret, or its closed form. If there is no room even for that, its rules are
     /// merged.
     pub(crate) fn served(&self, name: &str) -> Option<Part> {
-        let Some(mut closed) = self.closed_form(name) else { return self.parts.get(name).cloned() };
+        let Some(mut closed) = self.closed_form(name) else {
+            return self.parts.get(name).cloned();
+        };
         let has_room = self.closed.refusal(&key(name, &closed)).is_none();
         if !has_room {
             closed.close_hosts();
         }
         // Such entries are proportional to the size of the Secret, which the node holds anyway.
-        let is_narrow = |route: &Route| route.hostnames.len().min(route.listeners.len()) <= MERGED_WIDTH_MAX;
-        Some(closed).filter(|it| !it.routes.is_empty() && (has_room || it.routes.iter().all(is_narrow)))
+        let is_narrow =
+            |route: &Route| route.hostnames.len().min(route.listeners.len()) <= MERGED_WIDTH_MAX;
+        Some(closed)
+            .filter(|it| !it.routes.is_empty() && (has_room || it.routes.iter().all(is_narrow)))
     }
 
     /// Why the part of a Secret is not served.
     pub(crate) fn refusal(&self, name: &str) -> Option<Skipped> {
-        self.problem(name).and_then(|(reason, why)| self.skipped(name, reason, &why))
+        self.problem(name)
+            .and_then(|(reason, why)| self.skipped(name, reason, &why))
     }
 
     fn problem(&self, name: &str) -> Option<(&'static str, String)> {
@@ -133,11 +177,18 @@ impl Routes {
                     "the ingress proxy failed to load it, which is a bug in Skep".to_owned(),
                 ));
             }
-            Some(SetAside::OverBudget) => "its regular expressions are too expensive to compile".to_owned(),
-            None if part.entries() > PART_ENTRIES_MAX => {
-                format!("its matches times hostnames times listeners must be at most {PART_ENTRIES_MAX}")
+            Some(SetAside::OverBudget) => {
+                "its regular expressions are too expensive to compile".to_owned()
             }
-            None => format!("for its rules, hostnames and listeners, {}", self.quota.refusal(&key(name, part))?),
+            None if part.entries() > PART_ENTRIES_MAX => {
+                format!(
+                    "its matches times hostnames times listeners must be at most {PART_ENTRIES_MAX}"
+                )
+            }
+            None => format!(
+                "for its rules, hostnames and listeners, {}",
+                self.quota.refusal(&key(name, part))?
+            ),
         };
         Some(("LimitExceeded", format!("spec: {why}")))
     }
@@ -146,15 +197,23 @@ impl Routes {
     /// kind.
     pub(crate) fn labels(&self, secret: &str) -> Option<[&str; 3]> {
         let (namespace, name) = self.parts.get(secret)?.rank.1.split_once('/')?;
-        let kind =
-            KINDS.into_iter().find(|kind| secret.split('-').next().is_some_and(|it| it.eq_ignore_ascii_case(kind)));
+        let kind = KINDS.into_iter().find(|kind| {
+            secret
+                .split('-')
+                .next()
+                .is_some_and(|it| it.eq_ignore_ascii_case(kind))
+        });
         Some([kind.unwrap_or("Ingress"), namespace, name])
     }
 
     /// A node cannot read the object, so the UID is missing.
     fn skipped(&self, secret: &str, reason: &'static str, why: &str) -> Option<Skipped> {
         let [kind, namespace, name] = self.labels(secret)?;
-        let api_version = if kind == "Ingress" { "networking.k8s.io/v1" } else { "gateway.networking.k8s.io/v1" };
+        let api_version = if kind == "Ingress" {
+            "networking.k8s.io/v1"
+        } else {
+            "gateway.networking.k8s.io/v1"
+        };
         let [api_version, own_kind, own_namespace, own_name] =
             [api_version, kind, namespace, name].map(|it| Some(it.to_owned()));
         let object = ObjectReference {
@@ -164,7 +223,11 @@ impl Routes {
             name: own_name,
             ..Default::default()
         };
-        Some(Skipped { object, reason, message: format!("{why}; {kind} {namespace}/{name} is not served") })
+        Some(Skipped {
+            object,
+            reason,
+            message: format!("{why}; {kind} {namespace}/{name} is not served"),
+        })
     }
 }
 
@@ -174,17 +237,33 @@ fn key(name: &str, part: &Part) -> ObjectName {
 
 fn entries(part: &Part) -> u64 {
     let of_route = |route: &Route| {
-        let weight = |it: &Match| match it.method.is_none() && it.headers.is_empty() && it.query_params.is_empty() {
+        let weight = |it: &Match| match it.method.is_none()
+            && it.headers.is_empty()
+            && it.query_params.is_empty()
+        {
             true => 1 + it.path().len() / 64,
             false => CONDITIONAL_ENTRIES,
         };
-        let matches: usize = route.rules.iter().map(|rule| rule.matches.iter().map(weight).sum::<usize>().max(1)).sum();
-        let regexes: usize = route.rules.iter().flat_map(|rule| &rule.matches).map(Match::regexes).sum();
+        let matches: usize = route
+            .rules
+            .iter()
+            .map(|rule| rule.matches.iter().map(weight).sum::<usize>().max(1))
+            .sum();
+        let regexes: usize = route
+            .rules
+            .iter()
+            .flat_map(|rule| &rule.matches)
+            .map(Match::regexes)
+            .sum();
         matches * route.hostnames.len() * route.listeners.len() + regexes * HEAVY_ENTRIES
     };
     let heavy = part.listeners.len() + usize::from(part.policy.canary.is_some());
     (part.routes.iter().map(of_route).sum::<usize>()
-        + part.certificates.iter().map(|it| it.hosts.len()).sum::<usize>()
+        + part
+            .certificates
+            .iter()
+            .map(|it| it.hosts.len())
+            .sum::<usize>()
         + part.backend_tls.len()
         + heavy * HEAVY_ENTRIES) as u64
 }
@@ -197,53 +276,98 @@ mod tests {
     use super::*;
 
     fn part(object: &str, path_type: &str, matches: usize) -> Option<Part> {
-        let listener = json!({"socket": {"gateway": "g", "port": 80}, "hostname": "", "tls": false});
-        let rule = json!({"matches": vec![json!({"path": {"type": path_type, "value": "/"}}); matches]});
+        let listener =
+            json!({"socket": {"gateway": "g", "port": 80}, "hostname": "", "tls": false});
+        let rule =
+            json!({"matches": vec![json!({"path": {"type": path_type, "value": "/"}}); matches]});
         // Without a hostname, only regular expressions count.
         let hostnames = Vec::from_iter((path_type == "Exact").then_some("a"));
-        from_value(json!({"rank": [0, object], "routes": [{"listeners": [listener], "hostnames": hostnames, "rules": [rule]}]})).unwrap()
+        from_value(json!({
+            "rank": [0, object],
+            "routes": [{"listeners": [listener], "hostnames": hostnames, "rules": [rule]}],
+        }))
+        .unwrap()
     }
 
     #[test]
     fn the_largest_part_of_a_full_namespace_is_closed_until_there_is_room() {
         let mut routes = Routes::new();
         let served = |routes: &Routes| {
-            Vec::from_iter(routes.names().into_iter().filter(|it| routes.served(it).as_ref() == routes.parts.get(it)))
+            Vec::from_iter(
+                routes
+                    .names()
+                    .into_iter()
+                    .filter(|it| routes.served(it).as_ref() == routes.parts.get(it)),
+            )
         };
         let most = NAMESPACE_ROUTE_ENTRIES_MAX as usize / HEAVY_ENTRIES;
         routes.set("httproute-1", part("a/large", "RegularExpression", most));
         routes.set("ingress-2", part("b/other", "Exact", 1));
-        assert!(routes.set("ingress-3", part("a/small", "Exact", 1)).contains(&ObjectName::new("a", "httproute-1")));
+        assert!(
+            routes
+                .set("ingress-3", part("a/small", "Exact", 1))
+                .contains(&ObjectName::new("a", "httproute-1"))
+        );
         let skipped = routes.refusal("httproute-1").unwrap();
-        assert!(skipped.message.ends_with("is 524288 in total; HTTPRoute a/large is not served"), "{skipped:?}");
+        assert!(
+            skipped
+                .message
+                .ends_with("is 524288 in total; HTTPRoute a/large is not served"),
+            "{skipped:?}"
+        );
         assert_eq!(served(&routes), ["ingress-2", "ingress-3"]);
-        assert!(routes.set("ingress-3", None).contains(&ObjectName::new("a", "httproute-1")));
+        assert!(
+            routes
+                .set("ingress-3", None)
+                .contains(&ObjectName::new("a", "httproute-1"))
+        );
         assert_eq!(served(&routes), ["httproute-1", "ingress-2"]);
     }
 
     #[test]
     fn a_part_that_is_too_large_or_fails_is_closed_until_it_changes() {
-        let (mut routes, name) = (Routes::new(), "httproute-1");
+        let mut routes = Routes::new();
+        let name = "httproute-1";
         let mut large = part("a/web", "Exact", 257).unwrap();
-        large.routes[0].hostnames = (0..PART_ENTRIES_MAX / 256).map(|it| it.to_string()).collect();
+        large.routes[0].hostnames = (0..PART_ENTRIES_MAX / 256)
+            .map(|it| it.to_string())
+            .collect();
         routes.set(name, Some(large));
         assert_eq!(
-            (routes.refusal(name).unwrap().reason, routes.served(name).unwrap().entries()),
+            (
+                routes.refusal(name).unwrap().reason,
+                routes.served(name).unwrap().entries()
+            ),
             ("LimitExceeded", 256)
         );
 
         routes.set(name, part("a/web", "RegularExpression", 1));
-        assert_eq!([(); 2].map(|()| routes.set_aside(name, SetAside::Failed).len()), [1, 0]);
+        assert_eq!(
+            [(); 2].map(|()| routes.set_aside(name, SetAside::Failed).len()),
+            [1, 0]
+        );
         assert_eq!(routes.refusal(name).unwrap().reason, "NodePanicked");
-        assert_eq!(routes.served(name).unwrap().routes[0].rules[0].matches[0].regexes(), 0);
+        assert_eq!(
+            routes.served(name).unwrap().routes[0].rules[0].matches[0].regexes(),
+            0
+        );
         routes.set(name, part("a/web", "Exact", 1));
         assert!(routes.refusal(name).is_none());
     }
 
     #[test]
     fn a_closed_part_without_room_is_merged() {
-        let mut routes = Routes { quota: Quota::new(1, 1), closed: Quota::new(1, 1), ..Routes::new() };
-        for (hosts, listeners, entries) in [(1, 1, Some(1)), (100, 2, Some(200)), (4, 5, Some(20)), (5, 5, None)] {
+        let mut routes = Routes {
+            quota: Quota::new(1, 1),
+            closed: Quota::new(1, 1),
+            ..Routes::new()
+        };
+        for (hosts, listeners, entries) in [
+            (1, 1, Some(1)),
+            (100, 2, Some(200)),
+            (4, 5, Some(20)),
+            (5, 5, None),
+        ] {
             let mut part = part("a/web", "Exact", 2).unwrap();
             part.routes[0].hostnames = (0..hosts).map(|it| format!("h{it}")).collect();
             part.routes[0].listeners = vec![part.routes[0].listeners[0].clone(); listeners];

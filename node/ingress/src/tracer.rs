@@ -23,10 +23,16 @@ impl Tracer {
     /// # Errors
     /// The proxy is busy, or is being started.
     pub async fn trace(self, request: TraceRequest) -> io::Result<Option<Trace>> {
-        let Some(queue) = self.0.borrow().clone().filter(|queue| !queue.is_closed()) else { return Ok(None) };
+        let Some(queue) = self.0.borrow().clone().filter(|queue| !queue.is_closed()) else {
+            return Ok(None);
+        };
         let (sender, answer) = oneshot::channel();
-        queue.try_send((request, sender)).map_err(|_| io::Error::other("too many questions are waiting"))?;
-        tokio::time::timeout(TIMEOUT, answer).await?.map_err(|_| io::Error::other("it is starting"))
+        queue
+            .try_send((request, sender))
+            .map_err(|_| io::Error::other("too many questions are waiting"))?;
+        tokio::time::timeout(TIMEOUT, answer)
+            .await?
+            .map_err(|_| io::Error::other("it is starting"))
     }
 
     /// The questions from now on.

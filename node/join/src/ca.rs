@@ -42,12 +42,16 @@ impl CaHash {
     fn of_each(pem: &str) -> Result<Vec<(Self, String)>, Error> {
         let bad = |why: &dyn fmt::Display| Error::malformed("the CA certificate", why);
         let blocks = pem::parse_many(pem).map_err(|error| bad(&error))?;
-        let each = blocks.iter().filter(|block| block.tag() == "CERTIFICATE").map(|block| {
-            let (rest, certificate) = X509Certificate::from_der(block.contents()).map_err(|error| bad(&error))?;
-            let der = block.contents().strip_suffix(rest).unwrap_or_default();
-            let hash = Self(Sha256::digest(certificate.public_key().raw).into());
-            Ok((hash, pem::encode(&pem::Pem::new("CERTIFICATE", der))))
-        });
+        let each = blocks
+            .iter()
+            .filter(|block| block.tag() == "CERTIFICATE")
+            .map(|block| {
+                let (rest, certificate) =
+                    X509Certificate::from_der(block.contents()).map_err(|error| bad(&error))?;
+                let der = block.contents().strip_suffix(rest).unwrap_or_default();
+                let hash = Self(Sha256::digest(certificate.public_key().raw).into());
+                Ok((hash, pem::encode(&pem::Pem::new("CERTIFICATE", der))))
+            });
         each.collect()
     }
 }
@@ -56,7 +60,10 @@ impl FromStr for CaHash {
     type Err = CaHashError;
 
     fn from_str(text: &str) -> Result<Self, CaHashError> {
-        let digits = text.strip_prefix("sha256:").filter(|digits| digits.len() == 64).ok_or(CaHashError)?;
+        let digits = text
+            .strip_prefix("sha256:")
+            .filter(|digits| digits.len() == 64)
+            .ok_or(CaHashError)?;
         let mut hash = [0; 32];
         for (byte, pair) in hash.iter_mut().zip(digits.as_bytes().chunks(2)) {
             let pair = std::str::from_utf8(pair).map_err(|_| CaHashError)?;
@@ -83,25 +90,46 @@ impl fmt::Debug for CaHash {
 /// name one of them, or one that they have replaced.
 pub(crate) async fn find(options: &Options) -> Result<String, Error> {
     let path = options.dir.join(FILE);
-    let (known, former) = (read_if_present(&path)?, read_if_present(&options.dir.join(FORMER_FILE))?);
+    let known = read_if_present(&path)?;
+    let former = read_if_present(&options.dir.join(FORMER_FILE))?;
     let pem = match &options.trust {
         None if known.is_empty() => return Err(Error::NoTrust),
         None => known,
         Some(Trust::File(file)) => {
             let given = read(file)?;
-            let hashes: Vec<_> = CaHash::of_each(&given)?.into_iter().map(|(hash, _)| hash).collect();
-            if known.is_empty() || pinned(&former, &hashes)?.is_empty() { given } else { known }
+            let hashes: Vec<_> = CaHash::of_each(&given)?
+                .into_iter()
+                .map(|(hash, _)| hash)
+                .collect();
+            if known.is_empty() || pinned(&former, &hashes)?.is_empty() {
+                given
+            } else {
+                known
+            }
         }
-        Some(Trust::Pinned(hashes)) if !known.is_empty() && !pinned(&(former + &known), hashes)?.is_empty() => known,
+        Some(Trust::Pinned(hashes))
+            if !known.is_empty() && !pinned(&(former + &known), hashes)?.is_empty() =>
+        {
+            known
+        }
         Some(Trust::Pinned(hashes)) => {
             // With a token, a node may join again after rotations that it has missed.
             let is_joining = known.is_empty() || options.token.is_some();
-            let found = if is_joining { join::retried(options, fetch).await? } else { known };
+            let found = if is_joining {
+                join::retried(options, fetch).await?
+            } else {
+                known
+            };
             let trusted = pinned(&found, hashes)?;
             if trusted.is_empty() {
-                let found = CaHash::of_each(&found)?.first().map(|(hash, _)| hash.to_string());
+                let found = CaHash::of_each(&found)?
+                    .first()
+                    .map(|(hash, _)| hash.to_string());
                 let server = options.servers.join(" or ");
-                return Err(Error::WrongCa { server, found: found.unwrap_or_default() });
+                return Err(Error::WrongCa {
+                    server,
+                    found: found.unwrap_or_default(),
+                });
             }
             trusted
         }
@@ -113,31 +141,51 @@ pub(crate) async fn find(options: &Options) -> Result<String, Error> {
 
 /// The certificates that match one of the hashes. The rest of the bundle is not trusted.
 fn pinned(pem: &str, hashes: &[CaHash]) -> Result<String, Error> {
-    Ok(CaHash::of_each(pem)?.into_iter().filter(|(hash, _)| hashes.contains(hash)).map(|(_, pem)| pem).collect())
+    Ok(CaHash::of_each(pem)?
+        .into_iter()
+        .filter(|(hash, _)| hashes.contains(hash))
+        .map(|(_, pem)| pem)
+        .collect())
 }
 
 /// Replaces the CAs on disk with those that an authenticated server announced.
 pub(crate) fn replace(dir: &Path, bundle_pem: &str) -> Result<(), Error> {
-    let (path, former_path) = (dir.join(FILE), dir.join(FORMER_FILE));
+    let path = dir.join(FILE);
+    let former_path = dir.join(FORMER_FILE);
     let mut former = CaHash::of_each(&read_if_present(&former_path)?)?;
     let known = CaHash::of_each(&read_if_present(&path)?)?;
-    let new: Vec<_> = known.into_iter().filter(|known| !former.contains(known)).collect();
+    let new: Vec<_> = known
+        .into_iter()
+        .filter(|known| !former.contains(known))
+        .collect();
     former.extend(new);
-    write_private(&former_path, &former.into_iter().map(|(_, pem)| pem).collect::<String>())?;
+    write_private(
+        &former_path,
+        &former.into_iter().map(|(_, pem)| pem).collect::<String>(),
+    )?;
     write_private(&path, bundle_pem)
 }
 
 pub(crate) fn client_cas(bundle_pem: &str) -> Result<ClientCas, Error> {
-    ClientCas::new(bundle_pem, HashSet::new()).map_err(|error| Error::malformed("the CA certificate", error))
+    ClientCas::new(bundle_pem, HashSet::new())
+        .map_err(|error| Error::malformed("the CA certificate", error))
 }
 
 /// The text of a file, or nothing if it is missing.
 fn read_if_present(path: &Path) -> Result<String, Error> {
-    if path.exists() { read(path) } else { Ok(String::new()) }
+    if path.exists() {
+        read(path)
+    } else {
+        Ok(String::new())
+    }
 }
 
 fn read(path: &Path) -> Result<String, Error> {
-    fs::read_to_string(path).map_err(|source| Error::File { verb: "read", path: path.to_owned(), source })
+    fs::read_to_string(path).map_err(|source| Error::File {
+        verb: "read",
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Downloads the certificate that the server publishes. The server is not authenticated yet: the
@@ -146,12 +194,25 @@ async fn fetch(server: &str) -> Result<String, Error> {
     let client = client::unchecked(server)?;
     let api = Api::<ConfigMap>::namespaced(client, "kube-public");
     let verb = "fetch cluster-info";
-    let map = api.get("cluster-info").await.map_err(|error| Error::api(server, verb, error))?;
-    let text = map.data.as_ref().and_then(|data| data.get("kubeconfig")).map(String::as_str).unwrap_or_default();
+    let map = api
+        .get("cluster-info")
+        .await
+        .map_err(|error| Error::api(server, verb, error))?;
+    let text = map
+        .data
+        .as_ref()
+        .and_then(|data| data.get("kubeconfig"))
+        .map(String::as_str)
+        .unwrap_or_default();
     let malformed = |why: &str| Error::malformed(format!("cluster-info of {server}"), why);
-    let config: Value = serde_saphyr::from_str(text).map_err(|error| malformed(&error.to_string()))?;
-    let data = config.pointer("/clusters/0/cluster/certificate-authority-data").and_then(Value::as_str);
-    let pem = STANDARD.decode(data.unwrap_or_default()).map_err(|error| malformed(&error.to_string()))?;
+    let config: Value =
+        serde_saphyr::from_str(text).map_err(|error| malformed(&error.to_string()))?;
+    let data = config
+        .pointer("/clusters/0/cluster/certificate-authority-data")
+        .and_then(Value::as_str);
+    let pem = STANDARD
+        .decode(data.unwrap_or_default())
+        .map_err(|error| malformed(&error.to_string()))?;
     String::from_utf8(pem).map_err(|_| malformed("the CA certificate is not UTF-8"))
 }
 
@@ -163,28 +224,51 @@ mod tests {
     fn a_hash_round_trips() {
         let text = format!("sha256:{}", "0a".repeat(32));
         assert_eq!(text.parse::<CaHash>().unwrap().to_string(), text);
-        for bad in ["", "sha256:", "sha256:0a", "md5:0a", &format!("sha256:{}", "xy".repeat(32))] {
+        for bad in [
+            "",
+            "sha256:",
+            "sha256:0a",
+            "md5:0a",
+            &format!("sha256:{}", "xy".repeat(32)),
+        ] {
             assert_eq!(bad.parse::<CaHash>(), Err(CaHashError), "{bad}");
         }
     }
 
     #[test]
     fn a_hash_covers_one_certificate() {
-        let [other, wanted] = [(); 2].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert);
+        let [other, wanted] =
+            [(); 2].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert);
         let hash = CaHash::of_each(&wanted.pem()).unwrap()[0].0;
-        let blocks = pem::parse_many(pinned(&[other.pem(), wanted.pem()].concat(), &[hash]).unwrap()).unwrap();
-        assert_eq!(blocks.iter().map(pem::Pem::contents).collect::<Vec<_>>(), [&wanted.der()[..]]);
+        let blocks =
+            pem::parse_many(pinned(&[other.pem(), wanted.pem()].concat(), &[hash]).unwrap())
+                .unwrap();
+        assert_eq!(
+            blocks.iter().map(pem::Pem::contents).collect::<Vec<_>>(),
+            [&wanted.der()[..]]
+        );
     }
 
     #[tokio::test]
     async fn settings_that_name_a_replaced_ca_still_work() {
         let dir = tempfile::tempdir().unwrap();
-        let [old, new, stranger] = [(); 3].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert.pem());
+        let [old, new, stranger] =
+            [(); 3].map(|()| rcgen::generate_simple_self_signed([]).unwrap().cert.pem());
         let file = dir.path().join("given.crt");
         fs::write(&file, &old).unwrap();
         let find = async |trust| {
-            let (servers, addresses, dir) = (Vec::new(), Vec::new(), dir.path().to_owned());
-            find(&Options { servers, node: String::new(), addresses, dir, token: None, trust: Some(trust) }).await
+            let servers = Vec::new();
+            let addresses = Vec::new();
+            let dir = dir.path().to_owned();
+            find(&Options {
+                servers,
+                node: String::new(),
+                addresses,
+                dir,
+                token: None,
+                trust: Some(trust),
+            })
+            .await
         };
         let hash = |pem: &str| Trust::Pinned(vec![CaHash::of_each(pem).unwrap()[0].0]);
         assert_eq!(find(Trust::File(file.clone())).await.unwrap(), old);
@@ -193,6 +277,9 @@ mod tests {
         for trust in [Trust::File(file), hash(&old), hash(&new)] {
             assert_eq!(find(trust).await.unwrap(), new);
         }
-        assert!(matches!(find(hash(&stranger)).await, Err(Error::WrongCa { .. })));
+        assert!(matches!(
+            find(hash(&stranger)).await,
+            Err(Error::WrongCa { .. })
+        ));
     }
 }

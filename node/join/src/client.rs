@@ -37,7 +37,10 @@ const WINDOW_BYTES: u32 = 1 << 20;
 /// A client that does not verify the server's certificate. The caller must authenticate the
 /// response.
 pub(crate) fn unchecked(server: &str) -> Result<Client, Error> {
-    client(json!({"server": server, "insecure-skip-tls-verify": true}), json!({}))
+    client(
+        json!({"server": server, "insecure-skip-tls-verify": true}),
+        json!({}),
+    )
 }
 
 /// A client that authenticates with a bootstrap token.
@@ -46,7 +49,11 @@ pub(crate) fn with_token(server: &str, ca_pem: &str, token: &str) -> Result<Clie
 }
 
 /// A client that authenticates with the node's certificate.
-pub(crate) fn with_certificate(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Client, Error> {
+pub(crate) fn with_certificate(
+    server: &str,
+    ca_pem: &str,
+    pair: &KeyPair,
+) -> Result<Client, Error> {
     client(checked(server, ca_pem), certificate_user(pair))
 }
 
@@ -54,24 +61,38 @@ pub(crate) fn with_certificate(server: &str, ca_pem: &str, pair: &KeyPair) -> Re
 /// has only HTTP/1.1, and would cost the server a connection for each watch.
 pub(crate) async fn channel(server: &str, ca_pem: &str, pair: &KeyPair) -> Result<Channel, Error> {
     let config = config(checked(server, ca_pem), certificate_user(pair))?;
-    let mut tls = config.rustls_client_config().map_err(|error| malformed(&error))?;
+    let mut tls = config
+        .rustls_client_config()
+        .map_err(|error| malformed(&error))?;
     tls.alpn_protocols = vec![b"h2".to_vec()];
-    let (tls, url) = (TlsConnector::from(Arc::new(tls)), config.cluster_url);
-    let (host, port) = (url.host().unwrap_or_default(), url.port_u16().unwrap_or(443));
+    let tls = TlsConnector::from(Arc::new(tls));
+    let url = config.cluster_url;
+    let host = url.host().unwrap_or_default();
+    let port = url.port_u16().unwrap_or(443);
     // tonic would add its own TLS to an `https` endpoint.
-    let endpoint = Endpoint::from_shared(format!("http://{host}:{port}")).and_then(|it| it.user_agent(AGENT));
+    let endpoint =
+        Endpoint::from_shared(format!("http://{host}:{port}")).and_then(|it| it.user_agent(AGENT));
     let host = host.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(host.clone()).map_err(|error| malformed(&error))?;
     let connector = tower::service_fn(move |_: Uri| {
-        let (host, name, tls) = (host.clone(), name.clone(), tls.clone());
+        let host = host.clone();
+        let name = name.clone();
+        let tls = tls.clone();
         async move {
             let stream = connect(&host, port).await?;
             tls.connect(name, stream).await.map(TokioIo::new)
         }
     });
-    let endpoint = endpoint.map_err(|error| malformed(&error))?.origin(url).connect_timeout(CONNECT_TIMEOUT);
-    let endpoint = endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
-    let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(32 * WINDOW_BYTES);
+    let endpoint = endpoint
+        .map_err(|error| malformed(&error))?
+        .origin(url)
+        .connect_timeout(CONNECT_TIMEOUT);
+    let endpoint = endpoint
+        .http2_keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE);
+    let endpoint = endpoint
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(32 * WINDOW_BYTES);
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
@@ -81,7 +102,8 @@ async fn connect(host: &str, port: u16) -> std::io::Result<Box<dyn skep_outbound
     let proxy = proxy_for(Protocol::Https, host, port);
     if proxy.is_some()
         && host.parse::<std::net::IpAddr>().is_ok()
-        && let Ok(Ok(stream)) = tokio::time::timeout(DIRECT_TIMEOUT, skep_outbound::connect(None, host, port)).await
+        && let Ok(Ok(stream)) =
+            tokio::time::timeout(DIRECT_TIMEOUT, skep_outbound::connect(None, host, port)).await
     {
         return Ok(stream);
     }
@@ -91,17 +113,29 @@ async fn connect(host: &str, port: u16) -> std::io::Result<Box<dyn skep_outbound
 /// A client on a channel that retries after 429, 503 and 504, as kube's own does.
 pub(crate) fn on_channel(channel: Channel) -> Client {
     let service = channel.map_request(|request: Request<Body>| request.map(tonic::body::Body::new));
-    Client::new(Retry::new(RetryPolicy::server_retry(), service.map_err(root_cause)), "default")
+    Client::new(
+        Retry::new(RetryPolicy::server_retry(), service.map_err(root_cause)),
+        "default",
+    )
 }
 
 /// tonic's own message is only "transport error".
 pub(crate) fn root_cause(error: tonic::transport::Error) -> BoxError {
-    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    causes.last().map(ToString::to_string).unwrap_or_default().into()
+    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| {
+        error.source()
+    });
+    causes
+        .last()
+        .map(ToString::to_string)
+        .unwrap_or_default()
+        .into()
 }
 
 fn certificate_user(pair: &KeyPair) -> Value {
-    json!({"client-certificate-data": STANDARD.encode(&pair.chain_pem), "client-key-data": STANDARD.encode(&pair.key_pem)})
+    json!({
+        "client-certificate-data": STANDARD.encode(&pair.chain_pem),
+        "client-key-data": STANDARD.encode(&pair.key_pem),
+    })
 }
 
 fn checked(server: &str, ca_pem: &str) -> Value {
@@ -121,7 +155,9 @@ fn config(cluster: Value, user: Value) -> Result<Config, Error> {
     }))
     .map_err(|error| malformed(&error))?;
     let mut config = skep_kubeconfig::config(config).map_err(|error| malformed(&error))?;
-    config.headers.push((header::USER_AGENT, HeaderValue::from_static(AGENT)));
+    config
+        .headers
+        .push((header::USER_AGENT, HeaderValue::from_static(AGENT)));
     Ok(config)
 }
 

@@ -57,7 +57,9 @@ pub enum Error {
         id: String,
     },
     /// The CA did not sign the server's certificate.
-    #[error("{server} does not belong to the cluster: its certificate is not signed by the cluster CA")]
+    #[error(
+        "{server} does not belong to the cluster: its certificate is not signed by the cluster CA"
+    )]
     Untrusted {
         /// The server's address.
         server: String,
@@ -109,8 +111,14 @@ impl Error {
     /// Converts the error of an API call.
     pub(crate) fn api(server: &str, verb: &'static str, source: kube::Error) -> Self {
         let source = Box::new(source);
-        if matches!(tls_error(&*source), Some(rustls::Error::InvalidCertificate(_))) {
-            Self::Untrusted { server: server.to_owned(), source }
+        if matches!(
+            tls_error(&*source),
+            Some(rustls::Error::InvalidCertificate(_))
+        ) {
+            Self::Untrusted {
+                server: server.to_owned(),
+                source,
+            }
         } else {
             Self::Api { verb, source }
         }
@@ -118,7 +126,9 @@ impl Error {
 
     /// Whether a retry may succeed: the server was not reached or not ready.
     pub(crate) fn is_transient(&self) -> bool {
-        let Self::Api { source, .. } = self else { return matches!(self, Self::Timeout { .. }) };
+        let Self::Api { source, .. } = self else {
+            return matches!(self, Self::Timeout { .. });
+        };
         match &**source {
             kube::Error::Api(status) => status.code >= 500 || status.code == 429,
             _ => true,
@@ -126,13 +136,20 @@ impl Error {
     }
 
     pub(crate) fn malformed(what: impl Into<String>, why: impl ToString) -> Self {
-        Self::Malformed { what: what.into(), why: why.to_string() }
+        Self::Malformed {
+            what: what.into(),
+            why: why.to_string(),
+        }
     }
 }
 
 /// The TLS error among the causes of an error.
-pub(crate) fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
-    let inner = |cause: &&'a (dyn std::error::Error + 'static)| match cause.downcast_ref::<std::io::Error>() {
+pub(crate) fn tls_error<'a>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a rustls::Error> {
+    let inner = |cause: &&'a (dyn std::error::Error + 'static)| match cause
+        .downcast_ref::<std::io::Error>()
+    {
         // The `source` of an I/O error skips the error that it wraps.
         Some(io) => io.get_ref().map(|inner| inner as _),
         None => cause.source(),

@@ -69,7 +69,14 @@ impl Identity {
         let serving = Arc::new(ServingCertificate::default());
         let cas = watch::Sender::new(ca::client_cas(&ca_pem)?);
         let [announced, followed] = [(); 2].map(|()| watch::Sender::default());
-        Ok(Self { options, client, serving, cas, announced, followed })
+        Ok(Self {
+            options,
+            client,
+            serving,
+            cas,
+            announced,
+            followed,
+        })
     }
 
     /// A client that always uses the node's current certificate and a reachable API server.
@@ -89,7 +96,10 @@ impl Identity {
     #[must_use]
     pub fn credentials(&self) -> (ServerTls, watch::Receiver<ClusterTrust>) {
         let certificate = Arc::clone(&self.serving);
-        (ServerTls::new(certificate, self.cas.subscribe(), ClientAuth::Optional), self.followed.subscribe())
+        (
+            ServerTls::new(certificate, self.cas.subscribe(), ClientAuth::Optional),
+            self.followed.subscribe(),
+        )
     }
 }
 
@@ -136,7 +146,8 @@ async fn is_refused(options: &Options, ca_pem: &str, pair: &KeyPair) -> bool {
 async fn bootstrap(options: &Options, ca_pem: &str) -> Result<KeyPair, Error> {
     let token = options.token.as_deref().ok_or(Error::NoToken)?;
     match obtain_from_any(options, &|server| client::with_token(server, ca_pem, token)).await {
-        Err(Error::Api { source, .. }) if matches!(&*source, kube::Error::Api(status) if status.code == 401) => {
+        Err(Error::Api { source, .. }) if matches!(&*source, kube::Error::Api(status) if status.code == 401) =>
+        {
             let id = token.split('.').next().unwrap_or_default().to_owned();
             Err(Error::TokenRefused { id })
         }
@@ -171,8 +182,15 @@ pub(crate) async fn retried<'a, T, F: Future<Output = Result<T, Error>>>(
     let deadline = Instant::now().plus(SERVER_WITHIN);
     for (tried, server) in (1_usize..).zip(options.servers.iter().cycle()) {
         let outcome = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt(server)).await;
-        match outcome.unwrap_or_else(|_| Err(Error::Timeout { server: server.clone() })) {
-            Err(error) if error.is_transient() && (tried < options.servers.len() || Instant::now() < deadline) => {
+        match outcome.unwrap_or_else(|_| {
+            Err(Error::Timeout {
+                server: server.clone(),
+            })
+        }) {
+            Err(error)
+                if error.is_transient()
+                    && (tried < options.servers.len() || Instant::now() < deadline) =>
+            {
                 let error = &error as &dyn std::error::Error;
                 tracing::debug!(server, error, "API server not reachable yet; retrying");
                 tokio::time::sleep(RETRY).await;
@@ -197,7 +215,8 @@ mod tests {
     fn fake(server: &str) -> Client {
         let server = server.to_owned();
         let service = tower::service_fn(move |request: Request<Body>| {
-            let (server, is_create) = (server.clone(), request.method() == Method::POST);
+            let server = server.clone();
+            let is_create = request.method() == Method::POST;
             async move {
                 let status = match (server.as_str(), is_create) {
                     ("signs", false) => json!({"certificate": "cGVt"}),
@@ -206,9 +225,15 @@ mod tests {
                     ("hangs", _) => std::future::pending().await,
                     _ => return Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
                 };
-                let csr =
-                    json!({"metadata": {"name": "a"}, "spec": {"request": "", "signerName": ""}, "status": status});
-                let is_list = request.uri().query().is_some_and(|query| query.contains("fieldSelector"));
+                let csr = json!({
+                    "metadata": {"name": "a"},
+                    "spec": {"request": "", "signerName": ""},
+                    "status": status,
+                });
+                let is_list = request
+                    .uri()
+                    .query()
+                    .is_some_and(|query| query.contains("fieldSelector"));
                 if is_list {
                     std::future::pending().await
                 } else {
@@ -242,7 +267,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_live_server_is_given_time_for_an_approval() {
         assert_eq!(join(&["exits"]).await, "read the certificate request");
-        assert_eq!(join(&["hangs"]).await, "the API server hangs does not respond");
-        assert!(join(&["waits"]).await.starts_with("the certificate request a is still pending"));
+        assert_eq!(
+            join(&["hangs"]).await,
+            "the API server hangs does not respond"
+        );
+        assert!(
+            join(&["waits"])
+                .await
+                .starts_with("the certificate request a is still pending")
+        );
     }
 }

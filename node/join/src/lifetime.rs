@@ -28,11 +28,17 @@ impl Lifetime {
     /// The text does not start with a certificate.
     pub fn of(pem: &str) -> Result<Self, Error> {
         let bad = |why: String| Error::malformed("node certificate", why);
-        let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).map_err(|error| bad(error.to_string()))?;
-        let (_, certificate) = X509Certificate::from_der(&block.contents).map_err(|error| bad(error.to_string()))?;
+        let (_, block) = x509_parser::pem::parse_x509_pem(pem.as_bytes())
+            .map_err(|error| bad(error.to_string()))?;
+        let (_, certificate) =
+            X509Certificate::from_der(&block.contents).map_err(|error| bad(error.to_string()))?;
         let validity = certificate.validity();
-        let time = |second: i64| Timestamp::from_second(second).map_err(|error| bad(error.to_string()));
-        Ok(Self { begins: time(validity.not_before.timestamp())?, ends: time(validity.not_after.timestamp())? })
+        let time =
+            |second: i64| Timestamp::from_second(second).map_err(|error| bad(error.to_string()));
+        Ok(Self {
+            begins: time(validity.not_before.timestamp())?,
+            ends: time(validity.not_after.timestamp())?,
+        })
     }
 
     pub(crate) fn is_over(&self, now: Timestamp) -> bool {
@@ -56,7 +62,10 @@ mod tests {
     #[test]
     fn renewal_is_between_seven_and_nine_tenths() {
         let at = |text: &str| text.parse::<Timestamp>().unwrap();
-        let life = Lifetime { begins: at("2026-01-01T00:00:00Z"), ends: at("2026-01-01T01:40:00Z") };
+        let life = Lifetime {
+            begins: at("2026-01-01T00:00:00Z"),
+            ends: at("2026-01-01T01:40:00Z"),
+        };
         assert_eq!(life.renew_at(0.0), at("2026-01-01T01:10:00Z"));
         assert_eq!(life.renew_at(1.0), at("2026-01-01T01:30:00Z"));
         assert!(life.is_over(life.ends) && !life.is_over(life.renew_at(1.0)));

@@ -37,14 +37,36 @@ fn certificate(purpose: Purpose) -> MutexGuard<'static, Certificate> {
 
 fn write(text: &mut String) {
     for (purpose, side, errors) in [
-        (Purpose::Client, "client", "kubelet_certificate_manager_client_expiration_renew_errors"),
-        (Purpose::Serving, "server", "kubelet_server_expiration_renew_errors"),
+        (
+            Purpose::Client,
+            "client",
+            "kubelet_certificate_manager_client_expiration_renew_errors",
+        ),
+        (
+            Purpose::Serving,
+            "server",
+            "kubelet_server_expiration_renew_errors",
+        ),
     ] {
         let certificate = certificate(purpose);
-        let ttl = certificate.expires.map(|at| Sample::new("", at.duration_since(Timestamp::now()).as_secs() as f64));
+        let ttl = certificate
+            .expires
+            .map(|at| Sample::new("", at.duration_since(Timestamp::now()).as_secs() as f64));
         let name = format!("kubelet_certificate_manager_{side}_ttl_seconds");
-        write_metric(text, &name, "gauge", "Time until the certificate expires", ttl);
+        write_metric(
+            text,
+            &name,
+            "gauge",
+            "Time until the certificate expires",
+            ttl,
+        );
         let count = [Sample::new("", certificate.renew_errors.into())];
-        write_metric(text, errors, "counter", "Failed renewals of the certificate", count);
+        write_metric(
+            text,
+            errors,
+            "counter",
+            "Failed renewals of the certificate",
+            count,
+        );
     }
 }

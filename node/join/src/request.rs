@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest, CertificateSigningRequestSpec,
+};
 use kube::Client;
 use kube::api::{Api, ObjectMeta, PostParams};
 use kube::runtime::wait::await_condition;
@@ -79,7 +81,10 @@ pub(crate) async fn submit(
     let key = rcgen::KeyPair::generate()?;
     let request = params(options, purpose)?.serialize_request(&key)?.pem()?;
     let csr = CertificateSigningRequest {
-        metadata: ObjectMeta { generate_name: Some("csr-".to_owned()), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            generate_name: Some("csr-".to_owned()),
+            ..ObjectMeta::default()
+        },
         spec: CertificateSigningRequestSpec {
             request: ByteString(request.into_bytes()),
             signer_name: purpose.signer().to_owned(),
@@ -90,10 +95,21 @@ pub(crate) async fn submit(
     };
     let api = Api::<CertificateSigningRequest>::all(client.clone());
     let ask = |error| Error::api(server, "request a certificate", error);
-    let created = api.create(&PostParams::default(), &csr).await.map_err(ask)?;
+    let created = api
+        .create(&PostParams::default(), &csr)
+        .await
+        .map_err(ask)?;
     let name = created.metadata.name.unwrap_or_default();
-    tracing::info!(node, request = name, signer = purpose.signer(), "certificate requested");
-    Ok(Pending { name, key_pem: key.serialize_pem() })
+    tracing::info!(
+        node,
+        request = name,
+        signer = purpose.signer(),
+        "certificate requested"
+    );
+    Ok(Pending {
+        name,
+        key_pem: key.serialize_pem(),
+    })
 }
 
 fn params(options: &Options, purpose: Purpose) -> Result<CertificateParams, Error> {
@@ -101,11 +117,20 @@ fn params(options: &Options, purpose: Purpose) -> Result<CertificateParams, Erro
     let mut params = CertificateParams::default();
     if purpose == Purpose::Serving {
         params = CertificateParams::new([node.clone()])?;
-        params.subject_alt_names.extend(options.addresses.iter().map(|address| SanType::IpAddress(*address)));
+        params.subject_alt_names.extend(
+            options
+                .addresses
+                .iter()
+                .map(|address| SanType::IpAddress(*address)),
+        );
     }
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
-    params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "system:nodes");
+    params
+        .distinguished_name
+        .push(DnType::CommonName, format!("system:node:{node}"));
     Ok(params)
 }
 
@@ -120,27 +145,46 @@ impl Pending {
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while let Some(left) = ANSWER_WITHIN.checked_sub(began.elapsed()) {
             interval.tick().await;
-            let Ok(polled) = tokio::time::timeout(left, poll()).await else { break };
+            let Ok(polled) = tokio::time::timeout(left, poll()).await else {
+                break;
+            };
             if let Some(chain_pem) = polled? {
                 tracing::info!(request = self.name, "certificate received");
-                return Ok(KeyPair { key_pem: self.key_pem.clone(), chain_pem });
+                return Ok(KeyPair {
+                    key_pem: self.key_pem.clone(),
+                    chain_pem,
+                });
             }
         }
-        Err(Error::Unanswered { name: self.name.clone() })
+        Err(Error::Unanswered {
+            name: self.name.clone(),
+        })
     }
 
     /// Reads the request, and watches it briefly. `None` if it is still pending.
-    pub(crate) async fn poll(&self, client: &Client, server: &str) -> Result<Option<String>, Error> {
+    pub(crate) async fn poll(
+        &self,
+        client: &Client,
+        server: &str,
+    ) -> Result<Option<String>, Error> {
         let api = Api::<CertificateSigningRequest>::all(client.clone());
         let read = api.get_opt(&self.name).await;
-        let mut csr = read.map_err(|error| Error::api(server, "read the certificate request", error))?;
+        let mut csr =
+            read.map_err(|error| Error::api(server, "read the certificate request", error))?;
         if !is_decided(csr.as_ref()) {
             // If the watch fails, the next read reports why.
-            let watched = tokio::time::timeout(WATCH_TIMEOUT, await_condition(api, &self.name, is_decided)).await;
-            let Ok(Ok(decided)) = watched else { return Ok(None) };
+            let watched =
+                tokio::time::timeout(WATCH_TIMEOUT, await_condition(api, &self.name, is_decided))
+                    .await;
+            let Ok(Ok(decided)) = watched else {
+                return Ok(None);
+            };
             csr = decided;
         }
-        let refused = |why: String| Error::RequestRefused { name: self.name.clone(), why };
+        let refused = |why: String| Error::RequestRefused {
+            name: self.name.clone(),
+            why,
+        };
         let csr = csr.ok_or_else(|| refused("the request was deleted".to_owned()))?;
         refusal(&csr).map_or_else(|| Ok(certificate(&csr)), |why| Err(refused(why)))
     }
@@ -151,12 +195,22 @@ fn is_decided(csr: Option<&CertificateSigningRequest>) -> bool {
 }
 
 fn certificate(csr: &CertificateSigningRequest) -> Option<String> {
-    let pem = csr.status.as_ref()?.certificate.as_ref().filter(|pem| !pem.0.is_empty())?;
+    let pem = csr
+        .status
+        .as_ref()?
+        .certificate
+        .as_ref()
+        .filter(|pem| !pem.0.is_empty())?;
     String::from_utf8(pem.0.clone()).ok()
 }
 
 fn refusal(csr: &CertificateSigningRequest) -> Option<String> {
     let mut conditions = csr.status.as_ref()?.conditions.iter().flatten();
-    let refusal = conditions.find(|condition| condition.type_ == "Denied" || condition.type_ == "Failed")?;
-    Some(format!("{}: {}", refusal.type_, refusal.message.as_deref().unwrap_or_default()))
+    let refusal =
+        conditions.find(|condition| condition.type_ == "Denied" || condition.type_ == "Failed")?;
+    Some(format!(
+        "{}: {}",
+        refusal.type_,
+        refusal.message.as_deref().unwrap_or_default()
+    ))
 }

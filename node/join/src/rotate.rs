@@ -49,7 +49,10 @@ impl Identity {
                 Ok(Ok(trust)) if !trust.version.is_empty() && trust != *self.announced.borrow() => {
                     if let Err(error) = self.apply_trust(trust).await {
                         let error = &error as &dyn std::error::Error;
-                        tracing::warn!(error, "failed to store the cluster's CAs; their rotation waits for this node");
+                        tracing::warn!(
+                            error,
+                            "failed to store the cluster's CAs; their rotation waits for this node"
+                        );
                     }
                 }
                 Ok(Err(error)) => tracing::debug!(%error, "failed to read the cluster's CAs"),
@@ -60,7 +63,9 @@ impl Identity {
     }
 
     async fn ask_for_trust(&self) -> kube::Result<ClusterTrust> {
-        let request = http::Request::get(TRUST_PATH).body(Vec::new()).map_err(kube::Error::HttpError)?;
+        let request = http::Request::get(TRUST_PATH)
+            .body(Vec::new())
+            .map_err(kube::Error::HttpError)?;
         self.client().request(request).await
     }
 
@@ -69,7 +74,10 @@ impl Identity {
         ca::replace(&self.options.dir, &trust.ca_bundle)?;
         self.client.trust(&trust.ca_bundle).await?;
         self.cas.send_replace(cas);
-        tracing::info!(rotation = trust.version, "following the rotation of the cluster's CAs");
+        tracing::info!(
+            rotation = trust.version,
+            "following the rotation of the cluster's CAs"
+        );
         self.announced.send_replace(trust);
         self.publish_trust();
         Ok(())
@@ -80,7 +88,8 @@ impl Identity {
         if self.is_stale(Purpose::Client) || self.is_stale(Purpose::Serving) {
             trust.version.clear();
         }
-        self.followed.send_if_modified(|followed| std::mem::replace(followed, trust.clone()) != trust);
+        self.followed
+            .send_if_modified(|followed| std::mem::replace(followed, trust.clone()) != trust);
     }
 
     /// Whether the certificate on disk is from a retired CA.
@@ -91,13 +100,16 @@ impl Identity {
     }
 
     async fn keep_valid(&self, purpose: Purpose) {
-        let (mut retry, mut unfit_since) = (RETRY_MIN, None);
+        let mut retry = RETRY_MIN;
+        let mut unfit_since = None;
         let mut renew_at = self.load_current(purpose);
         let mut announcements = self.announced.subscribe();
         loop {
-            let left = Duration::try_from(renew_at.duration_since(Timestamp::now())).unwrap_or(Duration::ZERO);
+            let left = Duration::try_from(renew_at.duration_since(Timestamp::now()))
+                .unwrap_or(Duration::ZERO);
             if !left.is_zero() && !self.is_stale(purpose) {
-                let _woken = tokio::time::timeout(left.min(CHECK_INTERVAL), announcements.changed()).await;
+                let _woken =
+                    tokio::time::timeout(left.min(CHECK_INTERVAL), announcements.changed()).await;
                 continue;
             }
             match self.renew(purpose).await {
@@ -107,7 +119,9 @@ impl Identity {
                 Ok((next, false)) => {
                     let waited = unfit_since.get_or_insert_with(Instant::now).elapsed();
                     let interval = UNFIT_RETRY_MIN.max(waited.mul_f32(0.125));
-                    renew_at = Timestamp::now().checked_add(interval).map_or(next, |soon| soon.min(next));
+                    renew_at = Timestamp::now()
+                        .checked_add(interval)
+                        .map_or(next, |soon| soon.min(next));
                     retry = RETRY_MIN;
                 }
                 Err(error) => {
@@ -124,7 +138,9 @@ impl Identity {
     /// usable one.
     fn load_current(&self, purpose: Purpose) -> Timestamp {
         let taken = KeyPair::load(&self.path(purpose)).and_then(|pair| match pair {
-            Some(pair) if fits(&pair, purpose, &self.options.addresses) => self.put_in_use(purpose, &pair).map(Some),
+            Some(pair) if fits(&pair, purpose, &self.options.addresses) => {
+                self.put_in_use(purpose, &pair).map(Some)
+            }
             _ => Ok(None),
         });
         match taken {
@@ -138,7 +154,13 @@ impl Identity {
 
     /// Returns when to renew the new certificate, and whether it [`fits`].
     async fn renew(&self, purpose: Purpose) -> Result<(Timestamp, bool), Error> {
-        let pair = obtain(&self.client(), &self.client.server(), &self.options, purpose).await?;
+        let pair = obtain(
+            &self.client(),
+            &self.client.server(),
+            &self.options,
+            purpose,
+        )
+        .await?;
         pair.save(&self.path(purpose))?;
         let renew_at = match purpose {
             Purpose::Client => {
@@ -189,15 +211,30 @@ fn schedule_renewal(purpose: Purpose, pair: &KeyPair) -> Result<Timestamp, Error
 fn fits(pair: &KeyPair, purpose: Purpose, addresses: &[std::net::IpAddr]) -> bool {
     use x509_parser::extensions::GeneralName;
     use x509_parser::prelude::{FromDer as _, X509Certificate};
-    let Ok((_, block)) = x509_parser::pem::parse_x509_pem(pair.chain_pem.as_bytes()) else { return false };
-    let Ok((_, certificate)) = X509Certificate::from_der(&block.contents) else { return false };
+    let Ok((_, block)) = x509_parser::pem::parse_x509_pem(pair.chain_pem.as_bytes()) else {
+        return false;
+    };
+    let Ok((_, certificate)) = X509Certificate::from_der(&block.contents) else {
+        return false;
+    };
     if let Purpose::Client = purpose {
-        return certificate.subject().iter_attributes().any(|one| one.attr_type().to_id_string() == UID_ATTRIBUTE);
+        return certificate
+            .subject()
+            .iter_attributes()
+            .any(|one| one.attr_type().to_id_string() == UID_ATTRIBUTE);
     }
-    if certificate.issuer().iter_common_name().any(|name| name.as_str().is_ok_and(|name| name == "skep-ca")) {
+    if certificate
+        .issuer()
+        .iter_common_name()
+        .any(|name| name.as_str().is_ok_and(|name| name == "skep-ca"))
+    {
         return false;
     }
-    let names = certificate.subject_alternative_name().ok().flatten().map(|names| &names.value.general_names);
+    let names = certificate
+        .subject_alternative_name()
+        .ok()
+        .flatten()
+        .map(|names| &names.value.general_names);
     let current: Vec<&[u8]> = names
         .into_iter()
         .flatten()

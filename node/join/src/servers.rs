@@ -81,14 +81,26 @@ struct Connected {
 }
 
 /// Sends gRPC requests to the server in use.
-pub type Transport = BoxCloneSyncService<Request<tonic::body::Body>, Response<tonic::body::Body>, io::Error>;
+pub type Transport =
+    BoxCloneSyncService<Request<tonic::body::Body>, Response<tonic::body::Body>, io::Error>;
 
 impl Connected {
     fn new(server: &str, channel: Channel, left: CancellationToken) -> Arc<Self> {
         let client = on_channel(channel.clone());
         let mut first = Some(client.clone());
-        let watches = WATCHES.map(|streams| (OnceCell::new_with(first.take()), Arc::new(Semaphore::new(streams))));
-        Arc::new(Self { server: server.to_owned(), client, channel, watches, left })
+        let watches = WATCHES.map(|streams| {
+            (
+                OnceCell::new_with(first.take()),
+                Arc::new(Semaphore::new(streams)),
+            )
+        });
+        Arc::new(Self {
+            server: server.to_owned(),
+            client,
+            channel,
+            watches,
+            left,
+        })
     }
 }
 
@@ -98,9 +110,23 @@ impl ClusterClient {
         let kept = fs::read_to_string(&file).unwrap_or_default();
         let known = merged(&options.servers, kept.lines());
         let first = known.first().ok_or(Error::NoServer)?;
-        let current = Connected::new(first, channel(first, ca_pem, &pair).await?, CancellationToken::new());
-        let state = RwLock::new(State { ca_pem: ca_pem.to_owned(), pair, known, current });
-        Ok(Self(Arc::new(Shared { file, given: options.servers.clone(), state, reconnecting: Default::default() })))
+        let current = Connected::new(
+            first,
+            channel(first, ca_pem, &pair).await?,
+            CancellationToken::new(),
+        );
+        let state = RwLock::new(State {
+            ca_pem: ca_pem.to_owned(),
+            pair,
+            known,
+            current,
+        });
+        Ok(Self(Arc::new(Shared {
+            file,
+            given: options.servers.clone(),
+            state,
+            reconnecting: Default::default(),
+        })))
     }
 
     /// Replaces the client certificate.
@@ -121,7 +147,11 @@ impl ClusterClient {
         let _one_at_a_time = self.0.reconnecting.lock().await;
         let (current, ca_pem, pair) = {
             let state = self.0.state.read();
-            (Arc::clone(&state.current), state.ca_pem.clone(), state.pair.clone())
+            (
+                Arc::clone(&state.current),
+                state.ca_pem.clone(),
+                state.pair.clone(),
+            )
         };
         let (server, left) = match moving {
             None => (current.server.as_str(), current.left.clone()),
@@ -131,7 +161,11 @@ impl ClusterClient {
         let connected = Connected::new(server, channel(server, &ca_pem, &pair).await?, left);
         self.0.state.write().current = connected;
         if moving.is_some() {
-            tracing::warn!(failed = current.server, server, "API server not responding; failing over");
+            tracing::warn!(
+                failed = current.server,
+                server,
+                "API server not responding; failing over"
+            );
             current.left.cancel();
         }
         Ok(())
@@ -147,8 +181,16 @@ impl ClusterClient {
             let this = this.clone();
             async move {
                 let current = this.current();
-                let answer = this.send(&current, current.channel.clone().map_err(root_cause).oneshot(request)).await;
-                Ok(answer.ok_or_else(|| io::Error::other(LEFT))?.map_err(io::Error::other)?.map(tonic::body::Body::new))
+                let answer = this
+                    .send(
+                        &current,
+                        current.channel.clone().map_err(root_cause).oneshot(request),
+                    )
+                    .await;
+                Ok(answer
+                    .ok_or_else(|| io::Error::other(LEFT))?
+                    .map_err(io::Error::other)?
+                    .map(tonic::body::Body::new))
             }
         }))
     }
@@ -165,23 +207,44 @@ impl ClusterClient {
             self.leave(current).await;
         }
         let left = Box::pin(current.left.clone().cancelled_owned());
-        Some(answer.map(|answer| answer.map(|body| ConnectedBody { body, left, _stream: None })))
+        Some(answer.map(|answer| {
+            answer.map(|body| ConnectedBody {
+                body,
+                left,
+                _stream: None,
+            })
+        }))
     }
 
     /// The connection for a request. A watch gets one with a free stream, so that watches never
     /// block other requests.
-    async fn client_for(&self, current: &Connected, uri: Uri) -> Result<(Client, Option<OwnedSemaphorePermit>), Error> {
-        let is_watch = uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "watch=true"));
+    async fn client_for(
+        &self,
+        current: &Connected,
+        uri: Uri,
+    ) -> Result<(Client, Option<OwnedSemaphorePermit>), Error> {
+        let is_watch = uri
+            .query()
+            .is_some_and(|query| query.split('&').any(|pair| pair == "watch=true"));
         let free = current
             .watches
             .iter()
             .filter(|_| is_watch)
-            .find_map(|(client, streams)| Some((client, Arc::clone(streams).try_acquire_owned().ok()?)));
-        let Some((client, stream)) = free else { return Ok((current.client.clone(), None)) };
+            .find_map(|(client, streams)| {
+                Some((client, Arc::clone(streams).try_acquire_owned().ok()?))
+            });
+        let Some((client, stream)) = free else {
+            return Ok((current.client.clone(), None));
+        };
         let connect = || {
             let state = self.0.state.read();
-            let (ca_pem, pair) = (state.ca_pem.clone(), state.pair.clone());
-            async move { channel(&current.server, &ca_pem, &pair).await.map(on_channel) }
+            let ca_pem = state.ca_pem.clone();
+            let pair = state.pair.clone();
+            async move {
+                channel(&current.server, &ca_pem, &pair)
+                    .await
+                    .map(on_channel)
+            }
         };
         Ok((client.get_or_try_init(connect).await?.clone(), Some(stream)))
     }
@@ -199,10 +262,16 @@ impl ClusterClient {
     async fn leave(&self, failed: &Arc<Connected>) {
         let next = {
             let state = self.0.state.read();
-            let at = state.known.iter().position(|server| *server == failed.server).map_or(0, |at| at + 1);
+            let at = state
+                .known
+                .iter()
+                .position(|server| *server == failed.server)
+                .map_or(0, |at| at + 1);
             state.known.get(at).or(state.known.first()).cloned()
         };
-        let Some(server) = next.filter(|next| *next != failed.server) else { return };
+        let Some(server) = next.filter(|next| *next != failed.server) else {
+            return;
+        };
         if let Err(error) = self.reconnect(Some((&failed.server, &server))).await {
             tracing::warn!(server, %error, "failed to create an API server client");
         }
@@ -216,7 +285,8 @@ impl ClusterClient {
         loop {
             let asked = self.current();
             // Without a resource version, the server must reach the store.
-            let failure = match tokio::time::timeout(CHECK_TIMEOUT, slices.get("kubernetes")).await {
+            let failure = match tokio::time::timeout(CHECK_TIMEOUT, slices.get("kubernetes")).await
+            {
                 Ok(Ok(slice)) => {
                     self.learn(&slice);
                     None
@@ -230,7 +300,11 @@ impl ClusterClient {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 continue;
             };
-            tracing::debug!(server = asked.server, failure, "API server health check failed");
+            tracing::debug!(
+                server = asked.server,
+                failure,
+                "API server health check failed"
+            );
             failures += 1;
             if failures >= FAILURES_MAX {
                 self.leave(&asked).await;
@@ -254,7 +328,10 @@ impl ClusterClient {
         state.known = known;
         drop(state);
         if let Err(error) = write_private(&self.0.file, &(learned.join("\n") + "\n")) {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to save the API server list");
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to save the API server list"
+            );
         }
     }
 }
@@ -271,10 +348,21 @@ fn merged<'a>(given: &[String], learned: impl Iterator<Item = &'a str>) -> Vec<S
 }
 
 fn urls(slice: &EndpointSlice) -> Vec<String> {
-    let port = slice.ports.iter().flatten().find_map(|port| u16::try_from(port.port?).ok());
-    let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+    let port = slice
+        .ports
+        .iter()
+        .flatten()
+        .find_map(|port| u16::try_from(port.port?).ok());
+    let addresses = slice
+        .endpoints
+        .iter()
+        .flatten()
+        .flat_map(|endpoint| &endpoint.addresses);
     let addresses = addresses.filter_map(|address| address.parse::<IpAddr>().ok());
-    addresses.zip(port.into_iter().cycle()).map(|server| format!("https://{}", SocketAddr::from(server))).collect()
+    addresses
+        .zip(port.into_iter().cycle())
+        .map(|server| format!("https://{}", SocketAddr::from(server)))
+        .collect()
 }
 
 impl tower::Service<Request<Body>> for ClusterClient {
@@ -290,15 +378,20 @@ impl tower::Service<Request<Body>> for ClusterClient {
         skep_telemetry::send_span(&tracing::Span::current(), request.headers_mut());
         let this = self.clone();
         Box::pin(async move {
-            let (current, method, began) = (this.current(), request.method().clone(), Instant::now());
+            let current = this.current();
+            let method = request.method().clone();
+            let began = Instant::now();
             let chosen = this.client_for(&current, request.uri().clone()).await;
             let (client, stream) = chosen.map_err(|error| ApiError::Service(error.into()))?;
             let answer = this.send(&current, client.send(request)).await;
             let answer = answer.unwrap_or_else(|| Err(ApiError::Service(LEFT.into())));
-            let (host, code) =
-                (current.server.trim_start_matches("https://"), answer.as_ref().ok().map(Response::status));
+            let host = current.server.trim_start_matches("https://");
+            let code = answer.as_ref().ok().map(Response::status);
             Component::Node.observe_request(&method, host, code, began.elapsed());
-            Ok(answer?.map(|body| ConnectedBody { _stream: stream, ..body }))
+            Ok(answer?.map(|body| ConnectedBody {
+                _stream: stream,
+                ..body
+            }))
         })
     }
 }
@@ -315,7 +408,10 @@ impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ConnectedBody
     type Data = Bytes;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         if self.left.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }
@@ -347,7 +443,10 @@ mod tests {
         }))
         .unwrap();
         let learned = urls(&slice);
-        assert_eq!(learned, ["https://192.0.2.1:6443", "https://[2001:db8::2]:6443"]);
+        assert_eq!(
+            learned,
+            ["https://192.0.2.1:6443", "https://[2001:db8::2]:6443"]
+        );
         let given = ["https://api.example:443".to_owned(), learned[1].clone()];
         let all = merged(&given, learned.iter().map(String::as_str));
         assert_eq!(all, [&given[0][..], &given[1], &learned[0]]);

@@ -19,13 +19,23 @@ pub(crate) struct Exceeded {
 
 impl Budget {
     pub(crate) fn new(limit: usize, what: &'static str) -> Self {
-        Self { limit, used: 0, what }
+        Self {
+            limit,
+            used: 0,
+            what,
+        }
     }
 
     /// Takes bytes before they are allocated.
     pub(crate) fn take(&mut self, bytes: usize) -> Result<(), Exceeded> {
-        let used = self.used.checked_add(bytes).filter(|used| *used <= self.limit);
-        self.used = used.ok_or(Exceeded { limit: self.limit, what: self.what })?;
+        let used = self
+            .used
+            .checked_add(bytes)
+            .filter(|used| *used <= self.limit);
+        self.used = used.ok_or(Exceeded {
+            limit: self.limit,
+            what: self.what,
+        })?;
         Ok(())
     }
 

@@ -50,17 +50,31 @@ pub(crate) struct Cache {
 
 impl Cache {
     /// Mounts the tmpfs, or adopts that of an earlier daemon. Watches run until `stop`.
-    pub(crate) fn open(root_dir: &Path, client: kube::Client, stop: CancellationToken) -> io::Result<Self> {
+    pub(crate) fn open(
+        root_dir: &Path,
+        client: kube::Client,
+        stop: CancellationToken,
+    ) -> io::Result<Self> {
         let mount_point = root_dir.join(CACHE_DIR);
         std::fs::create_dir_all(&mount_point)?;
         crate::volume::ensure_private_tmpfs(&mount_point, store::TMPFS_BYTES)?;
         Self::open_mounted(root_dir, client, stop)
     }
 
-    fn open_mounted(root_dir: &Path, client: kube::Client, stop: CancellationToken) -> io::Result<Self> {
-        let confirmed_at = CacheSummary::read(root_dir).map_or_else(|_| Timestamp::now(), |it| it.confirmed_at);
-        let (store, watches) = Store::open(root_dir.join(CACHE_DIR).join(FILES_DIR), confirmed_at, stop)?;
-        let cache = Self { client, store: Arc::new(Mutex::new(store)), online: watch::Sender::new(true) };
+    fn open_mounted(
+        root_dir: &Path,
+        client: kube::Client,
+        stop: CancellationToken,
+    ) -> io::Result<Self> {
+        let confirmed_at =
+            CacheSummary::read(root_dir).map_or_else(|_| Timestamp::now(), |it| it.confirmed_at);
+        let (store, watches) =
+            Store::open(root_dir.join(CACHE_DIR).join(FILES_DIR), confirmed_at, stop)?;
+        let cache = Self {
+            client,
+            store: Arc::new(Mutex::new(store)),
+            online: watch::Sender::new(true),
+        };
         cache.spawn(watches);
         Ok(cache)
     }
@@ -102,11 +116,18 @@ impl Cache {
         kind: Kind,
         name: &str,
     ) -> anyhow::Result<Option<K>> {
-        let Some(key) = Key::new(pod, kind, name) else { return Ok(None) };
-        let found = self.store.lock().look_up(&pod.uid().unwrap_or_default(), &key);
+        let Some(key) = Key::new(pod, kind, name) else {
+            return Ok(None);
+        };
+        let found = self
+            .store
+            .lock()
+            .look_up(&pod.uid().unwrap_or_default(), &key);
         let read = async {
             let json = follow::get(&self.client, &key).await?;
-            self.store.lock().put_unless_changed(&key, &json, found.generation);
+            self.store
+                .lock()
+                .put_unless_changed(&key, &json, found.generation);
             anyhow::Ok(json)
         };
         let json = match found.json {
@@ -131,7 +152,11 @@ impl Cache {
     fn links(&self, key: &Key, services: &Services) -> ServiceLinks {
         let current = || services.links(&key.namespace, key.has_namespace_links());
         if !services.is_listed() {
-            let saved = self.store.lock().read(key).and_then(|json| serde_json::from_slice(&json).ok());
+            let saved = self
+                .store
+                .lock()
+                .read(key)
+                .and_then(|json| serde_json::from_slice(&json).ok());
             return saved.unwrap_or_else(current);
         }
         let links = current();
@@ -146,7 +171,8 @@ impl Cache {
         if is_online {
             self.store.lock().contacted_at = Timestamp::now();
         }
-        self.online.send_if_modified(|it| std::mem::replace(it, is_online) || is_online);
+        self.online
+            .send_if_modified(|it| std::mem::replace(it, is_online) || is_online);
     }
 
     pub(crate) fn is_online(&self) -> bool {
@@ -163,7 +189,9 @@ impl Cache {
                 tokio::task::yield_now().await;
             }
             let is_online = *online.borrow_and_update();
-            self.store.lock().save_summary(is_online && services.is_listed());
+            self.store
+                .lock()
+                .save_summary(is_online && services.is_listed());
             tokio::select! {
                 _ = tokio::time::timeout(SAVE_INTERVAL, online.changed()) => {}
                 () = services.synced(), if !services.is_listed() => {}

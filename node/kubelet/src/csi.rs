@@ -40,15 +40,28 @@ pub(crate) struct Registered {
 impl Registered {
     /// Translates a node path to the driver's view.
     pub(crate) fn path(&self, root_dir: &Path, path: &Path) -> String {
-        let path = if self.has_kubelet_dir { kubelet_dir::to_pod(root_dir, path) } else { path.to_owned() };
+        let path = if self.has_kubelet_dir {
+            kubelet_dir::to_pod(root_dir, path)
+        } else {
+            path.to_owned()
+        };
         path.display().to_string()
     }
 }
 
 /// Connects to a driver that supports one of these versions, and reads its capabilities.
-pub(crate) async fn connect(sockets: &Sockets, endpoint: &Path, versions: &[String]) -> Result<Registered, String> {
-    if !versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
-        return Err(format!("none of the CSI versions {versions:?} is supported"));
+pub(crate) async fn connect(
+    sockets: &Sockets,
+    endpoint: &Path,
+    versions: &[String],
+) -> Result<Registered, String> {
+    if !versions
+        .iter()
+        .any(|version| version.trim_start_matches('v').starts_with("1."))
+    {
+        return Err(format!(
+            "none of the CSI versions {versions:?} is supported"
+        ));
     }
     let driver = Driver::new(&sockets.path(endpoint)).map_err(crate::chain)?;
     let info = driver.info().await.map_err(crate::chain)?;
@@ -92,7 +105,9 @@ impl Drivers {
     pub(crate) fn get(&self, name: &str) -> Result<Registered, String> {
         let registered = self.registered.lock();
         let found = registered.get(name).cloned();
-        found.ok_or_else(|| format!("driver name {name} not found in the list of registered CSI drivers"))
+        found.ok_or_else(|| {
+            format!("driver name {name} not found in the list of registered CSI drivers")
+        })
     }
 
     fn all(&self) -> BTreeMap<String, Registered> {

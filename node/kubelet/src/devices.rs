@@ -35,17 +35,34 @@ pub(crate) struct Devices {
 
 impl Devices {
     /// Restores allocations from before a kubelet restart.
-    pub(crate) fn open(Options { root_dir, resources, .. }: &Options) -> io::Result<Self> {
+    pub(crate) fn open(
+        Options {
+            root_dir,
+            resources,
+            ..
+        }: &Options,
+    ) -> io::Result<Self> {
         let reserved = usize::try_from(resources.reserved.cpu_millis.div_ceil(1000)).ok();
         let cpus = cpus::Cpus::open(root_dir, reserved.filter(|_| resources.has_static_cpus))?;
-        Ok(Self { plugins: plugin::Plugins::open(root_dir)?, claims: dra::Claims::open(root_dir)?, cpus })
+        Ok(Self {
+            plugins: plugin::Plugins::open(root_dir)?,
+            claims: dra::Claims::open(root_dir)?,
+            cpus,
+        })
     }
 
     /// Adds the health of a pod's devices to its status.
     pub(crate) fn add_health(&self, pod: &Pod, uid: &str, status: &mut PodStatus) {
         for status in status.container_statuses.iter_mut().flatten() {
-            let Some(container) = containers(pod).find(|container| container.name == status.name) else { continue };
-            let all = [self.plugins.statuses(uid, &status.name), self.claims.statuses(uid, container)].concat();
+            let Some(container) = containers(pod).find(|container| container.name == status.name)
+            else {
+                continue;
+            };
+            let all = [
+                self.plugins.statuses(uid, &status.name),
+                self.claims.statuses(uid, container),
+            ]
+            .concat();
             status.allocated_resources_status = Some(all).filter(|all| !all.is_empty());
         }
     }
@@ -73,16 +90,31 @@ pub(crate) struct Additions {
 }
 
 /// Allocates the pod's devices. Reports a failure as an event.
-pub(crate) async fn prepare(context: &SharedContext, pod: &Pod, key: &PodKey) -> Result<(), String> {
+pub(crate) async fn prepare(
+    context: &SharedContext,
+    pod: &Pod,
+    key: &PodKey,
+) -> Result<(), String> {
     let report = |reason: &'static str, text: String| {
         context.recorder.warning(pod, None, reason, text.clone());
         text
     };
-    let allocated = plugin::allocate(context, pod, key).await.and_then(|()| context.devices.cpus.assign(pod, &key.uid));
-    allocated.map_err(|why| report("FailedAllocateDevices", format!("Failed to allocate devices: {why}")))?;
+    let allocated = plugin::allocate(context, pod, key)
+        .await
+        .and_then(|()| context.devices.cpus.assign(pod, &key.uid));
+    allocated.map_err(|why| {
+        report(
+            "FailedAllocateDevices",
+            format!("Failed to allocate devices: {why}"),
+        )
+    })?;
     let prepared = dra::prepare(context, pod, key).await;
-    prepared
-        .map_err(|why| report("FailedPrepareDynamicResources", format!("Failed to prepare dynamic resources: {why}")))
+    prepared.map_err(|why| {
+        report(
+            "FailedPrepareDynamicResources",
+            format!("Failed to prepare dynamic resources: {why}"),
+        )
+    })
 }
 
 /// Releases the devices of a pod whose containers have terminated.
@@ -100,14 +132,24 @@ pub(crate) async fn add_to(
     container: &Container,
     config: &mut v1::ContainerConfig,
 ) -> Result<Option<CdiEdits>, String> {
-    if let Some(resources) = config.linux.as_mut().and_then(|linux| linux.resources.as_mut()) {
+    if let Some(resources) = config
+        .linux
+        .as_mut()
+        .and_then(|linux| linux.resources.as_mut())
+    {
         resources.cpuset_cpus = context.devices.cpus.cpuset(&key.uid, &container.name);
     }
     let mut added = plugin::before_start(context, &key.uid, &container.name).await?;
-    added.cdi_names.extend(context.devices.claims.cdi_names(pod, &key.uid, container));
+    added
+        .cdi_names
+        .extend(context.devices.claims.cdi_names(pod, &key.uid, container));
     // The pod's own variables and the kubelet's annotations take precedence.
     config.envs.splice(..0, added.env);
-    config.annotations = added.annotations.into_iter().chain(std::mem::take(&mut config.annotations)).collect();
+    config.annotations = added
+        .annotations
+        .into_iter()
+        .chain(std::mem::take(&mut config.annotations))
+        .collect();
     config.mounts.extend(added.mounts);
     config.devices.extend(added.devices);
     if added.cdi_names.is_empty() {
@@ -115,8 +157,18 @@ pub(crate) async fn add_to(
     }
     let root_dir = context.options.root_dir.clone();
     let resolved = tokio::task::spawn_blocking(move || {
-        let dirs: Vec<PathBuf> = CDI_DIRS.into_iter().map(PathBuf::from).chain([root_dir.join("cdi")]).collect();
-        CdiEdits::resolve(&dirs, &added.cdi_names, |path| kubelet_dir::to_node(&root_dir, path))
+        let dirs: Vec<PathBuf> = CDI_DIRS
+            .into_iter()
+            .map(PathBuf::from)
+            .chain([root_dir.join("cdi")])
+            .collect();
+        CdiEdits::resolve(&dirs, &added.cdi_names, |path| {
+            kubelet_dir::to_node(&root_dir, path)
+        })
     });
-    resolved.await.map_err(crate::chain)?.map(Some).map_err(crate::chain)
+    resolved
+        .await
+        .map_err(crate::chain)?
+        .map(Some)
+        .map_err(crate::chain)
 }

@@ -7,7 +7,9 @@ mod services;
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Container, EnvVarSource, FileKeySelector, Pod, Secret,
+};
 
 use crate::budget::{Budget, Exceeded};
 
@@ -39,9 +41,19 @@ pub(crate) enum Error {
     #[error("{kind} \"{name}\" not found")]
     Missing { kind: &'static str, name: String },
     #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
-    MissingKey { kind: &'static str, key: String, namespace: String, name: String },
+    MissingKey {
+        kind: &'static str,
+        key: String,
+        namespace: String,
+        name: String,
+    },
     #[error("env {name}: {kind} {object} key {key} is not UTF-8")]
-    NotText { kind: &'static str, name: String, object: String, key: String },
+    NotText {
+        kind: &'static str,
+        name: String,
+        object: String,
+        key: String,
+    },
     #[error("environment variable key {key:?} not found in file {path:?}")]
     MissingFileKey { key: String, path: String },
     #[error("couldn't parse env file {path:?}: {why}")]
@@ -61,12 +73,18 @@ pub(crate) enum Error {
 impl Sources {
     /// Names of the ConfigMaps and Secrets that a container's environment refers to.
     pub(crate) fn of(container: &Container) -> (Vec<String>, Vec<String>) {
-        let (mut config_maps, mut secrets) = (Vec::new(), Vec::new());
+        let mut config_maps = Vec::new();
+        let mut secrets = Vec::new();
         for from in container.env_from.iter().flatten() {
             config_maps.extend(from.config_map_ref.iter().map(|it| it.name.clone()));
             secrets.extend(from.secret_ref.iter().map(|it| it.name.clone()));
         }
-        for source in container.env.iter().flatten().filter_map(|var| var.value_from.as_ref()) {
+        for source in container
+            .env
+            .iter()
+            .flatten()
+            .filter_map(|var| var.value_from.as_ref())
+        {
             config_maps.extend(source.config_map_key_ref.iter().map(|it| it.name.clone()));
             secrets.extend(source.secret_key_ref.iter().map(|it| it.name.clone()));
         }
@@ -74,10 +92,16 @@ impl Sources {
     }
 
     fn file_key(&self, selector: &FileKeySelector) -> Result<Option<String>, Error> {
-        let (key, path) = (selector.key.clone(), selector.path.clone());
-        let file = self.env_files.get(&(selector.volume_name.clone(), path.clone()));
+        let key = selector.key.clone();
+        let path = selector.path.clone();
+        let file = self
+            .env_files
+            .get(&(selector.volume_name.clone(), path.clone()));
         match file.map_or(Ok(None), |file| file.get(&key)) {
-            Err(why) => Err(Error::File { path, why: why.to_owned() }),
+            Err(why) => Err(Error::File {
+                path,
+                why: why.to_owned(),
+            }),
             Ok(None) if selector.optional != Some(true) => Err(Error::MissingFileKey { key, path }),
             Ok(value) => Ok(value.map(str::to_owned)),
         }
@@ -101,21 +125,45 @@ pub(crate) fn build(
     node: &NodeInfo,
 ) -> Result<Vec<(String, String)>, Error> {
     let budget = Budget::new(ENVIRONMENT_BYTES_MAX, "a container's environment");
-    let mut vars = Vars { order: Vec::new(), values: BTreeMap::new(), budget };
+    let mut vars = Vars {
+        order: Vec::new(),
+        values: BTreeMap::new(),
+        budget,
+    };
     for (index, from) in container.env_from.iter().flatten().enumerate() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
-        let too_large = |exceeded| Error::TooLarge { field: format!("envFrom[{index}]"), exceeded };
+        let too_large = |exceeded| Error::TooLarge {
+            field: format!("envFrom[{index}]"),
+            exceeded,
+        };
         if let Some(reference) = &from.config_map_ref {
             let object = sources.config_map(&reference.name);
-            require(object.is_some(), reference.optional, "configmap", &reference.name)?;
-            for (key, value) in object.iter().flat_map(|object| object.data.iter().flatten()) {
-                vars.copy(prefix, key, value.as_bytes()).map_err(too_large)?;
+            require(
+                object.is_some(),
+                reference.optional,
+                "configmap",
+                &reference.name,
+            )?;
+            for (key, value) in object
+                .iter()
+                .flat_map(|object| object.data.iter().flatten())
+            {
+                vars.copy(prefix, key, value.as_bytes())
+                    .map_err(too_large)?;
             }
         }
         if let Some(reference) = &from.secret_ref {
             let object = sources.secret(&reference.name);
-            require(object.is_some(), reference.optional, "secret", &reference.name)?;
-            for (key, value) in object.iter().flat_map(|object| object.data.iter().flatten()) {
+            require(
+                object.is_some(),
+                reference.optional,
+                "secret",
+                &reference.name,
+            )?;
+            for (key, value) in object
+                .iter()
+                .flat_map(|object| object.data.iter().flatten())
+            {
                 vars.copy(prefix, key, &value.0).map_err(too_large)?;
             }
         }
@@ -123,13 +171,18 @@ pub(crate) fn build(
     for (index, var) in container.env.iter().flatten().enumerate() {
         let set = match (&var.value, &var.value_from) {
             (Some(value), _) if !value.is_empty() => vars.expand(&var.name, value, links),
-            (_, Some(source)) => match value_from(pod, container, sources, node, &var.name, source)? {
-                Some(value) => vars.copy("", &var.name, value.as_bytes()),
-                None => Ok(()),
-            },
+            (_, Some(source)) => {
+                match value_from(pod, container, sources, node, &var.name, source)? {
+                    Some(value) => vars.copy("", &var.name, value.as_bytes()),
+                    None => Ok(()),
+                }
+            }
             _ => vars.copy("", &var.name, b""),
         };
-        set.map_err(|exceeded| Error::TooLarge { field: format!("env[{index}]"), exceeded })?;
+        set.map_err(|exceeded| Error::TooLarge {
+            field: format!("env[{index}]"),
+            exceeded,
+        })?;
     }
     // Service links have their own limit.
     for (name, value) in links {
@@ -137,7 +190,11 @@ pub(crate) fn build(
             vars.set(name.clone(), value.clone());
         }
     }
-    Ok(vars.order.iter().filter_map(|name| vars.values.remove_entry(name)).collect())
+    Ok(vars
+        .order
+        .iter()
+        .filter_map(|name| vars.values.remove_entry(name))
+        .collect())
 }
 
 struct Vars {
@@ -149,18 +206,32 @@ struct Vars {
 impl Vars {
     /// Sets a variable, unless the value is not UTF-8.
     fn copy(&mut self, prefix: &str, name: &str, value: &[u8]) -> Result<(), Exceeded> {
-        self.budget.take(prefix.len() + name.len() + value.len() + VARIABLE_BYTES)?;
+        self.budget
+            .take(prefix.len() + name.len() + value.len() + VARIABLE_BYTES)?;
         if let Ok(value) = str::from_utf8(value) {
             self.set([prefix, name].concat(), value.to_owned());
         }
         Ok(())
     }
 
-    fn expand(&mut self, name: &str, text: &str, links: &BTreeMap<String, String>) -> Result<(), Exceeded> {
+    fn expand(
+        &mut self,
+        name: &str,
+        text: &str,
+        links: &BTreeMap<String, String>,
+    ) -> Result<(), Exceeded> {
         self.budget.take(name.len() + VARIABLE_BYTES)?;
         let values = &self.values;
-        let value =
-            expand(text, |name| values.get(name).or_else(|| links.get(name)).map(String::as_str), &mut self.budget)?;
+        let value = expand(
+            text,
+            |name| {
+                values
+                    .get(name)
+                    .or_else(|| links.get(name))
+                    .map(String::as_str)
+            },
+            &mut self.budget,
+        )?;
         self.set(name.to_owned(), value);
         Ok(())
     }
@@ -172,8 +243,20 @@ impl Vars {
     }
 }
 
-fn require(there: bool, optional: Option<bool>, kind: &'static str, name: &str) -> Result<(), Error> {
-    if there || optional == Some(true) { Ok(()) } else { Err(Error::Missing { kind, name: name.to_owned() }) }
+fn require(
+    there: bool,
+    optional: Option<bool>,
+    kind: &'static str,
+    name: &str,
+) -> Result<(), Error> {
+    if there || optional == Some(true) {
+        Ok(())
+    } else {
+        Err(Error::Missing {
+            kind,
+            name: name.to_owned(),
+        })
+    }
 }
 
 /// The value of a `valueFrom`. `None` if it is optional and its object or key does not exist.
@@ -206,9 +289,15 @@ fn value_from(
         let Some(object) = sources.config_map(&reference.name) else {
             return require(false, optional, "configmap", &reference.name).map(|()| None);
         };
-        let value = object.data.as_ref().and_then(|data| data.get(&reference.key)).cloned();
+        let value = object
+            .data
+            .as_ref()
+            .and_then(|data| data.get(&reference.key))
+            .cloned();
         return match value {
-            None if optional != Some(true) => Err(missing_key("ConfigMap", &reference.key, &reference.name)),
+            None if optional != Some(true) => {
+                Err(missing_key("ConfigMap", &reference.key, &reference.name))
+            }
             value => Ok(value),
         };
     }
@@ -217,16 +306,26 @@ fn value_from(
         let Some(object) = sources.secret(&reference.name) else {
             return require(false, optional, "secret", &reference.name).map(|()| None);
         };
-        let Some(value) = object.data.as_ref().and_then(|data| data.get(&reference.key)) else {
+        let Some(value) = object
+            .data
+            .as_ref()
+            .and_then(|data| data.get(&reference.key))
+        else {
             let error = missing_key("Secret", &reference.key, &reference.name);
-            return if optional == Some(true) { Ok(None) } else { Err(error) };
+            return if optional == Some(true) {
+                Ok(None)
+            } else {
+                Err(error)
+            };
         };
-        return String::from_utf8(value.0.clone()).map(Some).map_err(|_| Error::NotText {
-            kind: "secret",
-            name: var.to_owned(),
-            object: reference.name.clone(),
-            key: reference.key.clone(),
-        });
+        return String::from_utf8(value.0.clone())
+            .map(Some)
+            .map_err(|_| Error::NotText {
+                kind: "secret",
+                name: var.to_owned(),
+                object: reference.name.clone(),
+                key: reference.key.clone(),
+            });
     }
     Err(Error::Source(var.to_owned()))
 }

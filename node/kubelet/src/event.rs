@@ -21,33 +21,71 @@ pub(crate) struct Recorder(skep_informer::Recorder);
 impl Recorder {
     /// Writes events until `stop`.
     pub(crate) fn spawn(client: kube::Client, node_name: &str, stop: CancellationToken) -> Self {
-        let source = EventSource { component: Some("kubelet".to_owned()), host: Some(node_name.to_owned()) };
+        let source = EventSource {
+            component: Some("kubelet".to_owned()),
+            host: Some(node_name.to_owned()),
+        };
         Self(skep_informer::Recorder::spawn_as(client, source, stop))
     }
 
     /// A `Normal` event of a pod, or of one container in it.
-    pub(crate) fn normal(&self, pod: &Pod, container: Option<&str>, reason: &'static str, message: impl Into<String>) {
-        self.of_pod(EventType::Normal, pod_reference(pod, container), reason, message.into());
+    pub(crate) fn normal(
+        &self,
+        pod: &Pod,
+        container: Option<&str>,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) {
+        self.of_pod(
+            EventType::Normal,
+            pod_reference(pod, container),
+            reason,
+            message.into(),
+        );
     }
 
     /// A `Warning` event of a pod, or of one container in it.
-    pub(crate) fn warning(&self, pod: &Pod, container: Option<&str>, reason: &'static str, message: impl Into<String>) {
-        self.of_pod(EventType::Warning, pod_reference(pod, container), reason, message.into());
+    pub(crate) fn warning(
+        &self,
+        pod: &Pod,
+        container: Option<&str>,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) {
+        self.of_pod(
+            EventType::Warning,
+            pod_reference(pod, container),
+            reason,
+            message.into(),
+        );
     }
 
-    fn of_pod(&self, kind: EventType, pod: ObjectReference, reason: &'static str, mut message: String) {
+    fn of_pod(
+        &self,
+        kind: EventType,
+        pod: ObjectReference,
+        reason: &'static str,
+        mut message: String,
+    ) {
         truncate(&mut message);
         self.0.event(kind, pod, reason, message);
     }
 
     /// A `Normal` event of the node.
     pub(crate) fn node(&self, name: &str, reason: &'static str, message: impl Into<String>) {
-        self.0.event(EventType::Normal, node_reference(name), reason, message);
+        self.0
+            .event(EventType::Normal, node_reference(name), reason, message);
     }
 
     /// A `Warning` event of the node.
-    pub(crate) fn node_warning(&self, name: &str, reason: &'static str, message: impl Into<String>) {
-        self.0.event(EventType::Warning, node_reference(name), reason, message);
+    pub(crate) fn node_warning(
+        &self,
+        name: &str,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) {
+        self.0
+            .event(EventType::Warning, node_reference(name), reason, message);
     }
 }
 
@@ -64,10 +102,16 @@ fn node_reference(name: &str) -> ObjectReference {
 
 fn pod_reference(pod: &Pod, container: Option<&str>) -> ObjectReference {
     let is_init = |name: &str| {
-        pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()).any(|init| init.name == name)
+        pod.spec
+            .iter()
+            .flat_map(|spec| spec.init_containers.iter().flatten())
+            .any(|init| init.name == name)
     };
     let field_path = container.map(|name| {
-        let mut added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+        let mut added = pod
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ephemeral_containers.iter().flatten());
         let list = match added.any(|added| added.name == name) {
             true => "ephemeralContainers",
             false if is_init(name) => "initContainers",
@@ -75,7 +119,10 @@ fn pod_reference(pod: &Pod, container: Option<&str>) -> ObjectReference {
         };
         format!("spec.{list}{{{name}}}")
     });
-    ObjectReference { field_path, ..reference(pod) }
+    ObjectReference {
+        field_path,
+        ..reference(pod)
+    }
 }
 
 #[cfg(test)]

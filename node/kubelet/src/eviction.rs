@@ -39,7 +39,10 @@ pub(crate) fn refusal(pressures: &Pressures, pod: &Pod) -> Option<&'static str> 
         return Some("PIDPressure");
     }
     let tolerates = spec.tolerations.iter().flatten().any(|toleration| {
-        toleration.key.as_deref().is_none_or(|key| key == MEMORY_TAINT)
+        toleration
+            .key
+            .as_deref()
+            .is_none_or(|key| key == MEMORY_TAINT)
             && toleration.effect.as_deref() != Some("NoExecute")
     });
     let comes = qos_class(spec) != "BestEffort" || tolerates;
@@ -73,14 +76,21 @@ pub struct EvictionOptions {
 impl EvictionOptions {
     /// The amount that a hard threshold keeps free. It is not allocatable.
     pub(crate) fn margin(&self, signal: Signal, total: u64) -> u64 {
-        let hard = self.thresholds.iter().find(|threshold| threshold.signal == signal && threshold.grace.is_zero());
+        let hard = self
+            .thresholds
+            .iter()
+            .find(|threshold| threshold.signal == signal && threshold.grace.is_zero());
         hard.map_or(0, |threshold| threshold.below.of(total))
     }
 }
 
 impl Default for EvictionOptions {
     fn default() -> Self {
-        let hard = |signal, below| Threshold { signal, below, grace: Duration::ZERO };
+        let hard = |signal, below| Threshold {
+            signal,
+            below,
+            grace: Duration::ZERO,
+        };
         Self {
             thresholds: vec![
                 hard(Signal::MemoryAvailable, Amount::Units(100 << 20)),

@@ -53,17 +53,26 @@ impl HostPort {
 
 fn ports_of(pod: &Pod) -> Vec<HostPort> {
     let spec = pod.spec.iter();
-    let sidecars = spec.clone().flat_map(|spec| spec.init_containers.iter().flatten());
-    let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
+    let sidecars = spec
+        .clone()
+        .flat_map(|spec| spec.init_containers.iter().flatten());
+    let sidecars =
+        sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
     let containers = spec.flat_map(|spec| &spec.containers).chain(sidecars);
     let host_port = |port: &ContainerPort| {
         Some(HostPort {
-            ip: port.host_ip.clone().filter(|ip| !matches!(ip.as_str(), "" | "0.0.0.0" | "::")),
+            ip: port
+                .host_ip
+                .clone()
+                .filter(|ip| !matches!(ip.as_str(), "" | "0.0.0.0" | "::")),
             protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
             port: port.host_port.filter(|port| *port > 0)?,
         })
     };
-    containers.flat_map(|container| container.ports.iter().flatten()).filter_map(host_port).collect()
+    containers
+        .flat_map(|container| container.ports.iter().flatten())
+        .filter_map(host_port)
+        .collect()
 }
 
 #[cfg(test)]
@@ -74,18 +83,35 @@ mod tests {
     use super::*;
 
     fn pod(uid: &str, port: &Value) -> Pod {
-        from_value(json!({"metadata": {"uid": uid}, "spec": {"containers": [{"name": "c", "ports": [port]}]}})).unwrap()
+        from_value(json!({
+            "metadata": {"uid": uid},
+            "spec": {"containers": [{"name": "c", "ports": [port]}]},
+        }))
+        .unwrap()
     }
 
     #[test]
     fn a_port_belongs_to_the_first_pod_until_it_ends() {
         let ports = HostPorts::default();
-        let (web, other) = (json!({"containerPort": 80, "hostPort": 80}), json!({"containerPort": 80}));
+        let web = json!({"containerPort": 80, "hostPort": 80});
+        let other = json!({"containerPort": 80});
         assert!(ports.reserve(&pod("a", &web), false) && ports.reserve(&pod("a", &web), false));
         assert!(!ports.reserve(&pod("b", &web), false));
-        assert!(!ports.reserve(&pod("b", &json!({"containerPort": 1, "hostPort": 80, "hostIP": "10.0.0.1"})), false));
+        assert!(!ports.reserve(
+            &pod(
+                "b",
+                &json!({"containerPort": 1, "hostPort": 80, "hostIP": "10.0.0.1"})
+            ),
+            false
+        ));
         assert!(ports.reserve(&pod("c", &other), false));
-        assert!(ports.reserve(&pod("d", &json!({"containerPort": 80, "hostPort": 80, "protocol": "UDP"})), false));
+        assert!(ports.reserve(
+            &pod(
+                "d",
+                &json!({"containerPort": 80, "hostPort": 80, "protocol": "UDP"})
+            ),
+            false
+        ));
         ports.release("a");
         assert!(ports.reserve(&pod("b", &web), false));
         assert!(ports.reserve(&pod("e", &web), true), "it runs already");

@@ -18,17 +18,27 @@ pub(crate) struct Sockets {
 
 impl Sockets {
     pub(crate) fn open(root_dir: &Path) -> io::Result<Self> {
-        Ok(Self { root_dir: root_dir.to_owned(), opened: File::open(root_dir)? })
+        Ok(Self {
+            root_dir: root_dir.to_owned(),
+            opened: File::open(root_dir)?,
+        })
     }
 
     /// Where this process can connect to a socket, given its path in a pod or on the node.
     pub(crate) fn path(&self, socket: &Path) -> PathBuf {
-        let on_node =
-            if socket.starts_with(&self.root_dir) { socket.to_owned() } else { to_node(&self.root_dir, socket) };
+        let on_node = if socket.starts_with(&self.root_dir) {
+            socket.to_owned()
+        } else {
+            to_node(&self.root_dir, socket)
+        };
         if on_node.as_os_str().len() <= SOCKET_PATH_LEN_MAX {
             return on_node;
         }
-        replace(&on_node, &self.root_dir, Path::new(&format!("/proc/self/fd/{}", self.opened.as_raw_fd())))
+        replace(
+            &on_node,
+            &self.root_dir,
+            Path::new(&format!("/proc/self/fd/{}", self.opened.as_raw_fd())),
+        )
     }
 }
 
@@ -66,7 +76,8 @@ mod tests {
     #[test]
     fn a_socket_is_reached_below_a_long_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let (short, long) = (dir.path().join("s"), dir.path().join("l".repeat(SOCKET_PATH_LEN_MAX)));
+        let short = dir.path().join("s");
+        let long = dir.path().join("l".repeat(SOCKET_PATH_LEN_MAX));
         std::fs::create_dir(&short).unwrap();
         let _listener = UnixListener::bind(short.join("a.sock")).unwrap();
         std::fs::rename(short, &long).unwrap();

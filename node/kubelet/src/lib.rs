@@ -65,7 +65,10 @@ pub use cache::{CACHE_DIR, CacheSummary};
 pub use eviction::{Amount, EvictionOptions, Signal, Threshold, ThresholdError};
 pub use image::{PullOptions, PullVerification};
 pub use node::{PodCidrTaken, touch_lease};
-pub use options::{CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions, SecurityOptions};
+pub use options::{
+    CheckPod, CredentialProviders, ExternalCloud, Options, Reserved, ResourceOptions,
+    SecurityOptions,
+};
 pub use shutdown::Shutdown;
 pub use startup::{register, run, run_with};
 pub use watches::Watches;

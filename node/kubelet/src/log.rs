@@ -36,7 +36,11 @@ pub(crate) async fn last_lines(path: PathBuf, lines: usize, bytes_max: usize) ->
         let text = &text[text.len().saturating_sub(bytes_max)..];
         Ok(String::from_utf8_lossy(text).into_owned())
     };
-    tokio::task::spawn_blocking(read).await.ok().and_then(Result::ok).unwrap_or_default()
+    tokio::task::spawn_blocking(read)
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .unwrap_or_default()
 }
 
 /// The offset at which the last `lines` records of a log begin.
@@ -46,7 +50,8 @@ fn tail_offset(file: &mut File, lines: usize) -> io::Result<u64> {
     if lines == 0 {
         return Ok(len);
     }
-    let (mut end, mut seen) = (len, 0);
+    let mut end = len;
+    let mut seen = 0;
     while end > 0 {
         let start = end.saturating_sub(BLOCK);
         let mut block = vec![0; usize::try_from(end - start).unwrap_or(0)];

@@ -41,10 +41,21 @@ impl Reserved {
             read.ok_or_else(|| format!("{:?} is not an amount such as 500m or 1Gi", amount.0))
         };
         match resource {
-            "cpu" => Ok(Self { cpu_millis: read(quantity::milli)?, ..Self::default() }),
-            "memory" => Ok(Self { memory_bytes: read(quantity::whole)?, ..Self::default() }),
-            "ephemeral-storage" => Ok(Self { storage_bytes: read(quantity::whole)?, ..Self::default() }),
-            other => Err(format!("{other:?} cannot be reserved, only cpu, memory and ephemeral-storage")),
+            "cpu" => Ok(Self {
+                cpu_millis: read(quantity::milli)?,
+                ..Self::default()
+            }),
+            "memory" => Ok(Self {
+                memory_bytes: read(quantity::whole)?,
+                ..Self::default()
+            }),
+            "ephemeral-storage" => Ok(Self {
+                storage_bytes: read(quantity::whole)?,
+                ..Self::default()
+            }),
+            other => Err(format!(
+                "{other:?} cannot be reserved, only cpu, memory and ephemeral-storage"
+            )),
         }
     }
 }
@@ -167,7 +178,12 @@ pub struct ExternalCloud {
 
 impl Options {
     /// Options with all defaults.
-    pub fn new(node_name: impl Into<String>, node_ip: IpAddr, root_dir: PathBuf, cri_socket: PathBuf) -> Self {
+    pub fn new(
+        node_name: impl Into<String>,
+        node_ip: IpAddr,
+        root_dir: PathBuf,
+        cri_socket: PathBuf,
+    ) -> Self {
         let node_name = node_name.into();
         Self {
             cgroup_parent: format!("/skep-{node_name}"),
@@ -206,7 +222,9 @@ impl Options {
 
     /// All addresses of the node.
     pub(crate) fn node_ips(&self) -> Vec<IpAddr> {
-        std::iter::once(self.node_ip).chain(self.second_node_ip).collect()
+        std::iter::once(self.node_ip)
+            .chain(self.second_node_ip)
+            .collect()
     }
 
     /// The directory of a pod's volumes, hosts file and termination messages.
@@ -226,7 +244,8 @@ impl Options {
 
     /// The directory of a pod's container logs.
     pub(crate) fn log_dir(&self, namespace: &str, name: &str, uid: &str) -> PathBuf {
-        self.pod_logs_dir().join(format!("{namespace}_{name}_{uid}"))
+        self.pod_logs_dir()
+            .join(format!("{namespace}_{name}_{uid}"))
     }
 
     /// The pod's cgroup, relative to the hierarchies' mount points.

@@ -55,12 +55,19 @@ pub(crate) async fn run(context: SharedContext, stop: CancellationToken) {
 
 /// Updates the CSINode and the ResourceSlices after each scan, once the Node is registered.
 async fn publish(context: &SharedContext, scanned: &Notify) {
-    let (mut written, mut slices) = (None, dra::Slices::default());
+    let mut written = None;
+    let mut slices = dra::Slices::default();
     // The sender lives as long as the kubelet.
-    let _ended = context.node_uid.clone().wait_for(|uid| !uid.is_empty()).await.is_err();
+    let _ended = context
+        .node_uid
+        .clone()
+        .wait_for(|uid| !uid.is_empty())
+        .await
+        .is_err();
     loop {
         scanned.notified().await;
-        let (drivers, uid) = (context.drivers.changes(), context.node_uid.borrow().clone());
+        let drivers = context.drivers.changes();
+        let uid = context.node_uid.borrow().clone();
         if written != Some(drivers) {
             match csi::write_csi_node(context, &uid).await {
                 Ok(()) => written = Some(drivers),
@@ -81,7 +88,9 @@ async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
                 context.drivers.set(driver, None);
             }
             // A driver that was killed leaves its socket, but pods must not wait for its devices.
-            Ok(Plugin::Dra(driver)) if !is_there || is_dead(&context.sockets.path(&socket)).await => {
+            Ok(Plugin::Dra(driver))
+                if !is_there || is_dead(&context.sockets.path(&socket)).await =>
+            {
                 tracing::info!(driver, "DRA driver deregistered");
                 context.devices.claims.deregister(&socket);
             }
@@ -97,21 +106,31 @@ async fn scan(context: &SharedContext, known: &mut BTreeMap<PathBuf, Known>) {
         match (&outcome, known.get(&socket).map(|it| &it.outcome)) {
             (Ok(plugin), _) => tracing::info!(?plugin, "plugin registered"),
             (Err(error), Some(Err(before))) if error == before => {}
-            (Err(error), _) => tracing::warn!(socket = %socket.display(), error, "failed to register plugin"),
+            (Err(error), _) => {
+                tracing::warn!(socket = %socket.display(), error, "failed to register plugin")
+            }
         }
         known.insert(socket, Known { identity, outcome });
     }
 }
 
 async fn is_dead(socket: &Path) -> bool {
-    UnixStream::connect(socket).await.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+    UnixStream::connect(socket)
+        .await
+        .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
 }
 
 fn sockets(dir: &Path) -> BTreeMap<PathBuf, Identity> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let sockets = entries.filter_map(|entry| {
-        let found = entry.metadata().ok().filter(|found| found.file_type().is_socket())?;
-        Some((entry.path(), (found.ino(), found.ctime(), found.ctime_nsec())))
+        let found = entry
+            .metadata()
+            .ok()
+            .filter(|found| found.file_type().is_socket())?;
+        Some((
+            entry.path(),
+            (found.ino(), found.ctime(), found.ctime_nsec()),
+        ))
     });
     sockets.collect()
 }
@@ -120,10 +139,20 @@ fn sockets(dir: &Path) -> BTreeMap<PathBuf, Identity> {
 async fn register(context: &SharedContext, socket: &Path) -> Result<Plugin, String> {
     let registrar = Registrar::new(&context.sockets.path(socket)).map_err(crate::chain)?;
     let info = registrar.info().await.map_err(crate::chain)?;
-    let (name, versions) = (info.name, &info.supported_versions);
-    let endpoint = if info.endpoint.is_empty() { socket } else { Path::new(&info.endpoint) };
+    let name = info.name;
+    let versions = &info.supported_versions;
+    let endpoint = if info.endpoint.is_empty() {
+        socket
+    } else {
+        Path::new(&info.endpoint)
+    };
     let on_node = context.sockets.path(endpoint);
-    let notify = async |refusal: Option<&String>| registrar.notify(refusal.cloned()).await.map_err(crate::chain);
+    let notify = async |refusal: Option<&String>| {
+        registrar
+            .notify(refusal.cloned())
+            .await
+            .map_err(crate::chain)
+    };
     match info.r#type.as_str() {
         "CSIPlugin" => {
             let driver = csi::connect(&context.sockets, endpoint, versions).await;
@@ -133,7 +162,8 @@ async fn register(context: &SharedContext, socket: &Path) -> Result<Plugin, Stri
             Ok(Plugin::Csi(name))
         }
         "DRAPlugin" => {
-            let driver = dra::connect(&on_node, versions).map_err(|error| format!("driver {name}: {error}"));
+            let driver =
+                dra::connect(&on_node, versions).map_err(|error| format!("driver {name}: {error}"));
             notify(driver.as_ref().err()).await?;
             context.devices.claims.register(socket, &name, driver?);
             Ok(Plugin::Dra(name))

@@ -48,7 +48,11 @@ impl PodKey {
     pub(crate) fn of(pod: &Pod) -> Self {
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
         let meta = &pod.metadata;
-        Self { namespace: text(&meta.namespace), name: text(&meta.name), uid: text(&meta.uid) }
+        Self {
+            namespace: text(&meta.namespace),
+            name: text(&meta.name),
+            uid: text(&meta.uid),
+        }
     }
 }
 
@@ -61,19 +65,35 @@ impl std::fmt::Display for PodKey {
 /// The pod's termination grace period: that of its deletion, or else that of its spec.
 pub(crate) fn grace_s(pod: &Pod) -> i64 {
     const DEFAULT_S: i64 = 30;
-    let spec = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-    let deletion = pod.metadata.deletion_timestamp.as_ref().and(pod.metadata.deletion_grace_period_seconds);
+    let spec = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.termination_grace_period_seconds);
+    let deletion = pod
+        .metadata
+        .deletion_timestamp
+        .as_ref()
+        .and(pod.metadata.deletion_grace_period_seconds);
     deletion.or(spec).unwrap_or(DEFAULT_S).max(0)
 }
 
 /// All containers of a pod's spec, init containers first.
-pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &k8s_openapi::api::core::v1::Container> {
-    pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
+pub(crate) fn containers(
+    pod: &Pod,
+) -> impl Iterator<Item = &k8s_openapi::api::core::v1::Container> {
+    pod.spec.iter().flat_map(|spec| {
+        spec.init_containers
+            .iter()
+            .flatten()
+            .chain(&spec.containers)
+    })
 }
 
 /// The ephemeral containers, converted to the type of the other containers, which has all of their
 /// fields.
-pub(crate) fn ephemeral(spec: &k8s_openapi::api::core::v1::PodSpec) -> Vec<k8s_openapi::api::core::v1::Container> {
+pub(crate) fn ephemeral(
+    spec: &k8s_openapi::api::core::v1::PodSpec,
+) -> Vec<k8s_openapi::api::core::v1::Container> {
     let all = spec.ephemeral_containers.iter().flatten();
     let as_container = |it| skep_codec::from_value(serde_json::to_value(it).ok()?).ok();
     all.filter_map(as_container).collect()
@@ -82,17 +102,27 @@ pub(crate) fn ephemeral(spec: &k8s_openapi::api::core::v1::PodSpec) -> Vec<k8s_o
 /// A container of any kind, by name.
 pub(crate) fn container(pod: &Pod, name: &str) -> Option<k8s_openapi::api::core::v1::Container> {
     let named = |it: &&k8s_openapi::api::core::v1::Container| it.name == name;
-    let added = || ephemeral(pod.spec.as_ref()?).into_iter().find(|it| it.name == name);
+    let added = || {
+        ephemeral(pod.spec.as_ref()?)
+            .into_iter()
+            .find(|it| it.name == name)
+    };
     containers(pod).find(named).cloned().or_else(added)
 }
 
 /// The container whose process namespace an ephemeral container shares.
 pub(crate) fn target_of<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let all = pod.spec.as_ref()?.ephemeral_containers.as_ref()?;
-    all.iter().find(|it| it.name == name)?.target_container_name.as_deref().filter(|target| !target.is_empty())
+    all.iter()
+        .find(|it| it.name == name)?
+        .target_container_name
+        .as_deref()
+        .filter(|target| !target.is_empty())
 }
 
 /// Whether the pod uses the node's network namespace.
 pub(crate) fn host_network(pod: &Pod) -> bool {
-    pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))
+    pod.spec
+        .as_ref()
+        .is_some_and(|spec| spec.host_network == Some(true))
 }

@@ -20,7 +20,8 @@ pub(crate) struct PodRecords<T> {
 
 impl<T: Clone + Serialize + DeserializeOwned> PodRecords<T> {
     pub(crate) fn open(root_dir: &Path, file_name: &'static str) -> io::Result<Self> {
-        let (pods_dir, mut lists) = (root_dir.join("pods"), BTreeMap::new());
+        let pods_dir = root_dir.join("pods");
+        let mut lists = BTreeMap::new();
         for entry in std::fs::read_dir(&pods_dir)? {
             let entry = entry?;
             let list: Vec<T> = state_file::read(&entry.path().join(file_name))?;
@@ -28,7 +29,11 @@ impl<T: Clone + Serialize + DeserializeOwned> PodRecords<T> {
                 lists.insert(entry.file_name().to_string_lossy().into_owned(), list);
             }
         }
-        Ok(Self { pods_dir, file_name, lists: Mutex::new(lists) })
+        Ok(Self {
+            pods_dir,
+            file_name,
+            lists: Mutex::new(lists),
+        })
     }
 
     pub(crate) fn all(&self) -> MutexGuard<'_, BTreeMap<String, Vec<T>>> {
@@ -55,7 +60,13 @@ impl<T: Clone + Serialize + DeserializeOwned> PodRecords<T> {
             state_file::write(&file, &list).map_err(failed)?;
             lists.insert(uid.to_owned(), list);
         } else if lists.contains_key(uid) {
-            std::fs::remove_file(&file).or_else(|error| if file.exists() { Err(failed(error)) } else { Ok(()) })?;
+            std::fs::remove_file(&file).or_else(|error| {
+                if file.exists() {
+                    Err(failed(error))
+                } else {
+                    Ok(())
+                }
+            })?;
             lists.remove(uid);
         }
         Ok(())

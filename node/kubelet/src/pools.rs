@@ -23,7 +23,8 @@ pub(crate) static PULLS_OF_IMAGE: Pool = Pool::new::<{ usize::MAX }, { NAMESPACE
 pub(crate) static STARTS: Pool = Pool::new::<{ 4 * NAMESPACE_STARTS_MAX }, NAMESPACE_STARTS_MAX>();
 /// The payloads of generated volumes that are in memory.
 pub(crate) static PAYLOADS: Pool = Pool::new::<4, 2>();
-pub(crate) static OBJECT_WATCHES: Pool = Pool::new::<{ 3 * NAMESPACE_WATCHES_MAX }, NAMESPACE_WATCHES_MAX>();
+pub(crate) static OBJECT_WATCHES: Pool =
+    Pool::new::<{ 3 * NAMESPACE_WATCHES_MAX }, NAMESPACE_WATCHES_MAX>();
 /// The lists that precede these watches.
 pub(crate) static OBJECT_LISTS: Pool = Pool::new::<16, 4>();
 /// RSA keys take seconds of CPU time.
@@ -35,7 +36,11 @@ pub(crate) struct Pool(LazyLock<FairPool>);
 impl Pool {
     const fn new<const TOTAL: usize, const NAMESPACE: usize>() -> Self {
         Self(LazyLock::new(|| {
-            FairPool::new(PoolLimits { permits: TOTAL, tenant_permits: NAMESPACE, tenant_waiters: usize::MAX })
+            FairPool::new(PoolLimits {
+                permits: TOTAL,
+                tenant_permits: NAMESPACE,
+                tenant_waiters: usize::MAX,
+            })
         }))
     }
 

@@ -64,23 +64,45 @@ pub(crate) struct Probes {
 
 impl Probes {
     pub(crate) fn new(context: SharedContext, wake: Arc<Notify>) -> Self {
-        Self { context, wake, verdicts: Verdicts::default(), tasks: BTreeMap::new(), running: BTreeMap::new() }
+        Self {
+            context,
+            wake,
+            verdicts: Verdicts::default(),
+            tasks: BTreeMap::new(),
+            running: BTreeMap::new(),
+        }
     }
 
     /// Starts the probes of new containers and ends those of containers that no longer run. An
     /// ending pod keeps its readiness probes only. Until its `postStart` hook has returned, a
     /// container that is `starting` is not probed, and is neither started nor ready.
-    pub(crate) fn sync(&mut self, pod: &Arc<Pod>, runtime: &Runtime, starting: &BTreeSet<String>, stop: bool) {
+    pub(crate) fn sync(
+        &mut self,
+        pod: &Arc<Pod>,
+        runtime: &Runtime,
+        starting: &BTreeSet<String>,
+        stop: bool,
+    ) {
         self.running.clear();
         for container in containers(pod) {
-            let has_hook = container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some());
+            let has_hook = container
+                .lifecycle
+                .as_ref()
+                .is_some_and(|hooks| hooks.post_start.is_some());
             if has_hook && starting.contains(&container.name) {
                 continue;
             }
-            let Some(instance) = runtime.latest(&container.name).filter(|it| it.running()) else { continue };
+            let Some(instance) = runtime.latest(&container.name).filter(|it| it.running()) else {
+                continue;
+            };
             let kinds: Vec<_> = KINDS
                 .into_iter()
-                .filter_map(|kind| Some((kind, kind.probe(container)?.termination_grace_period_seconds)))
+                .filter_map(|kind| {
+                    Some((
+                        kind,
+                        kind.probe(container)?.termination_grace_period_seconds,
+                    ))
+                })
                 .collect();
             self.adopt(pod, instance, &kinds);
             self.running.insert(instance.id.clone(), kinds.clone());
@@ -107,16 +129,22 @@ impl Probes {
             }
             keep
         });
-        self.verdicts.lock().retain(|(id, _), _| running.contains_key(id));
+        self.verdicts
+            .lock()
+            .retain(|(id, _), _| running.contains_key(id));
     }
 
     /// Keeps the API's result for a container that predates this process, until its probes report.
     fn adopt(&self, pod: &Pod, instance: &Container, kinds: &[(Kind, Option<i64>)]) {
-        if kinds.iter().any(|(kind, _)| self.tasks.contains_key(&(instance.id.clone(), *kind))) {
+        if kinds
+            .iter()
+            .any(|(kind, _)| self.tasks.contains_key(&(instance.id.clone(), *kind)))
+        {
             return;
         }
         let status = pod.status.as_ref();
-        let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
+        let lists =
+            status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
         let id = container_id(&instance.id);
         let known = lists
             .into_iter()
@@ -145,10 +173,20 @@ impl Probes {
         runtime: &Runtime,
         kind: Kind,
     ) {
-        let Some(probe) = kind.probe(container).cloned() else { return };
-        let State::Running { started } = instance.state else { return };
-        let sandbox_ip = runtime.ready_sandbox().and_then(|sandbox| sandbox.ips.first().copied());
-        let ip = if host_network(pod) { Some(self.context.options.node_ip) } else { sandbox_ip };
+        let Some(probe) = kind.probe(container).cloned() else {
+            return;
+        };
+        let State::Running { started } = instance.state else {
+            return;
+        };
+        let sandbox_ip = runtime
+            .ready_sandbox()
+            .and_then(|sandbox| sandbox.ips.first().copied());
+        let ip = if host_network(pod) {
+            Some(self.context.options.node_ip)
+        } else {
+            sandbox_ip
+        };
         let prober = Prober {
             context: self.context.clone(),
             pod: pod.clone(),
@@ -162,7 +200,8 @@ impl Probes {
             wake: self.wake.clone(),
         };
         let task = tokio::spawn(prober.run());
-        self.tasks.insert((instance.id.clone(), kind), task.abort_handle());
+        self.tasks
+            .insert((instance.id.clone(), kind), task.abort_handle());
     }
 
     fn verdict(&self, id: &str, kind: Kind) -> Option<bool> {
@@ -170,7 +209,9 @@ impl Probes {
     }
 
     fn probed(&self, id: &str, kind: Kind) -> bool {
-        self.running.get(id).is_some_and(|kinds| kinds.iter().any(|(it, _)| *it == kind))
+        self.running
+            .get(id)
+            .is_some_and(|kinds| kinds.iter().any(|(it, _)| *it == kind))
     }
 
     fn is_started(&self, id: &str) -> bool {
@@ -179,13 +220,23 @@ impl Probes {
 
     /// Ids of running containers that have passed their startup probe or have none.
     pub(crate) fn started(&self) -> BTreeSet<String> {
-        self.running.keys().filter(|id| self.is_started(id)).cloned().collect()
+        self.running
+            .keys()
+            .filter(|id| self.is_started(id))
+            .cloned()
+            .collect()
     }
 
     /// Ids of running containers that pass their readiness probe or have none.
     pub(crate) fn ready(&self) -> BTreeSet<String> {
-        let passes = |id: &String| !self.probed(id, Kind::Readiness) || self.verdict(id, Kind::Readiness) == Some(true);
-        self.running.keys().filter(|id| self.is_started(id) && passes(id)).cloned().collect()
+        let passes = |id: &String| {
+            !self.probed(id, Kind::Readiness) || self.verdict(id, Kind::Readiness) == Some(true)
+        };
+        self.running
+            .keys()
+            .filter(|id| self.is_started(id) && passes(id))
+            .cloned()
+            .collect()
     }
 
     /// Running containers that have failed their startup or liveness probe.
@@ -194,7 +245,13 @@ impl Probes {
         for (id, kinds) in &self.running {
             for (kind, grace_s) in kinds {
                 if *kind != Kind::Readiness && self.verdict(id, *kind) == Some(false) {
-                    unhealthy.insert(id.clone(), Unhealthy { probe: kind.name(), grace_s: *grace_s });
+                    unhealthy.insert(
+                        id.clone(),
+                        Unhealthy {
+                            probe: kind.name(),
+                            grace_s: *grace_s,
+                        },
+                    );
                 }
             }
         }

@@ -18,7 +18,11 @@ pub(crate) fn whole(quantity: &Quantity) -> Option<i64> {
 fn rounded(quantity: &Quantity, round_up: fn(Amount) -> i64) -> Option<i64> {
     let amount = Amount::try_from(quantity).ok()?;
     let magnitude = round_up(amount.max(Amount::ZERO - amount));
-    (magnitude < i64::MAX).then_some(if amount.is_negative() { -magnitude } else { magnitude })
+    (magnitude < i64::MAX).then_some(if amount.is_negative() {
+        -magnitude
+    } else {
+        magnitude
+    })
 }
 
 /// With the largest binary suffix that keeps the exact value, such as `1536Mi`.
@@ -26,7 +30,10 @@ pub(crate) fn binary(mut number: u64) -> String {
     let suffixes = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
     let steps = suffixes.into_iter().enumerate().rev();
     let fits = |step: usize| number != 0 && number.trailing_zeros() as usize >= 10 * step;
-    let (step, suffix) = steps.into_iter().find(|(step, _)| fits(*step)).unwrap_or((0, ""));
+    let (step, suffix) = steps
+        .into_iter()
+        .find(|(step, _)| fits(*step))
+        .unwrap_or((0, ""));
     number >>= 10 * step;
     format!("{number}{suffix}")
 }
@@ -54,7 +61,11 @@ mod tests {
             (".5", 500),
             ("-1", -1000),
         ] {
-            assert_eq!(milli(&q(text)).map(i128::from), i64::try_from(expected).ok().map(i128::from), "{text}");
+            assert_eq!(
+                milli(&q(text)).map(i128::from),
+                i64::try_from(expected).ok().map(i128::from),
+                "{text}"
+            );
         }
         assert_eq!(whole(&q("100m")), Some(1));
         assert_eq!(whole(&q("64Mi")), Some(64 << 20));

@@ -20,7 +20,8 @@ const CHECKS_PER_WARNING: u32 = 90;
 /// Keeps the Node's annotation at the version that it follows. Never returns.
 pub(crate) async fn report(context: SharedContext, pods: PodWorkers) {
     pods.listed.cancelled().await;
-    let (mut trusts, mut uids) = (context.options.trust.clone(), context.node_uid.clone());
+    let mut trusts = context.options.trust.clone();
+    let mut uids = context.node_uid.clone();
     loop {
         let trust = trusts.borrow_and_update().clone();
         let work = async {
@@ -40,15 +41,21 @@ pub(crate) async fn report(context: SharedContext, pods: PodWorkers) {
 
 async fn wait_for_tokens(context: &SharedContext, pods: &PodWorkers, trust: &ClusterTrust) {
     for checks in 1_u32.. {
-        let (context, pods, trust) = (context.clone(), pods.pods(), trust.clone());
+        let context = context.clone();
+        let pods = pods.pods();
+        let trust = trust.clone();
         let stale = tokio::task::spawn_blocking(move || {
             let mut keys = pods.iter().map(|pod| (pod, PodKey::of(pod)));
-            keys.find(|(pod, key)| has_stale_token(pod, &context.options.pod_dir(&key.uid), &trust)).map(|(_, key)| key)
+            keys.find(|(pod, key)| has_stale_token(pod, &context.options.pod_dir(&key.uid), &trust))
+                .map(|(_, key)| key)
         });
         match stale.await {
             Ok(None) => return,
             Ok(Some(pod)) if checks.is_multiple_of(CHECKS_PER_WARNING) => {
-                tracing::warn!(%pod, "the pod's token was not replaced; the CA rotation waits for it");
+                tracing::warn!(
+                    %pod,
+                    "the pod's token was not replaced; the CA rotation waits for it"
+                );
             }
             _ => {}
         }
@@ -59,7 +66,10 @@ async fn wait_for_tokens(context: &SharedContext, pods: &PodWorkers, trust: &Clu
 async fn annotate(context: &SharedContext, version: &str) {
     let nodes = Api::<Node>::all(context.client.clone());
     let patch = Patch::Merge(json!({"metadata": {"annotations": {TRUST_ANNOTATION: version}}}));
-    while let Err(error) = nodes.patch(&context.options.node_name, &PatchParams::default(), &patch).await {
+    while let Err(error) = nodes
+        .patch(&context.options.node_name, &PatchParams::default(), &patch)
+        .await
+    {
         tracing::warn!(%error, "failed to annotate the Node; the CA rotation waits for it");
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

@@ -25,7 +25,9 @@ use axum::{Extension, Json, Router};
 use http::StatusCode;
 use hyper_util::service::TowerToHyperService;
 use rustls_pki_types::CertificateDer;
-use skep_https::{ISSUED_CERTIFICATES_PATH, Limits, Quota, REVOKED_SELECTOR, Subject, within_file_limit};
+use skep_https::{
+    ISSUED_CERTIFICATES_PATH, Limits, Quota, REVOKED_SELECTOR, Subject, within_file_limit,
+};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -84,18 +86,36 @@ pub(crate) async fn run(
     pods: PodWorkers,
     stop: CancellationToken,
 ) {
-    let requests = Quota::new("kubelet requests", within_file_limit(REQUESTS_MAX, 16), USER_REQUESTS_MAX);
+    let requests = Quota::new(
+        "kubelet requests",
+        within_file_limit(REQUESTS_MAX, 16),
+        USER_REQUESTS_MAX,
+    );
     let token_reviews = Arc::new(Semaphore::new(TOKEN_REVIEWS_MAX));
-    let (client, (sender, revoked)) = (context.client.clone(), watch::channel(None));
-    let router = router(Server { context, pods, requests, token_reviews, stop: stop.clone() });
+    let client = context.client.clone();
+    let (sender, revoked) = watch::channel(None);
+    let router = router(Server {
+        context,
+        pods,
+        requests,
+        token_reviews,
+        stop: stop.clone(),
+    });
     let service = move |certificate: Option<&CertificateDer<'_>>| {
         TowerToHyperService::new(match certificate.and_then(Subject::of) {
             Some(subject) => router.clone().layer(Extension(Arc::new(subject))),
             None => router.clone(),
         })
     };
-    let limits = Limits::new("kubelet connections", within_file_limit(CONNECTIONS_MAX, 16));
-    let limits = Limits { drain_timeout: Duration::ZERO, revoked: Some(revoked), ..limits };
+    let limits = Limits::new(
+        "kubelet connections",
+        within_file_limit(CONNECTIONS_MAX, 16),
+    );
+    let limits = Limits {
+        drain_timeout: Duration::ZERO,
+        revoked: Some(revoked),
+        ..limits
+    };
     tokio::select! {
         () = skep_https::serve(listener, tls, limits, stop, service) => {}
         () = skep_informer::follow_names(client, (ISSUED_CERTIFICATES_PATH, REVOKED_SELECTOR), &sender) => {}
@@ -113,19 +133,37 @@ fn router(server: Server) -> Router {
         .route("/metrics/probes", get(stats::probes))
         .route("/metrics/resource", get(stats::resources))
         .route("/metrics/slis", get(stats::slis))
-        .route("/containerLogs/{namespace}/{pod}/{container}", get(logs::get))
+        .route(
+            "/containerLogs/{namespace}/{pod}/{container}",
+            get(logs::get),
+        )
         .route("/skep/logs", get(merged_logs::get))
         .route("/logs/", get(node_logs::list))
         .route("/logs/{*path}", get(node_logs::get))
         .route("/exec/{namespace}/{pod}/{container}", any(stream::exec))
-        .route("/exec/{namespace}/{pod}/{uid}/{container}", any(stream::exec))
+        .route(
+            "/exec/{namespace}/{pod}/{uid}/{container}",
+            any(stream::exec),
+        )
         .route("/attach/{namespace}/{pod}/{container}", any(stream::attach))
-        .route("/attach/{namespace}/{pod}/{uid}/{container}", any(stream::attach))
+        .route(
+            "/attach/{namespace}/{pod}/{uid}/{container}",
+            any(stream::attach),
+        )
         .route("/portForward/{namespace}/{pod}", any(stream::port_forward))
-        .route("/portForward/{namespace}/{pod}/{uid}", any(stream::port_forward))
+        .route(
+            "/portForward/{namespace}/{pod}/{uid}",
+            any(stream::port_forward),
+        )
         .route("/run/{namespace}/{pod}/{container}", post(stream::run))
-        .route("/run/{namespace}/{pod}/{uid}/{container}", post(stream::run))
-        .route("/volumes/{driver}/{name}", put(volumes::create).delete(volumes::delete))
+        .route(
+            "/run/{namespace}/{pod}/{uid}/{container}",
+            post(stream::run),
+        )
+        .route(
+            "/volumes/{driver}/{name}",
+            put(volumes::create).delete(volumes::delete),
+        )
         .route("/volumes/{driver}/{name}/size", put(volumes::expand))
         .with_state(server.clone())
         .merge(server.context.options.routes.clone())

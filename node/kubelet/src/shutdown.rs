@@ -31,13 +31,25 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
     let Shutdown { begin, stages } = &context.options.shutdown;
     let shutdown = async {
         begin.cancelled().await;
-        context.recorder.node(&context.options.node_name, "Shutdown", "Shutdown manager detected shutdown event");
+        context.recorder.node(
+            &context.options.node_name,
+            "Shutdown",
+            "Shutdown manager detected shutdown event",
+        );
         // A kubelet that has only just started does not know its pods yet.
         let _either = tokio::time::timeout(REPORT, pods.listed.cancelled()).await;
-        let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+        let priority = |pod: &Pod| {
+            pod.spec
+                .as_ref()
+                .and_then(|spec| spec.priority)
+                .unwrap_or(0)
+        };
         for (index, grace) in stages.values().enumerate() {
             let next = stages.keys().nth(index + 1);
-            end(&pods, *grace, |pod| next.is_none_or(|next| priority(pod) < *next)).await;
+            end(&pods, *grace, |pod| {
+                next.is_none_or(|next| priority(pod) < *next)
+            })
+            .await;
         }
     };
     stop.run_until_cancelled(shutdown).await;
@@ -46,18 +58,35 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
 
 /// Returns when the API shows the selected pods as terminated, or their grace period expires.
 async fn end(pods: &PodWorkers, grace: Duration, is_selected: impl Fn(&Pod) -> bool) {
-    let left =
-        || -> Vec<Arc<Pod>> { pods.api_pods().into_iter().filter(|pod| is_selected(pod) && !terminal(pod)).collect() };
+    let left = || -> Vec<Arc<Pod>> {
+        pods.api_pods()
+            .into_iter()
+            .filter(|pod| is_selected(pod) && !terminal(pod))
+            .collect()
+    };
     for pod in left() {
         let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
-        pods.evict(&pod, Eviction { reason: "Terminated", message, grace_s: grace.as_secs().cast_signed() });
+        pods.evict(
+            &pod,
+            Eviction {
+                reason: "Terminated",
+                message,
+                grace_s: grace.as_secs().cast_signed(),
+            },
+        );
     }
     let ended = async {
         while !left().is_empty() {
             tokio::time::sleep(POLL).await;
         }
     };
-    if tokio::time::timeout(grace.saturating_add(REPORT), ended).await.is_err() {
-        tracing::warn!(pods = left().len(), "pods did not terminate within the shutdown grace period");
+    if tokio::time::timeout(grace.saturating_add(REPORT), ended)
+        .await
+        .is_err()
+    {
+        tracing::warn!(
+            pods = left().len(),
+            "pods did not terminate within the shutdown grace period"
+        );
     }
 }

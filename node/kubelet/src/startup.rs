@@ -28,7 +28,8 @@ use crate::image::{Providers, Pulls};
 use crate::kubelet_dir::Sockets;
 use crate::locks::Locks;
 use crate::node::{
-    self, MachineInfo, PodCidrTaken, StatusReporter, allocatable, keep_lease, unreserved, watch_presence,
+    self, MachineInfo, PodCidrTaken, StatusReporter, allocatable, keep_lease, unreserved,
+    watch_presence,
 };
 use crate::options::{CredentialProviders, Options};
 use crate::pod::{Backoffs, Mirrors, PodWorkers, RUNTIME_NAME, ensure_cgroup};
@@ -44,7 +45,11 @@ use crate::{log, plugins, rotation, server, shutdown, volume};
 /// # Errors
 /// The options cannot be used: a directory cannot be created, a port is taken, there is no cgroup2.
 /// Later failures are retried, and the status of the node and its pods reports them.
-pub async fn run(options: Options, client: kube::Client, stop: CancellationToken) -> anyhow::Result<()> {
+pub async fn run(
+    options: Options,
+    client: kube::Client,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
     let watches = Watches::open(&client, &options.node_name);
     run_with(options, client, watches, stop).await
 }
@@ -59,26 +64,47 @@ pub async fn run_with(
     watches: Watches,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    ensure!(options.root_dir.is_absolute(), "root_dir {} is not absolute", options.root_dir.display());
-    let own = ["pods", "plugins", "plugins_registry", "device-plugins", "pod-resources"];
+    ensure!(
+        options.root_dir.is_absolute(),
+        "root_dir {} is not absolute",
+        options.root_dir.display()
+    );
+    let own = [
+        "pods",
+        "plugins",
+        "plugins_registry",
+        "device-plugins",
+        "pod-resources",
+    ];
     let own = own.map(|dir| options.root_dir.join(dir));
-    for dir in own.into_iter().chain([options.pod_logs_dir(), options.log_links_dir()]) {
+    for dir in own
+        .into_iter()
+        .chain([options.pod_logs_dir(), options.log_links_dir()])
+    {
         // Pod Secrets and logs are stored below, with file modes meant for users inside containers.
-        let created =
-            std::fs::create_dir_all(&dir).and_then(|()| std::fs::set_permissions(&dir, Permissions::from_mode(0o750)));
+        let created = std::fs::create_dir_all(&dir)
+            .and_then(|()| std::fs::set_permissions(&dir, Permissions::from_mode(0o750)));
         created.with_context(|| format!("cannot create {}", dir.display()))?;
     }
     // CSI drivers in pods mount volumes there.
     for dir in ["pods", "plugins"].map(|dir| options.root_dir.join(dir)) {
         if let Err(error) = skep_cri::make_shared(&dir) {
-            tracing::warn!(%error, dir = %dir.display(), "failed to make the mount shared; bidirectional mount propagation is unavailable");
+            tracing::warn!(
+                %error,
+                dir = %dir.display(),
+                "failed to make the mount shared; bidirectional mount propagation is unavailable"
+            );
         }
     }
     let listener = match &options.tls {
         None => None,
         Some(_) => {
             let address = (options.node_ip, options.kubelet_port);
-            Some(TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address:?}"))?)
+            Some(
+                TcpListener::bind(address)
+                    .await
+                    .with_context(|| format!("cannot listen on {address:?}"))?,
+            )
         }
     };
     let port = match &listener {
@@ -90,12 +116,20 @@ pub async fn run_with(
     let _guard = stop.clone().drop_guard();
     let recorder = Recorder::spawn(client.clone(), &options.node_name, stop.clone());
     let uid = watch::Sender::new(String::new());
-    let cache =
-        Cache::open(&options.root_dir, client.clone(), stop.clone()).context("open the cache of API objects")?;
+    let cache = Cache::open(&options.root_dir, client.clone(), stop.clone())
+        .context("open the cache of API objects")?;
     let context = context(options, client, recorder, cache, &machine, uid.subscribe())?;
     let _end_device_lists = context.devices.plugins.stop.clone().drop_guard();
-    let mut tasks = Tasks { set: JoinSet::new(), context: context.clone(), stop: stop.clone() };
-    let Watches { pods: pod_feed, services, node: node_feed } = watches;
+    let mut tasks = Tasks {
+        set: JoinSet::new(),
+        context: context.clone(),
+        stop: stop.clone(),
+    };
+    let Watches {
+        pods: pod_feed,
+        services,
+        node: node_feed,
+    } = watches;
     tasks.spawn("service-links", move |context, stop| {
         let events = services();
         stop.run_until_cancelled_owned(async move { context.services.follow(events).await })
@@ -111,25 +145,38 @@ pub async fn run_with(
     };
     uid.send_replace(node.metadata.uid.clone().unwrap_or_default());
     tracing::info!(node = context.options.node_name, port, "node registered");
-    let (gone, (sees, seen)) = (Arc::new(Notify::new()), watch::channel(None));
+    let gone = Arc::new(Notify::new());
+    let (sees, seen) = watch::channel(None);
     let missing = Arc::clone(&gone);
-    tasks
-        .spawn("node-presence", move |_, stop| watch_presence(node_feed.events(), missing.clone(), sees.clone(), stop));
+    tasks.spawn("node-presence", move |_, stop| {
+        watch_presence(node_feed.events(), missing.clone(), sees.clone(), stop)
+    });
     tasks.spawn_for_node(&pods);
     if let (Some(listener), Some(tls)) = (listener, context.options.tls.clone()) {
         let listener = listener.into_std().context("listening socket")?;
         tasks.spawn("kubelet-server", move |context, stop| {
-            let (listener, tls, pods) =
-                (listener.try_clone().and_then(TcpListener::from_std), tls.clone(), pods.clone());
+            let listener = listener.try_clone().and_then(TcpListener::from_std);
+            let tls = tls.clone();
+            let pods = pods.clone();
             async move {
                 match listener {
                     Ok(listener) => server::run(listener, tls, context, pods, stop).await,
-                    Err(error) => tracing::error!(%error, "failed to duplicate the listening socket"),
+                    Err(error) => {
+                        tracing::error!(%error, "failed to duplicate the listening socket")
+                    }
                 }
             }
         });
     }
-    let reporter = tokio::sync::Mutex::new(StatusReporter { context, machine, node, port, gone, seen, uid });
+    let reporter = tokio::sync::Mutex::new(StatusReporter {
+        context,
+        machine,
+        node,
+        port,
+        gone,
+        seen,
+        uid,
+    });
     let failure = OnceLock::new();
     supervise("node-status", &stop, || async {
         if let Err(error) = reporter.lock().await.run(stop.clone()).await {
@@ -139,7 +186,9 @@ pub async fn run_with(
     })
     .await;
     tasks.set.join_all().await;
-    failure.into_inner().map_or(Ok(()), |error| Err(error.into()))
+    failure
+        .into_inner()
+        .map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// The kubelet's loops. Each is restarted if it panics or ends before `stop`.
@@ -155,15 +204,19 @@ impl Tasks {
         name: &'static str,
         start: impl Fn(SharedContext, CancellationToken) -> F + Send + Sync + 'static,
     ) {
-        let (context, stop) = (self.context.clone(), self.stop.clone());
-        self.set.spawn(async move { supervise(name, &stop, || start(context.clone(), stop.clone())).await });
+        let context = self.context.clone();
+        let stop = self.stop.clone();
+        self.set.spawn(async move {
+            supervise(name, &stop, || start(context.clone(), stop.clone())).await
+        });
     }
 
     /// The loops that pods need without the API, which run before the node is registered.
     fn spawn_for_pods(&mut self, pods: &PodWorkers, feed: Feed<Pod>) {
         self.spawn("shared-cpus", |context, stop| async move {
             // This loop only runs with the static CPU policy.
-            stop.run_until_cancelled(devices::cpus::reconcile(context)).await;
+            stop.run_until_cancelled(devices::cpus::reconcile(context))
+                .await;
             stop.cancelled().await;
         });
         let workers = pods.clone();
@@ -173,25 +226,42 @@ impl Tasks {
             let ready = async move {
                 context.services.synced().await;
                 // The sender lives as long as the kubelet.
-                let _ended = context.node_uid.clone().wait_for(|uid| !uid.is_empty()).await.is_err();
+                let _ended = context
+                    .node_uid
+                    .clone()
+                    .wait_for(|uid| !uid.is_empty())
+                    .await
+                    .is_err();
             };
             workers.clone().run(feed.events(), ready, stop)
         });
         self.spawn("device-plugins", devices::plugin::serve);
         let listed = pods.clone();
-        self.spawn("pod-resources", move |context, stop| devices::pod_resources::serve(context, listed.clone(), stop));
+        self.spawn("pod-resources", move |context, stop| {
+            devices::pod_resources::serve(context, listed.clone(), stop)
+        });
         self.spawn("cache", |context, stop| {
-            stop.run_until_cancelled_owned(async move { context.cache.save(&context.services).await })
+            stop.run_until_cancelled_owned(
+                async move { context.cache.save(&context.services).await },
+            )
         });
         self.spawn("plugin-registration", plugins::run);
         let [rotated, evicted, pods] = [(); 3].map(|()| pods.clone());
-        self.spawn("log-rotation", move |context, stop| log::rotate(context, rotated.clone(), stop));
-        self.spawn("eviction", move |context, stop| eviction::run(context, evicted.clone(), stop));
-        self.spawn("shutdown", move |context, stop| shutdown::run(context, pods.clone(), stop));
+        self.spawn("log-rotation", move |context, stop| {
+            log::rotate(context, rotated.clone(), stop)
+        });
+        self.spawn("eviction", move |context, stop| {
+            eviction::run(context, evicted.clone(), stop)
+        });
+        self.spawn("shutdown", move |context, stop| {
+            shutdown::run(context, pods.clone(), stop)
+        });
     }
 
     fn spawn_for_node(&mut self, pods: &PodWorkers) {
-        self.spawn("node-lease", |context, stop| keep_lease(context.clone(), context.node_uid.clone(), stop));
+        self.spawn("node-lease", |context, stop| {
+            keep_lease(context.clone(), context.node_uid.clone(), stop)
+        });
         self.spawn("volume-release", volume::release_volumes);
         let with_tokens = pods.clone();
         self.spawn("ca-rotation", move |context, stop| {
@@ -239,12 +309,18 @@ fn context(
         creating: Locks::default(),
         mounting: Locks::default(),
         measurements: Measurements::default(),
-        allocations: Allocations::new(&allocatable(&options, machine), options.resources.has_static_cpus),
+        allocations: Allocations::new(
+            &allocatable(&options, machine),
+            options.resources.has_static_cpus,
+        ),
         host_ports: HostPorts::default(),
         pressures: Pressures::default(),
         node_uid,
         mirrors: Mirrors::default(),
-        node: env::NodeInfo { ips: options.node_ips(), allocatable: allocatable(&options, machine) },
+        node: env::NodeInfo {
+            ips: options.node_ips(),
+            allocatable: allocatable(&options, machine),
+        },
         probe_counts: ProbeCounts::default(),
         pulls: Pulls::open(&options).context("read image pull records")?,
         providers: match &options.credential_providers {
@@ -256,27 +332,55 @@ fn context(
     }))
 }
 
-fn memory_policy(options: &Options, cgroups: &Cgroups, machine: &MachineInfo) -> anyhow::Result<MemoryPolicy> {
-    let (wanted, pods) = (options.resources, options.pods_cgroup());
+fn memory_policy(
+    options: &Options,
+    cgroups: &Cgroups,
+    machine: &MachineInfo,
+) -> anyhow::Result<MemoryPolicy> {
+    let wanted = options.resources;
+    let pods = options.pods_cgroup();
     cgroups.ensure(&pods)?;
     let has = |file: &str| cgroups.unified().dir(&pods).join(file).exists();
-    ensure!(!wanted.has_swap || has("memory.swap.max"), "swap for pods needs the memory controller in cgroup2");
-    ensure!(!wanted.has_memory_qos || has("memory.high"), "memory QoS needs the memory controller in cgroup2");
+    ensure!(
+        !wanted.has_swap || has("memory.swap.max"),
+        "swap for pods needs the memory controller in cgroup2"
+    );
+    ensure!(
+        !wanted.has_memory_qos || has("memory.high"),
+        "memory QoS needs the memory controller in cgroup2"
+    );
     Ok(MemoryPolicy {
-        swap_bytes: has("memory.swap.max").then_some(if wanted.has_swap { machine.swap_bytes } else { 0 }),
+        swap_bytes: has("memory.swap.max").then_some(if wanted.has_swap {
+            machine.swap_bytes
+        } else {
+            0
+        }),
         has_oom_group: has("memory.oom.group"),
         page_bytes: nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE)?.unwrap_or_default(),
-        throttled_below: wanted.has_memory_qos.then(|| unreserved(options, machine).memory),
+        throttled_below: wanted
+            .has_memory_qos
+            .then(|| unreserved(options, machine).memory),
     })
 }
 
 /// Limits the pods' cgroup to the unreserved resources.
 fn enforce_reservations(context: &Context, machine: &MachineInfo) -> anyhow::Result<()> {
     let limits = all_pods_resources(unreserved(&context.options, machine));
-    ensure!(limits.memory_limit_in_bytes > 0, "all of the machine's memory is reserved: none is left for pods");
+    ensure!(
+        limits.memory_limit_in_bytes > 0,
+        "all of the machine's memory is reserved: none is left for pods"
+    );
     // If the pods already use more, eviction brings their usage down.
-    if let Err(error) = ensure_cgroup(&context.cgroups, &context.options.pods_cgroup(), &limits, None) {
-        tracing::warn!(error, "failed to set limits on the pods' cgroup; reservations are not enforced");
+    if let Err(error) = ensure_cgroup(
+        &context.cgroups,
+        &context.options.pods_cgroup(),
+        &limits,
+        None,
+    ) {
+        tracing::warn!(
+            error,
+            "failed to set limits on the pods' cgroup; reservations are not enforced"
+        );
     }
     Ok(())
 }
@@ -290,8 +394,12 @@ async fn configure_runtime(context: &Context) {
     if context.options.pod_cidrs.is_empty() {
         return;
     }
-    let network_config = Some(v1::NetworkConfig { pod_cidr: context.options.pod_cidrs.join(",") });
-    let request = v1::UpdateRuntimeConfigRequest { runtime_config: Some(v1::RuntimeConfig { network_config }) };
+    let network_config = Some(v1::NetworkConfig {
+        pod_cidr: context.options.pod_cidrs.join(","),
+    });
+    let request = v1::UpdateRuntimeConfigRequest {
+        runtime_config: Some(v1::RuntimeConfig { network_config }),
+    };
     if let Err(error) = context.cri.update_runtime_config(request).await {
         tracing::warn!(%error, "failed to send the pod CIDR to the runtime");
     }

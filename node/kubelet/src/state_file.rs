@@ -8,10 +8,16 @@ use serde::de::DeserializeOwned;
 
 /// The default if there is no file.
 pub(crate) fn read<T: DeserializeOwned + Default>(file: &Path) -> io::Result<T> {
-    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
+    let named =
+        |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
     match fs::read(file) {
         Ok(text) => skep_codec::from_slice(&text).map_err(|error| named(error.into())),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
             Ok(T::default())
         }
         Err(error) => Err(named(error)),

@@ -18,8 +18,8 @@ use skep_telemetry::{Sample, labels, write_metric};
 
 pub(crate) use self::cadvisor::cadvisor_metrics;
 pub(crate) use self::kubelet::{
-    count_eviction, count_termination, kubelet_metrics, observe_pod_start, observe_pod_sync, observe_relist,
-    time_cgroup,
+    count_eviction, count_termination, kubelet_metrics, observe_pod_start, observe_pod_sync,
+    observe_relist, time_cgroup,
 };
 pub(crate) use self::usages::{PodUsage, usages};
 
@@ -40,32 +40,81 @@ impl Measured {
     /// The containers that run, by name.
     fn containers(&self) -> BTreeMap<&str, &v1::ContainerStats> {
         let all = self.stats.containers.iter();
-        all.filter_map(|stats| Some((stats.attributes.as_ref()?.metadata.as_ref()?.name.as_str(), stats))).collect()
+        all.filter_map(|stats| {
+            Some((
+                stats.attributes.as_ref()?.metadata.as_ref()?.name.as_str(),
+                stats,
+            ))
+        })
+        .collect()
     }
 
     /// The pod's ephemeral storage usage: writable layers, logs and volumes.
-    fn ephemeral_storage(&self, disk: Usage, volumes: &[VolumeUsage], logs: Option<Usage>, mounted: u64) -> Usage {
-        let layers = self.stats.containers.iter().filter_map(|stats| stats.writable_layer.as_ref());
+    fn ephemeral_storage(
+        &self,
+        disk: Usage,
+        volumes: &[VolumeUsage],
+        logs: Option<Usage>,
+        mounted: u64,
+    ) -> Usage {
+        let layers = self
+            .stats
+            .containers
+            .iter()
+            .filter_map(|stats| stats.writable_layer.as_ref());
         let layers = layers.map(|layer| (number(layer.used_bytes), number(layer.inodes_used)));
-        let volumes = volumes.iter().filter(|volume| volume.is_ephemeral).map(|volume| volume.usage);
-        let files = volumes.chain(logs).map(|usage| (usage.bytes.used, usage.inodes.and_then(|inodes| inodes.used)));
-        let (bytes, inodes) = layers.chain(files).fold((mounted, 0), |(all_bytes, all_inodes), (bytes, inodes)| {
-            (all_bytes + bytes.unwrap_or(0), all_inodes + inodes.unwrap_or(0))
+        let volumes = volumes
+            .iter()
+            .filter(|volume| volume.is_ephemeral)
+            .map(|volume| volume.usage);
+        let files = volumes.chain(logs).map(|usage| {
+            (
+                usage.bytes.used,
+                usage.inodes.and_then(|inodes| inodes.used),
+            )
         });
+        let (bytes, inodes) =
+            layers
+                .chain(files)
+                .fold((mounted, 0), |(all_bytes, all_inodes), (bytes, inodes)| {
+                    (
+                        all_bytes + bytes.unwrap_or(0),
+                        all_inodes + inodes.unwrap_or(0),
+                    )
+                });
         Usage {
-            bytes: Amounts { used: Some(bytes), ..disk.bytes },
-            inodes: disk.inodes.map(|amounts| Amounts { used: Some(inodes), ..amounts }),
+            bytes: Amounts {
+                used: Some(bytes),
+                ..disk.bytes
+            },
+            inodes: disk.inodes.map(|amounts| Amounts {
+                used: Some(inodes),
+                ..amounts
+            }),
         }
     }
 
     fn status(&self, container: &str) -> Option<&ContainerStatus> {
         let status = self.pod.status.as_ref()?;
-        let mut all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+        let mut all = status
+            .container_statuses
+            .iter()
+            .chain(&status.init_container_statuses)
+            .flatten();
         all.find(|status| status.name == container)
     }
 
     fn started(&self, container: &str) -> Option<Timestamp> {
-        Some(self.status(container)?.state.as_ref()?.running.as_ref()?.started_at.as_ref()?.0)
+        Some(
+            self.status(container)?
+                .state
+                .as_ref()?
+                .running
+                .as_ref()?
+                .started_at
+                .as_ref()?
+                .0,
+        )
     }
 
     fn image(&self, container: &str) -> &str {
@@ -73,13 +122,27 @@ impl Measured {
     }
 }
 
-async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Measured>, skep_cri::Error> {
-    let state = Some(v1::PodSandboxStateValue { state: v1::PodSandboxState::SandboxReady as i32 });
-    let filter = Some(v1::PodSandboxFilter { state, ..v1::PodSandboxFilter::default() });
-    let sandboxes = context.cri.list_pod_sandbox(v1::ListPodSandboxRequest { filter }).await?.items;
+async fn measure(
+    context: &SharedContext,
+    pods: Vec<Arc<Pod>>,
+) -> Result<Vec<Measured>, skep_cri::Error> {
+    let state = Some(v1::PodSandboxStateValue {
+        state: v1::PodSandboxState::SandboxReady as i32,
+    });
+    let filter = Some(v1::PodSandboxFilter {
+        state,
+        ..v1::PodSandboxFilter::default()
+    });
+    let sandboxes = context
+        .cri
+        .list_pod_sandbox(v1::ListPodSandboxRequest { filter })
+        .await?
+        .items;
     // In a batch request, containerd 1.6.20 returns no stats if one of them has exited.
     let asked = sandboxes.into_iter().map(async |sandbox| {
-        let request = v1::PodSandboxStatsRequest { pod_sandbox_id: sandbox.id.clone() };
+        let request = v1::PodSandboxStatsRequest {
+            pod_sandbox_id: sandbox.id.clone(),
+        };
         let stats = context.cri.pod_sandbox_stats(request).await.ok()?.stats?;
         Some((stats.attributes?.metadata?.uid, (sandbox.id, stats.linux?)))
     });
@@ -87,7 +150,12 @@ async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Mea
     let measured = pods.into_iter().filter_map(|pod| {
         let key = PodKey::of(&pod);
         let (sandbox_id, stats) = stats.remove(&key.uid)?;
-        Some(Measured { pod, key, sandbox_id, stats })
+        Some(Measured {
+            pod,
+            key,
+            sandbox_id,
+            stats,
+        })
     });
     Ok(measured.collect())
 }
@@ -96,41 +164,67 @@ async fn measure(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Vec<Mea
 ///
 /// # Errors
 /// The runtime does not respond.
-pub(crate) async fn summary(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<Value, skep_cri::Error> {
+pub(crate) async fn summary(
+    context: &SharedContext,
+    pods: Vec<Arc<Pod>>,
+) -> Result<Value, skep_cri::Error> {
     let now = Time(Timestamp::now());
     let measured = measure(context, pods).await?;
     let files = measured.iter().map(|it| {
         let mounted = volume::bytes_of_mounted_files(context, &it.key.uid);
-        join3(volume::usage(context, &it.pod), volume::usage_of_logs(context, &it.key), mounted)
+        join3(
+            volume::usage(context, &it.pod),
+            volume::usage_of_logs(context, &it.key),
+            mounted,
+        )
     });
     let files = join_all(files).await;
-    let (machine, disk) = (machine_usage(), volume::of_file_system(&context.options.root_dir).await);
-    let pods = measured.iter().zip(files).map(|(entry, (volumes, logs, mounted))| {
-        let containers = entry.containers().into_iter().map(|(name, stats)| {
+    let machine = machine_usage();
+    let disk = volume::of_file_system(&context.options.root_dir).await;
+    let pods = measured
+        .iter()
+        .zip(files)
+        .map(|(entry, (volumes, logs, mounted))| {
+            let containers = entry.containers().into_iter().map(|(name, stats)| {
+                json!({
+                    "name": name,
+                    "startTime": entry.started(name).map(Time),
+                    "cpu": cpu(stats.cpu.as_ref()),
+                    "memory": memory(stats.memory.as_ref()),
+                    "rootfs": stats.writable_layer.as_ref().map(|layer| json!({
+                        "time": time(layer.timestamp),
+                        "usedBytes": number(layer.used_bytes),
+                        "inodesUsed": number(layer.inodes_used),
+                    })),
+                })
+            });
             json!({
-                "name": name,
-                "startTime": entry.started(name).map(Time),
-                "cpu": cpu(stats.cpu.as_ref()),
-                "memory": memory(stats.memory.as_ref()),
-                "rootfs": stats.writable_layer.as_ref().map(|layer| json!({
-                    "time": time(layer.timestamp),
-                    "usedBytes": number(layer.used_bytes),
-                    "inodesUsed": number(layer.inodes_used),
-                })),
+                "podRef": {
+                    "name": entry.key.name,
+                    "namespace": entry.key.namespace,
+                    "uid": entry.key.uid,
+                },
+                "startTime": entry.pod.status.as_ref().and_then(
+                    |status| status.start_time.clone()
+                ),
+                "containers": containers.collect::<Vec<_>>(),
+                "cpu": cpu(entry.stats.cpu.as_ref()),
+                "memory": memory(entry.stats.memory.as_ref()),
+                "network": network(entry.stats.network.as_ref(), &now),
+                "process_stats": entry.stats.process.as_ref().map(
+                    |it| json!({"process_count": number(it.process_count)})
+                ),
+                "volume": volumes.iter().map(
+                    |volume| volume_stats(volume, &entry.key.namespace)
+                ).collect::<Vec<_>>(),
+                "ephemeral-storage": disk.map(
+                    |disk| file_system(
+                        &entry.ephemeral_storage(disk, &volumes, logs, mounted),
+                        &now
+                    )
+                ),
             })
         });
-        json!({
-            "podRef": {"name": entry.key.name, "namespace": entry.key.namespace, "uid": entry.key.uid},
-            "startTime": entry.pod.status.as_ref().and_then(|status| status.start_time.clone()),
-            "containers": containers.collect::<Vec<_>>(),
-            "cpu": cpu(entry.stats.cpu.as_ref()),
-            "memory": memory(entry.stats.memory.as_ref()),
-            "network": network(entry.stats.network.as_ref(), &now),
-            "process_stats": entry.stats.process.as_ref().map(|it| json!({"process_count": number(it.process_count)})),
-            "volume": volumes.iter().map(|volume| volume_stats(volume, &entry.key.namespace)).collect::<Vec<_>>(),
-            "ephemeral-storage": disk.map(|disk| file_system(&entry.ephemeral_storage(disk, &volumes, logs, mounted), &now)),
-        })
-    });
     let mut summary = json!({
         "node": {
             "nodeName": context.options.node_name,
@@ -161,12 +255,18 @@ struct Row<'a> {
 
 impl Row<'_> {
     fn sample(&self, value: f64, at_ns: i64) -> Sample {
-        Sample { at_ms: Some(at_ns / 1_000_000), ..Sample::new(self.labels.as_str(), value) }
+        Sample {
+            at_ms: Some(at_ns / 1_000_000),
+            ..Sample::new(self.labels.as_str(), value)
+        }
     }
 
     fn cpu_s(&self) -> Option<Sample> {
         let cpu = self.cpu?;
-        Some(self.sample(number(cpu.usage_core_nano_seconds)? as f64 / 1e9, cpu.timestamp))
+        Some(self.sample(
+            number(cpu.usage_core_nano_seconds)? as f64 / 1e9,
+            cpu.timestamp,
+        ))
     }
 
     fn memory_bytes(&self) -> Option<Sample> {
@@ -175,7 +275,10 @@ impl Row<'_> {
     }
 
     fn started_s(&self) -> Option<Sample> {
-        Some(Sample::new(self.labels.as_str(), self.started?.as_second() as f64))
+        Some(Sample::new(
+            self.labels.as_str(),
+            self.started?.as_second() as f64,
+        ))
     }
 }
 
@@ -183,38 +286,106 @@ impl Row<'_> {
 ///
 /// # Errors
 /// The runtime does not respond.
-pub(crate) async fn resource_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> Result<String, skep_cri::Error> {
+pub(crate) async fn resource_metrics(
+    context: &SharedContext,
+    pods: Vec<Arc<Pod>>,
+) -> Result<String, skep_cri::Error> {
     let measured = measure(context, pods).await?;
-    let (mut containers, mut pods) = (Vec::new(), Vec::new());
+    let mut containers = Vec::new();
+    let mut pods = Vec::new();
     for entry in &measured {
-        let pod = [("namespace", entry.key.namespace.as_str()), ("pod", entry.key.name.as_str())];
+        let pod = [
+            ("namespace", entry.key.namespace.as_str()),
+            ("pod", entry.key.name.as_str()),
+        ];
         containers.extend(entry.containers().into_iter().map(|(name, stats)| Row {
             labels: labels([("container", name)].into_iter().chain(pod)),
             cpu: stats.cpu.as_ref(),
             memory: stats.memory.as_ref(),
             started: entry.started(name),
         }));
-        let (cpu, memory) = (entry.stats.cpu.as_ref(), entry.stats.memory.as_ref());
-        pods.push(Row { labels: labels(pod), cpu, memory, started: None });
+        let cpu = entry.stats.cpu.as_ref();
+        let memory = entry.stats.memory.as_ref();
+        pods.push(Row {
+            labels: labels(pod),
+            cpu,
+            memory,
+            started: None,
+        });
     }
-    let (machine, now) = (machine_usage(), Timestamp::now().as_millisecond());
-    let node = |value: f64| [Sample { at_ms: Some(now), ..Sample::new("", value) }];
+    let machine = machine_usage();
+    let now = Timestamp::now().as_millisecond();
+    let node = |value: f64| {
+        [Sample {
+            at_ms: Some(now),
+            ..Sample::new("", value)
+        }]
+    };
     let mut text = String::new();
-    let (cpu, memory) = ("Cumulative CPU time in seconds", "Working set in bytes");
+    let cpu = "Cumulative CPU time in seconds";
+    let memory = "Working set in bytes";
     let samples = containers.iter().filter_map(Row::cpu_s);
-    write_metric(&mut text, "container_cpu_usage_seconds_total", "counter", cpu, samples);
+    write_metric(
+        &mut text,
+        "container_cpu_usage_seconds_total",
+        "counter",
+        cpu,
+        samples,
+    );
     let samples = containers.iter().filter_map(Row::memory_bytes);
-    write_metric(&mut text, "container_memory_working_set_bytes", "gauge", memory, samples);
+    write_metric(
+        &mut text,
+        "container_memory_working_set_bytes",
+        "gauge",
+        memory,
+        samples,
+    );
     let samples = containers.iter().filter_map(Row::started_s);
-    write_metric(&mut text, "container_start_time_seconds", "gauge", "Start time in Unix seconds", samples);
+    write_metric(
+        &mut text,
+        "container_start_time_seconds",
+        "gauge",
+        "Start time in Unix seconds",
+        samples,
+    );
     let samples = node(machine.cpu_ns as f64 / 1e9);
-    write_metric(&mut text, "node_cpu_usage_seconds_total", "counter", cpu, samples);
+    write_metric(
+        &mut text,
+        "node_cpu_usage_seconds_total",
+        "counter",
+        cpu,
+        samples,
+    );
     let samples = node(machine.working_set_bytes as f64);
-    write_metric(&mut text, "node_memory_working_set_bytes", "gauge", memory, samples);
-    write_metric(&mut text, "pod_cpu_usage_seconds_total", "counter", cpu, pods.iter().filter_map(Row::cpu_s));
+    write_metric(
+        &mut text,
+        "node_memory_working_set_bytes",
+        "gauge",
+        memory,
+        samples,
+    );
+    write_metric(
+        &mut text,
+        "pod_cpu_usage_seconds_total",
+        "counter",
+        cpu,
+        pods.iter().filter_map(Row::cpu_s),
+    );
     let samples = pods.iter().filter_map(Row::memory_bytes);
-    write_metric(&mut text, "pod_memory_working_set_bytes", "gauge", memory, samples);
-    write_metric(&mut text, "resource_scrape_error", "gauge", "1 if collecting stats failed, else 0", node(0.0));
+    write_metric(
+        &mut text,
+        "pod_memory_working_set_bytes",
+        "gauge",
+        memory,
+        samples,
+    );
+    write_metric(
+        &mut text,
+        "resource_scrape_error",
+        "gauge",
+        "1 if collecting stats failed, else 0",
+        node(0.0),
+    );
     Ok(text)
 }
 
@@ -225,21 +396,52 @@ async fn volume_metrics(context: &SharedContext, pods: Vec<Arc<Pod>>) -> String 
     let mut claims = BTreeMap::new();
     for (pod, volumes) in pods.iter().zip(volumes) {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        for (claim, usage) in volumes.into_iter().filter_map(|volume| Some((volume.claim?, volume.usage))) {
-            claims.insert(labels([("namespace", namespace), ("persistentvolumeclaim", claim.as_str())]), usage);
+        for (claim, usage) in volumes
+            .into_iter()
+            .filter_map(|volume| Some((volume.claim?, volume.usage)))
+        {
+            claims.insert(
+                labels([
+                    ("namespace", namespace),
+                    ("persistentvolumeclaim", claim.as_str()),
+                ]),
+                usage,
+            );
         }
     }
     let mut text = String::new();
     let mut metric = |name: &str, help: &str, of: fn(&Usage) -> Option<u64>| {
-        let samples = claims.iter().filter_map(|(labels, usage)| Some(Sample::new(labels.as_str(), of(usage)? as f64)));
-        write_metric(&mut text, &format!("kubelet_volume_stats_{name}"), "gauge", help, samples);
+        let samples = claims
+            .iter()
+            .filter_map(|(labels, usage)| Some(Sample::new(labels.as_str(), of(usage)? as f64)));
+        write_metric(
+            &mut text,
+            &format!("kubelet_volume_stats_{name}"),
+            "gauge",
+            help,
+            samples,
+        );
     };
-    metric("available_bytes", "Free space of a claim's volume", |usage| usage.bytes.available);
-    metric("capacity_bytes", "Size of a claim's volume", |usage| Some(usage.bytes.total));
-    metric("inodes", "Inodes of a claim's volume", |usage| Some(usage.inodes?.total));
-    metric("inodes_free", "Free inodes of a claim's volume", |usage| usage.inodes?.available);
-    metric("inodes_used", "Used inodes of a claim's volume", |usage| usage.inodes?.used);
-    metric("used_bytes", "Used space of a claim's volume", |usage| usage.bytes.used);
+    metric(
+        "available_bytes",
+        "Free space of a claim's volume",
+        |usage| usage.bytes.available,
+    );
+    metric("capacity_bytes", "Size of a claim's volume", |usage| {
+        Some(usage.bytes.total)
+    });
+    metric("inodes", "Inodes of a claim's volume", |usage| {
+        Some(usage.inodes?.total)
+    });
+    metric("inodes_free", "Free inodes of a claim's volume", |usage| {
+        usage.inodes?.available
+    });
+    metric("inodes_used", "Used inodes of a claim's volume", |usage| {
+        usage.inodes?.used
+    });
+    metric("used_bytes", "Used space of a claim's volume", |usage| {
+        usage.bytes.used
+    });
     text
 }
 
@@ -252,7 +454,9 @@ fn time(at_ns: i64) -> Option<Time> {
 }
 
 fn cpu(usage: Option<&v1::CpuUsage>) -> Value {
-    let Some(usage) = usage else { return Value::Null };
+    let Some(usage) = usage else {
+        return Value::Null;
+    };
     json!({
         "time": time(usage.timestamp),
         "usageNanoCores": number(usage.usage_nano_cores),
@@ -261,7 +465,9 @@ fn cpu(usage: Option<&v1::CpuUsage>) -> Value {
 }
 
 fn memory(usage: Option<&v1::MemoryUsage>) -> Value {
-    let Some(usage) = usage else { return Value::Null };
+    let Some(usage) = usage else {
+        return Value::Null;
+    };
     json!({
         "time": time(usage.timestamp),
         "availableBytes": number(usage.available_bytes),
@@ -275,8 +481,12 @@ fn memory(usage: Option<&v1::MemoryUsage>) -> Value {
 
 /// Some containerd versions omit the timestamp.
 fn network(usage: Option<&v1::NetworkUsage>, now: &Time) -> Value {
-    let Some(usage) = usage else { return Value::Null };
-    let Some(interface) = &usage.default_interface else { return Value::Null };
+    let Some(usage) = usage else {
+        return Value::Null;
+    };
+    let Some(interface) = &usage.default_interface else {
+        return Value::Null;
+    };
     json!({
         "time": if usage.timestamp == 0 { Some(now.clone()) } else { time(usage.timestamp) },
         "name": interface.name,
@@ -303,7 +513,12 @@ fn file_system(usage: &Usage, now: &Time) -> Value {
 fn volume_stats(volume: &VolumeUsage, namespace: &str) -> Value {
     let mut stats = file_system(&volume.usage, &Time(volume.at));
     stats["name"] = json!(volume.name);
-    stats["pvcRef"] = json!(volume.claim.as_ref().map(|name| json!({"name": name, "namespace": namespace})));
+    stats["pvcRef"] = json!(
+        volume
+            .claim
+            .as_ref()
+            .map(|name| json!({"name": name, "namespace": namespace}))
+    );
     stats
 }
 

@@ -21,7 +21,10 @@ pub(crate) struct IdRanges {
 
 impl IdRanges {
     pub(crate) fn open(root_dir: &Path) -> io::Result<Self> {
-        Ok(Self { firsts: PodRecords::open(root_dir, "userns.json")?, choosing: Mutex::default() })
+        Ok(Self {
+            firsts: PodRecords::open(root_dir, "userns.json")?,
+            choosing: Mutex::default(),
+        })
     }
 
     /// Gives a pod its range, unless it has one.
@@ -31,7 +34,9 @@ impl IdRanges {
             return Ok(());
         }
         let taken: Vec<u32> = self.firsts.all().values().flatten().copied().collect();
-        let free = (FIRST..2 * FIRST).step_by(LENGTH as usize).find(|first| !taken.contains(first));
+        let free = (FIRST..2 * FIRST)
+            .step_by(LENGTH as usize)
+            .find(|first| !taken.contains(first));
         let first = free.ok_or("all ranges of user ids are in use")?;
         self.firsts.change(uid, |it| it.push(first))
     }
@@ -42,13 +47,28 @@ impl IdRanges {
 
     /// Puts a sandbox or a container into the pod's user namespace, if it has one. Its mounts are
     /// ID-mapped, so files keep their host owners.
-    pub(crate) fn map(&self, uid: &str, namespaces: Option<&mut v1::NamespaceOption>, mounts: &mut [v1::Mount]) {
-        let Some((host_id, namespaces)) = self.firsts.of(uid).pop().zip(namespaces) else { return };
-        let ids = vec![v1::IdMapping { host_id, container_id: 0, length: LENGTH }];
+    pub(crate) fn map(
+        &self,
+        uid: &str,
+        namespaces: Option<&mut v1::NamespaceOption>,
+        mounts: &mut [v1::Mount],
+    ) {
+        let Some((host_id, namespaces)) = self.firsts.of(uid).pop().zip(namespaces) else {
+            return;
+        };
+        let ids = vec![v1::IdMapping {
+            host_id,
+            container_id: 0,
+            length: LENGTH,
+        }];
         for mount in mounts {
             (mount.uid_mappings, mount.gid_mappings) = (ids.clone(), ids.clone());
         }
         let mode = v1::NamespaceMode::Pod.into();
-        namespaces.userns_options = Some(v1::UserNamespace { mode, uids: ids.clone(), gids: ids });
+        namespaces.userns_options = Some(v1::UserNamespace {
+            mode,
+            uids: ids.clone(),
+            gids: ids,
+        });
     }
 }

@@ -44,8 +44,8 @@ pub(crate) use pod_certificate::PodCertificates;
 pub(crate) use source::{fetch, has_stale_token, sources_of};
 pub(crate) use trust_bundle::TrustBundles;
 pub(crate) use usage::{
-    Amounts, Measurements, Usage, VolumeUsage, bytes_of_mounted_files, of_file_system, usage, usage_of_files,
-    usage_of_logs,
+    Amounts, Measurements, Usage, VolumeUsage, bytes_of_mounted_files, of_file_system, usage,
+    usage_of_files, usage_of_logs,
 };
 
 use crate::context::SharedContext;
@@ -67,9 +67,17 @@ pub(crate) enum Error {
     #[error("UnmountVolume.TearDown failed for volume \"{volume}\" : {reason}")]
     TearDown { volume: String, reason: String },
     #[error("{what} {path:?}")]
-    File { what: &'static str, path: PathBuf, source: io::Error },
+    File {
+        what: &'static str,
+        path: PathBuf,
+        source: io::Error,
+    },
     #[error("container {container}: volumeMounts {mount}: {reason}")]
-    Mount { container: String, mount: String, reason: String },
+    Mount {
+        container: String,
+        mount: String,
+        reason: String,
+    },
     #[error("missing value for {}", .0.join(", "))]
     MissingVariables(Vec<String>),
     #[error("a volume task ended early")]
@@ -78,7 +86,10 @@ pub(crate) enum Error {
 
 impl Error {
     fn set_up(volume: &str, reason: impl ToString) -> Self {
-        Self::SetUp { volume: volume.to_owned(), reason: reason.to_string() }
+        Self::SetUp {
+            volume: volume.to_owned(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -100,35 +111,59 @@ pub(crate) enum Trigger {
 
 /// Mounts or updates the volumes that a pod's containers use. Charts often list others, whose
 /// sources need not exist.
-pub(crate) async fn mount_all(context: &SharedContext, pod: &Pod, key: &PodKey, trigger: Trigger) -> Result<(), Error> {
+pub(crate) async fn mount_all(
+    context: &SharedContext,
+    pod: &Pod,
+    key: &PodKey,
+    trigger: Trigger,
+) -> Result<(), Error> {
     make_dir(&context.options.pod_dir(&key.uid), 0o755)?;
     // An ephemeral container may start during an update.
     let _alone = context.mounting.lock(&key.uid).await;
     let used = used_volumes(pod);
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
     let volumes = volumes.filter(|volume| used.contains(volume.name.as_str()));
-    let volumes = volumes.filter(|volume| trigger != Trigger::Restart || sources_of(volume) != Default::default());
+    let volumes = volumes
+        .filter(|volume| trigger != Trigger::Restart || sources_of(volume) != Default::default());
     let space = generated::Space::default();
     let mounts = volumes.map(|volume| mount_volume(context, pod, key, volume, trigger, &space));
     // Wait for all mounts, so that none is still running at the next attempt.
     let errors = join_all(mounts).await.into_iter().filter_map(Result::err);
     // A failed pull comes first, because it decides when to retry.
-    errors.min_by_key(|error| !matches!(error, Error::Image { .. })).map_or(Ok(()), Err)
+    errors
+        .min_by_key(|error| !matches!(error, Error::Image { .. }))
+        .map_or(Ok(()), Err)
 }
 
 /// The `volumeMounts` of each container, including the ephemeral ones.
 fn mount_lists(pod: &Pod) -> impl Iterator<Item = &Vec<VolumeMount>> {
-    let added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let added = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let lists = crate::pod::containers(pod).map(|container| &container.volume_mounts);
-    lists.chain(added.map(|container| &container.volume_mounts)).flatten()
+    lists
+        .chain(added.map(|container| &container.volume_mounts))
+        .flatten()
 }
 
 pub(crate) fn used_volumes(pod: &Pod) -> HashSet<&str> {
-    let added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let added = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let devices = crate::pod::containers(pod).map(|container| &container.volume_devices);
-    let devices = devices.chain(added.map(|container| &container.volume_devices)).flatten().flatten();
+    let devices = devices
+        .chain(added.map(|container| &container.volume_devices))
+        .flatten()
+        .flatten();
     let mounted = mount_lists(pod).flatten().map(|mount| mount.name.as_str());
-    mounted.chain(devices.map(|device| device.name.as_str())).collect()
+    mounted
+        .chain(devices.map(|device| device.name.as_str()))
+        .collect()
 }
 
 async fn mount_volume(
@@ -143,8 +178,12 @@ async fn mount_volume(
     // An ephemeral container's volume is first mounted in an update. A failure leaves a record too.
     let unfinished = pod_dir.join(format!("{}.mounting", volume.name));
     let is_update = trigger != Trigger::Start;
-    let mounted = plugin::find(&pod_dir, &volume.name).filter(|_| is_update && !unfinished.exists());
-    if mounted.as_ref().is_some_and(|(plugin, _)| !plugin.is_updated()) {
+    let mounted =
+        plugin::find(&pod_dir, &volume.name).filter(|_| is_update && !unfinished.exists());
+    if mounted
+        .as_ref()
+        .is_some_and(|(plugin, _)| !plugin.is_updated())
+    {
         return Ok(());
     }
     let source = claim::resolve(context, pod, volume).await?;
@@ -155,11 +194,21 @@ async fn mount_volume(
     let plugin = PLUGINS.iter().find(|plugin| plugin.supports(&source));
     let plugin = plugin.ok_or_else(|| failed("this kind of volume is not supported"))?;
     if source.is_block() && !plugin.supports_block() {
-        return Err(failed("this kind of volume does not support volumeMode Block"));
+        return Err(failed(
+            "this kind of volume does not support volumeMode Block",
+        ));
     }
     let record = records(&pod_dir, *plugin).join(&volume.name);
-    let request =
-        MountRequest { context, pod, key, source: &source, record, is_mounted: mounted.is_some(), trigger, space };
+    let request = MountRequest {
+        context,
+        pod,
+        key,
+        source: &source,
+        record,
+        is_mounted: mounted.is_some(),
+        trigger,
+        space,
+    };
     let is_first = is_update && mounted.is_none();
     if is_first {
         fs::write(&unfinished, "").map_err(file("cannot write", &unfinished))?;
@@ -178,7 +227,12 @@ pub(crate) async fn unmount_all(context: &SharedContext, pod_dir: &Path) -> Resu
     for plugin in PLUGINS {
         let records = records(pod_dir, plugin);
         for record in fs::read_dir(&records).into_iter().flatten().flatten() {
-            metrics::timed(plugin, "volume_unmount", plugin.unmount(context, &record.path())).await?;
+            metrics::timed(
+                plugin,
+                "volume_unmount",
+                plugin.unmount(context, &record.path()),
+            )
+            .await?;
         }
         remove_empty(&records)?;
     }
@@ -188,13 +242,17 @@ pub(crate) async fn unmount_all(context: &SharedContext, pod_dir: &Path) -> Resu
 
 fn remove_empty(dir: &Path) -> Result<(), Error> {
     match fs::remove_dir(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file("cannot remove directory", dir)(error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(file("cannot remove directory", dir)(error))
+        }
         _ => Ok(()),
     }
 }
 
 /// Runs work that blocks on the disk.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, Error> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
     tokio::task::spawn_blocking(work).await?
 }
 
@@ -223,7 +281,8 @@ fn make_dirs_in(dir: &Path, relative: &Path) -> io::Result<()> {
 }
 
 fn set_mode(path: &Path, mode: u32) -> Result<(), Error> {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(file("cannot set the mode of", path))
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+        .map_err(file("cannot set the mode of", path))
 }
 
 #[cfg(test)]
@@ -234,10 +293,20 @@ mod tests {
 
     #[test]
     fn a_volume_is_used_if_any_container_has_it() {
-        let mounts = |name: &str| json!([{"name": "c", "volumeMounts": [{"name": name, "mountPath": "/v"}]}]);
+        let mounts = |name: &str| {
+            json!([{
+                "name": "c",
+                "volumeMounts": [{"name": name, "mountPath": "/v"}],
+            }])
+        };
         let spec = json!({
-            "volumes": [{"name": "unused"}], "initContainers": mounts("init"), "ephemeralContainers": mounts("debug"),
-            "containers": [{"name": "c", "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}]}],
+            "volumes": [{"name": "unused"}],
+            "initContainers": mounts("init"),
+            "ephemeralContainers": mounts("debug"),
+            "containers": [{
+                "name": "c",
+                "volumeDevices": [{"name": "raw", "devicePath": "/dev/raw"}],
+            }],
         });
         let pod = skep_codec::from_value(json!({"spec": spec})).unwrap();
         assert_eq!(used_volumes(&pod), ["init", "debug", "raw"].into());

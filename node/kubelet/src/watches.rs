@@ -28,9 +28,19 @@ impl Watches {
     }
 
     /// Reads Services from the network stream, and the Node from a watch of only that one.
-    pub fn share(client: &Client, node_name: &str, replica: Replica, node: &mut SharedWatch<Node>) -> Self {
-        let (services, node) = (Box::new(move || replica.events()), Feed::named(client, node, node_name));
-        Self { services, node, ..Self::open(client, node_name) }
+    pub fn share(
+        client: &Client,
+        node_name: &str,
+        replica: Replica,
+        node: &mut SharedWatch<Node>,
+    ) -> Self {
+        let services = Box::new(move || replica.events());
+        let node = Feed::named(client, node, node_name);
+        Self {
+            services,
+            node,
+            ..Self::open(client, node_name)
+        }
     }
 }
 

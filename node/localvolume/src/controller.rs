@@ -39,7 +39,9 @@ impl Controller for Driver {
             volume_context: [("sizeEnforced".to_owned(), is_enforced.to_string())].into(),
             accessible_topology: vec![v1::Topology { segments }],
         };
-        Ok(Response::new(v1::CreateVolumeResponse { volume: Some(volume) }))
+        Ok(Response::new(v1::CreateVolumeResponse {
+            volume: Some(volume),
+        }))
     }
 
     async fn controller_expand_volume(
@@ -49,15 +51,20 @@ impl Controller for Driver {
         let request = request.into_inner();
         let volume = self.existing(&request.volume_id)?;
         let capacity_bytes = request.capacity_range.unwrap_or_default().required_bytes;
-        let size_bytes = u64::try_from(capacity_bytes).ok().filter(|size_bytes| *size_bytes > 0);
-        let size_bytes = size_bytes.ok_or_else(|| Status::invalid_argument("the size must be greater than zero"))?;
+        let size_bytes = u64::try_from(capacity_bytes)
+            .ok()
+            .filter(|size_bytes| *size_bytes > 0);
+        let size_bytes = size_bytes
+            .ok_or_else(|| Status::invalid_argument("the size must be greater than zero"))?;
         let one_by_one = Arc::clone(&self.creating);
         let expanded = blocking(move || {
             let _alone = one_by_one.lock();
             expand(&volume, size_bytes)
         });
         expanded.await?;
-        Ok(Response::new(v1::ControllerExpandVolumeResponse { capacity_bytes }))
+        Ok(Response::new(v1::ControllerExpandVolumeResponse {
+            capacity_bytes,
+        }))
     }
 
     async fn delete_volume(
@@ -77,8 +84,13 @@ fn is_block(capability: &v1::VolumeCapability) -> bool {
 /// Checks that the driver supports the requested capability.
 fn check(capability: &v1::VolumeCapability) -> Result<(), Status> {
     let mode = capability.access_mode.unwrap_or_default().mode();
-    if matches!(mode, Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter) {
-        return Err(Status::invalid_argument("a volume can be used on one node only"));
+    if matches!(
+        mode,
+        Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter
+    ) {
+        return Err(Status::invalid_argument(
+            "a volume can be used on one node only",
+        ));
     }
     Ok(())
 }
@@ -91,7 +103,10 @@ fn create(dir: &Path, size_bytes: u64, is_block: bool) -> Result<bool, Status> {
     let parent = dir.parent().unwrap_or(dir);
     check_room(dir, size_bytes)?;
     // The volume appears when it is complete.
-    let staged = parent.join(format!(".new-{}", dir.file_name().unwrap_or_default().display()));
+    let staged = parent.join(format!(
+        ".new-{}",
+        dir.file_name().unwrap_or_default().display()
+    ));
     if is_block {
         let made = device::reserve(&staged, size_bytes).and_then(|()| fs::rename(&staged, dir));
         if made.is_err() {
@@ -125,17 +140,25 @@ fn expand(volume: &Path, size_bytes: u64) -> Result<(), Status> {
 fn check_room(volume: &Path, size_bytes: u64) -> Result<(), Status> {
     let parent = volume.parent().unwrap_or(volume);
     let system = statvfs(parent).map_err(|error| failed(parent, error))?;
-    let free_bytes = system.blocks_available().saturating_mul(system.fragment_size());
+    let free_bytes = system
+        .blocks_available()
+        .saturating_mul(system.fragment_size());
     let disk_bytes = system.blocks().saturating_mul(system.fragment_size());
     // Measuring a directory is slow, so it is done only if it decides.
     let is_open = free_bytes < size_bytes && size_bytes <= disk_bytes;
     let present_bytes = match fs::metadata(volume) {
         Ok(metadata) if metadata.is_file() => metadata.len(),
-        Ok(_) if is_open => skep_cri::tree_usage(volume).map_err(|error| failed(volume, error))?.bytes,
+        Ok(_) if is_open => {
+            skep_cri::tree_usage(volume)
+                .map_err(|error| failed(volume, error))?
+                .bytes
+        }
         _ => 0,
     };
     if free_bytes.saturating_add(present_bytes) < size_bytes {
-        return Err(Status::resource_exhausted(format!("{free_bytes} bytes are free, {size_bytes} are requested")));
+        return Err(Status::resource_exhausted(format!(
+            "{free_bytes} bytes are free, {size_bytes} are requested"
+        )));
     }
     Ok(())
 }
@@ -145,7 +168,10 @@ fn delete(dir: &Path) -> Result<(), Status> {
         return Ok(());
     }
     if dir.is_file() {
-        if device::find(dir).map_err(|error| failed(dir, error))?.is_some() {
+        if device::find(dir)
+            .map_err(|error| failed(dir, error))?
+            .is_some()
+        {
             return Err(Status::failed_precondition("the volume is still in use"));
         }
         return fs::remove_file(dir).map_err(|error| failed(dir, error));
@@ -163,7 +189,10 @@ fn is_mounted(dir: &Path) -> std::io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     let suffix = format!("/{}", dir.file_name().unwrap_or_default().display());
     // The fourth field is the directory that is mounted, from the root of its file system.
-    Ok(mounts.lines().filter_map(|line| line.split(' ').nth(3)).any(|root| root.ends_with(&suffix)))
+    Ok(mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(3))
+        .any(|root| root.ends_with(&suffix)))
 }
 
 fn failed(path: &Path, error: impl std::fmt::Display) -> Status {
@@ -186,7 +215,9 @@ mod tests {
         create(&dir, 1 << 20, false).unwrap();
         assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "kept");
         assert_eq!(
-            create(&parent.path().join("large"), 1 << 60, false).unwrap_err().code(),
+            create(&parent.path().join("large"), 1 << 60, false)
+                .unwrap_err()
+                .code(),
             tonic::Code::ResourceExhausted
         );
         delete(&dir).unwrap();
@@ -200,7 +231,8 @@ mod tests {
     impl Disk {
         fn new(has_quotas: bool) -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let (image, point) = (dir.path().join("image"), dir.path().join("disk"));
+            let image = dir.path().join("image");
+            let point = dir.path().join("disk");
             fs::File::create(&image).unwrap().set_len(64 << 20).unwrap();
             fs::create_dir(&point).unwrap();
             let mut make = Command::new("mkfs.ext4");
@@ -209,15 +241,24 @@ mod tests {
             }
             assert!(make.arg("-q").arg(&image).status().unwrap().success());
             let options = if has_quotas { "loop,prjquota" } else { "loop" };
-            let mounted = Command::new("mount").args(["-o", options]).args([&image, &point]).output().unwrap();
-            assert!(mounted.status.success(), "this test needs root and a mount with {options}: {mounted:?}");
+            let mounted = Command::new("mount")
+                .args(["-o", options])
+                .args([&image, &point])
+                .output()
+                .unwrap();
+            assert!(
+                mounted.status.success(),
+                "this test needs root and a mount with {options}: {mounted:?}"
+            );
             Self(dir)
         }
     }
 
     impl Drop for Disk {
         fn drop(&mut self) {
-            let _ = Command::new("umount").arg(self.0.path().join("disk")).status();
+            let _ = Command::new("umount")
+                .arg(self.0.path().join("disk"))
+                .status();
         }
     }
 
@@ -225,15 +266,21 @@ mod tests {
     fn a_volume_cannot_become_larger_than_its_quota() {
         let disk = Disk::new(true);
         let volumes = disk.0.path().join("disk");
-        let (one, other) = (volumes.join("one"), volumes.join("other"));
+        let one = volumes.join("one");
+        let other = volumes.join("other");
         assert!(create(&one, 4 << 20, false).unwrap());
         assert!(create(&other, 4 << 20, false).unwrap());
         fs::set_permissions(disk.0.path(), fs::Permissions::from_mode(0o755)).unwrap();
         // Quotas do not apply to processes with CAP_SYS_RESOURCE.
         let fits = |dir: &Path, size_mib: u32| {
             let mut dd = Command::new("dd");
-            dd.uid(65534).args(["if=/dev/zero", "bs=1M"]).arg(format!("count={size_mib}"));
-            dd.arg(format!("of={}", dir.join("file").display())).status().unwrap().success()
+            dd.uid(65534)
+                .args(["if=/dev/zero", "bs=1M"])
+                .arg(format!("count={size_mib}"));
+            dd.arg(format!("of={}", dir.join("file").display()))
+                .status()
+                .unwrap()
+                .success()
         };
         assert!(fits(&one, 3) && fits(&other, 3));
         assert!(!fits(&one, 5));
@@ -253,7 +300,11 @@ mod tests {
             // Less than this is free, but the volume has most of it already.
             expand(&volume, 40 << 20).unwrap();
             for size_bytes in [63 << 20, 500 << 40] {
-                assert_eq!(expand(&volume, size_bytes).unwrap_err().code(), tonic::Code::ResourceExhausted, "{name}");
+                assert_eq!(
+                    expand(&volume, size_bytes).unwrap_err().code(),
+                    tonic::Code::ResourceExhausted,
+                    "{name}"
+                );
             }
             assert!(!is_block || fs::metadata(&volume).unwrap().len() == 40 << 20);
             delete(&volume).unwrap();

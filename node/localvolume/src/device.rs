@@ -14,7 +14,12 @@ const BLOCK_BYTES: u64 = 4096;
 /// Creates a file of this size, or makes it larger. The file system reserves all of its space.
 pub(crate) fn reserve(file: &Path, size_bytes: u64) -> io::Result<()> {
     let size = size_bytes.max(1).next_multiple_of(BLOCK_BYTES);
-    let file = File::options().create(true).truncate(false).read(true).write(true).open(file)?;
+    let file = File::options()
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .open(file)?;
     let size = i64::try_from(size).map_err(|_| io::ErrorKind::FileTooLarge)?;
     let former = file.metadata()?.len();
     // ext4 keeps what a failed call has allocated, which can be the rest of the disk.
@@ -23,7 +28,10 @@ pub(crate) fn reserve(file: &Path, size_bytes: u64) -> io::Result<()> {
 
 /// The loop device of a file, if it has one.
 pub(crate) fn find(file: &Path) -> io::Result<Option<PathBuf>> {
-    let found = losetup(&["--noheadings", "--raw", "--output", "NAME", "--associated"], file)?;
+    let found = losetup(
+        &["--noheadings", "--raw", "--output", "NAME", "--associated"],
+        file,
+    )?;
     Ok(found.lines().next().map(PathBuf::from))
 }
 
@@ -45,14 +53,22 @@ pub(crate) fn detach(file: &Path) -> io::Result<()> {
 /// # Errors
 /// `losetup` failed.
 pub fn remove_devices(volumes_dir: &Path) -> io::Result<()> {
-    let volumes = fs::read_dir(volumes_dir).into_iter().flatten().flatten().map(|volume| volume.path());
-    volumes.filter(|volume| volume.is_file()).try_for_each(|volume| detach(&volume))
+    let volumes = fs::read_dir(volumes_dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|volume| volume.path());
+    volumes
+        .filter(|volume| volume.is_file())
+        .try_for_each(|volume| detach(&volume))
 }
 
 /// Grows a file and its loop device.
 pub(crate) fn grow(file: &Path, size_bytes: u64) -> io::Result<()> {
     reserve(file, size_bytes)?;
-    find(file)?.map_or(Ok(()), |device| losetup(&["--set-capacity"], &device).map(drop))
+    find(file)?.map_or(Ok(()), |device| {
+        losetup(&["--set-capacity"], &device).map(drop)
+    })
 }
 
 fn losetup(args: &[&str], path: &Path) -> io::Result<String> {
@@ -61,7 +77,11 @@ fn losetup(args: &[&str], path: &Path) -> io::Result<String> {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let error = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("losetup failed: {}: {}", output.status, error.trim_end())))
+    Err(io::Error::other(format!(
+        "losetup failed: {}: {}",
+        output.status,
+        error.trim_end()
+    )))
 }
 
 #[cfg(test)]

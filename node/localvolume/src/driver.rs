@@ -64,20 +64,36 @@ pub async fn serve(options: Options, stop: CancellationToken) -> Result<(), Erro
     // Each volume is writable for all users, so only its pod may reach it.
     let created = fs::create_dir_all(&volumes_dir)
         .and_then(|()| fs::set_permissions(&volumes_dir, fs::Permissions::from_mode(0o700)));
-    created.map_err(|source| Error::File { path: volumes_dir, source })?;
+    created.map_err(|source| Error::File {
+        path: volumes_dir,
+        source,
+    })?;
     let socket = options.root_dir.join("plugins").join(NAME).join("csi.sock");
-    let registry = options.root_dir.join("plugins_registry").join(format!("{NAME}.sock"));
-    let driver = Driver { options: Arc::new(options), socket: Arc::new(socket.clone()), creating: Arc::default() };
+    let registry = options
+        .root_dir
+        .join("plugins_registry")
+        .join(format!("{NAME}.sock"));
+    let driver = Driver {
+        options: Arc::new(options),
+        socket: Arc::new(socket.clone()),
+        creating: Arc::default(),
+    };
     // The kubelet connects to the driver's socket as soon as it sees the registration socket.
     let listener = listen(&socket)?;
     let registrations = listen(&registry)?;
     let serving = Server::builder()
         .add_service(ControllerServer::new(driver.clone()))
         .add_service(NodeServer::new(driver.clone()))
-        .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop.clone().cancelled_owned());
+        .serve_with_incoming_shutdown(
+            UnixListenerStream::new(listener),
+            stop.clone().cancelled_owned(),
+        );
     let registering = Server::builder()
         .add_service(RegistrationServer::new(driver))
-        .serve_with_incoming_shutdown(UnixListenerStream::new(registrations), stop.cancelled_owned());
+        .serve_with_incoming_shutdown(
+            UnixListenerStream::new(registrations),
+            stop.cancelled_owned(),
+        );
     tokio::try_join!(serving, registering)?;
     Ok(())
 }
@@ -95,7 +111,10 @@ fn listen(path: &Path) -> Result<UnixListener, Error> {
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         Ok(listener)
     };
-    listen().map_err(|source| Error::File { path: path.to_owned(), source })
+    listen().map_err(|source| Error::File {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 impl Driver {
@@ -103,9 +122,17 @@ impl Driver {
     pub(crate) fn dir(&self, id: &str) -> Result<PathBuf, Status> {
         let is_plain = !id.is_empty()
             && !id.starts_with('.')
-            && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
+            && id
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
         let dir = self.options.volumes_dir.join(id);
-        if is_plain { Ok(dir) } else { Err(Status::invalid_argument(format!("{id:?} is not the id of a volume"))) }
+        if is_plain {
+            Ok(dir)
+        } else {
+            Err(Status::invalid_argument(format!(
+                "{id:?} is not the id of a volume"
+            )))
+        }
     }
 }
 

@@ -24,8 +24,14 @@ impl Node for Driver {
         request: Request<v1::NodeStageVolumeRequest>,
     ) -> Result<Response<v1::NodeStageVolumeResponse>, Status> {
         let volume = self.existing(&request.into_inner().volume_id)?;
-        blocking(move || if volume.is_file() { device::attach(&volume).map(drop).map_err(internal) } else { Ok(()) })
-            .await?;
+        blocking(move || {
+            if volume.is_file() {
+                device::attach(&volume).map(drop).map_err(internal)
+            } else {
+                Ok(())
+            }
+        })
+        .await?;
         Ok(Response::new(v1::NodeStageVolumeResponse {}))
     }
 
@@ -34,7 +40,14 @@ impl Node for Driver {
         request: Request<v1::NodeUnstageVolumeRequest>,
     ) -> Result<Response<v1::NodeUnstageVolumeResponse>, Status> {
         let volume = self.dir(&request.into_inner().volume_id)?;
-        blocking(move || if volume.is_file() { device::detach(&volume).map_err(internal) } else { Ok(()) }).await?;
+        blocking(move || {
+            if volume.is_file() {
+                device::detach(&volume).map_err(internal)
+            } else {
+                Ok(())
+            }
+        })
+        .await?;
         Ok(Response::new(v1::NodeUnstageVolumeResponse {}))
     }
 
@@ -44,7 +57,10 @@ impl Node for Driver {
     ) -> Result<Response<v1::NodePublishVolumeResponse>, Status> {
         let request = request.into_inner();
         let volume = self.existing(&request.volume_id)?;
-        blocking(move || publish(&volume, Path::new(&request.target_path), request.readonly).map_err(internal)).await?;
+        blocking(move || {
+            publish(&volume, Path::new(&request.target_path), request.readonly).map_err(internal)
+        })
+        .await?;
         Ok(Response::new(v1::NodePublishVolumeResponse {}))
     }
 
@@ -70,16 +86,26 @@ impl Node for Driver {
         &self,
         _: Request<v1::NodeExpandVolumeRequest>,
     ) -> Result<Response<v1::NodeExpandVolumeResponse>, Status> {
-        Err(Status::unimplemented("ControllerExpandVolume does all of an expansion"))
+        Err(Status::unimplemented(
+            "ControllerExpandVolume does all of an expansion",
+        ))
     }
 
     async fn node_get_capabilities(
         &self,
         _: Request<v1::NodeGetCapabilitiesRequest>,
     ) -> Result<Response<v1::NodeGetCapabilitiesResponse>, Status> {
-        let capabilities = [Capability::StageUnstageVolume, Capability::GetVolumeStats]
-            .map(|capability| v1::NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: capability.into() })) });
-        Ok(Response::new(v1::NodeGetCapabilitiesResponse { capabilities: capabilities.to_vec() }))
+        let capabilities =
+            [Capability::StageUnstageVolume, Capability::GetVolumeStats].map(|capability| {
+                v1::NodeServiceCapability {
+                    r#type: Some(Type::Rpc(Rpc {
+                        r#type: capability.into(),
+                    })),
+                }
+            });
+        Ok(Response::new(v1::NodeGetCapabilitiesResponse {
+            capabilities: capabilities.to_vec(),
+        }))
     }
 
     async fn node_get_info(
@@ -99,7 +125,13 @@ impl Driver {
     /// The directory or the file of a volume.
     pub(crate) fn existing(&self, id: &str) -> Result<PathBuf, Status> {
         let path = self.dir(id)?;
-        if path.exists() { Ok(path) } else { Err(Status::not_found(format!("volume {id} is not on this node"))) }
+        if path.exists() {
+            Ok(path)
+        } else {
+            Err(Status::not_found(format!(
+                "volume {id} is not on this node"
+            )))
+        }
     }
 }
 
@@ -109,7 +141,11 @@ fn internal(error: io::Error) -> Status {
 
 fn publish(volume: &Path, target: &Path, is_read_only: bool) -> io::Result<()> {
     let is_block = volume.is_file();
-    let source = if is_block { device::attach(volume)? } else { volume.to_owned() };
+    let source = if is_block {
+        device::attach(volume)?
+    } else {
+        volume.to_owned()
+    };
     match target.parent() {
         Some(parent) if is_block => {
             fs::create_dir_all(parent)?;
@@ -121,9 +157,21 @@ fn publish(volume: &Path, target: &Path, is_read_only: bool) -> io::Result<()> {
     if mounts_below(&target)?.contains(&target) {
         return Ok(());
     }
-    mount(Some(&source), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
+    mount(
+        Some(&source),
+        &target,
+        None::<&str>,
+        MsFlags::MS_BIND,
+        None::<&str>,
+    )?;
     // Mounts that a pod creates in the volume do not propagate to the host.
-    mount(None::<&str>, &target, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
+    mount(
+        None::<&str>,
+        &target,
+        None::<&str>,
+        MsFlags::MS_PRIVATE,
+        None::<&str>,
+    )?;
     if is_read_only {
         let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
         mount(None::<&str>, &target, None::<&str>, flags, None::<&str>)?;
@@ -139,7 +187,11 @@ fn unpublish(target: &Path) -> io::Result<()> {
     if mounts_below(&target)?.contains(&target) {
         umount2(&target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW)?;
     }
-    if target.is_dir() { fs::remove_dir(target) } else { fs::remove_file(target) }
+    if target.is_dir() {
+        fs::remove_dir(target)
+    } else {
+        fs::remove_file(target)
+    }
 }
 
 /// For a block device, only the size is known. With a project quota, the file system reports the
@@ -148,7 +200,11 @@ fn usage(volume: &Path) -> io::Result<Vec<v1::VolumeUsage>> {
     let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
     if volume.is_file() {
         let total = number(fs::metadata(volume)?.len());
-        return Ok(vec![v1::VolumeUsage { total, unit: Unit::Bytes.into(), ..v1::VolumeUsage::default() }]);
+        return Ok(vec![v1::VolumeUsage {
+            total,
+            unit: Unit::Bytes.into(),
+            ..v1::VolumeUsage::default()
+        }]);
     }
     let found = statvfs(volume)?;
     let bytes = |blocks: u64| number(blocks.saturating_mul(found.fragment_size()));

@@ -42,7 +42,11 @@ pub(crate) fn limit(dir: &Path, size_bytes: u64) -> io::Result<()> {
     attributes.flags |= INHERIT;
     // SAFETY: the kernel reads a `struct fsxattr`, which has the layout of `Attributes`.
     Errno::result(unsafe {
-        libc::ioctl(file.as_raw_fd(), libc::_IOW::<Attributes>(u32::from(b'X'), 32), &attributes)
+        libc::ioctl(
+            file.as_raw_fd(),
+            libc::_IOW::<Attributes>(u32::from(b'X'), 32),
+            &attributes,
+        )
     })?;
     set_limit(&file, attributes.project, size_bytes)
 }
@@ -51,7 +55,9 @@ pub(crate) fn limit(dir: &Path, size_bytes: u64) -> io::Result<()> {
 pub(crate) fn change_limit(dir: &Path, size_bytes: u64) -> io::Result<()> {
     let file = File::open(dir)?;
     match get(&file) {
-        Ok(attributes) if attributes.project >= FIRST_ID => set_limit(&file, attributes.project, size_bytes),
+        Ok(attributes) if attributes.project >= FIRST_ID => {
+            set_limit(&file, attributes.project, size_bytes)
+        }
         _ => Ok(()),
     }
 }
@@ -59,14 +65,19 @@ pub(crate) fn change_limit(dir: &Path, size_bytes: u64) -> io::Result<()> {
 /// Whether the directory cannot hold more than this. The file system then reports the limit as its
 /// size.
 pub(crate) fn is_enforced(dir: &Path, size_bytes: u64) -> bool {
-    statvfs(dir).is_ok_and(|system| system.blocks().saturating_mul(system.fragment_size()) <= size_bytes)
+    statvfs(dir)
+        .is_ok_and(|system| system.blocks().saturating_mul(system.fragment_size()) <= size_bytes)
 }
 
 fn get(dir: &File) -> io::Result<Attributes> {
     let mut attributes = Attributes::default();
     // SAFETY: the kernel writes a `struct fsxattr`, which has the layout of `Attributes`.
     Errno::result(unsafe {
-        libc::ioctl(dir.as_raw_fd(), libc::_IOR::<Attributes>(u32::from(b'X'), 31), &mut attributes)
+        libc::ioctl(
+            dir.as_raw_fd(),
+            libc::_IOR::<Attributes>(u32::from(b'X'), 31),
+            &mut attributes,
+        )
     })?;
     Ok(attributes)
 }
@@ -77,7 +88,9 @@ fn unused_id(volumes_dir: &Path) -> io::Result<u32> {
     for entry in fs::read_dir(volumes_dir)? {
         used.extend(get(&File::open(entry?.path())?).map(|attributes| attributes.project));
     }
-    (FIRST_ID..=u32::MAX).find(|id| !used.contains(id)).ok_or_else(|| io::ErrorKind::QuotaExceeded.into())
+    (FIRST_ID..=u32::MAX)
+        .find(|id| !used.contains(id))
+        .ok_or_else(|| io::ErrorKind::QuotaExceeded.into())
 }
 
 fn set_limit(dir: &File, project: u32, size_bytes: u64) -> io::Result<()> {
@@ -94,6 +107,14 @@ fn set_limit(dir: &File, project: u32, size_bytes: u64) -> io::Result<()> {
     };
     let command = libc::QCMD(libc::Q_SETQUOTA, PROJECT_QUOTA);
     // SAFETY: the kernel reads a `struct dqblk`.
-    Errno::result(unsafe { libc::syscall(libc::SYS_quotactl_fd, dir.as_raw_fd(), command, project, &limit) })?;
+    Errno::result(unsafe {
+        libc::syscall(
+            libc::SYS_quotactl_fd,
+            dir.as_raw_fd(),
+            command,
+            project,
+            &limit,
+        )
+    })?;
     Ok(())
 }

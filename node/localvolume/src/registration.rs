@@ -1,7 +1,9 @@
 //! The service by which the driver registers itself.
 
 use skep_csi::registration::registration_server::Registration;
-use skep_csi::registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
+use skep_csi::registration::{
+    InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
+};
 use tonic::{Request, Response, Status};
 
 use crate::driver::{Driver, NAME};
@@ -23,7 +25,11 @@ impl Registration for Driver {
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let status = status.into_inner();
         if !status.plugin_registered {
-            tracing::warn!(driver = NAME, error = status.error, "failed to register the driver with the kubelet");
+            tracing::warn!(
+                driver = NAME,
+                error = status.error,
+                "failed to register the driver with the kubelet"
+            );
         }
         Ok(Response::new(RegistrationStatusResponse {}))
     }

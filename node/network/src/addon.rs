@@ -26,8 +26,12 @@ use crate::{NodeNetwork, Options, Watches, proxy_health, socket_path};
 /// The reason with which the add-on clears its Node's condition `NetworkUnavailable`.
 pub const NETWORK_READY_REASON: &str = "SkepIsUp";
 /// The parent of all pods with each cgroup driver, and the same in kind.
-const PODS_CGROUPS: [&str; 4] =
-    ["kubepods.slice", "kubepods", "kubelet.slice/kubelet-kubepods.slice", "kubelet/kubepods"];
+const PODS_CGROUPS: [&str; 4] = [
+    "kubepods.slice",
+    "kubepods",
+    "kubelet.slice/kubelet-kubepods.slice",
+    "kubelet/kubepods",
+];
 /// The file in the state directory that has the sysctls from before the first start.
 const SYSCTLS: &str = "sysctls.json";
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -77,11 +81,22 @@ async fn run_addon_unboxed(
     client: Client,
     stop: CancellationToken,
 ) -> Result<()> {
-    let source = EventSource { component: Some("skep-network".to_owned()), host: Some(options.network.name.clone()) };
+    let source = EventSource {
+        component: Some("skep-network".to_owned()),
+        host: Some(options.network.name.clone()),
+    };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
-    let (node, parts) = (NodeNetwork::new(options.network.clone()), stop.child_token());
-    let probes = proxy_health::serve_probes(options.probes, Arc::clone(&node.health), parts.clone());
-    let (mut addon, mut tasks) = (Addon { options, client, recorder, node }, Tasks::new(&parts));
+    let node = NodeNetwork::new(options.network.clone());
+    let parts = stop.child_token();
+    let probes =
+        proxy_health::serve_probes(options.probes, Arc::clone(&node.health), parts.clone());
+    let mut addon = Addon {
+        options,
+        client,
+        recorder,
+        node,
+    };
+    let mut tasks = Tasks::new(&parts);
     let ended = tokio::select! {
         ended = probes => ended,
         ended = async { host?; addon.serve(lookups, &mut tasks).await } => ended,
@@ -103,12 +118,20 @@ async fn run_addon_unboxed(
 /// # Errors
 /// The first thing that cannot be removed.
 pub async fn remove_addon(state_dir: &Path) -> Result<()> {
-    cni(state_dir).uninstall().context("remove the CNI plugin")?;
-    skep_cni::remove_pod_interfaces().await.context("remove the pods' interfaces")?;
+    cni(state_dir)
+        .uninstall()
+        .context("remove the CNI plugin")?;
+    skep_cni::remove_pod_interfaces()
+        .await
+        .context("remove the pods' interfaces")?;
     skep_cni::remove_routes().await.context("remove routes")?;
     skep_bpf::remove_wait_device()?;
-    skep_cni::remove_overlay(None).await.context("remove the tunnel device")?;
-    skep_cni::remove_wireguard().await.context("remove the WireGuard devices")?;
+    skep_cni::remove_overlay(None)
+        .await
+        .context("remove the tunnel device")?;
+    skep_cni::remove_wireguard()
+        .await
+        .context("remove the WireGuard devices")?;
     restore_sysctls(state_dir).context("restore the sysctls")?;
     skep_cri::remove_tree(&state_dir.join("cni")).context("remove the pods' leases")
 }
@@ -135,7 +158,11 @@ fn restore_sysctls(state_dir: &Path) -> Result<()> {
 
 /// The chart mounts the runtime's directories at these paths.
 fn cni(state_dir: &Path) -> Install {
-    Install { bin_dir: "/opt/cni/bin".into(), conf_dir: "/etc/cni/net.d".into(), socket: socket_path(state_dir) }
+    Install {
+        bin_dir: "/opt/cni/bin".into(),
+        conf_dir: "/etc/cni/net.d".into(),
+        socket: socket_path(state_dir),
+    }
 }
 
 impl Addon {
@@ -150,25 +177,42 @@ impl Addon {
             Some(dir) => dir.clone(),
             None => skep_cri::Cgroups::detect()?.unified().dir("/"),
         };
-        let pods = PODS_CGROUPS.iter().map(|name| root.join(name)).find(|dir| dir.is_dir());
+        let pods = PODS_CGROUPS
+            .iter()
+            .map(|name| root.join(name))
+            .find(|dir| dir.is_dir());
         save_sysctls(&self.node.options.state_dir).context("save the sysctls")?;
-        self.node.open(&self.client, &root, pods.as_ref().unwrap_or(&root)).await?.set_lookups(lookups);
+        self.node
+            .open(&self.client, &root, pods.as_ref().unwrap_or(&root))
+            .await?
+            .set_lookups(lookups);
         cni(&self.node.options.state_dir)
             .install_plugins(Path::new("/proc/self/exe"))
             .context("install the CNI plugin")?;
 
         let name = &self.node.options.name;
         let replica = Replica::new(name);
-        let mut watches = Watches { stream: None, replica: replica.clone(), node: SharedWatch::default() };
-        self.node.start_loops(&self.client, self.recorder.clone(), &mut watches, tasks)?;
-        let (client, ranges) = (self.client.clone(), self.options.cluster_cidrs.clone());
+        let mut watches = Watches {
+            stream: None,
+            replica: replica.clone(),
+            node: SharedWatch::default(),
+        };
+        self.node
+            .start_loops(&self.client, self.recorder.clone(), &mut watches, tasks)?;
+        let client = self.client.clone();
+        let ranges = self.options.cluster_cidrs.clone();
         tasks.spawn("watches", move |stop| {
-            let (client, replica, ranges) = (client.clone(), replica.clone(), ranges.clone());
-            stop.run_until_cancelled_owned(
-                async move { skep_netstream::follow_watches(&client, &replica, &ranges).await },
-            )
+            let client = client.clone();
+            let replica = replica.clone();
+            let ranges = ranges.clone();
+            stop.run_until_cancelled_owned(async move {
+                skep_netstream::follow_watches(&client, &replica, &ranges).await
+            })
         });
-        let own = skep_informer::watch(&self.client, Config::default().fields(&format!("metadata.name={name}")));
+        let own = skep_informer::watch(
+            &self.client,
+            Config::default().fields(&format!("metadata.name={name}")),
+        );
         tokio::select! {
             _ = watches.node.run(own) => bail!("the watch of the Node ended"),
             failed = self.publish() => failed,
@@ -179,18 +223,31 @@ impl Addon {
     async fn observe_node(&mut self) -> Result<()> {
         let options = &mut self.node.options;
         if let Some(file) = cni(&options.state_dir).foreign_config() {
-            bail!("another CNI plugin is configured in {}: remove it, or use the mode service-proxy", file.display());
+            bail!(
+                "another CNI plugin is configured in {}: remove it, or use the mode service-proxy",
+                file.display()
+            );
         }
         let own = ListParams::default().fields(&format!("metadata.name={}", options.name));
-        let listed = timeout(REQUEST_TIMEOUT, Api::<Node>::all(self.client.clone()).list(&own)).await;
+        let listed = timeout(
+            REQUEST_TIMEOUT,
+            Api::<Node>::all(self.client.clone()).list(&own),
+        )
+        .await;
         let node = listed
             .context("read the Node")?
             .context("read the Node")?
             .items
             .pop()
             .context("the Node does not exist")?;
-        let ranges = node.spec.and_then(|spec| spec.pod_cidrs).unwrap_or_default();
-        options.pod_cidrs = ranges.iter().filter_map(|range| range.parse().ok()).collect();
+        let ranges = node
+            .spec
+            .and_then(|spec| spec.pod_cidrs)
+            .unwrap_or_default();
+        options.pod_cidrs = ranges
+            .iter()
+            .filter_map(|range| range.parse().ok())
+            .collect();
         options.labels = node.metadata.labels.unwrap_or_default();
         ensure!(
             !options.pod_cidrs.is_empty(),
@@ -202,15 +259,26 @@ impl Addon {
     /// Lets the node start pods once all objects are listed. Returns only after an error.
     async fn publish(&self) -> Result<()> {
         self.node.health.first_sync().await;
-        cni(&self.node.options.state_dir).publish(true).context("write the CNI configuration")?;
+        cni(&self.node.options.state_dir)
+            .publish(true)
+            .context("write the CNI configuration")?;
         tracing::info!(node = self.node.options.name, "network is up");
         let now = jiff::Timestamp::now().strftime("%FT%TZ").to_string();
-        let condition = json!({"type": "NetworkUnavailable", "status": "False", "reason": NETWORK_READY_REASON,
-            "message": "Skep runs the pod network", "lastHeartbeatTime": now, "lastTransitionTime": now});
-        let (patch, params) =
-            (Patch::Strategic(json!({"status": {"conditions": [condition]}})), PatchParams::default());
+        let condition = json!({
+            "type": "NetworkUnavailable",
+            "status": "False",
+            "reason": NETWORK_READY_REASON,
+            "message": "Skep runs the pod network",
+            "lastHeartbeatTime": now,
+            "lastTransitionTime": now,
+        });
+        let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
+        let params = PatchParams::default();
         let nodes = Api::<Node>::all(self.client.clone());
-        while let Err(error) = nodes.patch_status(&self.node.options.name, &params, &patch).await {
+        while let Err(error) = nodes
+            .patch_status(&self.node.options.name, &params, &patch)
+            .await
+        {
             tracing::warn!(%error, "failed to clear the condition NetworkUnavailable; retrying");
             sleep(RETRY_INTERVAL).await;
         }
@@ -222,10 +290,15 @@ impl Addon {
 
     async fn warn_of_conflicts(&self) {
         if let Some(file) = cni(&self.node.options.state_dir).preceding_config() {
-            let message = format!("New pods use {}, and get no policies unless it delegates to Skep", file.display());
+            let message = format!(
+                "New pods use {}, and get no policies unless it delegates to Skep",
+                file.display()
+            );
             self.warn("OtherCNIConfig", message);
         }
-        let Some(datapath) = self.node.datapath.clone() else { return };
+        let Some(datapath) = self.node.datapath.clone() else {
+            return;
+        };
         match tokio::task::spawn_blocking(move || Preflight::stray_node_port(&datapath)).await {
             Ok(Ok(Some(message))) => self.warn("NodePortRange", message),
             Ok(Err(error)) => tracing::warn!(%error, "failed to check the node ports"),
@@ -234,14 +307,23 @@ impl Addon {
     }
 
     fn report_unfit(&self, error: &anyhow::Error) {
-        let message = format!("Skep cannot run this node's network: {}", skep_informer::describe(error.as_ref()));
+        let message = format!(
+            "Skep cannot run this node's network: {}",
+            skep_informer::describe(error.as_ref())
+        );
         tracing::error!("{message}");
         self.warn("Unfit", message);
     }
 
     fn warn(&self, reason: &'static str, message: String) {
         let name = Some(self.node.options.name.clone());
-        let node = ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
-        self.recorder.event(EventType::Warning, node, reason, message);
+        let node = ObjectReference {
+            kind: Some("Node".to_owned()),
+            uid: name.clone(),
+            name,
+            ..Default::default()
+        };
+        self.recorder
+            .event(EventType::Warning, node, reason, message);
     }
 }

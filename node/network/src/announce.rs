@@ -51,7 +51,10 @@ impl Kind for L2Announcement {
 impl L2Announcement {
     fn covers(&self, address: &IpAddr) -> bool {
         self.addresses.is_empty()
-            || self.addresses.iter().any(|text| text.parse().is_ok_and(|prefix: IpNet| prefix.contains(address)))
+            || self.addresses.iter().any(|text| {
+                text.parse()
+                    .is_ok_and(|prefix: IpNet| prefix.contains(address))
+            })
     }
 }
 
@@ -95,7 +98,8 @@ impl Announcer {
         balancers: watch::Receiver<Addresses>,
         routed: watch::Sender<Routed>,
     ) -> Self {
-        let (wanted, holders) = (watch::Sender::default(), watch::Sender::default());
+        let wanted = watch::Sender::default();
+        let holders = watch::Sender::default();
         Self {
             datapath,
             releases: options.teardown,
@@ -111,7 +115,11 @@ impl Announcer {
             candidate: Candidate {
                 client: client.clone(),
                 node: options.name.clone(),
-                via: options.pod_cidrs.iter().filter_map(|range| range.hosts().nth(1)).collect(),
+                via: options
+                    .pod_cidrs
+                    .iter()
+                    .filter_map(|range| range.hosts().nth(1))
+                    .collect(),
                 owner: None,
                 wanted: wanted.subscribe(),
                 holders,
@@ -148,7 +156,10 @@ impl Announcer {
                 None => self.reconcile(&stop),
             };
             if let Err(error) = written {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to announce addresses; retrying");
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to announce addresses; retrying"
+                );
                 self.renew_at = Some(Instant::now().plus(RENEW));
             }
         }
@@ -158,7 +169,9 @@ impl Announcer {
 
     fn reconcile(&mut self, stop: &CancellationToken) -> Result<(), skep_bpf::Error> {
         // With an incomplete list, addresses of the last daemon would be withdrawn.
-        let (Some(labels), Some(mut balanced)) = (self.labels.clone(), self.balancers.borrow().clone()) else {
+        let (Some(labels), Some(mut balanced)) =
+            (self.labels.clone(), self.balancers.borrow().clone())
+        else {
             return Ok(());
         };
         if !self.layer2.is_listed() || !self.egress.is_listed() {
@@ -167,59 +180,109 @@ impl Announcer {
         if labels.contains_key(EXCLUDED) {
             balanced.clear();
         }
-        let selected: Vec<_> = self.layer2.iter().filter(|one| one.selects(&labels)).collect();
+        let selected: Vec<_> = self
+            .layer2
+            .iter()
+            .filter(|one| one.selects(&labels))
+            .collect();
         let is_on_link = |address: &&IpAddr| selected.iter().any(|one| one.spec().covers(address));
-        let own = self.egress.iter().filter(|one| one.selects(&labels)).flat_map(|one| &one.spec().addresses);
+        let own = self
+            .egress
+            .iter()
+            .filter(|one| one.selects(&labels))
+            .flat_map(|one| &one.spec().addresses);
         // If some nodes announce an address on their interfaces, its holder must be one of them.
-        let can_announce =
-            |address: &&IpAddr| is_on_link(address) || !self.layer2.iter().any(|one| one.spec().covers(address));
+        let can_announce = |address: &&IpAddr| {
+            is_on_link(address) || !self.layer2.iter().any(|one| one.spec().covers(address))
+        };
         let mut egress: BTreeSet<IpAddr> = own.filter(can_announce).copied().collect();
         let is_of_node = |address: &IpAddr| self.datapath.is_of_a_node(*address).unwrap_or(true);
         let is_of_service = |address: &IpAddr| {
-            balanced.contains(address) || self.service_cidrs.iter().any(|range| range.contains(address))
+            balanced.contains(address)
+                || self
+                    .service_cidrs
+                    .iter()
+                    .any(|range| range.contains(address))
         };
-        let in_use: Vec<IpAddr> =
-            egress.extract_if(.., |address| is_of_node(address) || is_of_service(address)).collect();
+        let in_use: Vec<IpAddr> = egress
+            .extract_if(.., |address| is_of_node(address) || is_of_service(address))
+            .collect();
         if in_use != self.in_use {
-            tracing::warn!(addresses = ?in_use, "ignoring egress addresses that nodes, pods or Services already use");
+            tracing::warn!(
+                addresses = ?in_use,
+                "ignoring egress addresses that nodes, pods or Services already use"
+            );
             self.in_use = in_use;
         }
-        let on_interfaces = balanced.iter().filter(is_on_link).filter(|address| !is_of_node(address));
+        let on_interfaces = balanced
+            .iter()
+            .filter(is_on_link)
+            .filter(|address| !is_of_node(address));
         let wanted: BTreeSet<IpAddr> = on_interfaces.chain(&egress).copied().collect();
         self.wanted.send_replace(wanted.clone());
         if self.election.is_empty() && (!wanted.is_empty() || self.egress.iter().next().is_some()) {
-            let (candidate, releases, stop) = (self.candidate.clone(), self.releases, stop.clone());
+            let candidate = self.candidate.clone();
+            let releases = self.releases;
+            let stop = stop.clone();
             self.election.spawn(async move {
-                skep_supervisor::supervise("address-election", &stop, || candidate.clone().run(releases, stop.clone()))
-                    .await;
+                skep_supervisor::supervise("address-election", &stop, || {
+                    candidate.clone().run(releases, stop.clone())
+                })
+                .await;
             });
         }
 
         let holders = self.holders.borrow().clone();
-        let Some(holders) = holders.or_else(|| self.election.is_empty().then(BTreeMap::new)) else { return Ok(()) };
-        let is_own = |address: &&IpAddr| holders.get(address).is_some_and(|holder| holder.node == self.candidate.node);
+        let Some(holders) = holders.or_else(|| self.election.is_empty().then(BTreeMap::new)) else {
+            return Ok(());
+        };
+        let is_own = |address: &&IpAddr| {
+            holders
+                .get(address)
+                .is_some_and(|holder| holder.node == self.candidate.node)
+        };
         let owned: BTreeSet<IpAddr> = wanted.iter().filter(is_own).copied().collect();
         let on_interfaces = owned.iter().filter(is_on_link).copied().collect();
         // The kernel must know an egress address before packets come to it.
         let gateways = self.plan_gateways(&holders, &owned);
-        self.pods.follow(self.egress.iter().flat_map(|one| &one.spec().namespaces).collect());
+        self.pods.follow(
+            self.egress
+                .iter()
+                .flat_map(|one| &one.spec().namespaces)
+                .collect(),
+        );
         let written = self.write_gateways(gateways);
         balanced.extend(owned.intersection(&egress));
         let routed = Some((labels, balanced));
-        self.routed.send_if_modified(|former| std::mem::replace(former, routed) != *former);
+        self.routed
+            .send_if_modified(|former| std::mem::replace(former, routed) != *former);
         self.write_interfaces(&on_interfaces).and(written)
     }
 
     /// Of several objects for one namespace, the first one by name counts.
-    fn plan_gateways(&self, holders: &BTreeMap<IpAddr, Holder>, owned: &BTreeSet<IpAddr>) -> Gateways {
+    fn plan_gateways(
+        &self,
+        holders: &BTreeMap<IpAddr, Holder>,
+        owned: &BTreeSet<IpAddr>,
+    ) -> Gateways {
         let mut gateways = Gateways::new();
         for spec in self.egress.iter().map(|one| one.spec()) {
             for address in &spec.addresses {
-                let other = holders.get(address).filter(|holder| holder.node != self.candidate.node);
-                let via = other.and_then(|holder| holder.via).map_or(Gateway::Missing, Gateway::Via);
-                let gateway = if owned.contains(address) { Gateway::Here(*address) } else { via };
+                let other = holders
+                    .get(address)
+                    .filter(|holder| holder.node != self.candidate.node);
+                let via = other
+                    .and_then(|holder| holder.via)
+                    .map_or(Gateway::Missing, Gateway::Via);
+                let gateway = if owned.contains(address) {
+                    Gateway::Here(*address)
+                } else {
+                    via
+                };
                 for namespace in &spec.namespaces {
-                    gateways.entry((namespace.clone(), address.is_ipv4())).or_insert(gateway);
+                    gateways
+                        .entry((namespace.clone(), address.is_ipv4()))
+                        .or_insert(gateway);
                 }
             }
         }
@@ -229,7 +292,8 @@ impl Announcer {
     fn write_gateways(&mut self, gateways: Gateways) -> Result<(), skep_bpf::Error> {
         let is_all = self.gateways.take().as_ref() != Some(&gateways);
         if self.pods.is_listed() {
-            self.datapath.set_gateways(&self.pods.plan(&gateways, is_all), is_all)?;
+            self.datapath
+                .set_gateways(&self.pods.plan(&gateways, is_all), is_all)?;
             self.gateways = Some(gateways);
         }
         Ok(())
@@ -237,7 +301,10 @@ impl Announcer {
 
     fn write_interfaces(&mut self, addresses: &BTreeSet<IpAddr>) -> Result<(), skep_bpf::Error> {
         let now = Instant::now();
-        let is_same = self.on_interfaces.as_ref().is_some_and(|interface| interface.keys().eq(addresses));
+        let is_same = self
+            .on_interfaces
+            .as_ref()
+            .is_some_and(|interface| interface.keys().eq(addresses));
         if is_same && (addresses.is_empty() || self.renew_at.is_some_and(|at| at > now)) {
             return Ok(());
         }
@@ -252,6 +319,7 @@ impl Announcer {
         let fresh = current.iter().filter(|(_, since)| now - **since < FRESH);
         let fresh: BTreeSet<IpAddr> = fresh.map(|(address, _)| *address).collect();
         self.renew_at = Some(now.plus(RENEW));
-        self.datapath.announce(addresses, &fresh, VALID, &mut self.memberships)
+        self.datapath
+            .announce(addresses, &fresh, VALID, &mut self.memberships)
     }
 }

@@ -76,7 +76,8 @@ impl skep_observe::Bgp for Peers {
     fn sessions(&self) -> Vec<v1::BgpSession> {
         let row = |Shown { peer, bgp, bfd }: &Shown| {
             let status = bgp.as_ref().map(|status| status.borrow().clone());
-            let (current, bfd) = (status.as_ref().ok(), bfd.as_ref().map(|status| status.borrow().clone()));
+            let current = status.as_ref().ok();
+            let bfd = bfd.as_ref().map(|status| status.borrow().clone());
             let text = |prefix: &IpNet| {
                 if prefix.prefix_len() == prefix.max_prefix_len() {
                     prefix.addr().to_string()
@@ -88,11 +89,19 @@ impl skep_observe::Bgp for Peers {
                 peer: peer.name_any(),
                 address: peer.spec().address.clone(),
                 asn: peer.spec().peer_asn,
-                state: current.map_or_else(|| "Idle".to_owned(), |status| format!("{:?}", status.state)),
+                state: current
+                    .map_or_else(|| "Idle".to_owned(), |status| format!("{:?}", status.state)),
                 for_s: current.map_or(0, |status| status.since.elapsed().as_secs()),
-                announced: current.iter().flat_map(|status| &status.announced).map(text).collect(),
+                announced: current
+                    .iter()
+                    .flat_map(|status| &status.announced)
+                    .map(text)
+                    .collect(),
                 error: status.map_or_else(Clone::clone, |status| status.error),
-                bfd_state: bfd.as_ref().map(|status| format!("{:?}", status.state)).unwrap_or_default(),
+                bfd_state: bfd
+                    .as_ref()
+                    .map(|status| format!("{:?}", status.state))
+                    .unwrap_or_default(),
                 bfd_error: bfd.map(|status| status.error).unwrap_or_default(),
             }
         };
@@ -107,19 +116,39 @@ impl Peers {
             let Some(peers) = peers.upgrade() else { return };
             let shown = peers.0.lock();
             let mut write = |name, kind, help, of: fn(&Shown) -> Option<u64>| {
-                let sample =
-                    |one: &Shown| Some(Sample::new(labels([("peer", &*one.peer.name_any())]), of(one)? as f64));
+                let sample = |one: &Shown| {
+                    Some(Sample::new(
+                        labels([("peer", &*one.peer.name_any())]),
+                        of(one)? as f64,
+                    ))
+                };
                 write_metric(text, name, kind, help, shown.iter().filter_map(sample));
             };
-            write("skep_bgp_session_up", "gauge", "1 while the BGP session is established", |one| {
-                Some(one.bgp.as_ref().is_ok_and(|status| status.borrow().state == State::Established).into())
-            });
-            write("skep_bfd_session_up", "gauge", "1 while the BFD session is up", |one| {
-                Some((one.bfd.as_ref()?.borrow().state == BfdState::Up).into())
-            });
-            write("skep_bfd_session_downs_total", "counter", "How often the BFD session went down", |one| {
-                Some(one.bfd.as_ref()?.borrow().downs)
-            });
+            write(
+                "skep_bgp_session_up",
+                "gauge",
+                "1 while the BGP session is established",
+                |one| {
+                    Some(
+                        one.bgp
+                            .as_ref()
+                            .is_ok_and(|status| status.borrow().state == State::Established)
+                            .into(),
+                    )
+                },
+            );
+            write(
+                "skep_bfd_session_up",
+                "gauge",
+                "1 while the BFD session is up",
+                |one| Some((one.bfd.as_ref()?.borrow().state == BfdState::Up).into()),
+            );
+            write(
+                "skep_bfd_session_downs_total",
+                "counter",
+                "How often the BFD session went down",
+                |one| Some(one.bfd.as_ref()?.borrow().downs),
+            );
         });
     }
 }
@@ -156,7 +185,8 @@ pub(crate) async fn run(
     shown: Arc<Peers>,
     stop: CancellationToken,
 ) {
-    let (mut peers, mut sessions) = (Objects::<Spec>::watch(&client), Sessions::default());
+    let mut peers = Objects::<Spec>::watch(&client);
+    let mut sessions = Sessions::default();
     loop {
         let has_peers = peers.iter().next().is_some();
         tokio::select! {
@@ -165,9 +195,13 @@ pub(crate) async fn run(
             Ok(()) = routed.changed() => {}
             () = peers.changed() => {}
         }
-        let Some((labels, addresses)) = routed.borrow().clone() else { continue };
+        let Some((labels, addresses)) = routed.borrow().clone() else {
+            continue;
+        };
         let selected = peers.iter().filter(|peer| peer.selects(&labels));
-        let planned = selected.map(|peer| (Arc::clone(peer), plan(peer.spec(), &options, &addresses))).collect();
+        let planned = selected
+            .map(|peer| (Arc::clone(peer), plan(peer.spec(), &options, &addresses)))
+            .collect();
         let statuses = sessions.apply(planned).await;
         *shown.0.lock() = statuses;
     }
@@ -179,10 +213,19 @@ pub(crate) async fn run(
 }
 
 fn plan(spec: &Spec, options: &Options, addresses: &BTreeSet<IpAddr>) -> Result<Plan> {
-    let pod_cidrs = options.pod_cidrs.iter().filter(|_| spec.announce_pod_cidrs).map(IpNet::trunc);
+    let pod_cidrs = options
+        .pod_cidrs
+        .iter()
+        .filter(|_| spec.announce_pod_cidrs)
+        .map(IpNet::trunc);
     Ok(Plan {
         settings: settings(spec, options)?,
-        prefixes: addresses.iter().copied().map(IpNet::from).chain(pod_cidrs).collect(),
+        prefixes: addresses
+            .iter()
+            .copied()
+            .map(IpNet::from)
+            .chain(pod_cidrs)
+            .collect(),
         bfd: spec.bfd.map(|bfd| BfdTimers {
             transmit_ms: bfd.transmit_interval_milliseconds,
             receive_ms: bfd.receive_interval_milliseconds,
@@ -196,11 +239,21 @@ fn settings(spec: &Spec, options: &Options) -> Result<Settings> {
         let file = options.state_dir.join("bgp").join(name);
         std::fs::read(&file).with_context(|| format!("read the password in {}", file.display()))
     });
-    let own = options.node_ips.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None });
+    let own = options.node_ips.iter().find_map(|ip| {
+        if let IpAddr::V4(ip) = ip {
+            Some(*ip)
+        } else {
+            None
+        }
+    });
     let mut hash = DefaultHasher::new();
     options.node_ips.hash(&mut hash);
     Ok(Settings {
-        peer: (spec.address.parse::<IpAddr>().context("address")?, spec.port).into(),
+        peer: (
+            spec.address.parse::<IpAddr>().context("address")?,
+            spec.port,
+        )
+            .into(),
         peer_asn: spec.peer_asn,
         local_asn: spec.local_asn,
         // Any nonzero number is valid (RFC 6286), but some routers require a valid host address.
@@ -208,8 +261,16 @@ fn settings(spec: &Spec, options: &Options) -> Result<Settings> {
         next_hops: options.node_ips.clone(),
         hold_time_s: spec.hold_time_seconds,
         restart_time_s: spec.graceful_restart_seconds,
-        communities: spec.communities.iter().map(|text| text.parse()).collect::<Result<_, _>>()?,
-        password: password.transpose()?.unwrap_or_default().trim_ascii_end().to_vec(),
+        communities: spec
+            .communities
+            .iter()
+            .map(|text| text.parse())
+            .collect::<Result<_, _>>()?,
+        password: password
+            .transpose()?
+            .unwrap_or_default()
+            .trim_ascii_end()
+            .to_vec(),
     })
 }
 
@@ -217,36 +278,63 @@ impl Sessions {
     /// Ends the sessions whose settings differ from the plan, and starts those that are missing.
     async fn apply(&mut self, planned: Planned) -> Vec<Shown> {
         let is_planned = |name: &String, it: &Settings| {
-            planned
-                .iter()
-                .any(|(peer, plan)| peer.name_any() == *name && plan.as_ref().is_ok_and(|new| new.settings == *it))
+            planned.iter().any(|(peer, plan)| {
+                peer.name_any() == *name && plan.as_ref().is_ok_and(|new| new.settings == *it)
+            })
         };
-        let ended: Vec<_> = self.bgp.extract_if(.., |name, it| !is_planned(name, &it.settings)).collect();
+        let ended: Vec<_> = self
+            .bgp
+            .extract_if(.., |name, it| !is_planned(name, &it.settings))
+            .collect();
         join_all(ended.into_iter().map(|(_, it)| it.session.cease())).await;
         self.apply_bfd(&planned).await;
         let show = |(peer, plan): (Arc<BgpPeer>, Result<Plan>)| {
             let with_bfd = plan.as_ref().ok().filter(|plan| plan.bfd.is_some());
-            let bfd = with_bfd.and_then(|plan| self.bfd.get(&plan.settings.peer.ip())).map(BfdSession::status);
-            let bgp = plan.map(|plan| self.ensure_bgp(peer.name_any(), plan)).map_err(|error| format!("{error:#}"));
+            let bfd = with_bfd
+                .and_then(|plan| self.bfd.get(&plan.settings.peer.ip()))
+                .map(BfdSession::status);
+            let bgp = plan
+                .map(|plan| self.ensure_bgp(peer.name_any(), plan))
+                .map_err(|error| format!("{error:#}"));
             Shown { peer, bgp, bfd }
         };
         planned.into_iter().map(show).collect()
     }
 
-    fn ensure_bgp(&mut self, name: String, Plan { settings, prefixes, .. }: Plan) -> watch::Receiver<Status> {
+    fn ensure_bgp(
+        &mut self,
+        name: String,
+        Plan {
+            settings, prefixes, ..
+        }: Plan,
+    ) -> watch::Receiver<Status> {
         let speaker = self.bgp.entry(name).or_insert_with(|| {
             let (prefixes, announced) = watch::channel(prefixes.clone());
-            Speaker { session: Session::start(settings.clone(), announced), settings, prefixes }
+            Speaker {
+                session: Session::start(settings.clone(), announced),
+                settings,
+                prefixes,
+            }
         });
-        speaker.prefixes.send_if_modified(|it| std::mem::replace(it, prefixes) != *it);
+        speaker
+            .prefixes
+            .send_if_modified(|it| std::mem::replace(it, prefixes) != *it);
         speaker.session.status()
     }
 
     /// Of several peers with one address, the first by name sets the timers.
     async fn apply_bfd(&mut self, planned: &Planned) {
-        let plans = planned.iter().rev().filter_map(|(_, plan)| plan.as_ref().ok());
-        let wanted: BTreeMap<_, _> = plans.filter_map(|plan| Some((plan.settings.peer.ip(), plan.bfd?))).collect();
-        let ended: Vec<_> = self.bfd.extract_if(.., |address, _| !wanted.contains_key(address)).collect();
+        let plans = planned
+            .iter()
+            .rev()
+            .filter_map(|(_, plan)| plan.as_ref().ok());
+        let wanted: BTreeMap<_, _> = plans
+            .filter_map(|plan| Some((plan.settings.peer.ip(), plan.bfd?)))
+            .collect();
+        let ended: Vec<_> = self
+            .bfd
+            .extract_if(.., |address, _| !wanted.contains_key(address))
+            .collect();
         join_all(ended.into_iter().map(|(_, session)| session.disable())).await;
         for (address, timers) in wanted {
             if let Some(session) = self.bfd.get(&address) {
@@ -255,7 +343,9 @@ impl Sessions {
             }
             match BfdSession::start(address, timers) {
                 Ok(session) => drop(self.bfd.insert(address, session)),
-                Err(error) => tracing::warn!(peer = %address, %error, "failed to start BFD; retrying"),
+                Err(error) => {
+                    tracing::warn!(peer = %address, %error, "failed to start BFD; retrying")
+                }
             }
         }
     }
@@ -264,8 +354,18 @@ impl Sessions {
     /// AdminDown would not do, because older routers treat it as a failure.
     async fn release(self) {
         let pause = |(address, session): (IpAddr, BfdSession)| {
-            let settings = self.bgp.values().map(|speaker| &speaker.settings).filter(|one| one.peer.ip() == address);
-            session.pause(Duration::from_secs(settings.map(|one| one.restart_time_s).max().unwrap_or(0).into()))
+            let settings = self
+                .bgp
+                .values()
+                .map(|speaker| &speaker.settings)
+                .filter(|one| one.peer.ip() == address);
+            session.pause(Duration::from_secs(
+                settings
+                    .map(|one| one.restart_time_s)
+                    .max()
+                    .unwrap_or(0)
+                    .into(),
+            ))
         };
         join_all(self.bfd.into_iter().map(pause)).await;
     }

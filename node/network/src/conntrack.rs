@@ -17,18 +17,42 @@ const ADVICE: &str = "New connections were refused, because the connection table
 
 pub(crate) fn start(datapath: &Arc<Datapath>, recorder: Recorder, node: &str, tasks: &mut Tasks) {
     // As the kubelet does, so that `kubectl describe` finds the Event without a lookup of the UID.
-    let (name, datapath) = (Some(node.to_owned()), Arc::clone(datapath));
-    let node = ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..ObjectReference::default() };
-    tasks.spawn("conntrack", move |stop| run(Arc::clone(&datapath), recorder.clone(), node.clone(), stop));
+    let name = Some(node.to_owned());
+    let datapath = Arc::clone(datapath);
+    let node = ObjectReference {
+        kind: Some("Node".to_owned()),
+        uid: name.clone(),
+        name,
+        ..ObjectReference::default()
+    };
+    tasks.spawn("conntrack", move |stop| {
+        run(Arc::clone(&datapath), recorder.clone(), node.clone(), stop)
+    });
 }
 
-async fn run(datapath: Arc<Datapath>, recorder: Recorder, node: ObjectReference, stop: CancellationToken) {
-    let (mut reported, mut reported_at) = (refusals(&datapath).unwrap_or(0), None::<Instant>);
-    while stop.run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL)).await.is_some() {
+async fn run(
+    datapath: Arc<Datapath>,
+    recorder: Recorder,
+    node: ObjectReference,
+    stop: CancellationToken,
+) {
+    let mut reported = refusals(&datapath).unwrap_or(0);
+    let mut reported_at = None::<Instant>;
+    while stop
+        .run_until_cancelled(tokio::time::sleep(SWEEP_INTERVAL))
+        .await
+        .is_some()
+    {
         let datapath = Arc::clone(&datapath);
-        let sweep = move || datapath.sweep_connections(None).and_then(|()| refusals(&datapath));
+        let sweep = move || {
+            datapath
+                .sweep_connections(None)
+                .and_then(|()| refusals(&datapath))
+        };
         match tokio::task::spawn_blocking(sweep).await {
-            Ok(Ok(refused)) if refused > reported && reported_at.is_none_or(|at| at.elapsed() > QUIET) => {
+            Ok(Ok(refused))
+                if refused > reported && reported_at.is_none_or(|at| at.elapsed() > QUIET) =>
+            {
                 tracing::warn!(
                     packets = refused - reported,
                     "connection table or a share of it is full; refusing new connections"
@@ -38,7 +62,10 @@ async fn run(datapath: Arc<Datapath>, recorder: Recorder, node: ObjectReference,
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove expired connections");
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to remove expired connections"
+                );
             }
             Err(_) => return,
         }
@@ -47,5 +74,9 @@ async fn run(datapath: Arc<Datapath>, recorder: Recorder, node: ObjectReference,
 
 fn refusals(datapath: &Datapath) -> Result<u64, Error> {
     let counters = datapath.inspect().counters()?;
-    Ok(counters.iter().filter(|row| row.metric == Metric::DropTableFull).map(|row| row.packets).sum())
+    Ok(counters
+        .iter()
+        .filter(|row| row.metric == Metric::DropTableFull)
+        .map(|row| row.packets)
+        .sum())
 }

@@ -32,13 +32,21 @@ struct Cache {
 
 impl Cache {
     fn new() -> Self {
-        Self { since: Instant::now(), names: HashMap::new(), has_failed: false }
+        Self {
+            since: Instant::now(),
+            names: HashMap::new(),
+            has_failed: false,
+        }
     }
 }
 
 impl PodDirectory {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, runtime: Handle::current(), cache: Mutex::new(Cache::new()) }
+        Self {
+            client,
+            runtime: Handle::current(),
+            cache: Mutex::new(Cache::new()),
+        }
     }
 
     /// The pod that has an address, as `namespace/name`.
@@ -47,17 +55,33 @@ impl PodDirectory {
         if cache.since.elapsed() > TTL {
             *cache = Cache::new();
         }
-        if !cache.names.contains_key(&address) && !cache.has_failed && cache.names.len() < LOOKUPS_MAX {
-            let found = self.find(FindPodRequest { address: address.to_string(), name: String::new() });
+        if !cache.names.contains_key(&address)
+            && !cache.has_failed
+            && cache.names.len() < LOOKUPS_MAX
+        {
+            let found = self.find(FindPodRequest {
+                address: address.to_string(),
+                name: String::new(),
+            });
             cache.has_failed = found.is_none();
-            cache.names.insert(address, found.map(|pod| pod.name).filter(|name| !name.is_empty()));
+            cache.names.insert(
+                address,
+                found.map(|pod| pod.name).filter(|name| !name.is_empty()),
+            );
         }
         cache.names.get(&address)?.clone()
     }
 
     pub(crate) fn addresses(&self, namespace: &str, name: &str) -> Vec<IpAddr> {
-        let found = self.find(FindPodRequest { address: String::new(), name: format!("{namespace}/{name}") });
-        found.into_iter().flat_map(|pod| pod.addresses).filter_map(|text| text.parse().ok()).collect()
+        let found = self.find(FindPodRequest {
+            address: String::new(),
+            name: format!("{namespace}/{name}"),
+        });
+        found
+            .into_iter()
+            .flat_map(|pod| pod.addresses)
+            .filter_map(|text| text.parse().ok())
+            .collect()
     }
 
     fn find(&self, request: FindPodRequest) -> Option<FindPodResponse> {

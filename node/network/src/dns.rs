@@ -39,13 +39,17 @@ pub(crate) fn server_dir(options: &Options) -> Option<PathBuf> {
 /// An address cannot be added, or another process uses the port.
 pub(crate) async fn reserve(options: &Options) -> Result<Option<OwnedFd>> {
     for address in &options.dns_addresses {
-        add_loopback_address(*address).await.with_context(|| format!("add the cluster DNS address {address}"))?;
+        add_loopback_address(*address)
+            .await
+            .with_context(|| format!("add the cluster DNS address {address}"))?;
     }
     let Some(first) = options.dns_addresses.first() else {
-        skep_dns::stop(&dns_dir(&options.state_dir)).context("stop the DNS server of an earlier daemon")?;
+        skep_dns::stop(&dns_dir(&options.state_dir))
+            .context("stop the DNS server of an earlier daemon")?;
         return Ok(None);
     };
-    let socket = skep_dns::reserve(*first).with_context(|| format!("use port {} of {first}", skep_dns::PORT))?;
+    let socket = skep_dns::reserve(*first)
+        .with_context(|| format!("use port {} of {first}", skep_dns::PORT))?;
     Ok(Some(socket))
 }
 
@@ -65,12 +69,17 @@ pub(crate) fn start(
         addresses: options.dns_addresses.clone(),
         domain: parse_domain(&options.cluster_domain)?,
         resolv_conf: options.resolv_conf.clone(),
-        stubs: options.stub_domains.iter().map(|stub| stub.0.clone()).collect(),
+        stubs: options
+            .stub_domains
+            .iter()
+            .map(|stub| stub.0.clone())
+            .collect(),
         dir: dns_dir(&options.state_dir),
         pin_dir: Some(options.pin_dir()),
         fqdn_ttl_min_s: options.fqdn_ttl_min_s,
     };
-    let (dir, running) = (server.dir.clone(), Arc::downgrade(&network));
+    let dir = server.dir.clone();
+    let running = Arc::downgrade(&network);
     Component::Node.registry().add_source(move |text| {
         if running.strong_count() > 0 {
             skep_dns::write_metrics(text, &dir);
@@ -78,8 +87,14 @@ pub(crate) fn start(
     });
     tasks.spawn("dns", move |stop| {
         let interfaces = WatchStream::new(network.subscribe());
-        let interfaces = interfaces.map(|attachments| attachments.iter().map(interface).collect::<Vec<_>>()).boxed();
-        let run = run(server.clone(), interfaces, zone::changes(replica.events(), replica.events(), &quarantine));
+        let interfaces = interfaces
+            .map(|attachments| attachments.iter().map(interface).collect::<Vec<_>>())
+            .boxed();
+        let run = run(
+            server.clone(),
+            interfaces,
+            zone::changes(replica.events(), replica.events(), &quarantine),
+        );
         stop.run_until_cancelled_owned(async move {
             if let Err(error) = run.await {
                 tracing::error!(%error, "the DNS server failed; starting a new one");
@@ -117,12 +132,20 @@ async fn run(
 /// A netlink request fails.
 pub(crate) async fn remove_addresses(addresses: &[IpAddr]) -> Result<()> {
     for &address in addresses {
-        remove_loopback_address(address).await.with_context(|| format!("remove the address {address}"))?;
+        remove_loopback_address(address)
+            .await
+            .with_context(|| format!("remove the address {address}"))?;
     }
     Ok(())
 }
 
 fn interface(attachment: &Attachment) -> PodInterface {
-    let (namespace, pod) = (attachment.pod_namespace.clone(), attachment.pod_name.clone());
-    PodInterface { name: attachment.host_ifname.clone(), namespace, pod, search: attachment.search.clone() }
+    let namespace = attachment.pod_namespace.clone();
+    let pod = attachment.pod_name.clone();
+    PodInterface {
+        name: attachment.host_ifname.clone(),
+        namespace,
+        pod,
+        search: attachment.search.clone(),
+    }
 }

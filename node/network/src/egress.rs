@@ -55,7 +55,16 @@ struct Owner {
 impl Pods {
     pub(crate) fn new(replica: Replica, node: String) -> Self {
         let (namespaces, events, by_address, by_pod, changed) = Default::default();
-        Self { replica, node, namespaces, events, listing: Listing::new(), by_address, by_pod, changed }
+        Self {
+            replica,
+            node,
+            namespaces,
+            events,
+            listing: Listing::new(),
+            by_address,
+            by_pod,
+            changed,
+        }
     }
 
     /// Follows exactly these namespaces.
@@ -63,7 +72,8 @@ impl Pods {
         if self.namespaces.iter().eq(namespaces.iter().copied()) {
             return;
         }
-        self.by_address.retain(|_, owner| namespaces.contains(&owner.namespace));
+        self.by_address
+            .retain(|_, owner| namespaces.contains(&owner.namespace));
         self.namespaces = namespaces.into_iter().cloned().collect();
         self.events = (!self.namespaces.is_empty()).then(|| self.replica.events());
         self.listing = Listing::new();
@@ -75,11 +85,18 @@ impl Pods {
 
     /// Waits for the next event. Cancel safe.
     pub(crate) async fn changed(&mut self) {
-        let Some(events) = &mut self.events else { return std::future::pending().await };
-        match events.next().await.and_then(|event| self.listing.update(event)) {
+        let Some(events) = &mut self.events else {
+            return std::future::pending().await;
+        };
+        match events
+            .next()
+            .await
+            .and_then(|event| self.listing.update(event))
+        {
             Some(Update::Apply(pod) | Update::Delete(pod)) => self.observe(&pod),
             Some(Update::Replace(all)) => {
-                self.changed.extend(std::mem::take(&mut self.by_address).into_keys());
+                self.changed
+                    .extend(std::mem::take(&mut self.by_address).into_keys());
                 self.by_pod.clear();
                 all.iter().for_each(|pod| self.observe(pod));
             }
@@ -88,20 +105,39 @@ impl Pods {
     }
 
     fn observe(&mut self, pod: &Pod) {
-        let (namespace, uid) = (pod.namespace().unwrap_or_default(), pod.uid());
+        let namespace = pod.namespace().unwrap_or_default();
+        let uid = pod.uid();
         for address in self.by_pod.remove(&uid).unwrap_or_default() {
-            if self.by_address.get(&address).is_some_and(|owner| owner.uid == uid) {
+            if self
+                .by_address
+                .get(&address)
+                .is_some_and(|owner| owner.uid == uid)
+            {
                 self.by_address.remove(&address);
                 self.changed.insert(address);
             }
         }
-        let (Some(spec), Some(status), true) = (&pod.spec, &pod.status, self.namespaces.contains(&namespace)) else {
+        let (Some(spec), Some(status), true) =
+            (&pod.spec, &pod.status, self.namespaces.contains(&namespace))
+        else {
             return;
         };
-        let addresses: Vec<IpAddr> = status.pod_ips.iter().flatten().filter_map(|one| one.ip.parse().ok()).collect();
+        let addresses: Vec<IpAddr> = status
+            .pod_ips
+            .iter()
+            .flatten()
+            .filter_map(|one| one.ip.parse().ok())
+            .collect();
         let is_local = spec.node_name.as_ref() == Some(&self.node);
         for &address in &addresses {
-            self.by_address.insert(address, Owner { namespace: namespace.clone(), uid: uid.clone(), is_local });
+            self.by_address.insert(
+                address,
+                Owner {
+                    namespace: namespace.clone(),
+                    uid: uid.clone(),
+                    is_local,
+                },
+            );
             self.changed.insert(address);
         }
         self.by_pod.insert(uid, addresses);
@@ -109,7 +145,11 @@ impl Pods {
 
     /// The entries of all pods, or of those that have changed. A node needs its own pods, and those
     /// whose gateway it is.
-    pub(crate) fn plan(&mut self, gateways: &Gateways, is_all: bool) -> BTreeMap<IpAddr, Option<Gateway>> {
+    pub(crate) fn plan(
+        &mut self,
+        gateways: &Gateways,
+        is_all: bool,
+    ) -> BTreeMap<IpAddr, Option<Gateway>> {
         let changed = std::mem::take(&mut self.changed);
         let entry = |address: IpAddr| {
             let gateway = self.by_address.get(&address).and_then(|owner| {
@@ -121,9 +161,18 @@ impl Pods {
         if !is_all {
             return changed.into_iter().map(entry).collect();
         }
-        let own = gateways
-            .values()
-            .filter_map(|gateway| if let Gateway::Here(own) = gateway { Some((*own, Some(*gateway))) } else { None });
-        self.by_address.keys().copied().map(entry).chain(own).collect()
+        let own = gateways.values().filter_map(|gateway| {
+            if let Gateway::Here(own) = gateway {
+                Some((*own, Some(*gateway)))
+            } else {
+                None
+            }
+        });
+        self.by_address
+            .keys()
+            .copied()
+            .map(entry)
+            .chain(own)
+            .collect()
     }
 }

@@ -82,9 +82,13 @@ pub(crate) struct Candidate {
 impl Candidate {
     /// Runs until `stop`. With `releases`, other nodes can then take over its addresses at once.
     pub(crate) async fn run(self, releases: bool, stop: CancellationToken) {
-        let mut leases = watcher(self.api(), Config::default().labels(LABEL)).default_backoff().boxed();
-        let (mut listing, mut heard) = (Listing::new(), BTreeMap::new());
-        let (mut work, mut busy) = (JoinSet::new(), BTreeSet::new());
+        let mut leases = watcher(self.api(), Config::default().labels(LABEL))
+            .default_backoff()
+            .boxed();
+        let mut listing = Listing::new();
+        let mut heard = BTreeMap::new();
+        let mut work = JoinSet::new();
+        let mut busy = BTreeSet::new();
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -119,17 +123,27 @@ impl Candidate {
 
     fn observe(&self, update: Update<Lease>, heard: &mut BTreeMap<String, Instant>) {
         match update {
-            Update::Replace(all) => drop(self.holders.send_replace(Some(all.iter().filter_map(decode).collect()))),
+            Update::Replace(all) => drop(
+                self.holders
+                    .send_replace(Some(all.iter().filter_map(decode).collect())),
+            ),
             Update::Apply(lease) => {
-                heard
-                    .extend(lease.spec.as_ref().and_then(|spec| Some((spec.holder_identity.clone()?, Instant::now()))));
+                heard.extend(
+                    lease
+                        .spec
+                        .as_ref()
+                        .and_then(|spec| Some((spec.holder_identity.clone()?, Instant::now()))),
+                );
                 if let Some((address, holder)) = decode(&lease) {
-                    self.holders.send_modify(|all| drop(all.get_or_insert_default().insert(address, holder)));
+                    self.holders.send_modify(|all| {
+                        drop(all.get_or_insert_default().insert(address, holder))
+                    });
                 }
             }
             Update::Delete(lease) => {
                 if let Some((address, _)) = decode(&lease) {
-                    self.holders.send_modify(|all| drop(all.get_or_insert_default().remove(&address)));
+                    self.holders
+                        .send_modify(|all| drop(all.get_or_insert_default().remove(&address)));
                 }
             }
         }
@@ -142,7 +156,13 @@ impl Candidate {
                 Action::Beat => self.beat().await,
                 Action::Acquire(address) => self.acquire(*address).await,
                 Action::Release(address) => {
-                    self.delete(self.owned_by(&self.node).into_iter().filter(|(it, _)| it == address).collect()).await
+                    self.delete(
+                        self.owned_by(&self.node)
+                            .into_iter()
+                            .filter(|(it, _)| it == address)
+                            .collect(),
+                    )
+                    .await
                 }
                 Action::Check(node) => self.check(node).await,
             }
@@ -157,7 +177,9 @@ impl Candidate {
             Ok(Ok(())) | Err(_) => {}
         }
         tokio::time::sleep_until(if action == Action::Beat {
-            began.plus(BEAT).minus(TICK.checked_div(2).unwrap_or_default())
+            began
+                .plus(BEAT)
+                .minus(TICK.checked_div(2).unwrap_or_default())
         } else {
             Instant::now().plus(PAUSE)
         })
@@ -167,7 +189,12 @@ impl Candidate {
 
     fn lease(&self, name: String) -> Lease {
         let now = Some(MicroTime(jiff::Timestamp::now()));
-        let via = self.via.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let via = self
+            .via
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
         Lease {
             metadata: ObjectMeta {
                 name: Some(name),
@@ -176,50 +203,91 @@ impl Candidate {
                 owner_references: self.owner.clone().map(|owner| vec![owner]),
                 ..ObjectMeta::default()
             },
-            spec: Some(LeaseSpec { holder_identity: Some(self.node.clone()), renew_time: now, ..LeaseSpec::default() }),
+            spec: Some(LeaseSpec {
+                holder_identity: Some(self.node.clone()),
+                renew_time: now,
+                ..LeaseSpec::default()
+            }),
         }
     }
 
     async fn beat(&self) -> kube::Result<()> {
-        let (api, lease) = (self.api(), self.lease(format!("{HEARTBEAT}{}", self.node)));
-        match api.patch(&lease.name_any(), &PatchParams::default(), &Patch::Merge(&lease)).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => api.create(&PostParams::default(), &lease).await,
+        let api = self.api();
+        let lease = self.lease(format!("{HEARTBEAT}{}", self.node));
+        match api
+            .patch(
+                &lease.name_any(),
+                &PatchParams::default(),
+                &Patch::Merge(&lease),
+            )
+            .await
+        {
+            Err(kube::Error::Api(status)) if status.code == 404 => {
+                api.create(&PostParams::default(), &lease).await
+            }
             patched => patched,
         }
         .map(drop)
     }
 
     async fn acquire(&self, address: IpAddr) -> kube::Result<()> {
-        sleep(Duration::from_millis(RandomState::new().hash_one(address) % JITTER_MS)).await;
-        if self.holders.borrow().iter().any(|all| all.contains_key(&address)) {
+        sleep(Duration::from_millis(
+            RandomState::new().hash_one(address) % JITTER_MS,
+        ))
+        .await;
+        if self
+            .holders
+            .borrow()
+            .iter()
+            .any(|all| all.contains_key(&address))
+        {
             return Ok(());
         }
-        self.api().create(&PostParams::default(), &self.lease(lease_name(address))).await.map(drop)
+        self.api()
+            .create(&PostParams::default(), &self.lease(lease_name(address)))
+            .await
+            .map(drop)
     }
 
     /// Both reads must succeed: while the API server is unreachable, no node can renew.
     async fn check(&self, node: &str) -> kube::Result<()> {
-        let (api, name, mut owned) = (self.api(), format!("{HEARTBEAT}{node}"), self.owned_by(node));
+        let api = self.api();
+        let name = format!("{HEARTBEAT}{node}");
+        let mut owned = self.owned_by(node);
         let first = api.get_opt(&name).await?;
         sleep(SILENCE).await;
         if api.get_opt(&name).await? != first {
             return Ok(());
         }
         owned.retain(|(address, _)| self.wanted.borrow().contains(address));
-        tracing::info!(node, addresses = owned.len(), "node missed its heartbeats; releasing its addresses");
+        tracing::info!(
+            node,
+            addresses = owned.len(),
+            "node missed its heartbeats; releasing its addresses"
+        );
         self.delete(owned).await
     }
 
     fn owned_by(&self, node: &str) -> Vec<(IpAddr, Option<String>)> {
         let all = self.holders.borrow();
-        let own = all.iter().flatten().filter(|(_, holder)| holder.node == node);
-        own.map(|(address, holder)| (*address, holder.uid.clone())).collect()
+        let own = all
+            .iter()
+            .flatten()
+            .filter(|(_, holder)| holder.node == node);
+        own.map(|(address, holder)| (*address, holder.uid.clone()))
+            .collect()
     }
 
     async fn delete(&self, leases: Vec<(IpAddr, Option<String>)>) -> kube::Result<()> {
         let each = leases.into_iter().map(async |(address, uid)| {
-            let params = DeleteParams::default().preconditions(Preconditions { uid, resource_version: None });
-            self.api().delete(&lease_name(address), &params).await.map(drop)
+            let params = DeleteParams::default().preconditions(Preconditions {
+                uid,
+                resource_version: None,
+            });
+            self.api()
+                .delete(&lease_name(address), &params)
+                .await
+                .map(drop)
         });
         join_all(each).await.into_iter().collect()
     }
@@ -231,15 +299,18 @@ fn plan(
     holders: &BTreeMap<IpAddr, Holder>,
     heard: &BTreeMap<String, Instant>,
 ) -> BTreeSet<Action> {
-    let free = wanted.iter().filter(|address| !holders.contains_key(address));
+    let free = wanted
+        .iter()
+        .filter(|address| !holders.contains_key(address));
     let mut actions: BTreeSet<Action> = free.map(|address| Action::Acquire(*address)).collect();
     for (address, Holder { node, .. }) in holders {
         actions.extend(match (node == own, wanted.contains(address)) {
             (true, true) => Some(Action::Beat),
             (true, false) => Some(Action::Release(*address)),
-            (false, true) => {
-                heard.get(node).is_none_or(|at| at.elapsed() > SILENCE).then(|| Action::Check(node.clone()))
-            }
+            (false, true) => heard
+                .get(node)
+                .is_none_or(|at| at.elapsed() > SILENCE)
+                .then(|| Action::Check(node.clone())),
             (false, false) => None,
         });
     }
@@ -250,13 +321,32 @@ fn plan(
 fn lease_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("{ADDRESS}{address}"),
-        IpAddr::V6(address) => format!("{ADDRESS}{}", address.segments().map(|part| format!("{part:x}")).join("-")),
+        IpAddr::V6(address) => format!(
+            "{ADDRESS}{}",
+            address.segments().map(|part| format!("{part:x}")).join("-")
+        ),
     }
 }
 
 fn decode(lease: &Lease) -> Option<(IpAddr, Holder)> {
-    let address: IpAddr = lease.name_any().strip_prefix(ADDRESS)?.replace('-', ":").parse().ok()?;
-    let mut via = lease.annotations().get(VIA)?.split(',').filter_map(|via| via.parse::<IpAddr>().ok());
+    let address: IpAddr = lease
+        .name_any()
+        .strip_prefix(ADDRESS)?
+        .replace('-', ":")
+        .parse()
+        .ok()?;
+    let mut via = lease
+        .annotations()
+        .get(VIA)?
+        .split(',')
+        .filter_map(|via| via.parse::<IpAddr>().ok());
     let via = via.find(|via| via.is_ipv4() == address.is_ipv4());
-    Some((address, Holder { node: lease.spec.as_ref()?.holder_identity.clone()?, via, uid: lease.uid() }))
+    Some((
+        address,
+        Holder {
+            node: lease.spec.as_ref()?.holder_identity.clone()?,
+            via,
+            uid: lease.uid(),
+        },
+    ))
 }

@@ -11,8 +11,8 @@ use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Map, Value, json};
 use skep_cni::{WireGuard, WireGuardStatus};
 use skep_netmodel::{
-    Encryption, Keys, NodeSpec, Nodes, PublicKey, RoutingMode, WIREGUARD_KEYS, WIREGUARD_ROTATE, plan_routing,
-    plan_wireguard,
+    Encryption, Keys, NodeSpec, Nodes, PublicKey, RoutingMode, WIREGUARD_KEYS, WIREGUARD_ROTATE,
+    plan_routing, plan_wireguard,
 };
 
 use crate::Options;
@@ -45,7 +45,14 @@ pub(crate) struct Encryptor {
 impl Encryptor {
     pub(crate) fn new(client: kube::Client, wireguard: Option<Arc<WireGuard>>) -> Self {
         let (keys, created, overlap) = Default::default();
-        Self { api: Api::all(client), wireguard, keys, created, overlap, is_pending: false }
+        Self {
+            api: Api::all(client),
+            wireguard,
+            keys,
+            created,
+            overlap,
+            is_pending: false,
+        }
     }
 
     /// Whether a handshake or the end of a rotation is awaited, which no event announces.
@@ -57,27 +64,66 @@ impl Encryptor {
     ///
     /// # Errors
     /// A netlink request fails.
-    pub(crate) async fn write(&mut self, options: &Options, nodes: &Nodes) -> Result<BTreeSet<IpAddr>> {
-        let Some(wireguard) = self.wireguard.clone() else { return Ok(BTreeSet::new()) };
-        let (own, is_required) = (nodes.get(&options.name), options.encryption == Encryption::Required);
-        let mut status = wireguard.status().await.context("read the WireGuard devices")?;
+    pub(crate) async fn write(
+        &mut self,
+        options: &Options,
+        nodes: &Nodes,
+    ) -> Result<BTreeSet<IpAddr>> {
+        let Some(wireguard) = self.wireguard.clone() else {
+            return Ok(BTreeSet::new());
+        };
+        let own = nodes.get(&options.name);
+        let is_required = options.encryption == Encryption::Required;
+        let mut status = wireguard
+            .status()
+            .await
+            .context("read the WireGuard devices")?;
         self.observe_keys(&status, own);
         if let Some((slot, has_key)) = self.plan_key(own) {
-            wireguard.set_key(slot, has_key).await.context("set the WireGuard key")?;
-            tracing::info!(slot, "{} WireGuard key", if has_key { "created a" } else { "retired the old" });
-            status = wireguard.status().await.context("read the WireGuard devices")?;
+            wireguard
+                .set_key(slot, has_key)
+                .await
+                .context("set the WireGuard key")?;
+            tracing::info!(
+                slot,
+                "{} WireGuard key",
+                if has_key {
+                    "created a"
+                } else {
+                    "retired the old"
+                }
+            );
+            status = wireguard
+                .status()
+                .await
+                .context("read the WireGuard devices")?;
             self.observe_keys(&status, own);
         }
         let remotes = plan_routing(nodes.specs(), &options.name, RoutingMode::Vxlan, &[]).remotes;
-        let has_handshake =
-            |device: usize, key: &str| status.peers[device].get(key).is_some_and(|it| it.handshake.is_some());
+        let has_handshake = |device: usize, key: &str| {
+            status.peers[device]
+                .get(key)
+                .is_some_and(|it| it.handshake.is_some())
+        };
         let is_committed = |end| is_required || status.routes.contains_key(&end);
-        let spec = plan_wireguard(&self.keys, nodes.specs(), &remotes, has_handshake, is_committed);
-        for (node, error) in wireguard.apply(&spec, &status).await.context("write WireGuard peers")? {
+        let spec = plan_wireguard(
+            &self.keys,
+            nodes.specs(),
+            &remotes,
+            has_handshake,
+            is_committed,
+        );
+        for (node, error) in wireguard
+            .apply(&spec, &status)
+            .await
+            .context("write WireGuard peers")?
+        {
             tracing::warn!(%node, %error, "failed to route a node through WireGuard");
         }
         for &address in &options.node_ips {
-            let ensured = wireguard.ensure_rule(address, options.tunnel_port, is_required).await;
+            let ensured = wireguard
+                .ensure_rule(address, options.tunnel_port, is_required)
+                .await;
             ensured.context("route the tunnel through WireGuard")?;
         }
         self.is_pending = spec.is_pending();
@@ -85,7 +131,8 @@ impl Encryptor {
         let settled = (!self.is_pending).then(|| settled.unwrap_or_else(Instant::now));
         // While the API server is down, no other node learns the new key.
         let is_published = own.is_some_and(|own| own.keys == self.keys);
-        self.overlap = (is_published && self.keys.iter().all(Option::is_some)).then_some((began, settled));
+        self.overlap =
+            (is_published && self.keys.iter().all(Option::is_some)).then_some((began, settled));
         Ok(spec.routes.into_keys().collect())
     }
 
@@ -95,28 +142,51 @@ impl Encryptor {
     /// # Errors
     /// The API server fails.
     pub(crate) async fn publish(&self, own: Option<&NodeSpec>) -> Result<()> {
-        let Some(own) = own.filter(|own| own.keys != self.keys) else { return Ok(()) };
+        let Some(own) = own.filter(|own| own.keys != self.keys) else {
+            return Ok(());
+        };
         let text = |key: &Option<PublicKey>| Value::from(key.as_ref().map(ToString::to_string));
-        let mut annotations: Map<String, Value> =
-            WIREGUARD_KEYS.map(str::to_owned).into_iter().zip(self.keys.iter().map(text)).collect();
-        if self.keys.iter().any(|key| key.is_some() && !own.keys.contains(key)) {
+        let mut annotations: Map<String, Value> = WIREGUARD_KEYS
+            .map(str::to_owned)
+            .into_iter()
+            .zip(self.keys.iter().map(text))
+            .collect();
+        if self
+            .keys
+            .iter()
+            .any(|key| key.is_some() && !own.keys.contains(key))
+        {
             annotations.insert(WIREGUARD_ROTATE.to_owned(), Value::Null);
         }
-        let (patch, params) = (Patch::Merge(json!({"metadata": {"annotations": annotations}})), PatchParams::default());
-        tokio::time::timeout(PATCH_TIMEOUT, self.api.patch_metadata(&own.name, &params, &patch)).await??;
+        let patch = Patch::Merge(json!({"metadata": {"annotations": annotations}}));
+        let params = PatchParams::default();
+        tokio::time::timeout(
+            PATCH_TIMEOUT,
+            self.api.patch_metadata(&own.name, &params, &patch),
+        )
+        .await??;
         Ok(())
     }
 
     /// The kernel has the keys, and the Node their times. A key without one is the newest.
     fn observe_keys(&mut self, status: &WireGuardStatus, own: Option<&NodeSpec>) {
         let published = own.iter().flat_map(|own| own.keys.iter().flatten());
-        self.created.extend(published.map(|it| (it.key.clone(), it.created_s)));
-        self.created.retain(|key, _| status.keys.iter().flatten().any(|it| it == key));
-        let after_all = self.created.values().max().map_or(0, |latest| latest.saturating_add(1));
+        self.created
+            .extend(published.map(|it| (it.key.clone(), it.created_s)));
+        self.created
+            .retain(|key, _| status.keys.iter().flatten().any(|it| it == key));
+        let after_all = self
+            .created
+            .values()
+            .max()
+            .map_or(0, |latest| latest.saturating_add(1));
         let now = jiff::Timestamp::now().as_second().max(after_all);
         self.keys = status.keys.clone().map(|key| {
             let key = key?;
-            Some(PublicKey { created_s: *self.created.entry(key.clone()).or_insert(now), key })
+            Some(PublicKey {
+                created_s: *self.created.entry(key.clone()).or_insert(now),
+                key,
+            })
         });
     }
 
@@ -126,13 +196,18 @@ impl Encryptor {
             [None, None] => Some((0, true)),
             [Some(first), Some(second)] => {
                 let (began, settled) = self.overlap?;
-                let is_over = settled.is_some_and(|at| at.elapsed() >= SETTLE) || began.elapsed() >= KEY_OVERLAP_MAX;
+                let is_over = settled.is_some_and(|at| at.elapsed() >= SETTLE)
+                    || began.elapsed() >= KEY_OVERLAP_MAX;
                 is_over.then_some((usize::from(second.created_s <= first.created_s), false))
             }
             [Some(key), None] | [None, Some(key)] => {
-                let is_old = jiff::Timestamp::now().as_second().saturating_sub(key.created_s) >= KEY_AGE_MAX_S;
+                let is_old = jiff::Timestamp::now()
+                    .as_second()
+                    .saturating_sub(key.created_s)
+                    >= KEY_AGE_MAX_S;
                 // Other nodes must first drop the key that the free slot had.
-                let is_due = own.is_some_and(|own| own.keys == self.keys && (own.must_rotate || is_old));
+                let is_due =
+                    own.is_some_and(|own| own.keys == self.keys && (own.must_rotate || is_old));
                 is_due.then_some((usize::from(self.keys[0].is_some()), true))
             }
         }

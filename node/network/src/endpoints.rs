@@ -29,12 +29,21 @@ impl PodEndpoints {
         policy_tables: Arc<PolicyTables>,
         translation: ServiceTranslation,
     ) -> Self {
-        PodEndpoints { datapath, policy_tables, translation, desired: Mutex::default() }
+        PodEndpoints {
+            datapath,
+            policy_tables,
+            translation,
+            desired: Mutex::default(),
+        }
     }
 
     /// Whether the kernel still has this pod's endpoint from an earlier daemon.
     fn is_known(&self, spec: &EndpointSpec) -> Result<bool> {
-        let rows = self.datapath.inspect().endpoints().context("read endpoints")?;
+        let rows = self
+            .datapath
+            .inspect()
+            .endpoints()
+            .context("read endpoints")?;
         Ok(rows.iter().any(|row| {
             spec.addresses.contains(&row.address)
                 && row.pod == spec.pod
@@ -48,8 +57,16 @@ impl PodEndpoints {
     /// # Errors
     /// The tables cannot be read or written.
     pub(crate) fn retain(&self, attachments: &[Attachment]) -> Result<()> {
-        for row in self.datapath.inspect().endpoints().context("read endpoints")? {
-            if !attachments.iter().any(|one| one.addresses.contains(&row.address)) {
+        for row in self
+            .datapath
+            .inspect()
+            .endpoints()
+            .context("read endpoints")?
+        {
+            if !attachments
+                .iter()
+                .any(|one| one.addresses.contains(&row.address))
+            {
                 self.datapath.remove_endpoint(&[row.address])?;
                 self.datapath.detach_pod_interface(row.ifindex)?;
             }
@@ -64,15 +81,25 @@ impl Endpoints for PodEndpoints {
         // No policy selects a sandbox that belongs to no pod.
         if !attachment.pod_name.is_empty() {
             let known = self.is_known(&spec)?;
-            let (namespace, name) = (&attachment.pod_namespace, &attachment.pod_name);
+            let namespace = &attachment.pod_namespace;
+            let name = &attachment.pod_name;
             self.policy_tables.in_turn(namespace, |tables| {
-                attachment.addresses.iter().try_for_each(|address| tables.attach(*address, namespace, name, known))
+                attachment
+                    .addresses
+                    .iter()
+                    .try_for_each(|address| tables.attach(*address, namespace, name, known))
             })?;
         }
-        self.datapath.attach_pod_interface(attachment.host_ifindex)?;
+        self.datapath
+            .attach_pod_interface(attachment.host_ifindex)?;
         let mut desired = self.desired.lock();
         self.datapath.upsert_endpoint(&spec)?;
-        desired.extend(attachment.addresses.iter().map(|address| (*address, spec.clone())));
+        desired.extend(
+            attachment
+                .addresses
+                .iter()
+                .map(|address| (*address, spec.clone())),
+        );
         Ok(())
     }
 
@@ -84,13 +111,19 @@ impl Endpoints for PodEndpoints {
                 desired.remove(address);
             }
         }
-        self.policy_tables.in_turn(&attachment.pod_namespace, |tables| {
-            attachment.addresses.iter().try_for_each(|address| tables.detach(*address))
-        })
+        self.policy_tables
+            .in_turn(&attachment.pod_namespace, |tables| {
+                attachment
+                    .addresses
+                    .iter()
+                    .try_for_each(|address| tables.detach(*address))
+            })
     }
 
     fn interface_removed(&self, attachment: &Attachment) -> Result<()> {
-        Ok(self.datapath.detach_pod_interface(attachment.host_ifindex)?)
+        Ok(self
+            .datapath
+            .detach_pod_interface(attachment.host_ifindex)?)
     }
 }
 
@@ -98,18 +131,31 @@ impl Verify for PodEndpoints {
     fn verify(&self, kernel: &Inspector) -> Result<Vec<Difference>, skep_bpf::Error> {
         let desired = self.desired.lock();
         let text = |pod: &str, ifindex: u32, mac: [u8; 6], translation: ServiceTranslation| {
-            format!("{pod} on interface {ifindex} with MAC address {mac:02x?}, {translation} translation")
+            format!(
+                "{pod} on interface {ifindex} with MAC address {mac:02x?}, {translation} translation"
+            )
         };
         let current = kernel.endpoints()?.into_iter();
-        let mut current: BTreeMap<IpAddr, String> =
-            current.map(|row| (row.address, text(&row.pod, row.ifindex, row.pod_mac, row.translation))).collect();
+        let mut current: BTreeMap<IpAddr, String> = current
+            .map(|row| {
+                (
+                    row.address,
+                    text(&row.pod, row.ifindex, row.pod_mac, row.translation),
+                )
+            })
+            .collect();
         let mut differences = Vec::new();
         for (address, spec) in &*desired {
             let wanted = text(&spec.pod, spec.ifindex, spec.pod_mac, spec.translation);
             let holds = current.remove(address).unwrap_or_default();
             if wanted != holds {
                 let key = address.to_string();
-                differences.push(Difference { table: "ENDPOINTS", key, desired: wanted, actual: holds });
+                differences.push(Difference {
+                    table: "ENDPOINTS",
+                    key,
+                    desired: wanted,
+                    actual: holds,
+                });
             }
         }
         let stale = current.into_iter().map(|(address, holds)| Difference {
@@ -129,7 +175,9 @@ impl Verify for PodEndpoints {
                 self.datapath.remove_endpoint(&[row.address])?;
             }
         }
-        desired.values().try_for_each(|spec| self.datapath.upsert_endpoint(spec).map(drop))
+        desired
+            .values()
+            .try_for_each(|spec| self.datapath.upsert_endpoint(spec).map(drop))
     }
 }
 

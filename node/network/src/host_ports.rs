@@ -17,8 +17,14 @@ pub(crate) fn follow(
     attachments: watch::Receiver<Vec<Attachment>>,
     addresses: watch::Receiver<Vec<IpAddr>>,
 ) -> BoxStream<'static, Input> {
-    let addresses = changes(addresses, |addresses| Input::NodeAddresses(addresses.clone()));
-    stream::select(addresses, changes(attachments, |pods| Input::HostPorts(by_pod(pods)))).boxed()
+    let addresses = changes(addresses, |addresses| {
+        Input::NodeAddresses(addresses.clone())
+    });
+    stream::select(
+        addresses,
+        changes(attachments, |pods| Input::HostPorts(by_pod(pods))),
+    )
+    .boxed()
 }
 
 /// A stream of a channel's current value and all later values.
@@ -42,9 +48,18 @@ pub(crate) fn none() -> BoxStream<'static, Input> {
 /// If a pod has two sandboxes, the newer one counts, because the older one is being removed.
 fn by_pod(attachments: &[Attachment]) -> BTreeMap<ObjectName, HostPorts> {
     let mut newest: BTreeMap<ObjectName, &Attachment> = BTreeMap::new();
-    for one in attachments.iter().filter(|one| !one.port_mappings.is_empty()) {
-        let name = if one.pod_name.is_empty() { &one.container_id } else { &one.pod_name };
-        let current = newest.entry(ObjectName::new(&one.pod_namespace, name)).or_insert(one);
+    for one in attachments
+        .iter()
+        .filter(|one| !one.port_mappings.is_empty())
+    {
+        let name = if one.pod_name.is_empty() {
+            &one.container_id
+        } else {
+            &one.pod_name
+        };
+        let current = newest
+            .entry(ObjectName::new(&one.pod_namespace, name))
+            .or_insert(one);
         if current.host_ifindex < one.host_ifindex {
             *current = one;
         }
@@ -53,7 +68,10 @@ fn by_pod(attachments: &[Attachment]) -> BTreeMap<ObjectName, HostPorts> {
         pod: one.addresses.clone(),
         ports: one.port_mappings.iter().map(port).collect(),
     };
-    newest.into_iter().map(|(pod, one)| (pod, ports(one))).collect()
+    newest
+        .into_iter()
+        .map(|(pod, one)| (pod, ports(one)))
+        .collect()
 }
 
 fn port(mapping: &PortMapping) -> HostPort {
@@ -71,10 +89,23 @@ mod tests {
 
     fn sandbox(id: &str, pod: &str, ifindex: u32, address: [u8; 4]) -> Attachment {
         let json = serde_json::json!({
-            "containerId": id, "ifname": "eth0", "podNamespace": "shop", "podName": pod, "netns": "/run/netns/x",
-            "addresses": [std::net::IpAddr::from(address)], "hostIfname": "skp1", "hostIfindex": ifindex,
-            "hostMac": "0a:68:0a:2a:00:05", "podMac": "0a:70:0a:2a:00:05", "mtu": 1500,
-            "portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "udp", "hostIP": "127.0.0.1"}],
+            "containerId": id,
+            "ifname": "eth0",
+            "podNamespace": "shop",
+            "podName": pod,
+            "netns": "/run/netns/x",
+            "addresses": [std::net::IpAddr::from(address)],
+            "hostIfname": "skp1",
+            "hostIfindex": ifindex,
+            "hostMac": "0a:68:0a:2a:00:05",
+            "podMac": "0a:70:0a:2a:00:05",
+            "mtu": 1500,
+            "portMappings": [{
+                "hostPort": 8080,
+                "containerPort": 80,
+                "protocol": "udp",
+                "hostIP": "127.0.0.1",
+            }],
         });
         skep_codec::from_value(json).unwrap()
     }
@@ -90,9 +121,23 @@ mod tests {
         let web = ObjectName::new("shop", "web");
         let first = next().await;
         assert_eq!(first[&web].pod, [std::net::IpAddr::from([10, 42, 0, 5])]);
-        assert_eq!((first[&web].ports[0].host_port, first[&web].ports[0].container_port), (8080, 80));
-        sender.send(vec![sandbox("b", "web", 9, [10, 42, 0, 6]), sandbox("a", "web", 7, [10, 42, 0, 5])]).unwrap();
-        assert_eq!(next().await[&web].pod, [std::net::IpAddr::from([10, 42, 0, 6])]);
+        assert_eq!(
+            (
+                first[&web].ports[0].host_port,
+                first[&web].ports[0].container_port
+            ),
+            (8080, 80)
+        );
+        sender
+            .send(vec![
+                sandbox("b", "web", 9, [10, 42, 0, 6]),
+                sandbox("a", "web", 7, [10, 42, 0, 5]),
+            ])
+            .unwrap();
+        assert_eq!(
+            next().await[&web].pod,
+            [std::net::IpAddr::from([10, 42, 0, 6])]
+        );
         sender.send(Vec::new()).unwrap();
         assert!(next().await.is_empty());
     }

@@ -23,7 +23,10 @@ pub(crate) struct Inputs<I> {
 
 impl<I> Inputs<I> {
     pub(crate) fn new(watches: impl IntoIterator<Item = BoxStream<'static, I>>) -> Self {
-        Self { events: select_all(watches).ready_chunks(BATCH_MAX), retry_at: None }
+        Self {
+            events: select_all(watches).ready_chunks(BATCH_MAX),
+            retry_at: None,
+        }
     }
 
     /// The pending events. An empty batch means that it is time to retry. `None` after `stop`.
@@ -45,8 +48,12 @@ impl<I> Inputs<I> {
         due: Option<std::time::Instant>,
         stop: &CancellationToken,
     ) -> Option<Vec<I>> {
-        let Some(due) = due else { return self.next(stop).await };
-        tokio::time::timeout_at(due.into(), self.next(stop)).await.unwrap_or_else(|_| Some(Vec::new()))
+        let Some(due) = due else {
+            return self.next(stop).await;
+        };
+        tokio::time::timeout_at(due.into(), self.next(stop))
+            .await
+            .unwrap_or_else(|_| Some(Vec::new()))
     }
 
     /// A write failed. Until the retry is due, events are only recorded.
@@ -63,9 +70,12 @@ impl<I> Inputs<I> {
 /// Runs a loop on a thread of its own, where it may decode, compute and block without taking an
 /// async worker. The loop ends if this future is dropped, and its panic is this future's.
 pub(crate) async fn on_own_thread(run: impl Future<Output = ()> + Send + 'static) {
-    let (runtime, dropped) = (tokio::runtime::Handle::current(), CancellationToken::new());
+    let runtime = tokio::runtime::Handle::current();
+    let dropped = CancellationToken::new();
     let _guard = dropped.clone().drop_guard();
-    let ended = tokio::task::spawn_blocking(move || runtime.block_on(dropped.run_until_cancelled(run))).await;
+    let ended =
+        tokio::task::spawn_blocking(move || runtime.block_on(dropped.run_until_cancelled(run)))
+            .await;
     if let Err(Ok(panic)) = ended.map_err(tokio::task::JoinError::try_into_panic) {
         std::panic::resume_unwind(panic);
     }
@@ -89,7 +99,10 @@ pub(crate) struct Listing<T> {
 
 impl<T> Listing<T> {
     pub(crate) fn new() -> Self {
-        Self { fresh: Vec::new(), complete: false }
+        Self {
+            fresh: Vec::new(),
+            complete: false,
+        }
     }
 
     /// The change that an event makes. `None` until a list is complete.

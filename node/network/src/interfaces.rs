@@ -36,7 +36,9 @@ pub(crate) struct Interfaces {
 /// The first name that is not valid for an interface.
 pub(crate) fn validate(names: &[String]) -> Result<()> {
     for name in names {
-        let fits = !name.is_empty() && name.len() <= NAME_LEN_MAX && !matches!(name.as_str(), "." | ".." | "lo");
+        let fits = !name.is_empty()
+            && name.len() <= NAME_LEN_MAX
+            && !matches!(name.as_str(), "." | ".." | "lo");
         ensure!(
             fits && !name.contains(|c: char| c == '/' || c == ':' || c.is_whitespace()),
             "interfaces: {name:?} is not a valid external interface name"
@@ -56,9 +58,16 @@ impl Interfaces {
         node_ips: &[IpAddr],
         pod_cidrs: &[IpNet],
     ) -> Result<Self> {
-        let (has_pods, forwards_v6) = (!pod_cidrs.is_empty(), pod_cidrs.iter().any(|range| range.addr().is_ipv6()));
-        let uplinks = Uplinks::watch(None, names.to_vec()).await.context("watch the node's interfaces")?;
-        let own = [&[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()], node_ips].concat();
+        let has_pods = !pod_cidrs.is_empty();
+        let forwards_v6 = pod_cidrs.iter().any(|range| range.addr().is_ipv6());
+        let uplinks = Uplinks::watch(None, names.to_vec())
+            .await
+            .context("watch the node's interfaces")?;
+        let own = [
+            &[Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
+            node_ips,
+        ]
+        .concat();
         let interfaces = Interfaces {
             datapath: Arc::clone(datapath),
             uplinks,
@@ -68,7 +77,10 @@ impl Interfaces {
             addresses: watch::Sender::default(),
         };
         let there = interfaces.uplinks.subscribe().borrow().clone();
-        for missing in names.iter().filter(|name| there.iter().all(|interface| interface.name != **name)) {
+        for missing in names
+            .iter()
+            .filter(|name| there.iter().all(|interface| interface.name != **name))
+        {
             tracing::warn!(
                 interface = missing,
                 "interface does not exist yet; node ports will open on it when it appears"
@@ -85,7 +97,8 @@ impl Interfaces {
 
     /// Applies every change until `stop`.
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let (mut seen, mut route_mtus) = (self.uplinks.subscribe(), self.uplinks.route_mtus());
+        let mut seen = self.uplinks.subscribe();
+        let mut route_mtus = self.uplinks.route_mtus();
         let mut custom_routing = self.uplinks.custom_routing();
         // Includes changes since the start.
         seen.mark_changed();
@@ -102,26 +115,37 @@ impl Interfaces {
             let written = self.write(&interfaces).await;
             failed = written.is_err();
             if let Err(error) = written {
-                tracing::warn!(error = format!("{error:#}"), "failed to open node ports on some interfaces; retrying");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to open node ports on some interfaces; retrying"
+                );
             }
             let routes = route_mtus.borrow_and_update().clone();
             let is_custom = *custom_routing.borrow_and_update();
             if let Err(error) = self.write_routes(routes, is_custom).await {
                 failed = true;
-                tracing::warn!(error = format!("{error:#}"), "failed to apply the node's routes; retrying");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to apply the node's routes; retrying"
+                );
             }
         }
     }
 
     async fn write_routes(&self, routes: Vec<RouteMtu>, is_custom: bool) -> Result<()> {
         let datapath = Arc::clone(&self.datapath);
-        let write = move || datapath.set_custom_routing(is_custom).and_then(|()| datapath.sync_route_mtus(&routes));
+        let write = move || {
+            datapath
+                .set_custom_routing(is_custom)
+                .and_then(|()| datapath.sync_route_mtus(&routes))
+        };
         Ok(tokio::task::spawn_blocking(write).await??)
     }
 
     async fn write(&self, interfaces: &[Uplink]) -> Result<()> {
         let specs = self.specs(interfaces);
-        let interfaces = &interfaces[..interfaces.partition_point(|interface| !interface.is_secondary)];
+        let interfaces =
+            &interfaces[..interfaces.partition_point(|interface| !interface.is_secondary)];
         if self.forwards_v6 {
             for interface in interfaces {
                 accept_router_advertisements(&interface.name)
@@ -134,8 +158,13 @@ impl Interfaces {
                 addresses.push(*address);
             }
         }
-        let (datapath, known) = (Arc::clone(&self.datapath), addresses.clone());
-        let served = move || datapath.set_node_addresses(&known).and_then(|()| datapath.sync_interfaces(&specs));
+        let datapath = Arc::clone(&self.datapath);
+        let known = addresses.clone();
+        let served = move || {
+            datapath
+                .set_node_addresses(&known)
+                .and_then(|()| datapath.sync_interfaces(&specs))
+        };
         let served = tokio::task::spawn_blocking(served).await?;
         let changed = self.addresses.send_if_modified(|address| {
             let changed = *address != addresses;
@@ -143,15 +172,29 @@ impl Interfaces {
             changed
         });
         if changed {
-            let names: Vec<&str> = interfaces.iter().map(|interface| interface.name.as_str()).collect();
-            tracing::info!(interfaces = ?names, addresses = ?*self.addresses.borrow(), "node ports are open on these interfaces and addresses");
+            let names: Vec<&str> = interfaces
+                .iter()
+                .map(|interface| interface.name.as_str())
+                .collect();
+            tracing::info!(
+                interfaces = ?names,
+                addresses = ?*self.addresses.borrow(),
+                "node ports are open on these interfaces and addresses"
+            );
         }
         served.context("open node ports on the node's interfaces")
     }
 
     fn specs(&self, interfaces: &[Uplink]) -> Vec<InterfaceSpec> {
         let spec = |interface: &Uplink| {
-            let Uplink { index: ifindex, gateway_v6, is_veth, is_secondary, has_containers, .. } = *interface;
+            let Uplink {
+                index: ifindex,
+                gateway_v6,
+                is_veth,
+                is_secondary,
+                has_containers,
+                ..
+            } = *interface;
             InterfaceSpec {
                 ifindex,
                 addresses: interface.addresses.clone(),
@@ -170,7 +213,9 @@ impl Interfaces {
         };
         interfaces
             .iter()
-            .filter(|interface| self.has_pods || !interface.is_secondary || may_get_replies(interface))
+            .filter(|interface| {
+                self.has_pods || !interface.is_secondary || may_get_replies(interface)
+            })
             .map(spec)
             .collect()
     }
@@ -203,7 +248,10 @@ mod tests {
             assert!(check(good).is_ok(), "{good}");
         }
         for bad in ["", "lo", "..", "a/b", "eth0 eth1", "sixteen-letters-"] {
-            assert!(check(bad).is_err_and(|error| error.to_string().starts_with("interfaces: ")), "{bad}");
+            assert!(
+                check(bad).is_err_and(|error| error.to_string().starts_with("interfaces: ")),
+                "{bad}"
+            );
         }
     }
 }

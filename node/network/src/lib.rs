@@ -67,8 +67,8 @@ pub use addon::{AddonOptions, NETWORK_READY_REASON, remove_addon, run_addon};
 pub use node::NodeNetwork;
 pub use options::{Options, StubDomain};
 pub use proxy::{
-    Handover, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve, run_service_proxy,
-    stand_by, validate_node_name,
+    Handover, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
+    run_service_proxy, stand_by, validate_node_name,
 };
 pub use proxy_health::report_ready;
 pub use skep_bpf::remove_wait_device;

@@ -34,19 +34,38 @@ struct Balanced {
 }
 
 fn decode(service: &Service) -> Option<Balanced> {
-    let spec = service.spec.as_ref().filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
-    let ingress = service.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?;
+    let spec = service
+        .spec
+        .as_ref()
+        .filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
+    let ingress = service
+        .status
+        .as_ref()?
+        .load_balancer
+        .as_ref()?
+        .ingress
+        .as_ref()?;
     // A load balancer in proxy mode owns its address.
-    let own = ingress.iter().filter(|one| one.ip_mode.as_deref() != Some("Proxy"));
-    spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS).then(|| Balanced {
-        addresses: own.filter_map(|one| one.ip.as_ref()?.parse().ok()).collect(),
-        is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
-    })
+    let own = ingress
+        .iter()
+        .filter(|one| one.ip_mode.as_deref() != Some("Proxy"));
+    spec.load_balancer_class
+        .as_deref()
+        .is_none_or(|class| class == CLASS)
+        .then(|| Balanced {
+            addresses: own
+                .filter_map(|one| one.ip.as_ref()?.parse().ok())
+                .collect(),
+            is_local: spec.external_traffic_policy.as_deref() == Some("Local"),
+        })
 }
 
 impl LoadBalancers {
     pub(crate) fn new(addresses: watch::Sender<Addresses>) -> Self {
-        Self { addresses, ..Self::default() }
+        Self {
+            addresses,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn observe(&mut self, event: &Event<Arc<Service>>) {
@@ -56,8 +75,12 @@ impl LoadBalancers {
         };
         match event {
             Event::Init => self.listed.clear(),
-            Event::InitApply(service) => self.listed.extend(decode(service).map(|one| (name(service), one))),
-            Event::InitDone => (self.services, self.is_changed) = (std::mem::take(&mut self.listed), true),
+            Event::InitApply(service) => self
+                .listed
+                .extend(decode(service).map(|one| (name(service), one))),
+            Event::InitDone => {
+                (self.services, self.is_changed) = (std::mem::take(&mut self.listed), true)
+            }
             Event::Apply(service) | Event::Delete(service) => {
                 let new = decode(service).filter(|_| matches!(event, Event::Apply(_)));
                 self.is_changed |= self.services.remove(&name(service)).is_some() || new.is_some();
@@ -80,11 +103,17 @@ impl LoadBalancers {
             return;
         }
         let before = self.addresses.borrow().clone().unwrap_or_default();
-        let served = self.services.iter().filter(|(name, one)| !one.is_local || self.served_here.contains(name));
-        let all = served.flat_map(|(name, one)| one.addresses.iter().map(move |address| (name, *address)));
-        let (now, later): (Vec<_>, Vec<_>) = all.partition(|(name, it)| before.contains(it) || !is_waiting(name));
+        let served = self
+            .services
+            .iter()
+            .filter(|(name, one)| !one.is_local || self.served_here.contains(name));
+        let all = served
+            .flat_map(|(name, one)| one.addresses.iter().map(move |address| (name, *address)));
+        let (now, later): (Vec<_>, Vec<_>) =
+            all.partition(|(name, it)| before.contains(it) || !is_waiting(name));
         self.is_changed = !later.is_empty();
         let now = Some(now.into_iter().map(|(_, address)| address).collect());
-        self.addresses.send_if_modified(|it| std::mem::replace(it, now) != *it);
+        self.addresses
+            .send_if_modified(|it| std::mem::replace(it, now) != *it);
     }
 }

@@ -24,7 +24,9 @@ use crate::reporter::Reporter;
 use crate::routing::Routing;
 use crate::services::ServiceLoop;
 use crate::watches::Watches;
-use crate::{Options, ZONE, bgp, conntrack, dns, host_ports, policy, proxy_health, services, sleep, stale};
+use crate::{
+    Options, ZONE, bgp, conntrack, dns, host_ports, policy, proxy_health, services, sleep, stale,
+};
 
 /// The loops of a node's network while they are started.
 struct Loops<'a> {
@@ -49,7 +51,13 @@ impl NodeNetwork {
     ) -> Result<()> {
         let datapath = self.datapath.clone().context("the datapath is not open")?;
         let network = self.network.clone().context("the network is not open")?;
-        let mut loops = Loops { node: self, options: &self.options, client, watches, tasks };
+        let mut loops = Loops {
+            node: self,
+            options: &self.options,
+            client,
+            watches,
+            tasks,
+        };
         conntrack::start(&datapath, recorder.clone(), &self.options.name, loops.tasks);
         let reporter = loops.start_reporter(recorder);
         let balancers = watch::Sender::default();
@@ -59,14 +67,26 @@ impl NodeNetwork {
         if let Some(accounting) = self.accounting.clone() {
             accounting.start(Some(loops.watches.replica.clone()), loops.tasks);
         }
-        if let Some(inspect) = self.inspect.clone().filter(|_| self.options.flow_export.is_on()) {
+        if let Some(inspect) = self
+            .inspect
+            .clone()
+            .filter(|_| self.options.flow_export.is_on())
+        {
             let export = self.options.flow_export.clone();
-            loops.tasks.spawn("flow-export", move |stop| export.clone().run(inspect.clone(), stop));
+            loops.tasks.spawn("flow-export", move |stop| {
+                export.clone().run(inspect.clone(), stop)
+            });
         }
         if self.options.dns_addresses.is_empty() {
             return Ok(());
         }
-        dns::start(&self.options, network, loops.watches.replica.clone(), Quarantine::new(&reporter), loops.tasks)
+        dns::start(
+            &self.options,
+            network,
+            loops.watches.replica.clone(),
+            Quarantine::new(&reporter),
+            loops.tasks,
+        )
     }
 }
 
@@ -74,8 +94,13 @@ impl Loops<'_> {
     fn start_reporter(&mut self, recorder: Recorder) -> Reporter {
         let (reporter, notices) = Reporter::new();
         let nodes = self.watches.replica.clone();
-        let (api, name) = ((self.client.clone(), recorder), self.options.name.clone());
-        self.tasks.spawn("events", move |stop| notices.clone().run(api.clone(), name.clone(), nodes.events(), stop));
+        let api = (self.client.clone(), recorder);
+        let name = self.options.name.clone();
+        self.tasks.spawn("events", move |stop| {
+            notices
+                .clone()
+                .run(api.clone(), name.clone(), nodes.events(), stop)
+        });
         reporter
     }
 
@@ -85,23 +110,51 @@ impl Loops<'_> {
         network: &Arc<Network>,
         balancers: watch::Receiver<Addresses>,
     ) {
-        let (options, kernel, network) = (self.options.clone(), Arc::clone(datapath), Arc::clone(network));
-        let (nodes, replica) = (self.watches.replica.reader(&[Kind::Node]), self.watches.replica.clone());
-        let (client, wireguard) = (self.client.clone(), self.node.wireguard.clone());
+        let options = self.options.clone();
+        let kernel = Arc::clone(datapath);
+        let network = Arc::clone(network);
+        let nodes = self.watches.replica.reader(&[Kind::Node]);
+        let replica = self.watches.replica.clone();
+        let client = self.client.clone();
+        let wireguard = self.node.wireguard.clone();
         self.tasks.spawn("routing", move |stop| {
             let encryptor = Encryptor::new(client.clone(), wireguard.clone());
-            Routing::new(options.clone(), Arc::clone(&kernel), Arc::clone(&network), encryptor).run(nodes.items(), stop)
+            Routing::new(
+                options.clone(),
+                Arc::clone(&kernel),
+                Arc::clone(&network),
+                encryptor,
+            )
+            .run(nodes.items(), stop)
         });
         let (routed, announced) = watch::channel(None);
-        let (options, client, kernel) = (self.options.clone(), self.client.clone(), Arc::clone(datapath));
+        let options = self.options.clone();
+        let client = self.client.clone();
+        let kernel = Arc::clone(datapath);
         let own = Feed::named(&client, &mut self.watches.node, &options.name);
         self.tasks.spawn("announcements", move |stop| {
             let inputs = (own.events(), replica.clone());
-            Announcer::new(&options, &client, Arc::clone(&kernel), inputs, balancers.clone(), routed.clone()).run(stop)
+            Announcer::new(
+                &options,
+                &client,
+                Arc::clone(&kernel),
+                inputs,
+                balancers.clone(),
+                routed.clone(),
+            )
+            .run(stop)
         });
-        let (options, client, peers) = (self.options.clone(), self.client.clone(), Arc::clone(&self.node.peers));
+        let options = self.options.clone();
+        let client = self.client.clone();
+        let peers = Arc::clone(&self.node.peers);
         self.tasks.spawn("bgp", move |stop| {
-            bgp::run(options.clone(), client.clone(), announced.clone(), Arc::clone(&peers), stop)
+            bgp::run(
+                options.clone(),
+                client.clone(),
+                announced.clone(),
+                Arc::clone(&peers),
+                stop,
+            )
         });
     }
 
@@ -111,15 +164,36 @@ impl Loops<'_> {
         reporter: &Reporter,
         balancers: watch::Sender<Addresses>,
     ) -> Result<()> {
-        let Self { node, options, client, watches, tasks } = self;
+        let Self {
+            node,
+            options,
+            client,
+            watches,
+            tasks,
+        } = self;
         let tables = node.tables.clone().context("the datapath is not open")?;
-        let interfaces = node.interfaces.clone().context("the datapath is not open")?;
-        services::start_maintenance(&tables, stale::PodNamespaces::Own(network.subscribe()), tasks);
-        let (sleepers, server, replica) = (Arc::clone(&tables), watches.stream.clone(), watches.replica.clone());
+        let interfaces = node
+            .interfaces
+            .clone()
+            .context("the datapath is not open")?;
+        services::start_maintenance(
+            &tables,
+            stale::PodNamespaces::Own(network.subscribe()),
+            tasks,
+        );
+        let sleepers = Arc::clone(&tables);
+        let server = watches.stream.clone();
+        let replica = watches.replica.clone();
         tasks.spawn("sleep", move |stop| {
-            on_own_thread(sleep::run(Arc::clone(&sleepers), server.clone(), replica.clone(), stop))
+            on_own_thread(sleep::run(
+                Arc::clone(&sleepers),
+                server.clone(),
+                replica.clone(),
+                stop,
+            ))
         });
-        let (addresses, attachments) = (interfaces.addresses(), network.subscribe());
+        let addresses = interfaces.addresses();
+        let attachments = network.subscribe();
         tasks.spawn("interfaces", move |stop| Arc::clone(&interfaces).run(stop));
         let identity = NodeIdentity {
             name: options.name.clone(),
@@ -127,9 +201,17 @@ impl Loops<'_> {
             addresses: addresses.borrow().clone(),
             dns_addresses: options.dns_addresses.clone(),
         };
-        let (timing, quarantine) = (Arc::clone(&node.programming), Quarantine::new(reporter));
-        let writer = ServiceLoop { tables, timing, health: Arc::clone(&node.health), balancers, quarantine };
-        let (name, health) = (options.name.clone(), Arc::clone(&writer.health));
+        let timing = Arc::clone(&node.programming);
+        let quarantine = Quarantine::new(reporter);
+        let writer = ServiceLoop {
+            tables,
+            timing,
+            health: Arc::clone(&node.health),
+            balancers,
+            quarantine,
+        };
+        let name = options.name.clone();
+        let health = Arc::clone(&writer.health);
         let own = Feed::named(client, &mut watches.node, &name);
         tasks.spawn("proxy-health", move |stop| {
             proxy_health::run(name.clone(), own.events(), Arc::clone(&health), stop)
@@ -139,23 +221,48 @@ impl Loops<'_> {
         let nodes = watches.replica.clone();
         tasks.spawn("services", move |stop| {
             let host_ports = host_ports::follow(attachments.clone(), addresses.clone());
-            let inputs = writer.follow(services.items(), host_ports, services::zones(own.events()), nodes.events());
+            let inputs = writer.follow(
+                services.items(),
+                host_ports,
+                services::zones(own.events()),
+                nodes.events(),
+            );
             on_own_thread(writer.clone().run(inputs, identity.clone(), stop))
         });
         Ok(())
     }
 
     fn start_policy(&mut self, reporter: &Reporter) -> Result<()> {
-        let Self { node, watches, tasks, .. } = self;
-        let tables = node.policy_tables.clone().context("the datapath is not open")?;
-        let (timing, quarantine) = (Arc::clone(&node.policy_timing), Quarantine::new(reporter));
+        let Self {
+            node,
+            watches,
+            tasks,
+            ..
+        } = self;
+        let tables = node
+            .policy_tables
+            .clone()
+            .context("the datapath is not open")?;
+        let timing = Arc::clone(&node.policy_timing);
+        let quarantine = Quarantine::new(reporter);
         if let Some(stream) = watches.stream.clone() {
             tables.set_directory(PodDirectory::new(stream));
         }
-        let policies = watches.replica.reader(&[Kind::Namespace, Kind::Pod, Kind::Policy, Kind::ClusterPolicy]);
+        let policies = watches.replica.reader(&[
+            Kind::Namespace,
+            Kind::Pod,
+            Kind::Policy,
+            Kind::ClusterPolicy,
+        ]);
         tasks.spawn("network-policy", move |stop| {
             let inputs = policy::follow(&quarantine, policies.items());
-            on_own_thread(policy::run(inputs, Arc::clone(&tables), Arc::clone(&timing), quarantine.clone(), stop))
+            on_own_thread(policy::run(
+                inputs,
+                Arc::clone(&tables),
+                Arc::clone(&timing),
+                quarantine.clone(),
+                stop,
+            ))
         });
         Ok(())
     }

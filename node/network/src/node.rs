@@ -73,26 +73,48 @@ impl NodeNetwork {
     ///
     /// # Errors
     /// A part does not start. [`NodeNetwork::tear_down`] then removes those that did.
-    pub async fn open(&mut self, client: &kube::Client, cgroup: &Path, pods_cgroup: &Path) -> Result<InspectService> {
-        self.wireguard = routing::ensure_tunnel_devices(&self.options).await?.map(Arc::new);
+    pub async fn open(
+        &mut self,
+        client: &kube::Client,
+        cgroup: &Path,
+        pods_cgroup: &Path,
+    ) -> Result<InspectService> {
+        self.wireguard = routing::ensure_tunnel_devices(&self.options)
+            .await?
+            .map(Arc::new);
         let sizes = sizes::map_sizes(client, &self.options.pin_dir()).await;
         let datapath = Arc::new(self.open_datapath(cgroup, pods_cgroup, sizes)?);
         self.datapath = Some(Arc::clone(&datapath));
-        let uplinks =
-            Interfaces::open(&datapath, &self.options.interfaces, &self.options.node_ips, &self.options.pod_cidrs)
-                .await?;
+        let uplinks = Interfaces::open(
+            &datapath,
+            &self.options.interfaces,
+            &self.options.node_ips,
+            &self.options.pod_cidrs,
+        )
+        .await?;
         let uplinks = Arc::new(uplinks);
         self.interfaces = Some(Arc::clone(&uplinks));
         let tables = Arc::new(ServiceTables::new(Arc::clone(&datapath)));
-        metrics::register(self.options.pin_dir(), Arc::downgrade(&tables), self.options.pod_cidrs.clone());
+        metrics::register(
+            self.options.pin_dir(),
+            Arc::downgrade(&tables),
+            self.options.pod_cidrs.clone(),
+        );
         self.peers.register_metrics();
         self.tables = Some(Arc::clone(&tables));
         let server = dns_server_pod(&self.options.dns_addresses);
-        let failsafe = Failsafe { tcp: self.options.failsafe_ports.clone(), tunnel: self.options.tunnel_port };
+        let failsafe = Failsafe {
+            tcp: self.options.failsafe_ports.clone(),
+            tunnel: self.options.tunnel_port,
+        };
         let policy_tables = Arc::new(PolicyTables::open(Arc::clone(&datapath), server, failsafe)?);
         self.policy_tables = Some(Arc::clone(&policy_tables));
         let translation = self.options.service_translation;
-        let interfaces = Arc::new(PodEndpoints::new(Arc::clone(&datapath), Arc::clone(&policy_tables), translation));
+        let interfaces = Arc::new(PodEndpoints::new(
+            Arc::clone(&datapath),
+            Arc::clone(&policy_tables),
+            translation,
+        ));
         let network = skep_cni::Options {
             pod_cidrs: self.options.pod_cidrs.clone(),
             node_ips: self.options.node_ips.clone(),
@@ -107,14 +129,20 @@ impl NodeNetwork {
         interfaces.retain(&network.attachments().await)?;
         self.network = Some(Arc::clone(&network));
         self.dns_fallback = dns::reserve(&self.options).await?;
-        let (pods, names) = (PodNamespaces::Own(network.subscribe()), Arc::downgrade(&policy_tables));
-        self.accounting =
-            self.options.traffic_accounting.then(|| Accounting::new(&self.options.name, &datapath, pods, names));
+        let pods = PodNamespaces::Own(network.subscribe());
+        let names = Arc::downgrade(&policy_tables);
+        self.accounting = self
+            .options
+            .traffic_accounting
+            .then(|| Accounting::new(&self.options.name, &datapath, pods, names));
         let inspect = InspectService::new(
             &self.options.name,
             &datapath,
             Some(&network),
-            [Arc::clone(&self.programming), Arc::clone(&self.policy_timing)],
+            [
+                Arc::clone(&self.programming),
+                Arc::clone(&self.policy_timing),
+            ],
             &[tables, interfaces, policy_tables, uplinks],
         )
         .with_dns(dns::server_dir(&self.options))
@@ -122,7 +150,11 @@ impl NodeNetwork {
         .with_bgp(Arc::clone(&self.peers) as _)
         .with_wireguard(self.wireguard.clone());
         self.inspect = Some(inspect.clone());
-        self.socket = Some(Socket::serve(&socket_path(&self.options.state_dir), Some(network), inspect.clone())?);
+        self.socket = Some(Socket::serve(
+            &socket_path(&self.options.state_dir),
+            Some(network),
+            inspect.clone(),
+        )?);
         Ok(inspect)
     }
 
@@ -130,7 +162,8 @@ impl NodeNetwork {
         let mut options = skep_bpf::Options::new(self.options.pin_dir(), cgroup);
         pods_cgroup.clone_into(&mut options.pods_cgroup);
         options.overlay = self.options.has_tunnel().then(|| OVERLAY.to_owned());
-        options.has_mixed_routing = self.options.has_tunnel() && !self.options.routes_all_through_tunnel();
+        options.has_mixed_routing =
+            self.options.has_tunnel() && !self.options.routes_all_through_tunnel();
         options.requires_encryption = self.options.encryption == Encryption::Required;
         options.masquerade = self.options.masquerade;
         options.tunnel_port = self.options.tunnel_port;
@@ -138,10 +171,17 @@ impl NodeNetwork {
         options.traffic_accounting = self.options.traffic_accounting;
         options.timeouts = self.options.conntrack_timeouts;
         options.sizes = sizes;
-        options.sizes.connections = self.options.conntrack_max.unwrap_or(options.sizes.connections);
+        options.sizes.connections = self
+            .options
+            .conntrack_max
+            .unwrap_or(options.sizes.connections);
         options.sizes.by_name = self.options.map_sizes;
         options.nat_ports = self.options.snat_ports.clone().unwrap_or(options.nat_ports);
-        options.node_ports = self.options.node_ports.clone().unwrap_or(options.node_ports);
+        options.node_ports = self
+            .options
+            .node_ports
+            .clone()
+            .unwrap_or(options.node_ports);
         options.addresses.clone_from(&self.options.node_ips);
         // The verifier takes seconds, and a machine with one CPU has no other worker.
         tokio::task::block_in_place(|| Datapath::open(&options)).context("start the datapath")
@@ -159,7 +199,12 @@ impl NodeNetwork {
     /// of each step. A failed step does not stop the others.
     pub async fn tear_down(&mut self, mut report: impl FnMut(Result<()>)) {
         if let Some(network) = self.network.take() {
-            report(network.remove_all().await.context("remove pods' interfaces"));
+            report(
+                network
+                    .remove_all()
+                    .await
+                    .context("remove pods' interfaces"),
+            );
             report(routing::remove_routes(&network).await);
             report(skep_bpf::remove_wait_device().map_err(Into::into));
             report(dns::remove_addresses(&self.options.dns_addresses).await);

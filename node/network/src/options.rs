@@ -86,12 +86,17 @@ impl Options {
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
         interfaces::validate(&self.interfaces)?;
-        ensure!(!self.has_tunnel() || !self.interfaces.is_empty(), "interfaces: a tunnel requires an egress interface");
+        ensure!(
+            !self.has_tunnel() || !self.interfaces.is_empty(),
+            "interfaces: a tunnel requires an egress interface"
+        );
         ensure!(
             self.encryption == Encryption::None || self.xdp != Xdp::Native,
             "xdp: native would forward packets without encryption: use auto or off"
         );
-        parse_domain(&self.cluster_domain).map(drop).map_err(|error| anyhow!("cluster_domain: {error}"))
+        parse_domain(&self.cluster_domain)
+            .map(drop)
+            .map_err(|error| anyhow!("cluster_domain: {error}"))
     }
 
     /// Whether the node has a tunnel device. WireGuard carries the tunnel's packets.
@@ -103,8 +108,16 @@ impl Options {
     /// The bytes that the tunnel and encryption add to a pod's packet.
     #[must_use]
     pub fn overhead(&self) -> u32 {
-        let tunnel = if self.is_over_ipv6() { OVERHEAD_V6 } else { OVERHEAD_V4 };
-        if self.has_tunnel() { tunnel.saturating_add(self.wireguard_overhead()) } else { 0 }
+        let tunnel = if self.is_over_ipv6() {
+            OVERHEAD_V6
+        } else {
+            OVERHEAD_V4
+        };
+        if self.has_tunnel() {
+            tunnel.saturating_add(self.wireguard_overhead())
+        } else {
+            0
+        }
     }
 
     pub(crate) fn wireguard_overhead(&self) -> u32 {
@@ -140,15 +153,24 @@ impl FromStr for StubDomain {
 
     fn from_str(text: &str) -> Result<Self> {
         let (domain, servers) = text.split_once('=').context("expected DOMAIN=ADDRESS,…")?;
-        let address = |text: &str| text.parse().or_else(|_| Ok((text.parse::<IpAddr>()?, skep_dns::PORT).into()));
-        let servers: Result<Vec<SocketAddr>, AddrParseError> = servers.split(',').map(address).collect();
+        let address = |text: &str| {
+            text.parse()
+                .or_else(|_| Ok((text.parse::<IpAddr>()?, skep_dns::PORT).into()))
+        };
+        let servers: Result<Vec<SocketAddr>, AddrParseError> =
+            servers.split(',').map(address).collect();
         let servers = servers.with_context(|| format!("DNS servers of {domain}"))?;
-        Ok(Self(Stub { domain: parse_domain(domain)?, servers }))
+        Ok(Self(Stub {
+            domain: parse_domain(domain)?,
+            servers,
+        }))
     }
 }
 
 pub(crate) fn parse_domain(text: &str) -> Result<Name> {
-    let name = Name::from_ascii(text).ok().filter(|name| name.iter().len() > 0);
+    let name = Name::from_ascii(text)
+        .ok()
+        .filter(|name| name.iter().len() > 0);
     let mut name = name.with_context(|| format!("{text:?} is not a domain"))?;
     name.set_fqdn(true);
     Ok(name)
@@ -162,7 +184,10 @@ mod tests {
     fn stub_domains_have_servers() {
         let StubDomain(stub) = "corp.example=192.0.2.1:8600,2001:db8::1".parse().unwrap();
         assert_eq!(stub.domain.to_string(), "corp.example.");
-        assert_eq!(stub.servers, ["192.0.2.1:8600", "[2001:db8::1]:53"].map(|text| text.parse().unwrap()));
+        assert_eq!(
+            stub.servers,
+            ["192.0.2.1:8600", "[2001:db8::1]:53"].map(|text| text.parse().unwrap())
+        );
         for (bad, expected) in [
             ("corp.example", "expected DOMAIN=ADDRESS"),
             ("corp.example=", "DNS servers of"),

@@ -57,7 +57,10 @@ const SLOW_START_INTERVAL: Duration = Duration::from_secs(1);
 const CORRECTION_INTERVAL: Duration = Duration::from_secs(15);
 
 static FAILURES: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Component::Node.registry().counters("skep_service_backend_failures", "Backends that failed this node's probes")
+    Component::Node.registry().counters(
+        "skep_service_backend_failures",
+        "Backends that failed this node's probes",
+    )
 });
 
 /// A backend of a Service.
@@ -123,7 +126,10 @@ pub(crate) async fn run(tables: Arc<ServiceTables>, stop: CancellationToken) {
         // Nobody probes the ejected backends of an earlier run.
         blocking(&tables, ServiceTables::clear_adjustments).await;
         if let Err(error) = detect(&tables).await {
-            tracing::error!(error = format!("{error:#}"), "failed to read suspect backends; none is ejected");
+            tracing::error!(
+                error = format!("{error:#}"),
+                "failed to read suspect backends; none is ejected"
+            );
             blocking(&tables, ServiceTables::clear_adjustments).await;
         }
     };
@@ -135,30 +141,44 @@ pub(crate) async fn run(tables: Arc<ServiceTables>, stop: CancellationToken) {
             sleep(pause_after(began.elapsed())).await;
         }
     };
-    stop.run_until_cancelled(async { tokio::join!(detect, advance, correct(&tables)) }).await;
+    stop.run_until_cancelled(async { tokio::join!(detect, advance, correct(&tables)) })
+        .await;
 }
 
 async fn correct(tables: &Arc<ServiceTables>) {
     let mut drift = Drift::default();
     loop {
         sleep(CORRECTION_INTERVAL).await;
-        let corrected = blocking(tables, move |tables| tables.correct_connections(&mut drift).map(|()| drift)).await;
+        let corrected = blocking(tables, move |tables| {
+            tables.correct_connections(&mut drift).map(|()| drift)
+        })
+        .await;
         drift = corrected.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to count connections; least connections may count closed ones");
+            tracing::warn!(
+                %error,
+                "failed to count connections; least connections may count closed ones"
+            );
             Drift::default()
         });
     }
 }
 
 async fn detect(tables: &Arc<ServiceTables>) -> Result<()> {
-    let mut reports = pin!(futures::stream::try_unfold(tables.datapath().suspects()?, async |mut suspects| {
-        sleep(REPORT_INTERVAL).await;
-        let keys = suspects.next().await?;
-        let named =
-            blocking(tables, |tables| keys.into_iter().filter_map(|key| name(tables, &key)).collect::<Vec<_>>());
-        anyhow::Ok(Some((named.await, suspects)))
-    }));
-    let (mut watches, mut watched) = (FuturesUnordered::new(), HashMap::<String, Vec<Suspect>>::new());
+    let mut reports = pin!(futures::stream::try_unfold(
+        tables.datapath().suspects()?,
+        async |mut suspects| {
+            sleep(REPORT_INTERVAL).await;
+            let keys = suspects.next().await?;
+            let named = blocking(tables, |tables| {
+                keys.into_iter()
+                    .filter_map(|key| name(tables, &key))
+                    .collect::<Vec<_>>()
+            });
+            anyhow::Ok(Some((named.await, suspects)))
+        }
+    ));
+    let mut watches = FuturesUnordered::new();
+    let mut watched = HashMap::<String, Vec<Suspect>>::new();
     // For backends that have returned: when, and after how many passes.
     let mut returned = HashMap::<Suspect, (Instant, u32)>::new();
     loop {
@@ -190,10 +210,17 @@ async fn detect(tables: &Arc<ServiceTables>) -> Result<()> {
 
 /// `None` if the backend may not be ejected.
 fn name(tables: &ServiceTables, key: &BackendKey) -> Option<Suspect> {
-    let port = tables.datapath().inspect().service_name(key.service).ok()??;
+    let port = tables
+        .datapath()
+        .inspect()
+        .service_name(key.service)
+        .ok()??;
     let (namespace, name) = port.split(':').next()?.split_once('/')?;
-    let (service, backend) = (ObjectName::new(namespace, name), SocketAddr::new(key.addr.into(), key.port.get()));
-    tables.probed(&service, backend).map(|backend| Suspect { service, backend })
+    let service = ObjectName::new(namespace, name);
+    let backend = SocketAddr::new(key.addr.into(), key.port.get());
+    tables
+        .probed(&service, backend)
+        .map(|backend| Suspect { service, backend })
 }
 
 /// Probes a suspect, and keeps it ejected until it has passed `passes` probes in a row, or has left
@@ -201,23 +228,39 @@ fn name(tables: &ServiceTables, key: &BackendKey) -> Option<Suspect> {
 async fn watch(tables: &Arc<ServiceTables>, suspect: &Suspect, passes: u32) -> bool {
     let set_failure = |failure| {
         let Suspect { service, backend } = suspect.clone();
-        blocking(tables, move |tables| tables.set_failure(&service, backend, failure))
+        blocking(tables, move |tables| {
+            tables.set_failure(&service, backend, failure)
+        })
     };
-    let (service, backend) = (suspect.service.to_string(), suspect.backend.to_string());
-    let (began, mut has_failed, mut left) = (Instant::now(), false, 1_u32);
+    let service = suspect.service.to_string();
+    let backend = suspect.backend.to_string();
+    let began = Instant::now();
+    let mut has_failed = false;
+    let mut left = 1_u32;
     while let Some(failure) = diagnose(tables, suspect).await {
         left = left.saturating_sub(1);
         if let Some(reason) = failure {
             if reason != Ejection::Refused && began.elapsed() > SILENT_EJECTION_MAX {
-                tracing::info!(service, backend, "backend is still silent; trying it with connections of clients");
+                tracing::info!(
+                    service,
+                    backend,
+                    "backend is still silent; trying it with connections of clients"
+                );
                 break;
             }
             // Also if it has failed before, because it may have left the Service and returned.
             set_failure(failure).await;
             left = passes;
             if !std::mem::replace(&mut has_failed, true) {
-                FAILURES.get_or_create(&vec![("reason", reason.name().to_owned())]).inc();
-                tracing::warn!(service, backend, reason = reason.name(), "backend failed a probe; avoiding it");
+                FAILURES
+                    .get_or_create(&vec![("reason", reason.name().to_owned())])
+                    .inc();
+                tracing::warn!(
+                    service,
+                    backend,
+                    reason = reason.name(),
+                    "backend failed a probe; avoiding it"
+                );
             }
         } else if left == 0 && has_failed {
             tracing::info!(service, backend, "backend recovered");
@@ -249,29 +292,52 @@ async fn diagnose(tables: &Arc<ServiceTables>, suspect: &Suspect) -> Option<Opti
         sleep(COMPARE_AFTER).await;
         Ok(compare(comparison).await)
     };
-    Some(tokio::try_join!(own, evidence).map_or_else(|answer| answer, |((), evidence)| evidence.failure()))
+    Some(
+        tokio::try_join!(own, evidence)
+            .map_or_else(|answer| answer, |((), evidence)| evidence.failure()),
+    )
 }
 
 /// Where a backend is, and the healthy backends to compare it with.
 fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<Comparison> {
-    let (spec, kernel) = (tables.ejecting(&suspect.service, suspect.backend)?, tables.datapath().inspect());
+    let spec = tables.ejecting(&suspect.service, suspect.backend)?;
+    let kernel = tables.datapath().inspect();
     let node = |end: SocketAddr| spec.tiers.as_ref()?.node_of(end);
     // Beside another pod network, the kernel's tables have no other nodes.
-    let listed = |end| node(end).and_then(|node| tables.census.borrow().address(node)).map(Location::Node);
+    let listed = |end| {
+        node(end)
+            .and_then(|node| tables.census.borrow().address(node))
+            .map(Location::Node)
+    };
     let locate = |end: SocketAddr| match kernel.locate(end.ip()) {
         Ok(Location::Unknown) | Err(_) => listed(end).unwrap_or(Location::Unknown),
         Ok(known) => known,
     };
     let own = locate(suspect.backend);
-    let (mut same, mut others) = (Cow::Borrowed(spec.healthy()), Vec::new());
+    let mut same = Cow::Borrowed(spec.healthy());
+    let mut others = Vec::new();
     if spec.options.has_backup {
-        let is_backup = spec.backends.iter().any(|one| one.is_backup() && one.end() == suspect.backend);
-        others.extend(same.to_mut().extract_if(.., |one| one.is_backup() != is_backup).map(|one| one.end()));
+        let is_backup = spec
+            .backends
+            .iter()
+            .any(|one| one.is_backup() && one.end() == suspect.backend);
+        others.extend(
+            same.to_mut()
+                .extract_if(.., |one| one.is_backup() != is_backup)
+                .map(|one| one.end()),
+        );
     }
-    let witnesses = others.sample(&mut rand::rng(), PEER_SAMPLE).map(|end| (*end, locate(*end)));
-    let witnesses = witnesses.filter(|(_, at)| *at != own || own == Location::Unknown).take(PEERS).collect();
+    let witnesses = others
+        .sample(&mut rand::rng(), PEER_SAMPLE)
+        .map(|end| (*end, locate(*end)));
+    let witnesses = witnesses
+        .filter(|(_, at)| *at != own || own == Location::Unknown)
+        .take(PEERS)
+        .collect();
     let sample = same.sample(&mut rand::rng(), PEER_SAMPLE).map(Backend::end);
-    let sample = sample.filter(|end| *end != suspect.backend).map(|end| (end, locate(end)));
+    let sample = sample
+        .filter(|end| *end != suspect.backend)
+        .map(|end| (end, locate(end)));
     let (mut peers, beside): (Vec<_>, Vec<_>) =
         sample.partition(|(_, location)| *location != own || own == Location::Unknown);
     // Remote backends tell more.
@@ -279,23 +345,50 @@ fn locate(tables: &ServiceTables, suspect: &Suspect) -> Option<Comparison> {
     peers.truncate(PEERS);
     peers.extend(beside.first());
     let is_external = own == Location::Unknown && node(suspect.backend) == Some(NodeId::NONE);
-    Some(Comparison { own, is_external, peers, witnesses })
+    Some(Comparison {
+        own,
+        is_external,
+        peers,
+        witnesses,
+    })
 }
 
 /// Probes a backend's node, other backends and their nodes.
-async fn compare(Comparison { own, is_external, peers, witnesses }: Comparison) -> Evidence {
+async fn compare(
+    Comparison {
+        own,
+        is_external,
+        peers,
+        witnesses,
+    }: Comparison,
+) -> Evidence {
     let node_of = |location: Location| match location {
         Location::Node(address) => Some(SocketAddr::new(address, NODE_PORT)),
         Location::Local | Location::Unknown => None,
     };
     let is_local = |location: Location| location == Location::Local;
     let has_local_witness = witnesses.iter().any(|(_, location)| is_local(*location));
-    let remote = witnesses.into_iter().filter(|(_, location)| !is_local(*location));
-    let remote: Vec<_> = remote.map(|(end, location)| node_of(location).unwrap_or(end)).collect();
+    let remote = witnesses
+        .into_iter()
+        .filter(|(_, location)| !is_local(*location));
+    let remote: Vec<_> = remote
+        .map(|(end, location)| node_of(location).unwrap_or(end))
+        .collect();
     let (is_node_silent, has_remote_peer, has_remote_node, has_remote_witness) = tokio::join!(
         OptionFuture::from(node_of(own).map(probe)).map(|probe| probe == Some(Probe::Silent)),
-        any_answers(peers.iter().filter(|(_, location)| !is_local(*location)).map(|(end, _)| *end).collect::<Vec<_>>()),
-        any_answers(peers.iter().filter_map(|(_, location)| node_of(*location)).collect::<Vec<_>>()),
+        any_answers(
+            peers
+                .iter()
+                .filter(|(_, location)| !is_local(*location))
+                .map(|(end, _)| *end)
+                .collect::<Vec<_>>()
+        ),
+        any_answers(
+            peers
+                .iter()
+                .filter_map(|(_, location)| node_of(*location))
+                .collect::<Vec<_>>()
+        ),
         any_answers(remote),
     );
     Evidence {
@@ -310,14 +403,21 @@ async fn compare(Comparison { own, is_external, peers, witnesses }: Comparison) 
 
 async fn any_answers(ends: impl IntoIterator<Item = SocketAddr>) -> bool {
     let probes: FuturesUnordered<_> = ends.into_iter().map(probe).collect();
-    probes.any(|probe| std::future::ready(matches!(probe, Probe::Accepted | Probe::Refused))).await
+    probes
+        .any(|probe| std::future::ready(matches!(probe, Probe::Accepted | Probe::Refused)))
+        .await
 }
 
 /// Opens a connection and closes it.
 async fn probe(end: SocketAddr) -> Probe {
-    match timeout(PROBE_TIMEOUT, TcpStream::connect(end)).await.map(|result| result.map_err(|error| error.kind())) {
+    match timeout(PROBE_TIMEOUT, TcpStream::connect(end))
+        .await
+        .map(|result| result.map_err(|error| error.kind()))
+    {
         Ok(Err(ErrorKind::ConnectionRefused)) => Probe::Refused,
-        Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) | Err(_) => Probe::Silent,
+        Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) | Err(_) => {
+            Probe::Silent
+        }
         Ok(Ok(_)) => Probe::Accepted,
         Ok(Err(_)) => Probe::Unknown,
     }
@@ -345,15 +445,73 @@ mod tests {
     fn silence_that_a_policy_or_a_local_outage_explains_ejects_nothing() {
         let none = Evidence::default();
         for (evidence, failure) in [
-            (Evidence { has_other_node: true, ..none }, None),
-            (Evidence { is_node_silent: true, ..none }, None),
-            (Evidence { is_node_silent: true, has_other_node: true, ..none }, Some(Ejection::Unreachable)),
-            (Evidence { has_remote_peer: true, has_other_node: true, ..none }, Some(Ejection::Unanswered)),
-            (Evidence { has_witness: true, ..none }, None),
-            (Evidence { is_external: true, ..none }, None),
-            (Evidence { is_node_silent: true, has_witness: true, ..none }, Some(Ejection::Unreachable)),
-            (Evidence { is_external: true, has_witness: true, ..none }, Some(Ejection::Unanswered)),
-            (Evidence { is_local: true, ..none }, Some(Ejection::Unanswered)),
+            (
+                Evidence {
+                    has_other_node: true,
+                    ..none
+                },
+                None,
+            ),
+            (
+                Evidence {
+                    is_node_silent: true,
+                    ..none
+                },
+                None,
+            ),
+            (
+                Evidence {
+                    is_node_silent: true,
+                    has_other_node: true,
+                    ..none
+                },
+                Some(Ejection::Unreachable),
+            ),
+            (
+                Evidence {
+                    has_remote_peer: true,
+                    has_other_node: true,
+                    ..none
+                },
+                Some(Ejection::Unanswered),
+            ),
+            (
+                Evidence {
+                    has_witness: true,
+                    ..none
+                },
+                None,
+            ),
+            (
+                Evidence {
+                    is_external: true,
+                    ..none
+                },
+                None,
+            ),
+            (
+                Evidence {
+                    is_node_silent: true,
+                    has_witness: true,
+                    ..none
+                },
+                Some(Ejection::Unreachable),
+            ),
+            (
+                Evidence {
+                    is_external: true,
+                    has_witness: true,
+                    ..none
+                },
+                Some(Ejection::Unanswered),
+            ),
+            (
+                Evidence {
+                    is_local: true,
+                    ..none
+                },
+                Some(Ejection::Unanswered),
+            ),
         ] {
             assert_eq!(evidence.failure(), failure, "{evidence:?}");
         }

@@ -20,7 +20,9 @@ use crate::quarantine::Quarantine;
 
 static SYNC: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| {
     let help = "Latency from receiving a policy, pod or namespace change to programming the kernel";
-    Component::Node.registry().durations("skep_policy_sync_duration", help)
+    Component::Node
+        .registry()
+        .durations("skep_policy_sync_duration", help)
 });
 
 /// The events of one update. Writing a part of it could open a pod whose policy is yet to come.
@@ -31,15 +33,23 @@ pub(crate) struct Input {
 
 /// The updates that local pods' policies depend on.
 pub(crate) fn follow(quarantine: &Quarantine, items: BoxStream<'static, Item>) -> Inputs<Input> {
-    let (quarantine, mut events) = (quarantine.clone(), Vec::new());
+    let quarantine = quarantine.clone();
+    let mut events = Vec::new();
     let collect = move |item| {
         // An unknown pod is isolated, but an unknown policy would leave its pods open.
         events.extend(match item {
-            Item::End(mark) => return ready(Some(Input { events: std::mem::take(&mut events), mark })),
+            Item::End(mark) => {
+                return ready(Some(Input {
+                    events: std::mem::take(&mut events),
+                    mark,
+                }));
+            }
             Item::Pod(event) => quarantine.pass(event, |_| None).map(Item::Pod),
             Item::Namespace(event) => quarantine.pass(event, |_| None).map(Item::Namespace),
             Item::Policy(event) => quarantine.pass(event, without_rules).map(Item::Policy),
-            Item::ClusterPolicy(event) => quarantine.pass(event, |it| Some(it.closed())).map(Item::ClusterPolicy),
+            Item::ClusterPolicy(event) => quarantine
+                .pass(event, |it| Some(it.closed()))
+                .map(Item::ClusterPolicy),
             _ => None,
         });
         ready(None)
@@ -49,8 +59,15 @@ pub(crate) fn follow(quarantine: &Quarantine, items: BoxStream<'static, Item>) -
 
 /// A policy that isolates the same pods and allows nothing.
 fn without_rules(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
-    let spec = NetworkPolicySpec { ingress: None, egress: None, ..policy.spec.clone()? };
-    Some(NetworkPolicy { metadata: policy.metadata.clone(), spec: Some(spec) })
+    let spec = NetworkPolicySpec {
+        ingress: None,
+        egress: None,
+        ..policy.spec.clone()?
+    };
+    Some(NetworkPolicy {
+        metadata: policy.metadata.clone(),
+        spec: Some(spec),
+    })
 }
 
 /// Writes until `stop`, or until a panic has discarded the model. Before the first update, it only
@@ -62,15 +79,31 @@ pub(crate) async fn run(
     quarantine: Quarantine,
     stop: CancellationToken,
 ) {
-    let (discarded, mut unwritten) = (policy_tables.discarded(), None);
+    let discarded = policy_tables.discarded();
+    let mut unwritten = None;
     while let Some(Some(batch)) = discarded.run_until_cancelled(inputs.next(&stop)).await {
         let arrived = Instant::now();
-        let (batch, mut marks): (Vec<_>, Vec<_>) = batch.into_iter().map(|input| (input.events, input.mark)).unzip();
+        let (batch, mut marks): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .map(|input| (input.events, input.mark))
+            .unzip();
         unwritten = marks.pop().or(unwritten);
-        let (turn, is_waiting) = (policy_tables.turns.acquire("").await, inputs.is_waiting());
-        policy_tables.handle(batch.into_iter().flatten().collect(), &quarantine, &discarded);
-        let written = if is_waiting { Ok(0) } else { policy_tables.write() };
-        policy_tables.take_problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
+        let turn = policy_tables.turns.acquire("").await;
+        let is_waiting = inputs.is_waiting();
+        policy_tables.handle(
+            batch.into_iter().flatten().collect(),
+            &quarantine,
+            &discarded,
+        );
+        let written = if is_waiting {
+            Ok(0)
+        } else {
+            policy_tables.write()
+        };
+        policy_tables
+            .take_problems()
+            .into_iter()
+            .for_each(|problem| quarantine.reporter.problem(problem));
         drop(turn);
         if written.is_ok() && !is_waiting && !discarded.is_cancelled() {
             unwritten.take().into_iter().for_each(Mark::done);
@@ -78,9 +111,14 @@ pub(crate) async fn run(
         match written {
             Ok(0) => {}
             Ok(operations) => {
-                SYNC.get_or_create(&Labels::new()).observe(arrived.elapsed().as_secs_f64());
+                SYNC.get_or_create(&Labels::new())
+                    .observe(arrived.elapsed().as_secs_f64());
                 timing.observe(arrived.elapsed());
-                tracing::debug!(operations, us = arrived.elapsed().as_micros(), "policy written");
+                tracing::debug!(
+                    operations,
+                    us = arrived.elapsed().as_micros(),
+                    "policy written"
+                );
             }
             Err(error) => {
                 tracing::error!(

@@ -101,11 +101,21 @@ impl ProxyOptions {
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
         validate_node_name(&self.name)?;
-        ensure!(self.state_dir.is_absolute(), "state_dir: {:?} is not an absolute path", self.state_dir);
-        ensure!(!self.node_ips.is_empty(), "node_ips: at least one address is required");
+        ensure!(
+            self.state_dir.is_absolute(),
+            "state_dir: {:?} is not an absolute path",
+            self.state_dir
+        );
+        ensure!(
+            !self.node_ips.is_empty(),
+            "node_ips: at least one address is required"
+        );
         for v4 in [true, false] {
             let of_family = self.node_ips.iter().filter(|ip| ip.is_ipv4() == v4).count();
-            ensure!(of_family < 2, "node_ips: at most one of each address family is allowed");
+            ensure!(
+                of_family < 2,
+                "node_ips: at most one of each address family is allowed"
+            );
         }
         interfaces::validate(&self.interfaces)
     }
@@ -142,7 +152,9 @@ impl ProxyOptions {
 /// # Errors
 /// The name is not a DNS subdomain.
 pub fn validate_node_name(name: &str) -> Result<()> {
-    let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
+    let fits = |byte: u8| {
+        byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.')
+    };
     let edges = name.starts_with(['-', '.']) || name.ends_with(['-', '.']);
     ensure!(
         !name.is_empty() && name.len() <= NAME_LEN_MAX && !edges && name.bytes().all(fits),
@@ -165,8 +177,13 @@ pub fn run_service_proxy(
     Box::pin(run_service_proxy_unboxed(options, client, stop))
 }
 
-async fn run_service_proxy_unboxed(options: ProxyOptions, client: Client, stop: CancellationToken) -> Result<()> {
-    let datapath = Arc::new(options.open(crate::sizes::map_sizes(&client, &options.pin_dir()).await)?);
+async fn run_service_proxy_unboxed(
+    options: ProxyOptions,
+    client: Client,
+    stop: CancellationToken,
+) -> Result<()> {
+    let datapath =
+        Arc::new(options.open(crate::sizes::map_sizes(&client, &options.pin_dir()).await)?);
     let served = serve(&options, &client, &datapath, &stop.child_token()).await;
     if !options.teardown {
         return served;
@@ -184,20 +201,28 @@ async fn serve(
     stop: &CancellationToken,
 ) -> Result<()> {
     let is_stuck = options.handover.is_none() && datapath.phase() != Phase::Serving;
-    ensure!(!is_stuck, "an earlier daemon left this node to kube-proxy: pass --takeover");
-    let interfaces = Arc::new(Interfaces::open(datapath, &options.interfaces, &options.node_ips, &[]).await?);
+    ensure!(
+        !is_stuck,
+        "an earlier daemon left this node to kube-proxy: pass --takeover"
+    );
+    let interfaces =
+        Arc::new(Interfaces::open(datapath, &options.interfaces, &options.node_ips, &[]).await?);
     let tables = Arc::new(ServiceTables::beside(Arc::clone(datapath)));
     metrics::register(options.pin_dir(), Arc::downgrade(&tables), Vec::new());
     let timing = Arc::<Timing>::default();
     let pods = PodNamespaces::In(options.netns_dir.clone());
-    let accounting =
-        options.traffic_accounting.then(|| Accounting::new(&options.name, datapath, pods.clone(), Weak::new()));
+    let accounting = options
+        .traffic_accounting
+        .then(|| Accounting::new(&options.name, datapath, pods.clone(), Weak::new()));
     let inspect = InspectService::new(
         &options.name,
         datapath,
         None,
         [Arc::clone(&timing), Arc::default()],
-        &[Arc::clone(&tables) as Arc<dyn Verify>, Arc::clone(&interfaces) as _],
+        &[
+            Arc::clone(&tables) as Arc<dyn Verify>,
+            Arc::clone(&interfaces) as _,
+        ],
     )
     .with_traffic(accounting.as_ref().map(|it| Arc::clone(&it.traffic)));
     let socket = Socket::serve(&socket_path(&options.state_dir), None, inspect)?;
@@ -212,15 +237,25 @@ async fn serve(
     tracing::info!(node = options.name, phase = ?datapath.phase(), "service proxy started");
     let health = Arc::<ProxyHealth>::default();
     start_lifecycle(options, client, datapath, &health, &mut tasks, stop);
-    let (healthz, shared) = (options.healthz, Arc::clone(&health));
+    let healthz = options.healthz;
+    let shared = Arc::clone(&health);
     tasks.spawn("health", move |stop| {
         stop.run_until_cancelled_owned(proxy_health::serve_in_turn(healthz, Arc::clone(&shared)))
     });
     // Without a watch of all Nodes, the proxies cannot agree on who writes Events.
     let quarantine = Quarantine::new(&Reporter::new().0);
-    let writer = ServiceLoop { tables, timing, health: Arc::clone(&health), balancers: Default::default(), quarantine };
-    let (name, api) = (options.name.clone(), client.clone());
-    tasks.spawn("services", move |stop| follow(name.clone(), api.clone(), writer.clone(), stop));
+    let writer = ServiceLoop {
+        tables,
+        timing,
+        health: Arc::clone(&health),
+        balancers: Default::default(),
+        quarantine,
+    };
+    let name = options.name.clone();
+    let api = client.clone();
+    tasks.spawn("services", move |stop| {
+        follow(name.clone(), api.clone(), writer.clone(), stop)
+    });
     let answered = proxy_health::serve_probes(options.probes, health, stop.clone()).await;
     stop.cancel();
     tasks.stop().await;
@@ -236,18 +271,32 @@ fn start_lifecycle(
     tasks: &mut Tasks,
     stop: &CancellationToken,
 ) {
-    let may_serve = options.handover.is_none_or(|it| it.serve != Serve::Never) || datapath.phase() != Phase::Observing;
+    let may_serve = options.handover.is_none_or(|it| it.serve != Serve::Never)
+        || datapath.phase() != Phase::Observing;
     let pods = PodNamespaces::In(options.netns_dir.clone());
     let takeover = may_serve.then(|| Takeover::start(datapath, pods, client, &options.name, tasks));
-    let Some(handover) = options.handover else { return };
+    let Some(handover) = options.handover else {
+        return;
+    };
     health.yield_ports(true);
-    let (datapath, health) = (Arc::clone(datapath), Arc::clone(health));
+    let datapath = Arc::clone(datapath);
+    let health = Arc::clone(health);
     let status = Arc::new(Status::new(client, &options.name, stop));
     let examined = Arc::clone(&datapath);
     let unfit = Arc::new(move || skep_observe::Preflight::error_messages(&examined));
-    let lifecycle = Lifecycle { handover, datapath, takeover, health, status, unfit };
-    let (client, name) = (client.clone(), options.name.clone());
-    tasks.spawn("lifecycle", move |stop| lifecycle.clone().run(client.clone(), name.clone(), stop));
+    let lifecycle = Lifecycle {
+        handover,
+        datapath,
+        takeover,
+        health,
+        status,
+        unfit,
+    };
+    let client = client.clone();
+    let name = options.name.clone();
+    tasks.spawn("lifecycle", move |stop| {
+        lifecycle.clone().run(client.clone(), name.clone(), stop)
+    });
 }
 
 /// Excludes headless Services and those of another proxy.
@@ -257,18 +306,29 @@ const OURS: &str = "!service.kubernetes.io/service-proxy-name,!service.kubernete
 async fn follow(name: String, client: Client, writer: ServiceLoop, stop: CancellationToken) {
     let (watching, mut seen) = node::watch(&client, &name, stop.clone());
     let writing = async {
-        let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) else { return };
+        let Ok(Some(own)) = seen.wait_for(Option::is_some).await.map(|own| own.clone()) else {
+            return;
+        };
         writer.health.set_eligible(own.eligible);
-        let identity =
-            NodeIdentity { name: name.clone(), zone: own.zone, addresses: own.addresses, ..NodeIdentity::default() };
+        let identity = NodeIdentity {
+            name: name.clone(),
+            zone: own.zone,
+            addresses: own.addresses,
+            ..NodeIdentity::default()
+        };
         let reported = Arc::clone(&writer.health);
-        let zones = WatchStream::new(seen).filter_map(ready).map(move |own: NodeState| {
-            reported.set_eligible(own.eligible);
-            own.zone
-        });
+        let zones = WatchStream::new(seen)
+            .filter_map(ready)
+            .map(move |own: NodeState| {
+                reported.set_eligible(own.eligible);
+                own.zone
+            });
         let ours = || Config::default().labels(OURS);
         let (services, nodes) = with_nodes(watch(&client, ours()), client.clone());
-        let items = select(services.map(Item::Service), watch(&client, ours()).map(Item::Slice));
+        let items = select(
+            services.map(Item::Service),
+            watch(&client, ours()).map(Item::Slice),
+        );
         let inputs = writer.follow(items.boxed(), host_ports::none(), zones.boxed(), nodes);
         on_own_thread(writer.run(inputs, identity, stop)).await;
     };
@@ -278,10 +338,15 @@ async fn follow(name: String, client: Client, writer: ServiceLoop, stop: Cancell
 /// Adds a watch of all Nodes, which begins with the first Service that has tiers.
 fn with_nodes(services: Events<Service>, client: Client) -> (Events<Service>, Events<Node>) {
     let needed = CancellationToken::new();
-    let nodes = once(needed.clone().cancelled_owned()).flat_map(move |()| watch(&client, Config::default()));
+    let nodes = once(needed.clone().cancelled_owned())
+        .flat_map(move |()| watch(&client, Config::default()));
     let services = services.inspect(move |event| {
         if let Event::Apply(service) | Event::InitApply(service) = event
-            && service.metadata.annotations.as_ref().is_some_and(|all| Options::parse(all).0.has_tiers())
+            && service
+                .metadata
+                .annotations
+                .as_ref()
+                .is_some_and(|all| Options::parse(all).0.has_tiers())
         {
             needed.cancel();
         }
@@ -292,14 +357,26 @@ fn with_nodes(services: Events<Service>, client: Client) -> (Events<Service>, Ev
 /// Reads the state of the Node.
 fn read(node: &Node) -> NodeState {
     let labels = node.metadata.labels.as_ref();
-    let has = |(key, value): (&str, &str)| labels.and_then(|labels| labels.get(key)).is_some_and(|it| it == value);
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let has = |(key, value): (&str, &str)| {
+        labels
+            .and_then(|labels| labels.get(key))
+            .is_some_and(|it| it == value)
+    };
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
     NodeState {
         addresses: addresses.filter_map(|it| it.address.parse().ok()).collect(),
         is_switched: has(SWITCH_LABEL),
         is_serving: has((SERVING_LABEL, "true")),
-        message: conditions.find(|it| it.type_ == PROXY_CONDITION).and_then(|it| it.message.clone()),
+        message: conditions
+            .find(|it| it.type_ == PROXY_CONDITION)
+            .and_then(|it| it.message.clone()),
         zone: labels.and_then(|labels| labels.get(crate::ZONE)).cloned(),
         eligible: proxy_health::is_eligible(node),
     }
@@ -334,13 +411,55 @@ mod tests {
         assert!(good().pin_dir().ends_with("ip-192-0-2-1_example"));
         let two = ["192.0.2.1", "192.0.2.2"].map(|text| text.parse().unwrap());
         for (bad, field) in [
-            (ProxyOptions { name: "../x".to_owned(), ..good() }, "name"),
-            (ProxyOptions { name: "..".to_owned(), ..good() }, "name"),
-            (ProxyOptions { name: String::new(), ..good() }, "name"),
-            (ProxyOptions { state_dir: PathBuf::from("x"), ..good() }, "state_dir"),
-            (ProxyOptions { node_ips: Vec::new(), ..good() }, "node_ips"),
-            (ProxyOptions { node_ips: two.to_vec(), ..good() }, "node_ips"),
-            (ProxyOptions { interfaces: vec![String::new()], ..good() }, "interfaces"),
+            (
+                ProxyOptions {
+                    name: "../x".to_owned(),
+                    ..good()
+                },
+                "name",
+            ),
+            (
+                ProxyOptions {
+                    name: "..".to_owned(),
+                    ..good()
+                },
+                "name",
+            ),
+            (
+                ProxyOptions {
+                    name: String::new(),
+                    ..good()
+                },
+                "name",
+            ),
+            (
+                ProxyOptions {
+                    state_dir: PathBuf::from("x"),
+                    ..good()
+                },
+                "state_dir",
+            ),
+            (
+                ProxyOptions {
+                    node_ips: Vec::new(),
+                    ..good()
+                },
+                "node_ips",
+            ),
+            (
+                ProxyOptions {
+                    node_ips: two.to_vec(),
+                    ..good()
+                },
+                "node_ips",
+            ),
+            (
+                ProxyOptions {
+                    interfaces: vec![String::new()],
+                    ..good()
+                },
+                "interfaces",
+            ),
         ] {
             let error = bad.validate().unwrap_err().to_string();
             assert!(error.starts_with(&format!("{field}: ")), "{error}");
@@ -350,10 +469,25 @@ mod tests {
     #[test]
     fn a_node_that_is_about_to_go_takes_nothing_new() {
         let node = |json| skep_codec::from_value::<Node>(json).unwrap();
-        let plain = read(&node(serde_json::json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "a"}}})));
-        assert_eq!(plain, NodeState { zone: Some("a".to_owned()), eligible: true, ..NodeState::default() });
-        let taint = serde_json::json!({"key": "ToBeDeletedByClusterAutoscaler", "effect": "NoSchedule"});
-        assert!(!read(&node(serde_json::json!({"metadata": {}, "spec": {"taints": [taint]}}))).eligible);
+        let plain = read(&node(
+            serde_json::json!({"metadata": {"labels": {"topology.kubernetes.io/zone": "a"}}}),
+        ));
+        assert_eq!(
+            plain,
+            NodeState {
+                zone: Some("a".to_owned()),
+                eligible: true,
+                ..NodeState::default()
+            }
+        );
+        let taint =
+            serde_json::json!({"key": "ToBeDeletedByClusterAutoscaler", "effect": "NoSchedule"});
+        assert!(
+            !read(&node(
+                serde_json::json!({"metadata": {}, "spec": {"taints": [taint]}})
+            ))
+            .eligible
+        );
         let going = serde_json::json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         assert!(!read(&node(going)).eligible);
     }

@@ -26,7 +26,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// kube-proxy's addresses: for load balancer health checks, and for `/proxyMode` on the node.
-const ADDRESSES: [SocketAddr; 2] = [SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 10256), LOCAL];
+const ADDRESSES: [SocketAddr; 2] = [
+    SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 10256),
+    LOCAL,
+];
 
 /// kube-proxy's metrics address.
 const LOCAL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 10249);
@@ -39,8 +42,13 @@ const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 
 /// Whether load balancers should send new connections to a node.
 pub(crate) fn is_eligible(node: &Node) -> bool {
-    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    node.metadata.deletion_timestamp.is_none() && taints.iter().all(|taint| taint.key != TO_BE_DELETED)
+    let taints = node
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.taints.as_deref())
+        .unwrap_or_default();
+    node.metadata.deletion_timestamp.is_none()
+        && taints.iter().all(|taint| taint.key != TO_BE_DELETED)
 }
 
 /// Whether the kernel's tables match the API server, and since when.
@@ -62,7 +70,8 @@ pub(crate) struct ProxyHealth {
 impl ProxyHealth {
     /// A write succeeded: the kernel's tables are up to date.
     pub(crate) fn synced(&self) {
-        self.written.send_if_modified(|written| !std::mem::replace(written, true));
+        self.written
+            .send_if_modified(|written| !std::mem::replace(written, true));
         self.failed.store(false, Ordering::Relaxed);
         *self.updated.lock() = Some(Timestamp::now());
     }
@@ -74,7 +83,8 @@ impl ProxyHealth {
 
     /// Closes all ports that kube-proxy uses too, or opens them as soon as they are free.
     pub(crate) fn yield_ports(&self, yields: bool) {
-        self.yields_ports.send_if_modified(|it| std::mem::replace(it, yields) != yields);
+        self.yields_ports
+            .send_if_modified(|it| std::mem::replace(it, yields) != yields);
     }
 
     pub(crate) fn yields_ports(&self) -> bool {
@@ -128,7 +138,12 @@ impl ProxyHealth {
 
 /// Serves at kube-proxy's addresses until `stop`, for the named node. An address that is in use,
 /// for example by kube-proxy, is skipped.
-pub(crate) async fn run(name: String, nodes: Events<Node>, state: Arc<ProxyHealth>, stop: CancellationToken) {
+pub(crate) async fn run(
+    name: String,
+    nodes: Events<Node>,
+    state: Arc<ProxyHealth>,
+    stop: CancellationToken,
+) {
     let follow = nodes.for_each(|event| {
         if let Event::Apply(node) | Event::InitApply(node) = event
             && node.metadata.name.as_ref() == Some(&name)
@@ -148,9 +163,13 @@ pub(crate) async fn run(name: String, nodes: Events<Node>, state: Arc<ProxyHealt
 /// Serves at `healthz` and at kube-proxy's metrics address, whenever kube-proxy does not. Never
 /// returns.
 pub(crate) async fn serve_in_turn(healthz: SocketAddr, state: Arc<ProxyHealth>) {
-    let (router, unused) = (|address| router_at(address, Arc::clone(&state)), AtomicBool::default());
+    let router = |address| router_at(address, Arc::clone(&state));
+    let unused = AtomicBool::default();
     let local = state.hold_port(LOCAL, None, router(LOCAL), &unused);
-    tokio::join!(local, state.hold_port(healthz, None, router(healthz), &state.has_port));
+    tokio::join!(
+        local,
+        state.hold_port(healthz, None, router(healthz), &state.has_port)
+    );
 }
 
 /// Answers the kubelet's probes, if there is an address for them, until `stop`.
@@ -183,7 +202,10 @@ pub async fn report_ready(address: Option<SocketAddr>, stop: CancellationToken) 
 
 async fn serve_if_free(address: SocketAddr, state: Arc<ProxyHealth>, stop: CancellationToken) {
     if let Err(error) = serve(address, state, stop).await {
-        tracing::warn!(error = format!("{error:#}"), "failed to serve the proxy's health endpoint");
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to serve the proxy's health endpoint"
+        );
     }
 }
 
@@ -191,22 +213,38 @@ async fn serve_if_free(address: SocketAddr, state: Arc<ProxyHealth>, stop: Cance
 ///
 /// # Errors
 /// The address cannot be bound.
-pub(crate) async fn serve(address: SocketAddr, state: Arc<ProxyHealth>, stop: CancellationToken) -> Result<()> {
-    let listener = listen(address).await.with_context(|| format!("listen on {address} for health checks"))?;
-    skep_https::serve_health(listener, stop, TowerToHyperService::new(router_at(address, state))).await;
+pub(crate) async fn serve(
+    address: SocketAddr,
+    state: Arc<ProxyHealth>,
+    stop: CancellationToken,
+) -> Result<()> {
+    let listener = listen(address)
+        .await
+        .with_context(|| format!("listen on {address} for health checks"))?;
+    skep_https::serve_health(
+        listener,
+        stop,
+        TowerToHyperService::new(router_at(address, state)),
+    )
+    .await;
     Ok(())
 }
 
 /// As in kube-proxy, metrics are served only locally.
 fn router_at(address: SocketAddr, state: Arc<ProxyHealth>) -> Router {
-    if address.ip().is_loopback() { router(state).route("/metrics", get(metrics)) } else { router(state) }
+    if address.ip().is_loopback() {
+        router(state).route("/metrics", get(metrics))
+    } else {
+        router(state)
+    }
 }
 
 /// `[::]` becomes `0.0.0.0` if the kernel has no IPv6.
 async fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     match TcpListener::bind(address).await {
         Err(error)
-            if address.ip() == Ipv6Addr::UNSPECIFIED && error.raw_os_error() == Some(nix::libc::EAFNOSUPPORT) =>
+            if address.ip() == Ipv6Addr::UNSPECIFIED
+                && error.raw_os_error() == Some(nix::libc::EAFNOSUPPORT) =>
         {
             TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
         }
@@ -248,13 +286,24 @@ async fn livez(State(state): State<Arc<ProxyHealth>>) -> Response {
 
 /// The answer has kube-proxy's format, which load balancers know.
 fn answer(state: &ProxyHealth, wanted: bool) -> Response {
-    let (failed, eligible) = (state.failed.load(Ordering::Relaxed), !state.leaving.load(Ordering::Relaxed));
-    let status = if wanted && !failed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let headers = [(header::CONTENT_TYPE, "application/json"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    let failed = state.failed.load(Ordering::Relaxed);
+    let eligible = !state.leaving.load(Ordering::Relaxed);
+    let status = if wanted && !failed {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    let headers = [
+        (header::CONTENT_TYPE, "application/json"),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ];
     let updated = *state.updated.lock();
     let text = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
-    let (updated, now) = (text(updated), text(Some(Timestamp::now())));
-    let body = format!("{{\"lastUpdated\": \"{updated}\",\"currentTime\": \"{now}\", \"nodeEligible\": {eligible}}}");
+    let updated = text(updated);
+    let now = text(Some(Timestamp::now()));
+    let body = format!(
+        "{{\"lastUpdated\": \"{updated}\",\"currentTime\": \"{now}\", \"nodeEligible\": {eligible}}}"
+    );
     (status, headers, body).into_response()
 }
 
@@ -266,7 +315,9 @@ mod tests {
     use super::*;
 
     async fn ask(state: &Arc<ProxyHealth>, path: &str) -> (u16, serde_json::Value) {
-        let request = axum::http::Request::get(path).body(axum::body::Body::empty()).unwrap();
+        let request = axum::http::Request::get(path)
+            .body(axum::body::Body::empty())
+            .unwrap();
         let response = router(Arc::clone(state)).oneshot(request).await.unwrap();
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -277,7 +328,11 @@ mod tests {
     async fn a_node_being_removed_is_live_but_unhealthy() {
         let state = Arc::new(ProxyHealth::default());
         let (status, body) = ask(&state, "/healthz").await;
-        assert_eq!((status, &body["lastUpdated"]), (503, &"".into()), "nothing is written yet");
+        assert_eq!(
+            (status, &body["lastUpdated"]),
+            (503, &"".into()),
+            "nothing is written yet"
+        );
         assert_eq!(ask(&state, "/livez").await.0, 200);
         state.synced();
         let (status, body) = ask(&state, "/healthz").await;

@@ -72,10 +72,17 @@ impl Reporter {
 
     pub(crate) fn problem(&self, problem: Problem) {
         tracing::warn!(%problem, "ignoring a field");
-        let Problem { kind, object, field, cause } = problem;
+        let Problem {
+            kind,
+            object,
+            field,
+            cause,
+        } = problem;
         let is_policy = kind.ends_with("NetworkPolicy");
         // The API server refuses the other invalid values.
-        if !matches!(cause, Cause::Invalid(_)) && (is_policy || !matches!(cause, Cause::Unsupported(..))) {
+        if !matches!(cause, Cause::Invalid(_))
+            && (is_policy || !matches!(cause, Cause::Unsupported(..)))
+        {
             // A node has only the policies that select its pods.
             let is_local = matches!(cause, Cause::LocalLimit(_)) || is_policy;
             let message = format!("{field}: {cause}");
@@ -85,13 +92,22 @@ impl Reporter {
                 Cause::Unsupported(..) => "InvalidAnnotation",
                 _ => "LimitExceeded",
             };
-            self.send(Notice { kind: kind.to_owned(), object, reason, message, is_local });
+            self.send(Notice {
+                kind: kind.to_owned(),
+                object,
+                reason,
+                message,
+                is_local,
+            });
         }
     }
 
     pub(crate) fn send(&self, notice: Notice) {
-        let Some(queue) = self.0.upgrade() else { return };
-        let (mut notices, namespace) = (queue.notices.lock(), notice.object.namespace.clone());
+        let Some(queue) = self.0.upgrade() else {
+            return;
+        };
+        let mut notices = queue.notices.lock();
+        let namespace = notice.object.namespace.clone();
         if notices.len() < NOTICES && notices.len_of(&namespace) < NAMESPACE_NOTICES {
             notices.push(&namespace, notice);
             queue.added.notify_one();
@@ -126,7 +142,9 @@ impl Notices {
         mut nodes: Events<Node>,
         stop: CancellationToken,
     ) {
-        let (mut rank, mut sent, mut since) = (Rank::default(), HashSet::new(), Instant::now());
+        let mut rank = Rank::default();
+        let mut sent = HashSet::new();
+        let mut since = Instant::now();
         loop {
             let notice = tokio::select! {
                 () = stop.cancelled() => return,
@@ -143,7 +161,9 @@ impl Notices {
                 continue;
             }
             match tokio::time::timeout(LOOKUP_TIMEOUT, reference(&client, &notice)).await {
-                Ok(Some(object)) => recorder.event(EventType::Warning, object, notice.reason, notice.message),
+                Ok(Some(object)) => {
+                    recorder.event(EventType::Warning, object, notice.reason, notice.message)
+                }
                 _ => drop(sent.remove(&notice)),
             }
         }
@@ -155,7 +175,9 @@ impl Rank {
         match event {
             Event::Init => *self = Self::default(),
             Event::InitDone => self.is_listed = true,
-            Event::Apply(node) | Event::InitApply(node) if is_ready(node) && node.name_any().as_str() < own => {
+            Event::Apply(node) | Event::InitApply(node)
+                if is_ready(node) && node.name_any().as_str() < own =>
+            {
                 self.ahead.insert(node.name_any());
             }
             Event::Apply(node) | Event::InitApply(node) | Event::Delete(node) => {
@@ -170,7 +192,10 @@ impl Rank {
 }
 
 fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
@@ -188,16 +213,24 @@ async fn reference(client: &kube::Client, notice: &Notice) -> Option<ObjectRefer
         ApiResource::erase::<Pod>(&()),
         ApiResource::erase::<Namespace>(&()),
     ];
-    let resource = kinds.into_iter().find(|resource| resource.kind == notice.kind)?;
+    let resource = kinds
+        .into_iter()
+        .find(|resource| resource.kind == notice.kind)?;
     let ObjectName { namespace, name } = &notice.object;
     let api = match namespace.as_str() {
         "" => Api::<DynamicObject>::all_with(client.clone(), &resource),
         namespace => Api::namespaced_with(client.clone(), namespace, &resource),
     };
     // Nodes may list all of these kinds, but not get them.
-    let listed = api.list_metadata(&ListParams::default().fields(&format!("metadata.name={name}"))).await;
-    let metadata =
-        listed.inspect_err(|error| tracing::debug!(%error, "failed to write Event")).ok()?.items.pop()?.metadata;
+    let listed = api
+        .list_metadata(&ListParams::default().fields(&format!("metadata.name={name}")))
+        .await;
+    let metadata = listed
+        .inspect_err(|error| tracing::debug!(%error, "failed to write Event"))
+        .ok()?
+        .items
+        .pop()?
+        .metadata;
     Some(ObjectReference {
         api_version: Some(resource.api_version),
         kind: Some(resource.kind),
@@ -224,14 +257,20 @@ mod tests {
     fn only_the_first_ready_nodes_report() {
         let node = |name: &str, ready: &str| {
             let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
-            Arc::new(from_value::<Node>(json!({"metadata": {"name": name}, "status": status})).unwrap())
+            Arc::new(
+                from_value::<Node>(json!({"metadata": {"name": name}, "status": status})).unwrap(),
+            )
         };
         let mut rank = Rank::default();
         let mut reports_after = |event| {
             rank.observe("m", &event);
             rank.reports()
         };
-        assert!(["a", "b", "m", "z"].into_iter().all(|name| reports_after(Event::Apply(node(name, "True")))));
+        assert!(
+            ["a", "b", "m", "z"]
+                .into_iter()
+                .all(|name| reports_after(Event::Apply(node(name, "True"))))
+        );
         assert!(!reports_after(Event::Apply(node("c", "True"))));
         assert!(reports_after(Event::Apply(node("a", "Unknown"))));
         assert!(!reports_after(Event::Apply(node("a", "True"))));
@@ -242,10 +281,19 @@ mod tests {
     fn one_namespace_cannot_fill_the_queue() {
         let (reporter, notices) = Reporter::new();
         for namespace in std::iter::repeat_n("busy", NOTICES).chain(["other"]) {
-            let (object, cause) = (ObjectName::new(namespace, "web"), Cause::Limit(String::new()));
-            reporter.problem(Problem { kind: "Service", object, field: String::new(), cause });
+            let object = ObjectName::new(namespace, "web");
+            let cause = Cause::Limit(String::new());
+            reporter.problem(Problem {
+                kind: "Service",
+                object,
+                field: String::new(),
+                cause,
+            });
         }
         let queued: Vec<_> = std::iter::from_fn(|| notices.take()).collect();
-        assert_eq!((queued.len(), queued[1].object.namespace.as_str()), (NAMESPACE_NOTICES + 1, "other"));
+        assert_eq!(
+            (queued.len(), queued[1].object.namespace.as_str()),
+            (NAMESPACE_NOTICES + 1, "other")
+        );
     }
 }

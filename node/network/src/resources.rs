@@ -87,12 +87,17 @@ impl<K: Kind> Objects<K> {
 
     /// Waits for the next event. Cancel safe.
     pub(crate) async fn changed(&mut self) {
-        let Some(event) = self.events.next().await else { return std::future::pending().await };
+        let Some(event) = self.events.next().await else {
+            return std::future::pending().await;
+        };
         match self.listing.update(event) {
             Some(Update::Apply(object)) => drop(self.by_name.insert(object.name_any(), object)),
             Some(Update::Delete(object)) => drop(self.by_name.remove(&object.name_any())),
             Some(Update::Replace(all)) => {
-                self.by_name = all.into_iter().map(|object| (object.name_any(), object)).collect();
+                self.by_name = all
+                    .into_iter()
+                    .map(|object| (object.name_any(), object))
+                    .collect();
             }
             None => {}
         }

@@ -32,17 +32,30 @@ const IDLE_TICKS: u32 = 30;
 pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<WireGuard>> {
     let interface = options.interfaces.first().filter(|_| options.has_tunnel());
     let wireguard = match interface.filter(|_| options.encryption != Encryption::None) {
-        Some(interface) => {
-            Some(WireGuard::open(None, interface, options.wireguard_overhead()).await.context("set up encryption")?)
-        }
-        None => remove_wireguard().await.map(|()| None).context("remove the WireGuard devices")?,
+        Some(interface) => Some(
+            WireGuard::open(None, interface, options.wireguard_overhead())
+                .await
+                .context("set up encryption")?,
+        ),
+        None => remove_wireguard()
+            .await
+            .map(|()| None)
+            .context("remove the WireGuard devices")?,
     };
     match interface {
         Some(interface) => {
-            let ensured = ensure_overlay(None, interface, options.tunnel_port, options.overhead()).await;
-            ensured.with_context(|| format!("create the tunnel device (--tunnel-port {})", options.tunnel_port))?;
+            let ensured =
+                ensure_overlay(None, interface, options.tunnel_port, options.overhead()).await;
+            ensured.with_context(|| {
+                format!(
+                    "create the tunnel device (--tunnel-port {})",
+                    options.tunnel_port
+                )
+            })?;
         }
-        None => remove_overlay(None).await.context("remove the tunnel device")?,
+        None => remove_overlay(None)
+            .await
+            .context("remove the tunnel device")?,
     }
     Ok(wireguard)
 }
@@ -52,9 +65,16 @@ pub(crate) async fn ensure_tunnel_devices(options: &Options) -> Result<Option<Wi
 /// # Errors
 /// The first thing that cannot be removed.
 pub(crate) async fn remove_routes(network: &Network) -> Result<()> {
-    network.sync_routes(&[], skep_bpf::OVERLAY_VNI).await.context("remove routes")?;
-    remove_overlay(None).await.context("remove the tunnel device")?;
-    remove_wireguard().await.context("remove the WireGuard devices")
+    network
+        .sync_routes(&[], skep_bpf::OVERLAY_VNI)
+        .await
+        .context("remove routes")?;
+    remove_overlay(None)
+        .await
+        .context("remove the tunnel device")?;
+    remove_wireguard()
+        .await
+        .context("remove the WireGuard devices")
 }
 
 enum Input {
@@ -80,7 +100,12 @@ pub(crate) struct Routing {
 }
 
 impl Routing {
-    pub(crate) fn new(options: Options, datapath: Arc<Datapath>, network: Arc<Network>, encryptor: Encryptor) -> Self {
+    pub(crate) fn new(
+        options: Options,
+        datapath: Arc<Datapath>,
+        network: Arc<Network>,
+        encryptor: Encryptor,
+    ) -> Self {
         Routing {
             options,
             datapath,
@@ -97,12 +122,28 @@ impl Routing {
     pub(crate) async fn run(mut self, nodes: BoxStream<'static, Item>, stop: CancellationToken) {
         let losses = match self.network.route_losses().await {
             Ok(losses) => losses.map(|()| Input::Loss).boxed(),
-            Err(error) => return tracing::error!(%error, "failed to watch routes; restarting the routing loop"),
+            Err(error) => {
+                return tracing::error!(
+                    %error,
+                    "failed to watch routes; restarting the routing loop"
+                );
+            }
         };
-        let tick = || futures::stream::repeat(TICK).then(tokio::time::sleep).map(|()| Input::Tick).boxed();
+        let tick = || {
+            futures::stream::repeat(TICK)
+                .then(tokio::time::sleep)
+                .map(|()| Input::Tick)
+                .boxed()
+        };
         let ticks = (self.options.encryption != Encryption::None).then(tick);
-        let mut inputs = Inputs::new([nodes.map(Input::Item).boxed(), losses].into_iter().chain(ticks));
-        let (mut unwritten, mut changed, mut quiet_ticks) = (None, false, 0_u32);
+        let mut inputs = Inputs::new(
+            [nodes.map(Input::Item).boxed(), losses]
+                .into_iter()
+                .chain(ticks),
+        );
+        let mut unwritten = None;
+        let mut changed = false;
+        let mut quiet_ticks = 0_u32;
         while let Some(batch) = inputs.next(&stop).await {
             // An empty batch means that it is time to retry.
             changed |= batch.is_empty();
@@ -125,12 +166,19 @@ impl Routing {
             if !self.listing.is_complete() {
                 continue;
             }
-            match if changed { self.write().await } else { Ok(true) } {
+            match if changed {
+                self.write().await
+            } else {
+                Ok(true)
+            } {
                 Ok(true) => {}
                 // A route that the kernel refuses must not hold up the rollouts of the cluster.
                 Ok(false) => inputs.retry_later(),
                 Err(error) => {
-                    tracing::error!(error = format!("{error:#}"), "failed to write routes; retrying");
+                    tracing::error!(
+                        error = format!("{error:#}"),
+                        "failed to write routes; retrying"
+                    );
                     inputs.retry_later();
                     continue;
                 }
@@ -156,27 +204,59 @@ impl Routing {
 
     /// `false` if the kernel refused a route, or the API server the node's keys.
     async fn write(&mut self) -> Result<bool> {
-        let (options, own) = (&self.options, self.nodes.get(&self.options.name));
+        let options = &self.options;
+        let own = self.nodes.get(&self.options.name);
         let encrypted = self.encryptor.write(options, &self.nodes).await?;
         let is_tunneled = |end| options.routes_all_through_tunnel() || encrypted.contains(&end);
-        let mut spec = plan_mixed_routing(self.nodes.specs(), &options.name, is_tunneled, &options.masquerade_except);
+        let mut spec = plan_mixed_routing(
+            self.nodes.specs(),
+            &options.name,
+            is_tunneled,
+            &options.masquerade_except,
+        );
         if options.encryption == Encryption::Required {
             // Packets for the pods of an unknown or deleted node must not take the default route.
-            let ranges: BTreeSet<_> = self.nodes.specs().flat_map(|node| &node.pod_ranges).collect();
-            let ranges = ranges.into_iter().filter(|range| spec.routes.iter().all(|route| route.prefix != **range));
-            spec.routes.extend(ranges.map(|&prefix| RouteSpec { prefix, hop: Hop::Unreachable }).collect::<Vec<_>>());
+            let ranges: BTreeSet<_> = self
+                .nodes
+                .specs()
+                .flat_map(|node| &node.pod_ranges)
+                .collect();
+            let ranges = ranges
+                .into_iter()
+                .filter(|range| spec.routes.iter().all(|route| route.prefix != **range));
+            spec.routes.extend(
+                ranges
+                    .map(|&prefix| RouteSpec {
+                        prefix,
+                        hop: Hop::Unreachable,
+                    })
+                    .collect::<Vec<_>>(),
+            );
         }
-        for problem in spec.problems.iter().filter(|problem| !self.problems.contains(problem)) {
+        for problem in spec
+            .problems
+            .iter()
+            .filter(|problem| !self.problems.contains(problem))
+        {
             tracing::warn!(problem, "no route to a node");
         }
         self.problems = spec.problems;
         // The programs come first. From then on they keep packets to a node's pods inside the
         // cluster.
-        let (datapath, remotes) = (Arc::clone(&self.datapath), spec.remotes);
-        let prefixes = tokio::task::spawn_blocking(move || datapath.sync_remotes(&remotes)).await??;
-        let applied = self.network.sync_routes(&spec.routes, skep_bpf::OVERLAY_VNI).await.context("write routes")?;
+        let datapath = Arc::clone(&self.datapath);
+        let remotes = spec.remotes;
+        let prefixes =
+            tokio::task::spawn_blocking(move || datapath.sync_remotes(&remotes)).await??;
+        let applied = self
+            .network
+            .sync_routes(&spec.routes, skep_bpf::OVERLAY_VNI)
+            .await
+            .context("write routes")?;
         for refused in &applied.refused {
-            tracing::warn!(error = refused as &dyn std::error::Error, "failed to add a route to a node's pods");
+            tracing::warn!(
+                error = refused as &dyn std::error::Error,
+                "failed to add a route to a node's pods"
+            );
         }
         if std::mem::replace(&mut self.indirect, applied.indirect.len()) != self.indirect
             && let Some(first) = applied.indirect.first()
@@ -184,15 +264,24 @@ impl Routing {
             tracing::info!(
                 prefixes = self.indirect,
                 first = %first.prefix,
-                "some nodes are not neighbours; routers must know their pod CIDRs, by BGP or static routes"
+                "some nodes are not neighbours; routers must know their pod CIDRs, by BGP or \
+                 static routes"
             );
         }
         if prefixes + applied.written + applied.removed > 0 {
-            tracing::info!(prefixes, routes = applied.written, removed = applied.removed, "routing written");
+            tracing::info!(
+                prefixes,
+                routes = applied.written,
+                removed = applied.removed,
+                "routing written"
+            );
         }
         let published = self.encryptor.publish(own).await;
         if let Err(error) = &published {
-            tracing::warn!(error = format!("{error:#}"), "failed to publish the node's WireGuard keys; retrying");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to publish the node's WireGuard keys; retrying"
+            );
         }
         Ok(applied.refused.is_empty() && published.is_ok())
     }

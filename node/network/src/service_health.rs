@@ -34,7 +34,10 @@ struct Served {
 
 impl HealthPorts {
     pub(crate) fn new(health: Arc<ProxyHealth>) -> Self {
-        Self { served: HashMap::new(), health }
+        Self {
+            served: HashMap::new(),
+            health,
+        }
     }
 
     /// Updates a Service's answer, or closes its port if `None`. If a port cannot be opened, this
@@ -44,23 +47,48 @@ impl HealthPorts {
             self.served.remove(service);
             return;
         };
-        if let Some(served) = self.served.get(service).filter(|served| served.port == check.port) {
+        if let Some(served) = self
+            .served
+            .get(service)
+            .filter(|served| served.port == check.port)
+        {
             served.local.store(check.local, Ordering::Relaxed);
             return;
         }
         self.served.remove(service);
         let first = (!self.health.yields_ports()).then(|| listen(check.port));
         if let Some(Err(error)) = &first {
-            tracing::error!(%service, port = check.port, %error, "failed to open the health check node port; retrying");
+            tracing::error!(
+                %service,
+                port = check.port,
+                %error,
+                "failed to open the health check node port; retrying"
+            );
         }
-        let (local, stop) = (Arc::new(AtomicUsize::new(check.local)), CancellationToken::new());
-        let (router, health) = (router(service.clone(), Arc::clone(&local)), Arc::clone(&self.health));
+        let local = Arc::new(AtomicUsize::new(check.local));
+        let stop = CancellationToken::new();
+        let router = router(service.clone(), Arc::clone(&local));
+        let health = Arc::clone(&self.health);
         // The port's former Service, or kube-proxy, may not have closed it yet.
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
             let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, check.port));
-            health.hold_port(address, first.and_then(Result::ok), router, &AtomicBool::default()).await;
+            health
+                .hold_port(
+                    address,
+                    first.and_then(Result::ok),
+                    router,
+                    &AtomicBool::default(),
+                )
+                .await;
         }));
-        self.served.insert(service.clone(), Served { port: check.port, local, _stop: stop.drop_guard() });
+        self.served.insert(
+            service.clone(),
+            Served {
+                port: check.port,
+                local,
+                _stop: stop.drop_guard(),
+            },
+        );
     }
 }
 
@@ -75,7 +103,8 @@ fn listen(port: u16) -> std::io::Result<TcpListener> {
 
 fn router(service: ObjectName, local: Arc<AtomicUsize>) -> Router {
     let answer = move || {
-        let (service, local) = (service.clone(), Arc::clone(&local));
+        let service = service.clone();
+        let local = Arc::clone(&local);
         async move { answer(&service, local.load(Ordering::Relaxed)) }
     };
     Router::new().fallback(answer)
@@ -83,7 +112,11 @@ fn router(service: ObjectName, local: Arc<AtomicUsize>) -> Router {
 
 /// The answer to every request. It has kube-proxy's format, which load balancers know.
 fn answer(service: &ObjectName, local: usize) -> Response {
-    let status = if local > 0 { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let status = if local > 0 {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
     let headers = [
         (header::CONTENT_TYPE, "application/json".to_owned()),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
@@ -108,7 +141,9 @@ mod tests {
 
     async fn ask(port: u16) -> std::io::Result<String> {
         let mut stream = TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await?;
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await?;
+        stream
+            .write_all(b"GET / HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
+            .await?;
         let mut text = String::new();
         stream.read_to_string(&mut text).await?;
         Ok(text)
@@ -124,13 +159,21 @@ mod tests {
             let answer = ask(port).await.unwrap();
             let (head, body) = answer.split_once("\r\n\r\n").unwrap();
             assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
-            for line in ["content-type: application/json", "x-content-type-options: nosniff"] {
+            for line in [
+                "content-type: application/json",
+                "x-content-type-options: nosniff",
+            ] {
                 assert!(head.contains(line), "{head}");
             }
-            assert!(head.contains(&format!("x-load-balancing-endpoint-weight: {local}")), "{head}");
+            assert!(
+                head.contains(&format!("x-load-balancing-endpoint-weight: {local}")),
+                "{head}"
+            );
             let body: serde_json::Value = serde_json::from_str(body).unwrap();
             let expected = serde_json::json!({
-                "service": {"namespace": "shop", "name": "web"}, "localEndpoints": local, "serviceProxyHealthy": true,
+                "service": {"namespace": "shop", "name": "web"},
+                "localEndpoints": local,
+                "serviceProxyHealthy": true,
             });
             assert_eq!(body, expected);
         }
@@ -140,6 +183,8 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(5), gone).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(5), gone)
+            .await
+            .unwrap();
     }
 }

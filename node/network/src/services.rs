@@ -39,20 +39,33 @@ const ROUND: Duration = Duration::from_millis(5);
 
 static PROGRAMMING: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from an endpoint change to programming the kernel";
-    let seconds = (1..60_u32).chain((60..120).step_by(5)).chain((120..=300).step_by(30)).map(f64::from);
+    let seconds = (1..60_u32)
+        .chain((60..120).step_by(5))
+        .chain((120..=300).step_by(30))
+        .map(f64::from);
     let buckets = Buckets::of([0.25, 0.5].into_iter().chain(seconds));
-    Component::Node.registry().histogram("kubeproxy_network_programming_duration_seconds", help, &buckets)
+    Component::Node.registry().histogram(
+        "kubeproxy_network_programming_duration_seconds",
+        help,
+        &buckets,
+    )
 });
 static SYNC: LazyLock<Histogram> = LazyLock::new(|| {
     let help = "Latency from receiving watch events to programming the kernel";
     let buckets = Buckets::exponential(0.001, 2.0, 15);
-    Component::Node.registry().histogram("kubeproxy_sync_proxy_rules_duration_seconds", help, &buckets)
+    Component::Node.registry().histogram(
+        "kubeproxy_sync_proxy_rules_duration_seconds",
+        help,
+        &buckets,
+    )
 });
 
 /// The node's zone, from a watch of only this Node.
 pub(crate) fn zones(own: Events<Node>) -> BoxStream<'static, Option<String>> {
     let zone = async |event: Event<Arc<Node>>| match event {
-        Event::Apply(node) | Event::InitApply(node) => Some(node.labels().get(crate::ZONE).cloned()),
+        Event::Apply(node) | Event::InitApply(node) => {
+            Some(node.labels().get(crate::ZONE).cloned())
+        }
         _ => None,
     };
     own.filter_map(zone).boxed()
@@ -70,11 +83,21 @@ pub(crate) struct ServiceLoop {
 
 /// Adds the tasks that look after the backends in the tables: those that were removed, those that
 /// fail and those that are new.
-pub(crate) fn start_maintenance(tables: &Arc<ServiceTables>, pods: PodNamespaces, tasks: &mut Tasks) {
+pub(crate) fn start_maintenance(
+    tables: &Arc<ServiceTables>,
+    pods: PodNamespaces,
+    tasks: &mut Tasks,
+) {
     let pods = tables.pods.get_or_init(|| pods).clone();
-    let (datapath, gone, tables) = (Arc::clone(tables.datapath()), tables.backends_removed(), Arc::clone(tables));
-    tasks.spawn("stale-sockets", move |stop| stale::run(Arc::clone(&datapath), pods.clone(), Arc::clone(&gone), stop));
-    tasks.spawn("outliers", move |stop| outliers::run(Arc::clone(&tables), stop));
+    let datapath = Arc::clone(tables.datapath());
+    let gone = tables.backends_removed();
+    let tables = Arc::clone(tables);
+    tasks.spawn("stale-sockets", move |stop| {
+        stale::run(Arc::clone(&datapath), pods.clone(), Arc::clone(&gone), stop)
+    });
+    tasks.spawn("outliers", move |stop| {
+        outliers::run(Arc::clone(&tables), stop)
+    });
 }
 
 impl ServiceLoop {
@@ -95,17 +118,36 @@ impl ServiceLoop {
             _ => ready(None),
         };
         let tables = Arc::clone(&self.tables);
-        let census = census::follow(nodes).inspect(move |it| _ = tables.census.send_replace(Arc::clone(it)));
+        let census =
+            census::follow(nodes).inspect(move |it| _ = tables.census.send_replace(Arc::clone(it)));
         let census = census.map(Input::Census).boxed();
-        Inputs::new([census, items.filter_map(input).boxed(), host_ports, zones.map(Input::Zone).boxed()])
+        Inputs::new([
+            census,
+            items.filter_map(input).boxed(),
+            host_ports,
+            zones.map(Input::Zone).boxed(),
+        ])
     }
 
     /// Writes until `stop`. Nothing is written before all lists are complete, so that the tables of
     /// an earlier run stay in use. The first write is a full one. Blocks.
-    pub(crate) async fn run(self, mut inputs: Inputs<Input>, identity: NodeIdentity, stop: CancellationToken) {
-        let Self { tables, timing, health, balancers, quarantine } = self;
-        let (mut tracker, mut balancers) = (ServiceTracker::new(identity), LoadBalancers::new(balancers));
-        let (mut ports, mut due) = (HealthPorts::new(Arc::clone(&health)), None);
+    pub(crate) async fn run(
+        self,
+        mut inputs: Inputs<Input>,
+        identity: NodeIdentity,
+        stop: CancellationToken,
+    ) {
+        let Self {
+            tables,
+            timing,
+            health,
+            balancers,
+            quarantine,
+        } = self;
+        let mut tracker = ServiceTracker::new(identity);
+        let mut balancers = LoadBalancers::new(balancers);
+        let mut ports = HealthPorts::new(Arc::clone(&health));
+        let mut due = None;
         while let Some(batch) = inputs.next_until(due.take(), &stop).await {
             let arrived = Instant::now();
             tracker.handle_all(batch, |input| match input {
@@ -118,14 +160,21 @@ impl ServiceLoop {
                 _ => (None, None),
             });
             if !inputs.is_waiting()
-                && let Err(error) = write_round(&mut tracker, &tables, &timing, arrived).map(|next| due = next)
+                && let Err(error) =
+                    write_round(&mut tracker, &tables, &timing, arrived).map(|next| due = next)
             {
-                tracing::error!(error = format!("{error:#}"), "failed to write services; retrying with a full sync");
+                tracing::error!(
+                    error = format!("{error:#}"),
+                    "failed to write services; retrying with a full sync"
+                );
                 tracker.resync();
                 inputs.retry_later();
                 health.sync_failed();
             }
-            tracker.problems().into_iter().for_each(|problem| quarantine.reporter.problem(problem));
+            tracker
+                .problems()
+                .into_iter()
+                .for_each(|problem| quarantine.reporter.problem(problem));
             // Load balancers must not be sent here before the tables hold the endpoints.
             if !inputs.is_waiting() {
                 for (service, check) in tracker.health() {
@@ -153,8 +202,11 @@ fn write_round(
     let round = Instant::now();
     while let Some((turn, service)) = tracker.backlog.pop(Instant::now()) {
         let began = Instant::now();
-        let (entries, written) = (tracker.compute(&service), write(tracker, tables, timing, arrived));
-        tracker.backlog.finish(turn, entries, began.elapsed(), Instant::now());
+        let entries = tracker.compute(&service);
+        let written = write(tracker, tables, timing, arrived);
+        tracker
+            .backlog
+            .finish(turn, entries, began.elapsed(), Instant::now());
         written?;
         if round.elapsed() >= ROUND {
             return Ok(Some(round));
@@ -163,7 +215,12 @@ fn write_round(
     Ok(tracker.backlog.resumes_at())
 }
 
-fn write(tracker: &mut ServiceTracker, tables: &ServiceTables, timing: &Timing, arrived: Instant) -> Result<()> {
+fn write(
+    tracker: &mut ServiceTracker,
+    tables: &ServiceTables,
+    timing: &Timing,
+    arrived: Instant,
+) -> Result<()> {
     let Some(update) = tracker.next_update() else {
         // Changes without an effect are not measured.
         tracker.programming_delays();
@@ -180,6 +237,12 @@ fn write(tracker: &mut ServiceTracker, tables: &ServiceTables, timing: &Timing, 
         PROGRAMMING.observe(delay.as_secs_f64());
         timing.observe(delay);
     }
-    tracing::debug!(services = count, operations, full, us = arrived.elapsed().as_micros(), "services written");
+    tracing::debug!(
+        services = count,
+        operations,
+        full,
+        us = arrived.elapsed().as_micros(),
+        "services written"
+    );
     Ok(())
 }

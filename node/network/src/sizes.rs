@@ -24,22 +24,29 @@ pub(crate) async fn map_sizes(client: &Client, pin_dir: &Path) -> Sizes {
     if pin_dir.exists() {
         return Sizes::default();
     }
-    let (services, slices) =
-        (Api::<Lenient<Service>>::all(client.clone()), Api::<Lenient<EndpointSlice>>::all(client.clone()));
+    let services = Api::<Lenient<Service>>::all(client.clone());
+    let slices = Api::<Lenient<EndpointSlice>>::all(client.clone());
     let first = ListParams::default().limit(SAMPLE);
     let both = futures::future::try_join(services.list(&first), slices.list(&first));
     let Ok(Ok((services, slices))) = tokio::time::timeout(TIMEOUT, both).await else {
         tracing::info!("failed to count Services; maps start at their default sizes");
         return Sizes::default();
     };
-    let backends = |it: &EndpointSlice| (len(it.ports.as_ref()) * len(it.endpoints.as_ref())).clamp(1, BACKENDS_MAX);
+    let backends = |it: &EndpointSlice| {
+        (len(it.ports.as_ref()) * len(it.endpoints.as_ref())).clamp(1, BACKENDS_MAX)
+    };
     Sizes::for_services(total(&services, ports), total(&slices, backends))
 }
 
 /// Each family has its own ports. One with a node port counts twice, as it has more frontends.
 fn ports(service: &Service) -> usize {
     let Some(spec) = &service.spec else { return 1 };
-    let ports: usize = spec.ports.iter().flatten().map(|port| 1 + usize::from(port.node_port.is_some())).sum();
+    let ports: usize = spec
+        .ports
+        .iter()
+        .flatten()
+        .map(|port| 1 + usize::from(port.node_port.is_some()))
+        .sum();
     (ports * len(spec.cluster_ips.as_ref()).max(1)).clamp(1, PORTS_MAX)
 }
 
@@ -49,7 +56,11 @@ fn len<T>(list: Option<&Vec<T>>) -> usize {
 
 /// Extrapolates a sum from the first page of a list.
 fn total<K: Clone>(page: &ObjectList<Lenient<K>>, size: impl Fn(&K) -> usize) -> usize {
-    let others = page.metadata.remaining_item_count.and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
+    let others = page
+        .metadata
+        .remaining_item_count
+        .and_then(|count| usize::try_from(count).ok())
+        .unwrap_or(0);
     let sum: usize = page.items.iter().map(|item| size(&item.0)).sum();
     sum.saturating_mul(others.saturating_add(page.items.len())) / page.items.len().max(1)
 }
@@ -69,8 +80,14 @@ mod tests {
             json!({"ports": vec![json!({"port": 80}); 100]}),
         ];
         let items = specs.map(|spec| json!({"metadata": {}, "spec": spec}));
-        let page = json!({"apiVersion": "v1", "kind": "ServiceList", "metadata": {"remainingItemCount": 3_996}, "items": items});
-        let page: ObjectList<Lenient<Service>> = skep_codec::from_slice(page.to_string().as_bytes()).unwrap();
+        let page = json!({
+            "apiVersion": "v1",
+            "kind": "ServiceList",
+            "metadata": {"remainingItemCount": 3_996},
+            "items": items,
+        });
+        let page: ObjectList<Lenient<Service>> =
+            skep_codec::from_slice(page.to_string().as_bytes()).unwrap();
         assert_eq!(total(&page, ports), (1 + 2 + 2 + PORTS_MAX) * 1_000);
     }
 }

@@ -39,13 +39,20 @@ impl Socket {
     ///
     /// # Errors
     /// The directory is not writable, or the path is too long for a socket.
-    pub(crate) fn serve(path: &Path, network: Option<Arc<Network>>, inspect: InspectService) -> Result<Self> {
+    pub(crate) fn serve(
+        path: &Path,
+        network: Option<Arc<Network>>,
+        inspect: InspectService,
+    ) -> Result<Self> {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
         }
         remove(path).with_context(|| format!("remove old socket {}", path.display()))?;
         let listener = UnixListener::bind(path).with_context(|| {
-            format!("listen on {} (the path of a socket can have at most 107 bytes)", path.display())
+            format!(
+                "listen on {} (the path of a socket can have at most 107 bytes)",
+                path.display()
+            )
         })?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))
             .with_context(|| format!("set the permissions of {}", path.display()))?;
@@ -53,14 +60,24 @@ impl Socket {
         let server = Server::builder()
             .add_optional_service(network.map(CniService::new))
             .add_service(InspectServer::new(inspect))
-            .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown.clone().cancelled_owned());
-        Ok(Socket { path: path.to_owned(), shutdown, server: tokio::spawn(server) })
+            .serve_with_incoming_shutdown(
+                UnixListenerStream::new(listener),
+                shutdown.clone().cancelled_owned(),
+            );
+        Ok(Socket {
+            path: path.to_owned(),
+            shutdown,
+            server: tokio::spawn(server),
+        })
     }
 
     /// Gives running calls a moment to finish, and removes the socket.
     pub(crate) async fn close(mut self) {
         self.shutdown.cancel();
-        if tokio::time::timeout(CLOSE_TIMEOUT, &mut self.server).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, &mut self.server)
+            .await
+            .is_err()
+        {
             self.server.abort();
         }
         if let Err(error) = remove(&self.path) {

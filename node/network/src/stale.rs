@@ -30,7 +30,12 @@ impl PodNamespaces {
             PodNamespaces::In(dir) => match std::fs::read_dir(dir) {
                 Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
                 Err(error) => {
-                    tracing::warn!(%error, dir = %dir.display(), "failed to list the pods' network namespaces; their sockets keep removed backends");
+                    tracing::warn!(
+                        %error,
+                        dir = %dir.display(),
+                        "failed to list the pods' network namespaces; their sockets keep \
+                         removed backends"
+                    );
                     Vec::new()
                 }
             },
@@ -40,13 +45,19 @@ impl PodNamespaces {
 
 /// Until `stop`, handles stale sockets in all network namespaces of the node. It runs in a task of
 /// its own, so that table writes never wait for it.
-pub(crate) async fn run(datapath: Arc<Datapath>, pods: PodNamespaces, gone: Arc<Notify>, stop: CancellationToken) {
+pub(crate) async fn run(
+    datapath: Arc<Datapath>,
+    pods: PodNamespaces,
+    gone: Arc<Notify>,
+    stop: CancellationToken,
+) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = gone.notified() => {}
         }
-        let (udp_changed, backends) = (datapath.take_udp_changed(), datapath.take_removed_backends());
+        let udp_changed = datapath.take_udp_changed();
+        let backends = datapath.take_removed_backends();
         if !udp_changed && backends.is_empty() {
             continue;
         }
@@ -56,16 +67,24 @@ pub(crate) async fn run(datapath: Arc<Datapath>, pods: PodNamespaces, gone: Arc<
         // namespace.
         let (answer, answered) = tokio::sync::oneshot::channel();
         let work = move || drop(answer.send(sweep(&datapath, pods, &backends)));
-        if let Err(error) = std::thread::Builder::new().name("stale-sockets".to_owned()).spawn(work) {
+        if let Err(error) = std::thread::Builder::new()
+            .name("stale-sockets".to_owned())
+            .spawn(work)
+        {
             tracing::warn!(%error, "failed to handle sockets to removed backends");
             continue;
         }
         match answered.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(error = format!("{error:#}"), "failed to handle sockets to removed backends");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to handle sockets to removed backends"
+                );
             }
-            Err(_) => tracing::warn!("the thread that handles sockets to removed backends panicked"),
+            Err(_) => {
+                tracing::warn!("the thread that handles sockets to removed backends panicked")
+            }
         }
     }
 }
@@ -77,7 +96,9 @@ fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, gone: &HashSet<RemovedBackend>
     let mut reset = kernel.end_stale_flows(gone)? + kernel.destroy_stale_sockets(gone)?;
     let mut stale = kernel.stale_udp_sockets(gone)?;
     for path in pods {
-        let Ok(file) = File::open(&path) else { continue };
+        let Ok(file) = File::open(&path) else {
+            continue;
+        };
         match setns(&file, CloneFlags::CLONE_NEWNET) {
             Ok(()) => {}
             // The file of a removed namespace is a plain file for a moment.
@@ -92,7 +113,11 @@ fn sweep(datapath: &Datapath, pods: Vec<PathBuf>, gone: &HashSet<RemovedBackend>
     }
     if !stale.is_empty() {
         let reconnected = reconnect_udp_sockets(&stale)?;
-        tracing::info!(stale = stale.len(), reconnected, "reconnected UDP sockets to their Services");
+        tracing::info!(
+            stale = stale.len(),
+            reconnected,
+            "reconnected UDP sockets to their Services"
+        );
     }
     Ok(())
 }

@@ -47,7 +47,12 @@ impl TrafficPods for Pods {
 
 impl Accounting {
     /// Also registers the metrics. `names` knows the pods of other nodes.
-    pub(crate) fn new(node: &str, datapath: &Arc<Datapath>, pods: PodNamespaces, names: Weak<PolicyTables>) -> Self {
+    pub(crate) fn new(
+        node: &str,
+        datapath: &Arc<Datapath>,
+        pods: PodNamespaces,
+        names: Weak<PolicyTables>,
+    ) -> Self {
         let traffic = Arc::new(Traffic::new(node, Box::new(Pods(pods.clone(), names))));
         let shown = Arc::downgrade(&traffic);
         Component::Node.registry().add_source(move |text| {
@@ -55,15 +60,24 @@ impl Accounting {
                 traffic.write_metrics(text);
             }
         });
-        Self { traffic, datapath: Arc::downgrade(datapath), pods }
+        Self {
+            traffic,
+            datapath: Arc::downgrade(datapath),
+            pods,
+        }
     }
 
     /// Without `nodes`, all zones are unknown.
     pub(crate) fn start(self, nodes: Option<Replica>, tasks: &mut Tasks) {
         tasks.spawn("traffic", move |stop| {
-            let (this, nodes) = (self.clone(), nodes.clone());
+            let this = self.clone();
+            let nodes = nodes.clone();
             async move {
-                let all = futures::future::join3(this.read(), this.follow_pods(), this.follow_zones(nodes));
+                let all = futures::future::join3(
+                    this.read(),
+                    this.follow_pods(),
+                    this.follow_zones(nodes),
+                );
                 stop.run_until_cancelled(all).await;
             }
         });
@@ -77,14 +91,18 @@ impl Accounting {
     }
 
     async fn follow_pods(&self) {
-        let PodNamespaces::Own(mut pods) = self.pods.clone() else { return };
+        let PodNamespaces::Own(mut pods) = self.pods.clone() else {
+            return;
+        };
         while pods.changed().await.is_ok() {
             self.call(Traffic::note_pods).await;
         }
     }
 
     async fn follow_zones(&self, nodes: Option<Replica>) {
-        let Some(mut events) = nodes.map(|nodes| nodes.events::<Node>()) else { return };
+        let Some(mut events) = nodes.map(|nodes| nodes.events::<Node>()) else {
+            return;
+        };
         let mut unlisted = BTreeSet::new();
         while let Some(event) = events.next().await {
             let mut zones = self.traffic.zones();
@@ -92,7 +110,8 @@ impl Accounting {
                 Event::Init => unlisted = zones.keys().cloned().collect(),
                 Event::InitDone => zones.retain(|node, _| !unlisted.contains(node)),
                 Event::Apply(node) | Event::InitApply(node) => {
-                    let (name, zone) = (node.name_any(), node.labels().get(ZONE).filter(|zone| !zone.is_empty()));
+                    let name = node.name_any();
+                    let zone = node.labels().get(ZONE).filter(|zone| !zone.is_empty());
                     unlisted.remove(&name);
                     zones.remove(&name);
                     zones.extend(zone.map(|zone| (name, zone.clone())));
@@ -102,9 +121,15 @@ impl Accounting {
         }
     }
 
-    async fn call<T: Send + 'static>(&self, call: fn(&Traffic, &Inspector) -> Result<T, Error>) -> Option<T> {
-        let (traffic, kernel) = (Arc::clone(&self.traffic), self.datapath.upgrade()?.inspect());
-        let result = tokio::task::spawn_blocking(move || call(&traffic, &kernel)).await.ok()?;
+    async fn call<T: Send + 'static>(
+        &self,
+        call: fn(&Traffic, &Inspector) -> Result<T, Error>,
+    ) -> Option<T> {
+        let traffic = Arc::clone(&self.traffic);
+        let kernel = self.datapath.upgrade()?.inspect();
+        let result = tokio::task::spawn_blocking(move || call(&traffic, &kernel))
+            .await
+            .ok()?;
         let warn = |error: &Error| {
             tracing::warn!(
                 error = error as &dyn std::error::Error,

@@ -18,12 +18,19 @@ const START_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Renews the node's Lease until the result is dropped, if the previous daemon left a working node.
 /// After a reboot or a failed start, the node must become `NotReady`.
-pub(crate) fn while_starting(state_dir: &Path, node: &str, client: &kube::Client) -> Option<AbortOnDropHandle<()>> {
-    let (node, client) = (node.to_owned(), client.clone());
+pub(crate) fn while_starting(
+    state_dir: &Path,
+    node: &str,
+    client: &kube::Client,
+) -> Option<AbortOnDropHandle<()>> {
+    let node = node.to_owned();
+    let client = client.clone();
     let renew = async move {
         loop {
             sleep(INTERVAL).await;
-            if let Ok(Err(error)) = timeout(INTERVAL, skep_kubelet::touch_lease(&client, &node)).await {
+            if let Ok(Err(error)) =
+                timeout(INTERVAL, skep_kubelet::touch_lease(&client, &node)).await
+            {
                 tracing::debug!(%error, "failed to renew the node Lease");
             }
         }
@@ -41,15 +48,20 @@ pub(crate) async fn while_serving(state_dir: &Path) -> Infallible {
 
 /// Records that the node has started in this boot.
 fn set_started(state_dir: &Path) {
-    if let Err(error) = boot_id().and_then(|id| skep_durable::write(&marker(state_dir), &id, 0o600)) {
-        tracing::warn!(%error, "failed to record the start; a slow restart will make the node NotReady");
+    if let Err(error) = boot_id().and_then(|id| skep_durable::write(&marker(state_dir), &id, 0o600))
+    {
+        tracing::warn!(
+            %error,
+            "failed to record the start; a slow restart will make the node NotReady"
+        );
     }
 }
 
 /// Removes the record of [`set_started`], and returns whether there was one.
 pub(crate) fn take_started(state_dir: &Path) -> bool {
     let recorded = fs::read(marker(state_dir));
-    fs::remove_file(marker(state_dir)).is_ok() && matches!((recorded, boot_id()), (Ok(then), Ok(now)) if then == now)
+    fs::remove_file(marker(state_dir)).is_ok()
+        && matches!((recorded, boot_id()), (Ok(then), Ok(now)) if then == now)
 }
 
 fn marker(state_dir: &Path) -> PathBuf {
@@ -69,7 +81,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("run")).unwrap();
         set_started(dir.path());
-        assert_eq!([take_started(dir.path()), take_started(dir.path())], [true, false]);
+        assert_eq!(
+            [take_started(dir.path()), take_started(dir.path())],
+            [true, false]
+        );
         fs::write(marker(dir.path()), "another boot").unwrap();
         assert!(!take_started(dir.path()));
     }

@@ -27,20 +27,44 @@ impl Inhibitor {
         if needed.is_zero() || !skep_cri::has_systemd() {
             return Self(None);
         }
-        let allowed = Command::new("busctl").args(DELAY_MAX).output().await.ok().and_then(|output| {
-            String::from_utf8_lossy(&output.stdout).trim().strip_prefix("t ")?.parse().ok().map(Duration::from_micros)
-        });
+        let allowed = Command::new("busctl")
+            .args(DELAY_MAX)
+            .output()
+            .await
+            .ok()
+            .and_then(|output| {
+                String::from_utf8_lossy(&output.stdout)
+                    .trim()
+                    .strip_prefix("t ")?
+                    .parse()
+                    .ok()
+                    .map(Duration::from_micros)
+            });
         if allowed.is_none_or(|allowed| allowed < needed) {
             tracing::warn!(
                 ?allowed,
                 ?needed,
-                "logind's inhibitor delay is too short for pods to terminate at shutdown: raise InhibitDelayMaxSec in logind.conf"
+                "logind's inhibitor delay is too short for pods to terminate at shutdown: raise \
+                 InhibitDelayMaxSec in logind.conf"
             );
         }
         let mut command = Command::new("systemd-inhibit");
-        command.args(["--what=shutdown", "--mode=delay", "--who=skep", "--why=Pods need time to terminate"]);
-        let child = command.args(["sh", "-c", LISTEN]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        Self(child.inspect_err(|error| tracing::warn!(%error, "failed to start systemd-inhibit")).ok())
+        command.args([
+            "--what=shutdown",
+            "--mode=delay",
+            "--who=skep",
+            "--why=Pods need time to terminate",
+        ]);
+        let child = command
+            .args(["sh", "-c", LISTEN])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn();
+        Self(
+            child
+                .inspect_err(|error| tracing::warn!(%error, "failed to start systemd-inhibit"))
+                .ok(),
+        )
     }
 
     /// Returns when the machine begins to shut down, or never.

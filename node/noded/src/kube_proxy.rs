@@ -36,7 +36,10 @@ pub fn remove_kube_proxy() -> Result<Vec<String>> {
     let mut removed = Vec::new();
     for family in FAMILIES {
         for backend in backends(family) {
-            removed.extend(remove_chains(&backend).with_context(|| format!("remove the chains of {backend}"))?);
+            removed.extend(
+                remove_chains(&backend)
+                    .with_context(|| format!("remove the chains of {backend}"))?,
+            );
         }
     }
     removed.extend(remove_tables().context("remove the tables of nftables")?);
@@ -56,8 +59,13 @@ fn backends(family: &str) -> Vec<String> {
     } else if is_installed(&format!("{family}-save")) {
         backends.push(family.to_owned());
     }
-    let names = if family == "iptables" { "ip_tables_names" } else { "ip6_tables_names" };
-    let value = std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)).unwrap_or_default();
+    let names = if family == "iptables" {
+        "ip_tables_names"
+    } else {
+        "ip6_tables_names"
+    };
+    let value =
+        std::fs::read_to_string(Path::new("/proc/thread-self/net").join(names)).unwrap_or_default();
     if !value.trim().is_empty() && is_installed(&format!("{legacy}-save")) {
         backends.push(legacy);
     }
@@ -70,7 +78,11 @@ fn remove_chains(backend: &str) -> Result<Vec<String>> {
     if removal.script.is_empty() {
         return Ok(Vec::new());
     }
-    run(&format!("{backend}-restore"), &["--noflush"], &removal.script)?;
+    run(
+        &format!("{backend}-restore"),
+        &["--noflush"],
+        &removal.script,
+    )?;
     let told = |(table, chains, rules): &(String, usize, usize)| {
         format!("{backend}: {chains} chains and {rules} rules that jump to them, table {table}")
     };
@@ -83,7 +95,9 @@ fn remove_tables() -> Result<Vec<String>> {
         return Ok(Vec::new());
     }
     let tables = run("nft", &["list", "tables"], "")?;
-    let own = tables.lines().filter_map(|line| line.trim().strip_prefix("table "));
+    let own = tables
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("table "));
     let mut removed = Vec::new();
     for table in own.filter(|table| matches!(*table, "ip kube-proxy" | "ip6 kube-proxy")) {
         run("nft", &["-f", "-"], &format!("delete table {table}\n"))?;
@@ -99,7 +113,10 @@ fn remove_ipvs() -> Result<Vec<String>> {
     let mut removed = Vec::new();
     // Only if that interface shows that the sets belong to kube-proxy.
     if Path::new("/proc/thread-self/net/ip_vs").exists() {
-        ensure!(is_installed("ipvsadm"), "ipvsadm is not installed: apt-get install ipvsadm");
+        ensure!(
+            is_installed("ipvsadm"),
+            "ipvsadm is not installed: apt-get install ipvsadm"
+        );
         run("ipvsadm", &["--clear"], "")?;
         removed.push("IPVS: all virtual servers".to_owned());
     }
@@ -135,10 +152,20 @@ fn run(binary: &str, args: &[&str], input: &str) -> Result<String> {
         .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("start {binary}"))?;
-    let written = child.stdin.take().context("the child's standard input is not a pipe")?.write_all(input.as_bytes());
-    let output = child.wait_with_output().with_context(|| format!("wait for {binary}"))?;
+    let written = child
+        .stdin
+        .take()
+        .context("the child's standard input is not a pipe")?
+        .write_all(input.as_bytes());
+    let output = child
+        .wait_with_output()
+        .with_context(|| format!("wait for {binary}"))?;
     if !output.status.success() {
-        bail!("{binary} {}: {}", args.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "{binary} {}: {}",
+            args.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     written.with_context(|| format!("write to {binary}"))?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

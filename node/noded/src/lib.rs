@@ -49,13 +49,15 @@ pub use skep_bpf::{MapSizes, TUNNEL_PORT, Timeouts, Xdp};
 pub use skep_cri::CgroupDriver;
 pub use skep_ingress::{is_proxy as is_ingress_proxy, proxy_main as ingress_proxy_main};
 pub use skep_kubelet::{
-    CacheSummary, CredentialProviders, EvictionOptions, ExternalCloud, PullOptions, PullVerification, Reserved,
-    ResourceOptions, SecurityOptions, Signal, Threshold, ThresholdError,
+    CacheSummary, CredentialProviders, EvictionOptions, ExternalCloud, PullOptions,
+    PullVerification, Reserved, ResourceOptions, SecurityOptions, Signal, Threshold,
+    ThresholdError,
 };
 pub use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation, wireguard_ports};
 pub use skep_network::{
-    Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL, SWITCH_LABEL, Serve,
-    StubDomain, dns_server_main, is_dns_server, remove_wait_device, report_ready, stand_by,
+    Handover, NETWORK_READY_REASON, PROXY_CONDITION, ProxyOptions, ProxyState, SERVING_LABEL,
+    SWITCH_LABEL, Serve, StubDomain, dns_server_main, is_dns_server, remove_wait_device,
+    report_ready, stand_by,
 };
 
 /// Checks whether this host can run a node. Changes nothing.
@@ -95,7 +97,8 @@ pub async fn run(
     skep_outbound::exempt(&options.no_proxy());
     let mut node = Node::new(options.clone(), cgroups);
     // In a graceful shutdown, the other components must outlive the pods.
-    let (parts, shutdown) = (CancellationToken::new(), CancellationToken::new());
+    let parts = CancellationToken::new();
+    let shutdown = CancellationToken::new();
     let mut inhibitor = Inhibitor::start(options.shutdown_stages.values().sum()).await;
     let begin_end = async |inhibitor: &mut Inhibitor| {
         let is_graceful = tokio::select! {
@@ -138,7 +141,11 @@ pub async fn run(
 ///
 /// # Errors
 /// The host lacks a requirement, another daemon serves the node, or a component fails to start.
-pub async fn run_service_proxy(options: ProxyOptions, client: kube::Client, stop: CancellationToken) -> Result<()> {
+pub async fn run_service_proxy(
+    options: ProxyOptions,
+    client: kube::Client,
+    stop: CancellationToken,
+) -> Result<()> {
     options.validate()?;
     preflight::check_kernel_and_user()?;
     let _lock = Lock::acquire(&options.state_dir)?;
@@ -159,9 +166,24 @@ pub async fn run_network(
     let _lock = Lock::acquire(&options.state_dir)?;
     // The cluster's own DNS server stays in effect.
     (options.serve_dns, options.teardown) = (false, false);
-    let lookups = lookups(&kubelet_options(&options, PathBuf::new()), skep_ingress::Tracer::default());
-    let addon = skep_network::AddonOptions { network: options.network(), cgroup, cluster_cidrs, probes };
-    skep_network::run_addon(addon, lookups, preflight::check_kernel_and_user(), client, stop).await
+    let lookups = lookups(
+        &kubelet_options(&options, PathBuf::new()),
+        skep_ingress::Tracer::default(),
+    );
+    let addon = skep_network::AddonOptions {
+        network: options.network(),
+        cgroup,
+        cluster_cidrs,
+        probes,
+    };
+    skep_network::run_addon(
+        addon,
+        lookups,
+        preflight::check_kernel_and_user(),
+        client,
+        stop,
+    )
+    .await
 }
 
 /// Removes what [`run_network`] leaves besides that which [`remove_service_proxy`] removes.
@@ -196,12 +218,21 @@ async fn serve(
     shutdown: CancellationToken,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let (stream, replica) = (skep_netstream::Client::new(transport), Replica::new(&options.name));
-    let mut watches = Watches { stream: Some(stream.clone()), replica: replica.clone(), node: SharedWatch::default() };
+    let stream = skep_netstream::Client::new(transport);
+    let replica = Replica::new(&options.name);
+    let mut watches = Watches {
+        stream: Some(stream.clone()),
+        replica: replica.clone(),
+        node: SharedWatch::default(),
+    };
     let mut tasks = Tasks::new(stop);
-    let source = EventSource { component: Some("skep-node".to_owned()), host: Some(options.name.clone()) };
+    let source = EventSource {
+        component: Some("skep-node".to_owned()),
+        host: Some(options.name.clone()),
+    };
     let recorder = Recorder::spawn_as(client.clone(), source, stop.clone());
-    node.network.start_loops(&client, recorder.clone(), &mut watches, &mut tasks)?;
+    node.network
+        .start_loops(&client, recorder.clone(), &mut watches, &mut tasks)?;
     let proxy = skep_ingress::Options {
         addresses: options.node_ips.clone(),
         dir: proxy_dir(&options.state_dir),
@@ -209,30 +240,58 @@ async fn serve(
     };
     let tracer = skep_ingress::Tracer::default();
     let proxy = (options.name.clone(), proxy, tracer.clone());
-    let (api, slices, own_node) =
-        (client.clone(), replica.clone(), Feed::named(&client, &mut watches.node, &options.name));
+    let api = client.clone();
+    let slices = replica.clone();
+    let own_node = Feed::named(&client, &mut watches.node, &options.name);
     tasks.spawn("ingress", move |stop| {
-        skep_ingress::run(proxy.clone(), api.clone(), recorder.clone(), (own_node.events(), slices.clone()), stop)
+        skep_ingress::run(
+            proxy.clone(),
+            api.clone(),
+            recorder.clone(),
+            (own_node.events(), slices.clone()),
+            stop,
+        )
     });
     let volumes = options.clone();
-    tasks.spawn("local-volumes", move |stop| serve_local_volumes(volumes.clone(), stop));
-    let mut kubelet = skep_kubelet::Options { tls: Some(tls), trust, ..kubelet_options(options, node.cri_socket()) };
+    tasks.spawn("local-volumes", move |stop| {
+        serve_local_volumes(volumes.clone(), stop)
+    });
+    let mut kubelet = skep_kubelet::Options {
+        tls: Some(tls),
+        trust,
+        ..kubelet_options(options, node.cri_socket())
+    };
     kubelet.eviction.kept_images.clone_from(&node.kept_images);
-    kubelet.shutdown = skep_kubelet::Shutdown { begin: shutdown, stages: options.shutdown_stages.clone() };
-    kubelet.routes = node.inspect.clone().map(skep_observe::routes).unwrap_or_default();
+    kubelet.shutdown = skep_kubelet::Shutdown {
+        begin: shutdown,
+        stages: options.shutdown_stages.clone(),
+    };
+    kubelet.routes = node
+        .inspect
+        .clone()
+        .map(skep_observe::routes)
+        .unwrap_or_default();
     if let Some(inspect) = &node.inspect {
         inspect.set_lookups(lookups(&kubelet, tracer));
     }
     kubelet.network = Some(stream.clone());
-    let own = skep_kubelet::Watches::share(&client, &options.name, replica.clone(), &mut watches.node);
+    let own =
+        skep_kubelet::Watches::share(&client, &options.name, replica.clone(), &mut watches.node);
     let api = client.clone();
     tasks.spawn("network-stream", move |stop| {
-        let (stream, replica, api) = (stream.clone(), replica.clone(), api.clone());
+        let stream = stream.clone();
+        let replica = replica.clone();
+        let api = api.clone();
         stop.run_until_cancelled_owned(async move { stream.run(&replica, &api).await })
     });
-    let own_node = skep_informer::watch(&client, Config::default().fields(&format!("metadata.name={}", options.name)));
+    let own_node = skep_informer::watch(
+        &client,
+        Config::default().fields(&format!("metadata.name={}", options.name)),
+    );
     let _watching = AbortOnDropHandle::new(tokio::spawn(watches.node.run(own_node)));
-    let ended = skep_kubelet::run_with(kubelet, client, own, stop.clone()).await.context("kubelet");
+    let ended = skep_kubelet::run_with(kubelet, client, own, stop.clone())
+        .await
+        .context("kubelet");
     tasks.stop().await;
     ended
 }
@@ -255,7 +314,10 @@ async fn serve_local_volumes(options: Options, stop: CancellationToken) {
         root_dir: options.state_dir,
     };
     if let Err(error) = skep_localvolume::serve(driver, stop).await {
-        tracing::error!(error = format!("{:#}", anyhow::Error::from(error)), "local volume driver failed");
+        tracing::error!(
+            error = format!("{:#}", anyhow::Error::from(error)),
+            "local volume driver failed"
+        );
     }
 }
 
@@ -263,9 +325,14 @@ fn lookups(kubelet: &skep_kubelet::Options, tracer: skep_ingress::Tracer) -> ske
     let dns = skep_resolvconf::NodeDns {
         cluster_dns: kubelet.cluster_dns.clone(),
         cluster_domain: kubelet.cluster_domain.clone(),
-        host: skep_resolvconf::ResolvConf::parse(&std::fs::read_to_string(&kubelet.resolv_conf).unwrap_or_default()),
+        host: skep_resolvconf::ResolvConf::parse(
+            &std::fs::read_to_string(&kubelet.resolv_conf).unwrap_or_default(),
+        ),
     };
-    skep_observe::Lookups { dns, route: Box::new(move |request| Box::pin(tracer.clone().trace(request))) }
+    skep_observe::Lookups {
+        dns,
+        route: Box::new(move |request| Box::pin(tracer.clone().trace(request))),
+    }
 }
 
 fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Options {
@@ -290,11 +357,18 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
         eviction: options.eviction.clone(),
         credential_providers: options.credential_providers.clone(),
         pulls: options.pulls.clone(),
-        manifests_dir: options.manifests_dir.clone().unwrap_or_else(|| options.state_dir.join("manifests")),
+        manifests_dir: options
+            .manifests_dir
+            .clone()
+            .unwrap_or_else(|| options.state_dir.join("manifests")),
         check_pod: options.check_pod,
         ..skep_kubelet::Options::new(
             options.name.clone(),
-            options.node_ips.first().copied().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+            options
+                .node_ips
+                .first()
+                .copied()
+                .unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
             options.state_dir.clone(),
             cri_socket,
         )
@@ -308,17 +382,42 @@ fn kubelet_options(options: &Options, cri_socket: PathBuf) -> skep_kubelet::Opti
 /// The node is running, or something cannot be removed.
 pub fn clean(state_dir: &Path, name: &str) -> Result<()> {
     skep_network::validate_node_name(name)?;
-    let _lock = if state_dir.exists() { Some(Lock::acquire(state_dir)?) } else { None };
+    let _lock = if state_dir.exists() {
+        Some(Lock::acquire(state_dir)?)
+    } else {
+        None
+    };
     // Stop the slice first: containerd's files can only be removed once nothing runs.
     let cgroups = skep_cri::Cgroups::detect()?;
     let slice = CgroupDriver::Systemd.node_cgroup(name);
-    cgroups.kill(&slice).and_then(|()| cgroups.remove(&slice)).context("stop the node's slice")?;
-    skep_cri::clean(state_dir, &CgroupDriver::Cgroupfs.node_cgroup(name)).context("stop what the node left running")?;
+    cgroups
+        .kill(&slice)
+        .and_then(|()| cgroups.remove(&slice))
+        .context("stop the node's slice")?;
+    skep_cri::clean(state_dir, &CgroupDriver::Cgroupfs.node_cgroup(name))
+        .context("stop what the node left running")?;
     skep_bpf::detach_all(&skep_bpf::pin_dir(name)).context("detach the datapath")?;
-    skep_localvolume::remove_devices(&volumes_dir(state_dir)).context("remove the volumes' loop devices")?;
+    skep_localvolume::remove_devices(&volumes_dir(state_dir))
+        .context("remove the volumes' loop devices")?;
     host_paths::release(state_dir, Path::new("/"))?;
-    let plugins = ["plugins", "plugins_registry", "device-plugins", "pod-resources"];
-    for part in ["run", "cni", "dns", "proxy", "pods", "logs", skep_kubelet::CACHE_DIR].into_iter().chain(plugins) {
+    let plugins = [
+        "plugins",
+        "plugins_registry",
+        "device-plugins",
+        "pod-resources",
+    ];
+    for part in [
+        "run",
+        "cni",
+        "dns",
+        "proxy",
+        "pods",
+        "logs",
+        skep_kubelet::CACHE_DIR,
+    ]
+    .into_iter()
+    .chain(plugins)
+    {
         let path = state_dir.join(part);
         skep_cri::remove_tree(&path).with_context(|| format!("remove {}", path.display()))?;
     }

@@ -19,9 +19,16 @@ impl Lock {
     /// Another process holds the lock. The error names its pid.
     pub(crate) fn acquire(state_dir: &Path) -> Result<Self> {
         let path = state_dir.join("node.lock");
-        fs::create_dir_all(state_dir).with_context(|| format!("create state directory {}", state_dir.display()))?;
+        fs::create_dir_all(state_dir)
+            .with_context(|| format!("create state directory {}", state_dir.display()))?;
         // Anyone who can read the file can lock it, and so keep the node from starting.
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path);
         let file = file.with_context(|| format!("open {}", path.display()))?;
         let mut locked = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(locked) => locked,
@@ -35,7 +42,9 @@ impl Lock {
                     pid.trim()
                 );
             }
-            Err((_, error)) => return Err(error).with_context(|| format!("lock {}", path.display())),
+            Err((_, error)) => {
+                return Err(error).with_context(|| format!("lock {}", path.display()));
+            }
         };
         let write = |file: &mut File| {
             file.set_len(0)?;
@@ -59,7 +68,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = Lock::acquire(dir.path()).unwrap();
         let error = Lock::acquire(dir.path()).unwrap_err().to_string();
-        assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
+        assert!(
+            error.contains(&format!("pid {}", std::process::id())),
+            "{error}"
+        );
         drop(first);
         Lock::acquire(dir.path()).unwrap();
     }

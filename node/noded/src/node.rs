@@ -54,7 +54,11 @@ impl Node {
     pub(crate) async fn start(&mut self, client: &kube::Client) -> Result<()> {
         let began = Instant::now();
         self.enter_cgroup()?;
-        let cgroup = if self.options.serve_host { String::new() } else { self.options.cgroup() };
+        let cgroup = if self.options.serve_host {
+            String::new()
+        } else {
+            self.options.cgroup()
+        };
         let cgroup = self.cgroups.unified().dir(&cgroup);
         let pods_cgroup = self.cgroups.unified().dir(&self.options.cgroup());
         self.inspect = Some(self.network.open(client, &cgroup, &pods_cgroup).await?);
@@ -64,14 +68,21 @@ impl Node {
             host_paths::release(&self.options.state_dir, Path::new("/"))?;
         }
         self.start_runtime().await?;
-        tracing::info!(ms = began.elapsed().as_millis(), node = self.options.name, "node is up");
+        tracing::info!(
+            ms = began.elapsed().as_millis(),
+            node = self.options.name,
+            "node is up"
+        );
         Ok(())
     }
 
     /// The runtime's socket.
     pub(crate) fn cri_socket(&self) -> PathBuf {
         let outside = self.options.outside_runtime.as_ref();
-        outside.map_or_else(|| self.options.containerd().socket(), |runtime| runtime.socket.clone())
+        outside.map_or_else(
+            || self.options.containerd().socket(),
+            |runtime| runtime.socket.clone(),
+        )
     }
 
     fn enter_cgroup(&mut self) -> Result<()> {
@@ -82,22 +93,34 @@ impl Node {
             "/".clone_into(&mut self.former_cgroup);
         }
         self.cgroups.ensure(&cgroup)?;
-        self.cgroups.ensure(&skep_cri::child_cgroup(&cgroup, "pods"))?;
+        self.cgroups
+            .ensure(&skep_cri::child_cgroup(&cgroup, "pods"))?;
         // Connections of the daemon to Services are translated too.
         self.cgroups.join_unified(&format!("{cgroup}/daemon"), 0)?;
         Ok(())
     }
 
     async fn start_runtime(&mut self) -> Result<()> {
-        let (options, install, socket) = (self.options.containerd(), self.options.cni(), self.cri_socket());
+        let options = self.options.containerd();
+        let install = self.options.cni();
+        let socket = self.cri_socket();
         let snapshotter = options.snapshotter.clone();
         let binary = std::env::current_exe().context("find the path of this binary")?;
         // An upgrade may have replaced the binary since this process started.
-        let binary = if binary.exists() { binary } else { "/proc/self/exe".into() };
-        install.install_plugins(&binary).context("install the CNI plugin")?;
+        let binary = if binary.exists() {
+            binary
+        } else {
+            "/proc/self/exe".into()
+        };
+        install
+            .install_plugins(&binary)
+            .context("install the CNI plugin")?;
         self.cri = Some(match self.options.outside_runtime {
             Some(_) => wait_for_runtime(&socket, self.options.cgroup_driver).await?,
-            None => self.containerd.insert(Containerd::start(options).await?).client(),
+            None => self
+                .containerd
+                .insert(Containerd::start(options).await?)
+                .client(),
         });
         for image in &self.options.images {
             let names = skep_cri::import_image(&socket, &snapshotter, image).await?;
@@ -105,7 +128,9 @@ impl Node {
             self.kept_images.extend(names);
         }
         self.kept_images.push(self.options.sandbox_image.clone());
-        install.publish(self.options.outside_runtime.is_some()).context("write the CNI configuration")
+        install
+            .publish(self.options.outside_runtime.is_some())
+            .context("write the CNI configuration")
     }
 
     /// Stops the daemon's components. Pods, their network, the DNS server and containerd keep
@@ -131,13 +156,29 @@ impl Node {
             keep_first_error(&mut outcome, stop_sandboxes(&cri).await);
         }
         if let Some(containerd) = self.containerd.take() {
-            keep_first_error(&mut outcome, containerd.stop().await.context("stop containerd"));
+            keep_first_error(
+                &mut outcome,
+                containerd.stop().await.context("stop containerd"),
+            );
         }
         // Closed after the pods end, because containerd needs it to release their network.
-        keep_first_error(&mut outcome, self.options.cni().withdraw().context("remove the CNI configuration"));
-        self.network.tear_down(|next| keep_first_error(&mut outcome, next)).await;
+        keep_first_error(
+            &mut outcome,
+            self.options
+                .cni()
+                .withdraw()
+                .context("remove the CNI configuration"),
+        );
+        self.network
+            .tear_down(|next| keep_first_error(&mut outcome, next))
+            .await;
         let former_cgroup = std::mem::take(&mut self.former_cgroup);
-        keep_first_error(&mut outcome, self.cgroups.join_unified(&former_cgroup, 0).context("leave the node's cgroup"));
+        keep_first_error(
+            &mut outcome,
+            self.cgroups
+                .join_unified(&former_cgroup, 0)
+                .context("leave the node's cgroup"),
+        );
         if unknown {
             let state_dir = &self.options.state_dir;
             keep_first_error(
@@ -147,9 +188,16 @@ impl Node {
         }
         keep_first_error(
             &mut outcome,
-            self.cgroups.kill(&cgroup).context("kill the remaining processes in the node's cgroup"),
+            self.cgroups
+                .kill(&cgroup)
+                .context("kill the remaining processes in the node's cgroup"),
         );
-        keep_first_error(&mut outcome, self.cgroups.remove(&cgroup).context("remove the node's cgroup"));
+        keep_first_error(
+            &mut outcome,
+            self.cgroups
+                .remove(&cgroup)
+                .context("remove the node's cgroup"),
+        );
         outcome
     }
 }
@@ -162,7 +210,11 @@ async fn wait_for_runtime(socket: &Path, driver: CgroupDriver) -> Result<Client>
         tokio::time::sleep(RUNTIME_RETRY).await;
     }
     // Runtimes that predate KEP-4033 do not report their cgroup driver.
-    let told = client.runtime_config(v1::RuntimeConfigRequest {}).await.ok().and_then(|config| config.linux);
+    let told = client
+        .runtime_config(v1::RuntimeConfigRequest {})
+        .await
+        .ok()
+        .and_then(|config| config.linux);
     let told = told.map_or(driver, |linux| match linux.cgroup_driver() {
         v1::CgroupDriver::Systemd => CgroupDriver::Systemd,
         v1::CgroupDriver::Cgroupfs => CgroupDriver::Cgroupfs,
@@ -178,7 +230,10 @@ async fn wait_for_runtime(socket: &Path, driver: CgroupDriver) -> Result<Client>
 fn keep_first_error(outcome: &mut Result<()>, next: Result<()>) {
     match (outcome.is_ok(), next) {
         (true, next) => *outcome = next,
-        (false, Err(error)) => tracing::warn!(error = format!("{error:#}"), "failed to stop another component"),
+        (false, Err(error)) => tracing::warn!(
+            error = format!("{error:#}"),
+            "failed to stop another component"
+        ),
         (false, Ok(())) => {}
     }
 }
@@ -186,8 +241,10 @@ fn keep_first_error(outcome: &mut Result<()>, next: Result<()>) {
 /// The caller's cgroup in cgroup2, from the root of the hierarchy.
 fn own_cgroup() -> Result<String> {
     let text = std::fs::read_to_string("/proc/self/cgroup").context("read /proc/self/cgroup")?;
-    let own =
-        text.lines().find_map(|line| line.strip_prefix("0::")).context("/proc/self/cgroup has no cgroup2 entry")?;
+    let own = text
+        .lines()
+        .find_map(|line| line.strip_prefix("0::"))
+        .context("/proc/self/cgroup has no cgroup2 entry")?;
     Ok(own.to_owned())
 }
 
@@ -195,18 +252,36 @@ fn own_cgroup() -> Result<String> {
 /// network.
 async fn stop_sandboxes(client: &Client) -> Result<()> {
     let stop = async {
-        let containers = client.list_containers(v1::ListContainersRequest::default()).await?.containers;
+        let containers = client
+            .list_containers(v1::ListContainersRequest::default())
+            .await?
+            .containers;
         let containers = futures::stream::iter(containers).map(|container| async move {
-            let request = v1::StopContainerRequest { container_id: container.id, timeout: CONTAINER_GRACE_S };
+            let request = v1::StopContainerRequest {
+                container_id: container.id,
+                timeout: CONTAINER_GRACE_S,
+            };
             client.stop_container(request).await
         });
         // A container that fails to stop is killed with its sandbox.
-        containers.buffer_unordered(SANDBOXES_AT_ONCE).for_each(|_| std::future::ready(())).await;
-        let sandboxes = client.list_pod_sandbox(v1::ListPodSandboxRequest::default()).await?.items;
+        containers
+            .buffer_unordered(SANDBOXES_AT_ONCE)
+            .for_each(|_| std::future::ready(()))
+            .await;
+        let sandboxes = client
+            .list_pod_sandbox(v1::ListPodSandboxRequest::default())
+            .await?
+            .items;
         let sandboxes = futures::stream::iter(sandboxes).map(|sandbox| async move {
             let pod_sandbox_id = sandbox.id;
-            client.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: pod_sandbox_id.clone() }).await?;
-            client.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id }).await
+            client
+                .stop_pod_sandbox(v1::StopPodSandboxRequest {
+                    pod_sandbox_id: pod_sandbox_id.clone(),
+                })
+                .await?;
+            client
+                .remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id })
+                .await
         });
         let mut ends = std::pin::pin!(sandboxes.buffer_unordered(SANDBOXES_AT_ONCE));
         let mut outcome = Ok(());
@@ -215,6 +290,8 @@ async fn stop_sandboxes(client: &Client) -> Result<()> {
         }
         outcome
     };
-    let stopped = tokio::time::timeout(SANDBOXES_TIMEOUT, stop).await.context("timed out waiting for pods to stop")?;
+    let stopped = tokio::time::timeout(SANDBOXES_TIMEOUT, stop)
+        .await
+        .context("timed out waiting for pods to stop")?;
     stopped.context("stop pods")
 }

@@ -11,7 +11,9 @@ use ipnet::{IpNet, Ipv4Net};
 use k8s_openapi::api::core::v1::Taint;
 use skep_bpf::{MapSizes, Timeouts, Xdp};
 use skep_cri::CgroupDriver;
-use skep_kubelet::{CredentialProviders, EvictionOptions, PullOptions, ResourceOptions, SecurityOptions};
+use skep_kubelet::{
+    CredentialProviders, EvictionOptions, PullOptions, ResourceOptions, SecurityOptions,
+};
 use skep_netmodel::{Encryption, RoutingMode, ServiceTranslation};
 use skep_network::StubDomain;
 use skep_observe::FlowExport;
@@ -216,36 +218,91 @@ impl Options {
     /// The first invalid option, by name.
     pub fn validate(&self) -> Result<()> {
         skep_network::validate_node_name(&self.name)?;
-        ensure!(self.name.len() <= NAME_LEN_MAX, "name: longer than {NAME_LEN_MAX} characters");
-        ensure!(self.state_dir.is_absolute(), "state_dir: {:?} is not an absolute path", self.state_dir);
-        ensure!(!self.node_ips.is_empty(), "node_ips: at least one address is required");
+        ensure!(
+            self.name.len() <= NAME_LEN_MAX,
+            "name: longer than {NAME_LEN_MAX} characters"
+        );
+        ensure!(
+            self.state_dir.is_absolute(),
+            "state_dir: {:?} is not an absolute path",
+            self.state_dir
+        );
+        ensure!(
+            !self.node_ips.is_empty(),
+            "node_ips: at least one address is required"
+        );
         for ip in &self.node_ips {
-            ensure!(!ip.is_unspecified(), "node_ips: {ip} is not an address of this machine");
+            ensure!(
+                !ip.is_unspecified(),
+                "node_ips: {ip} is not an address of this machine"
+            );
         }
         for (field, families) in [
-            ("node_ips", self.node_ips.iter().map(IpAddr::is_ipv4).collect::<Vec<_>>()),
-            ("pod_cidrs", self.pod_cidrs.iter().map(|range| range.addr().is_ipv4()).collect()),
-            ("service_cidrs", self.service_cidrs.iter().map(|range| range.addr().is_ipv4()).collect()),
+            (
+                "node_ips",
+                self.node_ips
+                    .iter()
+                    .map(IpAddr::is_ipv4)
+                    .collect::<Vec<_>>(),
+            ),
+            (
+                "pod_cidrs",
+                self.pod_cidrs
+                    .iter()
+                    .map(|range| range.addr().is_ipv4())
+                    .collect(),
+            ),
+            (
+                "service_cidrs",
+                self.service_cidrs
+                    .iter()
+                    .map(|range| range.addr().is_ipv4())
+                    .collect(),
+            ),
         ] {
-            let one_each = families.len() < 2 || (families.len() == 2 && families[0] != families[1]);
-            ensure!(one_each, "{field}: at most one of each address family is allowed");
+            let one_each =
+                families.len() < 2 || (families.len() == 2 && families[0] != families[1]);
+            ensure!(
+                one_each,
+                "{field}: at most one of each address family is allowed"
+            );
         }
         for range in &self.pod_cidrs {
-            let other = self.service_cidrs.iter().find(|other| overlap(range, other));
-            ensure!(other.is_none(), "pod_cidrs: {range} overlaps with service_cidrs {:?}", self.service_cidrs);
+            let other = self
+                .service_cidrs
+                .iter()
+                .find(|other| overlap(range, other));
+            ensure!(
+                other.is_none(),
+                "pod_cidrs: {range} overlaps with service_cidrs {:?}",
+                self.service_cidrs
+            );
         }
         let pods = self.pod_cidrs.iter().map(|range| ("pod_cidrs", range));
-        for (field, range) in pods.chain(self.service_cidrs.iter().map(|range| ("service_cidrs", range))) {
+        for (field, range) in pods.chain(
+            self.service_cidrs
+                .iter()
+                .map(|range| ("service_cidrs", range)),
+        ) {
             let own = self.node_ips.iter().find(|ip| range.contains(*ip));
-            ensure!(own.is_none(), "{field}: {range} contains the node's own address {own:?}");
+            ensure!(
+                own.is_none(),
+                "{field}: {range} contains the node's own address {own:?}"
+            );
         }
         ensure!(
             self.cgroup_driver == CgroupDriver::Cgroupfs || skep_cri::has_systemd(),
             "cgroup_driver: systemd does not run on this machine: use cgroupfs"
         );
         self.network().validate()?;
-        ensure!(!self.serve_dns || !self.cluster_dns.is_empty(), "cluster_dns: DNS needs an address");
-        ensure!(!self.sandbox_image.is_empty(), "sandbox_image: must not be empty");
+        ensure!(
+            !self.serve_dns || !self.cluster_dns.is_empty(),
+            "cluster_dns: DNS needs an address"
+        );
+        ensure!(
+            !self.sandbox_image.is_empty(),
+            "sandbox_image: must not be empty"
+        );
         for image in &self.images {
             ensure!(image.is_file(), "images: {} is not a file", image.display());
         }
@@ -259,9 +316,17 @@ impl Options {
 
     /// The cluster's names and addresses that the node knows, as a value for `NO_PROXY`.
     pub(crate) fn no_proxy(&self) -> String {
-        let ranges = self.service_cidrs.iter().chain(&self.pod_cidrs).map(ToString::to_string);
+        let ranges = self
+            .service_cidrs
+            .iter()
+            .chain(&self.pod_cidrs)
+            .map(ToString::to_string);
         let domains = [".svc".to_owned(), format!(".{}", self.cluster_domain)];
-        ranges.chain(self.node_ips.iter().map(ToString::to_string)).chain(domains).collect::<Vec<_>>().join(",")
+        ranges
+            .chain(self.node_ips.iter().map(ToString::to_string))
+            .chain(domains)
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// The options of the node's own containerd.
@@ -289,7 +354,11 @@ impl Options {
             interfaces: self.interfaces.clone(),
             pod_cidrs: self.pod_cidrs.clone(),
             service_cidrs: self.service_cidrs.clone(),
-            dns_addresses: if self.serve_dns { self.cluster_dns.clone() } else { Vec::new() },
+            dns_addresses: if self.serve_dns {
+                self.cluster_dns.clone()
+            } else {
+                Vec::new()
+            },
             cluster_domain: self.cluster_domain.clone(),
             resolv_conf: self.resolv_conf.clone(),
             stub_domains: self.stub_domains.clone(),
@@ -297,7 +366,12 @@ impl Options {
             routing: self.routing,
             encryption: self.encryption,
             tunnel_port: self.tunnel_port,
-            failsafe_ports: self.failsafe_ports.iter().copied().chain([self.kubelet_port]).collect(),
+            failsafe_ports: self
+                .failsafe_ports
+                .iter()
+                .copied()
+                .chain([self.kubelet_port])
+                .collect(),
             flow_export: self.flow_export.clone(),
             xdp: self.xdp,
             conntrack_max: self.conntrack_max,
@@ -326,26 +400,125 @@ mod tests {
     #[test]
     fn each_bad_option_is_named() {
         let ip = |text: &str| text.parse().unwrap();
-        let good = || Options { node_ips: vec![ip("192.0.2.1")], ..Options::default() };
+        let good = || Options {
+            node_ips: vec![ip("192.0.2.1")],
+            ..Options::default()
+        };
         good().validate().unwrap();
-        Options { name: "ip-192-0-2-1.example".to_owned(), ..good() }.validate().unwrap();
+        Options {
+            name: "ip-192-0-2-1.example".to_owned(),
+            ..good()
+        }
+        .validate()
+        .unwrap();
         let pods = |text: &str| vec![text.parse().unwrap()];
         for (bad, field) in [
-            (Options { name: "../x".to_owned(), ..good() }, "name"),
-            (Options { name: "-a".to_owned(), ..good() }, "name"),
-            (Options { name: String::new(), ..good() }, "name"),
-            (Options { state_dir: PathBuf::from("x"), ..good() }, "state_dir"),
-            (Options { node_ips: Vec::new(), ..good() }, "node_ips"),
-            (Options { node_ips: vec![ip("::")], ..good() }, "node_ips"),
-            (Options { node_ips: vec![ip("192.0.2.1"), ip("192.0.2.2")], ..good() }, "node_ips"),
-            (Options { node_ips: vec![ip("10.42.0.9")], pod_cidrs: pods("10.42.0.0/24"), ..good() }, "pod_cidrs"),
-            (Options { node_ips: vec![ip("10.96.0.9")], ..good() }, "service_cidrs"),
-            (Options { pod_cidrs: pods("10.96.3.0/24"), ..good() }, "pod_cidrs"),
-            (Options { interfaces: vec!["a/b".to_owned()], ..good() }, "interfaces"),
-            (Options { routing: RoutingMode::Vxlan, ..good() }, "interfaces"),
-            (Options { images: vec![PathBuf::from("/none")], ..good() }, "images"),
-            (Options { cluster_domain: "a..b".to_owned(), ..good() }, "cluster_domain"),
-            (Options { serve_dns: true, ..good() }, "cluster_dns"),
+            (
+                Options {
+                    name: "../x".to_owned(),
+                    ..good()
+                },
+                "name",
+            ),
+            (
+                Options {
+                    name: "-a".to_owned(),
+                    ..good()
+                },
+                "name",
+            ),
+            (
+                Options {
+                    name: String::new(),
+                    ..good()
+                },
+                "name",
+            ),
+            (
+                Options {
+                    state_dir: PathBuf::from("x"),
+                    ..good()
+                },
+                "state_dir",
+            ),
+            (
+                Options {
+                    node_ips: Vec::new(),
+                    ..good()
+                },
+                "node_ips",
+            ),
+            (
+                Options {
+                    node_ips: vec![ip("::")],
+                    ..good()
+                },
+                "node_ips",
+            ),
+            (
+                Options {
+                    node_ips: vec![ip("192.0.2.1"), ip("192.0.2.2")],
+                    ..good()
+                },
+                "node_ips",
+            ),
+            (
+                Options {
+                    node_ips: vec![ip("10.42.0.9")],
+                    pod_cidrs: pods("10.42.0.0/24"),
+                    ..good()
+                },
+                "pod_cidrs",
+            ),
+            (
+                Options {
+                    node_ips: vec![ip("10.96.0.9")],
+                    ..good()
+                },
+                "service_cidrs",
+            ),
+            (
+                Options {
+                    pod_cidrs: pods("10.96.3.0/24"),
+                    ..good()
+                },
+                "pod_cidrs",
+            ),
+            (
+                Options {
+                    interfaces: vec!["a/b".to_owned()],
+                    ..good()
+                },
+                "interfaces",
+            ),
+            (
+                Options {
+                    routing: RoutingMode::Vxlan,
+                    ..good()
+                },
+                "interfaces",
+            ),
+            (
+                Options {
+                    images: vec![PathBuf::from("/none")],
+                    ..good()
+                },
+                "images",
+            ),
+            (
+                Options {
+                    cluster_domain: "a..b".to_owned(),
+                    ..good()
+                },
+                "cluster_domain",
+            ),
+            (
+                Options {
+                    serve_dns: true,
+                    ..good()
+                },
+                "cluster_dns",
+            ),
         ] {
             let error = bad.validate().unwrap_err().to_string();
             assert!(error.starts_with(&format!("{field}: ")), "{error}");

@@ -22,15 +22,26 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The file cannot be written.
-pub(crate) async fn allocated(mut kubelet: skep_kubelet::Options, client: &Client, file: &Path) -> Result<Vec<IpNet>> {
+pub(crate) async fn allocated(
+    mut kubelet: skep_kubelet::Options,
+    client: &Client,
+    file: &Path,
+) -> Result<Vec<IpNet>> {
     kubelet.pod_cidrs = load(file);
     let api = Api::<Node>::all(client.clone());
-    let current: Vec<IpNet> = kubelet.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect();
+    let current: Vec<IpNet> = kubelet
+        .pod_cidrs
+        .iter()
+        .filter_map(|range| range.parse().ok())
+        .collect();
     loop {
         let registered = tokio::select! {
             registered = skep_kubelet::register(&kubelet, client) => registered,
             () = tokio::time::sleep(API_WAIT), if !kubelet.pod_cidrs.is_empty() => {
-                tracing::warn!(node = kubelet.node_name, "API server unreachable; starting with the pod CIDR of the last run");
+                tracing::warn!(
+                    node = kubelet.node_name,
+                    "API server unreachable; starting with the pod CIDR of the last run"
+                );
                 return Ok(current);
             }
         };
@@ -47,7 +58,12 @@ pub(crate) async fn allocated(mut kubelet: skep_kubelet::Options, client: &Clien
         }
         tracing::info!(node = kubelet.node_name, "waiting for a pod CIDR");
         let has_range = |node: Option<&Node>| node.is_some_and(|node| !ranges(node).is_empty());
-        match tokio::time::timeout(CHECK_INTERVAL, await_condition(api.clone(), &kubelet.node_name, has_range)).await {
+        match tokio::time::timeout(
+            CHECK_INTERVAL,
+            await_condition(api.clone(), &kubelet.node_name, has_range),
+        )
+        .await
+        {
             Ok(Ok(Some(node))) => return save(&node, file),
             Ok(Err(error)) => tracing::warn!(%error, "failed to watch the Node object; retrying"),
             Ok(Ok(None)) | Err(_) => {}
@@ -57,14 +73,20 @@ pub(crate) async fn allocated(mut kubelet: skep_kubelet::Options, client: &Clien
 
 /// A node's pod CIDRs.
 pub(crate) fn ranges(node: &Node) -> Vec<IpNet> {
-    let cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let cidrs = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.pod_cidrs.iter().flatten());
     cidrs.filter_map(|cidr| cidr.parse().ok()).collect()
 }
 
 fn load(file: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let ranges = text.split_whitespace();
-    ranges.filter(|range| range.parse::<IpNet>().is_ok()).map(str::to_owned).collect()
+    ranges
+        .filter(|range| range.parse::<IpNet>().is_ok())
+        .map(str::to_owned)
+        .collect()
 }
 
 fn save(node: &Node, file: &Path) -> Result<Vec<IpNet>> {
@@ -87,7 +109,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cni/ranges");
         assert!(load(&file).is_empty());
-        let node = |cidrs| skep_codec::from_value::<Node>(json!({"spec": {"podCIDRs": cidrs}})).unwrap();
+        let node =
+            |cidrs| skep_codec::from_value::<Node>(json!({"spec": {"podCIDRs": cidrs}})).unwrap();
         let both = ["10.42.3.0/24", "fd00:42:0:3::/64"];
         let kept = save(&node(json!(both)), &file).unwrap();
         assert_eq!(kept, both.map(|range| range.parse().unwrap()));

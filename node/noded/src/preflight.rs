@@ -6,7 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 use skep_cri::Cgroups;
 
 const BINARIES: [&str; 3] = ["containerd", "containerd-shim-runc-v2", "runc"];
-const BINARY_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+const BINARY_DIRS: [&str; 6] = [
+    "/usr/local/sbin",
+    "/usr/local/bin",
+    "/usr/sbin",
+    "/usr/bin",
+    "/sbin",
+    "/bin",
+];
 
 /// # Errors
 /// The first missing requirement.
@@ -14,7 +21,10 @@ pub(crate) fn check(has_own_runtime: bool) -> Result<Cgroups> {
     check_kernel_and_user()?;
     let cgroups = Cgroups::detect()?;
     for binary in BINARIES.into_iter().filter(|_| has_own_runtime) {
-        ensure!(is_installed(binary), "{binary} is not installed: apt-get install containerd runc");
+        ensure!(
+            is_installed(binary),
+            "{binary} is not installed: apt-get install containerd runc"
+        );
     }
     Ok(cgroups)
 }
@@ -24,7 +34,10 @@ pub(crate) fn check(has_own_runtime: bool) -> Result<Cgroups> {
 /// # Errors
 /// The first missing requirement.
 pub(crate) fn check_kernel_and_user() -> Result<()> {
-    ensure!(nix::unistd::geteuid().is_root(), "a node needs root: run this with sudo");
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "a node needs root: run this with sudo"
+    );
     check_bpffs()?;
     Ok(skep_bpf::probe_kernel()?)
 }
@@ -33,10 +46,15 @@ pub(crate) fn check_kernel_and_user() -> Result<()> {
 fn check_bpffs() -> Result<()> {
     let known = std::fs::read_to_string("/proc/filesystems").context("read /proc/filesystems")?;
     ensure!(
-        known.lines().any(|line| line.split_whitespace().next_back() == Some("bpf")),
+        known
+            .lines()
+            .any(|line| line.split_whitespace().next_back() == Some("bpf")),
         "the kernel has no BPF file system: it needs CONFIG_BPF_SYSCALL=y"
     );
-    ensure!(Path::new("/sys/fs/bpf").is_dir(), "/sys/fs/bpf does not exist: mount -t sysfs sysfs /sys");
+    ensure!(
+        Path::new("/sys/fs/bpf").is_dir(),
+        "/sys/fs/bpf does not exist: mount -t sysfs sysfs /sys"
+    );
     Ok(())
 }
 

@@ -35,13 +35,25 @@ pub enum ClientError {
 /// Nothing listens on the socket.
 pub async fn connect(socket: &Path) -> Result<InspectClient<Channel>, ClientError> {
     let unreachable = |error: tonic::transport::Error| {
-        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| {
+            error.source()
+        });
         let cause = causes.last().map(ToString::to_string).unwrap_or_default();
-        ClientError::Unreachable { socket: socket.display().to_string(), cause }
+        ClientError::Unreachable {
+            socket: socket.display().to_string(),
+            cause,
+        }
     };
-    let endpoint = Endpoint::from_shared(format!("unix:{}", socket.display())).map_err(unreachable)?;
-    let endpoint = endpoint.http2_keep_alive_interval(Duration::from_secs(1)).keep_alive_timeout(PING_TIMEOUT);
-    let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await.map_err(unreachable)?;
+    let endpoint =
+        Endpoint::from_shared(format!("unix:{}", socket.display())).map_err(unreachable)?;
+    let endpoint = endpoint
+        .http2_keep_alive_interval(Duration::from_secs(1))
+        .keep_alive_timeout(PING_TIMEOUT);
+    let channel = endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .connect()
+        .await
+        .map_err(unreachable)?;
     Ok(InspectClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
@@ -54,9 +66,20 @@ pub async fn fetch<T: DeserializeOwned>(
     noun: &str,
     query: &[(&str, &str)],
 ) -> Result<T, Status> {
-    let query = query.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-    let reply = client.clone().get(GetRequest { noun: noun.to_owned(), query }).await?.into_inner();
-    serde_json::from_str(&reply.json).map_err(|error| Status::internal(format!("decode {noun}: {error}")))
+    let query = query
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        .collect();
+    let reply = client
+        .clone()
+        .get(GetRequest {
+            noun: noun.to_owned(),
+            query,
+        })
+        .await?
+        .into_inner();
+    serde_json::from_str(&reply.json)
+        .map_err(|error| Status::internal(format!("decode {noun}: {error}")))
 }
 
 #[cfg(test)]

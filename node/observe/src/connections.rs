@@ -45,29 +45,56 @@ impl ConnectionPage {
     /// It is neither an array of connections nor a valid page.
     pub fn decode(text: &str) -> serde_json::Result<Self> {
         if text.starts_with('[') {
-            return Ok(Self { rows: serde_json::from_str(text)?, ..Self::default() });
+            return Ok(Self {
+                rows: serde_json::from_str(text)?,
+                ..Self::default()
+            });
         }
         let page: Self = serde_json::from_str(text)?;
         // Without an early exit, the compiler vectorizes this.
-        let is_printable = page.table.bytes().fold(true, |all, byte| all & matches!(byte, b'\n' | b' '..=b'~'));
-        if is_printable { Ok(page) } else { Err(serde::de::Error::custom("the table has control characters")) }
+        let is_printable = page
+            .table
+            .bytes()
+            .fold(true, |all, byte| all & matches!(byte, b'\n' | b' '..=b'~'));
+        if is_printable {
+            Ok(page)
+        } else {
+            Err(serde::de::Error::custom("the table has control characters"))
+        }
     }
 }
 
 /// Answers `ct` and `nat` with a sorted array, or with a [`ConnectionPage`] if the query has
 /// `continue`. With `paged`, a large table yields an empty page that points to the first.
-pub(crate) fn list(kernel: &Inspector, query: &Query, only_nat: bool) -> Result<Option<String>, Error> {
+pub(crate) fn list(
+    kernel: &Inspector,
+    query: &Query,
+    only_nat: bool,
+) -> Result<Option<String>, Error> {
     let target = query.get("target");
-    let is_wanted =
-        |row: &ConnectionRow| (!only_nat || row.before != row.after) && target.is_none_or(|target| row.matches(target));
+    let is_wanted = |row: &ConnectionRow| {
+        (!only_nat || row.before != row.after) && target.is_none_or(|target| row.matches(target))
+    };
     let Some(position) = query.get("continue").and_then(|text| text.parse().ok()) else {
         if query.contains_key("paged") && kernel.connection_counts()?.used as usize > PAGE_ROWS {
-            return Ok(json(&ConnectionPage { next: Some(0), ..ConnectionPage::default() }));
+            return Ok(json(&ConnectionPage {
+                next: Some(0),
+                ..ConnectionPage::default()
+            }));
         }
-        return Ok(json(&kernel.find_connections(is_wanted)?.into_iter().map(connection).collect::<Vec<_>>()));
+        return Ok(json(
+            &kernel
+                .find_connections(is_wanted)?
+                .into_iter()
+                .map(connection)
+                .collect::<Vec<_>>(),
+        ));
     };
-    let (mut rows, has_ipv6) = (Vec::new(), !kernel.config()?.node_v6.is_none());
-    let mut table = query.get("table").map(|kind| Table::new(kind == "wide", has_ipv6));
+    let mut rows = Vec::new();
+    let has_ipv6 = !kernel.config()?.node_v6.is_none();
+    let mut table = query
+        .get("table")
+        .map(|kind| Table::new(kind == "wide", has_ipv6));
     if let (Some(table), 0) = (&mut table, position) {
         table.header();
     }
@@ -76,7 +103,9 @@ pub(crate) fn list(kernel: &Inspector, query: &Query, only_nat: bool) -> Result<
         Some(table) => table.row(&row),
         None => rows.push(connection(row)),
     })?;
-    let table = table.and_then(|table| String::from_utf8(table.text).ok()).unwrap_or_default();
+    let table = table
+        .and_then(|table| String::from_utf8(table.text).ok())
+        .unwrap_or_default();
     Ok(json(&ConnectionPage { next, rows, table }))
 }
 
@@ -91,8 +120,16 @@ struct Table {
 impl Table {
     fn new(is_wide: bool, has_ipv6: bool) -> Self {
         let end = if has_ipv6 { 34 } else { 21 };
-        let widths = [8, end, end, end, end, 11, 7, 7].into_iter().chain(is_wide.then_some(32)).collect();
-        Self { text: Vec::with_capacity(PAGE_ROWS * 200), widths, column: 0, cell_start: 0 }
+        let widths = [8, end, end, end, end, 11, 7, 7]
+            .into_iter()
+            .chain(is_wide.then_some(32))
+            .collect();
+        Self {
+            text: Vec::with_capacity(PAGE_ROWS * 200),
+            widths,
+            column: 0,
+            cell_start: 0,
+        }
     }
 
     fn header(&mut self) {
@@ -119,7 +156,8 @@ impl Table {
         match end {
             SocketAddr::V4(end) => {
                 for (octet, separator) in end.ip().octets().into_iter().zip(*b"...:") {
-                    self.text.extend_from_slice(itoa::Buffer::new().format(octet).as_bytes());
+                    self.text
+                        .extend_from_slice(itoa::Buffer::new().format(octet).as_bytes());
                     self.text.push(separator);
                 }
             }
@@ -130,9 +168,14 @@ impl Table {
 
     /// Ends a cell with a word.
     fn word(&mut self, word: &str) {
-        self.text.extend_from_slice(if word.is_empty() { b"-" } else { word.as_bytes() });
+        self.text.extend_from_slice(if word.is_empty() {
+            b"-"
+        } else {
+            word.as_bytes()
+        });
         if let Some(width) = self.widths.get(self.column) {
-            self.text.resize(self.text.len().max(self.cell_start + width) + 2, b' ');
+            self.text
+                .resize(self.text.len().max(self.cell_start + width) + 2, b' ');
             self.column += 1;
         } else {
             self.text.push(b'\n');
@@ -148,14 +191,23 @@ mod tests {
 
     #[test]
     fn a_node_cannot_send_control_characters() {
-        let decode = |table| ConnectionPage::decode(&format!(r#"{{"next":7,"rows":[],"table":"{table}"}}"#));
+        let decode =
+            |table| ConnectionPage::decode(&format!(r#"{{"next":7,"rows":[],"table":"{table}"}}"#));
         assert_eq!(decode(r"a b\n").unwrap().table, "a b\n");
-        assert!(decode(r"a\u0007").unwrap_err().to_string().contains("control characters"));
+        assert!(
+            decode(r"a\u0007")
+                .unwrap_err()
+                .to_string()
+                .contains("control characters")
+        );
     }
 
     #[test]
     fn cells_are_padded_and_never_cut() {
-        let mut table = Table { widths: vec![16, 4], ..Table::new(false, false) };
+        let mut table = Table {
+            widths: vec![16, 4],
+            ..Table::new(false, false)
+        };
         table.address(&"10.0.200.1:80".parse().unwrap());
         table.address(&"[fd00::1]:53".parse().unwrap());
         table.word("");

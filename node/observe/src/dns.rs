@@ -12,7 +12,12 @@ pub(crate) fn verb(noun: &str, query: &Query) -> Option<Verb> {
     Some(match noun {
         "dns" => Verb::Pods,
         "dns-names" => Verb::Names,
-        "dns-queries" => Verb::Queries(query.get("after").and_then(|text| text.parse().ok()).unwrap_or(0)),
+        "dns-queries" => Verb::Queries(
+            query
+                .get("after")
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0),
+        ),
         "dns-upstreams" => Verb::Upstreams,
         "dns-cache" => Verb::Cache,
         _ => return None,
@@ -22,8 +27,13 @@ pub(crate) fn verb(noun: &str, query: &Query) -> Option<Verb> {
 /// Asks the server in `dir`, about the query's `namespace` or about all.
 pub(crate) async fn ask(dir: Option<PathBuf>, verb: Verb, query: &Query) -> Result<String, Status> {
     let dir = dir.ok_or_else(|| Status::unimplemented("this node does not run a DNS server"))?;
-    let request = Request { verb, namespace: query.get("namespace").cloned() };
+    let request = Request {
+        verb,
+        namespace: query.get("namespace").cloned(),
+    };
     let answer = tokio::task::spawn_blocking(move || skep_dns::ask(&dir, &request)).await;
     let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
-    answer.map_err(|error| Status::unavailable(format!("the node's DNS server did not answer: {error}")))
+    answer.map_err(|error| {
+        Status::unavailable(format!("the node's DNS server did not answer: {error}"))
+    })
 }

@@ -16,17 +16,37 @@ pub(crate) fn peers(
     remotes: &[RemoteRow],
     is_required: bool,
 ) -> Vec<EncryptionPeer> {
-    let nodes = remotes.iter().filter(|remote| remote.is_node && remote.name != own);
-    let names: HashMap<IpAddr, &String> = nodes.map(|remote| (remote.prefix.addr(), &remote.name)).collect();
-    let state = if is_required { "blocked" } else { "unencrypted" };
-    let row =
-        |node: &String| EncryptionPeer { node: node.clone(), state: state.to_owned(), ..EncryptionPeer::default() };
-    let mut without: BTreeMap<&String, EncryptionPeer> = names.values().map(|&node| (node, row(node))).collect();
+    let nodes = remotes
+        .iter()
+        .filter(|remote| remote.is_node && remote.name != own);
+    let names: HashMap<IpAddr, &String> = nodes
+        .map(|remote| (remote.prefix.addr(), &remote.name))
+        .collect();
+    let state = if is_required {
+        "blocked"
+    } else {
+        "unencrypted"
+    };
+    let row = |node: &String| EncryptionPeer {
+        node: node.clone(),
+        state: state.to_owned(),
+        ..EncryptionPeer::default()
+    };
+    let mut without: BTreeMap<&String, EncryptionPeer> =
+        names.values().map(|&node| (node, row(node))).collect();
     let mut rows = Vec::new();
     for (device, peers) in status.peers.iter().enumerate() {
         for (key, peer) in peers {
-            let node = peer.spec.addresses.iter().find_map(|address| names.get(address).copied());
-            let is_used = peer.spec.addresses.iter().any(|address| status.routes.get(address) == Some(&device));
+            let node = peer
+                .spec
+                .addresses
+                .iter()
+                .find_map(|address| names.get(address).copied());
+            let is_used = peer
+                .spec
+                .addresses
+                .iter()
+                .any(|address| status.routes.get(address) == Some(&device));
             if let Some(node) = node.filter(|_| is_used) {
                 without.remove(node);
             }
@@ -41,7 +61,9 @@ pub(crate) fn peers(
                 endpoint: peer.spec.endpoint.to_string(),
                 key: key.clone(),
                 device: WIREGUARD_DEVICES[device].to_owned(),
-                handshake_age_s: peer.handshake.map(|time| time.elapsed().unwrap_or_default().as_secs()),
+                handshake_age_s: peer
+                    .handshake
+                    .map(|time| time.elapsed().unwrap_or_default().as_secs()),
                 rx_bytes: peer.rx_bytes,
                 tx_bytes: peer.tx_bytes,
             });

@@ -39,16 +39,38 @@ pub fn explain(
     let is_same = |source: &Option<IpAddr>, target: &Target| {
         source.is_none_or(|source| source.is_ipv4() == target.address.is_ipv4())
     };
-    let pairs = targets.iter().flat_map(|target| sources.iter().map(move |source| (source, target)));
-    let Some((source, target)) = pairs.into_iter().find(|(source, target)| is_same(source, target)) else {
-        let text = format!("{} and {} have no address of the same family", request.source, request.destination);
+    let pairs = targets
+        .iter()
+        .flat_map(|target| sources.iter().map(move |source| (source, target)));
+    let Some((source, target)) = pairs
+        .into_iter()
+        .find(|(source, target)| is_same(source, target))
+    else {
+        let text = format!(
+            "{} and {} have no address of the same family",
+            request.source, request.destination
+        );
         return Err(ExplainError::Question(text));
     };
-    let (destination, port, has_socket) = (target.address, target.port, !request.without_socket);
-    let question = Question { source: *source, destination, port, proto: target.proto, has_socket };
+    let destination = target.address;
+    let port = target.port;
+    let has_socket = !request.without_socket;
+    let question = Question {
+        source: *source,
+        destination,
+        port,
+        proto: target.proto,
+        has_socket,
+    };
     let answer = Explainer::open(kernel, around)?.explain(&question)?;
     let asked = SocketAddr::new(destination, port);
-    Ok(message(answer, request, source.map(|source| source.to_string()), asked, target.proto))
+    Ok(message(
+        answer,
+        request,
+        source.map(|source| source.to_string()),
+        asked,
+        target.proto,
+    ))
 }
 
 fn message(
@@ -63,12 +85,29 @@ fn message(
         PROTO_UDP => "UDP",
         _ => "ICMP",
     };
-    let end = |end: SocketAddr| if end.port() == 0 { end.ip().to_string() } else { end.to_string() };
-    let named = |name: &str, address: String| {
-        if name == address || name.parse::<SocketAddr>().is_ok() { address } else { format!("{name} ({address})") }
+    let end = |end: SocketAddr| {
+        if end.port() == 0 {
+            end.ip().to_string()
+        } else {
+            end.to_string()
+        }
     };
-    let step =
-        |Step { at, decision, entries }| v1::Step { at, decision, entries: entries.into_iter().map(entry).collect() };
+    let named = |name: &str, address: String| {
+        if name == address || name.parse::<SocketAddr>().is_ok() {
+            address
+        } else {
+            format!("{name} ({address})")
+        }
+    };
+    let step = |Step {
+                    at,
+                    decision,
+                    entries,
+                }| v1::Step {
+        at,
+        decision,
+        entries: entries.into_iter().map(entry).collect(),
+    };
     let outcome = |one: Outcome| v1::Outcome {
         verdict: one.verdict.name().to_owned(),
         reason: one.reason,
@@ -83,7 +122,10 @@ fn message(
         receiver: one.receiver,
         next: one.next.unwrap_or_default(),
     };
-    let source = source.map_or_else(|| "node".to_owned(), |source| named(&request.source, source));
+    let source = source.map_or_else(
+        || "node".to_owned(),
+        |source| named(&request.source, source),
+    );
     let (name, _) = split_protocol(&request.destination);
     v1::Explanation {
         source,
@@ -134,14 +176,22 @@ impl Names<'_> {
             _ => PROTO_ICMP,
         });
         let at = |address: IpAddr, port: Option<u16>| {
-            let echo = if address.is_ipv4() { PROTO_ICMP } else { PROTO_ICMPV6 };
+            let echo = if address.is_ipv4() {
+                PROTO_ICMP
+            } else {
+                PROTO_ICMPV6
+            };
             let proto = match wanted {
                 Some(PROTO_ICMP) => echo,
                 Some(proto) => proto,
                 None if port.is_none() => echo,
                 None => PROTO_TCP,
             };
-            Target { address, port: if proto == echo { 0 } else { port.unwrap_or(0) }, proto }
+            Target {
+                address,
+                port: if proto == echo { 0 } else { port.unwrap_or(0) },
+                proto,
+            }
         };
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(vec![at(address, None)]);
@@ -149,10 +199,16 @@ impl Names<'_> {
         if let Ok(end) = host.parse::<SocketAddr>() {
             return Ok(vec![at(end.ip(), Some(end.port()))]);
         }
-        let (name, port) = host.split_once(':').map_or((host, None), |(name, port)| (name, Some(port)));
+        let (name, port) = host
+            .split_once(':')
+            .map_or((host, None), |(name, port)| (name, Some(port)));
         if name == "node" {
             let port = port.map(|port| number(port, text)).transpose()?;
-            let own = self.kernel.node_addresses()?.into_iter().filter(|address| !address.is_loopback());
+            let own = self
+                .kernel
+                .node_addresses()?
+                .into_iter()
+                .filter(|address| !address.is_loopback());
             return Ok(own.map(|address| at(address, port)).collect());
         }
         let services = self.service(&full_name(name), port, wanted)?;
@@ -168,19 +224,42 @@ impl Names<'_> {
     }
 
     /// The cluster IPs of a Service, with the ports that match. `port` is a number or name.
-    fn service(&self, name: &str, port: Option<&str>, proto: Option<u8>) -> Result<Vec<Target>, ExplainError> {
+    fn service(
+        &self,
+        name: &str,
+        port: Option<&str>,
+        proto: Option<u8>,
+    ) -> Result<Vec<Target>, ExplainError> {
         let mut found: Vec<Target> = Vec::new();
-        for row in self.kernel.services_briefly()?.into_iter().filter(|row| row.kind == "ClusterIP") {
-            let is_in_range = |number: &u16| row.port_range.is_some_and(|range| range.contains(*number));
-            let number = port.and_then(|port| port.parse().ok()).filter(is_in_range).unwrap_or(row.port);
+        for row in self
+            .kernel
+            .services_briefly()?
+            .into_iter()
+            .filter(|row| row.kind == "ClusterIP")
+        {
+            let is_in_range =
+                |number: &u16| row.port_range.is_some_and(|range| range.contains(*number));
+            let number = port
+                .and_then(|port| port.parse().ok())
+                .filter(is_in_range)
+                .unwrap_or(row.port);
             let target = match row.protocol.as_str() {
-                "TCP" => Target { address: row.address, port: number, proto: PROTO_TCP },
-                "UDP" => Target { address: row.address, port: number, proto: PROTO_UDP },
+                "TCP" => Target {
+                    address: row.address,
+                    port: number,
+                    proto: PROTO_TCP,
+                },
+                "UDP" => Target {
+                    address: row.address,
+                    port: number,
+                    proto: PROTO_UDP,
+                },
                 _ => continue,
             };
             let current = port_name(&row.name);
             let (service, own_port) = current.split_once(':').unwrap_or((current, ""));
-            let is_port = port.is_none_or(|port| port == own_port || port.parse() == Ok(target.port));
+            let is_port =
+                port.is_none_or(|port| port == own_port || port.parse() == Ok(target.port));
             if service == name && is_port && proto.is_none_or(|proto| proto == target.proto) {
                 found.push(target);
             }
@@ -197,16 +276,27 @@ impl Names<'_> {
 
     fn pod(&self, name: &str) -> Result<Vec<IpAddr>, ExplainError> {
         let full = full_name(name);
-        let own = self.kernel.endpoints()?.into_iter().filter(|row| row.pod == full);
+        let own = self
+            .kernel
+            .endpoints()?
+            .into_iter()
+            .filter(|row| row.pod == full);
         let own: Vec<IpAddr> = own.map(|row| row.address).collect();
         let (namespace, name) = full.split_once('/').unwrap_or(("default", &full));
-        Ok(if own.is_empty() { (self.find_pod)(namespace, name) } else { own })
+        Ok(if own.is_empty() {
+            (self.find_pod)(namespace, name)
+        } else {
+            own
+        })
     }
 }
 
 /// Fails if a Service has several ports, and the question does not say which.
 fn only_port(targets: Vec<Target>, text: &str) -> Result<Vec<Target>, ExplainError> {
-    let mut ports: Vec<(u16, u8)> = targets.iter().map(|target| (target.port, target.proto)).collect();
+    let mut ports: Vec<(u16, u8)> = targets
+        .iter()
+        .map(|target| (target.port, target.proto))
+        .collect();
     ports.sort_unstable();
     ports.dedup();
     if ports.len() == 1 {
@@ -214,9 +304,15 @@ fn only_port(targets: Vec<Target>, text: &str) -> Result<Vec<Target>, ExplainErr
     }
     let mut list = String::new();
     for (port, proto) in ports {
-        let _ = write!(list, " {text}:{port}{}", if proto == PROTO_UDP { "/UDP" } else { "" });
+        let _ = write!(
+            list,
+            " {text}:{port}{}",
+            if proto == PROTO_UDP { "/UDP" } else { "" }
+        );
     }
-    Err(ExplainError::Question(format!("{text} has several ports: specify one of{list}")))
+    Err(ExplainError::Question(format!(
+        "{text} has several ports: specify one of{list}"
+    )))
 }
 
 fn unknown(text: &str, kind: &str) -> ExplainError {
@@ -227,7 +323,9 @@ fn unknown(text: &str, kind: &str) -> ExplainError {
 
 fn number(port: &str, text: &str) -> Result<u16, ExplainError> {
     let wrong = || match port.split_once('/') {
-        Some((_, protocol)) => format!("{protocol:?} in {text} is not one of the protocols TCP, UDP and ICMP"),
+        Some((_, protocol)) => {
+            format!("{protocol:?} in {text} is not one of the protocols TCP, UDP and ICMP")
+        }
         None => format!("{port:?} in {text} is not a port"),
     };
     port.parse().map_err(|_| ExplainError::Question(wrong()))
@@ -240,15 +338,27 @@ pub fn port_name(list: &str) -> &str {
 
 /// With the namespace `default` if there is none. Addresses stay as they are.
 pub fn full_name(name: &str) -> String {
-    if name.contains('/') || name.parse::<IpAddr>().is_ok() { name.to_owned() } else { format!("default/{name}") }
+    if name.contains('/') || name.parse::<IpAddr>().is_ok() {
+        name.to_owned()
+    } else {
+        format!("default/{name}")
+    }
 }
 
 /// `HOST/PROTOCOL`. A Service may be called `default/tcp`.
 pub(crate) fn split_protocol(text: &str) -> (&str, Option<&str>) {
-    let Some((host, last)) = text.rsplit_once('/') else { return (text, None) };
-    let is_protocol = ["tcp", "udp", "icmp"].iter().any(|name| last.eq_ignore_ascii_case(name));
+    let Some((host, last)) = text.rsplit_once('/') else {
+        return (text, None);
+    };
+    let is_protocol = ["tcp", "udp", "icmp"]
+        .iter()
+        .any(|name| last.eq_ignore_ascii_case(name));
     let is_host = host.contains('/') || host.contains(':') || host.parse::<IpAddr>().is_ok();
-    if is_protocol && is_host { (host, Some(last)) } else { (text, None) }
+    if is_protocol && is_host {
+        (host, Some(last))
+    } else {
+        (text, None)
+    }
 }
 
 #[cfg(test)]
@@ -272,10 +382,19 @@ mod tests {
 
     #[test]
     fn several_ports_need_a_choice() {
-        let target = |port, proto| Target { address: [10, 96, 0, 10].into(), port, proto };
-        let text = only_port(vec![target(53, PROTO_TCP), target(53, PROTO_UDP)], "kube-system/dns");
+        let target = |port, proto| Target {
+            address: [10, 96, 0, 10].into(),
+            port,
+            proto,
+        };
+        let text = only_port(
+            vec![target(53, PROTO_TCP), target(53, PROTO_UDP)],
+            "kube-system/dns",
+        );
         let text = text.map_err(|error| error.to_string());
-        assert!(text.is_err_and(|text| text.ends_with("kube-system/dns:53 kube-system/dns:53/UDP")));
+        assert!(
+            text.is_err_and(|text| text.ends_with("kube-system/dns:53 kube-system/dns:53/UDP"))
+        );
         assert!(only_port(vec![target(80, PROTO_TCP)], "web").is_ok());
     }
 }

@@ -48,13 +48,24 @@ impl FlowExport {
         for (key, value) in form_urlencoded::parse(text.as_bytes()) {
             match &*key {
                 "verdict" => {
-                    filter.verdict = verdicts(&value).map(|_| value.into()).map_err(|it| it.message().to_owned())?;
+                    filter.verdict = verdicts(&value)
+                        .map(|_| value.into())
+                        .map_err(|it| it.message().to_owned())?;
                 }
                 "pod" if value.parse::<std::net::IpAddr>().is_ok() => filter.pod = value.into(),
                 "pod" => filter.pod = full_name(&value),
                 "service" => filter.service = full_name(&value),
-                "port" => filter.port = value.parse::<u16>().map_err(|_| format!("{value} is not a port"))?.into(),
-                _ => return Err(format!("{key} is not a filter: expected verdict, pod, service or port")),
+                "port" => {
+                    filter.port = value
+                        .parse::<u16>()
+                        .map_err(|_| format!("{value} is not a port"))?
+                        .into()
+                }
+                _ => {
+                    return Err(format!(
+                        "{key} is not a filter: expected verdict, pod, service or port"
+                    ));
+                }
             }
         }
         Ok(filter)
@@ -65,7 +76,8 @@ impl FlowExport {
     /// # Errors
     /// The text has neither form.
     pub fn parse_collector(text: &str) -> Result<Endpoint, String> {
-        let endpoint = Endpoint::from_shared(format!("http://{}", text.trim_start_matches("http://"))).ok();
+        let endpoint =
+            Endpoint::from_shared(format!("http://{}", text.trim_start_matches("http://"))).ok();
         let endpoint = endpoint.filter(|it| it.uri().port().is_some() && it.uri().path() == "/");
         Ok(endpoint
             .ok_or("expected HOST:PORT; TLS is not supported")?
@@ -83,13 +95,24 @@ impl FlowExport {
     pub async fn run(self, inspect: InspectService, stop: CancellationToken) {
         let file = self.file.map(|path| {
             Sink::File(
-                LogFileOptions { path, size_max_mb: FLOW_FILE_MIB_MAX, backups_max: BACKUPS_MAX, age_max_days: 0 },
+                LogFileOptions {
+                    path,
+                    size_max_mb: FLOW_FILE_MIB_MAX,
+                    backups_max: BACKUPS_MAX,
+                    age_max_days: 0,
+                },
                 None,
             )
         });
-        let otlp = self.otlp.map(|endpoint| Sink::Otlp(LogsServiceClient::new(skep_outbound::channel(&endpoint))));
-        let exports = file.into_iter().chain(otlp).map(|sink| sink.follow(&inspect, &self.filter));
-        stop.run_until_cancelled(futures::future::join_all(exports)).await;
+        let otlp = self
+            .otlp
+            .map(|endpoint| Sink::Otlp(LogsServiceClient::new(skep_outbound::channel(&endpoint))));
+        let exports = file
+            .into_iter()
+            .chain(otlp)
+            .map(|sink| sink.follow(&inspect, &self.filter));
+        stop.run_until_cancelled(futures::future::join_all(exports))
+            .await;
     }
 }
 
@@ -101,9 +124,12 @@ enum Sink {
 
 impl Sink {
     async fn follow(mut self, inspect: &InspectService, filter: &v1::WatchFlowsRequest) {
-        let (mut lost, mut is_failing) = (0, false);
+        let mut lost = 0;
+        let mut is_failing = false;
         let mut fail = |error: Option<&dyn std::fmt::Display>| {
-            if let (false, Some(error)) = (std::mem::replace(&mut is_failing, error.is_some()), error) {
+            if let (false, Some(error)) =
+                (std::mem::replace(&mut is_failing, error.is_some()), error)
+            {
                 tracing::warn!(%error, "failed to export flows; retrying");
             }
         };
@@ -119,7 +145,11 @@ impl Sink {
             };
             while let Some(mut batch) = batches.recv().await {
                 let node = Some(inspect.node().to_owned());
-                batch.extend((lost > 0).then(|| v1::FlowEvent { node, lost: Some(lost), ..v1::FlowEvent::default() }));
+                batch.extend((lost > 0).then(|| v1::FlowEvent {
+                    node,
+                    lost: Some(lost),
+                    ..v1::FlowEvent::default()
+                }));
                 let count = batch.iter().map(|event| event.lost.unwrap_or(1)).sum();
                 let sent = self.send(inspect.node(), batch).await;
                 fail(sent.as_ref().err().map(|error| error as _));
@@ -134,9 +164,13 @@ impl Sink {
     async fn send(&mut self, node: &str, events: Vec<v1::FlowEvent>) -> Result<(), Failure> {
         match self {
             Self::File(options, open) => {
-                let (options, current) = (options.clone(), open.take());
+                let options = options.clone();
+                let current = open.take();
                 let write = move || {
-                    let lines: Vec<_> = events.iter().map(serde_json::to_vec).collect::<Result<_, _>>()?;
+                    let lines: Vec<_> = events
+                        .iter()
+                        .map(serde_json::to_vec)
+                        .collect::<Result<_, _>>()?;
                     let mut file = current.map_or_else(|| LogFile::open(&options), Ok)?;
                     file.write(&lines).map(|()| file)
                 };
@@ -153,28 +187,58 @@ impl Sink {
 }
 
 fn request(node: &str, events: &[v1::FlowEvent]) -> ExportLogsServiceRequest {
-    let attributes = attributes([("service.name", text("skep-node")), ("k8s.node.name", text(node))]);
-    let scope_logs = vec![ScopeLogs { log_records: events.iter().map(record).collect(), ..ScopeLogs::default() }];
-    let resource = Some(Resource { attributes, ..Resource::default() });
-    ExportLogsServiceRequest { resource_logs: vec![ResourceLogs { resource, scope_logs, ..ResourceLogs::default() }] }
+    let attributes = attributes([
+        ("service.name", text("skep-node")),
+        ("k8s.node.name", text(node)),
+    ]);
+    let scope_logs = vec![ScopeLogs {
+        log_records: events.iter().map(record).collect(),
+        ..ScopeLogs::default()
+    }];
+    let resource = Some(Resource {
+        attributes,
+        ..Resource::default()
+    });
+    ExportLogsServiceRequest {
+        resource_logs: vec![ResourceLogs {
+            resource,
+            scope_logs,
+            ..ResourceLogs::default()
+        }],
+    }
 }
 
 /// The body is the JSON line. Attributes have the names of OpenTelemetry's semantic conventions.
 fn record(event: &v1::FlowEvent) -> LogRecord {
-    let time = event.time.as_ref().and_then(|time| time.parse().ok()).unwrap_or_else(jiff::Timestamp::now);
+    let time = event
+        .time
+        .as_ref()
+        .and_then(|time| time.parse().ok())
+        .unwrap_or_else(jiff::Timestamp::now);
     let some = |field: Option<&String>| field.and_then(|it| text(it));
     let port = |end: Option<&v1::FlowEnd>| Some(any_value::Value::IntValue(end?.port?.into()));
-    let (from, to) = (event.source.as_ref(), event.destination.as_ref());
+    let from = event.source.as_ref();
+    let to = event.destination.as_ref();
     LogRecord {
         time_unix_nano: time.as_nanosecond().try_into().unwrap_or(0),
         severity_number: SeverityNumber::Info.into(),
         event_name: "skep.flow".to_owned(),
-        body: Some(AnyValue { value: serde_json::to_string(event).ok().map(any_value::Value::StringValue) }),
+        body: Some(AnyValue {
+            value: serde_json::to_string(event)
+                .ok()
+                .map(any_value::Value::StringValue),
+        }),
         attributes: attributes([
-            ("network.transport", some(event.protocol.as_ref().map(|it| it.to_lowercase()).as_ref())),
+            (
+                "network.transport",
+                some(event.protocol.as_ref().map(|it| it.to_lowercase()).as_ref()),
+            ),
             ("source.address", some(from.and_then(|end| end.ip.as_ref()))),
             ("source.port", port(from)),
-            ("destination.address", some(to.and_then(|end| end.ip.as_ref()))),
+            (
+                "destination.address",
+                some(to.and_then(|end| end.ip.as_ref())),
+            ),
             ("destination.port", port(to)),
             ("skep.flow.verdict", some(event.verdict.as_ref())),
             ("skep.flow.reason", some(event.reason.as_ref())),
@@ -193,7 +257,10 @@ fn attributes<const N: usize>(all: [(&str, Option<any_value::Value>); N]) -> Vec
         value: Some(AnyValue { value }),
         ..KeyValue::default()
     };
-    all.into_iter().filter(|(_, value)| value.is_some()).map(attribute).collect()
+    all.into_iter()
+        .filter(|(_, value)| value.is_some())
+        .map(attribute)
+        .collect()
 }
 
 #[cfg(test)]
@@ -202,15 +269,34 @@ mod tests {
 
     #[test]
     fn invalid_filters_and_collectors_are_refused() {
-        let filter = FlowExport::parse_filter("verdict=dropped,refused&service=web&port=80&pod=fd00::1").unwrap();
+        let filter =
+            FlowExport::parse_filter("verdict=dropped,refused&service=web&port=80&pod=fd00::1")
+                .unwrap();
         let expected = ("dropped,refused", "default/web", 80, "fd00::1");
-        assert_eq!((&*filter.verdict, &*filter.service, filter.port, &*filter.pod), expected);
+        assert_eq!(
+            (
+                &*filter.verdict,
+                &*filter.service,
+                filter.port,
+                &*filter.pod
+            ),
+            expected
+        );
         for bad in ["verdict=lost", "port=65536", "namespace=a", "dropped"] {
             FlowExport::parse_filter(bad).unwrap_err();
         }
-        assert!(["otel:4317", "http://[::1]:4317"].iter().all(|text| FlowExport::parse_collector(text).is_ok()));
+        assert!(
+            ["otel:4317", "http://[::1]:4317"]
+                .iter()
+                .all(|text| FlowExport::parse_collector(text).is_ok())
+        );
         for bad in ["otel", "https://otel:4317", "otel:4318/v1/logs"] {
-            assert!(FlowExport::parse_collector(bad).unwrap_err().starts_with("expected HOST:PORT"), "{bad}");
+            assert!(
+                FlowExport::parse_collector(bad)
+                    .unwrap_err()
+                    .starts_with("expected HOST:PORT"),
+                "{bad}"
+            );
         }
     }
 }

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use skep_bpf::{
-    Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FLOW_WAITING, FlowEvent,
-    FlowEvents, FlowWatch, Inspector, Metric, WATCHED_SERVICES_MAX, WATCHES_MAX, event_time, reason_name,
+    Datapath, FLOW_AUDITED, FLOW_DECIDED, FLOW_DROPPED, FLOW_FORWARDED, FLOW_REFUSED, FLOW_WAITING,
+    FlowEvent, FlowEvents, FlowWatch, Inspector, Metric, WATCHED_SERVICES_MAX, WATCHES_MAX,
+    event_time, reason_name,
 };
 use skep_cni::Network;
 use tokio::runtime::Handle;
@@ -85,7 +86,8 @@ impl<T> Scan<T> {
     }
 
     fn expire(&mut self, now: Instant) {
-        self.0.take_if(|(_, start, ttl)| now.saturating_duration_since(*start) > *ttl);
+        self.0
+            .take_if(|(_, start, ttl)| now.saturating_duration_since(*start) > *ttl);
     }
 }
 
@@ -98,14 +100,18 @@ impl Watcher {
         }
         let backends = self.backends.get(|| {
             let services = kernel.services().unwrap_or_default().into_iter();
-            let backends =
-                services.filter(|row| self.watch.services.contains(&row.id)).flat_map(|row| row.backend_ends());
-            backends.map(|end| (end.ip().to_string(), end.port().into())).collect()
+            let backends = services
+                .filter(|row| self.watch.services.contains(&row.id))
+                .flat_map(|row| row.backend_ends());
+            backends
+                .map(|end| (end.ip().to_string(), end.port().into()))
+                .collect()
         });
-        event
-            .destination
-            .as_ref()
-            .is_some_and(|to| [to.port(), 0].iter().any(|port| backends.contains(&(to.ip().to_owned(), *port))))
+        event.destination.as_ref().is_some_and(|to| {
+            [to.port(), 0]
+                .iter()
+                .any(|port| backends.contains(&(to.ip().to_owned(), *port)))
+        })
     }
 }
 
@@ -117,26 +123,46 @@ impl FlowWatchers {
         sources: Sources,
         wanted: v1::WatchFlowsRequest,
     ) -> Result<mpsc::Receiver<Vec<v1::FlowEvent>>, Status> {
-        let datapath = sources.datapath.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
+        let datapath = sources
+            .datapath
+            .upgrade()
+            .ok_or_else(|| Status::unavailable("the node is stopping"))?;
         let kernel = datapath.inspect();
         let mut watch = filter(&wanted, &kernel, &sources)?;
         if !wanted.pod.is_empty() {
-            watch.netns = netns_of(&watch, &kernel, &find_namespaces(&sources, &Handle::current()));
+            watch.netns = netns_of(
+                &watch,
+                &kernel,
+                &find_namespaces(&sources, &Handle::current()),
+            );
         }
         let (sender, receiver) = mpsc::channel(BATCHES_QUEUED_MAX);
-        let watcher = Watcher { wanted, watch, sender, lost: 0, backends: Scan::default() };
+        let watcher = Watcher {
+            wanted,
+            watch,
+            sender,
+            lost: 0,
+            backends: Scan::default(),
+        };
         if watcher.wanted.since_s != 0 {
             return send_history(watcher, &kernel, sources).map(|()| receiver);
         }
         let mut slots = self.0.lock();
-        let is_free = |slot: &&mut Option<Watcher>| slot.as_ref().is_none_or(|one| one.sender.is_closed());
+        let is_free =
+            |slot: &&mut Option<Watcher>| slot.as_ref().is_none_or(|one| one.sender.is_closed());
         let slot = slots.watchers.iter_mut().find(is_free);
-        let full = || Status::resource_exhausted(format!("too many flow watchers: the limit is {WATCHES_MAX}"));
+        let full = || {
+            Status::resource_exhausted(format!(
+                "too many flow watchers: the limit is {WATCHES_MAX}"
+            ))
+        };
         *slot.ok_or_else(full)? = Some(watcher);
         if !slots.is_read {
             let events = datapath.flow_events().map_err(|error| failed(&error))?;
             let reader = Reader::new(self.clone(), sources, events);
-            let thread = std::thread::Builder::new().name("flow-events".to_owned()).spawn(move || reader.run());
+            let thread = std::thread::Builder::new()
+                .name("flow-events".to_owned())
+                .spawn(move || reader.run());
             thread.map_err(|error| Status::internal(error.to_string()))?;
             slots.is_read = true;
         }
@@ -147,8 +173,13 @@ impl FlowWatchers {
 
 impl Slots {
     fn write(&self, datapath: &Datapath) -> Result<(), Status> {
-        let watches = self.watchers.each_ref().map(|slot| slot.as_ref().map(|one| one.watch).unwrap_or_default());
-        datapath.set_watches(&watches).map_err(|error| failed(&error))
+        let watches = self
+            .watchers
+            .each_ref()
+            .map(|slot| slot.as_ref().map(|one| one.watch).unwrap_or_default());
+        datapath
+            .set_watches(&watches)
+            .map_err(|error| failed(&error))
     }
 }
 
@@ -160,29 +191,65 @@ impl Sources {
 
 /// Sends the flow history as one batch. Its pods are those that have the addresses now.
 fn send_history(mut watcher: Watcher, kernel: &Inspector, sources: Sources) -> Result<(), Status> {
-    let kept = kernel.recent_flows(Duration::from_secs(watcher.wanted.since_s.into()), &watcher.watch);
-    let mut decoder = Decoder { sources, runtime: Handle::current(), names: Names::default() };
-    let message =
-        |(event, count)| v1::FlowEvent { count: (count != 0).then_some(count), ..decoder.message(kernel, &event) };
-    let mut batch: Vec<_> = kept.map_err(|error| failed(&error))?.into_iter().map(message).collect();
+    let kept = kernel.recent_flows(
+        Duration::from_secs(watcher.wanted.since_s.into()),
+        &watcher.watch,
+    );
+    let mut decoder = Decoder {
+        sources,
+        runtime: Handle::current(),
+        names: Names::default(),
+    };
+    let message = |(event, count)| v1::FlowEvent {
+        count: (count != 0).then_some(count),
+        ..decoder.message(kernel, &event)
+    };
+    let mut batch: Vec<_> = kept
+        .map_err(|error| failed(&error))?
+        .into_iter()
+        .map(message)
+        .collect();
     batch.retain(|event| watcher.wants(kernel, event));
-    watcher.sender.try_send(batch).map_err(|error| Status::internal(error.to_string()))
+    watcher
+        .sender
+        .try_send(batch)
+        .map_err(|error| Status::internal(error.to_string()))
 }
 
 /// The kernel-side filter.
-fn filter(wanted: &v1::WatchFlowsRequest, kernel: &Inspector, sources: &Sources) -> Result<FlowWatch, Status> {
-    let mut watch = FlowWatch { verdicts: verdicts(&wanted.verdict)?, ..FlowWatch::default() };
+fn filter(
+    wanted: &v1::WatchFlowsRequest,
+    kernel: &Inspector,
+    sources: &Sources,
+) -> Result<FlowWatch, Status> {
+    let mut watch = FlowWatch {
+        verdicts: verdicts(&wanted.verdict)?,
+        ..FlowWatch::default()
+    };
     watch.port = match u16::try_from(wanted.port) {
         Ok(port) => skep_bpf::Be16::new(port),
-        Err(_) => return Err(Status::invalid_argument(format!("{} is not a port", wanted.port))),
+        Err(_) => {
+            return Err(Status::invalid_argument(format!(
+                "{} is not a port",
+                wanted.port
+            )));
+        }
     };
     if !wanted.service.is_empty() {
-        let ids = kernel.service_ids(&wanted.service).map_err(|error| failed(&error))?;
+        let ids = kernel
+            .service_ids(&wanted.service)
+            .map_err(|error| failed(&error))?;
         if ids.is_empty() {
-            return Err(Status::not_found(format!("there is no Service {}", wanted.service)));
+            return Err(Status::not_found(format!(
+                "there is no Service {}",
+                wanted.service
+            )));
         }
         if ids.len() > WATCHED_SERVICES_MAX {
-            let text = format!("{} has too many ports: name one, as in {0}:http", wanted.service);
+            let text = format!(
+                "{} has too many ports: name one, as in {0}:http",
+                wanted.service
+            );
             return Err(Status::invalid_argument(text));
         }
         watch.services[..ids.len()].copy_from_slice(&ids);
@@ -190,9 +257,10 @@ fn filter(wanted: &v1::WatchFlowsRequest, kernel: &Inspector, sources: &Sources)
     if !wanted.pod.is_empty() {
         let addresses = match (wanted.pod.parse::<IpAddr>(), wanted.pod.split_once('/')) {
             (Ok(address), _) => vec![address],
-            (_, Some((namespace, name))) => {
-                sources.known().flat_map(|one| one.pod_addresses(namespace, name)).collect()
-            }
+            (_, Some((namespace, name))) => sources
+                .known()
+                .flat_map(|one| one.pod_addresses(namespace, name))
+                .collect(),
             _ => {
                 return Err(Status::invalid_argument(format!(
                     "{} is neither NAMESPACE/NAME nor an address",
@@ -201,7 +269,10 @@ fn filter(wanted: &v1::WatchFlowsRequest, kernel: &Inspector, sources: &Sources)
             }
         };
         if addresses.is_empty() {
-            return Err(Status::not_found(format!("there is no pod {} with an address of its own", wanted.pod)));
+            return Err(Status::not_found(format!(
+                "there is no pod {} with an address of its own",
+                wanted.pod
+            )));
         }
         for (slot, address) in watch.addrs.iter_mut().zip(addresses) {
             *slot = address.into();
@@ -221,28 +292,51 @@ pub(crate) fn verdicts(list: &str) -> Result<u32, Status> {
         };
         bits |= u32::from(known.ok_or_else(unknown)?.0);
     }
-    let usual = VERDICTS.iter().filter(|verdict| ![DECIDED, AUDITED].contains(verdict));
-    Ok(if bits == 0 { usual.map(|(bit, _)| u32::from(*bit)).sum() } else { bits })
+    let usual = VERDICTS
+        .iter()
+        .filter(|verdict| ![DECIDED, AUDITED].contains(verdict));
+    Ok(if bits == 0 {
+        usual.map(|(bit, _)| u32::from(*bit)).sum()
+    } else {
+        bits
+    })
 }
 
 /// Addresses of this node's pods by the cookie of their network namespace.
 type Namespaces = HashMap<u64, Vec<IpAddr>>;
 
 fn find_namespaces(sources: &Sources, runtime: &Handle) -> Namespaces {
-    let Some(network) = sources.network.as_ref().and_then(Weak::upgrade) else { return HashMap::new() };
+    let Some(network) = sources.network.as_ref().and_then(Weak::upgrade) else {
+        return HashMap::new();
+    };
     let attachments = runtime.block_on(network.attachments());
     let paths: Vec<PathBuf> = attachments.iter().map(|one| one.netns.clone()).collect();
     let cookies = skep_bpf::netns_cookies(&paths);
-    cookies.into_iter().zip(attachments).filter_map(|(cookie, one)| Some((cookie?, one.addresses))).collect()
+    cookies
+        .into_iter()
+        .zip(attachments)
+        .filter_map(|(cookie, one)| Some((cookie?, one.addresses)))
+        .collect()
 }
 
 /// The cookie of the network namespace with the watched addresses. 0 if it is on another node.
 fn netns_of(watch: &FlowWatch, kernel: &Inspector, namespaces: &Namespaces) -> u64 {
-    let is_watched = |addresses: &[IpAddr]| addresses.iter().any(|one| watch.addrs.contains(&(*one).into()));
-    let of_pod = namespaces.iter().find(|(_, addresses)| is_watched(addresses)).map(|(cookie, _)| *cookie);
-    let of_node = [true, false].into_iter().filter_map(|v4| kernel.own_netns(v4).ok());
+    let is_watched = |addresses: &[IpAddr]| {
+        addresses
+            .iter()
+            .any(|one| watch.addrs.contains(&(*one).into()))
+    };
+    let of_pod = namespaces
+        .iter()
+        .find(|(_, addresses)| is_watched(addresses))
+        .map(|(cookie, _)| *cookie);
+    let of_node = [true, false]
+        .into_iter()
+        .filter_map(|v4| kernel.own_netns(v4).ok());
     let mut of_node = of_node.filter(|(_, address)| address.is_some_and(|one| is_watched(&[one])));
-    of_pod.or_else(|| of_node.next().map(|(cookie, _)| cookie)).unwrap_or(0)
+    of_pod
+        .or_else(|| of_node.next().map(|(cookie, _)| cookie))
+        .unwrap_or(0)
 }
 
 /// Reads the events while there are watchers.
@@ -274,9 +368,22 @@ struct Names {
 
 impl Reader {
     fn new(watchers: FlowWatchers, sources: Sources, events: FlowEvents) -> Self {
-        let lost = sources.datapath.upgrade().map_or(0, |datapath| lost_events(&datapath.inspect()));
-        let decoder = Decoder { sources, runtime: Handle::current(), names: Names::default() };
-        Self { watchers, decoder, events, refreshed: Instant::now(), lost }
+        let lost = sources
+            .datapath
+            .upgrade()
+            .map_or(0, |datapath| lost_events(&datapath.inspect()));
+        let decoder = Decoder {
+            sources,
+            runtime: Handle::current(),
+            names: Names::default(),
+        };
+        Self {
+            watchers,
+            decoder,
+            events,
+            refreshed: Instant::now(),
+            lost,
+        }
     }
 
     fn run(mut self) {
@@ -297,7 +404,10 @@ impl Reader {
                 }
             }
             if changed && let Err(error) = slots.write(&datapath) {
-                tracing::warn!(%error, "failed to disable flow events; programs keep emitting them");
+                tracing::warn!(
+                    %error,
+                    "failed to disable flow events; programs keep emitting them"
+                );
             }
             if slots.watchers.iter().all(Option::is_none) {
                 slots.is_read = false;
@@ -315,16 +425,26 @@ impl Reader {
         (self.decoder.names.services, self.decoder.names.pods) = Default::default();
         self.decoder.names.cluster_ips.expire(Instant::now());
         self.refreshed = Instant::now();
-        let by_pod = self.watchers.0.lock().watchers.iter().flatten().any(|one| !one.wanted.pod.is_empty());
+        let by_pod = self
+            .watchers
+            .0
+            .lock()
+            .watchers
+            .iter()
+            .flatten()
+            .any(|one| !one.wanted.pod.is_empty());
         if by_pod {
-            self.decoder.names.netns = find_namespaces(&self.decoder.sources, &self.decoder.runtime);
+            self.decoder.names.netns =
+                find_namespaces(&self.decoder.sources, &self.decoder.runtime);
         }
         let mut slots = self.watchers.0.lock();
         let mut changed = false;
         for watcher in slots.watchers.iter_mut().flatten() {
             watcher.backends.expire(Instant::now());
             // If the pod or Service is gone, the filter stays until there is a new one.
-            let Ok(mut watch) = filter(&watcher.wanted, kernel, &self.decoder.sources) else { continue };
+            let Ok(mut watch) = filter(&watcher.wanted, kernel, &self.decoder.sources) else {
+                continue;
+            };
             watch.netns = netns_of(&watch, kernel, &self.decoder.names.netns);
             changed |= watch != watcher.watch;
             watcher.watch = watch;
@@ -346,7 +466,8 @@ impl Reader {
             }
         }
         let lost = lost_events(kernel);
-        let newly = lost.saturating_sub(std::mem::replace(&mut self.lost, lost)) + self.events.take_lost();
+        let newly =
+            lost.saturating_sub(std::mem::replace(&mut self.lost, lost)) + self.events.take_lost();
         let mut slots = self.watchers.0.lock();
         for (watcher, mut batch) in slots.watchers.iter_mut().zip(batches) {
             let Some(watcher) = watcher else { continue };
@@ -355,7 +476,11 @@ impl Reader {
             let count = batch.len() as u64;
             if watcher.lost > 0 {
                 let node = Some(self.decoder.sources.node.clone());
-                batch.push(v1::FlowEvent { node, lost: Some(watcher.lost), ..v1::FlowEvent::default() });
+                batch.push(v1::FlowEvent {
+                    node,
+                    lost: Some(watcher.lost),
+                    ..v1::FlowEvent::default()
+                });
             }
             if batch.is_empty() {
                 continue;
@@ -370,15 +495,23 @@ impl Reader {
 
 impl Decoder {
     fn message(&mut self, kernel: &Inspector, event: &FlowEvent) -> v1::FlowEvent {
-        let (mut source, destination) =
-            ((!event.src.is_none()).then(|| IpAddr::from(event.src)), IpAddr::from(event.dst));
+        let mut source = (!event.src.is_none()).then(|| IpAddr::from(event.src));
+        let destination = IpAddr::from(event.dst);
         if event.netns != 0 {
             source = self.address_in(kernel, event.netns, destination.is_ipv4());
         }
-        let reason = Metric::ALL.into_iter().find(|metric| *metric as u32 == event.reason);
+        let reason = Metric::ALL
+            .into_iter()
+            .find(|metric| *metric as u32 == event.reason);
         let policy = reason.zip(source).and_then(|(reason, source)| {
-            let connection = (source, (destination, event.dst_port.get()).into(), event.proto);
-            if let Ok(Some(rule)) = kernel.denying_rule(connection, reason, event.verdict == FLOW_AUDITED) {
+            let connection = (
+                source,
+                (destination, event.dst_port.get()).into(),
+                event.proto,
+            );
+            if let Ok(Some(rule)) =
+                kernel.denying_rule(connection, reason, event.verdict == FLOW_AUDITED)
+            {
                 return Some(rule);
             }
             let (pod, ingress) = match reason {
@@ -386,7 +519,10 @@ impl Decoder {
                 Metric::DropEgressPolicy => (source, false),
                 _ => return None,
             };
-            let policies = self.sources.known().find_map(|one| one.policies_of(pod, ingress))?;
+            let policies = self
+                .sources
+                .known()
+                .find_map(|one| one.policies_of(pod, ingress))?;
             (!policies.is_empty()).then(|| policies.join(","))
         });
         let end = |names: &mut Names, address: Option<IpAddr>, port: u16| v1::FlowEnd {
@@ -403,12 +539,18 @@ impl Decoder {
             node: Some(self.sources.node.clone()),
             protocol: Some(protocol(event.proto)),
             source: Some(end(&mut self.names, source, event.src_port.get())),
-            destination: Some(v1::FlowEnd { domain, ..end(&mut self.names, Some(destination), event.dst_port.get()) }),
+            destination: Some(v1::FlowEnd {
+                domain,
+                ..end(&mut self.names, Some(destination), event.dst_port.get())
+            }),
             service: match event.reason {
                 skep_abi::REASON_UNKNOWN_PORT => self.names.service_at(kernel, destination),
                 _ => self.names.service(kernel, event.service),
             },
-            verdict: VERDICTS.iter().find(|(bit, _)| *bit == event.verdict).map(|(_, name)| (*name).to_owned()),
+            verdict: VERDICTS
+                .iter()
+                .find(|(bit, _)| *bit == event.verdict)
+                .map(|(_, name)| (*name).to_owned()),
             reason: (event.reason != 0).then(|| reason_name(event.reason).to_owned()),
             policy,
             latency_us: (event.latency_us != 0).then_some(event.latency_us),
@@ -430,7 +572,12 @@ impl Decoder {
             self.names.netns.extend(found);
             self.names.netns.entry(netns).or_default();
         }
-        self.names.netns.get(&netns)?.iter().find(|address| address.is_ipv4() == v4).copied()
+        self.names
+            .netns
+            .get(&netns)?
+            .iter()
+            .find(|address| address.is_ipv4() == v4)
+            .copied()
     }
 }
 
@@ -439,13 +586,23 @@ impl Names {
         if id == 0 {
             return None;
         }
-        self.services.entry(id).or_insert_with(|| kernel.service_name(id).ok().flatten()).clone()
+        self.services
+            .entry(id)
+            .or_insert_with(|| kernel.service_name(id).ok().flatten())
+            .clone()
     }
 
     fn service_at(&mut self, kernel: &Inspector, address: IpAddr) -> Option<String> {
         let all = self.cluster_ips.get(|| {
-            let rows = kernel.services_briefly().unwrap_or_default().into_iter().filter(|row| row.kind == "ClusterIP");
-            rows.filter_map(|row| Some((row.address, row.name.split([':', ' ']).next()?.to_owned()))).collect()
+            let rows = kernel
+                .services_briefly()
+                .unwrap_or_default()
+                .into_iter()
+                .filter(|row| row.kind == "ClusterIP");
+            rows.filter_map(|row| {
+                Some((row.address, row.name.split([':', ' ']).next()?.to_owned()))
+            })
+            .collect()
         });
         all.get(&address).cloned()
     }
@@ -461,7 +618,10 @@ impl Names {
 
 fn lost_events(kernel: &Inspector) -> u64 {
     let counters = kernel.counters().unwrap_or_default();
-    counters.iter().find(|row| row.metric.name() == "flow_event_lost").map_or(0, |row| row.packets)
+    counters
+        .iter()
+        .find(|row| row.metric.name() == "flow_event_lost")
+        .map_or(0, |row| row.packets)
 }
 
 fn protocol(number: u8) -> String {
@@ -481,7 +641,9 @@ mod tests {
 
     #[test]
     fn a_scan_is_repeated_only_after_a_multiple_of_its_duration() {
-        let (mut scan, before, mut took) = (Scan::default(), Instant::now(), Duration::ZERO);
+        let mut scan = Scan::default();
+        let before = Instant::now();
+        let mut took = Duration::ZERO;
         scan.get(|| {
             let start = Instant::now();
             while took < Duration::from_micros(100) {
@@ -490,7 +652,10 @@ mod tests {
             "first"
         });
         // The scan's own measurement lies between these two, however slow the machine is.
-        let [early, late] = [took.saturating_mul(SCAN_PAUSE), before.elapsed().saturating_mul(SCAN_PAUSE + 2)];
+        let [early, late] = [
+            took.saturating_mul(SCAN_PAUSE),
+            before.elapsed().saturating_mul(SCAN_PAUSE + 2),
+        ];
         for (passed, expected) in [(early, "first"), (late, "second")] {
             scan.expire(before.checked_add(passed).unwrap());
             assert_eq!(*scan.get(|| "second"), expected);
@@ -499,7 +664,15 @@ mod tests {
 
     #[test]
     fn verdicts_are_named() {
-        assert_eq!(["", "refused,dropped", "decided"].map(|list| verdicts(list).unwrap()), [135, 6, 8]);
-        assert!(verdicts("allowed").unwrap_err().message().starts_with("allowed is not a verdict"));
+        assert_eq!(
+            ["", "refused,dropped", "decided"].map(|list| verdicts(list).unwrap()),
+            [135, 6, 8]
+        );
+        assert!(
+            verdicts("allowed")
+                .unwrap_err()
+                .message()
+                .starts_with("allowed is not a verdict")
+        );
     }
 }

@@ -32,7 +32,8 @@ const RESPONSE_BYTES_MAX: u16 = 4_096;
 static RESOLUTIONS: Semaphore = Semaphore::const_new(RESOLUTIONS_MAX);
 
 /// Asks the node's ingress proxy. The answer is `None` if it does not listen on the port.
-pub type TraceRoute = Box<dyn Fn(TraceRequest) -> BoxFuture<'static, io::Result<Option<Trace>>> + Send + Sync>;
+pub type TraceRoute =
+    Box<dyn Fn(TraceRequest) -> BoxFuture<'static, io::Result<Option<Trace>>> + Send + Sync>;
 
 /// The parts of a node that know names and routes.
 pub struct Lookups {
@@ -64,15 +65,28 @@ impl SharedLookups {
     }
 
     /// Answers the nouns `resolver`, `resolve` and `http-route`.
-    pub(crate) async fn get(&self, noun: &str, query: &Query, network: Option<Arc<Network>>) -> Result<String, Status> {
-        let lookups = self.0.borrow().clone().ok_or_else(|| Status::unimplemented("this daemon runs no pods"))?;
+    pub(crate) async fn get(
+        &self,
+        noun: &str,
+        query: &Query,
+        network: Option<Arc<Network>>,
+    ) -> Result<String, Status> {
+        let lookups = self
+            .0
+            .borrow()
+            .clone()
+            .ok_or_else(|| Status::unimplemented("this daemon runs no pods"))?;
         let text = match noun {
             "resolver" => json(&lookups.dns),
             "resolve" => json(&resolve(query, network).await?),
             _ => {
-                let (port, client, url) = (field(query, "port")?, field(query, "client")?, field(query, "url")?);
+                let port = field(query, "port")?;
+                let client = field(query, "client")?;
+                let url = field(query, "url")?;
                 let trace = (lookups.route)(TraceRequest { port, client, url }).await;
-                json(&trace.map_err(|error| Status::unavailable(format!("ask the ingress proxy: {error}")))?)
+                json(&trace.map_err(|error| {
+                    Status::unavailable(format!("ask the ingress proxy: {error}"))
+                })?)
             }
         };
         Ok(text.unwrap_or_default())
@@ -87,27 +101,42 @@ fn field<T: FromStr>(query: &Query, name: &str) -> Result<T, Status> {
 /// Asks `server` for `name`. If `client` is a local pod, the queries come from its network
 /// namespace, so that its policies apply, and those with domain names learn the addresses.
 async fn resolve(query: &Query, network: Option<Arc<Network>>) -> Result<Resolution, Status> {
-    let (server, name, client): (IpAddr, String, String) =
-        (field(query, "server")?, field(query, "name")?, field(query, "client")?);
+    let server: IpAddr = field(query, "server")?;
+    let name: String = field(query, "name")?;
+    let client: String = field(query, "client")?;
     // A search domain may make the name too long.
-    let Ok(name) = Name::from_ascii(format!("{name}.")) else { return Ok(Resolution::default()) };
+    let Ok(name) = Name::from_ascii(format!("{name}.")) else {
+        return Ok(Resolution::default());
+    };
     let mut netns: Option<PathBuf> = None;
     if let Some(network) = network {
         let mut pods = network.attachments().await.into_iter();
-        netns = pods.find(|pod| format!("{}/{}", pod.pod_namespace, pod.pod_name) == client).map(|pod| pod.netns);
+        netns = pods
+            .find(|pod| format!("{}/{}", pod.pod_namespace, pod.pod_name) == client)
+            .map(|pod| pod.netns);
     }
-    let permit =
-        RESOLUTIONS.try_acquire().map_err(|_| Status::resource_exhausted("too many names are being resolved"))?;
+    let permit = RESOLUTIONS
+        .try_acquire()
+        .map_err(|_| Status::resource_exhausted("too many names are being resolved"))?;
     let (sender, answer) = tokio::sync::oneshot::channel();
     // A thread of the pool would stay in the pod's namespace.
     std::thread::Builder::new().spawn(move || {
         let _canceled = sender.send(exchange(netns.as_deref(), server, &name));
         drop(permit);
     })?;
-    let answer = answer.await.map_err(|error| Status::internal(error.to_string()))?;
+    let answer = answer
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?;
     Ok(answer.unwrap_or_else(|error| {
-        let text = if error.kind() == io::ErrorKind::WouldBlock { "no response".to_owned() } else { error.to_string() };
-        Resolution { error: Some(text), ..Resolution::default() }
+        let text = if error.kind() == io::ErrorKind::WouldBlock {
+            "no response".to_owned()
+        } else {
+            error.to_string()
+        };
+        Resolution {
+            error: Some(text),
+            ..Resolution::default()
+        }
     }))
 }
 
@@ -115,33 +144,56 @@ fn exchange(netns: Option<&Path>, server: IpAddr, name: &Name) -> io::Result<Res
     if let Some(netns) = netns {
         setns(File::open(netns)?, CloneFlags::CLONE_NEWNET)?;
     }
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let (mut found, mut buffer) = (Resolution::default(), vec![0; RESPONSE_BYTES_MAX.into()]);
+    let any: IpAddr = if server.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let mut found = Resolution::default();
+    let mut buffer = vec![0; RESPONSE_BYTES_MAX.into()];
     for kind in [RecordType::A, RecordType::AAAA] {
         let socket = UdpSocket::bind((any, 0))?;
         socket.connect((server, DNS_PORT))?;
         socket.set_read_timeout(Some(DNS_TIMEOUT))?;
-        let (mut message, mut edns) = (Message::query(), Edns::new());
+        let mut message = Message::query();
+        let mut edns = Edns::new();
         edns.set_max_payload(RESPONSE_BYTES_MAX);
         message.metadata.recursion_desired = true;
-        message.add_query(hickory_proto::op::Query::query(name.clone(), kind)).set_edns(edns);
+        message
+            .add_query(hickory_proto::op::Query::query(name.clone(), kind))
+            .set_edns(edns);
         socket.send(&message.to_vec().map_err(io::Error::other)?)?;
         let len = socket.recv(&mut buffer)?;
         let reply = Message::from_vec(&buffer[..len]).map_err(io::Error::other)?;
-        let aliases = reply.answers.iter().filter_map(|record| match &record.data {
-            RData::CNAME(target) => Some(target.0.to_ascii().trim_end_matches('.').to_owned()),
-            _ => None,
-        });
+        let aliases = reply
+            .answers
+            .iter()
+            .filter_map(|record| match &record.data {
+                RData::CNAME(target) => Some(target.0.to_ascii().trim_end_matches('.').to_owned()),
+                _ => None,
+            });
         if found.aliases.is_empty() {
             found.aliases.extend(aliases);
         }
-        found.addresses.extend(reply.answers.iter().filter_map(|record| record.data.ip_addr()));
+        found.addresses.extend(
+            reply
+                .answers
+                .iter()
+                .filter_map(|record| record.data.ip_addr()),
+        );
         match reply.metadata.response_code {
             _ if !found.addresses.is_empty() => {}
-            _ if reply.metadata.truncation => return Err(io::Error::other("the response is too long for UDP")),
+            _ if reply.metadata.truncation => {
+                return Err(io::Error::other("the response is too long for UDP"));
+            }
             ResponseCode::NoError => {}
             ResponseCode::NXDomain => break,
-            code => return Ok(Resolution { error: Some(format!("{code:?}").to_uppercase()), ..found }),
+            code => {
+                return Ok(Resolution {
+                    error: Some(format!("{code:?}").to_uppercase()),
+                    ..found
+                });
+            }
         }
     }
     found.addresses.sort_unstable();

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use skep_abi::{
-    CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    CONFIG_DEBUG, CONFIG_FOREIGN, CONFIG_MASQUERADE, Ip, PROTO_ICMP, PROTO_ICMPV6, PROTO_SCTP,
+    PROTO_TCP, PROTO_UDP,
 };
 use skep_bpf::{AffinityRow, ConnectionRow, Error, Inspector, NeighbourRow, SnatPorts};
 use skep_tables::{MapCopies, MapEntry, Selection, ServiceRow, browse};
@@ -28,7 +29,12 @@ const FULLEST: usize = 5;
 ///
 /// # Errors
 /// A map cannot be read, or the noun needs the node's network namespace.
-pub fn get(kernel: &Inspector, noun: &str, query: &Query, with_ifnames: bool) -> Result<Option<String>, Error> {
+pub fn get(
+    kernel: &Inspector,
+    noun: &str,
+    query: &Query,
+    with_ifnames: bool,
+) -> Result<Option<String>, Error> {
     Ok(match noun {
         "status" => json(&read::status(kernel)?),
         "service" if query.contains_key("brief") => json(&read::services_briefly(kernel)?),
@@ -40,27 +46,52 @@ pub fn get(kernel: &Inspector, noun: &str, query: &Query, with_ifnames: bool) ->
         "prog" => json(&read::programs(kernel, with_ifnames)?),
         "policy" => json(&read::policy(kernel)?),
         "identity" => json(&read::identities(kernel)?),
-        "fqdn" => json(&kernel.resolved()?.into_iter().map(resolved).collect::<Vec<_>>()),
+        "fqdn" => json(
+            &kernel
+                .resolved()?
+                .into_iter()
+                .map(resolved)
+                .collect::<Vec<_>>(),
+        ),
         "ct" | "nat" => crate::connections::list(kernel, query, noun == "nat")?,
         "drops" => json(&read::drops(read::status(kernel)?)),
         "service-stats" => json(&read::service_stats(kernel, None)?),
-        "affinity" => json(&kernel.affinity()?.into_iter().map(affinity).collect::<Vec<_>>()),
+        "affinity" => json(
+            &kernel
+                .affinity()?
+                .into_iter()
+                .map(affinity)
+                .collect::<Vec<_>>(),
+        ),
         "ct-stats" => json(&connection_stats(kernel)?),
         "neigh" => json(&neighbours(kernel)?),
         "maglev" => json(&maglev(kernel)?),
         "config" => json(&config(kernel)?),
         "entries" => {
             let map = query.get("map").map(String::as_str).unwrap_or_default();
-            kernel.entries(map)?.and_then(|entries| json(&entries.into_iter().map(entry).collect::<Vec<_>>()))
+            kernel
+                .entries(map)?
+                .and_then(|entries| json(&entries.into_iter().map(entry).collect::<Vec<_>>()))
         }
         "map-rows" => {
-            let [map, service, search, offset] =
-                ["map", "service", "search", "offset"].map(|name| query.get(name).map_or("", String::as_str));
-            json(&browse(kernel, &Selection { map, service, search, offset: offset.parse().unwrap_or(0) })?)
+            let [map, service, search, offset] = ["map", "service", "search", "offset"]
+                .map(|name| query.get(name).map_or("", String::as_str));
+            json(&browse(
+                kernel,
+                &Selection {
+                    map,
+                    service,
+                    search,
+                    offset: offset.parse().unwrap_or(0),
+                },
+            )?)
         }
         "map-dump" => json(&MapCopies::of(kernel)?),
         "prog-stats" => {
-            let asked = query.get("interval_ms").and_then(|text| text.parse().ok()).map(Duration::from_millis);
+            let asked = query
+                .get("interval_ms")
+                .and_then(|text| text.parse().ok())
+                .map(Duration::from_millis);
             let rows = kernel.sample_programs(asked.unwrap_or(SAMPLE).min(SAMPLE_MAX))?;
             json(&program_rows(rows, with_ifnames))
         }
@@ -74,7 +105,11 @@ pub(crate) fn json<T: Serialize>(value: &T) -> Option<String> {
 }
 
 pub(crate) fn entry(one: MapEntry) -> v1::Entry {
-    v1::Entry { map: one.map.to_owned(), key: one.key, value: one.value }
+    v1::Entry {
+        map: one.map.to_owned(),
+        key: one.key,
+        value: one.value,
+    }
 }
 
 fn parts(end: SocketAddr) -> (String, u32) {
@@ -82,14 +117,39 @@ fn parts(end: SocketAddr) -> (String, u32) {
 }
 
 fn resolved(row: skep_bpf::ResolvedRow) -> v1::Resolved {
-    let skep_bpf::ResolvedRow { pod, name, address, patterns, ttl_s } = row;
-    v1::Resolved { pod, name, address: address.to_string(), patterns, ttl_s }
+    let skep_bpf::ResolvedRow {
+        pod,
+        name,
+        address,
+        patterns,
+        ttl_s,
+    } = row;
+    v1::Resolved {
+        pod,
+        name,
+        address: address.to_string(),
+        patterns,
+        ttl_s,
+    }
 }
 
 fn affinity(row: AffinityRow) -> v1::Affinity {
     let (address, port) = parts(row.backend);
-    let AffinityRow { client, service, service_id, expires_s, .. } = row;
-    v1::Affinity { client, service, service_id, address, port, expires_s }
+    let AffinityRow {
+        client,
+        service,
+        service_id,
+        expires_s,
+        ..
+    } = row;
+    v1::Affinity {
+        client,
+        service,
+        service_id,
+        address,
+        port,
+        expires_s,
+    }
 }
 
 pub(crate) fn protocol(number: u8) -> String {
@@ -107,7 +167,10 @@ pub(crate) fn protocol(number: u8) -> String {
 ///
 /// # Errors
 /// The table cannot be read or written.
-pub fn delete_connections(kernel: &Inspector, target: Option<&str>) -> Result<Vec<v1::Connection>, Error> {
+pub fn delete_connections(
+    kernel: &Inspector,
+    target: Option<&str>,
+) -> Result<Vec<v1::Connection>, Error> {
     let rows = kernel.find_connections(|row| target.is_none_or(|target| row.matches(target)))?;
     kernel.delete_connections(&rows)?;
     Ok(rows.into_iter().map(connection).collect())
@@ -115,7 +178,10 @@ pub fn delete_connections(kernel: &Inspector, target: Option<&str>) -> Result<Ve
 
 pub(crate) fn connection(row: ConnectionRow) -> v1::Connection {
     let [(source, source_port), (destination, destination_port)] = row.before.map(parts);
-    let [(new_source, new_source_port), (new_destination, new_destination_port)] = row.after.map(parts);
+    let [
+        (new_source, new_source_port),
+        (new_destination, new_destination_port),
+    ] = row.after.map(parts);
     v1::Connection {
         kind: row.kind.to_owned(),
         protocol: protocol(row.proto),
@@ -137,7 +203,9 @@ pub(crate) fn connection(row: ConnectionRow) -> v1::Connection {
 fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
     let config = kernel.config()?;
     let mut counts = BTreeMap::<_, u32>::new();
-    kernel.scan_connections(0, usize::MAX, |row| *counts.entry((row.kind, row.proto, row.state)).or_default() += 1)?;
+    kernel.scan_connections(0, usize::MAX, |row| {
+        *counts.entry((row.kind, row.proto, row.state)).or_default() += 1
+    })?;
     let count = |((kind, proto, state), flows): ((&str, u8, &str), u32)| v1::ConnectionCount {
         kind: kind.to_owned(),
         protocol: protocol(proto),
@@ -149,7 +217,12 @@ fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
         ports: one.used,
         ports_max: one.max,
     };
-    let fullest = kernel.snat_ports()?.iter().take(FULLEST).map(ports).collect();
+    let fullest = kernel
+        .snat_ports()?
+        .iter()
+        .take(FULLEST)
+        .map(ports)
+        .collect();
     Ok(v1::ConnectionStats {
         entries: counts.values().sum(),
         entries_max: config.ct_rows,
@@ -161,7 +234,11 @@ fn connection_stats(kernel: &Inspector) -> Result<v1::ConnectionStats, Error> {
 fn neighbours(kernel: &Inspector) -> Result<Vec<v1::Neighbour>, Error> {
     let nodes = kernel.remotes()?;
     let row = |row: NeighbourRow| v1::Neighbour {
-        node: nodes.iter().find(|one| one.node == Some(row.address)).map(|one| one.name.clone()).unwrap_or_default(),
+        node: nodes
+            .iter()
+            .find(|one| one.node == Some(row.address))
+            .map(|one| one.name.clone())
+            .unwrap_or_default(),
         address: row.address.to_string(),
         interface: interface_name(row.ifindex).unwrap_or_default(),
         mac: row.mac.map(mac).unwrap_or_default(),
@@ -193,7 +270,13 @@ fn maglev(kernel: &Inspector) -> Result<Vec<v1::Maglev>, Error> {
 fn config(kernel: &Inspector) -> Result<v1::Config, Error> {
     let config = kernel.config()?;
     let has = |flag| config.flags & flag != 0;
-    let address = |ip: Ip| if ip.is_none() { String::new() } else { ip.to_string() };
+    let address = |ip: Ip| {
+        if ip.is_none() {
+            String::new()
+        } else {
+            ip.to_string()
+        }
+    };
     Ok(v1::Config {
         node_ports: format!("{}-{}", config.node_port_min, config.node_port_max),
         nat_ports: format!("{}-{}", config.nat_port_min, config.nat_port_max),

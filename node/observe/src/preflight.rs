@@ -58,25 +58,42 @@ impl Preflight {
     /// # Errors
     /// The maps, the programs or netfilter's rules cannot be read.
     pub fn observe(datapath: &Datapath) -> Result<Option<Self>, Error> {
-        let (config, frontends) = (datapath.inspect().config()?, datapath.inspect().services_briefly()?);
+        let config = datapath.inspect().config()?;
+        let frontends = datapath.inspect().services_briefly()?;
         if config.flags & CONFIG_FOREIGN == 0 {
             return Ok(None);
         }
         let kernel = read("/proc/sys/kernel/osrelease").trim().to_owned();
-        let kube_proxy = ask("/configz").and_then(|it| KubeProxy::decode(&it, &ask("/metrics").unwrap_or_default()));
-        let mut report = Self { kernel, frontends: frontends.len(), kube_proxy, ..Self::default() };
-        report.check_kube_proxy(has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?, Self::has_legacy_nat());
+        let kube_proxy = ask("/configz")
+            .and_then(|it| KubeProxy::decode(&it, &ask("/metrics").unwrap_or_default()));
+        let mut report = Self {
+            kernel,
+            frontends: frontends.len(),
+            kube_proxy,
+            ..Self::default()
+        };
+        report.check_kube_proxy(
+            has_kube_proxy_rules(true)? || has_kube_proxy_rules(false)?,
+            Self::has_legacy_nat(),
+        );
 
         if let Some(message) = Self::stray_node_port(datapath)? {
             report.errors.push(finding("NodePortRange", &message));
         }
-        if datapath.inspect().keys(skep_abi::INTERFACES.name)?.is_empty() {
-            report
-                .errors
-                .push(finding("NoInterface", "node ports would be closed: name an interface with --interface"));
+        if datapath
+            .inspect()
+            .keys(skep_abi::INTERFACES.name)?
+            .is_empty()
+        {
+            report.errors.push(finding(
+                "NoInterface",
+                "node ports would be closed: name an interface with --interface",
+            ));
         }
         for program in datapath.other_programs()? {
-            let message = format!("eBPF program {program} shares a hook with Skep; it must not translate Services");
+            let message = format!(
+                "eBPF program {program} shares a hook with Skep; it must not translate Services"
+            );
             report.warnings.push(finding("OtherProgram", &message));
         }
         Ok(Some(report))
@@ -84,7 +101,10 @@ impl Preflight {
 
     /// Whether the table `nat` of iptables-legacy exists.
     pub fn has_legacy_nat() -> bool {
-        ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"].map(read).concat().contains("nat")
+        ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"]
+            .map(read)
+            .concat()
+            .contains("nat")
     }
 
     /// Describes a node port that is outside the datapath's range. Blocks.
@@ -92,16 +112,29 @@ impl Preflight {
     /// # Errors
     /// The maps cannot be read.
     pub fn stray_node_port(datapath: &Datapath) -> Result<Option<String>, Error> {
-        let (config, frontends) = (datapath.inspect().config()?, datapath.inspect().services_briefly()?);
-        let (first, last) = (config.node_port_min, config.node_port_max);
-        let stray = frontends.iter().find(|it| it.address.is_unspecified() && !(first..=last).contains(&it.port));
-        Ok(stray.map(|it| format!("{} has node port {}, outside {first}-{last}: set nodePortRange", it.name, it.port)))
+        let config = datapath.inspect().config()?;
+        let frontends = datapath.inspect().services_briefly()?;
+        let first = config.node_port_min;
+        let last = config.node_port_max;
+        let stray = frontends
+            .iter()
+            .find(|it| it.address.is_unspecified() && !(first..=last).contains(&it.port));
+        Ok(stray.map(|it| {
+            format!(
+                "{} has node port {}, outside {first}-{last}: set nodePortRange",
+                it.name, it.port
+            )
+        }))
     }
 
     /// The messages of the errors, or of the failure to look for them. Blocks.
     pub fn error_messages(datapath: &Datapath) -> Vec<String> {
         match Self::observe(datapath) {
-            Ok(report) => report.into_iter().flat_map(|it| it.errors).map(|(_, message)| message).collect(),
+            Ok(report) => report
+                .into_iter()
+                .flat_map(|it| it.errors)
+                .map(|(_, message)| message)
+                .collect(),
             Err(error) => vec![error.to_string()],
         }
     }
@@ -110,17 +143,20 @@ impl Preflight {
     fn check_kube_proxy(&mut self, has_rules: bool, has_legacy_nat: bool) {
         let Some(proxy) = &self.kube_proxy else {
             let message = "kube-proxy does not answer at 127.0.0.1:10249, so its settings are unknown; Skep cannot take over from IPVS or iptables-legacy";
-            return self.warnings.extend((has_rules || has_legacy_nat).then(|| finding("KubeProxyUnknown", message)));
+            return self.warnings.extend(
+                (has_rules || has_legacy_nat).then(|| finding("KubeProxyUnknown", message)),
+            );
         };
         let is_legacy = proxy.mode == "iptables" && !has_rules && has_legacy_nat;
         if is_legacy || proxy.mode == "ipvs" {
             let mode = if is_legacy { "iptables-legacy" } else { "IPVS" };
-            let message = format!("Skep cannot disable the rules of {mode}: switch kube-proxy to mode nftables first");
+            let message = format!(
+                "Skep cannot disable the rules of {mode}: switch kube-proxy to mode nftables first"
+            );
             self.errors.push(finding("KubeProxyMode", &message));
         }
         if proxy.masquerade_all {
-            let message =
-                "kube-proxy has masqueradeAll; with Skep, backends and their policies see the client's address";
+            let message = "kube-proxy has masqueradeAll; with Skep, backends and their policies see the client's address";
             self.warnings.push(finding("MasqueradeAll", message));
         }
         if proxy.restricts_node_ports {
@@ -135,7 +171,10 @@ impl KubeProxy {
     fn decode(configz: &str, metrics: &str) -> Option<Self> {
         let all: Value = serde_json::from_str(&configz.to_lowercase()).ok()?;
         let config = all.get("kubeproxy.config.k8s.io")?;
-        let mode = config["mode"].as_str().filter(|mode| !mode.is_empty()).unwrap_or("iptables");
+        let mode = config["mode"]
+            .as_str()
+            .filter(|mode| !mode.is_empty())
+            .unwrap_or("iptables");
         let setting = |name: &str| {
             [config, &config["linux"], &config[mode]]
                 .into_iter()
@@ -144,20 +183,37 @@ impl KubeProxy {
                 .unwrap_or_default()
         };
         let series = |suffix: &'static str| {
-            let lines =
-                metrics.lines().filter_map(|it| it.strip_prefix("kubeproxy_sync_proxy_rules_duration_seconds_"));
-            lines.filter_map(move |line| line.strip_prefix(suffix)?.rsplit(' ').next()?.parse::<f64>().ok())
+            let lines = metrics
+                .lines()
+                .filter_map(|it| it.strip_prefix("kubeproxy_sync_proxy_rules_duration_seconds_"));
+            lines.filter_map(move |line| {
+                line.strip_prefix(suffix)?
+                    .rsplit(' ')
+                    .next()?
+                    .parse::<f64>()
+                    .ok()
+            })
         };
-        let means = series("sum").zip(series("count")).map(|(sum, count)| 1e3 * sum / count);
-        let addresses: Vec<String> = serde_json::from_value(setting("nodeportaddresses")).unwrap_or_default();
-        let is_limited =
-            if addresses.is_empty() { mode == "nftables" } else { addresses.iter().any(|it| !it.ends_with("/0")) };
+        let means = series("sum")
+            .zip(series("count"))
+            .map(|(sum, count)| 1e3 * sum / count);
+        let addresses: Vec<String> =
+            serde_json::from_value(setting("nodeportaddresses")).unwrap_or_default();
+        let is_limited = if addresses.is_empty() {
+            mode == "nftables"
+        } else {
+            addresses.iter().any(|it| !it.ends_with("/0"))
+        };
         Some(Self {
             mode: mode.to_owned(),
-            min_sync_period: setting("minsyncperiod").as_str().unwrap_or_default().to_owned(),
+            min_sync_period: setting("minsyncperiod")
+                .as_str()
+                .unwrap_or_default()
+                .to_owned(),
             sync_mean_ms: means.filter(|mean| mean.is_finite()).reduce(f64::max),
             masquerade_all: setting("masqueradeall") == true,
-            restricts_node_ports: is_limited || (mode == "iptables" && setting("localhostnodeports") == false),
+            restricts_node_ports: is_limited
+                || (mode == "iptables" && setting("localhostnodeports") == false),
         })
     }
 }
@@ -173,17 +229,26 @@ fn finding(reason: &str, message: &str) -> (String, String) {
 /// The body of kube-proxy's response.
 fn ask(path: &str) -> Option<String> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, KUBE_PROXY_PORT));
-    let (mut stream, began) = (TcpStream::connect_timeout(&address, TIMEOUT).ok()?, Instant::now());
+    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
+    let began = Instant::now();
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
-    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).ok()?;
-    let (mut response, mut buffer) = (Vec::new(), [0; 8_192]);
+    stream
+        .write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())
+        .ok()?;
+    let mut response = Vec::new();
+    let mut buffer = [0; 8_192];
     while response.len() < KUBE_PROXY_BYTES_MAX
         && began.elapsed() < TIMEOUT
         && let Ok(len @ 1..) = stream.read(&mut buffer)
     {
         response.extend_from_slice(&buffer[..len]);
     }
-    Some(String::from_utf8_lossy(&response).split_once("\r\n\r\n")?.1.to_owned())
+    Some(
+        String::from_utf8_lossy(&response)
+            .split_once("\r\n\r\n")?
+            .1
+            .to_owned(),
+    )
 }
 
 #[cfg(test)]
@@ -195,17 +260,33 @@ mod tests {
         for (config, has_rules, expected) in [
             (r#"{"Mode": ""}"#, true, "/"),
             (r#"{"Mode": ""}"#, false, "KubeProxyMode/"),
-            (r#"{"Mode": "ipvs", "Linux": {"MasqueradeAll": true}}"#, true, "KubeProxyMode/MasqueradeAll"),
-            (r#"{"mode": "iptables", "iptables": {"masqueradeAll": true}}"#, true, "/MasqueradeAll"),
+            (
+                r#"{"Mode": "ipvs", "Linux": {"MasqueradeAll": true}}"#,
+                true,
+                "KubeProxyMode/MasqueradeAll",
+            ),
+            (
+                r#"{"mode": "iptables", "iptables": {"masqueradeAll": true}}"#,
+                true,
+                "/MasqueradeAll",
+            ),
             (r#"{"Mode": "nftables"}"#, false, "/NodePortAddresses"),
-            (r#"{"Mode": "nftables", "NodePortAddresses": ["0.0.0.0/0"]}"#, true, "/"),
+            (
+                r#"{"Mode": "nftables", "NodePortAddresses": ["0.0.0.0/0"]}"#,
+                true,
+                "/",
+            ),
             ("not JSON", true, "/KubeProxyUnknown"),
         ] {
-            let kube_proxy = KubeProxy::decode(&format!(r#"{{"kubeproxy.config.k8s.io": {config}}}"#), "");
-            let mut report = Preflight { kube_proxy, ..Preflight::default() };
+            let kube_proxy =
+                KubeProxy::decode(&format!(r#"{{"kubeproxy.config.k8s.io": {config}}}"#), "");
+            let mut report = Preflight {
+                kube_proxy,
+                ..Preflight::default()
+            };
             report.check_kube_proxy(has_rules, true);
-            let reasons =
-                [report.errors, report.warnings].map(|all| all.into_iter().map(|it| it.0).collect::<String>());
+            let reasons = [report.errors, report.warnings]
+                .map(|all| all.into_iter().map(|it| it.0).collect::<String>());
             assert_eq!(reasons.join("/"), expected, "{config}");
         }
     }

@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use skep_bpf::{EndpointRow, Error, Inspector, KernelDrops, MapRow, OpenConnections, ProgramRow, RemoteRow};
+use skep_bpf::{
+    EndpointRow, Error, Inspector, KernelDrops, MapRow, OpenConnections, ProgramRow, RemoteRow,
+};
 use skep_netmodel::{BackendState, Hop, RouteSpec};
 use skep_tables::{BackendRow, IdentityEntry, PolicyEntry, ServiceRow};
 
@@ -13,8 +15,15 @@ use crate::{stats, v1};
 ///
 /// # Errors
 /// A map cannot be read.
-pub fn services(kernel: &Inspector, open: Option<&OpenConnections>) -> Result<Vec<v1::Service>, Error> {
-    Ok(kernel.services()?.into_iter().map(|row| service(row, open)).collect())
+pub fn services(
+    kernel: &Inspector,
+    open: Option<&OpenConnections>,
+) -> Result<Vec<v1::Service>, Error> {
+    Ok(kernel
+        .services()?
+        .into_iter()
+        .map(|row| service(row, open))
+        .collect())
 }
 
 /// As [`services`], without their backends.
@@ -22,7 +31,11 @@ pub fn services(kernel: &Inspector, open: Option<&OpenConnections>) -> Result<Ve
 /// # Errors
 /// A map cannot be read.
 pub fn services_briefly(kernel: &Inspector) -> Result<Vec<v1::Service>, Error> {
-    Ok(kernel.services_briefly()?.into_iter().map(|row| service(row, None)).collect())
+    Ok(kernel
+        .services_briefly()?
+        .into_iter()
+        .map(|row| service(row, None))
+        .collect())
 }
 
 /// The backends of services, sorted by row. A node port and the cluster IP of one Service share
@@ -47,7 +60,11 @@ pub fn drops(status: v1::Status) -> Vec<v1::Counter> {
 /// # Errors
 /// A map cannot be read.
 pub fn endpoints(kernel: &Inspector, with_ifnames: bool) -> Result<Vec<v1::Endpoint>, Error> {
-    Ok(kernel.endpoints()?.into_iter().map(|row| endpoint(row, with_ifnames)).collect())
+    Ok(kernel
+        .endpoints()?
+        .into_iter()
+        .map(|row| endpoint(row, with_ifnames))
+        .collect())
 }
 
 /// The rules of policies, for each subject, peer and block of ports.
@@ -73,8 +90,15 @@ pub fn policy(kernel: &Inspector) -> Result<Vec<v1::PolicyRow>, Error> {
 ///
 /// # Errors
 /// A map cannot be read.
-pub fn service_stats(kernel: &Inspector, open: Option<&OpenConnections>) -> Result<Vec<v1::ServiceStats>, Error> {
-    Ok(kernel.service_stats()?.into_iter().map(|row| stats::service_stats(row, open)).collect())
+pub fn service_stats(
+    kernel: &Inspector,
+    open: Option<&OpenConnections>,
+) -> Result<Vec<v1::ServiceStats>, Error> {
+    Ok(kernel
+        .service_stats()?
+        .into_iter()
+        .map(|row| stats::service_stats(row, open))
+        .collect())
 }
 
 /// Pods of the cluster and address blocks, with their ids.
@@ -114,7 +138,12 @@ pub fn routes(kernel: &Inspector, routes: Vec<RouteSpec>) -> Result<Vec<v1::Rout
             Hop::Unreachable => ("unreachable", String::new()),
         };
         let node = known.map(|row| row.name.clone()).unwrap_or_default();
-        v1::Route { prefix: route.prefix.to_string(), hop: hop.to_owned(), address, node }
+        v1::Route {
+            prefix: route.prefix.to_string(),
+            hop: hop.to_owned(),
+            address,
+            node,
+        }
     };
     Ok(routes.into_iter().map(route).collect())
 }
@@ -136,7 +165,9 @@ pub fn programs(kernel: &Inspector, with_ifnames: bool) -> Result<Vec<v1::Progra
 }
 
 pub(crate) fn program_rows(rows: Vec<ProgramRow>, with_ifnames: bool) -> Vec<v1::Program> {
-    rows.into_iter().map(|row| program(row, with_ifnames)).collect()
+    rows.into_iter()
+        .map(|row| program(row, with_ifnames))
+        .collect()
 }
 
 /// Counters and sizes. Fields that only the daemon knows are empty.
@@ -144,8 +175,11 @@ pub(crate) fn program_rows(rows: Vec<ProgramRow>, with_ifnames: bool) -> Vec<v1:
 /// # Errors
 /// A map cannot be read.
 pub fn status(kernel: &Inspector) -> Result<v1::Status, Error> {
-    let names: std::collections::BTreeSet<String> =
-        kernel.services_briefly()?.into_iter().map(|row| row.name).collect();
+    let names: std::collections::BTreeSet<String> = kernel
+        .services_briefly()?
+        .into_iter()
+        .map(|row| row.name)
+        .collect();
     let counters = kernel.counters()?.into_iter().map(|row| v1::Counter {
         name: row.metric.name().to_owned(),
         packets: row.packets,
@@ -162,11 +196,22 @@ pub fn status(kernel: &Inspector) -> Result<v1::Status, Error> {
 }
 
 fn kernel_drops(kernel: &Inspector) -> Result<Vec<v1::Counter>, Error> {
-    let named = |name: &str| v1::Counter { name: name.to_owned(), drop: true, ..v1::Counter::default() };
-    let row = |(name, skep_abi::Counter { packets, bytes })| v1::Counter { packets, bytes, ..named(name) };
+    let named = |name: &str| v1::Counter {
+        name: name.to_owned(),
+        drop: true,
+        ..v1::Counter::default()
+    };
+    let row = |(name, skep_abi::Counter { packets, bytes })| v1::Counter {
+        packets,
+        bytes,
+        ..named(name)
+    };
     Ok(match kernel.kernel_drops()? {
         KernelDrops::Traced(rows) => rows.into_iter().map(row).collect(),
-        KernelDrops::Untraced(cause) => vec![v1::Counter { unavailable: cause.to_owned(), ..named("kernel") }],
+        KernelDrops::Untraced(cause) => vec![v1::Counter {
+            unavailable: cause.to_owned(),
+            ..named("kernel")
+        }],
     })
 }
 
@@ -181,7 +226,10 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
         address: row.address.to_string(),
         port: u32::from(row.port),
         protocol: row.protocol,
-        port_range: row.port_range.map(|range| range.to_string()).unwrap_or_default(),
+        port_range: row
+            .port_range
+            .map(|range| range.to_string())
+            .unwrap_or_default(),
         scope: row.scope.to_owned(),
         kind: row.kind.to_owned(),
         base: row.base,
@@ -194,7 +242,11 @@ fn service(row: ServiceRow, open: Option<&OpenConnections>) -> v1::Service {
         affinity_timeout_s: row.affinity_timeout_s,
         maglev_slots: row.maglev_slots,
         sources: row.sources,
-        backends: row.backends.into_iter().map(|one| backend(one, open, row.port_range.is_some())).collect(),
+        backends: row
+            .backends
+            .into_iter()
+            .map(|one| backend(one, open, row.port_range.is_some()))
+            .collect(),
     }
 }
 
@@ -205,11 +257,23 @@ fn backend(row: BackendRow, open: Option<&OpenConnections>, has_range: bool) -> 
         BackendState::Ejected(reason) => ("ejected", reason.name()),
         BackendState::Terminating => ("terminating", ""),
     };
-    let [first, last] =
-        if has_range { [0, u16::MAX] } else { [row.port; 2] }.map(|it| SocketAddr::new(row.address, it));
-    let count =
-        |all: &OpenConnections| Some(all.get(&row.service_id)?.range(first..=last).map(|(_, it)| it.all).sum::<u32>());
-    let open = open.filter(|_| row.protocol == "TCP").map(|all| count(all).unwrap_or(0));
+    let [first, last] = if has_range {
+        [0, u16::MAX]
+    } else {
+        [row.port; 2]
+    }
+    .map(|it| SocketAddr::new(row.address, it));
+    let count = |all: &OpenConnections| {
+        Some(
+            all.get(&row.service_id)?
+                .range(first..=last)
+                .map(|(_, it)| it.all)
+                .sum::<u32>(),
+        )
+    };
+    let open = open
+        .filter(|_| row.protocol == "TCP")
+        .map(|all| count(all).unwrap_or(0));
     v1::Backend {
         row: row.row,
         service_id: row.service_id,
@@ -232,7 +296,11 @@ fn endpoint(row: EndpointRow, with_ifnames: bool) -> v1::Endpoint {
         pod: row.pod,
         id: row.id,
         ifindex: row.ifindex,
-        interface: if with_ifnames { interface_name(row.ifindex).unwrap_or_default() } else { String::new() },
+        interface: if with_ifnames {
+            interface_name(row.ifindex).unwrap_or_default()
+        } else {
+            String::new()
+        },
         host_mac: mac(row.host_mac),
         pod_mac: mac(row.pod_mac),
         translation: row.translation.to_string(),
@@ -283,9 +351,9 @@ fn program(row: ProgramRow, with_ifnames: bool) -> v1::Program {
 
 fn attached(row: &ProgramRow, with_ifnames: bool) -> String {
     let place = match (row.ifindex, row.cgroup_id) {
-        (Some(index), _) => {
-            interface_name(index).filter(|_| with_ifnames).unwrap_or_else(|| format!("ifindex {index}"))
-        }
+        (Some(index), _) => interface_name(index)
+            .filter(|_| with_ifnames)
+            .unwrap_or_else(|| format!("ifindex {index}")),
         (None, Some(id)) => cgroup_path(id).unwrap_or_else(|| format!("cgroup {id}")),
         (None, None) => String::new(),
     };
@@ -293,16 +361,25 @@ fn attached(row: &ProgramRow, with_ifnames: bool) -> String {
 }
 
 pub(crate) fn interface_name(index: u32) -> Option<String> {
-    nix::net::if_::if_indextoname(index).ok().and_then(|name| name.into_string().ok())
+    nix::net::if_::if_indextoname(index)
+        .ok()
+        .and_then(|name| name.into_string().ok())
 }
 
 /// A cgroup's id is the inode number of its directory. A node's cgroup is directly below the root.
 fn cgroup_path(id: u64) -> Option<String> {
     use std::os::unix::fs::MetadataExt as _;
     let roots = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(PathBuf::from);
-    let root = roots.into_iter().find(|root| root.join("cgroup.procs").exists())?;
-    let below = std::fs::read_dir(&root).ok()?.flatten().map(|entry| entry.path());
-    let found = below.into_iter().find(|path| path.metadata().is_ok_and(|it| it.ino() == id))?;
+    let root = roots
+        .into_iter()
+        .find(|root| root.join("cgroup.procs").exists())?;
+    let below = std::fs::read_dir(&root)
+        .ok()?
+        .flatten()
+        .map(|entry| entry.path());
+    let found = below
+        .into_iter()
+        .find(|path| path.metadata().is_ok_and(|it| it.ino() == id))?;
     Some(format!("/{}", found.strip_prefix(&root).ok()?.display()))
 }
 

@@ -61,7 +61,9 @@ pub struct InspectService {
 
 impl std::fmt::Debug for InspectService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("InspectService").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("InspectService")
+            .field("node", &self.node)
+            .finish_non_exhaustive()
     }
 }
 
@@ -78,8 +80,10 @@ impl InspectService {
         verifiers: &[Arc<dyn Verify>],
     ) -> Self {
         let verifiers = verifiers.iter().map(Arc::downgrade).collect();
-        let (datapath, network) = (Arc::downgrade(datapath), network.map(Arc::downgrade));
-        let (node, started) = (node.to_owned(), Instant::now());
+        let datapath = Arc::downgrade(datapath);
+        let network = network.map(Arc::downgrade);
+        let node = node.to_owned();
+        let started = Instant::now();
         let watchers = FlowWatchers::default();
         Self {
             node,
@@ -108,7 +112,10 @@ impl InspectService {
     /// Also shows the sessions of a speaker.
     #[must_use]
     pub fn with_bgp(self, bgp: Arc<dyn Bgp>) -> Self {
-        Self { bgp: Some(bgp), ..self }
+        Self {
+            bgp: Some(bgp),
+            ..self
+        }
     }
 
     /// Also shows the DNS server that uses this directory, if the node runs one.
@@ -138,7 +145,9 @@ impl InspectService {
     }
 
     fn datapath(&self) -> Result<Arc<Datapath>, Status> {
-        self.datapath.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))
+        self.datapath
+            .upgrade()
+            .ok_or_else(|| Status::unavailable("the node is stopping"))
     }
 
     /// Reads the kernel's tables on a thread for blocking calls.
@@ -149,7 +158,9 @@ impl InspectService {
     {
         let datapath = self.datapath()?;
         let answer = tokio::task::spawn_blocking(move || read(&datapath.inspect())).await;
-        answer.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| failed(&error))
+        answer
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| failed(&error))
     }
 
     /// As [`InspectService::read`], with a count of the backends' open connections.
@@ -158,16 +169,29 @@ impl InspectService {
         read: fn(&Inspector, Option<&OpenConnections>) -> Result<T, Error>,
     ) -> Result<T, Status> {
         let verifiers = self.verifiers.clone();
-        let count = move || verifiers.iter().filter_map(Weak::upgrade).find_map(|one| one.open_connections());
-        self.read(move |kernel| read(kernel, count().as_deref())).await
+        let count = move || {
+            verifiers
+                .iter()
+                .filter_map(Weak::upgrade)
+                .find_map(|one| one.open_connections())
+        };
+        self.read(move |kernel| read(kernel, count().as_deref()))
+            .await
     }
 
     /// See [`Verify::activity`].
-    pub(crate) async fn activity(&self, services: Vec<ObjectName>) -> Result<Vec<Option<Activity>>, Status> {
+    pub(crate) async fn activity(
+        &self,
+        services: Vec<ObjectName>,
+    ) -> Result<Vec<Option<Activity>>, Status> {
         // The permit stays with the thread, which goes on if the caller gives up.
-        let (verifiers, turn) = (self.verifiers.clone(), Arc::clone(&self.polling).acquire_owned().await);
+        let verifiers = self.verifiers.clone();
+        let turn = Arc::clone(&self.polling).acquire_owned().await;
         self.read(move |_| {
-            let found = verifiers.iter().filter_map(Weak::upgrade).find_map(|one| one.activity(&services));
+            let found = verifiers
+                .iter()
+                .filter_map(Weak::upgrade)
+                .find_map(|one| one.activity(&services));
             drop(turn);
             found.unwrap_or_else(|| Ok(vec![None; services.len()]))
         })
@@ -190,24 +214,39 @@ impl InspectService {
     /// Routes of the host stack to pods.
     pub(crate) async fn routes(&self) -> Result<Vec<v1::Route>, Status> {
         let Some(network) = &self.network else {
-            return Err(Status::unimplemented("this daemon does not manage the pod network: see `ip route list`"));
+            return Err(Status::unimplemented(
+                "this daemon does not manage the pod network: see `ip route list`",
+            ));
         };
-        let network = network.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
-        let current = network.routes().await.map_err(|error| Status::internal(format!("list routes: {error}")))?;
+        let network = network
+            .upgrade()
+            .ok_or_else(|| Status::unavailable("the node is stopping"))?;
+        let current = network
+            .routes()
+            .await
+            .map_err(|error| Status::internal(format!("list routes: {error}")))?;
         self.read(|kernel| read::routes(kernel, current)).await
     }
 
     async fn traffic(&self, query: Query) -> Result<Vec<TrafficRow>, Status> {
-        let off = || Status::unimplemented("traffic accounting is off: start the node without --no-traffic-accounting");
+        let off = || {
+            Status::unimplemented(
+                "traffic accounting is off: start the node without --no-traffic-accounting",
+            )
+        };
         let traffic = self.traffic.clone().ok_or_else(off)?;
-        self.read(move |kernel| Ok(traffic.rows(kernel, &query))).await?
+        self.read(move |kernel| Ok(traffic.rows(kernel, &query)))
+            .await?
     }
 
     async fn encryption(&self) -> Result<Vec<v1::EncryptionPeer>, Status> {
-        let off = || Status::unimplemented("encryption is off: start the node with --encryption wireguard");
+        let off = || {
+            Status::unimplemented("encryption is off: start the node with --encryption wireguard")
+        };
         let status = self.wireguard.as_ref().ok_or_else(off)?.status().await;
-        let (status, own) =
-            (status.map_err(|error| Status::internal(format!("read WireGuard: {error}")))?, self.node.clone());
+        let status =
+            status.map_err(|error| Status::internal(format!("read WireGuard: {error}")))?;
+        let own = self.node.clone();
         self.read(move |kernel| {
             Ok(encryption::peers(
                 &own,
@@ -230,21 +269,35 @@ impl InspectService {
 
     /// The pod that has an address on any node. Blocks.
     pub(crate) fn pod_at(&self, address: IpAddr) -> Option<String> {
-        self.verifiers.iter().filter_map(Weak::upgrade).find_map(|one| one.pod_at(address))
+        self.verifiers
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find_map(|one| one.pod_at(address))
     }
 
     /// The connections of the last `since` seconds. With `namespaces`, separated by commas, open
     /// ones are only those of their pods.
     async fn connections(&self, query: &Query) -> Result<Observed, Status> {
-        let since = query.get("since").and_then(|text| text.parse().ok()).map(Duration::from_secs);
-        let since = since.ok_or_else(|| Status::invalid_argument("since: expected a number of seconds"))?;
-        let namespaces: Option<HashSet<&str>> = query.get("namespaces").map(|text| text.split(',').collect());
-        let (pods, has_node) = (self.attachments().await?, namespaces.is_none());
-        let pods =
-            pods.into_iter().filter(|pod| namespaces.as_ref().is_none_or(|all| all.contains(&*pod.pod_namespace)));
-        let (pods, turn): (Vec<_>, _) =
-            (pods.map(|pod| pod.netns).collect(), Arc::clone(&self.observing).lock_owned().await);
-        self.read(move |kernel| (kernel.observed(since, &pods, has_node), turn).0).await
+        let since = query
+            .get("since")
+            .and_then(|text| text.parse().ok())
+            .map(Duration::from_secs);
+        let since =
+            since.ok_or_else(|| Status::invalid_argument("since: expected a number of seconds"))?;
+        let namespaces: Option<HashSet<&str>> = query
+            .get("namespaces")
+            .map(|text| text.split(',').collect());
+        let pods = self.attachments().await?;
+        let has_node = namespaces.is_none();
+        let pods = pods.into_iter().filter(|pod| {
+            namespaces
+                .as_ref()
+                .is_none_or(|all| all.contains(&*pod.pod_namespace))
+        });
+        let pods: Vec<_> = pods.map(|pod| pod.netns).collect();
+        let turn = Arc::clone(&self.observing).lock_owned().await;
+        self.read(move |kernel| (kernel.observed(since, &pods, has_node), turn).0)
+            .await
     }
 
     /// Connections, refusals and drops as they happen, until the receiver is dropped.
@@ -252,22 +305,21 @@ impl InspectService {
         &self,
         wanted: v1::WatchFlowsRequest,
     ) -> Result<mpsc::Receiver<Vec<v1::FlowEvent>>, Status> {
-        let (watchers, sources) = (
-            self.watchers.clone(),
-            Sources {
-                node: self.node.clone(),
-                datapath: Weak::clone(&self.datapath),
-                network: self.network.clone(),
-                known: self.verifiers.clone(),
-            },
-        );
+        let watchers = self.watchers.clone();
+        let sources = Sources {
+            node: self.node.clone(),
+            datapath: Weak::clone(&self.datapath),
+            network: self.network.clone(),
+            known: self.verifiers.clone(),
+        };
         let added = tokio::task::spawn_blocking(move || watchers.add(sources, wanted)).await;
         added.map_err(|error| Status::internal(error.to_string()))?
     }
 
     /// Differences between the desired state and the kernel's.
     pub(crate) async fn differences(&self) -> Result<Vec<v1::Difference>, Status> {
-        let (datapath, verifiers) = (self.datapath()?, self.verifiers.clone());
+        let datapath = self.datapath()?;
+        let verifiers = self.verifiers.clone();
         let compare = move |kernel: &Inspector| {
             let mut differences = Vec::new();
             for verifier in verifiers.iter().filter_map(Weak::upgrade) {
@@ -281,9 +333,19 @@ impl InspectService {
         // Programs and interfaces are read without a lock, so a pod or an interface that is just
         // being removed differs once.
         let differences = self.read(move |kernel| {
-            let first: HashSet<_> = compare(kernel)?.into_iter().map(|one| (one.table, one.key)).collect();
-            let again = if first.is_empty() { Vec::new() } else { compare(kernel)? };
-            Ok(again.into_iter().filter(|one| first.contains(&(one.table, one.key.clone()))).collect::<Vec<_>>())
+            let first: HashSet<_> = compare(kernel)?
+                .into_iter()
+                .map(|one| (one.table, one.key))
+                .collect();
+            let again = if first.is_empty() {
+                Vec::new()
+            } else {
+                compare(kernel)?
+            };
+            Ok(again
+                .into_iter()
+                .filter(|one| first.contains(&(one.table, one.key.clone())))
+                .collect::<Vec<_>>())
         });
         let differences = differences.await?.into_iter().map(|one| v1::Difference {
             table: one.table.to_owned(),
@@ -296,11 +358,18 @@ impl InspectService {
 
     async fn preflight(&self) -> Result<crate::Preflight, Status> {
         let datapath = self.datapath()?;
-        let report = tokio::task::spawn_blocking(move || crate::Preflight::observe(&datapath)).await;
-        let report = report.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| failed(&error))?;
         let report =
-            report.ok_or_else(|| Status::not_found("this node has Skep's pod network: use skep net verify"))?;
-        Ok(crate::Preflight { programming: self.programming.summary(), ..report })
+            tokio::task::spawn_blocking(move || crate::Preflight::observe(&datapath)).await;
+        let report = report
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| failed(&error))?;
+        let report = report.ok_or_else(|| {
+            Status::not_found("this node has Skep's pod network: use skep net verify")
+        })?;
+        Ok(crate::Preflight {
+            programming: self.programming.summary(),
+            ..report
+        })
     }
 
     /// The rows of a noun as JSON.
@@ -312,25 +381,47 @@ impl InspectService {
                 destination: text("destination"),
                 without_socket: text("without_socket") == "true",
             };
-            return self.explain(request).await.map(|answer| json(&answer).unwrap_or_default());
+            return self
+                .explain(request)
+                .await
+                .map(|answer| json(&answer).unwrap_or_default());
         }
         match noun {
             "status" => return Ok(json(&self.status().await?).unwrap_or_default()),
-            "backend" => return Ok(json(&read::backends(self.read_counted(read::services).await?)).unwrap_or_default()),
+            "backend" => {
+                return Ok(
+                    json(&read::backends(self.read_counted(read::services).await?))
+                        .unwrap_or_default(),
+                );
+            }
             "service" if !query.contains_key("brief") => {
                 let mut rows = self.read_counted(read::services).await?;
-                rows.retain(|row| query.get("prefix").is_none_or(|prefix| row.name.starts_with(prefix)));
+                rows.retain(|row| {
+                    query
+                        .get("prefix")
+                        .is_none_or(|prefix| row.name.starts_with(prefix))
+                });
                 return Ok(json(&rows).unwrap_or_default());
             }
-            "service-stats" => return Ok(json(&self.read_counted(read::service_stats).await?).unwrap_or_default()),
+            "service-stats" => {
+                return Ok(json(&self.read_counted(read::service_stats).await?).unwrap_or_default());
+            }
             "route" => return Ok(json(&self.routes().await?).unwrap_or_default()),
             "resolver" | "resolve" | "http-route" => {
-                return self.lookups.get(noun, &query, self.network.as_ref().and_then(Weak::upgrade)).await;
+                return self
+                    .lookups
+                    .get(noun, &query, self.network.as_ref().and_then(Weak::upgrade))
+                    .await;
             }
             "bgp" => {
-                return Ok(
-                    json(&self.bgp.iter().flat_map(|bgp| bgp.sessions()).collect::<Vec<_>>()).unwrap_or_default()
-                );
+                return Ok(json(
+                    &self
+                        .bgp
+                        .iter()
+                        .flat_map(|bgp| bgp.sessions())
+                        .collect::<Vec<_>>(),
+                )
+                .unwrap_or_default());
             }
             "traffic" => return Ok(json(&self.traffic(query).await?).unwrap_or_default()),
             "preflight" => return Ok(json(&self.preflight().await?).unwrap_or_default()),
@@ -343,7 +434,9 @@ impl InspectService {
             return crate::dns::ask(self.dns_dir.clone(), verb, &query).await;
         }
         let name = noun.to_owned();
-        let found = self.read(move |kernel| nouns::get(kernel, &name, &query, true)).await?;
+        let found = self
+            .read(move |kernel| nouns::get(kernel, &name, &query, true))
+            .await?;
         found.ok_or_else(|| {
             Status::not_found(match noun {
                 "entries" => "map not found or not listable: see skep net map list".to_owned(),
@@ -354,25 +447,43 @@ impl InspectService {
 
     /// Explains what would happen to a connection.
     async fn explain(&self, request: v1::ExplainRequest) -> Result<v1::Explanation, Status> {
-        let (datapath, verifiers) = (self.datapath()?, self.verifiers.clone());
+        let datapath = self.datapath()?;
+        let verifiers = self.verifiers.clone();
         let mut around = ExplainContext::default();
         if let Some(network) = self.network.as_ref().and_then(Weak::upgrade) {
             let pods = network.attachments().await.into_iter();
-            let addresses =
-                pods.flat_map(|pod| pod.addresses.into_iter().map(move |address| (address, pod.netns.clone())));
+            let addresses = pods.flat_map(|pod| {
+                pod.addresses
+                    .into_iter()
+                    .map(move |address| (address, pod.netns.clone()))
+            });
             around.netns = addresses.collect();
         }
         let known = verifiers.clone();
         around.policies = Some(Box::new(move |pod, ingress| {
-            known.iter().filter_map(Weak::upgrade).find_map(|one| one.policies_of(pod, ingress)).unwrap_or_default()
+            known
+                .iter()
+                .filter_map(Weak::upgrade)
+                .find_map(|one| one.policies_of(pod, ingress))
+                .unwrap_or_default()
         }));
         let find_pod = move |namespace: &str, name: &str| -> Vec<IpAddr> {
             let known = verifiers.iter().filter_map(Weak::upgrade);
-            known.flat_map(|one| one.pod_addresses(namespace, name)).collect()
+            known
+                .flat_map(|one| one.pod_addresses(namespace, name))
+                .collect()
         };
-        let answer = tokio::task::spawn_blocking(move || explain(&datapath.inspect(), &around, &find_pod, &request));
-        match answer.await.map_err(|error| Status::internal(error.to_string()))? {
-            Ok(answer) => Ok(v1::Explanation { node: self.node.clone(), ..answer }),
+        let answer = tokio::task::spawn_blocking(move || {
+            explain(&datapath.inspect(), &around, &find_pod, &request)
+        });
+        match answer
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+        {
+            Ok(answer) => Ok(v1::Explanation {
+                node: self.node.clone(),
+                ..answer
+            }),
             Err(ExplainError::Question(text)) => Err(Status::invalid_argument(text)),
             Err(ExplainError::Datapath(error)) => Err(failed(&error)),
         }
@@ -380,13 +491,20 @@ impl InspectService {
 
     /// Writes the desired state again. Returns the differences that remain.
     async fn repair(&self) -> Result<Vec<v1::Difference>, Status> {
-        let (datapath, verifiers) = (self.datapath()?, self.verifiers.clone());
+        let datapath = self.datapath()?;
+        let verifiers = self.verifiers.clone();
         let repaired = tokio::task::spawn_blocking(move || {
-            verifiers.iter().filter_map(Weak::upgrade).try_for_each(|one| one.repair())?;
+            verifiers
+                .iter()
+                .filter_map(Weak::upgrade)
+                .try_for_each(|one| one.repair())?;
             datapath.repair_remotes()?;
             datapath.repair_programs()
         });
-        repaired.await.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| failed(&error))?;
+        repaired
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?
+            .map_err(|error| failed(&error))?;
         self.differences().await
     }
 }
@@ -398,7 +516,9 @@ impl Inspect for InspectService {
         request: Request<v1::DeleteConnectionsRequest>,
     ) -> Result<Response<v1::DeleteConnectionsReply>, Status> {
         let target = request.into_inner().target;
-        let connections = self.read(move |kernel| crate::delete_connections(kernel, target.as_deref())).await?;
+        let connections = self
+            .read(move |kernel| crate::delete_connections(kernel, target.as_deref()))
+            .await?;
         Ok(Response::new(v1::DeleteConnectionsReply { connections }))
     }
 
@@ -409,28 +529,44 @@ impl Inspect for InspectService {
         request: Request<v1::WatchFlowsRequest>,
     ) -> Result<Response<Self::WatchFlowsStream>, Status> {
         let batches = ReceiverStream::new(self.flows(request.into_inner()).await?);
-        Ok(Response::new(batches.map(|events| Ok(v1::FlowEvents { events })).boxed()))
+        Ok(Response::new(
+            batches.map(|events| Ok(v1::FlowEvents { events })).boxed(),
+        ))
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetReply>, Status> {
+    async fn get(
+        &self,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetReply>, Status> {
         let v1::GetRequest { noun, query } = request.into_inner();
         let json = InspectService::get(self, &noun, query.into_iter().collect()).await?;
         Ok(Response::new(v1::GetReply { json }))
     }
 
-    async fn repair(&self, _: Request<v1::RepairRequest>) -> Result<Response<v1::VerifyReply>, Status> {
+    async fn repair(
+        &self,
+        _: Request<v1::RepairRequest>,
+    ) -> Result<Response<v1::VerifyReply>, Status> {
         let differences = InspectService::repair(self).await?;
         Ok(Response::new(v1::VerifyReply { differences }))
     }
 
-    async fn flush_dns(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetReply>, Status> {
-        let json = InspectService::flush_dns(self, &request.into_inner().query.into_iter().collect()).await?;
+    async fn flush_dns(
+        &self,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetReply>, Status> {
+        let json =
+            InspectService::flush_dns(self, &request.into_inner().query.into_iter().collect())
+                .await?;
         Ok(Response::new(v1::GetReply { json }))
     }
 
     type DebugStream = ReceiverStream<Result<v1::DebugLine, Status>>;
 
-    async fn debug(&self, _: Request<v1::DebugRequest>) -> Result<Response<Self::DebugStream>, Status> {
+    async fn debug(
+        &self,
+        _: Request<v1::DebugRequest>,
+    ) -> Result<Response<Self::DebugStream>, Status> {
         let datapath = self.datapath()?;
         let lines = datapath.debug_lines().map_err(|error| failed(&error))?;
         datapath.debug(true).map_err(|error| failed(&error))?;
@@ -441,14 +577,20 @@ impl Inspect for InspectService {
 }
 
 /// Sends debug lines until the client is gone, and then switches them off.
-async fn follow(datapath: Weak<Datapath>, mut lines: DebugLines, sender: mpsc::Sender<Result<v1::DebugLine, Status>>) {
+async fn follow(
+    datapath: Weak<Datapath>,
+    mut lines: DebugLines,
+    sender: mpsc::Sender<Result<v1::DebugLine, Status>>,
+) {
     loop {
         let line = tokio::select! {
             () = sender.closed() => break,
             line = lines.next() => line,
         };
         let ended = line.is_err();
-        let line = line.map(|text| v1::DebugLine { text }).map_err(|error| failed(&error));
+        let line = line
+            .map(|text| v1::DebugLine { text })
+            .map_err(|error| failed(&error));
         if sender.send(line).await.is_err() || ended {
             break;
         }
@@ -456,7 +598,10 @@ async fn follow(datapath: Weak<Datapath>, mut lines: DebugLines, sender: mpsc::S
     if let Some(datapath) = datapath.upgrade()
         && let Err(error) = datapath.debug(false)
     {
-        tracing::warn!(error = &error as &dyn std::error::Error, "failed to disable the eBPF debug log");
+        tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "failed to disable the eBPF debug log"
+        );
     }
 }
 

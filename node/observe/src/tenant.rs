@@ -38,13 +38,29 @@ pub(crate) struct TenantService {
 
 impl TenantService {
     pub(crate) fn new(service: InspectService) -> Self {
-        let turns = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: WAITING_MAX });
-        Self { service, turns, streams: Streams::default() }
+        let turns = FairPool::new(PoolLimits {
+            permits: 1,
+            tenant_permits: 1,
+            tenant_waiters: WAITING_MAX,
+        });
+        Self {
+            service,
+            turns,
+            streams: Streams::default(),
+        }
     }
 
     /// The namespace's rows of a noun, as JSON.
-    pub(crate) async fn get(&self, namespace: &str, noun: String, query: Query) -> Result<String, Status> {
-        self.in_turn(namespace, move |service, scope| async move { answer(&service, scope, &noun, &query).await }).await
+    pub(crate) async fn get(
+        &self,
+        namespace: &str,
+        noun: String,
+        query: Query,
+    ) -> Result<String, Status> {
+        self.in_turn(namespace, move |service, scope| async move {
+            answer(&service, scope, &noun, &query).await
+        })
+        .await
     }
 
     /// The flows of the namespace's pods.
@@ -54,46 +70,95 @@ impl TenantService {
         wanted: v1::WatchFlowsRequest,
     ) -> Result<BoxStream<'static, Vec<v1::FlowEvent>>, Status> {
         let streams = self.streams.clone();
-        self.in_turn(namespace, move |service, scope| streams.open(service, scope, wanted)).await
+        self.in_turn(namespace, move |service, scope| {
+            streams.open(service, scope, wanted)
+        })
+        .await
     }
 
     /// Runs `work` when it is the namespace's turn. A task keeps the turn, because blocking reads
     /// continue after a client has left.
-    async fn in_turn<T, F>(&self, namespace: &str, work: impl FnOnce(InspectService, Scope) -> F) -> Result<T, Status>
+    async fn in_turn<T, F>(
+        &self,
+        namespace: &str,
+        work: impl FnOnce(InspectService, Scope) -> F,
+    ) -> Result<T, Status>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
-        let Ok(Ok(turn)) = tokio::time::timeout(TURN_TIMEOUT, self.turns.acquire(namespace)).await else {
+        let Ok(Ok(turn)) = tokio::time::timeout(TURN_TIMEOUT, self.turns.acquire(namespace)).await
+        else {
             return Err(Status::resource_exhausted("too many requests"));
         };
-        let (began, (sender, receiver)) = (Instant::now(), tokio::sync::oneshot::channel());
-        let work = work(self.service.clone(), Scope::observe(&self.service, namespace).await?);
+        let began = Instant::now();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let work = work(
+            self.service.clone(),
+            Scope::observe(&self.service, namespace).await?,
+        );
         tokio::spawn(async move {
             let _client_left = sender.send(work.await);
             tokio::time::sleep(began.elapsed()).await;
             drop(turn);
         });
-        receiver.await.unwrap_or_else(|error| Err(Status::internal(error.to_string()))).map_err(public_error)
+        receiver
+            .await
+            .unwrap_or_else(|error| Err(Status::internal(error.to_string())))
+            .map_err(public_error)
     }
 }
 
-async fn answer(service: &InspectService, scope: Scope, noun: &str, query: &Query) -> Result<String, Status> {
-    let request = Request { service, scope, noun, query: Query::new() };
+async fn answer(
+    service: &InspectService,
+    scope: Scope,
+    noun: &str,
+    query: &Query,
+) -> Result<String, Status> {
+    let request = Request {
+        service,
+        scope,
+        noun,
+        query: Query::new(),
+    };
     match noun {
         "service" => request.filter(rows::services).await,
         "backend" => {
-            Request { noun: "service", ..request }.filter(|scope, all| read::backends(rows::services(scope, all))).await
+            Request {
+                noun: "service",
+                ..request
+            }
+            .filter(|scope, all| read::backends(rows::services(scope, all)))
+            .await
         }
-        "service-stats" => request.each(|scope, row: v1::ServiceStats| scope.owns(&row.service).then_some(row)).await,
+        "service-stats" => {
+            request
+                .each(|scope, row: v1::ServiceStats| scope.owns(&row.service).then_some(row))
+                .await
+        }
         "endpoint" => request.each(rows::endpoint).await,
         "policy" => request.each(rows::policy).await,
         "identity" => request.each(rows::identity).await,
-        "ct" | "nat" => connections(service, request.scope, query.get("target").cloned(), noun == "nat").await,
+        "ct" | "nat" => {
+            connections(
+                service,
+                request.scope,
+                query.get("target").cloned(),
+                noun == "nat",
+            )
+            .await
+        }
         // The same as in a pod's resolv.conf.
         "resolver" => service.get(noun, Query::new()).await,
-        "traffic" => request.with(query, &["by", "limit", "service"]).scoped().await,
-        "dns" | "dns-names" | "dns-queries" | "dns-cache" => request.with(query, &["after"]).scoped().await,
+        "traffic" => {
+            request
+                .with(query, &["by", "limit", "service"])
+                .scoped()
+                .await
+        }
+        "dns" | "dns-names" | "dns-queries" | "dns-cache" => {
+            request.with(query, &["after"]).scoped().await
+        }
         "drops" => encode(&flows::drops(service, &request.scope).await?),
         "explain" => encode(&explain::answer(service, request.scope, query).await?),
         _ => Err(Status::invalid_argument(format!(
@@ -111,13 +176,17 @@ async fn connections(
     scope.check(target.as_deref().unwrap_or_default())?;
     let text = service.read(move |kernel| {
         let found = kernel.find_connections(|row| {
-            [row.before[0], row.after[1]].iter().any(|end| scope.pods.contains_key(&end.ip()))
+            [row.before[0], row.after[1]]
+                .iter()
+                .any(|end| scope.pods.contains_key(&end.ip()))
                 && (!only_nat || row.before != row.after)
         })?;
         // The target must not match what is hidden.
         let shown = found.into_iter().map(|row| rows::connection(&scope, row));
         let wanted = shown.filter(|row| target.as_ref().is_none_or(|target| row.matches(target)));
-        Ok(encode(&wanted.map(crate::nouns::connection).collect::<Vec<_>>()))
+        Ok(encode(
+            &wanted.map(crate::nouns::connection).collect::<Vec<_>>(),
+        ))
     });
     text.await?
 }
@@ -133,13 +202,18 @@ struct Request<'a> {
 impl Request<'_> {
     /// Passes on some parameters of the user.
     fn with(mut self, query: &Query, names: &[&str]) -> Self {
-        self.query.extend(names.iter().filter_map(|name| Some(((*name).to_owned(), query.get(*name)?.clone()))));
+        self.query.extend(
+            names
+                .iter()
+                .filter_map(|name| Some(((*name).to_owned(), query.get(*name)?.clone()))),
+        );
         self
     }
 
     /// For a noun that filters by itself, before it sums up.
     async fn scoped(mut self) -> Result<String, Status> {
-        self.query.insert("namespace".to_owned(), self.scope.namespace);
+        self.query
+            .insert("namespace".to_owned(), self.scope.namespace);
         self.service.get(self.noun, self.query).await
     }
 
@@ -147,16 +221,26 @@ impl Request<'_> {
         self,
         filter: fn(&Scope, T) -> Option<T>,
     ) -> Result<String, Status> {
-        self.filter(move |scope, all: Vec<T>| all.into_iter().filter_map(|row| filter(scope, row)).collect::<Vec<_>>())
-            .await
+        self.filter(move |scope, all: Vec<T>| {
+            all.into_iter()
+                .filter_map(|row| filter(scope, row))
+                .collect::<Vec<_>>()
+        })
+        .await
     }
 
     async fn filter<T: DeserializeOwned, U: Serialize>(
         self,
         filter: impl FnOnce(&Scope, T) -> U + Send + 'static,
     ) -> Result<String, Status> {
-        let (text, scope) = (self.service.get(self.noun, self.query).await?, self.scope);
-        let work = move || encode(&filter(&scope, serde_json::from_str(&text).map_err(internal)?));
+        let text = self.service.get(self.noun, self.query).await?;
+        let scope = self.scope;
+        let work = move || {
+            encode(&filter(
+                &scope,
+                serde_json::from_str(&text).map_err(internal)?,
+            ))
+        };
         tokio::task::spawn_blocking(work).await.map_err(internal)?
     }
 }
@@ -164,7 +248,9 @@ impl Request<'_> {
 fn encode(value: &impl Serialize) -> Result<String, Status> {
     let text = serde_json::to_string(value).map_err(internal)?;
     if text.len() > RESPONSE_BYTES_MAX {
-        return Err(Status::invalid_argument("the response is too large: ask for one Service or address"));
+        return Err(Status::invalid_argument(
+            "the response is too large: ask for one Service or address",
+        ));
     }
     Ok(text)
 }
@@ -176,10 +262,15 @@ fn internal(error: impl std::fmt::Display) -> Status {
 /// The error for the user. Those of the kernel may name others, and 404 stands for an older node.
 fn public_error(status: Status) -> Status {
     match status.code() {
-        Code::InvalidArgument | Code::NotFound | Code::Unimplemented => Status::invalid_argument(status.message()),
+        Code::InvalidArgument | Code::NotFound | Code::Unimplemented => {
+            Status::invalid_argument(status.message())
+        }
         Code::ResourceExhausted => status,
         _ => {
-            tracing::warn!(error = status.message(), "failed to serve a request for pods/network");
+            tracing::warn!(
+                error = status.message(),
+                "failed to serve a request for pods/network"
+            );
             Status::internal("cannot read the datapath: the node's log has the reason")
         }
     }

@@ -69,7 +69,10 @@ mod tests {
             timing.observe(Duration::from_millis(ms));
         }
         let summary = timing.summary();
-        assert_eq!((summary.count, summary.last_ms, summary.max_ms), (2000, 1999.0, 1999.0));
+        assert_eq!(
+            (summary.count, summary.last_ms, summary.max_ms),
+            (2000, 1999.0, 1999.0)
+        );
         assert_eq!((summary.p50_ms, summary.p99_ms), (1487.0, 1989.0));
     }
 }

@@ -67,7 +67,9 @@ struct Reader {
 
 impl std::fmt::Debug for Traffic {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Traffic").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("Traffic")
+            .field("node", &self.node)
+            .finish_non_exhaustive()
     }
 }
 
@@ -102,27 +104,55 @@ impl Traffic {
     /// # Errors
     /// A map or the sockets cannot be read.
     pub fn update(&self, kernel: &Inspector) -> Result<Duration, Error> {
-        let (mut reader, now) = (self.reader.lock(), Instant::now());
-        if let Some((_, took)) = reader.last.filter(|(end, took)| end.elapsed() < took.saturating_mul(REUSE)) {
+        let mut reader = self.reader.lock();
+        let now = Instant::now();
+        if let Some((_, took)) = reader
+            .last
+            .filter(|(end, took)| end.elapsed() < took.saturating_mul(REUSE))
+        {
             return Ok(took);
         }
         reader.note_pods(kernel, now)?;
         let mut reading = reader.meter.read(kernel, &self.pods.netns(), now)?;
         let mut usages = HashMap::<TrafficKey, Usage>::new();
         for (key, bytes) in reading.added {
-            usages.insert(key, Usage { sent: bytes.sent, received: bytes.received, ..Usage::default() });
+            usages.insert(
+                key,
+                Usage {
+                    sent: bytes.sent,
+                    received: bytes.received,
+                    ..Usage::default()
+                },
+            );
         }
         for MeteredConnection { key, rtt_us, .. } in &reading.open {
-            let (rtt_sum_us, rtt_count) = (rtt_us.unwrap_or(0).into(), rtt_us.is_some().into());
-            usages.entry(*key).or_default().add(Usage { open: 1, rtt_sum_us, rtt_count, ..Usage::default() });
+            let rtt_sum_us = rtt_us.unwrap_or(0).into();
+            let rtt_count = rtt_us.is_some().into();
+            usages.entry(*key).or_default().add(Usage {
+                open: 1,
+                rtt_sum_us,
+                rtt_count,
+                ..Usage::default()
+            });
         }
-        reading.open.sort_unstable_by_key(|it| Reverse(it.bytes.sent.saturating_add(it.bytes.received)));
+        reading
+            .open
+            .sort_unstable_by_key(|it| Reverse(it.bytes.sent.saturating_add(it.bytes.received)));
         (reader.open, reader.labels) = (reading.open, HashMap::new());
         // Lookups of names wait for a server, which costs this node nothing.
-        let (took, mut named) = (now.elapsed(), Vec::new());
+        let took = now.elapsed();
+        let mut named = Vec::new();
         for (key, usage) in usages {
-            let Some(pods) = self.label(kernel, &mut reader, &key)? else { continue };
-            named.push((Labels { ends: pods.ends.each_ref().map(|pod| workload(pod)), ..pods.clone() }, usage));
+            let Some(pods) = self.label(kernel, &mut reader, &key)? else {
+                continue;
+            };
+            named.push((
+                Labels {
+                    ends: pods.ends.each_ref().map(|pod| workload(pod)),
+                    ..pods.clone()
+                },
+                usage,
+            ));
             reader.labels.insert(key, pods);
         }
         self.ledger.lock().record(&named, now);
@@ -131,94 +161,194 @@ impl Traffic {
     }
 
     /// Answers the noun `traffic`.
-    pub(crate) fn rows(&self, kernel: &Inspector, query: &Query) -> Result<Vec<TrafficRow>, Status> {
+    pub(crate) fn rows(
+        &self,
+        kernel: &Inspector,
+        query: &Query,
+    ) -> Result<Vec<TrafficRow>, Status> {
         let by = match query.get("by").map_or("service", String::as_str) {
             "service" => Some(Grouping::Service),
             "workload" => Some(Grouping::Workload),
             "zone" => Some(Grouping::Zone),
             "pair" => Some(Grouping::Pair),
             "connection" => None,
-            _ => return Err(Status::invalid_argument("by: expected service, workload, zone, pair or connection")),
+            _ => {
+                return Err(Status::invalid_argument(
+                    "by: expected service, workload, zone, pair or connection",
+                ));
+            }
         };
-        let limit = query.get("limit").map_or(Ok(usize::MAX), |text| text.parse());
-        let limit = limit.map_err(|_| Status::invalid_argument("limit: expected a number"))?.min(TRAFFIC_LISTED_MAX);
+        let limit = query
+            .get("limit")
+            .map_or(Ok(usize::MAX), |text| text.parse());
+        let limit = limit
+            .map_err(|_| Status::invalid_argument("limit: expected a number"))?
+            .min(TRAFFIC_LISTED_MAX);
         let namespace = query.get("namespace").map(String::as_str);
         self.update(kernel).map_err(|error| failed(&error))?;
         let reader = self.reader.lock();
-        let read_ms = reader.last.map_or(0, |(end, _)| end.duration_since(self.started).as_millis() as u64);
+        let read_ms = reader.last.map_or(0, |(end, _)| {
+            end.duration_since(self.started).as_millis() as u64
+        });
         let rows: Box<dyn Iterator<Item = TrafficRow>> = match by {
             Some(by) => Box::new(self.ledger.lock().rows(by, namespace).into_iter()),
-            None => Box::new(reader.open.iter().filter_map(|connection| reader.row(connection, namespace))),
+            None => Box::new(
+                reader
+                    .open
+                    .iter()
+                    .filter_map(|connection| reader.row(connection, namespace)),
+            ),
         };
         let is_wanted = |row: &TrafficRow| {
-            query
-                .get("service")
-                .is_none_or(|name| row.service == *name || row.service.split(':').next() == Some(name.as_str()))
+            query.get("service").is_none_or(|name| {
+                row.service == *name || row.service.split(':').next() == Some(name.as_str())
+            })
         };
-        Ok(rows.filter(is_wanted).take(limit).map(|row| TrafficRow { read_ms, ..row }).collect())
+        Ok(rows
+            .filter(is_wanted)
+            .take(limit)
+            .map(|row| TrafficRow { read_ms, ..row })
+            .collect())
     }
 
     /// Writes the totals of the last reading as metrics.
     pub fn write_metrics(&self, text: &mut String) {
         for (by, bytes, rtt) in [
-            (Grouping::Service, "skep_service_bytes_total", "skep_service_rtt_seconds"),
-            (Grouping::Workload, "skep_workload_bytes_total", "skep_workload_rtt_seconds"),
-            (Grouping::Zone, "skep_zone_bytes_total", "skep_zone_rtt_seconds"),
+            (
+                Grouping::Service,
+                "skep_service_bytes_total",
+                "skep_service_rtt_seconds",
+            ),
+            (
+                Grouping::Workload,
+                "skep_workload_bytes_total",
+                "skep_workload_rtt_seconds",
+            ),
+            (
+                Grouping::Zone,
+                "skep_zone_bytes_total",
+                "skep_zone_rtt_seconds",
+            ),
         ] {
             let rows = self.ledger.lock().rows(by, None);
             let counters = rows.iter().flat_map(|row| {
-                [sample(row, "sent", row.sent_bytes as f64), sample(row, "received", row.received_bytes as f64)]
+                [
+                    sample(row, "sent", row.sent_bytes as f64),
+                    sample(row, "received", row.received_bytes as f64),
+                ]
             });
-            write_metric(text, bytes, "counter", "Payload of connections that begin or enter at this node", counters);
-            let rtts = rows.iter().filter_map(|row| Some(sample(row, "", f64::from(row.rtt_us?) / 1e6)));
-            write_metric(text, rtt, "gauge", "Mean round-trip time of open TCP connections", rtts);
+            write_metric(
+                text,
+                bytes,
+                "counter",
+                "Payload of connections that begin or enter at this node",
+                counters,
+            );
+            let rtts = rows
+                .iter()
+                .filter_map(|row| Some(sample(row, "", f64::from(row.rtt_us?) / 1e6)));
+            write_metric(
+                text,
+                rtt,
+                "gauge",
+                "Mean round-trip time of open TCP connections",
+                rtts,
+            );
         }
     }
 
     /// `None` for the host's other containers, unless they use a Service.
-    fn label(&self, kernel: &Inspector, reader: &mut Reader, key: &TrafficKey) -> Result<Option<Labels>, Error> {
+    fn label(
+        &self,
+        kernel: &Inspector,
+        reader: &mut Reader,
+        key: &TrafficKey,
+    ) -> Result<Option<Labels>, Error> {
         let (client, client_node) = self.locate(kernel, reader, key.client)?;
         if client == UNKNOWN && key.service == 0 {
             return Ok(None);
         }
         let (server, server_node) = self.locate(kernel, reader, key.server)?;
-        let zone = |node: &str| self.zones().get(node).map_or(UNKNOWN, String::as_str).to_owned();
+        let zone = |node: &str| {
+            self.zones()
+                .get(node)
+                .map_or(UNKNOWN, String::as_str)
+                .to_owned()
+        };
         // Traffic from outside crosses zones from the node at which it enters.
         let from = zone(client_node.as_deref().unwrap_or(&self.node));
-        let zones = [from, server_node.as_deref().map_or_else(|| OUTSIDE.to_owned(), zone)];
-        Ok(Some(Labels { ends: [client, server], service: kernel.service_port_name(key.service)?, zones }))
+        let zones = [
+            from,
+            server_node
+                .as_deref()
+                .map_or_else(|| OUTSIDE.to_owned(), zone),
+        ];
+        Ok(Some(Labels {
+            ends: [client, server],
+            service: kernel.service_port_name(key.service)?,
+            zones,
+        }))
     }
 
     /// The name of an end, and its node.
-    fn locate(&self, kernel: &Inspector, reader: &mut Reader, end: Ip) -> Result<(String, Option<String>), Error> {
+    fn locate(
+        &self,
+        kernel: &Inspector,
+        reader: &mut Reader,
+        end: Ip,
+    ) -> Result<(String, Option<String>), Error> {
         let node = kernel.node_at(end.into())?;
         if matches!(node, Some((_, true)))
-            && reader.names.get(&end).is_none_or(|(_, seen)| seen.elapsed() > NAME_TTL)
+            && reader
+                .names
+                .get(&end)
+                .is_none_or(|(_, seen)| seen.elapsed() > NAME_TTL)
             && let Some(pod) = self.pods.pod_at(end.into())
         {
             reader.names.insert(end, (pod, Instant::now()));
         }
         Ok(match (reader.names.get(&end), node) {
-            (Some((name, _)), node) => (name.clone(), Some(node.map_or_else(|| self.node.clone(), |(node, _)| node))),
-            (None, Some((node, is_pod))) => (if is_pod { UNKNOWN } else { NODE }.to_owned(), Some(node)),
+            (Some((name, _)), node) => (
+                name.clone(),
+                Some(node.map_or_else(|| self.node.clone(), |(node, _)| node)),
+            ),
+            (None, Some((node, is_pod))) => {
+                (if is_pod { UNKNOWN } else { NODE }.to_owned(), Some(node))
+            }
             // The cookies of network namespaces are multicast addresses.
-            (None, None) => (if end.is_multicast() { UNKNOWN } else { OUTSIDE }.to_owned(), None),
+            (None, None) => (
+                if end.is_multicast() { UNKNOWN } else { OUTSIDE }.to_owned(),
+                None,
+            ),
         })
     }
 }
 
 impl Reader {
     fn note_pods(&mut self, kernel: &Inspector, now: Instant) -> Result<(), Error> {
-        let host = (Ip::of_cookie(kernel.config()?.netns_cookie), NODE.to_owned());
-        let clients = kernel.local_clients()?.into_iter().chain([host]).filter(|(_, name)| !name.is_empty());
-        self.names.retain(|_, (_, seen)| now.duration_since(*seen) < NAME_KEPT);
-        self.names.extend(clients.map(|(client, name)| (client, (name, now))));
+        let host = (
+            Ip::of_cookie(kernel.config()?.netns_cookie),
+            NODE.to_owned(),
+        );
+        let clients = kernel
+            .local_clients()?
+            .into_iter()
+            .chain([host])
+            .filter(|(_, name)| !name.is_empty());
+        self.names
+            .retain(|_, (_, seen)| now.duration_since(*seen) < NAME_KEPT);
+        self.names
+            .extend(clients.map(|(client, name)| (client, (name, now))));
         Ok(())
     }
 
     fn row(&self, connection: &MeteredConnection, namespace: Option<&str>) -> Option<TrafficRow> {
-        let labels = self.labels.get(&connection.key).filter(|it| namespace.is_none_or(|own| it.concerns(own)))?;
-        let Labels { ends, service, .. } = namespace.map_or_else(|| labels.clone(), |own| labels.seen_from(own));
+        let labels = self
+            .labels
+            .get(&connection.key)
+            .filter(|it| namespace.is_none_or(|own| it.concerns(own)))?;
+        let Labels { ends, service, .. } =
+            namespace.map_or_else(|| labels.clone(), |own| labels.seen_from(own));
         let [source, destination] = [0, 1].map(|end: usize| match ends[end].as_str() {
             OTHER => format!(":{}", connection.ends[end].port()),
             _ => connection.ends[end].to_string(),
@@ -241,7 +371,27 @@ impl Reader {
 }
 
 fn sample(row: &TrafficRow, direction: &str, value: f64) -> Sample {
-    let names = ["service", "workload", "client_zone", "server_zone", "direction"];
-    let values: [&str; 5] = [&row.service, &row.workload, &row.client, &row.server, direction];
-    Sample::new(labels(names.into_iter().zip(values).filter(|(_, value)| !value.is_empty())), value)
+    let names = [
+        "service",
+        "workload",
+        "client_zone",
+        "server_zone",
+        "direction",
+    ];
+    let values: [&str; 5] = [
+        &row.service,
+        &row.workload,
+        &row.client,
+        &row.server,
+        direction,
+    ];
+    Sample::new(
+        labels(
+            names
+                .into_iter()
+                .zip(values)
+                .filter(|(_, value)| !value.is_empty()),
+        ),
+        value,
+    )
 }

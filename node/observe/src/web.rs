@@ -23,7 +23,10 @@ type Rejection = (StatusCode, String);
 /// authorizes requests. `/skep/namespaces/NAMESPACE/net/NOUN` has only the rows of a namespace.
 pub fn routes(service: InspectService) -> Router {
     let tenants = Router::new()
-        .route("/skep/namespaces/{namespace}/net/{noun}", get(tenant_answer))
+        .route(
+            "/skep/namespaces/{namespace}/net/{noun}",
+            get(tenant_answer),
+        )
         .route("/skep/namespaces/{namespace}/net/flows", get(tenant_flows))
         .with_state(TenantService::new(service.clone()));
     Router::new()
@@ -51,11 +54,21 @@ async fn flush_dns(
     service.flush_dns(&query).await.map_err(rejection)
 }
 
-async fn activity(State(service): State<InspectService>, body: Bytes) -> Result<Response, Rejection> {
-    let names = serde_json::from_slice::<Vec<String>>(&body).ok().filter(|names| names.len() <= ACTIVITY_SERVICES_MAX);
-    let parse = |text: &String| text.split_once('/').map(|(namespace, name)| ObjectName::new(namespace, name));
+async fn activity(
+    State(service): State<InspectService>,
+    body: Bytes,
+) -> Result<Response, Rejection> {
+    let names = serde_json::from_slice::<Vec<String>>(&body)
+        .ok()
+        .filter(|names| names.len() <= ACTIVITY_SERVICES_MAX);
+    let parse = |text: &String| {
+        text.split_once('/')
+            .map(|(namespace, name)| ObjectName::new(namespace, name))
+    };
     let Some(names) = names.and_then(|names| names.iter().map(parse).collect()) else {
-        let text = format!("the body must be a JSON list of at most {ACTIVITY_SERVICES_MAX} NAMESPACE/NAME");
+        let text = format!(
+            "the body must be a JSON list of at most {ACTIVITY_SERVICES_MAX} NAMESPACE/NAME"
+        );
         return Err((StatusCode::BAD_REQUEST, text));
     };
     Ok(Json(service.activity(names).await.map_err(rejection)?).into_response())
@@ -65,7 +78,9 @@ async fn flows(
     State(service): State<InspectService>,
     Parameters(wanted): Parameters<v1::WatchFlowsRequest>,
 ) -> Result<Response, Rejection> {
-    Ok(flow_lines(ReceiverStream::new(service.flows(wanted).await.map_err(rejection)?)))
+    Ok(flow_lines(ReceiverStream::new(
+        service.flows(wanted).await.map_err(rejection)?,
+    )))
 }
 
 async fn tenant_answer(
@@ -73,7 +88,10 @@ async fn tenant_answer(
     Path((namespace, noun)): Path<(String, String)>,
     Parameters(query): Parameters<Query>,
 ) -> Result<String, Rejection> {
-    service.get(&namespace, noun, query).await.map_err(rejection)
+    service
+        .get(&namespace, noun, query)
+        .await
+        .map_err(rejection)
 }
 
 async fn tenant_flows(
@@ -81,7 +99,9 @@ async fn tenant_flows(
     Path(namespace): Path<String>,
     Parameters(wanted): Parameters<v1::WatchFlowsRequest>,
 ) -> Result<Response, Rejection> {
-    Ok(flow_lines(service.flows(&namespace, wanted).await.map_err(rejection)?))
+    Ok(flow_lines(
+        service.flows(&namespace, wanted).await.map_err(rejection)?,
+    ))
 }
 
 /// One JSON object a line, until the client closes the connection.
@@ -94,7 +114,11 @@ fn flow_lines(batches: impl Stream<Item = Vec<v1::FlowEvent>> + Send + 'static) 
         }
         Ok::<_, serde_json::Error>(text)
     });
-    ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
+    (
+        [(header::CONTENT_TYPE, "application/x-ndjson")],
+        Body::from_stream(lines),
+    )
+        .into_response()
 }
 
 fn rejection(status: Status) -> Rejection {

@@ -55,9 +55,13 @@ pub(crate) struct Record {
 
 impl Record {
     pub(crate) fn of_connection(connection: &Connection) -> Self {
-        let (route, method, path, user_agent, status, bytes, duration_us, endpoint) = Default::default();
-        let (time, client, gateway) = (Timestamp::now(), connection.peer, connection.port.socket.to_string());
-        let (protocol, host) = ("TLS".to_owned(), connection.server_name.clone().unwrap_or_default());
+        let (route, method, path, user_agent, status, bytes, duration_us, endpoint) =
+            Default::default();
+        let time = Timestamp::now();
+        let client = connection.peer;
+        let gateway = connection.port.socket.to_string();
+        let protocol = "TLS".to_owned();
+        let host = connection.server_name.clone().unwrap_or_default();
         Self {
             time,
             client,
@@ -76,11 +80,24 @@ impl Record {
     }
 
     pub(crate) fn set_request(&mut self, head: &Parts) {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes.get(..FIELD_BYTES_MAX).unwrap_or(bytes)).into_owned();
-        let header = |name| head.headers.get(name).map(|value| text(value.as_bytes())).unwrap_or_default();
+        let text = |bytes: &[u8]| {
+            String::from_utf8_lossy(bytes.get(..FIELD_BYTES_MAX).unwrap_or(bytes)).into_owned()
+        };
+        let header = |name| {
+            head.headers
+                .get(name)
+                .map(|value| text(value.as_bytes()))
+                .unwrap_or_default()
+        };
         self.protocol = format!("{:?}", head.version);
-        (self.method, self.path) = (text(head.method.as_str().as_bytes()), text(head.uri.path().as_bytes()));
-        self.host = head.uri.host().map_or_else(|| header(HOST), |host| text(host.as_bytes()));
+        (self.method, self.path) = (
+            text(head.method.as_str().as_bytes()),
+            text(head.uri.path().as_bytes()),
+        );
+        self.host = head
+            .uri
+            .host()
+            .map_or_else(|| header(HOST), |host| text(host.as_bytes()));
         self.user_agent = header(USER_AGENT);
     }
 }
@@ -88,9 +105,18 @@ impl Record {
 impl AccessLog {
     /// Never waits for the disk. Requests without a route share the empty namespace.
     pub(crate) fn write(&'static self, namespace: &str, record: Box<Record>) {
-        let start = || std::thread::Builder::new().name("access-log".to_owned()).spawn(|| write_all(&self.queue)).ok();
+        let start = || {
+            std::thread::Builder::new()
+                .name("access-log".to_owned())
+                .spawn(|| write_all(&self.queue))
+                .ok()
+        };
         match push(&self.queue, namespace, record) {
-            Some(1) => self.writer.get_or_init(start).iter().for_each(|writer| writer.thread().unpark()),
+            Some(1) => self
+                .writer
+                .get_or_init(start)
+                .iter()
+                .for_each(|writer| writer.thread().unpark()),
             Some(_) => {}
             None => skep_https::count_refusal("ingress access log", "full"),
         }
@@ -107,7 +133,11 @@ impl AccessLog {
 /// Returns the length of the queue, or `None` if the namespace has no room.
 fn push<T>(queue: &Mutex<FairQueue<T>>, namespace: &str, line: T) -> Option<usize> {
     let mut queue = queue.lock();
-    let own_max = if queue.len() < 2 * NAMESPACE_LINES_MAX { NAMESPACE_LINES_MAX } else { RESERVED_LINES };
+    let own_max = if queue.len() < 2 * NAMESPACE_LINES_MAX {
+        NAMESPACE_LINES_MAX
+    } else {
+        RESERVED_LINES
+    };
     if queue.len() >= own_max && queue.len_of(namespace) >= own_max {
         return None;
     }
@@ -117,7 +147,12 @@ fn push<T>(queue: &Mutex<FairQueue<T>>, namespace: &str, line: T) -> Option<usiz
 
 fn write_all(queue: &Mutex<FairQueue<Box<Record>>>) {
     let path = Path::new(LOG_DIR).join("access.log");
-    let options = LogFileOptions { path, size_max_mb: FILE_SIZE_MAX_MB, backups_max: OLD_FILES_MAX, age_max_days: 0 };
+    let options = LogFileOptions {
+        path,
+        size_max_mb: FILE_SIZE_MAX_MB,
+        backups_max: OLD_FILES_MAX,
+        age_max_days: 0,
+    };
     let mut has_failed = false;
     loop {
         // The whole queue, so that requests wait only for a swap.
@@ -127,10 +162,15 @@ fn write_all(queue: &Mutex<FairQueue<Box<Record>>>) {
             continue;
         }
         let records = std::iter::from_fn(|| batch.pop()).map(|(_turn, record)| record);
-        let lines: Vec<Vec<u8>> = records.filter_map(|record| serde_json::to_vec(&record).ok()).collect();
+        let lines: Vec<Vec<u8>> = records
+            .filter_map(|record| serde_json::to_vec(&record).ok())
+            .collect();
         // A predecessor that still drains may have rotated the file.
         let written = LogFile::open(&options).and_then(|mut file| file.write(&lines));
-        if let (Err(error), false) = (&written, std::mem::replace(&mut has_failed, written.is_err())) {
+        if let (Err(error), false) = (
+            &written,
+            std::mem::replace(&mut has_failed, written.is_err()),
+        ) {
             tracing::warn!(%error, "failed to write the access log; lines are lost");
         }
         std::thread::sleep(BATCH_INTERVAL);
@@ -144,7 +184,14 @@ mod tests {
     #[test]
     fn full_namespaces_leave_room_for_the_lines_of_others() {
         let queue = Mutex::default();
-        let accepted = |namespace| (0..=NAMESPACE_LINES_MAX).filter_map(|_| push(&queue, namespace, ())).count();
-        assert_eq!(["a", "b", "c", "a"].map(accepted), [NAMESPACE_LINES_MAX, NAMESPACE_LINES_MAX, RESERVED_LINES, 0]);
+        let accepted = |namespace| {
+            (0..=NAMESPACE_LINES_MAX)
+                .filter_map(|_| push(&queue, namespace, ()))
+                .count()
+        };
+        assert_eq!(
+            ["a", "b", "c", "a"].map(accepted),
+            [NAMESPACE_LINES_MAX, NAMESPACE_LINES_MAX, RESERVED_LINES, 0]
+        );
     }
 }

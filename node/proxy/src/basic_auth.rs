@@ -25,8 +25,13 @@ const CREDENTIALS_BYTES_MAX: usize = 384;
 const VERIFIED_MAX: usize = 4_096;
 
 /// So that a namespace's passwords take at most one CPU, and leave one to the others.
-static HASHING: LazyLock<FairPool> =
-    LazyLock::new(|| FairPool::new(PoolLimits { permits: 2, tenant_permits: 1, tenant_waiters: 4_096 }));
+static HASHING: LazyLock<FairPool> = LazyLock::new(|| {
+    FairPool::new(PoolLimits {
+        permits: 2,
+        tenant_permits: 1,
+        tenant_waiters: 4_096,
+    })
+});
 
 /// The state of an Ingress with basic authentication.
 #[derive(Default)]
@@ -46,11 +51,16 @@ pub(crate) async fn check(
     let refusal = || {
         let challenge = format!("Basic realm=\"{}\"", auth.realm).try_into().ok();
         let headers = Vec::from_iter(challenge.map(|value| (WWW_AUTHENTICATE, value)));
-        Local { status: StatusCode::UNAUTHORIZED, headers, text: None }
+        Local {
+            status: StatusCode::UNAUTHORIZED,
+            headers,
+            text: None,
+        }
     };
     let credentials = credentials(headers).ok_or_else(refusal)?;
     let (user, password) = credentials.split_once(':').ok_or_else(refusal)?;
-    let (hash, key) = (auth.users.get(user).ok_or_else(refusal)?, digest(&SHA256, credentials.as_bytes()));
+    let hash = auth.users.get(user).ok_or_else(refusal)?;
+    let key = digest(&SHA256, credentials.as_bytes());
     let is_known = || passwords.verified.lock().contains(key.as_ref());
     if is_known() {
         return Ok(());
@@ -60,7 +70,9 @@ pub(crate) async fn check(
         if is_known() {
             return Some(true);
         }
-        let (permit, hash, password) = (HASHING.acquire(namespace).await.ok()?, hash.clone(), password.to_owned());
+        let permit = HASHING.acquire(namespace).await.ok()?;
+        let hash = hash.clone();
+        let password = password.to_owned();
         let is_right = permit.run(move || verify(&hash, &password)).await?;
         let mut verified = passwords.verified.lock();
         if is_right && verified.len() < VERIFIED_MAX {
@@ -68,10 +80,14 @@ pub(crate) async fn check(
         }
         Some(is_right)
     };
-    let is_right = tokio::time::timeout(HASH_TIMEOUT, hashing).await.ok().flatten().ok_or_else(|| {
-        skep_https::count_refusal("ingress passwords", "full");
-        retry_later(StatusCode::SERVICE_UNAVAILABLE, None)
-    })?;
+    let is_right = tokio::time::timeout(HASH_TIMEOUT, hashing)
+        .await
+        .ok()
+        .flatten()
+        .ok_or_else(|| {
+            skep_https::count_refusal("ingress passwords", "full");
+            retry_later(StatusCode::SERVICE_UNAVAILABLE, None)
+        })?;
     if is_right { Ok(()) } else { Err(refusal()) }
 }
 
@@ -79,7 +95,12 @@ pub(crate) async fn check(
 fn credentials(headers: &HeaderMap) -> Option<String> {
     let (scheme, encoded) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     let is_basic = scheme.eq_ignore_ascii_case("basic") && encoded.len() <= CREDENTIALS_BYTES_MAX;
-    String::from_utf8(BASE64_STANDARD.decode(is_basic.then_some(encoded.trim())?).ok()?).ok()
+    String::from_utf8(
+        BASE64_STANDARD
+            .decode(is_basic.then_some(encoded.trim())?)
+            .ok()?,
+    )
+    .ok()
 }
 
 fn verify(hash: &Hash, password: &str) -> bool {
@@ -87,7 +108,8 @@ fn verify(hash: &Hash, password: &str) -> bool {
         Hash::Crypt(hash) => htauth::verify_password(password, hash).unwrap_or(false),
         Hash::Sha1(hash) => {
             // Comparing digests takes a time that tells nothing about the hash.
-            let own = BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password.as_bytes()));
+            let own =
+                BASE64_STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, password.as_bytes()));
             digest(&SHA256, own.as_bytes()).as_ref() == digest(&SHA256, hash.as_bytes()).as_ref()
         }
     }
@@ -98,7 +120,8 @@ mod tests {
     use super::*;
 
     /// The output of Apache's htpasswd 2.4 with -m, -B, -2, -5, -5 -r 6000 and -s.
-    const USERS: &str = "\
+    const USERS: &str =
+        "\
 userm:$apr1$n69NM79/$EhRgvVAH.0ocRjirGUj8//
 userB:$2y$05$Ukdap/ZcN2SnEzU88fVP8.3xWgBMYtDpJKEMxyh0Imv3hu1V0.UTW
 user2:$5$9oMwmVKsnf9uYO8l$fOwIup9CgDp/3.cJ8EXcttoRnB78Zn5.2XmIZEJub3/
@@ -108,7 +131,8 @@ users:{SHA}W8r/fyL/UzygmbNAjq2HbA67qac=";
 
     #[tokio::test]
     async fn a_namespace_does_not_wait_for_the_passwords_of_another() {
-        let (mut auth, [busy, other]) = (BasicAuth::default(), <[Passwords; 2]>::default());
+        let mut auth = BasicAuth::default();
+        let [busy, other] = <[Passwords; 2]>::default();
         auth.add_users(USERS).unwrap();
         let value = format!("Basic {}", BASE64_STANDARD.encode("users:open sesame"));
         let headers = HeaderMap::from_iter([(AUTHORIZATION, value.try_into().unwrap())]);
@@ -127,7 +151,11 @@ users:{SHA}W8r/fyL/UzygmbNAjq2HbA67qac=";
         auth.add_users(USERS).unwrap();
         assert_eq!(auth.users.len(), 6);
         for (user, hash) in &auth.users {
-            assert_eq!([verify(hash, "open sesame"), verify(hash, "open sesam")], [true, false], "{user}");
+            assert_eq!(
+                [verify(hash, "open sesame"), verify(hash, "open sesam")],
+                [true, false],
+                "{user}"
+            );
         }
     }
 }

@@ -9,8 +9,8 @@ use std::path::Path;
 use nix::libc;
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use seccompiler::{
-    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule,
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition,
+    SeccompFilter, SeccompRule,
 };
 
 /// The proxy's user and group ID. Neither distributions nor systemd assign it.
@@ -43,8 +43,13 @@ const ALLOWED: &[libc::c_long] = &[
     libc::SYS_pread64, libc::SYS_pwrite64, libc::SYS_statfs, libc::SYS_getcwd,
 ];
 #[cfg(target_arch = "x86_64")]
-const ALLOWED_HERE: &[libc::c_long] =
-    &[libc::SYS_epoll_wait, libc::SYS_poll, libc::SYS_rename, libc::SYS_renameat, libc::SYS_unlink];
+const ALLOWED_HERE: &[libc::c_long] = &[
+    libc::SYS_epoll_wait,
+    libc::SYS_poll,
+    libc::SYS_rename,
+    libc::SYS_renameat,
+    libc::SYS_unlink,
+];
 /// `renameat`, for which the `libc` crate has no constant there.
 #[cfg(not(target_arch = "x86_64"))]
 const ALLOWED_HERE: &[libc::c_long] = &[38];
@@ -58,41 +63,82 @@ pub(crate) fn confine(root: &Path) -> io::Result<()> {
         fs::create_dir_all(root.join(dir))?;
         fs::set_permissions(root.join(dir), Permissions::from_mode(0o755))?;
     }
-    [LOG_DIR, BODY_DIR].iter().try_for_each(|dir| chown(root.join(dir), Some(USER), Some(USER)))?;
+    [LOG_DIR, BODY_DIR]
+        .iter()
+        .try_for_each(|dir| chown(root.join(dir), Some(USER), Some(USER)))?;
     for file in COPIED {
-        fs::write(root.join(file), fs::read(Path::new("/").join(file)).unwrap_or_default())?;
+        fs::write(
+            root.join(file),
+            fs::read(Path::new("/").join(file)).unwrap_or_default(),
+        )?;
         fs::set_permissions(root.join(file), Permissions::from_mode(0o644))?;
     }
     chroot(root)?;
     std::env::set_current_dir("/")?;
-    let (user, group) = (Uid::from_raw(USER), Gid::from_raw(USER));
+    let user = Uid::from_raw(USER);
+    let group = Gid::from_raw(USER);
     setgroups(&[])?;
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
     // Also sets no_new_privs.
-    seccompiler::apply_filter_all_threads(&filter().map_err(io::Error::other)?).map_err(io::Error::other)
+    seccompiler::apply_filter_all_threads(&filter().map_err(io::Error::other)?)
+        .map_err(io::Error::other)
 }
 
 /// Other calls fail with ENOSYS, on which libraries fall back to older ones.
 fn filter() -> Result<BpfProgram, BackendError> {
     let rule = |argument, operator, value: u32| {
-        SeccompRule::new(vec![SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value.into())?])
+        SeccompRule::new(vec![SeccompCondition::new(
+            argument,
+            SeccompCmpArgLen::Dword,
+            operator,
+            value.into(),
+        )?])
     };
     let one_of = |argument, values: &[u32]| -> Result<Vec<_>, _> {
-        values.iter().map(|value| rule(argument, SeccompCmpOp::Eq, *value)).collect()
+        values
+            .iter()
+            .map(|value| rule(argument, SeccompCmpOp::Eq, *value))
+            .collect()
     };
-    let is_zero = |argument| SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 0);
-    let mut rules: BTreeMap<_, _> = ALLOWED.iter().chain(ALLOWED_HERE).map(|call| (*call, Vec::new())).collect();
+    let is_zero =
+        |argument| SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 0);
+    let mut rules: BTreeMap<_, _> = ALLOWED
+        .iter()
+        .chain(ALLOWED_HERE)
+        .map(|call| (*call, Vec::new()))
+        .collect();
     let thread = libc::CLONE_THREAD.cast_unsigned();
     rules.extend([
         // Abstract Unix sockets are outside the file system, and some belong to root's daemons.
-        (libc::SYS_socket, one_of(0, &[libc::AF_INET, libc::AF_INET6].map(i32::cast_unsigned))?),
-        (libc::SYS_ioctl, one_of(1, &[libc::FIONBIO as u32, libc::FIONREAD as u32])?),
-        (libc::SYS_prctl, one_of(0, &[libc::PR_SET_NAME.cast_unsigned()])?),
+        (
+            libc::SYS_socket,
+            one_of(0, &[libc::AF_INET, libc::AF_INET6].map(i32::cast_unsigned))?,
+        ),
+        (
+            libc::SYS_ioctl,
+            one_of(1, &[libc::FIONBIO as u32, libc::FIONREAD as u32])?,
+        ),
+        (
+            libc::SYS_prctl,
+            one_of(0, &[libc::PR_SET_NAME.cast_unsigned()])?,
+        ),
         // Only for the calling thread.
-        (libc::SYS_setpriority, vec![SeccompRule::new(vec![is_zero(0)?, is_zero(1)?])?]),
-        (libc::SYS_clone, vec![rule(0, SeccompCmpOp::MaskedEq(thread.into()), thread)?]),
+        (
+            libc::SYS_setpriority,
+            vec![SeccompRule::new(vec![is_zero(0)?, is_zero(1)?])?],
+        ),
+        (
+            libc::SYS_clone,
+            vec![rule(0, SeccompCmpOp::MaskedEq(thread.into()), thread)?],
+        ),
     ]);
     let refuse = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
-    SeccompFilter::new(rules, refuse, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?.try_into()
+    SeccompFilter::new(
+        rules,
+        refuse,
+        SeccompAction::Allow,
+        std::env::consts::ARCH.try_into()?,
+    )?
+    .try_into()
 }

@@ -104,12 +104,16 @@ impl Unread {
 
 impl Connection {
     pub(crate) fn new(port: Arc<Port>, handle: skep_https::Connection, edge: Arc<Edge>) -> Self {
-        let (peer, open) =
-            (handle.peer().ip().to_canonical(), (port.proxy.open.token(), port.worker.connections.take(usize::MAX)));
+        let peer = handle.peer().ip().to_canonical();
+        let open = (
+            port.proxy.open.token(),
+            port.worker.connections.take(usize::MAX),
+        );
         let (server_name, client_certificate, is_http2, started, finished) = Default::default();
         let peer_text = headers::address(peer);
         Self {
-            masker: (port.socket.gateway == skep_httproute::Socket::INGRESSES).then(Masker::default),
+            masker: (port.socket.gateway == skep_httproute::Socket::INGRESSES)
+                .then(Masker::default),
             port,
             handle,
             edge,
@@ -133,7 +137,10 @@ impl Connection {
     }
 
     pub(crate) fn is_trusted(&self, address: IpAddr) -> bool {
-        self.edge.trusted_proxies.iter().any(|range| range.contains(&address))
+        self.edge
+            .trusted_proxies
+            .iter()
+            .any(|range| range.contains(&address))
     }
 
     /// Whether the peer is a proxy whose headers are believed.
@@ -148,36 +155,61 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let service = service_fn(|mut request| {
-        connection.masker.iter().for_each(|masker| masker.unmask(&mut request));
+        connection
+            .masker
+            .iter()
+            .for_each(|masker| masker.unmask(&mut request));
         forward::answer(request, Arc::clone(&connection))
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().header_read_timeout(None).max_headers(HEADERS_MAX).max_buf_size(HEAD_BYTES_MAX as usize);
-    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEAD_BYTES_MAX);
+    builder
+        .http1()
+        .header_read_timeout(None)
+        .max_headers(HEADERS_MAX)
+        .max_buf_size(HEAD_BYTES_MAX as usize);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX);
     // So that streams whose backends do not read cannot use up the window of the others.
     let whole = STREAM_WINDOW_BYTES * STREAMS_MAX;
-    builder.http2().initial_stream_window_size(STREAM_WINDOW_BYTES).initial_connection_window_size(whole);
-    let mut serving = pin!(
-        builder.serve_connection_with_upgrades(TokioIo::new(Watched::new(stream, Arc::clone(&connection))), service)
-    );
-    let (mut seen, mut idle, mut is_closing, evicted) = (0, Duration::ZERO, false, connection.handle.closing());
+    builder
+        .http2()
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(whole);
+    let mut serving = pin!(builder.serve_connection_with_upgrades(
+        TokioIo::new(Watched::new(stream, Arc::clone(&connection))),
+        service
+    ));
+    let mut seen = 0;
+    let mut idle = Duration::ZERO;
+    let mut is_closing = false;
+    let evicted = connection.handle.closing();
     for tick in 1_u64.. {
         if let Ok(ended) = tokio::time::timeout(TICK, serving.as_mut()).await {
             return ended.map_err(io::Error::other);
         }
         // A request with incomplete headers has not started.
-        let [started, finished] = [&connection.started, &connection.finished].map(|it| it.load(Ordering::Relaxed));
-        idle = if [started, finished] == [seen; 2] { idle.saturating_add(TICK) } else { Duration::ZERO };
+        let [started, finished] =
+            [&connection.started, &connection.finished].map(|it| it.load(Ordering::Relaxed));
+        idle = if [started, finished] == [seen; 2] {
+            idle.saturating_add(TICK)
+        } else {
+            Duration::ZERO
+        };
         seen = finished;
-        connection
-            .is_overdue
-            .store(started != finished && !connection.is_http2.load(Ordering::Relaxed), Ordering::Relaxed);
+        connection.is_overdue.store(
+            started != finished && !connection.is_http2.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
         let is_over = match connection.port.is_closed() {
             // GOAWAY loses no request.
             true => connection.is_http2.load(Ordering::Relaxed) || idle >= DRAINING_IDLE_TIMEOUT,
             false => idle >= IDLE_TIMEOUT,
         };
-        let is_stalled = tick % (SEND_TIMEOUT.as_secs() / 2 / TICK.as_secs()) == 0 && connection.unread.advance();
+        let is_stalled = tick % (SEND_TIMEOUT.as_secs() / 2 / TICK.as_secs()) == 0
+            && connection.unread.advance();
         if evicted.is_cancelled() || is_stalled || (is_closing && idle >= CLOSE_TIMEOUT) {
             break;
         }

@@ -46,25 +46,40 @@ impl Timer {
     pub(crate) fn new(total: Option<Duration>, pauses: [Option<Duration>; 2]) -> Option<Box<Self>> {
         let first = total.or(pauses[0]).or(pauses[1])?;
         let deadline = total.map(|total| Instant::now().plus(total));
-        Some(Box::new(Self { deadline, pauses, waiting: None, sleep: Box::pin(tokio::time::sleep(first)) }))
+        Some(Box::new(Self {
+            deadline,
+            pauses,
+            waiting: None,
+            sleep: Box::pin(tokio::time::sleep(first)),
+        }))
     }
 
     /// Call it while the backend has nothing to read. Ready if it has timed out.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, upload: &Upload) -> Poll<()> {
         let waiting = *self.waiting.get_or_insert_with(Instant::now);
         loop {
-            let (now, since) = (Instant::now(), upload.progress().map_or(waiting, |progress| progress.max(waiting)));
+            let now = Instant::now();
+            let since = upload
+                .progress()
+                .map_or(waiting, |progress| progress.max(waiting));
             let pause = self.pauses[usize::from(upload.is_complete())];
-            if pause.map(|pause| since.plus(pause)).into_iter().chain(self.deadline).any(|end| end <= now) {
+            if pause
+                .map(|pause| since.plus(pause))
+                .into_iter()
+                .chain(self.deadline)
+                .any(|end| end <= now)
+            {
                 return Poll::Ready(());
             }
             // The upload ends without waking this task, so the timer runs for both pauses.
-            let ends = self
-                .pauses
-                .iter()
-                .flatten()
-                .map(|pause| Some(since.plus(*pause)).filter(|end| *end > now).unwrap_or(now.plus(*pause)));
-            let Some(next) = ends.chain(self.deadline).min() else { return Poll::Pending };
+            let ends = self.pauses.iter().flatten().map(|pause| {
+                Some(since.plus(*pause))
+                    .filter(|end| *end > now)
+                    .unwrap_or(now.plus(*pause))
+            });
+            let Some(next) = ends.chain(self.deadline).min() else {
+                return Poll::Pending;
+            };
             self.sleep.as_mut().reset(next);
             std::task::ready!(self.sleep.as_mut().poll(cx));
         }
@@ -73,32 +88,48 @@ impl Timer {
     /// The backend has sent something. Returns whether the exchange may go on.
     pub(crate) fn advance(&mut self) -> bool {
         self.waiting = None;
-        self.deadline.is_none_or(|deadline| Instant::now() < deadline)
+        self.deadline
+            .is_none_or(|deadline| Instant::now() < deadline)
     }
 }
 
 impl Download {
     pub(crate) fn text(text: impl Into<Bytes>) -> Self {
-        Self { text: text.into(), stream: None, exchange: None }
+        Self {
+            text: text.into(),
+            stream: None,
+            exchange: None,
+        }
     }
 
     pub(crate) fn stream(body: Incoming, lease: Lease, timer: Option<Box<Timer>>) -> Self {
         Self {
             text: Bytes::new(),
-            stream: Some(Box::new(Stream { body, lease, timer, has_ended: false })),
+            stream: Some(Box::new(Stream {
+                body,
+                lease,
+                timer,
+                has_ended: false,
+            })),
             exchange: None,
         }
     }
 
     /// Reads a body that nobody needs, so that its connection can be used again.
     pub(crate) async fn discard(mut self) {
-        while let Some(Ok(_)) = std::future::poll_fn(|cx| Pin::new(&mut self).poll_frame(cx)).await {}
+        while let Some(Ok(_)) = std::future::poll_fn(|cx| Pin::new(&mut self).poll_frame(cx)).await
+        {
+        }
     }
 }
 
 impl Drop for Download {
     fn drop(&mut self) {
-        if let Some(stream) = self.stream.take().filter(|stream| stream.has_ended || stream.body.is_end_stream()) {
+        if let Some(stream) = self
+            .stream
+            .take()
+            .filter(|stream| stream.has_ended || stream.body.is_end_stream())
+        {
             stream.lease.release();
         }
     }
@@ -108,28 +139,52 @@ impl Body for Download {
     type Data = Bytes;
     type Error = Box<dyn std::error::Error + Send + Sync>;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = self.get_mut();
-        this.exchange.iter_mut().for_each(|exchange| exchange.set_unread(false));
+        this.exchange
+            .iter_mut()
+            .for_each(|exchange| exchange.set_unread(false));
         let frame = match this.stream.as_deref_mut() {
             None => (!this.text.is_empty()).then(|| Frame::data(std::mem::take(&mut this.text))),
-            Some(Stream { body, lease, timer, has_ended }) => {
+            Some(Stream {
+                body,
+                lease,
+                timer,
+                has_ended,
+            }) => {
                 let timed_out = || Poll::Ready(Some(Err("the backend timed out".into())));
                 let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) else {
-                    let is_over = timer.as_mut().is_some_and(|timer| timer.poll(cx, lease.upload()).is_ready());
+                    let is_over = timer
+                        .as_mut()
+                        .is_some_and(|timer| timer.poll(cx, lease.upload()).is_ready());
                     return if is_over { timed_out() } else { Poll::Pending };
                 };
                 if timer.as_mut().is_some_and(|timer| !timer.advance()) {
                     return timed_out();
                 }
                 // hyper ends a body without an error when its stream is reset with NO_ERROR.
-                if frame.is_none() && lease.is_http2() && !body.is_end_stream() && body.size_hint().exact() != Some(0) {
-                    return Poll::Ready(Some(Err("the backend reset the stream before its end".into())));
+                if frame.is_none()
+                    && lease.is_http2()
+                    && !body.is_end_stream()
+                    && body.size_hint().exact() != Some(0)
+                {
+                    return Poll::Ready(Some(Err(
+                        "the backend reset the stream before its end".into()
+                    )));
                 }
-                frame.transpose().inspect(|frame| *has_ended = frame.as_ref().is_none_or(Frame::is_trailers))?
+                frame
+                    .transpose()
+                    .inspect(|frame| *has_ended = frame.as_ref().is_none_or(Frame::is_trailers))?
             }
         };
-        if let Some((exchange, data)) = this.exchange.as_mut().zip(frame.as_ref().and_then(Frame::data_ref)) {
+        if let Some((exchange, data)) = this
+            .exchange
+            .as_mut()
+            .zip(frame.as_ref().and_then(Frame::data_ref))
+        {
             exchange.bytes += data.len() as u64;
             exchange.set_unread(true);
         }
@@ -137,10 +192,16 @@ impl Body for Download {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.stream.as_ref().map_or(self.text.is_empty(), |stream| stream.body.is_end_stream())
+        self.stream
+            .as_ref()
+            .map_or(self.text.is_empty(), |stream| stream.body.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.stream.as_ref().map_or(SizeHint::with_exact(self.text.len() as u64), |stream| stream.body.size_hint())
+        self.stream
+            .as_ref()
+            .map_or(SizeHint::with_exact(self.text.len() as u64), |stream| {
+                stream.body.size_hint()
+            })
     }
 }

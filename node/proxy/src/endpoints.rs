@@ -38,11 +38,21 @@ pub(crate) struct Candidates([SocketAddr; TRIES_MAX], usize, u32);
 impl Endpoints {
     pub(crate) fn set(&self, service: String, ports: Ports, wait_s: u32) {
         let group = |addresses: Vec<SocketAddr>| {
-            let mut all: Vec<_> = addresses.into_iter().map(|address| (cookie(&service, address), address)).collect();
+            let mut all: Vec<_> = addresses
+                .into_iter()
+                .map(|address| (cookie(&service, address), address))
+                .collect();
             all.sort_unstable();
-            Arc::new(Group { all, turn: AtomicUsize::new(0), wait_s })
+            Arc::new(Group {
+                all,
+                turn: AtomicUsize::new(0),
+                wait_s,
+            })
         };
-        let ports: Vec<_> = ports.into_iter().map(|(name, addresses)| (name, group(addresses))).collect();
+        let ports: Vec<_> = ports
+            .into_iter()
+            .map(|(name, addresses)| (name, group(addresses)))
+            .collect();
         let mut services = self.0.write();
         if ports.is_empty() {
             services.remove(&service)
@@ -53,7 +63,9 @@ impl Endpoints {
 
     pub(crate) fn get(&self, target: &Target) -> Arc<Group> {
         let services = self.0.read();
-        let port = services.get(&target.service).and_then(|ports| ports.iter().find(|(name, _)| *name == target.port));
+        let port = services
+            .get(&target.service)
+            .and_then(|ports| ports.iter().find(|(name, _)| *name == target.port));
         port.map(|(_, group)| Arc::clone(group)).unwrap_or_default()
     }
 }
@@ -64,7 +76,10 @@ fn cookie(service: &str, address: SocketAddr) -> u64 {
 
 pub(crate) fn hash(text: &str) -> u64 {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    digest.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+    digest
+        .as_ref()
+        .first_chunk()
+        .map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
 impl Group {
@@ -78,7 +93,9 @@ impl Group {
 
     /// The position of the endpoint with an affinity cookie.
     pub(crate) fn position(&self, cookie: u64) -> Option<usize> {
-        self.all.binary_search_by_key(&cookie, |(cookie, _)| *cookie).ok()
+        self.all
+            .binary_search_by_key(&cookie, |(cookie, _)| *cookie)
+            .ok()
     }
 
     /// The position of the endpoint for a hash, which is the same in all proxies. With rendezvous
@@ -92,14 +109,23 @@ impl Group {
     }
 
     pub(crate) fn cookie(&self, endpoint: SocketAddr) -> Option<u64> {
-        self.all.iter().find(|(_, address)| *address == endpoint).map(|(cookie, _)| *cookie)
+        self.all
+            .iter()
+            .find(|(_, address)| *address == endpoint)
+            .map(|(cookie, _)| *cookie)
     }
 
     /// The endpoint at `first`, or else the next one in round-robin order, followed by fallbacks.
     pub(crate) fn next(&self, first: Option<usize>) -> Candidates {
         let first = first.unwrap_or_else(|| self.turn.fetch_add(1, Ordering::Relaxed));
-        let (before, after) = self.all.split_at(first.checked_rem(self.all.len()).unwrap_or(0));
-        let Candidates(addresses, len, _) = after.iter().chain(before).map(|(_, address)| *address).collect();
+        let (before, after) = self
+            .all
+            .split_at(first.checked_rem(self.all.len()).unwrap_or(0));
+        let Candidates(addresses, len, _) = after
+            .iter()
+            .chain(before)
+            .map(|(_, address)| *address)
+            .collect();
         Candidates(addresses, len, self.wait_s)
     }
 }
@@ -114,7 +140,11 @@ impl Candidates {
 impl FromIterator<SocketAddr> for Candidates {
     fn from_iter<I: IntoIterator<Item = SocketAddr>>(all: I) -> Self {
         let mut addresses = [SocketAddr::from(([0; 4], 0)); TRIES_MAX];
-        let len = addresses.iter_mut().zip(all).map(|(slot, address)| *slot = address).count();
+        let len = addresses
+            .iter_mut()
+            .zip(all)
+            .map(|(slot, address)| *slot = address)
+            .count();
         Self(addresses, len, 0)
     }
 }

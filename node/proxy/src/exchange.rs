@@ -59,7 +59,10 @@ impl Exchange {
             admission: None,
             limited: None,
             route: None,
-            record: connection.edge.access_log.then(|| Box::new(Record::of_connection(&connection))),
+            record: connection
+                .edge
+                .access_log
+                .then(|| Box::new(Record::of_connection(&connection))),
             started: Instant::now(),
             unread: None,
             _busy: connection.handle.busy(),
@@ -80,7 +83,11 @@ impl Exchange {
             http.response.status_code = Empty,
             route = Empty,
         );
-        skep_telemetry::receive_span(&exchange.span, &head.headers, exchange.connection.has_trusted_headers());
+        skep_telemetry::receive_span(
+            &exchange.span,
+            &head.headers,
+            exchange.connection.has_trusted_headers(),
+        );
         exchange
     }
 
@@ -95,7 +102,10 @@ impl Exchange {
     pub(crate) fn send_span(&self, headers: &mut HeaderMap) {
         if !self.span.is_disabled() {
             skep_telemetry::send_span(&self.span, headers);
-            if headers.get("tracestate").is_some_and(|state| state.is_empty()) {
+            if headers
+                .get("tracestate")
+                .is_some_and(|state| state.is_empty())
+            {
                 headers.remove("tracestate");
             }
         }
@@ -104,8 +114,12 @@ impl Exchange {
     /// Says whether the response waits for the client, and not for the backend.
     pub(crate) fn set_unread(&mut self, is_unread: bool) {
         let connection = &self.connection;
-        self.unread.take().into_iter().for_each(|period| connection.unread.remove(period));
-        self.unread = (is_unread && connection.is_http2.load(Ordering::Relaxed)).then(|| connection.unread.add());
+        self.unread
+            .take()
+            .into_iter()
+            .for_each(|period| connection.unread.remove(period));
+        self.unread = (is_unread && connection.is_http2.load(Ordering::Relaxed))
+            .then(|| connection.unread.add());
     }
 
     pub(crate) fn set_endpoint(&mut self, endpoint: SocketAddr) {
@@ -118,14 +132,20 @@ impl Exchange {
 impl Drop for Exchange {
     fn drop(&mut self) {
         self.set_unread(false);
-        let (proxy, took) = (self.connection.port.proxy, self.started.elapsed());
-        let (route, took_us) =
-            (self.route.as_ref().unwrap_or(&proxy.unmatched), took.as_micros().try_into().unwrap_or(0));
+        let proxy = self.connection.port.proxy;
+        let took = self.started.elapsed();
+        let route = self.route.as_ref().unwrap_or(&proxy.unmatched);
+        let took_us = took.as_micros().try_into().unwrap_or(0);
         route.counters.count(self.status, took_us);
-        self.span.record("http.response.status_code", i64::from(self.status));
+        self.span
+            .record("http.response.status_code", i64::from(self.status));
         if let Some(mut record) = self.record.take() {
-            (record.client, record.status, record.bytes, record.duration_us) =
-                (self.client, self.status, self.bytes, took_us);
+            (
+                record.client,
+                record.status,
+                record.bytes,
+                record.duration_us,
+            ) = (self.client, self.status, self.bytes, took_us);
             record.route.clone_from(&route.name);
             proxy.access_log.write(&route.namespace, record);
         }
@@ -136,7 +156,9 @@ impl Drop for Exchange {
 impl Counters {
     fn count(&self, status: u16, took_us: u64) {
         let class = self.statuses.get(usize::from(status / 100).clamp(1, 5) - 1);
-        let bucket = self.durations.get(DURATION_BOUNDS_MS.partition_point(|bound_ms| bound_ms * 1_000 < took_us));
+        let bucket = self
+            .durations
+            .get(DURATION_BOUNDS_MS.partition_point(|bound_ms| bound_ms * 1_000 < took_us));
         for counter in class.into_iter().chain(bucket) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
@@ -147,10 +169,12 @@ impl Counters {
     /// The counters, if they have changed since the last call.
     pub(crate) fn changed(&self) -> Option<RouteStats> {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        self.is_changed.swap(false, Ordering::Acquire).then(|| RouteStats {
-            durations: self.durations.each_ref().map(load),
-            statuses: self.statuses.each_ref().map(load),
-            duration_us: load(&self.duration_us),
-        })
+        self.is_changed
+            .swap(false, Ordering::Acquire)
+            .then(|| RouteStats {
+                durations: self.durations.each_ref().map(load),
+                statuses: self.statuses.each_ref().map(load),
+                duration_us: load(&self.duration_us),
+            })
     }
 }

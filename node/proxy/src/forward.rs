@@ -31,8 +31,11 @@ use crate::{access, headers};
 /// many again can wait. Further ones are not mirrored.
 #[doc(alias = "limit")]
 const MIRRORS_MAX: usize = 1_024;
-pub(crate) const MIRRORS: PoolLimits =
-    PoolLimits { permits: MIRRORS_MAX, tenant_permits: MIRRORS_MAX / 4, tenant_waiters: MIRRORS_MAX / 4 };
+pub(crate) const MIRRORS: PoolLimits = PoolLimits {
+    permits: MIRRORS_MAX,
+    tenant_permits: MIRRORS_MAX / 4,
+    tenant_waiters: MIRRORS_MAX / 4,
+};
 /// The timeout of a mirrored request. Then it is canceled.
 #[doc(alias = "limit")]
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,16 +63,25 @@ pub(crate) struct Local {
 
 impl From<StatusCode> for Local {
     fn from(status: StatusCode) -> Self {
-        Self { status, headers: Vec::new(), text: None }
+        Self {
+            status,
+            headers: Vec::new(),
+            text: None,
+        }
     }
 }
 
 impl Local {
     pub(crate) fn redirect(status: u16, location: Option<String>) -> Self {
-        match (StatusCode::from_u16(status), location.map(HeaderValue::try_from)) {
-            (Ok(status), Some(Ok(location))) => {
-                Self { status, headers: vec![(header::LOCATION, location)], text: None }
-            }
+        match (
+            StatusCode::from_u16(status),
+            location.map(HeaderValue::try_from),
+        ) {
+            (Ok(status), Some(Ok(location))) => Self {
+                status,
+                headers: vec![(header::LOCATION, location)],
+                text: None,
+            },
             _ => StatusCode::INTERNAL_SERVER_ERROR.into(),
         }
     }
@@ -79,7 +91,9 @@ impl Local {
         let text = has_text.then(|| self.text.unwrap_or_else(|| format!("{}\n", self.status)));
         let mut response = Response::new(text.map(Download::text).unwrap_or_default());
         *response.status_mut() = self.status;
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        response
+            .headers_mut()
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         response.headers_mut().extend(self.headers);
         response
     }
@@ -90,20 +104,26 @@ pub(crate) async fn answer(
     connection: Arc<Connection>,
 ) -> Result<Response<Download>, Infallible> {
     let (mut head, body) = request.into_parts();
-    let (is_head, is_http2) = (head.method == Method::HEAD, head.version == Version::HTTP_2);
+    let is_head = head.method == Method::HEAD;
+    let is_http2 = head.version == Version::HTTP_2;
     connection.is_http2.store(is_http2, Ordering::Relaxed);
-    connection.has_body.store(!is_http2 && !body.is_end_stream(), Ordering::Relaxed);
+    connection
+        .has_body
+        .store(!is_http2 && !body.is_end_stream(), Ordering::Relaxed);
     let mut exchange = Box::new(Exchange::of_request(connection, &head));
     let mut upgrade = None;
-    let mut response =
-        route(&mut head, body, &mut exchange, &mut upgrade).await.unwrap_or_else(|it| it.into_response(is_head));
+    let mut response = route(&mut head, body, &mut exchange, &mut upgrade)
+        .await
+        .unwrap_or_else(|it| it.into_response(is_head));
     exchange.status = response.status().as_u16();
     if let Some([client, backend]) = upgrade {
         tokio::spawn(relay(client, backend, exchange));
         return Ok(response);
     }
     if !is_http2 && exchange.connection.port.is_closed() {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     exchange.set_unread(true);
     response.body_mut().exchange = Some(exchange);
@@ -119,7 +139,9 @@ async fn route(
     let is_ingress = exchange.connection.port.socket.gateway == Socket::INGRESSES;
     let received = is_ingress.then(|| Received::of(head));
     let authority = headers::to_origin_form(head).ok_or(StatusCode::BAD_REQUEST)?;
-    let (host, uri, connection) = (headers::host(&authority), head.uri.clone(), &exchange.connection);
+    let host = headers::host(&authority);
+    let uri = head.uri.clone();
+    let connection = &exchange.connection;
     if headers::has_other_coding(&head.headers) {
         return Err(StatusCode::NOT_IMPLEMENTED.into());
     }
@@ -129,8 +151,13 @@ async fn route(
     let (matched, gateway) = {
         let (open, matched) = proxy.tables.route(connection, &host, head).await?;
         // The listener has got a validation, or another CA, since the handshake.
-        let required = open.validation().map(|index| open.compiled.state.tls.frontend(Some(index))?.fingerprint());
-        let passed = connection.client_certificate.as_ref().map(|it| &it.validation);
+        let required = open
+            .validation()
+            .map(|index| open.compiled.state.tls.frontend(Some(index))?.fingerprint());
+        let passed = connection
+            .client_certificate
+            .as_ref()
+            .map(|it| &it.validation);
         if required.is_some_and(|required| required.is_none() || required != passed) {
             return Err(StatusCode::MISDIRECTED_REQUEST.into());
         }
@@ -142,9 +169,13 @@ async fn route(
         received.restore(head, sender.scheme, matched.policy());
         head.uri.clone()
     });
-    let [target, normal_target] =
-        [restored.as_ref().unwrap_or(&uri), &uri].map(|uri| uri.path_and_query().map_or("/", |it| it.as_str()));
-    let path = if is_ingress { skep_httproute::canonical(uri.path()) } else { uri.path().into() };
+    let [target, normal_target] = [restored.as_ref().unwrap_or(&uri), &uri]
+        .map(|uri| uri.path_and_query().map_or("/", |it| it.as_str()));
+    let path = if is_ingress {
+        skep_httproute::canonical(uri.path())
+    } else {
+        uri.path().into()
+    };
     let method = head.method.clone();
     let original = Variables {
         method: method.as_str(),
@@ -157,12 +188,28 @@ async fn route(
         client: Some(sender.address),
     };
     let pool = &exchange.connection.port.worker.pool;
-    let routed = Routed { proxy, pool, matched, gateway, original, normal_target };
-    let (is_head, origin) = (head.method == Method::HEAD, head.headers.get(header::ORIGIN).cloned());
-    let own = Origin { scheme: sender.scheme, host: &host, port: sender.port };
+    let routed = Routed {
+        proxy,
+        pool,
+        matched,
+        gateway,
+        original,
+        normal_target,
+    };
+    let is_head = head.method == Method::HEAD;
+    let origin = head.headers.get(header::ORIGIN).cloned();
+    let own = Origin {
+        scheme: sender.scheme,
+        host: &host,
+        port: sender.port,
+    };
     let served = routed.serve(head, body, own, exchange, upgrade);
-    let mut response = served.await.unwrap_or_else(|local| local.into_response(is_head));
-    routed.matched.filter_response(response.headers_mut(), origin.as_ref());
+    let mut response = served
+        .await
+        .unwrap_or_else(|local| local.into_response(is_head));
+    routed
+        .matched
+        .filter_response(response.headers_mut(), origin.as_ref());
     if is_ingress {
         let has_tls = exchange.connection.server_name.is_some();
         implicit::finish(response.headers_mut(), routed.matched.policy(), has_tls);
@@ -180,9 +227,17 @@ impl Routed<'_> {
         upgrade: &mut Option<[OnUpgrade; 2]>,
     ) -> Result<Response<Download>, Local> {
         let is_allowed = access::admit(self, &head.headers, exchange)?;
-        let hash_by = self.matched.policy().and_then(|policy| policy.hash_by.as_ref());
-        let key = hash_by.and_then(|template| self.original.expand(template, &head.headers)).map(|text| hash(&text));
-        let answer = self.matched.rewrite(head, &self.original).or_else(|| self.matched.filter_request(head, own));
+        let hash_by = self
+            .matched
+            .policy()
+            .and_then(|policy| policy.hash_by.as_ref());
+        let key = hash_by
+            .and_then(|template| self.original.expand(template, &head.headers))
+            .map(|text| hash(&text));
+        let answer = self
+            .matched
+            .rewrite(head, &self.original)
+            .or_else(|| self.matched.filter_request(head, own));
         if let Some(response) = answer {
             return Ok(response.map(|()| Download::default()));
         }
@@ -202,58 +257,103 @@ impl Routed<'_> {
         exchange: &mut Exchange,
         upgrade: &mut Option<[OnUpgrade; 2]>,
     ) -> Result<Response<Download>, Local> {
-        let is_grpc =
-            head.headers.get(header::CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
+        let is_grpc = head
+            .headers
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"));
         // gRPC clients take 503 for UNAVAILABLE, which a GRPCRoute promises.
-        let invalid = if is_grpc { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::INTERNAL_SERVER_ERROR };
-        let (target, policy) = (self.matched.target().ok_or(invalid)?, self.matched.policy());
+        let invalid = if is_grpc {
+            StatusCode::SERVICE_UNAVAILABLE
+        } else {
+            StatusCode::INTERNAL_SERVER_ERROR
+        };
+        let target = self.matched.target().ok_or(invalid)?;
+        let policy = self.matched.policy();
 
         let is_http2 = head.version == Version::HTTP_2;
-        let upload = Upload::new(body, is_http2, policy.and_then(|policy| policy.body_bytes_max))?;
+        let upload = Upload::new(
+            body,
+            is_http2,
+            policy.and_then(|policy| policy.body_bytes_max),
+        )?;
         // Before the endpoints are chosen, which may change meanwhile. nginx streams gRPC too.
         let streams = upload.is_end_stream() || target.http2;
         if !streams && policy.is_some_and(|policy| policy.buffers_requests) {
             let namespace = self.matched.compiled().part.namespace();
-            Box::pin(upload.buffer(&self.proxy.spools, namespace, exchange.client, &mut head.headers)).await?;
+            Box::pin(upload.buffer(
+                &self.proxy.spools,
+                namespace,
+                exchange.client,
+                &mut head.headers,
+            ))
+            .await?;
         }
         let (group, sticky, (target, route)) = self.choose(target, &head.headers);
         let mut dial = Dial::of(target, route, &self.gateway.state).ok_or(invalid)?;
         if group.is_empty() {
             return Err(StatusCode::SERVICE_UNAVAILABLE.into());
         }
-        let client = head.extensions.remove::<OnUpgrade>().filter(|_| head.headers.contains_key(header::UPGRADE));
+        let client = head
+            .extensions
+            .remove::<OnUpgrade>()
+            .filter(|_| head.headers.contains_key(header::UPGRADE));
         dial.http2 &= client.is_none();
         dial.raw_query = head.extensions.remove().filter(|_| !dial.http2);
         exchange.send_span(&mut head.headers);
-        let (head, endpoints) = (
-            Head { method: take(&mut head.method), uri: take(&mut head.uri), headers: take(&mut head.headers) },
-            group.next(sticky.or_else(|| group.position_of_key(key?))),
-        );
+        let head = Head {
+            method: take(&mut head.method),
+            uri: take(&mut head.uri),
+            headers: take(&mut head.headers),
+        };
+        let endpoints = group.next(sticky.or_else(|| group.position_of_key(key?)));
         upload.set_may_pause(is_grpc && is_http2 && dial.http2);
         // If this future is dropped, so is the client's body.
         let sent_whole = upload.abort_on_drop();
-        self.matched.mirrors().filter(|_| client.is_none()).for_each(|target| self.mirror(target, &head, &upload));
+        self.matched
+            .mirrors()
+            .filter(|_| client.is_none())
+            .for_each(|target| self.mirror(target, &head, &upload));
 
-        let pauses = policy.map(|policy| [policy.send_timeout, policy.read_timeout]).unwrap_or_default();
+        let pauses = policy
+            .map(|policy| [policy.send_timeout, policy.read_timeout])
+            .unwrap_or_default();
         let mut timer = Timer::new(self.matched.timeout(), pauses);
         let mut sending = pin!(self.pool.send(&head, upload.share(), &endpoints, &dial));
         let sent = std::future::poll_fn(|cx| match sending.as_mut().poll(cx) {
-            Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| timer.poll(cx, &upload).map(|()| None)),
+            Poll::Pending => timer.as_mut().map_or(Poll::Pending, |timer| {
+                timer.poll(cx, &upload).map(|()| None)
+            }),
             sent => sent.map(Some),
         });
-        let (mut response, mut lease) = sent.await.ok_or(StatusCode::GATEWAY_TIMEOUT)?.map_err(|error| {
-            tracing::debug!(service = target.service, endpoints = ?&*endpoints, ?error, "backend request failed");
-            upload.failure().unwrap_or(StatusCode::BAD_GATEWAY)
-        })?;
+        let (mut response, mut lease) =
+            sent.await
+                .ok_or(StatusCode::GATEWAY_TIMEOUT)?
+                .map_err(|error| {
+                    tracing::debug!(
+                        service = target.service,
+                        endpoints = ?&*endpoints,
+                        ?error,
+                        "backend request failed"
+                    );
+                    upload.failure().unwrap_or(StatusCode::BAD_GATEWAY)
+                })?;
         exchange.set_endpoint(lease.endpoint());
         lease.hold(sent_whole);
         *response.version_mut() = Version::default();
-        implicit::rewrite(response.headers_mut(), policy, &self.original, &head.headers);
+        implicit::rewrite(
+            response.headers_mut(),
+            policy,
+            &self.original,
+            &head.headers,
+        );
         if sticky.is_none() || endpoints.first() != Some(&lease.endpoint()) {
             self.set_affinity(response.headers_mut(), || group.cookie(lease.endpoint()));
         }
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            *upgrade = Some([client.ok_or(StatusCode::BAD_GATEWAY)?, hyper::upgrade::on(&mut response)]);
+            *upgrade = Some([
+                client.ok_or(StatusCode::BAD_GATEWAY)?,
+                hyper::upgrade::on(&mut response),
+            ]);
             lease.detach();
             return Ok(response.map(|_| Download::default()));
         }
@@ -269,34 +369,69 @@ impl Routed<'_> {
         target: &'a Target,
         headers: &HeaderMap,
     ) -> (Arc<Group>, Option<usize>, (&'a Target, &'a Compiled<State>)) {
-        let affinity = self.matched.policy().and_then(|policy| policy.affinity.as_ref());
-        let cookie =
-            affinity.and_then(|it| u64::from_str_radix(std::str::from_utf8(cookie(headers, &it.name)?).ok()?, 16).ok());
+        let affinity = self
+            .matched
+            .policy()
+            .and_then(|policy| policy.affinity.as_ref());
+        let cookie = affinity.and_then(|it| {
+            u64::from_str_radix(std::str::from_utf8(cookie(headers, &it.name)?).ok()?, 16).ok()
+        });
         let find = |target, protocol| {
             let group = self.proxy.endpoints.get(target);
             let sticky = cookie.and_then(|cookie| group.position(cookie));
             (group, sticky, protocol)
         };
         let main = find(target, (target, &**self.matched.compiled()));
-        let Some((canary, route, choice)) = self.matched.canary(headers) else { return main };
+        let Some((canary, route, choice)) = self.matched.canary(headers) else {
+            return main;
+        };
         // In ingress-nginx, a canary has the protocol of the main Ingress.
         let canary = find(
             canary,
-            if canary.tls.is_some() || (canary.http2 && target.tls.is_none()) { (canary, route) } else { main.2 },
+            if canary.tls.is_some() || (canary.http2 && target.tls.is_none()) {
+                (canary, route)
+            } else {
+                main.2
+            },
         );
         let is_for_canary = match choice {
             CanaryChoice::Forced(is_chosen) => is_chosen,
-            CanaryChoice::Weighted(is_chosen) => main.1.is_none() && (is_chosen || canary.1.is_some()),
+            CanaryChoice::Weighted(is_chosen) => {
+                main.1.is_none() && (is_chosen || canary.1.is_some())
+            }
         };
-        if is_for_canary && !canary.0.is_empty() { canary } else { main }
+        if is_for_canary && !canary.0.is_empty() {
+            canary
+        } else {
+            main
+        }
     }
 
     fn set_affinity(&self, headers: &mut HeaderMap, cookie: impl FnOnce() -> Option<u64>) {
-        let Some(affinity) = self.matched.policy().and_then(|policy| policy.affinity.as_ref()) else { return };
-        let (name, path) = (&affinity.name, affinity.path.as_deref().unwrap_or(self.matched.common_path()));
-        let secure =
-            if self.original.scheme == "https" && !affinity.attributes.ends_with("Secure") { "; Secure" } else { "" };
-        let text = |cookie| format!("{name}={cookie:016x}; Path={path}; HttpOnly{}{secure}", affinity.attributes);
+        let Some(affinity) = self
+            .matched
+            .policy()
+            .and_then(|policy| policy.affinity.as_ref())
+        else {
+            return;
+        };
+        let name = &affinity.name;
+        let path = affinity
+            .path
+            .as_deref()
+            .unwrap_or(self.matched.common_path());
+        let secure = if self.original.scheme == "https" && !affinity.attributes.ends_with("Secure")
+        {
+            "; Secure"
+        } else {
+            ""
+        };
+        let text = |cookie| {
+            format!(
+                "{name}={cookie:016x}; Path={path}; HttpOnly{}{secure}",
+                affinity.attributes
+            )
+        };
         if let Some(Ok(value)) = cookie().map(text).map(HeaderValue::try_from) {
             headers.append(header::SET_COOKIE, value);
         }
@@ -304,12 +439,18 @@ impl Routed<'_> {
 
     /// Sends a copy in the background, unless too many are in progress.
     fn mirror(&self, target: &Target, head: &Head, upload: &Upload) {
-        let (proxy, pool, route) = (self.proxy, self.pool, self.matched.compiled());
+        let proxy = self.proxy;
+        let pool = self.pool;
+        let route = self.matched.compiled();
         let Some(room) = route.state.route.mirrors.take(MIRRORS_MAX / 4) else {
             return skep_https::count_refusal("ingress mirrors", "full");
         };
-        let Some(dial) = Dial::of(target, route, &self.gateway.state) else { return };
-        let (head, upload, endpoints) = (head.clone(), upload.mirror(), proxy.endpoints.get(target).next(None));
+        let Some(dial) = Dial::of(target, route, &self.gateway.state) else {
+            return;
+        };
+        let head = head.clone();
+        let upload = upload.mirror();
+        let endpoints = proxy.endpoints.get(target).next(None);
         let namespace = route.part.namespace().to_owned();
         tokio::spawn(tokio::time::timeout(MIRROR_TIMEOUT, async move {
             let _room = room;
@@ -317,7 +458,9 @@ impl Routed<'_> {
                 return skep_https::count_refusal("ingress mirrors", "full");
             };
             if let Ok((response, lease)) = pool.send(&head, upload, &endpoints, &dial).await {
-                Download::stream(response.into_body(), lease, None).discard().await;
+                Download::stream(response.into_body(), lease, None)
+                    .discard()
+                    .await;
             }
         }));
     }
@@ -327,9 +470,19 @@ impl Routed<'_> {
 async fn relay(client: OnUpgrade, backend: OnUpgrade, exchange: Box<Exchange>) {
     let joined = async {
         let (client, backend) = tokio::try_join!(client, backend).map_err(std::io::Error::other)?;
-        skep_streaming::pipe(hyper_util::rt::TokioIo::new(client), hyper_util::rt::TokioIo::new(backend)).await
+        skep_streaming::pipe(
+            hyper_util::rt::TokioIo::new(client),
+            hyper_util::rt::TokioIo::new(backend),
+        )
+        .await
     };
-    if let Some(Err(error)) = exchange.connection.handle.closing().run_until_cancelled(joined).await {
+    if let Some(Err(error)) = exchange
+        .connection
+        .handle
+        .closing()
+        .run_until_cancelled(joined)
+        .await
+    {
         tracing::debug!(%error, "WebSocket failed");
     }
 }

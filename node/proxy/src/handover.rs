@@ -60,7 +60,10 @@ pub fn stop(dir: &Path) -> io::Result<()> {
 /// `dir` is not writable.
 pub(crate) fn register(dir: &Path) -> io::Result<(Predecessors, UnixListener)> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    Ok((connect(dir)?, UnixListener::bind(dir.join(format!("{}.sock", std::process::id())))?))
+    Ok((
+        connect(dir)?,
+        UnixListener::bind(dir.join(format!("{}.sock", std::process::id())))?,
+    ))
 }
 
 pub(crate) fn connect(dir: &Path) -> io::Result<Predecessors> {
@@ -71,11 +74,20 @@ pub(crate) fn connect(dir: &Path) -> io::Result<Predecessors> {
     let mut running = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "sock") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "sock")
+        {
             match skep_handover::connect(&path) {
                 Ok(Some(stream)) => running.push((path, stream)),
                 Ok(None) => drop(fs::remove_file(path)),
-                Err(error) => tracing::warn!(%error, path = %path.display(), "failed to reach a running ingress proxy"),
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        path = %path.display(),
+                        "failed to reach a running ingress proxy"
+                    )
+                }
             }
         }
     }
@@ -85,12 +97,20 @@ pub(crate) fn connect(dir: &Path) -> io::Result<Predecessors> {
 impl Predecessors {
     /// Gets their sockets, and the paths of those that fail. They keep accepting. Blocks.
     pub(crate) fn take(&self) -> (Listening, Vec<PathBuf>) {
-        let (mut sockets, mut failed) = (Vec::new(), Vec::new());
+        let mut sockets = Vec::new();
+        let mut failed = Vec::new();
         // All at once, so that one that hangs does not use up the time of the others.
         std::thread::scope(|scope| {
-            let threads = Vec::from_iter(self.0.iter().map(|(path, stream)| (path, scope.spawn(|| receive(stream)))));
+            let threads = Vec::from_iter(
+                self.0
+                    .iter()
+                    .map(|(path, stream)| (path, scope.spawn(|| receive(stream)))),
+            );
             for (path, thread) in threads {
-                match thread.join().unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into())) {
+                match thread
+                    .join()
+                    .unwrap_or_else(|_| Err(io::ErrorKind::InvalidData.into()))
+                {
                     Ok(received) => sockets.extend(received),
                     Err(error) => {
                         tracing::warn!(%error, "the running ingress proxy failed to hand over");
@@ -111,8 +131,12 @@ impl Predecessors {
 
     /// Their processes, except those in other PID namespaces.
     pub(crate) fn processes(&self) -> Vec<Former> {
-        let former =
-            |(path, stream): &(PathBuf, _)| Some(Former { path: path.clone(), process: Peer::of(stream).ok()? });
+        let former = |(path, stream): &(PathBuf, _)| {
+            Some(Former {
+                path: path.clone(),
+                process: Peer::of(stream).ok()?,
+            })
+        };
         self.0.iter().filter_map(former).collect()
     }
 }
@@ -155,9 +179,13 @@ impl Former {
 
 fn receive(mut stream: &UnixStream) -> io::Result<Listening> {
     stream.write_all(&TAKE)?;
-    let ((fds, rest), mut line) = (receive_sockets::<1>(stream, NAMES)?, String::new());
+    let (fds, rest) = receive_sockets::<1>(stream, NAMES)?;
+    let mut line = String::new();
     BufReader::new(rest.take(NAMES_BYTES_MAX)).read_line(&mut line)?;
-    Ok(serde_json::from_str::<Vec<Socket>>(&line)?.into_iter().zip(fds.into_iter().flatten()).collect())
+    Ok(serde_json::from_str::<Vec<Socket>>(&line)?
+        .into_iter()
+        .zip(fds.into_iter().flatten())
+        .collect())
 }
 
 /// Answers a successor or [`stop`]. Returns whether the proxy must drain. Blocks.
@@ -173,6 +201,11 @@ pub(crate) fn answer(mut stream: &UnixStream, sockets: impl Fn() -> Listening) -
         }
         let (names, fds): (Vec<Socket>, Vec<OwnedFd>) = sockets().into_iter().unzip();
         let line = format!("{}\n", serde_json::to_string(&names)?);
-        send_sockets(stream, fds.iter().map(|fd| [fd.as_fd()]), NAMES, line.as_bytes())?;
+        send_sockets(
+            stream,
+            fds.iter().map(|fd| [fd.as_fd()]),
+            NAMES,
+            line.as_bytes(),
+        )?;
     }
 }

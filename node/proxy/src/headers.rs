@@ -50,12 +50,18 @@ pub(crate) fn to_origin_form(head: &mut Parts) -> Option<Authority> {
         _ => return None,
     };
     if head.uri.authority().is_some() || !head.headers.contains_key(header::HOST) {
-        head.headers.insert(header::HOST, authority.as_str().try_into().ok()?);
+        head.headers
+            .insert(header::HOST, authority.as_str().try_into().ok()?);
     }
     match (normalize(head.uri.path())?, head.uri.query()) {
         (Cow::Borrowed(_), _) if head.uri.authority().is_none() => {}
         (path, None) => head.uri = path.parse::<PathAndQuery>().ok()?.into(),
-        (path, Some(query)) => head.uri = format!("{path}?{query}").parse::<PathAndQuery>().ok()?.into(),
+        (path, Some(query)) => {
+            head.uri = format!("{path}?{query}")
+                .parse::<PathAndQuery>()
+                .ok()?
+                .into()
+        }
     }
     // `@` ends userinfo before the host.
     let is_host = authority.host().len() <= HOST_BYTES_MAX && !authority.as_str().contains('@');
@@ -65,12 +71,18 @@ pub(crate) fn to_origin_form(head: &mut Parts) -> Option<Authority> {
 /// The host in the form that routes have.
 pub(crate) fn host(authority: &Authority) -> Cow<'_, str> {
     let host = authority.host().trim_end_matches('.');
-    if host.bytes().any(|byte| byte.is_ascii_uppercase()) { host.to_ascii_lowercase().into() } else { host.into() }
+    if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        host.to_ascii_lowercase().into()
+    } else {
+        host.into()
+    }
 }
 
 /// Whether the body has a transfer coding that hyper does not remove.
 pub(crate) fn has_other_coding(headers: &HeaderMap) -> bool {
-    words(headers, &header::TRANSFER_ENCODING).enumerate().any(|(at, it)| at > 0 || !it.eq_ignore_ascii_case("chunked"))
+    words(headers, &header::TRANSFER_ENCODING)
+        .enumerate()
+        .any(|(at, it)| at > 0 || !it.eq_ignore_ascii_case("chunked"))
 }
 
 /// Removes what concerns only the client's connection, and joins what HTTP/2 has split.
@@ -96,7 +108,11 @@ pub(crate) fn clean(headers: &mut HeaderMap) {
     }
     // HTTP/2 sends each cookie alone (RFC 9113, 8.2.3).
     if headers.get_all(header::COOKIE).iter().nth(1).is_some() {
-        let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        let cookies: Vec<&[u8]> = headers
+            .get_all(header::COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
         if let Ok(joined) = HeaderValue::from_bytes(&cookies.join(&b"; "[..])) {
             headers.insert(header::COOKIE, joined);
         }
@@ -105,8 +121,16 @@ pub(crate) fn clean(headers: &mut HeaderMap) {
 
 /// Tells the backend about the client. Only a trusted proxy is believed.
 pub(crate) fn describe_sender(headers: &mut HeaderMap, connection: &Connection) -> Sender {
-    let scheme = if connection.server_name.is_some() { "https" } else { "http" };
-    let mut sender = Sender { address: connection.peer, scheme, port: connection.port.socket.port };
+    let scheme = if connection.server_name.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let mut sender = Sender {
+        address: connection.peer,
+        scheme,
+        port: connection.port.socket.port,
+    };
     let [mut chain, mut real_ip] = [connection.peer_text.clone(), connection.peer_text.clone()];
     let mut port = connection.port.number.clone();
     if connection.has_trusted_headers() {
@@ -125,7 +149,12 @@ pub(crate) fn describe_sender(headers: &mut HeaderMap, connection: &Connection) 
     headers.insert(&FORWARDED_PROTO, HeaderValue::from_static(sender.scheme));
     if let Some(certificate) = &connection.client_certificate {
         headers.insert(&CLIENT_VERIFY, certificate.verdict.clone());
-        headers.extend(certificate.subject.clone().map(|subject| (CLIENT_SUBJECT.clone(), subject)));
+        headers.extend(
+            certificate
+                .subject
+                .clone()
+                .map(|subject| (CLIENT_SUBJECT.clone(), subject)),
+        );
     }
     sender
 }
@@ -133,24 +162,40 @@ pub(crate) fn describe_sender(headers: &mut HeaderMap, connection: &Connection) 
 /// Whether a backend may take a header for the proxy's statement, or for its own proxy setting. CGI
 /// does not tell `_` from `-`.
 fn is_claim(name: &HeaderName) -> bool {
-    let name =
-        if name.as_str().contains('_') { Cow::Owned(name.as_str().replace('_', "-")) } else { name.as_str().into() };
+    let name = if name.as_str().contains('_') {
+        Cow::Owned(name.as_str().replace('_', "-"))
+    } else {
+        name.as_str().into()
+    };
     let forwarded = name.strip_prefix("x-forwarded-");
-    matches!(forwarded, Some("for" | "host" | "port" | "proto" | "scheme"))
-        || matches!(&*name, "forwarded" | "x-real-ip" | "proxy")
+    matches!(
+        forwarded,
+        Some("for" | "host" | "port" | "proto" | "scheme")
+    ) || matches!(&*name, "forwarded" | "x-real-ip" | "proxy")
         || name.starts_with("ssl-client-")
 }
 
 /// Reads a trusted proxy's headers. Returns the new value of `X-Forwarded-For`.
-fn believe(headers: &HeaderMap, connection: &Connection, sender: &mut Sender) -> Option<HeaderValue> {
+fn believe(
+    headers: &HeaderMap,
+    connection: &Connection,
+    sender: &mut Sender,
+) -> Option<HeaderValue> {
     let scheme = words(headers, &FORWARDED_PROTO).last();
-    if let Some((scheme, port)) = [("http", 80), ("https", 443)].into_iter().find(|(known, _)| Some(*known) == scheme) {
-        let told = words(headers, &FORWARDED_PORT).last().and_then(|port| port.parse().ok());
+    if let Some((scheme, port)) = [("http", 80), ("https", 443)]
+        .into_iter()
+        .find(|(known, _)| Some(*known) == scheme)
+    {
+        let told = words(headers, &FORWARDED_PORT)
+            .last()
+            .and_then(|port| port.parse().ok());
         (sender.scheme, sender.port) = (scheme, told.unwrap_or(port));
     }
     // The client is the last address that is not a trusted proxy. It has written all before that.
     let lists = headers.get_all(&FORWARDED_FOR).iter().rev();
-    let hops = lists.flat_map(|list| list.as_bytes().rsplit(|byte| *byte == b',')).take(HOPS_MAX);
+    let hops = lists
+        .flat_map(|list| list.as_bytes().rsplit(|byte| *byte == b','))
+        .take(HOPS_MAX);
     let mut chain = vec![connection.peer.to_string()];
     for hop in hops.map_while(|hop| parse_hop(std::str::from_utf8(hop.trim_ascii()).ok()?)) {
         sender.address = hop;
@@ -164,20 +209,32 @@ fn believe(headers: &HeaderMap, connection: &Connection, sender: &mut Sender) ->
 
 /// Some load balancers add the port.
 fn parse_hop(text: &str) -> Option<IpAddr> {
-    let with_port = || text.parse::<std::net::SocketAddr>().ok().map(|address| address.ip());
-    text.parse().ok().or_else(with_port).map(|address: IpAddr| address.to_canonical())
+    let with_port = || {
+        text.parse::<std::net::SocketAddr>()
+            .ok()
+            .map(|address| address.ip())
+    };
+    text.parse()
+        .ok()
+        .or_else(with_port)
+        .map(|address: IpAddr| address.to_canonical())
 }
 
 /// Removes the headers that apply to one connection (RFC 9110, 7.6.1).
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let (mut has_others, mut has_connection) = (false, false);
+    let mut has_others = false;
+    let mut has_connection = false;
     for name in headers.keys() {
         has_connection |= name == header::CONNECTION;
         has_others |= is_hop_by_hop(name);
     }
     if has_connection {
-        let named = words(headers, &header::CONNECTION).filter(|word| !word.eq_ignore_ascii_case("keep-alive"));
-        for name in named.filter_map(|name| name.parse().ok()).collect::<Vec<HeaderName>>() {
+        let named = words(headers, &header::CONNECTION)
+            .filter(|word| !word.eq_ignore_ascii_case("keep-alive"));
+        for name in named
+            .filter_map(|name| name.parse().ok())
+            .collect::<Vec<HeaderName>>()
+        {
             headers.remove(name);
         }
         headers.remove(header::CONNECTION);
@@ -204,14 +261,27 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
 }
 
 pub(crate) fn remove_if(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
-    for name in headers.keys().filter(|name| is_removed(name)).cloned().collect::<Vec<_>>() {
+    for name in headers
+        .keys()
+        .filter(|name| is_removed(name))
+        .cloned()
+        .collect::<Vec<_>>()
+    {
         headers.remove(name);
     }
 }
 
 /// The items of a header that is a list.
-pub(crate) fn words<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> + use<'a> {
-    headers.get_all(name).iter().filter_map(|list| list.to_str().ok()).flat_map(|list| list.split(',')).map(str::trim)
+pub(crate) fn words<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    headers
+        .get_all(name)
+        .iter()
+        .filter_map(|list| list.to_str().ok())
+        .flat_map(|list| list.split(','))
+        .map(str::trim)
 }
 
 #[cfg(test)]
@@ -221,7 +291,11 @@ mod tests {
     use super::*;
 
     fn head(target: &str, headers: &[(&str, &str)]) -> Parts {
-        let request = headers.iter().fold(Request::get(target), |request, (name, value)| request.header(*name, *value));
+        let request = headers
+            .iter()
+            .fold(Request::get(target), |request, (name, value)| {
+                request.header(*name, *value)
+            });
         request.body(()).unwrap().into_parts().0
     }
 
@@ -231,9 +305,17 @@ mod tests {
         assert_eq!(to_origin_form(&mut absolute).unwrap(), "a.test:81");
         assert_eq!(
             (absolute.uri.to_string(), absolute.headers),
-            ("/y?q".to_owned(), head("/", &[("host", "a.test:81")]).headers)
+            (
+                "/y?q".to_owned(),
+                head("/", &[("host", "a.test:81")]).headers
+            )
         );
-        for hosts in [&[][..], &[("host", "a"), ("host", "b")], &[("host", "a@b")], &[("host", "a/b")]] {
+        for hosts in [
+            &[][..],
+            &[("host", "a"), ("host", "b")],
+            &[("host", "a@b")],
+            &[("host", "a/b")],
+        ] {
             assert_eq!(to_origin_form(&mut head("/", hosts)), None, "{hosts:?}");
         }
     }
@@ -251,6 +333,9 @@ mod tests {
         ];
         let mut request = head("/", &sent);
         clean(&mut request.headers);
-        assert_eq!(request.headers, head("/", &[("host", "a.test"), ("cookie", "a=1; b=2")]).headers);
+        assert_eq!(
+            request.headers,
+            head("/", &[("host", "a.test"), ("cookie", "a=1; b=2")]).headers
+        );
     }
 }

@@ -11,11 +11,20 @@ use skep_ingress_annotations::{Policy, Variables};
 use crate::headers::{remove_if, words};
 
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-static SCHEMES: [HeaderName; 2] = [HeaderName::from_static("x-scheme"), HeaderName::from_static("x-forwarded-scheme")];
+static SCHEMES: [HeaderName; 2] = [
+    HeaderName::from_static("x-scheme"),
+    HeaderName::from_static("x-forwarded-scheme"),
+];
 /// Headers of the client, and the names under which the backend gets them.
 static KEPT: [(HeaderName, HeaderName); 3] = [
-    (HeaderName::from_static("x-forwarded-for"), HeaderName::from_static("x-original-forwarded-for")),
-    (HeaderName::from_static("x-forwarded-host"), HeaderName::from_static("x-original-forwarded-host")),
+    (
+        HeaderName::from_static("x-forwarded-for"),
+        HeaderName::from_static("x-original-forwarded-for"),
+    ),
+    (
+        HeaderName::from_static("x-forwarded-host"),
+        HeaderName::from_static("x-original-forwarded-host"),
+    ),
     (header::PROXY_AUTHORIZATION, header::PROXY_AUTHORIZATION),
 ];
 /// Upgrades besides WebSocket, for `kubectl exec`, Docker and Headscale. nginx allows all, but with
@@ -33,16 +42,30 @@ impl Received {
     pub(crate) fn of(head: &Parts) -> Self {
         let mut headers = Vec::new();
         for (from, to) in &KEPT {
-            headers.extend(head.headers.get_all(from).iter().map(|value| (to.clone(), value.clone())));
+            headers.extend(
+                head.headers
+                    .get_all(from)
+                    .iter()
+                    .map(|value| (to.clone(), value.clone())),
+            );
         }
         if let Some(protocol) = head.headers.get(header::UPGRADE)
-            && UPGRADES.iter().any(|known| protocol.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
-            && words(&head.headers, &header::CONNECTION).any(|word| word.eq_ignore_ascii_case("upgrade"))
+            && UPGRADES
+                .iter()
+                .any(|known| protocol.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
+            && words(&head.headers, &header::CONNECTION)
+                .any(|word| word.eq_ignore_ascii_case("upgrade"))
         {
             let upgrade = HeaderValue::from_static("upgrade");
-            headers.extend([(header::UPGRADE, protocol.clone()), (header::CONNECTION, upgrade)]);
+            headers.extend([
+                (header::UPGRADE, protocol.clone()),
+                (header::CONNECTION, upgrade),
+            ]);
         }
-        Self { uri: head.uri.clone(), headers }
+        Self {
+            uri: head.uri.clone(),
+            headers,
+        }
     }
 
     /// Completes a routed request.
@@ -51,13 +74,21 @@ impl Received {
         // that was matched.
         if self.uri.path() != head.uri.path()
             && !escapes_alphanumeric(self.uri.path())
-            && let Some(target) = self.uri.path_and_query().filter(|target| is_resolved(target.path()))
+            && let Some(target) = self
+                .uri
+                .path_and_query()
+                .filter(|target| is_resolved(target.path()))
         {
             head.uri = target.clone().into();
         }
         let headers = &mut head.headers;
         let drops_underscores = policy.is_some_and(|policy| policy.drops_underscores);
-        let is_own = |name: &str| matches!(name, "x-scheme" | "x-original-forwarded-for" | "x-original-forwarded-host");
+        let is_own = |name: &str| {
+            matches!(
+                name,
+                "x-scheme" | "x-original-forwarded-for" | "x-original-forwarded-host"
+            )
+        };
         // CGI does not tell `_` from `-`.
         remove_if(headers, |name| match name.as_str() {
             name if name.contains('_') => drops_underscores || is_own(&name.replace('_', "-")),
@@ -75,20 +106,30 @@ impl Received {
 
 /// No client needs such escapes, and a backend that routes before it decodes would misread them.
 fn escapes_alphanumeric(path: &str) -> bool {
-    let mut bytes = path.split('%').skip(1).filter_map(|rest| u8::from_str_radix(rest.get(..2)?, 16).ok());
+    let mut bytes = path
+        .split('%')
+        .skip(1)
+        .filter_map(|rest| u8::from_str_radix(rest.get(..2)?, 16).ok());
     bytes.any(|byte| byte.is_ascii_alphanumeric())
 }
 
 /// 32 hexadecimal digits. Each `RandomState` has another key, and needs no system call.
 fn request_id() -> HeaderValue {
     let state = RandomState::new();
-    format!("{:016x}{:016x}", state.hash_one(0), state.hash_one(1)).try_into().expect("digits are ASCII")
+    format!("{:016x}{:016x}", state.hash_one(0), state.hash_one(1))
+        .try_into()
+        .expect("digits are ASCII")
 }
 
 /// Removes from a response what a backend says about itself or only to nginx, and adds HSTS.
 pub(crate) fn finish(headers: &mut HeaderMap, policy: Option<&Policy>, has_tls: bool) {
-    remove_if(headers, |name| name == header::SERVER || name.as_str().starts_with("x-accel-"));
-    if let Some(value) = policy.filter(|_| has_tls).and_then(|policy| policy.hsts.as_ref()?.parse().ok()) {
+    remove_if(headers, |name| {
+        name == header::SERVER || name.as_str().starts_with("x-accel-")
+    });
+    if let Some(value) = policy
+        .filter(|_| has_tls)
+        .and_then(|policy| policy.hsts.as_ref()?.parse().ok())
+    {
         headers.insert(header::STRICT_TRANSPORT_SECURITY, value);
     }
 }
@@ -100,14 +141,17 @@ pub(crate) fn rewrite(
     variables: &Variables<'_>,
     request: &HeaderMap,
 ) {
-    let Some(rewrites) = policy.and_then(|policy| policy.response_rewrites.as_deref()) else { return };
+    let Some(rewrites) = policy.and_then(|policy| policy.response_rewrites.as_deref()) else {
+        return;
+    };
     let location = |old: &str| {
         let (from, to) = rewrites.location.as_ref()?;
         Some(variables.expand(to, request)? + old.strip_prefix(&variables.expand(from, request)?)?)
     };
     let cookie = |old: &str| {
         // Each applies once, so that the header cannot grow much.
-        let (mut path, mut domain) = (rewrites.cookie_path.as_ref(), rewrites.cookie_domain.as_ref());
+        let mut path = rewrites.cookie_path.as_ref();
+        let mut domain = rewrites.cookie_domain.as_ref();
         let mut replace = |attribute: &str| {
             let (name, value) = attribute.split_once('=')?;
             if name.trim().eq_ignore_ascii_case("path") {
@@ -115,18 +159,35 @@ pub(crate) fn rewrite(
                 return Some(format!("{name}={to}{}", value.strip_prefix(from)?));
             }
             let (from, to) = domain.take_if(|_| name.trim().eq_ignore_ascii_case("domain"))?;
-            let is_same = value.trim_start_matches('.').eq_ignore_ascii_case(from.trim_start_matches('.'));
+            let is_same = value
+                .trim_start_matches('.')
+                .eq_ignore_ascii_case(from.trim_start_matches('.'));
             is_same.then(|| format!("{name}={to}"))
         };
         let (pair, attributes) = old.split_once(';')?;
-        let attributes = Vec::from_iter(attributes.split(';').map(|it| replace(it).unwrap_or_else(|| it.to_owned())));
+        let attributes = Vec::from_iter(
+            attributes
+                .split(';')
+                .map(|it| replace(it).unwrap_or_else(|| it.to_owned())),
+        );
         Some(format!("{pair};{}", attributes.join(";")))
     };
     let set = |value: &mut HeaderValue, change: &dyn Fn(&str) -> Option<String>| {
-        if let Some(Ok(new)) = value.to_str().ok().and_then(change).map(HeaderValue::try_from) {
+        if let Some(Ok(new)) = value
+            .to_str()
+            .ok()
+            .and_then(change)
+            .map(HeaderValue::try_from)
+        {
             *value = new;
         }
     };
-    headers.get_mut(header::LOCATION).into_iter().for_each(|value| set(value, &location));
-    headers.iter_mut().filter(|(name, _)| *name == header::SET_COOKIE).for_each(|(_, value)| set(value, &cookie));
+    headers
+        .get_mut(header::LOCATION)
+        .into_iter()
+        .for_each(|value| set(value, &location));
+    headers
+        .iter_mut()
+        .filter(|(name, _)| *name == header::SET_COOKIE)
+        .for_each(|(_, value)| set(value, &cookie));
 }

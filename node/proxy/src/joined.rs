@@ -12,13 +12,21 @@ const JOINED_BYTES_MAX: usize = 1_024;
 pub(crate) struct Joined<S>(pub(crate) S);
 
 impl<S: AsyncRead + Unpin> AsyncRead for Joined<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buffer)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Joined<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
 
@@ -33,7 +41,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Joined<S> {
         if slices.iter().map(|slice| slice.len()).sum::<usize>() > JOINED_BYTES_MAX {
             return Pin::new(&mut self.0).poll_write_vectored(cx, slices);
         }
-        let (mut joined, mut len) = ([0; JOINED_BYTES_MAX], 0);
+        let mut joined = [0; JOINED_BYTES_MAX];
+        let mut len = 0;
         for slice in slices {
             joined[len..len + slice.len()].copy_from_slice(slice);
             len += slice.len();

@@ -56,6 +56,7 @@ pub use confine::USER;
 pub use handover::stop;
 pub use process::{Process, is_server};
 pub use protocol::{
-    ClusterAddress, DURATION_BOUNDS_MS, Input, Options, Ports, REFUSALS, RouteStats, SetAside, Stats, Synced,
+    ClusterAddress, DURATION_BOUNDS_MS, Input, Options, Ports, REFUSALS, RouteStats, SetAside,
+    Stats, Synced,
 };
 pub use server::server_main;

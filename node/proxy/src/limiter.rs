@@ -41,18 +41,33 @@ impl Limiter {
         client: IpAddr,
         now: impl FnOnce() -> Instant,
     ) -> Result<Option<InProgress>, Exceeded> {
-        let Limits { per_second, per_minute, burst_multiplier, concurrent, exempt, .. } = limits;
-        if per_second | per_minute | concurrent == 0 || exempt.iter().any(|range| range.contains(&client)) {
+        let Limits {
+            per_second,
+            per_minute,
+            burst_multiplier,
+            concurrent,
+            exempt,
+            ..
+        } = limits;
+        if per_second | per_minute | concurrent == 0
+            || exempt.iter().any(|range| range.contains(&client))
+        {
             return Ok(None);
         }
-        let (now, mut clients) = (now(), self.0.lock());
-        let key =
-            Some(client.into()).filter(|source| clients.len() < CLIENTS_MAX || clients.contains_key(&Some(*source)));
-        let client = clients.entry(key).or_insert(Client { paid: [now; 2], in_progress: 0 });
+        let now = now();
+        let mut clients = self.0.lock();
+        let key = Some(client.into())
+            .filter(|source| clients.len() < CLIENTS_MAX || clients.contains_key(&Some(*source)));
+        let client = clients.entry(key).or_insert(Client {
+            paid: [now; 2],
+            in_progress: 0,
+        });
         let mut paid = client.paid;
         for (paid, (period, rate)) in paid.iter_mut().zip([(1, *per_second), (60, *per_minute)]) {
             let period = Duration::from_secs(period);
-            let Some(cost) = period.checked_div(rate) else { continue };
+            let Some(cost) = period.checked_div(rate) else {
+                continue;
+            };
             if paid.duration_since(now) > period.saturating_mul(*burst_multiplier) {
                 return Err(Exceeded);
             }
@@ -61,7 +76,10 @@ impl Limiter {
         if *concurrent > 0 && client.in_progress >= *concurrent {
             return Err(Exceeded);
         }
-        *client = Client { paid, in_progress: client.in_progress + 1 };
+        *client = Client {
+            paid,
+            in_progress: client.in_progress + 1,
+        };
         Ok(Some(InProgress(Arc::clone(&self.0), key)))
     }
 
@@ -70,7 +88,9 @@ impl Limiter {
         let mut clients = self.0.lock();
         if clients.capacity() > 0 {
             let now = Instant::now();
-            clients.retain(|_, client| client.in_progress > 0 || client.paid.iter().any(|paid| *paid > now));
+            clients.retain(|_, client| {
+                client.in_progress > 0 || client.paid.iter().any(|paid| *paid > now)
+            });
             let len = clients.len();
             clients.shrink_to(len * 4);
         }
@@ -92,16 +112,34 @@ mod tests {
     #[test]
     fn a_client_gets_its_burst_and_then_its_rate() {
         let exempt = vec!["192.0.2.9/32".parse().unwrap()];
-        let limits = Limits { per_second: 10, burst_multiplier: 5, exempt, ..Limits::default() };
-        let (limiter, start) = (Limiter::default(), Instant::now());
+        let limits = Limits {
+            per_second: 10,
+            burst_multiplier: 5,
+            exempt,
+            ..Limits::default()
+        };
+        let limiter = Limiter::default();
+        let start = Instant::now();
         let served = |host: u8, after_s: u64| {
             let now = start.plus(Duration::from_secs(after_s));
-            (0..100).filter(|_| limiter.take(&limits, [192, 0, 2, host].into(), || now).is_ok()).count()
+            (0..100)
+                .filter(|_| {
+                    limiter
+                        .take(&limits, [192, 0, 2, host].into(), || now)
+                        .is_ok()
+                })
+                .count()
         };
         // As in nginx, the burst is in addition to the first request.
-        assert_eq!([served(1, 0), served(2, 0), served(1, 2), served(9, 0)], [51, 51, 20, 100]);
+        assert_eq!(
+            [served(1, 0), served(2, 0), served(1, 2), served(9, 0)],
+            [51, 51, 20, 100]
+        );
 
-        let limits = Limits { concurrent: 1, ..Limits::default() };
+        let limits = Limits {
+            concurrent: 1,
+            ..Limits::default()
+        };
         let take = || limiter.take(&limits, [192, 0, 2, 3].into(), || start).ok();
         let first = take().unwrap();
         assert!(take().is_none());

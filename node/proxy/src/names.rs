@@ -20,7 +20,11 @@ use crate::protocol::ClusterAddress;
 /// more of a namespace wait; the requests for further ones get 500.
 #[doc(alias = "limit")]
 const LOOKUPS_MAX: usize = 64;
-const LOOKUPS: PoolLimits = PoolLimits { permits: LOOKUPS_MAX, tenant_permits: LOOKUPS_MAX / 8, tenant_waiters: 256 };
+const LOOKUPS: PoolLimits = PoolLimits {
+    permits: LOOKUPS_MAX,
+    tenant_permits: LOOKUPS_MAX / 8,
+    tenant_waiters: 256,
+};
 const ADDRESSES_MAX: usize = 16;
 const NAME_TTL: Duration = Duration::from_secs(30);
 const FAILED_NAME_TTL: Duration = Duration::from_secs(2);
@@ -39,7 +43,11 @@ pub(crate) struct Names {
 
 impl Names {
     pub(crate) fn new() -> Self {
-        Self { cluster: RwLock::default(), lookups: FairPool::new(LOOKUPS), known: Mutex::default() }
+        Self {
+            cluster: RwLock::default(),
+            lookups: FairPool::new(LOOKUPS),
+            known: Mutex::default(),
+        }
     }
 
     pub(crate) fn set(&self, address: ClusterAddress, is_used: bool) {
@@ -56,15 +64,33 @@ impl Names {
         let key = [namespace, name.trim_matches(['[', ']'])].map(str::to_owned);
         let start = |key: &[String; 2]| {
             let task = tokio::spawn(look_up(self.lookups.clone(), key.clone()));
-            (Instant::now(), task.map(Result::unwrap_or_default).boxed().shared())
+            (
+                Instant::now(),
+                task.map(Result::unwrap_or_default).boxed().shared(),
+            )
         };
-        let found = self.known.lock().entry(key).or_insert_with_key(start).1.clone();
+        let found = self
+            .known
+            .lock()
+            .entry(key)
+            .or_insert_with_key(start)
+            .1
+            .clone();
         let found = found.await;
-        let all = found.iter().map(|(ip, is_own)| (SocketAddr::new(*ip, port), *is_own));
-        let allowed: Candidates = all.filter_map(|(to, is_own)| self.allows(to, is_own).then_some(to)).collect();
+        let all = found
+            .iter()
+            .map(|(ip, is_own)| (SocketAddr::new(*ip, port), *is_own));
+        let allowed: Candidates = all
+            .filter_map(|(to, is_own)| self.allows(to, is_own).then_some(to))
+            .collect();
         if allowed.is_empty() && !found.is_empty() {
             skep_https::count_refusal("ingress lookups", "internal");
-            tracing::debug!(namespace, name, port, "auth-url leads into the cluster; use NAME.NAMESPACE.svc");
+            tracing::debug!(
+                namespace,
+                name,
+                port,
+                "auth-url leads into the cluster; use NAME.NAMESPACE.svc"
+            );
         }
         allowed
     }
@@ -72,14 +98,22 @@ impl Names {
     pub(crate) fn sweep(&self) {
         self.known.lock().retain(|_, (since, found)| {
             let found = found.clone().now_or_never();
-            found.is_none_or(|found| since.elapsed() < if found.is_empty() { FAILED_NAME_TTL } else { NAME_TTL })
+            found.is_none_or(|found| {
+                since.elapsed()
+                    < if found.is_empty() {
+                        FAILED_NAME_TTL
+                    } else {
+                        NAME_TTL
+                    }
+            })
         });
     }
 
     fn allows(&self, to: SocketAddr, is_own: bool) -> bool {
         let cluster = self.cluster.read();
         let is_in = |kind: fn(IpNet) -> ClusterAddress| {
-            std::iter::successors(Some(IpNet::from(to.ip())), IpNet::supernet).any(|it| cluster.contains(&kind(it)))
+            std::iter::successors(Some(IpNet::from(to.ip())), IpNet::supernet)
+                .any(|it| cluster.contains(&kind(it)))
         };
         let is_node_port = cluster.contains(&ClusterAddress::NodePort(to.port()))
             && (is_private(to.ip()) || is_in(ClusterAddress::NodeSubnet));
@@ -93,21 +127,39 @@ async fn look_up(pool: FairPool, [namespace, name]: [String; 2]) -> Found {
         skep_https::count_refusal("ingress lookups", "full");
         return Found::new();
     };
-    let found = tokio::net::lookup_host((name, 0)).await.into_iter().flatten().take(ADDRESSES_MAX);
-    found.map(|address| address.ip().to_canonical()).map(|ip| (ip, is_own(ip))).collect()
+    let found = tokio::net::lookup_host((name, 0))
+        .await
+        .into_iter()
+        .flatten()
+        .take(ADDRESSES_MAX);
+    found
+        .map(|address| address.ip().to_canonical())
+        .map(|ip| (ip, is_own(ip)))
+        .collect()
 }
 
 /// The kernel reaches a local address from that same address. Nothing is sent.
 fn is_own(ip: IpAddr) -> bool {
-    let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let Ok(socket) = UdpSocket::bind((any, 0)) else { return true };
-    socket.connect((ip, 9)).and_then(|()| socket.local_addr()).is_ok_and(|source| source.ip() == ip)
+    let any: IpAddr = if ip.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
+    let Ok(socket) = UdpSocket::bind((any, 0)) else {
+        return true;
+    };
+    socket
+        .connect((ip, 9))
+        .and_then(|()| socket.local_addr())
+        .is_ok_and(|source| source.ip() == ip)
 }
 
 /// RFC 1918, RFC 6598 and RFC 4193.
 fn is_private(address: IpAddr) -> bool {
     match address {
-        IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..128, ..]),
+        IpAddr::V4(address) => {
+            address.is_private() || matches!(address.octets(), [100, 64..128, ..])
+        }
         IpAddr::V6(address) => address.is_unique_local(),
     }
 }
@@ -128,11 +180,18 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_ingresses_and_addresses_outside_the_cluster_are_used() {
-        let (names, range) = (Names::new(), |text: &str| ClusterAddress::Range(text.parse().unwrap()));
+        let names = Names::new();
+        let range = |text: &str| ClusterAddress::Range(text.parse().unwrap());
         let ingress = ClusterAddress::Ingress("203.0.113.200:443".parse().unwrap());
         let ranges = ["203.0.113.0/25", "203.0.113.200/32", "2001:db8::/64"].map(range);
-        ranges.into_iter().chain([ingress, ClusterAddress::NodePort(30_080)]).for_each(|it| names.set(it, true));
-        names.set(ClusterAddress::NodeSubnet("203.0.113.0/24".parse().unwrap()), true);
+        ranges
+            .into_iter()
+            .chain([ingress, ClusterAddress::NodePort(30_080)])
+            .for_each(|it| names.set(it, true));
+        names.set(
+            ClusterAddress::NodeSubnet("203.0.113.0/24".parse().unwrap()),
+            true,
+        );
         for (name, port, allowed) in [
             ("203.0.113.127", 80, 0),
             ("[::ffff:203.0.113.127]", 80, 0),
@@ -148,7 +207,11 @@ mod tests {
             ("203.0.113.200", 443, 1),
             ("203.0.113.200", 80, 0),
         ] {
-            assert_eq!(names.resolve("a", name, port).await.len(), allowed, "{name}:{port}");
+            assert_eq!(
+                names.resolve("a", name, port).await.len(),
+                allowed,
+                "{name}:{port}"
+            );
         }
         names.set(ranges[0], false);
         assert_eq!(names.resolve("a", "203.0.113.127", 80).await.len(), 1);
@@ -158,9 +221,22 @@ mod tests {
     #[tokio::test]
     async fn a_namespace_does_not_wait_for_the_lookups_of_another() {
         let names = Names::new();
-        let _held = futures::future::join_all((0..LOOKUPS.tenant_permits).map(|_| names.lookups.acquire("a"))).await;
-        assert!(names.resolve("a", "203.0.113.128", 80).now_or_never().is_none());
+        let _held = futures::future::join_all(
+            (0..LOOKUPS.tenant_permits).map(|_| names.lookups.acquire("a")),
+        )
+        .await;
+        assert!(
+            names
+                .resolve("a", "203.0.113.128", 80)
+                .now_or_never()
+                .is_none()
+        );
         assert_eq!(names.resolve("b", "203.0.113.128", 80).await.len(), 1);
-        assert!(names.resolve("a", "203.0.113.128", 80).now_or_never().is_none());
+        assert!(
+            names
+                .resolve("a", "203.0.113.128", 80)
+                .now_or_never()
+                .is_none()
+        );
     }
 }

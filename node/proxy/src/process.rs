@@ -53,11 +53,19 @@ impl Process {
         let processes = Some(handover::connect(&options.dir)?.processes());
         let mut command = skep_handover::own_binary(NAME);
         // Libraries warn about what any client can send.
-        let filter = format!("opentelemetry=warn,skep=warn,skep_proxy={}", LevelFilter::current());
+        let filter = format!(
+            "opentelemetry=warn,skep=warn,skep_proxy={}",
+            LevelFilter::current()
+        );
         command.env(LOG_FILTER, filter);
         let (child, input, output) = skep_handover::spawn(NAME, command)?;
         let output = FramedRead::new(output, LinesCodec::new_with_max_length(RESPONSE_BYTES_MAX));
-        let mut process = Self { child, input: BufWriter::new(input), output, processes };
+        let mut process = Self {
+            child,
+            input: BufWriter::new(input),
+            output,
+            processes,
+        };
         process.send(options).await?;
         Ok(process)
     }
@@ -92,10 +100,13 @@ impl Process {
     /// # Errors
     /// The proxy has exited, or hangs.
     pub async fn sync(&mut self, former: Report) -> io::Result<Synced> {
-        let Some(processes) = self.processes.take() else { return self.call(&Message::Sync(former)).await };
+        let Some(processes) = self.processes.take() else {
+            return self.call(&Message::Sync(former)).await;
+        };
         let failed: Vec<PathBuf> = self.call(&Message::Take).await?;
-        let (hung, replaced): (Vec<_>, _) =
-            processes.into_iter().partition(|it| failed.contains(&it.path) && it.listens());
+        let (hung, replaced): (Vec<_>, _) = processes
+            .into_iter()
+            .partition(|it| failed.contains(&it.path) && it.listens());
         tokio::task::spawn_blocking(move || hung.iter().for_each(Former::kill)).await?;
         let synced = self.call(&Message::Sync(former)).await?;
         replaced.into_iter().for_each(Former::supervise);
@@ -121,7 +132,10 @@ impl Process {
 
     /// Waits until the proxy exits, and describes that. Cancel safe.
     pub async fn exited(&mut self) -> io::Error {
-        self.child.wait().await.map_or_else(|error| error, |status| io::Error::other(status.to_string()))
+        self.child
+            .wait()
+            .await
+            .map_or_else(|error| error, |status| io::Error::other(status.to_string()))
     }
 
     /// Kills the proxy, with its connections.
@@ -137,7 +151,12 @@ impl Process {
         self.send(message).await?;
         let response = async {
             self.input.flush().await?;
-            let line = self.output.next().await.ok_or(io::ErrorKind::UnexpectedEof)?.map_err(io::Error::other)?;
+            let line = self
+                .output
+                .next()
+                .await
+                .ok_or(io::ErrorKind::UnexpectedEof)?
+                .map_err(io::Error::other)?;
             Ok(serde_json::from_str(&line)?)
         };
         tokio::time::timeout(TIMEOUT, response).await?

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use skep_httproute::{Part, Report, TraceRequest};
 
 /// The upper bounds of the buckets in [`RouteStats`].
-pub const DURATION_BOUNDS_MS: [u64; 12] = [1, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
+pub const DURATION_BOUNDS_MS: [u64; 12] =
+    [1, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000];
 
 /// The labels `limit` and `reason` of the counters in [`Stats`].
 pub const REFUSALS: [(&str, &str); 17] = [

@@ -46,7 +46,10 @@ pub(crate) struct Unescaped<S> {
 
 impl RawQuery {
     fn escaped(&self) -> String {
-        self.0.replace('"', "%22").replace('<', "%3C").replace('>', "%3E")
+        self.0
+            .replace('"', "%22")
+            .replace('<', "%3C")
+            .replace('>', "%3E")
     }
 }
 
@@ -56,7 +59,8 @@ impl Masker {
         if self.parsed.load(Ordering::Relaxed) == finished
             && let Some((start, query)) = unusual_query(bytes)
         {
-            bytes[start..][..query.0.len()].copy_from_slice(query.0.replace(UNUSUAL, MASK).as_bytes());
+            bytes[start..][..query.0.len()]
+                .copy_from_slice(query.0.replace(UNUSUAL, MASK).as_bytes());
             *self.masked.lock() = Some(query);
         }
     }
@@ -64,7 +68,8 @@ impl Masker {
     /// Call it for each request, before hyper reads on.
     pub(crate) fn unmask<B>(&self, request: &mut Request<B>) {
         self.parsed.fetch_add(1, Ordering::Relaxed);
-        let is_own = |query: &RawQuery| request.uri().query() == Some(&query.0.replace(UNUSUAL, MASK));
+        let is_own =
+            |query: &RawQuery| request.uri().query() == Some(&query.0.replace(UNUSUAL, MASK));
         if let Some(query) = self.masked.lock().take().filter(is_own)
             && let Ok(uri) = format!("{}?{}", request.uri().path(), query.escaped()).parse()
         {
@@ -77,7 +82,9 @@ impl Masker {
 /// The query of a complete request line and its offset, if it needs masking.
 fn unusual_query(bytes: &[u8]) -> Option<(usize, RawQuery)> {
     let mut words = bytes[..bytes.len().min(LINE_BYTES_MAX)].splitn(3, |byte| *byte == b' ');
-    let method = words.next().filter(|method| method.iter().all(u8::is_ascii_uppercase))?;
+    let method = words
+        .next()
+        .filter(|method| method.iter().all(u8::is_ascii_uppercase))?;
     let (path, query) = std::str::from_utf8(words.next()?).ok()?.split_once('?')?;
     let is_plain = |text: &str| !text.contains(|c: char| c.is_control() || c == '#');
     let is_line = path.starts_with('/') && words.next()?.starts_with(b"HTTP/1.");
@@ -90,20 +97,33 @@ impl<S> Unescaped<S> {
     pub(crate) fn new(stream: S, head: &Head, query: Option<&RawQuery>) -> Self {
         let start = |query: &str| format!("{} {}?{query}", head.method, head.uri.path());
         let query = query.filter(|query| head.uri.query() == Some(&query.escaped()));
-        let (unwritten, replaced) =
-            query.map(|it| (start(&it.0).into(), start(&it.escaped()).len())).unwrap_or_default();
-        Self { stream, unwritten, replaced }
+        let (unwritten, replaced) = query
+            .map(|it| (start(&it.0).into(), start(&it.escaped()).len()))
+            .unwrap_or_default();
+        Self {
+            stream,
+            unwritten,
+            replaced,
+        }
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Unescaped<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Unescaped<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
@@ -112,7 +132,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Unescaped<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let Self { stream, unwritten, replaced } = self.get_mut();
+        let Self {
+            stream,
+            unwritten,
+            replaced,
+        } = self.get_mut();
         if *replaced == 0 {
             return Pin::new(stream).poll_write_vectored(cx, slices);
         }
@@ -122,7 +146,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Unescaped<S> {
                 len => unwritten.advance(len),
             }
         }
-        let len = slices.iter().map(|slice| slice.len()).sum::<usize>().min(*replaced);
+        let len = slices
+            .iter()
+            .map(|slice| slice.len())
+            .sum::<usize>()
+            .min(*replaced);
         *replaced -= len;
         Poll::Ready(Ok(len))
     }

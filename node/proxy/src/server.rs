@@ -43,7 +43,9 @@ struct Server {
 #[must_use]
 pub fn server_main() -> ExitCode {
     skep_handover::detach(NAME);
-    let Err(error) = run() else { return ExitCode::SUCCESS };
+    let Err(error) = run() else {
+        return ExitCode::SUCCESS;
+    };
     let _unread = writeln!(io::stderr(), "the ingress proxy failed: {error}");
     ExitCode::FAILURE
 }
@@ -51,20 +53,33 @@ pub fn server_main() -> ExitCode {
 fn run() -> io::Result<()> {
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
-    let Options { addresses, dir, traces } = serde_json::from_str(&line)?;
+    let Options {
+        addresses,
+        dir,
+        traces,
+    } = serde_json::from_str(&line)?;
     let filter = std::env::var(LOG_FILTER).unwrap_or_default();
-    let log = skep_telemetry::Settings { json: true, filter, traces, service: NAME };
+    let log = skep_telemetry::Settings {
+        json: true,
+        filter,
+        traces,
+        service: NAME,
+    };
     skep_telemetry::init(&log).map_err(io::Error::other)?;
     skep_supervisor::install_panic_hook();
 
     // All that needs privileges, or the host's files.
-    let runtime = tokio::runtime::Builder::new_current_thread().thread_name(NAME).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .thread_name(NAME)
+        .enable_all()
+        .build()?;
     let (predecessors, successors) = handover::register(&dir)?;
     let proxy: &'static Proxy = Box::leak(Box::new(Proxy::new()?));
     tls::load_system_roots();
     confine::confine(&dir.join("root"))?;
 
-    let (sockets, done) = (Arc::new(Mutex::new(Sockets::new(proxy, addresses))), CancellationToken::new());
+    let sockets = Arc::new(Mutex::new(Sockets::new(proxy, addresses)));
+    let done = CancellationToken::new();
     let (inherited, namespaces, set_aside) = Default::default();
     let server = Server {
         proxy,
@@ -84,7 +99,12 @@ fn run() -> io::Result<()> {
     });
     successors.set_nonblocking(true)?;
     let served = runtime.block_on(async {
-        done.run_until_cancelled(answer_successors(UnixListener::from_std(successors)?, &sockets, &done)).await;
+        done.run_until_cancelled(answer_successors(
+            UnixListener::from_std(successors)?,
+            &sockets,
+            &done,
+        ))
+        .await;
         sockets.lock().close();
         proxy.open.close();
         let _unfinished = tokio::time::timeout(DRAIN_TIMEOUT, proxy.open.wait()).await;
@@ -96,20 +116,30 @@ fn run() -> io::Result<()> {
     served
 }
 
-async fn answer_successors(listener: UnixListener, sockets: &Arc<Mutex<Sockets>>, done: &CancellationToken) {
+async fn answer_successors(
+    listener: UnixListener,
+    sockets: &Arc<Mutex<Sockets>>,
+    done: &CancellationToken,
+) {
     loop {
-        let Ok(stream) = listener.accept().await.and_then(|(stream, _)| stream.into_std()) else {
+        let Ok(stream) = listener
+            .accept()
+            .await
+            .and_then(|(stream, _)| stream.into_std())
+        else {
             tokio::time::sleep(SWEEP_INTERVAL).await;
             continue;
         };
-        let (sockets, done) = (Arc::clone(sockets), done.clone());
+        let sockets = Arc::clone(sockets);
+        let done = done.clone();
         // Not in the pool for blocking tasks, which name lookups may fill.
-        let _refused =
-            std::thread::Builder::new().spawn(move || match handover::answer(&stream, || sockets.lock().duplicate()) {
+        let _refused = std::thread::Builder::new().spawn(move || {
+            match handover::answer(&stream, || sockets.lock().duplicate()) {
                 Ok(true) => done.cancel(),
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "failed to hand over to a new ingress proxy"),
-            });
+            }
+        });
     }
 }
 
@@ -120,16 +150,26 @@ impl Server {
         let lines = io::stdin().lock().lines().map_while(Result::ok);
         for message in lines.map_while(|line| serde_json::from_str(&line).ok()) {
             match message {
-                Message::Change(Input::Part(name, Some(part))) => self.set_aside = self.insert(name, *part),
+                Message::Change(Input::Part(name, Some(part))) => {
+                    self.set_aside = self.insert(name, *part)
+                }
                 Message::Change(Input::Part(name, None)) => self.remove(&name),
-                Message::Change(Input::Endpoints(service, ports)) => self.proxy.endpoints.set(service, ports, 0),
+                Message::Change(Input::Endpoints(service, ports)) => {
+                    self.proxy.endpoints.set(service, ports, 0)
+                }
                 Message::Change(Input::Frontends(service, ports, wait_s)) => {
                     self.proxy.endpoints.set(service, ports, wait_s);
                 }
-                Message::Change(Input::Address(address, is_used)) => self.proxy.names.set(address, is_used),
+                Message::Change(Input::Address(address, is_used)) => {
+                    self.proxy.names.set(address, is_used)
+                }
                 Message::Flush => respond(&self.set_aside.take()),
                 Message::Take => {
-                    let (inherited, failed) = self.predecessors.as_ref().map(Predecessors::take).unwrap_or_default();
+                    let (inherited, failed) = self
+                        .predecessors
+                        .as_ref()
+                        .map(Predecessors::take)
+                        .unwrap_or_default();
                     self.inherited = inherited;
                     respond(&failed);
                 }
@@ -146,7 +186,10 @@ impl Server {
     fn insert(&mut self, name: String, part: Part) -> Option<SetAside> {
         let current = self.proxy.routes.lock().get(&name).cloned();
         let route = current.unwrap_or_else(|| {
-            let slot = self.namespaces.entry(part.namespace().to_owned()).or_default();
+            let slot = self
+                .namespaces
+                .entry(part.namespace().to_owned())
+                .or_default();
             let namespace = slot.upgrade().unwrap_or_default();
             *slot = Arc::downgrade(&namespace);
             Arc::new(Route::new(&name, &part.rank.1, namespace))
@@ -155,11 +198,20 @@ impl Server {
             let state = State::new(&part, Arc::clone(&route));
             Compiled::new(part, state)
         };
-        let Ok(compiled) = skep_supervisor::catch(compile).map(Arc::new) else { return Some(SetAside::Failed) };
+        let Ok(compiled) = skep_supervisor::catch(compile).map(Arc::new) else {
+            return Some(SetAside::Failed);
+        };
         if let Some(problem) = compiled.problems.first() {
-            tracing::warn!(secret = name, problem, count = compiled.problems.len(), "ignoring a part of the routes");
+            tracing::warn!(
+                secret = name,
+                problem,
+                count = compiled.problems.len(),
+                "ignoring a part of the routes"
+            );
         }
-        self.proxy.tables.change(|table| table.insert(&name, Arc::clone(&compiled)));
+        self.proxy
+            .tables
+            .change(|table| table.insert(&name, Arc::clone(&compiled)));
         self.proxy.routes.lock().insert(name, route);
         compiled.is_over_budget.then_some(SetAside::OverBudget)
     }
@@ -175,31 +227,63 @@ impl Server {
         let mut sockets = self.sockets.lock();
         let is_complete = sockets.ensure(inherited, former);
         predecessors.drain();
-        Synced { report: sockets.report(), is_complete }
+        Synced {
+            report: sockets.report(),
+            is_complete,
+        }
     }
 
     fn trace(&self, request: &TraceRequest) -> Option<Trace> {
         let report = self.sockets.lock().report();
-        let (name, _) = report.iter().find(|(_, addresses)| addresses.iter().any(|it| it.port() == request.port))?;
-        let socket = self.proxy.tables.read().sockets().into_iter().find(|socket| socket.to_string() == *name)?;
+        let (name, _) = report
+            .iter()
+            .find(|(_, addresses)| addresses.iter().any(|it| it.port() == request.port))?;
+        let socket = self
+            .proxy
+            .tables
+            .read()
+            .sockets()
+            .into_iter()
+            .find(|socket| socket.to_string() == *name)?;
         skep_supervisor::catch(|| trace::trace(self.proxy, &socket, request)).ok()
     }
 
     fn stats(&mut self) -> Stats {
         // A worker that hangs keeps the daemon waiting, which then acknowledges no changes.
-        let probes = self.proxy.workers.iter().map(|worker| worker.runtime.spawn(async {}));
+        let probes = self
+            .proxy
+            .workers
+            .iter()
+            .map(|worker| worker.runtime.spawn(async {}));
         tokio::runtime::Handle::current().block_on(futures::future::join_all(probes));
         self.namespaces.retain(|_, count| count.strong_count() > 0);
         let text = Registry::global().encode();
         let refusals = REFUSALS.map(|(limit, reason)| {
-            let series = format!("skep_limit_refusals_total{{limit=\"{limit}\",reason=\"{reason}\"}} ");
-            text.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok()).unwrap_or(0)
+            let series =
+                format!("skep_limit_refusals_total{{limit=\"{limit}\",reason=\"{reason}\"}} ");
+            text.lines()
+                .find_map(|line| line.strip_prefix(&series)?.parse().ok())
+                .unwrap_or(0)
         });
-        let connections = self.proxy.workers.iter().map(|worker| worker.connections.get()).sum::<usize>();
+        let connections = self
+            .proxy
+            .workers
+            .iter()
+            .map(|worker| worker.connections.get())
+            .sum::<usize>();
         let all = self.proxy.routes.lock();
-        let all = all.iter().map(|(name, route)| (name.as_str(), route)).chain([("", &self.proxy.unmatched)]);
-        let routes = all.filter_map(|(name, route)| Some((name.to_owned(), route.counters.changed()?))).collect();
-        Stats { routes, refusals, connections: connections as u64 }
+        let all = all
+            .iter()
+            .map(|(name, route)| (name.as_str(), route))
+            .chain([("", &self.proxy.unmatched)]);
+        let routes = all
+            .filter_map(|(name, route)| Some((name.to_owned(), route.counters.changed()?)))
+            .collect();
+        Stats {
+            routes,
+            refusals,
+            connections: connections as u64,
+        }
     }
 }
 

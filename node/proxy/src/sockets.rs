@@ -62,13 +62,20 @@ impl Port {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        self.ports.iter().for_each(|(port, _)| port.is_closed.store(true, Ordering::Relaxed));
+        self.ports
+            .iter()
+            .for_each(|(port, _)| port.is_closed.store(true, Ordering::Relaxed));
     }
 }
 
 impl Sockets {
     pub(crate) fn new(proxy: &'static Proxy, addresses: Vec<IpAddr>) -> Self {
-        Self { proxy, addresses, open: BTreeMap::new(), turn: std::process::id() as usize }
+        Self {
+            proxy,
+            addresses,
+            open: BTreeMap::new(),
+            turn: std::process::id() as usize,
+        }
     }
 
     /// Opens and closes sockets as the table says. Returns whether all are open.
@@ -77,21 +84,31 @@ impl Sockets {
             let tcp = TcpListener::from(fd);
             Some(((socket, tcp.local_addr().ok()?.ip()), tcp))
         });
-        let (mut adopted, wanted) = (adopted.collect::<BTreeMap<_, _>>(), self.proxy.tables.read().sockets());
+        let mut adopted = adopted.collect::<BTreeMap<_, _>>();
+        let wanted = self.proxy.tables.read().sockets();
         self.open.retain(|(socket, _), _| wanted.contains(socket));
         let mut taken: HashSet<SocketAddr> = former.values().flatten().copied().collect();
-        for (socket, &ip) in wanted.iter().flat_map(|socket| self.addresses.iter().map(move |ip| (socket, ip))) {
+        for (socket, &ip) in wanted
+            .iter()
+            .flat_map(|socket| self.addresses.iter().map(move |ip| (socket, ip)))
+        {
             let key = (socket.clone(), ip);
             if self.open.contains_key(&key) {
                 continue;
             }
-            let previous = former.get(&socket.to_string()).into_iter().flatten().find(|it| it.ip() == ip);
+            let previous = former
+                .get(&socket.to_string())
+                .into_iter()
+                .flatten()
+                .find(|it| it.ip() == ip);
             let previous = previous.filter(|it| PROXY_PORTS.contains(&it.port()));
             let tcp = adopted.remove(&key).or_else(|| listen(*previous?).ok());
             let tcp = tcp.map_or_else(|| listen_anew(ip, &mut self.turn, &mut taken), Ok);
             match tcp.and_then(|tcp| Open::new(self.proxy, socket, tcp)) {
                 Ok(open) => drop(self.open.insert(key, open)),
-                Err(error) => tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying"),
+                Err(error) => {
+                    tracing::warn!(%socket, %ip, %error, "failed to listen for a Gateway; retrying")
+                }
             }
         }
         self.open.len() == wanted.len() * self.addresses.len()
@@ -100,7 +117,10 @@ impl Sockets {
     pub(crate) fn report(&self) -> Report {
         let mut report = Report::new();
         for ((socket, _), open) in &self.open {
-            report.entry(socket.to_string()).or_default().push(open.address);
+            report
+                .entry(socket.to_string())
+                .or_default()
+                .push(open.address);
         }
         report
     }
@@ -108,7 +128,10 @@ impl Sockets {
     /// The sockets, for a successor.
     pub(crate) fn duplicate(&self) -> Listening {
         let fd = |open: &Open| open.tcp.as_fd().try_clone_to_owned().ok();
-        self.open.iter().filter_map(|((socket, _), open)| Some((socket.clone(), fd(open)?))).collect()
+        self.open
+            .iter()
+            .filter_map(|((socket, _), open)| Some((socket.clone(), fd(open)?)))
+            .collect()
     }
 
     /// Closes all sockets for good.
@@ -121,38 +144,69 @@ impl Sockets {
 impl Open {
     fn new(proxy: &'static Proxy, socket: &Socket, tcp: TcpListener) -> io::Result<Self> {
         // Connections inherit it.
-        sockopt::set_tcp_user_timeout(&tcp, SEND_TIMEOUT.as_millis().try_into().unwrap_or(u32::MAX))?;
+        sockopt::set_tcp_user_timeout(
+            &tcp,
+            SEND_TIMEOUT.as_millis().try_into().unwrap_or(u32::MAX),
+        )?;
         tcp.set_nonblocking(true)?;
         let start = |worker: &'static Worker| {
-            let (_runtime, is_closed) = (worker.runtime.enter(), AtomicBool::new(false));
+            let _runtime = worker.runtime.enter();
+            let is_closed = AtomicBool::new(false);
             let own = tokio::net::TcpListener::from_std(tcp.try_clone()?)?;
-            let port = Arc::new(Port { proxy, worker, socket: socket.clone(), number: socket.port.into(), is_closed });
+            let port = Arc::new(Port {
+                proxy,
+                worker,
+                socket: socket.clone(),
+                number: socket.port.into(),
+                is_closed,
+            });
             // A proxy that drains waits for this task, and so for a connection that is just
             // accepted.
             let accepting = proxy.open.spawn(accept::accept(own, Arc::clone(&port)));
             Ok((port, AbortOnDropHandle::new(accepting)))
         };
-        Ok(Self { address: tcp.local_addr()?, ports: proxy.workers.iter().map(start).collect::<io::Result<_>>()?, tcp })
+        Ok(Self {
+            address: tcp.local_addr()?,
+            ports: proxy.workers.iter().map(start).collect::<io::Result<_>>()?,
+            tcp,
+        })
     }
 }
 
 /// Listens on the next free port that is not in `taken`. Adds each port that it tries, so that many
 /// sockets beyond the range do not each try all of it.
-fn listen_anew(ip: IpAddr, turn: &mut usize, taken: &mut HashSet<SocketAddr>) -> io::Result<TcpListener> {
-    let ports = PROXY_PORTS.cycle().skip(*turn % PROXY_PORTS.len()).take(PROXY_PORTS.len());
-    let addresses = ports.inspect(|_| *turn += 1).map(|port| SocketAddr::new(ip, port));
+fn listen_anew(
+    ip: IpAddr,
+    turn: &mut usize,
+    taken: &mut HashSet<SocketAddr>,
+) -> io::Result<TcpListener> {
+    let ports = PROXY_PORTS
+        .cycle()
+        .skip(*turn % PROXY_PORTS.len())
+        .take(PROXY_PORTS.len());
+    let addresses = ports
+        .inspect(|_| *turn += 1)
+        .map(|port| SocketAddr::new(ip, port));
     for address in addresses.filter(|address| taken.insert(*address)) {
         match listen(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             result => return result,
         }
     }
-    tracing::warn!(%ip, ports = ?PROXY_PORTS, "all proxy ports are in use; a host firewall may block the next Gateway");
+    tracing::warn!(
+        %ip,
+        ports = ?PROXY_PORTS,
+        "all proxy ports are in use; a host firewall may block the next Gateway"
+    );
     listen((ip, 0).into())
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)?.into_std()
@@ -164,10 +218,20 @@ mod tests {
 
     #[tokio::test]
     async fn ports_are_used_in_turn_and_then_ephemeral_ones() {
-        let (ip, mut turn) = (IpAddr::from([127, 0, 105, 1]), 997);
-        let mut taken = (62_002..62_997).chain([62_998]).map(|port| (ip, port).into()).collect();
+        let ip = IpAddr::from([127, 0, 105, 1]);
+        let mut turn = 997;
+        let mut taken = (62_002..62_997)
+            .chain([62_998])
+            .map(|port| (ip, port).into())
+            .collect();
         let _of_another_process = listen((ip, 62_000).into()).unwrap();
-        let mut next = || listen_anew(ip, &mut turn, &mut taken).unwrap().local_addr().unwrap().port();
+        let mut next = || {
+            listen_anew(ip, &mut turn, &mut taken)
+                .unwrap()
+                .local_addr()
+                .unwrap()
+                .port()
+        };
         assert_eq!([next(), next(), next()], [62_997, 62_999, 62_001]);
         assert!(!PROXY_PORTS.contains(&next()), "no port is tried twice");
     }

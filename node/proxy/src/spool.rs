@@ -35,7 +35,11 @@ const FILES_MAX: usize = 16_384;
 const NAMESPACE_DIVISOR: u64 = 2;
 const CLIENT_DIVISOR: u64 = 3;
 /// Each waiter is a request in progress, which have their own limit.
-const THREADS: PoolLimits = PoolLimits { permits: 16, tenant_permits: 4, tenant_waiters: usize::MAX };
+const THREADS: PoolLimits = PoolLimits {
+    permits: 16,
+    tenant_permits: 4,
+    tenant_waiters: usize::MAX,
+};
 
 /// Bytes and files.
 type Amount = [u64; 2];
@@ -99,12 +103,30 @@ pub(crate) enum Full {
 impl Spools {
     pub(crate) fn new() -> Self {
         let files_max = within_file_limit(FILES_MAX, 8) as u64;
-        Self { usage: Mutex::default(), files_max, threads: FairPool::new(THREADS) }
+        Self {
+            usage: Mutex::default(),
+            files_max,
+            threads: FairPool::new(THREADS),
+        }
     }
 
-    pub(crate) fn start(&'static self, namespace: &str, client: Source, is_optional: bool) -> Spool {
+    pub(crate) fn start(
+        &'static self,
+        namespace: &str,
+        client: Source,
+        is_optional: bool,
+    ) -> Spool {
         let (stored, stored_len, tail, reading) = Default::default();
-        Spool { spools: self, namespace: namespace.into(), client, is_optional, stored, stored_len, tail, reading }
+        Spool {
+            spools: self,
+            namespace: namespace.into(),
+            client,
+            is_optional,
+            stored,
+            stored_len,
+            tail,
+            reading,
+        }
     }
 }
 
@@ -117,25 +139,36 @@ impl Spool {
     pub(crate) async fn push(&mut self, data: Bytes) -> Result<(), Full> {
         Arc::make_mut(&mut self.tail).extend_from_slice(&{ data });
         if self.tail.len() > MEMORY_BYTES_MAX {
-            let (bytes, offset, is_optional) = (Arc::clone(&self.tail), self.stored_len, self.is_optional);
-            self.on_thread(move |stored| stored.write(&bytes, offset, is_optional)).await?;
+            let bytes = Arc::clone(&self.tail);
+            let offset = self.stored_len;
+            let is_optional = self.is_optional;
+            self.on_thread(move |stored| stored.write(&bytes, offset, is_optional))
+                .await?;
             self.stored_len += std::mem::take(&mut self.tail).len() as u64;
         }
         Ok(())
     }
 
     /// The piece at `offset`, which is 0 or the end of another piece.
-    pub(crate) fn poll_read(&mut self, offset: u64, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
+    pub(crate) fn poll_read(
+        &mut self,
+        offset: u64,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<Bytes>> {
         if offset >= self.stored_len {
             return Poll::Ready(Ok(Bytes::copy_from_slice(&self.tail)));
         }
         let len = (self.stored_len - offset).min(MEMORY_BYTES_MAX as u64) as usize;
         let read = move |stored: &mut Stored| {
-            let (file, mut bytes) = (stored.file.as_ref().ok_or(io::ErrorKind::NotFound)?, vec![0; len]);
+            let file = stored.file.as_ref().ok_or(io::ErrorKind::NotFound)?;
+            let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, offset).map(|()| bytes)
         };
-        let reading =
-            self.reading.take().filter(|(at, _)| *at == offset).unwrap_or_else(|| (offset, self.on_thread(read)));
+        let reading = self
+            .reading
+            .take()
+            .filter(|(at, _)| *at == offset)
+            .unwrap_or_else(|| (offset, self.on_thread(read)));
         let bytes = ready!(self.reading.insert(reading).1.as_mut().poll(cx));
         self.reading = None;
         Poll::Ready(bytes.map(Bytes::from))
@@ -146,18 +179,36 @@ impl Spool {
         &mut self,
         work: impl FnOnce(&mut Stored) -> Result<T, E> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, E>> {
-        let (spools, namespace) = (self.spools, Arc::clone(&self.namespace));
-        let accounts = [Account::Namespace(Arc::clone(&namespace)), Account::Client(self.client)];
-        let empty = || Stored { spools, accounts, file: None, reserved: [0; 2] };
-        let stored = Arc::clone(self.stored.get_or_insert_with(|| Arc::new(Mutex::new(empty()))));
+        let spools = self.spools;
+        let namespace = Arc::clone(&self.namespace);
+        let accounts = [
+            Account::Namespace(Arc::clone(&namespace)),
+            Account::Client(self.client),
+        ];
+        let empty = || Stored {
+            spools,
+            accounts,
+            file: None,
+            reserved: [0; 2],
+        };
+        let stored = Arc::clone(
+            self.stored
+                .get_or_insert_with(|| Arc::new(Mutex::new(empty()))),
+        );
         // A task, because a future that its connection stops polling would keep its permit.
         let task = tokio::spawn(async move {
-            let permit = spools.threads.acquire(&namespace).await.map_err(io::Error::other)?;
+            let permit = spools
+                .threads
+                .acquire(&namespace)
+                .await
+                .map_err(io::Error::other)?;
             let run = move || {
                 let _permit = permit;
                 work(&mut stored.lock())
             };
-            tokio::task::spawn_blocking(run).await.map_err(io::Error::other)?
+            tokio::task::spawn_blocking(run)
+                .await
+                .map_err(io::Error::other)?
         });
         let task = AbortOnDropHandle::new(task);
         Box::pin(async { task.await.map_err(io::Error::other)? })
@@ -167,7 +218,11 @@ impl Spool {
 impl Drop for Spool {
     fn drop(&mut self) {
         // Closing a large file takes a while.
-        if let Some((stored, runtime)) = self.stored.take().zip(tokio::runtime::Handle::try_current().ok()) {
+        if let Some((stored, runtime)) = self
+            .stored
+            .take()
+            .zip(tokio::runtime::Handle::try_current().ok())
+        {
             runtime.spawn_blocking(move || drop(stored));
         }
     }
@@ -176,17 +231,28 @@ impl Drop for Spool {
 impl Stored {
     fn write(&mut self, bytes: &[u8], offset: u64, is_optional: bool) -> Result<(), Full> {
         let disk = rustix::fs::statvfs(BODY_DIR).map_err(io::Error::from)?;
-        let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail].map(|it| it * disk.f_frsize);
+        let [used, free] = [disk.f_blocks.saturating_sub(disk.f_bfree), disk.f_bavail]
+            .map(|it| it * disk.f_frsize);
         let more = [bytes.len() as u64, u64::from(self.reserved[1] == 0)];
         {
             let mut usage = self.spools.usage.lock();
-            let max = [room(used + free, free + usage.total[0]), self.spools.files_max];
+            let max = [
+                room(used + free, free + usage.total[0]),
+                self.spools.files_max,
+            ];
             if !usage.take(&self.accounts, more, max, is_optional) {
-                return Err(if offset + more[0] > max[0] / CLIENT_DIVISOR { Full::Size } else { Full::Budget });
+                return Err(if offset + more[0] > max[0] / CLIENT_DIVISOR {
+                    Full::Size
+                } else {
+                    Full::Budget
+                });
             }
         }
         self.reserved = [0, 1].map(|it| self.reserved[it] + more[it]);
-        let file = self.file.take().map_or_else(|| tempfile::tempfile_in(BODY_DIR), Ok)?;
+        let file = self
+            .file
+            .take()
+            .map_or_else(|| tempfile::tempfile_in(BODY_DIR), Ok)?;
         Ok(self.file.insert(file).write_all_at(bytes, offset)?)
     }
 }
@@ -194,26 +260,40 @@ impl Stored {
 impl Drop for Stored {
     fn drop(&mut self) {
         self.file = None;
-        self.spools.usage.lock().release(&self.accounts, self.reserved);
+        self.spools
+            .usage
+            .lock()
+            .release(&self.accounts, self.reserved);
     }
 }
 
 /// The bytes for all bodies, on a disk that has `free` bytes without them. By default, the kubelet
 /// evicts pods when less than 15% is free.
 fn room(size: u64, free: u64) -> u64 {
-    free.saturating_sub(size / 6).max(free / 16).min(DISK_BYTES_MAX)
+    free.saturating_sub(size / 6)
+        .max(free / 16)
+        .min(DISK_BYTES_MAX)
 }
 
 impl Usage {
     /// Takes `more`, if each account stays within its share of what the others leave. An optional
     /// body gets half of that.
-    fn take(&mut self, accounts: &[Account; 2], more: Amount, max: Amount, is_optional: bool) -> bool {
-        let fits = accounts.iter().zip([NAMESPACE_DIVISOR, CLIENT_DIVISOR]).all(|(account, divisor)| {
-            let own = self.accounts.get(account).copied().unwrap_or_default();
-            let divisor = if is_optional { 2 * divisor } else { divisor };
-            let share = |it: usize| max[it].saturating_sub(self.total[it] - own[it]) / divisor;
-            (0..2).all(|it| more[it] == 0 || own[it] + more[it] <= share(it))
-        });
+    fn take(
+        &mut self,
+        accounts: &[Account; 2],
+        more: Amount,
+        max: Amount,
+        is_optional: bool,
+    ) -> bool {
+        let fits = accounts
+            .iter()
+            .zip([NAMESPACE_DIVISOR, CLIENT_DIVISOR])
+            .all(|(account, divisor)| {
+                let own = self.accounts.get(account).copied().unwrap_or_default();
+                let divisor = if is_optional { 2 * divisor } else { divisor };
+                let share = |it: usize| max[it].saturating_sub(self.total[it] - own[it]) / divisor;
+                (0..2).all(|it| more[it] == 0 || own[it] + more[it] <= share(it))
+            });
         if fits {
             self.change(accounts, |amount| [0, 1].map(|it| amount[it] + more[it]));
         }
@@ -221,14 +301,17 @@ impl Usage {
     }
 
     fn release(&mut self, accounts: &[Account; 2], reserved: Amount) {
-        self.change(accounts, |amount| [0, 1].map(|it| amount[it] - reserved[it]));
+        self.change(accounts, |amount| {
+            [0, 1].map(|it| amount[it] - reserved[it])
+        });
     }
 
     fn change(&mut self, accounts: &[Account; 2], change: impl Fn(Amount) -> Amount) {
         self.total = change(self.total);
         for account in accounts {
             let own = change(self.accounts.remove(account).unwrap_or_default());
-            self.accounts.extend((own != [0; 2]).then(|| (account.clone(), own)));
+            self.accounts
+                .extend((own != [0; 2]).then(|| (account.clone(), own)));
         }
     }
 }
@@ -240,12 +323,22 @@ mod tests {
     #[test]
     fn namespaces_and_clients_get_a_share_of_what_the_others_leave() {
         let accounts = |(namespace, host): (&str, u8)| {
-            [Account::Namespace(namespace.into()), Account::Client(std::net::IpAddr::from([192, 0, 2, host]).into())]
+            [
+                Account::Namespace(namespace.into()),
+                Account::Client(std::net::IpAddr::from([192, 0, 2, host]).into()),
+            ]
         };
         for max in [[60, 1_000], [1_000, 60]] {
             let mut usage = Usage::default();
-            let fill = |sender| (0..100).filter(|_| usage.take(&accounts(sender), [1, 1], max, false)).count();
-            assert_eq!([("a", 1), ("b", 1), ("a", 2), ("a", 3), ("b", 3)].map(fill), [20, 0, 10, 0, 10]);
+            let fill = |sender| {
+                (0..100)
+                    .filter(|_| usage.take(&accounts(sender), [1, 1], max, false))
+                    .count()
+            };
+            assert_eq!(
+                [("a", 1), ("b", 1), ("a", 2), ("a", 3), ("b", 3)].map(fill),
+                [20, 0, 10, 0, 10]
+            );
             usage.release(&accounts(("b", 3)), [10; 2]);
             assert_eq!((usage.total, usage.accounts.len()), ([30; 2], 3));
         }
@@ -253,6 +346,9 @@ mod tests {
 
     #[test]
     fn bodies_leave_a_sixth_of_the_disk_free() {
-        assert_eq!([50, 12, 9, 1].map(|free: u64| room(60 << 30, free << 30) >> 20), [32_768, 2_048, 576, 64]);
+        assert_eq!(
+            [50, 12, 9, 1].map(|free: u64| room(60 << 30, free << 30) >> 20),
+            [32_768, 2_048, 576, 64]
+        );
     }
 }

@@ -100,8 +100,8 @@ pub(crate) enum Crowded {
 
 impl Proxy {
     pub(crate) fn new() -> std::io::Result<Self> {
-        let (connections_max, requests_max) =
-            (within_file_limit(CONNECTIONS_MAX, 4), within_file_limit(REQUESTS_MAX, 4));
+        let connections_max = within_file_limit(CONNECTIONS_MAX, 4);
+        let requests_max = within_file_limit(REQUESTS_MAX, 4);
         let workers = worker::start_all(requests_max)?;
         Ok(Self {
             tables: Tables::new(workers.len()),
@@ -110,7 +110,11 @@ impl Proxy {
             endpoints: Endpoints::default(),
             workers,
             names: Names::new(),
-            connections: Connections::public("ingress connections", connections_max, &CancellationToken::new()),
+            connections: Connections::public(
+                "ingress connections",
+                connections_max,
+                &CancellationToken::new(),
+            ),
             open: TaskTracker::new(),
             mirrors: FairPool::new(MIRRORS),
             spools: Spools::new(),
@@ -121,10 +125,22 @@ impl Proxy {
     }
 
     /// So that neither a client nor a backend that hangs takes the room of all others.
-    pub(crate) fn admit(&self, client: std::net::IpAddr, route: &Arc<Route>) -> Result<Admission, Crowded> {
-        let source = self.requests.take(&Account::Source(client.into()), 1).map_err(Crowded::Source)?;
-        let [own, shared] = route.in_progress().map(|count| count.fetch_add(1, Ordering::Relaxed));
-        let admission = Admission { _source: source, route: Arc::clone(route) };
+    pub(crate) fn admit(
+        &self,
+        client: std::net::IpAddr,
+        route: &Arc<Route>,
+    ) -> Result<Admission, Crowded> {
+        let source = self
+            .requests
+            .take(&Account::Source(client.into()), 1)
+            .map_err(Crowded::Source)?;
+        let [own, shared] = route
+            .in_progress()
+            .map(|count| count.fetch_add(1, Ordering::Relaxed));
+        let admission = Admission {
+            _source: source,
+            route: Arc::clone(route),
+        };
         if own >= self.requests_max / 2 || shared >= self.requests_max / 4 * 3 {
             skep_https::count_refusal("ingress requests", "route");
             return Err(Crowded::Route);
@@ -136,15 +152,25 @@ impl Proxy {
     pub(crate) fn sweep(&self) {
         self.workers.iter().for_each(|worker| worker.pool.sweep());
         self.names.sweep();
-        self.routes.lock().values().for_each(|route| route.limiter.sweep());
+        self.routes
+            .lock()
+            .values()
+            .for_each(|route| route.limiter.sweep());
     }
 }
 
 impl State {
     pub(crate) fn new(part: &Part, route: Arc<Route>) -> Self {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
-        let (id, edge) = (NEXT_ID.fetch_add(1, Ordering::Relaxed), Arc::new(part.frontend.edge.clone()));
-        Self { id, route, edge, tls: Configs::new(part), passwords: Passwords::default() }
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let edge = Arc::new(part.frontend.edge.clone());
+        Self {
+            id,
+            route,
+            edge,
+            tls: Configs::new(part),
+            passwords: Passwords::default(),
+        }
     }
 }
 
@@ -153,7 +179,12 @@ impl Route {
     pub(crate) fn new(secret: &str, object: &str, namespace_requests: Arc<Count>) -> Self {
         let name = format!("{}/{object}", secret.split('-').next().unwrap_or_default());
         let namespace = object.split('/').next().unwrap_or_default().to_owned();
-        Self { name, namespace, namespace_requests, ..Self::default() }
+        Self {
+            name,
+            namespace,
+            namespace_requests,
+            ..Self::default()
+        }
     }
 
     /// Its own requests, and those of its namespace.
@@ -164,7 +195,10 @@ impl Route {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        self.route.in_progress().iter().for_each(|count| _ = count.fetch_sub(1, Ordering::Relaxed));
+        self.route
+            .in_progress()
+            .iter()
+            .for_each(|count| _ = count.fetch_sub(1, Ordering::Relaxed));
     }
 }
 
@@ -174,7 +208,8 @@ impl Count {
     }
 
     pub(crate) fn take(self: &Arc<Self>, max: usize) -> Option<Counted> {
-        let (previous, counted) = (self.0.fetch_add(1, Ordering::Relaxed), Counted(Arc::clone(self)));
+        let previous = self.0.fetch_add(1, Ordering::Relaxed);
+        let counted = Counted(Arc::clone(self));
         (previous < max).then_some(counted)
     }
 }

@@ -33,9 +33,16 @@ impl Tables {
     /// A namespace gets half as many threads for expensive lookups as there are `workers`.
     pub(crate) fn new(workers: usize) -> Self {
         let permits = workers.max(2);
-        let slow =
-            FairPool::new(PoolLimits { permits, tenant_permits: permits / 2, tenant_waiters: MATCH_WAITERS_MAX });
-        Self { copies: Default::default(), active: AtomicUsize::new(0), slow }
+        let slow = FairPool::new(PoolLimits {
+            permits,
+            tenant_permits: permits / 2,
+            tenant_waiters: MATCH_WAITERS_MAX,
+        });
+        Self {
+            copies: Default::default(),
+            active: AtomicUsize::new(0),
+            slow,
+        }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Table<State>> {
@@ -70,7 +77,13 @@ impl Tables {
     ) -> Result<(Open<State>, Matched<State>), Local> {
         let find = move |on: &Connection, host: &str, head: &Parts, steps| {
             let table = self.read();
-            let (open, matched) = table.route(&on.port.socket, on.server_name.as_deref(), host, head, steps)?;
+            let (open, matched) = table.route(
+                &on.port.socket,
+                on.server_name.as_deref(),
+                host,
+                head,
+                steps,
+            )?;
             Ok((open.clone(), matched))
         };
         let mut found = find(connection, host, head, WORKER_STEPS);
@@ -79,7 +92,9 @@ impl Tables {
                 skep_https::count_refusal("ingress matching", "full");
                 retry_later(StatusCode::SERVICE_UNAVAILABLE, None)
             })?;
-            let (connection, host, head) = (Arc::clone(connection), host.to_owned(), head.clone());
+            let connection = Arc::clone(connection);
+            let host = host.to_owned();
+            let head = head.clone();
             let slow = permit.run(move || find(&connection, &host, &head, MATCH_STEPS_MAX));
             found = slow.await.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
         }
@@ -87,8 +102,14 @@ impl Tables {
             Unrouted::Status(status) => status.into(),
             Unrouted::Exhausted(_) => {
                 skep_https::count_refusal("ingress matching", "steps");
-                let text = Some("the rules of this host are too expensive to match for this request\n".to_owned());
-                Local { text, ..StatusCode::INTERNAL_SERVER_ERROR.into() }
+                let text = Some(
+                    "the rules of this host are too expensive to match for this request\n"
+                        .to_owned(),
+                );
+                Local {
+                    text,
+                    ..StatusCode::INTERNAL_SERVER_ERROR.into()
+                }
             }
         })
     }
@@ -104,8 +125,12 @@ mod tests {
 
     #[test]
     fn the_table_can_be_read_while_it_changes() {
-        let (tables, seen) = (Tables::new(1), RefCell::new(Vec::new()));
-        let compiled = Arc::new(Compiled::new(Part::default(), State::new(&Part::default(), Arc::default())));
+        let tables = Tables::new(1);
+        let seen = RefCell::new(Vec::new());
+        let compiled = Arc::new(Compiled::new(
+            Part::default(),
+            State::new(&Part::default(), Arc::default()),
+        ));
         tables.change(|table| {
             table.insert("a", Arc::clone(&compiled));
             seen.borrow_mut().push(tables.read().get("a").is_some());

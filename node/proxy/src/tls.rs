@@ -9,12 +9,13 @@ use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{Ticketer, default_provider};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{
-    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
+    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert,
+    WebPkiClientVerifier,
 };
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    ServerConfig, SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use skep_httproute::{BackendTls, ClientValidation, Part, certified_key, trust_anchors};
@@ -31,9 +32,14 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 /// The last resort for Ingresses. No client trusts it, so each process has its own.
 pub(crate) static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
     let mut params = rcgen::CertificateParams::new(["ingress.local".to_owned()]).ok()?;
-    params.distinguished_name.push(rcgen::DnType::CommonName, "Skep default ingress certificate");
+    params.distinguished_name.push(
+        rcgen::DnType::CommonName,
+        "Skep default ingress certificate",
+    );
     let key = rcgen::KeyPair::generate().ok()?;
-    certified_key(&params.self_signed(&key).ok()?.pem(), &key.serialize_pem()).ok().map(Arc::new)
+    certified_key(&params.self_signed(&key).ok()?.pem(), &key.serialize_pem())
+        .ok()
+        .map(Arc::new)
 });
 
 /// The TLS settings of a part. An entry is `None` if its CA bundle is unusable.
@@ -73,10 +79,24 @@ pub(crate) fn load_system_roots() {
 
 impl Configs {
     pub(crate) fn new(part: &Part) -> Self {
-        let identity = part.frontend.client_certificate.as_ref().and_then(|it| certified_key(&it.chain, &it.key).ok());
+        let identity = part
+            .frontend
+            .client_certificate
+            .as_ref()
+            .and_then(|it| certified_key(&it.chain, &it.key).ok());
         Self {
-            plain: part.listeners.iter().any(|listener| listener.tls).then(|| Frontend::new(None)).flatten(),
-            validating: part.frontend.validations.iter().map(|it| Frontend::new(Some(it))).collect(),
+            plain: part
+                .listeners
+                .iter()
+                .any(|listener| listener.tls)
+                .then(|| Frontend::new(None))
+                .flatten(),
+            validating: part
+                .frontend
+                .validations
+                .iter()
+                .map(|it| Frontend::new(Some(it)))
+                .collect(),
             backends: part.backend_tls.iter().map(client_config).collect(),
             client_certificate: identity.map(|key| Arc::new(key.into())),
         }
@@ -84,7 +104,9 @@ impl Configs {
 
     /// `validation` is an index into those of the part.
     pub(crate) fn frontend(&self, validation: Option<usize>) -> Option<&Frontend> {
-        validation.map_or(Some(&self.plain), |index| self.validating.get(index))?.as_ref()
+        validation
+            .map_or(Some(&self.plain), |index| self.validating.get(index))?
+            .as_ref()
     }
 
     pub(crate) fn backend(&self, index: usize) -> Option<&Arc<ClientConfig>> {
@@ -98,26 +120,51 @@ impl Frontend {
         let builder = builder.with_safe_default_protocol_versions().ok()?;
         let (builder, validation) = match wanted {
             None => (builder.with_no_client_auth(), None),
-            Some(ClientValidation { ca, is_optional, .. }) => {
+            Some(ClientValidation {
+                ca, is_optional, ..
+            }) => {
                 let roots = Arc::new(trust_anchors(ca)?);
-                let strict = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER)).build().ok()?;
-                let used = if *is_optional { Arc::new(AnyClient(Arc::clone(&strict))) } else { Arc::clone(&strict) };
-                let digest = ring::digest::digest(&ring::digest::SHA256, format!("{is_optional}{ca}").as_bytes());
-                (builder.with_client_cert_verifier(used), Some((digest.as_ref().try_into().ok()?, strict)))
+                let strict =
+                    WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER))
+                        .build()
+                        .ok()?;
+                let used = if *is_optional {
+                    Arc::new(AnyClient(Arc::clone(&strict)))
+                } else {
+                    Arc::clone(&strict)
+                };
+                let digest = ring::digest::digest(
+                    &ring::digest::SHA256,
+                    format!("{is_optional}{ca}").as_bytes(),
+                );
+                (
+                    builder.with_client_cert_verifier(used),
+                    Some((digest.as_ref().try_into().ok()?, strict)),
+                )
             }
         };
         let mut config = builder.with_cert_resolver(Arc::new(Chosen(None)));
-        (config.ticketer, config.session_storage) = (Ticketer::new().ok()?, Arc::new(NoServerSessionStorage {}));
+        (config.ticketer, config.session_storage) =
+            (Ticketer::new().ok()?, Arc::new(NoServerSessionStorage {}));
         config.send_tls13_tickets = 1;
-        Some(Self { config, validation, is_optional: wanted.is_none_or(|it| it.is_optional) })
+        Some(Self {
+            config,
+            validation,
+            is_optional: wanted.is_none_or(|it| it.is_optional),
+        })
     }
 
     /// The settings for one connection. Without a certificate, its handshake fails.
-    pub(crate) fn config(&self, certificate: Option<Arc<CertifiedKey>>, is_http: bool) -> Arc<ServerConfig> {
+    pub(crate) fn config(
+        &self,
+        certificate: Option<Arc<CertifiedKey>>,
+        is_http: bool,
+    ) -> Arc<ServerConfig> {
         let mut config = self.config.clone();
         config.cert_resolver = Arc::new(Chosen(certificate));
         if is_http {
-            config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+            config.alpn_protocols =
+                vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         }
         Arc::new(config)
     }
@@ -133,16 +180,32 @@ impl Frontend {
     }
 
     /// Validates the chain of a client that has finished its handshake.
-    pub(crate) fn verify_client(&self, chain: Option<&[CertificateDer<'_>]>) -> Option<ClientCertificate> {
+    pub(crate) fn verify_client(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+    ) -> Option<ClientCertificate> {
         let (validation, verifier) = self.validation.as_ref()?;
         let (verdict, subject) = match chain.and_then(<[_]>::split_first) {
             None => ("NONE", None),
-            Some((own, others)) if verifier.verify_client_cert(own, others, UnixTime::now()).is_ok() => {
-                ("SUCCESS", parse_x509_certificate(own).ok().and_then(|(_, parsed)| subject(&parsed)))
+            Some((own, others))
+                if verifier
+                    .verify_client_cert(own, others, UnixTime::now())
+                    .is_ok() =>
+            {
+                (
+                    "SUCCESS",
+                    parse_x509_certificate(own)
+                        .ok()
+                        .and_then(|(_, parsed)| subject(&parsed)),
+                )
             }
             Some(_) => ("FAILED", None),
         };
-        Some(ClientCertificate { validation: *validation, verdict: HeaderValue::from_static(verdict), subject })
+        Some(ClientCertificate {
+            validation: *validation,
+            verdict: HeaderValue::from_static(verdict),
+            subject,
+        })
     }
 }
 
@@ -150,10 +213,27 @@ impl Frontend {
 fn subject(certificate: &x509_parser::certificate::X509Certificate<'_>) -> Option<HeaderValue> {
     let mut pairs = Vec::new();
     for attribute in certificate.subject().iter_attributes() {
-        let kind = x509_parser::objects::oid2abbrev(attribute.attr_type(), x509_parser::objects::oid_registry());
+        let kind = x509_parser::objects::oid2abbrev(
+            attribute.attr_type(),
+            x509_parser::objects::oid_registry(),
+        );
         let kind = kind.map_or_else(|_| attribute.attr_type().to_id_string(), str::to_owned);
-        let escape = |c: char| ",+\"\\<>;".contains(c).then_some('\\').into_iter().chain([c]);
-        pairs.push(format!("{kind}={}", attribute.as_str().ok()?.chars().flat_map(escape).collect::<String>()));
+        let escape = |c: char| {
+            ",+\"\\<>;"
+                .contains(c)
+                .then_some('\\')
+                .into_iter()
+                .chain([c])
+        };
+        pairs.push(format!(
+            "{kind}={}",
+            attribute
+                .as_str()
+                .ok()?
+                .chars()
+                .flat_map(escape)
+                .collect::<String>()
+        ));
     }
     pairs.reverse();
     HeaderValue::try_from(pairs.join(",")).ok()
@@ -161,18 +241,34 @@ fn subject(certificate: &x509_parser::certificate::X509Certificate<'_>) -> Optio
 
 /// The settings for a backend, without ALPN and a client certificate.
 pub(crate) fn client_config(wanted: &BackendTls) -> Option<Arc<ClientConfig>> {
-    let BackendTls { hostname, ca, subject_alt_names } = wanted;
+    let BackendTls {
+        hostname,
+        ca,
+        subject_alt_names,
+    } = wanted;
     let mut config = if hostname.is_empty() {
         Arc::unwrap_or_clone(skep_https::insecure_client())
     } else if subject_alt_names.is_empty() && !ca.is_empty() {
         skep_https::client(ca.as_bytes(), None).ok()?
     } else {
-        let roots = if ca.is_empty() { Arc::clone(&SYSTEM_ROOTS) } else { Arc::new(trust_anchors(ca)?) };
-        let webpki = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER)).build().ok()?;
+        let roots = if ca.is_empty() {
+            Arc::clone(&SYSTEM_ROOTS)
+        } else {
+            Arc::new(trust_anchors(ca)?)
+        };
+        let webpki = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&PROVIDER))
+            .build()
+            .ok()?;
         let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER));
-        let verifier = Arc::new(AltNames { webpki, names: subject_alt_names.clone() });
+        let verifier = Arc::new(AltNames {
+            webpki,
+            names: subject_alt_names.clone(),
+        });
         let builder = builder.with_safe_default_protocol_versions().ok()?;
-        builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()
+        builder
+            .dangerous()
+            .with_custom_certificate_verifier(verifier)
+            .with_no_client_auth()
     };
     // Gateways with different client certificates share these settings.
     config.resumption = Resumption::disabled();
@@ -197,7 +293,8 @@ macro_rules! signatures_by {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.$field.verify_tls12_signature(message, certificate, signature)
+            self.$field
+                .verify_tls12_signature(message, certificate, signature)
         }
 
         fn verify_tls13_signature(
@@ -206,7 +303,8 @@ macro_rules! signatures_by {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.$field.verify_tls13_signature(message, certificate, signature)
+            self.$field
+                .verify_tls13_signature(message, certificate, signature)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -259,26 +357,39 @@ impl ServerCertVerifier for AltNames {
         use CertificateError::{BadEncoding, NotValidForName, NotValidForNameContext};
 
         // The name is checked after the chain.
-        match self.webpki.verify_server_cert(certificate, intermediates, name, ocsp, now) {
+        match self
+            .webpki
+            .verify_server_cert(certificate, intermediates, name, ocsp, now)
+        {
             verified if self.names.is_empty() => return verified,
-            Ok(_) | Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {}
+            Ok(_)
+            | Err(Error::InvalidCertificate(NotValidForName | NotValidForNameContext { .. })) => {}
             Err(error) => return Err(error),
         }
-        let (parsed, (_, x509)) =
-            (ParsedCertificate::try_from(certificate)?, parse_x509_certificate(certificate).map_err(|_| BadEncoding)?);
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let (_, x509) = parse_x509_certificate(certificate).map_err(|_| BadEncoding)?;
         let own = x509.subject_alternative_name().map_err(|_| BadEncoding)?;
         let has = |wanted: &String| match ServerName::try_from(wanted.as_str()) {
             Ok(name) => rustls::client::verify_server_name(&parsed, &name).is_ok(),
             // A URI, or a wildcard.
-            Err(_) => own.iter().flat_map(|own| &own.value.general_names).any(|name| match name {
-                GeneralName::URI(uri) => uri == wanted,
-                GeneralName::DNSName(name) => {
-                    wanted.starts_with("*.") && skep_httproute::intersects(wanted, name) && !name.is_empty()
-                }
-                _ => false,
-            }),
+            Err(_) => own
+                .iter()
+                .flat_map(|own| &own.value.general_names)
+                .any(|name| match name {
+                    GeneralName::URI(uri) => uri == wanted,
+                    GeneralName::DNSName(name) => {
+                        wanted.starts_with("*.")
+                            && skep_httproute::intersects(wanted, name)
+                            && !name.is_empty()
+                    }
+                    _ => false,
+                }),
         };
-        self.names.iter().any(has).then(ServerCertVerified::assertion).ok_or_else(|| NotValidForName.into())
+        self.names
+            .iter()
+            .any(has)
+            .then(ServerCertVerified::assertion)
+            .ok_or_else(|| NotValidForName.into())
     }
 
     signatures_by!(webpki);

@@ -95,7 +95,11 @@ pub(crate) struct AbortOnDrop(Upload);
 pub(crate) struct Incomplete;
 
 impl Upload {
-    pub(crate) fn new(body: Incoming, is_http2: bool, bytes_max: Option<u64>) -> Result<Self, StatusCode> {
+    pub(crate) fn new(
+        body: Incoming,
+        is_http2: bool,
+        bytes_max: Option<u64>,
+    ) -> Result<Self, StatusCode> {
         if body.is_end_stream() {
             return Ok(Self::Empty);
         }
@@ -122,7 +126,12 @@ impl Upload {
             may_pause: false,
             pause: None,
         };
-        Ok(Self::Client(Reader { source: Arc::new(Mutex::new(source)), attempt: 0, frames: 0, bytes: 0 }))
+        Ok(Self::Client(Reader {
+            source: Arc::new(Mutex::new(source)),
+            attempt: 0,
+            frames: 0,
+            bytes: 0,
+        }))
     }
 
     pub(crate) fn set_may_pause(&self, may_pause: bool) {
@@ -139,7 +148,9 @@ impl Upload {
         client: IpAddr,
         headers: &mut HeaderMap,
     ) -> Result<(), Local> {
-        let (Self::Client(Reader { source, .. }), len) = (self, self.size_hint().exact()) else { return Ok(()) };
+        let (Self::Client(Reader { source, .. }), len) = (self, self.size_hint().exact()) else {
+            return Ok(());
+        };
         if len.is_some_and(|len| len > BUFFERED_LENGTH_MAX) {
             return Ok(());
         }
@@ -157,7 +168,10 @@ impl Upload {
             }
         }
         let source = &mut *source.lock();
-        headers.insert(CONTENT_LENGTH, (*source.len.get_or_insert(spool.len())).into());
+        headers.insert(
+            CONTENT_LENGTH,
+            (*source.len.get_or_insert(spool.len())).into(),
+        );
         (source.spooled, source.is_replaying) = (spool.len(), spool.len() > 0);
         (source.spool, source.kept, source.frames) = (Some(spool), Some(Vec::new()), 0);
         Ok(())
@@ -178,7 +192,9 @@ impl Upload {
 
     /// A copy that gets what this body reads from now on.
     pub(crate) fn mirror(&self) -> Self {
-        let Self::Client(reader) = self else { return Self::Empty };
+        let Self::Client(reader) = self else {
+            return Self::Empty;
+        };
         let (sender, receiver) = mpsc::channel(MIRROR_FRAMES_MAX);
         reader.source.lock().mirrors.push(sender);
         Self::Mirror(Arc::new(Mutex::new((receiver, false))))
@@ -186,7 +202,9 @@ impl Upload {
 
     /// Ends the current attempt. Returns whether the next handle can read the whole body.
     pub(crate) fn rewind(&mut self) -> bool {
-        let Self::Client(reader) = self else { return matches!(self, Self::Empty) };
+        let Self::Client(reader) = self else {
+            return matches!(self, Self::Empty);
+        };
         let mut source = reader.source.lock();
         source.attempt += 1;
         source.is_replaying = source.spooled > 0;
@@ -198,14 +216,19 @@ impl Upload {
     pub(crate) fn commit(&self) {
         // A backend may respond before it has read the frames of an earlier attempt.
         self.with(|source| {
-            (source.kept.take_if(|_| source.attempt == 0), source.spool.take_if(|_| !source.is_replaying))
+            (
+                source.kept.take_if(|_| source.attempt == 0),
+                source.spool.take_if(|_| !source.is_replaying),
+            )
         });
     }
 
     pub(crate) fn is_complete(&self) -> bool {
         match self {
             Self::Mirror(shared) => shared.lock().1,
-            _ => self.with(|source| source.is_complete && !source.is_replaying).unwrap_or(true),
+            _ => self
+                .with(|source| source.is_complete && !source.is_replaying)
+                .unwrap_or(true),
         }
     }
 
@@ -220,7 +243,9 @@ impl Upload {
     }
 
     fn with<T>(&self, read: impl FnOnce(&mut Source) -> T) -> Option<T> {
-        let Self::Client(reader) = self else { return None };
+        let Self::Client(reader) = self else {
+            return None;
+        };
         Some(read(&mut reader.source.lock()))
     }
 }
@@ -233,13 +258,21 @@ fn refuse(full: &Full, namespace: &str) -> Local {
         Full::Disk(_) => "disk",
     };
     skep_https::count_refusal("ingress bodies", reason);
-    if WARNED.lock().is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+    if WARNED
+        .lock()
+        .is_none_or(|at| at.elapsed() > WARNING_INTERVAL)
+    {
         *WARNED.lock() = Some(Instant::now());
         tracing::warn!(namespace, cause = ?full, "no room to buffer a request body; refusing it");
     }
-    let text = Some(format!("{full}; send Content-Length, or turn off proxy-request-buffering\n"));
+    let text = Some(format!(
+        "{full}; send Content-Length, or turn off proxy-request-buffering\n"
+    ));
     match full {
-        Full::Size => Local { text, ..StatusCode::PAYLOAD_TOO_LARGE.into() },
+        Full::Size => Local {
+            text,
+            ..StatusCode::PAYLOAD_TOO_LARGE.into()
+        },
         _ => retry_later(StatusCode::SERVICE_UNAVAILABLE, text),
     }
 }
@@ -249,10 +282,16 @@ impl Drop for AbortOnDrop {
         let taken = self.0.with(|source| {
             source.mirrors.clear();
             source.spool = None;
-            let reader = source.reader.take().filter(|_| !source.is_complete || source.is_replaying);
+            let reader = source
+                .reader
+                .take()
+                .filter(|_| !source.is_complete || source.is_replaying);
             (source.body.take_if(|_| !source.is_complete), reader)
         });
-        taken.and_then(|(_, reader)| reader).into_iter().for_each(Waker::wake);
+        taken
+            .and_then(|(_, reader)| reader)
+            .into_iter()
+            .for_each(Waker::wake);
     }
 }
 
@@ -264,26 +303,40 @@ impl Source {
             if self.may_pause {
                 return Poll::Pending;
             }
-            let pause = self.pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLIENT_TIMEOUT)));
-            return pause.as_mut().poll(cx).map(|()| Err(StatusCode::REQUEST_TIMEOUT));
+            let pause = self
+                .pause
+                .get_or_insert_with(|| Box::pin(tokio::time::sleep(CLIENT_TIMEOUT)));
+            return pause
+                .as_mut()
+                .poll(cx)
+                .map(|()| Err(StatusCode::REQUEST_TIMEOUT));
         };
         (self.progress, self.pause) = (Some(Instant::now()), None);
         let data = match frame.transpose().map_err(|_| StatusCode::BAD_REQUEST)? {
             // hyper ends a body without an error when its stream is reset with NO_ERROR.
-            None if self.is_http2 && !body.is_end_stream() => return Poll::Ready(Err(StatusCode::BAD_REQUEST)),
+            None if self.is_http2 && !body.is_end_stream() => {
+                return Poll::Ready(Err(StatusCode::BAD_REQUEST));
+            }
             frame => frame.and_then(|frame| frame.into_data().ok()),
         };
         if let Some(data) = &data {
             (self.frames, self.bytes) = (self.frames + 1, self.bytes + data.len() as u64);
-            self.kept.take_if(|_| self.bytes > KEPT_BYTES_MAX || self.frames > KEPT_FRAMES_MAX);
-            self.kept.iter_mut().for_each(|kept| kept.push(data.clone()));
+            self.kept
+                .take_if(|_| self.bytes > KEPT_BYTES_MAX || self.frames > KEPT_FRAMES_MAX);
+            self.kept
+                .iter_mut()
+                .for_each(|kept| kept.push(data.clone()));
         }
         if self.bytes > self.bytes_max {
             return Poll::Ready(Err(StatusCode::PAYLOAD_TOO_LARGE));
         }
         // The reader does not ask again after the last byte of a known length.
         self.is_complete = data.is_none() || body.is_end_stream() || self.len == Some(self.bytes);
-        self.mirrors.retain(|mirror| mirror.try_send((data.clone().unwrap_or_default(), self.is_complete)).is_ok());
+        self.mirrors.retain(|mirror| {
+            mirror
+                .try_send((data.clone().unwrap_or_default(), self.is_complete))
+                .is_ok()
+        });
         Poll::Ready(Ok(data))
     }
 }
@@ -296,18 +349,34 @@ impl Reader {
         }
         if self.bytes < source.spooled {
             source.reader = Some(cx.waker().clone());
-            let data =
-                ready!(source.spool.as_mut().ok_or(Incomplete)?.poll_read(self.bytes, cx)).map_err(|_| Incomplete)?;
+            let data = ready!(
+                source
+                    .spool
+                    .as_mut()
+                    .ok_or(Incomplete)?
+                    .poll_read(self.bytes, cx)
+            )
+            .map_err(|_| Incomplete)?;
             self.bytes += data.len() as u64;
-            (source.progress, source.is_replaying) = (Some(Instant::now()), self.bytes < source.spooled);
+            (source.progress, source.is_replaying) =
+                (Some(Instant::now()), self.bytes < source.spooled);
             return Poll::Ready(Ok(Some(data)));
         }
         let data = if self.frames < source.frames {
-            Some(source.kept.as_ref().and_then(|kept| kept.get(self.frames)).ok_or(Incomplete)?.clone())
+            Some(
+                source
+                    .kept
+                    .as_ref()
+                    .and_then(|kept| kept.get(self.frames))
+                    .ok_or(Incomplete)?
+                    .clone(),
+            )
         } else if source.is_complete {
             None
         } else {
-            ready!(source.poll_client(cx)).map_err(|status| source.failure = Some(status)).map_err(|()| Incomplete)?
+            ready!(source.poll_client(cx))
+                .map_err(|status| source.failure = Some(status))
+                .map_err(|()| Incomplete)?
         };
         if let Some(data) = &data {
             (self.frames, self.bytes) = (self.frames + 1, self.bytes + data.len() as u64);
@@ -320,7 +389,10 @@ impl Body for Upload {
     type Data = Bytes;
     type Error = Incomplete;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Incomplete>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Incomplete>>> {
         let data = match self.get_mut() {
             Self::Empty => None,
             Self::Client(reader) => ready!(reader.poll(cx))?,
@@ -340,8 +412,9 @@ impl Body for Upload {
         match self {
             Self::Empty => true,
             Self::Client(reader) => {
-                self.with(|source| source.is_complete && !source.is_replaying && source.frames == reader.frames)
-                    == Some(true)
+                self.with(|source| {
+                    source.is_complete && !source.is_replaying && source.frames == reader.frames
+                }) == Some(true)
             }
             Self::Mirror(shared) => shared.lock().1,
         }
@@ -350,7 +423,11 @@ impl Body for Upload {
     fn size_hint(&self) -> SizeHint {
         let left = match self {
             Self::Empty => Some(0),
-            Self::Client(reader) => reader.source.lock().len.map(|len| len.saturating_sub(reader.bytes)),
+            Self::Client(reader) => reader
+                .source
+                .lock()
+                .len
+                .map(|len| len.saturating_sub(reader.bytes)),
             Self::Mirror(_) => None,
         };
         left.map_or_else(SizeHint::default, SizeHint::with_exact)

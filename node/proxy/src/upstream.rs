@@ -101,7 +101,10 @@ struct Key {
 
 enum Sender {
     /// With the connection's task, which would go on writing to a backend that does not read.
-    Http1(http1::SendRequest<Upload>, AbortOnDropHandle<hyper::Result<()>>),
+    Http1(
+        http1::SendRequest<Upload>,
+        AbortOnDropHandle<hyper::Result<()>>,
+    ),
     Http2(http2::SendRequest<Upload>),
 }
 
@@ -118,7 +121,10 @@ pub(crate) enum Error {
 
 impl Pool {
     pub(crate) fn new(idle_max: usize) -> Self {
-        Self { idle: Mutex::default(), idle_max }
+        Self {
+            idle: Mutex::default(),
+            idle_max,
+        }
     }
 
     /// Sends a request to the first endpoint, and to the next ones while that is safe.
@@ -129,11 +135,23 @@ impl Pool {
         endpoints: &Candidates,
         dial: &Dial,
     ) -> Result<(Response<Incoming>, Lease), Error> {
-        let (mut left, mut may_reuse, mut was_refused) = (&**endpoints, true, false);
+        let mut left = &**endpoints;
+        let mut may_reuse = true;
+        let mut was_refused = false;
         loop {
-            let endpoint = *left.first().ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-            let key = Key { endpoint, http2: dial.http2, tls: dial.tls.as_ref().map(|tls| tls.id) };
-            let reused = if may_reuse { self.take(&key).await } else { None };
+            let endpoint = *left
+                .first()
+                .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
+            let key = Key {
+                endpoint,
+                http2: dial.http2,
+                tls: dial.tls.as_ref().map(|tls| tls.id),
+            };
+            let reused = if may_reuse {
+                self.take(&key).await
+            } else {
+                None
+            };
             // Closing one for each new one keeps the pool from growing.
             let reused = reused.filter(|_| dial.raw_query.is_none());
             let is_reused = reused.is_some();
@@ -145,7 +163,16 @@ impl Pool {
                 Ok(mut sender) => match sender.send(dial.request(head, upload.share())?).await {
                     Ok(response) => {
                         upload.commit();
-                        return Ok((response, Lease { pool: self, key, sender, upload, abort: None }));
+                        return Ok((
+                            response,
+                            Lease {
+                                pool: self,
+                                key,
+                                sender,
+                                upload,
+                                abort: None,
+                            },
+                        ));
                     }
                     Err(error) => error,
                 },
@@ -153,8 +180,9 @@ impl Pool {
             };
             // An idle connection may have been closed, which says nothing about its endpoint.
             // Nor does one refused stream.
-            let is_same =
-                is_reused || (matches!(error, Error::Unprocessed(_)) && !std::mem::replace(&mut was_refused, true));
+            let is_same = is_reused
+                || (matches!(error, Error::Unprocessed(_))
+                    && !std::mem::replace(&mut was_refused, true));
             (left, may_reuse) = (&left[usize::from(!is_same)..], !is_same);
             let is_safe = !matches!(error, Error::Request(_)) || head.method.is_idempotent();
             if left.is_empty() || !is_safe || !upload.rewind() {
@@ -183,7 +211,10 @@ impl Pool {
                 _ if since.elapsed() >= IDLE_TIMEOUT => false,
                 Sender::Http1(sender, _) if sender.is_ready() => true,
                 Sender::Http1(sender, _) => {
-                    matches!(tokio::time::timeout(READY_TIMEOUT, sender.ready()).await, Ok(Ok(())))
+                    matches!(
+                        tokio::time::timeout(READY_TIMEOUT, sender.ready()).await,
+                        Ok(Ok(()))
+                    )
                 }
                 Sender::Http2(sender) => sender.is_ready(),
             };
@@ -223,7 +254,9 @@ impl Lease {
         if self.upload.is_complete() {
             let (idle, total) = &mut *self.pool.idle.lock();
             if *total < self.pool.idle_max {
-                idle.entry(self.key).or_default().push((self.sender, Instant::now()));
+                idle.entry(self.key)
+                    .or_default()
+                    .push((self.sender, Instant::now()));
                 *total += 1;
             }
         }
@@ -237,13 +270,25 @@ impl Sender {
             Self::Http2(sender) => sender.try_send_request(request).await,
         };
         sent.map_err(|mut failure| {
-            let (is_unsent, error) = (failure.take_message().is_some(), failure.into_error());
+            let is_unsent = failure.take_message().is_some();
+            let error = failure.into_error();
             // A stream beyond a GOAWAY's last one was not processed either (RFC 9113, 8.7).
-            let is_refused = error.source().and_then(|it| it.downcast_ref::<h2::Error>()).is_some_and(|error| {
-                let reason = if error.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
-                error.is_remote() && error.reason() == Some(reason)
-            });
-            if is_unsent || is_refused { Error::Unprocessed(error) } else { Error::Request(error) }
+            let is_refused = error
+                .source()
+                .and_then(|it| it.downcast_ref::<h2::Error>())
+                .is_some_and(|error| {
+                    let reason = if error.is_go_away() {
+                        h2::Reason::NO_ERROR
+                    } else {
+                        h2::Reason::REFUSED_STREAM
+                    };
+                    error.is_remote() && error.reason() == Some(reason)
+                });
+            if is_unsent || is_refused {
+                Error::Unprocessed(error)
+            } else {
+                Error::Request(error)
+            }
         })
     }
 }
@@ -252,19 +297,40 @@ impl Dial {
     /// For a target of `route`, and a request on a listener of `gateway`. `None` if its TLS
     /// settings are unusable.
     pub(crate) fn of(target: &Target, route: &Compiled<State>, gateway: &State) -> Option<Self> {
-        let mut dial = Self { http2: target.http2, connect_timeout: route.connect_timeout, ..Self::default() };
+        let mut dial = Self {
+            http2: target.http2,
+            connect_timeout: route.connect_timeout,
+            ..Self::default()
+        };
         if let Some(index) = target.tls {
-            let (config, hostname) = (route.state.tls.backend(index)?, &route.part.backend_tls.get(index)?.hostname);
-            let name = if hostname.is_empty() { None } else { Some(ServerName::try_from(hostname.clone()).ok()?) };
+            let config = route.state.tls.backend(index)?;
+            let hostname = &route.part.backend_tls.get(index)?.hostname;
+            let name = if hostname.is_empty() {
+                None
+            } else {
+                Some(ServerName::try_from(hostname.clone()).ok()?)
+            };
             let identity = gateway.tls.client_certificate.clone();
-            let id = [route.state.id, index as u64, identity.as_ref().map_or(0, |_| gateway.id)];
-            dial.tls = Some(Tls { id, config: Arc::clone(config), name, identity });
+            let id = [
+                route.state.id,
+                index as u64,
+                identity.as_ref().map_or(0, |_| gateway.id),
+            ];
+            dial.tls = Some(Tls {
+                id,
+                config: Arc::clone(config),
+                name,
+                identity,
+            });
         }
         Some(dial)
     }
 
     /// Connects to the first endpoint that accepts, for a protocol other than HTTP.
-    pub(crate) async fn connect_any(&self, endpoints: &Candidates) -> io::Result<(Stream, SocketAddr)> {
+    pub(crate) async fn connect_any(
+        &self,
+        endpoints: &Candidates,
+    ) -> io::Result<(Stream, SocketAddr)> {
         let mut failure = io::Error::other("the Service has no ready endpoint");
         for &endpoint in endpoints.iter() {
             match self.connect(endpoint, endpoints.wait(), None).await {
@@ -275,11 +341,21 @@ impl Dial {
         Err(failure)
     }
 
-    async fn connect(&self, endpoint: SocketAddr, wait: Duration, alpn: Option<&[u8]>) -> io::Result<Stream> {
-        let timeout = self.connect_timeout.unwrap_or(CONNECT_TIMEOUT).saturating_add(wait);
+    async fn connect(
+        &self,
+        endpoint: SocketAddr,
+        wait: Duration,
+        alpn: Option<&[u8]>,
+    ) -> io::Result<Stream> {
+        let timeout = self
+            .connect_timeout
+            .unwrap_or(CONNECT_TIMEOUT)
+            .saturating_add(wait);
         let stream = tokio::time::timeout(timeout, TcpStream::connect(endpoint)).await??;
         skep_streaming::prepare(&stream);
-        let Some(tls) = &self.tls else { return Ok(Either::Left(Joined(stream))) };
+        let Some(tls) = &self.tls else {
+            return Ok(Either::Left(Joined(stream)));
+        };
         let mut config = ClientConfig::clone(&tls.config);
         config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
         if let Some(identity) = tls.identity.clone() {
@@ -287,12 +363,25 @@ impl Dial {
         }
         let name = tls.name.clone().unwrap_or_else(|| endpoint.ip().into());
         let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream);
-        Ok(Either::Right(Box::new(tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??)))
+        Ok(Either::Right(Box::new(
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??,
+        )))
     }
 
     /// The connection's task ends when the backend disconnects, or the sender is dropped.
-    async fn handshake(&self, endpoint: SocketAddr, wait: Duration, head: &Head) -> Result<Sender, Error> {
-        let stream = self.connect(endpoint, wait, Some(if self.http2 { b"h2" } else { b"http/1.1" })).await?;
+    async fn handshake(
+        &self,
+        endpoint: SocketAddr,
+        wait: Duration,
+        head: &Head,
+    ) -> Result<Sender, Error> {
+        let stream = self
+            .connect(
+                endpoint,
+                wait,
+                Some(if self.http2 { b"h2" } else { b"http/1.1" }),
+            )
+            .await?;
         let stream = TokioIo::new(Unescaped::new(stream, head, self.raw_query.as_ref()));
         if !self.http2 {
             let handshake = http1::Builder::new()
@@ -300,29 +389,52 @@ impl Dial {
                 .max_buf_size(BUFFER_BYTES_MAX as usize)
                 .handshake(stream);
             let (sender, connection) = handshake.await.map_err(Error::Unprocessed)?;
-            return Ok(Sender::Http1(sender, AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()))));
+            return Ok(Sender::Http1(
+                sender,
+                AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades())),
+            ));
         }
         let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder.initial_stream_window_size(STREAM_WINDOW_BYTES).max_header_list_size(BUFFER_BYTES_MAX);
+        builder
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .max_header_list_size(BUFFER_BYTES_MAX);
         builder.max_send_buf_size(BUFFER_BYTES_MAX as usize);
-        let (sender, connection) = builder.handshake(stream).await.map_err(Error::Unprocessed)?;
+        let (sender, connection) = builder
+            .handshake(stream)
+            .await
+            .map_err(Error::Unprocessed)?;
         tokio::spawn(connection);
         Ok(Sender::Http2(sender))
     }
 
     fn request(&self, head: &Head, body: Upload) -> io::Result<Request<Upload>> {
-        let (mut request, Head { method, mut uri, mut headers }) = (Request::new(body), head.clone());
+        let mut request = Request::new(body);
+        let Head {
+            method,
+            mut uri,
+            mut headers,
+        } = head.clone();
         if self.http2 {
             let mut parts = uri.into_parts();
-            parts.scheme = Some(if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP });
-            parts.authority = headers.remove(HOST).and_then(|host| host.as_bytes().try_into().ok());
+            parts.scheme = Some(if self.tls.is_some() {
+                Scheme::HTTPS
+            } else {
+                Scheme::HTTP
+            });
+            parts.authority = headers
+                .remove(HOST)
+                .and_then(|host| host.as_bytes().try_into().ok());
             uri = Uri::from_parts(parts).map_err(io::Error::other)?;
             *request.version_mut() = Version::HTTP_2;
         } else if !request.body().is_end_stream() && !headers.contains_key(CONTENT_LENGTH) {
             // Otherwise hyper sends a GET without its body.
             headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
-        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method, uri, headers);
+        (
+            *request.method_mut(),
+            *request.uri_mut(),
+            *request.headers_mut(),
+        ) = (method, uri, headers);
         Ok(request)
     }
 }

@@ -31,14 +31,36 @@ pub(crate) struct Watched<S> {
 
 impl<S: AsyncRead + Unpin> Watched<S> {
     pub(crate) fn new(stream: S, connection: Arc<Connection>) -> Self {
-        Self { stream, connection, ahead: Vec::new(), linger: None, is_new: true }
+        Self {
+            stream,
+            connection,
+            ahead: Vec::new(),
+            linger: None,
+            is_new: true,
+        }
     }
 
-    fn read_masked(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (start, Connection { masker, is_http2, finished, .. }) = (buffer.filled().len(), &*self.connection);
+    fn read_masked(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let start = buffer.filled().len();
+        let Connection {
+            masker,
+            is_http2,
+            finished,
+            ..
+        } = &*self.connection;
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        if let Some(masker) = masker.as_ref().filter(|_| !is_http2.load(Ordering::Relaxed)) {
-            masker.mask(&mut buffer.filled_mut()[start..], finished.load(Ordering::Relaxed));
+        if let Some(masker) = masker
+            .as_ref()
+            .filter(|_| !is_http2.load(Ordering::Relaxed))
+        {
+            masker.mask(
+                &mut buffer.filled_mut()[start..],
+                finished.load(Ordering::Relaxed),
+            );
         }
         Poll::Ready(Ok(()))
     }
@@ -50,7 +72,9 @@ impl<S: AsyncRead + Unpin> Watched<S> {
             let mut buffer = ReadBuf::new(&mut bytes);
             match Pin::new(&mut self.stream).poll_read(cx, &mut buffer)? {
                 Poll::Pending => break,
-                Poll::Ready(()) if buffer.filled().is_empty() => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Poll::Ready(()) if buffer.filled().is_empty() => {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
                 Poll::Ready(()) => self.ahead.extend_from_slice(buffer.filled()),
             }
             // hyper may be waiting for these bytes.
@@ -61,7 +85,11 @@ impl<S: AsyncRead + Unpin> Watched<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         // hyper's first read is too short for a request line.
         if self.is_new && self.connection.masker.is_some() {
             let mut bytes = [0; LINE_BYTES_MAX];
@@ -79,7 +107,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -105,18 +137,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, connection, linger, .. } = self.get_mut();
+        let Self {
+            stream,
+            connection,
+            linger,
+            ..
+        } = self.get_mut();
         if linger.is_none() {
             ready!(Pin::new(&mut *stream).poll_shutdown(cx))?;
         }
         if !connection.has_body.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
-        let (linger, mut bytes) =
-            (linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT))), [0; 16 << 10]);
+        let linger = linger.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER_TIMEOUT)));
+        let mut bytes = [0; 16 << 10];
         while linger.as_mut().poll(cx).is_pending() {
             let mut buffer = ReadBuf::new(&mut bytes);
-            if ready!(Pin::new(&mut *stream).poll_read(cx, &mut buffer)).is_err() || buffer.filled().is_empty() {
+            if ready!(Pin::new(&mut *stream).poll_read(cx, &mut buffer)).is_err()
+                || buffer.filled().is_empty()
+            {
                 break;
             }
         }

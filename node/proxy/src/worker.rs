@@ -30,16 +30,24 @@ pub(crate) struct Worker {
 /// # Errors
 /// A thread or a runtime cannot be created.
 pub(crate) fn start_all(idle_max: usize) -> io::Result<Vec<Worker>> {
-    let count = std::thread::available_parallelism().map_or(1, NonZero::get).min(WORKERS_MAX);
+    let count = std::thread::available_parallelism()
+        .map_or(1, NonZero::get)
+        .min(WORKERS_MAX);
     let start = |_| {
-        let runtime = Builder::new_current_thread().thread_name(NAME).enable_all().build()?;
+        let runtime = Builder::new_current_thread()
+            .thread_name(NAME)
+            .enable_all()
+            .build()?;
         let worker = Worker {
             runtime: runtime.handle().clone(),
             pool: Pool::new(idle_max / count),
             connections: Arc::default(),
         };
         let run = move || runtime.block_on(std::future::pending::<()>());
-        std::thread::Builder::new().name(NAME.to_owned()).spawn(run).map(|_| worker)
+        std::thread::Builder::new()
+            .name(NAME.to_owned())
+            .spawn(run)
+            .map(|_| worker)
     };
     (0..count).map(start).collect()
 }
@@ -47,7 +55,11 @@ pub(crate) fn start_all(idle_max: usize) -> io::Result<Vec<Worker>> {
 impl Worker {
     /// Whether it should leave new connections to the others.
     pub(crate) fn is_ahead_of(&self, all: &[Self]) -> bool {
-        let least = all.iter().map(|worker| worker.connections.get()).min().unwrap_or(0);
+        let least = all
+            .iter()
+            .map(|worker| worker.connections.get())
+            .min()
+            .unwrap_or(0);
         self.connections.get() > least + least / 8 + 1
     }
 }

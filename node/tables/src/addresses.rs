@@ -40,7 +40,8 @@ impl Addresses {
 
     /// The next plan checks all addresses.
     pub(crate) fn touch_all(&mut self) {
-        self.touched.extend(self.frontends.keys().chain(&self.written));
+        self.touched
+            .extend(self.frontends.keys().chain(&self.written));
     }
 
     pub(crate) fn has(&self, key: &SvcKey) -> bool {
@@ -57,7 +58,13 @@ impl Addresses {
         for key in std::mem::take(&mut self.touched) {
             if self.frontends.contains_key(&key) {
                 if self.written.insert(key) {
-                    plan.frontends.push((key, Svc { flags: SVC_ADDRESS, ..Svc::default() }));
+                    plan.frontends.push((
+                        key,
+                        Svc {
+                            flags: SVC_ADDRESS,
+                            ..Svc::default()
+                        },
+                    ));
                 }
             } else if self.written.remove(&key) {
                 plan.removed_frontends.push(key);

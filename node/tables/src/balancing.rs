@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 
 use skep_abi::{
-    BACKEND_REFUSED, BACKEND_STANDBY, BACKEND_STATE, BACKEND_TERMINATING, BACKEND_TIER_SHIFT, BACKEND_UNANSWERED,
-    BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_ASLEEP, SVC_DRAINING, SVC_LEAST_CONNECTIONS, SVC_MAGLEV,
-    SVC_ROUND_ROBIN, SVC_SLEEPS, SVC_SOURCE_HASH, Svc,
+    BACKEND_REFUSED, BACKEND_STANDBY, BACKEND_STATE, BACKEND_TERMINATING, BACKEND_TIER_SHIFT,
+    BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, SVC_ASLEEP, SVC_DRAINING,
+    SVC_LEAST_CONNECTIONS, SVC_MAGLEV, SVC_ROUND_ROBIN, SVC_SLEEPS, SVC_SOURCE_HASH, Svc,
 };
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{
-    Algorithm, BackendState, BackendTier, Ejection, maglev_table, round_robin_size, weighted_round_robin,
+    Algorithm, BackendState, BackendTier, Ejection, maglev_table, round_robin_size,
+    weighted_round_robin,
 };
 
 const ALGORITHMS: [(Algorithm, u32); 4] = [
@@ -22,12 +23,21 @@ const STATES: [(BackendState, u8); 5] = [
     (BackendState::Standby, BACKEND_STANDBY),
     (BackendState::Terminating, BACKEND_TERMINATING),
     (BackendState::Ejected(Ejection::Refused), BACKEND_REFUSED),
-    (BackendState::Ejected(Ejection::Unanswered), BACKEND_UNANSWERED),
-    (BackendState::Ejected(Ejection::Unreachable), BACKEND_UNREACHABLE),
+    (
+        BackendState::Ejected(Ejection::Unanswered),
+        BACKEND_UNANSWERED,
+    ),
+    (
+        BackendState::Ejected(Ejection::Unreachable),
+        BACKEND_UNREACHABLE,
+    ),
 ];
 
 pub(crate) fn algorithm_flag(algorithm: Algorithm) -> u32 {
-    ALGORITHMS.iter().find(|(known, _)| *known == algorithm).map_or(0, |(_, flag)| *flag)
+    ALGORITHMS
+        .iter()
+        .find(|(known, _)| *known == algorithm)
+        .map_or(0, |(_, flag)| *flag)
 }
 
 pub(crate) const fn phase_flags(phase: Phase) -> u32 {
@@ -40,9 +50,9 @@ pub(crate) const fn phase_flags(phase: Phase) -> u32 {
 
 /// The phase of a frontend that scales to zero.
 pub fn decode_phase(frontend: &Svc) -> Option<Phase> {
-    Phase::ALL
-        .into_iter()
-        .find(|phase| phase_flags(*phase) == frontend.flags & (SVC_SLEEPS | SVC_DRAINING | SVC_ASLEEP))
+    Phase::ALL.into_iter().find(|phase| {
+        phase_flags(*phase) == frontend.flags & (SVC_SLEEPS | SVC_DRAINING | SVC_ASLEEP)
+    })
 }
 
 /// The algorithm of a frontend.
@@ -54,7 +64,10 @@ pub fn decode_algorithm(frontend: &Svc) -> Algorithm {
 }
 
 pub(crate) fn state_flag(state: BackendState) -> u8 {
-    STATES.iter().find(|(known, _)| *known == state).map_or(0, |(_, flag)| *flag)
+    STATES
+        .iter()
+        .find(|(known, _)| *known == state)
+        .map_or(0, |(_, flag)| *flag)
 }
 
 pub(crate) fn tier_bits(tier: Option<BackendTier>) -> u8 {
@@ -63,20 +76,34 @@ pub(crate) fn tier_bits(tier: Option<BackendTier>) -> u8 {
 
 /// The backend in a row.
 pub fn decode_row(row: &Backend) -> skep_netmodel::Backend {
-    let state = STATES.iter().find(|(_, flag)| row.flags & flag != 0).map_or(BackendState::Active, |(state, _)| *state);
-    let tier = BackendTier::ALL.into_iter().find(|tier| tier_bits(Some(*tier)) == row.flags & !BACKEND_STATE);
-    skep_netmodel::Backend { state, address: row.addr.into(), port: row.port.get(), weight: row.weight, tier }
+    let state = STATES
+        .iter()
+        .find(|(_, flag)| row.flags & flag != 0)
+        .map_or(BackendState::Active, |(state, _)| *state);
+    let tier = BackendTier::ALL
+        .into_iter()
+        .find(|tier| tier_bits(Some(*tier)) == row.flags & !BACKEND_STATE);
+    skep_netmodel::Backend {
+        state,
+        address: row.addr.into(),
+        port: row.port.get(),
+        weight: row.weight,
+        tier,
+    }
 }
 
 /// The table for the active backends of a list: a Maglev table if it `is_hashed`, and otherwise
 /// their turns.
 pub(crate) fn table_of(rows: &[Backend], slots: u32, is_hashed: bool) -> Vec<MaglevRow> {
     let active = rows.iter().filter(|row| row.flags & BACKEND_STATE == 0);
-    let (backends, weights): (Vec<SocketAddr>, Vec<u16>) =
-        active.map(|row| (decode_row(row).end(), row.weight)).unzip();
+    let (backends, weights): (Vec<SocketAddr>, Vec<u16>) = active
+        .map(|row| (decode_row(row).end(), row.weight))
+        .unzip();
     let table = match is_hashed {
         true => maglev_table(&backends, &weights, slots),
-        false => weighted_round_robin(&weights).take(slots as usize).collect(),
+        false => weighted_round_robin(&weights)
+            .take(slots as usize)
+            .collect(),
     };
     table_rows(&table)
 }
@@ -87,13 +114,20 @@ pub(crate) fn has_shares(rows: &[Backend], table: &[MaglevRow], slots: u32) -> b
     let active = rows.iter().filter(|row| row.flags & BACKEND_STATE == 0);
     let mut shares = Vec::from_iter(active.map(|row| (0_u64, u64::from(row.weight))));
     for slot in table.iter().flat_map(|row| row.0).take(slots as usize) {
-        let Some((count, _)) = shares.get_mut(usize::from(slot)) else { return false };
+        let Some((count, _)) = shares.get_mut(usize::from(slot)) else {
+            return false;
+        };
         *count += 1;
     }
     let may_round = slots >= round_robin_size(shares.len()) / 2;
     // No backend's slots are rounded up less than those of this one.
-    let least = shares.iter().copied().min_by(|a, b| (a.0 * b.1).cmp(&(b.0 * a.1)));
-    let Some((given @ 1.., per @ 1..)) = least else { return false };
+    let least = shares
+        .iter()
+        .copied()
+        .min_by(|a, b| (a.0 * b.1).cmp(&(b.0 * a.1)));
+    let Some((given @ 1.., per @ 1..)) = least else {
+        return false;
+    };
     let fits = |&(count, weight): &(u64, u64)| match may_round {
         true => count == (weight * given).div_ceil(per),
         false => count * per == weight * given,

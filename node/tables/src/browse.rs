@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use skep_abi::{
-    BACKENDS, ENDPOINTS, IDENTITIES, METRICS, Metric, NAME_ENDPOINT, NAME_POLICY, NAME_SERVICE, NAMES, POLICY, SVC,
+    BACKENDS, ENDPOINTS, IDENTITIES, METRICS, Metric, NAME_ENDPOINT, NAME_POLICY, NAME_SERVICE,
+    NAMES, POLICY, SVC,
 };
 
 pub use self::copy::MapCopies;
@@ -31,7 +32,10 @@ pub struct NotListed {
 impl NotListed {
     /// From a map's name and the cause.
     pub fn new(map: &str, reason: &str) -> Self {
-        Self { map: map.to_owned(), reason: reason.to_owned() }
+        Self {
+            map: map.to_owned(),
+            reason: reason.to_owned(),
+        }
     }
 }
 
@@ -105,43 +109,79 @@ type Test = Box<dyn Fn(&[u8]) -> bool>;
 /// # Errors
 /// A map cannot be listed, or does not refer to Services although one is selected.
 pub fn browse(maps: &dyn RawMaps, wanted: &Selection<'_>) -> Result<Page, NotListed> {
-    let (fields, names) = (maps.fields(wanted.map)?, Names::read(maps)?);
+    let fields = maps.fields(wanted.map)?;
+    let names = Names::read(maps)?;
     let is_selected = select(maps, &names, wanted)?;
-    let words: Vec<_> = wanted.search.split_whitespace().map(str::to_lowercase).collect();
+    let words: Vec<_> = wanted
+        .search
+        .split_whitespace()
+        .map(str::to_lowercase)
+        .collect();
     // Most fields repeat between entries, so each keeps its last bytes and their matches.
-    let searched = fields.iter().filter(|field| !matches!(field.noun(), "pad" | "seal"));
-    let mut last: Vec<_> = searched.map(|field| (field, Vec::<u8>::new(), vec![false; words.len()])).collect();
+    let searched = fields
+        .iter()
+        .filter(|field| !matches!(field.noun(), "pad" | "seal"));
+    let mut last: Vec<_> = searched
+        .map(|field| (field, Vec::<u8>::new(), vec![false; words.len()]))
+        .collect();
     let mut is_found = |entry: &[u8]| {
         for (field, bytes, matches) in &mut last {
             if bytes.as_slice() != field.bytes(entry) {
                 field.bytes(entry).clone_into(bytes);
                 let mut text = field.text(entry) + " " + &names.of(wanted.map, field, entry);
                 text.make_ascii_lowercase();
-                matches.iter_mut().zip(&words).for_each(|(has, word)| *has = text.contains(word));
+                matches
+                    .iter_mut()
+                    .zip(&words)
+                    .for_each(|(has, word)| *has = text.contains(word));
             }
         }
         (0..words.len()).all(|word| last.iter().any(|(.., matches)| matches[word]))
     };
-    let (mut entries, mut matched) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut matched = 0;
     let omitted = maps.visit(wanted.map, &mut |entry| {
         if is_selected(entry) && (wanted.search.is_empty() || is_found(entry)) {
             if matched >= wanted.offset && entries.len() < PAGE_ENTRIES_MAX {
-                let (values, names) = fields.iter().map(|it| (it.text(entry), names.of(wanted.map, it, entry))).unzip();
-                entries.push(PageEntry { hex: copy::encode(entry), values, names });
+                let (values, names) = fields
+                    .iter()
+                    .map(|it| (it.text(entry), names.of(wanted.map, it, entry)))
+                    .unzip();
+                entries.push(PageEntry {
+                    hex: copy::encode(entry),
+                    values,
+                    names,
+                });
             }
             matched += 1;
         }
     })?;
-    Ok(Page { fields, entries, matched, omitted })
+    Ok(Page {
+        fields,
+        entries,
+        matched,
+        omitted,
+    })
 }
 
 fn select(maps: &dyn RawMaps, names: &Names, wanted: &Selection<'_>) -> Result<Test, NotListed> {
     if wanted.service.is_empty() {
-        return if wanted.map == BACKENDS.name { backends(maps, |_| true) } else { Ok(Box::new(|_| true)) };
+        return if wanted.map == BACKENDS.name {
+            backends(maps, |_| true)
+        } else {
+            Ok(Box::new(|_| true))
+        };
     }
-    let is_wanted =
-        |name: &str| name.strip_prefix(wanted.service).is_some_and(|it| it.is_empty() || it.starts_with([':', ' ']));
-    let ids: BTreeSet<u32> = names.services.iter().filter(|(_, name)| is_wanted(name)).map(|(id, _)| *id).collect();
+    let is_wanted = |name: &str| {
+        name.strip_prefix(wanted.service)
+            .is_some_and(|it| it.is_empty() || it.starts_with([':', ' ']))
+    };
+    let ids: BTreeSet<u32> = names
+        .services
+        .iter()
+        .filter(|(_, name)| is_wanted(name))
+        .map(|(id, _)| *id)
+        .collect();
     if wanted.map == BACKENDS.name {
         backends(maps, |id| ids.contains(&id))
     } else if wanted.map == POLICY.name {
@@ -154,9 +194,11 @@ fn select(maps: &dyn RawMaps, names: &Names, wanted: &Selection<'_>) -> Result<T
 
 /// The rows of `BACKENDS` that frontends point to. Other rows may still hold former backends.
 fn backends(maps: &dyn RawMaps, is_wanted: impl Fn(u32) -> bool) -> Result<Test, NotListed> {
-    let (fields, mut lists) = (find(maps, SVC.name, ["service", "base", "active", "terminating"])?, BTreeSet::new());
+    let fields = find(maps, SVC.name, ["service", "base", "active", "terminating"])?;
+    let mut lists = BTreeSet::new();
     maps.visit(SVC.name, &mut |entry| {
-        let [service, base, active, terminating] = fields.each_ref().map(|field| field.number(entry));
+        let [service, base, active, terminating] =
+            fields.each_ref().map(|field| field.number(entry));
         if is_wanted(service) && active | terminating != 0 {
             lists.insert((base, active.saturating_add(terminating)));
         }
@@ -164,35 +206,61 @@ fn backends(maps: &dyn RawMaps, is_wanted: impl Fn(u32) -> bool) -> Result<Test,
     let [index] = find(maps, BACKENDS.name, ["index"])?;
     Ok(Box::new(move |entry| {
         let row = index.number(entry);
-        lists.range(..=(row, u32::MAX)).next_back().is_some_and(|&(base, len)| row - base < len)
+        lists
+            .range(..=(row, u32::MAX))
+            .next_back()
+            .is_some_and(|&(base, len)| row - base < len)
     }))
 }
 
 /// The rows of `POLICY` that name the identity or the namespace of a backend.
 fn policy(maps: &dyn RawMaps, is_backend: &Test) -> Result<Test, NotListed> {
-    let (mut addresses, mut ids) = (BTreeSet::new(), BTreeSet::new());
+    let mut addresses = BTreeSet::new();
+    let mut ids = BTreeSet::new();
     let [address] = find(maps, BACKENDS.name, ["addr"])?;
-    maps.visit(BACKENDS.name, &mut |entry| addresses.extend(is_backend(entry).then(|| address.bytes(entry).to_vec())))?;
-    let [address, identity, namespace] = find(maps, IDENTITIES.name, ["addr", "after_identity", "after_namespace"])?;
+    maps.visit(BACKENDS.name, &mut |entry| {
+        addresses.extend(is_backend(entry).then(|| address.bytes(entry).to_vec()))
+    })?;
+    let [address, identity, namespace] = find(
+        maps,
+        IDENTITIES.name,
+        ["addr", "after_identity", "after_namespace"],
+    )?;
     maps.visit(IDENTITIES.name, &mut |entry| {
         if addresses.contains(address.bytes(entry)) {
-            ids.extend([identity.number(entry), namespace.number(entry)].into_iter().filter(|id| *id != 0));
+            ids.extend(
+                [identity.number(entry), namespace.number(entry)]
+                    .into_iter()
+                    .filter(|id| *id != 0),
+            );
         }
     })?;
     let ends = find(maps, POLICY.name, ["subject", "peer"])?;
-    Ok(Box::new(move |entry| ends.iter().any(|end| ids.contains(&end.number(entry)))))
+    Ok(Box::new(move |entry| {
+        ends.iter().any(|end| ids.contains(&end.number(entry)))
+    }))
 }
 
-fn find<const N: usize>(maps: &dyn RawMaps, map: &str, names: [&str; N]) -> Result<[Field; N], NotListed> {
+fn find<const N: usize>(
+    maps: &dyn RawMaps,
+    map: &str,
+    names: [&str; N],
+) -> Result<[Field; N], NotListed> {
     let fields = maps.fields(map)?;
-    let found: Vec<Field> =
-        names.iter().filter_map(|name| fields.iter().find(|it| it.name == *name)).cloned().collect();
-    found.try_into().map_err(|_| NotListed::new(map, &format!("missing field {}", names.join(" or "))))
+    let found: Vec<Field> = names
+        .iter()
+        .filter_map(|name| fields.iter().find(|it| it.name == *name))
+        .cloned()
+        .collect();
+    found
+        .try_into()
+        .map_err(|_| NotListed::new(map, &format!("missing field {}", names.join(" or "))))
 }
 
 impl Names {
     fn read(maps: &dyn RawMaps) -> Result<Self, NotListed> {
-        let (mut names, mut endpoints) = (Self::default(), BTreeMap::new());
+        let mut names = Self::default();
+        let mut endpoints = BTreeMap::new();
         let [kind, id, text] = find(maps, NAMES.name, ["kind", "id", "text"])?;
         maps.visit(NAMES.name, &mut |entry| {
             let table = match kind.number(entry) {
@@ -201,12 +269,17 @@ impl Names {
                 NAME_ENDPOINT => &mut endpoints,
                 _ => return,
             };
-            table.insert(id.number(entry), skep_abi::Name::new(&text.text(entry)).as_str().to_owned());
+            table.insert(
+                id.number(entry),
+                skep_abi::Name::new(&text.text(entry)).as_str().to_owned(),
+            );
         })?;
         let [address, id] = find(maps, ENDPOINTS.name, ["addr", "id"])?;
         maps.visit(ENDPOINTS.name, &mut |entry| {
             let pod: Option<&String> = endpoints.get(&id.number(entry));
-            names.pods.extend(pod.map(|pod| (address.bytes(entry).to_vec(), pod.clone())));
+            names
+                .pods
+                .extend(pod.map(|pod| (address.bytes(entry).to_vec(), pod.clone())));
         })?;
         Ok(names)
     }
@@ -219,9 +292,10 @@ impl Names {
             "subject" | "peer" if map == POLICY.name => Some(policy_rows::text(&self.policies, id)),
             "namespace" if map == IDENTITIES.name => self.policies.get(&id).cloned(),
             "identity" | "policy" => self.policies.get(&id).cloned(),
-            "index" if map == METRICS.name => {
-                Metric::ALL.into_iter().find(|it| *it as u32 == id).map(|it| it.name().to_owned())
-            }
+            "index" if map == METRICS.name => Metric::ALL
+                .into_iter()
+                .find(|it| *it as u32 == id)
+                .map(|it| it.name().to_owned()),
             _ => None,
         };
         name.unwrap_or_default()

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    BACKEND_STANDBY, Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS, SVC_EXTERNAL,
-    SVC_NODE_PORT, SVC_SOURCES, Source, Svc, SvcKey,
+    BACKEND_STANDBY, Backend, Ip, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_INTERNAL, SVC_ADDRESS,
+    SVC_EXTERNAL, SVC_NODE_PORT, SVC_SOURCES, Source, Svc, SvcKey,
 };
 use skep_netmodel::sleep::Phase;
 use skep_netmodel::{Algorithm, BackendState, BackendTier, PortRange};
@@ -87,7 +87,9 @@ pub struct BackendRow {
 pub fn decode_services(dump: &Dump, pod: impl Fn(IpAddr) -> Option<String>) -> Vec<ServiceRow> {
     decode(dump, |row, frontend, name| {
         let list = (frontend.base..).zip(dump.list(frontend));
-        row.backends = list.map(|(row, backend)| decode_backend(row, backend, name(backend.service), &pod)).collect();
+        row.backends = list
+            .map(|(row, backend)| decode_backend(row, backend, name(backend.service), &pod))
+            .collect();
         row.maglev_valid = dump.is_table_valid(frontend);
     })
 }
@@ -98,9 +100,15 @@ pub fn decode_frontends(dump: &Dump) -> Vec<ServiceRow> {
 }
 
 /// `complete` also gets the function that names an id.
-fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> String)) -> Vec<ServiceRow> {
-    let names: std::collections::HashMap<u32, &str> =
-        dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
+fn decode(
+    dump: &Dump,
+    complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> String),
+) -> Vec<ServiceRow> {
+    let names: std::collections::HashMap<u32, &str> = dump
+        .names
+        .iter()
+        .map(|(id, name)| (*id, name.as_str()))
+        .collect();
     let name = |id: u32| names.get(&id).copied().unwrap_or_default().to_owned();
     let ranges = crate::port_ranges::decode(dump);
     let mut rows: Vec<ServiceRow> = dump
@@ -117,14 +125,19 @@ fn decode(dump: &Dump, complete: impl Fn(&mut ServiceRow, &Svc, &dyn Fn(u32) -> 
             row
         })
         .collect();
-    rows.sort_by(|a, b| (&a.name, a.address, a.port, &a.protocol).cmp(&(&b.name, b.address, b.port, &b.protocol)));
+    rows.sort_by(|a, b| {
+        (&a.name, a.address, a.port, &a.protocol).cmp(&(&b.name, b.address, b.port, &b.protocol))
+    });
     rows
 }
 
 fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> ServiceRow {
-    let (standby, ejected) = (dump.inactive(frontend, BACKEND_STANDBY), dump.ejected(frontend));
+    let standby = dump.inactive(frontend, BACKEND_STANDBY);
+    let ejected = dump.ejected(frontend);
     // `namespace/pod/name` is a `hostPort`. No Service can have such a name.
-    let is_pods = name.split_once('/').is_some_and(|(_, rest)| rest.starts_with("pod/"));
+    let is_pods = name
+        .split_once('/')
+        .is_some_and(|(_, rest)| rest.starts_with("pod/"));
     ServiceRow {
         name,
         id: frontend.service,
@@ -132,7 +145,11 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
         port: key.port.get(),
         port_range: None,
         protocol: protocol(key.proto),
-        scope: if key.scope == SCOPE_INTERNAL { "internal" } else { "external" },
+        scope: if key.scope == SCOPE_INTERNAL {
+            "internal"
+        } else {
+            "external"
+        },
         kind: match frontend.flags {
             flags if flags & SVC_NODE_PORT != 0 => "NodePort",
             flags if flags & SVC_EXTERNAL != 0 && is_pods => "HostPort",
@@ -156,19 +173,34 @@ fn decode_frontend(key: &SvcKey, frontend: &Svc, name: String, dump: &Dump) -> S
 
 /// The client prefixes of a service.
 fn decode_sources(service: u32, dump: &Dump) -> Vec<String> {
-    let own = dump.sources.iter().filter(|source| source.key.service == service);
+    let own = dump
+        .sources
+        .iter()
+        .filter(|source| source.key.service == service);
     let mut texts: Vec<String> = own
         .map(|source| {
             let address = IpAddr::from(source.key.addr);
-            let mapped = if address.is_ipv4() { Ip::MAPPED_BITS } else { 0 };
-            format!("{address}/{}", source.bits.saturating_sub(Source::SERVICE_BITS + mapped))
+            let mapped = if address.is_ipv4() {
+                Ip::MAPPED_BITS
+            } else {
+                0
+            };
+            format!(
+                "{address}/{}",
+                source.bits.saturating_sub(Source::SERVICE_BITS + mapped)
+            )
         })
         .collect();
     texts.sort_unstable();
     texts
 }
 
-fn decode_backend(row: u32, backend: &Backend, service: String, pod: &impl Fn(IpAddr) -> Option<String>) -> BackendRow {
+fn decode_backend(
+    row: u32,
+    backend: &Backend,
+    service: String,
+    pod: &impl Fn(IpAddr) -> Option<String>,
+) -> BackendRow {
     let address = backend.addr.into();
     BackendRow {
         row,

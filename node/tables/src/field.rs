@@ -52,7 +52,14 @@ pub enum FieldKind {
 impl Field {
     /// An unsigned number of 32 bits.
     pub fn word(name: &str, is_key: bool, offset: u32) -> Self {
-        Self { name: name.to_owned(), kind: FieldKind::Unsigned, is_key, offset, width: 4, count: 1 }
+        Self {
+            name: name.to_owned(),
+            kind: FieldKind::Unsigned,
+            is_key,
+            offset,
+            width: 4,
+            count: 1,
+        }
     }
 
     /// Its bytes in an entry.
@@ -84,17 +91,30 @@ impl Field {
         if self.is_secret() {
             "hidden".to_owned()
         } else if self.kind == FieldKind::Text {
-            String::from_utf8_lossy(bytes.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned()
+            String::from_utf8_lossy(bytes.split(|byte| *byte == 0).next().unwrap_or_default())
+                .into_owned()
         } else if self.count == 1 {
             self.element(bytes)
         } else if elements.len() <= ELEMENTS_SHOWN {
             let separator = if self.noun() == "mac" { ":" } else { "," };
-            elements.map(|it| self.element(it)).collect::<Vec<_>>().join(separator)
+            elements
+                .map(|it| self.element(it))
+                .collect::<Vec<_>>()
+                .join(separator)
         } else {
-            let mut used = elements.enumerate().filter(|(_, it)| it.iter().any(|byte| *byte != 0));
-            let shown = used.by_ref().take(ELEMENTS_SHOWN).map(|(index, it)| format!("[{index}]={}", self.element(it)));
+            let mut used = elements
+                .enumerate()
+                .filter(|(_, it)| it.iter().any(|byte| *byte != 0));
+            let shown = used
+                .by_ref()
+                .take(ELEMENTS_SHOWN)
+                .map(|(index, it)| format!("[{index}]={}", self.element(it)));
             let text = shown.collect::<Vec<_>>().join(",");
-            if used.next().is_some() { text + ",…" } else { text }
+            if used.next().is_some() {
+                text + ",…"
+            } else {
+                text
+            }
         }
     }
 
@@ -123,5 +143,8 @@ impl Field {
 }
 
 fn number(bytes: &[u8]) -> u64 {
-    bytes.iter().take(8).rfold(0, |sum, byte| sum << 8 | u64::from(*byte))
+    bytes
+        .iter()
+        .take(8)
+        .rfold(0, |sum, byte| sum << 8 | u64::from(*byte))
 }

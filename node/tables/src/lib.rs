@@ -32,13 +32,16 @@ mod tables;
 mod verify;
 
 pub use balancing::{decode_algorithm, decode_phase, decode_row};
-pub use browse::{MapCopies, NotListed, PAGE_ENTRIES_MAX, Page, PageEntry, RawMaps, Selection, browse};
+pub use browse::{
+    MapCopies, NotListed, PAGE_ENTRIES_MAX, Page, PageEntry, RawMaps, Selection, browse,
+};
 pub use decode::{BackendRow, ServiceRow, decode_frontends, decode_services};
 pub use field::{Field, FieldKind};
 pub use plan::{Full, Plan};
 pub use policy::{PolicyDump, PolicyPlan, encode, fits};
 pub use policy_rows::{
-    Difference, IdentityEntry, PolicyEntry, decode_identities, decode_policy, rule_text, verify_policy,
+    Difference, IdentityEntry, PolicyEntry, decode_identities, decode_policy, rule_text,
+    verify_policy,
 };
 pub use range::{Range, Ranges};
 pub use remote::{RemoteDump, RemotePlan, plan_remotes};

@@ -42,7 +42,12 @@ impl Plan {
     /// Number of entries to write or delete.
     pub fn ops(&self) -> usize {
         let rows: usize = self.rows.iter().map(|(_, rows)| rows.len()).sum();
-        let rows = rows + self.tables.iter().map(|(_, rows)| rows.len()).sum::<usize>();
+        let rows = rows
+            + self
+                .tables
+                .iter()
+                .map(|(_, rows)| rows.len())
+                .sum::<usize>();
         let sources = self.sources.len() + self.removed_sources.len();
         self.names.len()
             + rows
@@ -67,7 +72,12 @@ impl fmt::Display for Plan {
         }
         for (base, rows) in &self.rows {
             for (row, backend) in (*base..).zip(rows.iter()) {
-                writeln!(f, "row {row} {} of {}", crate::decode_row(backend), backend.service)?;
+                writeln!(
+                    f,
+                    "row {row} {} of {}",
+                    crate::decode_row(backend),
+                    backend.service
+                )?;
             }
         }
         for (base, rows) in &self.tables {
@@ -84,7 +94,13 @@ impl fmt::Display for Plan {
             write!(
                 f,
                 "frontend {}:{}/{} service {} rows {}+{}+{}",
-                key.addr, key.port, key.proto, frontend.service, frontend.base, frontend.active, frontend.terminating
+                key.addr,
+                key.port,
+                key.proto,
+                frontend.service,
+                frontend.base,
+                frontend.active,
+                frontend.terminating
             )?;
             if frontend.slots != 0 {
                 write!(f, " by {} slots from {}", frontend.slots, frontend.maglev)?;
@@ -99,7 +115,11 @@ impl fmt::Display for Plan {
             writeln!(f, "delete {}:{}/{}", key.addr, key.port, key.proto)?;
         }
         for source in &self.removed_sources {
-            writeln!(f, "delete source {} of {}", source.key.addr, source.key.service)?;
+            writeln!(
+                f,
+                "delete source {} of {}",
+                source.key.addr, source.key.service
+            )?;
         }
         for id in &self.removed_names {
             writeln!(f, "unname {id}")?;

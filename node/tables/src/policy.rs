@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use skep_abi::{
-    ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCKS, Be16, BlockKey, BlockPrefix,
-    EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS,
-    POLICY_INGRESS, Peer, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
+    ACTION_ACCEPT, ACTION_DENY, ACTION_PASS, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, BLOCKS, Be16,
+    BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, IDENTITIES, Ip, POLICY, POLICY_AUDIT,
+    POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, Peer, PolicyKey,
+    PolicyPrefix, PolicyRow, PolicyRule, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
     TIER_NETWORK_POLICY,
 };
 use skep_netmodel::{
-    Action, Block, Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, Row, RowKey, Rule, Tier,
+    Action, Block, Direction, Enforcement, PeerIds, PolicyDelta, PolicyState, Row, RowKey, Rule,
+    Tier,
 };
 
 use crate::Full;
@@ -68,7 +70,10 @@ pub struct PolicyPlan {
 impl PolicyPlan {
     /// From a change of the model.
     pub fn of_delta(delta: &PolicyDelta) -> Self {
-        let mut plan = Self { node: delta.node.map(encode_enforcement), ..Self::default() };
+        let mut plan = Self {
+            node: delta.node.map(encode_enforcement),
+            ..Self::default()
+        };
         for (&id, text) in &delta.names {
             match text {
                 Some(text) => plan.names.push((id, text.clone())),
@@ -101,7 +106,9 @@ impl PolicyPlan {
         }
         for (&address, enforced) in &delta.endpoints {
             match enforced {
-                Some(enforced) => plan.endpoints.push((address, encode_enforcement(*enforced))),
+                Some(enforced) => plan
+                    .endpoints
+                    .push((address, encode_enforcement(*enforced))),
                 None => plan.removed_endpoints.push(address),
             }
         }
@@ -111,13 +118,24 @@ impl PolicyPlan {
     /// The changes from `dump` to `state`.
     pub fn of_state(state: &PolicyState, dump: &PolicyDump) -> Self {
         let wanted = encode(state);
-        let mut plan = Self { node: (wanted.node != dump.node).then_some(wanted.node), ..Self::default() };
+        let mut plan = Self {
+            node: (wanted.node != dump.node).then_some(wanted.node),
+            ..Self::default()
+        };
         (plan.names, plan.removed_names) = diff(&wanted.names, &dump.names);
         (plan.rows, plan.removed_rows) = diff(&wanted.rows, &dump.rows);
         (plan.blocks, plan.removed_blocks) = diff(&wanted.blocks, &dump.blocks);
         (plan.domains, plan.removed_domains) = diff(&wanted.domains, &dump.domains);
         let (peers, removed) = diff(&wanted.peers, &dump.peers);
-        let peer = |(address, (identity, namespace))| (address, Peer { identity, namespace });
+        let peer = |(address, (identity, namespace))| {
+            (
+                address,
+                Peer {
+                    identity,
+                    namespace,
+                },
+            )
+        };
         (plan.peers, plan.removed_peers) = (peers.into_iter().map(peer).collect(), removed);
         // Endpoints may exist before they have flags. Endpoints that policy does not know are not
         // removed here.
@@ -127,7 +145,11 @@ impl PolicyPlan {
 
     /// Number of entries to write or delete.
     pub fn ops(&self) -> usize {
-        self.changes() + self.names.len() + self.removed_names.len() + self.domains.len() + self.removed_domains.len()
+        self.changes()
+            + self.names.len()
+            + self.removed_names.len()
+            + self.domains.len()
+            + self.removed_domains.len()
     }
 
     /// Number of entries whose change may change a verdict.
@@ -150,12 +172,20 @@ impl PolicyPlan {
 /// # Errors
 /// The first map that is too small.
 pub fn fits(state: &PolicyState, capacity: impl Fn(&'static str) -> u32) -> Result<(), Full> {
-    let needs =
-        [(POLICY.name, state.rows.len()), (IDENTITIES.name, state.peers.len()), (BLOCKS.name, state.blocks.len())];
+    let needs = [
+        (POLICY.name, state.rows.len()),
+        (IDENTITIES.name, state.peers.len()),
+        (BLOCKS.name, state.blocks.len()),
+    ];
     for (map, needed) in needs {
-        let (capacity, needed) = (capacity(map), u32::try_from(needed).unwrap_or(u32::MAX));
+        let capacity = capacity(map);
+        let needed = u32::try_from(needed).unwrap_or(u32::MAX);
         if needed > capacity {
-            return Err(Full { map, capacity, needed });
+            return Err(Full {
+                map,
+                capacity,
+                needed,
+            });
         }
     }
     Ok(())
@@ -167,9 +197,21 @@ pub fn encode(state: &PolicyState) -> PolicyDump {
         names: state.names.clone(),
         node: encode_enforcement(state.node),
         domains: state.domains.clone(),
-        rows: state.rows.iter().map(|(key, row)| (encode_key(key), encode_row(row))).collect(),
-        peers: state.peers.iter().map(|(&address, ids)| (address.into(), (ids.identity, ids.namespace))).collect(),
-        blocks: state.blocks.iter().map(|(block, &id)| (encode_block(block), id)).collect(),
+        rows: state
+            .rows
+            .iter()
+            .map(|(key, row)| (encode_key(key), encode_row(row)))
+            .collect(),
+        peers: state
+            .peers
+            .iter()
+            .map(|(&address, ids)| (address.into(), (ids.identity, ids.namespace)))
+            .collect(),
+        blocks: state
+            .blocks
+            .iter()
+            .map(|(block, &id)| (encode_block(block), id))
+            .collect(),
         endpoints: state
             .endpoints
             .iter()
@@ -180,14 +222,28 @@ pub fn encode(state: &PolicyState) -> PolicyDump {
 
 type Diff<K, V> = (Vec<(K, V)>, Vec<K>);
 
-fn diff<K: Ord + Clone, V: PartialEq + Clone>(wanted: &BTreeMap<K, V>, current: &BTreeMap<K, V>) -> Diff<K, V> {
-    let write = wanted.iter().filter(|(key, value)| current.get(*key) != Some(*value));
+fn diff<K: Ord + Clone, V: PartialEq + Clone>(
+    wanted: &BTreeMap<K, V>,
+    current: &BTreeMap<K, V>,
+) -> Diff<K, V> {
+    let write = wanted
+        .iter()
+        .filter(|(key, value)| current.get(*key) != Some(*value));
     let remove = current.keys().filter(|key| !wanted.contains_key(*key));
-    (write.map(|(key, value)| (key.clone(), value.clone())).collect(), remove.cloned().collect())
+    (
+        write
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect(),
+        remove.cloned().collect(),
+    )
 }
 
 fn encode_key(key: &RowKey) -> PolicyPrefix {
-    let bits = if key.ports.proto == 0 { POLICY_BITS_PEER } else { POLICY_BITS_PROTO + u32::from(key.ports.bits) };
+    let bits = if key.ports.proto == 0 {
+        POLICY_BITS_PEER
+    } else {
+        POLICY_BITS_PROTO + u32::from(key.ports.bits)
+    };
     let direction = match key.direction {
         Direction::Ingress => POLICY_INGRESS,
         Direction::Egress => POLICY_EGRESS,
@@ -195,7 +251,11 @@ fn encode_key(key: &RowKey) -> PolicyPrefix {
     let key = PolicyKey {
         subject: key.subject,
         peer: key.peer,
-        direction: if key.is_audit { direction | POLICY_AUDIT } else { direction },
+        direction: if key.is_audit {
+            direction | POLICY_AUDIT
+        } else {
+            direction
+        },
         proto: key.ports.proto,
         port: Be16::new(key.ports.port),
     };
@@ -225,14 +285,27 @@ fn encode_rule(rule: Rule) -> PolicyRule {
 }
 
 fn encode_peer(ids: PeerIds) -> Peer {
-    Peer { identity: ids.identity, namespace: ids.namespace }
+    Peer {
+        identity: ids.identity,
+        namespace: ids.namespace,
+    }
 }
 
 fn encode_block(&Block { namespace, net }: &Block) -> BlockPrefix {
-    let family_bits = if net.network().is_ipv4() { Ip::MAPPED_BITS } else { 0 };
+    let family_bits = if net.network().is_ipv4() {
+        Ip::MAPPED_BITS
+    } else {
+        0
+    };
     let owner = namespace.unwrap_or(BLOCK_OF_CLUSTER);
     let bits = BLOCK_BITS_OWNER + family_bits + u32::from(net.prefix_len());
-    BlockPrefix { bits, key: BlockKey { owner, addr: net.network().into() } }
+    BlockPrefix {
+        bits,
+        key: BlockKey {
+            owner,
+            addr: net.network().into(),
+        },
+    }
 }
 
 fn encode_enforcement(enforced: Enforcement) -> u32 {

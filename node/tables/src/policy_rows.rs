@@ -5,9 +5,10 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use skep_abi::{
-    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip, PEER_ANY_POD, PEER_ANYONE,
-    PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS_PEER, POLICY_BITS_PROTO, POLICY_EGRESS,
-    POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey, TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
+    ACTION_ACCEPT, ACTION_PASS, BLOCK_BITS_OWNER, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip,
+    PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS_PEER,
+    POLICY_BITS_PROTO, POLICY_EGRESS, POLICY_INGRESS, PolicyPrefix, PolicyRow, PolicyRule, RuleKey,
+    TIER_ADMIN, TIER_BASELINE, TIER_DEFAULT,
 };
 use skep_netmodel::{Enforcement, Ports};
 
@@ -70,21 +71,46 @@ pub struct Difference {
 impl Difference {
     /// For a table whose desired content is not known yet.
     pub fn unknown(table: &'static str) -> Self {
-        let (key, desired) = ("all".to_owned(), "not all objects are known yet".to_owned());
-        Self { table, key, desired, actual: "previous state".to_owned() }
+        let key = "all".to_owned();
+        let desired = "not all objects are known yet".to_owned();
+        Self {
+            table,
+            key,
+            desired,
+            actual: "previous state".to_owned(),
+        }
     }
 }
 
 /// The policies' rules in all rows, with their hits, sorted by their texts.
 pub fn decode_policy(dump: &PolicyDump, hits: &BTreeMap<RuleKey, u64>) -> Vec<PolicyEntry> {
-    let rules = dump.rows.iter().flat_map(|(prefix, row)| [(prefix, row.admin), (prefix, row.other)]);
+    let rules = dump
+        .rows
+        .iter()
+        .flat_map(|(prefix, row)| [(prefix, row.admin), (prefix, row.other)]);
     let entry = |(prefix, rule): (&PolicyPrefix, PolicyRule)| {
-        let key = RuleKey { policy: rule.policy, index: rule.index(), direction: prefix.key.direction, pad: 0 };
-        PolicyEntry { hits: hits.get(&key).copied().unwrap_or(0), ..decode_rule(prefix, rule, &dump.names) }
+        let key = RuleKey {
+            policy: rule.policy,
+            index: rule.index(),
+            direction: prefix.key.direction,
+            pad: 0,
+        };
+        PolicyEntry {
+            hits: hits.get(&key).copied().unwrap_or(0),
+            ..decode_rule(prefix, rule, &dump.names)
+        }
     };
-    let mut entries: Vec<PolicyEntry> = rules.filter(|(_, rule)| rule.policy != 0).map(entry).collect();
+    let mut entries: Vec<PolicyEntry> = rules
+        .filter(|(_, rule)| rule.policy != 0)
+        .map(entry)
+        .collect();
     entries.sort_by(|a, b| {
-        (&a.subject, a.direction, &a.peer, &a.ports).cmp(&(&b.subject, b.direction, &b.peer, &b.ports))
+        (&a.subject, a.direction, &a.peer, &a.ports).cmp(&(
+            &b.subject,
+            b.direction,
+            &b.peer,
+            &b.ports,
+        ))
     });
     entries
 }
@@ -100,7 +126,11 @@ pub fn rule_text(rule: PolicyRule, policy: &str, direction: u8) -> String {
         TIER_BASELINE => "Baseline:",
         _ => "",
     };
-    format!("{tier}{name} {}[{}]", direction_text(direction & !POLICY_AUDIT), rule.index())
+    format!(
+        "{tier}{name} {}[{}]",
+        direction_text(direction & !POLICY_AUDIT),
+        rule.index()
+    )
 }
 
 pub(crate) fn action_text(rule: PolicyRule) -> &'static str {
@@ -120,7 +150,11 @@ pub(crate) fn direction_text(direction: u8) -> &'static str {
     }
 }
 
-fn decode_rule(prefix: &PolicyPrefix, rule: PolicyRule, names: &BTreeMap<u32, String>) -> PolicyEntry {
+fn decode_rule(
+    prefix: &PolicyPrefix,
+    rule: PolicyRule,
+    names: &BTreeMap<u32, String>,
+) -> PolicyEntry {
     let key = &prefix.key;
     PolicyEntry {
         subject_id: key.subject,
@@ -140,7 +174,11 @@ pub(crate) fn decode_ports(prefix: &PolicyPrefix) -> Ports {
         return Ports::ANY;
     }
     let bits = u8::try_from(prefix.bits.saturating_sub(POLICY_BITS_PROTO)).unwrap_or(16);
-    Ports { proto: prefix.key.proto, port: prefix.key.port.get(), bits }
+    Ports {
+        proto: prefix.key.proto,
+        port: prefix.key.port.get(),
+        bits,
+    }
 }
 
 pub(crate) fn text(names: &BTreeMap<u32, String>, id: u32) -> String {
@@ -155,17 +193,20 @@ pub(crate) fn text(names: &BTreeMap<u32, String>, id: u32) -> String {
 
 /// Pods and address blocks with their ids, sorted by address.
 pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
-    let pods = dump.peers.iter().map(|(address, &(id, namespace_id))| IdentityEntry {
-        address: address.to_string(),
-        id,
-        labels: text(&dump.names, id),
-        namespace_id,
-        enforced: dump
-            .endpoints
-            .get(&IpAddr::from(*address))
-            .map(|&flags| decode_enforcement(flags).to_string())
-            .unwrap_or_default(),
-    });
+    let pods = dump
+        .peers
+        .iter()
+        .map(|(address, &(id, namespace_id))| IdentityEntry {
+            address: address.to_string(),
+            id,
+            labels: text(&dump.names, id),
+            namespace_id,
+            enforced: dump
+                .endpoints
+                .get(&IpAddr::from(*address))
+                .map(|&flags| decode_enforcement(flags).to_string())
+                .unwrap_or_default(),
+        });
     let blocks = dump.blocks.iter().map(|(block, &id)| IdentityEntry {
         address: block_text(block),
         id,
@@ -177,11 +218,17 @@ pub fn decode_identities(dump: &PolicyDump) -> Vec<IdentityEntry> {
 }
 
 fn decode_enforcement(flags: u32) -> Enforcement {
-    Enforcement { ingress: flags & EP_INGRESS != 0, egress: flags & EP_EGRESS != 0 }
+    Enforcement {
+        ingress: flags & EP_INGRESS != 0,
+        egress: flags & EP_EGRESS != 0,
+    }
 }
 
 pub(crate) fn block_text(block: &BlockPrefix) -> String {
-    prefix(block.key.addr.into(), block.bits.saturating_sub(BLOCK_BITS_OWNER))
+    prefix(
+        block.key.addr.into(),
+        block.bits.saturating_sub(BLOCK_BITS_OWNER),
+    )
 }
 
 /// All differences between a state and the tables.
@@ -191,23 +238,65 @@ pub fn verify_policy(state: &skep_netmodel::PolicyState, actual: &PolicyDump) ->
     names.extend(wanted.names.clone());
     let row = |key: &PolicyPrefix, row: &PolicyRow| {
         let one = decode_rule(key, row.decider(), &names);
-        (format!("{} {} {} {}", one.subject, one.direction, one.peer, one.ports), row.show())
+        (
+            format!(
+                "{} {} {} {}",
+                one.subject, one.direction, one.peer, one.ports
+            ),
+            row.show(),
+        )
     };
     let mut found = Vec::new();
     compare("POLICY", &wanted.rows, &actual.rows, row, &mut found);
     let peer = |address: &Ip, ids: &(u32, u32)| {
-        (address.to_string(), format!("{} in {}", text(&names, ids.0), text(&names, ids.1)))
+        (
+            address.to_string(),
+            format!("{} in {}", text(&names, ids.0), text(&names, ids.1)),
+        )
     };
     compare("IDENTITIES", &wanted.peers, &actual.peers, peer, &mut found);
     let block = |block: &BlockPrefix, id: &u32| (block_text(block), text(&names, *id));
     compare("BLOCKS", &wanted.blocks, &actual.blocks, block, &mut found);
-    let endpoint =
-        |address: &IpAddr, flags: &u32| (address.to_string(), format!("enforced {}", decode_enforcement(*flags)));
-    let node = |(): &(), flags: &u32| ("node policy".to_owned(), decode_enforcement(*flags).to_string());
-    compare("CONFIG", &[((), wanted.node)].into(), &[((), actual.node)].into(), node, &mut found);
-    compare("ENDPOINTS", &wanted.endpoints, &actual.endpoints, endpoint, &mut found);
-    compare("DOMAINS", &wanted.domains, &actual.domains, |pattern, id| (pattern.clone(), id.to_string()), &mut found);
-    compare("NAMES", &wanted.names, &actual.names, |id, name| (id.to_string(), name.clone()), &mut found);
+    let endpoint = |address: &IpAddr, flags: &u32| {
+        (
+            address.to_string(),
+            format!("enforced {}", decode_enforcement(*flags)),
+        )
+    };
+    let node = |(): &(), flags: &u32| {
+        (
+            "node policy".to_owned(),
+            decode_enforcement(*flags).to_string(),
+        )
+    };
+    compare(
+        "CONFIG",
+        &[((), wanted.node)].into(),
+        &[((), actual.node)].into(),
+        node,
+        &mut found,
+    );
+    compare(
+        "ENDPOINTS",
+        &wanted.endpoints,
+        &actual.endpoints,
+        endpoint,
+        &mut found,
+    );
+    compare(
+        "DOMAINS",
+        &wanted.domains,
+        &actual.domains,
+        |pattern, id| (pattern.clone(), id.to_string()),
+        &mut found,
+    );
+    compare(
+        "NAMES",
+        &wanted.names,
+        &actual.names,
+        |id, name| (id.to_string(), name.clone()),
+        &mut found,
+    );
     found
 }
 
@@ -223,12 +312,22 @@ fn compare<K: Ord, V: PartialEq>(
         if holds != Some(value) {
             let (text, desired) = show(key, value);
             let actual = holds.map(|holds| show(key, holds).1).unwrap_or_default();
-            found.push(Difference { table, key: text, desired, actual });
+            found.push(Difference {
+                table,
+                key: text,
+                desired,
+                actual,
+            });
         }
     }
     for (key, value) in actual.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
         let (text, holds) = show(key, value);
-        found.push(Difference { table, key: text, desired: String::new(), actual: holds });
+        found.push(Difference {
+            table,
+            key: text,
+            desired: String::new(),
+            actual: holds,
+        });
     }
 }
 
@@ -241,47 +340,141 @@ mod tests {
 
     fn state() -> PolicyState {
         let mut state = PolicyState::default();
-        for (id, name) in [(20, "pods x{app=a}"), (21, "policy x/web"), (22, "block 10.0.0.0/8"), (23, "policy all")] {
+        for (id, name) in [
+            (20, "pods x{app=a}"),
+            (21, "policy x/web"),
+            (22, "block 10.0.0.0/8"),
+            (23, "policy all"),
+        ] {
             state.names.insert(id, name.to_owned());
         }
-        let ports = Ports { proto: 6, port: 80, bits: 12 };
-        let rule = Rule { policy: 21, tier: Tier::NetworkPolicy, index: 2, ..Rule::DEFAULT };
-        let row = Row { admin: None, other: Some(rule) };
-        state.rows.insert(RowKey { subject: 20, direction: Direction::Ingress, is_audit: false, peer: 22, ports }, row);
-        let admin = Some(Rule { policy: 23, tier: Tier::Admin, priority: 1_000, index: 24, action: Action::Pass });
-        let row = Row { admin, other: Some(Rule::DEFAULT) };
+        let ports = Ports {
+            proto: 6,
+            port: 80,
+            bits: 12,
+        };
+        let rule = Rule {
+            policy: 21,
+            tier: Tier::NetworkPolicy,
+            index: 2,
+            ..Rule::DEFAULT
+        };
+        let row = Row {
+            admin: None,
+            other: Some(rule),
+        };
         state.rows.insert(
-            RowKey { subject: 20, direction: Direction::Egress, is_audit: false, peer: 0, ports: Ports::ANY },
+            RowKey {
+                subject: 20,
+                direction: Direction::Ingress,
+                is_audit: false,
+                peer: 22,
+                ports,
+            },
             row,
         );
-        state.blocks.insert(Block { namespace: Some(19), net: "10.0.0.0/8".parse().unwrap() }, 22);
-        state.endpoints.insert([10, 42, 0, 2].into(), Enforcement::BOTH);
+        let admin = Some(Rule {
+            policy: 23,
+            tier: Tier::Admin,
+            priority: 1_000,
+            index: 24,
+            action: Action::Pass,
+        });
+        let row = Row {
+            admin,
+            other: Some(Rule::DEFAULT),
+        };
+        state.rows.insert(
+            RowKey {
+                subject: 20,
+                direction: Direction::Egress,
+                is_audit: false,
+                peer: 0,
+                ports: Ports::ANY,
+            },
+            row,
+        );
+        state.blocks.insert(
+            Block {
+                namespace: Some(19),
+                net: "10.0.0.0/8".parse().unwrap(),
+            },
+            22,
+        );
+        state
+            .endpoints
+            .insert([10, 42, 0, 2].into(), Enforcement::BOTH);
         state
     }
 
     #[test]
     fn rows_read_as_they_were_meant() {
-        let hits = [(RuleKey { policy: 21, index: 2, direction: POLICY_INGRESS, pad: 0 }, 5)].into();
+        let hits = [(
+            RuleKey {
+                policy: 21,
+                index: 2,
+                direction: POLICY_INGRESS,
+                pad: 0,
+            },
+            5,
+        )]
+        .into();
         let rows = decode_policy(&encode(&state()), &hits);
         assert_eq!((rows[0].hits, rows[1].hits), (0, 5));
-        assert_eq!((rows[0].direction, rows[0].peer.as_str(), rows[0].ports.as_str()), ("egress", "anyone", "any"));
-        assert_eq!((rows[1].peer.as_str(), rows[1].ports.as_str()), ("block 10.0.0.0/8", "80-95/TCP"));
-        let rules: Vec<_> = rows.iter().map(|row| (row.verdict, row.rule.as_str())).collect();
-        assert_eq!(rules, [("pass", "Admin:all egress[24]"), ("allow", "x/web ingress[2]")]);
-        assert_eq!(decode_identities(&encode(&state()))[0].address, "10.0.0.0/8");
+        assert_eq!(
+            (
+                rows[0].direction,
+                rows[0].peer.as_str(),
+                rows[0].ports.as_str()
+            ),
+            ("egress", "anyone", "any")
+        );
+        assert_eq!(
+            (rows[1].peer.as_str(), rows[1].ports.as_str()),
+            ("block 10.0.0.0/8", "80-95/TCP")
+        );
+        let rules: Vec<_> = rows
+            .iter()
+            .map(|row| (row.verdict, row.rule.as_str()))
+            .collect();
+        assert_eq!(
+            rules,
+            [
+                ("pass", "Admin:all egress[24]"),
+                ("allow", "x/web ingress[2]")
+            ]
+        );
+        assert_eq!(
+            decode_identities(&encode(&state()))[0].address,
+            "10.0.0.0/8"
+        );
     }
 
     #[test]
     fn differences_are_found_and_a_plan_fixes_them() {
-        let (state, mut actual) = (state(), encode(&state()));
+        let mut actual = encode(&state());
+        let state = state();
         assert_eq!(verify_policy(&state, &actual), []);
         let (gone, _) = actual.rows.pop_last().unwrap();
-        actual.rows.insert(PolicyPrefix { bits: 72, ..gone }, PolicyRow::default());
+        actual
+            .rows
+            .insert(PolicyPrefix { bits: 72, ..gone }, PolicyRow::default());
         actual.endpoints.insert([10, 42, 0, 2].into(), 0);
         let found = verify_policy(&state, &actual);
         assert_eq!(found.len(), 3, "{found:?}");
-        assert_eq!((found[2].table, found[2].desired.as_str()), ("ENDPOINTS", "enforced both"));
+        assert_eq!(
+            (found[2].table, found[2].desired.as_str()),
+            ("ENDPOINTS", "enforced both")
+        );
         let plan = PolicyPlan::of_state(&state, &actual);
-        assert_eq!((plan.rows.len(), plan.removed_rows.len(), plan.endpoints.len(), plan.ops()), (1, 1, 1, 3));
+        assert_eq!(
+            (
+                plan.rows.len(),
+                plan.removed_rows.len(),
+                plan.endpoints.len(),
+                plan.ops()
+            ),
+            (1, 1, 1, 3)
+        );
     }
 }

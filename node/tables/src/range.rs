@@ -35,7 +35,10 @@ impl Ranges {
             retired_rows: 0,
             free_rows: 0,
         };
-        ranges.release(Range { base: 0, len: capacity });
+        ranges.release(Range {
+            base: 0,
+            len: capacity,
+        });
         ranges
     }
 
@@ -47,7 +50,10 @@ impl Ranges {
         }
         let &(found, base) = self.by_len.range((len, 0)..).next()?;
         self.remove_free(base, found);
-        self.insert_free(Range { base: base + len, len: found - len });
+        self.insert_free(Range {
+            base: base + len,
+            len: found - len,
+        });
         Some(Range { base, len })
     }
 
@@ -57,14 +63,24 @@ impl Ranges {
         if range.len == 0 {
             return true;
         }
-        let Some(end) = range.base.checked_add(range.len) else { return false };
-        let Some((&base, &len)) = self.by_base.range(..=range.base).next_back() else { return false };
+        let Some(end) = range.base.checked_add(range.len) else {
+            return false;
+        };
+        let Some((&base, &len)) = self.by_base.range(..=range.base).next_back() else {
+            return false;
+        };
         if end > base + len {
             return false;
         }
         self.remove_free(base, len);
-        self.insert_free(Range { base, len: range.base - base });
-        self.insert_free(Range { base: end, len: base + len - end });
+        self.insert_free(Range {
+            base,
+            len: range.base - base,
+        });
+        self.insert_free(Range {
+            base: end,
+            len: base + len - end,
+        });
         true
     }
 
@@ -78,7 +94,10 @@ impl Ranges {
             && base + len == range.base
         {
             self.remove_free(base, len);
-            joined = Range { base, len: joined.len + len };
+            joined = Range {
+                base,
+                len: joined.len + len,
+            };
         }
         let end = range.base + range.len;
         if let Some(&len) = self.by_base.get(&end) {
@@ -162,7 +181,10 @@ mod tests {
         assert!(ranges.reserve(Range { base: 3, len: 2 }));
         assert!(!ranges.reserve(Range { base: 4, len: 2 }));
         assert!(!ranges.reserve(Range { base: 9, len: 2 }));
-        assert!(!ranges.reserve(Range { base: u32::MAX, len: 2 }));
+        assert!(!ranges.reserve(Range {
+            base: u32::MAX,
+            len: 2
+        }));
         assert_eq!(ranges.free_rows(), 8);
         assert_eq!(ranges.allocate(3), Some(Range { base: 0, len: 3 }));
     }

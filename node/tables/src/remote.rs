@@ -37,7 +37,11 @@ pub struct RemotePlan {
 /// The map is too small for the new and the stale prefixes together.
 pub fn plan_remotes(specs: &[RemoteSpec], dump: &RemoteDump) -> Result<RemotePlan, Full> {
     let mut plan = RemotePlan::default();
-    let mut ids: BTreeMap<&str, u32> = dump.names.iter().map(|(id, name)| (name.as_str(), *id)).collect();
+    let mut ids: BTreeMap<&str, u32> = dump
+        .names
+        .iter()
+        .map(|(id, name)| (name.as_str(), *id))
+        .collect();
     let mut taken: BTreeSet<u32> = dump.names.keys().copied().collect();
     let mut free = (1..).filter(|id| !dump.names.contains_key(id));
     let mut wanted: BTreeMap<PrefixKey, Remote> = BTreeMap::new();
@@ -56,21 +60,39 @@ pub fn plan_remotes(specs: &[RemoteSpec], dump: &RemoteDump) -> Result<RemotePla
         wanted.insert(key_of(spec), row_of(spec, id));
     }
     let current: BTreeMap<PrefixKey, Remote> = dump.remotes.iter().copied().collect();
-    plan.remotes =
-        wanted.iter().filter(|(key, row)| current.get(*key) != Some(*row)).map(|(key, row)| (*key, *row)).collect();
-    plan.removed = current.keys().filter(|key| !wanted.contains_key(*key)).copied().collect();
+    plan.remotes = wanted
+        .iter()
+        .filter(|(key, row)| current.get(*key) != Some(*row))
+        .map(|(key, row)| (*key, *row))
+        .collect();
+    plan.removed = current
+        .keys()
+        .filter(|key| !wanted.contains_key(*key))
+        .copied()
+        .collect();
     let used: BTreeSet<u32> = wanted.values().map(|row| row.id).collect();
     plan.removed_names = taken.difference(&used).copied().collect();
     let needed = u32::try_from(wanted.len() + plan.removed.len()).unwrap_or(u32::MAX);
     if needed > dump.capacity {
-        return Err(Full { map: IPCACHE.name, capacity: dump.capacity, needed });
+        return Err(Full {
+            map: IPCACHE.name,
+            capacity: dump.capacity,
+            needed,
+        });
     }
     Ok(plan)
 }
 
 fn key_of(spec: &RemoteSpec) -> PrefixKey {
-    let before = if spec.prefix.addr().is_ipv4() { Ip::MAPPED_BITS } else { 0 };
-    PrefixKey { bits: before + u32::from(spec.prefix.prefix_len()), addr: spec.prefix.network().into() }
+    let before = if spec.prefix.addr().is_ipv4() {
+        Ip::MAPPED_BITS
+    } else {
+        0
+    };
+    PrefixKey {
+        bits: before + u32::from(spec.prefix.prefix_len()),
+        addr: spec.prefix.network().into(),
+    }
 }
 
 fn row_of(spec: &RemoteSpec, id: u32) -> Remote {
@@ -80,7 +102,11 @@ fn row_of(spec: &RemoteSpec, id: u32) -> Remote {
         RemoteKind::Listed => 0,
     };
     let tunnel = if spec.tunnel { REMOTE_TUNNEL } else { 0 };
-    Remote { node: spec.node.map_or(Ip::NONE, Ip::from), flags: kind | tunnel, id }
+    Remote {
+        node: spec.node.map_or(Ip::NONE, Ip::from),
+        flags: kind | tunnel,
+        id,
+    }
 }
 
 #[cfg(test)]
@@ -89,36 +115,73 @@ mod tests {
 
     fn spec(prefix: &str, name: &str, tunnel: bool) -> RemoteSpec {
         let node = (!name.is_empty()).then(|| "192.168.0.1".parse().unwrap());
-        let kind = if name.is_empty() { RemoteKind::Listed } else { RemoteKind::Pods };
-        RemoteSpec { prefix: prefix.parse().unwrap(), kind, node, name: name.to_owned(), tunnel }
+        let kind = if name.is_empty() {
+            RemoteKind::Listed
+        } else {
+            RemoteKind::Pods
+        };
+        RemoteSpec {
+            prefix: prefix.parse().unwrap(),
+            kind,
+            node,
+            name: name.to_owned(),
+            tunnel,
+        }
     }
 
     fn carry_out(dump: &mut RemoteDump, plan: &RemotePlan) {
         dump.names.extend(plan.names.iter().cloned());
         dump.names.retain(|id, _| !plan.removed_names.contains(id));
-        dump.remotes.retain(|(key, _)| !plan.removed.contains(key) && plan.remotes.iter().all(|(new, _)| new != key));
+        dump.remotes.retain(|(key, _)| {
+            !plan.removed.contains(key) && plan.remotes.iter().all(|(new, _)| new != key)
+        });
         dump.remotes.extend(&plan.remotes);
     }
 
     #[test]
     fn what_was_planned_needs_no_second_plan() {
-        let mut dump = RemoteDump { capacity: 10, ..RemoteDump::default() };
-        let specs =
-            [spec("10.42.1.0/24", "a", false), spec("fd00:1::/64", "a", false), spec("192.0.2.0/24", "", false)];
+        let mut dump = RemoteDump {
+            capacity: 10,
+            ..RemoteDump::default()
+        };
+        let specs = [
+            spec("10.42.1.0/24", "a", false),
+            spec("fd00:1::/64", "a", false),
+            spec("192.0.2.0/24", "", false),
+        ];
         let plan = plan_remotes(&specs, &dump).unwrap();
         assert_eq!((plan.names.len(), plan.remotes.len()), (1, 3));
-        assert_eq!(plan.remotes.iter().map(|(key, _)| key.bits).collect::<Vec<_>>(), [64, 120, 120]);
+        assert_eq!(
+            plan.remotes
+                .iter()
+                .map(|(key, _)| key.bits)
+                .collect::<Vec<_>>(),
+            [64, 120, 120]
+        );
         carry_out(&mut dump, &plan);
         assert_eq!(plan_remotes(&specs, &dump).unwrap(), RemotePlan::default());
     }
 
     #[test]
     fn nodes_keep_their_ids_and_give_them_back() {
-        let mut dump = RemoteDump { capacity: 10, ..RemoteDump::default() };
-        let both = [spec("10.42.1.0/24", "a", false), spec("10.42.2.0/24", "b", false)];
+        let mut dump = RemoteDump {
+            capacity: 10,
+            ..RemoteDump::default()
+        };
+        let both = [
+            spec("10.42.1.0/24", "a", false),
+            spec("10.42.2.0/24", "b", false),
+        ];
         let plan = plan_remotes(&both, &dump).unwrap();
         carry_out(&mut dump, &plan);
-        let plan = plan_remotes(&[spec("10.42.2.0/24", "b", true), spec("10.42.3.0/24", "c", true)], &dump).unwrap();
+        let plan = plan_remotes(
+            &[
+                spec("10.42.2.0/24", "b", true),
+                spec("10.42.3.0/24", "c", true),
+            ],
+            &dump,
+        )
+        .unwrap();
         assert_eq!(plan.removed_names, [1]);
         assert_eq!(plan.names, [(3, "c".to_owned())]);
         assert_eq!(plan.remotes[0].1.id, 2);
@@ -127,9 +190,18 @@ mod tests {
 
     #[test]
     fn a_map_that_is_too_small_is_refused_before_anything_is_written() {
-        let dump = RemoteDump { capacity: 1, ..RemoteDump::default() };
-        let specs = [spec("10.42.1.0/24", "a", false), spec("10.42.2.0/24", "b", false)];
+        let dump = RemoteDump {
+            capacity: 1,
+            ..RemoteDump::default()
+        };
+        let specs = [
+            spec("10.42.1.0/24", "a", false),
+            spec("10.42.2.0/24", "b", false),
+        ];
         let full = plan_remotes(&specs, &dump).unwrap_err();
-        assert_eq!(full.to_string(), "map IPCACHE holds 1 entries and needs at least 2");
+        assert_eq!(
+            full.to_string(),
+            "map IPCACHE holds 1 entries and needs at least 2"
+        );
     }
 }

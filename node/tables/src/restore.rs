@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_abi::{
-    BACKEND_REFUSED, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, PortPrefix, RangeTarget, SVC_ADDRESS,
-    SourcePrefix, Svc, SvcKey,
+    BACKEND_REFUSED, BACKEND_UNANSWERED, BACKEND_UNREACHABLE, Backend, MaglevRow, PortPrefix,
+    RangeTarget, SVC_ADDRESS, SourcePrefix, Svc, SvcKey,
 };
 
 use crate::balancing::{decode_algorithm, has_shares, table_of};
@@ -40,7 +40,10 @@ impl Dump {
 
     /// The number of a service's ejected backends.
     pub fn ejected(&self, frontend: &Svc) -> u32 {
-        self.inactive(frontend, BACKEND_REFUSED | BACKEND_UNANSWERED | BACKEND_UNREACHABLE)
+        self.inactive(
+            frontend,
+            BACKEND_REFUSED | BACKEND_UNANSWERED | BACKEND_UNREACHABLE,
+        )
     }
 
     /// The number of a service's backends that are in one of these states.
@@ -53,13 +56,17 @@ impl Dump {
     pub fn table(&self, frontend: &Svc) -> &[MaglevRow] {
         let range = table_range(frontend);
         let end = range.base as usize + range.len as usize;
-        self.tables.get(range.base as usize..end).unwrap_or_default()
+        self.tables
+            .get(range.base as usize..end)
+            .unwrap_or_default()
     }
 
     /// Whether the Maglev table of a service fits its backends.
     pub fn is_table_valid(&self, frontend: &Svc) -> bool {
-        let (table, is_hashed) = (self.table(frontend), decode_algorithm(frontend).is_hashed());
-        let (list, slots) = (self.list(frontend), frontend.slots);
+        let table = self.table(frontend);
+        let is_hashed = decode_algorithm(frontend).is_hashed();
+        let list = self.list(frontend);
+        let slots = frontend.slots;
         slots == 0
             || (!is_hashed && has_shares(list, table, slots))
             || (!table.is_empty() && table == table_of(list, slots, is_hashed))
@@ -75,17 +82,25 @@ impl Tables {
         let mut names: BTreeMap<u32, String> = BTreeMap::new();
         let mut seen = BTreeSet::new();
         for (id, name) in &dump.names {
-            let name = if seen.insert(name) { name.clone() } else { unnamed(*id) };
+            let name = if seen.insert(name) {
+                name.clone()
+            } else {
+                unnamed(*id)
+            };
             names.insert(*id, name);
         }
-        let mut by_id: BTreeMap<u32, BTreeMap<SvcKey, Svc>> = names.keys().map(|&id| (id, BTreeMap::new())).collect();
+        let mut by_id: BTreeMap<u32, BTreeMap<SvcKey, Svc>> =
+            names.keys().map(|&id| (id, BTreeMap::new())).collect();
         for (key, frontend) in &dump.frontends {
             if frontend.flags & SVC_ADDRESS != 0 {
                 tables.addresses.adopt(*key);
                 continue;
             }
             tables.assign_frontend(*key, frontend.service, frontend.flags);
-            by_id.entry(frontend.service).or_default().insert(*key, *frontend);
+            by_id
+                .entry(frontend.service)
+                .or_default()
+                .insert(*key, *frontend);
         }
         tables.port_ranges = PortRanges::restore(dump);
         for (_, target) in &dump.port_ranges {
@@ -94,7 +109,10 @@ impl Tables {
         let mut reserved: BTreeSet<Range> = BTreeSet::new();
         let mut sources: BTreeMap<u32, BTreeSet<SourcePrefix>> = BTreeMap::new();
         for source in &dump.sources {
-            sources.entry(source.key.service).or_default().insert(*source);
+            sources
+                .entry(source.key.service)
+                .or_default()
+                .insert(*source);
         }
         for (&id, frontends) in &by_id {
             let mut entry = tables.adopt(id, frontends, dump, &mut reserved);
@@ -121,19 +139,31 @@ impl Tables {
         let mut last = None;
         // Entries with the same backends differ in whether they use the Maglev table. Those that do
         // come first.
-        let (by_table, plain): (Vec<&Svc>, Vec<&Svc>) = frontends.values().partition(|frontend| frontend.slots > 0);
+        let (by_table, plain): (Vec<&Svc>, Vec<&Svc>) =
+            frontends.values().partition(|frontend| frontend.slots > 0);
         for frontend in by_table.into_iter().chain(plain) {
             let range = range_of(frontend);
             if range.len > 0 && reserved.insert(range) && self.ranges.reserve(range) {
                 let table = table_range(frontend);
-                let table = if self.maglevs.reserve(table) { table } else { Range::default() };
+                let table = if self.maglevs.reserve(table) {
+                    table
+                } else {
+                    Range::default()
+                };
                 ranges.push((range, table));
                 last = Some(frontend);
             }
         }
-        let frontends = frontends.iter().map(|(key, frontend)| (*key, *frontend)).collect();
+        let frontends = frontends
+            .iter()
+            .map(|(key, frontend)| (*key, *frontend))
+            .collect();
         let (Some((range, maglev)), Some(frontend)) = (ranges.pop(), last) else {
-            return ServiceEntry { id, frontends, ..ServiceEntry::default() };
+            return ServiceEntry {
+                id,
+                frontends,
+                ..ServiceEntry::default()
+            };
         };
         let list = dump.list(frontend);
         let whole = list.iter().all(|row| row.service == id) && dump.is_table_valid(frontend);
@@ -153,11 +183,17 @@ impl Tables {
 }
 
 fn table_range(frontend: &Svc) -> Range {
-    Range { base: frontend.maglev, len: frontend.slots.div_ceil(MaglevRow::SLOTS as u32) }
+    Range {
+        base: frontend.maglev,
+        len: frontend.slots.div_ceil(MaglevRow::SLOTS as u32),
+    }
 }
 
 fn range_of(frontend: &Svc) -> Range {
-    Range { base: frontend.base, len: frontend.active.saturating_add(frontend.terminating) }
+    Range {
+        base: frontend.base,
+        len: frontend.active.saturating_add(frontend.terminating),
+    }
 }
 
 fn unnamed(id: u32) -> String {

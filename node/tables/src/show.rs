@@ -4,10 +4,11 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use serde::Serialize;
 use skep_abi::{
-    Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16, BlockPrefix, CT_REPLY,
-    Config, CtEntry, CtRow, Egress, Endpoint, FragmentKey, FragmentPorts, Interface, Ip, MaglevRow, Name, NameKey,
-    Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix, PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey,
-    RouteKey, RoutePrefix, SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, TrafficBytes,
+    Affinity, AffinityKey, Announced, AnnouncedKey, BLOCK_OF_CLUSTER, Backend, BackendKey, Be16,
+    BlockPrefix, CT_REPLY, Config, CtEntry, CtRow, Egress, Endpoint, FragmentKey, FragmentPorts,
+    Interface, Ip, MaglevRow, Name, NameKey, Origin, Peer, PodNetns, PolicyEpoch, PolicyPrefix,
+    PolicyRow, PolicyRule, PrefixKey, Remote, Resolved, ResolvedKey, RouteKey, RoutePrefix,
+    SCOPE_INTERNAL, SVC_ADDRESS, SVC_DSR, Source, SourcePrefix, Svc, SvcKey, TrafficBytes,
     TrafficKey, Tuple, UdpOriginKey, Versioned,
 };
 use skep_netmodel::{Algorithm, BackendState, WEIGHT_DEFAULT};
@@ -30,7 +31,11 @@ pub struct MapEntry {
 impl MapEntry {
     /// From an element.
     pub fn new(map: &'static str, key: &impl Show, value: &impl Show) -> Self {
-        Self { map, key: key.show(), value: value.show() }
+        Self {
+            map,
+            key: key.show(),
+            value: value.show(),
+        }
     }
 }
 
@@ -45,7 +50,11 @@ fn end(address: &Ip, port: Be16) -> SocketAddr {
 }
 
 pub(crate) fn prefix(address: IpAddr, bits: u32) -> String {
-    let mapped = if address.is_ipv4() { Ip::MAPPED_BITS } else { 0 };
+    let mapped = if address.is_ipv4() {
+        Ip::MAPPED_BITS
+    } else {
+        0
+    };
     format!("{address}/{}", bits.saturating_sub(mapped))
 }
 
@@ -79,8 +88,16 @@ impl Show for SvcKey {
         if *self == SvcKey::external_address(self.addr) {
             return format!("{} (wildcard from outside)", self.addr);
         }
-        let scope = if self.scope == SCOPE_INTERNAL { " internal" } else { "" };
-        format!("{}/{}{scope}", end(&self.addr, self.port), protocol(self.proto))
+        let scope = if self.scope == SCOPE_INTERNAL {
+            " internal"
+        } else {
+            ""
+        };
+        format!(
+            "{}/{}{scope}",
+            end(&self.addr, self.port),
+            protocol(self.proto)
+        )
     }
 }
 
@@ -89,7 +106,10 @@ impl Show for Svc {
         if self.flags & SVC_ADDRESS != 0 {
             return "other ports are refused".to_owned();
         }
-        let mut text = format!("service {}, rows from {}, {} active", self.service, self.base, self.active);
+        let mut text = format!(
+            "service {}, rows from {}, {} active",
+            self.service, self.base, self.active
+        );
         if self.terminating > 0 {
             text += &format!(", {} inactive", self.terminating);
         }
@@ -114,8 +134,15 @@ impl Show for Svc {
 
 impl Show for Backend {
     fn show(&self) -> String {
-        let weight = if self.weight == WEIGHT_DEFAULT { String::new() } else { format!(", weight {}", self.weight) };
-        let tier = decode_row(self).tier.map(|tier| format!(", tier {}", tier.name())).unwrap_or_default();
+        let weight = if self.weight == WEIGHT_DEFAULT {
+            String::new()
+        } else {
+            format!(", weight {}", self.weight)
+        };
+        let tier = decode_row(self)
+            .tier
+            .map(|tier| format!(", tier {}", tier.name()))
+            .unwrap_or_default();
         let state = match decode_row(self).state {
             BackendState::Active => String::new(),
             BackendState::Standby => ", standby".to_owned(),
@@ -139,7 +166,10 @@ impl Show for BackendKey {
 
 impl Show for TrafficKey {
     fn show(&self) -> String {
-        format!("{} to {} of service {}", self.client, self.server, self.service)
+        format!(
+            "{} to {} of service {}",
+            self.client, self.server, self.service
+        )
     }
 }
 
@@ -165,20 +195,36 @@ impl Show for MaglevRow {
 impl Show for SourcePrefix {
     fn show(&self) -> String {
         let bits = self.bits.saturating_sub(Source::SERVICE_BITS);
-        format!("service {} from {}", self.key.service, prefix(self.key.addr.into(), bits))
+        format!(
+            "service {} from {}",
+            self.key.service,
+            prefix(self.key.addr.into(), bits)
+        )
     }
 }
 
 impl Show for Endpoint {
     fn show(&self) -> String {
-        let (host, pod) = (mac(self.host_mac), mac(self.pod_mac));
-        format!("endpoint {}, ifindex {}, MAC {pod} behind {host}, flags {:#x}", self.id, self.ifindex, self.flags)
+        let host = mac(self.host_mac);
+        let pod = mac(self.pod_mac);
+        format!(
+            "endpoint {}, ifindex {}, MAC {pod} behind {host}, flags {:#x}",
+            self.id, self.ifindex, self.flags
+        )
     }
 }
 
 impl Show for PodNetns {
     fn show(&self) -> String {
-        format!("endpoint {}{}", self.endpoint, if self.is_per_packet == 0 { "" } else { ", per packet" })
+        format!(
+            "endpoint {}{}",
+            self.endpoint,
+            if self.is_per_packet == 0 {
+                ""
+            } else {
+                ", per packet"
+            }
+        )
     }
 }
 
@@ -196,20 +242,34 @@ impl Show for Remote {
 
 impl Show for Tuple {
     fn show(&self) -> String {
-        format!("{} to {}/{}", end(&self.src, self.src_port), end(&self.dst, self.dst_port), protocol(self.proto))
+        format!(
+            "{} to {}/{}",
+            end(&self.src, self.src_port),
+            end(&self.dst, self.dst_port),
+            protocol(self.proto)
+        )
     }
 }
 
 impl Show for CtEntry {
     fn show(&self) -> String {
-        let direction = if self.flags & CT_REPLY == 0 { "" } else { " reply" };
+        let direction = if self.flags & CT_REPLY == 0 {
+            ""
+        } else {
+            " reply"
+        };
         format!("{}, {}{direction}", self.to.show(), self.kind.name())
     }
 }
 
 impl Show for CtRow {
     fn show(&self) -> String {
-        format!("{}, {}, owners {:?}", self.original.show(), self.status.state.name(), self.owners)
+        format!(
+            "{}, {}, owners {:?}",
+            self.original.show(),
+            self.status.state.name(),
+            self.owners
+        )
     }
 }
 
@@ -221,7 +281,10 @@ impl Show for AnnouncedKey {
 
 impl Show for Announced {
     fn show(&self) -> String {
-        format!("at {}", self.mac.map(|byte| format!("{byte:02x}")).join(":"))
+        format!(
+            "at {}",
+            self.mac.map(|byte| format!("{byte:02x}")).join(":")
+        )
     }
 }
 
@@ -237,16 +300,37 @@ impl Show for Egress {
 
 impl Show for Interface {
     fn show(&self) -> String {
-        format!("{} {}{}", self.v4, self.v6, if self.is_secondary == 0 { "" } else { " (secondary)" })
+        format!(
+            "{} {}{}",
+            self.v4,
+            self.v6,
+            if self.is_secondary == 0 {
+                ""
+            } else {
+                " (secondary)"
+            }
+        )
     }
 }
 
 impl Show for RoutePrefix {
     fn show(&self) -> String {
-        let RouteKey { ifindex, metric, gateway, dst } = self.key;
-        let via = if gateway.is_none() { String::new() } else { format!(" via {gateway}") };
+        let RouteKey {
+            ifindex,
+            metric,
+            gateway,
+            dst,
+        } = self.key;
+        let via = if gateway.is_none() {
+            String::new()
+        } else {
+            format!(" via {gateway}")
+        };
         let len = self.bits.saturating_sub(RouteKey::NEXT_HOP_BITS);
-        format!("{}/{len}{via} ifindex {ifindex} metric {metric}", Ipv6Addr::from(dst.0))
+        format!(
+            "{}/{len}{via} ifindex {ifindex} metric {metric}",
+            Ipv6Addr::from(dst.0)
+        )
     }
 }
 
@@ -276,7 +360,11 @@ impl Show for Peer {
 
 impl Show for BlockPrefix {
     fn show(&self) -> String {
-        let owner = if self.key.owner == BLOCK_OF_CLUSTER { "network" } else { "block" };
+        let owner = if self.key.owner == BLOCK_OF_CLUSTER {
+            "network"
+        } else {
+            "block"
+        };
         format!("{owner} {}", block_text(self))
     }
 }
@@ -284,7 +372,12 @@ impl Show for BlockPrefix {
 impl Show for PolicyPrefix {
     fn show(&self) -> String {
         let direction = direction_text(self.key.direction);
-        format!("subject {} {direction} peer {} {}", self.key.subject, self.key.peer, decode_ports(self))
+        format!(
+            "subject {} {direction} peer {} {}",
+            self.key.subject,
+            self.key.peer,
+            decode_ports(self)
+        )
     }
 }
 
@@ -292,9 +385,15 @@ impl Show for PolicyRow {
     fn show(&self) -> String {
         let text = |rule: PolicyRule| match rule.policy {
             0 => "allow by default".to_owned(),
-            policy => format!("{} by rule {} of policy {policy}", action_text(rule), rule.index()),
+            policy => format!(
+                "{} by rule {} of policy {policy}",
+                action_text(rule),
+                rule.index()
+            ),
         };
-        let rules = [self.admin, self.other].into_iter().filter(|rule| *rule != PolicyRule::default());
+        let rules = [self.admin, self.other]
+            .into_iter()
+            .filter(|rule| *rule != PolicyRule::default());
         rules.map(text).collect::<Vec<_>>().join(", before ")
     }
 }
@@ -313,8 +412,14 @@ impl Show for ResolvedKey {
 
 impl Show for Resolved {
     fn show(&self) -> String {
-        let slots = self.patterns.iter().zip(self.expires_s).filter(|(id, _)| **id != 0);
-        let slots: Vec<String> = slots.map(|(id, expires_s)| format!("peer {id} until {expires_s} s")).collect();
+        let slots = self
+            .patterns
+            .iter()
+            .zip(self.expires_s)
+            .filter(|(id, _)| **id != 0);
+        let slots: Vec<String> = slots
+            .map(|(id, expires_s)| format!("peer {id} until {expires_s} s"))
+            .collect();
         format!("{}: {}", self.name.as_str(), slots.join(", "))
     }
 }
@@ -328,8 +433,16 @@ impl Show for PolicyEpoch {
 
 impl Show for UdpOriginKey {
     fn show(&self) -> String {
-        let side = if self.is_frontend == 0 { "backend" } else { "frontend" };
-        format!("socket {} to {side} {}", self.cookie, end(&self.addr, self.port))
+        let side = if self.is_frontend == 0 {
+            "backend"
+        } else {
+            "frontend"
+        };
+        format!(
+            "socket {} to {side} {}",
+            self.cookie,
+            end(&self.addr, self.port)
+        )
     }
 }
 
@@ -382,11 +495,25 @@ mod tests {
     #[test]
     fn elements_read_as_people_write_them() {
         let addr = Ip::from(Ipv4Addr::new(10, 96, 0, 10));
-        let key = SvcKey { addr, port: Be16::new(80), proto: PROTO_TCP, scope: SCOPE_EXTERNAL };
+        let key = SvcKey {
+            addr,
+            port: Be16::new(80),
+            proto: PROTO_TCP,
+            scope: SCOPE_EXTERNAL,
+        };
         assert_eq!(key.show(), "10.96.0.10:80/TCP");
         assert_eq!(SvcKey::address(addr).show(), "10.96.0.10 (wildcard)");
-        let frontend = Svc { service: 3, base: 16, active: 2, affinity_timeout_s: 30, ..Svc::default() };
-        assert_eq!(frontend.show(), "service 3, rows from 16, 2 active, affinity 30 s");
+        let frontend = Svc {
+            service: 3,
+            base: 16,
+            active: 2,
+            affinity_timeout_s: 30,
+            ..Svc::default()
+        };
+        assert_eq!(
+            frontend.show(),
+            "service 3, rows from 16, 2 active, affinity 30 s"
+        );
         assert_eq!(PrefixKey { bits: 120, addr }.show(), "10.96.0.10/24");
         assert_eq!(client(&Ip::of_cookie(7)), "netns 7");
         assert_eq!(client(&addr), "10.96.0.10");

@@ -9,9 +9,10 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use skep_abi::{
-    BACKEND_STATE, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP, PROTO_UDP, SCOPE_EXTERNAL,
-    SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_PORT_RANGE,
-    SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES, SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
+    BACKEND_STATE, BACKENDS, Backend, Be16, Ip, MAGLEV, MaglevRow, PROTO_SCTP, PROTO_TCP,
+    PROTO_UDP, SCOPE_EXTERNAL, SCOPE_INTERNAL, SOURCES, SVC, SVC_DSR, SVC_EXTERNAL,
+    SVC_EXTERNAL_IP, SVC_NODE_PORT, SVC_PORT_RANGE, SVC_REMOTE_ONLY, SVC_RESET, SVC_SOURCES,
+    SVC_TWO_SCOPES, Source, SourcePrefix, Svc, SvcKey,
 };
 use skep_netmodel::{Change, FrontendAddress, Protocol, Scope, ServiceSpec};
 
@@ -115,7 +116,9 @@ impl Tables {
 
     /// The service ports by name, with their ids.
     pub fn services(&self) -> impl Iterator<Item = (&str, u32)> {
-        self.services.iter().map(|(name, it)| (name.as_str(), it.id))
+        self.services
+            .iter()
+            .map(|(name, it)| (name.as_str(), it.id))
     }
 
     /// Plans changes. From here on, the state includes them.
@@ -142,10 +145,20 @@ impl Tables {
     ///
     /// # Errors
     /// A map is too small. Nothing has changed.
-    pub fn plan_full<'a>(&mut self, specs: impl IntoIterator<Item = &'a ServiceSpec>) -> Result<Plan, Full> {
-        let specs: BTreeMap<String, &ServiceSpec> =
-            specs.into_iter().map(|spec| (spec.name.to_string(), spec)).collect();
-        let removed = self.services.keys().filter(|name| !specs.contains_key(*name)).cloned().collect();
+    pub fn plan_full<'a>(
+        &mut self,
+        specs: impl IntoIterator<Item = &'a ServiceSpec>,
+    ) -> Result<Plan, Full> {
+        let specs: BTreeMap<String, &ServiceSpec> = specs
+            .into_iter()
+            .map(|spec| (spec.name.to_string(), spec))
+            .collect();
+        let removed = self
+            .services
+            .keys()
+            .filter(|name| !specs.contains_key(*name))
+            .cloned()
+            .collect();
         self.addresses.touch_all();
         let mut plan = self.plan(specs, removed)?;
         plan.removed_sources.append(&mut self.orphan_sources);
@@ -169,7 +182,8 @@ impl Tables {
 
     /// A grace period has passed since the last plan was applied.
     pub fn grace_passed(&mut self) {
-        self.lists.retire_spares(&mut self.ranges, &mut self.maglevs);
+        self.lists
+            .retire_spares(&mut self.ranges, &mut self.maglevs);
         self.ranges.grace_passed();
         self.maglevs.grace_passed();
     }
@@ -184,27 +198,39 @@ impl Tables {
         let mut orphans = Vec::new();
         for name in removed {
             self.end_edits(&name);
-            let Some(entry) = self.services.remove(&name) else { continue };
+            let Some(entry) = self.services.remove(&name) else {
+                continue;
+            };
             self.retire(&entry, &mut plan);
-            let reset = entry.frontends.iter().any(|(_, frontend)| frontend.flags & SVC_RESET != 0);
-            plan.removed_backends.extend(removed_backends(&entry, &[], reset));
+            let reset = entry
+                .frontends
+                .iter()
+                .any(|(_, frontend)| frontend.flags & SVC_RESET != 0);
+            plan.removed_backends
+                .extend(removed_backends(&entry, &[], reset));
             plan.removed_sources.extend(entry.sources);
             orphans.extend(entry.frontends.iter().map(|(key, _)| (*key, entry.id)));
             plan.removed_names.push(entry.id);
         }
-        self.port_ranges.plan_changes(wanted.iter().map(|want| (want.id, want.spec)), &mut plan);
+        self.port_ranges
+            .plan_changes(wanted.iter().map(|want| (want.id, want.spec)), &mut plan);
         for want in wanted {
             self.set(want, &mut plan, &mut orphans);
         }
         for (key, id) in orphans {
             // Another service may have the address now.
-            if self.frontends.get(&key).is_some_and(|(owner, _)| *owner == id) {
+            if self
+                .frontends
+                .get(&key)
+                .is_some_and(|(owner, _)| *owner == id)
+            {
                 self.unassign_frontend(&key);
                 plan.removed_frontends.push(key);
             }
         }
         self.addresses.plan_changes(&mut plan);
-        self.sources = self.sources + plan.sources.len() - plan.removed_sources.len().min(self.sources);
+        self.sources =
+            self.sources + plan.sources.len() - plan.removed_sources.len().min(self.sources);
         // The ids are freed last, because they tell the owners of addresses apart.
         self.ids.free.extend(&plan.removed_names);
         Ok(plan)
@@ -218,9 +244,14 @@ impl Tables {
         let mut wanted = Vec::new();
         let mut new_frontends = HashSet::new();
         let mut new_sources = 0;
-        let (mut short, mut short_maglev) = (0, 0);
+        let mut short = 0;
+        let mut short_maglev = 0;
         for (name, spec) in specs {
-            new_frontends.extend(keys(spec).map(|(key, _)| key).filter(|key| !self.frontends.contains_key(key)));
+            new_frontends.extend(
+                keys(spec)
+                    .map(|(key, _)| key)
+                    .filter(|key| !self.frontends.contains_key(key)),
+            );
             let whole = keys(spec).filter_map(|(key, flags)| wildcard(&key, flags));
             new_frontends.extend(whole.filter(|key| !self.addresses.has(key)));
             new_sources += spec.sources.len();
@@ -228,34 +259,86 @@ impl Tables {
             let current = self.services.get(&name);
             let id = current.map_or_else(|| self.ids.allocate(), |it| it.id);
             let rows = encode_rows(spec, id);
-            let (slots, is_hashed) = (spec.slots().max().unwrap_or(0), spec.options.algorithm.is_hashed());
-            if let Some(ServiceEntry { range, maglev, .. }) =
-                current.filter(|it| it.rows == rows && it.slots == slots && (slots == 0 || it.is_hashed == is_hashed))
-            {
-                wanted.push(Allocated { spec, name, id, rows, range: *range, maglev: *maglev, slots, fresh: false });
+            let slots = spec.slots().max().unwrap_or(0);
+            let is_hashed = spec.options.algorithm.is_hashed();
+            if let Some(ServiceEntry { range, maglev, .. }) = current.filter(|it| {
+                it.rows == rows && it.slots == slots && (slots == 0 || it.is_hashed == is_hashed)
+            }) {
+                wanted.push(Allocated {
+                    spec,
+                    name,
+                    id,
+                    rows,
+                    range: *range,
+                    maglev: *maglev,
+                    slots,
+                    fresh: false,
+                });
                 continue;
             }
             let table_rows = slots.div_ceil(MaglevRow::SLOTS as u32);
             let range = self.ranges.allocate(rows.len() as u32);
             let maglev = self.maglevs.allocate(table_rows);
-            short += if range.is_none() { rows.len() as u32 } else { 0 };
+            short += if range.is_none() {
+                rows.len() as u32
+            } else {
+                0
+            };
             short_maglev += if maglev.is_none() { table_rows } else { 0 };
-            let (range, maglev) = (range.unwrap_or_default(), maglev.unwrap_or_default());
-            wanted.push(Allocated { spec, name, id, rows, range, maglev, slots, fresh: true });
+            let range = range.unwrap_or_default();
+            let maglev = maglev.unwrap_or_default();
+            wanted.push(Allocated {
+                spec,
+                name,
+                id,
+                rows,
+                range,
+                maglev,
+                slots,
+                fresh: true,
+            });
         }
         let frontends = (self.frontends.len() + self.addresses.len() + new_frontends.len()) as u32;
         let sources = (self.sources + new_sources) as u32;
         let Limits { rows, maglev, .. } = self.limits;
-        let needed = |all: u32, ranges: &Ranges, short: u32| (all - ranges.free_rows()).saturating_add(short);
+        let needed = |all: u32, ranges: &Ranges, short: u32| {
+            (all - ranges.free_rows()).saturating_add(short)
+        };
         let maps = [
-            (short > 0, BACKENDS.name, rows, needed(rows, &self.ranges, short)),
-            (short_maglev > 0, MAGLEV.name, maglev, needed(maglev, &self.maglevs, short_maglev)),
+            (
+                short > 0,
+                BACKENDS.name,
+                rows,
+                needed(rows, &self.ranges, short),
+            ),
+            (
+                short_maglev > 0,
+                MAGLEV.name,
+                maglev,
+                needed(maglev, &self.maglevs, short_maglev),
+            ),
             // New entries are written before old ones are deleted, so both need room.
-            (frontends > self.limits.frontends, SVC.name, self.limits.frontends, frontends),
-            (new_sources > 0 && sources > self.limits.sources, SOURCES.name, self.limits.sources, sources),
+            (
+                frontends > self.limits.frontends,
+                SVC.name,
+                self.limits.frontends,
+                frontends,
+            ),
+            (
+                new_sources > 0 && sources > self.limits.sources,
+                SOURCES.name,
+                self.limits.sources,
+                sources,
+            ),
         ];
-        let mut full =
-            maps.into_iter().filter(|map| map.0).map(|(_, map, capacity, needed)| Full { map, capacity, needed });
+        let mut full = maps
+            .into_iter()
+            .filter(|map| map.0)
+            .map(|(_, map, capacity, needed)| Full {
+                map,
+                capacity,
+                needed,
+            });
         let first = full.next();
         self.also_full = full.collect();
         match first {
@@ -280,7 +363,11 @@ impl Tables {
             plan.names.push((id, want.name.clone()));
         }
         let is_hashed = want.spec.options.algorithm.is_hashed();
-        let terminating = want.rows.iter().filter(|row| row.flags & BACKEND_STATE != 0).count() as u32;
+        let terminating = want
+            .rows
+            .iter()
+            .filter(|row| row.flags & BACKEND_STATE != 0)
+            .count() as u32;
         let frontends: BTreeMap<SvcKey, Svc> = keys(want.spec)
             .zip(want.spec.slots())
             .map(|((key, flags), slots)| {
@@ -304,7 +391,12 @@ impl Tables {
                     .binary_search_by_key(key, |it| it.0)
                     .is_ok_and(|at| former.frontends[at].1 == *frontend)
             });
-            if !same || self.frontends.get(key).is_none_or(|(owner, _)| *owner != id) {
+            if !same
+                || self
+                    .frontends
+                    .get(key)
+                    .is_none_or(|(owner, _)| *owner != id)
+            {
                 self.assign_frontend(*key, id, frontend.flags);
                 plan.frontends.push((*key, *frontend));
             }
@@ -313,12 +405,24 @@ impl Tables {
             plan.rows.push((want.range.base, Arc::clone(&want.rows)));
         }
         if want.fresh && want.slots > 0 {
-            plan.tables.push((want.maglev.base, table_of(&want.rows, want.slots, is_hashed)));
+            plan.tables.push((
+                want.maglev.base,
+                table_of(&want.rows, want.slots, is_hashed),
+            ));
         }
-        let sources: BTreeSet<SourcePrefix> = want.spec.sources.iter().map(|range| source(id, range)).collect();
-        let former_sources = former.as_ref().map(|former| former.sources.clone()).unwrap_or_default();
+        let sources: BTreeSet<SourcePrefix> = want
+            .spec
+            .sources
+            .iter()
+            .map(|range| source(id, range))
+            .collect();
+        let former_sources = former
+            .as_ref()
+            .map(|former| former.sources.clone())
+            .unwrap_or_default();
         plan.sources.extend(sources.difference(&former_sources));
-        plan.removed_sources.extend(former_sources.difference(&sources));
+        plan.removed_sources
+            .extend(former_sources.difference(&sources));
         let mut older = Vec::new();
         if let Some(mut former) = former {
             if !want.fresh {
@@ -326,14 +430,43 @@ impl Tables {
             }
             if want.fresh {
                 self.retire(&former, plan);
-                plan.removed_backends.extend(removed_backends(&former, &want.rows, want.spec.options.reset));
+                plan.removed_backends.extend(removed_backends(
+                    &former,
+                    &want.rows,
+                    want.spec.options.reset,
+                ));
             }
-            orphans.extend(former.frontends.iter().filter(|it| !frontends.contains_key(&it.0)).map(|it| (it.0, id)));
+            orphans.extend(
+                former
+                    .frontends
+                    .iter()
+                    .filter(|it| !frontends.contains_key(&it.0))
+                    .map(|it| (it.0, id)),
+            );
         }
-        let Allocated { name, rows, range, maglev, slots, .. } = want;
+        let Allocated {
+            name,
+            rows,
+            range,
+            maglev,
+            slots,
+            ..
+        } = want;
         let frontends = frontends.into_iter().collect();
-        self.services
-            .insert(name, ServiceEntry { id, range, maglev, slots, is_hashed, older, rows, frontends, sources });
+        self.services.insert(
+            name,
+            ServiceEntry {
+                id,
+                range,
+                maglev,
+                slots,
+                is_hashed,
+                older,
+                rows,
+                frontends,
+                sources,
+            },
+        );
     }
 
     /// Assigns an entry to a service.
@@ -346,13 +479,22 @@ impl Tables {
     }
 
     fn unassign_frontend(&mut self, key: &SvcKey) {
-        if let Some(wildcard) = self.frontends.remove(key).and_then(|(_, flags)| wildcard(key, flags)) {
+        if let Some(wildcard) = self
+            .frontends
+            .remove(key)
+            .and_then(|(_, flags)| wildcard(key, flags))
+        {
             self.addresses.remove_frontend(wildcard);
         }
     }
 
     fn retire(&mut self, entry: &ServiceEntry, plan: &mut Plan) {
-        for (range, maglev) in entry.older.iter().copied().chain([(entry.range, entry.maglev)]) {
+        for (range, maglev) in entry
+            .older
+            .iter()
+            .copied()
+            .chain([(entry.range, entry.maglev)])
+        {
             self.maglevs.retire(maglev);
             self.ranges.retire(range);
             plan.retired.extend((range.len > 0).then_some(range));
@@ -373,7 +515,9 @@ impl Ids {
 fn removed_backends(former: &ServiceEntry, next: &[Backend], reset: bool) -> Vec<Backend> {
     let stays: HashSet<(Ip, Be16)> = next.iter().map(|row| (row.addr, row.port)).collect();
     let end = former.rows.iter().filter(|row| is_swept(row, reset));
-    end.filter(|row| !stays.contains(&(row.addr, row.port))).map(|row| former.as_removed(row)).collect()
+    end.filter(|row| !stays.contains(&(row.addr, row.port)))
+        .map(|row| former.as_removed(row))
+        .collect()
 }
 
 /// When a backend is removed, UDP sockets move, and TCP connections end if the Service asks for it.
@@ -388,41 +532,81 @@ pub fn keys(spec: &ServiceSpec) -> impl Iterator<Item = (SvcKey, u32)> + '_ {
     let all = flag(spec.remote_only, SVC_REMOTE_ONLY)
         | flag(spec.options.reset, SVC_RESET)
         | flag(spec.options.port_range.is_some(), SVC_PORT_RANGE)
-        | spec.options.sleep.map_or(0, |sleep| phase_flags(sleep.phase))
+        | spec
+            .options
+            .sleep
+            .map_or(0, |sleep| phase_flags(sleep.phase))
         | algorithm_flag(spec.options.algorithm);
     let external = SVC_EXTERNAL | flag(spec.options.dsr, SVC_DSR);
     let closed = flag(!spec.sources.is_empty(), SVC_SOURCES);
     spec.frontends.iter().map(move |frontend| {
         let (addr, flags) = match frontend.address {
             FrontendAddress::Ip(ip) => (ip.into(), 0),
-            FrontendAddress::External(ip) => (ip.into(), external | flag(!spec.name.is_host_port(), SVC_EXTERNAL_IP)),
+            FrontendAddress::External(ip) => (
+                ip.into(),
+                external | flag(!spec.name.is_host_port(), SVC_EXTERNAL_IP),
+            ),
             FrontendAddress::Balancer(ip) => (ip.into(), external | closed),
-            FrontendAddress::Node => (if spec.name.v6 { Ip::NONE } else { Ip::ANY_V4 }, SVC_NODE_PORT),
+            FrontendAddress::Node => (
+                if spec.name.v6 { Ip::NONE } else { Ip::ANY_V4 },
+                SVC_NODE_PORT,
+            ),
         };
         let scope = match frontend.scope {
             Scope::External => SCOPE_EXTERNAL,
             Scope::Internal => SCOPE_INTERNAL,
         };
         let is_split = spec.name.external && frontend.is_for_outside();
-        (SvcKey { addr, port: Be16::new(frontend.port), proto, scope }, flags | all | flag(is_split, SVC_TWO_SCOPES))
+        (
+            SvcKey {
+                addr,
+                port: Be16::new(frontend.port),
+                proto,
+                scope,
+            },
+            flags | all | flag(is_split, SVC_TWO_SCOPES),
+        )
     })
 }
 
 fn source(service: u32, range: &IpNet) -> SourcePrefix {
-    let mapped = if range.addr().is_ipv4() { Ip::MAPPED_BITS } else { 0 };
+    let mapped = if range.addr().is_ipv4() {
+        Ip::MAPPED_BITS
+    } else {
+        0
+    };
     let bits = Source::SERVICE_BITS + mapped + u32::from(range.prefix_len());
-    SourcePrefix { bits, key: Source { service, addr: range.network().into() } }
+    SourcePrefix {
+        bits,
+        key: Source {
+            service,
+            addr: range.network().into(),
+        },
+    }
 }
 
 fn encode_rows(spec: &ServiceSpec, service: u32) -> Arc<[Backend]> {
-    spec.backends.iter().map(|backend| encode_row(spec, service, backend)).collect()
+    spec.backends
+        .iter()
+        .map(|backend| encode_row(spec, service, backend))
+        .collect()
 }
 
 fn encode_row(spec: &ServiceSpec, service: u32, backend: &skep_netmodel::Backend) -> Backend {
     let proto = proto_of(spec.protocol);
-    let (addr, port, flags) = (backend.address.into(), Be16::new(backend.port), state_flag(backend.state));
+    let addr = backend.address.into();
+    let port = Be16::new(backend.port);
+    let flags = state_flag(backend.state);
     let flags = flags | tier_bits(backend.tier);
-    Backend { addr, port, proto, flags, service, weight: backend.weight, pad: [0; 6] }
+    Backend {
+        addr,
+        port,
+        proto,
+        flags,
+        service,
+        weight: backend.weight,
+        pad: [0; 6],
+    }
 }
 
 pub(crate) fn proto_of(protocol: Protocol) -> u8 {

@@ -130,8 +130,11 @@ impl Endpoints for Shared {
             netns: attachment.netns.clone(),
             translation: attachment.translation.unwrap_or_default(),
         };
-        self.netns
-            .enter(|| datapath.attach_pod_interface(spec.ifindex).and_then(|()| datapath.upsert_endpoint(&spec)))??;
+        self.netns.enter(|| {
+            datapath
+                .attach_pod_interface(spec.ifindex)
+                .and_then(|()| datapath.upsert_endpoint(&spec))
+        })??;
         Ok(())
     }
 
@@ -185,8 +188,12 @@ impl Cluster {
     pub fn new(setup: &Setup) -> Self {
         let lock = ONE_AT_A_TIME.lock();
         let cluster = Self::beside_others(setup);
-        let cluster = cluster.unwrap_or_else(|error| panic!("no test cluster on this host: {error:#}"));
-        Self { _lock: Some(lock), ..cluster }
+        let cluster =
+            cluster.unwrap_or_else(|error| panic!("no test cluster on this host: {error:#}"));
+        Self {
+            _lock: Some(lock),
+            ..cluster
+        }
     }
 
     /// Creates a cluster, of which the process can have several.
@@ -196,7 +203,10 @@ impl Cluster {
     pub fn beside_others(setup: &Setup) -> Result<Self> {
         let tag = unique_tag();
         let dir = tempfile::tempdir()?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
         let switch = Netns::create(&format!("{tag}-sw"))?;
         switch.ip(&["link", "add", "br0", "type", "bridge"])?;
         switch.ip(&["link", "set", "br0", "up"])?;
@@ -204,7 +214,14 @@ impl Cluster {
         plug(&switch, &outside, "out", &[OUTSIDE, OUTSIDE_V6])?;
         let mut nodes = Vec::new();
         for number in 1..=setup.nodes {
-            nodes.push(Member::create(setup, &tag, number, &switch, dir.path().into(), &runtime)?);
+            nodes.push(Member::create(
+                setup,
+                &tag,
+                number,
+                &switch,
+                dir.path().into(),
+                &runtime,
+            )?);
         }
         let specs: Vec<NodeSpec> = nodes.iter().map(|node| node.spec.clone()).collect();
         for node in &mut nodes {
@@ -214,13 +231,29 @@ impl Cluster {
             let applied = runtime.block_on(node.network.sync_routes(&spec.routes, OVERLAY_VNI))?;
             anyhow::ensure!(applied.refused.is_empty(), "{:?}", applied.refused);
             let again = runtime.block_on(node.network.sync_routes(&spec.routes, OVERLAY_VNI))?;
-            anyhow::ensure!((again.written, again.removed) == (0, 0), "written again: {again:?}");
+            anyhow::ensure!(
+                (again.written, again.removed) == (0, 0),
+                "written again: {again:?}"
+            );
             for pod in 1..=setup.pods {
-                node.add_pod(&tag, pod, if pod == 1 { &setup.annotations } else { &[] }, &runtime)?;
+                node.add_pod(
+                    &tag,
+                    pod,
+                    if pod == 1 { &setup.annotations } else { &[] },
+                    &runtime,
+                )?;
             }
         }
         let server = Server::start_dual(&outside, "outside", POD_PORT);
-        Ok(Self { nodes, outside, switch, _outside_server: server, _runtime: runtime, _dir: dir, _lock: None })
+        Ok(Self {
+            nodes,
+            outside,
+            switch,
+            _outside_server: server,
+            _runtime: runtime,
+            _dir: dir,
+            _lock: None,
+        })
     }
 
     /// A pod, by node and number, both starting at 0.
@@ -234,10 +267,15 @@ impl Cluster {
     /// They cannot be listed, or a datapath returns an error.
     pub fn sync_interfaces(&self) -> Result<()> {
         for node in &self.nodes {
-            let uplinks = self.block_on(Uplinks::watch(Some(&node.netns.path()), vec![INTERFACE.to_owned()]))?;
+            let uplinks = self.block_on(Uplinks::watch(
+                Some(&node.netns.path()),
+                vec![INTERFACE.to_owned()],
+            ))?;
             node.serve_interfaces(&uplinks.subscribe().borrow())?;
-            node.datapath().sync_route_mtus(&uplinks.route_mtus().borrow())?;
-            node.datapath().set_custom_routing(*uplinks.custom_routing().borrow())?;
+            node.datapath()
+                .sync_route_mtus(&uplinks.route_mtus().borrow())?;
+            node.datapath()
+                .set_custom_routing(*uplinks.custom_routing().borrow())?;
         }
         Ok(())
     }
@@ -247,16 +285,30 @@ impl Cluster {
     /// # Errors
     /// The CNI side returns an error.
     pub fn replace_pod(&mut self, node: usize, pod: usize) -> Result<()> {
-        let (node, runtime) = (&mut self.nodes[node], &self._runtime);
+        let node = &mut self.nodes[node];
+        let runtime = &self._runtime;
         let is_running = node.datapath.datapath.lock().is_some();
-        let endpoints: Arc<dyn Endpoints> =
-            if is_running { Arc::clone(&node.datapath) as _ } else { Arc::new(NoEndpoints) };
-        let open = |options| runtime.block_on(Network::open(options, Arc::clone(&endpoints))).map(Arc::new);
+        let endpoints: Arc<dyn Endpoints> = if is_running {
+            Arc::clone(&node.datapath) as _
+        } else {
+            Arc::new(NoEndpoints)
+        };
+        let open = |options| {
+            runtime
+                .block_on(Network::open(options, Arc::clone(&endpoints)))
+                .map(Arc::new)
+        };
         let old = node.pods.remove(pod);
         // With the whole range, a released address would be allocated last.
         let pod_cidrs = old.addresses.map(IpNet::from).to_vec();
-        node.network = open(skep_cni::Options { pod_cidrs, ..node.cni.clone() })?;
-        runtime.block_on(skep_cni::handle_cni(&node.network, &cni_request("DEL", &old.name, &old.netns, &[])))?;
+        node.network = open(skep_cni::Options {
+            pod_cidrs,
+            ..node.cni.clone()
+        })?;
+        runtime.block_on(skep_cni::handle_cni(
+            &node.network,
+            &cni_request("DEL", &old.name, &old.netns, &[]),
+        ))?;
         node.add_pod(&unique_tag(), u8::try_from(pod + 1)?, &[], runtime)?;
         node.pods[pod..].rotate_right(1);
         node.network = open(node.cni.clone())?;
@@ -270,17 +322,40 @@ impl Cluster {
 }
 
 impl Member {
-    fn create(setup: &Setup, tag: &str, number: u8, switch: &Netns, dir: PathBuf, runtime: &Runtime) -> Result<Self> {
+    fn create(
+        setup: &Setup,
+        tag: &str,
+        number: u8,
+        switch: &Netns,
+        dir: PathBuf,
+        runtime: &Runtime,
+    ) -> Result<Self> {
         let name = format!("node{number}");
         let netns = Arc::new(Netns::create(&format!("{tag}-{name}"))?);
         let addresses = [
             IpAddr::V4(Ipv4Addr::new(192, 168, 77, 10 + number)),
-            IpAddr::V6(Ipv6Addr::new(0xfd00, 0x77, 0, 0, 0, 0, 0, 0x10 + u16::from(number))),
+            IpAddr::V6(Ipv6Addr::new(
+                0xfd00,
+                0x77,
+                0,
+                0,
+                0,
+                0,
+                0,
+                0x10 + u16::from(number),
+            )),
         ];
         plug(switch, &netns, &name, &addresses)?;
-        let pod_cidrs: Vec<IpNet> =
-            vec![format!("10.42.{number}.0/24").parse()?, format!("fd00:42:{number}::/64").parse()?];
-        let mut spec = NodeSpec { name: name.clone(), addresses: addresses.to_vec(), pod_cidrs, ..NodeSpec::default() };
+        let pod_cidrs: Vec<IpNet> = vec![
+            format!("10.42.{number}.0/24").parse()?,
+            format!("fd00:42:{number}::/64").parse()?,
+        ];
+        let mut spec = NodeSpec {
+            name: name.clone(),
+            addresses: addresses.to_vec(),
+            pod_cidrs,
+            ..NodeSpec::default()
+        };
         if setup.over_ipv6 {
             spec.addresses.reverse();
         }
@@ -298,20 +373,38 @@ impl Member {
         options.requires_encryption = setup.is_encrypted;
         let mut overhead = 0;
         let wireguard = setup.is_encrypted.then(|| {
-            overhead = if setup.over_ipv6 { WIREGUARD_OVERHEAD_V6 } else { WIREGUARD_OVERHEAD_V4 };
+            overhead = if setup.over_ipv6 {
+                WIREGUARD_OVERHEAD_V6
+            } else {
+                WIREGUARD_OVERHEAD_V4
+            };
             runtime.block_on(WireGuard::open(Some(&netns.path()), INTERFACE, overhead))
         });
         if setup.routing == RoutingMode::Vxlan {
-            overhead += if setup.over_ipv6 { OVERHEAD_V6 } else { OVERHEAD_V4 };
-            runtime.block_on(ensure_overlay(Some(&netns.path()), INTERFACE, TUNNEL_PORT, overhead))?;
+            overhead += if setup.over_ipv6 {
+                OVERHEAD_V6
+            } else {
+                OVERHEAD_V4
+            };
+            runtime.block_on(ensure_overlay(
+                Some(&netns.path()),
+                INTERFACE,
+                TUNNEL_PORT,
+                overhead,
+            ))?;
             options.overlay = Some(OVERLAY.to_owned());
         }
         let datapath = open_datapath(&netns, &options)?;
-        let uplinks = runtime.block_on(Uplinks::watch(Some(&netns.path()), vec![INTERFACE.to_owned()]))?;
+        let uplinks = runtime.block_on(Uplinks::watch(
+            Some(&netns.path()),
+            vec![INTERFACE.to_owned()],
+        ))?;
         let interfaces = uplinks.subscribe().borrow().clone();
         serve_interfaces(&datapath, &netns, &interfaces)?;
-        let shared =
-            Arc::new(Shared { netns: Arc::clone(&netns), datapath: parking_lot::Mutex::new(Some(Arc::new(datapath))) });
+        let shared = Arc::new(Shared {
+            netns: Arc::clone(&netns),
+            datapath: parking_lot::Mutex::new(Some(Arc::new(datapath))),
+        });
         let cni = skep_cni::Options {
             pod_cidrs: spec.pod_cidrs.clone(),
             node_ips: spec.addresses.clone(),
@@ -341,7 +434,13 @@ impl Member {
         })
     }
 
-    fn add_pod(&mut self, tag: &str, number: u8, annotations: &[(&str, &str)], runtime: &Runtime) -> Result<()> {
+    fn add_pod(
+        &mut self,
+        tag: &str,
+        number: u8,
+        annotations: &[(&str, &str)],
+        runtime: &Runtime,
+    ) -> Result<()> {
         let name = format!("{}-pod{number}", self.spec.name);
         let netns = Netns::create(&format!("{tag}-{name}"))?;
         let request = cni_request("ADD", &name, &netns, annotations);
@@ -350,14 +449,25 @@ impl Member {
         anyhow::ensure!(answer == again, "a second ADD answers something else");
         let answer: serde_json::Value = serde_json::from_str(&answer)?;
         let address = |at: usize| -> Result<IpAddr> {
-            let text = answer["ips"][at]["address"].as_str().context("no address")?;
+            let text = answer["ips"][at]["address"]
+                .as_str()
+                .context("no address")?;
             Ok(text.parse::<IpNet>()?.addr())
         };
         let server = Server::start_dual(&netns, &name, POD_PORT);
         let attachments = runtime.block_on(self.network.attachments());
-        let attachment = attachments.into_iter().find(|one| one.pod_name == name).context("no attachment")?;
+        let attachment = attachments
+            .into_iter()
+            .find(|one| one.pod_name == name)
+            .context("no attachment")?;
         let addresses = [address(0)?, address(1)?];
-        self.pods.push(MemberPod { name, addresses, attachment, netns, _server: server });
+        self.pods.push(MemberPod {
+            name,
+            addresses,
+            attachment,
+            netns,
+            _server: server,
+        });
         Ok(())
     }
 
@@ -434,7 +544,9 @@ impl Member {
     /// The counter cannot be read.
     pub fn counter(&self, metric: Metric) -> u64 {
         let rows = self.datapath().inspect().counters().expect("read counters");
-        rows.iter().find(|row| row.metric == metric).map_or(0, |row| row.packets)
+        rows.iter()
+            .find(|row| row.metric == metric)
+            .map_or(0, |row| row.packets)
     }
 }
 
@@ -466,7 +578,12 @@ fn serve_interfaces(datapath: &Datapath, netns: &Netns, interfaces: &[Uplink]) -
     Ok(netns.enter(|| datapath.sync_interfaces(&specs))??)
 }
 
-fn cni_request(command: &str, pod: &str, netns: &Netns, annotations: &[(&str, &str)]) -> CniRequest {
+fn cni_request(
+    command: &str,
+    pod: &str,
+    netns: &Netns,
+    annotations: &[(&str, &str)],
+) -> CniRequest {
     let annotations: serde_json::Value = annotations.iter().copied().collect();
     let capabilities = serde_json::json!({"io.kubernetes.cri.pod-annotations": annotations});
     CniRequest {
@@ -475,20 +592,37 @@ fn cni_request(command: &str, pod: &str, netns: &Netns, annotations: &[(&str, &s
         netns: netns.path(),
         ifname: "eth0".to_owned(),
         args: format!("K8S_POD_NAMESPACE=test;K8S_POD_NAME={pod}"),
-        config: serde_json::json!({"cniVersion": "1.1.0", "runtimeConfig": capabilities}).to_string().into_bytes(),
+        config: serde_json::json!({"cniVersion": "1.1.0", "runtimeConfig": capabilities})
+            .to_string()
+            .into_bytes(),
     }
 }
 
 /// Connects a namespace to the switch.
 pub(crate) fn plug(switch: &Netns, netns: &Netns, port: &str, addresses: &[IpAddr]) -> Result<()> {
-    switch.ip(&["link", "add", port, "type", "veth", "peer", "name", INTERFACE, "netns", netns.name()])?;
+    switch.ip(&[
+        "link",
+        "add",
+        port,
+        "type",
+        "veth",
+        "peer",
+        "name",
+        INTERFACE,
+        "netns",
+        netns.name(),
+    ])?;
     switch.ip(&["link", "set", port, "master", "br0", "up"])?;
     // Linux solicits no neighbor for a forwarded packet while the interface's link-local address is
     // tentative, which takes up to two seconds.
     write_sysctl(netns, &format!("net/ipv6/conf/{INTERFACE}/accept_dad"), "0")?;
     for address in addresses {
         let text = format!("{address}/{}", if address.is_ipv4() { 24 } else { 64 });
-        let nodad = if address.is_ipv4() { &[][..] } else { &["nodad"][..] };
+        let nodad = if address.is_ipv4() {
+            &[][..]
+        } else {
+            &["nodad"][..]
+        };
         netns.ip(&[&["addr", "add", &text, "dev", INTERFACE], nodad].concat())?;
     }
     netns.ip(&["link", "set", INTERFACE, "up"])

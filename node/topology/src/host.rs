@@ -45,7 +45,10 @@ impl Home {
     /// There is no cgroup2, or the caller is not root.
     pub fn leave_for(cgroup: &Cgroup) -> Result<Self> {
         let text = fs::read_to_string("/proc/self/cgroup").context("read /proc/self/cgroup")?;
-        let path = text.lines().find_map(|line| line.strip_prefix("0::/")).context("no cgroup2 membership")?;
+        let path = text
+            .lines()
+            .find_map(|line| line.strip_prefix("0::/"))
+            .context("no cgroup2 membership")?;
         let home = Self(cgroup2_root()?.join(path));
         fs::write(cgroup.procs(), "0").context("move into the node's cgroup")?;
         Ok(home)
@@ -63,7 +66,11 @@ impl Drop for Home {
 /// A new prefix for the names of a topology's hosts. [`crate::remove_stale`] finds them by it.
 pub fn unique_tag() -> String {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
-    format!("skr{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed))
+    format!(
+        "skr{}-{}",
+        std::process::id(),
+        NUMBER.fetch_add(1, Ordering::Relaxed)
+    )
 }
 
 /// Sets a sysctl in a namespace. `path` is relative to `/proc/sys`.
@@ -72,5 +79,7 @@ pub fn unique_tag() -> String {
 /// There is no such sysctl, or it rejects the value.
 pub fn write_sysctl(netns: &Netns, path: &str, value: &str) -> Result<()> {
     let path = Path::new("/proc/sys").join(path);
-    netns.enter(|| fs::write(&path, value))?.with_context(|| format!("write {}", path.display()))
+    netns
+        .enter(|| fs::write(&path, value))?
+        .with_context(|| format!("write {}", path.display()))
 }

@@ -11,7 +11,10 @@
 //!
 //! [`Plain`] has the same hosts without any of Skep.
 
-#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "no duration comes from an object"
+)]
 
 mod cluster;
 mod host;
@@ -20,7 +23,9 @@ mod plain;
 mod server;
 mod stale;
 
-pub use cluster::{Cluster, INTERFACE, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, inside, moved};
+pub use cluster::{
+    Cluster, INTERFACE, Member, MemberPod, OUTSIDE, OUTSIDE_V6, Setup, inside, moved,
+};
 pub use host::{Home, ONE_AT_A_TIME, Pins, open_datapath, unique_tag, write_sysctl};
 pub use offload::{Offload, set_offload};
 pub use plain::Plain;

@@ -30,12 +30,22 @@ struct Request {
 pub fn set_offload(netns: &Netns, interface: &str, offload: Offload, on: bool) {
     let set = || {
         let value = [offload as u32, on.into()];
-        let mut request = Request { name: [0; 16], data: &raw const value, unused: [0; 2] };
+        let mut request = Request {
+            name: [0; 16],
+            data: &raw const value,
+            unused: [0; 2],
+        };
         request.name[..interface.len()].copy_from_slice(interface.as_bytes());
-        let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
+        let socket =
+            std::net::UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0)).expect("a socket");
         // SAFETY: the request is an `ifreq`, and its pointer is valid during the call.
         let ret = unsafe { libc::ioctl(socket.as_raw_fd(), SIOCETHTOOL as _, &raw const request) };
-        assert_eq!(ret, 0, "{offload:?} of {interface}: {}", std::io::Error::last_os_error());
+        assert_eq!(
+            ret,
+            0,
+            "{offload:?} of {interface}: {}",
+            std::io::Error::last_os_error()
+        );
     };
     netns.enter(set).expect("enter the namespace");
 }

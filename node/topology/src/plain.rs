@@ -32,21 +32,47 @@ impl Plain {
         switch.ip(&["link", "set", "br0", "up"])?;
         let outside = Netns::create(&format!("{tag}-out"))?;
         plug(&switch, &outside, "out", &[OUTSIDE])?;
-        let mut plain = Self { nodes: Vec::new(), pods: Vec::new(), outside, _switch: switch };
+        let mut plain = Self {
+            nodes: Vec::new(),
+            pods: Vec::new(),
+            outside,
+            _switch: switch,
+        };
         for number in 1..=2 {
             let node = Netns::create(&format!("{tag}-node{number}"))?;
-            plug(&plain._switch, &node, &format!("node{number}"), &[address(number)])?;
+            plug(
+                &plain._switch,
+                &node,
+                &format!("node{number}"),
+                &[address(number)],
+            )?;
             write_sysctl(&node, "net/ipv4/ip_forward", "1")?;
             // Packets from outside leave through their ingress interface.
-            write_sysctl(&node, &format!("net/ipv4/conf/{INTERFACE}/send_redirects"), "0")?;
+            write_sysctl(
+                &node,
+                &format!("net/ipv4/conf/{INTERFACE}/send_redirects"),
+                "0",
+            )?;
             write_sysctl(&node, "net/ipv4/conf/all/send_redirects", "0")?;
             let other = 3 - number;
-            node.ip(&["route", "add", &format!("10.42.{other}.0/24"), "via", &address(other).to_string()])?;
-            plain.pods.push((1..=pods).map(|pod| add_pod(&node, &tag, number, pod)).collect::<Result<_>>()?);
+            node.ip(&[
+                "route",
+                "add",
+                &format!("10.42.{other}.0/24"),
+                "via",
+                &address(other).to_string(),
+            ])?;
+            plain.pods.push(
+                (1..=pods)
+                    .map(|pod| add_pod(&node, &tag, number, pod))
+                    .collect::<Result<_>>()?,
+            );
             plain.nodes.push(node);
         }
         let first = address(1).to_string();
-        plain.outside.ip(&["route", "add", "10.42.0.0/16", "via", &first])?;
+        plain
+            .outside
+            .ip(&["route", "add", "10.42.0.0/16", "via", &first])?;
         plain.nodes[1].ip(&["route", "add", &OUTSIDE.to_string(), "via", &first])?;
         Ok(plain)
     }
@@ -58,11 +84,20 @@ fn address(node: u8) -> IpAddr {
 
 fn add_pod(node: &Netns, tag: &str, number: u8, pod: u8) -> Result<Netns> {
     let netns = Netns::create(&format!("{tag}-node{number}-pod{pod}"))?;
-    let (gateway, own) = (Ipv4Addr::new(169, 254, 1, pod), Ipv4Addr::new(10, 42, number, pod));
+    let gateway = Ipv4Addr::new(169, 254, 1, pod);
+    let own = Ipv4Addr::new(10, 42, number, pod);
     let device = format!("veth{pod}");
     connect(
-        &VethEnd { netns: node, device: &device, address: (gateway, 32) },
-        &VethEnd { netns: &netns, device: "eth0", address: (own, 32) },
+        &VethEnd {
+            netns: node,
+            device: &device,
+            address: (gateway, 32),
+        },
+        &VethEnd {
+            netns: &netns,
+            device: "eth0",
+            address: (own, 32),
+        },
     )?;
     netns.ip(&["route", "add", &gateway.to_string(), "dev", "eth0"])?;
     netns.ip(&["route", "add", "default", "via", &gateway.to_string()])?;

@@ -42,18 +42,31 @@ impl Server {
 
     fn start_at(netns: &Netns, name: &str, any: SocketAddr) -> Self {
         let (listener, datagrams) = netns
-            .enter(|| (TcpListener::bind(any).expect("bind TCP"), UdpSocket::bind(any).expect("bind UDP")))
+            .enter(|| {
+                (
+                    TcpListener::bind(any).expect("bind TCP"),
+                    UdpSocket::bind(any).expect("bind UDP"),
+                )
+            })
             .expect("enter the pod");
-        let (listener, stop) = (Arc::new(listener), Arc::new(AtomicBool::new(false)));
+        let listener = Arc::new(listener);
+        let stop = Arc::new(AtomicBool::new(false));
         let tcp = {
-            let (listener, stop, name) = (Arc::clone(&listener), Arc::clone(&stop), name.to_owned());
+            let listener = Arc::clone(&listener);
+            let stop = Arc::clone(&stop);
+            let name = name.to_owned();
             std::thread::spawn(move || serve_tcp(&listener, &stop, &name))
         };
         let udp = {
-            let (stop, name) = (Arc::clone(&stop), name.to_owned());
+            let stop = Arc::clone(&stop);
+            let name = name.to_owned();
             std::thread::spawn(move || serve_udp(&datagrams, &stop, &name))
         };
-        Self { stop, listener, threads: vec![tcp, udp] }
+        Self {
+            stop,
+            listener,
+            threads: vec![tcp, udp],
+        }
     }
 }
 
@@ -73,7 +86,8 @@ fn serve_tcp(listener: &TcpListener, stop: &Arc<AtomicBool>, name: &str) {
     let mut threads: Vec<JoinHandle<()>> = Vec::new();
     while let Ok((stream, peer)) = listener.accept() {
         threads.retain(|thread| !thread.is_finished());
-        let (stop, greeting) = (Arc::clone(stop), format!("{name} {}\n", canonical(peer)));
+        let stop = Arc::clone(stop);
+        let greeting = format!("{name} {}\n", canonical(peer));
         threads.push(std::thread::spawn(move || {
             let _ = echo(stream, &stop, &greeting);
         }));
@@ -92,7 +106,11 @@ fn echo(mut stream: TcpStream, stop: &AtomicBool, greeting: &str) -> io::Result<
         match stream.read(&mut buffer) {
             Ok(0) => break,
             Ok(len) => stream.write_all(&buffer[..len])?,
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+                ) => {}
             Err(error) => return Err(error),
         }
     }
@@ -103,7 +121,9 @@ fn serve_udp(socket: &UdpSocket, stop: &AtomicBool, name: &str) {
     let _ = socket.set_read_timeout(Some(TICK));
     let mut buffer = vec![0; 65_536];
     while !stop.load(Ordering::Acquire) {
-        let Ok((len, peer)) = socket.recv_from(&mut buffer) else { continue };
+        let Ok((len, peer)) = socket.recv_from(&mut buffer) else {
+            continue;
+        };
         if buffer[..len] != *b"who" {
             let _ = socket.send_to(&buffer[..len], peer);
             continue;

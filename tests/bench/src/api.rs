@@ -51,17 +51,26 @@ impl Peer {
     async fn start(apiserver: &Path, etcd: &Path) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let file = |name: &str| dir.path().join(name).display().to_string();
-        let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+        let rcgen::CertifiedKey { cert, signing_key } =
+            rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
         fs::write(file("cert"), cert.pem())?;
         fs::write(file("key"), signing_key.serialize_pem())?;
-        fs::write(file("tokens"), format!("{TOKEN},admin,1,\"system:masters\"\n"))?;
+        fs::write(
+            file("tokens"),
+            format!("{TOKEN},admin,1,\"system:masters\"\n"),
+        )?;
         let [client, member, secure] = free_ports()?;
         let [client, member] = [client, member].map(|port| format!("http://127.0.0.1:{port}"));
         let start = |program: &Path, args: &[String]| {
             let log = fs::File::create(file("log"))?;
             let mut command = Command::new(program);
-            command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-            Process::spawn(&mut command, GRACE).with_context(|| format!("start {}", program.display()))
+            command
+                .args(args)
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(log);
+            Process::spawn(&mut command, GRACE)
+                .with_context(|| format!("start {}", program.display()))
         };
         let etcd = start(
             etcd,
@@ -100,7 +109,10 @@ impl Peer {
         let endpoint = Endpoint::new(format!("127.0.0.1:{secure}"), tls);
         let peer = Self {
             processes: [apiserver, etcd],
-            endpoint: Endpoint { token: Some(TOKEN.to_owned()), ..endpoint },
+            endpoint: Endpoint {
+                token: Some(TOKEN.to_owned()),
+                ..endpoint
+            },
             dir,
         };
         let ready = async {
@@ -109,23 +121,42 @@ impl Peer {
             }
         };
         let log = peer.dir.path().join("log");
-        let why = || format!("kube-apiserver is not ready in time: {}", fs::read_to_string(log).unwrap_or_default());
-        tokio::time::timeout(WITHIN, ready).await.with_context(why)?;
+        let why = || {
+            format!(
+                "kube-apiserver is not ready in time: {}",
+                fs::read_to_string(log).unwrap_or_default()
+            )
+        };
+        tokio::time::timeout(WITHIN, ready)
+            .await
+            .with_context(why)?;
         Ok(peer)
     }
 
     async fn is_ready(&self) -> bool {
-        let Ok(mut connection) = self.endpoint.connect().await else { return false };
-        connection.read("/readyz").await.is_ok() && connection.read("/api/v1/namespaces/default").await.is_ok()
+        let Ok(mut connection) = self.endpoint.connect().await else {
+            return false;
+        };
+        connection.read("/readyz").await.is_ok()
+            && connection.read("/api/v1/namespaces/default").await.is_ok()
     }
 }
 
 /// Measures both servers in turns.
-pub(crate) async fn run(skep: &Path, apiserver: &Path, etcd: &Path, results: &mut Results) -> Result<()> {
-    let (ours, peer) = (Server::start(skep).await?, Peer::start(apiserver, etcd).await?);
-    let servers: [(&str, &dyn Measured, Endpoint); 2] =
-        [("skep", &ours, ours.endpoint()?), (PEER, &peer, peer.endpoint.clone())];
-    let (mut connections, mut world) = (Vec::new(), World::default());
+pub(crate) async fn run(
+    skep: &Path,
+    apiserver: &Path,
+    etcd: &Path,
+    results: &mut Results,
+) -> Result<()> {
+    let ours = Server::start(skep).await?;
+    let peer = Peer::start(apiserver, etcd).await?;
+    let servers: [(&str, &dyn Measured, Endpoint); 2] = [
+        ("skep", &ours, ours.endpoint()?),
+        (PEER, &peer, peer.endpoint.clone()),
+    ];
+    let mut connections = Vec::new();
+    let mut world = World::default();
     for (subject, server, endpoint) in &servers {
         let all = endpoint.connect_all(CONNECTIONS).await?;
         tokio::time::sleep(IDLE_WAIT).await;
@@ -137,8 +168,10 @@ pub(crate) async fn run(skep: &Path, apiserver: &Path, etcd: &Path, results: &mu
     // Creating the objects has warmed both up.
     for turn in Turns::new(servers.len(), ROUNDS, results.seed) {
         let Some(round) = turn.round else { continue };
-        let ((subject, server, _), from) = (&servers[turn.subject], OBJECTS + round * (BY_ONE + BY_MANY));
-        for (metric, unit, sample) in measure(*server, &mut connections[turn.subject], from).await? {
+        let (subject, server, _) = &servers[turn.subject];
+        let from = OBJECTS + round * (BY_ONE + BY_MANY);
+        for (metric, unit, sample) in measure(*server, &mut connections[turn.subject], from).await?
+        {
             world.add(subject, metric, unit, sample);
         }
     }
@@ -147,8 +180,18 @@ pub(crate) async fn run(skep: &Path, apiserver: &Path, etcd: &Path, results: &mu
     results.method = vec![METHOD.to_owned()];
     results.baseline = Some(PEER.to_owned());
     results.plots = vec![
-        Plot::new("create", "Creates over 64 connections", "create_rate", PlotKind::Bars),
-        Plot::new("list", "List of 10,000 ConfigMaps", "list_time", PlotKind::Bars),
+        Plot::new(
+            "create",
+            "Creates over 64 connections",
+            "create_rate",
+            PlotKind::Bars,
+        ),
+        Plot::new(
+            "list",
+            "List of 10,000 ConfigMaps",
+            "list_time",
+            PlotKind::Bars,
+        ),
     ];
     Ok(())
 }
@@ -180,6 +223,10 @@ async fn measure(
         ("create_by_1_rate", Unit::PerSecond, by_one.rate()),
         ("create_rate", Unit::PerSecond, by_many.rate()),
         ("get_rate", Unit::PerSecond, gets.rate()),
-        ("list_time", Unit::Milliseconds, list_time.as_secs_f64() * 1e3),
+        (
+            "list_time",
+            Unit::Milliseconds,
+            list_time.as_secs_f64() * 1e3,
+        ),
     ])
 }

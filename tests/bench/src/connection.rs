@@ -31,7 +31,11 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     pub(crate) fn new(address: String, mut tls: ClientConfig) -> Self {
         tls.alpn_protocols = vec![b"h2".to_vec()];
-        Self { address, tls: Arc::new(tls), token: None }
+        Self {
+            address,
+            tls: Arc::new(tls),
+            token: None,
+        }
     }
 
     pub(crate) async fn connect(&self) -> Result<Connection> {
@@ -42,10 +46,18 @@ impl Endpoint {
             .await
             .context("TLS")?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.context("HTTP/2")?;
+        builder
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        let (sender, connection) = builder
+            .handshake(TokioIo::new(stream))
+            .await
+            .context("HTTP/2")?;
         tokio::spawn(connection);
-        Ok(Connection { sender, endpoint: self.clone() })
+        Ok(Connection {
+            sender,
+            endpoint: self.clone(),
+        })
     }
 
     /// Opens several connections.
@@ -63,16 +75,30 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Sends a request and returns the response before its body has arrived.
-    pub(crate) async fn open(&mut self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>> {
+    pub(crate) async fn open(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<Response<Incoming>> {
         let uri = format!("https://{}{path}", self.endpoint.address);
-        let media = if method == Method::PATCH { "application/strategic-merge-patch+json" } else { "application/json" };
+        let media = if method == Method::PATCH {
+            "application/strategic-merge-patch+json"
+        } else {
+            "application/json"
+        };
         let mut request = Request::builder().method(method).uri(uri);
-        request = request.header("content-type", media).header("accept", "application/json");
+        request = request
+            .header("content-type", media)
+            .header("accept", "application/json");
         if let Some(token) = &self.endpoint.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
         self.sender.ready().await?;
-        Ok(self.sender.send_request(request.body(Full::new(body))?).await?)
+        Ok(self
+            .sender
+            .send_request(request.body(Full::new(body))?)
+            .await?)
     }
 
     /// Sends a request and returns the whole body. Fails unless the status is a success.
@@ -80,20 +106,32 @@ impl Connection {
         let answer = self.open(method, path, body).await?;
         let status = answer.status();
         let bytes = answer.into_body().collect().await?.to_bytes();
-        ensure!(status.is_success(), "{path}: {status}: {}", String::from_utf8_lossy(&bytes));
+        ensure!(
+            status.is_success(),
+            "{path}: {status}: {}",
+            String::from_utf8_lossy(&bytes)
+        );
         Ok(bytes)
     }
 
     /// Like [`Connection::send`], with JSON in both directions.
     pub(crate) async fn json(&mut self, method: Method, path: &str, body: &Value) -> Result<Value> {
-        let body = if body.is_null() { Bytes::new() } else { serde_json::to_vec(body)?.into() };
+        let body = if body.is_null() {
+            Bytes::new()
+        } else {
+            serde_json::to_vec(body)?.into()
+        };
         serde_json::from_slice(&self.send(method, path, body).await?).context("read the answer")
     }
 
     /// Sends a GET and returns the size of the response. The body is discarded.
     pub(crate) async fn read(&mut self, path: &str) -> Result<usize> {
         let answer = self.open(Method::GET, path, Bytes::new()).await?;
-        ensure!(answer.status() == StatusCode::OK, "{path}: {}", answer.status());
+        ensure!(
+            answer.status() == StatusCode::OK,
+            "{path}: {}",
+            answer.status()
+        );
         let mut body = answer.into_body();
         let mut len = 0;
         while let Some(frame) = body.frame().await {

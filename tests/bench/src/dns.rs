@@ -57,8 +57,14 @@ pub(crate) fn run(artifacts: &Artifacts, results: &mut Results) -> Result<()> {
         let measured = measure(&cluster, &servers.map(|(_, server)| server), outstanding)?;
         for (name, server) in servers {
             let mut add = |metric: &str, unit: Unit, value: fn(&Measured) -> f64| {
-                let samples = measured.iter().filter(|row| row.server == server).map(value).collect();
-                results.rows.push(Row::new(name, metric, unit, samples).with("outstanding", outstanding));
+                let samples = measured
+                    .iter()
+                    .filter(|row| row.server == server)
+                    .map(value)
+                    .collect();
+                results
+                    .rows
+                    .push(Row::new(name, metric, unit, samples).with("outstanding", outstanding));
             };
             add("queries", Unit::PerSecond, |row| row.per_second);
             add("query_p50", Unit::Microseconds, |row| row.p50_us);
@@ -72,8 +78,20 @@ pub(crate) fn run(artifacts: &Artifacts, results: &mut Results) -> Result<()> {
     results.host.add_tool(DNSMASQ, "--version");
     results.host.add_tool("unbound", "-V");
     results.plots = vec![
-        Plot::new("queries", "Queries per second from one busy pod", "queries", PlotKind::Bars).at(busy()),
-        Plot::new("times", "Lookup latency for one busy pod", "query", PlotKind::Quantiles).at(busy()),
+        Plot::new(
+            "queries",
+            "Queries per second from one busy pod",
+            "queries",
+            PlotKind::Bars,
+        )
+        .at(busy()),
+        Plot::new(
+            "times",
+            "Lookup latency for one busy pod",
+            "query",
+            PlotKind::Quantiles,
+        )
+        .at(busy()),
     ];
     cluster.stop()
 }
@@ -82,33 +100,70 @@ pub(crate) fn run(artifacts: &Artifacts, results: &mut Results) -> Result<()> {
 fn create_services(cluster: &Cluster) -> Result<Vec<(String, String)>> {
     let service = |number: usize| {
         let name = format!("web-{number}");
-        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"ports": [{"port": 80}]}})
+        json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": name},
+            "spec": {"ports": [{"port": 80}]},
+        })
     };
-    let list = json!({"apiVersion": "v1", "kind": "List", "items": (0..NAMES).map(service).collect::<Vec<_>>()});
+    let list = json!({
+        "apiVersion": "v1",
+        "kind": "List",
+        "items": (0..NAMES).map(service).collect::<Vec<_>>(),
+    });
     let file = tempfile::NamedTempFile::new()?;
     fs::write(file.path(), list.to_string())?;
     cluster.kubectl(&["create", "-f", &file.path().to_string_lossy()])?;
     let path = "jsonpath={range .items[*]}{.metadata.name} {.spec.clusterIP}{\"\\n\"}{end}";
     let text = cluster.kubectl(&["get", "services", "-o", path])?;
-    let named = text.lines().filter_map(|line| line.split_once(' ')).filter(|(name, _)| name.starts_with("web-"));
-    let all: Vec<_> = named.map(|(name, ip)| (PATTERN.replace("web-{}", name), ip.to_owned())).collect();
+    let named = text
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .filter(|(name, _)| name.starts_with("web-"));
+    let all: Vec<_> = named
+        .map(|(name, ip)| (PATTERN.replace("web-{}", name), ip.to_owned()))
+        .collect();
     ensure!(all.len() == NAMES, "{} Services have an address", all.len());
     Ok(all)
 }
 
 fn dnsmasq(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Process> {
     let hosts = directory.join("hosts");
-    fs::write(&hosts, names.iter().map(|(name, ip)| format!("{ip} {name}\n")).collect::<String>())?;
+    fs::write(
+        &hosts,
+        names
+            .iter()
+            .map(|(name, ip)| format!("{ip} {name}\n"))
+            .collect::<String>(),
+    )?;
     let mut command = cluster.on_node("dnsmasq")?;
-    command.args(["--keep-in-foreground", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--user=root"]);
-    command.args([&format!("--addn-hosts={}", hosts.display()), &format!("--port={DNSMASQ_PORT}")]);
-    command.args([&format!("--listen-address={NODE}"), "--bind-interfaces", "--local=/cluster.local/", "--pid-file="]);
+    command.args([
+        "--keep-in-foreground",
+        "--conf-file=/dev/null",
+        "--no-resolv",
+        "--no-hosts",
+        "--user=root",
+    ]);
+    command.args([
+        &format!("--addn-hosts={}", hosts.display()),
+        &format!("--port={DNSMASQ_PORT}"),
+    ]);
+    command.args([
+        &format!("--listen-address={NODE}"),
+        "--bind-interfaces",
+        "--local=/cluster.local/",
+        "--pid-file=",
+    ]);
     start(&mut command)
 }
 
 fn unbound(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) -> Result<Process> {
     let config = directory.join("unbound.conf");
-    let data: String = names.iter().map(|(name, ip)| format!("  local-data: \"{name}. 5 IN A {ip}\"\n")).collect();
+    let data: String = names
+        .iter()
+        .map(|(name, ip)| format!("  local-data: \"{name}. 5 IN A {ip}\"\n"))
+        .collect();
     let text = format!(
         "server:\n  interface: {NODE}@{UNBOUND_PORT}\n  access-control: 0.0.0.0/0 allow\n  username: \"\"\n  chroot: \"\"\n  \
          pidfile: \"\"\n  use-syslog: no\n  do-daemonize: no\n  num-threads: 1\n  \
@@ -119,21 +174,41 @@ fn unbound(cluster: &Cluster, directory: PathBuf, names: &[(String, String)]) ->
 }
 
 fn start(command: &mut Command) -> Result<Process> {
-    Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()), Duration::ZERO)
+    Process::spawn(
+        command.stdin(Stdio::null()).stdout(Stdio::null()),
+        Duration::ZERO,
+    )
 }
 
 /// Runs the client in a pod.
 fn measure(cluster: &Cluster, servers: &[SocketAddr], outstanding: u16) -> Result<Vec<Measured>> {
     let name = format!("queries-{outstanding}");
     let mut args = vec!["run".to_owned(), name.clone()];
-    args.extend(["--image=skep-echo:v1", "--restart=Never", "--", "dns", "--pattern", PATTERN].map(str::to_owned));
-    args.extend([format!("--names={NAMES}"), format!("--outstanding={outstanding}")]);
+    args.extend(
+        [
+            "--image=skep-echo:v1",
+            "--restart=Never",
+            "--",
+            "dns",
+            "--pattern",
+            PATTERN,
+        ]
+        .map(str::to_owned),
+    );
+    args.extend([
+        format!("--names={NAMES}"),
+        format!("--outstanding={outstanding}"),
+    ]);
     args.extend(servers.iter().map(|server| format!("--server={server}")));
     cluster.kubectl(&args.iter().map(String::as_str).collect::<Vec<_>>())?;
     wait_until("the client pod", WITHIN, || {
         ensure!(!stopping(), "interrupted");
         let phase = cluster.kubectl(&["get", "pod", &name, "-o", "jsonpath={.status.phase}"])?;
-        ensure!(phase != "Failed", "the pod failed: {}", cluster.kubectl(&["logs", &name])?);
+        ensure!(
+            phase != "Failed",
+            "the pod failed: {}",
+            cluster.kubectl(&["logs", &name])?
+        );
         Ok(phase == "Succeeded")
     })?;
     let text = cluster.kubectl(&["logs", &name])?;

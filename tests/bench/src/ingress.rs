@@ -33,7 +33,11 @@ const METHOD: [&str; 2] = [
 #[derive(clap::Args)]
 pub(crate) struct Flags {
     /// The cases to run.
-    #[arg(long, value_delimiter = ',', default_value = "http1,routes,http2,handshakes,large")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "http1,routes,http2,handshakes,large"
+    )]
     cases: Vec<Case>,
     /// The number of rounds after the warm-up.
     #[arg(long, default_value_t = 6)]
@@ -59,7 +63,9 @@ enum Case {
 
 impl Case {
     fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+        self.to_possible_value()
+            .map(|value| value.get_name().to_owned())
+            .unwrap_or_default()
     }
 
     fn settings(self) -> Settings {
@@ -73,9 +79,15 @@ pub(crate) fn run(skep: &Path, flags: &Flags, results: &mut Results) -> Result<(
     results.method = METHOD.map(str::to_owned).into();
     results.baseline = Some(NGINX.to_owned());
     for case in &flags.cases {
-        for (metric, title) in [("requests", "Requests per second"), ("request_cpu", "CPU time per request")] {
-            let (name, title) = (format!("{metric}-{}", case.name()), format!("{title}: {}", case.name()));
-            results.plots.push(Plot::new(&name, &title, metric, PlotKind::Bars).at(case.settings()));
+        for (metric, title) in [
+            ("requests", "Requests per second"),
+            ("request_cpu", "CPU time per request"),
+        ] {
+            let name = format!("{metric}-{}", case.name());
+            let title = format!("{title}: {}", case.name());
+            results
+                .plots
+                .push(Plot::new(&name, &title, metric, PlotKind::Bars).at(case.settings()));
         }
     }
     Ok(())
@@ -83,7 +95,10 @@ pub(crate) fn run(skep: &Path, flags: &Flags, results: &mut Results) -> Result<(
 
 /// The host and the path prefix of a route. All have the same length.
 fn route(number: usize) -> (String, String) {
-    (format!("host-{:04}.test", number / PREFIXES_PER_HOST), format!("/app-{}", number % PREFIXES_PER_HOST))
+    (
+        format!("host-{:04}.test", number / PREFIXES_PER_HOST),
+        format!("/app-{}", number % PREFIXES_PER_HOST),
+    )
 }
 
 /// Gives each proxy a turn at each case in each round.
@@ -95,34 +110,52 @@ fn compare(skep: &Path, flags: &Flags, results: &mut Results) -> Result<()> {
     let lab = Lab::create()?;
     let backend = proxies::backend(&lab)?;
     let mut all = Vec::new();
-    for routes in [1].into_iter().chain(flags.cases.contains(&Case::Routes).then_some(ROUTES)) {
+    for routes in [1]
+        .into_iter()
+        .chain(flags.cases.contains(&Case::Routes).then_some(ROUTES))
+    {
         all.push(proxies::skep(&lab, skep, backend.plain, routes)?);
         all.push(proxies::nginx(&lab, backend.plain, routes)?);
         all.push(proxies::haproxy(&lab, backend.plain, routes)?);
     }
-    let takes_part = |(case, proxy): &(Case, &Proxy)| (*case == Case::Routes) == (proxy.routes == ROUTES);
-    let pairs = flags.cases.iter().flat_map(|case| all.iter().map(|proxy| (*case, proxy)));
+    let takes_part =
+        |(case, proxy): &(Case, &Proxy)| (*case == Case::Routes) == (proxy.routes == ROUTES);
+    let pairs = flags
+        .cases
+        .iter()
+        .flat_map(|case| all.iter().map(|proxy| (*case, proxy)));
     let pairs: Vec<_> = pairs.filter(takes_part).collect();
-    eprintln!("alternating between the proxies: {} s", (pairs.len() * (flags.rounds + 1)) as u64 * flags.seconds);
+    eprintln!(
+        "alternating between the proxies: {} s",
+        (pairs.len() * (flags.rounds + 1)) as u64 * flags.seconds
+    );
     let mut world = World::default();
     for turn in Turns::new(pairs.len(), flags.rounds, results.seed) {
         ensure!(!stopping(), "interrupted");
         let (case, proxy) = pairs[turn.subject];
         let samples = measure(&lab, case, proxy, flags.seconds);
-        let samples = samples.with_context(|| format!("measure {} in the case {}", proxy.name, case.name()))?;
+        let samples = samples
+            .with_context(|| format!("measure {} in the case {}", proxy.name, case.name()))?;
         for (metric, unit, sample) in samples.into_iter().filter(|_| turn.round.is_some()) {
             world.add_at(proxy.name, metric, unit, &case.settings(), sample);
         }
     }
     world.rows.sort_by_key(|row| {
-        pairs.iter().position(|(case, proxy)| row.is_at(&case.settings()) && row.subject == proxy.name)
+        pairs
+            .iter()
+            .position(|(case, proxy)| row.is_at(&case.settings()) && row.subject == proxy.name)
     });
     results.add(world);
     Ok(())
 }
 
 /// Runs one turn, and returns a sample for each metric.
-fn measure(lab: &Lab, case: Case, proxy: &Proxy, seconds: u64) -> Result<[(&'static str, Unit, f64); 4]> {
+fn measure(
+    lab: &Lab,
+    case: Case,
+    proxy: &Proxy,
+    seconds: u64,
+) -> Result<[(&'static str, Unit, f64); 4]> {
     let before = proxy.cpu()?;
     let load = lab.on_load_cpus(|| match case {
         Case::Http2 => load::h2load(lab, proxy, seconds),
@@ -132,7 +165,11 @@ fn measure(lab: &Lab, case: Case, proxy: &Proxy, seconds: u64) -> Result<[(&'sta
     })?;
     let cpu_us = (proxy.cpu()? - before).as_secs_f64() * 1e6;
     Ok([
-        ("requests", Unit::PerSecond, load.requests / load.duration_us * 1e6),
+        (
+            "requests",
+            Unit::PerSecond,
+            load.requests / load.duration_us * 1e6,
+        ),
         ("request_p99", Unit::Microseconds, load.p99_us),
         ("request_cpu", Unit::Microseconds, cpu_us / load.requests),
         ("busy", Unit::Ratio, cpu_us / load.duration_us),

@@ -24,11 +24,21 @@ const ROUND_LEN: usize = 16;
 
 /// Each needs the objects of the earlier ones.
 const REQUESTS: [(&str, &str, fn(usize) -> (Method, String, Bytes)); 5] = [
-    ("configmaps", "create", |number| config_maps().create(number)),
-    ("configmaps", "get", |number| (Method::GET, config_maps().one(number), Bytes::new())),
+    ("configmaps", "create", |number| {
+        config_maps().create(number)
+    }),
+    ("configmaps", "get", |number| {
+        (Method::GET, config_maps().one(number), Bytes::new())
+    }),
     ("pods", "create", |number| pods().create(number)),
     ("pods", "bind", bind),
-    ("pods", "patch_status", |number| (Method::PATCH, format!("{}/status", pods().one(number)), running(number))),
+    ("pods", "patch_status", |number| {
+        (
+            Method::PATCH,
+            format!("{}/status", pods().one(number)),
+            running(number),
+        )
+    }),
 ];
 
 /// Leaves a profile of each round in `profiles`, for `callgrind_annotate`.
@@ -38,12 +48,20 @@ pub(crate) async fn run(skep: &Path, profiles: &Path, results: &mut Results) -> 
     let file = profiles.join("callgrind.out").display().to_string();
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--instr-atstart=no", "--fair-sched=yes"]);
-    valgrind.arg(format!("--callgrind-out-file={file}")).arg(skep);
+    valgrind
+        .arg(format!("--callgrind-out-file={file}"))
+        .arg(skep);
     // Under valgrind, they would lose their Leases and list everything again.
     let server = Server::start_as(valgrind, &["--without", "scheduler,controllers"]).await?;
     let mut connections = server.endpoint()?.connect_all(CONNECTIONS).await?;
     let account = json!({"metadata": {"name": "default"}});
-    connections[0].json(Method::POST, "/api/v1/namespaces/default/serviceaccounts", &account).await?;
+    connections[0]
+        .json(
+            Method::POST,
+            "/api/v1/namespaces/default/serviceaccounts",
+            &account,
+        )
+        .await?;
     for (_, _, request) in REQUESTS {
         load::run(&server, &connections, (0, ROUND_LEN), request).await?;
     }
@@ -52,30 +70,57 @@ pub(crate) async fn run(skep: &Path, profiles: &Path, results: &mut Results) -> 
         let mut counts = Vec::new();
         for round in 1..=ROUNDS {
             control(&server, &["zero"])?;
-            load::run(&server, &connections, (round * ROUND_LEN, (round + 1) * ROUND_LEN), request).await?;
+            load::run(
+                &server,
+                &connections,
+                (round * ROUND_LEN, (round + 1) * ROUND_LEN),
+                request,
+            )
+            .await?;
             control(&server, &["dump"])?;
             let profile = profiles.join(format!("{subject}-{verb}.{round}"));
-            std::fs::rename(format!("{file}.{}", index * ROUNDS + round), &profile).context("find the profile")?;
+            std::fs::rename(format!("{file}.{}", index * ROUNDS + round), &profile)
+                .context("find the profile")?;
             let text = std::fs::read_to_string(profile)?;
-            let total = text.lines().rev().find_map(|line| line.strip_prefix("totals:")).context("no totals")?;
+            let total = text
+                .lines()
+                .rev()
+                .find_map(|line| line.strip_prefix("totals:"))
+                .context("no totals")?;
             counts.push(total.trim().parse::<f64>()? / ROUND_LEN as f64);
         }
-        results
-            .rows
-            .push(Row::new("skep", &format!("{verb}_instructions"), Unit::Count, counts).with("resource", subject));
+        results.rows.push(
+            Row::new("skep", &format!("{verb}_instructions"), Unit::Count, counts)
+                .with("resource", subject),
+        );
     }
     control(&server, &["instrumentation", "off"])
 }
 
 fn bind(number: usize) -> (Method, String, Bytes) {
-    let binding = json!({"metadata": {"name": format!("bench-{number}")}, "target": {"kind": "Node", "name": "a"}});
-    (Method::POST, format!("{}/binding", pods().one(number)), binding.to_string().into())
+    let binding = json!({
+        "metadata": {"name": format!("bench-{number}")},
+        "target": {"kind": "Node", "name": "a"},
+    });
+    (
+        Method::POST,
+        format!("{}/binding", pods().one(number)),
+        binding.to_string().into(),
+    )
 }
 
 /// Sends a command to callgrind, and waits until it is done.
 fn control(server: &Server, command: &[&str]) -> Result<()> {
     let process = format!("--pid={}", server.processes()[0].id());
-    let output = Command::new("vgdb").arg(process).args(command).output().context("start vgdb")?;
-    ensure!(output.status.success(), "vgdb {command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("vgdb")
+        .arg(process)
+        .args(command)
+        .output()
+        .context("start vgdb")?;
+    ensure!(
+        output.status.success(),
+        "vgdb {command:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }

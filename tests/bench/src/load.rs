@@ -32,7 +32,10 @@ impl LoadResult {
 pub(crate) fn percentile_ms(times: &mut [Duration], share: f64) -> f64 {
     times.sort_unstable();
     let at = (times.len() as f64 * share) as usize;
-    times.get(at.min(times.len().saturating_sub(1))).map_or(0.0, Duration::as_secs_f64) * 1e3
+    times
+        .get(at.min(times.len().saturating_sub(1)))
+        .map_or(0.0, Duration::as_secs_f64)
+        * 1e3
 }
 
 /// Sends the requests with these numbers, the last one excluded.
@@ -44,7 +47,12 @@ pub(crate) async fn run(
 ) -> Result<LoadResult> {
     let send = move |mut connection: Connection, number| {
         let (method, path, body) = request(number);
-        async move { connection.send(method, &path, body).await.map(|_| connection) }
+        async move {
+            connection
+                .send(method, &path, body)
+                .await
+                .map(|_| connection)
+        }
     };
     run_with(server, connections.iter().cloned(), numbers, send).await
 }
@@ -56,10 +64,13 @@ pub(crate) async fn run_with<C: Send + 'static, F: Future<Output = Result<C>> + 
     (from, to): (usize, usize),
     send: impl Fn(C, usize) -> F + Send + Sync + 'static,
 ) -> Result<LoadResult> {
-    let (next, send) = (Arc::new(AtomicUsize::new(from)), Arc::new(send));
-    let (began, cpu) = (Instant::now(), server.cpu()?);
+    let next = Arc::new(AtomicUsize::new(from));
+    let send = Arc::new(send);
+    let began = Instant::now();
+    let cpu = server.cpu()?;
     let tasks = clients.map(|mut client| {
-        let (next, send) = (Arc::clone(&next), Arc::clone(&send));
+        let next = Arc::clone(&next);
+        let send = Arc::clone(&send);
         tokio::spawn(async move {
             let mut each = Vec::new();
             loop {
@@ -78,5 +89,9 @@ pub(crate) async fn run_with<C: Send + 'static, F: Future<Output = Result<C>> + 
     for task in tasks.collect::<Vec<_>>() {
         each.extend(task.await??);
     }
-    Ok(LoadResult { each, all: began.elapsed(), cpu: server.cpu()? - cpu })
+    Ok(LoadResult {
+        each,
+        all: began.elapsed(),
+        cpu: server.cpu()? - cpu,
+    })
 }

@@ -6,7 +6,11 @@
 //! both, and CPU time per request is the server's alone.
 
 #![forbid(unsafe_code)]
-#![allow(clippy::arithmetic_side_effects, clippy::disallowed_methods, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    clippy::disallowed_methods,
+    reason = "no duration comes from an object"
+)]
 
 mod api;
 mod balancing;
@@ -76,36 +80,72 @@ enum Benchmark {
 }
 
 fn main() -> Result<()> {
-    let (command, matches) = (Args::command(), Args::command().get_matches());
+    let matches = Args::command().get_matches();
+    let command = Args::command();
     let args = Args::from_arg_matches(&matches)?;
-    let name = matches.subcommand_name().context("no benchmark was named")?;
-    let about = command.find_subcommand(name).and_then(clap::Command::get_about).map(ToString::to_string);
+    let name = matches
+        .subcommand_name()
+        .context("no benchmark was named")?;
+    let about = command
+        .find_subcommand(name)
+        .and_then(clap::Command::get_about)
+        .map(ToString::to_string);
     let mut results = Results::begin("skep-bench", name, &about.unwrap_or_default());
-    let version = Command::new(&args.skep).arg("--version").output().context("start --skep")?.stdout;
-    results.version = String::from_utf8(version)?.trim().trim_start_matches("skep ").to_owned();
+    let version = Command::new(&args.skep)
+        .arg("--version")
+        .output()
+        .context("start --skep")?
+        .stdout;
+    results.version = String::from_utf8(version)?
+        .trim()
+        .trim_start_matches("skep ")
+        .to_owned();
     // A slow client takes CPU time from the servers.
-    results.settings.insert("driver".to_owned(), if cfg!(debug_assertions) { "development" } else { "release" }.into());
+    results.settings.insert(
+        "driver".to_owned(),
+        if cfg!(debug_assertions) {
+            "development"
+        } else {
+            "release"
+        }
+        .into(),
+    );
     if let Some(peer) = &args.peer {
         results.host.add_tool(&peer.to_string_lossy(), "--version");
     }
     measure(&args, &mut results)?;
     results.end();
-    println!("{}\n\n{}", table(&results), write_report(&results, &args.out)?.display());
+    println!(
+        "{}\n\n{}",
+        table(&results),
+        write_report(&results, &args.out)?.display()
+    );
     Ok(results.write(&args.out.join("results.json"))?)
 }
 
 fn measure(args: &Args, results: &mut Results) -> Result<()> {
-    let (skep, peer) = (&args.skep, args.peer.as_deref().context("this benchmark needs --peer"));
-    let artifacts = Artifacts { skep: skep.clone(), kubectl: args.kubectl.clone(), images: args.images.clone() };
+    let skep = &args.skep;
+    let peer = args.peer.as_deref().context("this benchmark needs --peer");
+    let artifacts = Artifacts {
+        skep: skep.clone(),
+        kubectl: args.kubectl.clone(),
+        images: args.images.clone(),
+    };
     let runtime = tokio::runtime::Runtime::new()?;
     match &args.benchmark {
         Benchmark::Api { etcd } => runtime.block_on(api::run(skep, peer?, etcd, results)),
         Benchmark::Balancing => balancing::run(&artifacts, peer?, results),
         Benchmark::Dns => dns::run(&artifacts, results),
         Benchmark::Ingress(flags) => ingress::run(skep, flags, results),
-        Benchmark::Instructions => runtime.block_on(instructions::run(skep, &args.out.join("callgrind"), results)),
+        Benchmark::Instructions => runtime.block_on(instructions::run(
+            skep,
+            &args.out.join("callgrind"),
+            results,
+        )),
         Benchmark::Node => runtime.block_on(node::run(&artifacts, peer?, results)),
-        Benchmark::Scheduler(flags) => runtime.block_on(scheduler::run(skep, peer?, flags, results)),
+        Benchmark::Scheduler(flags) => {
+            runtime.block_on(scheduler::run(skep, peer?, flags, results))
+        }
         Benchmark::Store => runtime.block_on(store::run(skep, peer?, results)),
     }
 }

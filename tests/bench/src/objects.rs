@@ -20,16 +20,26 @@ impl Kind {
     }
 
     pub(crate) fn create(self, number: usize) -> (Method, String, Bytes) {
-        (Method::POST, self.path.to_owned(), (self.body)(number).to_string().into())
+        (
+            Method::POST,
+            self.path.to_owned(),
+            (self.body)(number).to_string().into(),
+        )
     }
 }
 
 pub(crate) fn config_maps() -> Kind {
-    Kind { path: MAPS, body: config_map }
+    Kind {
+        path: MAPS,
+        body: config_map,
+    }
 }
 
 pub(crate) fn pods() -> Kind {
-    Kind { path: PODS, body: pod }
+    Kind {
+        path: PODS,
+        body: pod,
+    }
 }
 
 fn config_map(number: usize) -> Value {
@@ -55,13 +65,21 @@ fn pod(number: usize) -> Value {
 
 /// The scheduler ignores such a pod, and so does not affect the measurement.
 pub(crate) fn pod_spec() -> Value {
-    let resources = json!({"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}});
+    let resources =
+        json!({"requests": {"cpu": "100m", "memory": "64Mi"}, "limits": {"memory": "128Mi"}});
     json!({
-        "schedulerName": "bench", "serviceAccountName": "default", "automountServiceAccountToken": false,
+        "schedulerName": "bench",
+        "serviceAccountName": "default",
+        "automountServiceAccountToken": false,
         "containers": [{
-            "name": "app", "image": "registry.example.com/app:v1", "args": ["serve", "--port=8080"],
+            "name": "app",
+            "image": "registry.example.com/app:v1",
+            "args": ["serve", "--port=8080"],
             "ports": [{"name": "http", "containerPort": 8080}],
-            "env": [{"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
+            "env": [{
+                "name": "POD",
+                "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}},
+            }],
             "readinessProbe": {"httpGet": {"path": "/healthz", "port": "http"}},
             "resources": resources,
         }],

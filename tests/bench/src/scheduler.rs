@@ -25,10 +25,19 @@ const METHOD: [&str; 2] = [
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Cluster sizes, as `NODES:PODS`.
-    #[arg(long, value_name = "NODES:PODS,…", value_delimiter = ',', default_value = "1000:10000,5000:50000")]
+    #[arg(
+        long,
+        value_name = "NODES:PODS,…",
+        value_delimiter = ',',
+        default_value = "1000:10000,5000:50000"
+    )]
     sizes: Vec<Size>,
     /// Scenarios to run.
-    #[arg(long, value_delimiter = ',', default_value = "plain,spread,affinity,preemption,churn")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "plain,spread,affinity,preemption,churn"
+    )]
     scenarios: Vec<Scenario>,
     /// Number of rounds per measurement.
     #[arg(long, default_value_t = 3)]
@@ -38,25 +47,47 @@ pub(crate) struct Args {
     seconds: u64,
 }
 
-pub(crate) async fn run(skep: &Path, peer: &Path, args: &Args, results: &mut Results) -> Result<()> {
+pub(crate) async fn run(
+    skep: &Path,
+    peer: &Path,
+    args: &Args,
+    results: &mut Results,
+) -> Result<()> {
     results.method = METHOD.map(str::to_owned).into();
     results.baseline = Some(SUBJECTS[1].to_owned());
     for size in &args.sizes {
         for scenario in &args.scenarios {
-            let workload = Workload { scenario: *scenario, size: *size };
-            let name = scenario.to_possible_value().context("a scenario without a name")?.get_name().to_owned();
+            let workload = Workload {
+                scenario: *scenario,
+                size: *size,
+            };
+            let name = scenario
+                .to_possible_value()
+                .context("a scenario without a name")?
+                .get_name()
+                .to_owned();
             let mut world = World::new(settings([("nodes", size.nodes), ("pods", size.pods)]));
-            world.settings.insert("scenario".to_owned(), name.as_str().into());
+            world
+                .settings
+                .insert("scenario".to_owned(), name.as_str().into());
             // Each turn has a new server, so there is nothing to warm up.
-            for turn in Turns::new(SUBJECTS.len(), args.rounds, results.seed).filter(|turn| turn.round.is_some()) {
-                let (subject, peer) = (SUBJECTS[turn.subject], (turn.subject == 1).then_some(peer));
+            for turn in Turns::new(SUBJECTS.len(), args.rounds, results.seed)
+                .filter(|turn| turn.round.is_some())
+            {
+                let subject = SUBJECTS[turn.subject];
+                let peer = (turn.subject == 1).then_some(peer);
                 eprintln!("{name}, {} nodes: {subject}", size.nodes);
                 let within = Duration::from_secs(args.seconds);
                 for (metric, unit, sample) in turn::measure(skep, peer, workload, within).await? {
                     world.add(subject, metric, unit, sample);
                 }
             }
-            let plot = Plot::new(&format!("{name}-{}", size.nodes), "Pods per second", "pods_rate", PlotKind::Bars);
+            let plot = Plot::new(
+                &format!("{name}-{}", size.nodes),
+                "Pods per second",
+                "pods_rate",
+                PlotKind::Bars,
+            );
             results.plots.push(plot.at(world.settings.clone()));
             results.add(world);
         }

@@ -51,25 +51,55 @@ impl Server {
         let dir = tempfile::tempdir()?;
         let log = dir.path().join("log");
         // Nodes would be in this namespace. The clients here use loopback.
-        let netns =
-            Netns::create(&format!("skep-bench-{}-{}", std::process::id(), STARTED.fetch_add(1, Ordering::Relaxed)))?;
+        let netns = Netns::create(&format!(
+            "skep-bench-{}-{}",
+            std::process::id(),
+            STARTED.fetch_add(1, Ordering::Relaxed)
+        ))?;
         netns.ip(&["address", "add", ADVERTISE, "dev", "lo"])?;
-        command.args(["server", "--name", "bench", "--listen", "127.0.0.1:0", "--log", "warn"]);
-        command.args(["--advertise", &format!("{ADVERTISE}:6443")]).arg("--netns").arg(netns.path());
+        command.args([
+            "server",
+            "--name",
+            "bench",
+            "--listen",
+            "127.0.0.1:0",
+            "--log",
+            "warn",
+        ]);
+        command
+            .args(["--advertise", &format!("{ADVERTISE}:6443")])
+            .arg("--netns")
+            .arg(netns.path());
         command.arg("--state-dir").arg(dir.path()).args(args);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(fs::File::create(&log)?);
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log)?);
         let mut process = Process::spawn(&mut command, GRACE)?;
         let kubeconfig = dir.path().join(KUBECONFIG);
-        wait_until("the server's kubeconfig", WITHIN, || Ok(process.try_wait()?.is_some() || kubeconfig.exists()))?;
+        wait_until("the server's kubeconfig", WITHIN, || {
+            Ok(process.try_wait()?.is_some() || kubeconfig.exists())
+        })?;
         let ended = || fs::read_to_string(&log).unwrap_or_default();
         let kubeconfig = Kubeconfig::read_from(&kubeconfig).with_context(ended)?;
-        let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-        Ok(Self { process, config, _netns: netns, dir })
+        let config =
+            Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
+        Ok(Self {
+            process,
+            config,
+            _netns: netns,
+            dir,
+        })
     }
 
     /// Connects with the administrator's certificate.
     pub(crate) fn endpoint(&self) -> Result<Endpoint> {
-        let address = self.config.cluster_url.authority().context("the server has no address")?.to_string();
+        let address = self
+            .config
+            .cluster_url
+            .authority()
+            .context("the server has no address")?
+            .to_string();
         Ok(Endpoint::new(address, self.config.rustls_client_config()?))
     }
 
@@ -86,12 +116,18 @@ pub(crate) trait Measured: Sync {
 
     /// Resident memory in bytes.
     fn rss(&self) -> Result<f64> {
-        self.processes().iter().map(|process| memory(process.id(), "VmRSS:")).sum()
+        self.processes()
+            .iter()
+            .map(|process| memory(process.id(), "VmRSS:"))
+            .sum()
     }
 
     /// CPU time since startup.
     fn cpu(&self) -> Result<Duration> {
-        self.processes().iter().map(|process| cpu_of(&process.id().to_string())).sum()
+        self.processes()
+            .iter()
+            .map(|process| cpu_of(&process.id().to_string()))
+            .sum()
     }
 }
 
@@ -104,7 +140,10 @@ impl Measured for Server {
 /// A field of a process's status, in bytes.
 pub(crate) fn memory(process: u32, field: &str) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field)).with_context(|| format!("no {field}"))?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field))
+        .with_context(|| format!("no {field}"))?;
     Ok(line.trim().trim_end_matches(" kB").trim().parse::<f64>()? * 1024.0)
 }
 
@@ -113,7 +152,17 @@ pub(crate) fn cpu_of(process: &str) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
     // The process name in parentheses may contain anything. User and system time are the 14th and
     // 15th fields.
-    let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-    let ticks: u64 = fields.iter().skip(11).take(2).map(|ticks| ticks.parse::<u64>().unwrap_or(0)).sum();
+    let fields: Vec<&str> = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .collect();
+    let ticks: u64 = fields
+        .iter()
+        .skip(11)
+        .take(2)
+        .map(|ticks| ticks.parse::<u64>().unwrap_or(0))
+        .sum();
     Ok(Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND))
 }

@@ -32,7 +32,8 @@ const METHOD: [&str; 4] = [
 /// The minimum for a 95% confidence interval.
 const ROUNDS: usize = 6;
 /// Numbers of clients, each with the puts and the gets of a turn.
-const LOADS: [(usize, usize, usize); 3] = [(1, 300, 1_000), (64, 6_000, 6_000), (512, 12_000, 10_000)];
+const LOADS: [(usize, usize, usize); 3] =
+    [(1, 300, 1_000), (64, 6_000, 6_000), (512, 12_000, 10_000)];
 const WATCHERS: usize = 10_000;
 /// Changes that all watchers get in a turn, and puts of other keys.
 const CHANGES: usize = 10;
@@ -50,9 +51,17 @@ pub(crate) async fn run(skep: &Path, etcd: &Path, results: &mut Results) -> Resu
     for members in [1, 3] {
         let mut subjects = Vec::new();
         let mut world = World::new(settings([("members", members)]));
-        for program in [Program::Skep(skep.to_owned()), Program::Etcd(etcd.to_owned())] {
+        for program in [
+            Program::Skep(skep.to_owned()),
+            Program::Etcd(etcd.to_owned()),
+        ] {
             let cluster = Cluster::start(program, members).await?;
-            world.add(cluster.name(), "rss_idle", Unit::Mebibytes, memory_mib(&cluster, "VmRSS:")?);
+            world.add(
+                cluster.name(),
+                "rss_idle",
+                Unit::Mebibytes,
+                memory_mib(&cluster, "VmRSS:")?,
+            );
             let mut clients = Clients::new();
             clients.fill(&cluster).await?;
             subjects.push((cluster, clients));
@@ -60,17 +69,36 @@ pub(crate) async fn run(skep: &Path, etcd: &Path, results: &mut Results) -> Resu
         let mut warm_up = World::default();
         for turn in Turns::new(subjects.len(), ROUNDS, results.seed) {
             let (cluster, clients) = &mut subjects[turn.subject];
-            let world = if turn.round.is_some() { &mut world } else { &mut warm_up };
-            measure(cluster, clients, world).await.with_context(|| cluster.describe())?;
+            let world = if turn.round.is_some() {
+                &mut world
+            } else {
+                &mut warm_up
+            };
+            measure(cluster, clients, world)
+                .await
+                .with_context(|| cluster.describe())?;
             tokio::time::sleep(PAUSE).await;
         }
-        for turn in Turns::new(subjects.len(), ROUNDS, results.seed).filter(|turn| members > 1 && turn.round.is_some())
+        for turn in Turns::new(subjects.len(), ROUNDS, results.seed)
+            .filter(|turn| members > 1 && turn.round.is_some())
         {
             let (cluster, clients) = &mut subjects[turn.subject];
-            let time = fail_over(cluster, clients).await.with_context(|| cluster.describe())?;
-            world.add(cluster.name(), "failover_time", Unit::Seconds, time.as_secs_f64());
+            let time = fail_over(cluster, clients)
+                .await
+                .with_context(|| cluster.describe())?;
+            world.add(
+                cluster.name(),
+                "failover_time",
+                Unit::Seconds,
+                time.as_secs_f64(),
+            );
         }
-        let plot = Plot::new(&format!("put-{members}"), "Puts", "put_rate", PlotKind::Against("clients".to_owned()));
+        let plot = Plot::new(
+            &format!("put-{members}"),
+            "Puts",
+            "put_rate",
+            PlotKind::Against("clients".to_owned()),
+        );
         results.plots.push(plot.at(world.settings.clone()));
         results.add(world);
     }
@@ -85,33 +113,78 @@ async fn measure(cluster: &Cluster, clients: &mut Clients, world: &mut World) ->
         for (verb, name, count) in [(Verb::Put, "put", puts), (Verb::Get, "get", gets)] {
             let mut load = clients.send(cluster, &connections, verb, count).await?;
             let at = settings([("clients", number)]);
-            let mut add = |metric, unit, sample| world.add_at(subject, &format!("{name}_{metric}"), unit, &at, sample);
+            let mut add = |metric, unit, sample| {
+                world.add_at(subject, &format!("{name}_{metric}"), unit, &at, sample)
+            };
             add("rate", Unit::PerSecond, load.rate());
-            add("cpu", Unit::Microseconds, load.cpu.as_secs_f64() * 1e6 / count as f64);
-            add("p99", Unit::Milliseconds, percentile_ms(&mut load.each, 0.99));
+            add(
+                "cpu",
+                Unit::Microseconds,
+                load.cpu.as_secs_f64() * 1e6 / count as f64,
+            );
+            add(
+                "p99",
+                Unit::Milliseconds,
+                percentile_ms(&mut load.each, 0.99),
+            );
         }
     }
 
     let leader = cluster.connect(1).await?;
     let mut watchers = Watchers::start(cluster, WATCHERS).await?;
-    let (began, cpu) = (Instant::now(), cluster.cpu()?);
+    let began = Instant::now();
+    let cpu = cluster.cpu()?;
     for _ in 0..CHANGES {
-        tokio::try_join!(clients.put(leader[0].clone(), watchers::KEY), watchers.wait_for_all())?;
+        tokio::try_join!(
+            clients.put(leader[0].clone(), watchers::KEY),
+            watchers.wait_for_all()
+        )?;
     }
     let events = (CHANGES * WATCHERS) as f64;
-    world.add(subject, "watch_rate", Unit::PerSecond, events / began.elapsed().as_secs_f64());
-    world.add(subject, "watch_cpu", Unit::Microseconds, (cluster.cpu()? - cpu).as_secs_f64() * 1e6 / events);
-    let beside = clients.send(cluster, &leader, Verb::Put, PUTS_BESIDE).await?;
-    world.add(subject, "put_beside_watchers_rate", Unit::PerSecond, beside.rate());
+    world.add(
+        subject,
+        "watch_rate",
+        Unit::PerSecond,
+        events / began.elapsed().as_secs_f64(),
+    );
+    world.add(
+        subject,
+        "watch_cpu",
+        Unit::Microseconds,
+        (cluster.cpu()? - cpu).as_secs_f64() * 1e6 / events,
+    );
+    let beside = clients
+        .send(cluster, &leader, Verb::Put, PUTS_BESIDE)
+        .await?;
+    world.add(
+        subject,
+        "put_beside_watchers_rate",
+        Unit::PerSecond,
+        beside.rate(),
+    );
 
-    world.add(subject, "rss", Unit::Mebibytes, memory_mib(cluster, "VmRSS:")?);
-    world.add(subject, "rss_anon", Unit::Mebibytes, memory_mib(cluster, "RssAnon:")?);
+    world.add(
+        subject,
+        "rss",
+        Unit::Mebibytes,
+        memory_mib(cluster, "VmRSS:")?,
+    );
+    world.add(
+        subject,
+        "rss_anon",
+        Unit::Mebibytes,
+        memory_mib(cluster, "RssAnon:")?,
+    );
     Ok(())
 }
 
 /// The mean of the members.
 fn memory_mib(cluster: &Cluster, field: &str) -> Result<f64> {
-    let all: f64 = cluster.processes().iter().map(|process| memory(process.id(), field)).sum::<Result<_>>()?;
+    let all: f64 = cluster
+        .processes()
+        .iter()
+        .map(|process| memory(process.id(), field))
+        .sum::<Result<_>>()?;
     Ok(all / cluster.processes().len() as f64 / MIB)
 }
 
@@ -124,10 +197,15 @@ async fn fail_over(cluster: &mut Cluster, clients: &Clients) -> Result<Duration>
     let began = Instant::now();
     loop {
         let next = tokio::time::Instant::now() + ATTEMPT;
-        if let Ok(Ok(())) = tokio::time::timeout_at(next, clients.put(other.clone(), watchers::KEY)).await {
+        if let Ok(Ok(())) =
+            tokio::time::timeout_at(next, clients.put(other.clone(), watchers::KEY)).await
+        {
             break;
         }
-        anyhow::ensure!(began.elapsed() < WITHIN, "no put succeeds without the former leader");
+        anyhow::ensure!(
+            began.elapsed() < WITHIN,
+            "no put succeeds without the former leader"
+        );
         tokio::time::sleep_until(next).await;
     }
     let time = began.elapsed();

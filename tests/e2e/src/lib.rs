@@ -51,7 +51,11 @@ impl Drop for TestCluster {
                     eprintln!("failed to delete the test's namespace: {error:#}");
                 }
             }
-            Tenancy::Turn => turn::end(SINGLE, |args| self.cluster.kubectl(args), || self.cluster.leaks()),
+            Tenancy::Turn => turn::end(
+                SINGLE,
+                |args| self.cluster.kubectl(args),
+                || self.cluster.leaks(),
+            ),
             Tenancy::Own { .. } => assert_no_leaks(|| self.cluster.leaks().unwrap_or_default()),
         }
     }
@@ -59,7 +63,10 @@ impl Drop for TestCluster {
 
 /// Keeps tests that start a cluster of their own out of the default tier, whichever tier runs.
 fn check_tier() -> Result<()> {
-    let (Ok(long), Ok(test)) = (std::env::var("SKEP_LONG_TESTS"), std::env::var("NEXTEST_TEST_NAME")) else {
+    let (Ok(long), Ok(test)) = (
+        std::env::var("SKEP_LONG_TESTS"),
+        std::env::var("NEXTEST_TEST_NAME"),
+    ) else {
         return Ok(());
     };
     ensure!(
@@ -75,7 +82,10 @@ fn assert_no_leaks(find: impl Fn() -> Vec<String>) {
         leaks = find();
         leaks.is_empty() || std::thread::panicking()
     });
-    assert!(leaks.is_empty() || std::thread::panicking(), "a node has leaked {leaks:?}");
+    assert!(
+        leaks.is_empty() || std::thread::panicking(),
+        "a node has leaked {leaks:?}"
+    );
 }
 
 /// The cluster's state on disk. Must be dropped after the cluster.
@@ -87,7 +97,10 @@ struct State {
 impl Drop for State {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.name, &self.skep) {
-            eprintln!("failed to remove the state of cluster {}: {error:#}", self.name);
+            eprintln!(
+                "failed to remove the state of cluster {}: {error:#}",
+                self.name
+            );
         }
     }
 }
@@ -112,7 +125,10 @@ impl TestCluster {
     /// As for [`TestCluster::start`].
     pub fn shared(namespace: &str) -> Result<TestCluster> {
         let mut test = match std::env::var("SKEP_SHARED_CLUSTER") {
-            Ok(name) => TestCluster { cluster: Cluster::existing(&name, artifacts()?), tenancy: Tenancy::Namespace },
+            Ok(name) => TestCluster {
+                cluster: Cluster::existing(&name, artifacts()?),
+                tenancy: Tenancy::Namespace,
+            },
             Err(_) => Self::start(namespace)?,
         };
         test.cluster.use_new_namespace(namespace)?;
@@ -126,13 +142,25 @@ impl TestCluster {
     /// As for [`TestCluster::start`], or the test is not in the cluster's nextest group.
     pub fn in_turn() -> Result<TestCluster> {
         let artifacts = artifacts()?;
-        turn::take(SINGLE, || Cluster::start(SINGLE, &artifacts, ([127, 0, 0, 1], 0).into())?.keep_running())?;
-        Ok(TestCluster { cluster: Cluster::existing(SINGLE, artifacts), tenancy: Tenancy::Turn })
+        turn::take(SINGLE, || {
+            Cluster::start(SINGLE, &artifacts, ([127, 0, 0, 1], 0).into())?.keep_running()
+        })?;
+        Ok(TestCluster {
+            cluster: Cluster::existing(SINGLE, artifacts),
+            tenancy: Tenancy::Turn,
+        })
     }
 
     fn delete_namespace(&self) -> Result<String> {
-        let namespace = self.cluster.kubectl(&["config", "view", "--minify", "-o", "jsonpath={..namespace}"])?;
-        self.cluster.kubectl(&["delete", "namespace", &namespace, "--wait=false"])
+        let namespace = self.cluster.kubectl(&[
+            "config",
+            "view",
+            "--minify",
+            "-o",
+            "jsonpath={..namespace}",
+        ])?;
+        self.cluster
+            .kubectl(&["delete", "namespace", &namespace, "--wait=false"])
     }
 
     /// Like [`TestCluster::start`], with more options of `skep up`.
@@ -159,9 +187,20 @@ impl TestCluster {
     pub fn start_as(name: &str, skep: PathBuf, options: &[&str]) -> Result<TestCluster> {
         check_tier()?;
         let artifacts = artifacts()?;
-        let state = State { name: name.to_owned(), skep: artifacts.skep.clone() };
-        let cluster = Cluster::start_with(name, &Artifacts { skep, ..artifacts }, ([127, 0, 0, 1], 0).into(), options)?;
-        Ok(TestCluster { cluster, tenancy: Tenancy::Own { _state: state } })
+        let state = State {
+            name: name.to_owned(),
+            skep: artifacts.skep.clone(),
+        };
+        let cluster = Cluster::start_with(
+            name,
+            &Artifacts { skep, ..artifacts },
+            ([127, 0, 0, 1], 0).into(),
+            options,
+        )?;
+        Ok(TestCluster {
+            cluster,
+            tenancy: Tenancy::Own { _state: state },
+        })
     }
 
     /// Starts the current binary with the state of a killed one. Returns when the node is Ready.
@@ -229,8 +268,13 @@ impl TestFleet {
     /// As for [`TestCluster::in_turn`].
     pub fn in_turn() -> Result<TestFleet> {
         let artifacts = artifacts()?;
-        turn::take(PAIR, || Fleet::start(PAIR, &artifacts, fleet::Options::default()).map(Fleet::keep_running))?;
-        Ok(TestFleet { fleet: Fleet::open(PAIR, &artifacts)?, in_turn: true })
+        turn::take(PAIR, || {
+            Fleet::start(PAIR, &artifacts, fleet::Options::default()).map(Fleet::keep_running)
+        })?;
+        Ok(TestFleet {
+            fleet: Fleet::open(PAIR, &artifacts)?,
+            in_turn: true,
+        })
     }
 
     /// Starts a cluster named after the test.
@@ -240,7 +284,10 @@ impl TestFleet {
     pub fn start(name: &str, options: fleet::Options) -> Result<TestFleet> {
         check_tier()?;
         let fleet = Fleet::start(name, &artifacts()?, options)?;
-        Ok(TestFleet { fleet, in_turn: false })
+        Ok(TestFleet {
+            fleet,
+            in_turn: false,
+        })
     }
 
     /// Starts a cluster with the binary of an earlier release, given by `SKEP_FORMER`. Processes
@@ -250,9 +297,19 @@ impl TestFleet {
     /// As for [`TestCluster::start`].
     pub fn start_former(name: &str, options: fleet::Options) -> Result<TestFleet> {
         let former = path("SKEP_FORMER")?;
-        let mut fleet = Fleet::start(name, &Artifacts { skep: former, ..artifacts()? }, options)?;
+        let mut fleet = Fleet::start(
+            name,
+            &Artifacts {
+                skep: former,
+                ..artifacts()?
+            },
+            options,
+        )?;
         fleet.use_binary(skep()?);
-        Ok(TestFleet { fleet, in_turn: false })
+        Ok(TestFleet {
+            fleet,
+            in_turn: false,
+        })
     }
 
     /// Applies a manifest.
@@ -272,19 +329,30 @@ impl TestFleet {
     }
 }
 
-fn with_file(kubectl: impl Fn(&[&str]) -> Result<String>, verb: &str, manifest: &str, more: &[&str]) -> Result<String> {
+fn with_file(
+    kubectl: impl Fn(&[&str]) -> Result<String>,
+    verb: &str,
+    manifest: &str,
+    more: &[&str],
+) -> Result<String> {
     let mut file = tempfile::NamedTempFile::new()?;
     file.write_all(manifest.as_bytes())?;
     kubectl(&[&[verb, "-f", &file.path().to_string_lossy()], more].concat())
 }
 
-fn wait_for(kubectl: impl Fn(&[&str]) -> Result<String>, get: &[&str], holds: impl Fn(&str) -> bool) -> Result<String> {
+fn wait_for(
+    kubectl: impl Fn(&[&str]) -> Result<String>,
+    get: &[&str],
+    holds: impl Fn(&str) -> bool,
+) -> Result<String> {
     let mut last = String::new();
     let outcome = poll(&format!("kubectl get {}", get.join(" ")), || {
         last = kubectl(&[&["get"], get].concat()).unwrap_or_else(|error| format!("{error:#}"));
         holds(&last)
     });
-    outcome.with_context(|| format!("last output: {last}")).map(|()| last)
+    outcome
+        .with_context(|| format!("last output: {last}"))
+        .map(|()| last)
 }
 
 /// The path of the binary under test.
@@ -304,7 +372,9 @@ pub fn kubectl() -> Result<PathBuf> {
 }
 
 fn path(name: &str) -> Result<PathBuf> {
-    std::env::var_os(name).map(PathBuf::from).with_context(|| format!("{name} is not set: run ./x test"))
+    std::env::var_os(name)
+        .map(PathBuf::from)
+        .with_context(|| format!("{name} is not set: run ./x test"))
 }
 
 /// The binaries and images that `./x test` has built.
@@ -318,5 +388,9 @@ pub fn artifacts() -> Result<Artifacts> {
     }
     images.retain(|path| path.extension().is_some_and(|extension| extension == "tar"));
     images.sort();
-    Ok(Artifacts { skep: skep()?, kubectl: kubectl()?, images })
+    Ok(Artifacts {
+        skep: skep()?,
+        kubectl: kubectl()?,
+        images,
+    })
 }

@@ -22,8 +22,13 @@ impl Lines {
     /// # Errors
     /// The command cannot be started.
     pub fn of(command: &mut Command) -> Result<Lines> {
-        let mut process = Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()), GRACE)?;
-        let stdout = process.child().stdout.take().context("the command has no output")?;
+        let mut process =
+            Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped()), GRACE)?;
+        let stdout = process
+            .child()
+            .stdout
+            .take()
+            .context("the command has no output")?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -32,7 +37,10 @@ impl Lines {
                 }
             }
         });
-        Ok(Lines { lines, _process: process })
+        Ok(Lines {
+            lines,
+            _process: process,
+        })
     }
 
     /// Whether one of the lines since the last call matches.

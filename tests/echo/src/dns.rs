@@ -45,15 +45,27 @@ struct Row {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let queries: Vec<Vec<u8>> = (0..args.names)
-        .flat_map(|number| TYPES.map(|kind| query(&args.pattern.replace("{}", &number.to_string()), kind)))
+        .flat_map(|number| {
+            TYPES.map(|kind| query(&args.pattern.replace("{}", &number.to_string()), kind))
+        })
         .collect();
     for server in &args.server {
-        measure(*server, &queries, args.outstanding, Duration::from_millis(args.round_ms / 10))?;
+        measure(
+            *server,
+            &queries,
+            args.outstanding,
+            Duration::from_millis(args.round_ms / 10),
+        )?;
     }
     let mut rows = Vec::new();
     for _ in 0..args.rounds {
         for server in &args.server {
-            rows.push(measure(*server, &queries, args.outstanding, Duration::from_millis(args.round_ms))?);
+            rows.push(measure(
+                *server,
+                &queries,
+                args.outstanding,
+                Duration::from_millis(args.round_ms),
+            )?);
         }
     }
     println!("{}", serde_json::to_string(&rows)?);
@@ -72,7 +84,12 @@ fn query(name: &str, kind: u8) -> Vec<u8> {
 }
 
 /// Sends a query for each answer. A query's id is its index among those in flight.
-fn measure(server: SocketAddr, queries: &[Vec<u8>], outstanding: u16, time: Duration) -> Result<Row> {
+fn measure(
+    server: SocketAddr,
+    queries: &[Vec<u8>],
+    outstanding: u16,
+    time: Duration,
+) -> Result<Row> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect(server)?;
     socket.set_read_timeout(Some(LOST_AFTER))?;
@@ -87,8 +104,12 @@ fn measure(server: SocketAddr, queries: &[Vec<u8>], outstanding: u16, time: Dura
         Ok(now)
     };
     let began = Instant::now();
-    let mut sent = (0..outstanding).map(&mut send).collect::<Result<Vec<Instant>>>()?;
-    let (mut samples_us, mut lost, mut answer) = (Vec::new(), 0, [0; 1_500]);
+    let mut sent = (0..outstanding)
+        .map(&mut send)
+        .collect::<Result<Vec<Instant>>>()?;
+    let mut samples_us = Vec::new();
+    let mut lost = 0;
+    let mut answer = [0; 1_500];
     while began.elapsed() < time {
         let Ok(len) = socket.recv(&mut answer) else {
             lost += sent.len();
@@ -96,13 +117,30 @@ fn measure(server: SocketAddr, queries: &[Vec<u8>], outstanding: u16, time: Dura
             continue;
         };
         let id = u16::from_be_bytes([answer[0], answer[1]]);
-        ensure!(len > 12 && answer[3] & 15 == 0, "{server} answered with code {}", answer[3] & 15);
-        let at = sent.get_mut(usize::from(id)).with_context(|| format!("{server} answered with another id"))?;
+        ensure!(
+            len > 12 && answer[3] & 15 == 0,
+            "{server} answered with code {}",
+            answer[3] & 15
+        );
+        let at = sent
+            .get_mut(usize::from(id))
+            .with_context(|| format!("{server} answered with another id"))?;
         samples_us.push(at.elapsed().as_secs_f64() * 1e6);
         *at = send(id)?;
     }
     let per_second = samples_us.len() as f64 / began.elapsed().as_secs_f64();
     samples_us.sort_by(f64::total_cmp);
-    let at = |percent: usize| samples_us.get(samples_us.len() * percent / 100).copied().unwrap_or_default();
-    Ok(Row { server, per_second, p50_us: at(50), p99_us: at(99), lost })
+    let at = |percent: usize| {
+        samples_us
+            .get(samples_us.len() * percent / 100)
+            .copied()
+            .unwrap_or_default()
+    };
+    Ok(Row {
+        server,
+        per_second,
+        p50_us: at(50),
+        p99_us: at(99),
+        lost,
+    })
 }

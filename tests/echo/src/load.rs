@@ -79,7 +79,9 @@ impl Counts {
 
 pub(crate) async fn run(args: &Args) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
-    let pace = interval(args.rate.map_or(Duration::from_micros(1), |rate| Duration::from_secs(1) / rate.max(1)));
+    let pace = interval(args.rate.map_or(Duration::from_micros(1), |rate| {
+        Duration::from_secs(1) / rate.max(1)
+    }));
     let mut counts = Counts::default();
     match args.open_loop {
         true => open_loop(*args, pace, &mut terminate, &mut counts).await,
@@ -90,9 +92,15 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-async fn closed_loop(args: &Args, mut pace: Interval, terminate: &mut Signal, counts: &mut Counts) -> Result<()> {
+async fn closed_loop(
+    args: &Args,
+    mut pace: Interval,
+    terminate: &mut Signal,
+    counts: &mut Counts,
+) -> Result<()> {
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut way, mut printed) = (Way::default(), Instant::now());
+    let mut way = Way::default();
+    let mut printed = Instant::now();
     while args.count.is_none_or(|count| counts.requests < count) {
         tokio::select! {
             _ = terminate.recv() => break,
@@ -109,7 +117,9 @@ async fn closed_loop(args: &Args, mut pace: Interval, terminate: &mut Signal, co
 }
 
 async fn open_loop(args: Args, mut pace: Interval, terminate: &mut Signal, counts: &mut Counts) {
-    let (mut requests, mut latencies, mut left) = (JoinSet::new(), Vec::new(), args.count.unwrap_or(u64::MAX));
+    let mut requests = JoinSet::new();
+    let mut latencies = Vec::new();
+    let mut left = args.count.unwrap_or(u64::MAX);
     while left > 0 || !requests.is_empty() {
         tokio::select! {
             _ = terminate.recv() => break,
@@ -124,7 +134,14 @@ async fn open_loop(args: Args, mut pace: Interval, terminate: &mut Signal, count
         }
     }
     latencies.sort_unstable();
-    let at = |percent: usize| Some(latencies.get(latencies.len() * percent / 100)?.as_secs_f64() * 1e3);
+    let at = |percent: usize| {
+        Some(
+            latencies
+                .get(latencies.len() * percent / 100)?
+                .as_secs_f64()
+                * 1e3,
+        )
+    };
     (counts.p50_ms, counts.p99_ms) = (at(50), at(99));
 }
 
@@ -144,9 +161,16 @@ impl Way {
     /// Returns the name of the responder. A failure discards the connection.
     async fn ask(&mut self, args: &Args) -> Result<String> {
         let kept = std::mem::take(self);
-        let answer =
-            async { if args.udp { self.ask_udp(kept.udp, args).await } else { self.ask_http(kept.http, args).await } };
-        timeout(Duration::from_millis(args.timeout_ms), answer).await.unwrap_or_else(|_| bail!("no answer in time"))
+        let answer = async {
+            if args.udp {
+                self.ask_udp(kept.udp, args).await
+            } else {
+                self.ask_http(kept.http, args).await
+            }
+        };
+        timeout(Duration::from_millis(args.timeout_ms), answer)
+            .await
+            .unwrap_or_else(|_| bail!("no answer in time"))
     }
 
     async fn ask_http(&mut self, kept: Option<Http>, args: &Args) -> Result<String> {
@@ -155,15 +179,31 @@ impl Way {
             None => Http::connect(args.target).await?,
         };
         let request = Request::get("/name").header(header::HOST, args.target.to_string());
-        let request = if args.keep { request } else { request.header(header::CONNECTION, "close") };
+        let request = if args.keep {
+            request
+        } else {
+            request.header(header::CONNECTION, "close")
+        };
         http.sender.ready().await.context("connection")?;
-        let response = http.sender.send_request(request.body(Empty::<Bytes>::new())?).await.context("request")?;
+        let response = http
+            .sender
+            .send_request(request.body(Empty::<Bytes>::new())?)
+            .await
+            .context("request")?;
         let status = response.status();
-        let body = response.into_body().collect().await.context("answer")?.to_bytes();
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .context("answer")?
+            .to_bytes();
         if args.keep {
             self.http = Some(http);
         } else {
-            http.connection.await.context("connection")?.context("close")?;
+            http.connection
+                .await
+                .context("connection")?
+                .context("close")?;
         }
         if !status.is_success() || body.len() > NAME_LEN_MAX {
             bail!("answered {status}");
@@ -180,7 +220,11 @@ impl Way {
         if args.keep && socket.peer_addr().is_err() {
             socket.connect(args.target).await.context("connect")?;
         }
-        let sent = if args.keep { socket.send(b"who").await } else { socket.send_to(b"who", args.target).await };
+        let sent = if args.keep {
+            socket.send(b"who").await
+        } else {
+            socket.send_to(b"who", args.target).await
+        };
         sent.context("send")?;
         let mut buffer = [0; 2048];
         let (length, from) = socket.recv_from(&mut buffer).await.context("receive")?;
@@ -190,15 +234,24 @@ impl Way {
         if args.keep {
             self.udp = Some(socket);
         }
-        let answer: serde_json::Value = serde_json::from_slice(&buffer[..length]).context("parse the answer")?;
-        Ok(answer["pod"].as_str().context("the response has no pod name")?.to_owned())
+        let answer: serde_json::Value =
+            serde_json::from_slice(&buffer[..length]).context("parse the answer")?;
+        Ok(answer["pod"]
+            .as_str()
+            .context("the response has no pod name")?
+            .to_owned())
     }
 }
 
 impl Http {
     async fn connect(target: SocketAddr) -> Result<Self> {
         let stream = TcpStream::connect(target).await.context("connect")?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.context("handshake")?;
-        Ok(Self { sender, connection: tokio::spawn(connection) })
+        let (sender, connection) = http1::handshake(TokioIo::new(stream))
+            .await
+            .context("handshake")?;
+        Ok(Self {
+            sender,
+            connection: tokio::spawn(connection),
+        })
     }
 }

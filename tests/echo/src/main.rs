@@ -3,7 +3,10 @@
 //! Built as a static binary, so that an image needs nothing but this file.
 
 #![forbid(unsafe_code)]
-#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "no duration comes from an object"
+)]
 
 mod connect;
 mod dns;

@@ -53,8 +53,12 @@ struct Answer<'a> {
 pub(crate) async fn run(args: Args) -> Result<()> {
     let args = Arc::new(args);
     // IPv6 sockets also accept IPv4.
-    let tcp = TcpListener::bind((Ipv6Addr::UNSPECIFIED, args.http)).await.context("bind the HTTP port")?;
-    let udp = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, args.udp)).await.context("bind the UDP port")?;
+    let tcp = TcpListener::bind((Ipv6Addr::UNSPECIFIED, args.http))
+        .await
+        .context("bind the HTTP port")?;
+    let udp = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, args.udp))
+        .await
+        .context("bind the UDP port")?;
     let mut terminate = signal(SignalKind::terminate())?;
     let grpc = async {
         match args.grpc {
@@ -79,13 +83,20 @@ pub(crate) async fn drained(terminate: &mut tokio::signal::unix::Signal, drain_m
 
 async fn serve_http(listener: TcpListener, args: Arc<Args>) {
     loop {
-        let Ok((stream, client)) = listener.accept().await else { continue };
+        let Ok((stream, client)) = listener.accept().await else {
+            continue;
+        };
         let args = Arc::clone(&args);
         tokio::spawn(async move {
             let args = &args;
-            let service = service_fn(|request| async move { Ok::<_, Infallible>(answer(args, client, &request)) });
+            let service =
+                service_fn(
+                    |request| async move { Ok::<_, Infallible>(answer(args, client, &request)) },
+                );
             // A client that disconnects mid-request is not an error.
-            let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
+            let _ = http1::Builder::new()
+                .serve_connection(TokioIo::new(stream), service)
+                .await;
         });
     }
 }
@@ -94,7 +105,11 @@ fn answer(args: &Args, client: SocketAddr, request: &Request<Incoming>) -> Respo
     let body = match request.uri().path() {
         "/healthz" => "ok\n".to_owned(),
         "/name" => format!("{}\n", args.pod),
-        _ => describe(args, client, format!("{} {}", request.method(), request.uri())),
+        _ => describe(
+            args,
+            client,
+            format!("{} {}", request.method(), request.uri()),
+        ),
     };
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = StatusCode::OK;
@@ -104,16 +119,26 @@ fn answer(args: &Args, client: SocketAddr, request: &Request<Incoming>) -> Respo
 async fn serve_udp(socket: UdpSocket, args: Arc<Args>) -> Result<()> {
     let mut buffer = vec![0; 65_536];
     loop {
-        let (length, client) = socket.recv_from(&mut buffer).await.context("receive a datagram")?;
+        let (length, client) = socket
+            .recv_from(&mut buffer)
+            .await
+            .context("receive a datagram")?;
         let asked = String::from_utf8_lossy(&buffer[..length]).trim().to_owned();
         // An answer that cannot be sent is a lost datagram, as UDP allows.
-        let _ = socket.send_to(describe(&args, client, asked).as_bytes(), client).await;
+        let _ = socket
+            .send_to(describe(&args, client, asked).as_bytes(), client)
+            .await;
     }
 }
 
 fn describe(args: &Args, client: SocketAddr, asked: String) -> String {
     let client = SocketAddr::new(client.ip().to_canonical(), client.port());
-    let answer = Answer { pod: &args.pod, release: &args.release, client, asked };
+    let answer = Answer {
+        pod: &args.pod,
+        release: &args.release,
+        client,
+        asked,
+    };
     let mut text = serde_json::to_string(&answer).unwrap_or_default();
     text.push('\n');
     text

@@ -49,18 +49,27 @@ impl Files {
         let chain = fs::read(self.0.join("tls.crt")).context("read the certificate")?;
         let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(self.0.join("tls.key"))?;
-        Ok(CertifiedKey::from_der(chain, key, &ring::default_provider())?)
+        Ok(CertifiedKey::from_der(
+            chain,
+            key,
+            &ring::default_provider(),
+        )?)
     }
 }
 
 impl ResolvesServerCert for Files {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.read().inspect_err(|error| eprintln!("no certificate: {error:#}")).ok().map(Arc::new)
+        self.read()
+            .inspect_err(|error| eprintln!("no certificate: {error:#}"))
+            .ok()
+            .map(Arc::new)
     }
 }
 
 pub(crate) async fn run(args: Args) -> Result<()> {
-    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, args.port)).await.context("bind the port for HTTPS")?;
+    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, args.port))
+        .await
+        .context("bind the port for HTTPS")?;
     let tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
@@ -80,7 +89,9 @@ pub(crate) async fn run(args: Args) -> Result<()> {
             async move {
                 Ok::<_, Infallible>(match request.method() {
                     // Tells tests which certificate is in use.
-                    &Method::GET => Response::new(Full::from(fs::read(&certificate).unwrap_or_default())),
+                    &Method::GET => {
+                        Response::new(Full::from(fs::read(&certificate).unwrap_or_default()))
+                    }
                     _ => answer(request).await,
                 })
             }
@@ -92,8 +103,18 @@ pub(crate) async fn run(args: Args) -> Result<()> {
 
 async fn answer(request: Request<Incoming>) -> Response<Full<Bytes>> {
     let path = request.uri().path().to_owned();
-    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default().to_owned();
-    let body = request.into_body().collect().await.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+    let host = request
+        .headers()
+        .get(HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default()
+        .to_owned();
+    let body = request
+        .into_body()
+        .collect()
+        .await
+        .map(http_body_util::Collected::to_bytes)
+        .unwrap_or_default();
     let Ok(mut review) = serde_json::from_slice::<Value>(&body) else {
         let mut refused = Response::new(Full::default());
         *refused.status_mut() = StatusCode::BAD_REQUEST;
@@ -101,8 +122,11 @@ async fn answer(request: Request<Incoming>) -> Response<Full<Bytes>> {
     };
     let request = review["request"].take();
     println!("{}", question(&host, &path, &request));
-    review["response"] =
-        if review["kind"] == "ConversionReview" { converted(&request) } else { verdict(&path, &request) };
+    review["response"] = if review["kind"] == "ConversionReview" {
+        converted(&request)
+    } else {
+        verdict(&path, &request)
+    };
     Response::new(Full::from(review.to_string()))
 }
 
@@ -123,7 +147,13 @@ fn question(host: &str, path: &str, request: &Value) -> Value {
 
 fn verdict(path: &str, request: &Value) -> Value {
     match path.starts_with("/deny") {
-        true => json!({"uid": request["uid"], "allowed": false, "status": {"code": 403, "message": "not today"}}),
+        true => {
+            json!({
+                "uid": request["uid"],
+                "allowed": false,
+                "status": {"code": 403, "message": "not today"},
+            })
+        }
         false => json!({"uid": request["uid"], "allowed": true}),
     }
 }
@@ -134,6 +164,11 @@ fn converted(request: &Value) -> Value {
         object["apiVersion"] = request["desiredAPIVersion"].clone();
         object
     };
-    let objects: Vec<Value> = request["objects"].as_array().into_iter().flatten().map(convert).collect();
+    let objects: Vec<Value> = request["objects"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(convert)
+        .collect();
     json!({"uid": request["uid"], "result": {"status": "Success"}, "convertedObjects": objects})
 }

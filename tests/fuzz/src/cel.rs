@@ -9,20 +9,35 @@ struct Everybody;
 
 impl Authorizer for Everybody {
     fn decide(&self, _: &Access, _: &str) -> Decision {
-        Decision { allowed: true, reason: String::new() }
+        Decision {
+            allowed: true,
+            reason: String::new(),
+        }
     }
 }
 
 pub fn expression(input: &[u8]) {
-    let Ok(text) = str::from_utf8(input) else { return };
-    let Ok(program) = Program::read(text) else { return };
+    let Ok(text) = str::from_utf8(input) else {
+        return;
+    };
+    let Ok(program) = Program::read(text) else {
+        return;
+    };
     if text.contains("device") && skep_cel::check_device_selector(text).is_ok() {
-        let _ = DeviceSelector::read(text).expect("a checked selector parses").matches("a.io", &Default::default());
+        let _ = DeviceSelector::read(text)
+            .expect("a checked selector parses")
+            .matches("a.io", &Default::default());
     }
-    let _ = Declarations::new(&[("object", None)]).with_authorizer().with_patches().check(&program);
+    let _ = Declarations::new(&[("object", None)])
+        .with_authorizer()
+        .with_patches()
+        .check(&program);
     // An expression is evaluated even if its check fails: a policy's type errors are warnings.
-    let (object, variables) = (crate::object::custom_object(), [("v".to_owned(), Ok(program))]);
-    let [(_, Ok(program))] = &variables else { return };
+    let object = crate::object::custom_object();
+    let variables = [("v".to_owned(), Ok(program))];
+    let [(_, Ok(program))] = &variables else {
+        return;
+    };
     let session = || Session::new(&[("object", &object)], &variables, &Everybody, COST_MAX);
     session().json(program);
     if text.contains('{') {

@@ -54,11 +54,15 @@ fn select() {
         TARGETS.iter().for_each(|(name, ..)| println!("{name}"));
         std::process::exit(0);
     };
-    let (_, check, seeds) = TARGETS.into_iter().find(|(name, ..)| *name == wanted).expect("the target exists");
+    let (_, check, seeds) = TARGETS
+        .into_iter()
+        .find(|(name, ..)| *name == wanted)
+        .expect("the target exists");
     CHECK.get_or_init(|| check);
     if let Some(corpus) = std::env::var_os("SKEP_FUZZ_CORPUS") {
         for (number, seed) in seeds().into_iter().enumerate() {
-            std::fs::write(Path::new(&corpus).join(format!("seed-{number}")), seed).expect("the corpus is writable");
+            std::fs::write(Path::new(&corpus).join(format!("seed-{number}")), seed)
+                .expect("the corpus is writable");
         }
     }
     handle_signals_on_own_stack();
@@ -67,9 +71,16 @@ fn select() {
 /// libFuzzer can save an input that overflows the stack only if its handler has another stack.
 fn handle_signals_on_own_stack() {
     let memory = vec![0_u8; 1 << 20].leak();
-    let stack = libc::stack_t { ss_sp: memory.as_mut_ptr().cast(), ss_flags: 0, ss_size: memory.len() };
+    let stack = libc::stack_t {
+        ss_sp: memory.as_mut_ptr().cast(),
+        ss_flags: 0,
+        ss_size: memory.len(),
+    };
     // SAFETY: the memory is never freed, and nothing else uses it.
-    assert_eq!(unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) }, 0);
+    assert_eq!(
+        unsafe { libc::sigaltstack(&stack, std::ptr::null_mut()) },
+        0
+    );
 }
 
 fn seeds_of(texts: &[&str]) -> Vec<Vec<u8>> {

@@ -37,7 +37,9 @@ pub fn read(input: &[u8]) {
         let sum = checksum::fnv1a(&bytes[META]);
         bytes[CHECKSUM].copy_from_slice(&sum.to_le_bytes());
     }
-    let Ok(database) = bolt::Reader::new(in_memory(&bytes)) else { return };
+    let Ok(database) = bolt::Reader::new(in_memory(&bytes)) else {
+        return;
+    };
     for (_, bucket) in database.buckets().unwrap_or_default() {
         let mut visited = 0;
         let _ = database.visit(&bucket, &mut |key, value| {
@@ -59,7 +61,12 @@ fn in_memory(bytes: &[u8]) -> File {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let words = |words: &[u32]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<u8>>();
+    let words = |words: &[u32]| {
+        words
+            .iter()
+            .flat_map(|word| word.to_le_bytes())
+            .collect::<Vec<u8>>()
+    };
     // A page has its number, its kind with its number of elements, and its overflow.
     let page = |number: u32, kind: u32, rest: &[u32]| {
         let mut page = words(&[&[number, 0, kind | 1 << 16, 0], rest].concat());
@@ -68,6 +75,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
     };
     let meta = page(0, 4, &[0xed0c_daed, 2, 128, 0, 1]);
     let buckets = page(1, 2, &[1, 16, 4, 16, u32::from_le_bytes(*b"meta"), 2]);
-    let (branch, leaf) = (page(2, 1, &[16, 4, 3]), page(3, 2, &[0, 16, 4, 4, 7, 8]));
-    vec![[meta, buckets, branch, leaf].concat(), [&b"skepsnp1\x01\0\0\0a"[..], &[0; 36]].concat()]
+    let branch = page(2, 1, &[16, 4, 3]);
+    let leaf = page(3, 2, &[0, 16, 4, 4, 7, 8]);
+    vec![
+        [meta, buckets, branch, leaf].concat(),
+        [&b"skepsnp1\x01\0\0\0a"[..], &[0; 36]].concat(),
+    ]
 }

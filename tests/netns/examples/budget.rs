@@ -18,7 +18,9 @@ use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 use skep_bpf::Xdp;
 use skep_netmodel::{Protocol, RoutingMode};
-use skep_netns::{Cluster, OUTSIDE, Setup, backend, budgets, cluster_ip, datagrams_at, node_port, service};
+use skep_netns::{
+    Cluster, OUTSIDE, Setup, backend, budgets, cluster_ip, datagrams_at, node_port, service,
+};
 use skep_testkit::Netns;
 
 /// The time of a datagram over the loopback, on the machine for which the budget is written.
@@ -46,16 +48,25 @@ fn main() -> Result<ExitCode> {
     let mut cpus = CpuSet::new();
     cpus.set(sched_getcpu()?)?;
     sched_setaffinity(Pid::from_raw(0), &cpus)?;
-    let cluster = Cluster::new(&Setup { routing: RoutingMode::Vxlan, xdp: Xdp::Native, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        routing: RoutingMode::Vxlan,
+        xdp: Xdp::Native,
+        ..Setup::default()
+    });
     let traffic = Traffic::new(&cluster)?;
     let kernel = cluster.nodes[0].datapath().inspect();
-    let (mut best, mut reference_ns) = (BTreeMap::<String, f64>::new(), f64::INFINITY);
+    let mut best = BTreeMap::<String, f64>::new();
+    let mut reference_ns = f64::INFINITY;
     for _ in 0..SAMPLES {
         reference_ns = reference_ns.min(cluster.outside.enter(loopback_ns)??);
         let rows = cluster.nodes[0].inside(|| {
             thread::scope(|scope| {
                 let sample = scope.spawn(|| kernel.sample_programs(SAMPLE));
-                let send = || (0..).take_while(|_| !sample.is_finished()).try_for_each(|_| traffic.send());
+                let send = || {
+                    (0..)
+                        .take_while(|_| !sample.is_finished())
+                        .try_for_each(|_| traffic.send())
+                };
                 cluster.pod(0, 0).netns.enter(send)??;
                 anyhow::Ok(sample.join().expect("sampling does not panic")?)
             })
@@ -66,11 +77,24 @@ fn main() -> Result<ExitCode> {
         }
     }
     let mut code = ExitCode::SUCCESS;
-    println!("A datagram over the loopback takes {reference_ns:.0} ns here. Scaled to {REFERENCE_NS} ns:");
-    for (name, budget) in budgets().into_iter().filter(|(_, budget)| budget.time_ns > 0) {
-        let time_ns = best.get(name).with_context(|| format!("{name} did not run"))? * REFERENCE_NS / reference_ns;
+    println!(
+        "A datagram over the loopback takes {reference_ns:.0} ns here. Scaled to {REFERENCE_NS} ns:"
+    );
+    for (name, budget) in budgets()
+        .into_iter()
+        .filter(|(_, budget)| budget.time_ns > 0)
+    {
+        let time_ns = best
+            .get(name)
+            .with_context(|| format!("{name} did not run"))?
+            * REFERENCE_NS
+            / reference_ns;
         let is_over = time_ns > f64::from(budget.time_ns);
-        println!("{name:16} {time_ns:5.0} ns of {:5}{}", budget.time_ns, if is_over { "  TOO SLOW" } else { "" });
+        println!(
+            "{name:16} {time_ns:5.0} ns of {:5}{}",
+            budget.time_ns,
+            if is_over { "  TOO SLOW" } else { "" }
+        );
         if is_over {
             code = ExitCode::FAILURE;
         }
@@ -81,22 +105,46 @@ fn main() -> Result<ExitCode> {
 impl Traffic {
     /// Call it outside the node's cgroup, so that its own sockets are not translated.
     fn new(cluster: &Cluster) -> Result<Self> {
-        let (node, near, far) = (&cluster.nodes[0], cluster.pod(0, 0), cluster.pod(1, 0));
+        let node = &cluster.nodes[0];
+        let near = cluster.pod(0, 0);
+        let far = cluster.pod(1, 0);
         let addresses: [IpAddr; 2] = ["10.96.0.10".parse()?, "fd00:96::10".parse()?];
         for (address, pod) in addresses.into_iter().zip(far.addresses) {
-            let (frontends, backends) = ([cluster_ip(address, 80), node_port(NODE_PORT)], [backend(pod, PORT)]);
+            let frontends = [cluster_ip(address, 80), node_port(NODE_PORT)];
+            let backends = [backend(pod, PORT)];
             let both = [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)];
-            node.datapath().apply_services(&both.map(|(name, of)| service(name, of, &frontends, &backends)))?;
+            node.datapath()
+                .apply_services(&both.map(|(name, of)| service(name, of, &frontends, &backends)))?;
         }
         let server = |netns: &Netns| netns.enter(|| bind(Ipv6Addr::UNSPECIFIED.into(), PORT))?;
         let backend = server(&far.netns)?;
         let flows = [
-            (datagrams_at(&cluster.outside, 0, (node.spec.addresses[0], NODE_PORT).into()), backend.try_clone()?),
-            (datagrams_at(&near.netns, 0, (OUTSIDE, PORT).into()), server(&cluster.outside)?),
-            (datagrams_at(&node.netns, 0, (near.addresses[0], PORT).into()), server(&near.netns)?),
+            (
+                datagrams_at(
+                    &cluster.outside,
+                    0,
+                    (node.spec.addresses[0], NODE_PORT).into(),
+                ),
+                backend.try_clone()?,
+            ),
+            (
+                datagrams_at(&near.netns, 0, (OUTSIDE, PORT).into()),
+                server(&cluster.outside)?,
+            ),
+            (
+                datagrams_at(&node.netns, 0, (near.addresses[0], PORT).into()),
+                server(&near.netns)?,
+            ),
         ];
-        let listener = far.netns.enter(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)))??;
-        Ok(Self { services: addresses.map(|address| (address, 80).into()), listener, backend, flows })
+        let listener = far
+            .netns
+            .enter(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)))??;
+        Ok(Self {
+            services: addresses.map(|address| (address, 80).into()),
+            listener,
+            backend,
+            flows,
+        })
     }
 
     /// Call it in the first node's pod.
@@ -109,7 +157,9 @@ impl Traffic {
             drop(self.listener.accept()?);
             exchange(&bind(any, 0)?, service, &self.backend)?;
         }
-        self.flows.iter().try_for_each(|(client, server)| exchange(client, client.peer_addr()?, server))
+        self.flows
+            .iter()
+            .try_for_each(|(client, server)| exchange(client, client.peer_addr()?, server))
     }
 }
 

@@ -18,9 +18,22 @@ pub struct Budget {
 pub fn budgets() -> BTreeMap<&'static str, Budget> {
     let read = |line: &'static str| {
         let mut words = line.split_whitespace();
-        let (name, mut number) = (words.next()?, || words.next()?.parse().ok());
-        Some((name, Budget { verified_insns: number()?, time_ns: number()? }))
+        let name = words.next()?;
+        let mut number = || words.next()?.parse().ok();
+        Some((
+            name,
+            Budget {
+                verified_insns: number()?,
+                time_ns: number()?,
+            },
+        ))
     };
-    let lines = include_str!("../budget.txt").lines().filter(|line| !line.starts_with('#'));
-    lines.map(|line| read(line).unwrap_or_else(|| panic!("budget.txt: not a name and two numbers: {line}"))).collect()
+    let lines = include_str!("../budget.txt")
+        .lines()
+        .filter(|line| !line.starts_with('#'));
+    lines
+        .map(|line| {
+            read(line).unwrap_or_else(|| panic!("budget.txt: not a name and two numbers: {line}"))
+        })
+        .collect()
 }

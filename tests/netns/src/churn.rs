@@ -96,7 +96,10 @@ impl Churn {
     /// The traffic cannot be started, or a change cannot be written.
     pub fn run(&self, world: &mut World) -> Result<Churned> {
         raise_limit(self.long_lived)?;
-        let mut daemon = Daemon { options: world.options(), datapath: world.datapath.take() };
+        let mut daemon = Daemon {
+            options: world.options(),
+            datapath: world.datapath.take(),
+        };
         let mut objects = Objects::new(world, self.seed);
         daemon.show_all(&objects)?;
         let traffic = Traffic::new(world);
@@ -115,7 +118,13 @@ impl Churn {
             traffic.done.store(true, Ordering::Relaxed);
             outcome
         });
-        outcome.with_context(|| format!("after {} changes from seed {}", churned.changes.len(), self.seed))?;
+        outcome.with_context(|| {
+            format!(
+                "after {} changes from seed {}",
+                churned.changes.len(),
+                self.seed
+            )
+        })?;
         let specs = objects.model.specs().map(AsRef::as_ref);
         let differences = daemon.datapath()?.inspect().verify_services(specs)?;
         churned.differences = differences.iter().map(|one| format!("{one:?}")).collect();
@@ -136,7 +145,8 @@ impl Churn {
         let began = Instant::now();
         let between_restarts = (self.changes / (self.restarts + 1)).max(1);
         let mut restarts = 0;
-        while !traffic.has_failed() && (took.len() < self.changes || traffic.calls.load(Ordering::Relaxed) < self.calls)
+        while !traffic.has_failed()
+            && (took.len() < self.changes || traffic.calls.load(Ordering::Relaxed) < self.calls)
         {
             let start = Instant::now();
             let outcome = objects.step();
@@ -180,7 +190,8 @@ impl Daemon {
     }
 
     fn show_all(&self, objects: &Objects) -> Result<()> {
-        self.datapath()?.sync_services(objects.model.specs().map(AsRef::as_ref))?;
+        self.datapath()?
+            .sync_services(objects.model.specs().map(AsRef::as_ref))?;
         Ok(())
     }
 }
@@ -193,10 +204,16 @@ impl Objects {
     fn new(world: &World, seed: u64) -> Self {
         let pods = world.pods.iter().map(|pod| pod.address).collect();
         let services = vec![ServiceState::default(); STEADY + FREE + PASSING];
-        let mut objects = Self { random: seed | 1, pods, services, model: Model::new(NodeIdentity::default()) };
+        let mut objects = Self {
+            random: seed | 1,
+            pods,
+            services,
+            model: Model::new(NodeIdentity::default()),
+        };
         for service in 0..STEADY + FREE {
             objects.services[service].there = true;
-            objects.services[service].slices[0] = vec![(service % objects.pods.len(), State::Ready)];
+            objects.services[service].slices[0] =
+                vec![(service % objects.pods.len(), State::Ready)];
             objects.write_service(service);
             objects.write_slice(service, 0);
         }
@@ -227,7 +244,10 @@ impl Objects {
                 let endpoints = self.endpoints();
                 let current = &mut self.services[service].slices;
                 current[slice] = endpoints;
-                let lives = current.iter().flatten().any(|(_, state)| *state != State::Gone);
+                let lives = current
+                    .iter()
+                    .flatten()
+                    .any(|(_, state)| *state != State::Gone);
                 if service < STEADY && !lives {
                     current[slice].push((service % self.pods.len(), State::Ready));
                 }
@@ -268,8 +288,13 @@ impl Objects {
         }
         let object = json!({
             "metadata": {"namespace": "churn", "name": name},
-            "spec": {"type": "NodePort", "clusterIP": vip(service), "clusterIPs": [vip(service)], "ports": ports,
-                "sessionAffinity": if current.affinity { "ClientIP" } else { "None" }},
+            "spec": {
+                "type": "NodePort",
+                "clusterIP": vip(service),
+                "clusterIPs": [vip(service)],
+                "ports": ports,
+                "sessionAffinity": if current.affinity { "ClientIP" } else { "None" },
+            },
         });
         let object: Service = skep_codec::from_value(object).expect("a valid Service");
         self.model.upsert_service(&object)
@@ -284,9 +309,16 @@ impl Objects {
         let endpoints: Vec<_> = current
             .iter()
             .map(|&(pod, state)| {
-                let (ready, going) = (state == State::Ready, state == State::Terminating);
-                json!({"addresses": [self.pods[pod]],
-                    "conditions": {"ready": ready, "serving": ready || going, "terminating": !ready}})
+                let ready = state == State::Ready;
+                let going = state == State::Terminating;
+                json!({
+                    "addresses": [self.pods[pod]],
+                    "conditions": {
+                        "ready": ready,
+                        "serving": ready || going,
+                        "terminating": !ready,
+                    },
+                })
             })
             .collect();
         let object = json!({
@@ -338,9 +370,14 @@ impl<'a> Traffic<'a> {
         while self.goes_on() {
             for (number, stream) in streams.iter_mut().enumerate() {
                 let mut echo = [0; 4];
-                match stream.write_all(b"ping").and_then(|()| stream.read_exact(&mut echo)) {
+                match stream
+                    .write_all(b"ping")
+                    .and_then(|()| stream.read_exact(&mut echo))
+                {
                     Ok(()) => drop(self.pings.fetch_add(1, Ordering::Relaxed)),
-                    Err(error) => return self.fail(&format!("long-lived connection {number}"), &error),
+                    Err(error) => {
+                        return self.fail(&format!("long-lived connection {number}"), &error);
+                    }
                 }
             }
             if streams.is_empty() {
@@ -356,15 +393,22 @@ impl<'a> Traffic<'a> {
         let mut service = caller;
         while self.goes_on() {
             service = (service + 1) % (STEADY + FREE);
-            let may_refuse = |error: &std::io::Error| service >= STEADY && error.kind() == ErrorKind::ConnectionRefused;
-            let (tcp, udp) = (SocketAddrV4::new(vip(service), 80), SocketAddrV4::new(vip(service), 53));
-            let answers =
-                [("TCP", call_tcp(netns, tcp).map(drop)), ("UDP", ask(&datagrams_at(netns, 0, udp.into())).map(drop))];
+            let may_refuse = |error: &std::io::Error| {
+                service >= STEADY && error.kind() == ErrorKind::ConnectionRefused
+            };
+            let tcp = SocketAddrV4::new(vip(service), 80);
+            let udp = SocketAddrV4::new(vip(service), 53);
+            let answers = [
+                ("TCP", call_tcp(netns, tcp).map(drop)),
+                ("UDP", ask(&datagrams_at(netns, 0, udp.into())).map(drop)),
+            ];
             for (protocol, answer) in answers {
                 match answer {
                     Ok(()) => drop(self.calls.fetch_add(1, Ordering::Relaxed)),
                     Err(error) if may_refuse(&error) => {}
-                    Err(error) => return self.fail(&format!("{protocol} to service {service}"), &error),
+                    Err(error) => {
+                        return self.fail(&format!("{protocol} to service {service}"), &error);
+                    }
                 }
             }
         }
@@ -376,7 +420,8 @@ fn raise_limit(connections: usize) -> Result<()> {
     let wanted = connections as u64 * 2 + 1_024;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < wanted {
-        setrlimit(Resource::RLIMIT_NOFILE, wanted, hard.max(wanted)).context("raise the limit of open files")?;
+        setrlimit(Resource::RLIMIT_NOFILE, wanted, hard.max(wanted))
+            .context("raise the limit of open files")?;
     }
     Ok(())
 }

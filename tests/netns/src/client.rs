@@ -6,7 +6,9 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use nix::sys::socket::sockopt::{Linger, ReuseAddr};
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket,
+};
 use skep_abi::Metric;
 use skep_testkit::{Netns, wait_until};
 use skep_topology::{Member, POD_PORT};
@@ -49,7 +51,14 @@ pub fn call_often(from: &Netns, to: SocketAddr, times: usize) -> std::io::Result
     for number in 0..times {
         let (_, _, stream) = call_at(from, to)?;
         if number % 2 == 0 {
-            setsockopt(&stream, Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
+            setsockopt(
+                &stream,
+                Linger,
+                &libc::linger {
+                    l_onoff: 1,
+                    l_linger: 0,
+                },
+            )?;
         }
     }
     Ok(())
@@ -62,12 +71,23 @@ pub fn call_often(from: &Netns, to: SocketAddr, times: usize) -> std::io::Result
 ///
 /// # Panics
 /// As for [`call`].
-pub fn call_from(from: &Netns, own_port: u16, to: SocketAddr) -> std::io::Result<(String, SocketAddr, TcpStream)> {
+pub fn call_from(
+    from: &Netns,
+    own_port: u16,
+    to: SocketAddr,
+) -> std::io::Result<(String, SocketAddr, TcpStream)> {
     let connect = || -> std::io::Result<TcpStream> {
-        let family = if to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+        let family = if to.is_ipv4() {
+            AddressFamily::Inet
+        } else {
+            AddressFamily::Inet6
+        };
         let socket = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
         setsockopt(&socket, ReuseAddr, &true)?;
-        bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any(to), own_port)))?;
+        bind(
+            socket.as_raw_fd(),
+            &SockaddrStorage::from(SocketAddr::new(any(to), own_port)),
+        )?;
         let stream = TcpStream::from(socket);
         // This is also the timeout of `connect`.
         stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
@@ -79,7 +99,11 @@ pub fn call_from(from: &Netns, own_port: u16, to: SocketAddr) -> std::io::Result
 
 /// The unspecified address of the same family.
 fn any(of: SocketAddr) -> IpAddr {
-    if of.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+    if of.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    }
 }
 
 fn greeted(stream: TcpStream) -> std::io::Result<(String, SocketAddr, TcpStream)> {
@@ -103,9 +127,15 @@ pub fn datagrams(from: &Netns, own_port: u16, to: IpAddr) -> UdpSocket {
 /// # Panics
 /// As for [`datagrams`].
 pub fn datagrams_at(from: &Netns, own_port: u16, to: SocketAddr) -> UdpSocket {
-    let socket = from.enter(|| UdpSocket::bind((any(to), own_port)).expect("bind")).expect("enter the namespace");
-    socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("set a timeout");
-    from.enter(|| socket.connect(to)).expect("enter the namespace").expect("connect");
+    let socket = from
+        .enter(|| UdpSocket::bind((any(to), own_port)).expect("bind"))
+        .expect("enter the namespace");
+    socket
+        .set_read_timeout(Some(REPLY_TIMEOUT))
+        .expect("set a timeout");
+    from.enter(|| socket.connect(to))
+        .expect("enter the namespace")
+        .expect("connect");
     socket
 }
 
@@ -115,7 +145,8 @@ pub fn datagrams_at(from: &Netns, own_port: u16, to: SocketAddr) -> UdpSocket {
 /// # Panics
 /// The node does not count exactly one drop for this `reason`.
 pub fn assert_dropped(node: &Member, reason: Metric, socket: &UdpSocket) {
-    let (before, what) = (node.counter(reason), format!("{reason:?} to {:?}", socket.peer_addr()));
+    let before = node.counter(reason);
+    let what = format!("{reason:?} to {:?}", socket.peer_addr());
     socket.send(b"who").expect("send");
     wait_until(&what, REPLY_TIMEOUT, || Ok(node.counter(reason) > before)).expect("a drop");
     assert_eq!(node.counter(reason) - before, 1, "{what}");
@@ -143,9 +174,13 @@ pub(crate) fn split(line: &str) -> std::io::Result<(String, SocketAddr)> {
 /// # Panics
 /// The connection ends, there is no reply in time, or the data differs.
 pub fn there_and_back(stream: &mut TcpStream, len: usize) {
-    let block: Vec<u8> = (0..len as u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+    let block: Vec<u8> = (0..len as u32)
+        .map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8)
+        .collect();
     let mut writer = stream.try_clone().expect("a second handle");
-    writer.set_write_timeout(Some(std::time::Duration::from_mins(1))).expect("a timeout");
+    writer
+        .set_write_timeout(Some(std::time::Duration::from_mins(1)))
+        .expect("a timeout");
     std::thread::scope(|scope| {
         scope.spawn(|| writer.write_all(&block).expect("the server reads"));
         let mut echo = vec![0; len];

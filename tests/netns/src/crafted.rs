@@ -18,7 +18,8 @@ pub struct Crafted {
 impl Crafted {
     /// An IPv4 packet from a pod's port. `tcp` has the letters of TCP's flags, or is empty for UDP.
     pub fn from_pod(pod: &MemberPod, port: u16, to: impl Into<SocketAddr>, tcp: &str) -> Self {
-        let (ifindex, macs) = (pod.attachment.host_ifindex, [pod.attachment.pod_mac.0, pod.attachment.host_mac.0]);
+        let ifindex = pod.attachment.host_ifindex;
+        let macs = [pod.attachment.pod_mac.0, pod.attachment.host_mac.0];
         Self {
             interface: format!("pod_{ifindex}"),
             ifindex,
@@ -30,7 +31,12 @@ impl Crafted {
     ///
     /// # Panics
     /// The thread is not in a node's network namespace.
-    pub fn at_uplink(program: &str, from: impl Into<SocketAddr>, to: impl Into<SocketAddr>, tcp: &str) -> Self {
+    pub fn at_uplink(
+        program: &str,
+        from: impl Into<SocketAddr>,
+        to: impl Into<SocketAddr>,
+        tcp: &str,
+    ) -> Self {
         let ifindex = if_nametoindex(INTERFACE).expect("a node has an uplink");
         Self {
             interface: format!("{program}_{ifindex}"),
@@ -46,17 +52,29 @@ impl Crafted {
     pub fn run(&self, kernel: &Inspector) -> Option<Vec<u8>> {
         const DROP: i32 = 2;
         let mut frame = self.frame.clone();
-        (kernel.test_run(&self.interface, &mut frame, self.ifindex).expect("the program runs") != DROP).then_some(frame)
+        (kernel
+            .test_run(&self.interface, &mut frame, self.ifindex)
+            .expect("the program runs")
+            != DROP)
+            .then_some(frame)
     }
 }
 
 /// With the letter `?`, the sequence number is a guess.
 fn frame([src, dst]: [[u8; 6]; 2], from: SocketAddr, to: SocketAddr, tcp: &str) -> Vec<u8> {
-    let (IpAddr::V4(source), IpAddr::V4(destination)) = (from.ip(), to.ip()) else { panic!("only IPv4 is crafted") };
-    let (ip, mut frame) =
-        (PacketBuilder::ethernet2(src, dst).ipv4(source.octets(), destination.octets(), 64), Vec::new());
-    let mut header = TcpHeader::new(from.port(), to.port(), u32::from(tcp.contains('?')) << 30, 1_000);
-    [header.syn, header.ack, header.fin, header.rst] = ['S', 'A', 'F', 'R'].map(|flag| tcp.contains(flag));
+    let (IpAddr::V4(source), IpAddr::V4(destination)) = (from.ip(), to.ip()) else {
+        panic!("only IPv4 is crafted")
+    };
+    let ip = PacketBuilder::ethernet2(src, dst).ipv4(source.octets(), destination.octets(), 64);
+    let mut frame = Vec::new();
+    let mut header = TcpHeader::new(
+        from.port(),
+        to.port(),
+        u32::from(tcp.contains('?')) << 30,
+        1_000,
+    );
+    [header.syn, header.ack, header.fin, header.rst] =
+        ['S', 'A', 'F', 'R'].map(|flag| tcp.contains(flag));
     let written = if tcp.is_empty() {
         ip.udp(from.port(), to.port()).write(&mut frame, &[])
     } else {

@@ -11,7 +11,10 @@
 //!
 //! [`Cluster`], from [`skep_topology`], has several nodes.
 
-#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "no duration comes from an object"
+)]
 
 mod budget;
 mod churn;
@@ -25,10 +28,14 @@ mod world;
 
 pub use budget::{Budget, budgets};
 pub use churn::{Churn, Churned};
-pub use client::{ask, assert_dropped, call, call_at, call_from, call_often, datagrams, datagrams_at, there_and_back};
+pub use client::{
+    ask, assert_dropped, call, call_at, call_from, call_often, datagrams, datagrams_at,
+    there_and_back,
+};
 pub use crafted::Crafted;
 pub use plant::{
-    delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element, xdp_pass_all,
+    delete_element, detach, drop_all, forget_flows, let_all_connect, rewriter, write_element,
+    xdp_pass_all,
 };
 pub use probe::{Try, try_all};
 pub use service::{backend, cluster_ip, node_port, service};

@@ -25,7 +25,11 @@ const BEFORE: u64 = 1 << 3;
 fn bpf(command: libc::c_int, attr: &[u64]) -> io::Result<libc::c_int> {
     // SAFETY: the length is that of the slice, and pointers in it are valid during the call.
     let ret = unsafe { libc::syscall(libc::SYS_bpf, command, attr.as_ptr(), size_of_val(attr)) };
-    if ret < 0 { Err(io::Error::last_os_error()) } else { Ok(ret as libc::c_int) }
+    if ret < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(ret as libc::c_int)
+    }
 }
 
 fn owned(fd: libc::c_int) -> OwnedFd {
@@ -45,12 +49,25 @@ fn open(path: &Path) -> io::Result<OwnedFd> {
 ///
 /// # Panics
 /// Key or value have another size than those of the map.
-pub fn write_element<K, V: Copy>(pin_dir: &Path, map: &MapSpec, key: &K, value: &V) -> io::Result<()> {
-    let value = &Sealed { value: *value, seal: [0; 2] };
-    let value_size = if map.is_sealed { size_of_val(value) } else { size_of::<V>() };
+pub fn write_element<K, V: Copy>(
+    pin_dir: &Path,
+    map: &MapSpec,
+    key: &K,
+    value: &V,
+) -> io::Result<()> {
+    let value = &Sealed {
+        value: *value,
+        seal: [0; 2],
+    };
+    let value_size = if map.is_sealed {
+        size_of_val(value)
+    } else {
+        size_of::<V>()
+    };
     assert!(size_of::<K>() == map.key_size as usize && value_size == map.value_size as usize);
     let fd = open(&pin_dir.join("maps").join(map.name))?;
-    let (key, value) = (std::ptr::from_ref(key) as u64, std::ptr::from_ref(value) as u64);
+    let key = std::ptr::from_ref(key) as u64;
+    let value = std::ptr::from_ref(value) as u64;
     bpf(MAP_UPDATE, &[fd.as_raw_fd() as u64, key, value, 0]).map(drop)
 }
 
@@ -64,7 +81,11 @@ pub fn write_element<K, V: Copy>(pin_dir: &Path, map: &MapSpec, key: &K, value: 
 pub fn delete_element<K>(pin_dir: &Path, map: &MapSpec, key: &K) -> io::Result<()> {
     assert!(size_of::<K>() == map.key_size as usize);
     let fd = open(&pin_dir.join("maps").join(map.name))?;
-    bpf(MAP_DELETE, &[fd.as_raw_fd() as u64, std::ptr::from_ref(key) as u64, 0]).map(drop)
+    bpf(
+        MAP_DELETE,
+        &[fd.as_raw_fd() as u64, std::ptr::from_ref(key) as u64, 0],
+    )
+    .map(drop)
 }
 
 /// Returns a function that replaces each element of a small hash map with itself, a thousand times
@@ -75,18 +96,39 @@ pub fn delete_element<K>(pin_dir: &Path, map: &MapSpec, key: &K) -> io::Result<(
 pub fn rewriter(pin_dir: &Path, map: &MapSpec) -> impl Fn() + use<> {
     const LOOKUP_BATCH: libc::c_long = 24;
     const UPDATE_BATCH: libc::c_int = 26;
-    let (fd, mut cursor) = (open(&pin_dir.join("maps").join(map.name)).expect("the map is pinned"), 0_u64);
-    let [mut keys, mut values] = [map.key_size, map.value_size].map(|size| vec![0_u8; 256 * size as usize]);
+    let fd = open(&pin_dir.join("maps").join(map.name)).expect("the map is pinned");
+    let mut cursor = 0_u64;
+    let [mut keys, mut values] =
+        [map.key_size, map.value_size].map(|size| vec![0_u8; 256 * size as usize]);
     let target = (fd.as_raw_fd() as u64) << 32;
-    let mut attr = [0, (&raw mut cursor) as u64, keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64, target | 256];
+    let mut attr = [
+        0,
+        (&raw mut cursor) as u64,
+        keys.as_mut_ptr() as u64,
+        values.as_mut_ptr() as u64,
+        target | 256,
+    ];
     // SAFETY: the buffers have room for the count. The call fails at the map's end, and sets it.
-    unsafe { libc::syscall(libc::SYS_bpf, LOOKUP_BATCH, attr.as_mut_ptr(), size_of_val(&attr)) };
+    unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            LOOKUP_BATCH,
+            attr.as_mut_ptr(),
+            size_of_val(&attr),
+        )
+    };
     let count = attr[4] - target;
     assert!(count > 0, "{} is empty", map.name);
-    let [keys, values] = [keys, values].map(|all| all[..all.len() / 256 * count as usize].repeat(1_000));
+    let [keys, values] =
+        [keys, values].map(|all| all[..all.len() / 256 * count as usize].repeat(1_000));
     move || {
-        let attr =
-            [0, 0, keys.as_ptr() as u64, values.as_ptr() as u64, (fd.as_raw_fd() as u64) << 32 | (count * 1_000)];
+        let attr = [
+            0,
+            0,
+            keys.as_ptr() as u64,
+            values.as_ptr() as u64,
+            (fd.as_raw_fd() as u64) << 32 | (count * 1_000),
+        ];
         bpf(UPDATE_BATCH, &attr).expect("the elements exist");
     }
 }
@@ -107,9 +149,17 @@ pub fn forget_flows(pin_dir: &Path) -> Result<usize, skep_bpf::Error> {
 pub fn detach(pin_dir: &Path, link: &str) -> io::Result<()> {
     let path = pin_dir.join("links").join(link);
     if let Ok(filter) = std::fs::read_link(&path) {
-        let numbers: Vec<u32> = filter.to_string_lossy().split(':').flat_map(str::parse).collect();
+        let numbers: Vec<u32> = filter
+            .to_string_lossy()
+            .split(':')
+            .flat_map(str::parse)
+            .collect();
         let direction = if numbers[1] == 1 { "ingress" } else { "egress" };
-        return tc_filter("del", numbers[0], &format!("{direction} pref {}", numbers[2]));
+        return tc_filter(
+            "del",
+            numbers[0],
+            &format!("{direction} pref {}", numbers[2]),
+        );
     }
     let fd = open(&path)?;
     bpf(LINK_DETACH, &[fd.as_raw_fd() as u64]).map(drop)
@@ -119,8 +169,11 @@ pub fn detach(pin_dir: &Path, link: &str) -> io::Result<()> {
 fn tc_filter(verb: &str, ifindex: u32, words: &str) -> io::Result<()> {
     let name = nix::net::if_::if_indextoname(ifindex)?;
     let mut tc = std::process::Command::new("tc");
-    tc.args(["filter", verb, "dev", &name.to_string_lossy()]).args(words.split_whitespace());
-    skep_testkit::cluster::read(&mut tc).map(drop).map_err(io::Error::other)
+    tc.args(["filter", verb, "dev", &name.to_string_lossy()])
+        .args(words.split_whitespace());
+    skep_testkit::cluster::read(&mut tc)
+        .map(drop)
+        .map_err(io::Error::other)
 }
 
 /// Attaches a third-party program, `firewall`, that drops every packet on an interface in the
@@ -135,16 +188,39 @@ pub fn drop_all(ifindex: u32) -> io::Result<impl FnOnce() -> io::Result<()>> {
     let license = c"GPL";
     let name = u64::from_ne_bytes(*b"firewall");
     // Type and number of instructions; instructions; licence; log; kernel version and flags; name.
-    let attr = [SCHED_CLS | 2 << 32, CODE.as_ptr() as u64, license.as_ptr() as u64, 0, 0, 0, name, 0];
+    let attr = [
+        SCHED_CLS | 2 << 32,
+        CODE.as_ptr() as u64,
+        license.as_ptr() as u64,
+        0,
+        0,
+        0,
+        name,
+        0,
+    ];
     let program = owned(bpf(PROG_LOAD, &attr)?);
     let target = program.as_raw_fd() as u64 | u64::from(ifindex) << 32;
     let link = bpf(LINK_CREATE, &[target, TCX_INGRESS | BEFORE << 32, 0, 0]).map(owned);
     if link.is_err() {
         let path = format!("/sys/fs/bpf/firewall-{}", std::process::id());
-        bpf(OBJ_PIN, &[CString::new(&*path)?.as_ptr() as u64, program.as_raw_fd() as u64])?;
-        tc_filter("add", ifindex, &format!("ingress pref 1 bpf da pinned {path}")).and(std::fs::remove_file(&path))?;
+        bpf(
+            OBJ_PIN,
+            &[
+                CString::new(&*path)?.as_ptr() as u64,
+                program.as_raw_fd() as u64,
+            ],
+        )?;
+        tc_filter(
+            "add",
+            ifindex,
+            &format!("ingress pref 1 bpf da pinned {path}"),
+        )
+        .and(std::fs::remove_file(&path))?;
     }
-    Ok(move || link.map(drop).or_else(|_| tc_filter("del", ifindex, "ingress pref 1")))
+    Ok(move || {
+        link.map(drop)
+            .or_else(|_| tc_filter("del", ifindex, "ingress pref 1"))
+    })
 }
 
 /// Attaches an XDP program that passes every packet on an interface in the calling thread's network
@@ -157,7 +233,11 @@ pub fn xdp_pass_all(ifindex: u32) -> io::Result<OwnedFd> {
     const ATTACH_XDP: u64 = 37;
     /// `r0 = XDP_PASS; exit`
     const CODE: [u64; 2] = [0x0000_0002_0000_00b7, 0x95];
-    let attr = [PROG_TYPE_XDP | 2 << 32, CODE.as_ptr() as u64, c"GPL".as_ptr() as u64];
+    let attr = [
+        PROG_TYPE_XDP | 2 << 32,
+        CODE.as_ptr() as u64,
+        c"GPL".as_ptr() as u64,
+    ];
     let program = owned(bpf(PROG_LOAD, &attr)?);
     let target = program.as_raw_fd() as u64 | u64::from(ifindex) << 32;
     bpf(LINK_CREATE, &[target, ATTACH_XDP]).map(owned)
@@ -181,8 +261,19 @@ fn attach_idle(cgroup: &Path, kind: u64, hook: u64) -> io::Result<OwnedFd> {
     let license = c"GPL";
     let name = u64::from_ne_bytes(*b"proxy\0\0\0");
     // As for `drop_all`, and the hook that the program is for.
-    let attr = [kind | 2 << 32, CODE.as_ptr() as u64, license.as_ptr() as u64, 0, 0, 0, name, 0, hook << 32];
-    let (program, cgroup) = (owned(bpf(PROG_LOAD, &attr)?), File::open(cgroup)?);
+    let attr = [
+        kind | 2 << 32,
+        CODE.as_ptr() as u64,
+        license.as_ptr() as u64,
+        0,
+        0,
+        0,
+        name,
+        0,
+        hook << 32,
+    ];
+    let program = owned(bpf(PROG_LOAD, &attr)?);
+    let cgroup = File::open(cgroup)?;
     let target = program.as_raw_fd() as u64 | (cgroup.as_raw_fd() as u64) << 32;
     bpf(LINK_CREATE, &[target, hook]).map(owned)
 }

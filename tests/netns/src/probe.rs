@@ -42,7 +42,9 @@ pub fn try_all<T: Copy + Ord + Send + Sync + Into<SocketAddr>>(
     let mut open: Vec<(Try<T>, Socket)> = Vec::new();
     for (address, netns) in parties {
         let own = tries.iter().filter(|one| one.from == *address);
-        let sockets = netns.enter(|| own.map(|one| (*one, start(one))).collect::<Vec<_>>()).expect("enter a party");
+        let sockets = netns
+            .enter(|| own.map(|one| (*one, start(one))).collect::<Vec<_>>())
+            .expect("enter a party");
         open.extend(sockets);
     }
     let denied = tries.iter().filter(|one| !expected(one)).count() as u64;
@@ -68,7 +70,8 @@ pub fn try_all<T: Copy + Ord + Send + Sync + Into<SocketAddr>>(
 fn start<T: Copy + Into<SocketAddr>>(one: &Try<T>) -> Socket {
     let to = one.to.into();
     if one.udp {
-        let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).expect("bind");
+        let socket =
+            UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).expect("bind");
         socket.set_nonblocking(true).expect("not block");
         let _ = socket.send_to(b"who", to);
         return Socket::Udp(socket);
@@ -76,7 +79,11 @@ fn start<T: Copy + Into<SocketAddr>>(one: &Try<T>) -> Socket {
     // SAFETY: the call takes no pointer; the descriptor is owned from here on.
     let socket = unsafe {
         TcpStream::from_raw_fd(libc::socket(
-            if to.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 },
+            if to.is_ipv4() {
+                libc::AF_INET
+            } else {
+                libc::AF_INET6
+            },
             libc::SOCK_STREAM | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC,
             0,
         ))
@@ -97,7 +104,10 @@ fn is_answered(socket: &mut Socket) -> bool {
         Ok(len) => len > 0,
         Err(error) => {
             assert!(
-                matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::NotConnected | ErrorKind::HostUnreachable),
+                matches!(
+                    error.kind(),
+                    ErrorKind::WouldBlock | ErrorKind::NotConnected | ErrorKind::HostUnreachable
+                ),
                 "{error}"
             );
             false

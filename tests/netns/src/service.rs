@@ -4,17 +4,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use skep_netmodel::{
-    Backend, Change, Frontend, FrontendAddress, ObjectName, Options, PortName, Protocol, Scope, ServiceSpec,
+    Backend, Change, Frontend, FrontendAddress, ObjectName, Options, PortName, Protocol, Scope,
+    ServiceSpec,
 };
 
 /// A ClusterIP frontend.
 pub fn cluster_ip(address: impl Into<IpAddr>, port: u16) -> Frontend {
-    Frontend { address: FrontendAddress::Ip(address.into()), port, scope: Scope::External }
+    Frontend {
+        address: FrontendAddress::Ip(address.into()),
+        port,
+        scope: Scope::External,
+    }
 }
 
 /// A node port frontend.
 pub fn node_port(port: u16) -> Frontend {
-    Frontend { address: FrontendAddress::Node, port, scope: Scope::External }
+    Frontend {
+        address: FrontendAddress::Node,
+        port,
+        scope: Scope::External,
+    }
 }
 
 /// An active backend.
@@ -23,7 +32,12 @@ pub fn backend(address: impl Into<IpAddr>, port: u16) -> Backend {
 }
 
 /// A change that sets a service in the namespace `test`.
-pub fn service(name: &str, protocol: Protocol, frontends: &[Frontend], backends: &[Backend]) -> Change {
+pub fn service(
+    name: &str,
+    protocol: Protocol,
+    frontends: &[Frontend],
+    backends: &[Backend],
+) -> Change {
     let mut backends = backends.to_vec();
     backends.sort_unstable();
     Change::Set(Arc::new(ServiceSpec {

@@ -14,7 +14,8 @@ use skep_testkit::Netns;
 pub fn connect_tun(ends: [(&Netns, &str); 2]) {
     let [a, b] = ends.map(|(netns, name)| netns.enter(|| open(name)).expect("enter the namespace"));
     for (from, to) in [(&a, &b), (&b, &a)] {
-        let [mut from, mut to] = [from, to].map(|file| file.try_clone().expect("duplicate the descriptor"));
+        let [mut from, mut to] =
+            [from, to].map(|file| file.try_clone().expect("duplicate the descriptor"));
         std::thread::spawn(move || {
             let mut packet = vec![0; 1 << 16];
             while let Ok(len) = from.read(&mut packet) {
@@ -26,11 +27,16 @@ pub fn connect_tun(ends: [(&Netns, &str); 2]) {
 }
 
 fn open(name: &str) -> File {
-    let file = File::options().read(true).write(true).open("/dev/net/tun").expect("open /dev/net/tun");
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/net/tun")
+        .expect("open /dev/net/tun");
     // `struct ifreq`: the name, then the flags.
     let mut request = [0; size_of::<libc::ifreq>()];
     request[..name.len()].copy_from_slice(name.as_bytes());
-    request[libc::IFNAMSIZ..][..2].copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
+    request[libc::IFNAMSIZ..][..2]
+        .copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
     // SAFETY: the request has the size that the call reads and writes.
     let ret = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) };
     assert_eq!(ret, 0, "create {name}: {}", std::io::Error::last_os_error());

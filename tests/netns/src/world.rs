@@ -10,7 +10,9 @@ use parking_lot::MutexGuard;
 use skep_abi::Metric;
 use skep_bpf::{Datapath, EndpointSpec, InterfaceSpec, Options};
 use skep_testkit::{Cgroup, Netns};
-use skep_topology::{Home, ONE_AT_A_TIME, POD_PORT, Pins, Server, open_datapath, unique_tag, write_sysctl};
+use skep_topology::{
+    Home, ONE_AT_A_TIME, POD_PORT, Pins, Server, open_datapath, unique_tag, write_sysctl,
+};
 
 use crate::client::{REPLY_TIMEOUT, split};
 
@@ -58,7 +60,8 @@ impl World {
     /// The host does not support it: not root, no cgroup2, or an old kernel.
     pub fn new(pods: u8) -> Self {
         let lock = ONE_AT_A_TIME.lock();
-        Self::build(pods, lock).unwrap_or_else(|error| panic!("no test world on this host: {error:#}"))
+        Self::build(pods, lock)
+            .unwrap_or_else(|error| panic!("no test world on this host: {error:#}"))
     }
 
     fn build(pods: u8, lock: MutexGuard<'static, ()>) -> Result<Self> {
@@ -67,7 +70,11 @@ impl World {
         let home = Home::leave_for(&cgroup)?;
         let node = Netns::create(&format!("{tag}-node"))?;
         let client = Netns::create(&format!("{tag}-client"))?;
-        let side = |netns, device, address| skep_testkit::VethEnd { netns, device, address: (address, 24) };
+        let side = |netns, device, address| skep_testkit::VethEnd {
+            netns,
+            device,
+            address: (address, 24),
+        };
         skep_testkit::connect(&side(&node, "uplink", NODE), &side(&client, "eth0", CLIENT))?;
         write_sysctl(&node, "net/ipv4/ip_forward", "1")?;
         let mut world = Self {
@@ -153,8 +160,11 @@ impl World {
             translation: skep_netmodel::ServiceTranslation::Socket,
         };
         let datapath = self.datapath();
-        self.node
-            .enter(|| datapath.upsert_endpoint(&spec).and_then(|_| datapath.attach_pod_interface(pod.ifindex)))??;
+        self.node.enter(|| {
+            datapath
+                .upsert_endpoint(&spec)
+                .and_then(|_| datapath.attach_pod_interface(pod.ifindex))
+        })??;
         Ok(())
     }
 
@@ -172,17 +182,23 @@ impl World {
 
     /// The servers of all pods, as backends.
     pub fn backends(&self) -> Vec<skep_netmodel::Backend> {
-        self.pods.iter().map(|pod| crate::backend(pod.address, POD_PORT)).collect()
+        self.pods
+            .iter()
+            .map(|pod| crate::backend(pod.address, POD_PORT))
+            .collect()
     }
 }
 
 impl Pod {
     fn create(node: &Netns, tag: &str, number: u8) -> Result<Self> {
         let netns = Netns::create(&format!("{tag}-pod{number}"))?;
-        let (name, device) = (format!("pod{number}"), format!("veth{number}"));
+        let name = format!("pod{number}");
+        let device = format!("veth{number}");
         let address = Ipv4Addr::new(10, 42, 0, number + 2);
-        let (host_mac, pod_mac) = ([2, 0x5e, 0, 0, 1, number], [2, 0x5e, 0, 0, 2, number]);
-        let (host, own) = (mac_text(host_mac), mac_text(pod_mac));
+        let host_mac = [2, 0x5e, 0, 0, 1, number];
+        let pod_mac = [2, 0x5e, 0, 0, 2, number];
+        let host = mac_text(host_mac);
+        let own = mac_text(pod_mac);
         node.ip(&[
             "link",
             "add",
@@ -205,16 +221,52 @@ impl Pod {
             &["link", "set", "eth0", "up"],
             &["route", "add", gateway, "dev", "eth0", "scope", "link"],
             &["route", "add", "default", "via", gateway, "dev", "eth0"],
-            &["neigh", "add", gateway, "lladdr", &host, "dev", "eth0", "nud", "permanent"],
+            &[
+                "neigh",
+                "add",
+                gateway,
+                "lladdr",
+                &host,
+                "dev",
+                "eth0",
+                "nud",
+                "permanent",
+            ],
         ] {
             netns.ip(args)?;
         }
         node.ip(&["link", "set", &device, "up"])?;
-        node.ip(&["route", "add", &format!("{address}/32"), "dev", &device, "scope", "link"])?;
-        node.ip(&["neigh", "add", &address.to_string(), "lladdr", &own, "dev", &device, "nud", "permanent"])?;
+        node.ip(&[
+            "route",
+            "add",
+            &format!("{address}/32"),
+            "dev",
+            &device,
+            "scope",
+            "link",
+        ])?;
+        node.ip(&[
+            "neigh",
+            "add",
+            &address.to_string(),
+            "lladdr",
+            &own,
+            "dev",
+            &device,
+            "nud",
+            "permanent",
+        ])?;
         let ifindex = node.enter(|| nix::net::if_::if_nametoindex(device.as_str()))??;
         let server = Some(Server::start(&netns, &name, POD_PORT));
-        Ok(Self { address, name, ifindex, server, netns, host_mac, pod_mac })
+        Ok(Self {
+            address,
+            name,
+            ifindex,
+            server,
+            netns,
+            host_mac,
+            pod_mac,
+        })
     }
 }
 
@@ -223,8 +275,13 @@ impl Pod {
 ///
 /// # Errors
 /// There is no connection, or no reply in time.
-pub fn call_tcp(from: &Netns, to: SocketAddrV4) -> std::io::Result<(String, SocketAddr, TcpStream)> {
-    let stream = from.enter(|| TcpStream::connect(to)).expect("enter the caller's namespace")?;
+pub fn call_tcp(
+    from: &Netns,
+    to: SocketAddrV4,
+) -> std::io::Result<(String, SocketAddr, TcpStream)> {
+    let stream = from
+        .enter(|| TcpStream::connect(to))
+        .expect("enter the caller's namespace")?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let mut line = String::new();
     BufReader::with_capacity(64, &stream).read_line(&mut line)?;
@@ -239,7 +296,9 @@ pub fn call_tcp(from: &Netns, to: SocketAddrV4) -> std::io::Result<(String, Sock
 pub fn udp_socket(from: &Netns) -> UdpSocket {
     let bind = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("bind");
     let socket = from.enter(bind).expect("enter the caller's namespace");
-    socket.set_read_timeout(Some(REPLY_TIMEOUT)).expect("set a timeout");
+    socket
+        .set_read_timeout(Some(REPLY_TIMEOUT))
+        .expect("set a timeout");
     socket
 }
 
@@ -248,7 +307,10 @@ pub fn udp_socket(from: &Netns) -> UdpSocket {
 ///
 /// # Errors
 /// The datagram is rejected, or there is no reply in time.
-pub fn ask_udp(socket: &UdpSocket, to: SocketAddrV4) -> std::io::Result<(String, SocketAddr, SocketAddr)> {
+pub fn ask_udp(
+    socket: &UdpSocket,
+    to: SocketAddrV4,
+) -> std::io::Result<(String, SocketAddr, SocketAddr)> {
     socket.send_to(b"who", to)?;
     let mut buffer = [0; 256];
     let (len, source) = socket.recv_from(&mut buffer)?;
@@ -261,8 +323,14 @@ pub fn ask_udp(socket: &UdpSocket, to: SocketAddrV4) -> std::io::Result<(String,
 /// # Panics
 /// The counter cannot be read.
 pub fn counter(world: &World, metric: Metric) -> u64 {
-    let rows = world.datapath().inspect().counters().expect("read counters");
-    rows.iter().find(|row| row.metric == metric).map_or(0, |row| row.packets)
+    let rows = world
+        .datapath()
+        .inspect()
+        .counters()
+        .expect("read counters");
+    rows.iter()
+        .find(|row| row.metric == metric)
+        .map_or(0, |row| row.packets)
 }
 
 fn mac_text(mac: [u8; 6]) -> String {

@@ -63,15 +63,24 @@ pub struct Options {
 /// # Errors
 /// A difference is not listed, a listed one does not occur, or a server fails or panics.
 pub fn run(options: &Options) -> Result<()> {
-    let read = |name| std::fs::read_to_string(format!("tests/objects/compare/{name}")).context(name);
-    let requests: Requests = serde_saphyr::from_str(&read("requests.yaml")?).context("parse requests.yaml")?;
+    let read =
+        |name| std::fs::read_to_string(format!("tests/objects/compare/{name}")).context(name);
+    let requests: Requests =
+        serde_saphyr::from_str(&read("requests.yaml")?).context("parse requests.yaml")?;
     let listed = read("differences.txt")?;
-    let patterns: Vec<&str> = listed.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let patterns: Vec<&str> = listed
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .collect();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let (summary, mut lines) = runtime.block_on(compare(options, &requests))?;
     lines.sort();
     lines.dedup();
-    let (set, mut is_used, mut unlisted) = (globs(&patterns)?, vec![false; patterns.len()], 0);
+    let set = globs(&patterns)?;
+    let mut is_used = vec![false; patterns.len()];
+    let mut unlisted = 0;
     for line in &lines {
         let matches = set.matches(line);
         matches.iter().for_each(|index| is_used[index] = true);
@@ -81,10 +90,20 @@ pub fn run(options: &Options) -> Result<()> {
         }
     }
     let is_whole = options.resources.is_empty() && options.objects == OBJECTS && options.seed == 0;
-    let stale: Vec<_> = patterns.iter().zip(is_used).filter(|(_, is_used)| is_whole && !is_used).collect();
-    stale.iter().for_each(|(pattern, _)| println!("no longer occurs: {pattern}"));
+    let stale: Vec<_> = patterns
+        .iter()
+        .zip(is_used)
+        .filter(|(_, is_used)| is_whole && !is_used)
+        .collect();
+    stale
+        .iter()
+        .for_each(|(pattern, _)| println!("no longer occurs: {pattern}"));
     eprintln!("{summary}, {} listed differences", lines.len() - unlisted);
-    ensure!(unlisted == 0 && stale.is_empty(), "{unlisted} differences are not listed, {} are gone", stale.len());
+    ensure!(
+        unlisted == 0 && stale.is_empty(),
+        "{unlisted} differences are not listed, {} are gone",
+        stale.len()
+    );
     Ok(())
 }
 
@@ -92,33 +111,68 @@ pub fn run(options: &Options) -> Result<()> {
 async fn compare(options: &Options, requests: &Requests) -> Result<(String, Vec<String>)> {
     let servers = Servers::start(options).await?;
     let mut resources = Resource::discover(&servers, requests).await?;
-    let (schemas, selected) = (Schemas::discover(servers.upstream()).await?, globs(&options.resources)?);
+    let schemas = Schemas::discover(servers.upstream()).await?;
+    let selected = globs(&options.resources)?;
     resources.retain(|resource| selected.is_empty() || selected.is_match(&resource.name));
-    ensure!(!resources.is_empty(), "no resource matches {:?}", options.resources);
-    let (servers, schemas) = (&servers, &schemas);
+    ensure!(
+        !resources.is_empty(),
+        "no resource matches {:?}",
+        options.resources
+    );
+    let servers = &servers;
+    let schemas = &schemas;
     let mut lines: Vec<Vec<String>> = Vec::new();
     // Discovery comes first, before the comparisons of CRDs and APIServices add groups to it.
-    let groups: (Vec<_>, Vec<_>) = resources.iter().partition(|resource| resource.name == "paths");
+    let groups: (Vec<_>, Vec<_>) = resources
+        .iter()
+        .partition(|resource| resource.name == "paths");
     for group in <[_; 2]>::from(groups) {
         let compared = futures::stream::iter(group).map(|resource: &Resource| async move {
-            let failed = |error: anyhow::Error| vec![format!("{} => not compared: {error:#}", resource.name)];
-            let operations = resource.compare(servers, requests, schemas).await.unwrap_or_else(failed);
+            let failed = |error: anyhow::Error| {
+                vec![format!("{} => not compared: {error:#}", resource.name)]
+            };
+            let operations = resource
+                .compare(servers, requests, schemas)
+                .await
+                .unwrap_or_else(failed);
             let objects = generated::compare(servers, resource, requests, schemas, options).await;
             [operations, objects.unwrap_or_else(failed)].concat()
         });
-        lines.extend(compared.buffer_unordered(CONCURRENCY).collect::<Vec<_>>().await);
+        lines.extend(
+            compared
+                .buffer_unordered(CONCURRENCY)
+                .collect::<Vec<_>>()
+                .await,
+        );
     }
     servers.check_logs()?;
     let operations: usize = resources.iter().map(Resource::operation_count).sum();
-    Ok((format!("{operations} operations, {} requests to each server", servers.sent.get()), lines.concat()))
+    Ok((
+        format!(
+            "{operations} operations, {} requests to each server",
+            servers.sent.get()
+        ),
+        lines.concat(),
+    ))
 }
 
 /// Patterns for whole lines, in which `*` is any text and `(a|b)` is one of several.
 fn globs(patterns: &[impl AsRef<str>]) -> Result<RegexSet> {
     let regex = |glob: &str| {
         let escaped = regex::escape(glob).replace(r"\*", ".*");
-        format!("^{}$", escaped.replace(r"\(", "(?:").replace(r"\|", "|").replace(r"\)", ")"))
+        format!(
+            "^{}$",
+            escaped
+                .replace(r"\(", "(?:")
+                .replace(r"\|", "|")
+                .replace(r"\)", ")")
+        )
     };
-    #[expect(clippy::disallowed_methods, reason = "the patterns are in the repository")]
-    Ok(RegexSet::new(patterns.iter().map(|pattern| regex(pattern.as_ref())))?)
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the patterns are in the repository"
+    )]
+    Ok(RegexSet::new(
+        patterns.iter().map(|pattern| regex(pattern.as_ref())),
+    )?)
 }

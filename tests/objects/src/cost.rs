@@ -8,7 +8,10 @@
 //!
 //! Threads: one for each of the tenant's clients, and one for each probe of the other namespace.
 
-#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "no duration comes from an object"
+)]
 
 mod case;
 mod client;
@@ -126,14 +129,28 @@ impl Operation {
 /// # Errors
 /// The daemon has exited or panicked, or stays busy after the tenant's objects were deleted.
 pub fn run(options: &Options) -> Result<Report> {
-    let from = options.from.iter().map(|path| Case::read(path)).collect::<Result<Vec<_>>>()?;
-    ensure!(options.search_seconds > 0 || !from.is_empty(), "--search-seconds 0 needs --from");
+    let from = options
+        .from
+        .iter()
+        .map(|path| Case::read(path))
+        .collect::<Result<Vec<_>>>()?;
+    ensure!(
+        options.search_seconds > 0 || !from.is_empty(),
+        "--search-seconds 0 needs --from"
+    );
     let out = match &options.out {
         Some(out) => out.clone(),
-        None => tempfile::Builder::new().prefix("skep-fuzz-").tempdir()?.keep(),
+        None => tempfile::Builder::new()
+            .prefix("skep-fuzz-")
+            .tempdir()?
+            .keep(),
     };
-    std::fs::create_dir_all(out.join("objects")).with_context(|| format!("create {}", out.display()))?;
-    eprintln!("the objects, the report and the daemon's log go to {}", out.display());
+    std::fs::create_dir_all(out.join("objects"))
+        .with_context(|| format!("create {}", out.display()))?;
+    eprintln!(
+        "the objects, the report and the daemon's log go to {}",
+        out.display()
+    );
     let mut test = TestCluster::start(&options.name)?;
     let mut meter = Meter::new(test.cluster.process().id());
     let report = Stage::create(&test.cluster, &options.name).and_then(|stage| {
@@ -146,7 +163,9 @@ pub fn run(options: &Options) -> Result<Report> {
     let _exited = test.cluster.kill();
     let log = std::fs::read(log_path(&options.name))?;
     std::fs::write(out.join("daemon.log"), &log)?;
-    String::from_utf8_lossy(&log).lines().try_for_each(daemon::check_line)?;
+    String::from_utf8_lossy(&log)
+        .lines()
+        .try_for_each(daemon::check_line)?;
     report
 }
 
@@ -155,26 +174,56 @@ fn measure(stage: &Stage, meter: &mut Meter, options: &Options, cases: &[Case]) 
         0 => cases.iter().collect(),
         _ => search::worst(cases, options.worst.into()),
     };
-    let found = |case: &Case| Found { name: case.name(), cost: case.cost, is_applied: applied.contains(&case) };
-    let mut report = Report { found: cases.iter().map(found).collect(), ..Report::default() };
+    let found = |case: &Case| Found {
+        name: case.name(),
+        cost: case.cost,
+        is_applied: applied.contains(&case),
+    };
+    let mut report = Report {
+        found: cases.iter().map(found).collect(),
+        ..Report::default()
+    };
     let [mut ordinary, mut worst] = [(); 2].map(|()| Probe::ALL.map(Samples::new));
     let phase = Duration::from_secs(options.phase_seconds.into());
     for round in 1..=options.rounds {
         let load = Load::new(stage, &applied, round.into(), options.clients.into())?;
         load.prepare(Phase::Worst)?;
         meter.settle_fully()?;
-        let log = probe::during(stage, &mut worst, || load.send_worst(phase, &mut report.sent_worst))?;
+        let log = probe::during(stage, &mut worst, || {
+            load.send_worst(phase, &mut report.sent_worst)
+        })?;
         load.prepare(Phase::Ordinary)?;
         meter.settle_fully()?;
-        probe::during(stage, &mut ordinary, || load.send_ordinary(&log, &mut report.sent_ordinary))?;
-        report.operations = ordinary.iter().zip(&worst).map(|(ordinary, worst)| compare(ordinary, worst)).collect();
-        let ratios: Vec<_> = report.operations.iter().map(|it| format!("{} {:.1}", it.name, it.ratio)).collect();
-        eprintln!("ratios after round {round} of {}: {}", options.rounds, ratios.join(", "));
+        probe::during(stage, &mut ordinary, || {
+            load.send_ordinary(&log, &mut report.sent_ordinary)
+        })?;
+        report.operations = ordinary
+            .iter()
+            .zip(&worst)
+            .map(|(ordinary, worst)| compare(ordinary, worst))
+            .collect();
+        let ratios: Vec<_> = report
+            .operations
+            .iter()
+            .map(|it| format!("{} {:.1}", it.name, it.ratio))
+            .collect();
+        eprintln!(
+            "ratios after round {round} of {}: {}",
+            options.rounds,
+            ratios.join(", ")
+        );
     }
     Ok(report)
 }
 
 fn compare(ordinary: &Samples, worst: &Samples) -> Operation {
-    let (name, ordinary, worst) = (worst.probe.name(), ordinary.delay(), worst.delay());
-    Operation { name, ordinary, worst, ratio: worst.mean_ms / ordinary.mean_ms }
+    let name = worst.probe.name();
+    let ordinary = ordinary.delay();
+    let worst = worst.delay();
+    Operation {
+        name,
+        ordinary,
+        worst,
+        ratio: worst.mean_ms / ordinary.mean_ms,
+    }
 }

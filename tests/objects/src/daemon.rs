@@ -32,23 +32,45 @@ pub struct Memory {
 }
 
 /// Returns at `stop`, or fails when the daemon exits, panics or uses too much memory.
-pub(crate) async fn watch(cluster: &Cluster, name: &str, admin: &Api, stop: &CancellationToken) -> Result<Memory> {
+pub(crate) async fn watch(
+    cluster: &Cluster,
+    name: &str,
+    admin: &Api,
+    stop: &CancellationToken,
+) -> Result<Memory> {
     let stored_mib = std::cell::Cell::new(0);
     let store = async {
         loop {
-            stored_mib.set(stored_mib.get().max(stored_bytes(admin).await.unwrap_or(0) >> 20));
+            stored_mib.set(
+                stored_mib
+                    .get()
+                    .max(stored_bytes(admin).await.unwrap_or(0) >> 20),
+            );
             tokio::time::sleep(Duration::from_secs(3)).await;
         }
     };
     let process = async {
-        let (mut log, mut resident_mib) = (BufReader::new(File::open(log_path(name))?), 0);
+        let mut log = BufReader::new(File::open(log_path(name))?);
+        let mut resident_mib = 0;
         loop {
-            let is_last = stop.run_until_cancelled(tokio::time::sleep(Duration::from_millis(50))).await.is_none();
-            let now_mib = cluster.rss_mib().with_context(|| format!("the daemon has exited; {}", log_tail(name)))?;
+            let is_last = stop
+                .run_until_cancelled(tokio::time::sleep(Duration::from_millis(50)))
+                .await
+                .is_none();
+            let now_mib = cluster
+                .rss_mib()
+                .with_context(|| format!("the daemon has exited; {}", log_tail(name)))?;
             resident_mib = resident_mib.max(now_mib);
-            let memory = Memory { resident_mib, stored_mib: stored_mib.get() };
-            let allowed_mib = (MEMORY_BASE_MIB + MEMORY_PER_STORED_BYTE * memory.stored_mib).min(MEMORY_LIMIT_MIB);
-            ensure!(now_mib <= allowed_mib, "the daemon uses more than {allowed_mib} MiB: {memory:?}");
+            let memory = Memory {
+                resident_mib,
+                stored_mib: stored_mib.get(),
+            };
+            let allowed_mib = (MEMORY_BASE_MIB + MEMORY_PER_STORED_BYTE * memory.stored_mib)
+                .min(MEMORY_LIMIT_MIB);
+            ensure!(
+                now_mib <= allowed_mib,
+                "the daemon uses more than {allowed_mib} MiB: {memory:?}"
+            );
             for line in (&mut log).split(b'\n') {
                 check_line(&String::from_utf8_lossy(&line?))?;
             }
@@ -65,13 +87,26 @@ pub(crate) async fn watch(cluster: &Cluster, name: &str, admin: &Api, stop: &Can
 
 /// Fails if a line of the daemon's log shows a bug.
 pub(crate) fn check_line(line: &str) -> Result<()> {
-    ensure!(!BUGS.iter().any(|bug| line.contains(bug)), "the daemon logged: {line:.1000}");
+    ensure!(
+        !BUGS.iter().any(|bug| line.contains(bug)),
+        "the daemon logged: {line:.1000}"
+    );
     Ok(())
 }
 
 async fn stored_bytes(admin: &Api) -> Option<u64> {
-    let metrics = admin.send(Method::GET, "/metrics", "text/plain", Vec::new()).await.ok()?.into_body();
+    let metrics = admin
+        .send(Method::GET, "/metrics", "text/plain", Vec::new())
+        .await
+        .ok()?
+        .into_body();
     let metrics = String::from_utf8_lossy(&metrics);
-    let line = metrics.lines().find(|line| line.starts_with("apiserver_storage_size_bytes"))?;
-    line.rsplit(' ').next()?.parse::<f64>().ok().map(|bytes| bytes as u64)
+    let line = metrics
+        .lines()
+        .find(|line| line.starts_with("apiserver_storage_size_bytes"))?;
+    line.rsplit(' ')
+        .next()?
+        .parse::<f64>()
+        .ok()
+        .map(|bytes| bytes as u64)
 }

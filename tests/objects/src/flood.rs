@@ -18,13 +18,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(20);
 const LEAD: Duration = Duration::from_secs(2);
 
 /// Opens idle connections, and holds them until `work` is done.
-pub(crate) async fn during_flood(cluster: &Cluster, work: impl Future<Output = Result<()>>) -> Result<()> {
+pub(crate) async fn during_flood(
+    cluster: &Cluster,
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-    let (outside, stop) = (Netns::existing(cluster.outside.name()), CancellationToken::new());
+    let outside = Netns::existing(cluster.outside.name());
+    let stop = CancellationToken::new();
     let guard = stop.clone().drop_guard();
     let open = move || {
-        let (address, mut current) = (SocketAddr::from((NODE, KUBELET_PORT)), Vec::new());
+        let address = SocketAddr::from((NODE, KUBELET_PORT));
+        let mut current = Vec::new();
         while current.len() < CONNECTIONS && !stop.is_cancelled() {
             current.extend(TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
         }
@@ -35,6 +40,14 @@ pub(crate) async fn during_flood(cluster: &Cluster, work: impl Future<Output = R
     let done = work.await;
     drop(guard);
     let current = flood.await??;
-    ensure!(!current.is_empty(), "the kubelet API accepted no connection from outside the cluster");
-    done.with_context(|| format!("during a flood of {} idle connections to the kubelet API", current.len()))
+    ensure!(
+        !current.is_empty(),
+        "the kubelet API accepted no connection from outside the cluster"
+    );
+    done.with_context(|| {
+        format!(
+            "during a flood of {} idle connections to the kubelet API",
+            current.len()
+        )
+    })
 }

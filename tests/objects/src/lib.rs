@@ -108,7 +108,9 @@ pub struct Report {
 /// The first finding. Its message names a directory with the daemon's log and the last requests.
 pub fn run(options: &Options) -> Result<Report> {
     let mut test = TestCluster::start(&options.name)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let report = runtime.block_on(fuzz(&test.cluster, options));
     if report.is_err() {
         // The daemon may be growing, or too busy to stop. An error means that it has exited.
@@ -120,11 +122,21 @@ pub fn run(options: &Options) -> Result<Report> {
 
 async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
     let admin = Api::open(&kubeconfig(&options.name)).await?;
-    let (schemas, neighbor) = (Schemas::discover(&admin).await?, Neighbor::start(&admin, cluster).await?);
+    let schemas = Schemas::discover(&admin).await?;
+    let neighbor = Neighbor::start(&admin, cluster).await?;
     let kinds = schemas.select(&options.kinds)?;
-    let (api, large) = (admin.new_user(TENANT).await?, f64::from(options.large) / 100.0);
-    let tenant = Tenant { api, admin: &admin, schemas: &schemas, kinds, large, history: Default::default() };
-    let (idle_end, stop) = (CancellationToken::new(), CancellationToken::new());
+    let api = admin.new_user(TENANT).await?;
+    let large = f64::from(options.large) / 100.0;
+    let tenant = Tenant {
+        api,
+        admin: &admin,
+        schemas: &schemas,
+        kinds,
+        large,
+        history: Default::default(),
+    };
+    let idle_end = CancellationToken::new();
+    let stop = CancellationToken::new();
     let (idle, ()) = tokio::join!(neighbor.time_gets(&idle_end), async {
         tokio::time::sleep(IDLE).await;
         idle_end.cancel();
@@ -140,16 +152,26 @@ async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
             rounds(&tenant, cluster, options).await
         },
     );
-    let (memory, starts, loaded, ()) = watched.with_context(|| match keep_evidence(&tenant, &options.name) {
-        Ok(directory) => format!("the daemon's log and the last requests are in {}", directory.display()),
-        Err(error) => format!("failed to save the log and the last requests: {error:#}"),
-    })?;
+    let (memory, starts, loaded, ()) =
+        watched.with_context(|| match keep_evidence(&tenant, &options.name) {
+            Ok(directory) => format!(
+                "the daemon's log and the last requests are in {}",
+                directory.display()
+            ),
+            Err(error) => format!("failed to save the log and the last requests: {error:#}"),
+        })?;
     let history = std::mem::take(&mut *tenant.history());
     // A PodCertificateRequest needs a valid signature, which the generator cannot make.
-    let possible = tenant.kinds.iter().filter(|kind| kind.is_namespaced && kind.name != "PodCertificateRequest");
+    let possible = tenant
+        .kinds
+        .iter()
+        .filter(|kind| kind.is_namespaced && kind.name != "PodCertificateRequest");
     for kind in possible.filter(|_| options.large < 50) {
         let name = format!("{} {}", kind.api_version, kind.name);
-        ensure!(history.stored.contains_key(&name), "no {name} was accepted: add one to seeds.yaml, or run longer");
+        ensure!(
+            history.stored.contains_key(&name),
+            "no {name} was accepted: add one to seeds.yaml, or run longer"
+        );
     }
     Ok(Report {
         stored: history.stored,
@@ -166,30 +188,71 @@ async fn fuzz(cluster: &Cluster, options: &Options) -> Result<Report> {
 }
 
 async fn rounds(tenant: &Tenant<'_>, cluster: &Cluster, options: &Options) -> Result<()> {
-    let (began, workers) = (Instant::now(), u64::from(options.workers));
+    let began = Instant::now();
+    let workers = u64::from(options.workers);
     for round in 0..options.objects.div_ceil(ROUND_OBJECTS) {
         let objects = options.objects.min((round + 1) * ROUND_OBJECTS);
-        let pending = Namespace::create(tenant.admin, format!("pending-{round}"), false, options.large > 0).await?;
-        let running = Namespace::create(tenant.admin, format!("running-{round}"), true, options.large > 0).await?;
+        let pending = Namespace::create(
+            tenant.admin,
+            format!("pending-{round}"),
+            false,
+            options.large > 0,
+        )
+        .await?;
+        let running = Namespace::create(
+            tenant.admin,
+            format!("running-{round}"),
+            true,
+            options.large > 0,
+        )
+        .await?;
         let seed = |worker| (u64::from(options.seed) << 32) + round * (workers + 1) + worker;
-        let namespace = |worker| if worker == workers { &running } else { &pending };
-        try_join_all((0..=workers).map(|worker| tenant.work(namespace(worker), seed(worker), objects))).await?;
-        tokio::try_join!(pending.delete(tenant.admin, tenant.schemas), running.delete(tenant.admin, tenant.schemas))?;
-        let (seconds, resident_mib) = (began.elapsed().as_secs(), cluster.rss_mib()?);
-        eprintln!("{objects} of {} objects after {seconds} s; the daemon uses {resident_mib} MiB", options.objects);
+        let namespace = |worker| {
+            if worker == workers {
+                &running
+            } else {
+                &pending
+            }
+        };
+        try_join_all(
+            (0..=workers).map(|worker| tenant.work(namespace(worker), seed(worker), objects)),
+        )
+        .await?;
+        tokio::try_join!(
+            pending.delete(tenant.admin, tenant.schemas),
+            running.delete(tenant.admin, tenant.schemas)
+        )?;
+        let seconds = began.elapsed().as_secs();
+        let resident_mib = cluster.rss_mib()?;
+        eprintln!(
+            "{objects} of {} objects after {seconds} s; the daemon uses {resident_mib} MiB",
+            options.objects
+        );
     }
     let mut leaks = Vec::new();
     let is_clean = async || {
         leaks = cluster.leaks()?;
-        leaks.extend(cluster.skep_net(&["verify"]).err().map(|error| format!("{error:#}")));
+        leaks.extend(
+            cluster
+                .skep_net(&["verify"])
+                .err()
+                .map(|error| format!("{error:#}")),
+        );
         Ok(leaks.is_empty())
     };
-    eventually("the node to clean up", is_clean).await.with_context(|| leaks.join(", "))
+    eventually("the node to clean up", is_clean)
+        .await
+        .with_context(|| leaks.join(", "))
 }
 
 fn keep_evidence(tenant: &Tenant<'_>, name: &str) -> Result<PathBuf> {
-    let directory = tempfile::Builder::new().prefix("skep-fuzz-").tempdir()?.keep();
-    tenant.history().write_recent(&directory.join("requests.txt"))?;
+    let directory = tempfile::Builder::new()
+        .prefix("skep-fuzz-")
+        .tempdir()?
+        .keep();
+    tenant
+        .history()
+        .write_recent(&directory.join("requests.txt"))?;
     std::fs::copy(log_path(name), directory.join("daemon.log"))?;
     Ok(directory)
 }
@@ -201,9 +264,17 @@ mod tests {
     /// A short run, without large objects: they take minutes in the development build.
     #[test]
     fn generated_objects_disturb_nobody() -> Result<()> {
-        let seed = std::env::var("SKEP_FUZZ_SEED").map_or_else(|_| Ok(rand::random()), |seed| seed.parse())?;
+        let seed = std::env::var("SKEP_FUZZ_SEED")
+            .map_or_else(|_| Ok(rand::random()), |seed| seed.parse())?;
         println!("the object fuzzer runs with SKEP_FUZZ_SEED={seed}");
-        run(&Options { objects: 2_000, seed, large: 0, kinds: Vec::new(), workers: 8, name: "e2e-fuzz".to_owned() })
-            .map(drop)
+        run(&Options {
+            objects: 2_000,
+            seed,
+            large: 0,
+            kinds: Vec::new(),
+            workers: 8,
+            name: "e2e-fuzz".to_owned(),
+        })
+        .map(drop)
     }
 }

@@ -29,10 +29,25 @@ const NODE_INTERVAL: Duration = Duration::from_millis(300);
 /// quota, and never stop.
 const NODE_DELETION_STEPS: u64 = 5;
 /// The kinds that a node acts on, each as often as it is to be chosen.
-const NODE_KINDS: &[&str] =
-    &["Pod", "Pod", "Pod", "Pod", "Service", "Service", "NetworkPolicy", "Ingress", "Job", "StatefulSet", "DaemonSet"];
-const REPLICA_COUNTS: [&str; 4] =
-    ["/spec/replicas", "/spec/minReplicas", "/spec/parallelism", "/spec/jobTemplate/spec/parallelism"];
+const NODE_KINDS: &[&str] = &[
+    "Pod",
+    "Pod",
+    "Pod",
+    "Pod",
+    "Service",
+    "Service",
+    "NetworkPolicy",
+    "Ingress",
+    "Job",
+    "StatefulSet",
+    "DaemonSet",
+];
+const REPLICA_COUNTS: [&str; 4] = [
+    "/spec/replicas",
+    "/spec/minReplicas",
+    "/spec/parallelism",
+    "/spec/jobTemplate/spec/parallelism",
+];
 const REPRESENTATIONS: &[&str] = &[
     JSON,
     "application/yaml",
@@ -86,11 +101,22 @@ impl Tenant<'_> {
 
     /// Sends requests until the run has stored this many objects.
     pub(crate) async fn work(&self, namespace: &Namespace, seed: u64, objects: u64) -> Result<()> {
-        if namespace.runs_pods && !self.kinds.iter().any(|kind| NODE_KINDS.contains(&kind.name.as_str())) {
+        if namespace.runs_pods
+            && !self
+                .kinds
+                .iter()
+                .any(|kind| NODE_KINDS.contains(&kind.name.as_str()))
+        {
             return Ok(());
         }
         let generator = Generator::new(self.schemas, seed);
-        let mut worker = Worker { tenant: self, namespace, generator, live: VecDeque::new(), corpus: HashMap::new() };
+        let mut worker = Worker {
+            tenant: self,
+            namespace,
+            generator,
+            live: VecDeque::new(),
+            corpus: HashMap::new(),
+        };
         for number in 0_u64.. {
             if self.history().objects() >= objects {
                 break;
@@ -99,7 +125,9 @@ impl Tenant<'_> {
             worker.step(&format!("o{seed}-{number}")).await?;
             if namespace.runs_pods {
                 tokio::time::sleep(NODE_INTERVAL).await;
-                if number.is_multiple_of(NODE_DELETION_STEPS) && worker.live.len() > LIVE_LEN_MAX / 4 {
+                if number.is_multiple_of(NODE_DELETION_STEPS)
+                    && worker.live.len() > LIVE_LEN_MAX / 4
+                {
                     worker.delete_oldest().await?;
                 }
             }
@@ -116,8 +144,10 @@ impl Tenant<'_> {
         media_type: &str,
         body: Option<&Value>,
     ) -> Result<bool> {
-        let (request, body) = (format!("{method} {path} {media_type}"), body.map(serde_json::to_vec).transpose()?);
-        let (body, began) = (body.unwrap_or_default(), Instant::now());
+        let request = format!("{method} {path} {media_type}");
+        let body = body.map(serde_json::to_vec).transpose()?;
+        let body = body.unwrap_or_default();
+        let began = Instant::now();
         {
             let mut history = self.history();
             history.sent_bytes += body.len() as u64;
@@ -128,9 +158,15 @@ impl Tenant<'_> {
         }
         let answer = api.send(method, path, media_type, body).await?;
         // Upstream also answers 500 to an applied configuration that does not fit the schema.
-        let is_expected =
-            || answer.status == StatusCode::GATEWAY_TIMEOUT || answer.text().contains("failed to create typed");
-        ensure!(!answer.status.is_server_error() || is_expected(), "{request}: {}", answer.text());
+        let is_expected = || {
+            answer.status == StatusCode::GATEWAY_TIMEOUT
+                || answer.text().contains("failed to create typed")
+        };
+        ensure!(
+            !answer.status.is_server_error() || is_expected(),
+            "{request}: {}",
+            answer.text()
+        );
         let mut history = self.history();
         history.refused += u64::from(!answer.status.is_success());
         if began.elapsed() > history.slowest.0 {
@@ -152,7 +188,11 @@ struct Worker<'a> {
 impl<'a> Worker<'a> {
     async fn step(&mut self, name: &str) -> Result<()> {
         // The node gets few objects, so more of them are large.
-        let large = if self.namespace.runs_pods { (self.tenant.large * 40.0).min(0.8) } else { self.tenant.large };
+        let large = if self.namespace.runs_pods {
+            (self.tenant.large * 40.0).min(0.8)
+        } else {
+            self.tenant.large
+        };
         let is_large = self.generator.random.random_bool(large);
         let target = self.generator.random.random_range(0..2 * LIVE_LEN_MAX);
         match self.live.get(target).cloned() {
@@ -162,25 +202,45 @@ impl<'a> Worker<'a> {
     }
 
     async fn create(&mut self, name: &str, is_large: bool) -> Result<()> {
-        let (tenant, kind) = (self.tenant, self.choose_kind());
+        let tenant = self.tenant;
+        let kind = self.choose_kind();
         let collection = kind.path(&self.namespace.name);
-        let known = self.corpus.get(&collection).and_then(|known| known.choose(&mut self.generator.random)).cloned();
+        let known = self
+            .corpus
+            .get(&collection)
+            .and_then(|known| known.choose(&mut self.generator.random))
+            .cloned();
         // The seeds have the lists that are worth growing, and the corpus loses some of them.
-        let known = known.filter(|_| self.generator.random.random_bool(if is_large { 0.2 } else { 0.8 }));
+        let known = known.filter(|_| {
+            self.generator
+                .random
+                .random_bool(if is_large { 0.2 } else { 0.8 })
+        });
         let example = kind.examples.values().choose(&mut self.generator.random);
-        let example = example.filter(|_| kind.seeds.is_empty() || self.generator.random.random_bool(0.4));
-        let mut object = known.or_else(|| example.cloned()).unwrap_or_else(|| self.generator.seed(kind));
+        let example =
+            example.filter(|_| kind.seeds.is_empty() || self.generator.random.random_bool(0.4));
+        let mut object = known
+            .or_else(|| example.cloned())
+            .unwrap_or_else(|| self.generator.seed(kind));
         self.change(kind, &mut object, is_large);
-        (object["apiVersion"], object["kind"]) = (kind.api_version.as_str().into(), kind.name.as_str().into());
+        (object["apiVersion"], object["kind"]) =
+            (kind.api_version.as_str().into(), kind.name.as_str().into());
         object["metadata"]["name"] = name.into();
         if !kind.is_namespaced {
             let path = format!("{collection}?dryRun=All");
-            if tenant.send(tenant.admin, Method::POST, &path, JSON, Some(&object)).await? && !is_large {
+            if tenant
+                .send(tenant.admin, Method::POST, &path, JSON, Some(&object))
+                .await?
+                && !is_large
+            {
                 self.remember(collection, object);
             }
             return Ok(());
         }
-        if !tenant.send(&tenant.api, Method::POST, &collection, JSON, Some(&object)).await? {
+        if !tenant
+            .send(&tenant.api, Method::POST, &collection, JSON, Some(&object))
+            .await?
+        {
             return Ok(());
         }
         let path = format!("{collection}/{name}");
@@ -197,18 +257,33 @@ impl<'a> Worker<'a> {
     }
 
     async fn delete_oldest(&mut self) -> Result<()> {
-        let Some((_, path, _)) = self.live.pop_front() else { return Ok(()) };
-        let policy = self.generator.pick(&["Background", "Background", "Foreground"]);
+        let Some((_, path, _)) = self.live.pop_front() else {
+            return Ok(());
+        };
+        let policy = self
+            .generator
+            .pick(&["Background", "Background", "Foreground"]);
         let url = format!("{path}?propagationPolicy={policy}");
-        self.tenant.send(&self.tenant.api, Method::DELETE, &url, JSON, None).await.map(drop)
+        self.tenant
+            .send(&self.tenant.api, Method::DELETE, &url, JSON, None)
+            .await
+            .map(drop)
     }
 
-    async fn patch(&mut self, kind: &'a Kind, path: &str, before: Value, is_large: bool) -> Result<()> {
+    async fn patch(
+        &mut self,
+        kind: &'a Kind,
+        path: &str,
+        before: Value,
+        is_large: bool,
+    ) -> Result<()> {
         let mut object = before.clone();
         self.change(kind, &mut object, is_large);
         object["metadata"]["name"] = before["metadata"]["name"].clone();
-        (object["apiVersion"], object["kind"]) = (before["apiVersion"].clone(), before["kind"].clone());
-        let (mut method, mut url) = (Method::PATCH, path.to_owned());
+        (object["apiVersion"], object["kind"]) =
+            (before["apiVersion"].clone(), before["kind"].clone());
+        let mut method = Method::PATCH;
+        let mut url = path.to_owned();
         let (media_type, body) = match self.generator.random.random_range(0..5) {
             _ if is_large && self.generator.random.random_bool(0.1) => {
                 ("application/json-patch+json", self.generator.self_copies())
@@ -216,10 +291,15 @@ impl<'a> Worker<'a> {
             0 => (MERGE_PATCH, object),
             1 => ("application/strategic-merge-patch+json", object),
             2 => {
-                let changed = object.as_object().into_iter().flatten().filter(|(key, value)| before[key] != **value);
+                let changed = object
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .filter(|(key, value)| before[key] != **value);
                 let changed = changed.filter(|(key, _)| *key != "metadata");
-                let operations =
-                    changed.map(|(key, value)| json!({"op": "add", "path": format!("/{key}"), "value": value}));
+                let operations = changed.map(
+                    |(key, value)| json!({"op": "add", "path": format!("/{key}"), "value": value}),
+                );
                 ("application/json-patch+json", operations.collect())
             }
             3 => {
@@ -231,7 +311,11 @@ impl<'a> Worker<'a> {
                 (JSON, object)
             }
         };
-        if self.tenant.send(&self.tenant.api, method, &url, media_type, Some(&body)).await? {
+        if self
+            .tenant
+            .send(&self.tenant.api, method, &url, media_type, Some(&body))
+            .await?
+        {
             self.stored(kind, path, is_large).await?;
         }
         Ok(())
@@ -239,23 +323,49 @@ impl<'a> Worker<'a> {
 
     /// Counts an object, and checks that large ones and some others can be read and written back.
     async fn stored(&mut self, kind: &Kind, path: &str, is_large: bool) -> Result<()> {
-        *self.tenant.history().stored.entry(format!("{} {}", kind.api_version, kind.name)).or_default() += 1;
+        *self
+            .tenant
+            .history()
+            .stored
+            .entry(format!("{} {}", kind.api_version, kind.name))
+            .or_default() += 1;
         if is_large || self.generator.random.random_bool(0.05) {
             let representation = self.generator.pick(REPRESENTATIONS);
-            self.tenant.send(&self.tenant.api, Method::GET, path, representation, None).await?;
+            self.tenant
+                .send(&self.tenant.api, Method::GET, path, representation, None)
+                .await?;
             let unchanged = format!("{path}?dryRun=All");
-            let answer = self.tenant.api.send(Method::PATCH, &unchanged, MERGE_PATCH, b"{}".into()).await?;
-            ensure!(answer.status != StatusCode::UNPROCESSABLE_ENTITY, "an empty patch of {path}: {}", answer.text());
+            let answer = self
+                .tenant
+                .api
+                .send(Method::PATCH, &unchanged, MERGE_PATCH, b"{}".into())
+                .await?;
+            ensure!(
+                answer.status != StatusCode::UNPROCESSABLE_ENTITY,
+                "an empty patch of {path}: {}",
+                answer.text()
+            );
         }
         Ok(())
     }
 
     fn choose_kind(&mut self) -> &'a Kind {
         loop {
-            let name = self.namespace.runs_pods.then(|| self.generator.pick(NODE_KINDS));
+            let name = self
+                .namespace
+                .runs_pods
+                .then(|| self.generator.pick(NODE_KINDS));
             let is_namespaced = name.is_some() || self.generator.random.random_bool(0.95);
-            let is_wanted = |kind: &&Kind| kind.is_namespaced == is_namespaced && name.is_none_or(|it| it == kind.name);
-            let kinds: Vec<&Kind> = self.tenant.kinds.iter().copied().filter(is_wanted).collect();
+            let is_wanted = |kind: &&Kind| {
+                kind.is_namespaced == is_namespaced && name.is_none_or(|it| it == kind.name)
+            };
+            let kinds: Vec<&Kind> = self
+                .tenant
+                .kinds
+                .iter()
+                .copied()
+                .filter(is_wanted)
+                .collect();
             if let Some(kind) = kinds.choose(&mut self.generator.random) {
                 return kind;
             }
@@ -263,7 +373,10 @@ impl<'a> Worker<'a> {
     }
 
     fn change(&mut self, kind: &'a Kind, object: &mut Value, is_large: bool) {
-        for _ in 0..self.generator.pick(if is_large { &[0, 0, 1] } else { &[1, 1, 2] }) {
+        for _ in 0..self
+            .generator
+            .pick(if is_large { &[0, 0, 1] } else { &[1, 1, 2] })
+        {
             self.generator.mutate(&kind.schema, "", object);
         }
         if self.generator.random.random_bool(0.3) {
@@ -275,7 +388,9 @@ impl<'a> Worker<'a> {
         // A high replica count makes thousands of pods, so it counts as large.
         for count in REPLICA_COUNTS {
             match object.pointer_mut(count) {
-                Some(count) if is_large && self.generator.random.random_bool(0.2) => *count = i32::MAX.into(),
+                Some(count) if is_large && self.generator.random.random_bool(0.2) => {
+                    *count = i32::MAX.into()
+                }
                 Some(count) if !is_large && count.as_i64() > Some(3) => *count = 3.into(),
                 _ => {}
             }

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skep_store::{Compare, CompareOp, CompareTarget, KeyValue, Op, OpResult, Range, Storage, StoreError, Txn};
+use skep_store::{
+    Compare, CompareOp, CompareTarget, KeyValue, Op, OpResult, Range, Storage, StoreError, Txn,
+};
 
 use crate::bug::Bug;
 use crate::cluster::{Cluster, Life};
@@ -21,14 +23,20 @@ pub(crate) async fn run(cluster: Arc<Cluster>, history: Arc<History>, client: u6
     let mut last_seen = None;
     for number in 0u64.. {
         tokio::time::sleep(cluster.random().millis(1..400)).await;
-        let (Some(key), Some(life)) = (cluster.random().pick(&KEYS), cluster.random().pick(&cluster.running())) else {
+        let (Some(key), Some(life)) = (
+            cluster.random().pick(&KEYS),
+            cluster.random().pick(&cluster.running()),
+        ) else {
             continue;
         };
         let new = Some(format!("{VALUE_MARK}{client}-{number}"));
         let request = match cluster.random().between(0..10) {
             0..3 => Request::Write(new),
             3 => Request::Write(None),
-            4..7 => Request::Swap { expected: last_seen.clone(), new },
+            4..7 => Request::Swap {
+                expected: last_seen.clone(),
+                new,
+            },
             _ => Request::Read,
         };
         if let Some(value) = request.send(&cluster, &history, &life, key).await {
@@ -40,7 +48,11 @@ pub(crate) async fn run(cluster: Arc<Cluster>, history: Arc<History>, client: u6
 /// Reads all keys through a member. Returns whether it answered.
 pub(crate) async fn read_all(cluster: &Cluster, history: &History, life: &Life) -> bool {
     for key in KEYS {
-        if Request::Read.send(cluster, history, life, key).await.is_none() {
+        if Request::Read
+            .send(cluster, history, life, key)
+            .await
+            .is_none()
+        {
             return false;
         }
     }
@@ -48,8 +60,16 @@ pub(crate) async fn read_all(cluster: &Cluster, history: &History, life: &Life) 
 }
 
 /// Writes a value through a member. Returns whether it answered.
-pub(crate) async fn write(cluster: &Cluster, history: &History, life: &Life, value: String) -> bool {
-    Request::Write(Some(value)).send(cluster, history, life, KEYS[0]).await.is_some()
+pub(crate) async fn write(
+    cluster: &Cluster,
+    history: &History,
+    life: &Life,
+    value: String,
+) -> bool {
+    Request::Write(Some(value))
+        .send(cluster, history, life, KEYS[0])
+        .await
+        .is_some()
 }
 
 #[derive(Clone, Debug)]
@@ -66,7 +86,13 @@ enum Request {
 impl Request {
     /// Sends the request and records what happened. Returns the value after it, if there is an
     /// answer.
-    async fn send(self, cluster: &Cluster, history: &History, life: &Life, key: &'static str) -> Option<Value> {
+    async fn send(
+        self,
+        cluster: &Cluster,
+        history: &History,
+        life: &Life,
+        key: &'static str,
+    ) -> Option<Value> {
         let call = history.called(
             key,
             match self.clone() {
@@ -80,16 +106,33 @@ impl Request {
             () = life.end.cancelled() => None,
             answer = tokio::time::timeout(TIMEOUT, self.execute(cluster, life, key)) => answer.ok(),
         };
-        cluster.note(format_args!("client at member {}: {key}: {self:?}: {answer:?}", life.id));
+        cluster.note(format_args!(
+            "client at member {}: {key}: {self:?}: {answer:?}",
+            life.id
+        ));
         let (before, after) = answer?.ok()?;
-        history.answered(&call, Effect::Known { before, after: after.clone() });
+        history.answered(
+            &call,
+            Effect::Known {
+                before,
+                after: after.clone(),
+            },
+        );
         Some(after)
     }
 
     /// The values before and after the request.
-    async fn execute(&self, cluster: &Cluster, life: &Life, key: &'static str) -> Result<(Value, Value), StoreError> {
+    async fn execute(
+        &self,
+        cluster: &Cluster,
+        life: &Life,
+        key: &'static str,
+    ) -> Result<(Value, Value), StoreError> {
         let key = Bytes::from_static(key.as_bytes());
-        let range = Range { start: key.clone(), ..Range::default() };
+        let range = Range {
+            start: key.clone(),
+            ..Range::default()
+        };
         let txn = match self {
             Request::Read if cluster.bug == Some(Bug::StaleRead) => {
                 let value = first(&life.store.stored_range(&range)?.kvs);
@@ -99,14 +142,25 @@ impl Request {
                 let value = first(&life.store.range(range).await?.kvs);
                 return Ok((value.clone(), value));
             }
-            Request::Write(new) => Txn { success: vec![write_op(key, new)], ..Txn::default() },
+            Request::Write(new) => Txn {
+                success: vec![write_op(key, new)],
+                ..Txn::default()
+            },
             Request::Swap { expected, new } => {
                 let target = match expected {
                     Some(value) => CompareTarget::Value(value.clone().into()),
                     None => CompareTarget::Version(0),
                 };
-                let compare = vec![Compare { key: key.clone(), target, op: CompareOp::Equal }];
-                Txn { compare, success: vec![write_op(key, new)], failure: vec![Op::Range(range)] }
+                let compare = vec![Compare {
+                    key: key.clone(),
+                    target,
+                    op: CompareOp::Equal,
+                }];
+                Txn {
+                    compare,
+                    success: vec![write_op(key, new)],
+                    failure: vec![Op::Range(range)],
+                }
             }
         };
         let result = life.store.txn(txn).await?;
@@ -126,8 +180,15 @@ impl Request {
 
 fn write_op(key: Bytes, value: &Value) -> Op {
     match value {
-        Some(value) => Op::Put { key, value: value.clone().into(), lease: 0 },
-        None => Op::Delete { start: key, end: None },
+        Some(value) => Op::Put {
+            key,
+            value: value.clone().into(),
+            lease: 0,
+        },
+        None => Op::Delete {
+            start: key,
+            end: None,
+        },
     }
 }
 

@@ -44,7 +44,12 @@ pub(crate) struct Life {
 
 impl Cluster {
     pub(crate) fn new(dir: PathBuf, network: Arc<Network>, bug: Option<Bug>) -> Arc<Cluster> {
-        Arc::new(Cluster { network, bug, dir, members: Mutex::default() })
+        Arc::new(Cluster {
+            network,
+            bug,
+            dir,
+            members: Mutex::default(),
+        })
     }
 
     pub(crate) fn random(&self) -> &Random {
@@ -61,17 +66,30 @@ impl Cluster {
     }
 
     pub(crate) fn running(&self) -> Vec<Life> {
-        self.members.lock().values().filter_map(|member| member.running.clone()).collect()
+        self.members
+            .lock()
+            .values()
+            .filter_map(|member| member.running.clone())
+            .collect()
     }
 
     pub(crate) fn stopped(&self) -> Vec<NodeId> {
-        self.members.lock().iter().filter(|(_, member)| member.running.is_none()).map(|(id, _)| *id).collect()
+        self.members
+            .lock()
+            .iter()
+            .filter(|(_, member)| member.running.is_none())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Creates a member with an empty directory, and starts it.
     pub(crate) async fn create(&self, id: NodeId) -> Result<()> {
-        let member =
-            Member { dir: self.dir.join(format!("{id}.0")), timing: timing(self.random()), starts: 0, running: None };
+        let member = Member {
+            dir: self.dir.join(format!("{id}.0")),
+            timing: timing(self.random()),
+            starts: 0,
+            running: None,
+        };
         self.members.lock().insert(id, member);
         self.start(id).await
     }
@@ -83,21 +101,39 @@ impl Cluster {
             let member = members.get_mut(&id).context("no such member")?;
             member.starts += 1;
             let join = id != 1 && self.bug != Some(Bug::SecondCluster);
-            let transport = Arc::new(Link { network: self.network.clone(), member: id, life: end.clone() });
+            let transport = Arc::new(Link {
+                network: self.network.clone(),
+                member: id,
+                life: end.clone(),
+            });
             let options = Options {
                 reserve_bytes: 0,
                 // Small, so that watches also read from disk.
-                watch_log: WatchLogLimits { revisions_max: 8, bytes_max: 1 << 20 },
-                peers: Some(Peers { advertise: format!("member-{id}"), join, transport }),
+                watch_log: WatchLogLimits {
+                    revisions_max: 8,
+                    bytes_max: 1 << 20,
+                },
+                peers: Some(Peers {
+                    advertise: format!("member-{id}"),
+                    join,
+                    transport,
+                }),
                 timing: member.timing.clone(),
                 ..Options::new(&member.dir, id)
             };
             (options, member.starts)
         };
         self.note(format_args!("member {id} starts"));
-        let store = Store::open(options).await.with_context(|| format!("member {id} does not start"))?;
+        let store = Store::open(options)
+            .await
+            .with_context(|| format!("member {id} does not start"))?;
         if let Some(member) = self.members.lock().get_mut(&id) {
-            member.running = Some(Life { id, start, store, end });
+            member.running = Some(Life {
+                id,
+                start,
+                store,
+                end,
+            });
         }
         Ok(())
     }
@@ -107,7 +143,9 @@ impl Cluster {
         let (life, lost_dir) = {
             let mut members = self.members.lock();
             let member = members.get_mut(&id).context("no such member")?;
-            let Some(life) = member.running.take() else { return Ok(()) };
+            let Some(life) = member.running.take() else {
+                return Ok(());
+            };
             let dir = self.dir.join(format!("{id}.{}", member.starts));
             disk::copy(&member.dir, &dir)?;
             (life, std::mem::replace(&mut member.dir, dir))
@@ -125,7 +163,11 @@ impl Cluster {
 
     /// Stops a member as an upgrade does.
     pub(crate) async fn stop(&self, id: NodeId) {
-        let life = self.members.lock().get_mut(&id).and_then(|member| member.running.take());
+        let life = self
+            .members
+            .lock()
+            .get_mut(&id)
+            .and_then(|member| member.running.take());
         let Some(life) = life else { return };
         self.note(format_args!("member {id} stops"));
         let stopped = life.store.shutdown().await;
@@ -145,5 +187,8 @@ impl Cluster {
 fn timing(random: &Random) -> Timing {
     let speed_percent = random.between(80..121);
     let scaled = |ms: u64| Duration::from_millis(ms * 100 / speed_percent);
-    Timing { heartbeat: scaled(250), election: scaled(1000)..scaled(2000) }
+    Timing {
+        heartbeat: scaled(250),
+        election: scaled(1000)..scaled(2000),
+    }
 }

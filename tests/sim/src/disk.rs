@@ -42,7 +42,9 @@ fn sizes(dir: &Path) -> io::Result<BTreeMap<String, u64>> {
         match entry.metadata() {
             Ok(found) if found.is_dir() => {
                 sizes.extend(
-                    self::sizes(&entry.path())?.into_iter().map(|(path, size)| (format!("{name}/{path}"), size)),
+                    self::sizes(&entry.path())?
+                        .into_iter()
+                        .map(|(path, size)| (format!("{name}/{path}"), size)),
                 );
             }
             Ok(found) => {

@@ -62,10 +62,15 @@ const FAULTS: &[Fault] = &[
 
 /// Injects a random fault.
 pub(crate) async fn inject_random(cluster: &Cluster) -> Result<()> {
-    let Some(fault) = cluster.random().pick(FAULTS) else { return Ok(()) };
+    let Some(fault) = cluster.random().pick(FAULTS) else {
+        return Ok(());
+    };
     cluster.note(format_args!("fault: {fault:?}"));
-    let (random, ids) = (cluster.random(), cluster.ids());
-    let Some(id) = random.pick(&ids) else { return Ok(()) };
+    let random = cluster.random();
+    let ids = cluster.ids();
+    let Some(id) = random.pick(&ids) else {
+        return Ok(());
+    };
     match fault {
         Fault::Cut => {
             if let Some(other) = random.pick(&ids) {
@@ -93,11 +98,17 @@ pub(crate) async fn inject_random(cluster: &Cluster) -> Result<()> {
         Fault::Replace => replace(cluster, id).await?,
         Fault::Compact => compact(cluster).await,
         Fault::Snapshot => {
-            cluster.running().iter().for_each(|life| drop(life.store.request_snapshot()));
+            cluster
+                .running()
+                .iter()
+                .for_each(|life| drop(life.store.request_snapshot()));
         }
         Fault::TransferLeadership => {
-            let Some(life) = random.pick(&cluster.running()) else { return Ok(()) };
-            let transferred = tokio::time::timeout(CHANGE_TIMEOUT, life.store.transfer_leadership(None)).await;
+            let Some(life) = random.pick(&cluster.running()) else {
+                return Ok(());
+            };
+            let transferred =
+                tokio::time::timeout(CHANGE_TIMEOUT, life.store.transfer_leadership(None)).await;
             cluster.note(format_args!("leadership is transferred: {transferred:?}"));
         }
     }
@@ -118,9 +129,14 @@ fn isolate(cluster: &Cluster, id: NodeId, ids: &[NodeId]) {
 
 /// Removes a member from the cluster and adds a new one.
 async fn replace(cluster: &Cluster, id: NodeId) -> Result<()> {
-    let Some(through) = cluster.random().pick(&cluster.running()) else { return Ok(()) };
+    let Some(through) = cluster.random().pick(&cluster.running()) else {
+        return Ok(());
+    };
     let removed = tokio::time::timeout(CHANGE_TIMEOUT, through.store.remove_member(id)).await;
-    cluster.note(format_args!("member {} removes member {id}: {removed:?}", through.id));
+    cluster.note(format_args!(
+        "member {} removes member {id}: {removed:?}",
+        through.id
+    ));
     if !matches!(removed, Ok(Ok(()))) {
         // The member may or may not have been removed. Its disk stays.
         return Ok(());
@@ -134,18 +150,36 @@ async fn replace(cluster: &Cluster, id: NodeId) -> Result<()> {
 
 /// Adds a member to the cluster, through any other one. Returns whether this succeeded.
 pub(crate) async fn add(cluster: &Cluster, id: NodeId) -> bool {
-    let others: Vec<_> = cluster.running().into_iter().filter(|life| life.id != id).collect();
-    let Some(through) = cluster.random().pick(&others) else { return false };
+    let others: Vec<_> = cluster
+        .running()
+        .into_iter()
+        .filter(|life| life.id != id)
+        .collect();
+    let Some(through) = cluster.random().pick(&others) else {
+        return false;
+    };
     let address = format!("member-{id}");
     let added = tokio::time::timeout(CHANGE_TIMEOUT, through.store.add_member(id, &address)).await;
-    cluster.note(format_args!("member {} adds member {id}: {added:?}", through.id));
+    cluster.note(format_args!(
+        "member {} adds member {id}: {added:?}",
+        through.id
+    ));
     matches!(added, Ok(Ok(())))
 }
 
 async fn compact(cluster: &Cluster) {
-    let Some(life) = cluster.random().pick(&cluster.running()) else { return };
-    let Ok(state) = life.store.inspect() else { return };
-    let revision = state.header.revision.saturating_sub(cluster.random().between(0..20));
+    let Some(life) = cluster.random().pick(&cluster.running()) else {
+        return;
+    };
+    let Ok(state) = life.store.inspect() else {
+        return;
+    };
+    let revision = state
+        .header
+        .revision
+        .saturating_sub(cluster.random().between(0..20));
     let compacted = tokio::time::timeout(CHANGE_TIMEOUT, life.store.compact(revision)).await;
-    cluster.note(format_args!("compaction up to revision {revision}: {compacted:?}"));
+    cluster.note(format_args!(
+        "compaction up to revision {revision}: {compacted:?}"
+    ));
 }

@@ -46,16 +46,28 @@ impl History {
         let operations = state.operations.entry(key).or_default();
         let at = operations.len();
         if let Some(effect) = effect.clone() {
-            operations.push(Operation { called, answered: None, effect });
+            operations.push(Operation {
+                called,
+                answered: None,
+                effect,
+            });
         }
-        Call { key, called, at: effect.map(|_| at) }
+        Call {
+            key,
+            called,
+            at: effect.map(|_| at),
+        }
     }
 
     /// Records the answer to a call.
     pub(crate) fn answered(&self, call: &Call, effect: Effect) {
         let mut state = self.state.lock();
         let answered = Some(state.tick());
-        let operation = Operation { called: call.called, answered, effect };
+        let operation = Operation {
+            called: call.called,
+            answered,
+            effect,
+        };
         let operations = state.operations.entry(call.key).or_default();
         match call.at.and_then(|at| operations.get_mut(at)) {
             Some(recorded) => *recorded = operation,

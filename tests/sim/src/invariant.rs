@@ -82,7 +82,12 @@ impl Invariants {
             match life.store.inspect() {
                 Ok(state) => states.insert(life.id, state),
                 Err(StoreError::Stopped) => continue,
-                Err(error) => return Err(Violation::of("members do not fail")(format!("member {}: {error}", life.id))),
+                Err(error) => {
+                    return Err(Violation::of("members do not fail")(format!(
+                        "member {}: {error}",
+                        life.id
+                    )));
+                }
             };
         }
         leader::check(&states).map_err(Violation::of("a majority follows at most one leader"))?;
@@ -104,26 +109,38 @@ impl Invariants {
 
 impl Checked {
     fn check_member(&mut self, life: &Life, state: MemberState) -> Result<(), Violation> {
-        let last = self.members.get(&life.id).filter(|(start, _)| *start == life.start).map(|(_, state)| state);
+        let last = self
+            .members
+            .get(&life.id)
+            .filter(|(start, _)| *start == life.start)
+            .map(|(_, state)| state);
         if last == Some(&state) {
             return Ok(());
         }
         let mut previous: Option<EntryId> = last.and_then(|last| last.applied);
         let from = previous.map_or(0, |id| id.index + 1);
         let entries = life.store.log_from(from);
-        let entries = entries.map_err(|error| Violation::of("logs can be read")(error.to_string()))?;
+        let entries =
+            entries.map_err(|error| Violation::of("logs can be read")(error.to_string()))?;
         // A snapshot may have taken the place of the entries that follow the last checked one.
         let is_applied = |index| state.applied.is_some_and(|applied| index <= applied.index);
-        if entries.first().is_some_and(|first| first.id.index > from && is_applied(first.id.index - 1)) {
+        if entries
+            .first()
+            .is_some_and(|first| first.id.index > from && is_applied(first.id.index - 1))
+        {
             previous = None;
         }
         for entry in &entries {
             let fits = self.logs.check(previous, entry);
-            fits.map_err(|detail| Violation::of("logs match")(format!("member {}: {detail}", life.id)))?;
+            fits.map_err(|detail| {
+                Violation::of("logs match")(format!("member {}: {detail}", life.id))
+            })?;
             previous = Some(entry.id);
         }
         let applied = self.applied.check(&state, &entries);
-        applied.map_err(|detail| Violation::of("members apply the same")(format!("member {}: {detail}", life.id)))?;
+        applied.map_err(|detail| {
+            Violation::of("members apply the same")(format!("member {}: {detail}", life.id))
+        })?;
         self.members.insert(life.id, (life.start, state));
         Ok(())
     }

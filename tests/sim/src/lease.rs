@@ -19,7 +19,9 @@ pub(crate) async fn run(cluster: Arc<Cluster>, invariants: Arc<Invariants>) {
     for id in 1i64.. {
         tokio::time::sleep(cluster.random().millis(1..500)).await;
         if let Err(detail) = use_lease(&cluster, id).await {
-            invariants.report(Violation::of("no lease ends early")(format!("lease {id}: {detail}")));
+            invariants.report(Violation::of("no lease ends early")(format!(
+                "lease {id}: {detail}"
+            )));
         }
     }
 }
@@ -35,29 +37,61 @@ async fn use_lease(cluster: &Cluster, id: i64) -> Result<(), String> {
     let granted = renewal();
     // The time starts after the call, and the answer may be late.
     let mut until = Instant::now() + Duration::from_secs(ttl_s);
-    let Some(life) = random.pick(&cluster.running()) else { return Ok(()) };
-    let grant = LeaseOp::Grant { id, ttl_s, renewal: granted };
-    let put = Op::Put { key: key.clone(), value: Bytes::new(), lease: id };
-    let put = Txn { success: vec![put], ..Txn::default() };
-    if ask(&life, life.store.change_lease(grant)).await.is_none() || ask(&life, life.store.txn(put)).await.is_none() {
+    let Some(life) = random.pick(&cluster.running()) else {
+        return Ok(());
+    };
+    let grant = LeaseOp::Grant {
+        id,
+        ttl_s,
+        renewal: granted,
+    };
+    let put = Op::Put {
+        key: key.clone(),
+        value: Bytes::new(),
+        lease: id,
+    };
+    let put = Txn {
+        success: vec![put],
+        ..Txn::default()
+    };
+    if ask(&life, life.store.change_lease(grant)).await.is_none()
+        || ask(&life, life.store.txn(put)).await.is_none()
+    {
         return Ok(());
     }
     if cluster.bug == Some(Bug::FastClock) {
-        ask(&life, life.store.change_lease(LeaseOp::Expire { id, renewal: granted })).await;
+        ask(
+            &life,
+            life.store.change_lease(LeaseOp::Expire {
+                id,
+                renewal: granted,
+            }),
+        )
+        .await;
     }
     while Instant::now() < until {
         tokio::time::sleep(random.millis(1..1000)).await;
-        let Some(life) = random.pick(&cluster.running()) else { continue };
-        let range = Range { start: key.clone(), ..Range::default() };
+        let Some(life) = random.pick(&cluster.running()) else {
+            continue;
+        };
+        let range = Range {
+            start: key.clone(),
+            ..Range::default()
+        };
         if let Some(found) = ask(&life, life.store.range(range)).await
             && found.count == 0
-            && let Some(early) = until.checked_duration_since(Instant::now()).filter(|early| !early.is_zero())
+            && let Some(early) = until
+                .checked_duration_since(Instant::now())
+                .filter(|early| !early.is_zero())
         {
             return Err(format!("its key is gone {} ms early", early.as_millis()));
         }
         if random.chance(30) {
             let called = Instant::now();
-            let renew = LeaseOp::Renew { id, renewal: renewal() };
+            let renew = LeaseOp::Renew {
+                id,
+                renewal: renewal(),
+            };
             if let Some(Some(_)) = ask(&life, life.store.change_lease(renew)).await {
                 until = called + Duration::from_secs(ttl_s);
             }

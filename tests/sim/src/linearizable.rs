@@ -53,7 +53,9 @@ struct Done(Vec<u64>);
 
 impl Done {
     fn has(&self, at: usize) -> bool {
-        self.0.get(at / 64).is_some_and(|word| word & (1 << (at % 64)) != 0)
+        self.0
+            .get(at / 64)
+            .is_some_and(|word| word & (1 << (at % 64)) != 0)
     }
 
     fn with(&self, at: usize) -> Done {
@@ -72,9 +74,17 @@ pub(crate) fn check(operations: &[Operation]) -> Result<(), String> {
     let mut open = vec![(Done::default(), None, 0)];
     let mut furthest = (0, None, None);
     while let Some((done, value, count)) = open.pop() {
-        let waiting = || operations.iter().enumerate().filter(|(at, _)| !done.has(*at)).map(|(_, operation)| operation);
+        let waiting = || {
+            operations
+                .iter()
+                .enumerate()
+                .filter(|(at, _)| !done.has(*at))
+                .map(|(_, operation)| operation)
+        };
         // An operation can be the next one if no other one was answered before its call.
-        let Some(first) = waiting().filter(|operation| operation.answered.is_some()).min_by_key(|op| op.answered)
+        let Some(first) = waiting()
+            .filter(|operation| operation.answered.is_some())
+            .min_by_key(|op| op.answered)
         else {
             return Ok(());
         };
@@ -111,7 +121,9 @@ fn relevant(operations: &[Operation]) -> Vec<Operation> {
             Effect::Write(_) => None,
         })
         .collect();
-    let matters = |operation: &&Operation| operation.answered.is_some() || found.contains(operation.effect.written());
+    let matters = |operation: &&Operation| {
+        operation.answered.is_some() || found.contains(operation.effect.written())
+    };
     operations.iter().filter(matters).cloned().collect()
 }
 
@@ -121,25 +133,43 @@ mod tests {
     use super::{Effect, Operation, check};
 
     fn operation(called: u64, answered: impl Into<Option<u64>>, effect: Effect) -> Operation {
-        Operation { called, answered: answered.into(), effect }
+        Operation {
+            called,
+            answered: answered.into(),
+            effect,
+        }
     }
 
     fn known(before: &str, after: &str) -> Effect {
         let value = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        Effect::Known { before: value(before), after: value(after) }
+        Effect::Known {
+            before: value(before),
+            after: value(after),
+        }
     }
 
     #[test]
     fn concurrent_operations_have_any_order() {
-        check(&[operation(1, 10, known("b", "a")), operation(2, 9, known("", "b")), operation(3, 4, known("", ""))])
-            .unwrap();
+        check(&[
+            operation(1, 10, known("b", "a")),
+            operation(2, 9, known("", "b")),
+            operation(3, 4, known("", "")),
+        ])
+        .unwrap();
     }
 
     #[test]
     fn an_old_value_is_noticed() {
-        let writes = [operation(1, 2, known("", "a")), operation(3, 4, known("a", "b"))];
+        let writes = [
+            operation(1, 2, known("", "a")),
+            operation(3, 4, known("a", "b")),
+        ];
         let stale = operation(5, 6, known("a", "a"));
-        assert!(check(&[writes.as_slice(), std::slice::from_ref(&stale)].concat()).unwrap_err().contains("\"b\""));
+        assert!(
+            check(&[writes.as_slice(), std::slice::from_ref(&stale)].concat())
+                .unwrap_err()
+                .contains("\"b\"")
+        );
         check(&[writes.as_slice(), &[Operation { called: 3, ..stale }]].concat()).unwrap();
     }
 
@@ -155,7 +185,14 @@ mod tests {
     #[test]
     fn an_unanswered_swap_needs_the_expected_value() {
         let swap = |expected: &str| {
-            operation(3, None, Effect::Swap { expected: Some(expected.to_owned()), new: Some("b".to_owned()) })
+            operation(
+                3,
+                None,
+                Effect::Swap {
+                    expected: Some(expected.to_owned()),
+                    new: Some("b".to_owned()),
+                },
+            )
         };
         let write = operation(1, 2, known("", "a"));
         let read = operation(4, 5, known("b", "b"));

@@ -11,7 +11,10 @@
 //! Each seed has its own process, because tokio and the standard library have state of the whole
 //! process. `many.rs` starts these processes.
 
-#![allow(clippy::arithmetic_side_effects, reason = "no duration comes from an object")]
+#![allow(
+    clippy::arithmetic_side_effects,
+    reason = "no duration comes from an object"
+)]
 
 mod bug;
 mod client;
@@ -62,7 +65,11 @@ fn main() -> Result<ExitCode> {
         (None, Some(seed)) => run::one(seed, members.unwrap_or(3 + seed % 2 * 2), args.bug),
         (seeds, first) => {
             let first = first.unwrap_or(0);
-            many::run(first..first + seeds.unwrap_or(many::SEEDS), members, args.bug)
+            many::run(
+                first..first + seeds.unwrap_or(many::SEEDS),
+                members,
+                args.bug,
+            )
         }
     }
 }

@@ -19,12 +19,15 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs the seeds, and stops at the first one that fails.
 pub(crate) fn run(seeds: Range<u64>, members: Option<u64>, bug: Option<Bug>) -> Result<ExitCode> {
     let began = Instant::now();
-    let (next, stop) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
+    let next = AtomicU64::new(seeds.start);
+    let stop = AtomicBool::new(false);
     let (done, results) = mpsc::channel();
     let workers = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..workers {
-            let (next, stop, done) = (&next, &stop, done.clone());
+            let next = &next;
+            let stop = &stop;
+            let done = done.clone();
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -35,12 +38,19 @@ pub(crate) fn run(seeds: Range<u64>, members: Option<u64>, bug: Option<Bug>) -> 
             });
         }
         drop(done);
-        let (mut passed, mut reported) = (0, began);
+        let mut passed = 0;
+        let mut reported = began;
         for result in results {
-            let failed = result.as_ref().map_or(true, |output| !output.status.success());
+            let failed = result
+                .as_ref()
+                .map_or(true, |output| !output.status.success());
             if failed && !stop.swap(true, Ordering::Relaxed) {
                 let output = result?;
-                println!("{}{}", String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
+                println!(
+                    "{}{}",
+                    String::from_utf8_lossy(&output.stderr),
+                    String::from_utf8_lossy(&output.stdout)
+                );
                 println!("{passed} seeds passed before");
             }
             passed += u64::from(!failed);
@@ -67,5 +77,7 @@ fn simulate(seed: u64, members: Option<u64>, bug: Option<Bug>) -> Result<Output>
     if let Some(bug) = bug.and_then(|bug| bug.to_possible_value()) {
         command.args(["--bug", bug.get_name()]);
     }
-    command.output().with_context(|| format!("start the simulation of seed {seed}"))
+    command
+        .output()
+        .with_context(|| format!("start the simulation of seed {seed}"))
 }

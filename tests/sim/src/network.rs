@@ -32,7 +32,11 @@ pub(crate) struct Impairments {
 }
 
 impl Impairments {
-    pub(crate) const NONE: Impairments = Impairments { loss_percent: 0, repeat_percent: 0, delay_ms: 1..3 };
+    pub(crate) const NONE: Impairments = Impairments {
+        loss_percent: 0,
+        repeat_percent: 0,
+        delay_ms: 1..3,
+    };
 }
 
 pub(crate) struct Network {
@@ -66,7 +70,12 @@ impl Network {
             serving: BTreeMap::new(),
             answers: BTreeMap::new(),
         };
-        Arc::new(Network { random, trace, bug, state: Mutex::new(state) })
+        Arc::new(Network {
+            random,
+            trace,
+            bug,
+            state: Mutex::new(state),
+        })
     }
 
     pub(crate) fn set_impairments(&self, impairments: Impairments) {
@@ -84,7 +93,11 @@ impl Network {
 
     /// Takes as long as a message, and says whether it arrives.
     async fn carry(&self, from: NodeId, to: NodeId) -> bool {
-        let Impairments { loss_percent, delay_ms, .. } = self.state.lock().impairments.clone();
+        let Impairments {
+            loss_percent,
+            delay_ms,
+            ..
+        } = self.state.lock().impairments.clone();
         let is_lost = self.random.chance(loss_percent);
         tokio::time::sleep(self.random.millis(delay_ms)).await;
         !is_lost && !self.state.lock().cuts.contains(&(from, to))
@@ -97,25 +110,32 @@ impl Network {
         mut request: Bytes,
         answers: mpsc::Sender<Result<Bytes, TransportError>>,
     ) {
-        let (from, kind) = (link.member, request.first().copied().unwrap_or_default());
+        let from = link.member;
+        let kind = request.first().copied().unwrap_or_default();
         let arrives = self.carry(from, to).await;
         if link.life.is_cancelled() {
             return;
         }
         if !arrives {
-            self.trace.note(format_args!("{from} → {to}: {} lost", Kind(kind)), &request);
+            self.trace
+                .note(format_args!("{from} → {to}: {} lost", Kind(kind)), &request);
             self.confirm_falsely(kind, &answers);
             return;
         }
         let Some(Serving { life, handler }) = self.state.lock().serving.get(&to).cloned() else {
             // The machine is there, but nobody listens.
-            let _ = answers.try_send(Err(TransportError::NotSent("connection refused".to_owned())));
+            let _ = answers.try_send(Err(TransportError::NotSent(
+                "connection refused".to_owned(),
+            )));
             return;
         };
         if self.bug == Some(Bug::ChangedEntry) {
             request = change_value(request);
         }
-        self.trace.note(format_args!("{from} → {to}: {}, {} bytes", Kind(kind), request.len()), &request);
+        self.trace.note(
+            format_args!("{from} → {to}: {}, {} bytes", Kind(kind), request.len()),
+            &request,
+        );
         let answer = tokio::select! {
             biased;
             () = life.cancelled() => return,
@@ -124,7 +144,10 @@ impl Network {
         let arrives = self.carry(to, from).await && !life.is_cancelled();
         if let Ok(answer) = &answer {
             let lost = if arrives { "" } else { " lost" };
-            self.trace.note(format_args!("{to} → {from}: answer to {}{lost}", Kind(kind)), answer);
+            self.trace.note(
+                format_args!("{to} → {from}: answer to {}{lost}", Kind(kind)),
+                answer,
+            );
             self.state.lock().answers.insert(kind, answer.clone());
         }
         if arrives {
@@ -149,7 +172,9 @@ struct Kind(u8);
 impl Kind {
     const APPEND: u8 = 0;
     const LEAD: u8 = 6;
-    const NAMES: [&str; 7] = ["append", "vote", "pre-vote", "snapshot", "campaign", "applied", "lead"];
+    const NAMES: [&str; 7] = [
+        "append", "vote", "pre-vote", "snapshot", "campaign", "applied", "lead",
+    ];
 
     /// Whether the network may repeat such a request. A write is sent over a connection that
     /// delivers it at most once.
@@ -167,7 +192,12 @@ impl fmt::Display for Kind {
 /// Changes the first value in a request, and keeps its length.
 fn change_value(request: Bytes) -> Bytes {
     let mark = VALUE_MARK.as_bytes();
-    let Some(at) = request.windows(mark.len()).position(|window| window == mark) else { return request };
+    let Some(at) = request
+        .windows(mark.len())
+        .position(|window| window == mark)
+    else {
+        return request;
+    };
     let mut changed = request.to_vec();
     changed[at] = b'V';
     changed.into()
@@ -192,10 +222,18 @@ struct Listener(Link);
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let Link { network, member, life } = &self.0;
+        let Link {
+            network,
+            member,
+            life,
+        } = &self.0;
         let mut state = network.state.lock();
         // The next start may have replaced it.
-        if state.serving.get(member).is_some_and(|serving| serving.life == *life) {
+        if state
+            .serving
+            .get(member)
+            .is_some_and(|serving| serving.life == *life)
+        {
             state.serving.remove(member);
         }
     }
@@ -203,8 +241,16 @@ impl Drop for Listener {
 
 impl Transport for Link {
     fn serve(&self, handler: Arc<dyn Handler>) -> BoxFuture<'static, ()> {
-        let serving = Serving { life: self.life.clone(), handler };
-        let _former = self.network.state.lock().serving.insert(self.member, serving);
+        let serving = Serving {
+            life: self.life.clone(),
+            handler,
+        };
+        let _former = self
+            .network
+            .state
+            .lock()
+            .serving
+            .insert(self.member, serving);
         let listener = Listener(self.clone());
         async move {
             listener.0.life.cancelled().await;
@@ -212,16 +258,32 @@ impl Transport for Link {
         .boxed()
     }
 
-    fn call(&self, target: NodeId, _: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+    fn call(
+        &self,
+        target: NodeId,
+        _: &str,
+        request: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let link = self.clone();
         async move {
             let network = &link.network;
-            let is_repeatable = request.first().is_some_and(|kind| Kind(*kind).is_repeatable());
+            let is_repeatable = request
+                .first()
+                .is_some_and(|kind| Kind(*kind).is_repeatable());
             let repeat_percent = network.state.lock().impairments.repeat_percent;
-            let copies = if is_repeatable && network.random.chance(repeat_percent) { 2 } else { 1 };
+            let copies = if is_repeatable && network.random.chance(repeat_percent) {
+                2
+            } else {
+                1
+            };
             let (answer, mut answers) = mpsc::channel(copies);
             for _ in 0..copies {
-                tokio::spawn(network.clone().deliver(link.clone(), target, request.clone(), answer.clone()));
+                tokio::spawn(network.clone().deliver(
+                    link.clone(),
+                    target,
+                    request.clone(),
+                    answer.clone(),
+                ));
             }
             drop(answer);
             if let Some(answer) = answers.recv().await {

@@ -28,7 +28,13 @@ impl Random {
     /// One of the items. `None` if there are none.
     pub(crate) fn pick<T: Clone>(&self, items: &[T]) -> Option<T> {
         let len = items.len() as u64;
-        if len == 0 { None } else { items.get(usize::try_from(self.between(0..len)).ok()?).cloned() }
+        if len == 0 {
+            None
+        } else {
+            items
+                .get(usize::try_from(self.between(0..len)).ok()?)
+                .cloned()
+        }
     }
 }
 

@@ -29,13 +29,21 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn one(seed: u64, members: u64, bug: Option<Bug>) -> Result<ExitCode> {
     if std::env::var_os("RUST_LOG").is_some() {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).without_time().init();
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_writer(std::io::stderr)
+            .without_time()
+            .init();
     }
     let dir = Dir::new()?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()?;
     let (trace, history, result) = runtime.block_on(async {
-        let (random, trace, history) =
-            (Arc::new(Random::new(seed)), Arc::new(Trace::new()), Arc::new(History::default()));
+        let random = Arc::new(Random::new(seed));
+        let trace = Arc::new(Trace::new());
+        let history = Arc::new(History::default());
         let network = Network::new(random, trace.clone(), bug);
         let cluster = Cluster::new(dir.0.clone(), network, bug);
         let invariants = Arc::new(Invariants::default());
@@ -49,11 +57,18 @@ pub(crate) fn one(seed: u64, members: u64, bug: Option<Bug>) -> Result<ExitCode>
     let (steps, hash) = trace.sum();
     let requests = history.len();
     let Err(error) = result else {
-        println!("seed {seed}: {members} members, {requests} requests, {steps} steps, trace {hash:016x}");
+        println!(
+            "seed {seed}: {members} members, {requests} requests, {steps} steps, trace {hash:016x}"
+        );
         return Ok(ExitCode::SUCCESS);
     };
-    trace.last_steps().iter().for_each(|step| println!("{step}"));
-    println!("seed {seed} with {members} members failed after {steps} steps, trace {hash:016x}\n{error:#}");
+    trace
+        .last_steps()
+        .iter()
+        .for_each(|step| println!("{step}"));
+    println!(
+        "seed {seed} with {members} members failed after {steps} steps, trace {hash:016x}\n{error:#}"
+    );
     Ok(ExitCode::FAILURE)
 }
 
@@ -80,7 +95,9 @@ async fn simulate(
     wait_until_healthy(cluster, history).await?;
     users.shutdown().await;
     wait_until_equal(cluster).await?;
-    history.check().map_err(Violation::of("histories are linearizable"))?;
+    history
+        .check()
+        .map_err(Violation::of("histories are linearizable"))?;
     Ok(())
 }
 
@@ -109,7 +126,8 @@ async fn heal(cluster: &Cluster) -> Result<()> {
     }
     if cluster.bug == Some(Bug::LastingCut) {
         let ids = cluster.ids();
-        ids.iter().for_each(|from| ids.iter().for_each(|to| cluster.network.cut(*from, *to)));
+        ids.iter()
+            .for_each(|from| ids.iter().for_each(|to| cluster.network.cut(*from, *to)));
     }
     Ok(())
 }
@@ -120,14 +138,21 @@ async fn wait_until_healthy(cluster: &Cluster, history: &History) -> Result<(), 
     let mut answered = Vec::new();
     for number in 0u64.. {
         let members = voters(cluster);
-        let waiting: Vec<&Life> = members.iter().filter(|life| !answered.contains(&life.id)).collect();
+        let waiting: Vec<&Life> = members
+            .iter()
+            .filter(|life| !answered.contains(&life.id))
+            .collect();
         let Some(life) = waiting.first() else { break };
         if Instant::now() > deadline {
             let detail = format!("member {} does not answer", life.id);
-            return Err(Violation::of("the cluster works again after all faults")(detail));
+            return Err(Violation::of("the cluster works again after all faults")(
+                detail,
+            ));
         }
         let value = format!("{VALUE_MARK}last-{number}");
-        if client::write(cluster, history, life, value).await && client::read_all(cluster, history, life).await {
+        if client::write(cluster, history, life, value).await
+            && client::read_all(cluster, history, life).await
+        {
             answered.push(life.id);
         } else {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -141,16 +166,24 @@ async fn wait_until_healthy(cluster: &Cluster, history: &History) -> Result<(), 
 fn voters(cluster: &Cluster) -> Vec<Life> {
     let running = cluster.running();
     let states = running.iter().filter_map(|life| life.store.inspect().ok());
-    let Some(newest) = states.max_by_key(|state| state.applied) else { return Vec::new() };
+    let Some(newest) = states.max_by_key(|state| state.applied) else {
+        return Vec::new();
+    };
     let is_voter = |id: &NodeId| newest.voters.iter().any(|voters| voters.contains(id));
-    running.into_iter().filter(|life| is_voter(&life.id)).collect()
+    running
+        .into_iter()
+        .filter(|life| is_voter(&life.id))
+        .collect()
 }
 
 /// Waits until all members have the same state, which was compared with the log on the way.
 async fn wait_until_equal(cluster: &Cluster) -> Result<()> {
     let deadline = Instant::now() + HEAL_TIMEOUT;
     loop {
-        let states = voters(cluster).iter().map(stored).collect::<Result<Vec<_>>>()?;
+        let states = voters(cluster)
+            .iter()
+            .map(stored)
+            .collect::<Result<Vec<_>>>()?;
         let first = states.first().context("no member runs")?;
         match states.iter().find(|state| *state != first) {
             None => return Ok(()),
@@ -164,7 +197,10 @@ async fn wait_until_equal(cluster: &Cluster) -> Result<()> {
 }
 
 fn stored(life: &Life) -> Result<RangeResult> {
-    Ok(life.store.stored_range(&Range { end: Some(b"\0".as_slice().into()), ..Range::default() })?)
+    Ok(life.store.stored_range(&Range {
+        end: Some(b"\0".as_slice().into()),
+        ..Range::default()
+    })?)
 }
 
 /// The members' directories, in memory if possible.
@@ -173,7 +209,11 @@ struct Dir(PathBuf);
 impl Dir {
     fn new() -> Result<Dir> {
         let memory = Path::new("/dev/shm");
-        let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
+        let parent = if memory.is_dir() {
+            memory.to_owned()
+        } else {
+            std::env::temp_dir()
+        };
         let dir = parent.join(format!("skep-sim-{}", std::process::id()));
         std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         Ok(Dir(dir))

@@ -26,7 +26,11 @@ struct Record {
 
 impl Trace {
     pub(crate) fn new() -> Trace {
-        Trace { start: Instant::now(), news: Notify::new(), record: Mutex::default() }
+        Trace {
+            start: Instant::now(),
+            news: Notify::new(),
+            record: Mutex::default(),
+        }
     }
 
     /// Records a step. `data` belongs to it, but is not shown.

@@ -30,7 +30,9 @@ pub(crate) async fn run(cluster: Arc<Cluster>, invariants: Arc<Invariants>, numb
     let mut next: Revision = 1;
     loop {
         tokio::time::sleep(cluster.random().millis(1..1000)).await;
-        let Some(life) = cluster.random().pick(&cluster.running()) else { continue };
+        let Some(life) = cluster.random().pick(&cluster.running()) else {
+            continue;
+        };
         let from = match cluster.bug {
             Some(Bug::RepeatedRevision) => next.saturating_sub(1).max(1),
             Some(Bug::SkippedRevision) if next > 1 => next + 1,
@@ -50,7 +52,12 @@ pub(crate) async fn run(cluster: Arc<Cluster>, invariants: Arc<Invariants>, numb
             match item {
                 Some(Ok(batch)) => {
                     let revision = batch.revision;
-                    invariants.received(Received { start: start.clone(), end: end.clone(), next, batch });
+                    invariants.received(Received {
+                        start: start.clone(),
+                        end: end.clone(),
+                        next,
+                        batch,
+                    });
                     next = revision + 1;
                 }
                 Some(Err(StoreError::Compacted { compact_revision })) => {

@@ -9,8 +9,22 @@ const SEEDS: &str = "100";
 const SEEDS_WITH_BUG: u32 = 200;
 
 fn simulate(args: &[&str]) -> (bool, String) {
-    let Output { status, stdout, stderr } = Command::new(env!("CARGO_BIN_EXE_skep-sim")).args(args).output().unwrap();
-    (status.success(), format!("{}{}", String::from_utf8_lossy(&stderr), String::from_utf8_lossy(&stdout)))
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = Command::new(env!("CARGO_BIN_EXE_skep-sim"))
+        .args(args)
+        .output()
+        .unwrap();
+    (
+        status.success(),
+        format!(
+            "{}{}",
+            String::from_utf8_lossy(&stderr),
+            String::from_utf8_lossy(&stdout)
+        ),
+    )
 }
 
 #[test]
@@ -31,8 +45,15 @@ fn seeds_pass_and_are_repeatable() {
 /// Plants a bug and expects the message of the invariant that it breaks.
 fn is_noticed(bug: &str, invariant: &str) {
     // Another invariant may be the first to notice it: the planted bug has more than one effect.
-    let notices = |seed: u32| simulate(&["--seed", &seed.to_string(), "--bug", bug]).1.contains(invariant);
-    assert!((0..SEEDS_WITH_BUG).any(notices), "{bug} does not violate: {invariant}");
+    let notices = |seed: u32| {
+        simulate(&["--seed", &seed.to_string(), "--bug", bug])
+            .1
+            .contains(invariant)
+    };
+    assert!(
+        (0..SEEDS_WITH_BUG).any(notices),
+        "{bug} does not violate: {invariant}"
+    );
 }
 
 #[test]

@@ -51,7 +51,11 @@ pub(crate) struct Daemon<'a> {
 impl<'a> Daemon<'a> {
     /// Adopts a daemon that the fleet has started.
     pub(crate) fn adopt(run: &'a Run, role: Role, host: usize) -> Result<Self> {
-        let name = if role == Role::Server { &run.servers[host] } else { &run.nodes[host] };
+        let name = if role == Role::Server {
+            &run.servers[host]
+        } else {
+            &run.nodes[host]
+        };
         let fleet = run.fleet();
         Ok(Self {
             run,
@@ -75,13 +79,19 @@ impl<'a> Daemon<'a> {
 
     /// Sends SIGKILL, unless the run has had all its kills. [`Daemon::reap`] must follow.
     pub(crate) fn kill(&mut self) -> Result<bool> {
-        let (State::Starting(pid) | State::Up(pid)) = self.state else { return Ok(false) };
+        let (State::Starting(pid) | State::Up(pid)) = self.state else {
+            return Ok(false);
+        };
         let mut tally = self.run.tally();
         if tally.kills() >= self.run.kills_wanted {
             return Ok(false);
         }
         kill(pid, Signal::SIGKILL).with_context(|| format!("kill {}", self.name))?;
-        *(if self.role == Role::Server { &mut tally.server_kills } else { &mut tally.node_kills }) += 1;
+        *(if self.role == Role::Server {
+            &mut tally.server_kills
+        } else {
+            &mut tally.node_kills
+        }) += 1;
         tally.kills_during_startup += u32::from(!self.is_up());
         self.run.note(&format!("kill {}", self.name));
         Ok(true)
@@ -89,9 +99,14 @@ impl<'a> Daemon<'a> {
 
     /// Waits for the end of a killed process.
     pub(crate) fn reap(&mut self) -> Result<()> {
-        let (State::Starting(pid) | State::Up(pid)) = self.state else { return Ok(()) };
+        let (State::Starting(pid) | State::Up(pid)) = self.state else {
+            return Ok(());
+        };
         let status = waitpid(pid, None)?;
-        self.ended(status, matches!(status, WaitStatus::Signaled(_, Signal::SIGKILL, _)))?;
+        self.ended(
+            status,
+            matches!(status, WaitStatus::Signaled(_, Signal::SIGKILL, _)),
+        )?;
         self.state = State::Killed;
         Ok(())
     }
@@ -133,11 +148,13 @@ impl<'a> Daemon<'a> {
         match self.state {
             State::Exited(at) if at.elapsed() >= RESTART_DELAY => self.start(),
             State::Killed | State::Exited(_) => Ok(()),
-            State::Starting(pid) | State::Up(pid) => match waitpid(pid, Some(WaitPidFlag::WNOHANG))? {
-                WaitStatus::StillAlive if self.read_log()? => self.came_up(pid),
-                WaitStatus::StillAlive => Ok(()),
-                status => self.ended(status, false),
-            },
+            State::Starting(pid) | State::Up(pid) => {
+                match waitpid(pid, Some(WaitPidFlag::WNOHANG))? {
+                    WaitStatus::StillAlive if self.read_log()? => self.came_up(pid),
+                    WaitStatus::StillAlive => Ok(()),
+                    status => self.ended(status, false),
+                }
+            }
         }
     }
 
@@ -150,9 +167,15 @@ impl<'a> Daemon<'a> {
         if was_killed {
             return Ok(());
         }
-        let message = format!("{} exited by itself ({status:?}): {}", self.name, self.last_line);
+        let message = format!(
+            "{} exited by itself ({status:?}): {}",
+            self.name, self.last_line
+        );
         // The store cannot continue without its log. Nothing else may stop a daemon.
-        if self.role == Role::Server && self.was_full && self.last_line.to_lowercase().contains("no space") {
+        if self.role == Role::Server
+            && self.was_full
+            && self.last_line.to_lowercase().contains("no space")
+        {
             self.run.note(&message);
             self.run.tally().stops_on_full_disk += 1;
         } else {
@@ -163,13 +186,22 @@ impl<'a> Daemon<'a> {
 
     /// Reads new lines, and returns whether one of them reports the end of the startup.
     fn read_log(&mut self) -> Result<bool> {
-        let marker = if self.role == Role::Server { "control plane is up" } else { "node is up" };
+        let marker = if self.role == Role::Server {
+            "control plane is up"
+        } else {
+            "node is up"
+        };
         let mut is_up = false;
-        while self.log.read_until(b'\n', &mut self.partial_line)? > 0 && self.partial_line.ends_with(b"\n") {
-            self.last_line = String::from_utf8_lossy(&std::mem::take(&mut self.partial_line)).trim().to_owned();
+        while self.log.read_until(b'\n', &mut self.partial_line)? > 0
+            && self.partial_line.ends_with(b"\n")
+        {
+            self.last_line = String::from_utf8_lossy(&std::mem::take(&mut self.partial_line))
+                .trim()
+                .to_owned();
             is_up |= self.last_line.contains(marker);
             if self.last_line.contains("panicked") {
-                self.run.violation(Check::Daemons, format!("{}: {}", self.name, self.last_line));
+                self.run
+                    .violation(Check::Daemons, format!("{}: {}", self.name, self.last_line));
             }
         }
         Ok(is_up)
@@ -184,7 +216,8 @@ impl<'a> Daemon<'a> {
             let kubeconfig = Kubeconfig::read_from(self.run.fleet().kubeconfig(self.name))?;
             let client = self.run.runtime.block_on(async {
                 let mut config =
-                    kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
+                    kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
+                        .await?;
                 // A retry would hide that the outcome of the first attempt is unknown.
                 config.default_retry = false;
                 anyhow::Ok(kube::Client::try_from(config)?)

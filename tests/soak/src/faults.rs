@@ -31,11 +31,21 @@ pub(crate) struct Lane<'a> {
 
 impl<'a> Lane<'a> {
     pub(crate) fn all(run: &'a Run) -> Result<Vec<Self>> {
-        let servers = (0..HOSTS).map(|host| Daemon::adopt(run, Role::Server, host)).collect::<Result<_>>()?;
-        let mut lanes = vec![Lane { run, daemons: servers, rng: run.rng("servers") }];
+        let servers = (0..HOSTS)
+            .map(|host| Daemon::adopt(run, Role::Server, host))
+            .collect::<Result<_>>()?;
+        let mut lanes = vec![Lane {
+            run,
+            daemons: servers,
+            rng: run.rng("servers"),
+        }];
         for host in 0..HOSTS {
             let daemons = vec![Daemon::adopt(run, Role::Node, host)?];
-            lanes.push(Lane { run, daemons, rng: run.rng(&format!("node {host}")) });
+            lanes.push(Lane {
+                run,
+                daemons,
+                rng: run.rng(&format!("node {host}")),
+            });
         }
         lanes.iter_mut().try_for_each(Lane::poll)?;
         Ok(lanes)
@@ -61,7 +71,9 @@ impl<'a> Lane<'a> {
 
     fn server_fault(&mut self) -> Result<()> {
         self.pause(SERVERS_UP_MS)?;
-        let exposed: Vec<usize> = (0..HOSTS).filter(|host| !self.run.is_spared(*host)).collect();
+        let exposed: Vec<usize> = (0..HOSTS)
+            .filter(|host| !self.run.is_spared(*host))
+            .collect();
         let victim = exposed[self.rng.random_range(0..exposed.len())];
         match self.rng.random_range(0..100) {
             0..6 => self.partition(),
@@ -94,9 +106,13 @@ impl<'a> Lane<'a> {
                     killed.push(victim);
                 }
             }
-            killed.iter().try_for_each(|&victim| self.daemons[victim].reap())?;
+            killed
+                .iter()
+                .try_for_each(|&victim| self.daemons[victim].reap())?;
             self.pause(DOWN_MS)?;
-            killed.iter().try_for_each(|&victim| self.daemons[victim].start())?;
+            killed
+                .iter()
+                .try_for_each(|&victim| self.daemons[victim].start())?;
             if !self.rng.random_bool(0.2) {
                 return Ok(());
             }
@@ -106,10 +122,12 @@ impl<'a> Lane<'a> {
 
     /// Cuts a host off from one or both of the others. Its server may restart meanwhile.
     fn partition(&mut self) -> Result<()> {
-        let (host, peers) = (self.rng.random_range(0..HOSTS), self.rng.random_range(1..HOSTS));
+        let host = self.rng.random_range(0..HOSTS);
+        let peers = self.rng.random_range(1..HOSTS);
         self.run.tally().partitions += 1;
         for peer in (1..=peers).map(|offset| (host + offset) % HOSTS) {
-            let (a, b) = (&self.run.nodes[host], &self.run.nodes[peer]);
+            let a = &self.run.nodes[host];
+            let b = &self.run.nodes[peer];
             self.run.note(&format!("cut {a} from {b}"));
             self.run.fleet().cut(a, b)?;
         }
@@ -137,13 +155,26 @@ impl<'a> Lane<'a> {
 
     /// Waits until each daemon is up, and each server has acknowledged a further write.
     fn recover(&mut self) -> Result<()> {
-        let (began, before) = (Instant::now(), self.run.tally().acknowledged_by_server);
+        let began = Instant::now();
+        let before = self.run.tally().acknowledged_by_server;
         loop {
             self.poll()?;
             let now = self.run.tally().acknowledged_by_server;
-            let serves = |daemon: &Daemon<'_>| daemon.role == Role::Node || now[daemon.host] > before[daemon.host];
-            let Some(late) = self.daemons.iter().find(|daemon| !daemon.is_up() || !serves(daemon)) else { break };
-            ensure!(began.elapsed() < RECOVERY_TIMEOUT, "{} did not recover in {RECOVERY_TIMEOUT:?}", late.name);
+            let serves = |daemon: &Daemon<'_>| {
+                daemon.role == Role::Node || now[daemon.host] > before[daemon.host]
+            };
+            let Some(late) = self
+                .daemons
+                .iter()
+                .find(|daemon| !daemon.is_up() || !serves(daemon))
+            else {
+                break;
+            };
+            ensure!(
+                began.elapsed() < RECOVERY_TIMEOUT,
+                "{} did not recover in {RECOVERY_TIMEOUT:?}",
+                late.name
+            );
             std::thread::sleep(POLL_INTERVAL);
         }
         let mut tally = self.run.tally();
@@ -152,7 +183,8 @@ impl<'a> Lane<'a> {
     }
 
     fn pause(&mut self, duration_ms: Range<u64>) -> Result<()> {
-        let (began, duration) = (Instant::now(), Duration::from_millis(self.rng.random_range(duration_ms)));
+        let began = Instant::now();
+        let duration = Duration::from_millis(self.rng.random_range(duration_ms));
         while began.elapsed() < duration {
             std::thread::sleep(POLL_INTERVAL.min(duration.saturating_sub(began.elapsed())));
             self.poll()?;

@@ -48,13 +48,22 @@ impl Ledger {
         let names: BTreeSet<String> = self.known.keys().chain(listed.keys()).cloned().collect();
         let mut differences = Vec::new();
         for name in names {
-            let (known, found) = (self.known.get(&name), listed.get(&name));
+            let known = self.known.get(&name);
+            let found = listed.get(&name);
             if known == found {
                 continue;
             }
             let value = found.map(|version| version.value);
-            if !self.pending.get(&name).is_some_and(|values| values.contains(&value)) {
-                differences.push(format!("{name} is {}, but should be {}", describe(found), describe(known)));
+            if !self
+                .pending
+                .get(&name)
+                .is_some_and(|values| values.contains(&value))
+            {
+                differences.push(format!(
+                    "{name} is {}, but should be {}",
+                    describe(found),
+                    describe(known)
+                ));
             }
             self.acknowledged(&name, found.cloned());
         }
@@ -63,7 +72,9 @@ impl Ledger {
 }
 
 fn describe(state: Option<&Version>) -> String {
-    state.map_or("absent".to_owned(), |it| format!("{} at resource version {}", it.value, it.resource_version))
+    state.map_or("absent".to_owned(), |it| {
+        format!("{} at resource version {}", it.value, it.resource_version)
+    })
 }
 
 #[cfg(test)]
@@ -71,19 +82,35 @@ mod tests {
     use super::*;
 
     fn version(value: u64) -> Version {
-        Version { value, resource_version: value.to_string() }
+        Version {
+            value,
+            resource_version: value.to_string(),
+        }
     }
 
     /// The number of differences if the object `a` is listed with this value.
     fn audit(ledger: &mut Ledger, value: Option<u64>) -> usize {
-        ledger.audit(&value.map(|value| ("a".to_owned(), version(value))).into_iter().collect()).len()
+        ledger
+            .audit(
+                &value
+                    .map(|value| ("a".to_owned(), version(value)))
+                    .into_iter()
+                    .collect(),
+            )
+            .len()
     }
 
     #[test]
     fn lost_creates_updates_and_deletes_are_found() {
-        for (writes, listed) in [(&[Some(1)][..], None), (&[Some(1), Some(2)], Some(1)), (&[Some(1), None], Some(1))] {
+        for (writes, listed) in [
+            (&[Some(1)][..], None),
+            (&[Some(1), Some(2)], Some(1)),
+            (&[Some(1), None], Some(1)),
+        ] {
             let mut ledger = Ledger::default();
-            writes.iter().for_each(|value| ledger.acknowledged("a", value.map(version)));
+            writes
+                .iter()
+                .for_each(|value| ledger.acknowledged("a", value.map(version)));
             assert_eq!(audit(&mut ledger, writes[writes.len() - 1]), 0);
             assert_eq!(audit(&mut ledger, listed), 1, "{writes:?}");
         }
@@ -95,7 +122,10 @@ mod tests {
             let mut ledger = Ledger::default();
             ledger.acknowledged("a", Some(version(1)));
             ledger.unknown("a", pending);
-            assert_eq!([Some(1), pending, Some(1)].map(|listed| audit(&mut ledger, listed)), [0, 0, 1]);
+            assert_eq!(
+                [Some(1), pending, Some(1)].map(|listed| audit(&mut ledger, listed)),
+                [0, 0, 1]
+            );
         }
     }
 

@@ -97,24 +97,62 @@ fn main() -> ExitCode {
 fn start(args: &Args) -> Result<bool> {
     skep_testkit::stop_on_signals()?;
     let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
-    let skep = fs::canonicalize(&args.skep).with_context(|| format!("--skep {}", args.skep.display()))?;
-    eprintln!("soak: seed {seed}; logs are in {}", state_dir(&args.name).display());
+    let skep =
+        fs::canonicalize(&args.skep).with_context(|| format!("--skep {}", args.skep.display()))?;
+    eprintln!(
+        "soak: seed {seed}; logs are in {}",
+        state_dir(&args.name).display()
+    );
     let disk_mib = Some(DISK_MIB + u32::try_from(fs::metadata(&skep)?.len() >> 20)?);
-    let artifacts = Artifacts { skep, kubectl: args.kubectl.clone(), images: Vec::new() };
-    let (hosts, node_args) = (u8::try_from(HOSTS)?, NODE_ARGS.map(str::to_owned).into());
-    let options = Options { servers: hosts, nodes: hosts, node_args, disk_mib, ..Options::default() };
+    let artifacts = Artifacts {
+        skep,
+        kubectl: args.kubectl.clone(),
+        images: Vec::new(),
+    };
+    let hosts = u8::try_from(HOSTS)?;
+    let node_args = NODE_ARGS.map(str::to_owned).into();
+    let options = Options {
+        servers: hosts,
+        nodes: hosts,
+        node_args,
+        disk_mib,
+        ..Options::default()
+    };
     let fleet = Fleet::start(
         &args.name,
         &artifacts,
-        if args.aged { Options { disk_mib, ..aged::options() } } else { options },
+        if args.aged {
+            Options {
+                disk_mib,
+                ..aged::options()
+            }
+        } else {
+            options
+        },
     )?;
     fleet.load_image(&args.image)?;
 
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let run = Arc::new(Run::new(fleet, &args.name, seed, args.kills, runtime.handle().clone())?);
-    let finished = if args.aged { aged::soak(&run) } else { soak(&run) };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+    let run = Arc::new(Run::new(
+        fleet,
+        &args.name,
+        seed,
+        args.kills,
+        runtime.handle().clone(),
+    )?);
+    let finished = if args.aged {
+        aged::soak(&run)
+    } else {
+        soak(&run)
+    };
     if let Err(error) = finished {
-        run.violation(Check::Liveness, format!("the run did not finish: {error:#}"));
+        run.violation(
+            Check::Liveness,
+            format!("the run did not finish: {error:#}"),
+        );
     }
     let report = Report::of(&run);
     println!("{}", report.render(args.output)?);
@@ -140,7 +178,9 @@ fn soak(run: &Arc<Run>) -> Result<()> {
         }
         workload::create_churn(run)?;
         let churn = run.runtime.spawn(workload::churn(Arc::clone(run)));
-        let writers: Vec<_> = (0..HOSTS).map(|id| run.runtime.spawn(writes::write(Arc::clone(run), id))).collect();
+        let writers: Vec<_> = (0..HOSTS)
+            .map(|id| run.runtime.spawn(writes::write(Arc::clone(run), id)))
+            .collect();
         inject_faults(run, &mut lanes)?;
 
         eprintln!("soak: faults have ended; checking the cluster");
@@ -159,7 +199,10 @@ fn soak(run: &Arc<Run>) -> Result<()> {
 /// Returns when the kills are done and all daemons have recovered.
 fn inject_faults(run: &Run, lanes: &mut [Lane<'_>]) -> Result<()> {
     thread::scope(|scope| {
-        let threads: Vec<_> = lanes.iter_mut().map(|lane| scope.spawn(move || lane.inject())).collect();
+        let threads: Vec<_> = lanes
+            .iter_mut()
+            .map(|lane| scope.spawn(move || lane.inject()))
+            .collect();
         let mut reported = Instant::now();
         while !threads.iter().all(|thread| thread.is_finished()) {
             thread::sleep(SAMPLE_INTERVAL);
@@ -169,14 +212,20 @@ fn inject_faults(run: &Run, lanes: &mut [Lane<'_>]) -> Result<()> {
                 reported = Instant::now();
             }
         }
-        threads.into_iter().try_for_each(|thread| thread.join().ok().context("a fault injector panicked")?)
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().ok().context("a fault injector panicked")?)
     })
 }
 
 fn keep_logs(run: &Run, name: &str, dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     for entry in fs::read_dir(state_dir(name))?.flatten() {
-        if entry.path().extension().is_some_and(|extension| extension == "log") {
+        if entry
+            .path()
+            .extension()
+            .is_some_and(|extension| extension == "log")
+        {
             fs::copy(entry.path(), dir.join(entry.file_name()))?;
         }
     }
@@ -184,6 +233,15 @@ fn keep_logs(run: &Run, name: &str, dir: &Path) -> Result<()> {
         let log = run.fleet().node_dir(node).join("containerd/containerd.log");
         fs::copy(log, dir.join(format!("{node}-containerd.log")))?;
     }
-    let objects = run.fleet().kubectl(&["get", "nodes,pods,events", "-o", "yaml", "--request-timeout=20s"]);
-    Ok(fs::write(dir.join("objects.yaml"), objects.unwrap_or_else(|error| format!("# {error:#}\n")))?)
+    let objects = run.fleet().kubectl(&[
+        "get",
+        "nodes,pods,events",
+        "-o",
+        "yaml",
+        "--request-timeout=20s",
+    ]);
+    Ok(fs::write(
+        dir.join("objects.yaml"),
+        objects.unwrap_or_else(|error| format!("# {error:#}\n")),
+    )?)
 }

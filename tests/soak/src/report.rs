@@ -106,7 +106,13 @@ impl Report {
         let mut trends = run.tally().samples.trends();
         trends.append(&mut run.tally().memory);
         for trend in trends.iter().filter(|trend| !trend.is_flat()) {
-            run.violation(Check::Growth, format!("{} grew from {:.0} to {:.0}", trend.name, trend.early, trend.late));
+            run.violation(
+                Check::Growth,
+                format!(
+                    "{} grew from {:.0} to {:.0}",
+                    trend.name, trend.early, trend.late
+                ),
+            );
         }
         let tally = std::mem::take(&mut *run.tally());
         Self {
@@ -123,7 +129,8 @@ impl Report {
             return Ok(serde_json::to_string_pretty(self)?);
         }
         let trends = self.trends.iter().map(|trend| {
-            let [early, late, limit] = [trend.early, trend.late, trend.limit].map(|value| format!("{value:.0}"));
+            let [early, late, limit] =
+                [trend.early, trend.late, trend.limit].map(|value| format!("{value:.0}"));
             [trend.name.clone(), early, late, limit]
         });
         let mut parts = if self.tally.ends.is_empty() {
@@ -133,7 +140,12 @@ impl Report {
                 table(["MEDIAN", "EARLY", "LATE", "LIMIT"], trends),
             ]
         } else {
-            let Tally { connections, counts_compared, ends, .. } = &self.tally;
+            let Tally {
+                connections,
+                counts_compared,
+                ends,
+                ..
+            } = &self.tally;
             vec![
                 format!(
                     "{} s: {connections} idle connections work, {counts_compared} counts compared",
@@ -141,12 +153,18 @@ impl Report {
                 ),
                 table(
                     ["RESOURCE", "FILLED OR WRAPPED"],
-                    ends.iter().map(|(name, times)| [name.clone(), times.to_string()]),
+                    ends.iter()
+                        .map(|(name, times)| [name.clone(), times.to_string()]),
                 ),
                 table(["MEMORY", "BEFORE", "AFTER", "LIMIT"], trends),
             ]
         };
-        parts.extend(self.tally.violations.iter().map(|it| format!("{:?}: {}", it.check, it.message)));
+        parts.extend(
+            self.tally
+                .violations
+                .iter()
+                .map(|it| format!("{:?}: {}", it.check, it.message)),
+        );
         parts.push(if self.passed { "PASSED" } else { "FAILED" }.to_owned());
         Ok(parts.join("\n\n"))
     }
@@ -169,20 +187,41 @@ impl Report {
     }
 
     fn checks(&self) -> impl Iterator<Item = [String; 3]> {
-        let Tally { unknown_writes, audits, connections, requests, longest_stall_s, .. } = self.tally;
-        let Tally { counts_compared, deleted_pods, deleted_running_pods, created_services, .. } = self.tally;
-        let Tally { stops_on_full_disk, longest_recovery_s, .. } = self.tally;
+        let Tally {
+            unknown_writes,
+            audits,
+            connections,
+            requests,
+            longest_stall_s,
+            ..
+        } = self.tally;
+        let Tally {
+            counts_compared,
+            deleted_pods,
+            deleted_running_pods,
+            created_services,
+            ..
+        } = self.tally;
+        let Tally {
+            stops_on_full_disk,
+            longest_recovery_s,
+            ..
+        } = self.tally;
         let acknowledged = self.tally.acknowledged();
         let rows = [
             (
                 Check::Writes,
                 audits > 0,
-                format!("{acknowledged} acknowledged, {unknown_writes} with unknown outcome, {audits} audits"),
+                format!(
+                    "{acknowledged} acknowledged, {unknown_writes} with unknown outcome, {audits} audits"
+                ),
             ),
             (
                 Check::Connections,
                 requests > 0,
-                format!("{connections} connections, {requests} requests, longest stall {longest_stall_s:.1} s"),
+                format!(
+                    "{connections} connections, {requests} requests, longest stall {longest_stall_s:.1} s"
+                ),
             ),
             (
                 Check::Leaks,
@@ -191,12 +230,28 @@ impl Report {
                     "{counts_compared} counts after {deleted_pods} pods ({deleted_running_pods} ran) and {created_services} Services"
                 ),
             ),
-            (Check::Growth, !self.trends.is_empty(), format!("{} series", self.trends.len())),
-            (Check::Daemons, true, format!("{stops_on_full_disk} stops of the store on a full disk")),
-            (Check::Liveness, true, format!("longest recovery {longest_recovery_s:.1} s")),
+            (
+                Check::Growth,
+                !self.trends.is_empty(),
+                format!("{} series", self.trends.len()),
+            ),
+            (
+                Check::Daemons,
+                true,
+                format!("{stops_on_full_disk} stops of the store on a full disk"),
+            ),
+            (
+                Check::Liveness,
+                true,
+                format!("longest recovery {longest_recovery_s:.1} s"),
+            ),
         ];
         rows.into_iter().map(|(check, was_checked, evidence)| {
-            let has_failed = self.tally.violations.iter().any(|violation| violation.check == check);
+            let has_failed = self
+                .tally
+                .violations
+                .iter()
+                .any(|violation| violation.check == check);
             let result = match (has_failed, was_checked) {
                 (true, _) => "FAILED",
                 (false, true) => "ok",
@@ -209,6 +264,9 @@ impl Report {
 
 fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header).add_rows(rows);
+    table
+        .load_preset(presets::NOTHING)
+        .set_header(header)
+        .add_rows(rows);
     table.trim_fmt()
 }

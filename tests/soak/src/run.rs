@@ -53,7 +53,13 @@ pub(crate) struct Flag(AtomicBool);
 pub(crate) struct FlagGuard<'a>(&'a Flag);
 
 impl Run {
-    pub(crate) fn new(fleet: Fleet, name: &str, seed: u64, kills_wanted: u32, runtime: Handle) -> Result<Self> {
+    pub(crate) fn new(
+        fleet: Fleet,
+        name: &str,
+        seed: u64,
+        kills_wanted: u32,
+        runtime: Handle,
+    ) -> Result<Self> {
         Ok(Self {
             seed,
             kills_wanted,
@@ -67,7 +73,10 @@ impl Run {
             fleet: Mutex::new(fleet),
             clients: Mutex::default(),
             tally: Mutex::default(),
-            journal: File::options().create(true).append(true).open(state_dir(name).join("faults.log"))?,
+            journal: File::options()
+                .create(true)
+                .append(true)
+                .open(state_dir(name).join("faults.log"))?,
         })
     }
 
@@ -89,7 +98,9 @@ impl Run {
 
     /// The random numbers of one thread, which do not depend on the timing of the others.
     pub(crate) fn rng(&self, stream: &str) -> StdRng {
-        StdRng::seed_from_u64(stream.bytes().fold(self.seed, |seed, byte| seed.wrapping_mul(257) ^ u64::from(byte)))
+        StdRng::seed_from_u64(stream.bytes().fold(self.seed, |seed, byte| {
+            seed.wrapping_mul(257) ^ u64::from(byte)
+        }))
     }
 
     /// The share of the kills that is done, from 0 to 1.
@@ -105,12 +116,19 @@ impl Run {
 
     /// Appends a line to `faults.log`, with a timestamp as in the daemons' logs.
     pub(crate) fn note(&self, text: &str) {
-        let _best_effort = (&self.journal).write_all(format!("{:.6} {text}\n", jiff::Timestamp::now()).as_bytes());
+        let _best_effort =
+            (&self.journal).write_all(format!("{:.6} {text}\n", jiff::Timestamp::now()).as_bytes());
     }
 
     pub(crate) fn violation(&self, check: Check, message: String) {
         let mut tally = self.tally();
-        if tally.violations.iter().filter(|violation| violation.check == check).count() < VIOLATIONS_MAX {
+        if tally
+            .violations
+            .iter()
+            .filter(|violation| violation.check == check)
+            .count()
+            < VIOLATIONS_MAX
+        {
             eprintln!("soak: VIOLATION ({check:?}): {message}");
             self.note(&format!("VIOLATION ({check:?}): {message}"));
             tally.violations.push(Violation { check, message });
@@ -124,7 +142,11 @@ impl Run {
     }
 
     /// Calls `attempt` until it succeeds. Returns its last error after [`RECOVERY_TIMEOUT`].
-    pub(crate) fn eventually<T>(&self, what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn eventually<T>(
+        &self,
+        what: &str,
+        mut attempt: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
         let began = Instant::now();
         loop {
             self.check_interrupt()?;

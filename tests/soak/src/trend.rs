@@ -67,7 +67,8 @@ impl Samples {
     /// The series that have enough samples in both parts of the run.
     pub(crate) fn trends(&self) -> Vec<Trend> {
         let trend = |((unit, name), samples): (&(Unit, String), &Vec<(f64, f64)>)| {
-            let (early, late) = (median(samples, &EARLY)?, median(samples, &LATE)?);
+            let early = median(samples, &EARLY)?;
+            let late = median(samples, &LATE)?;
             Some(Trend {
                 name: format!("{}: {name}", unit.label()),
                 early,
@@ -79,7 +80,10 @@ impl Samples {
     }
 
     fn add(&mut self, unit: Unit, name: &str, progress: f64, value: Option<f64>) {
-        self.0.entry((unit, name.to_owned())).or_default().extend(value.map(|value| (progress, value)));
+        self.0
+            .entry((unit, name.to_owned()))
+            .or_default()
+            .extend(value.map(|value| (progress, value)));
     }
 }
 
@@ -94,8 +98,17 @@ pub(crate) fn sample(run: &Run) {
     let progress = run.progress();
     for host in 0..HOSTS {
         for name in [&run.servers[host], &run.nodes[host]] {
-            let used = run.fleet().disk(name).ok().and_then(|disk| disk.used_bytes());
-            run.tally().samples.add(Unit::Disk, name, progress, used.map(|bytes| bytes as f64 / MIB));
+            let used = run
+                .fleet()
+                .disk(name)
+                .ok()
+                .and_then(|disk| disk.used_bytes());
+            run.tally().samples.add(
+                Unit::Disk,
+                name,
+                progress,
+                used.map(|bytes| bytes as f64 / MIB),
+            );
             let pid = run.fleet().node_pid(name);
             if let (true, Ok(pid)) = (run.is_spared(host), pid) {
                 sample_process(run, &format!("{name}, not killed"), pid);
@@ -106,19 +119,33 @@ pub(crate) fn sample(run: &Run) {
 
 /// Samples a process that has just finished its startup.
 pub(crate) fn sample_started(run: &Run, role: Role, pid: i32) {
-    sample_process(run, if role == Role::Server { "servers after startup" } else { "nodes after startup" }, pid);
+    sample_process(
+        run,
+        if role == Role::Server {
+            "servers after startup"
+        } else {
+            "nodes after startup"
+        },
+        pid,
+    );
 }
 
 /// The anonymous resident memory of a process.
 fn memory_mib(pid: i32) -> Option<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next())?;
+    let kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:")?.split_whitespace().next())?;
     Some(kib.parse::<f64>().ok()? / 1024.0)
 }
 
 fn sample_process(run: &Run, name: &str, pid: i32) {
-    let Some(memory) = memory_mib(pid) else { return };
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|entries| entries.count() as f64);
+    let Some(memory) = memory_mib(pid) else {
+        return;
+    };
+    let descriptors = fs::read_dir(format!("/proc/{pid}/fd"))
+        .ok()
+        .map(|entries| entries.count() as f64);
     let progress = run.progress();
     let samples = &mut run.tally().samples;
     samples.add(Unit::Memory, name, progress, Some(memory));
@@ -126,7 +153,11 @@ fn sample_process(run: &Run, name: &str, pid: i32) {
 }
 
 fn median(samples: &[(f64, f64)], part: &Range<f64>) -> Option<f64> {
-    let mut values: Vec<f64> = samples.iter().filter(|(at, _)| part.contains(at)).map(|(_, value)| *value).collect();
+    let mut values: Vec<f64> = samples
+        .iter()
+        .filter(|(at, _)| part.contains(at))
+        .map(|(_, value)| *value)
+        .collect();
     values.sort_by(f64::total_cmp);
     (values.len() >= SAMPLES_MIN).then(|| values[values.len() / 2])
 }
@@ -138,7 +169,12 @@ mod tests {
     fn is_flat(memory_mib: impl Fn(u32) -> u32) -> bool {
         let mut samples = Samples::default();
         for kill in 0..1000 {
-            samples.add(Unit::Memory, "server", f64::from(kill) / 1000.0, Some(memory_mib(kill).into()));
+            samples.add(
+                Unit::Memory,
+                "server",
+                f64::from(kill) / 1000.0,
+                Some(memory_mib(kill).into()),
+            );
         }
         samples.trends()[0].is_flat()
     }
@@ -147,6 +183,10 @@ mod tests {
     fn steady_growth_fails_but_warm_up_and_spikes_pass() {
         assert!(!is_flat(|kill| 50 + kill / 10));
         assert!(is_flat(|kill| 50 + kill.min(400) / 10));
-        assert!(is_flat(|kill| if kill > 800 && kill % 10 == 0 { 500 } else { 50 }));
+        assert!(is_flat(|kill| if kill > 800 && kill % 10 == 0 {
+            500
+        } else {
+            50
+        }));
     }
 }

@@ -18,7 +18,14 @@ pub(super) struct Benchmark {
     pub(super) flags: &'static str,
 }
 
-const PLAIN: Benchmark = Benchmark { name: "", title: "", peer: None, has_pods: false, tools: &[], flags: "" };
+const PLAIN: Benchmark = Benchmark {
+    name: "",
+    title: "",
+    peer: None,
+    has_pods: false,
+    tools: &[],
+    flags: "",
+};
 
 pub(super) static BENCHMARKS: [Benchmark; 10] = [
     Benchmark {
@@ -28,8 +35,19 @@ pub(super) static BENCHMARKS: [Benchmark; 10] = [
                 --subjects direct,skep,iptables-legacy,nftables,skep-proxy,kube-proxy-nftables",
         ..PLAIN
     },
-    Benchmark { name: "chart", title: "An existing cluster", flags: "--services 2000 --rounds 4", ..PLAIN },
-    Benchmark { name: "balancing", title: "A dead node", peer: Some("kube-proxy"), has_pods: true, ..PLAIN },
+    Benchmark {
+        name: "chart",
+        title: "An existing cluster",
+        flags: "--services 2000 --rounds 4",
+        ..PLAIN
+    },
+    Benchmark {
+        name: "balancing",
+        title: "A dead node",
+        peer: Some("kube-proxy"),
+        has_pods: true,
+        ..PLAIN
+    },
     Benchmark {
         name: "dns",
         title: "DNS",
@@ -40,12 +58,32 @@ pub(super) static BENCHMARKS: [Benchmark; 10] = [
     Benchmark {
         name: "ingress",
         title: "The ingress proxy",
-        tools: &[("nginx", "nginx"), ("haproxy", "haproxy"), ("wrk", "wrk"), ("h2load", "nghttp2-client")],
+        tools: &[
+            ("nginx", "nginx"),
+            ("haproxy", "haproxy"),
+            ("wrk", "wrk"),
+            ("h2load", "nghttp2-client"),
+        ],
         ..PLAIN
     },
-    Benchmark { name: "api", title: "The API server", peer: Some("kube-apiserver"), ..PLAIN },
-    Benchmark { name: "instructions", title: "Instructions per request", tools: &[("vgdb", "valgrind")], ..PLAIN },
-    Benchmark { name: "store", title: "The store", peer: Some("etcd"), ..PLAIN },
+    Benchmark {
+        name: "api",
+        title: "The API server",
+        peer: Some("kube-apiserver"),
+        ..PLAIN
+    },
+    Benchmark {
+        name: "instructions",
+        title: "Instructions per request",
+        tools: &[("vgdb", "valgrind")],
+        ..PLAIN
+    },
+    Benchmark {
+        name: "store",
+        title: "The store",
+        peer: Some("etcd"),
+        ..PLAIN
+    },
     Benchmark {
         name: "scheduler",
         title: "The scheduler",
@@ -53,7 +91,13 @@ pub(super) static BENCHMARKS: [Benchmark; 10] = [
         flags: "--sizes 1000:10000 --rounds 1 --seconds 120",
         ..PLAIN
     },
-    Benchmark { name: "node", title: "The node", peer: Some("kubelet"), has_pods: true, ..PLAIN },
+    Benchmark {
+        name: "node",
+        title: "The node",
+        peer: Some("kubelet"),
+        has_pods: true,
+        ..PLAIN
+    },
 ];
 
 pub(super) fn find(name: &str) -> Result<&'static Benchmark> {
@@ -66,7 +110,8 @@ impl Benchmark {
     pub(super) fn check_tools(&self) -> Result<()> {
         self.tools.iter().try_for_each(|(tool, package)| {
             let started = Command::new(tool).arg("--help").output().map(drop);
-            started.with_context(|| format!("{} needs {tool}: apt-get install {package}", self.name))
+            started
+                .with_context(|| format!("{} needs {tool}: apt-get install {package}", self.name))
         })
     }
 }

@@ -30,7 +30,9 @@ pub(super) fn read(root: &Path, name: &str) -> Result<Option<Results>> {
 pub(super) fn write(root: &Path, benchmark: &Benchmark, out: &Path, digest: &str) -> Result<()> {
     let mut run = Results::read(out)?;
     run.build = Some(digest.to_owned());
-    run.command = format!("./x bench {} {}", benchmark.name, benchmark.flags).trim_end().to_owned();
+    run.command = format!("./x bench {} {}", benchmark.name, benchmark.flags)
+        .trim_end()
+        .to_owned();
     run.plots.truncate(PLOTS);
     for sample in run.rows.iter_mut().flat_map(|row| &mut row.samples) {
         *sample = format!("{sample:.4e}").parse()?;
@@ -52,17 +54,33 @@ pub(super) fn merge_chart(out: &Path) -> Result<()> {
     for name in CHART_RUNS {
         let run = Results::read(&out.join(name))?;
         all.rows.extend(run.rows.into_iter().map(|row| {
-            let prefix = if row.subject == "direct" { "direct_" } else { "" };
-            Row { subject: name.to_owned(), metric: format!("{prefix}{}", row.metric), ..row }
+            let prefix = if row.subject == "direct" {
+                "direct_"
+            } else {
+                ""
+            };
+            Row {
+                subject: name.to_owned(),
+                metric: format!("{prefix}{}", row.metric),
+                ..row
+            }
         }));
         all.skipped.extend(run.skipped);
         all.ended = run.ended;
     }
     all.method.insert(0, CHART_METHOD.to_owned());
-    all.host.tools.insert("kube-proxy".to_owned(), KUBERNETES.to_owned());
+    all.host
+        .tools
+        .insert("kube-proxy".to_owned(), KUBERNETES.to_owned());
     all.plots = vec![
-        Plot::new("change", "Time until a changed endpoint answers", "changed_endpoint", PlotKind::Bars),
-        Plot::new("connect", "Time to connect", "connect_p50", PlotKind::Bars).at(settings([("path", "other-node")])),
+        Plot::new(
+            "change",
+            "Time until a changed endpoint answers",
+            "changed_endpoint",
+            PlotKind::Bars,
+        ),
+        Plot::new("connect", "Time to connect", "connect_p50", PlotKind::Bars)
+            .at(settings([("path", "other-node")])),
     ];
     println!("{}\n\n{}", table(&all), write_report(&all, out)?.display());
     Ok(all.write(&out.join("results.json"))?)

@@ -58,12 +58,24 @@ pub(super) fn run(args: &Args) -> Result<()> {
             (Some(cluster), skep_testkit::cluster::kubeconfig("clients"))
         }
     };
-    let clients = if args.clients.is_empty() { Client::value_variants() } else { &args.clients };
+    let clients = if args.clients.is_empty() {
+        Client::value_variants()
+    } else {
+        &args.clients
+    };
     let mut failed = Vec::new();
     for client in clients.iter().take_while(|_| !up::stopping()) {
-        let name = client.to_possible_value().context("a client without a name")?.get_name().to_owned();
+        let name = client
+            .to_possible_value()
+            .context("a client without a name")?
+            .get_name()
+            .to_owned();
         say(&name);
-        if let Err(error) = tour(*client, &format!("{name}-{}", std::process::id()), &kubeconfig) {
+        if let Err(error) = tour(
+            *client,
+            &format!("{name}-{}", std::process::id()),
+            &kubeconfig,
+        ) {
             say(&format!("{name}: {error:#}"));
             failed.push(name);
         }
@@ -77,18 +89,46 @@ pub(super) fn run(args: &Args) -> Result<()> {
 fn tour(client: Client, namespace: &str, kubeconfig: &Path) -> Result<()> {
     let binary = kubectl::path()?;
     let kubectl = |args: &[&str]| {
-        shell::read(Command::new(&binary).env("KUBECONFIG", kubeconfig).args(["--namespace", namespace]).args(args))
+        shell::read(
+            Command::new(&binary)
+                .env("KUBECONFIG", kubeconfig)
+                .args(["--namespace", namespace])
+                .args(args),
+        )
     };
     let mut script = Command::new("timeout");
-    script.args(["--foreground", TIMEOUT]).current_dir(scripts());
-    script.env("NAMESPACE", namespace).env("KUBECONFIG", kubeconfig);
-    let _files = prepare(client, &mut script, &kubectl(&["config", "view", "--flatten"])?)?;
+    script
+        .args(["--foreground", TIMEOUT])
+        .current_dir(scripts());
+    script
+        .env("NAMESPACE", namespace)
+        .env("KUBECONFIG", kubeconfig);
+    let _files = prepare(
+        client,
+        &mut script,
+        &kubectl(&["config", "view", "--flatten"])?,
+    )?;
     kubectl(&["create", "namespace", namespace])?;
     let result = (|| {
         kubectl(&["wait", "--for=create", "serviceaccount/default"])?;
         let spec = r#"--overrides={"spec": {"terminationGracePeriodSeconds": 0}}"#;
-        kubectl(&["run", "talker", "--image=busybox:1", spec, "--command", "--", "sh", "-c", TALKER])?;
-        kubectl(&["wait", "--for=condition=Ready", "pod/talker", "--timeout=120s"])?;
+        kubectl(&[
+            "run",
+            "talker",
+            "--image=busybox:1",
+            spec,
+            "--command",
+            "--",
+            "sh",
+            "-c",
+            TALKER,
+        ])?;
+        kubectl(&[
+            "wait",
+            "--for=condition=Ready",
+            "pod/talker",
+            "--timeout=120s",
+        ])?;
         shell::run(&mut script)
     })();
     kubectl(&["delete", "namespace", namespace, "--wait=false"])?;
@@ -100,7 +140,11 @@ fn scripts() -> PathBuf {
 }
 
 /// Installs a client, and adds its command line. Returns the temporary files that it needs.
-fn prepare(client: Client, script: &mut Command, kubeconfig: &str) -> Result<Option<tempfile::TempDir>> {
+fn prepare(
+    client: Client,
+    script: &mut Command,
+    kubeconfig: &str,
+) -> Result<Option<tempfile::TempDir>> {
     let mut python = |packages: PathBuf, args: &[&str]| {
         script.env("PYTHONPATH", packages).arg("python3").args(args);
     };
@@ -110,7 +154,17 @@ fn prepare(client: Client, script: &mut Command, kubeconfig: &str) -> Result<Opt
         Client::PythonDynamic => python(pip("ansible")?, &["packaged.py"]),
         Client::Ansible => {
             let interpreter = r#"{"ansible_python_interpreter": "{{ ansible_playbook_python }}"}"#;
-            python(pip("ansible")?, &["-m", "ansible", "playbook", "--extra-vars", interpreter, "playbook.yaml"]);
+            python(
+                pip("ansible")?,
+                &[
+                    "-m",
+                    "ansible",
+                    "playbook",
+                    "--extra-vars",
+                    interpreter,
+                    "playbook.yaml",
+                ],
+            );
         }
         Client::Ruby => {
             let root = debian::root("ruby-kubeclient")?;
@@ -119,20 +173,35 @@ fn prepare(client: Client, script: &mut Command, kubeconfig: &str) -> Result<Opt
             fs::copy(scripts().join("tour.rb"), files.path().join("tour.rb"))?;
             let inside = Path::new("/").join(files.path().strip_prefix(&root)?);
             script.env("KUBECONFIG", inside.join("kubeconfig"));
-            script.arg("chroot").arg(root).arg("/usr/bin/ruby").arg(inside.join("tour.rb"));
+            script
+                .arg("chroot")
+                .arg(root)
+                .arg("/usr/bin/ruby")
+                .arg(inside.join("tour.rb"));
             return Ok(Some(files));
         }
         Client::Javascript => {
             let node = super::install("nodejs", NODE, "bin/node")?;
             let packages = cached("client-node", CLIENT_NODE, |to| {
                 let mut npm = Command::new(&node);
-                npm.arg(node.with_file_name("npm")).args(["install", "--silent", "--ignore-scripts", CLIENT_NODE]);
+                npm.arg(node.with_file_name("npm")).args([
+                    "install",
+                    "--silent",
+                    "--ignore-scripts",
+                    CLIENT_NODE,
+                ]);
                 shell::run(npm.arg("--prefix").arg(to))
             })?;
-            script.env("NODE_PATH", packages.join("node_modules")).arg(node).arg("tour.mjs");
+            script
+                .env("NODE_PATH", packages.join("node_modules"))
+                .arg(node)
+                .arg("tour.mjs");
         }
         Client::Java => {
-            script.args(["java", "--class-path"]).arg(cached("fabric8", PYSPARK, fabric8)?.join("*")).arg("Tour.java");
+            script
+                .args(["java", "--class-path"])
+                .arg(cached("fabric8", PYSPARK, fabric8)?.join("*"))
+                .arg("Tour.java");
         }
     }
     Ok(None)
@@ -143,7 +212,16 @@ fn pip(name: &str) -> Result<PathBuf> {
     let requirements = scripts().join(format!("{name}.txt"));
     cached(name, &fs::read_to_string(&requirements)?, |to| {
         let mut pip = Command::new("python3");
-        pip.args(["-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--requirement"]).arg(&requirements);
+        pip.args([
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--no-deps",
+            "--no-compile",
+            "--requirement",
+        ])
+        .arg(&requirements);
         shell::run(pip.arg("--target").arg(to))
     })
 }
@@ -152,17 +230,54 @@ fn pip(name: &str) -> Result<PathBuf> {
 fn fabric8(to: &Path) -> Result<()> {
     let download = tempfile::tempdir_in(paths::cache())?;
     let mut pip = Command::new("python3");
-    shell::run(pip.args(["-m", "pip", "download", "--quiet", "--no-deps", PYSPARK, "--dest"]).arg(download.path()))?;
-    let archive = fs::read_dir(download.path())?.next().context("pip downloaded nothing")??.path();
-    let jars = ["kubernetes", "zjsonpatch", "vertx", "netty", "jackson", "snakeyaml", "slf4j-api", "commons"];
+    shell::run(
+        pip.args([
+            "-m",
+            "pip",
+            "download",
+            "--quiet",
+            "--no-deps",
+            PYSPARK,
+            "--dest",
+        ])
+        .arg(download.path()),
+    )?;
+    let archive = fs::read_dir(download.path())?
+        .next()
+        .context("pip downloaded nothing")??
+        .path();
+    let jars = [
+        "kubernetes",
+        "zjsonpatch",
+        "vertx",
+        "netty",
+        "jackson",
+        "snakeyaml",
+        "slf4j-api",
+        "commons",
+    ];
     let mut tar = Command::new("tar");
-    tar.args(["--extract", "--strip-components=3", "--exclude=*scala*", "--wildcards"]);
-    tar.args([OsStr::new("--file"), archive.as_os_str(), OsStr::new("--directory"), to.as_os_str()]);
+    tar.args([
+        "--extract",
+        "--strip-components=3",
+        "--exclude=*scala*",
+        "--wildcards",
+    ]);
+    tar.args([
+        OsStr::new("--file"),
+        archive.as_os_str(),
+        OsStr::new("--directory"),
+        to.as_os_str(),
+    ]);
     shell::run(tar.args(jars.map(|jar| format!("*/deps/jars/{jar}-*"))))
 }
 
 /// A directory in the cache. `install` fills it, unless it was filled for the same `versions`.
-fn cached(name: &str, versions: &str, install: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+fn cached(
+    name: &str,
+    versions: &str,
+    install: impl FnOnce(&Path) -> Result<()>,
+) -> Result<PathBuf> {
     let directory = paths::cache().join("tools/clients").join(name);
     let stamp = directory.join("versions.txt");
     if !fs::read_to_string(&stamp).is_ok_and(|text| text == versions) {

@@ -63,17 +63,32 @@ struct Side {
 
 pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
     let mut histories: history::Histories = load("histories.yaml")?;
-    let known: Vec<&str> = histories.keys().map(String::as_str).chain(["pods"]).collect();
-    ensure!(parts.iter().all(|part| known.contains(&part.as_str())), "the parts are {}", known.join(", "));
+    let known: Vec<&str> = histories
+        .keys()
+        .map(String::as_str)
+        .chain(["pods"])
+        .collect();
+    ensure!(
+        parts.iter().all(|part| known.contains(&part.as_str())),
+        "the parts are {}",
+        known.join(", ")
+    );
     let is_chosen = |name: &str| parts.is_empty() || parts.iter().any(|part| part == name);
     histories.retain(|name, _| is_chosen(name));
     build::run(Profile::Dev)?;
     up::stop_on_signals()?;
-    let (artifacts, out) = (cluster::artifacts(Profile::Dev)?, tempfile::tempdir()?);
+    let artifacts = cluster::artifacts(Profile::Dev)?;
+    let out = tempfile::tempdir()?;
     let node_args = vec!["--image-pull-progress-timeout=15s".to_owned()];
-    let options = Options { nodes: 1, family: Family::Dual, node_args, ..Options::default() };
+    let options = Options {
+        nodes: 1,
+        family: Family::Dual,
+        node_args,
+        ..Options::default()
+    };
     let mut fleet = Fleet::start("compare", &artifacts, options)?;
-    let (mut peer, node) = (Kubelet::start(&fleet, program, &artifacts.images)?, fleet.find("1")?);
+    let mut peer = Kubelet::start(&fleet, program, &artifacts.images)?;
+    let node = fleet.find("1")?;
     let dir = fleet.node_dir(&node);
     let side = |namespace, node, [socket, root_dir, certs_dir]: [PathBuf; 3]| Side {
         namespace,
@@ -84,21 +99,38 @@ pub(super) fn run(program: &Path, parts: &[String]) -> Result<()> {
         out: out.path().join(namespace),
     };
     let sides = [
-        side("side-a", node, ["run/containerd.sock", "", "containerd/certs.d"].map(|path| dir.join(path))),
-        side("side-b", kubelet::NODE.to_owned(), [peer.socket.clone(), peer.root_dir(), peer.certs_dir()]),
+        side(
+            "side-a",
+            node,
+            ["run/containerd.sock", "", "containerd/certs.d"].map(|path| dir.join(path)),
+        ),
+        side(
+            "side-b",
+            kubelet::NODE.to_owned(),
+            [peer.socket.clone(), peer.root_dir(), peer.certs_dir()],
+        ),
     ];
     sides.iter().try_for_each(|side| side.create(&fleet))?;
     let mut facts = [Facts::new(), Facts::new()];
     if is_chosen("pods") {
         let cases: Cases = load("pods.yaml")?;
         let pods = cases.pods();
-        say(&format!("{} pods under Skep and under the kubelet", pods.len()));
+        say(&format!(
+            "{} pods under Skep and under the kubelet",
+            pods.len()
+        ));
         let objects = [cases.objects, pods].concat();
-        sides.iter().try_for_each(|side| side.send(&fleet, "create", &objects))?;
+        sides
+            .iter()
+            .try_for_each(|side| side.send(&fleet, "create", &objects))?;
         facts = [sides[0].observe(&fleet)?, sides[1].observe(&fleet)?];
     }
     let ran = history::run(&mut fleet, &mut peer, &sides, &histories, &mut facts);
-    ran.and(report(&facts[0], &facts[1], &load::<Vec<Difference>>("differences.yaml")?))
+    ran.and(report(
+        &facts[0],
+        &facts[1],
+        &load::<Vec<Difference>>("differences.yaml")?,
+    ))
 }
 
 fn source(name: &str) -> PathBuf {
@@ -106,7 +138,8 @@ fn source(name: &str) -> PathBuf {
 }
 
 fn load<T: DeserializeOwned>(name: &str) -> Result<T> {
-    serde_saphyr::from_str(&fs::read_to_string(source(name))?).with_context(|| format!("parse {name}"))
+    serde_saphyr::from_str(&fs::read_to_string(source(name))?)
+        .with_context(|| format!("parse {name}"))
 }
 
 impl Cases {
@@ -118,11 +151,24 @@ impl Cases {
             merge(&mut all["spec"], &json!({"containers": []}));
             let container = json!([all["container"].take()]);
             merge(&mut all["spec"]["containers"], &container);
-            json!({"apiVersion": "v1", "kind": "Pod", "metadata": all["metadata"], "spec": all["spec"]})
+            json!({
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": all["metadata"],
+                "spec": all["spec"],
+            })
         };
-        let mut pods: Vec<Value> = self.others.iter().map(|(name, case)| pod(name.clone(), &[case])).collect();
+        let mut pods: Vec<Value> = self
+            .others
+            .iter()
+            .map(|(name, case)| pod(name.clone(), &[case]))
+            .collect();
         for (name, case) in &self.volumes {
-            pods.extend(self.identities.iter().map(|(who, identity)| pod(format!("{name}-{who}"), &[case, identity])));
+            pods.extend(
+                self.identities
+                    .iter()
+                    .map(|(who, identity)| pod(format!("{name}-{who}"), &[case, identity])),
+            );
         }
         pods
     }
@@ -132,7 +178,9 @@ impl Cases {
 fn merge(base: &mut Value, overlay: &Value) {
     match (base, overlay) {
         (Value::Object(base), Value::Object(overlay)) => {
-            overlay.iter().for_each(|(key, value)| merge(base.entry(key).or_insert(Value::Null), value));
+            overlay
+                .iter()
+                .for_each(|(key, value)| merge(base.entry(key).or_insert(Value::Null), value));
         }
         (Value::Array(base), Value::Array(overlay)) => base.extend(overlay.iter().cloned()),
         (base, _) => *base = overlay.clone(),
@@ -145,13 +193,21 @@ impl Side {
         fs::set_permissions(&self.out, fs::Permissions::from_mode(0o777))?;
         fs::copy(source("look.sh"), self.out.join("look.sh"))?;
         fleet.kubectl(&["create", "namespace", self.namespace])?;
-        let has = |object| fleet.kubectl(&["get", "-n", self.namespace, object]).is_ok();
-        poll("the namespace", WITHIN, || Ok((has("sa/default") && has("cm/kube-root-ca.crt")).then_some(())))
+        let has = |object| {
+            fleet
+                .kubectl(&["get", "-n", self.namespace, object])
+                .is_ok()
+        };
+        poll("the namespace", WITHIN, || {
+            Ok((has("sa/default") && has("cm/kube-root-ca.crt")).then_some(()))
+        })
     }
 
     fn ctr(&self) -> Command {
         let mut ctr = Command::new("ctr");
-        ctr.arg("--address").arg(&self.socket).arg("--namespace=k8s.io");
+        ctr.arg("--address")
+            .arg(&self.socket)
+            .arg("--namespace=k8s.io");
         ctr
     }
 
@@ -159,8 +215,20 @@ impl Side {
     fn send(&self, fleet: &Fleet, verb: &str, objects: &[Value]) -> Result<()> {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string();
         let manifest = self.out.join("objects.json");
-        fs::write(&manifest, list.replace("OUT_DIR", &self.out.to_string_lossy()).replace("NODE_NAME", &self.node))?;
-        fleet.kubectl(&[verb, "-n", self.namespace, "-f", &manifest.to_string_lossy()]).map(drop)
+        fs::write(
+            &manifest,
+            list.replace("OUT_DIR", &self.out.to_string_lossy())
+                .replace("NODE_NAME", &self.node),
+        )?;
+        fleet
+            .kubectl(&[
+                verb,
+                "-n",
+                self.namespace,
+                "-f",
+                &manifest.to_string_lossy(),
+            ])
+            .map(drop)
     }
 
     fn list(&self, fleet: &Fleet, resource: &str) -> Result<Vec<Value>> {
@@ -172,19 +240,27 @@ impl Side {
     /// Waits until each pod is ready, has ended, or has a warning or an ended container, and
     /// nothing changes any more.
     fn observe(&self, fleet: &Fleet) -> Result<Facts> {
-        let (mut last, mut since) = (Facts::new(), Instant::now());
+        let mut last = Facts::new();
+        let mut since = Instant::now();
         let pods = poll("the pods to settle", WITHIN, || {
             std::thread::sleep(QUIET / 4);
-            let (pods, events) = (self.list(fleet, "pods")?, self.list(fleet, "events")?);
+            let pods = self.list(fleet, "pods")?;
+            let events = self.list(fleet, "events")?;
             let all: Vec<Facts> = pods.iter().map(|pod| self.facts(pod, &events)).collect();
             let is_settled = |facts: &Facts| {
-                facts.iter().any(|(name, value)| match name.split_once(' ').map_or("", |(_, name)| name) {
-                    "status.conditions.Ready.status" => value == "True",
-                    "status.phase" => value == "Failed" || value == "Succeeded",
-                    name => name.starts_with("event.Warning") || matches("status.container*.terminated.exitCode", name),
+                facts.iter().any(|(name, value)| {
+                    match name.split_once(' ').map_or("", |(_, name)| name) {
+                        "status.conditions.Ready.status" => value == "True",
+                        "status.phase" => value == "Failed" || value == "Succeeded",
+                        name => {
+                            name.starts_with("event.Warning")
+                                || matches("status.container*.terminated.exitCode", name)
+                        }
+                    }
                 })
             };
-            let (are_settled, now) = (all.iter().all(is_settled), Facts::from_iter(all.into_iter().flatten()));
+            let are_settled = all.iter().all(is_settled);
+            let now = Facts::from_iter(all.into_iter().flatten());
             if now != last {
                 (last, since) = (now, Instant::now());
             }
@@ -201,25 +277,54 @@ impl Side {
         let mut facts = Facts::new();
         flatten("status", &pod["status"], &mut facts);
         let mut messages = BTreeMap::<String, BTreeSet<&str>>::new();
-        for event in events.iter().filter(|event| event["involvedObject"]["uid"] == pod["metadata"]["uid"]) {
-            let name = [&event["type"], &event["reason"], &event["involvedObject"]["fieldPath"]].map(text).join(".");
-            messages.entry(format!("event.{name}")).or_default().insert(text(&event["message"]));
+        for event in events
+            .iter()
+            .filter(|event| event["involvedObject"]["uid"] == pod["metadata"]["uid"])
+        {
+            let name = [
+                &event["type"],
+                &event["reason"],
+                &event["involvedObject"]["fieldPath"],
+            ]
+            .map(text)
+            .join(".");
+            messages
+                .entry(format!("event.{name}"))
+                .or_default()
+                .insert(text(&event["message"]));
         }
-        facts.extend(messages.into_iter().map(|(name, all)| (name, Vec::from_iter(all).join(" | "))));
-        let seen = fs::read_to_string(self.out.join(text(&pod["metadata"]["name"]))).unwrap_or_default();
-        facts.extend(seen.lines().filter_map(|line| line.split_once('=')).map(|(a, b)| (a.to_owned(), b.to_owned())));
+        facts.extend(
+            messages
+                .into_iter()
+                .map(|(name, all)| (name, Vec::from_iter(all).join(" | "))),
+        );
+        let seen =
+            fs::read_to_string(self.out.join(text(&pod["metadata"]["name"]))).unwrap_or_default();
+        facts.extend(
+            seen.lines()
+                .filter_map(|line| line.split_once('='))
+                .map(|(a, b)| (a.to_owned(), b.to_owned())),
+        );
         self.generalize(pod, facts)
     }
 
     /// The OCI specs of a pod's containers and sandbox.
     fn specs(&self, pod: &Value) -> Result<Facts> {
         let spec = |id: &str| -> Result<Value> {
-            Ok(serde_json::from_str(&read(self.ctr().args(["containers", "info", "--spec", id]))?)?)
+            Ok(serde_json::from_str(&read(self.ctr().args([
+                "containers",
+                "info",
+                "--spec",
+                id,
+            ]))?)?)
         };
         let mut specs = BTreeMap::new();
         for status in statuses(pod).filter(|status| status["state"]["running"].is_object()) {
             let own = spec(text(&status["containerID"]).trim_start_matches("containerd://"))?;
-            specs.insert("sandbox", spec(text(&own["annotations"]["io.kubernetes.cri.sandbox-id"]))?);
+            specs.insert(
+                "sandbox",
+                spec(text(&own["annotations"]["io.kubernetes.cri.sandbox-id"]))?,
+            );
             specs.insert(text(&status["name"]), own);
         }
         let mut facts = Facts::new();
@@ -234,9 +339,19 @@ impl Side {
             flatten(&format!("oci.{name}"), &spec, &mut facts);
         }
         // Paths on the node, and IDs.
-        let is_local = |name: &str| [".source", ".path", ".sandbox-id"].iter().any(|end| name.ends_with(end));
-        facts.iter_mut().filter(|(name, _)| is_local(name)).for_each(|(_, value)| *value = "SET".to_owned());
-        for (_, path) in facts.iter_mut().filter(|(name, _)| name.ends_with(".sandbox-log-directory")) {
+        let is_local = |name: &str| {
+            [".source", ".path", ".sandbox-id"]
+                .iter()
+                .any(|end| name.ends_with(end))
+        };
+        facts
+            .iter_mut()
+            .filter(|(name, _)| is_local(name))
+            .for_each(|(_, value)| *value = "SET".to_owned());
+        for (_, path) in facts
+            .iter_mut()
+            .filter(|(name, _)| name.ends_with(".sandbox-log-directory"))
+        {
             path.drain(..path.rfind('/').unwrap_or(0));
         }
         Ok(facts)
@@ -245,17 +360,34 @@ impl Side {
     /// Replaces what is unique to this copy of a pod, and puts the pod's name before each fact.
     fn generalize(&self, pod: &Value, facts: Facts) -> Facts {
         let out = self.out.to_string_lossy();
-        let mut unique =
-            vec![(&*out, "OUT_DIR"), (self.namespace, "NAMESPACE"), (text(&pod["metadata"]["uid"]), "UID")];
+        let mut unique = vec![
+            (&*out, "OUT_DIR"),
+            (self.namespace, "NAMESPACE"),
+            (text(&pod["metadata"]["uid"]), "UID"),
+        ];
         let ips = items(&pod["status"]["podIPs"]).filter(|_| pod["spec"]["hostNetwork"] != true);
-        unique.extend(ips.map(|ip| text(&ip["ip"])).map(|ip| (ip, if ip.contains(':') { "POD_V6" } else { "POD_V4" })));
+        unique.extend(
+            ips.map(|ip| text(&ip["ip"]))
+                .map(|ip| (ip, if ip.contains(':') { "POD_V6" } else { "POD_V4" })),
+        );
         unique.extend(statuses(pod).map(|status| (text(&status["containerID"]), "ID")));
         let volumes = items(&pod["spec"]["volumes"]).map(|volume| text(&volume["name"]));
-        unique.extend(volumes.filter(|name| name.starts_with("kube-api-access")).map(|name| (name, "TOKEN")));
+        unique.extend(
+            volumes
+                .filter(|name| name.starts_with("kube-api-access"))
+                .map(|name| (name, "TOKEN")),
+        );
         unique.retain(|(own, _)| !own.is_empty());
-        let general = |text: String| unique.iter().fold(text, |text, (own, name)| text.replace(own, name));
+        let general = |text: String| {
+            unique
+                .iter()
+                .fold(text, |text, (own, name)| text.replace(own, name))
+        };
         let pod = text(&pod["metadata"]["name"]);
-        facts.into_iter().map(|(name, value)| (format!("{pod} {}", general(name)), general(value))).collect()
+        facts
+            .into_iter()
+            .map(|(name, value)| (format!("{pod} {}", general(name)), general(value)))
+            .collect()
     }
 }
 
@@ -275,43 +407,78 @@ fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
 fn flatten(path: &str, value: &Value, facts: &mut Facts) {
     match value {
         Value::Null => {}
-        Value::Object(fields) => fields.iter().for_each(|(key, field)| flatten(&format!("{path}.{key}"), field, facts)),
+        Value::Object(fields) => fields
+            .iter()
+            .for_each(|(key, field)| flatten(&format!("{path}.{key}"), field, facts)),
         Value::Array(list) if list.iter().all(Value::is_object) => {
             for (index, item) in list.iter().enumerate() {
                 let name = NAMES.iter().find_map(|field| item[field].as_str());
-                flatten(&format!("{path}.{}", name.map_or_else(|| index.to_string(), str::to_owned)), item, facts);
+                flatten(
+                    &format!(
+                        "{path}.{}",
+                        name.map_or_else(|| index.to_string(), str::to_owned)
+                    ),
+                    item,
+                    facts,
+                );
             }
         }
         _ => {
-            let shown = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            let shown = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
             let is_time = path.ends_with("At") || path.ends_with("Time");
-            facts.insert(path.to_owned(), if is_time { "SET".to_owned() } else { shown });
+            facts.insert(
+                path.to_owned(),
+                if is_time { "SET".to_owned() } else { shown },
+            );
         }
     }
 }
 
 fn matches(pattern: &str, name: &str) -> bool {
-    let Some((start, rest)) = pattern.split_once('*') else { return pattern == name };
-    let Some(name) = name.strip_prefix(start) else { return false };
-    (0..=name.len()).filter_map(|at| name.get(at..)).any(|end| matches(rest, end))
+    let Some((start, rest)) = pattern.split_once('*') else {
+        return pattern == name;
+    };
+    let Some(name) = name.strip_prefix(start) else {
+        return false;
+    };
+    (0..=name.len())
+        .filter_map(|at| name.get(at..))
+        .any(|end| matches(rest, end))
 }
 
 fn report(ours: &Facts, theirs: &Facts, listed: &[Difference]) -> Result<()> {
     let names: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
-    let (mut counts, mut unlisted) = (vec![0_usize; listed.len()], 0);
-    for name in names.iter().filter(|name| ours.get(**name) != theirs.get(**name)) {
-        match listed.iter().position(|known| known.facts.iter().any(|pattern| matches(pattern, name))) {
+    let mut counts = vec![0_usize; listed.len()];
+    let mut unlisted = 0;
+    for name in names
+        .iter()
+        .filter(|name| ours.get(**name) != theirs.get(**name))
+    {
+        match listed
+            .iter()
+            .position(|known| known.facts.iter().any(|pattern| matches(pattern, name)))
+        {
             Some(index) => counts[index] += 1,
             None => {
-                let [ours, theirs] = [ours, theirs].map(|facts| facts.get(*name).map_or("(none)", String::as_str));
+                let [ours, theirs] =
+                    [ours, theirs].map(|facts| facts.get(*name).map_or("(none)", String::as_str));
                 println!("{name}\n    skep:    {ours}\n    kubelet: {theirs}");
                 unlisted += 1;
             }
         }
     }
-    listed.iter().zip(counts).for_each(|(known, count)| println!("{count:>5} {}", known.reason));
+    listed
+        .iter()
+        .zip(counts)
+        .for_each(|(known, count)| println!("{count:>5} {}", known.reason));
     println!("{} facts were compared", names.len());
-    ensure!(unlisted == 0, "{unlisted} differences are not listed in {}", source("differences.yaml").display());
+    ensure!(
+        unlisted == 0,
+        "{unlisted} differences are not listed in {}",
+        source("differences.yaml").display()
+    );
     Ok(())
 }
 
@@ -321,8 +488,21 @@ mod tests {
 
     #[test]
     fn only_listed_differences_pass() {
-        let listed = [Difference { facts: vec!["a* file.*".to_owned()], reason: String::new() }];
-        let passes = |name: &str| report(&[(name.to_owned(), "1".to_owned())].into(), &Facts::new(), &listed).is_ok();
-        assert_eq!(["ab file./x", "b file./x", "a env.X"].map(passes), [true, false, false]);
+        let listed = [Difference {
+            facts: vec!["a* file.*".to_owned()],
+            reason: String::new(),
+        }];
+        let passes = |name: &str| {
+            report(
+                &[(name.to_owned(), "1".to_owned())].into(),
+                &Facts::new(),
+                &listed,
+            )
+            .is_ok()
+        };
+        assert_eq!(
+            ["ab file./x", "b file./x", "a env.X"].map(passes),
+            [true, false, false]
+        );
     }
 }

@@ -34,16 +34,38 @@ pub(super) fn run(args: &Args) -> Result<()> {
     let portmap = install("cni-plugins", CNI_PLUGINS, "lib/cni/portmap")?;
     build::prepare()?;
     let skips_recorded = args.seed.is_some() || args.replay.is_some();
-    let filter = if skips_recorded { "kube_proxy::history::histories" } else { "kube_proxy::" };
+    let filter = if skips_recorded {
+        "kube_proxy::history::histories"
+    } else {
+        "kube_proxy::"
+    };
     let mut test = shell::cargo();
-    test.args(["test", "--locked", "--workspace", "--test", "netns", filter, "--", "--nocapture", "--test-threads=1"]);
+    test.args([
+        "test",
+        "--locked",
+        "--workspace",
+        "--test",
+        "netns",
+        filter,
+        "--",
+        "--nocapture",
+        "--test-threads=1",
+    ]);
     test.envs(skips_recorded.then_some(("SKEP_SKIP_RECORDED", "1")));
-    test.env("SKEP_KUBE_PROXY", kube_proxy).env("SKEP_PORTMAP", portmap);
-    let numbers =
-        [("SKEP_SEED", args.seed.unwrap_or(0)), ("SKEP_HISTORIES", args.histories), ("SKEP_SHRINK", args.shrink)];
+    test.env("SKEP_KUBE_PROXY", kube_proxy)
+        .env("SKEP_PORTMAP", portmap);
+    let numbers = [
+        ("SKEP_SEED", args.seed.unwrap_or(0)),
+        ("SKEP_HISTORIES", args.histories),
+        ("SKEP_SHRINK", args.shrink),
+    ];
     test.envs(numbers.map(|(name, number)| (name, number.to_string())));
     if let Some(path) = &args.replay {
-        test.env("SKEP_REPLAY", path.canonicalize().with_context(|| format!("find {}", path.display()))?);
+        test.env(
+            "SKEP_REPLAY",
+            path.canonicalize()
+                .with_context(|| format!("find {}", path.display()))?,
+        );
     }
     // Each history needs new nodes, which would otherwise all wait for the verifier.
     let pool = format!("/sys/fs/bpf/skep-compare-pool-{}", std::process::id());

@@ -14,13 +14,21 @@ pub(super) struct Missing(String);
 
 impl Missing {
     pub(super) fn read() -> Result<Self> {
-        fs::read_to_string(paths::root().join(TABLE)).with_context(|| format!("read {TABLE}")).map(Self)
+        fs::read_to_string(paths::root().join(TABLE))
+            .with_context(|| format!("read {TABLE}"))
+            .map(Self)
     }
 
     /// Returns the missing feature that a test needs, if any.
     pub(super) fn part(&self, test: &str) -> Option<&str> {
-        let rows = self.0.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": "));
-        rows.into_iter().find(|(_, text)| test.contains(text)).map(|(part, _)| part)
+        let rows = self
+            .0
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| line.split_once(": "));
+        rows.into_iter()
+            .find(|(_, text)| test.contains(text))
+            .map(|(part, _)| part)
     }
 }
 
@@ -30,9 +38,14 @@ mod tests {
 
     #[test]
     fn a_part_is_found_by_the_names_of_tests() {
-        let missing =
-            Missing("# A comment: with a colon.\n\npreemption: preemption works\ncluster DNS: DNS should\n".into());
-        assert_eq!(missing.part("[sig-network] DNS should provide names"), Some("cluster DNS"));
+        let missing = Missing(
+            "# A comment: with a colon.\n\npreemption: preemption works\ncluster DNS: DNS should\n"
+                .into(),
+        );
+        assert_eq!(
+            missing.part("[sig-network] DNS should provide names"),
+            Some("cluster DNS")
+        );
         assert_eq!(missing.part("A comment: with a colon."), None);
     }
 }

@@ -54,11 +54,21 @@ pub(super) struct Record {
 impl Record {
     /// Loads the results of the last run.
     pub(super) fn open(path: &Path) -> Result<Self> {
-        let file = OpenOptions::new().create(true).read(true).append(true).open(path);
+        let file = OpenOptions::new()
+            .create(true)
+            .read(true)
+            .append(true)
+            .open(path);
         let file = file.with_context(|| format!("open {}", path.display()))?;
         let mut text = String::new();
-        (&file).read_to_string(&mut text).with_context(|| format!("read {}", path.display()))?;
-        let mut record = Self { file, seen: BTreeMap::new(), seconds: HashMap::new() };
+        (&file)
+            .read_to_string(&mut text)
+            .with_context(|| format!("read {}", path.display()))?;
+        let mut record = Self {
+            file,
+            seen: BTreeMap::new(),
+            seconds: HashMap::new(),
+        };
         for line in text.lines() {
             if line.is_empty() {
                 record.seen.clear();
@@ -84,7 +94,9 @@ impl Record {
     pub(super) fn add(&mut self, seen: Seen) -> Result<()> {
         let line = serde_json::to_string(&seen)? + "\n";
         self.keep(seen);
-        self.file.write_all(line.as_bytes()).context("write the results")
+        self.file
+            .write_all(line.as_bytes())
+            .context("write the results")
     }
 
     pub(super) fn find(&self, test: &str) -> Option<&Seen> {
@@ -97,14 +109,25 @@ impl Record {
 
     /// Estimates a test's duration from its last run, or else from the other tests.
     pub(super) fn expected_s(&self, test: &str) -> u64 {
-        let mean = || self.seconds.values().sum::<u64>().checked_div(self.seconds.len() as u64);
-        self.seconds.get(test).copied().or_else(mean).unwrap_or(EXPECTED_S)
+        let mean = || {
+            self.seconds
+                .values()
+                .sum::<u64>()
+                .checked_div(self.seconds.len() as u64)
+        };
+        self.seconds
+            .get(test)
+            .copied()
+            .or_else(mean)
+            .unwrap_or(EXPECTED_S)
     }
 
     /// For example `319 pass, 42 fail, 1 skip`.
     pub(super) fn summary(&self) -> String {
         let count = |outcome| self.iter().filter(|seen| seen.outcome == outcome).count();
-        [Outcome::Pass, Outcome::Fail, Outcome::Skip].map(|outcome| format!("{} {outcome}", count(outcome))).join(", ")
+        [Outcome::Pass, Outcome::Fail, Outcome::Skip]
+            .map(|outcome| format!("{} {outcome}", count(outcome)))
+            .join(", ")
     }
 }
 
@@ -116,8 +139,12 @@ mod tests {
     #[test]
     fn a_run_resumes_after_a_kill() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let seen =
-            |test: &str, seconds| Seen { test: test.into(), outcome: Outcome::Pass, seconds, reason: String::new() };
+        let seen = |test: &str, seconds| Seen {
+            test: test.into(),
+            outcome: Outcome::Pass,
+            seconds,
+            reason: String::new(),
+        };
         let mut record = Record::open(file.path()).unwrap();
         assert_eq!(record.expected_s("a"), EXPECTED_S);
         record.add(seen("a", 7)).unwrap();
@@ -126,8 +153,17 @@ mod tests {
         record.file.write_all(b"{\"test\":\"c\",\"outc").unwrap();
 
         let record = Record::open(file.path()).unwrap();
-        assert_eq!(record.iter().map(|seen| seen.test.as_str()).collect::<Vec<_>>(), ["b"]);
-        assert_eq!(["a", "b", "c"].map(|test| record.expected_s(test)), [7, 9, 8]);
+        assert_eq!(
+            record
+                .iter()
+                .map(|seen| seen.test.as_str())
+                .collect::<Vec<_>>(),
+            ["b"]
+        );
+        assert_eq!(
+            ["a", "b", "c"].map(|test| record.expected_s(test)),
+            [7, 9, 8]
+        );
         assert_eq!(record.summary(), "1 pass, 0 fail, 0 skip");
     }
 }

@@ -40,18 +40,30 @@ pub(super) struct Counts {
 /// Replaces all pods of the Deployment while clients send requests.
 pub(super) fn run(fleet: &Fleet) -> Result<Rollout> {
     fleet.kubectl(&["apply", "-f", &manifest("load.yaml")])?;
-    let (log, target) = (tempfile::NamedTempFile::new()?, format!("--target={}:{NODE_PORT}", fleet.address(NODES[0])?));
-    let mut outside = fleet.router().command(&build::binary("skep-echo", Profile::Dev).to_string_lossy())?;
-    outside.args(["load", "--rate=50", &target]).stdout(log.reopen()?);
+    let log = tempfile::NamedTempFile::new()?;
+    let target = format!("--target={}:{NODE_PORT}", fleet.address(NODES[0])?);
+    let mut outside = fleet
+        .router()
+        .command(&build::binary("skep-echo", Profile::Dev).to_string_lossy())?;
+    outside
+        .args(["load", "--rate=50", &target])
+        .stdout(log.reopen()?);
     let mut outside = Process::spawn(&mut outside, Duration::from_secs(10))?;
     for pod in CLIENT_PODS {
-        poll("the load to start", WITHIN, || Ok(counts_of(fleet, pod).ok()))?;
+        poll("the load to start", WITHIN, || {
+            Ok(counts_of(fleet, pod).ok())
+        })?;
     }
 
     let old = fleet.kubectl(&["get", "pods", "--selector=app=echo", "-o", "name"])?;
     fleet.kubectl(&["set", "image", "deployment/echo", "echo=skep-echo:v2"])?;
     wait(fleet)?;
-    fleet.kubectl(&["wait", "--for=delete", "--timeout=120s"].into_iter().chain(old.lines()).collect::<Vec<_>>())?;
+    fleet.kubectl(
+        &["wait", "--for=delete", "--timeout=120s"]
+            .into_iter()
+            .chain(old.lines())
+            .collect::<Vec<_>>(),
+    )?;
 
     outside.stop()?;
     let mut clients = vec![decode_last(&fs::read_to_string(&log)?)?];
@@ -62,14 +74,21 @@ pub(super) fn run(fleet: &Fleet) -> Result<Rollout> {
         clients.push(poll("the load's last counts", WITHIN, next)?);
     }
     fleet.kubectl(&["delete", "-f", &manifest("load.yaml"), "--wait=false"])?;
-    let service = fleet.net(NODES[0], &["service", "get", "default/echo:http", "-o", "json"])?;
-    let backends = serde_json::from_str::<Value>(&service)?[0]["backends"].as_array().map_or(0, Vec::len);
+    let service = fleet.net(
+        NODES[0],
+        &["service", "get", "default/echo:http", "-o", "json"],
+    )?;
+    let backends = serde_json::from_str::<Value>(&service)?[0]["backends"]
+        .as_array()
+        .map_or(0, Vec::len);
     Ok(Rollout { clients, backends })
 }
 
 /// Waits until the Deployment's new pods are available.
 pub(super) fn wait(fleet: &Fleet) -> Result<()> {
-    fleet.kubectl(&["rollout", "status", "deployment/echo", "--timeout=120s"]).map(drop)
+    fleet
+        .kubectl(&["rollout", "status", "deployment/echo", "--timeout=120s"])
+        .map(drop)
 }
 
 fn counts_of(fleet: &Fleet, pod: &str) -> Result<Counts> {
@@ -87,7 +106,15 @@ mod tests {
 
     #[test]
     fn last_line_wins() {
-        let lines = [r#"{"requests":1,"failed":0,"errors":{}}"#, r#"{"requests":7,"failed":1,"errors":{"late":1}}"#];
-        assert_eq!(decode_last(&lines.join("\n")).map(|counts| (counts.requests, counts.failed)).ok(), Some((7, 1)));
+        let lines = [
+            r#"{"requests":1,"failed":0,"errors":{}}"#,
+            r#"{"requests":7,"failed":1,"errors":{"late":1}}"#,
+        ];
+        assert_eq!(
+            decode_last(&lines.join("\n"))
+                .map(|counts| (counts.requests, counts.failed))
+                .ok(),
+            Some((7, 1))
+        );
     }
 }

@@ -39,42 +39,101 @@ struct Connect {
 /// Creates the Services, and waits until both kernels have them.
 pub(super) fn create(fleet: &Fleet) -> Result<Programming> {
     let spec = json!({"selector": {"app": "backend"}, "ports": [{"port": 80, "targetPort": 8080}]});
-    let service =
-        |number| json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name(number)}, "spec": spec});
+    let service = |number| {
+        json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": name(number)},
+            "spec": spec,
+        })
+    };
     let file = tempfile::NamedTempFile::new()?;
-    std::fs::write(&file, (1..=COUNT).map(|number| service(number).to_string()).collect::<String>())?;
+    std::fs::write(
+        &file,
+        (1..=COUNT)
+            .map(|number| service(number).to_string())
+            .collect::<String>(),
+    )?;
 
-    let (before, start) = (propagation(fleet)?, Instant::now());
-    fleet.kubectl(&["create", "--namespace", NAMESPACE, "--validate=false", "-f", &file.path().to_string_lossy()])?;
+    let before = propagation(fleet)?;
+    let start = Instant::now();
+    fleet.kubectl(&[
+        "create",
+        "--namespace",
+        NAMESPACE,
+        "--validate=false",
+        "-f",
+        &file.path().to_string_lossy(),
+    ])?;
     let created = start.elapsed();
     for node in NODES {
-        wait_until(&format!("all Services in the kernel of {node}"), WITHIN, || {
-            ensure!(!up::stopping(), "interrupted");
-            let all: Vec<Frontend> = serde_json::from_str(&fleet.net(node, &["service", "list", "-o", "json"])?)?;
-            Ok(all.iter().filter(|one| one.name.starts_with(NAMESPACE) && one.backends.len() == 1).count() == COUNT)
-        })?;
+        wait_until(
+            &format!("all Services in the kernel of {node}"),
+            WITHIN,
+            || {
+                ensure!(!up::stopping(), "interrupted");
+                let all: Vec<Frontend> =
+                    serde_json::from_str(&fleet.net(node, &["service", "list", "-o", "json"])?)?;
+                Ok(all
+                    .iter()
+                    .filter(|one| one.name.starts_with(NAMESPACE) && one.backends.len() == 1)
+                    .count()
+                    == COUNT)
+            },
+        )?;
     }
-    let (programmed, after) = (start.elapsed(), propagation(fleet)?);
-    Ok(Programming { created, programmed, change_ms: (after.0 - before.0) / (after.1 - before.1) * 1e3 })
+    let programmed = start.elapsed();
+    let after = propagation(fleet)?;
+    Ok(Programming {
+        created,
+        programmed,
+        change_ms: (after.0 - before.0) / (after.1 - before.1) * 1e3,
+    })
 }
 
 /// Returns the median `connect()` in microseconds: to the backend, to the first Service and to the
 /// last.
 pub(super) fn time_connect(fleet: &Fleet) -> Result<[f64; 3]> {
     let target = |object: &str, address: &str| {
-        fleet.kubectl(&["get", "--namespace", NAMESPACE, object, "-o", &format!("jsonpath=--target={address}")])
+        fleet.kubectl(&[
+            "get",
+            "--namespace",
+            NAMESPACE,
+            object,
+            "-o",
+            &format!("jsonpath=--target={address}"),
+        ])
     };
     let service = |number| target(&format!("service/{}", name(number)), "{.spec.clusterIP}:80");
-    let (direct, first, last) = (target("pods", "{.items[0].status.podIP}:8080")?, service(1)?, service(COUNT)?);
-    let rows =
-        fleet.kubectl(&["exec", "client", "--", "/skep-echo", "connect", "--count=1000", &direct, &first, &last])?;
-    let rows: [Connect; 3] = serde_json::from_str(&rows).with_context(|| format!("parse {rows}"))?;
+    let direct = target("pods", "{.items[0].status.podIP}:8080")?;
+    let first = service(1)?;
+    let last = service(COUNT)?;
+    let rows = fleet.kubectl(&[
+        "exec",
+        "client",
+        "--",
+        "/skep-echo",
+        "connect",
+        "--count=1000",
+        &direct,
+        &first,
+        &last,
+    ])?;
+    let rows: [Connect; 3] =
+        serde_json::from_str(&rows).with_context(|| format!("parse {rows}"))?;
     Ok(rows.map(|row| row.p50_us))
 }
 
 /// Returns the command that explains a connection to the last Service, and its output.
 pub(super) fn explain(fleet: &Fleet) -> Result<String> {
-    let args = ["net", "--node", NODES[0], "explain", "default/client", &format!("{NAMESPACE}/{}", name(COUNT))];
+    let args = [
+        "net",
+        "--node",
+        NODES[0],
+        "explain",
+        "default/client",
+        &format!("{NAMESPACE}/{}", name(COUNT)),
+    ];
     Ok(format!("$ skep {}\n{}", args.join(" "), fleet.skep(&args)?))
 }
 
@@ -87,7 +146,9 @@ fn propagation(fleet: &Fleet) -> Result<(f64, f64)> {
     let metrics = fleet.kubectl(&["get", "--raw", "/metrics"])?;
     let sample = |suffix: &str| {
         let name = format!("skep_network_propagation_duration_seconds_{suffix} ");
-        let value = metrics.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok());
+        let value = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(&name)?.parse().ok());
         value.with_context(|| format!("the server has no metric {name}"))
     };
     Ok((sample("sum")?, sample("count")?))

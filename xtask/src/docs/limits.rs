@@ -11,10 +11,19 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     ("Connections", &["lib/https", "lib/streaming"]),
     (
         "Controllers and scheduler",
-        &["control/controllers", "control/scheduler", "control/dra", "lib/reconcile", "lib/informer"],
+        &[
+            "control/controllers",
+            "control/scheduler",
+            "control/dra",
+            "lib/reconcile",
+            "lib/informer",
+        ],
     ),
     ("Store", &["control/raft", "control/store", "control/etcd"]),
-    ("API requests and objects", &["control", "lib/clock", "lib/json"]),
+    (
+        "API requests and objects",
+        &["control", "lib/clock", "lib/json"],
+    ),
     (
         "Network",
         &[
@@ -39,9 +48,12 @@ pub(super) fn tables(root: &Path) -> Result<String> {
     let mut files = super::sources(root)?;
     let mut text = String::new();
     for (title, directories) in SECTIONS {
-        text +=
-            &format!("## {title}\n\n| What is limited, and what happens beyond | Limit | Source |\n|---|---|---|\n");
-        for (path, source) in files.extract_if(.., |path, _| directories.iter().any(|top| path.starts_with(top))) {
+        text += &format!(
+            "## {title}\n\n| What is limited, and what happens beyond | Limit | Source |\n|---|---|---|\n"
+        );
+        for (path, source) in files.extract_if(.., |path, _| {
+            directories.iter().any(|top| path.starts_with(top))
+        }) {
             text += &rows(&path, &source).with_context(|| format!("read the limits in {path}"))?;
         }
         text += "\n";
@@ -53,14 +65,28 @@ fn rows(path: &str, source: &str) -> Result<String> {
     let mut rows = String::new();
     for (at, _) in source.match_indices(MARKER) {
         let (before, after) = source.split_at(at);
-        let mut comment: Vec<_> =
-            before.trim_end().lines().rev().map_while(|line| line.trim().strip_prefix("///")).collect();
+        let mut comment: Vec<_> = before
+            .trim_end()
+            .lines()
+            .rev()
+            .map_while(|line| line.trim().strip_prefix("///"))
+            .collect();
         comment.reverse();
-        let item = after.split_once("const ").and_then(|(_, item)| item.split_once(';')).context("no constant")?.0;
-        let (name, expression) =
-            item.split_once(':').map(|(name, _)| name).zip(item.split_once('=')).context("no value")?;
+        let item = after
+            .split_once("const ")
+            .and_then(|(_, item)| item.split_once(';'))
+            .context("no constant")?
+            .0;
+        let (name, expression) = item
+            .split_once(':')
+            .map(|(name, _)| name)
+            .zip(item.split_once('='))
+            .context("no value")?;
         let value = value(name, expression.1.trim()).with_context(|| format!("evaluate {name}"))?;
-        rows += &format!("| {} | {value} | `{name}` in `{path}` |\n", comment.concat().trim().replace('|', "\\|"));
+        rows += &format!(
+            "| {} | {value} | `{name}` in `{path}` |\n",
+            comment.concat().trim().replace('|', "\\|")
+        );
     }
     Ok(rows)
 }
@@ -68,20 +94,40 @@ fn rows(path: &str, source: &str) -> Result<String> {
 /// The value in the largest unit that divides it. The unit follows from the type or the name.
 fn value(name: &str, expression: &str) -> Result<String> {
     const MINUTE: u64 = 60_000;
-    const TIMES: &[(u64, &str)] =
-        &[(365 * 24 * 60 * MINUTE, " years"), (60 * MINUTE, " h"), (MINUTE, " min"), (1000, " s"), (1, " ms")];
-    const SIZES: &[(u64, &str)] = &[(1 << 30, " GiB"), (1 << 20, " MiB"), (1 << 10, " KiB"), (1, " bytes")];
+    const TIMES: &[(u64, &str)] = &[
+        (365 * 24 * 60 * MINUTE, " years"),
+        (60 * MINUTE, " h"),
+        (MINUTE, " min"),
+        (1000, " s"),
+        (1, " ms"),
+    ];
+    const SIZES: &[(u64, &str)] = &[
+        (1 << 30, " GiB"),
+        (1 << 20, " MiB"),
+        (1 << 10, " KiB"),
+        (1, " bytes"),
+    ];
     let (number, units) = match expression.strip_prefix("Duration::from_") {
         Some(call) => match call.split_at(call.find('(').unwrap_or(0)) {
             ("secs", seconds) => (evaluate(seconds)? * 1000, TIMES),
             ("millis", millis) => (evaluate(millis)?, TIMES),
             _ => bail!("use Duration::from_secs or from_millis"),
         },
-        None => (evaluate(expression)?, if name.contains("BYTES") { SIZES } else { &[] }),
+        None => (
+            evaluate(expression)?,
+            if name.contains("BYTES") { SIZES } else { &[] },
+        ),
     };
-    let (size, unit) = units.iter().find(|(size, _)| number % size == 0).unwrap_or(&(1, ""));
+    let (size, unit) = units
+        .iter()
+        .find(|(size, _)| number % size == 0)
+        .unwrap_or(&(1, ""));
     let digits = (number / size).to_string().into_bytes();
-    let groups: Vec<_> = digits.rchunks(3).rev().map(String::from_utf8_lossy).collect();
+    let groups: Vec<_> = digits
+        .rchunks(3)
+        .rev()
+        .map(String::from_utf8_lossy)
+        .collect();
     Ok(groups.join(",") + unit)
 }
 
@@ -91,14 +137,22 @@ fn evaluate(expression: &str) -> Result<u64> {
         let (inner, after) = rest.split_once(')').context("unbalanced parentheses")?;
         return evaluate(&format!("{before}{}{after}", evaluate(inner)?));
     }
-    let operators: [(&str, fn(u64, u64) -> u64); 4] =
-        [("<<", |a, b| a << b), ("+", |a, b| a + b), ("-", |a, b| a - b), ("*", |a, b| a * b)];
+    let operators: [(&str, fn(u64, u64) -> u64); 4] = [
+        ("<<", |a, b| a << b),
+        ("+", |a, b| a + b),
+        ("-", |a, b| a - b),
+        ("*", |a, b| a * b),
+    ];
     for (operator, apply) in operators {
         if let Some((left, right)) = expression.rsplit_once(operator) {
             return Ok(apply(evaluate(left)?, evaluate(right)?));
         }
     }
-    expression.trim().replace('_', "").parse().with_context(|| format!("{expression:?} is not an integer literal"))
+    expression
+        .trim()
+        .replace('_', "")
+        .parse()
+        .with_context(|| format!("{expression:?} is not an integer literal"))
 }
 
 #[cfg(test)]
@@ -117,7 +171,10 @@ mod tests {
         assert_eq!(value("A_MAX", "12_500").unwrap(), "12,500");
         assert_eq!(value("A_MAX", "(1 << 4) - 2 - 1 + 2 * 3").unwrap(), "19");
         assert_eq!(value("A_BYTES_MAX", "3 << 19").unwrap(), "1,536 KiB");
-        assert_eq!(value("A_TIMEOUT", "Duration::from_secs(5 * 60)").unwrap(), "5 min");
+        assert_eq!(
+            value("A_TIMEOUT", "Duration::from_secs(5 * 60)").unwrap(),
+            "5 min"
+        );
         let error = value("A_MAX", "B_MAX").unwrap_err().to_string();
         assert!(error.contains("is not an integer literal"), "{error}");
     }

@@ -23,17 +23,22 @@ struct Link {
 
 impl Outline {
     pub(super) fn parse(page: &str, text: &str) -> Self {
-        let (mut outline, mut heading) = (Self::default(), String::new());
+        let mut outline = Self::default();
+        let mut heading = String::new();
         for (event, range) in Parser::new_ext(text, Options::ENABLE_TABLES).into_offset_iter() {
             match event {
                 Event::Start(Tag::Heading { .. }) => heading.clear(),
                 Event::Text(part) | Event::Code(part) => heading.push_str(&part),
                 Event::End(TagEnd::Heading(_)) => outline.add_anchor(&heading),
-                Event::Start(Tag::Link { dest_url: url, .. } | Tag::Image { dest_url: url, .. })
-                    if !url.contains([':', '@']) =>
-                {
+                Event::Start(
+                    Tag::Link { dest_url: url, .. } | Tag::Image { dest_url: url, .. },
+                ) if !url.contains([':', '@']) => {
                     let line = text.split_at(range.start).0.matches('\n').count() + 1;
-                    outline.links.push(Link { target: resolve(page, &url), url: url.to_string(), line });
+                    outline.links.push(Link {
+                        target: resolve(page, &url),
+                        url: url.to_string(),
+                        line,
+                    });
                 }
                 _ => {}
             }
@@ -45,7 +50,8 @@ impl Outline {
     fn add_anchor(&mut self, heading: &str) {
         let mut name = heading.to_lowercase().replace(' ', "-");
         name.retain(|c| c.is_alphanumeric() || matches!(c, '-' | '_'));
-        let (mut anchor, mut number) = (name.clone(), 0);
+        let mut anchor = name.clone();
+        let mut number = 0;
         while !self.anchors.insert(anchor) {
             number += 1;
             anchor = format!("{name}-{number}");
@@ -59,9 +65,15 @@ impl Outline {
 
 /// The broken links, and the pages of the book that its summary lacks.
 pub(super) fn problems(pages: &Pages, is_file: impl Fn(&str) -> bool) -> Vec<String> {
-    let outlines: BTreeMap<&str, Outline> =
-        pages.iter().map(|(page, text)| (page.as_str(), Outline::parse(page, text))).collect();
-    let listed: BTreeSet<&str> = outlines.get(SUMMARY).into_iter().flat_map(Outline::targets).collect();
+    let outlines: BTreeMap<&str, Outline> = pages
+        .iter()
+        .map(|(page, text)| (page.as_str(), Outline::parse(page, text)))
+        .collect();
+    let listed: BTreeSet<&str> = outlines
+        .get(SUMMARY)
+        .into_iter()
+        .flat_map(Outline::targets)
+        .collect();
     let mut problems = Vec::new();
     for (&page, outline) in &outlines {
         if page.starts_with("docs/") && page != SUMMARY && !listed.contains(page) {
@@ -69,7 +81,9 @@ pub(super) fn problems(pages: &Pages, is_file: impl Fn(&str) -> bool) -> Vec<Str
         }
         for Link { target, url, line } in &outline.links {
             let Some(target) = target.as_deref().filter(|target| is_file(target)) else {
-                problems.push(format!("{page}:{line}: {url} is not a file of the repository"));
+                problems.push(format!(
+                    "{page}:{line}: {url} is not a file of the repository"
+                ));
                 continue;
             };
             if let Some(((_, anchor), outline)) = url.split_once('#').zip(outlines.get(target))
@@ -108,7 +122,11 @@ mod tests {
         let text = "# Skep's `top`\n# Skep's `top`\n\
                     [a](#skeps-top-1) [b](../b.md#b) [c](https://example.com/c) `[d](d.md)`\n\
                     [e](../b.md#e)\n![f](f.svg)\n[g][g]\n\n[g]: ../../../docs/b.md\n";
-        let pages = [(SUMMARY, "[A](a/a.md)"), ("docs/a/a.md", text), ("docs/b.md", "# B\n```\n# e\n```\n")];
+        let pages = [
+            (SUMMARY, "[A](a/a.md)"),
+            ("docs/a/a.md", text),
+            ("docs/b.md", "# B\n```\n# e\n```\n"),
+        ];
         let pages = Pages::from(pages.map(|(page, text)| (page.to_owned(), text.to_owned())));
         assert_eq!(
             problems(&pages, |path| pages.contains_key(path)),

@@ -24,12 +24,28 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     const FUZZER: &str = "skep-fuzz-objects";
-    let is_help = args.rest.iter().any(|word| word == "--help" || word == "-h");
-    let profile = if args.dev || is_help || args.skep.is_some() { Profile::Dev } else { Profile::Release };
+    let is_help = args
+        .rest
+        .iter()
+        .any(|word| word == "--help" || word == "-h");
+    let profile = if args.dev || is_help || args.skep.is_some() {
+        Profile::Dev
+    } else {
+        Profile::Release
+    };
     build::binaries(Profile::Dev, &["skep-echo"])?;
-    build::binaries(profile, if args.skep.is_none() && !is_help { &[FUZZER, "skep"] } else { &[FUZZER] })?;
+    build::binaries(
+        profile,
+        if args.skep.is_none() && !is_help {
+            &[FUZZER, "skep"]
+        } else {
+            &[FUZZER]
+        },
+    )?;
     let skep = args.skep.clone().unwrap_or_else(|| build::skep(profile));
     let mut command = Command::new(build::binary(FUZZER, profile));
-    command.env("SKEP_KUBECTL", cluster::artifacts(Profile::Dev)?.kubectl).env("SKEP_IMAGES", paths::images());
+    command
+        .env("SKEP_KUBECTL", cluster::artifacts(Profile::Dev)?.kubectl)
+        .env("SKEP_IMAGES", paths::images());
     Err(command.env("SKEP_BIN", skep).args(&args.rest).exec()).context("run the fuzzer")
 }

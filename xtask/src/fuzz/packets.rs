@@ -22,7 +22,24 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     build::run(Profile::Dev)?;
     say(&format!("{} packets", args.packets));
     let mut command = cargo();
-    command.args(["test", "--locked", "--package", "skep-netns", "--test", "netns", "fuzz::", "--", "--nocapture"]);
-    command.env("SKEP_FUZZ_PACKETS", args.packets.div_ceil(PROGRAMS).to_string());
-    Ok(if command.status()?.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    command.args([
+        "test",
+        "--locked",
+        "--package",
+        "skep-netns",
+        "--test",
+        "netns",
+        "fuzz::",
+        "--",
+        "--nocapture",
+    ]);
+    command.env(
+        "SKEP_FUZZ_PACKETS",
+        args.packets.div_ceil(PROGRAMS).to_string(),
+    );
+    Ok(if command.status()?.success() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

@@ -33,7 +33,15 @@ const IMPURE: &[&str] = &[
     "uuid",
 ];
 
-const CLASSES: &[&str] = &["pure", "pure + loop", "shell", "wiring", "binary", "tool", "test"];
+const CLASSES: &[&str] = &[
+    "pure",
+    "pure + loop",
+    "shell",
+    "wiring",
+    "binary",
+    "tool",
+    "test",
+];
 
 #[derive(Deserialize)]
 struct Metadata {
@@ -83,36 +91,62 @@ pub(crate) fn check() -> Result<()> {
 }
 
 fn violations(packages: &[Package]) -> Vec<String> {
-    let ours: BTreeMap<&str, &Package> = packages.iter().map(|package| (package.name.as_str(), package)).collect();
+    let ours: BTreeMap<&str, &Package> = packages
+        .iter()
+        .map(|package| (package.name.as_str(), package))
+        .collect();
     let mut violations = Vec::new();
     for package in packages {
         let name = &package.name;
         let Some(class) = package.class().filter(|class| CLASSES.contains(class)) else {
-            violations.push(format!("{name}: package.metadata.skep.class must be one of {}", CLASSES.join(", ")));
+            violations.push(format!(
+                "{name}: package.metadata.skep.class must be one of {}",
+                CLASSES.join(", ")
+            ));
             continue;
         };
-        for dependency in package.dependencies.iter().filter(|dependency| dependency.kind.is_none()) {
+        for dependency in package
+            .dependencies
+            .iter()
+            .filter(|dependency| dependency.kind.is_none())
+        {
             let other = dependency.name.as_str();
-            if OWNED.iter().any(|(owned, owners)| *owned == other && !owners.contains(&name.as_str())) {
+            if OWNED
+                .iter()
+                .any(|(owned, owners)| *owned == other && !owners.contains(&name.as_str()))
+            {
                 violations.push(format!("{name} must not depend on {other} directly"));
             }
             if class == "pure" && IMPURE.contains(&other) {
                 violations.push(format!("{name} is pure and depends on {other}"));
             }
-            let Some(other) = ours.get(other) else { continue };
+            let Some(other) = ours.get(other) else {
+                continue;
+            };
             if class == "pure" && other.class() != Some("pure") {
-                violations.push(format!("{name} is pure and depends on {}, which is not", other.name));
+                violations.push(format!(
+                    "{name} is pure and depends on {}, which is not",
+                    other.name
+                ));
             }
             if package.is_product() && !other.is_product() {
-                violations.push(format!("{name} is a product crate and depends on {}, which is not", other.name));
+                violations.push(format!(
+                    "{name} is a product crate and depends on {}, which is not",
+                    other.name
+                ));
             }
             let planes = [package.plane(), other.plane()];
             if planes == ["control", "node"] || planes == ["node", "control"] {
-                violations.push(format!("{name} ({}) depends on {} ({})", planes[0], other.name, planes[1]));
+                violations.push(format!(
+                    "{name} ({}) depends on {} ({})",
+                    planes[0], other.name, planes[1]
+                ));
             }
             if planes[0] == "lib" && (planes[1] == "control" || planes[1] == "node") {
-                violations
-                    .push(format!("{name} is shared by both planes and depends on {} ({})", other.name, planes[1]));
+                violations.push(format!(
+                    "{name} is shared by both planes and depends on {} ({})",
+                    other.name, planes[1]
+                ));
             }
         }
     }
@@ -125,17 +159,32 @@ mod tests {
 
     fn package(directory: &str, name: &str, class: &str, dependencies: &[&str]) -> Package {
         let metadata = [("skep".to_owned(), serde_json::json!({"class": class}))].into();
-        let dependencies =
-            dependencies.iter().map(|name| Dependency { name: (*name).to_owned(), kind: None }).collect();
+        let dependencies = dependencies
+            .iter()
+            .map(|name| Dependency {
+                name: (*name).to_owned(),
+                kind: None,
+            })
+            .collect();
         let manifest_path = format!("/src/{directory}/{name}/Cargo.toml");
-        Package { name: name.to_owned(), manifest_path, metadata: Some(metadata), dependencies }
+        Package {
+            name: name.to_owned(),
+            manifest_path,
+            metadata: Some(metadata),
+            dependencies,
+        }
     }
 
     #[test]
     fn each_rule_is_enforced() {
         let packages = [
             package("control", "skep-store", "pure", &["tokio", "skep-raft"]),
-            package("control", "skep-raft", "shell", &["openraft", "skep-kubelet"]),
+            package(
+                "control",
+                "skep-raft",
+                "shell",
+                &["openraft", "skep-kubelet"],
+            ),
             package("node", "skep-kubelet", "shell", &["aya"]),
             package("lib", "skep-odd", "whatever", &[]),
         ];
@@ -148,11 +197,17 @@ mod tests {
         let mut packages = [
             package("node", "skep-cni", "shell", &["skep-testkit", "skep-echo"]),
             package("lib", "skep-testkit", "test", &[]),
-            package("tests", "skep-echo", "binary", &["skep-testkit", "skep-cni"]),
+            package(
+                "tests",
+                "skep-echo",
+                "binary",
+                &["skep-testkit", "skep-cni"],
+            ),
             package("xtask", "xtask", "tool", &["skep-testkit"]),
         ];
-        let expected = ["skep-testkit", "skep-echo"]
-            .map(|other| format!("skep-cni is a product crate and depends on {other}, which is not"));
+        let expected = ["skep-testkit", "skep-echo"].map(|other| {
+            format!("skep-cni is a product crate and depends on {other}, which is not")
+        });
         assert_eq!(violations(&packages), expected);
         for dependency in &mut packages[0].dependencies {
             dependency.kind = Some("dev".to_owned());

@@ -14,7 +14,8 @@ pub(super) fn table(api: &Api, kinds: &BTreeSet<&str>, structs: &BTreeSet<&str>)
     for path in structs {
         let mut lines = BTreeMap::new();
         for field in &api.types[*path].fields {
-            let (number, line) = line(api, field).with_context(|| format!("{path}.{}", field.name))?;
+            let (number, line) =
+                line(api, field).with_context(|| format!("{path}.{}", field.name))?;
             lines.insert(number, line);
         }
         let name = message(api, path)?;
@@ -23,7 +24,10 @@ pub(super) fn table(api: &Api, kinds: &BTreeSet<&str>, structs: &BTreeSet<&str>)
             (_, true) => "\tunion",
             _ => "",
         };
-        messages.insert(name.clone(), format!("{name}{class}\n{}", String::from_iter(lines.into_values())));
+        messages.insert(
+            name.clone(),
+            format!("{name}{class}\n{}", String::from_iter(lines.into_values())),
+        );
     }
     Ok(messages.into_values().collect())
 }
@@ -31,7 +35,10 @@ pub(super) fn table(api: &Api, kinds: &BTreeSet<&str>, structs: &BTreeSet<&str>)
 fn line(api: &Api, field: &Field) -> Result<(u32, String)> {
     let number = field.number.context("no protobuf tag")?;
     let of = api.resolve(&field.of);
-    let is_wrapped = of.through.iter().any(|(_, named)| named.markers.get("protobuf.nullable").is_some());
+    let is_wrapped = of
+        .through
+        .iter()
+        .any(|(_, named)| named.markers.get("protobuf.nullable").is_some());
     let (name, shape) = match (of.containers.as_slice(), is_wrapped) {
         ([], _) if field.name.is_empty() => ("-", "inline"),
         ([], _) => (&*field.name, "one"),
@@ -40,10 +47,19 @@ fn line(api: &Api, field: &Field) -> Result<(u32, String)> {
         (["map", "list"], true) => (&*field.name, "lists"),
         (containers, _) => bail!("unsupported shape {containers:?}"),
     };
-    let element = go::scalar(of.element).map_or_else(|| message(api, of.element), |name| Ok(name.to_owned()))?;
-    let is_plain = shape == "one" && ["string", "int", "bool", "double", "bytes"].contains(&&*element);
-    let omit = if is_plain && field.omits_empty && !field.of.is_pointer { "\tomitzero" } else { "" };
-    Ok((number, format!("\t{name}\t{number}\t{shape}\t{element}{omit}\n")))
+    let element = go::scalar(of.element)
+        .map_or_else(|| message(api, of.element), |name| Ok(name.to_owned()))?;
+    let is_plain =
+        shape == "one" && ["string", "int", "bool", "double", "bytes"].contains(&&*element);
+    let omit = if is_plain && field.omits_empty && !field.of.is_pointer {
+        "\tomitzero"
+    } else {
+        ""
+    };
+    Ok((
+        number,
+        format!("\t{name}\t{number}\t{shape}\t{element}{omit}\n"),
+    ))
 }
 
 /// The name of a struct's message: its API version and its name.
@@ -52,5 +68,9 @@ fn message(api: &Api, path: &str) -> Result<String> {
     let group = api.string(&format!("{package}.GroupName"))?;
     let version = package.rsplit('/').next().unwrap_or_default();
     let is_core = group.is_empty() || (package == META && UNVERSIONED.contains(&name));
-    Ok(if is_core { format!("{version}.{name}") } else { format!("{group}/{version}.{name}") })
+    Ok(if is_core {
+        format!("{version}.{name}")
+    } else {
+        format!("{group}/{version}.{name}")
+    })
 }

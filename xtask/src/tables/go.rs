@@ -57,7 +57,11 @@ pub(super) struct Markers(Vec<(String, String)>);
 
 impl Markers {
     pub(super) fn all(&self, key: &str) -> Vec<&str> {
-        self.0.iter().filter(|(name, _)| name == key).map(|(_, value)| value.as_str()).collect()
+        self.0
+            .iter()
+            .filter(|(name, _)| name == key)
+            .map(|(_, value)| value.as_str())
+            .collect()
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&str> {
@@ -88,7 +92,8 @@ pub(super) fn scalar(path: &str) -> Option<&'static str> {
 }
 
 pub(super) fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(directory).with_context(|| format!("read {}", directory.display()))?;
+    let entries =
+        fs::read_dir(directory).with_context(|| format!("read {}", directory.display()))?;
     entries.map(|entry| Ok(entry?.path())).collect()
 }
 
@@ -102,8 +107,16 @@ impl Api {
             if name.ends_with(".go") && !name.ends_with("_test.go") && !name.contains("generated") {
                 let text = fs::read_to_string(&path)?;
                 let tree = parser.parse(&text, None).context("parse Go")?;
-                ensure!(!tree.root_node().has_error(), "syntax error in {}", path.display());
-                let mut file = File { package, text: &text, imports: HashMap::new() };
+                ensure!(
+                    !tree.root_node().has_error(),
+                    "syntax error in {}",
+                    path.display()
+                );
+                let mut file = File {
+                    package,
+                    text: &text,
+                    imports: HashMap::new(),
+                };
                 children(tree.root_node()).for_each(|node| file.declare(node, self));
             }
         }
@@ -112,13 +125,30 @@ impl Api {
 
     /// The value of a string constant.
     pub(super) fn string(&self, path: &str) -> Result<&str> {
-        let (_, value) = self.constants.get(path).with_context(|| format!("no string constant {path}"))?;
-        if value.starts_with('"') { Ok(value.trim_matches('"')) } else { self.string(value) }
+        let (_, value) = self
+            .constants
+            .get(path)
+            .with_context(|| format!("no string constant {path}"))?;
+        if value.starts_with('"') {
+            Ok(value.trim_matches('"'))
+        } else {
+            self.string(value)
+        }
     }
 
     pub(super) fn resolve<'a>(&'a self, of: &'a Use) -> Resolved<'a> {
-        let mut resolved = Resolved { containers: of.containers.clone(), element: &of.path, through: Vec::new() };
-        while let Some(named @ Type { underlying: Some(of), .. }) = self.types.get(resolved.element) {
+        let mut resolved = Resolved {
+            containers: of.containers.clone(),
+            element: &of.path,
+            through: Vec::new(),
+        };
+        while let Some(
+            named @ Type {
+                underlying: Some(of),
+                ..
+            },
+        ) = self.types.get(resolved.element)
+        {
             resolved.through.push((resolved.element, named));
             resolved.containers.extend(&of.containers);
             resolved.element = &of.path;
@@ -137,28 +167,46 @@ struct File<'a> {
 impl<'a> File<'a> {
     fn declare(&mut self, node: Node<'_>, api: &mut Api) {
         let name = self.child(node, "name");
-        let (path, of) = (self.path(name), node.child_by_field_name("type"));
+        let path = self.path(name);
+        let of = node.child_by_field_name("type");
         match (node.kind(), of) {
-            ("import_declaration" | "import_spec_list" | "const_declaration" | "type_declaration", _) => {
+            (
+                "import_declaration" | "import_spec_list" | "const_declaration"
+                | "type_declaration",
+                _,
+            ) => {
                 children(node).for_each(|node| self.declare(node, api));
             }
             ("import_spec", _) => {
                 let package = self.child(node, "path").trim_matches('"');
                 let last = package.rsplit('/').next().unwrap_or(package);
-                self.imports.insert(if name.is_empty() { last } else { name }, package);
+                self.imports
+                    .insert(if name.is_empty() { last } else { name }, package);
             }
             ("const_spec", _) => {
                 // Either `A T = "a"` or `A = T("a")`.
                 let value = self.child(node, "value");
-                let conversion = value.strip_suffix(')').and_then(|call| call.split_once('('));
+                let conversion = value
+                    .strip_suffix(')')
+                    .and_then(|call| call.split_once('('));
                 let (of, value) = conversion.unwrap_or((self.child(node, "type"), value));
-                let value = if value.starts_with('"') { value.to_owned() } else { self.path(value) };
+                let value = if value.starts_with('"') {
+                    value.to_owned()
+                } else {
+                    self.path(value)
+                };
                 api.constants.insert(path, (self.path(of), value));
             }
             ("type_spec" | "type_alias", Some(of)) => {
-                let mut declared = Type { markers: self.markers(node.parent().unwrap_or(node)), ..Type::default() };
+                let mut declared = Type {
+                    markers: self.markers(node.parent().unwrap_or(node)),
+                    ..Type::default()
+                };
                 if of.kind() == "struct_type" {
-                    declared.fields = children(of).flat_map(children).filter_map(|node| self.field(node)).collect();
+                    declared.fields = children(of)
+                        .flat_map(children)
+                        .filter_map(|node| self.field(node))
+                        .collect();
                     declared.has_type_meta = declared.fields.iter().any(is_type_meta);
                     declared.fields.retain(|field| !is_type_meta(field));
                 } else {
@@ -175,8 +223,12 @@ impl<'a> File<'a> {
             let rest = self.child(node, "tag").split_once(&format!("{key}:\""));
             Some(rest?.1.split('"').next()?.split(',').collect::<Vec<_>>())
         };
-        let (json, protobuf) = (tag("json").unwrap_or_default(), tag("protobuf").unwrap_or_default());
-        let name = json.first().copied().or_else(|| protobuf.iter().find_map(|part| part.strip_prefix("name=")));
+        let json = tag("json").unwrap_or_default();
+        let protobuf = tag("protobuf").unwrap_or_default();
+        let name = json
+            .first()
+            .copied()
+            .or_else(|| protobuf.iter().find_map(|part| part.strip_prefix("name=")));
         Some(Field {
             of: self.used(node.child_by_field_name("type")?),
             name: name.unwrap_or_default().to_owned(),
@@ -197,7 +249,13 @@ impl<'a> File<'a> {
                     containers.push(if kind == "map_type" { "map" } else { "list" });
                     node = inner;
                 }
-                _ => return Use { is_pointer, containers, path: self.path(text) },
+                _ => {
+                    return Use {
+                        is_pointer,
+                        containers,
+                        path: self.path(text),
+                    };
+                }
             }
         }
     }
@@ -205,28 +263,39 @@ impl<'a> File<'a> {
     /// The path of `Name` or `import.Name`.
     fn path(&self, identifier: &str) -> String {
         let (import, name) = split(identifier);
-        format!("{}.{name}", self.imports.get(import).unwrap_or(&self.package))
+        format!(
+            "{}.{name}",
+            self.imports.get(import).unwrap_or(&self.package)
+        )
     }
 
     /// As in `k8s.io/gengo`, a blank line ends the comment.
     fn markers(&self, node: Node<'_>) -> Markers {
-        let above = self.text[..node.start_byte()].trim_end_matches(['\t', ' ']).lines().rev();
+        let above = self.text[..node.start_byte()]
+            .trim_end_matches(['\t', ' '])
+            .lines()
+            .rev();
         let comment = above.map_while(|line| line.trim().strip_prefix("//"));
         let markers = comment.filter_map(|line| line.trim().strip_prefix('+'));
         let pairs = markers.map(|marker| marker.split_once('=').unwrap_or((marker, "")));
-        let mut pairs: Vec<_> = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let mut pairs: Vec<_> = pairs
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect();
         pairs.reverse();
         Markers(pairs)
     }
 
     /// The text of a child, or the empty string.
     fn child(&self, node: Node<'_>, name: &str) -> &'a str {
-        node.child_by_field_name(name).map_or("", |child| &self.text[child.byte_range()])
+        node.child_by_field_name(name)
+            .map_or("", |child| &self.text[child.byte_range()])
     }
 }
 
 fn children(node: Node<'_>) -> impl Iterator<Item = Node<'_>> {
-    node.named_children(&mut node.walk()).collect::<Vec<_>>().into_iter()
+    node.named_children(&mut node.walk())
+        .collect::<Vec<_>>()
+        .into_iter()
 }
 
 fn is_type_meta(field: &Field) -> bool {

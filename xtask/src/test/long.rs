@@ -26,9 +26,13 @@ const END_TO_END: [&str; 7] = [
 const FUZZER: &str = "package(skep-fuzz-objects) & test(generated_objects_disturb_nobody)";
 
 /// The simulations that run up to hundreds of seeds.
-pub(super) const SIMULATIONS: &str = "binary_id(skep-sim::it) - test(seeds_pass_and_are_repeatable)";
+pub(super) const SIMULATIONS: &str =
+    "binary_id(skep-sim::it) - test(seeds_pass_and_are_repeatable)";
 
 /// A nextest filterset of all long tests.
 pub(super) fn filterset() -> String {
-    format!("(package(skep-e2e) & ({})) | ({FUZZER}) | ({SIMULATIONS})", END_TO_END.join(" | "))
+    format!(
+        "(package(skep-e2e) & ({})) | ({FUZZER}) | ({SIMULATIONS})",
+        END_TO_END.join(" | ")
+    )
 }

@@ -48,8 +48,10 @@ const LONG_NEEDS: [Need; 5] = [
         what: "the packages curl, nginx, libnginx-mod-http-js and libnginx-mod-stream",
         tests: "package(skep-e2e) & test(/^ingress::published::/)",
         is_met: || {
-            let modules =
-                ["/usr/lib/nginx/modules/ngx_http_js_module.so", "/usr/lib/nginx/modules/ngx_stream_module.so"];
+            let modules = [
+                "/usr/lib/nginx/modules/ngx_http_js_module.so",
+                "/usr/lib/nginx/modules/ngx_stream_module.so",
+            ];
             exist(&["/usr/bin/curl", "/usr/sbin/nginx"]) && exist(&modules)
         },
         in_ci: false,
@@ -63,7 +65,13 @@ const LONG_NEEDS: [Need; 5] = [
     Need {
         what: "the packages systemd, dbus-daemon and crun",
         tests: "package(skep-e2e) & test(/^systemd::/)",
-        is_met: || exist(&["/lib/systemd/systemd", "/usr/bin/dbus-daemon", "/usr/bin/crun"]),
+        is_met: || {
+            exist(&[
+                "/lib/systemd/systemd",
+                "/usr/bin/dbus-daemon",
+                "/usr/bin/crun",
+            ])
+        },
         in_ci: false,
     },
     Need {
@@ -92,6 +100,12 @@ fn exist(files: &[&str]) -> bool {
 /// Tries to mount a file system with project quotas. The mount ends with its namespace.
 fn has_quotas() -> bool {
     let script = "mkfs.ext4 -q -O quota,project -E quotatype=prjquota image 8M && mount -o loop,prjquota image .";
-    tempfile::tempdir()
-        .is_ok_and(|dir| read(Command::new("unshare").args(["--mount", "sh", "-c", script]).current_dir(&dir)).is_ok())
+    tempfile::tempdir().is_ok_and(|dir| {
+        read(
+            Command::new("unshare")
+                .args(["--mount", "sh", "-c", script])
+                .current_dir(&dir),
+        )
+        .is_ok()
+    })
 }

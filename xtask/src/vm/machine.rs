@@ -49,12 +49,33 @@ impl Machine {
         if self.pid().is_some() {
             return Ok(());
         }
-        let (name, host, netns) = (name(&self), self as u8, Netns::existing(NETNS));
-        let arch = if matches!(kernel, Kernel::Arm64) { Arch::Arm64 } else { Arch::Amd64 };
-        let image = ensure_image(arch, if matches!(kernel, Kernel::Debian12) { "bookworm" } else { "trixie" })?;
-        say(&format!("booting {name}; its console is in {}", self.file("console").display()));
+        let name = name(&self);
+        let host = self as u8;
+        let netns = Netns::existing(NETNS);
+        let arch = if matches!(kernel, Kernel::Arm64) {
+            Arch::Arm64
+        } else {
+            Arch::Amd64
+        };
+        let image = ensure_image(
+            arch,
+            if matches!(kernel, Kernel::Debian12) {
+                "bookworm"
+            } else {
+                "trixie"
+            },
+        )?;
+        say(&format!(
+            "booting {name}; its console is in {}",
+            self.file("console").display()
+        ));
         if !self.file("disk").exists() {
-            shell::run(Command::new("cp").arg("--reflink=auto").arg(image.join("disk")).arg(self.file("disk")))?;
+            shell::run(
+                Command::new("cp")
+                    .arg("--reflink=auto")
+                    .arg(image.join("disk"))
+                    .arg(self.file("disk")),
+            )?;
         }
         let (board, cpu, console) = match arch {
             Arch::Amd64 => ("q35", "Westmere", "ttyS0"),
@@ -68,27 +89,48 @@ impl Machine {
             ("tcg", cpu, "1", "mitigations=off norandmaps")
         };
         qemu.args(["-accel", accelerator, "-cpu", cpu, "-smp", cpus]);
-        qemu.args(["-machine", board, "-m", "1536", "-nodefaults", "-display", "none"]);
+        qemu.args([
+            "-machine",
+            board,
+            "-m",
+            "1536",
+            "-nodefaults",
+            "-display",
+            "none",
+        ]);
         qemu.args(["-daemonize", "-device", "virtio-rng-pci"]);
         qemu.arg("-pidfile")
             .arg(self.file("pid"))
             .arg("-serial")
             .arg(format!("file:{}", self.file("console").display()));
         let kernel = image.join(self::name(&kernel));
-        qemu.arg("-kernel").arg(kernel.with_extension("vmlinuz")).arg("-initrd").arg(kernel.with_extension("initrd"));
+        qemu.arg("-kernel")
+            .arg(kernel.with_extension("vmlinuz"))
+            .arg("-initrd")
+            .arg(kernel.with_extension("initrd"));
         qemu.arg("-append").arg(format!(
-            "root=LABEL=root rootflags=prjquota rw console={console} quiet net.ifnames=0 {options} systemd.hostname={name}"
+            "root=LABEL=root rootflags=prjquota rw console={console} quiet net.ifnames=0 \
+             {options} systemd.hostname={name}"
         ));
-        qemu.arg("-drive").arg(format!("if=virtio,format=raw,file={}", self.file("disk").display()));
-        qemu.arg("-drive").arg(format!("if=virtio,format=raw,readonly=on,file={}", run_dir().join("files").display()));
+        qemu.arg("-drive").arg(format!(
+            "if=virtio,format=raw,file={}",
+            self.file("disk").display()
+        ));
+        qemu.arg("-drive").arg(format!(
+            "if=virtio,format=raw,readonly=on,file={}",
+            run_dir().join("files").display()
+        ));
         for (index, switch) in INTERFACES.iter().enumerate() {
             let tap = format!("{name}{index}");
             if netns.ip(&["link", "show", "dev", &tap]).is_err() {
                 netns.ip(&["tuntap", "add", "dev", &tap, "mode", "tap"])?;
                 netns.ip(&["link", "set", "dev", &tap, "master", switch, "up"])?;
             }
-            qemu.arg("-netdev").arg(format!("tap,id={tap},ifname={tap},script=no,downscript=no"));
-            qemu.arg("-device").arg(format!("virtio-net-pci,netdev={tap},mac=02:00:00:00:0{index}:{host},romfile="));
+            qemu.arg("-netdev")
+                .arg(format!("tap,id={tap},ifname={tap},script=no,downscript=no"));
+            qemu.arg("-device").arg(format!(
+                "virtio-net-pci,netdev={tap},mac=02:00:00:00:0{index}:{host},romfile="
+            ));
         }
         read(&mut qemu).map(drop)
     }
@@ -96,7 +138,10 @@ impl Machine {
     pub(super) fn wait_for_ssh(self) -> Result<()> {
         wait_until(&format!("SSH on {}", name(&self)), BOOT_TIMEOUT, || {
             let console = fs::read_to_string(self.file("console")).unwrap_or_default();
-            ensure!(!console.contains("(initramfs)") && !console.contains("Kernel panic"), "boot failed:\n{console}");
+            ensure!(
+                !console.contains("(initramfs)") && !console.contains("Kernel panic"),
+                "boot failed:\n{console}"
+            );
             let answers = read(self.ssh()?.arg("true")).is_ok();
             if !answers {
                 std::thread::sleep(Duration::from_secs(1));
@@ -108,12 +153,20 @@ impl Machine {
     /// Returns an `ssh` that takes a command. Calls share one connection, because an emulated
     /// handshake takes seconds.
     pub(super) fn ssh(self) -> Result<Command> {
-        ensure!(self.pid().is_some(), "the machine is not running: ./x vm up {}", name(&self));
+        ensure!(
+            self.pid().is_some(),
+            "the machine is not running: ./x vm up {}",
+            name(&self)
+        );
         let mut ssh = Netns::existing(NETNS).command("ssh")?;
-        ssh.args(["-F", "none", "-i"]).arg(key()).arg("-S").arg(self.file("ssh"));
+        ssh.args(["-F", "none", "-i"])
+            .arg(key())
+            .arg("-S")
+            .arg(self.file("ssh"));
         let options = "BatchMode=yes StrictHostKeyChecking=no UserKnownHostsFile=/dev/null LogLevel=ERROR \
                        ConnectTimeout=30 ControlMaster=auto ControlPersist=300 ServerAliveInterval=60";
-        ssh.args(options.split(' ').map(|option| format!("-o{option}"))).arg(format!("root@203.0.113.{}", self as u8));
+        ssh.args(options.split(' ').map(|option| format!("-o{option}")))
+            .arg(format!("root@203.0.113.{}", self as u8));
         Ok(ssh)
     }
 
@@ -132,9 +185,15 @@ impl Machine {
 
     /// `None` unless the process in the PID file is still this machine.
     fn pid(self) -> Option<Pid> {
-        let pid = fs::read_to_string(self.file("pid")).ok()?.trim().parse().ok()?;
+        let pid = fs::read_to_string(self.file("pid"))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()?;
         let command = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
-        command.contains(self.file("pid").to_str()?).then_some(Pid::from_raw(pid))
+        command
+            .contains(self.file("pid").to_str()?)
+            .then_some(Pid::from_raw(pid))
     }
 
     fn file(self, extension: &str) -> PathBuf {
@@ -145,10 +204,16 @@ impl Machine {
 /// Some hosts have a KVM without hardware support, which boots only paravirtualized kernels.
 fn has_kvm() -> bool {
     let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let has_hardware = Arch::NATIVE == Arch::Arm64 || cpus.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm"));
+    let has_hardware = Arch::NATIVE == Arch::Arm64
+        || cpus
+            .split_whitespace()
+            .any(|flag| matches!(flag, "vmx" | "svm"));
     Path::new("/dev/kvm").exists() && has_hardware
 }
 
 fn name(value: &impl ValueEnum) -> String {
-    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    value
+        .to_possible_value()
+        .map(|value| value.get_name().to_owned())
+        .unwrap_or_default()
 }

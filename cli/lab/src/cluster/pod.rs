@@ -64,7 +64,8 @@ pub(crate) fn run(role: &Pod) -> Result<()> {
         }
         return Ok(());
     };
-    let mut job: Job = serde_json::from_str(job).context("the image has another version than `skep bench`")?;
+    let mut job: Job =
+        serde_json::from_str(job).context("the image has another version than `skep bench`")?;
     let api = Api::connect(None, None, Duration::from_secs(job.timeout))?;
     // First, because a new Service answers only after the proxy has caught up with all others.
     job.follow_changes(&api)?;
@@ -77,27 +78,47 @@ pub(crate) fn run(role: &Pod) -> Result<()> {
 impl Job {
     /// Creates Services, and moves the endpoint of each to another port. The first does not count.
     fn follow_changes(&mut self, api: &Api) -> Result<()> {
-        let (namespace, pod) = (&self.namespace, self.targets[0].pod);
+        let namespace = &self.namespace;
+        let pod = self.targets[0].pod;
         for round in 0..=self.rounds {
             let name = format!("new-{round}");
-            let (service, slice) = (objects::service(&name, None), objects::slice(&name, [pod], FIRST_PORT));
+            let service = objects::service(&name, None);
+            let slice = objects::slice(&name, [pod], FIRST_PORT);
             let [service_path, slice_path] =
                 [&service, &slice].map(|it| format!("{}/{name}", collection(namespace, it)));
             api.create(namespace, &slice)?;
             let began = Instant::now();
             let address = SocketAddr::from((api.create_service(namespace, &service)?, PORT));
-            let answers_from =
-                |port| until(api, address, || answering_port(address, ATTEMPT).is_ok_and(|it| it == port));
+            let answers_from = |port| {
+                until(api, address, || {
+                    answering_port(address, ATTEMPT).is_ok_and(|it| it == port)
+                })
+            };
             answers_from(FIRST_PORT)?;
-            let (created, began) = (began.elapsed(), Instant::now());
-            api.send(Method::PATCH, &slice_path, Some(&objects::slice(&name, [pod], FIRST_PORT + 1)))?;
+            let created = began.elapsed();
+            let began = Instant::now();
+            api.send(
+                Method::PATCH,
+                &slice_path,
+                Some(&objects::slice(&name, [pod], FIRST_PORT + 1)),
+            )?;
             answers_from(FIRST_PORT + 1)?;
-            for (metric, took) in [("new_service", created), ("changed_endpoint", began.elapsed())] {
+            for (metric, took) in [
+                ("new_service", created),
+                ("changed_endpoint", began.elapsed()),
+            ] {
                 if round > 0 {
-                    self.world.add(SERVICE, metric, Unit::Milliseconds, took.as_secs_f64() * 1e3);
+                    self.world.add(
+                        SERVICE,
+                        metric,
+                        Unit::Milliseconds,
+                        took.as_secs_f64() * 1e3,
+                    );
                 }
             }
-            [slice_path, service_path].iter().try_for_each(|path| api.delete(path))?;
+            [slice_path, service_path]
+                .iter()
+                .try_for_each(|path| api.delete(path))?;
         }
         Ok(())
     }
@@ -112,8 +133,10 @@ impl Job {
             Load::Stream,
         ];
         for Target { path, pod, service } in &self.targets {
-            let subjects =
-                [(DIRECT, SocketAddr::from((*pod, FIRST_PORT))), (SERVICE, SocketAddr::from((*service, PORT)))];
+            let subjects = [
+                (DIRECT, SocketAddr::from((*pod, FIRST_PORT))),
+                (SERVICE, SocketAddr::from((*service, PORT))),
+            ];
             for (_, address) in subjects {
                 until(api, address, || answers(&OwnHost, address, false).is_ok())?;
             }
@@ -123,7 +146,11 @@ impl Job {
                     ensure!(!stopping(), "interrupted");
                     let (subject, address) = subjects[turn.subject];
                     let seen = load.run(&OwnHost, address)?;
-                    for (metric, unit, value) in load.measurements(&seen).into_iter().filter(|_| turn.round.is_some()) {
+                    for (metric, unit, value) in load
+                        .measurements(&seen)
+                        .into_iter()
+                        .filter(|_| turn.round.is_some())
+                    {
                         self.world.add_at(subject, metric, unit, &at, value);
                     }
                 }
@@ -133,26 +160,34 @@ impl Job {
     }
 
     fn roll_out(&mut self, api: &Api) -> Result<()> {
-        let path = format!("/apis/apps/v1/namespaces/{}/deployments/{ROLLOUT}", self.namespace);
+        let path = format!(
+            "/apis/apps/v1/namespaces/{}/deployments/{ROLLOUT}",
+            self.namespace
+        );
         let wait = || {
             api.wait("the rollout", &path, |it| {
                 let has_all = |field: &&str| it["status"][field] == ROLLOUT_REPLICAS;
                 let is_seen = it["status"]["observedGeneration"] == it["metadata"]["generation"];
-                Ok(is_seen && ["replicas", "updatedReplicas", "availableReplicas"].iter().all(has_all))
+                Ok(is_seen
+                    && ["replicas", "updatedReplicas", "availableReplicas"]
+                        .iter()
+                        .all(has_all))
             })
         };
         let address = SocketAddr::from((self.rollout, PORT));
         let mut deployment = wait()?;
         until(api, address, || answers(&OwnHost, address, false).is_ok())?;
         for _ in 0..self.rounds.min(ROLLOUTS_MAX) {
-            let annotations = json!({"skep.io/rollout": deployment["metadata"]["generation"].to_string()});
+            let annotations =
+                json!({"skep.io/rollout": deployment["metadata"]["generation"].to_string()});
             let patch = json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
             let (done, failed) = failures_during(&OwnHost, address, || {
                 api.send(Method::PATCH, &path, Some(&patch))?;
                 wait().inspect(|_| sleep(AFTER_ROLLOUT))
             })?;
             deployment = done?;
-            self.world.add(SERVICE, "rollout_failures", Unit::Count, failed as f64);
+            self.world
+                .add(SERVICE, "rollout_failures", Unit::Count, failed as f64);
         }
         Ok(())
     }
@@ -162,7 +197,10 @@ fn until(api: &Api, address: SocketAddr, answers: impl Fn() -> bool) -> Result<(
     let began = Instant::now();
     while !answers() {
         ensure!(!stopping(), "interrupted");
-        ensure!(began.elapsed() < api.timeout, "{address} does not answer (--timeout): does a policy deny it?");
+        ensure!(
+            began.elapsed() < api.timeout,
+            "{address} does not answer (--timeout): does a policy deny it?"
+        );
         sleep(Duration::from_micros(500));
     }
     Ok(())

@@ -12,7 +12,11 @@ use crate::family::{Family, FamilyExt as _};
 /// The chains that every node has, and how packets get there. Written once.
 pub(super) fn base(family: Family) -> String {
     let mark = MASQUERADE_MARK;
-    let localnet = family.pick("-A KUBE-FIREWALL ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m comment --comment \"block incoming localnet connections\" -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP\n", "");
+    let localnet = family.pick(
+        "-A KUBE-FIREWALL ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m comment --comment \"block incoming \
+         localnet connections\" -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT -j DROP\n",
+        "",
+    );
     format!(
         "*filter
 :KUBE-NODEPORTS - [0:0]
@@ -55,12 +59,23 @@ COMMIT
 
 /// The table that leads to all Services, and the chains of those that are `detailed`. Other
 /// chains stay as they are. kube-proxy writes only changed ones, too, but always the whole table.
-pub(super) fn services(family: Family, services: &[Service], detailed: impl Fn(&Service) -> bool) -> String {
-    let (mut chains, mut table, mut rules) = (String::new(), String::new(), String::new());
-    let _ = writeln!(chains, "*nat\n:KUBE-SERVICES - [0:0]\n:KUBE-NODEPORTS - [0:0]");
+pub(super) fn services(
+    family: Family,
+    services: &[Service],
+    detailed: impl Fn(&Service) -> bool,
+) -> String {
+    let mut chains = String::new();
+    let mut table = String::new();
+    let mut rules = String::new();
+    let _ = writeln!(
+        chains,
+        "*nat\n:KUBE-SERVICES - [0:0]\n:KUBE-NODEPORTS - [0:0]"
+    );
     for service in services {
         let number = service.number();
-        let (name, protocol, ip) = (&service.name, service.protocol.lower(), service.cluster_ip);
+        let name = &service.name;
+        let protocol = service.protocol.lower();
+        let ip = service.cluster_ip;
         let _ = writeln!(
             table,
             "-A KUBE-SERVICES -m comment --comment \"default/{name}:http cluster IP\" -m {protocol} -p {protocol} -d {ip} --dport {PORT} -j KUBE-SVC-{number:016X}"
@@ -76,7 +91,8 @@ pub(super) fn services(family: Family, services: &[Service], detailed: impl Fn(&
         }
     }
     table.push_str(
-        "-A KUBE-SERVICES -m comment --comment \"kubernetes service nodeports; NOTE: this must be the last rule in this chain\" -m addrtype --dst-type LOCAL -j KUBE-NODEPORTS\n",
+        "-A KUBE-SERVICES -m comment --comment \"kubernetes service nodeports; NOTE: this must be \
+         the last rule in this chain\" -m addrtype --dst-type LOCAL -j KUBE-NODEPORTS\n",
     );
     chains + &table + &rules + "COMMIT\n"
 }
@@ -84,13 +100,16 @@ pub(super) fn services(family: Family, services: &[Service], detailed: impl Fn(&
 /// The chains of one Service and of its endpoints.
 fn detail(service: &Service, pods: &str, chains: &mut String, rules: &mut String) {
     let number = service.number();
-    let (name, protocol, ip) = (&service.name, service.protocol.lower(), service.cluster_ip);
+    let name = &service.name;
+    let protocol = service.protocol.lower();
+    let ip = service.cluster_ip;
     let _ = writeln!(chains, ":KUBE-SVC-{number:016X} - [0:0]");
     if service.node_port.is_some() {
         let _ = writeln!(chains, ":KUBE-EXT-{number:016X} - [0:0]");
         let _ = writeln!(
             rules,
-            "-A KUBE-EXT-{number:016X} -m comment --comment \"masquerade traffic for default/{name}:http external destinations\" -j KUBE-MARK-MASQ
+            "-A KUBE-EXT-{number:016X} -m comment --comment \"masquerade traffic for \
+             default/{name}:http external destinations\" -j KUBE-MARK-MASQ
 -A KUBE-EXT-{number:016X} -j KUBE-SVC-{number:016X}"
         );
     }
@@ -103,13 +122,17 @@ fn detail(service: &Service, pods: &str, chains: &mut String, rules: &mut String
         let chain = format!("KUBE-SEP-{number:08X}{at:08X}");
         let share = match all - at {
             1 => String::new(),
-            left => format!("-m statistic --mode random --probability {:0.10} ", 1.0 / left as f64),
+            left => format!(
+                "-m statistic --mode random --probability {:0.10} ",
+                1.0 / left as f64
+            ),
         };
         let comment = format!("-m comment --comment default/{name}:http");
         let _ = writeln!(chains, ":{chain} - [0:0]");
         let _ = writeln!(
             rules,
-            "-A KUBE-SVC-{number:016X} -m comment --comment \"default/{name}:http -> {endpoint}\" {share}-j {chain}
+            "-A KUBE-SVC-{number:016X} -m comment --comment \"default/{name}:http -> {endpoint}\" \
+             {share}-j {chain}
 -A {chain} {comment} -s {} -j KUBE-MARK-MASQ
 -A {chain} {comment} -m {protocol} -p {protocol} -j DNAT --to-destination {endpoint}",
             endpoint.ip()

@@ -19,14 +19,20 @@ const SETS: [(&str, &str); 3] = [
 
 /// Fails if the kernel has no IPVS.
 pub(crate) fn ensure_ipvs() -> Result<()> {
-    ensure!(Path::new("/proc/net/ip_vs").exists(), "the kernel has no IPVS, or `modprobe ip_vs` has not loaded it");
+    ensure!(
+        Path::new("/proc/net/ip_vs").exists(),
+        "the kernel has no IPVS, or `modprobe ip_vs` has not loaded it"
+    );
     Ok(())
 }
 
 /// The base rules of every node, without any Service.
 pub(super) fn base() -> Vec<Batch> {
-    let (mark, pods) = (MASQUERADE_MARK, Family::Ipv4.cluster_cidr());
-    let sets = SETS.map(|(name, kind)| format!("create {name} {kind}\nflush {name}\n")).concat();
+    let mark = MASQUERADE_MARK;
+    let pods = Family::Ipv4.cluster_cidr();
+    let sets = SETS
+        .map(|(name, kind)| format!("create {name} {kind}\nflush {name}\n"))
+        .concat();
     let rules = format!(
         "*nat
 :KUBE-SERVICES - [0:0]
@@ -51,7 +57,10 @@ COMMIT
     );
     vec![
         Batch::new(&["ipvsadm", "--clear"], String::new()),
-        Batch::new(&["ip", "address", "flush", "dev", "lo", "scope", "global"], String::new()),
+        Batch::new(
+            &["ip", "address", "flush", "dev", "lo", "scope", "global"],
+            String::new(),
+        ),
         Batch::new(&["tee", "/proc/sys/net/ipv4/vs/conntrack"], "1".to_owned()),
         Batch::new(&["ipset", "restore", "-exist"], sets),
         Batch::new(&["iptables-restore"], rules),
@@ -60,15 +69,24 @@ COMMIT
 
 /// Adds Services, or replaces an endpoint of those that have a replaced one.
 pub(super) fn services<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<Batch> {
-    let (mut servers, mut addresses, mut sets) = (String::new(), String::new(), String::new());
+    let mut servers = String::new();
+    let mut addresses = String::new();
+    let mut sets = String::new();
     let node = Family::Ipv4.node();
     for service in services {
-        let (protocol, ip) = (service.protocol.lower(), service.cluster_ip);
-        let frontends = [Some(format!("{ip}:{PORT}")), service.node_port.map(|port| format!("{node}:{port}"))];
+        let protocol = service.protocol.lower();
+        let ip = service.cluster_ip;
+        let frontends = [
+            Some(format!("{ip}:{PORT}")),
+            service.node_port.map(|port| format!("{node}:{port}")),
+        ];
         for frontend in frontends.into_iter().flatten() {
             let server = format!("--{protocol}-service {frontend}");
             let (first, added) = match service.replaced {
-                Some(former) => (format!("-d {server} -r {former}"), service.endpoints.len() - 1),
+                Some(former) => (
+                    format!("-d {server} -r {former}"),
+                    service.endpoints.len() - 1,
+                ),
                 None => (format!("-A {server} -s rr"), 0),
             };
             let _ = writeln!(servers, "{first}");
@@ -81,7 +99,11 @@ pub(super) fn services<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<B
             let _ = writeln!(sets, "add KUBE-CLUSTER-IP {ip},{protocol}:{PORT}");
         }
         if let Some(port) = service.node_port {
-            let _ = writeln!(sets, "add KUBE-NODE-PORT-{} {port}", protocol.to_uppercase());
+            let _ = writeln!(
+                sets,
+                "add KUBE-NODE-PORT-{} {port}",
+                protocol.to_uppercase()
+            );
         }
     }
     let batches: [(&[&str], String); 3] = [
@@ -89,5 +111,9 @@ pub(super) fn services<'a>(services: impl Iterator<Item = &'a Service>) -> Vec<B
         (&["ip", "-batch", "-"], addresses),
         (&["ipvsadm", "--restore"], servers),
     ];
-    batches.into_iter().filter(|(_, input)| !input.is_empty()).map(|(words, input)| Batch::new(words, input)).collect()
+    batches
+        .into_iter()
+        .filter(|(_, input)| !input.is_empty())
+        .map(|(words, input)| Batch::new(words, input))
+        .collect()
 }

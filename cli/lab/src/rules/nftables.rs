@@ -16,7 +16,9 @@ const BATCH: usize = 1_000;
 pub(super) fn base(family: Family) -> String {
     let mark = MASQUERADE_MARK;
     let (ip, addr) = family.pick(("ip", "ipv4_addr"), ("ip6", "ipv6_addr"));
-    let (node, pods, services) = (family.node(), family.cluster_cidr(), family.service_cidr());
+    let node = family.node();
+    let pods = family.cluster_cidr();
+    let services = family.service_cidr();
     format!(
         "add table {ip} kube-proxy
 delete table {ip} kube-proxy
@@ -75,34 +77,71 @@ table {ip} kube-proxy {{
 
 /// The chains of the Services that are `written`, and their elements in the maps. Only
 /// these are written, as kube-proxy does it. A chain that exists is replaced.
-pub(super) fn services(family: Family, services: &[Service], written: impl Fn(&Service) -> bool) -> String {
+pub(super) fn services(
+    family: Family,
+    services: &[Service],
+    written: impl Fn(&Service) -> bool,
+) -> String {
     let ip = family.pick("ip", "ip6");
-    let (mut chains, mut rules) = (String::new(), String::new());
-    let (mut ips, mut addresses, mut ports) = (Vec::new(), Vec::new(), Vec::new());
+    let mut chains = String::new();
+    let mut rules = String::new();
+    let mut ips = Vec::new();
+    let mut addresses = Vec::new();
+    let mut ports = Vec::new();
     for service in services.iter().filter(|service| written(service)) {
-        let (protocol, cluster_ip) = (service.protocol.lower(), service.cluster_ip);
-        let name = format!("{:08X}-default/{}/{protocol}/http", service.number(), service.name);
+        let protocol = service.protocol.lower();
+        let cluster_ip = service.cluster_ip;
+        let name = format!(
+            "{:08X}-default/{}/{protocol}/http",
+            service.number(),
+            service.name
+        );
         let mut add = |chain: &str, rule: &str| {
-            let _ = writeln!(chains, "add chain {ip} kube-proxy {chain}\nflush chain {ip} kube-proxy {chain}");
+            let _ = writeln!(
+                chains,
+                "add chain {ip} kube-proxy {chain}\nflush chain {ip} kube-proxy {chain}"
+            );
             let _ = writeln!(rules, "add rule {ip} kube-proxy {chain} {rule}");
         };
         let endpoints = service.endpoints.iter().enumerate();
-        let choices: Vec<String> = endpoints.map(|(at, one)| format!("{at} : {} . {}", one.ip(), one.port())).collect();
-        let choice = format!("numgen random mod {} map {{ {} }}", choices.len(), choices.join(", "));
-        add(&format!("service-{name}"), &format!("meta l4proto {protocol} dnat {ip} to {choice}"));
+        let choices: Vec<String> = endpoints
+            .map(|(at, one)| format!("{at} : {} . {}", one.ip(), one.port()))
+            .collect();
+        let choice = format!(
+            "numgen random mod {} map {{ {} }}",
+            choices.len(),
+            choices.join(", ")
+        );
+        add(
+            &format!("service-{name}"),
+            &format!("meta l4proto {protocol} dnat {ip} to {choice}"),
+        );
         addresses.push(cluster_ip.to_string());
-        ips.push(format!("{cluster_ip} . {protocol} . {PORT} : goto service-{name}"));
+        ips.push(format!(
+            "{cluster_ip} . {protocol} . {PORT} : goto service-{name}"
+        ));
         if let Some(port) = service.node_port {
             let mark = format!("meta mark set meta mark or {MASQUERADE_MARK}");
             add(&format!("external-{name}"), &mark);
-            let _ = writeln!(rules, "add rule {ip} kube-proxy external-{name} goto service-{name}");
+            let _ = writeln!(
+                rules,
+                "add rule {ip} kube-proxy external-{name} goto service-{name}"
+            );
             ports.push(format!("{protocol} . {port} : goto external-{name}"));
         }
     }
     chains.push_str(&rules);
-    for (map, elements) in [("cluster-ips", addresses), ("service-ips", ips), ("service-nodeports", ports)] {
+    for (map, elements) in [
+        ("cluster-ips", addresses),
+        ("service-ips", ips),
+        ("service-nodeports", ports),
+    ] {
         for batch in elements.chunks(BATCH) {
-            let _ = writeln!(chains, "add element {ip} kube-proxy {map} {{ {} }}", batch.join(", "));
+            let _ = writeln!(
+                chains,
+                "add element {ip} kube-proxy {map} {{ {} }}",
+                batch.join(", ")
+            );
         }
     }
     chains

@@ -50,13 +50,22 @@ impl Pod {
             Ok(File::open("/proc/thread-self/ns/net")?)
         });
         let netns = netns.context("create a network namespace")?;
-        let mut pod =
-            Pod { cni: cni.clone(), id: format!("skep-doctor-{number}"), netns, addresses: Vec::new(), mtu: 0 };
+        let mut pod = Pod {
+            cni: cni.clone(),
+            id: format!("skep-doctor-{number}"),
+            netns,
+            addresses: Vec::new(),
+            mtu: 0,
+        };
         let result = pod.call_plugin("ADD")?;
         let addresses = result["ips"].as_array().into_iter().flatten();
-        pod.addresses =
-            addresses.filter_map(|ip| Some(ip["address"].as_str()?.parse::<IpNet>().ok()?.addr())).collect();
-        pod.mtu = result["interfaces"][0]["mtu"].as_u64().context("the CNI plugin reports no MTU")?.try_into()?;
+        pod.addresses = addresses
+            .filter_map(|ip| Some(ip["address"].as_str()?.parse::<IpNet>().ok()?.addr()))
+            .collect();
+        pod.mtu = result["interfaces"][0]["mtu"]
+            .as_u64()
+            .context("the CNI plugin reports no MTU")?
+            .try_into()?;
         Ok(pod)
     }
 
@@ -84,12 +93,19 @@ impl Pod {
             .spawn()
             .with_context(|| format!("start {}", path.display()))?;
         let config = json!({"cniVersion": "1.1.0", "type": PLUGIN, "socket": self.cni.socket});
-        child.stdin.take().context("open the plugin's input")?.write_all(config.to_string().as_bytes())?;
+        child
+            .stdin
+            .take()
+            .context("open the plugin's input")?
+            .write_all(config.to_string().as_bytes())?;
         let output = child.wait_with_output()?;
         let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let text = |name: &str| result[name].as_str().unwrap_or_default();
         if !output.status.success() {
-            let code = result["code"].as_u64().and_then(|code| code.try_into().ok()).unwrap_or(0);
+            let code = result["code"]
+                .as_u64()
+                .and_then(|code| code.try_into().ok())
+                .unwrap_or(0);
             return Err(skep_cni::CniError::new(code, text("msg"), text("details")).into());
         }
         Ok(result)
@@ -131,7 +147,9 @@ pub(super) fn exchange(listener: &TcpListener, mut client: TcpStream, len: usize
     server.write_all(&data)?;
     for mut stream in [server, client] {
         stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-        stream.read_exact(&mut data).context("receive full-size packets")?;
+        stream
+            .read_exact(&mut data)
+            .context("receive full-size packets")?;
     }
     Ok(())
 }
@@ -159,10 +177,16 @@ pub(super) fn echo(to: IpAddr, len: usize) -> Result<Echo> {
     } else {
         (AddressFamily::Inet6, SockProtocol::IcmpV6, 48)
     };
-    let errors = UdpSocket::from(socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?);
+    let errors = UdpSocket::from(socket(
+        family,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        protocol,
+    )?);
     errors.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     let socket = UdpSocket::bind((any(to), 0))?;
-    let (port, mut buffer) = (socket.local_addr()?.port(), [0; 128]);
+    let port = socket.local_addr()?.port();
+    let mut buffer = [0; 128];
     for _ in 0..ATTEMPTS {
         socket.send_to(&vec![0; len.saturating_sub(headers_len)], (to, DISCARD))?;
         let sent = Instant::now();
@@ -181,13 +205,19 @@ pub(super) fn echo(to: IpAddr, len: usize) -> Result<Echo> {
 /// sockets return the outer IP header, and IPv6 sockets do not.
 fn decode_error(packet: &[u8], from: IpAddr, port: u16) -> Option<Echo> {
     let header_len = if from.is_ipv4() { 20 } else { 40 };
-    let icmp = if from.is_ipv4() { packet.get(usize::from(packet.first()? & 0xf) * 4..)? } else { packet };
+    let icmp = if from.is_ipv4() {
+        packet.get(usize::from(packet.first()? & 0xf) * 4..)?
+    } else {
+        packet
+    };
     let &[kind, code, _, _, _, _, high, low] = icmp.first_chunk()?;
     if *icmp.get(8 + header_len..)?.first_chunk()? != port.to_be_bytes() {
         return None;
     }
     match (from.is_ipv4(), kind, code) {
-        (true, 3, 4) | (false, 2, _) => Some(Echo::TooBig(from, u16::from_be_bytes([high, low]).into())),
+        (true, 3, 4) | (false, 2, _) => {
+            Some(Echo::TooBig(from, u16::from_be_bytes([high, low]).into()))
+        }
         (true, 3, 0 | 1) | (false, 1, 0 | 3) => Some(Echo::Unreachable(from)),
         _ => None,
     }
@@ -202,7 +232,11 @@ fn udp_to(to: SocketAddr) -> Result<UdpSocket> {
 }
 
 fn any(like: IpAddr) -> IpAddr {
-    if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+    if like.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    }
 }
 
 /// `None` after a timeout.
@@ -219,14 +253,33 @@ mod tests {
 
     #[test]
     fn only_errors_about_our_datagram_count() {
-        let (v4, v6) = (IpAddr::from(Ipv4Addr::LOCALHOST), IpAddr::from(Ipv6Addr::LOCALHOST));
-        let error =
-            |kind, code, quoted_len| [&[kind, code, 0, 0, 0, 0, 5, 0x78], &[0; 40][..quoted_len], &[0, 7]].concat();
+        let v4 = IpAddr::from(Ipv4Addr::LOCALHOST);
+        let v6 = IpAddr::from(Ipv6Addr::LOCALHOST);
+        let error = |kind, code, quoted_len| {
+            [
+                &[kind, code, 0, 0, 0, 0, 5, 0x78],
+                &[0; 40][..quoted_len],
+                &[0, 7],
+            ]
+            .concat()
+        };
         let in_ip = |icmp: Vec<u8>| [&[0x45; 20], icmp.as_slice()].concat();
-        assert_eq!(decode_error(&in_ip(error(3, 1, 20)), v4, 7), Some(Echo::Unreachable(v4)));
-        assert_eq!(decode_error(&in_ip(error(3, 4, 20)), v4, 7), Some(Echo::TooBig(v4, 1400)));
-        assert_eq!(decode_error(&error(1, 0, 40), v6, 7), Some(Echo::Unreachable(v6)));
-        assert_eq!(decode_error(&error(2, 0, 40), v6, 7), Some(Echo::TooBig(v6, 1400)));
+        assert_eq!(
+            decode_error(&in_ip(error(3, 1, 20)), v4, 7),
+            Some(Echo::Unreachable(v4))
+        );
+        assert_eq!(
+            decode_error(&in_ip(error(3, 4, 20)), v4, 7),
+            Some(Echo::TooBig(v4, 1400))
+        );
+        assert_eq!(
+            decode_error(&error(1, 0, 40), v6, 7),
+            Some(Echo::Unreachable(v6))
+        );
+        assert_eq!(
+            decode_error(&error(2, 0, 40), v6, 7),
+            Some(Echo::TooBig(v6, 1400))
+        );
         // Another socket's datagram, a firewall's rejection, and a truncated packet.
         assert_eq!(decode_error(&in_ip(error(3, 1, 20)), v4, 8), None);
         assert_eq!(decode_error(&in_ip(error(3, 13, 20)), v4, 7), None);

@@ -86,7 +86,11 @@ impl Binary {
             _ => bail!("{} is not a binary for amd64 or arm64", path.display()),
         };
         let digest = skep_oci::digest(&std::fs::read(path)?).replace("sha256:", "");
-        Ok(Binary { path: path.to_owned(), architecture, digest })
+        Ok(Binary {
+            path: path.to_owned(),
+            architecture,
+            digest,
+        })
     }
 }
 
@@ -99,20 +103,34 @@ impl Remote<'_> {
              $(ls {PREVIOUS} 2>/dev/null)"
         );
         let line = self.run(host, &script, Stdio::null(), |_| ()).await?;
-        let installed = decode_installed(&line).with_context(|| format!("unexpected response: {line:?}"))?;
+        let installed =
+            decode_installed(&line).with_context(|| format!("unexpected response: {line:?}"))?;
         // A node could report the address of a machine in another cluster.
-        let is_the_node = host.machine_id.as_ref().is_none_or(|id| *id == installed.machine_id);
-        ensure!(is_the_node, "the machine at this address is not the node: its /etc/machine-id differs");
+        let is_the_node = host
+            .machine_id
+            .as_ref()
+            .is_none_or(|id| *id == installed.machine_id);
+        ensure!(
+            is_the_node,
+            "the machine at this address is not the node: its /etc/machine-id differs"
+        );
         Ok(installed)
     }
 
     /// Runs a command of the new binary. Copies it first, unless it is the installed one.
-    pub(super) async fn skep(&self, host: &Host, new: &Binary, is_installed: bool, words: &str) -> Result<()> {
+    pub(super) async fn skep(
+        &self,
+        host: &Host,
+        new: &Binary,
+        is_installed: bool,
+        words: &str,
+    ) -> Result<()> {
         let words = format!("{words} --timeout={}ms", self.timeout.as_millis());
         let (script, input) = if is_installed {
             (format!("{BINARY} {words}"), Stdio::null())
         } else {
-            let (digest, version) = (&new.digest, &self.version);
+            let digest = &new.digest;
+            let version = &self.version;
             let script = format!(
                 "rm -f {STAGED}; trap \"rm -f {STAGED}\" EXIT; cat >{STAGED}; \
                  [ \"$(sha256sum <{STAGED})\" = \"{digest}  -\" ] || {{ echo the copy of the binary is damaged; exit 1; }}; \
@@ -131,16 +149,37 @@ impl Remote<'_> {
     }
 
     /// Runs a script without single quotes as root. Returns the last line of its output.
-    async fn run(&self, host: &Host, script: &str, input: Stdio, show: impl Fn(&str)) -> Result<String> {
+    async fn run(
+        &self,
+        host: &Host,
+        script: &str,
+        input: Stdio,
+        show: impl Fn(&str),
+    ) -> Result<String> {
         ensure!(!script.contains('\''), "cannot quote {script:?}");
-        let ssh = if is_local(host.address)? { "shift; exec sh -c" } else { self.ssh };
+        let ssh = if is_local(host.address)? {
+            "shift; exec sh -c"
+        } else {
+            self.ssh
+        };
         let mut command = Command::new("sh");
-        command.arg("-c").arg(format!("exec 2>&1; {ssh} \"$@\"")).arg("sh");
-        command.arg(host.address.to_string()).arg(format!("{AS_ROOT} '{script}'"));
-        let mut child = command.stdin(input).stdout(Stdio::piped()).kill_on_drop(true).spawn().context("start sh")?;
+        command
+            .arg("-c")
+            .arg(format!("exec 2>&1; {ssh} \"$@\""))
+            .arg("sh");
+        command
+            .arg(host.address.to_string())
+            .arg(format!("{AS_ROOT} '{script}'"));
+        let mut child = command
+            .stdin(input)
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .context("start sh")?;
         let output = child.stdout.take().expect("it is piped");
         let finish = async {
-            let (mut lines, mut last) = (BufReader::new(output.take(OUTPUT_BYTES_MAX)).split(b'\n'), String::new());
+            let mut lines = BufReader::new(output.take(OUTPUT_BYTES_MAX)).split(b'\n');
+            let mut last = String::new();
             while let Some(line) = lines.next_segment().await? {
                 let line = String::from_utf8_lossy(&line).replace(char::is_control, "");
                 show(&line);
@@ -148,17 +187,26 @@ impl Remote<'_> {
             }
             drop(lines);
             let status = child.wait().await?;
-            ensure!(status.success(), "{} ({status})", last.trim_start_matches("skep: "));
+            ensure!(
+                status.success(),
+                "{} ({status})",
+                last.trim_start_matches("skep: ")
+            );
             Ok(last)
         };
         // The copy, the snapshot, and two daemons that may both be rolled back.
         let timeout = self.timeout.saturating_mul(6).max(TIMEOUT_MIN);
-        tokio::time::timeout(timeout, finish).await.ok().with_context(|| format!("no result after {timeout:?}"))?
+        tokio::time::timeout(timeout, finish)
+            .await
+            .ok()
+            .with_context(|| format!("no result after {timeout:?}"))?
     }
 }
 
 fn is_local(address: IpAddr) -> Result<bool> {
-    let mut own = nix::ifaddrs::getifaddrs().context("list this machine's addresses")?.filter_map(|one| one.address);
+    let mut own = nix::ifaddrs::getifaddrs()
+        .context("list this machine's addresses")?
+        .filter_map(|one| one.address);
     Ok(own.any(|one| match address {
         IpAddr::V4(address) => one.as_sockaddr_in().is_some_and(|one| one.ip() == address),
         IpAddr::V6(address) => one.as_sockaddr_in6().is_some_and(|one| one.ip() == address),
@@ -167,10 +215,29 @@ fn is_local(address: IpAddr) -> Result<bool> {
 
 fn decode_installed(line: &str) -> Option<Installed> {
     let words: Vec<&str> = line.split(' ').collect();
-    let [architecture, digest, "-", "skep", version, id, ref previous @ ..] = words[..] else { return None };
-    let (architecture, digest) = (architecture.to_owned(), digest.to_owned());
-    let (version, machine_id) = (version.parse().ok()?, id.strip_prefix("id=")?.to_owned());
-    Some(Installed { architecture, digest, version, has_previous: previous == [PREVIOUS], machine_id })
+    let [
+        architecture,
+        digest,
+        "-",
+        "skep",
+        version,
+        id,
+        ref previous @ ..,
+    ] = words[..]
+    else {
+        return None;
+    };
+    let architecture = architecture.to_owned();
+    let digest = digest.to_owned();
+    let version = version.parse().ok()?;
+    let machine_id = id.strip_prefix("id=")?.to_owned();
+    Some(Installed {
+        architecture,
+        digest,
+        version,
+        has_previous: previous == [PREVIOUS],
+        machine_id,
+    })
 }
 
 #[cfg(test)]
@@ -180,16 +247,36 @@ mod tests {
 
     /// Probes a machine that is reached through this command.
     fn probe(ssh: &str) -> Result<Installed> {
-        let (address, machine_id) = ("2001:db8::1".parse().unwrap(), Some("1".to_owned()));
-        let remote = Remote { ssh, version: Version::new(0, 2, 0), timeout: Duration::ZERO };
-        crate::settings::block_on(remote.probe(&Host { address, has_server: false, node: None, machine_id }))
+        let address = "2001:db8::1".parse().unwrap();
+        let machine_id = Some("1".to_owned());
+        let remote = Remote {
+            ssh,
+            version: Version::new(0, 2, 0),
+            timeout: Duration::ZERO,
+        };
+        crate::settings::block_on(remote.probe(&Host {
+            address,
+            has_server: false,
+            node: None,
+            machine_id,
+        }))
     }
 
     #[test]
     fn a_probe_reads_the_last_line() {
-        let found = probe("echo Welcome; echo aarch64 ab - skep 0.1.0 id=1 /opt/skep/skep.previous; true").unwrap();
-        assert_eq!((&*found.architecture, &*found.digest, found.version.minor), ("aarch64", "ab", 1));
-        assert!(found.has_previous && !probe("echo x86_64 ab - skep 0.1.0 id=1; true").unwrap().has_previous);
+        let found =
+            probe("echo Welcome; echo aarch64 ab - skep 0.1.0 id=1 /opt/skep/skep.previous; true")
+                .unwrap();
+        assert_eq!(
+            (&*found.architecture, &*found.digest, found.version.minor),
+            ("aarch64", "ab", 1)
+        );
+        assert!(
+            found.has_previous
+                && !probe("echo x86_64 ab - skep 0.1.0 id=1; true")
+                    .unwrap()
+                    .has_previous
+        );
         let other = probe("echo x86_64 ab - skep 0.1.0 id=2; true").unwrap_err();
         assert!(other.to_string().contains("is not the node"), "{other}");
     }
@@ -198,15 +285,27 @@ mod tests {
     fn output_is_bounded_and_harmless() {
         // `yes` fails when its output is closed, long before the timeout.
         let error = probe("yes").unwrap_err().to_string();
-        assert!(error.contains("(exit status: ") || error.contains("(SIGPIPE)"), "{error}");
+        assert!(
+            error.contains("(exit status: ") || error.contains("(SIGPIPE)"),
+            "{error}"
+        );
         let error = probe(r"printf '\033[1mdenied\n\n'; false").unwrap_err();
         assert_eq!(error.to_string(), "[1mdenied (exit status: 1)");
     }
 
     #[test]
     fn a_binary_is_an_elf_file() {
-        assert_eq!(Binary::read(Path::new("/bin/sh")).unwrap().architecture, std::env::consts::ARCH);
-        let error = Binary::read(Path::new("/dev/null")).map(drop).unwrap_err().to_string();
-        assert!(error.contains("is not a binary for amd64 or arm64"), "{error}");
+        assert_eq!(
+            Binary::read(Path::new("/bin/sh")).unwrap().architecture,
+            std::env::consts::ARCH
+        );
+        let error = Binary::read(Path::new("/dev/null"))
+            .map(drop)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("is not a binary for amd64 or arm64"),
+            "{error}"
+        );
     }
 }

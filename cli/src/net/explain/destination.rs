@@ -58,17 +58,32 @@ struct Finder<'a> {
 
 pub(super) async fn find(cx: &Context, client: &Client, args: &ExplainArgs) -> Result<Destination> {
     let written = Written::parse(&args.destination)?;
-    let (host, url) = (written.host.clone(), written.url.clone());
+    let host = written.host.clone();
+    let url = written.url.clone();
     let title = url.clone().unwrap_or_else(|| args.destination.clone());
     let is_bare = url.is_none() && !host.contains('.');
     let is_pod = client.pod.is_some() || client.name.contains('/');
-    let mut finder = Finder { cx, client, args, written, found: Destination { title, url, ..Destination::default() } };
+    let mut finder = Finder {
+        cx,
+        client,
+        args,
+        written,
+        found: Destination {
+            title,
+            url,
+            ..Destination::default()
+        },
+    };
     match (host.parse(), cx.object(&host)) {
         (Ok(address), _) => finder.set_addresses(vec![address])?,
-        (_, Some(object)) if matches!(object.kind, Kind::Service) => finder.find_object(&object.full_name()).await?,
+        (_, Some(object)) if matches!(object.kind, Kind::Service) => {
+            finder.find_object(&object.full_name()).await?
+        }
         (_, Some(object)) => finder.find_pods(&object).await?,
         _ if is_bare && host == "node" => finder.set_name("node"),
-        _ if host.contains('/') || (is_bare && !is_pod) => finder.find_object(&cx.qualify(&host)).await?,
+        _ if host.contains('/') || (is_bare && !is_pod) => {
+            finder.find_object(&cx.qualify(&host)).await?
+        }
         _ => finder.resolve(&host, is_bare).await?,
     }
     Ok(finder.found)
@@ -79,33 +94,60 @@ impl Written {
         if text.contains("://") {
             return Self::parse_url(text);
         }
-        let is_protocol = |name: &str| ["tcp", "udp", "icmp"].iter().any(|it| name.eq_ignore_ascii_case(it));
+        let is_protocol = |name: &str| {
+            ["tcp", "udp", "icmp"]
+                .iter()
+                .any(|it| name.eq_ignore_ascii_case(it))
+        };
         // A Service may be called `default/tcp`.
         let (end, protocol) = match text.rsplit_once('/') {
-            Some((end, last)) if is_protocol(last) && end.contains(['/', ':', '.']) => (end, format!("/{last}")),
+            Some((end, last)) if is_protocol(last) && end.contains(['/', ':', '.']) => {
+                (end, format!("/{last}"))
+            }
             _ => (text, String::new()),
         };
         let (host, port) = match end.rsplit_once(':') {
-            Some((host, port)) if end.parse::<IpAddr>().is_err() && !end.ends_with(']') => (host, Some(port)),
+            Some((host, port)) if end.parse::<IpAddr>().is_err() && !end.ends_with(']') => {
+                (host, Some(port))
+            }
             _ => (end, None),
         };
-        let has_path = host.split_once('/').is_some_and(|(first, _)| first.contains('.'));
+        let has_path = host
+            .split_once('/')
+            .is_some_and(|(first, _)| first.contains('.'));
         ensure!(
             !has_path && !port.is_some_and(|port| port.contains('/')),
             "{text} does not end in one of the protocols TCP, UDP and ICMP; a URL needs a scheme, such as http://"
         );
         ensure!(!host.is_empty(), "the destination has no host");
         let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
-        Ok(Self { host, port: port.map(str::to_owned), protocol, url: None })
+        Ok(Self {
+            host,
+            port: port.map(str::to_owned),
+            protocol,
+            url: None,
+        })
     }
 
     fn parse_url(text: &str) -> Result<Self> {
         let url = Url::parse(text).context("parse the destination")?;
         Ok(Self {
-            host: url.host_str().context("the URL has no host")?.trim_matches(['[', ']']).to_ascii_lowercase(),
+            host: url
+                .host_str()
+                .context("the URL has no host")?
+                .trim_matches(['[', ']'])
+                .to_ascii_lowercase(),
             port: url.port_or_known_default().map(|port| port.to_string()),
-            protocol: if url.scheme() == "udp" { "/UDP".to_owned() } else { String::new() },
-            url: Some(format!("{}://{}", url.scheme(), &url[Position::BeforeHost..Position::AfterQuery])),
+            protocol: if url.scheme() == "udp" {
+                "/UDP".to_owned()
+            } else {
+                String::new()
+            },
+            url: Some(format!(
+                "{}://{}",
+                url.scheme(),
+                &url[Position::BeforeHost..Position::AfterQuery]
+            )),
         })
     }
 
@@ -129,34 +171,63 @@ impl Written {
 
 impl Finder<'_> {
     fn set_name(&mut self, name: &str) {
-        let port = self.written.port.as_ref().map(|port| format!(":{port}")).unwrap_or_default();
+        let port = self
+            .written
+            .port
+            .as_ref()
+            .map(|port| format!(":{port}"))
+            .unwrap_or_default();
         self.found.targets = vec![format!("{name}{port}{}", self.written.protocol)];
     }
 
     fn set_addresses(&mut self, all: Vec<IpAddr>) -> Result<()> {
-        let (all, written) = (self.client.reachable(all), &self.written);
+        let all = self.client.reachable(all);
+        let written = &self.written;
         match (&written.port, written.number()) {
             (Some(port), None) => bail!("{} has no port {port:?}: give a number", written.host),
-            (None, _) => ensure!(written.url.is_none(), "add the port to {}", self.found.title),
+            (None, _) => ensure!(
+                written.url.is_none(),
+                "add the port to {}",
+                self.found.title
+            ),
             _ => {}
         }
         if all.len() > EXPLAINED_ADDRESSES_MAX {
-            let decision = format!("only {EXPLAINED_ADDRESSES_MAX} of {} addresses are followed", all.len());
+            let decision = format!(
+                "only {EXPLAINED_ADDRESSES_MAX} of {} addresses are followed",
+                all.len()
+            );
             self.found.steps.push(step("name", decision));
         }
         let target = |address: &IpAddr| match written.number() {
-            Some(port) => format!("{}{}", std::net::SocketAddr::new(*address, port), written.protocol),
+            Some(port) => format!(
+                "{}{}",
+                std::net::SocketAddr::new(*address, port),
+                written.protocol
+            ),
             None => format!("{address}{}", written.protocol),
         };
-        self.found.targets = all.iter().take(EXPLAINED_ADDRESSES_MAX).map(target).collect();
+        self.found.targets = all
+            .iter()
+            .take(EXPLAINED_ADDRESSES_MAX)
+            .map(target)
+            .collect();
         self.found.address = all.first().copied();
         Ok(())
     }
 
     fn fail(&mut self, outcome: v1::Outcome, causes: Vec<String>) {
-        let (source, destination) = (self.client.name.clone(), self.found.title.clone());
-        let (steps, outcome) = (std::mem::take(&mut self.found.steps), Some(outcome));
-        let answer = v1::Explanation { source, destination, steps, outcome, ..v1::Explanation::default() };
+        let source = self.client.name.clone();
+        let destination = self.found.title.clone();
+        let steps = std::mem::take(&mut self.found.steps);
+        let outcome = Some(outcome);
+        let answer = v1::Explanation {
+            source,
+            destination,
+            steps,
+            outcome,
+            ..v1::Explanation::default()
+        };
         self.found.failure = Some(Leg { answer, causes });
     }
 
@@ -164,11 +235,17 @@ impl Finder<'_> {
     async fn find_object(&mut self, name: &str) -> Result<()> {
         match optional(Records::of_service(self.cx, name, None)).await {
             Some(Records::Alias(target)) => {
-                self.found.steps.push(step("name", format!("Service {name} has the external name {target}")));
+                self.found.steps.push(step(
+                    "name",
+                    format!("Service {name} has the external name {target}"),
+                ));
                 self.resolve(&format!("{target}."), false).await?;
             }
             Some(Records::Headless { addresses, ports }) => {
-                self.found.steps.push(step("name", format!("Service {name} is headless: clients connect to its pods")));
+                self.found.steps.push(step(
+                    "name",
+                    format!("Service {name} is headless: clients connect to its pods"),
+                ));
                 if addresses.is_empty() {
                     self.fail(refused("no_backend", name), causes(self.cx, name).await);
                     return Ok(());
@@ -184,21 +261,44 @@ impl Finder<'_> {
     async fn find_pods(&mut self, object: &Object) -> Result<()> {
         let pods = object.pods(&self.cx.client()?).await?;
         let all = Vec::from_iter(pods.iter().flat_map(addresses));
-        ensure!(!all.is_empty(), "{} has no pod with an address", self.written.host);
-        let containers = pods.iter().take(1).flat_map(|pod| &pod.spec).flat_map(|spec| &spec.containers);
+        ensure!(
+            !all.is_empty(),
+            "{} has no pod with an address",
+            self.written.host
+        );
+        let containers = pods
+            .iter()
+            .take(1)
+            .flat_map(|pod| &pod.spec)
+            .flat_map(|spec| &spec.containers);
         let ports = containers.flat_map(|container| container.ports.iter().flatten().cloned());
-        self.written.choose_port(ports.map(|port| (port.name, port.container_port, port.protocol)).collect());
+        self.written.choose_port(
+            ports
+                .map(|port| (port.name, port.container_port, port.protocol))
+                .collect(),
+        );
         self.set_addresses(all)
     }
 
     /// A DNS name. If it `is_bare`, it may also be that of a pod.
     async fn resolve(&mut self, name: &str, is_bare: bool) -> Result<()> {
-        self.found.url.get_or_insert_with(|| format!("tcp://{}/", name.trim_end_matches('.')));
+        self.found
+            .url
+            .get_or_insert_with(|| format!("tcp://{}/", name.trim_end_matches('.')));
         if let Some(address) = self.args.resolve {
             return self.set_addresses(vec![address]);
         }
-        let (cx, client, without_socket) = (self.cx, self.client, self.args.without_socket);
-        let answer = Lookup { cx, client, without_socket, steps: &mut self.found.steps }.run(name).await;
+        let cx = self.cx;
+        let client = self.client;
+        let without_socket = self.args.without_socket;
+        let answer = Lookup {
+            cx,
+            client,
+            without_socket,
+            steps: &mut self.found.steps,
+        }
+        .run(name)
+        .await;
         let is_known = !matches!(answer, Answer::Unknown(_));
         match answer {
             Answer::Found(addresses) => return self.set_resolved(addresses).await,
@@ -211,27 +311,45 @@ impl Finder<'_> {
             Answer::Unknown(why) => self.found.steps.push(step("DNS", why)),
         }
         if let Some((object, address)) = route::published(cx, name).await {
-            self.found.steps.push(step("name", format!("assuming that {name} had the address of {object}, {address}")));
+            self.found.steps.push(step(
+                "name",
+                format!("assuming that {name} had the address of {object}, {address}"),
+            ));
             self.written.port.get_or_insert_with(|| "80".to_owned());
             return self.set_addresses(vec![address]);
         }
-        let why = self.found.steps.last().map(|step| step.decision.as_str()).unwrap_or_default();
+        let why = self
+            .found
+            .steps
+            .last()
+            .map(|step| step.decision.as_str())
+            .unwrap_or_default();
         ensure!(is_known, "{why}; give the address of {name} with --resolve");
         Ok(())
     }
 
     async fn may_be_pod(&self, name: &str) -> bool {
-        let get =
-            async { Ok(Api::<Pod>::namespaced(self.cx.client()?, &self.cx.default_namespace()).get_opt(name).await?) };
+        let get = async {
+            Ok(
+                Api::<Pod>::namespaced(self.cx.client()?, &self.cx.default_namespace())
+                    .get_opt(name)
+                    .await?,
+            )
+        };
         optional(get).await.is_none_or(|pod| pod.is_some())
     }
 
     /// Without a port's number, the node chooses among those of the Service at the addresses.
     async fn set_resolved(&mut self, addresses: Vec<IpAddr>) -> Result<()> {
         if self.written.number().is_none() {
-            let is_there = |row: &&v1::Service| row.address.parse().is_ok_and(|it| addresses.contains(&it));
+            let is_there =
+                |row: &&v1::Service| row.address.parse().is_ok_and(|it| addresses.contains(&it));
             let rows = self.client.node.services(true).await?;
-            if let Some(row) = rows.iter().filter(|row| row.kind == "ClusterIP" && row.port != 0).find(is_there) {
+            if let Some(row) = rows
+                .iter()
+                .filter(|row| row.kind == "ClusterIP" && row.port != 0)
+                .find(is_there)
+            {
                 self.set_name(port_name(&row.name).split(':').next().unwrap_or_default());
                 return Ok(());
             }
@@ -252,11 +370,31 @@ mod tests {
             ("Web.shop.:53/udp", "web.shop. 53 /udp "),
             ("fd00::1", "fd00::1   "),
             ("[fd00::1]:53/UDP", "fd00::1 53 /UDP "),
-            ("https://[fd00::1]/tcp?a#b", "fd00::1 443  https://[fd00::1]/tcp?a"),
-            ("postgres://user:secret@db:5432/shop", "db 5432  postgres://db:5432/shop"),
+            (
+                "https://[fd00::1]/tcp?a#b",
+                "fd00::1 443  https://[fd00::1]/tcp?a",
+            ),
+            (
+                "postgres://user:secret@db:5432/shop",
+                "db 5432  postgres://db:5432/shop",
+            ),
         ] {
-            let Written { host, port, protocol, url } = Written::parse(text).unwrap();
-            assert_eq!([host, port.unwrap_or_default(), protocol, url.unwrap_or_default()].join(" "), expected);
+            let Written {
+                host,
+                port,
+                protocol,
+                url,
+            } = Written::parse(text).unwrap();
+            assert_eq!(
+                [
+                    host,
+                    port.unwrap_or_default(),
+                    protocol,
+                    url.unwrap_or_default()
+                ]
+                .join(" "),
+                expected
+            );
         }
         for (text, expected) in [
             ("web:80/SCTP", "one of the protocols"),

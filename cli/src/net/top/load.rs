@@ -85,37 +85,59 @@ impl<T> Readings<T> {
 
     fn rate(&self, now: u64, before: u64) -> Option<f64> {
         let [(from, _), (to, _)] = self.0;
-        (0 < from && from < to).then(|| now.saturating_sub(before) as f64 * 1e3 / (to - from) as f64)
+        (0 < from && from < to)
+            .then(|| now.saturating_sub(before) as f64 * 1e3 / (to - from) as f64)
     }
 }
 
 impl Loads {
     pub(super) fn new(by: By) -> Self {
-        Self { by, rows: BTreeMap::new() }
+        Self {
+            by,
+            rows: BTreeMap::new(),
+        }
     }
 
     /// If the answers were cut, a row that the earlier one lacks need not be new, and has no rate.
     pub(super) fn add_traffic(&mut self, node: &Readings<TrafficRow>, is_cut: bool) {
-        let before: HashMap<_, _> =
-            node.0[0].1.iter().map(|it| (it.name(), (it.sent_bytes, it.received_bytes))).collect();
+        let before: HashMap<_, _> = node.0[0]
+            .1
+            .iter()
+            .map(|it| (it.name(), (it.sent_bytes, it.received_bytes)))
+            .collect();
         for row in &node.0[1].1 {
             let names: &[&str] = match self.by {
                 By::Service => &[port_name(&row.service)],
                 By::Workload => &[&row.workload],
                 By::Zone => &[&row.client, &row.server],
-                By::Connection => {
-                    &[&row.client, &row.server, &row.protocol, &row.source, &row.destination, &row.service]
-                }
+                By::Connection => &[
+                    &row.client,
+                    &row.server,
+                    &row.protocol,
+                    &row.source,
+                    &row.destination,
+                    &row.service,
+                ],
             };
             let load = self.row(names, &row.service);
-            if let Some((sent, received)) = before.get(&row.name()).copied().or((!is_cut).then_some((0, 0))) {
+            if let Some((sent, received)) = before
+                .get(&row.name())
+                .copied()
+                .or((!is_cut).then_some((0, 0)))
+            {
                 add(&mut load.sent, node.rate(row.sent_bytes, sent));
                 add(&mut load.received, node.rate(row.received_bytes, received));
             }
-            add(&mut load.bytes, Some(row.sent_bytes as f64 + row.received_bytes as f64));
+            add(
+                &mut load.bytes,
+                Some(row.sent_bytes as f64 + row.received_bytes as f64),
+            );
             add(&mut load.open, Some(row.open as f64));
             if let Some(rtt_us) = row.rtt_us {
-                load.rtt_us = (load.rtt_us.0 + f64::from(rtt_us) * row.open as f64, load.rtt_us.1 + row.open as f64);
+                load.rtt_us = (
+                    load.rtt_us.0 + f64::from(rtt_us) * row.open as f64,
+                    load.rtt_us.1 + row.open as f64,
+                );
             }
         }
     }
@@ -126,16 +148,25 @@ impl Loads {
         for now in &node.0[1].1 {
             let before = before.get(&now.service).copied().unwrap_or(&none);
             let load = self.row(&[port_name(&now.service)], &now.service);
-            add(&mut load.new, node.rate(now.connections, before.connections));
+            add(
+                &mut load.new,
+                node.rate(now.connections, before.connections),
+            );
             add(&mut load.refused, node.rate(now.refused, before.refused));
-            add(&mut load.retransmits, node.rate(now.retransmits, before.retransmits));
+            add(
+                &mut load.retransmits,
+                node.rate(now.retransmits, before.retransmits),
+            );
             add(&mut load.connections, Some(now.connections as f64));
             add(&mut load.open_tcp, now.open.map(|open| open as f64));
             // Each node ejects the same backends.
             load.ejected = Some(load.ejected.unwrap_or(0.0).max(now.ejected.into()));
             for (stats, sign) in [(now, 1.0), (before, -1.0)] {
                 for bucket in stats.connect_latency_us.iter().flat_map(|it| &it.buckets) {
-                    *load.latency_us.entry(bucket.to.max(bucket.from)).or_default() += sign * bucket.count as f64;
+                    *load
+                        .latency_us
+                        .entry(bucket.to.max(bucket.from))
+                        .or_default() += sign * bucket.count as f64;
                 }
             }
         }
@@ -147,40 +178,104 @@ impl Loads {
             By::Service => (&["SERVICE"], COLUMNS.len(), &[]),
             By::Workload => (&["WORKLOAD"], 5, &[]),
             By::Zone => (&["CLIENT-ZONE", "SERVER-ZONE"], 5, &[]),
-            By::Connection => (&["CLIENT", "SERVER"], 4, &["PROTOCOL", "SOURCE", "DESTINATION", "SERVICE"]),
+            By::Connection => (
+                &["CLIENT", "SERVER"],
+                4,
+                &["PROTOCOL", "SOURCE", "DESTINATION", "SERVICE"],
+            ),
         };
         let mut loads: Vec<_> = self.rows.into_iter().collect();
         loads.sort_by_key(|(_, it)| {
-            let rate = it.sent.zip(it.received).map(|(sent, received)| sent + received);
-            std::cmp::Reverse([rate, it.new, it.refused, it.bytes].map(|number| number.unwrap_or(0.0) as u64))
+            let rate = it
+                .sent
+                .zip(it.received)
+                .map(|(sent, received)| sent + received);
+            std::cmp::Reverse(
+                [rate, it.new, it.refused, it.bytes].map(|number| number.unwrap_or(0.0) as u64),
+            )
         });
         let text = |(column, number): (usize, &Option<f64>)| {
-            count(number.map(|it| if column < 3 { bytes(it as u64) } else { format!("{it:.0}") }))
+            count(number.map(|it| {
+                if column < 3 {
+                    bytes(it as u64)
+                } else {
+                    format!("{it:.0}")
+                }
+            }))
         };
         let row = |(names, load): (Vec<String>, Load)| {
             let numbers = &load.numbers()[..shown];
             let mut cells: Vec<String> = names.iter().map(|name| or_dash(name)).collect();
-            cells.splice(first.len()..first.len(), numbers.iter().enumerate().map(text));
-            let numbers = first.iter().map(|_| None).chain(numbers.iter().copied()).collect();
-            Row { key: names.join(" "), cells, numbers, service: load.service, ..Row::default() }
+            cells.splice(
+                first.len()..first.len(),
+                numbers.iter().enumerate().map(text),
+            );
+            let numbers = first
+                .iter()
+                .map(|_| None)
+                .chain(numbers.iter().copied())
+                .collect();
+            Row {
+                key: names.join(" "),
+                cells,
+                numbers,
+                service: load.service,
+                ..Row::default()
+            }
         };
-        let columns = [first, &COLUMNS[..shown], last].concat().into_iter().map(str::to_owned).collect();
-        Sheet { columns, rows: loads.into_iter().map(row).collect(), ..Sheet::default() }
+        let columns = [first, &COLUMNS[..shown], last]
+            .concat()
+            .into_iter()
+            .map(str::to_owned)
+            .collect();
+        Sheet {
+            columns,
+            rows: loads.into_iter().map(row).collect(),
+            ..Sheet::default()
+        }
     }
 
     fn row(&mut self, names: &[&str], service: &str) -> &mut Load {
-        let row = self.rows.entry(names.iter().copied().map(str::to_owned).collect());
-        row.or_insert_with(|| Load { service: port_name(service).to_owned(), ..Load::default() })
+        let row = self
+            .rows
+            .entry(names.iter().copied().map(str::to_owned).collect());
+        row.or_insert_with(|| Load {
+            service: port_name(service).to_owned(),
+            ..Load::default()
+        })
     }
 }
 
 impl Load {
     fn numbers(&self) -> [Option<f64>; COLUMNS.len()] {
-        let Self { sent, received, bytes, new, refused, retransmits, connections, ejected, .. } = *self;
-        let (rtt, open) =
-            (Some(self.rtt_us.0 / self.rtt_us.1).filter(|it| it.is_finite()), self.open.or(self.open_tcp));
+        let Self {
+            sent,
+            received,
+            bytes,
+            new,
+            refused,
+            retransmits,
+            connections,
+            ejected,
+            ..
+        } = *self;
+        let rtt = Some(self.rtt_us.0 / self.rtt_us.1).filter(|it| it.is_finite());
+        let open = self.open.or(self.open_tcp);
         let [p50, p99] = [0.5, 0.99].map(|part| self.quantile(part));
-        [sent, received, bytes, rtt, open, new, refused, retransmits, p50, p99, connections, ejected]
+        [
+            sent,
+            received,
+            bytes,
+            rtt,
+            open,
+            new,
+            refused,
+            retransmits,
+            p50,
+            p99,
+            connections,
+            ejected,
+        ]
     }
 
     fn quantile(&self, part: f64) -> Option<f64> {
@@ -212,28 +307,65 @@ mod tests {
         ];
         for (answers, open, rtt_us) in nodes {
             let mut node = Readings::default();
-            let row = TrafficRow { service: "a/web".to_owned(), open, rtt_us: Some(rtt_us), ..TrafficRow::default() };
+            let row = TrafficRow {
+                service: "a/web".to_owned(),
+                open,
+                rtt_us: Some(rtt_us),
+                ..TrafficRow::default()
+            };
             for &(time_ms, sent_bytes) in answers {
-                node.push(time_ms, vec![TrafficRow { sent_bytes, ..row.clone() }]);
+                node.push(
+                    time_ms,
+                    vec![TrafficRow {
+                        sent_bytes,
+                        ..row.clone()
+                    }],
+                );
             }
             loads.add_traffic(&node, false);
         }
-        assert_eq!(loads.into_sheet().rows[0].numbers[1..6], [100.0, 0.0, 6_000.0, 200.0, 4.0].map(Some));
+        assert_eq!(
+            loads.into_sheet().rows[0].numbers[1..6],
+            [100.0, 0.0, 6_000.0, 200.0, 4.0].map(Some)
+        );
     }
 
     #[test]
     fn stats_cover_the_last_interval() {
         let stats = |service: &str, fast, slow| {
             let bucket = |from, to, count| v1::LatencyBucket { from, to, count };
-            let latency = v1::Latency { buckets: vec![bucket(0, 100, fast), bucket(800, 0, slow)], p50: 0.0, p99: 0.0 };
-            let (service, connections, connect_latency_us) = (service.to_owned(), fast + slow, Some(latency));
-            v1::ServiceStats { service, connections, connect_latency_us, ..v1::ServiceStats::default() }
+            let latency = v1::Latency {
+                buckets: vec![bucket(0, 100, fast), bucket(800, 0, slow)],
+                p50: 0.0,
+                p99: 0.0,
+            };
+            let service = service.to_owned();
+            let connections = fast + slow;
+            let connect_latency_us = Some(latency);
+            v1::ServiceStats {
+                service,
+                connections,
+                connect_latency_us,
+                ..v1::ServiceStats::default()
+            }
         };
-        let (mut node, mut loads) = (Readings::default(), Loads::new(By::Service));
+        let mut node = Readings::default();
+        let mut loads = Loads::new(By::Service);
         node.push(1_000, vec![stats("a/idle", 5, 0), stats("a/web", 0, 900)]);
         node.push(3_000, vec![stats("a/idle", 5, 0), stats("a/web", 150, 950)]);
         loads.add_stats(&node);
-        let lines: Vec<String> = loads.into_sheet().rows.iter().map(|row| row.cells.join(" ")).collect();
-        assert_eq!(lines, ["a/web - - - - - 100 0 0 100 800 1100 0", "a/idle - - - - - 0 0 0 - - 5 0"]);
+        let lines: Vec<String> = loads
+            .into_sheet()
+            .rows
+            .iter()
+            .map(|row| row.cells.join(" "))
+            .collect();
+        assert_eq!(
+            lines,
+            [
+                "a/web - - - - - 100 0 0 100 800 1100 0",
+                "a/idle - - - - - 0 0 0 - - 5 0"
+            ]
+        );
     }
 }

@@ -77,7 +77,14 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(view: View, nodes: Vec<String>) -> Self {
-        Self { screen: Screen { view, ..Screen::default() }, nodes, ..Self::default() }
+        Self {
+            screen: Screen {
+                view,
+                ..Screen::default()
+            },
+            nodes,
+            ..Self::default()
+        }
     }
 
     /// Handles a key. Returns `false` to quit.
@@ -97,7 +104,9 @@ impl State {
             (None, KeyCode::Char('q')) => return false,
             (None, KeyCode::Char('/')) => self.typed = Some(String::new()),
             (None, KeyCode::Esc | KeyCode::Backspace) => self.go_back(),
-            (None, KeyCode::Char('n')) if !matches!(view.topic, Topic::Load(_)) && self.nodes.len() > 1 => {
+            (None, KeyCode::Char('n'))
+                if !matches!(view.topic, Topic::Load(_)) && self.nodes.len() > 1 =>
+            {
                 (view.node, view.offset) = ((view.node + 1) % self.nodes.len(), 0);
                 self.screen.clear();
             }
@@ -132,7 +141,8 @@ impl State {
 
     /// Opens the selected map, or other rows of the selected Service.
     fn step(&mut self, key: KeyCode) {
-        let (view, row) = (&self.screen.view, self.screen.selected());
+        let view = &self.screen.view;
+        let row = self.screen.selected();
         if let (Topic::Maps, KeyCode::Enter, Some(row)) = (&view.topic, key, row) {
             return self.open(Topic::Map(row.key.clone()), String::new());
         }
@@ -146,7 +156,9 @@ impl State {
             KeyCode::Enter if view.topic == map("BACKENDS") => Topic::Load(By::Connection),
             _ => map("SVC"),
         };
-        let service = row.filter(|_| view.service.is_empty()).map_or(&view.service, |row| &row.service);
+        let service = row
+            .filter(|_| view.service.is_empty())
+            .map_or(&view.service, |row| &row.service);
         if !service.is_empty() {
             self.open(topic, service.clone());
         }
@@ -154,10 +166,22 @@ impl State {
 
     /// The screens of one Service replace each other.
     fn open(&mut self, topic: Topic, service: String) {
-        let view = View { topic, service, node: self.screen.view.node, ..View::default() };
+        let view = View {
+            topic,
+            service,
+            node: self.screen.view.node,
+            ..View::default()
+        };
         if view != self.screen.view {
-            let former = std::mem::replace(&mut self.screen, Screen { view, ..Screen::default() });
-            self.earlier.extend(former.view.service.is_empty().then_some(former));
+            let former = std::mem::replace(
+                &mut self.screen,
+                Screen {
+                    view,
+                    ..Screen::default()
+                },
+            );
+            self.earlier
+                .extend(former.view.service.is_empty().then_some(former));
         }
     }
 }
@@ -171,14 +195,25 @@ impl Screen {
     pub(super) fn show(&mut self, mut sheet: Sheet) {
         // The node searches maps, because only a page of them is here.
         if !matches!(self.view.topic, Topic::Map(_)) {
-            sheet.rows.retain(|row| has_words(&row.cells, &self.view.search));
+            sheet
+                .rows
+                .retain(|row| has_words(&row.cells, &self.view.search));
             sheet.matched = sheet.rows.len();
         }
-        let key = self.selected().filter(|_| self.cursor > 0).map(|row| row.key.clone());
+        let key = self
+            .selected()
+            .filter(|_| self.cursor > 0)
+            .map(|row| row.key.clone());
         self.sheet = sheet;
         self.sort_rows();
-        let found = self.sheet.rows.iter().position(|row| Some(&row.key) == key.as_ref());
-        self.cursor = found.unwrap_or(self.cursor).min(self.sheet.rows.len().saturating_sub(1));
+        let found = self
+            .sheet
+            .rows
+            .iter()
+            .position(|row| Some(&row.key) == key.as_ref());
+        self.cursor = found
+            .unwrap_or(self.cursor)
+            .min(self.sheet.rows.len().saturating_sub(1));
     }
 
     fn clear(&mut self) {
@@ -186,7 +221,8 @@ impl Screen {
     }
 
     fn press(&mut self, key: KeyCode) {
-        let (last, columns) = (self.sheet.rows.len().saturating_sub(1), self.sheet.columns.len());
+        let last = self.sheet.rows.len().saturating_sub(1);
+        let columns = self.sheet.columns.len();
         match key {
             KeyCode::Down | KeyCode::Char('j') => self.cursor = last.min(self.cursor + 1),
             KeyCode::Up | KeyCode::Char('k') => self.cursor = self.cursor.saturating_sub(1),
@@ -194,12 +230,15 @@ impl Screen {
             KeyCode::PageUp => self.cursor = self.cursor.saturating_sub(JUMP),
             KeyCode::Home => self.cursor = 0,
             KeyCode::End => self.cursor = last,
-            KeyCode::Right => self.skipped_columns = columns.saturating_sub(2).min(self.skipped_columns + 1),
+            KeyCode::Right => {
+                self.skipped_columns = columns.saturating_sub(2).min(self.skipped_columns + 1)
+            }
             KeyCode::Left => self.skipped_columns = self.skipped_columns.saturating_sub(1),
             KeyCode::Char('J') => self.skipped_lines += 1,
             KeyCode::Char('K') => self.skipped_lines = self.skipped_lines.saturating_sub(1),
             KeyCode::Char('s') => {
-                self.sort = Some(self.sort.map_or(0, |column| column + 1)).filter(|column| *column < columns);
+                self.sort = Some(self.sort.map_or(0, |column| column + 1))
+                    .filter(|column| *column < columns);
                 self.sort_rows();
             }
             KeyCode::Char(']') if self.view.offset + self.sheet.rows.len() < self.sheet.matched => {
@@ -219,17 +258,24 @@ impl Screen {
         let Some(column) = self.sort else { return };
         let number = |row: &Row| {
             let number = row.numbers.get(column).copied().flatten();
-            number.or_else(|| row.cells.get(column)?.parse().ok()).unwrap_or(f64::MIN)
+            number
+                .or_else(|| row.cells.get(column)?.parse().ok())
+                .unwrap_or(f64::MIN)
         };
         let by_text = |a: &Row, b: &Row| a.cells.get(column).cmp(&b.cells.get(column));
-        self.sheet.rows.sort_by(|a, b| number(b).total_cmp(&number(a)).then_with(|| by_text(a, b)));
+        self.sheet
+            .rows
+            .sort_by(|a, b| number(b).total_cmp(&number(a)).then_with(|| by_text(a, b)));
     }
 }
 
 /// Whether each word of `search` is part of one of the texts, in any case.
 fn has_words(texts: &[String], search: &str) -> bool {
     let text = texts.join(" ").to_lowercase();
-    search.to_lowercase().split_whitespace().all(|word| text.contains(word))
+    search
+        .to_lowercase()
+        .split_whitespace()
+        .all(|word| text.contains(word))
 }
 
 #[cfg(test)]
@@ -238,16 +284,29 @@ mod tests {
 
     #[test]
     fn the_cursor_follows_its_service_through_refreshes_and_steps() {
-        let row = |name: &str| Row { key: name.to_owned(), service: name.to_owned(), ..Row::default() };
-        let sheet = |names: [&str; 3]| Sheet { rows: names.map(row).into(), ..Sheet::default() };
+        let row = |name: &str| Row {
+            key: name.to_owned(),
+            service: name.to_owned(),
+            ..Row::default()
+        };
+        let sheet = |names: [&str; 3]| Sheet {
+            rows: names.map(row).into(),
+            ..Sheet::default()
+        };
         let mut state = State::default();
         state.screen.show(sheet(["a", "b", "c"]));
         state.press(KeyCode::Down);
         state.screen.show(sheet(["c", "a", "b"]));
         assert!("fbp/q".chars().all(|key| state.press(KeyCode::Char(key))));
         let View { topic, service, .. } = &state.screen.view;
-        assert_eq!((topic, service.as_str()), (&Topic::Map("POLICY".to_owned()), "b"));
+        assert_eq!(
+            (topic, service.as_str()),
+            (&Topic::Map("POLICY".to_owned()), "b")
+        );
         assert!(state.press(KeyCode::Esc) && state.press(KeyCode::Esc));
-        assert_eq!((&state.screen.view.topic, state.screen.cursor), (&Topic::Services, 2));
+        assert_eq!(
+            (&state.screen.view.topic, state.screen.cursor),
+            (&Topic::Services, 2)
+        );
     }
 }

@@ -36,7 +36,12 @@ struct Check {
 }
 
 const fn baseline(id: &'static str, versions: &'static [(u32, CheckPodFn)]) -> Check {
-    Check { id, level: Level::Baseline, versions, overrides: None }
+    Check {
+        id,
+        level: Level::Baseline,
+        versions,
+        overrides: None,
+    }
 }
 
 const fn restricted(
@@ -44,21 +49,47 @@ const fn restricted(
     overrides: Option<&'static str>,
     versions: &'static [(u32, CheckPodFn)],
 ) -> Check {
-    Check { id, level: Level::Restricted, versions, overrides }
+    Check {
+        id,
+        level: Level::Restricted,
+        versions,
+        overrides,
+    }
 }
 
 /// Upstream's ids, in the order of its messages.
 const CHECKS: &[Check] = &[
     baseline("appArmorProfile", &[(0, linux::app_armor)]),
-    baseline("capabilities_baseline", &[(0, linux::capabilities_baseline)]),
+    baseline(
+        "capabilities_baseline",
+        &[(0, linux::capabilities_baseline)],
+    ),
     baseline("hostNamespaces", &[(0, host::namespaces)]),
     baseline("hostPathVolumes", &[(0, host::path_volumes)]),
     baseline("hostPorts", &[(0, host::ports)]),
-    baseline("hostProbesAndHostLifecycle", &[(34, host::probes_and_lifecycle)]),
+    baseline(
+        "hostProbesAndHostLifecycle",
+        &[(34, host::probes_and_lifecycle)],
+    ),
     baseline("privileged", &[(0, linux::privileged)]),
-    baseline("procMount", &[(0, linux::proc_mount), (35, linux::proc_mount_unless_user_namespace)]),
-    baseline("seLinuxOptions", &[(0, linux::se_linux), (31, linux::se_linux_1_31)]),
-    baseline("seccompProfile_baseline", &[(0, linux::seccomp_annotations), (19, linux::seccomp_baseline)]),
+    baseline(
+        "procMount",
+        &[
+            (0, linux::proc_mount),
+            (35, linux::proc_mount_unless_user_namespace),
+        ],
+    ),
+    baseline(
+        "seLinuxOptions",
+        &[(0, linux::se_linux), (31, linux::se_linux_1_31)],
+    ),
+    baseline(
+        "seccompProfile_baseline",
+        &[
+            (0, linux::seccomp_annotations),
+            (19, linux::seccomp_baseline),
+        ],
+    ),
     baseline(
         "sysctls",
         &[
@@ -73,39 +104,81 @@ const CHECKS: &[Check] = &[
     restricted(
         "allowPrivilegeEscalation",
         None,
-        &[(8, user::privilege_escalation), (25, user::privilege_escalation_unless_windows)],
+        &[
+            (8, user::privilege_escalation),
+            (25, user::privilege_escalation_unless_windows),
+        ],
     ),
     restricted(
         "capabilities_restricted",
         Some("capabilities_baseline"),
-        &[(22, linux::capabilities_restricted), (25, linux::capabilities_unless_windows)],
+        &[
+            (22, linux::capabilities_restricted),
+            (25, linux::capabilities_unless_windows),
+        ],
     ),
-    restricted("procMount_restricted", Some("procMount"), &[(35, linux::proc_mount)]),
-    restricted("restrictedVolumes", Some("hostPathVolumes"), &[(0, host::restricted_volumes)]),
-    restricted("runAsNonRoot", None, &[(0, user::non_root), (35, user::non_root_unless_user_namespace)]),
-    restricted("runAsUser", None, &[(23, user::not_zero), (35, user::not_zero_unless_user_namespace)]),
+    restricted(
+        "procMount_restricted",
+        Some("procMount"),
+        &[(35, linux::proc_mount)],
+    ),
+    restricted(
+        "restrictedVolumes",
+        Some("hostPathVolumes"),
+        &[(0, host::restricted_volumes)],
+    ),
+    restricted(
+        "runAsNonRoot",
+        None,
+        &[
+            (0, user::non_root),
+            (35, user::non_root_unless_user_namespace),
+        ],
+    ),
+    restricted(
+        "runAsUser",
+        None,
+        &[
+            (23, user::not_zero),
+            (35, user::not_zero_unless_user_namespace),
+        ],
+    ),
     restricted(
         "seccompProfile_restricted",
         Some("seccompProfile_baseline"),
-        &[(19, linux::seccomp_restricted), (25, linux::seccomp_unless_windows)],
+        &[
+            (19, linux::seccomp_restricted),
+            (25, linux::seccomp_unless_windows),
+        ],
     ),
 ];
 
 impl Check {
     /// The check in a version of the standards.
     fn at(&self, version: Version) -> Option<CheckPodFn> {
-        self.versions.iter().rev().find(|(since, _)| Version::Minor(*since) <= version).map(|(_, run)| *run)
+        self.versions
+            .iter()
+            .rev()
+            .find(|(since, _)| Version::Minor(*since) <= version)
+            .map(|(_, run)| *run)
     }
 }
 
 /// The controls that a pod violates.
 #[must_use]
-pub fn evaluate(asked: LevelVersion, annotations: &BTreeMap<String, String>, spec: &PodSpec) -> Vec<Violation> {
+pub fn evaluate(
+    asked: LevelVersion,
+    annotations: &BTreeMap<String, String>,
+    spec: &PodSpec,
+) -> Vec<Violation> {
     let pod = CheckedPod { annotations, spec };
     let current = || {
         let checks = CHECKS.iter().filter(|check| check.level <= asked.level);
         checks.filter_map(|check| check.at(asked.version).map(|run| (check, run)))
     };
     let replaced: Vec<&str> = current().filter_map(|(check, _)| check.overrides).collect();
-    current().filter(|(check, _)| !replaced.contains(&check.id)).filter_map(|(_, run)| run(pod)).collect()
+    current()
+        .filter(|(check, _)| !replaced.contains(&check.id))
+        .filter_map(|(_, run)| run(pod))
+        .collect()
 }

@@ -1,8 +1,8 @@
 //! Containers, init containers and ephemeral containers as one type.
 
 use k8s_openapi::api::core::v1::{
-    AppArmorProfile, Capabilities, ContainerPort, Lifecycle, PodSpec, Probe, SELinuxOptions, SeccompProfile,
-    SecurityContext,
+    AppArmorProfile, Capabilities, ContainerPort, Lifecycle, PodSpec, Probe, SELinuxOptions,
+    SeccompProfile, SecurityContext,
 };
 
 /// The fields of a container that checks need.
@@ -43,20 +43,38 @@ pub(super) fn containers(spec: &PodSpec) -> impl Iterator<Item = AnyContainer<'_
                 name: &$container.name,
                 image: $container.image.as_deref(),
                 ports: $container.ports.as_deref().unwrap_or_default(),
-                probes: [&$container.liveness_probe, &$container.readiness_probe, &$container.startup_probe]
-                    .map(Option::as_ref),
+                probes: [
+                    &$container.liveness_probe,
+                    &$container.readiness_probe,
+                    &$container.startup_probe,
+                ]
+                .map(Option::as_ref),
                 lifecycle: $container.lifecycle.as_ref(),
                 security: $container.security_context.as_ref(),
             }
         };
     }
-    let common =
-        spec.init_containers.iter().flatten().chain(&spec.containers).map(|container| any_container!(container));
-    let ephemeral = spec.ephemeral_containers.iter().flatten().map(|container| any_container!(container));
+    let common = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers)
+        .map(|container| any_container!(container));
+    let ephemeral = spec
+        .ephemeral_containers
+        .iter()
+        .flatten()
+        .map(|container| any_container!(container));
     common.chain(ephemeral)
 }
 
 /// The names of the containers that satisfy the predicate.
-pub(super) fn names<'a>(spec: &'a PodSpec, mut holds: impl FnMut(&AnyContainer<'a>) -> bool) -> Vec<&'a str> {
-    containers(spec).filter(|container| holds(container)).map(|container| container.name).collect()
+pub(super) fn names<'a>(
+    spec: &'a PodSpec,
+    mut holds: impl FnMut(&AnyContainer<'a>) -> bool,
+) -> Vec<&'a str> {
+    containers(spec)
+        .filter(|container| holds(container))
+        .map(|container| container.name)
+        .collect()
 }

@@ -9,24 +9,50 @@ use super::container::{containers, names};
 use super::{named, plural, quoted, setters};
 
 pub(super) fn violation(reason: &str, detail: String) -> Option<Violation> {
-    Some(Violation { reason: reason.to_owned(), detail })
+    Some(Violation {
+        reason: reason.to_owned(),
+        detail,
+    })
 }
 
 pub(super) fn namespaces(pod: CheckedPod<'_>) -> Option<Violation> {
     let spec = pod.spec;
-    let shared =
-        [("hostNetwork=true", spec.host_network), ("hostPID=true", spec.host_pid), ("hostIPC=true", spec.host_ipc)];
-    let shared: Vec<&str> = shared.into_iter().filter(|(_, set)| *set == Some(true)).map(|(text, _)| text).collect();
-    if shared.is_empty() { None } else { violation("host namespaces", shared.join(", ")) }
+    let shared = [
+        ("hostNetwork=true", spec.host_network),
+        ("hostPID=true", spec.host_pid),
+        ("hostIPC=true", spec.host_ipc),
+    ];
+    let shared: Vec<&str> = shared
+        .into_iter()
+        .filter(|(_, set)| *set == Some(true))
+        .map(|(text, _)| text)
+        .collect();
+    if shared.is_empty() {
+        None
+    } else {
+        violation("host namespaces", shared.join(", "))
+    }
 }
 
 pub(super) fn path_volumes(pod: CheckedPod<'_>) -> Option<Violation> {
-    let volumes = pod.spec.volumes.iter().flatten().filter(|volume| volume.host_path.is_some());
+    let volumes = pod
+        .spec
+        .volumes
+        .iter()
+        .flatten()
+        .filter(|volume| volume.host_path.is_some());
     let names: Vec<&str> = volumes.map(|volume| volume.name.as_str()).collect();
     if names.is_empty() {
         return None;
     }
-    violation("hostPath volumes", format!("{} {}", plural(names.len(), "volume", "volumes"), quoted(&names)))
+    violation(
+        "hostPath volumes",
+        format!(
+            "{} {}",
+            plural(names.len(), "volume", "volumes"),
+            quoted(&names)
+        ),
+    )
 }
 
 pub(super) fn ports(pod: CheckedPod<'_>) -> Option<Violation> {
@@ -48,14 +74,21 @@ pub(super) fn ports(pod: CheckedPod<'_>) -> Option<Violation> {
     let uses = plural(bad.len(), "uses", "use");
     let ports = plural(used.len(), "hostPort", "hostPorts");
     let list: Vec<String> = used.into_iter().collect();
-    violation("hostPort", format!("{} {uses} {ports} {}", named(&bad), list.join(", ")))
+    violation(
+        "hostPort",
+        format!("{} {uses} {ports} {}", named(&bad), list.join(", ")),
+    )
 }
 
 pub(super) fn probes_and_lifecycle(pod: CheckedPod<'_>) -> Option<Violation> {
-    let (mut hosts, mut bad) = (BTreeSet::new(), BTreeSet::new());
+    let mut hosts = BTreeSet::new();
+    let mut bad = BTreeSet::new();
     for container in containers(pod.spec) {
         let probed = container.probes.into_iter().flatten().flat_map(of_probe);
-        let handlers = container.lifecycle.into_iter().flat_map(|l| [&l.post_start, &l.pre_stop]);
+        let handlers = container
+            .lifecycle
+            .into_iter()
+            .flat_map(|l| [&l.post_start, &l.pre_stop]);
         let handled = handlers.flatten().flat_map(of_handler);
         for host in probed.chain(handled) {
             hosts.insert(host);
@@ -67,8 +100,15 @@ pub(super) fn probes_and_lifecycle(pod: CheckedPod<'_>) -> Option<Violation> {
     }
     let bad: Vec<&str> = bad.into_iter().collect();
     let uses = plural(bad.len(), "uses", "use");
-    let what = plural(hosts.len(), "probe or lifecycle host", "probe or lifecycle hosts");
-    violation("probe or lifecycle host", format!("{} {uses} {what} {}", named(&bad), quoted(&hosts)))
+    let what = plural(
+        hosts.len(),
+        "probe or lifecycle host",
+        "probe or lifecycle hosts",
+    );
+    violation(
+        "probe or lifecycle host",
+        format!("{} {uses} {what} {}", named(&bad), quoted(&hosts)),
+    )
 }
 
 fn of_probe(probe: &Probe) -> impl Iterator<Item = &str> {
@@ -79,8 +119,14 @@ fn of_handler(handler: &LifecycleHandler) -> impl Iterator<Item = &str> {
     given(handler.http_get.as_ref(), handler.tcp_socket.as_ref())
 }
 
-fn given<'a>(http: Option<&'a HTTPGetAction>, tcp: Option<&'a TCPSocketAction>) -> impl Iterator<Item = &'a str> {
-    let hosts = [http.and_then(|get| get.host.as_deref()), tcp.and_then(|socket| socket.host.as_deref())];
+fn given<'a>(
+    http: Option<&'a HTTPGetAction>,
+    tcp: Option<&'a TCPSocketAction>,
+) -> impl Iterator<Item = &'a str> {
+    let hosts = [
+        http.and_then(|get| get.host.as_deref()),
+        tcp.and_then(|socket| socket.host.as_deref()),
+    ];
     hosts.into_iter().flatten().filter(|host| !host.is_empty())
 }
 
@@ -105,15 +151,32 @@ const SAFE_SYSCTLS: &[(u32, &str)] = &[
 
 /// The check since a minor version.
 pub(super) fn sysctls<const MINOR: u32>(pod: CheckedPod<'_>) -> Option<Violation> {
-    let set = pod.spec.security_context.iter().flat_map(|context| context.sysctls.iter().flatten());
-    let safe = |name: &str| SAFE_SYSCTLS.iter().any(|(since, safe)| *since <= MINOR && *safe == name);
-    let bad: Vec<&str> = set.map(|sysctl| sysctl.name.as_str()).filter(|name| !safe(name)).collect();
-    if bad.is_empty() { None } else { violation("forbidden sysctls", bad.join(", ")) }
+    let set = pod
+        .spec
+        .security_context
+        .iter()
+        .flat_map(|context| context.sysctls.iter().flatten());
+    let safe = |name: &str| {
+        SAFE_SYSCTLS
+            .iter()
+            .any(|(since, safe)| *since <= MINOR && *safe == name)
+    };
+    let bad: Vec<&str> = set
+        .map(|sysctl| sysctl.name.as_str())
+        .filter(|name| !safe(name))
+        .collect();
+    if bad.is_empty() {
+        None
+    } else {
+        violation("forbidden sysctls", bad.join(", "))
+    }
 }
 
 pub(super) fn windows_process(pod: CheckedPod<'_>) -> Option<Violation> {
     let context = pod.spec.security_context.as_ref();
-    let whole = context.and_then(|c| c.windows_options.as_ref()).is_some_and(|o| o.host_process == Some(true));
+    let whole = context
+        .and_then(|c| c.windows_options.as_ref())
+        .is_some_and(|o| o.host_process == Some(true));
     let bad = names(pod.spec, |container| {
         container
             .security
@@ -121,7 +184,10 @@ pub(super) fn windows_process(pod: CheckedPod<'_>) -> Option<Violation> {
             .is_some_and(|options| options.host_process == Some(true))
     });
     let who = setters(whole, &bad)?;
-    violation("hostProcess", format!("{who} must not set securityContext.windowsOptions.hostProcess=true"))
+    violation(
+        "hostProcess",
+        format!("{who} must not set securityContext.windowsOptions.hostProcess=true"),
+    )
 }
 
 pub(super) fn restricted_volumes(pod: CheckedPod<'_>) -> Option<Violation> {
@@ -138,9 +204,16 @@ pub(super) fn restricted_volumes(pod: CheckedPod<'_>) -> Option<Violation> {
     let kinds: BTreeSet<&str> = bad.iter().map(|(_, kind)| *kind).collect();
     let volumes = plural(bad.len(), "volume", "volumes");
     let uses = plural(bad.len(), "uses", "use");
-    let types = plural(kinds.len(), "restricted volume type", "restricted volume types");
+    let types = plural(
+        kinds.len(),
+        "restricted volume type",
+        "restricted volume types",
+    );
     let names = quoted(bad.iter().map(|(name, _)| name));
-    violation("restricted volume types", format!("{volumes} {names} {uses} {types} {}", quoted(&kinds)))
+    violation(
+        "restricted volume types",
+        format!("{volumes} {names} {uses} {types} {}", quoted(&kinds)),
+    )
 }
 
 /// The type of the volume, if the restricted level forbids it.
@@ -160,7 +233,10 @@ fn restricted_type(volume: &Volume) -> Option<&'static str> {
     let kinds = [
         ("hostPath", volume.host_path.is_some()),
         ("gcePersistentDisk", volume.gce_persistent_disk.is_some()),
-        ("awsElasticBlockStore", volume.aws_elastic_block_store.is_some()),
+        (
+            "awsElasticBlockStore",
+            volume.aws_elastic_block_store.is_some(),
+        ),
         ("gitRepo", volume.git_repo.is_some()),
         ("nfs", volume.nfs.is_some()),
         ("iscsi", volume.iscsi.is_some()),
@@ -175,10 +251,18 @@ fn restricted_type(volume: &Volume) -> Option<&'static str> {
         ("vsphereVolume", volume.vsphere_volume.is_some()),
         ("quobyte", volume.quobyte.is_some()),
         ("azureDisk", volume.azure_disk.is_some()),
-        ("photonPersistentDisk", volume.photon_persistent_disk.is_some()),
+        (
+            "photonPersistentDisk",
+            volume.photon_persistent_disk.is_some(),
+        ),
         ("portworxVolume", volume.portworx_volume.is_some()),
         ("scaleIO", volume.scale_io.is_some()),
         ("storageos", volume.storageos.is_some()),
     ];
-    Some(kinds.into_iter().find(|(_, used)| *used).map_or("unknown", |(kind, _)| kind))
+    Some(
+        kinds
+            .into_iter()
+            .find(|(_, used)| *used)
+            .map_or("unknown", |(kind, _)| kind),
+    )
 }

@@ -56,8 +56,12 @@ impl Version {
             return Some(Self::Latest);
         }
         let minor = text.strip_prefix("v1.")?;
-        let digits = minor.bytes().all(|byte| byte.is_ascii_digit()) && (minor == "0" || !minor.starts_with('0'));
-        digits.then(|| minor.parse().ok()).flatten().map(Self::Minor)
+        let digits = minor.bytes().all(|byte| byte.is_ascii_digit())
+            && (minor == "0" || !minor.starts_with('0'));
+        digits
+            .then(|| minor.parse().ok())
+            .flatten()
+            .map(Self::Minor)
     }
 }
 
@@ -80,7 +84,10 @@ pub struct LevelVersion {
 }
 
 impl LevelVersion {
-    const ANYTHING: Self = Self { level: Level::Privileged, version: Version::Latest };
+    const ANYTHING: Self = Self {
+        level: Level::Privileged,
+        version: Version::Latest,
+    };
 }
 
 impl fmt::Display for LevelVersion {
@@ -102,7 +109,11 @@ pub struct Policy {
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { enforce: LevelVersion::ANYTHING, audit: LevelVersion::ANYTHING, warn: LevelVersion::ANYTHING }
+        Self {
+            enforce: LevelVersion::ANYTHING,
+            audit: LevelVersion::ANYTHING,
+            warn: LevelVersion::ANYTHING,
+        }
     }
 }
 
@@ -120,7 +131,11 @@ impl Policy {
                 "enforce" => &mut policy.enforce,
                 "audit" => &mut policy.audit,
                 "warn" => &mut policy.warn,
-                _ => return Err(invalid("unknown field: expected enforce, audit or warn, optionally with -version")),
+                _ => {
+                    return Err(invalid(
+                        "unknown field: expected enforce, audit or warn, optionally with -version",
+                    ));
+                }
             };
             if versioned.is_some() {
                 mode.version = Version::parse(text).ok_or_else(|| invalid(INVALID_VERSION))?;
@@ -134,9 +149,17 @@ impl Policy {
     /// The modes that `labels` set and that restrict pods, such as `enforce=baseline:latest`.
     #[must_use]
     pub fn labeled_modes(&self, labels: &BTreeMap<String, String>) -> Vec<String> {
-        let is_set =
-            |name: &str| ["", "-version"].iter().any(|end| labels.contains_key(&format!("{PREFIX}{name}{end}")));
-        let modes = [("enforce", self.enforce), ("audit", self.audit), ("warn", self.warn)].into_iter();
+        let is_set = |name: &str| {
+            ["", "-version"]
+                .iter()
+                .any(|end| labels.contains_key(&format!("{PREFIX}{name}{end}")))
+        };
+        let modes = [
+            ("enforce", self.enforce),
+            ("audit", self.audit),
+            ("warn", self.warn),
+        ]
+        .into_iter();
         let modes = modes.filter(|(name, mode)| mode.level != Level::Privileged && is_set(name));
         modes.map(|(name, mode)| format!("{name}={mode}")).collect()
     }
@@ -145,10 +168,29 @@ impl Policy {
     /// malformed, the restricted level is enforced without warnings.
     #[must_use]
     pub fn with_labels(self, labels: &BTreeMap<String, String>) -> (Self, Vec<FieldError>) {
-        let (mut policy, mut errors) = (self, Errors::new());
-        let enforced = read(labels, "enforce", Level::Restricted, &mut policy.enforce, &mut errors);
-        read(labels, "audit", Level::Privileged, &mut policy.audit, &mut errors);
-        read(labels, "warn", Level::Privileged, &mut policy.warn, &mut errors);
+        let mut policy = self;
+        let mut errors = Errors::new();
+        let enforced = read(
+            labels,
+            "enforce",
+            Level::Restricted,
+            &mut policy.enforce,
+            &mut errors,
+        );
+        read(
+            labels,
+            "audit",
+            Level::Privileged,
+            &mut policy.audit,
+            &mut errors,
+        );
+        read(
+            labels,
+            "warn",
+            Level::Privileged,
+            &mut policy.warn,
+            &mut errors,
+        );
         let label = |name: &str| labels.contains_key(&format!("{PREFIX}{name}"));
         if !label("warn") && enforced && policy.enforce.level > policy.warn.level {
             policy.warn.level = policy.enforce.level;
@@ -162,7 +204,9 @@ impl Policy {
     /// Whether all modes have the privileged level.
     #[must_use]
     pub fn is_privileged(&self) -> bool {
-        [self.enforce, self.audit, self.warn].iter().all(|mode| mode.level == Level::Privileged)
+        [self.enforce, self.audit, self.warn]
+            .iter()
+            .all(|mode| mode.level == Level::Privileged)
     }
 }
 

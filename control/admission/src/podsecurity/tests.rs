@@ -9,10 +9,21 @@ fn spec(value: Value) -> PodSpec {
     skep_codec::from_value(value).unwrap()
 }
 
-fn violations_of(level: Level, version: Version, annotations: &[(&str, &str)], value: Value) -> String {
-    let annotations: BTreeMap<String, String> =
-        annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-    details(&evaluate(LevelVersion { level, version }, &annotations, &spec(value)))
+fn violations_of(
+    level: Level,
+    version: Version,
+    annotations: &[(&str, &str)],
+    value: Value,
+) -> String {
+    let annotations: BTreeMap<String, String> = annotations
+        .iter()
+        .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+        .collect();
+    details(&evaluate(
+        LevelVersion { level, version },
+        &annotations,
+        &spec(value),
+    ))
 }
 
 /// A container that satisfies the restricted level, except for this security context.
@@ -57,20 +68,36 @@ fn messages_of_all_controls_match_upstream() {
             "non-default capabilities (container \"a\" must not include \"NET_RAW\", \"SYS_ADMIN\" in \
              securityContext.capabilities.add)",
         ),
-        (Baseline, volume("hostPath", json!({"path": "/"})), "hostPath volumes (volume \"v\")"),
         (
             Baseline,
-            with("ports", json!([{"containerPort": 1, "hostPort": 80}, {"containerPort": 2, "hostPort": 443}])),
+            volume("hostPath", json!({"path": "/"})),
+            "hostPath volumes (volume \"v\")",
+        ),
+        (
+            Baseline,
+            with(
+                "ports",
+                json!([
+                    {"containerPort": 1, "hostPort": 80},
+                    {"containerPort": 2, "hostPort": 443},
+                ]),
+            ),
             "hostPort (container \"a\" uses hostPorts 443, 80)",
         ),
         (
             Baseline,
-            with("livenessProbe", json!({"httpGet": {"port": 1, "host": "example.com"}})),
+            with(
+                "livenessProbe",
+                json!({"httpGet": {"port": 1, "host": "example.com"}}),
+            ),
             "probe or lifecycle host (container \"a\" uses probe or lifecycle host \"example.com\")",
         ),
         (
             Baseline,
-            with("lifecycle", json!({"preStop": {"tcpSocket": {"port": 1, "host": "b"}}})),
+            with(
+                "lifecycle",
+                json!({"preStop": {"tcpSocket": {"port": 1, "host": "b"}}}),
+            ),
             "probe or lifecycle host (container \"a\" uses probe or lifecycle host \"b\")",
         ),
         (
@@ -96,7 +123,12 @@ fn messages_of_all_controls_match_upstream() {
         ),
         (
             Baseline,
-            pod(json!({"sysctls": [{"name": "kernel.msgmax", "value": "1"}, {"name": "x", "value": "1"}]})),
+            pod(json!({
+                "sysctls": [
+                    {"name": "kernel.msgmax", "value": "1"},
+                    {"name": "x", "value": "1"},
+                ],
+            })),
             "forbidden sysctls (kernel.msgmax, x)",
         ),
         (
@@ -131,7 +163,11 @@ fn messages_of_all_controls_match_upstream() {
             container(json!({"runAsNonRoot": null})),
             "runAsNonRoot != true (pod or container \"a\" must set securityContext.runAsNonRoot=true)",
         ),
-        (Restricted, container(json!({"runAsUser": 0})), "runAsUser=0 (container \"a\" must not set runAsUser=0)"),
+        (
+            Restricted,
+            container(json!({"runAsUser": 0})),
+            "runAsUser=0 (container \"a\" must not set runAsUser=0)",
+        ),
         (
             Restricted,
             container(json!({"seccompProfile": null})),
@@ -145,10 +181,20 @@ fn messages_of_all_controls_match_upstream() {
         ),
     ];
     for (level, pod, words) in cases {
-        assert_eq!(violations_of(level, Version::Latest, &[], pod.clone()), words);
-        assert_eq!(violations_of(Level::Privileged, Version::Latest, &[], pod.clone()), "");
+        assert_eq!(
+            violations_of(level, Version::Latest, &[], pod.clone()),
+            words
+        );
+        assert_eq!(
+            violations_of(Level::Privileged, Version::Latest, &[], pod.clone()),
+            ""
+        );
         if level == Restricted && !words.starts_with("procMount") {
-            assert_eq!(violations_of(Baseline, Version::Latest, &[], pod), "", "{words}");
+            assert_eq!(
+                violations_of(Baseline, Version::Latest, &[], pod),
+                "",
+                "{words}"
+            );
         }
     }
 }
@@ -159,20 +205,43 @@ fn old_versions_check_annotations() {
     let key = "container.seccomp.security.alpha.kubernetes.io/a";
     let bad = [(key, "unconfined")];
     let words = format!("seccompProfile (forbidden annotation {key}=\"unconfined\")");
-    assert_eq!(violations_of(Level::Baseline, Version::Minor(18), &bad, pod()), words);
-    assert_eq!(violations_of(Level::Baseline, Version::Minor(19), &bad, pod()), "");
-    let armor = [("container.apparmor.security.beta.kubernetes.io/a", "unconfined")];
+    assert_eq!(
+        violations_of(Level::Baseline, Version::Minor(18), &bad, pod()),
+        words
+    );
+    assert_eq!(
+        violations_of(Level::Baseline, Version::Minor(19), &bad, pod()),
+        ""
+    );
+    let armor = [(
+        "container.apparmor.security.beta.kubernetes.io/a",
+        "unconfined",
+    )];
     let words = violations_of(Level::Baseline, Version::Latest, &armor, pod());
-    assert!(words.starts_with("forbidden AppArmor profile (annotation must not set AppArmor profile type to "));
+    assert!(words.starts_with(
+        "forbidden AppArmor profile (annotation must not set AppArmor profile type to "
+    ));
 }
 
 #[test]
 fn checks_begin_with_upstreams_versions() {
-    let sysctl = |name: &str| json!({"containers": [], "securityContext": {"sysctls": [{"name": name, "value": "1"}]}});
-    let engine = json!({"containers": [], "securityContext": {"seLinuxOptions": {"type": "container_engine_t"}}});
-    let probe = json!({"containers": [{"name": "a", "livenessProbe": {"tcpSocket": {"port": 1, "host": "b"}}}]});
-    let namespaced =
-        json!({"hostUsers": false, "containers": [{"name": "a", "securityContext": {"procMount": "Unmasked"}}]});
+    let sysctl = |name: &str| {
+        json!({
+            "containers": [],
+            "securityContext": {"sysctls": [{"name": name, "value": "1"}]},
+        })
+    };
+    let engine = json!({
+        "containers": [],
+        "securityContext": {"seLinuxOptions": {"type": "container_engine_t"}},
+    });
+    let probe = json!({
+        "containers": [{"name": "a", "livenessProbe": {"tcpSocket": {"port": 1, "host": "b"}}}],
+    });
+    let namespaced = json!({
+        "hostUsers": false,
+        "containers": [{"name": "a", "securityContext": {"procMount": "Unmasked"}}],
+    });
     // The first minor version whose baseline allows the pod.
     for (pod, first) in [
         (sysctl("net.ipv4.ip_local_reserved_ports"), 27),
@@ -187,41 +256,84 @@ fn checks_begin_with_upstreams_versions() {
         assert_eq!(violations_of(Version::Minor(first)), "");
         assert_eq!(violations_of(Version::Latest), "");
     }
-    assert_eq!(violations_of(Level::Baseline, Version::Minor(33), &[], probe.clone()), "");
-    assert_ne!(violations_of(Level::Baseline, Version::Minor(34), &[], probe), "");
+    assert_eq!(
+        violations_of(Level::Baseline, Version::Minor(33), &[], probe.clone()),
+        ""
+    );
+    assert_ne!(
+        violations_of(Level::Baseline, Version::Minor(34), &[], probe),
+        ""
+    );
     // A pod in a user namespace may run as root. At the restricted level it still needs the default
     // `procMount`.
     let words = violations_of(Level::Restricted, Version::Latest, &[], namespaced);
-    assert!(words.contains("procMount (") && !words.contains("runAsNonRoot"), "{words}");
-    let windows =
-        json!({"os": {"name": "windows"}, "containers": [{"name": "a", "securityContext": {"runAsNonRoot": true}}]});
-    assert_eq!(violations_of(Level::Restricted, Version::Latest, &[], windows.clone()), "");
-    assert_ne!(violations_of(Level::Restricted, Version::Minor(24), &[], windows), "");
+    assert!(
+        words.contains("procMount (") && !words.contains("runAsNonRoot"),
+        "{words}"
+    );
+    let windows = json!({
+        "os": {"name": "windows"},
+        "containers": [{"name": "a", "securityContext": {"runAsNonRoot": true}}],
+    });
+    assert_eq!(
+        violations_of(Level::Restricted, Version::Latest, &[], windows.clone()),
+        ""
+    );
+    assert_ne!(
+        violations_of(Level::Restricted, Version::Minor(24), &[], windows),
+        ""
+    );
 }
 
 #[test]
 fn policy_follows_labels() {
     let policy = |labels: &[(&str, &str)]| {
-        let labels = labels.iter().map(|(k, v)| (format!("pod-security.kubernetes.io/{k}"), (*v).to_owned())).collect();
+        let labels = labels
+            .iter()
+            .map(|(k, v)| (format!("pod-security.kubernetes.io/{k}"), (*v).to_owned()))
+            .collect();
         let (policy, errors) = Policy::default().with_labels(&labels);
-        let problems: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
-        (format!("{} {} {}", policy.enforce, policy.audit, policy.warn), problems.join("; "))
+        let problems: Vec<String> = errors
+            .iter()
+            .map(|e| format!("{}: {}", e.field, e.message))
+            .collect();
+        (
+            format!("{} {} {}", policy.enforce, policy.audit, policy.warn),
+            problems.join("; "),
+        )
     };
     let fine = |labels: &[(&str, &str)]| {
         let (text, problems) = policy(labels);
         assert_eq!(problems, "");
         text
     };
-    assert_eq!(fine(&[]), "privileged:latest privileged:latest privileged:latest");
+    assert_eq!(
+        fine(&[]),
+        "privileged:latest privileged:latest privileged:latest"
+    );
     // Without a `warn` label, workloads cause warnings at the enforced level.
     let enforced = [("enforce", "baseline"), ("enforce-version", "v1.25")];
-    assert_eq!(fine(&enforced), "baseline:v1.25 privileged:latest baseline:v1.25");
     assert_eq!(
-        fine(&[("enforce", "baseline"), ("warn", "privileged"), ("audit", "restricted")]),
+        fine(&enforced),
+        "baseline:v1.25 privileged:latest baseline:v1.25"
+    );
+    assert_eq!(
+        fine(&[
+            ("enforce", "baseline"),
+            ("warn", "privileged"),
+            ("audit", "restricted")
+        ]),
         "baseline:latest restricted:latest privileged:latest"
     );
-    let (text, problems) = policy(&[("enforce", "strict"), ("warn", "strict"), ("audit-version", "v1.05")]);
-    assert_eq!(text, "restricted:latest privileged:latest privileged:latest");
+    let (text, problems) = policy(&[
+        ("enforce", "strict"),
+        ("warn", "strict"),
+        ("audit-version", "v1.05"),
+    ]);
+    assert_eq!(
+        text,
+        "restricted:latest privileged:latest privileged:latest"
+    );
     assert_eq!(
         problems,
         "metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \"strict\": must be one of privileged, \
@@ -233,12 +345,20 @@ fn policy_follows_labels() {
 
 #[test]
 fn only_images_and_new_containers_are_significant() {
-    let pod = |spec: Value| -> Pod { skep_codec::from_value(json!({"metadata": {}, "spec": spec})).unwrap() };
+    let pod = |spec: Value| -> Pod {
+        skep_codec::from_value(json!({"metadata": {}, "spec": spec})).unwrap()
+    };
     let old = pod(json!({"containers": [{"name": "a", "image": "x"}]}));
-    let other = pod(json!({"containers": [{"name": "a", "image": "x"}], "activeDeadlineSeconds": 3}));
+    let other =
+        pod(json!({"containers": [{"name": "a", "image": "x"}], "activeDeadlineSeconds": 3}));
     assert!(!is_significant(&other, &old));
-    assert!(is_significant(&pod(json!({"containers": [{"name": "a", "image": "y"}]})), &old));
-    let debug =
-        json!({"containers": [{"name": "a", "image": "x"}], "ephemeralContainers": [{"name": "d", "image": "x"}]});
+    assert!(is_significant(
+        &pod(json!({"containers": [{"name": "a", "image": "y"}]})),
+        &old
+    ));
+    let debug = json!({
+        "containers": [{"name": "a", "image": "x"}],
+        "ephemeralContainers": [{"name": "d", "image": "x"}],
+    });
     assert!(is_significant(&pod(debug), &old));
 }

@@ -44,16 +44,21 @@ pub(super) fn check(
     attributes: &Attributes<'_>,
     new: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let (Some(new), old) = (new, attributes.old) else { return Ok(()) };
+    let (Some(new), old) = (new, attributes.old) else {
+        return Ok(());
+    };
     let checked = if let Some(pod) = typed_ref::<Pod>(new) {
         check_pod(admission, attributes, pod, old.and_then(typed_ref))
     } else if let Some(service) = typed_ref::<Service>(new) {
         check_service(admission, attributes, service, old.and_then(typed_ref))
             .and_then(|()| check_port_ranges(admission, service, old.and_then(typed_ref)))
-    } else if let Some(node) = typed_ref::<Node>(new).filter(|_| attributes.request.user.node().is_some()) {
+    } else if let Some(node) =
+        typed_ref::<Node>(new).filter(|_| attributes.request.user.node().is_some())
+    {
         let previous = old.and_then(typed_ref).map(Claims::of).unwrap_or_default();
         check_pod_cidrs(admission, node, &previous)?;
-        let (name, claims) = (&attributes.target.name, Claims::of(node));
+        let name = &attributes.target.name;
+        let claims = Claims::of(node);
         check_address_syntax(node, old.and_then(typed_ref))
             .and_then(|()| check_node_addresses(admission, name, &claims, &previous))
             .and_then(|()| check_keys(admission, name, &claims, &previous))
@@ -69,8 +74,12 @@ pub(super) fn deny_external_ips(
     attributes: &Attributes<'_>,
     new: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let [new, old] =
-        [new, attributes.old].map(|service| service.and_then(typed_ref).map(external_ips).unwrap_or_default());
+    let [new, old] = [new, attributes.old].map(|service| {
+        service
+            .and_then(typed_ref)
+            .map(external_ips)
+            .unwrap_or_default()
+    });
     match new.is_subset(&old) || attributes.request.user.name == CONTROLLERS {
         true => Ok(()),
         false => Err(attributes.forbidden("Use of external IPs is denied by admission control")),
@@ -78,11 +87,19 @@ pub(super) fn deny_external_ips(
 }
 
 fn external_ips(service: &Service) -> BTreeSet<IpAddr> {
-    service.spec.iter().flat_map(|spec| spec.external_ips.iter().flatten()).filter_map(|ip| parse_ip(ip)).collect()
+    service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.external_ips.iter().flatten())
+        .filter_map(|ip| parse_ip(ip))
+        .collect()
 }
 
 fn balancer_ips(service: &Service) -> BTreeSet<IpAddr> {
-    let balancers = service.status.iter().flat_map(|status| &status.load_balancer);
+    let balancers = service
+        .status
+        .iter()
+        .flat_map(|status| &status.load_balancer);
     balancers
         .flat_map(|balancer| balancer.ingress.iter().flatten())
         .filter_map(|one| parse_ip(one.ip.as_ref()?))
@@ -90,8 +107,13 @@ fn balancer_ips(service: &Service) -> BTreeSet<IpAddr> {
 }
 
 fn ports(service: &Service) -> BTreeSet<(i32, &str)> {
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    ports.map(|port| (port.port, port.protocol.as_deref().unwrap_or("TCP"))).collect()
+    let ports = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten());
+    ports
+        .map(|port| (port.port, port.protocol.as_deref().unwrap_or("TCP")))
+        .collect()
 }
 
 /// Checks new addresses, and all addresses if there is a new port.
@@ -101,27 +123,42 @@ fn check_service(
     new: &Service,
     old: Option<&Service>,
 ) -> Result<(), String> {
-    let fields: [(_, fn(&Service) -> _); 2] =
-        [(EXTERNAL_IPS, external_ips), ("status.loadBalancer.ingress", balancer_ips)];
+    let fields: [(_, fn(&Service) -> _); 2] = [
+        (EXTERNAL_IPS, external_ips),
+        ("status.loadBalancer.ingress", balancer_ips),
+    ];
     for (field, addresses) in fields {
         let claimed = addresses(new);
         if claimed.is_empty() {
             continue;
         }
         let wanted = ports(new);
-        let previous = old.filter(|old| wanted.is_subset(&ports(old))).map(addresses).unwrap_or_default();
-        let (ranges, (servers, api_port)) = (cluster_ranges(admission), api_endpoints(admission));
+        let previous = old
+            .filter(|old| wanted.is_subset(&ports(old)))
+            .map(addresses)
+            .unwrap_or_default();
+        let ranges = cluster_ranges(admission);
+        let (servers, api_port) = api_endpoints(admission);
         let may_claim = may(admission, attributes, "use", ("services", "externalips"))
             || field != EXTERNAL_IPS && may_write_status(admission, attributes, "services");
         let may_use_machines = may(admission, attributes, "use", ("nodes", "addresses"));
         let check_granted = |address: &IpAddr| {
-            let is_of_machine = servers.contains(address) || !admission.holders.nodes.holders(*address).is_empty();
+            let is_of_machine =
+                servers.contains(address) || !admission.holders.nodes.holders(*address).is_empty();
             match is_of_machine {
                 true if may_use_machines => Ok(()),
                 true => Err(format!(
                     "{field}: {address} belongs to a node or a server; requires permission to use nodes/addresses"
                 )),
-                false if may_claim || admission.external_ip_cidrs.iter().any(|cidr| cidr.contains(address)) => Ok(()),
+                false
+                    if may_claim
+                        || admission
+                            .external_ip_cidrs
+                            .iter()
+                            .any(|cidr| cidr.contains(address)) =>
+                {
+                    Ok(())
+                }
                 false => Err(format!("{field}: {address} is not allowed; {HOW_TO_GRANT}")),
             }
         };
@@ -129,16 +166,25 @@ fn check_service(
             && attributes.request.subresource.is_empty()
             && let Err(why) = claimed.intersection(&previous).try_for_each(check_granted)
         {
-            attributes.request.warnings.extend([format!("{why}. The Service keeps it, but you cannot add ports")]);
+            attributes.request.warnings.extend([format!(
+                "{why}. The Service keeps it, but you cannot add ports"
+            )]);
         }
         for address in claimed.difference(&previous) {
             check_outside(&ranges, field, *address)?;
             if servers.contains(address) && wanted.contains(&(api_port, "TCP")) {
-                return Err(format!("{field}: {address} with port {api_port} belongs to the API server"));
+                return Err(format!(
+                    "{field}: {address} with port {api_port} belongs to the API server"
+                ));
             }
             // An older Service would take precedence over the address's current holder.
-            if old.is_some() && field == EXTERNAL_IPS && is_used_elsewhere(admission, attributes, *address, &wanted) {
-                return Err(format!("{field}: a Service in another namespace uses {address} with one of these ports"));
+            if old.is_some()
+                && field == EXTERNAL_IPS
+                && is_used_elsewhere(admission, attributes, *address, &wanted)
+            {
+                return Err(format!(
+                    "{field}: a Service in another namespace uses {address} with one of these ports"
+                ));
             }
             check_granted(address)?;
         }
@@ -147,19 +193,31 @@ fn check_service(
 }
 
 /// A range would take the ports of a machine's own servers. Nodes do not know all such addresses.
-fn check_port_ranges(admission: &Admission, new: &Service, old: Option<&Service>) -> Result<(), String> {
+fn check_port_ranges(
+    admission: &Admission,
+    new: &Service,
+    old: Option<&Service>,
+) -> Result<(), String> {
     let ranges = port_ranges(new).unwrap_or_default();
     if ranges.is_empty() {
         return Ok(());
     }
-    let kept = old.filter(|old| port_ranges(old).is_ok_and(|old| old == ranges)).map(balancer_ips).unwrap_or_default();
+    let kept = old
+        .filter(|old| port_ranges(old).is_ok_and(|old| old == ranges))
+        .map(balancer_ips)
+        .unwrap_or_default();
     let (servers, _) = api_endpoints(admission);
-    let is_of_machine = |ip: &&IpAddr| servers.contains(ip) || !admission.holders.nodes.holders(**ip).is_empty();
-    balancer_ips(new).difference(&kept).find(is_of_machine).map_or(Ok(()), |ip| {
-        Err(format!(
-            "status.loadBalancer.ingress: {ip} belongs to a node or a server; port ranges need another address"
-        ))
-    })
+    let is_of_machine =
+        |ip: &&IpAddr| servers.contains(ip) || !admission.holders.nodes.holders(**ip).is_empty();
+    balancer_ips(new)
+        .difference(&kept)
+        .find(is_of_machine)
+        .map_or(Ok(()), |ip| {
+            Err(format!(
+                "status.loadBalancer.ingress: {ip} belongs to a node or a server; port ranges \
+                 need another address"
+            ))
+        })
 }
 
 fn is_used_elsewhere(
@@ -168,11 +226,19 @@ fn is_used_elsewhere(
     address: IpAddr,
     wanted: &BTreeSet<(i32, &str)>,
 ) -> bool {
-    let (target, holders) = (attributes.target, admission.holders.services.holders(address));
-    let foreign = holders.iter().filter(|(key, _)| key.split('/').next() != target.namespace.as_deref());
-    let mut services = foreign.filter_map(|(key, _)| admission.storage.cache.get(&target.served, key));
+    let target = attributes.target;
+    let holders = admission.holders.services.holders(address);
+    let foreign = holders
+        .iter()
+        .filter(|(key, _)| key.split('/').next() != target.namespace.as_deref());
+    let mut services =
+        foreign.filter_map(|(key, _)| admission.storage.cache.get(&target.served, key));
     attributes.request.user.name != CONTROLLERS
-        && services.any(|other| other.typed::<Service>().is_some_and(|other| !ports(other).is_disjoint(wanted)))
+        && services.any(|other| {
+            other
+                .typed::<Service>()
+                .is_some_and(|other| !ports(other).is_disjoint(wanted))
+        })
 }
 
 /// A node may ask for a block that the controller could have allocated. Two nodes cannot have the
@@ -183,29 +249,55 @@ fn check_pod_cidrs(admission: &Admission, node: &Node, previous: &Claims) -> Res
         text.parse::<IpNet>().is_ok_and(|cidr| {
             previous.pod_cidrs.contains(&cidr)
                 || cidr.trunc().to_string() == *text
-                    && ranges.iter().any(|(range, len)| range.contains(&cidr) && cidr.prefix_len() == *len)
+                    && ranges
+                        .iter()
+                        .any(|(range, len)| range.contains(&cidr) && cidr.prefix_len() == *len)
         })
     };
-    let mut cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
-    let Some(cidr) = cidrs.find(|cidr| !ranges.is_empty() && !is_block(cidr)) else { return Ok(()) };
-    let blocks: Vec<String> = ranges.iter().map(|(range, len)| format!("a /{len} in {range}")).collect();
-    let message = format!("Invalid value: {cidr:?}: a node can only ask for {}", blocks.join(" or "));
-    let error = FieldError { kind: FieldErrorKind::Invalid, field: "spec.podCIDRs".to_owned(), message };
-    Err(ApiError::invalid("Node", "", node.metadata.name.as_deref().unwrap_or_default(), &[error]))
+    let mut cidrs = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let Some(cidr) = cidrs.find(|cidr| !ranges.is_empty() && !is_block(cidr)) else {
+        return Ok(());
+    };
+    let blocks: Vec<String> = ranges
+        .iter()
+        .map(|(range, len)| format!("a /{len} in {range}"))
+        .collect();
+    let message = format!(
+        "Invalid value: {cidr:?}: a node can only ask for {}",
+        blocks.join(" or ")
+    );
+    let error = FieldError {
+        kind: FieldErrorKind::Invalid,
+        field: "spec.podCIDRs".to_owned(),
+        message,
+    };
+    Err(ApiError::invalid(
+        "Node",
+        "",
+        node.metadata.name.as_deref().unwrap_or_default(),
+        &[error],
+    ))
 }
 
 /// Checks the text of new addresses, so that none escapes the checks of parsed ones.
 fn check_address_syntax(new: &Node, old: Option<&Node>) -> Result<(), String> {
-    let (all, previous) = (reported_addresses(new), old.map(reported_addresses).unwrap_or_default());
+    let all = reported_addresses(new);
+    let previous = old.map(reported_addresses).unwrap_or_default();
     let internal = all.iter().filter(|(kind, _)| *kind == "InternalIP").count();
     for (kind, text) in all.difference(&previous) {
-        if all.len() > NODE_ADDRESSES_MAX || *kind == "InternalIP" && internal > NODE_INTERNAL_IPS_MAX {
+        if all.len() > NODE_ADDRESSES_MAX
+            || *kind == "InternalIP" && internal > NODE_INTERNAL_IPS_MAX
+        {
             return Err(format!(
                 "status.addresses: a node can report at most {NODE_INTERNAL_IPS_MAX} InternalIPs, and \
                  {NODE_ADDRESSES_MAX} addresses in total"
             ));
         }
-        let is_unicast = |ip: IpAddr| ip == ip.to_canonical() && !ip.is_unspecified() && !ip.is_multicast();
+        let is_unicast =
+            |ip: IpAddr| ip == ip.to_canonical() && !ip.is_unspecified() && !ip.is_multicast();
         if matches!(*kind, "InternalIP" | "ExternalIP") && !text.parse().is_ok_and(is_unicast) {
             return Err(format!(
                 "status.addresses: the {kind} \"{text:.64}\" must be a unicast IP address, and not IPv4-mapped"
@@ -216,54 +308,111 @@ fn check_address_syntax(new: &Node, old: Option<&Node>) -> Result<(), String> {
 }
 
 fn is_ready(node: &Claims) -> bool {
-    node.ready_at.is_some_and(|at| Timestamp::now().duration_since(at) < STATUS_AGE_MAX)
+    node.ready_at
+        .is_some_and(|at| Timestamp::now().duration_since(at) < STATUS_AGE_MAX)
 }
 
 /// A cloud gives a node the addresses of the instance that its provider ID names.
-fn check_provider_id(admission: &Admission, name: &str, new: &Claims, previous: &Claims) -> Result<(), String> {
+fn check_provider_id(
+    admission: &Admission,
+    name: &str,
+    new: &Claims,
+    previous: &Claims,
+) -> Result<(), String> {
     if new.provider_id.is_empty() || new.provider_id == previous.provider_id {
         return Ok(());
     }
-    let holder = admission.holders.nodes.find_other(name, |of| of.provider_id == new.provider_id && is_ready(of));
-    holder.map_or(Ok(()), |other| Err(format!("spec.providerID: belongs to node {other:?}, which is ready")))
+    let holder = admission
+        .holders
+        .nodes
+        .find_other(name, |of| of.provider_id == new.provider_id && is_ready(of));
+    holder.map_or(Ok(()), |other| {
+        Err(format!(
+            "spec.providerID: belongs to node {other:?}, which is ready"
+        ))
+    })
 }
 
 /// The address of a node that is not ready may have been given to another machine. With WireGuard,
 /// the address decides whose key gets a node's traffic, so it is free only once that Node is gone.
-fn check_node_addresses(admission: &Admission, name: &str, new: &Claims, previous: &Claims) -> Result<(), String> {
-    let added: Vec<&IpAddr> = new.addresses.iter().filter(|address| !previous.addresses.contains(address)).collect();
+fn check_node_addresses(
+    admission: &Admission,
+    name: &str,
+    new: &Claims,
+    previous: &Claims,
+) -> Result<(), String> {
+    let added: Vec<&IpAddr> = new
+        .addresses
+        .iter()
+        .filter(|address| !previous.addresses.contains(address))
+        .collect();
     if !added.is_empty() {
         let ranges = cluster_ranges(admission);
-        added.into_iter().try_for_each(|address| check_outside(&ranges, "status.addresses", *address))?;
+        added
+            .into_iter()
+            .try_for_each(|address| check_outside(&ranges, "status.addresses", *address))?;
     }
-    for address in new.internal.iter().filter(|address| !previous.internal.contains(address)) {
+    for address in new
+        .internal
+        .iter()
+        .filter(|address| !previous.internal.contains(address))
+    {
         let holders = admission.holders.nodes.holders(*address).into_iter();
-        for (other, of) in holders.filter(|(other, of)| other != name && of.internal.contains(address)) {
+        for (other, of) in
+            holders.filter(|(other, of)| other != name && of.internal.contains(address))
+        {
             let why = match (is_ready(&of), of.keys.is_empty()) {
                 (true, _) => "is ready",
                 (false, false) => "has a WireGuard key; delete that Node if its machine is gone",
                 (false, true) => continue,
             };
-            return Err(format!("status.addresses: {address} is the InternalIP of node {other:?}, which {why}"));
+            return Err(format!(
+                "status.addresses: {address} is the InternalIP of node {other:?}, which {why}"
+            ));
         }
     }
     Ok(())
 }
 
 /// WireGuard has one peer for a key, so a copy would cut off the node that it belongs to.
-fn check_keys(admission: &Admission, name: &str, new: &Claims, previous: &Claims) -> Result<(), String> {
+fn check_keys(
+    admission: &Admission,
+    name: &str,
+    new: &Claims,
+    previous: &Claims,
+) -> Result<(), String> {
     let mut added = new.keys.iter().filter(|key| !previous.keys.contains(key));
-    let holder = added.find_map(|key| admission.holders.nodes.find_other(name, |of| of.keys.contains(key)));
-    holder.map_or(Ok(()), |other| Err(format!("metadata.annotations: the WireGuard key belongs to node {other:?}")))
+    let holder = added.find_map(|key| {
+        admission
+            .holders
+            .nodes
+            .find_other(name, |of| of.keys.contains(key))
+    });
+    holder.map_or(Ok(()), |other| {
+        Err(format!(
+            "metadata.annotations: the WireGuard key belongs to node {other:?}"
+        ))
+    })
 }
 
 fn pod_ips(pod: &Pod) -> impl Iterator<Item = &String> {
-    let listed = pod.status.iter().flat_map(|status| status.pod_ips.iter().flatten()).map(|one| &one.ip);
-    listed.chain(pod.status.iter().flat_map(|status| &status.pod_ip)).filter(|ip| !ip.is_empty())
+    let listed = pod
+        .status
+        .iter()
+        .flat_map(|status| status.pod_ips.iter().flatten())
+        .map(|one| &one.ip);
+    listed
+        .chain(pod.status.iter().flat_map(|status| &status.pod_ip))
+        .filter(|ip| !ip.is_empty())
 }
 
 /// A pod's addresses come from its node, or from a user who may write the status of all pods.
-fn check_pod(admission: &Admission, attributes: &Attributes<'_>, new: &Pod, old: Option<&Pod>) -> Result<(), String> {
+fn check_pod(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    new: &Pod,
+    old: Option<&Pod>,
+) -> Result<(), String> {
     let is_new = |ip: &&String| old.is_none_or(|old| pod_ips(old).all(|it| it != *ip));
     let mut added = pod_ips(new).filter(is_new).peekable();
     let removes = old.is_some_and(|old| pod_ips(old).any(|it| pod_ips(new).all(|ip| ip != it)));
@@ -273,64 +422,120 @@ fn check_pod(admission: &Admission, attributes: &Attributes<'_>, new: &Pod, old:
     let Some(node) = attributes.request.user.node() else {
         let is_trusted = may_write_status(admission, attributes, "pods");
         let why = "status.podIPs: only the pod's node and users who may write pods/status in all namespaces can set it";
-        return if is_trusted { Ok(()) } else { Err(why.to_owned()) };
+        return if is_trusted {
+            Ok(())
+        } else {
+            Err(why.to_owned())
+        };
     };
     let claims = admission.holders.nodes.get(node).unwrap_or_default();
-    if new.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true)) {
+    if new
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.host_network == Some(true))
+    {
         // A cloud may have replaced the addresses in the Node, so the pod's need not be among them.
         let ranges = cluster_ranges(admission);
-        return added.filter_map(|ip| parse_ip(ip)).filter(|ip| !claims.addresses.contains(ip)).try_for_each(|ip| {
-            check_outside(&ranges, "status.podIPs", ip)?;
-            let other = admission.holders.nodes.holders(ip).pop();
-            other.map_or(Ok(()), |(other, _)| Err(format!("status.podIPs: {ip} belongs to node {other:?}")))
-        });
+        return added
+            .filter_map(|ip| parse_ip(ip))
+            .filter(|ip| !claims.addresses.contains(ip))
+            .try_for_each(|ip| {
+                check_outside(&ranges, "status.podIPs", ip)?;
+                let other = admission.holders.nodes.holders(ip).pop();
+                other.map_or(Ok(()), |(other, _)| {
+                    Err(format!("status.podIPs: {ip} belongs to node {other:?}"))
+                })
+            });
     }
     if claims.pod_cidrs.is_empty() && !admission.allocates_pod_cidrs {
         return Ok(());
     }
-    let is_own = |ip: &&String| parse_ip(ip).is_some_and(|ip| claims.pod_cidrs.iter().any(|cidr| cidr.contains(&ip)));
-    added
-        .find(|ip| !is_own(ip))
-        .map_or(Ok(()), |ip| Err(format!("status.podIPs: {ip} is not in a pod CIDR of node {node:?}")))
+    let is_own = |ip: &&String| {
+        parse_ip(ip).is_some_and(|ip| claims.pod_cidrs.iter().any(|cidr| cidr.contains(&ip)))
+    };
+    added.find(|ip| !is_own(ip)).map_or(Ok(()), |ip| {
+        Err(format!(
+            "status.podIPs: {ip} is not in a pod CIDR of node {node:?}"
+        ))
+    })
 }
 
 /// Whether the user has a permission in the whole cluster.
-fn may(admission: &Admission, attributes: &Attributes<'_>, verb: &str, (resource, subresource): (&str, &str)) -> bool {
-    let action = Action::Resource { verb, group: "", resource, subresource, namespace: None, name: None };
-    admission.authorizers.allows(&attributes.request.user, &action)
+fn may(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    verb: &str,
+    (resource, subresource): (&str, &str),
+) -> bool {
+    let action = Action::Resource {
+        verb,
+        group: "",
+        resource,
+        subresource,
+        namespace: None,
+        name: None,
+    };
+    admission
+        .authorizers
+        .allows(&attributes.request.user, &action)
 }
 
 fn may_write_status(admission: &Admission, attributes: &Attributes<'_>, resource: &str) -> bool {
-    ["patch", "update"].iter().any(|verb| may(admission, attributes, verb, (resource, "status")))
+    ["patch", "update"]
+        .iter()
+        .any(|verb| may(admission, attributes, verb, (resource, "status")))
 }
 
 fn check_outside(ranges: &[(IpNet, &str)], field: &str, address: IpAddr) -> Result<(), String> {
     let found = ranges.iter().find(|(range, _)| range.contains(&address));
-    found.map_or(Ok(()), |(range, of)| Err(format!("{field}: {address} is in {range}, the range of {of}")))
+    found.map_or(Ok(()), |(range, of)| {
+        Err(format!(
+            "{field}: {address} is in {range}, the range of {of}"
+        ))
+    })
 }
 
 /// The ranges of pods and of cluster IPs.
 fn cluster_ranges(admission: &Admission) -> Vec<(IpNet, &'static str)> {
     let objects = list(admission, ("networking.k8s.io", "servicecidrs"), "");
-    let specs = objects.iter().filter_map(|object| object.typed::<ServiceCIDR>()?.spec.as_ref());
-    let services = specs.flat_map(|spec| spec.cidrs.iter().flatten()).filter_map(|cidr| cidr.parse().ok());
+    let specs = objects
+        .iter()
+        .filter_map(|object| object.typed::<ServiceCIDR>()?.spec.as_ref());
+    let services = specs
+        .flat_map(|spec| spec.cidrs.iter().flatten())
+        .filter_map(|cidr| cidr.parse().ok());
     let services = services.chain(admission.storage.ranges.service_cidrs.iter().copied());
-    let pods = admission.pod_ranges.iter().map(|(range, _)| (*range, "pods"));
-    services.map(|range| (range, "cluster IPs")).chain(pods).collect()
+    let pods = admission
+        .pod_ranges
+        .iter()
+        .map(|(range, _)| (*range, "pods"));
+    services
+        .map(|range| (range, "cluster IPs"))
+        .chain(pods)
+        .collect()
 }
 
 /// The addresses of the API servers, and their port.
 fn api_endpoints(admission: &Admission) -> (Vec<IpAddr>, i32) {
     const KEY: &str = "default/kubernetes";
     let objects = list(admission, ("discovery.k8s.io", "endpointslices"), KEY);
-    let Some(slice) =
-        objects.iter().find(|object| *object.key == *KEY).and_then(|object| object.typed::<EndpointSlice>())
+    let Some(slice) = objects
+        .iter()
+        .find(|object| *object.key == *KEY)
+        .and_then(|object| object.typed::<EndpointSlice>())
     else {
         return (Vec::new(), 0);
     };
-    let addresses = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+    let addresses = slice
+        .endpoints
+        .iter()
+        .flatten()
+        .flat_map(|endpoint| &endpoint.addresses);
     let port = slice.ports.iter().flatten().find_map(|port| port.port);
-    (addresses.filter_map(|address| parse_ip(address)).collect(), port.unwrap_or_default())
+    (
+        addresses.filter_map(|address| parse_ip(address)).collect(),
+        port.unwrap_or_default(),
+    )
 }
 
 fn list(admission: &Admission, (group, plural): (&str, &str), prefix: &str) -> Vec<Arc<Cached>> {

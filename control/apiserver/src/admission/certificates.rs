@@ -23,12 +23,18 @@ pub(super) fn check_subject(
     {
         return Ok(());
     }
-    let Some(csr) = object.and_then(|object| typed_ref::<CertificateSigningRequest>(object)) else { return Ok(()) };
+    let Some(csr) = object.and_then(|object| typed_ref::<CertificateSigningRequest>(object)) else {
+        return Ok(());
+    };
     if csr.spec.signer_name != CLIENT_SIGNER {
         return Ok(());
     }
-    let is_master = CertificateRequest::from_pem(&csr.spec.request.0)
-        .is_ok_and(|parsed| parsed.organizations.iter().any(|organization| organization == MASTERS));
+    let is_master = CertificateRequest::from_pem(&csr.spec.request.0).is_ok_and(|parsed| {
+        parsed
+            .organizations
+            .iter()
+            .any(|organization| organization == MASTERS)
+    });
     if is_master {
         let why = format!("use of {CLIENT_SIGNER} signer with {MASTERS} group is not allowed");
         return Err(attributes.forbidden(&why));
@@ -42,7 +48,14 @@ pub(super) fn check_approval(
     attributes: &Attributes<'_>,
     object: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    check_signer(admission, attributes, object, "approval", "approve", |_, _| true)
+    check_signer(
+        admission,
+        attributes,
+        object,
+        "approval",
+        "approve",
+        |_, _| true,
+    )
 }
 
 /// Checks a change of the certificate or the conditions.
@@ -51,7 +64,14 @@ pub(super) fn check_signing(
     attributes: &Attributes<'_>,
     object: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    check_signer(admission, attributes, object, "status", "sign", |new, old| new.status != old.status)
+    check_signer(
+        admission,
+        attributes,
+        object,
+        "status",
+        "sign",
+        |new, old| new.status != old.status,
+    )
 }
 
 fn check_signer(
@@ -62,8 +82,11 @@ fn check_signer(
     verb: &str,
     concerns: fn(&CertificateSigningRequest, &CertificateSigningRequest) -> bool,
 ) -> Result<(), ApiError> {
-    let (new, old) = (object.and_then(typed_ref), attributes.old.and_then(typed_ref));
-    let (Some(new), Some(old)) = (new, old) else { return Ok(()) };
+    let new = object.and_then(typed_ref);
+    let old = attributes.old.and_then(typed_ref);
+    let (Some(new), Some(old)) = (new, old) else {
+        return Ok(());
+    };
     if attributes.request.subresource != subresource || !concerns(new, old) {
         return Ok(());
     }
@@ -71,7 +94,9 @@ fn check_signer(
     if may_use_signer(admission, attributes, verb, signer) {
         return Ok(());
     }
-    Err(attributes.forbidden(&format!("user not permitted to {verb} requests with signerName {signer:?}")))
+    Err(attributes.forbidden(&format!(
+        "user not permitted to {verb} requests with signerName {signer:?}"
+    )))
 }
 
 pub(super) fn check_attest(
@@ -79,22 +104,37 @@ pub(super) fn check_attest(
     attributes: &Attributes<'_>,
     object: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let Some(new) = object.and_then(typed_ref::<ClusterTrustBundle>) else { return Ok(()) };
-    let Some(signer) = new.spec.signer_name.as_deref() else { return Ok(()) };
+    let Some(new) = object.and_then(typed_ref::<ClusterTrustBundle>) else {
+        return Ok(());
+    };
+    let Some(signer) = new.spec.signer_name.as_deref() else {
+        return Ok(());
+    };
     // The garbage collector and the storage version migrator attest nothing. Pods select bundles
     // by their labels.
-    let is_same = attributes.old.and_then(typed_ref::<ClusterTrustBundle>).is_some_and(|old| {
-        let (meta, was) = (&new.metadata, &old.metadata);
-        new.spec == old.spec && meta.labels == was.labels && meta.annotations == was.annotations
-    });
+    let is_same = attributes
+        .old
+        .and_then(typed_ref::<ClusterTrustBundle>)
+        .is_some_and(|old| {
+            let meta = &new.metadata;
+            let was = &old.metadata;
+            new.spec == old.spec && meta.labels == was.labels && meta.annotations == was.annotations
+        });
     if is_same || may_use_signer(admission, attributes, "attest", signer) {
         return Ok(());
     }
-    Err(attributes.forbidden(&format!("user not permitted to attest for signerName {signer:?}")))
+    Err(attributes.forbidden(&format!(
+        "user not permitted to attest for signerName {signer:?}"
+    )))
 }
 
 /// Whether the user has a verb for a signer, or for all signers of its domain.
-pub(super) fn may_use_signer(admission: &Admission, attributes: &Attributes<'_>, verb: &str, signer: &str) -> bool {
+pub(super) fn may_use_signer(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    verb: &str,
+    signer: &str,
+) -> bool {
     let domain = signer.split('/').next().unwrap_or_default();
     let may = |name: &str| {
         let action = Action::Resource {
@@ -105,7 +145,9 @@ pub(super) fn may_use_signer(admission: &Admission, attributes: &Attributes<'_>,
             namespace: None,
             name: Some(name),
         };
-        admission.authorizers.allows(&attributes.request.user, &action)
+        admission
+            .authorizers
+            .allows(&attributes.request.user, &action)
     };
     may(signer) || may(&format!("{domain}/*"))
 }

@@ -20,12 +20,20 @@ pub trait DryRunAdvisor: Send + Sync {
 
 impl Admission {
     pub(crate) async fn advise(&self, attributes: &Attributes<'_>, object: &dyn Object) {
-        let (request, served) = (attributes.request, &attributes.target.served);
-        let Options::Write { field_manager, .. } = &request.options else { return };
-        let concerns =
-            |it: &Arc<dyn DryRunAdvisor>| it.concerns(&served.group, &served.plural, field_manager.as_deref());
+        let request = attributes.request;
+        let served = &attributes.target.served;
+        let Options::Write { field_manager, .. } = &request.options else {
+            return;
+        };
+        let concerns = |it: &Arc<dyn DryRunAdvisor>| {
+            it.concerns(&served.group, &served.plural, field_manager.as_deref())
+        };
         if let Some(advisor) = self.advisor.get().and_then(Weak::upgrade).filter(concerns) {
-            request.warnings.extend(advisor.warnings(UserInfo::clone(&request.user), object.to_value()).await);
+            request.warnings.extend(
+                advisor
+                    .warnings(UserInfo::clone(&request.user), object.to_value())
+                    .await,
+            );
         }
     }
 }

@@ -15,12 +15,24 @@ pub(super) fn check(
     attributes: &Attributes<'_>,
     object: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let (Some(object), "rbac.authorization.k8s.io") = (object, &*attributes.target.served.group) else { return Ok(()) };
-    let checked = check_grant(&admission.authorizers, &attributes.request.user, object, attributes.old);
+    let (Some(object), "rbac.authorization.k8s.io") = (object, &*attributes.target.served.group)
+    else {
+        return Ok(());
+    };
+    let checked = check_grant(
+        &admission.authorizers,
+        &attributes.request.user,
+        object,
+        attributes.old,
+    );
     checked.map_err(|error| match error {
         GrantError::Escalation(why) => attributes.forbidden(&why),
         GrantError::RoleNotFound(RoleNotFound(role)) => {
-            let plural = if role.namespace.is_some() { "roles" } else { "clusterroles" };
+            let plural = if role.namespace.is_some() {
+                "roles"
+            } else {
+                "clusterroles"
+            };
             ApiError::not_found(plural, &attributes.target.served.group, &role.name)
         }
     })

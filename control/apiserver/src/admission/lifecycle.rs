@@ -16,7 +16,11 @@ use crate::storage::Target;
 /// Namespaces that cannot be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-pub(super) fn admit(admission: &Admission, attributes: &Attributes<'_>, _: &mut dyn Object) -> Result<(), ApiError> {
+pub(super) fn admit(
+    admission: &Admission,
+    attributes: &Attributes<'_>,
+    _: &mut dyn Object,
+) -> Result<(), ApiError> {
     find(admission, attributes).map(drop)
 }
 
@@ -40,26 +44,35 @@ fn find<'a>(
         return Ok(None);
     }
     let target = attributes.target;
-    let (Some(namespaces), Some(namespace)) = (&admission.namespaces, target.namespace.as_deref()) else {
+    let (Some(namespaces), Some(namespace)) = (&admission.namespaces, target.namespace.as_deref())
+    else {
         return Ok(None);
     };
     let Some(found) = admission.storage.cache.get(namespaces, namespace) else {
         return Err(ApiError::not_found("namespaces", "", namespace));
     };
     if found.field("status.phase") == Some("Terminating") {
-        return Err(ApiError::namespace_terminating(&target.served, attributes.name(), namespace));
+        return Err(ApiError::namespace_terminating(
+            &target.served,
+            attributes.name(),
+            namespace,
+        ));
     }
     Ok(Some((namespaces, found)))
 }
 
-pub(super) fn check_delete(_: &Admission, attributes: &Attributes<'_>, _: Option<&dyn Object>) -> Result<(), ApiError> {
+pub(super) fn check_delete(
+    _: &Admission,
+    attributes: &Attributes<'_>,
+    _: Option<&dyn Object>,
+) -> Result<(), ApiError> {
     let deletes = attributes.operation == Operation::Delete && attributes.is_for("", "namespaces");
     if deletes && IMMORTAL.contains(&attributes.target.name.as_str()) {
         return Err(attributes.forbidden("this namespace may not be deleted"));
     }
     // No other class can have such a name.
-    let is_class =
-        attributes.operation == Operation::Delete && attributes.is_for("scheduling.k8s.io", "priorityclasses");
+    let is_class = attributes.operation == Operation::Delete
+        && attributes.is_for("scheduling.k8s.io", "priorityclasses");
     if is_class && attributes.target.name.starts_with("system-") {
         return Err(attributes.forbidden("this is a system priority class and cannot be deleted"));
     }

@@ -24,7 +24,9 @@ pub(super) fn fill(
     {
         let ranges = ranges(admission, attributes);
         limits::check_size(&ranges, pod).map_err(|why| attributes.forbidden(&why))?;
-        ranges.iter().for_each(|range| limits::set_defaults(range, pod));
+        ranges
+            .iter()
+            .for_each(|range| limits::set_defaults(range, pod));
     }
     Ok(())
 }
@@ -35,23 +37,38 @@ pub(super) fn check(
     object: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
     let resizes = attributes.request.subresource == "resize";
-    let Some(object) = object.filter(|_| resizes || attributes.request.subresource.is_empty()) else { return Ok(()) };
+    let Some(object) = object.filter(|_| resizes || attributes.request.subresource.is_empty())
+    else {
+        return Ok(());
+    };
     // Any other update of a pod cannot change its resources.
-    let pod = typed_ref::<Pod>(object).filter(|_| resizes || attributes.operation == Operation::Create);
+    let pod =
+        typed_ref::<Pod>(object).filter(|_| resizes || attributes.operation == Operation::Create);
     let claim = typed_ref::<PersistentVolumeClaim>(object);
     if pod.is_none() && claim.is_none() {
         return Ok(());
     }
     let ranges = ranges(admission, attributes);
-    pod.map_or(Ok(()), |pod| limits::check_size(&ranges, pod)).map_err(|why| attributes.forbidden(&why))?;
+    pod.map_or(Ok(()), |pod| limits::check_size(&ranges, pod))
+        .map_err(|why| attributes.forbidden(&why))?;
     for range in ranges {
         let mut found = violations(&range, object);
         // An update need not fix what it leaves unchanged: the range may be newer than the object.
         let mut known: HashMap<String, usize> = HashMap::new();
-        for violation in attributes.old.iter().flat_map(|old| violations(&range, *old)) {
+        for violation in attributes
+            .old
+            .iter()
+            .flat_map(|old| violations(&range, *old))
+        {
             *known.entry(violation).or_default() += 1;
         }
-        found.retain(|violation| known.get_mut(violation).filter(|left| **left > 0).map(|left| *left -= 1).is_none());
+        found.retain(|violation| {
+            known
+                .get_mut(violation)
+                .filter(|left| **left > 0)
+                .map(|left| *left -= 1)
+                .is_none()
+        });
         let mut seen = HashSet::new();
         found.retain(|violation| seen.insert(violation.clone()));
         found.truncate(VIOLATIONS_MAX);
@@ -66,12 +83,18 @@ pub(super) fn check(
 
 fn violations(range: &LimitRange, object: &dyn Object) -> Vec<String> {
     let of_pod = typed_ref::<Pod>(object).map(|pod| limits::check_pod(range, pod));
-    let of_claim = || typed_ref::<PersistentVolumeClaim>(object).map(|claim| limits::check_claim(range, claim));
+    let of_claim = || {
+        typed_ref::<PersistentVolumeClaim>(object).map(|claim| limits::check_claim(range, claim))
+    };
     of_pod.or_else(of_claim).unwrap_or_default()
 }
 
 /// The ranges in the request's namespace.
 fn ranges(admission: &Admission, attributes: &Attributes<'_>) -> Vec<LimitRange> {
-    let Some(namespace) = &attributes.target.namespace else { return Vec::new() };
-    admission.storage.objects(admission.limit_ranges.as_ref(), &format!("{namespace}/"))
+    let Some(namespace) = &attributes.target.namespace else {
+        return Vec::new();
+    };
+    admission
+        .storage
+        .objects(admission.limit_ranges.as_ref(), &format!("{namespace}/"))
 }

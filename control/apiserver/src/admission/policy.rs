@@ -18,7 +18,9 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
-use skep_admission_policy::{Binding, Bound, MutatingPolicy, Policy, Reinvocation, Set, ValidatingPolicy};
+use skep_admission_policy::{
+    Binding, Bound, MutatingPolicy, Policy, Reinvocation, Set, ValidatingPolicy,
+};
 use skep_registry::{Object, Registry};
 
 use self::context::{Context, Subject};
@@ -62,8 +64,12 @@ fn object<T: DeserializeOwned>(now: Option<&Cached>) -> Option<T> {
 
 impl Policies {
     /// The event handlers that keep the policies up to date, with their resources.
-    pub(crate) fn event_handlers(&self, registry: &Registry) -> Vec<(Served, Arc<dyn EventHandler>)> {
-        let (validating, mutating) = (&self.validating, &self.mutating);
+    pub(crate) fn event_handlers(
+        &self,
+        registry: &Registry,
+    ) -> Vec<(Served, Arc<dyn EventHandler>)> {
+        let validating = &self.validating;
+        let mutating = &self.mutating;
         let all: [(&str, Arc<dyn EventHandler>); 4] = [
             (
                 "validatingadmissionpolicies",
@@ -71,7 +77,10 @@ impl Policies {
                     set: Arc::clone(validating),
                     clear: Set::clear_policies,
                     change: |set, key, now| {
-                        set.set_policy(key, object::<ValidatingAdmissionPolicy>(now).map(ValidatingPolicy::new));
+                        set.set_policy(
+                            key,
+                            object::<ValidatingAdmissionPolicy>(now).map(ValidatingPolicy::new),
+                        );
                     },
                 }),
             ),
@@ -81,7 +90,10 @@ impl Policies {
                     set: Arc::clone(validating),
                     clear: Set::clear_bindings,
                     change: |set, key, now| {
-                        set.set_binding(key, object::<ValidatingAdmissionPolicyBinding>(now).map(Binding::from));
+                        set.set_binding(
+                            key,
+                            object::<ValidatingAdmissionPolicyBinding>(now).map(Binding::from),
+                        );
                     },
                 }),
             ),
@@ -91,7 +103,10 @@ impl Policies {
                     set: Arc::clone(mutating),
                     clear: Set::clear_policies,
                     change: |set, key, now| {
-                        set.set_policy(key, object::<MutatingAdmissionPolicy>(now).map(MutatingPolicy::new));
+                        set.set_policy(
+                            key,
+                            object::<MutatingAdmissionPolicy>(now).map(MutatingPolicy::new),
+                        );
                     },
                 }),
             ),
@@ -101,18 +116,23 @@ impl Policies {
                     set: Arc::clone(mutating),
                     clear: Set::clear_bindings,
                     change: |set, key, now| {
-                        set.set_binding(key, object::<MutatingAdmissionPolicyBinding>(now).map(Binding::from));
+                        set.set_binding(
+                            key,
+                            object::<MutatingAdmissionPolicyBinding>(now).map(Binding::from),
+                        );
                     },
                 }),
             ),
         ];
-        let find = |(plural, handler)| Some((Served::find(registry, GROUP, "v1", plural)?, handler));
+        let find =
+            |(plural, handler)| Some((Served::find(registry, GROUP, "v1", plural)?, handler));
         all.into_iter().filter_map(find).collect()
     }
 
     /// Whether any policy has rules for the request's resource.
     pub(super) fn concern(&self, attributes: &Attributes<'_>) -> bool {
-        !bound(&self.mutating, attributes).is_empty() || !bound(&self.validating, attributes).is_empty()
+        !bound(&self.mutating, attributes).is_empty()
+            || !bound(&self.validating, attributes).is_empty()
     }
 
     /// Applies the mutating policies. `reinvocation` holds the request's state across passes.
@@ -129,8 +149,11 @@ impl Policies {
         }
         let mut context = Context::new(admission, attributes, Subject::New(object));
         let selected = context.select(&bound);
-        let Some(requested) = context.requested() else { return Ok(()) };
-        let result = skep_admission_policy::mutate(selected, &requested, &mut context, reinvocation);
+        let Some(requested) = context.requested() else {
+            return Ok(());
+        };
+        let result =
+            skep_admission_policy::mutate(selected, &requested, &mut context, reinvocation);
         result.map_err(|refusal| attributes.forbidden("").by_mutating_policy(refusal))
     }
 

@@ -119,17 +119,38 @@ impl QuotaLock<'_> {
         }
     }
 
-    fn try_charge(&self, attributes: &Attributes<'_>, object: &dyn Object) -> Result<Charges, ApiError> {
-        let Admission { storage, resource_quotas, .. } = self.admission;
-        let Some(((namespace, resource), served)) = charged_resource(attributes).zip(resource_quotas.as_ref()) else {
+    fn try_charge(
+        &self,
+        attributes: &Attributes<'_>,
+        object: &dyn Object,
+    ) -> Result<Charges, ApiError> {
+        let Admission {
+            storage,
+            resource_quotas,
+            ..
+        } = self.admission;
+        let Some(((namespace, resource), served)) =
+            charged_resource(attributes).zip(resource_quotas.as_ref())
+        else {
             return Ok(Charges::default());
         };
-        let write = Write { resource, new: object, old: attributes.old, now: Timestamp::now() };
+        let write = Write {
+            resource,
+            new: object,
+            old: attributes.old,
+            now: Timestamp::now(),
+        };
         let mut charges = Charges::default();
         // The ledger does not record writes that will store nothing: dry runs, and creations of
         // existing objects.
-        let exists = || storage.cache.get(&attributes.target.served, &attributes.target.key()).is_some();
-        let uncharged = attributes.request.dry_run || (attributes.operation == Operation::Create && exists());
+        let exists = || {
+            storage
+                .cache
+                .get(&attributes.target.served, &attributes.target.key())
+                .is_some()
+        };
+        let uncharged =
+            attributes.request.dry_run || (attributes.operation == Operation::Create && exists());
         // The ledger stays locked between reading the quotas and recording the charges.
         let mut ledger = self.ledger().filter(|_| !uncharged).map(Ledger::lock);
         for cached in storage.cache.list(served, &format!("{namespace}/")).items {
@@ -142,15 +163,26 @@ impl QuotaLock<'_> {
                     None => continue,
                 },
             };
-            let Some(typed) = typed_ref::<ResourceQuota>(&*quota) else { continue };
-            let charged = quota::charge(typed, &write).map_err(|why| attributes.forbidden(&why.to_string()))?;
+            let Some(typed) = typed_ref::<ResourceQuota>(&*quota) else {
+                continue;
+            };
+            let charged = quota::charge(typed, &write)
+                .map_err(|why| attributes.forbidden(&why.to_string()))?;
             let Some(used) = charged else { continue };
             if let Some(quota) = typed_mut::<ResourceQuota>(&mut *quota) {
                 quota.status.get_or_insert_default().used = Some(used.to_api());
             }
             let value = object::encode(&*quota);
-            charges.puts.push(ConditionalPut { key: key.clone(), expected, value: value.clone() });
-            charges.pending.extend(ledger.as_mut().map(|ledger| ledger.record(key, value, quota)));
+            charges.puts.push(ConditionalPut {
+                key: key.clone(),
+                expected,
+                value: value.clone(),
+            });
+            charges.pending.extend(
+                ledger
+                    .as_mut()
+                    .map(|ledger| ledger.record(key, value, quota)),
+            );
         }
         Ok(charges)
     }
@@ -159,14 +191,25 @@ impl QuotaLock<'_> {
 impl Admission {
     /// Locks the quotas that a write may be charged to.
     pub(crate) async fn lock_quotas(&self, attributes: &Attributes<'_>) -> QuotaLock<'_> {
-        QuotaLock { admission: self, guard: self.lock_ledger(attributes).await }
+        QuotaLock {
+            admission: self,
+            guard: self.lock_ledger(attributes).await,
+        }
     }
 
     async fn lock_ledger(&self, attributes: &Attributes<'_>) -> LedgerGuard {
-        let Some(((namespace, _), served)) = charged_resource(attributes).zip(self.resource_quotas.as_ref()) else {
+        let Some(((namespace, _), served)) =
+            charged_resource(attributes).zip(self.resource_quotas.as_ref())
+        else {
             return LedgerGuard::Unneeded;
         };
-        if self.storage.cache.list(served, &format!("{namespace}/")).items.is_empty() {
+        if self
+            .storage
+            .cache
+            .list(served, &format!("{namespace}/"))
+            .items
+            .is_empty()
+        {
             return LedgerGuard::Unneeded;
         }
         let lock = self.quota_locks.of(namespace);
@@ -177,8 +220,13 @@ impl Admission {
 /// The namespace and the resource that quotas count for a write.
 fn charged_resource<'a>(attributes: &Attributes<'a>) -> Option<(&'a str, GroupResource<'a>)> {
     let served = &attributes.target.served;
-    let resource = GroupResource { group: &served.group, plural: &served.plural };
+    let resource = GroupResource {
+        group: &served.group,
+        plural: &served.plural,
+    };
     let creates = attributes.operation == Operation::Create;
     let namespace = attributes.target.namespace.as_deref()?;
-    resource.is_charged(attributes.request.subresource, creates).then_some((namespace, resource))
+    resource
+        .is_charged(attributes.request.subresource, creates)
+        .then_some((namespace, resource))
 }

@@ -41,10 +41,16 @@ impl Request {
     /// A request by the server itself.
     pub(crate) fn by_server() -> Self {
         Self {
-            user: Arc::new(UserInfo::authenticated("system:apiserver", &["system:masters"])),
+            user: Arc::new(UserInfo::authenticated(
+                "system:apiserver",
+                &["system:masters"],
+            )),
             subresource: "",
             dry_run: false,
-            options: Options::Write { field_manager: None, field_validation: None },
+            options: Options::Write {
+                field_manager: None,
+                field_validation: None,
+            },
             warnings: Warnings::default(),
             annotations: Annotations::default(),
             internal: true,
@@ -61,11 +67,19 @@ impl Request {
         };
         let mut value = match &self.options {
             Options::Delete(options) => serde_json::to_value(options).unwrap_or_default(),
-            Options::Write { field_manager, field_validation } => {
-                let given = [("fieldManager", field_manager), ("fieldValidation", field_validation)];
+            Options::Write {
+                field_manager,
+                field_validation,
+            } => {
+                let given = [
+                    ("fieldManager", field_manager),
+                    ("fieldValidation", field_validation),
+                ];
                 given
                     .into_iter()
-                    .filter_map(|(name, value)| Some((name.to_owned(), Value::from(value.clone()?))))
+                    .filter_map(|(name, value)| {
+                        Some((name.to_owned(), Value::from(value.clone()?)))
+                    })
                     .collect()
             }
         };
@@ -84,14 +98,36 @@ mod tests {
 
     #[test]
     fn options_are_objects() {
-        let given = Options::Write { field_manager: Some("kubectl".to_owned()), field_validation: None };
-        let request = Request { options: given, dry_run: true, ..Request::by_server() };
-        let expected = json!({"kind": "UpdateOptions", "apiVersion": "meta.k8s.io/v1", "dryRun": ["All"], "fieldManager": "kubectl"});
+        let given = Options::Write {
+            field_manager: Some("kubectl".to_owned()),
+            field_validation: None,
+        };
+        let request = Request {
+            options: given,
+            dry_run: true,
+            ..Request::by_server()
+        };
+        let expected = json!({
+            "kind": "UpdateOptions",
+            "apiVersion": "meta.k8s.io/v1",
+            "dryRun": ["All"],
+            "fieldManager": "kubectl",
+        });
         assert_eq!(request.options(Operation::Update), Some(expected));
         assert_eq!(request.options(Operation::Connect), None);
-        let options = DeleteOptions { grace_period_seconds: Some(3), ..DeleteOptions::default() };
-        let request = Request { options: Options::Delete(Box::new(options)), ..Request::by_server() };
-        let expected = json!({"kind": "DeleteOptions", "apiVersion": "meta.k8s.io/v1", "gracePeriodSeconds": 3});
+        let options = DeleteOptions {
+            grace_period_seconds: Some(3),
+            ..DeleteOptions::default()
+        };
+        let request = Request {
+            options: Options::Delete(Box::new(options)),
+            ..Request::by_server()
+        };
+        let expected = json!({
+            "kind": "DeleteOptions",
+            "apiVersion": "meta.k8s.io/v1",
+            "gracePeriodSeconds": 3,
+        });
         assert_eq!(request.options(Operation::Delete), Some(expected));
     }
 }

@@ -41,8 +41,12 @@ impl<'a> Review<'a> {
         let target = attributes.target;
         let own = &target.served;
         let registry = admission.storage.cache.registry();
-        let others = registry.versions(own.stored_group(), &own.plural).filter(|other| other.slot != own.index());
-        let others = others.filter_map(|other| Served::find(&registry, &other.group, &other.version, &other.plural));
+        let others = registry
+            .versions(own.stored_group(), &own.plural)
+            .filter(|other| other.slot != own.index());
+        let others = others.filter_map(|other| {
+            Served::find(&registry, &other.group, &other.version, &other.plural)
+        });
         let resources: Vec<Served> = std::iter::once(own.clone()).chain(others).collect();
         let version = |served: &Served| Version {
             group: served.group.to_string(),
@@ -52,9 +56,16 @@ impl<'a> Review<'a> {
         };
         // A Namespace counts as part of itself.
         let is_namespace = own.group.is_empty() && own.plural == "namespaces";
-        let namespace = if is_namespace { Some(&target.name) } else { target.namespace.as_ref() };
+        let namespace = if is_namespace {
+            Some(&target.name)
+        } else {
+            target.namespace.as_ref()
+        };
         let namespace = namespace.cloned().unwrap_or_default();
-        let cached = admission.namespaces.as_ref().filter(|_| !namespace.is_empty());
+        let cached = admission
+            .namespaces
+            .as_ref()
+            .filter(|_| !namespace.is_empty());
         Self {
             attributes,
             authorizers: &admission.authorizers,
@@ -66,7 +77,10 @@ impl<'a> Review<'a> {
                 name: target.name.clone(),
                 user: user_info(&attributes.request.user),
                 dry_run: attributes.request.dry_run,
-                options: attributes.request.options(attributes.operation).unwrap_or_default(),
+                options: attributes
+                    .request
+                    .options(attributes.operation)
+                    .unwrap_or_default(),
                 namespace: namespace.clone(),
             },
             documents: resources.iter().map(|_| None).collect(),
@@ -96,9 +110,18 @@ impl<'a> Review<'a> {
         conditions: &Conditions,
         object: Option<&dyn Object>,
     ) -> Result<Option<usize>, ApiError> {
-        let matched = matcher.matches(&self.request, self.labels(object)).map_err(|why| ApiError::internal(&why))?;
-        let found = matched.and_then(|version| self.request.versions.iter().position(|known| known == version));
-        let Some(version) = found else { return Ok(None) };
+        let matched = matcher
+            .matches(&self.request, self.labels(object))
+            .map_err(|why| ApiError::internal(&why))?;
+        let found = matched.and_then(|version| {
+            self.request
+                .versions
+                .iter()
+                .position(|known| known == version)
+        });
+        let Some(version) = found else {
+            return Ok(None);
+        };
         self.prepare(version, object).await?;
         if conditions.is_empty() {
             return Ok(found);
@@ -121,31 +144,54 @@ impl<'a> Review<'a> {
 
     /// The authorizer for the request's user.
     pub(super) fn user(&self) -> UserAccess<'a> {
-        UserAccess { authorizers: self.authorizers, user: &self.attributes.request.user }
+        UserAccess {
+            authorizers: self.authorizers,
+            user: &self.attributes.request.user,
+        }
     }
 
     pub(super) fn labels<'b>(&'b self, object: Option<&'b dyn Object>) -> Labels<'b> {
         let own = |object: &'b dyn Object| object.meta().labels.as_ref().unwrap_or(&NO_LABELS);
-        let writes = matches!(self.attributes.operation, Operation::Create | Operation::Update);
+        let writes = matches!(
+            self.attributes.operation,
+            Operation::Create | Operation::Update
+        );
         let namespace = match object {
             Some(object) if writes && self.attributes.is_for("", "namespaces") => Some(own(object)),
             _ => self.namespace.as_ref().map(|namespace| {
-                let labels = namespace.typed::<Namespace>().and_then(|namespace| namespace.metadata.labels.as_ref());
+                let labels = namespace
+                    .typed::<Namespace>()
+                    .and_then(|namespace| namespace.metadata.labels.as_ref());
                 labels.unwrap_or(&NO_LABELS)
             }),
         };
-        Labels { namespace, object: object.map(own), old_object: self.attributes.old.map(own) }
+        Labels {
+            namespace,
+            object: object.map(own),
+            old_object: self.attributes.old.map(own),
+        }
     }
 
     /// Whether a conversion webhook converts the objects to a version.
     fn has_converter(&self, version: usize) -> bool {
-        version != 0 && self.attributes.target.served.strategy.has_converter() && !self.is_other(self.attributes.old)
+        version != 0
+            && self.attributes.target.served.strategy.has_converter()
+            && !self.is_other(self.attributes.old)
     }
 
     /// Makes the document of a version, if a conversion webhook is needed for it.
-    async fn prepare(&mut self, version: usize, object: Option<&dyn Object>) -> Result<(), ApiError> {
+    async fn prepare(
+        &mut self,
+        version: usize,
+        object: Option<&dyn Object>,
+    ) -> Result<(), ApiError> {
         let missing = self.documents.get(version).is_some_and(Option::is_none);
-        let Some(to) = self.resources.get(version).filter(|_| missing && self.has_converter(version)).cloned() else {
+        let Some(to) = self
+            .resources
+            .get(version)
+            .filter(|_| missing && self.has_converter(version))
+            .cloned()
+        else {
             return Ok(());
         };
         let mut shown = [Value::Null, Value::Null];
@@ -161,47 +207,89 @@ impl<'a> Review<'a> {
 
     /// A document as a webhook mutated it, and its version. Converts it to the requested version if
     /// that needs a conversion webhook.
-    pub(crate) async fn converted(&self, version: usize, value: Value) -> Result<(usize, Value), ApiError> {
+    pub(crate) async fn converted(
+        &self,
+        version: usize,
+        value: Value,
+    ) -> Result<(usize, Value), ApiError> {
         if !self.has_converter(version) {
             return Ok((version, value));
         }
-        Ok((0, self.convert_by_webhook(&self.attributes.target.served, value).await?))
+        Ok((
+            0,
+            self.convert_by_webhook(&self.attributes.target.served, value)
+                .await?,
+        ))
     }
 
     async fn convert_by_webhook(&self, to: &Served, value: Value) -> Result<Value, ApiError> {
-        let converted = self.storage.converter.convert_value(to, &object::api_version(to), value).await?;
-        let mut decoded = to.strategy.decode(converted).map_err(|error| ApiError::internal(&error))?.object;
+        let converted = self
+            .storage
+            .converter
+            .convert_value(to, &object::api_version(to), value)
+            .await?;
+        let mut decoded = to
+            .strategy
+            .decode(converted)
+            .map_err(|error| ApiError::internal(&error))?
+            .object;
         to.strategy.default(&mut *decoded);
         Ok(decoded.to_value())
     }
 
     /// The request with its objects in a version.
-    pub(crate) fn document(&mut self, version: usize, object: Option<&dyn Object>) -> Result<Arc<Document>, ApiError> {
+    pub(crate) fn document(
+        &mut self,
+        version: usize,
+        object: Option<&dyn Object>,
+    ) -> Result<Arc<Document>, ApiError> {
         if let Some(known) = self.documents.get(version).and_then(Option::as_ref) {
             return Ok(Arc::clone(known));
         }
         let old = self.attributes.old;
-        let show = |object: Option<&dyn Object>| object.map_or(Ok(Value::Null), |object| self.show(version, object));
-        let (new, old_object) = (show(object)?, show(old)?);
+        let show = |object: Option<&dyn Object>| {
+            object.map_or(Ok(Value::Null), |object| self.show(version, object))
+        };
+        let new = show(object)?;
+        let old_object = show(old)?;
         Ok(self.keep(version, new, old_object, self.is_other(object.or(old))))
     }
 
     /// Builds and caches a document. `other` says whether the objects have a kind of their own.
-    fn keep(&mut self, version: usize, mut object: Value, old_object: Value, other: bool) -> Arc<Document> {
+    fn keep(
+        &mut self,
+        version: usize,
+        mut object: Value,
+        old_object: Value,
+        other: bool,
+    ) -> Arc<Document> {
         // The stored form of a new object has no resource version. Clients see the one it replaces.
-        if let Some(stored) = self.attributes.old.and_then(|old| old.meta().resource_version.as_ref())
+        if let Some(stored) = self
+            .attributes
+            .old
+            .and_then(|old| old.meta().resource_version.as_ref())
             && let Some(meta) = object.get_mut("metadata").and_then(Value::as_object_mut)
         {
             meta.insert("resourceVersion".to_owned(), stored.as_str().into());
         }
         let found = self.request.versions.get(version);
-        let mut request = found.map(|found| self.request.to_value(found)).unwrap_or_default();
+        let mut request = found
+            .map(|found| self.request.to_value(found))
+            .unwrap_or_default();
         if other {
-            let kind = group_version_kind(if object.is_null() { &old_object } else { &object });
+            let kind = group_version_kind(if object.is_null() {
+                &old_object
+            } else {
+                &object
+            });
             request["kind"] = kind.clone();
             request["requestKind"] = kind;
         }
-        let document = Arc::new(Document { request, object, old_object });
+        let document = Arc::new(Document {
+            request,
+            object,
+            old_object,
+        });
         if let Some(place) = self.documents.get_mut(version) {
             *place = Some(Arc::clone(&document));
         }
@@ -210,16 +298,27 @@ impl<'a> Review<'a> {
 
     /// Whether an object's kind differs from the resource's.
     pub(super) fn is_other(&self, object: Option<&dyn Object>) -> bool {
-        self.attributes.request.subresource == "scale" || object.is_some_and(|object| Untyped::of(object).is_some())
+        self.attributes.request.subresource == "scale"
+            || object.is_some_and(|object| Untyped::of(object).is_some())
     }
 
     fn show(&self, version: usize, object: &dyn Object) -> Result<Value, ApiError> {
         let own = &self.attributes.target.served;
         if self.attributes.request.subresource == "scale" {
-            return Ok(own.strategy.scale(object).map(|scale| scale_value(object, scale)).unwrap_or_default());
+            return Ok(own
+                .strategy
+                .scale(object)
+                .map(|scale| scale_value(object, scale))
+                .unwrap_or_default());
         }
-        match self.resources.get(version).filter(|wanted| wanted.index() != own.index()) {
-            Some(wanted) if Untyped::of(object).is_none() => Ok(convert(object, own, wanted)?.to_value()),
+        match self
+            .resources
+            .get(version)
+            .filter(|wanted| wanted.index() != own.index())
+        {
+            Some(wanted) if Untyped::of(object).is_none() => {
+                Ok(convert(object, own, wanted)?.to_value())
+            }
             _ => Ok(object.to_value()),
         }
     }
@@ -236,12 +335,21 @@ impl<'a> Review<'a> {
         if Untyped::of(&**object).is_some() {
             *object = Box::new(Untyped::new(value));
         } else if self.attributes.request.subresource == "scale" {
-            let replicas = value.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(0);
-            own.strategy
-                .set_replicas(&mut **object, i32::try_from(replicas).map_err(|error| ApiError::internal(&error))?);
+            let replicas = value
+                .pointer("/spec/replicas")
+                .and_then(Value::as_i64)
+                .unwrap_or(0);
+            own.strategy.set_replicas(
+                &mut **object,
+                i32::try_from(replicas).map_err(|error| ApiError::internal(&error))?,
+            );
         } else {
             let served = self.resources.get(version).unwrap_or(own);
-            let mut new = served.strategy.decode(value).map_err(|error| ApiError::internal(&error))?.object;
+            let mut new = served
+                .strategy
+                .decode(value)
+                .map_err(|error| ApiError::internal(&error))?
+                .object;
             served.strategy.default(&mut *new);
             if served.index() != own.index() {
                 new = convert(&*new, served, own)?;
@@ -250,7 +358,9 @@ impl<'a> Review<'a> {
             new.meta_mut().managed_fields = object.meta_mut().managed_fields.take();
             *object = new;
         }
-        self.documents.iter_mut().for_each(|document| *document = None);
+        self.documents
+            .iter_mut()
+            .for_each(|document| *document = None);
         Ok(object.to_json() != before)
     }
 }
@@ -258,15 +368,22 @@ impl<'a> Review<'a> {
 /// Converts an object to another version of its resource, by way of the stored one.
 fn convert(object: &dyn Object, from: &Served, to: &Served) -> Result<Box<dyn Object>, ApiError> {
     if from.strategy.has_converter() {
-        let why = "policies see custom resources with a conversion webhook only in the requested version";
+        let why =
+            "policies see custom resources with a conversion webhook only in the requested version";
         return Err(ApiError::internal(&why));
     }
     let stored = object::to_stored(from, object::encode(object));
     let failed = |error: &dyn std::fmt::Display| {
-        ApiError::internal(&format!("unable to convert to {}: {error}", object::api_version(to)))
+        ApiError::internal(&format!(
+            "unable to convert to {}: {error}",
+            object::api_version(to)
+        ))
     };
     let value: Value = serde_json::from_slice(&stored).map_err(|error| failed(&error))?;
-    let mut converted = to.strategy.decode_stored(value).map_err(|error| failed(&error))?;
+    let mut converted = to
+        .strategy
+        .decode_stored(value)
+        .map_err(|error| failed(&error))?;
     to.strategy.default(&mut *converted);
     Ok(converted)
 }
@@ -324,18 +441,41 @@ impl skep_admission_policy::Authorizer for UserAccess<'_> {
         let (place, named);
         let action = match &access.target {
             AccessTarget::Path(path) => Action::Path { verb, path },
-            AccessTarget::Resource { group, resource, subresource, namespace, name } => {
+            AccessTarget::Resource {
+                group,
+                resource,
+                subresource,
+                namespace,
+                name,
+            } => {
                 (place, named) = (filled(namespace), filled(name));
-                let (namespace, name) = (place.as_deref(), named.as_deref());
-                Action::Resource { verb, group, resource, subresource, namespace, name }
+                let namespace = place.as_deref();
+                let name = named.as_deref();
+                Action::Resource {
+                    verb,
+                    group,
+                    resource,
+                    subresource,
+                    namespace,
+                    name,
+                }
             }
             AccessTarget::Open | AccessTarget::Group(_) => return Decision::default(),
         };
-        match self.authorizers.decide(account.as_ref().unwrap_or(self.user), &action) {
-            authz::Decision::Allowed(reason) => Decision { allowed: true, reason: reason.to_string() },
+        match self
+            .authorizers
+            .decide(account.as_ref().unwrap_or(self.user), &action)
+        {
+            authz::Decision::Allowed(reason) => Decision {
+                allowed: true,
+                reason: reason.to_string(),
+            },
             authz::Decision::NoOpinion(reason)
             | authz::Decision::Denied(reason)
-            | authz::Decision::Failed { error: reason, .. } => Decision { allowed: false, reason },
+            | authz::Decision::Failed { error: reason, .. } => Decision {
+                allowed: false,
+                reason,
+            },
         }
     }
 }

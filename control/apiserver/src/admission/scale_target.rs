@@ -16,25 +16,44 @@ pub(super) fn check(
     attributes: &Attributes<'_>,
     object: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let Some(new) = object.and_then(typed_ref::<Service>) else { return Ok(()) };
+    let Some(new) = object.and_then(typed_ref::<Service>) else {
+        return Ok(());
+    };
     let old = attributes.old.and_then(typed_ref::<Service>);
     // The controller scales only the target in the state.
     let states = [State::of(new), old.and_then(State::of)];
     // A Service with other ports or addresses gets other connections, or none.
-    let is_same =
-        |old: &Service| states[0] == states[1] && new.spec == old.spec && annotations(new).eq(annotations(old));
+    let is_same = |old: &Service| {
+        states[0] == states[1] && new.spec == old.spec && annotations(new).eq(annotations(old))
+    };
     if states.iter().all(Option::is_none) || old.is_some_and(is_same) {
         return Ok(());
     }
     for State { target, .. } in states.iter().flatten() {
-        let (Target { group, resource, name }, namespace) = (target, attributes.target.namespace.as_deref());
+        let Target {
+            group,
+            resource,
+            name,
+        } = target;
+        let namespace = attributes.target.namespace.as_deref();
         let may = |verb| {
-            let action = Action::Resource { verb, group, resource, subresource: "scale", namespace, name: Some(name) };
-            admission.authorizers.allows(&attributes.request.user, &action)
+            let action = Action::Resource {
+                verb,
+                group,
+                resource,
+                subresource: "scale",
+                namespace,
+                name: Some(name),
+            };
+            admission
+                .authorizers
+                .allows(&attributes.request.user, &action)
         };
         if !may("update") && !may("patch") {
             let user = &attributes.request.user.name;
-            let why = format!("the Service scales {target} to zero, and user {user:?} cannot update {resource}/scale");
+            let why = format!(
+                "the Service scales {target} to zero, and user {user:?} cannot update {resource}/scale"
+            );
             return Err(attributes.forbidden(&why));
         }
     }
@@ -43,5 +62,10 @@ pub(super) fn check(
 
 /// Skep's annotations, which set the idle time, and also ports and addresses.
 fn annotations(service: &Service) -> impl Iterator<Item = (&String, &String)> {
-    service.metadata.annotations.iter().flatten().filter(|(key, _)| key.starts_with("service.skep.io/"))
+    service
+        .metadata
+        .annotations
+        .iter()
+        .flatten()
+        .filter(|(key, _)| key.starts_with("service.skep.io/"))
 }

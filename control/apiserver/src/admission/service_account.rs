@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{
-    ConfigMapProjection, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath, ObjectFieldSelector, Pod, PodSpec,
-    ProjectedVolumeSource, ServiceAccount, ServiceAccountTokenProjection, Volume, VolumeMount, VolumeProjection,
+    ConfigMapProjection, DownwardAPIProjection, DownwardAPIVolumeFile, KeyToPath,
+    ObjectFieldSelector, Pod, PodSpec, ProjectedVolumeSource, ServiceAccount,
+    ServiceAccountTokenProjection, Volume, VolumeMount, VolumeProjection,
 };
 use skep_registry::{Object, typed_mut, typed_ref};
 
@@ -36,16 +37,25 @@ pub(super) fn admit(
     if attributes.operation != Operation::Create || !attributes.is_for("", "pods") {
         return Ok(());
     }
-    let Some(pod) = typed_mut::<Pod>(object) else { return Ok(()) };
+    let Some(pod) = typed_mut::<Pod>(object) else {
+        return Ok(());
+    };
     if let Some(why) = refusal_of_mirror(pod) {
         return Err(attributes.forbidden(why));
     }
-    let Some(name) = account_of(pod).map(str::to_owned) else { return Ok(()) };
+    let Some(name) = account_of(pod).map(str::to_owned) else {
+        return Ok(());
+    };
     let found = find(admission, attributes, &name);
-    let account = found.as_ref().and_then(|found| found.typed::<ServiceAccount>());
+    let account = found
+        .as_ref()
+        .and_then(|found| found.typed::<ServiceAccount>());
     let namespace = attributes.target.namespace.as_deref().unwrap_or_default();
     let account = account.ok_or_else(|| {
-        let why = format!("error looking up service account {namespace}/{name}: serviceaccount \"{name}\" not found");
+        let why = format!(
+            "error looking up service account {namespace}/{name}: serviceaccount \"{name}\" not \
+             found"
+        );
         attributes.forbidden(&why)
     })?;
     fill(pod, account, generate_name);
@@ -54,9 +64,15 @@ pub(super) fn admit(
 
 /// Waits for a pod's service account. In a new namespace it appears shortly after the namespace.
 pub(super) async fn wait(admission: &Admission, attributes: &Attributes<'_>, object: &dyn Object) {
-    let name = typed_ref::<Pod>(object).filter(|_| attributes.is_for("", "pods")).and_then(account_of);
-    let Some(name) = name.filter(|name| *name == DEFAULT) else { return };
-    let (cache, Some(accounts)) = (&admission.storage.cache, &admission.service_accounts) else { return };
+    let name = typed_ref::<Pod>(object)
+        .filter(|_| attributes.is_for("", "pods"))
+        .and_then(account_of);
+    let Some(name) = name.filter(|name| *name == DEFAULT) else {
+        return;
+    };
+    let (cache, Some(accounts)) = (&admission.storage.cache, &admission.service_accounts) else {
+        return;
+    };
     let mut revisions = cache.revisions(cache.shard(accounts));
     let there = async {
         while find(admission, attributes, name).is_none() {
@@ -72,7 +88,10 @@ pub(super) async fn wait(admission: &Admission, attributes: &Attributes<'_>, obj
 fn find(admission: &Admission, attributes: &Attributes<'_>, name: &str) -> Option<Arc<Cached>> {
     let namespace = attributes.target.namespace.as_deref().unwrap_or_default();
     let accounts = admission.service_accounts.as_ref()?;
-    admission.storage.cache.get(accounts, &format!("{namespace}/{name}"))
+    admission
+        .storage
+        .cache
+        .get(accounts, &format!("{namespace}/{name}"))
 }
 
 /// Fills in a pod from its service account. `make_name` makes a volume name from a prefix.
@@ -81,12 +100,15 @@ fn fill(pod: &mut Pod, account: &ServiceAccount, make_name: impl FnOnce(&str) ->
     let name = account.metadata.name.clone();
     spec.service_account_name.clone_from(&name);
     spec.service_account = name;
-    let wanted = spec.automount_service_account_token.or(account.automount_service_account_token);
+    let wanted = spec
+        .automount_service_account_token
+        .or(account.automount_service_account_token);
     if wanted.unwrap_or(true) {
         mount(spec, make_name);
     }
     if spec.image_pull_secrets.iter().flatten().next().is_none() {
-        spec.image_pull_secrets.clone_from(&account.image_pull_secrets);
+        spec.image_pull_secrets
+            .clone_from(&account.image_pull_secrets);
     }
 }
 
@@ -95,20 +117,37 @@ fn refusal_of_mirror(pod: &Pod) -> Option<&'static str> {
     let named = is_mirror(pod).then(|| references(pod))?;
     let names = |resource| named.iter().any(|(named, _)| *named == resource);
     let refusals = [
-        (names("serviceaccounts"), "a mirror pod may not reference service accounts"),
+        (
+            names("serviceaccounts"),
+            "a mirror pod may not reference service accounts",
+        ),
         (names("secrets"), "a mirror pod may not reference secrets"),
-        (token_audiences(pod).next().is_some(), "a mirror pod may not use ServiceAccountToken volume projections"),
+        (
+            token_audiences(pod).next().is_some(),
+            "a mirror pod may not use ServiceAccountToken volume projections",
+        ),
     ];
-    refusals.into_iter().find_map(|(holds, why)| holds.then_some(why))
+    refusals
+        .into_iter()
+        .find_map(|(holds, why)| holds.then_some(why))
 }
 
 /// Mounts the token's volume in each container that mounts nothing at the same path.
 fn mount(spec: &mut PodSpec, make_name: impl FnOnce(&str) -> String) {
-    let current = spec.volumes.iter().flatten().find(|volume| volume.name.starts_with(VOLUME_PREFIX));
+    let current = spec
+        .volumes
+        .iter()
+        .flatten()
+        .find(|volume| volume.name.starts_with(VOLUME_PREFIX));
     let current = current.map(|volume| volume.name.clone());
     let name = current.clone().unwrap_or_else(|| make_name(VOLUME_PREFIX));
     let mut needed = false;
-    for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
+    for container in spec
+        .init_containers
+        .iter_mut()
+        .flatten()
+        .chain(&mut spec.containers)
+    {
         let mounts = container.volume_mounts.get_or_insert_default();
         if mounts.iter().all(|mount| mount.mount_path != MOUNT_PATH) {
             needed = true;
@@ -126,7 +165,11 @@ fn mount(spec: &mut PodSpec, make_name: impl FnOnce(&str) -> String) {
             sources: Some(sources()),
             ..ProjectedVolumeSource::default()
         };
-        spec.volumes.get_or_insert_default().push(Volume { name, projected: Some(projected), ..Volume::default() });
+        spec.volumes.get_or_insert_default().push(Volume {
+            name,
+            projected: Some(projected),
+            ..Volume::default()
+        });
     }
 }
 
@@ -139,21 +182,36 @@ fn sources() -> Vec<VolumeProjection> {
         ..ServiceAccountTokenProjection::default()
     };
     let ca_bundle = ConfigMapProjection {
-        items: Some(vec![KeyToPath { key: "ca.crt".to_owned(), path: "ca.crt".to_owned(), ..KeyToPath::default() }]),
+        items: Some(vec![KeyToPath {
+            key: "ca.crt".to_owned(),
+            path: "ca.crt".to_owned(),
+            ..KeyToPath::default()
+        }]),
         name: "kube-root-ca.crt".to_owned(),
         optional: None,
     };
-    let field = ObjectFieldSelector { api_version: Some("v1".to_owned()), field_path: "metadata.namespace".to_owned() };
+    let field = ObjectFieldSelector {
+        api_version: Some("v1".to_owned()),
+        field_path: "metadata.namespace".to_owned(),
+    };
     let namespace = DownwardAPIVolumeFile {
         field_ref: Some(field),
         path: "namespace".to_owned(),
         ..DownwardAPIVolumeFile::default()
     };
     vec![
-        VolumeProjection { service_account_token: Some(token), ..VolumeProjection::default() },
-        VolumeProjection { config_map: Some(ca_bundle), ..VolumeProjection::default() },
         VolumeProjection {
-            downward_api: Some(DownwardAPIProjection { items: Some(vec![namespace]) }),
+            service_account_token: Some(token),
+            ..VolumeProjection::default()
+        },
+        VolumeProjection {
+            config_map: Some(ca_bundle),
+            ..VolumeProjection::default()
+        },
+        VolumeProjection {
+            downward_api: Some(DownwardAPIProjection {
+                items: Some(vec![namespace]),
+            }),
             ..VolumeProjection::default()
         },
     ]
@@ -179,13 +237,17 @@ mod tests {
     fn every_container_gets_the_token_once() {
         let own = json!([{"name": "mine", "mountPath": MOUNT_PATH}]);
         let pod = filled(
-            json!({"containers": [{"name": "a"}, {"name": "b", "volumeMounts": own}], "initContainers": [{"name": "i"}]}),
+            json!({
+                "containers": [{"name": "a"}, {"name": "b", "volumeMounts": own}],
+                "initContainers": [{"name": "i"}],
+            }),
             json!({"imagePullSecrets": [{"name": "pull"}]}),
         );
         let spec = to_value(pod.spec.unwrap()).unwrap();
         assert_eq!(spec["serviceAccountName"], "default");
         assert_eq!(spec["imagePullSecrets"], json!([{"name": "pull"}]));
-        let mount = json!([{"name": "kube-api-access-abcde", "readOnly": true, "mountPath": MOUNT_PATH}]);
+        let mount =
+            json!([{"name": "kube-api-access-abcde", "readOnly": true, "mountPath": MOUNT_PATH}]);
         assert_eq!(spec["containers"][0]["volumeMounts"], mount);
         assert_eq!(spec["initContainers"][0]["volumeMounts"], mount);
         assert_eq!(spec["containers"][1]["volumeMounts"], own);
@@ -208,16 +270,22 @@ mod tests {
             (Some(true), Some(false), false),
             (Some(false), Some(true), true),
         ] {
-            let pod_spec = json!({"containers": [{"name": "a"}], "automountServiceAccountToken": pod});
+            let pod_spec =
+                json!({"containers": [{"name": "a"}], "automountServiceAccountToken": pod});
             let filled = filled(pod_spec, json!({"automountServiceAccountToken": account}));
-            assert_eq!(filled.spec.unwrap().volumes.is_some(), mounted, "{account:?} {pod:?}");
+            assert_eq!(
+                filled.spec.unwrap().volumes.is_some(),
+                mounted,
+                "{account:?} {pod:?}"
+            );
         }
     }
 
     #[test]
     fn mirror_pods_have_no_account() {
         let meta = json!({"annotations": {MIRROR: "x"}});
-        let mirror = |spec: Value| -> Pod { from_value(json!({"metadata": meta, "spec": spec})).unwrap() };
+        let mirror =
+            |spec: Value| -> Pod { from_value(json!({"metadata": meta, "spec": spec})).unwrap() };
         assert_eq!(account_of(&mirror(json!({"containers": []}))), None);
         assert_eq!(refusal_of_mirror(&mirror(json!({"containers": []}))), None);
         for spec in [

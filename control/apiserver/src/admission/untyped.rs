@@ -19,12 +19,22 @@ pub(crate) struct Untyped {
 
 impl Untyped {
     pub(crate) fn new(value: Value) -> Self {
-        let meta = value.get("metadata").and_then(|meta| skep_codec::from_value(meta.clone()).ok());
-        Self { meta: meta.unwrap_or_default(), value }
+        let meta = value
+            .get("metadata")
+            .and_then(|meta| skep_codec::from_value(meta.clone()).ok());
+        Self {
+            meta: meta.unwrap_or_default(),
+            value,
+        }
     }
 
     /// The options of a connection. `path` is the path of a proxied request.
-    pub(crate) fn of_connection(target: &Target, subresource: Subresource, query: &Query, path: &str) -> Self {
+    pub(crate) fn of_connection(
+        target: &Target,
+        subresource: Subresource,
+        query: &Query,
+        path: &str,
+    ) -> Self {
         let kind = match subresource {
             Subresource::Exec => "PodExecOptions".to_owned(),
             Subresource::Attach => "PodAttachOptions".to_owned(),

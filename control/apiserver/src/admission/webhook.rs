@@ -37,13 +37,18 @@ pub(crate) struct Webhooks {
 
 impl Webhooks {
     /// The event handlers that keep the webhooks up to date, with their resources.
-    pub(crate) fn event_handlers(&self, registry: &Registry) -> Vec<(Served, Arc<dyn EventHandler>)> {
+    pub(crate) fn event_handlers(
+        &self,
+        registry: &Registry,
+    ) -> Vec<(Served, Arc<dyn EventHandler>)> {
         let find = |(plural, hooks): (_, &Arc<Hooks>)| {
             let handler: Arc<dyn EventHandler> = Arc::<Hooks>::clone(hooks);
             Some((Served::find(registry, GROUP, "v1", plural)?, handler))
         };
-        let all =
-            [("mutatingwebhookconfigurations", &self.mutating), ("validatingwebhookconfigurations", &self.validating)];
+        let all = [
+            ("mutatingwebhookconfigurations", &self.mutating),
+            ("validatingwebhookconfigurations", &self.validating),
+        ];
         all.into_iter().filter_map(find).collect()
     }
 
@@ -101,10 +106,20 @@ impl Mutation {
             let shown = object.as_ref().map(|object| &***object);
             let version = review.find(&hook.matcher, &hook.conditions, shown).await?;
             // The second round calls no webhook for the first time.
-            let Some(version) = version.filter(|_| self.round == 0 || self.again.contains(position)) else { continue };
+            let Some(version) =
+                version.filter(|_| self.round == 0 || self.again.contains(position))
+            else {
+                continue;
+            };
             let document = review.document(version, object.as_ref().map(|object| &***object))?;
             let place = (self.round, *position);
-            let call = Call { attributes, hook, document: &document, mutating: true, place };
+            let call = Call {
+                attributes,
+                hook,
+                document: &document,
+                mutating: true,
+                place,
+            };
             let patch = call.run(&admission.extensions).await?;
             let mutated = match object.as_deref_mut() {
                 _ if patch.0.is_empty() => false,
@@ -117,20 +132,37 @@ impl Mutation {
                 }
                 Some(object) => {
                     let mut value = document.object.clone();
-                    skep_registry::apply_json_patch(&mut value, &patch).map_err(|error| ApiError::internal(&error))?;
+                    skep_registry::apply_json_patch(&mut value, &patch)
+                        .map_err(|error| ApiError::internal(&error))?;
                     let (version, value) = review.converted(version, value).await?;
                     review.replace(object, version, value)?
                 }
             };
-            let key = format!("mutation.webhook.admission.k8s.io/round_{}_index_{position}", self.round);
-            let value = json!({"configuration": hook.configuration, "webhook": hook.name, "mutated": mutated});
+            let key = format!(
+                "mutation.webhook.admission.k8s.io/round_{}_index_{position}",
+                self.round
+            );
+            let value = json!({
+                "configuration": hook.configuration,
+                "webhook": hook.name,
+                "mutated": mutated,
+            });
             attributes.request.annotations.add(key, value.to_string());
             if !patch.0.is_empty() {
-                let key = format!("patch.webhook.admission.k8s.io/round_{}_index_{position}", self.round);
+                let key = format!(
+                    "patch.webhook.admission.k8s.io/round_{}_index_{position}",
+                    self.round
+                );
                 attributes.request.annotations.add_contents(key, || {
-                    let (configuration, name) = (&hook.configuration, &hook.name);
-                    json!({"configuration": configuration, "webhook": name, "patch": patch, "patchType": "JSONPatch"})
-                        .to_string()
+                    let configuration = &hook.configuration;
+                    let name = &hook.name;
+                    json!({
+                        "configuration": configuration,
+                        "webhook": name,
+                        "patch": patch,
+                        "patchType": "JSONPatch",
+                    })
+                    .to_string()
                 });
             }
             if mutated {
@@ -168,7 +200,13 @@ impl Webhooks {
             }
         }
         let calls = calls.iter().map(|(position, hook, document)| async move {
-            let call = Call { attributes, hook, document, mutating: false, place: (0, *position) };
+            let call = Call {
+                attributes,
+                hook,
+                document,
+                mutating: false,
+                place: (0, *position),
+            };
             call.run(&admission.extensions).await
         });
         let began = std::time::Instant::now();

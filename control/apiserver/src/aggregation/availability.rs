@@ -11,7 +11,9 @@ use http::StatusCode;
 use http_body_util::{BodyExt, Limited};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{APIService, APIServiceCondition};
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
+    APIService, APIServiceCondition,
+};
 use serde_json::Value;
 use skep_registry::{Registry, typed_mut};
 use tokio::sync::mpsc;
@@ -48,7 +50,12 @@ struct Unavailable {
 }
 
 /// Spawns the task that starts and stops the probe task of each APIService.
-pub(crate) fn start(aggregator: &Arc<Aggregator>, writer: &Arc<Writer>, registry: &Registry, stop: &CancellationToken) {
+pub(crate) fn start(
+    aggregator: &Arc<Aggregator>,
+    writer: &Arc<Writer>,
+    registry: &Registry,
+    stop: &CancellationToken,
+) {
     let find = |group, plural| Served::find(registry, group, "v1", plural);
     let (Some(api_services), Some(services), Some(slices)) = (
         find("apiregistration.k8s.io", "apiservices"),
@@ -90,17 +97,33 @@ struct Prober {
 impl Prober {
     /// Watches the APIServices until the watch ends.
     async fn supervise(self: &Arc<Self>, probed: &mut Probed) {
-        let Ok(mut subscription) = self.writer.storage.cache.subscribe(&self.api_services, "", None) else { return };
+        let Ok(mut subscription) =
+            self.writer
+                .storage
+                .cache
+                .subscribe(&self.api_services, "", None)
+        else {
+            return;
+        };
         loop {
             let all = self.aggregator.remotes.all();
             probed.retain(|name, _| all.iter().any(|remote| remote.name == *name));
             self.aggregator.retain_documents(&all);
             for remote in all {
                 // A change of the condition alone does not restart the task.
-                let remote = Remote { available: false, ..Remote::clone(&remote) };
-                if probed.get(&remote.name).is_none_or(|(known, _)| *known != remote) {
-                    let (prober, started) = (Arc::clone(self), remote.clone());
-                    let probe = async move { crate::task::restarting("api-service", || prober.probe(&started)).await };
+                let remote = Remote {
+                    available: false,
+                    ..Remote::clone(&remote)
+                };
+                if probed
+                    .get(&remote.name)
+                    .is_none_or(|(known, _)| *known != remote)
+                {
+                    let prober = Arc::clone(self);
+                    let started = remote.clone();
+                    let probe = async move {
+                        crate::task::restarting("api-service", || prober.probe(&started)).await
+                    };
                     let task = AbortOnDropHandle::new(tokio::spawn(probe));
                     probed.insert(remote.name.clone(), (remote, task));
                 }
@@ -117,12 +140,17 @@ impl Prober {
         loop {
             let changed = self.changed(remote);
             let found = self.check(remote).await;
-            retry = if found.is_ok() { RETRY_WAIT } else { retry.saturating_mul(2).min(PERIOD) };
+            retry = if found.is_ok() {
+                RETRY_WAIT
+            } else {
+                retry.saturating_mul(2).min(PERIOD)
+            };
             let mut wait = if found.is_ok() { PERIOD } else { retry };
             let reported = match found {
                 Ok(document) => {
                     self.aggregator.set_document(&remote.name, document);
-                    self.report(remote, "True", "Passed", "all checks passed").await
+                    self.report(remote, "True", "Passed", "all checks passed")
+                        .await
                 }
                 Err(Unavailable { reason, message }) => {
                     if self
@@ -139,7 +167,11 @@ impl Prober {
             if let Err(error) = reported
                 && error.code() != StatusCode::NOT_FOUND
             {
-                tracing::debug!(api_service = remote.name, %error, "failed to update APIService condition");
+                tracing::debug!(
+                    api_service = remote.name,
+                    %error,
+                    "failed to update APIService condition"
+                );
                 wait = wait.min(RETRY_WAIT.saturating_mul(10));
             }
             tokio::select! {
@@ -153,7 +185,9 @@ impl Prober {
     fn changed(&self, remote: &Remote) -> impl Future<Output = ()> + use<> {
         let cache = &self.writer.storage.cache;
         let (namespace, name) = match &remote.server.address {
-            Address::Service { namespace, name, .. } => (namespace.clone(), name.clone()),
+            Address::Service {
+                namespace, name, ..
+            } => (namespace.clone(), name.clone()),
             Address::Url(_) => Default::default(),
         };
         let watch = |served: &Served, prefix: &str| {
@@ -174,9 +208,18 @@ impl Prober {
     }
 
     async fn check(&self, remote: &Remote) -> Result<Document, Unavailable> {
-        if let (Some(missing), Address::Service { namespace, name, port, .. }) =
-            (self.aggregator.clients.missing(&remote.server), &remote.server.address)
-        {
+        if let (
+            Some(missing),
+            Address::Service {
+                namespace,
+                name,
+                port,
+                ..
+            },
+        ) = (
+            self.aggregator.clients.missing(&remote.server),
+            &remote.server.address,
+        ) {
             return Err(lacking(&missing, namespace, name, *port));
         }
         let mut failure = String::new();
@@ -189,22 +232,34 @@ impl Prober {
         }
         let url = format!("{}{}", remote.server.url(), remote.root());
         let message = format!("failing or missing response from {url}: {failure}");
-        Err(Unavailable { reason: "FailedDiscoveryCheck", message })
+        Err(Unavailable {
+            reason: "FailedDiscoveryCheck",
+            message,
+        })
     }
 
     async fn discover(&self, remote: &Remote) -> Result<Document, String> {
         let root = remote.root();
         let list = self.document(remote, &root).await?;
-        let list = list.ok_or_else(|| format!("bad status from {}{root}: 404", remote.server.url()))?;
+        let list =
+            list.ok_or_else(|| format!("bad status from {}{root}: 404", remote.server.url()))?;
         let index = self.document(remote, "/openapi/v3").await;
-        let mut document = Document::new(&list, index.as_ref().ok().and_then(Option::as_ref), &root);
-        let previous = self.aggregator.last_document(&remote.name).map(|it| it.openapi.clone());
+        let mut document =
+            Document::new(&list, index.as_ref().ok().and_then(Option::as_ref), &root);
+        let previous = self
+            .aggregator
+            .last_document(&remote.name)
+            .map(|it| it.openapi.clone());
         if index.is_err() {
             document.openapi.v3 = previous.as_ref().and_then(|it| it.v3.clone());
         }
         match previous {
             // An unchanged hash in the URL means an unchanged document.
-            Some(previous) if previous.v2.is_some() && previous.v3.is_some() && previous.v3 == document.openapi.v3 => {
+            Some(previous)
+                if previous.v2.is_some()
+                    && previous.v3.is_some()
+                    && previous.v3 == document.openapi.v3 =>
+            {
                 document.openapi = previous;
             }
             _ => match (self.document(remote, "/openapi/v2").await, previous) {
@@ -219,20 +274,35 @@ impl Prober {
     /// `None` if the server has no such document.
     async fn document(&self, remote: &Remote, path: &str) -> Result<Option<Value>, String> {
         let url = format!("{}{path}", remote.server.url());
-        let answer = read(&self.aggregator, remote, path).await.map_err(|why| format!("Get {url:?}: {why}"))?;
+        let answer = read(&self.aggregator, remote, path)
+            .await
+            .map_err(|why| format!("Get {url:?}: {why}"))?;
         match answer.status().as_u16() {
             200..300 => {}
             404 => return Ok(None),
             code => return Err(format!("bad status from {url}: {code}")),
         }
-        let body = Limited::new(answer.into_body(), DOCUMENT_LEN_MAX).collect().await;
+        let body = Limited::new(answer.into_body(), DOCUMENT_LEN_MAX)
+            .collect()
+            .await;
         let body = body.map_err(|error| format!("Get {url:?}: {error}"))?;
-        serde_json::from_slice(&body.to_bytes()).map_err(|error| format!("{url} is not JSON: {error}"))
+        serde_json::from_slice(&body.to_bytes())
+            .map_err(|error| format!("{url} is not JSON: {error}"))
     }
 
     /// Sets the condition, if it differs.
-    async fn report(&self, remote: &Remote, status: &str, reason: &str, message: &str) -> Result<(), ApiError> {
-        let target = Target { served: self.api_services.clone(), namespace: None, name: remote.name.clone() };
+    async fn report(
+        &self,
+        remote: &Remote,
+        status: &str,
+        reason: &str,
+        message: &str,
+    ) -> Result<(), ApiError> {
+        let target = Target {
+            served: self.api_services.clone(),
+            namespace: None,
+            name: remote.name.clone(),
+        };
         let mut change = |_: &Cached, old: &dyn skep_registry::Object| {
             let mut new = old.clone_object();
             new.meta_mut().resource_version = None;
@@ -242,13 +312,17 @@ impl Prober {
             Ok(new)
         };
         let options = WriteOptions::by_server().with_subresource("status");
-        write::update(&self.writer, &options, &target, Part::Server, &mut change).await.map(|_| ())
+        write::update(&self.writer, &options, &target, Part::Server, &mut change)
+            .await
+            .map(|_| ())
     }
 }
 
 /// Waits for an event that concerns an object.
 async fn next(events: &mut Option<mpsc::Receiver<Arc<Event>>>, concerns: impl Fn(&Cached) -> bool) {
-    let Some(events) = events else { return std::future::pending().await };
+    let Some(events) = events else {
+        return std::future::pending().await;
+    };
     while let Some(event) = events.recv().await {
         if concerns(&event.change.object) {
             return;
@@ -261,16 +335,22 @@ async fn next(events: &mut Option<mpsc::Receiver<Arc<Event>>>, concerns: impl Fn
 /// Upstream's reason and message.
 fn lacking(missing: &Missing, namespace: &str, name: &str, port: u16) -> Unavailable {
     let (reason, message) = match missing {
-        Missing::Service => ("ServiceNotFound", format!("service/{name} in {namespace:?} is not present")),
-        Missing::Port => {
-            ("ServicePortError", format!("service/{name} in {namespace:?} is not listening on port {port}"))
-        }
-        Missing::Slices => {
-            ("EndpointsNotFound", format!("cannot find endpointslices for service/{name} in {namespace:?}"))
-        }
+        Missing::Service => (
+            "ServiceNotFound",
+            format!("service/{name} in {namespace:?} is not present"),
+        ),
+        Missing::Port => (
+            "ServicePortError",
+            format!("service/{name} in {namespace:?} is not listening on port {port}"),
+        ),
+        Missing::Slices => (
+            "EndpointsNotFound",
+            format!("cannot find endpointslices for service/{name} in {namespace:?}"),
+        ),
         Missing::Endpoints(port) => {
-            let message =
-                format!("endpointslices for service/{name} in {namespace:?} have no addresses with port name {port:?}");
+            let message = format!(
+                "endpointslices for service/{name} in {namespace:?} have no addresses with port name {port:?}"
+            );
             ("MissingEndpoints", message)
         }
     };
@@ -278,9 +358,17 @@ fn lacking(missing: &Missing, namespace: &str, name: &str, port: u16) -> Unavail
 }
 
 fn set_available(object: &mut APIService, status: &str, reason: &str, message: &str) {
-    let conditions = object.status.get_or_insert_default().conditions.get_or_insert_default();
-    let previous = conditions.iter().find(|condition| condition.type_ == "Available" && condition.status == status);
-    let since = previous.and_then(|it| it.last_transition_time.clone()).unwrap_or_else(|| Time(Timestamp::now()));
+    let conditions = object
+        .status
+        .get_or_insert_default()
+        .conditions
+        .get_or_insert_default();
+    let previous = conditions
+        .iter()
+        .find(|condition| condition.type_ == "Available" && condition.status == status);
+    let since = previous
+        .and_then(|it| it.last_transition_time.clone())
+        .unwrap_or_else(|| Time(Timestamp::now()));
     let condition = APIServiceCondition {
         type_: "Available".to_owned(),
         status: status.to_owned(),
@@ -288,7 +376,10 @@ fn set_available(object: &mut APIService, status: &str, reason: &str, message: &
         message: Some(message.to_owned()),
         last_transition_time: Some(since),
     };
-    match conditions.iter_mut().find(|condition| condition.type_ == "Available") {
+    match conditions
+        .iter_mut()
+        .find(|condition| condition.type_ == "Available")
+    {
         Some(previous) => *previous = condition,
         None => conditions.push(condition),
     }

@@ -76,8 +76,19 @@ impl Serialize for User {
             #[serde(skip_serializing_if = "BTreeMap::is_empty")]
             extra: &'a BTreeMap<String, Vec<String>>,
         }
-        let UserInfo { name, groups, uid, extra } = &*self.0;
-        Fields { username: name, uid, groups, extra }.serialize(serializer)
+        let UserInfo {
+            name,
+            groups,
+            uid,
+            extra,
+        } = &*self.0;
+        Fields {
+            username: name,
+            uid,
+            groups,
+            extra,
+        }
+        .serialize(serializer)
     }
 }
 
@@ -145,14 +156,19 @@ impl Recorded {
         if omit_managed_fields {
             remove_managed_fields(&mut value);
             items(&mut value, "items").for_each(remove_managed_fields);
-            items(&mut value, "rows").filter_map(|row| row.get_mut("object")).for_each(remove_managed_fields);
+            items(&mut value, "rows")
+                .filter_map(|row| row.get_mut("object"))
+                .for_each(remove_managed_fields);
         }
         Some(value)
     }
 }
 
 fn items<'a>(list: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> {
-    list.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+    list.get_mut(field)
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
 }
 
 fn remove_managed_fields(object: &mut Value) {
@@ -164,7 +180,11 @@ fn remove_managed_fields(object: &mut Value) {
 impl Event {
     /// The size of the recorded bodies, in bytes.
     pub(super) fn objects_len(&self) -> usize {
-        [&self.request, &self.response].into_iter().flatten().map(|recorded| recorded.bytes.len()).sum()
+        [&self.request, &self.response]
+            .into_iter()
+            .flatten()
+            .map(|recorded| recorded.bytes.len())
+            .sum()
     }
 
     /// The event as JSON. If it is longer than `len_max`, it has no bodies.
@@ -181,14 +201,22 @@ impl Event {
             #[serde(skip_serializing_if = "Option::is_none")]
             response_object: Option<Value>,
         }
-        let value = |recorded: &Option<Recorded>| recorded.as_ref()?.value(self.omit_managed_fields);
-        let (request, response) = (value(&self.request), value(&self.response));
+        let value =
+            |recorded: &Option<Recorded>| recorded.as_ref()?.value(self.omit_managed_fields);
+        let request = value(&self.request);
+        let response = value(&self.response);
         let mut event = self.clone();
         if let (Some(reference), Some(object)) = (&mut event.object_ref, &request) {
             reference.complete(object);
         }
         let encode = |event: &Event, request_object, response_object| {
-            let full = Full { kind: "Event", api_version: "audit.k8s.io/v1", event, request_object, response_object };
+            let full = Full {
+                kind: "Event",
+                api_version: "audit.k8s.io/v1",
+                event,
+                request_object,
+                response_object,
+            };
             serde_json::to_vec(&full).unwrap_or_default()
         };
         let request = request.filter(|_| self.level >= Level::Request);
@@ -196,7 +224,9 @@ impl Event {
         if line.len() <= len_max {
             return line.into();
         }
-        event.annotations.insert(TRUNCATED.to_owned(), "true".to_owned());
+        event
+            .annotations
+            .insert(TRUNCATED.to_owned(), "true".to_owned());
         encode(&event, None, None).into()
     }
 }

@@ -89,7 +89,8 @@ impl Policy {
             return Err("rules: at least one rule is required".to_owned());
         }
         for (number, rule) in policy.rules.iter().enumerate() {
-            rule.check().map_err(|(field, why)| format!("rules[{number}].{field}: {why}"))?;
+            rule.check()
+                .map_err(|(field, why)| format!("rules[{number}].{field}: {why}"))?;
         }
         Ok(policy)
     }
@@ -100,7 +101,10 @@ impl Policy {
     }
 
     fn find(&self, info: &Path, method: &str, path: &str, user: &UserInfo) -> Option<Rule> {
-        let rule = self.rules.iter().find(|rule| rule.matches(info, method, path, user))?;
+        let rule = self
+            .rules
+            .iter()
+            .find(|rule| rule.matches(info, method, path, user))?;
         (rule.level > Level::None).then(|| Rule {
             level: rule.level,
             omit_stages: [&self.omit_stages[..], &rule.omit_stages].concat(),
@@ -117,11 +121,17 @@ impl PolicyRule {
     fn check(&self) -> Result<(), (&'static str, &'static str)> {
         let names_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
         if names_resources && !self.non_resource_urls.is_empty() {
-            return Err(("nonResourceURLs", "rules cannot apply to both regular resources and non-resource URLs"));
+            return Err((
+                "nonResourceURLs",
+                "rules cannot apply to both regular resources and non-resource URLs",
+            ));
         }
         for url in &self.non_resource_urls {
             if url != "*" && !url.starts_with('/') {
-                return Err(("nonResourceURLs", "non-resource URL rules must begin with a '/' character"));
+                return Err((
+                    "nonResourceURLs",
+                    "non-resource URL rules must begin with a '/' character",
+                ));
             }
             if url.trim_end_matches('*').contains('*') || url.ends_with("**") {
                 return Err((
@@ -130,11 +140,21 @@ impl PolicyRule {
                 ));
             }
         }
-        if self.resources.iter().any(|group| group.resources.is_empty() && !group.resource_names.is_empty()) {
-            return Err(("resources", "using resourceNames requires at least one resource"));
+        if self
+            .resources
+            .iter()
+            .any(|group| group.resources.is_empty() && !group.resource_names.is_empty())
+        {
+            return Err((
+                "resources",
+                "using resourceNames requires at least one resource",
+            ));
         }
-        let mut groups =
-            self.resources.iter().map(|group| &group.group).filter(|group| !matches!(group.as_str(), "" | "*"));
+        let mut groups = self
+            .resources
+            .iter()
+            .map(|group| &group.group)
+            .filter(|group| !matches!(group.as_str(), "" | "*"));
         if groups.any(|group| !skep_registry::dns1123_subdomain(group).is_empty()) {
             return Err((
                 "resources",
@@ -151,7 +171,11 @@ impl PolicyRule {
         };
         let fits = |list: &[String], value| list.is_empty() || holds(list, value);
         if !fits(&self.users, &user.name)
-            || !(self.user_groups.is_empty() || user.groups.iter().any(|group| holds(&self.user_groups, group)))
+            || !(self.user_groups.is_empty()
+                || user
+                    .groups
+                    .iter()
+                    .any(|group| holds(&self.user_groups, group)))
             || !fits(&self.verbs, &verb)
         {
             return false;
@@ -159,7 +183,8 @@ impl PolicyRule {
         match info {
             Path::Resource(info) if !self.namespaces.is_empty() || !self.resources.is_empty() => {
                 fits(&self.namespaces, info.scope().unwrap_or_default())
-                    && (self.resources.is_empty() || self.resources.iter().any(|group| group.matches(info)))
+                    && (self.resources.is_empty()
+                        || self.resources.iter().any(|group| group.matches(info)))
             }
             Path::Resource(_) => self.non_resource_urls.is_empty(),
             Path::NonResource(_) => {
@@ -169,7 +194,8 @@ impl PolicyRule {
                 };
                 self.namespaces.is_empty()
                     && self.resources.is_empty()
-                    && (self.non_resource_urls.is_empty() || self.non_resource_urls.iter().any(matches))
+                    && (self.non_resource_urls.is_empty()
+                        || self.non_resource_urls.iter().any(matches))
             }
         }
     }
@@ -181,10 +207,15 @@ impl GroupResources {
         let fits = |name: &String| match name.split_once('/') {
             None => name == "*" || (name == &info.resource && subresource.is_empty()),
             Some(("*", part)) => !subresource.is_empty() && part == subresource,
-            Some((resource, part)) => resource == info.resource && (part == "*" || part == subresource),
+            Some((resource, part)) => {
+                resource == info.resource && (part == "*" || part == subresource)
+            }
         };
-        let named =
-            self.resource_names.is_empty() || holds(&self.resource_names, info.name.as_deref().unwrap_or_default());
+        let named = self.resource_names.is_empty()
+            || holds(
+                &self.resource_names,
+                info.name.as_deref().unwrap_or_default(),
+            );
         (self.group == info.group || self.group == "*")
             && (self.resources.is_empty() || (named && self.resources.iter().any(fits)))
     }
@@ -219,21 +250,55 @@ rules:
             ("GET", "/api/v1/services?watch", &proxy, None),
             ("GET", "/healthz/ping", &node, None),
             ("GET", "/healthz/ping", &proxy, None),
-            ("PUT", "/api/v1/namespaces/kube-system/configmaps/leader", &node, Some(Level::Request)),
-            ("PUT", "/api/v1/namespaces/default/configmaps/leader", &node, None),
-            ("PUT", "/api/v1/namespaces/kube-system/configmaps/other", &node, None),
+            (
+                "PUT",
+                "/api/v1/namespaces/kube-system/configmaps/leader",
+                &node,
+                Some(Level::Request),
+            ),
+            (
+                "PUT",
+                "/api/v1/namespaces/default/configmaps/leader",
+                &node,
+                None,
+            ),
+            (
+                "PUT",
+                "/api/v1/namespaces/kube-system/configmaps/other",
+                &node,
+                None,
+            ),
             ("GET", "/api/v1/secrets", &node, Some(Level::Metadata)),
             ("GET", "/api/v1/namespaces/a/pods/b", &node, None),
-            ("GET", "/api/v1/namespaces/a/pods/b/log", &node, Some(Level::Metadata)),
-            ("GET", "/api/v1/namespaces/a/replicationcontrollers/b/scale", &node, Some(Level::Metadata)),
+            (
+                "GET",
+                "/api/v1/namespaces/a/pods/b/log",
+                &node,
+                Some(Level::Metadata),
+            ),
+            (
+                "GET",
+                "/api/v1/namespaces/a/replicationcontrollers/b/scale",
+                &node,
+                Some(Level::Metadata),
+            ),
             ("GET", "/api/v1/nodes/b", &node, Some(Level::Metadata)),
-            ("GET", "/apis/apps/v1/deployments", &node, Some(Level::RequestResponse)),
+            (
+                "GET",
+                "/apis/apps/v1/deployments",
+                &node,
+                Some(Level::RequestResponse),
+            ),
         ] {
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
             let method = Method::from_bytes(method.as_bytes()).unwrap();
             let info = info::parse(&method, path, query == "watch").unwrap();
             let rule = policy.find(&info, method.as_str(), path, user);
-            assert_eq!(rule.as_ref().map(|rule| rule.level), expected, "{method} {path}");
+            assert_eq!(
+                rule.as_ref().map(|rule| rule.level),
+                expected,
+                "{method} {path}"
+            );
             if let Some(rule) = rule {
                 assert_eq!(rule.omit_stages[0], Stage::RequestReceived);
                 assert_eq!(rule.omit_managed_fields, rule.level != Level::Metadata);
@@ -243,16 +308,34 @@ rules:
 
     #[test]
     fn a_refusal_names_the_field() {
-        let parse =
-            |rule: &str| Policy::parse(&format!("{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{rule}]}}"));
+        let parse = |rule: &str| {
+            Policy::parse(&format!(
+                "{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{rule}]}}"
+            ))
+        };
         for (rule, expected) in [
             ("{level: All}", "All"),
             ("{level: None, verb: [get]}", "verb"),
-            ("{level: None, nonResourceURLs: [healthz]}", "rules[0].nonResourceURLs: "),
-            ("{level: None, nonResourceURLs: ['/a*b']}", "rules[0].nonResourceURLs: "),
-            ("{level: None}, {level: None, namespaces: [a], nonResourceURLs: ['/']}", "rules[1].nonResourceURLs: "),
-            ("{level: None, resources: [{resourceNames: [a]}]}", "rules[0].resources: "),
-            ("{level: None, resources: [{group: '*.io'}]}", "rules[0].resources: group must be"),
+            (
+                "{level: None, nonResourceURLs: [healthz]}",
+                "rules[0].nonResourceURLs: ",
+            ),
+            (
+                "{level: None, nonResourceURLs: ['/a*b']}",
+                "rules[0].nonResourceURLs: ",
+            ),
+            (
+                "{level: None}, {level: None, namespaces: [a], nonResourceURLs: ['/']}",
+                "rules[1].nonResourceURLs: ",
+            ),
+            (
+                "{level: None, resources: [{resourceNames: [a]}]}",
+                "rules[0].resources: ",
+            ),
+            (
+                "{level: None, resources: [{group: '*.io'}]}",
+                "rules[0].resources: group must be",
+            ),
         ] {
             let refusal = parse(rule).err().unwrap();
             assert!(refusal.contains(expected), "{refusal}");

@@ -40,7 +40,11 @@ impl Copied {
 
     fn take(&self) -> bytes::Bytes {
         let copied = std::mem::take(&mut *self.0.lock());
-        if copied.len() > OBJECT_LEN_MAX { bytes::Bytes::new() } else { copied.into() }
+        if copied.len() > OBJECT_LEN_MAX {
+            bytes::Bytes::new()
+        } else {
+            copied.into()
+        }
     }
 }
 
@@ -57,7 +61,12 @@ pub(crate) struct Record {
 
 impl Record {
     pub(super) fn new(rule: Rule, call: &mut Call, queue: Queue) -> Self {
-        let text = |name: &HeaderName| call.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let text = |name: &HeaderName| {
+            call.headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .unwrap_or_default()
+        };
         let audit_id = match text(&AUDIT_ID) {
             "" => uuid::Uuid::new_v4().to_string(),
             given => given.to_owned(),
@@ -71,7 +80,12 @@ impl Record {
         let (verb, object_ref, creates, long_running) = match &*call.info {
             Path::Resource(info) => {
                 let creates = info.verb == Verb::Create && info.name.is_none();
-                (info.verb.name().to_owned(), Some(ObjectReference::of(info)), creates, info.is_long_running())
+                (
+                    info.verb.name().to_owned(),
+                    Some(ObjectReference::of(info)),
+                    creates,
+                    info.is_long_running(),
+                )
             }
             Path::NonResource(_) => (call.method.as_str().to_lowercase(), None, false, false),
         };
@@ -102,7 +116,9 @@ impl Record {
         let annotations = Annotations::kept(rule.level >= Level::Request);
         call.annotations = annotations.clone();
         // A new object's name is in the body.
-        let request = (!long_running && event.object_ref.is_some() && (creates || rule.level >= Level::Request))
+        let request = (!long_running
+            && event.object_ref.is_some()
+            && (creates || rule.level >= Level::Request))
             .then(|| (Copied::default(), media_type));
         if let Some((copied, _)) = request.clone() {
             let body = std::mem::replace(&mut call.body, response::full(bytes::Bytes::new()));
@@ -115,15 +131,28 @@ impl Record {
             // The response is recorded as it is sent.
             call.headers.remove(header::ACCEPT_ENCODING);
         }
-        let new = Self { event, rule, annotations, queue, long_running, request, response: None };
+        let new = Self {
+            event,
+            rule,
+            annotations,
+            queue,
+            long_running,
+            request,
+            response: None,
+        };
         new.send(Stage::RequestReceived);
         new
     }
 
     /// Tracks the response to its end. `failure` is the status of a refused request.
-    pub(crate) fn answer(mut self, mut response: Response<Body>, failure: Option<Status>) -> Response<Body> {
-        let mut status =
-            failure.and_then(|status| serde_json::to_value(status).ok()).unwrap_or_else(|| json!({"metadata": {}}));
+    pub(crate) fn answer(
+        mut self,
+        mut response: Response<Body>,
+        failure: Option<Status>,
+    ) -> Response<Body> {
+        let mut status = failure
+            .and_then(|status| serde_json::to_value(status).ok())
+            .unwrap_or_else(|| json!({"metadata": {}}));
         if let Some(fields) = status.as_object_mut() {
             fields.retain(|name, _| name != "kind" && name != "apiVersion");
         }
@@ -135,10 +164,15 @@ impl Record {
         if self.long_running {
             self.send(Stage::ResponseStarted);
         } else if self.rule.level == Level::RequestResponse && self.event.object_ref.is_some() {
-            let media_type = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+            let media_type = response
+                .headers()
+                .get(header::CONTENT_TYPE)
+                .and_then(|value| value.to_str().ok());
             self.response = Some((Copied::default(), media_type.unwrap_or_default().to_owned()));
             if let Some(len) = response.body().size_hint().exact() {
-                response.headers_mut().insert(header::CONTENT_LENGTH, len.into());
+                response
+                    .headers_mut()
+                    .insert(header::CONTENT_LENGTH, len.into());
             }
         } else {
             return response;
@@ -157,7 +191,11 @@ impl Record {
         if self.rule.omit_stages.contains(&stage) {
             return;
         }
-        let mut event = Event { stage, stage_timestamp: Timestamp::now(), ..self.event.clone() };
+        let mut event = Event {
+            stage,
+            stage_timestamp: Timestamp::now(),
+            ..self.event.clone()
+        };
         self.annotations.with(|noted| {
             event.annotations = noted.annotations.clone();
             event.impersonated_user = noted.impersonated.clone().map(User);
@@ -165,7 +203,10 @@ impl Record {
         if stage == Stage::ResponseComplete {
             let take = |copied: &Option<(Copied, String)>| {
                 let (copied, media_type) = copied.as_ref()?;
-                Some(Recorded { bytes: copied.take(), media_type: media_type.clone() })
+                Some(Recorded {
+                    bytes: copied.take(),
+                    media_type: media_type.clone(),
+                })
             };
             (event.request, event.response) = (take(&self.request), take(&self.response));
         }
@@ -177,8 +218,12 @@ impl Drop for Record {
     fn drop(&mut self) {
         if self.event.response_status.is_none() {
             // The client disconnected.
-            let status =
-                json!({"metadata": {}, "status": "Success", "message": "Connection closed early", "code": 200});
+            let status = json!({
+                "metadata": {},
+                "status": "Success",
+                "message": "Connection closed early",
+                "code": 200,
+            });
             self.event.response_status = Some(status);
         }
         self.send(Stage::ResponseComplete);
@@ -187,11 +232,20 @@ impl Drop for Record {
 
 /// The addresses that proxies report, and the peer address.
 fn source_ips(headers: &HeaderMap, peer: Option<SocketAddr>) -> Vec<String> {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let forwarded = text("x-forwarded-for").split(',').chain([text("x-real-ip")]).map(str::trim);
+    let text = |name: &str| {
+        headers
+            .get(name)
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default()
+    };
+    let forwarded = text("x-forwarded-for")
+        .split(',')
+        .chain([text("x-real-ip")])
+        .map(str::trim);
     let mut all: Vec<String> = Vec::new();
-    let addresses =
-        forwarded.filter_map(|address| address.parse().ok()).chain(peer.map(|peer| peer.ip().to_canonical()));
+    let addresses = forwarded
+        .filter_map(|address| address.parse().ok())
+        .chain(peer.map(|peer| peer.ip().to_canonical()));
     for address in addresses.map(|address: std::net::IpAddr| address.to_string()) {
         if !all.contains(&address) {
             all.push(address);

@@ -40,7 +40,11 @@ struct EventList<'a> {
 
 impl Webhook {
     /// Starts the task that sends events. `wait` is how long a batch is filled.
-    pub(super) fn start(kubeconfig: &Path, wait: Duration, cache: &Arc<Cache>) -> Result<Self, String> {
+    pub(super) fn start(
+        kubeconfig: &Path,
+        wait: Duration,
+        cache: &Arc<Cache>,
+    ) -> Result<Self, String> {
         let server = WebhookServer::open(kubeconfig, cache)?;
         let (events, queue) = mpsc::channel(QUEUE_LEN_MAX);
         tokio::spawn(run(server, wait, queue));
@@ -49,7 +53,11 @@ impl Webhook {
 
     /// Queues an event, whose full encoding is `line`.
     pub(super) fn send(&self, event: &Event, line: &Bytes) {
-        let line = if line.len() > EVENT_LEN_MAX { event.encode(EVENT_LEN_MAX) } else { line.clone() };
+        let line = if line.len() > EVENT_LEN_MAX {
+            event.encode(EVENT_LEN_MAX)
+        } else {
+            line.clone()
+        };
         if line.len() > EVENT_LEN_MAX || self.events.try_send(line).is_err() {
             dropped("webhook", 1);
         }
@@ -58,13 +66,19 @@ impl Webhook {
 
 async fn run(server: WebhookServer, wait: Duration, mut queue: mpsc::Receiver<Bytes>) {
     while let Some(first) = queue.recv().await {
-        let (end, mut bytes, mut batch) = (Instant::now().plus(wait), first.len(), vec![first]);
+        let end = Instant::now().plus(wait);
+        let mut bytes = first.len();
+        let mut batch = vec![first];
         while batch.len() < BATCH_LEN_MAX && bytes < BATCH_BYTES_MAX {
-            let Ok(Some(event)) = tokio::time::timeout_at(end, queue.recv()).await else { break };
+            let Ok(Some(event)) = tokio::time::timeout_at(end, queue.recv()).await else {
+                break;
+            };
             bytes += event.len();
             batch.push(event);
         }
-        let posted = skep_supervisor::catch_future(post(&server, &batch)).await.map_err(|panic| panic.to_string());
+        let posted = skep_supervisor::catch_future(post(&server, &batch))
+            .await
+            .map_err(|panic| panic.to_string());
         if let Err(error) = posted.and_then(|posted| posted.map_err(|error| error.to_string())) {
             tracing::error!(%error, "failed to send audit events to webhook; dropping them");
             dropped("webhook", batch.len());
@@ -73,15 +87,25 @@ async fn run(server: WebhookServer, wait: Duration, mut queue: mpsc::Receiver<By
 }
 
 async fn post(server: &WebhookServer, batch: &[Bytes]) -> Result<(), CallError> {
-    let items = batch.iter().filter_map(|event| serde_json::from_slice(event).ok()).collect();
-    let list = EventList { kind: "EventList", api_version: "audit.k8s.io/v1", metadata: [].into(), items };
+    let items = batch
+        .iter()
+        .filter_map(|event| serde_json::from_slice(event).ok())
+        .collect();
+    let list = EventList {
+        kind: "EventList",
+        api_version: "audit.k8s.io/v1",
+        metadata: [].into(),
+        items,
+    };
     let mut attempt = 0;
     loop {
         match server.post::<IgnoredAny>(&list, TIMEOUT).await {
             // The response body is ignored.
             Ok(_) | Err(CallError::Malformed(_)) => return Ok(()),
             Err(error) if attempt + 1 == ATTEMPTS_MAX => return Err(error),
-            Err(error) => tracing::warn!(%error, "failed to send audit events to webhook; retrying"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to send audit events to webhook; retrying")
+            }
         }
         tokio::time::sleep(RETRY.saturating_mul(2_u32.pow(attempt))).await;
         attempt += 1;

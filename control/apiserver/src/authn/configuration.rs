@@ -34,11 +34,19 @@ struct AnonymousCondition {
 
 impl Anonymous {
     pub(super) fn everywhere(enabled: bool) -> Self {
-        Self { enabled, conditions: Vec::new() }
+        Self {
+            enabled,
+            conditions: Vec::new(),
+        }
     }
 
     pub(super) fn allows(&self, path: &str) -> bool {
-        self.enabled && (self.conditions.is_empty() || self.conditions.iter().any(|condition| condition.path == path))
+        self.enabled
+            && (self.conditions.is_empty()
+                || self
+                    .conditions
+                    .iter()
+                    .any(|condition| condition.path == path))
     }
 }
 
@@ -112,7 +120,11 @@ pub(super) struct UserValidationRule {
 
 /// Fails with the field's path unless the condition holds.
 fn ensure(holds: bool, field: impl Into<String>, why: &str) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(format!("{}: {why}", field.into())) }
+    if holds {
+        Ok(())
+    } else {
+        Err(format!("{}: {why}", field.into()))
+    }
 }
 
 impl Configuration {
@@ -120,21 +132,42 @@ impl Configuration {
     /// The error names the field. Expressions are not checked here.
     pub(super) fn parse(text: &str, own_issuer: &str) -> Result<Self, String> {
         let new: Self = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
-        ensure(new.kind == "AuthenticationConfiguration", "kind", "must be AuthenticationConfiguration")?;
-        ensure(new.api_version == API_VERSION, "apiVersion", "must be apiserver.config.k8s.io/v1")?;
-        let (mut issuers, mut discovery) = (HashSet::from([own_issuer]), HashSet::new());
+        ensure(
+            new.kind == "AuthenticationConfiguration",
+            "kind",
+            "must be AuthenticationConfiguration",
+        )?;
+        ensure(
+            new.api_version == API_VERSION,
+            "apiVersion",
+            "must be apiserver.config.k8s.io/v1",
+        )?;
+        let mut issuers = HashSet::from([own_issuer]);
+        let mut discovery = HashSet::new();
         for (number, jwt) in new.jwt.iter().enumerate() {
             let at = format!("jwt[{number}]");
             jwt.check(&at)?;
             let issuer = &jwt.issuer;
-            ensure(issuers.insert(&issuer.url), format!("{at}.issuer.url"), "duplicate issuer URL")?;
+            ensure(
+                issuers.insert(&issuer.url),
+                format!("{at}.issuer.url"),
+                "duplicate issuer URL",
+            )?;
             if let Some(url) = &issuer.discovery_url {
-                ensure(discovery.insert(url), format!("{at}.issuer.discoveryURL"), "duplicate issuer URL")?;
+                ensure(
+                    discovery.insert(url),
+                    format!("{at}.issuer.discoveryURL"),
+                    "duplicate issuer URL",
+                )?;
             }
         }
         if let Some(anonymous) = &new.anonymous {
             let fits = anonymous.enabled || anonymous.conditions.is_empty();
-            ensure(fits, "anonymous.conditions", "enabled should be set to true when conditions are defined")?;
+            ensure(
+                fits,
+                "anonymous.conditions",
+                "enabled should be set to true when conditions are defined",
+            )?;
         }
         Ok(new)
     }
@@ -145,16 +178,37 @@ impl Jwt {
         self.issuer.check(&format!("{at}.issuer"))?;
         for (number, rule) in self.claim_validation_rules.iter().enumerate() {
             let at = format!("{at}.claimValidationRules[{number}]");
-            ensure(rule.claim.is_empty() != rule.expression.is_empty(), &at, "either claim or expression is required")?;
+            ensure(
+                rule.claim.is_empty() != rule.expression.is_empty(),
+                &at,
+                "either claim or expression is required",
+            )?;
             let fits = rule.claim.is_empty() || rule.message.is_empty();
-            ensure(fits, format!("{at}.message"), "may not be specified when claim is set")?;
+            ensure(
+                fits,
+                format!("{at}.message"),
+                "may not be specified when claim is set",
+            )?;
             let fits = rule.expression.is_empty() || rule.required_value.is_empty();
-            ensure(fits, format!("{at}.requiredValue"), "may not be specified when expression is set")?;
+            ensure(
+                fits,
+                format!("{at}.requiredValue"),
+                "may not be specified when expression is set",
+            )?;
         }
-        let ClaimMappings { username, groups, uid, extra } = &self.claim_mappings;
+        let ClaimMappings {
+            username,
+            groups,
+            uid,
+            extra,
+        } = &self.claim_mappings;
         let at = format!("{at}.claimMappings");
         let one = username.claim.is_empty() != username.expression.is_empty();
-        ensure(one, format!("{at}.username"), "either claim or expression is required")?;
+        ensure(
+            one,
+            format!("{at}.username"),
+            "either claim or expression is required",
+        )?;
         for (name, mapping) in [("username", username), ("groups", groups), ("uid", uid)] {
             let at = format!("{at}.{name}");
             let both = !mapping.claim.is_empty() && !mapping.expression.is_empty();
@@ -166,7 +220,11 @@ impl Jwt {
             } else {
                 "may only be specified when claim is set"
             };
-            ensure(mapping.prefix.is_some() == needed, format!("{at}.prefix"), why)?;
+            ensure(
+                mapping.prefix.is_some() == needed,
+                format!("{at}.prefix"),
+                why,
+            )?;
         }
         let mut keys = HashSet::new();
         for (number, mapping) in extra.iter().enumerate() {
@@ -177,10 +235,19 @@ impl Jwt {
                 &at,
                 "must be a domain-prefixed path (such as \"acme.io/foo\")",
             )?;
-            ensure(!mapping.key.contains(char::is_uppercase), &at, "must be lowercase")?;
-            let reserved =
-                ["k8s.io", "kubernetes.io"].iter().any(|own| domain == *own || domain.ends_with(&format!(".{own}")));
-            ensure(!reserved, &at, "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use")?;
+            ensure(
+                !mapping.key.contains(char::is_uppercase),
+                &at,
+                "must be lowercase",
+            )?;
+            let reserved = ["k8s.io", "kubernetes.io"]
+                .iter()
+                .any(|own| domain == *own || domain.ends_with(&format!(".{own}")));
+            ensure(
+                !reserved,
+                &at,
+                "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use",
+            )?;
             ensure(keys.insert(&mapping.key), &at, "duplicate key")?;
         }
         self.check_email(&at)
@@ -192,14 +259,25 @@ impl Jwt {
         let uses = |text: &str, claim: &str| {
             ["claims.", "claims.?"].iter().any(|start| {
                 let name = format!("{start}{claim}");
-                let ends = |rest: &str| !rest.starts_with(|next: char| next.is_alphanumeric() || next == '_');
-                text.match_indices(&name).any(|(place, _)| text.get(place + name.len()..).is_some_and(ends))
+                let ends = |rest: &str| {
+                    !rest.starts_with(|next: char| next.is_alphanumeric() || next == '_')
+                };
+                text.match_indices(&name)
+                    .any(|(place, _)| text.get(place + name.len()..).is_some_and(ends))
             })
         };
-        let rules = self.claim_validation_rules.iter().map(|rule| &rule.expression);
-        let extra = mappings.extra.iter().map(|mapping| &mapping.value_expression);
-        let verified =
-            rules.chain(extra).chain([&mappings.username.expression]).any(|text| uses(text, "email_verified"));
+        let rules = self
+            .claim_validation_rules
+            .iter()
+            .map(|rule| &rule.expression);
+        let extra = mappings
+            .extra
+            .iter()
+            .map(|mapping| &mapping.value_expression);
+        let verified = rules
+            .chain(extra)
+            .chain([&mappings.username.expression])
+            .any(|text| uses(text, "email_verified"));
         let why = "claims.email_verified must be used in claimMappings.username.expression or \
                    claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is \
                    used in claimMappings.username.expression";
@@ -210,7 +288,10 @@ impl Jwt {
 
 impl Issuer {
     fn check(&self, at: &str) -> Result<(), String> {
-        for (field, url) in [("url", Some(&self.url)), ("discoveryURL", self.discovery_url.as_ref())] {
+        for (field, url) in [
+            ("url", Some(&self.url)),
+            ("discoveryURL", self.discovery_url.as_ref()),
+        ] {
             let Some(url) = url else { continue };
             let parsed: Option<http::Uri> = url.parse().ok();
             let fits = parsed.is_some_and(|url| {
@@ -221,17 +302,35 @@ impl Issuer {
             let why = "must be an https URL without user, query and fragment";
             ensure(fits && !url.contains('#'), format!("{at}.{field}"), why)?;
         }
-        let same =
-            self.discovery_url.as_ref().is_some_and(|url| url.trim_end_matches('/') == self.url.trim_end_matches('/'));
-        ensure(!same, format!("{at}.discoveryURL"), "discoveryURL must be different from URL")?;
+        let same = self
+            .discovery_url
+            .as_ref()
+            .is_some_and(|url| url.trim_end_matches('/') == self.url.trim_end_matches('/'));
+        ensure(
+            !same,
+            format!("{at}.discoveryURL"),
+            "discoveryURL must be different from URL",
+        )?;
         let ca = self.certificate_authority.as_bytes();
         let fits = ca.is_empty() || skep_registry::ca_bundle_error(ca).is_none();
-        ensure(fits, format!("{at}.certificateAuthority"), "data does not contain any valid certificate")?;
+        ensure(
+            fits,
+            format!("{at}.certificateAuthority"),
+            "data does not contain any valid certificate",
+        )?;
         let audiences = &self.audiences;
         let fits = !audiences.is_empty() && audiences.iter().all(|audience| !audience.is_empty());
-        ensure(fits, format!("{at}.audiences"), "at least one audience is required")?;
+        ensure(
+            fits,
+            format!("{at}.audiences"),
+            "at least one audience is required",
+        )?;
         let policy = self.audience_match_policy.as_str();
         let fits = policy == "MatchAny" || (policy.is_empty() && audiences.len() == 1);
-        ensure(fits, format!("{at}.audienceMatchPolicy"), "must be MatchAny for multiple audiences")
+        ensure(
+            fits,
+            format!("{at}.audienceMatchPolicy"),
+            "must be MatchAny for multiple audiences",
+        )
     }
 }

@@ -17,7 +17,10 @@ pub(crate) struct Configured {
 impl Configured {
     /// The defaults, without a configuration file.
     pub(crate) fn new(anonymous: bool) -> Self {
-        Self { issuers: Vec::new(), anonymous: Anonymous::everywhere(anonymous) }
+        Self {
+            issuers: Vec::new(),
+            anonymous: Anonymous::everywhere(anonymous),
+        }
     }
 
     /// Reads a configuration, and starts to fetch the issuers' keys. Must be called inside a tokio
@@ -26,12 +29,24 @@ impl Configured {
     ///
     /// # Errors
     /// The configuration is invalid. The error names the field.
-    pub(crate) fn parse(text: &str, own_issuer: &str, anonymous: bool, cache: &Arc<Cache>) -> Result<Self, String> {
+    pub(crate) fn parse(
+        text: &str,
+        own_issuer: &str,
+        anonymous: bool,
+        cache: &Arc<Cache>,
+    ) -> Result<Self, String> {
         let configuration = Configuration::parse(text, own_issuer)?;
         let issuers = configuration.jwt.iter().enumerate();
-        let issuers = issuers.map(|(number, jwt)| JwtAuthenticator::new(jwt, &format!("jwt[{number}]"), cache));
-        let anonymous = configuration.anonymous.clone().unwrap_or_else(|| Anonymous::everywhere(anonymous));
-        Ok(Self { issuers: issuers.collect::<Result<_, _>>()?, anonymous })
+        let issuers = issuers
+            .map(|(number, jwt)| JwtAuthenticator::new(jwt, &format!("jwt[{number}]"), cache));
+        let anonymous = configuration
+            .anonymous
+            .clone()
+            .unwrap_or_else(|| Anonymous::everywhere(anonymous));
+        Ok(Self {
+            issuers: issuers.collect::<Result<_, _>>()?,
+            anonymous,
+        })
     }
 
     pub(super) fn allows_anonymous(&self, path: &str) -> bool {
@@ -39,7 +54,11 @@ impl Configured {
     }
 
     /// Authenticates an OIDC token. `None` if no configured issuer issued it.
-    pub(super) async fn authenticate(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
+    pub(super) async fn authenticate(
+        &self,
+        token: &str,
+        now: Timestamp,
+    ) -> Option<Result<UserInfo, String>> {
         for issuer in &self.issuers {
             if let Some(answer) = issuer.authenticate(token, now).await {
                 return Some(answer);

@@ -44,10 +44,14 @@ impl Impersonation {
     /// # Errors
     /// The request has groups, a UID or extra fields without a user.
     pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Self>, WithoutUser> {
-        if !headers.keys().any(|name| name.as_str().starts_with("impersonate-")) {
+        if !headers
+            .keys()
+            .any(|name| name.as_str().starts_with("impersonate-"))
+        {
             return Ok(None);
         }
-        let text = |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+        let text =
+            |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
         let user = headers.get(USER).map(text).unwrap_or_default();
         let groups: Vec<String> = headers.get_all(GROUP).iter().map(text).collect();
         let uid = headers.get(UID).map(text).unwrap_or_default();
@@ -59,7 +63,12 @@ impl Impersonation {
             }
         }
         if !user.is_empty() {
-            return Ok(Some(Self { user, groups, uid, extra }));
+            return Ok(Some(Self {
+                user,
+                groups,
+                uid,
+                extra,
+            }));
         }
         match (groups.first(), extra.keys().next()) {
             (Some(group), _) => Err(WithoutUser(format!("group {group:?}"))),
@@ -73,13 +82,24 @@ impl Impersonation {
     pub(crate) fn modes(&self, caller: &UserInfo) -> &'static [&'static str] {
         let is_name_only = self.groups.is_empty() && self.uid.is_empty() && self.extra.is_empty();
         let is_own = |node: &str| {
-            caller.name.starts_with(ACCOUNT) && caller.extra.get(OWN_NODE).is_some_and(|names| *names == [node])
+            caller.name.starts_with(ACCOUNT)
+                && caller
+                    .extra
+                    .get(OWN_NODE)
+                    .is_some_and(|names| *names == [node])
         };
-        let has_bad_group = self.groups.iter().any(|group| group.is_empty() || group == "system:masters");
-        let has_bad_extra =
-            self.extra.iter().any(|(key, values)| !key.contains('/') || values.iter().any(String::is_empty));
+        let has_bad_group = self
+            .groups
+            .iter()
+            .any(|group| group.is_empty() || group == "system:masters");
+        let has_bad_extra = self
+            .extra
+            .iter()
+            .any(|(key, values)| !key.contains('/') || values.iter().any(String::is_empty));
         match (self.node(), self.account()) {
-            (Some(node), _) if is_name_only && is_own(node) => &[ASSOCIATED_NODE, "impersonate:arbitrary-node"],
+            (Some(node), _) if is_name_only && is_own(node) => {
+                &[ASSOCIATED_NODE, "impersonate:arbitrary-node"]
+            }
             (Some(_), _) if is_name_only => &["impersonate:arbitrary-node"],
             (_, Some(_)) if is_name_only => &["impersonate:serviceaccount"],
             (None, None) if !has_bad_group && !has_bad_extra => &["impersonate:user-info"],
@@ -98,21 +118,36 @@ impl Impersonation {
             name: Some(name),
         };
         let group = if verb == LEGACY { "" } else { AUTHENTICATION };
-        let mut actions = vec![match (self.account(), self.node().filter(|_| verb != LEGACY)) {
-            (Some((namespace, name)), _) => Action::Resource {
-                verb,
-                group,
-                resource: "serviceaccounts",
-                subresource: "",
-                namespace: Some(namespace),
-                name: Some(name),
+        let mut actions = vec![
+            match (self.account(), self.node().filter(|_| verb != LEGACY)) {
+                (Some((namespace, name)), _) => Action::Resource {
+                    verb,
+                    group,
+                    resource: "serviceaccounts",
+                    subresource: "",
+                    namespace: Some(namespace),
+                    name: Some(name),
+                },
+                (_, Some(node)) => action(
+                    group,
+                    "nodes",
+                    "",
+                    if verb == ASSOCIATED_NODE { "*" } else { node },
+                ),
+                (None, None) => action(group, "users", "", &self.user),
             },
-            (_, Some(node)) => action(group, "nodes", "", if verb == ASSOCIATED_NODE { "*" } else { node }),
-            (None, None) => action(group, "users", "", &self.user),
-        }];
-        actions.extend(self.groups.iter().map(|name| action(group, "groups", "", name)));
+        ];
+        actions.extend(
+            self.groups
+                .iter()
+                .map(|name| action(group, "groups", "", name)),
+        );
         for (key, values) in &self.extra {
-            actions.extend(values.iter().map(|value| action(AUTHENTICATION, "userextras", key, value)));
+            actions.extend(
+                values
+                    .iter()
+                    .map(|value| action(AUTHENTICATION, "userextras", key, value)),
+            );
         }
         if !self.uid.is_empty() {
             actions.push(action(AUTHENTICATION, "uids", "", &self.uid));
@@ -135,17 +170,33 @@ impl Impersonation {
         if groups.is_empty()
             && let Some((namespace, _)) = self.account()
         {
-            groups = vec!["system:serviceaccounts".to_owned(), format!("system:serviceaccounts:{namespace}")];
+            groups = vec![
+                "system:serviceaccounts".to_owned(),
+                format!("system:serviceaccounts:{namespace}"),
+            ];
         }
         if verb != LEGACY && self.node().is_some() {
             groups.push("system:nodes".to_owned());
         }
-        let (known, unknown) = ("system:authenticated", "system:unauthenticated");
-        let all = if self.user == "system:anonymous" { unknown } else { known };
-        if !groups.iter().any(|group| group == known || group == unknown) {
+        let known = "system:authenticated";
+        let unknown = "system:unauthenticated";
+        let all = if self.user == "system:anonymous" {
+            unknown
+        } else {
+            known
+        };
+        if !groups
+            .iter()
+            .any(|group| group == known || group == unknown)
+        {
             groups.push(all.to_owned());
         }
-        UserInfo { name: self.user, groups, uid: self.uid, extra: self.extra }
+        UserInfo {
+            name: self.user,
+            groups,
+            uid: self.uid,
+            extra: self.extra,
+        }
     }
 }
 
@@ -156,13 +207,25 @@ mod tests {
     use super::*;
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
-        pairs.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static(value),
+                )
+            })
+            .collect()
     }
 
     #[test]
     fn each_part_of_the_user_needs_permission() {
         assert_eq!(Impersonation::of(&headers(&[])).unwrap(), None);
-        let mut all = headers(&[(USER, "jane"), (UID, "7"), ("impersonate-extra-acme.com%2fteam", "a")]);
+        let mut all = headers(&[
+            (USER, "jane"),
+            (UID, "7"),
+            ("impersonate-extra-acme.com%2fteam", "a"),
+        ]);
         all.append(GROUP, HeaderValue::from_static("x"));
         all.append(GROUP, HeaderValue::from_static("y"));
         let impersonation = Impersonation::of(&all).unwrap().unwrap();
@@ -170,8 +233,17 @@ mod tests {
             .actions(LEGACY)
             .iter()
             .map(|action| match action {
-                Action::Resource { group, resource, subresource, name, .. } => {
-                    format!("{group}/{resource}/{subresource}={}", name.unwrap_or_default())
+                Action::Resource {
+                    group,
+                    resource,
+                    subresource,
+                    name,
+                    ..
+                } => {
+                    format!(
+                        "{group}/{resource}/{subresource}={}",
+                        name.unwrap_or_default()
+                    )
                 }
                 Action::Path { .. } => String::new(),
             })
@@ -195,26 +267,58 @@ mod tests {
 
     #[test]
     fn service_accounts_and_anonymous_have_their_groups() {
-        let of = |user: &'static str| Impersonation::of(&headers(&[(USER, user)])).unwrap().unwrap();
+        let of = |user: &'static str| {
+            Impersonation::of(&headers(&[(USER, user)]))
+                .unwrap()
+                .unwrap()
+        };
         let bot = of("system:serviceaccount:a:bot");
-        let account = |action: &Action<'_>| matches!(action, Action::Resource { resource: "serviceaccounts", .. });
+        let account = |action: &Action<'_>| {
+            matches!(
+                action,
+                Action::Resource {
+                    resource: "serviceaccounts",
+                    ..
+                }
+            )
+        };
         assert!(bot.actions(LEGACY).iter().all(account));
-        let groups = ["system:serviceaccounts", "system:serviceaccounts:a", "system:authenticated"];
+        let groups = [
+            "system:serviceaccounts",
+            "system:serviceaccounts:a",
+            "system:authenticated",
+        ];
         assert_eq!(bot.into_user_info(LEGACY).groups, groups);
-        assert_eq!(of("system:anonymous").into_user_info(LEGACY).groups, ["system:unauthenticated"]);
+        assert_eq!(
+            of("system:anonymous").into_user_info(LEGACY).groups,
+            ["system:unauthenticated"]
+        );
     }
 
     #[test]
     fn a_constrained_mode_applies_only_to_its_kind_of_user() {
         let mut agent = UserInfo::authenticated("system:serviceaccount:a:agent", &[]);
-        agent.extra.insert(OWN_NODE.to_owned(), vec!["n1".to_owned()]);
+        agent
+            .extra
+            .insert(OWN_NODE.to_owned(), vec!["n1".to_owned()]);
         let modes = |pairs: &[(&'static str, &'static str)]| {
-            Impersonation::of(&headers(pairs)).unwrap().unwrap().modes(&agent).join(" ").replace("impersonate:", "")
+            Impersonation::of(&headers(pairs))
+                .unwrap()
+                .unwrap()
+                .modes(&agent)
+                .join(" ")
+                .replace("impersonate:", "")
         };
-        assert_eq!(modes(&[(USER, "system:node:n1")]), "associated-node arbitrary-node");
+        assert_eq!(
+            modes(&[(USER, "system:node:n1")]),
+            "associated-node arbitrary-node"
+        );
         assert_eq!(modes(&[(USER, "system:node:n2")]), "arbitrary-node");
         assert_eq!(modes(&[(USER, "system:node:n1"), (GROUP, "x")]), "");
-        assert_eq!(modes(&[(USER, "system:serviceaccount:a:bot")]), "serviceaccount");
+        assert_eq!(
+            modes(&[(USER, "system:serviceaccount:a:bot")]),
+            "serviceaccount"
+        );
         assert_eq!(modes(&[(USER, "jane"), (GROUP, "x")]), "user-info");
         assert_eq!(modes(&[(USER, "jane"), (GROUP, "system:masters")]), "");
     }

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use ring::signature::{
-    self, ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RsaParameters, RsaPublicKeyComponents,
-    UnparsedPublicKey, VerificationAlgorithm,
+    self, ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, ED25519, RsaParameters,
+    RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -85,19 +85,32 @@ fn decode(part: &str) -> Option<Vec<u8>> {
 /// The claims of a token, before its signature is verified.
 pub(super) fn unverified_claims(token: &str) -> Option<Value> {
     let mut parts = token.split('.');
-    let (_, claims, _) = (parts.next()?, parts.next()?, parts.next()?);
-    if parts.next().is_some() { None } else { serde_json::from_value(skep_json::parse(&decode(claims)?).ok()?).ok() }
+    let _ = parts.next()?;
+    let claims = parts.next()?;
+    let _ = parts.next()?;
+    if parts.next().is_some() {
+        None
+    } else {
+        serde_json::from_value(skep_json::parse(&decode(claims)?).ok()?).ok()
+    }
 }
 
 impl Jwk {
     /// Checks a signature. Only algorithms that fit the type of the key are accepted.
     fn verify(&self, algorithm: &str, message: &[u8], signature: &[u8]) -> Option<bool> {
         let rsa = |parameters: &'static RsaParameters| {
-            let key = RsaPublicKeyComponents { n: decode(&self.n)?, e: decode(&self.e)? };
+            let key = RsaPublicKeyComponents {
+                n: decode(&self.n)?,
+                e: decode(&self.e)?,
+            };
             Some(key.verify(parameters, message, signature).is_ok())
         };
         let other = |kind: &'static dyn VerificationAlgorithm, curve: &str, key: Vec<u8>| {
-            (self.crv == curve).then(|| UnparsedPublicKey::new(kind, key).verify(message, signature).is_ok())
+            (self.crv == curve).then(|| {
+                UnparsedPublicKey::new(kind, key)
+                    .verify(message, signature)
+                    .is_ok()
+            })
         };
         let point = || Some([vec![4], decode(&self.x)?, decode(&self.y)?].concat());
         match (self.kty.as_str(), algorithm) {
@@ -116,8 +129,18 @@ impl Jwk {
 }
 
 impl IssuerKeys {
-    pub(super) fn new(issuer: &str, discovery_url: Option<&str>, bundle: &str, cache: &Arc<Cache>) -> Self {
-        let usual = || format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+    pub(super) fn new(
+        issuer: &str,
+        discovery_url: Option<&str>,
+        bundle: &str,
+        cache: &Arc<Cache>,
+    ) -> Self {
+        let usual = || {
+            format!(
+                "{}/.well-known/openid-configuration",
+                issuer.trim_end_matches('/')
+            )
+        };
         Self {
             clients: ExtensionClients::new(cache, None),
             trust: Trust::Bundle(bundle.as_bytes().to_vec()),
@@ -133,20 +156,35 @@ impl IssuerKeys {
     pub(super) async fn follow(self: Arc<Self>) {
         loop {
             if let Err(error) = self.fetch().await {
-                tracing::error!(issuer = self.issuer, error, "failed to fetch OIDC issuer keys; retrying");
+                tracing::error!(
+                    issuer = self.issuer,
+                    error,
+                    "failed to fetch OIDC issuer keys; retrying"
+                );
             }
-            tokio::time::sleep(if self.keys.load().is_some() { REFRESH } else { RETRY }).await;
+            tokio::time::sleep(if self.keys.load().is_some() {
+                REFRESH
+            } else {
+                RETRY
+            })
+            .await;
         }
     }
 
     async fn fetch(&self) -> Result<(), String> {
         let discovery: Discovery = self.get(&self.discovery_url).await?;
         if discovery.issuer != self.issuer {
-            return Err(format!("{} names the issuer {:?}", self.discovery_url, discovery.issuer));
+            return Err(format!(
+                "{} names the issuer {:?}",
+                self.discovery_url, discovery.issuer
+            ));
         }
         let set: JwkSet = self.get(&discovery.jwks_uri).await?;
         // A key of an unknown type does not invalidate the others.
-        let keys = set.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok());
+        let keys = set
+            .keys
+            .into_iter()
+            .filter_map(|key| serde_json::from_value(key).ok());
         let keys: Vec<Jwk> = keys.filter(|key: &Jwk| key.purpose != "enc").collect();
         if self.keys.load().as_deref() != Some(&keys) {
             self.keys.store(Some(Arc::new(keys)));
@@ -161,20 +199,29 @@ impl IssuerKeys {
     }
 
     async fn get<T: DeserializeOwned>(&self, url: &str) -> Result<T, String> {
-        let server = ExtensionServer { address: Address::Url(url.to_owned()), trust: self.trust.clone() };
-        let request = Request::get(url).header("accept", "application/json").body(response::full(Bytes::new()));
+        let server = ExtensionServer {
+            address: Address::Url(url.to_owned()),
+            trust: self.trust.clone(),
+        };
+        let request = Request::get(url)
+            .header("accept", "application/json")
+            .body(response::full(Bytes::new()));
         let request = request.map_err(|error| format!("{url}: {error}"))?;
         let fetch = async {
             let answer = self.clients.send(&server, request, Http::V1).await?;
             let code = answer.status();
-            let body = Limited::new(answer.into_body(), DOCUMENT_LEN_MAX).collect().await;
+            let body = Limited::new(answer.into_body(), DOCUMENT_LEN_MAX)
+                .collect()
+                .await;
             let body = body.map_err(|error| error.to_string())?.to_bytes();
             match code {
                 StatusCode::OK => serde_json::from_slice(&body).map_err(|error| error.to_string()),
                 code => Err(format!("server returned {code}")),
             }
         };
-        let fetched = tokio::time::timeout(TIMEOUT, fetch).await.unwrap_or_else(|_| Err("timed out".to_owned()));
+        let fetched = tokio::time::timeout(TIMEOUT, fetch)
+            .await
+            .unwrap_or_else(|_| Err("timed out".to_owned()));
         fetched.map_err(|error| format!("{url}: {error}"))
     }
 
@@ -193,20 +240,30 @@ impl IssuerKeys {
             done?;
         }
         drop(fetched);
-        if self.is_signed(token) { Ok(()) } else { Err("failed to verify id token signature".to_owned()) }
+        if self.is_signed(token) {
+            Ok(())
+        } else {
+            Err("failed to verify id token signature".to_owned())
+        }
     }
 
     fn is_signed(&self, token: &str) -> bool {
-        let Some((message, signature)) = token.rsplit_once('.') else { return false };
+        let Some((message, signature)) = token.rsplit_once('.') else {
+            return false;
+        };
         let head: Option<Head> = message
             .split('.')
             .next()
             .and_then(decode)
             .and_then(|head| serde_json::from_value(skep_json::parse(&head).ok()?).ok());
-        let (Some(head), Some(signature), Some(keys)) = (head, decode(signature), self.keys.load_full()) else {
+        let (Some(head), Some(signature), Some(keys)) =
+            (head, decode(signature), self.keys.load_full())
+        else {
             return false;
         };
-        let mut fitting = keys.iter().filter(|key| head.kid.is_empty() || key.kid.is_empty() || key.kid == head.kid);
+        let mut fitting = keys
+            .iter()
+            .filter(|key| head.kid.is_empty() || key.kid.is_empty() || key.kid == head.kid);
         fitting.any(|key| key.verify(&head.alg, message.as_bytes(), &signature) == Some(true))
     }
 }

@@ -5,7 +5,9 @@ use std::sync::{Arc, LazyLock};
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_cel::{Access, Authorizer, Decision, Declarations, Outcome, Program, ResultValue, Schema, Session};
+use skep_cel::{
+    Access, Authorizer, Decision, Declarations, Outcome, Program, ResultValue, Schema, Session,
+};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::configuration::{ClaimMappings, ClaimOrExpression, Jwt};
@@ -48,7 +50,10 @@ struct Nobody;
 
 impl Authorizer for Nobody {
     fn decide(&self, _: &Access, _: &str) -> Decision {
-        Decision { allowed: false, reason: String::new() }
+        Decision {
+            allowed: false,
+            reason: String::new(),
+        }
     }
 }
 
@@ -69,48 +74,82 @@ const TEXTS: &[&str] = &["string", "list(string)", "list(dyn)", "dyn"];
 
 fn compile(expression: &str, field: &str, types: &[&str]) -> Result<Program, String> {
     let declarations = Declarations::new(&[("claims", None), ("user", Some(&*USER))]);
-    skep_admission_policy::compile(expression, &declarations, types).map_err(|why| format!("{field}: {why}"))
+    skep_admission_policy::compile(expression, &declarations, types)
+        .map_err(|why| format!("{field}: {why}"))
 }
 
 impl Mapping {
     fn new(given: &ClaimOrExpression, field: &str, types: &[&str]) -> Result<Self, String> {
         if !given.expression.is_empty() {
-            return compile(&given.expression, &format!("{field}.expression"), types).map(Self::Expression);
+            return compile(&given.expression, &format!("{field}.expression"), types)
+                .map(Self::Expression);
         }
         let prefix = given.prefix.clone().unwrap_or_default();
-        Ok(if given.claim.is_empty() { Self::None } else { Self::Claim { name: given.claim.clone(), prefix } })
+        Ok(if given.claim.is_empty() {
+            Self::None
+        } else {
+            Self::Claim {
+                name: given.claim.clone(),
+                prefix,
+            }
+        })
     }
 }
 
 impl JwtAuthenticator {
     /// Starts to fetch the issuer's keys. `at` is the path of the configuration, for errors.
     pub(super) fn new(jwt: &Jwt, at: &str, cache: &Arc<Cache>) -> Result<Self, String> {
-        let ClaimMappings { username, groups, uid, extra } = &jwt.claim_mappings;
+        let ClaimMappings {
+            username,
+            groups,
+            uid,
+            extra,
+        } = &jwt.claim_mappings;
         let mappings = format!("{at}.claimMappings");
         let extra = extra.iter().enumerate().map(|(number, mapping)| {
             let field = format!("{mappings}.extra[{number}].valueExpression");
-            Ok((mapping.key.clone(), compile(&mapping.value_expression, &field, TEXTS)?))
+            Ok((
+                mapping.key.clone(),
+                compile(&mapping.value_expression, &field, TEXTS)?,
+            ))
         });
         let extra = extra.collect::<Result<_, String>>()?;
         let mut claim_rules = Vec::new();
-        for (number, rule) in jwt.claim_validation_rules.iter().enumerate().filter(|(_, rule)| rule.claim.is_empty()) {
+        for (number, rule) in jwt
+            .claim_validation_rules
+            .iter()
+            .enumerate()
+            .filter(|(_, rule)| rule.claim.is_empty())
+        {
             let field = format!("{at}.claimValidationRules[{number}].expression");
-            claim_rules.push((compile(&rule.expression, &field, CONDITION)?, message(&rule.message, &rule.expression)));
+            claim_rules.push((
+                compile(&rule.expression, &field, CONDITION)?,
+                message(&rule.message, &rule.expression),
+            ));
         }
         let mut user_rules = Vec::new();
         for (number, rule) in jwt.user_validation_rules.iter().enumerate() {
             let field = format!("{at}.userValidationRules[{number}].expression");
-            user_rules.push((compile(&rule.expression, &field, CONDITION)?, message(&rule.message, &rule.expression)));
+            user_rules.push((
+                compile(&rule.expression, &field, CONDITION)?,
+                message(&rule.message, &rule.expression),
+            ));
         }
-        let required = jwt.claim_validation_rules.iter().filter(|rule| !rule.claim.is_empty());
-        let (username, groups, uid) = (
-            Mapping::new(username, &format!("{mappings}.username"), TEXT)?,
-            Mapping::new(groups, &format!("{mappings}.groups"), TEXTS)?,
-            Mapping::new(uid, &format!("{mappings}.uid"), TEXT)?,
-        );
+        let required = jwt
+            .claim_validation_rules
+            .iter()
+            .filter(|rule| !rule.claim.is_empty());
+        let username = Mapping::new(username, &format!("{mappings}.username"), TEXT)?;
+        let groups = Mapping::new(groups, &format!("{mappings}.groups"), TEXTS)?;
+        let uid = Mapping::new(uid, &format!("{mappings}.uid"), TEXT)?;
         let issuer = &jwt.issuer;
         let bundle = &issuer.certificate_authority;
-        let keys = Arc::new(IssuerKeys::new(&issuer.url, issuer.discovery_url.as_deref(), bundle, cache));
+        let keys = Arc::new(IssuerKeys::new(
+            &issuer.url,
+            issuer.discovery_url.as_deref(),
+            bundle,
+            cache,
+        ));
         Ok(Self {
             issuer: issuer.url.clone(),
             audiences: issuer.audiences.clone(),
@@ -118,7 +157,9 @@ impl JwtAuthenticator {
             groups,
             uid,
             extra,
-            required: required.map(|rule| (rule.claim.clone(), rule.required_value.clone())).collect(),
+            required: required
+                .map(|rule| (rule.claim.clone(), rule.required_value.clone()))
+                .collect(),
             claim_rules,
             user_rules,
             users: TokenCache::default(),
@@ -131,7 +172,11 @@ impl JwtAuthenticator {
     }
 
     /// Authenticates a token. `None` if it has another issuer. The error says why it is invalid.
-    pub(super) async fn authenticate(&self, token: &str, now: Timestamp) -> Option<Result<UserInfo, String>> {
+    pub(super) async fn authenticate(
+        &self,
+        token: &str,
+        now: Timestamp,
+    ) -> Option<Result<UserInfo, String>> {
         let now = now.as_second();
         // The cache has only tokens of this issuer, which its current keys have signed.
         let cache_key = format!("{} {token}", self.keys.generation());
@@ -143,21 +188,37 @@ impl JwtAuthenticator {
                 Err("oidc: verify token: token is expired".to_owned())
             });
         }
-        let claims = unverified_claims(token).filter(|claims| claims["iss"] == self.issuer.as_str())?;
-        let verified = self.keys.verify(token).await.and_then(|()| self.check_times(&claims, now));
+        let claims =
+            unverified_claims(token).filter(|claims| claims["iss"] == self.issuer.as_str())?;
+        let verified = self
+            .keys
+            .verify(token)
+            .await
+            .and_then(|()| self.check_times(&claims, now));
         let expires = match verified {
             Ok(expires) => expires,
             Err(why) => return Some(Err(format!("oidc: verify token: {why}"))),
         };
         let user = self.user(&claims).map(|user| (user, expires));
-        Some(self.users.get(&cache_key, || user).map(|known| known.0.clone()).map_err(|why| format!("oidc: {why}")))
+        Some(
+            self.users
+                .get(&cache_key, || user)
+                .map(|known| known.0.clone())
+                .map_err(|why| format!("oidc: {why}")),
+        )
     }
 
     /// Checks the audience and the times. Returns when the token expires.
     fn check_times(&self, claims: &Value, now: i64) -> Result<i64, String> {
         let given = texts(&claims["aud"]).unwrap_or_default();
-        if !given.iter().any(|audience| self.audiences.contains(audience)) {
-            return Err(format!("expected audience in {:?} got {given:?}", self.audiences));
+        if !given
+            .iter()
+            .any(|audience| self.audiences.contains(audience))
+        {
+            return Err(format!(
+                "expected audience in {:?} got {given:?}",
+                self.audiences
+            ));
         }
         let time = |name: &str| claims[name].as_f64().map(|time| time as i64);
         let expires = time("exp").ok_or("the token has no exp claim")?;
@@ -178,8 +239,13 @@ impl JwtAuthenticator {
             Mapping::Claim { name, prefix } => match claims.get(name) {
                 None => Ok(Vec::new()),
                 Some(value) => match texts(value) {
-                    Some(texts) => Ok(texts.into_iter().map(|text| format!("{prefix}{text}")).collect()),
-                    None => Err(format!("claim {name:?} is neither a string nor a list of strings")),
+                    Some(texts) => Ok(texts
+                        .into_iter()
+                        .map(|text| format!("{prefix}{text}"))
+                        .collect()),
+                    None => Err(format!(
+                        "claim {name:?} is neither a string nor a list of strings"
+                    )),
                 },
             },
             Mapping::Expression(program) => evaluate(&mut session, program),
@@ -196,13 +262,18 @@ impl JwtAuthenticator {
             return Err("the token has no username or uid claim".to_owned());
         }
         if matches!(&self.username, Mapping::Claim { name, .. } if name == "email")
-            && claims.get("email_verified").is_some_and(|verified| *verified != Value::Bool(true))
+            && claims
+                .get("email_verified")
+                .is_some_and(|verified| *verified != Value::Bool(true))
         {
             return Err("email not verified".to_owned());
         }
         let mut extra = BTreeMap::new();
         if let Some(id) = claims["jti"].as_str() {
-            extra.insert("authentication.kubernetes.io/credential-id".to_owned(), vec![format!("JTI={id}")]);
+            extra.insert(
+                "authentication.kubernetes.io/credential-id".to_owned(),
+                vec![format!("JTI={id}")],
+            );
         }
         for (key, program) in &self.extra {
             let values = evaluate(&mut session, program)?;
@@ -212,30 +283,47 @@ impl JwtAuthenticator {
         }
         for (claim, expected) in &self.required {
             if claims[claim] != expected.as_str() {
-                return Err(format!("required claim {claim} is not present with the value {expected:?}"));
+                return Err(format!(
+                    "required claim {claim} is not present with the value {expected:?}"
+                ));
             }
         }
         check(&mut session, &self.claim_rules)?;
         let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
-        let user = UserInfo { uid, extra, ..UserInfo::authenticated(&name, &groups) };
+        let user = UserInfo {
+            uid,
+            extra,
+            ..UserInfo::authenticated(&name, &groups)
+        };
         // The rules see the groups as the issuer gave them.
-        let shown = json!({"username": user.name, "uid": user.uid, "groups": groups, "extra": user.extra});
+        let shown =
+            json!({"username": user.name, "uid": user.uid, "groups": groups, "extra": user.extra});
         let names = [("user", &shown)];
-        check(&mut Session::new(&names, &[], &Nobody, COST_MAX), &self.user_rules)?;
+        check(
+            &mut Session::new(&names, &[], &Nobody, COST_MAX),
+            &self.user_rules,
+        )?;
         Ok(user)
     }
 }
 
 /// The error message for a failed rule.
 fn message(given: &str, expression: &str) -> String {
-    if given.is_empty() { format!("validation expression '{expression}' failed") } else { given.to_owned() }
+    if given.is_empty() {
+        format!("validation expression '{expression}' failed")
+    } else {
+        given.to_owned()
+    }
 }
 
 /// A string, or a list of them.
 fn texts(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::String(text) => Some(vec![text.clone()]),
-        Value::Array(items) => items.iter().map(|item| item.as_str().map(str::to_owned)).collect(),
+        Value::Array(items) => items
+            .iter()
+            .map(|item| item.as_str().map(str::to_owned))
+            .collect(),
         _ => None,
     }
 }
@@ -247,7 +335,11 @@ fn evaluate<'a>(session: &mut Session<'a>, program: &'a Program) -> Result<Vec<S
         Outcome::Failed(why) => return Err(format!("error evaluating claim expression: {why}")),
         _ => return Err("error evaluating claim expression: cost limit exceeded".to_owned()),
     };
-    let found = if value.is_null() { Some(Vec::new()) } else { texts(&value) };
+    let found = if value.is_null() {
+        Some(Vec::new())
+    } else {
+        texts(&value)
+    };
     let mut found = found.ok_or("a claim expression must return a string or a list of strings")?;
     found.retain(|text| !text.is_empty());
     Ok(found)
@@ -283,10 +375,18 @@ mod tests {
             compile(text, "f", types).unwrap();
         }
         for (text, types, why) in [
-            ("user.username", CONDITION, "f: must evaluate to bool but got string"),
+            (
+                "user.username",
+                CONDITION,
+                "f: must evaluate to bool but got string",
+            ),
             ("user.name == 'a'", CONDITION, "undefined field 'name'"),
             ("claim.sub", TEXT, "undeclared reference to 'claim'"),
-            ("['a']", TEXT, "f: must evaluate to string but got list(string)"),
+            (
+                "['a']",
+                TEXT,
+                "f: must evaluate to string but got list(string)",
+            ),
         ] {
             let error = compile(text, "f", types).unwrap_err();
             assert!(error.contains(why), "{error}");

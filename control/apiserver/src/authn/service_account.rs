@@ -103,9 +103,20 @@ struct Keys {
 
 impl Keys {
     fn new(pem: Option<&str>) -> Result<Self, KeyError> {
-        let mut keys = pem.map_or_else(|| Ok(vec![SigningKey::generate()?]), SigningKey::all_from_pem)?.into_iter();
-        let signing = keys.next().ok_or(KeyError::Pem(rustls_pki_types::pem::Error::NoItemsFound))?;
-        Ok(Self { signing, others: keys.collect(), token_cache: TokenCache::default() })
+        let mut keys = pem
+            .map_or_else(
+                || Ok(vec![SigningKey::generate()?]),
+                SigningKey::all_from_pem,
+            )?
+            .into_iter();
+        let signing = keys
+            .next()
+            .ok_or(KeyError::Pem(rustls_pki_types::pem::Error::NoItemsFound))?;
+        Ok(Self {
+            signing,
+            others: keys.collect(),
+            token_cache: TokenCache::default(),
+        })
     }
 
     fn all(&self) -> impl Iterator<Item = &SigningKey> {
@@ -129,7 +140,11 @@ pub(crate) struct ServiceAccountTokens {
 impl ServiceAccountTokens {
     /// `key` is PKCS#8 in PEM. Without a key, the server makes one, and its tokens are invalid
     /// after a restart.
-    pub(crate) fn new(registry: &Arc<Registry>, key: Option<&str>, issuer: &str) -> Result<Self, KeyError> {
+    pub(crate) fn new(
+        registry: &Arc<Registry>,
+        key: Option<&str>,
+        issuer: &str,
+    ) -> Result<Self, KeyError> {
         let find = |plural| Served::find(registry, "", "v1", plural);
         Ok(Self {
             keys: ArcSwap::from_pointee(Keys::new(key)?),
@@ -148,21 +163,37 @@ impl ServiceAccountTokens {
     pub(crate) fn replace_keys(&self, pem: &str) -> Result<String, KeyError> {
         let keys = Arc::new(Keys::new(Some(pem))?);
         let before = self.keys.swap(Arc::clone(&keys));
-        for key in before.all().filter(|key| keys.all().all(|kept| kept.id() != key.id())) {
-            self.dropped.send_modify(|dropped| dropped.push(key.id().to_owned()));
+        for key in before
+            .all()
+            .filter(|key| keys.all().all(|kept| kept.id() != key.id()))
+        {
+            self.dropped
+                .send_modify(|dropped| dropped.push(key.id().to_owned()));
         }
         Ok(keys.signing.id().to_owned())
     }
 
     /// A reference to an object that a token may be bound to.
-    pub(crate) fn object(&self, cache: &Cache, plural: &str, namespace: &str, name: &str) -> Option<Arc<Cached>> {
+    pub(crate) fn object(
+        &self,
+        cache: &Cache,
+        plural: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Option<Arc<Cached>> {
         let served = match plural {
             "pods" => self.pods.as_ref(),
             "nodes" => self.nodes.as_ref(),
             "secrets" => self.secrets.as_ref(),
             _ => self.accounts.as_ref(),
         };
-        cache.get(served?, &object::relative_key(Some(namespace).filter(|namespace| !namespace.is_empty()), name))
+        cache.get(
+            served?,
+            &object::relative_key(
+                Some(namespace).filter(|namespace| !namespace.is_empty()),
+                name,
+            ),
+        )
     }
 
     /// The audiences that this server accepts.
@@ -222,32 +253,61 @@ impl ServiceAccountTokens {
         let (key, claims) = &*keys.token_cache.get(token, || self.read(&keys, token))?;
         if let Some(connection) = connection {
             connection.drain_after(key, || {
-                let (mut dropped, key) = (self.dropped.subscribe(), key.clone());
-                async move { dropped.wait_for(|dropped| dropped.contains(&key)).await.map_or((), drop) }
+                let mut dropped = self.dropped.subscribe();
+                let key = key.clone();
+                async move {
+                    dropped
+                        .wait_for(|dropped| dropped.contains(&key))
+                        .await
+                        .map_or((), drop)
+                }
             });
         }
         match claims {
             TokenClaims::Legacy(claims) => {
-                self.check_legacy(cache, claims, token, now).map_err(TokenError::Invalid)?;
+                self.check_legacy(cache, claims, token, now)
+                    .map_err(TokenError::Invalid)?;
                 let good = accepted(&self.audiences, audiences).map_err(TokenError::Invalid)?;
-                let account = ObjectRef { name: claims.account.clone(), uid: claims.uid.clone() };
-                Ok((user_info(&claims.namespace, &account, BTreeMap::new()), good))
+                let account = ObjectRef {
+                    name: claims.account.clone(),
+                    uid: claims.uid.clone(),
+                };
+                Ok((
+                    user_info(&claims.namespace, &account, BTreeMap::new()),
+                    good,
+                ))
             }
             TokenClaims::Bound(claims) => {
-                self.check(cache, claims, now).map_err(TokenError::Invalid)?;
+                self.check(cache, claims, now)
+                    .map_err(TokenError::Invalid)?;
                 let good = accepted(&claims.aud, audiences).map_err(TokenError::Invalid)?;
-                Ok((user_info(&claims.private.namespace, &claims.private.serviceaccount, extra(claims)), good))
+                Ok((
+                    user_info(
+                        &claims.private.namespace,
+                        &claims.private.serviceaccount,
+                        extra(claims),
+                    ),
+                    good,
+                ))
             }
         }
     }
 
     /// Verifies a token and returns its claims.
     fn read(&self, keys: &Keys, token: &str) -> Result<(String, TokenClaims), TokenError> {
-        let verified = keys.all().find_map(|key| Some((key.id().to_owned(), key.verify::<Value>(token).ok()?)));
+        let verified = keys
+            .all()
+            .find_map(|key| Some((key.id().to_owned(), key.verify::<Value>(token).ok()?)));
         let (key, claims) = verified.ok_or(TokenError::OtherIssuer)?;
         let read = |error: serde_json::Error| TokenError::Invalid(error.to_string());
-        if claims.get("iss").is_some_and(|issuer| issuer == LEGACY_ISSUER) {
-            return Ok((key, TokenClaims::Legacy(serde_json::from_value(claims).map_err(read)?)));
+        if claims
+            .get("iss")
+            .is_some_and(|issuer| issuer == LEGACY_ISSUER)
+        {
+            return Ok((
+                key,
+                TokenClaims::Legacy(serde_json::from_value(claims).map_err(read)?),
+            ));
         }
         let claims: Claims = serde_json::from_value(claims).map_err(read)?;
         if claims.iss == self.issuer {
@@ -265,8 +325,21 @@ impl ServiceAccountTokens {
         if now.as_second().saturating_add(leeway) < claims.nbf {
             return Err("service account token is not valid yet".to_owned());
         }
-        let PrivateClaims { namespace, node, pod, secret, serviceaccount, .. } = &claims.private;
-        check_bound_object(cache, self.accounts.as_ref(), namespace, serviceaccount, now)?;
+        let PrivateClaims {
+            namespace,
+            node,
+            pod,
+            secret,
+            serviceaccount,
+            ..
+        } = &claims.private;
+        check_bound_object(
+            cache,
+            self.accounts.as_ref(),
+            namespace,
+            serviceaccount,
+            now,
+        )?;
         if let Some(secret) = secret {
             check_bound_object(cache, self.secrets.as_ref(), namespace, secret, now)?;
         }
@@ -277,17 +350,44 @@ impl ServiceAccountTokens {
         }
     }
 
-    fn check_legacy(&self, cache: &Cache, claims: &LegacyClaims, token: &str, now: Timestamp) -> Result<(), String> {
-        let account = ObjectRef { name: claims.account.clone(), uid: claims.uid.clone() };
-        check_bound_object(cache, self.accounts.as_ref(), &claims.namespace, &account, now)?;
+    fn check_legacy(
+        &self,
+        cache: &Cache,
+        claims: &LegacyClaims,
+        token: &str,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        let account = ObjectRef {
+            name: claims.account.clone(),
+            uid: claims.uid.clone(),
+        };
+        check_bound_object(
+            cache,
+            self.accounts.as_ref(),
+            &claims.namespace,
+            &account,
+            now,
+        )?;
         let key = format!("{}/{}", claims.namespace, claims.secret);
-        let secret = self.secrets.as_ref().and_then(|served| cache.get(served, &key));
+        let secret = self
+            .secrets
+            .as_ref()
+            .and_then(|served| cache.get(served, &key));
         let secret = secret.and_then(|found| skep_codec::from_slice(found.bytes()).ok());
         let secret: k8s_openapi::api::core::v1::Secret = secret.ok_or_else(invalidated)?;
         let stored = secret.data.as_ref().and_then(|data| data.get("token"));
-        let previous = secret.metadata.annotations.as_ref().and_then(|it| it.get(PREVIOUS_TOKEN_ANNOTATION));
-        let is_previous = || previous.is_some_and(|hash| *hash == skep_https::sha256_hex(token.as_bytes()));
-        if stored.is_some_and(|it| it.0 == token.as_bytes()) || is_previous() { Ok(()) } else { Err(invalidated()) }
+        let previous = secret
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|it| it.get(PREVIOUS_TOKEN_ANNOTATION));
+        let is_previous =
+            || previous.is_some_and(|hash| *hash == skep_https::sha256_hex(token.as_bytes()));
+        if stored.is_some_and(|it| it.0 == token.as_bytes()) || is_previous() {
+            Ok(())
+        } else {
+            Err(invalidated())
+        }
     }
 
     /// The OpenID discovery document or the key set at a path, with its media type. Others verify
@@ -316,10 +416,17 @@ impl ServiceAccountTokens {
 
 /// The requested audiences that the token has. There must be at least one.
 fn accepted(audiences: &[String], wanted: &[String]) -> Result<Vec<String>, String> {
-    let good: Vec<String> = audiences.iter().filter(|it| wanted.contains(it)).cloned().collect();
+    let good: Vec<String> = audiences
+        .iter()
+        .filter(|it| wanted.contains(it))
+        .cloned()
+        .collect();
     if good.is_empty() {
-        let [audiences, wanted] = [audiences, wanted].map(|list| format!("{list:?}").replace(", ", " "));
-        return Err(format!("token audiences {audiences} is invalid for the target audiences {wanted}"));
+        let [audiences, wanted] =
+            [audiences, wanted].map(|list| format!("{list:?}").replace(", ", " "));
+        return Err(format!(
+            "token audiences {audiences} is invalid for the target audiences {wanted}"
+        ));
     }
     Ok(good)
 }
@@ -346,27 +453,52 @@ fn check_bound_object(
         uid: String,
         deletion_timestamp: Option<Timestamp>,
     }
-    let key = if namespace.is_empty() { named.name.clone() } else { format!("{namespace}/{}", named.name) };
-    let found = served.and_then(|served| cache.get(served, &key)).ok_or_else(invalidated)?;
+    let key = if namespace.is_empty() {
+        named.name.clone()
+    } else {
+        format!("{namespace}/{}", named.name)
+    };
+    let found = served
+        .and_then(|served| cache.get(served, &key))
+        .ok_or_else(invalidated)?;
     let meta: Metadata = skep_json::leading_metadata(found.bytes()).ok_or_else(invalidated)?;
-    let gone = meta.deletion_timestamp.is_some_and(|at| now.duration_since(at) > LEEWAY);
+    let gone = meta
+        .deletion_timestamp
+        .is_some_and(|at| now.duration_since(at) > LEEWAY);
     let same = meta.uid == named.uid;
-    if same && !gone { Ok(()) } else { Err(invalidated()) }
+    if same && !gone {
+        Ok(())
+    } else {
+        Err(invalidated())
+    }
 }
 
 fn user_name(namespace: &str, name: &str) -> String {
     format!("system:serviceaccount:{namespace}:{name}")
 }
 
-fn user_info(namespace: &str, account: &ObjectRef, extra: BTreeMap<String, Vec<String>>) -> UserInfo {
-    let groups = ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
+fn user_info(
+    namespace: &str,
+    account: &ObjectRef,
+    extra: BTreeMap<String, Vec<String>>,
+) -> UserInfo {
+    let groups = [
+        "system:serviceaccounts",
+        &format!("system:serviceaccounts:{namespace}"),
+    ];
     let user = user_name(namespace, &account.name);
-    UserInfo { uid: account.uid.clone(), extra, ..UserInfo::authenticated(&user, &groups) }
+    UserInfo {
+        uid: account.uid.clone(),
+        extra,
+        ..UserInfo::authenticated(&user, &groups)
+    }
 }
 
 fn extra(claims: &Claims) -> BTreeMap<String, Vec<String>> {
     let mut extra = BTreeMap::new();
-    let mut add = |key: &str, value: String| extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value]);
+    let mut add = |key: &str, value: String| {
+        extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value])
+    };
     if !claims.jti.is_empty() {
         add("credential-id", format!("JTI={}", claims.jti));
     }

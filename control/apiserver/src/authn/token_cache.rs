@@ -26,13 +26,22 @@ struct Halves<T> {
 
 impl<T> Default for TokenCache<T> {
     fn default() -> Self {
-        Self { halves: Mutex::new(Halves { young: HashMap::new(), old: HashMap::new() }) }
+        Self {
+            halves: Mutex::new(Halves {
+                young: HashMap::new(),
+                old: HashMap::new(),
+            }),
+        }
     }
 }
 
 impl<T> TokenCache<T> {
     /// The claims of a token. Calls `verify` if they are not cached. Errors are not cached.
-    pub(super) fn get<E>(&self, token: &str, verify: impl FnOnce() -> Result<T, E>) -> Result<Arc<T>, E> {
+    pub(super) fn get<E>(
+        &self,
+        token: &str,
+        verify: impl FnOnce() -> Result<T, E>,
+    ) -> Result<Arc<T>, E> {
         let mut hash = Hash::default();
         hash.copy_from_slice(digest(&SHA256, token.as_bytes()).as_ref());
         if let Some(known) = self.halves.lock().find(&hash) {

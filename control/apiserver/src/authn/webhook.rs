@@ -29,12 +29,21 @@ pub(crate) struct TokenWebhook {
 
 impl TokenWebhook {
     pub(crate) fn new(server: WebhookServer, cache_ttl: Duration) -> Self {
-        Self { server, cache_ttl, known: Mutex::default() }
+        Self {
+            server,
+            cache_ttl,
+            known: Mutex::default(),
+        }
     }
 
     /// Reviews a token for `audiences`. A webhook that returns no audiences is not audience-aware,
     /// and its tokens are valid for `own`, those of this server.
-    pub(super) async fn authenticate(&self, token: &str, audiences: &[String], own: &[String]) -> Answer {
+    pub(super) async fn authenticate(
+        &self,
+        token: &str,
+        audiences: &[String],
+        own: &[String],
+    ) -> Answer {
         let asked = format!("{token}\n{}", audiences.join("\n"));
         let key = digest(&SHA256, asked.as_bytes()).as_ref().to_vec();
         if let Some((until, answer)) = self.known.lock().get(&key)
@@ -43,25 +52,39 @@ impl TokenWebhook {
             return answer.clone();
         }
         let review = TokenReview {
-            spec: TokenReviewSpec { token: token.to_owned(), audiences: Some(audiences.to_vec()) },
+            spec: TokenReviewSpec {
+                token: token.to_owned(),
+                audiences: Some(audiences.to_vec()),
+            },
             ..TokenReview::default()
         };
         // Failures are not cached, so the next request retries.
-        let review: TokenReview = self.server.review(&review, TIMEOUT).await.map_err(|error| {
-            tracing::error!(%error, "token webhook failed; rejecting the token");
-            error.to_string()
-        })?;
+        let review: TokenReview = self
+            .server
+            .review(&review, TIMEOUT)
+            .await
+            .map_err(|error| {
+                tracing::error!(%error, "token webhook failed; rejecting the token");
+                error.to_string()
+            })?;
         let status = review.status.unwrap_or_default();
-        let mut valid = status.audiences.filter(|valid| !valid.is_empty()).unwrap_or_else(|| own.to_vec());
+        let mut valid = status
+            .audiences
+            .filter(|valid| !valid.is_empty())
+            .unwrap_or_else(|| own.to_vec());
         valid.retain(|audience| audiences.contains(audience));
         let user = status.user.unwrap_or_default();
         let answer = match (status.authenticated, status.error) {
             (Some(true), _) if !valid.is_empty() => {
                 let groups = user.groups.unwrap_or_default();
                 let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
-                let (uid, extra) = (user.uid.unwrap_or_default(), user.extra.unwrap_or_default());
-                let user =
-                    UserInfo { uid, extra, ..UserInfo::authenticated(&user.username.unwrap_or_default(), &groups) };
+                let uid = user.uid.unwrap_or_default();
+                let extra = user.extra.unwrap_or_default();
+                let user = UserInfo {
+                    uid,
+                    extra,
+                    ..UserInfo::authenticated(&user.username.unwrap_or_default(), &groups)
+                };
                 Ok((user, valid))
             }
             (_, Some(error)) if !error.is_empty() => return Err(error),

@@ -1,7 +1,9 @@
 //! Prevention of privilege escalation. Authors of a role need every permission that it grants, or
 //! the verb `escalate`. Authors of a binding need every permission of the role, or the verb `bind`.
 
-use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef};
+use k8s_openapi::api::rbac::v1::{
+    ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef,
+};
 use skep_rbac::{Action, RoleKey};
 use skep_registry::{Object, typed_ref};
 
@@ -29,7 +31,11 @@ pub(crate) fn check_grant(
     if user.is_in(MASTERS) {
         return Ok(());
     }
-    let author = Author { authorizers, user, namespace: new.meta().namespace.as_deref() };
+    let author = Author {
+        authorizers,
+        user,
+        namespace: new.meta().namespace.as_deref(),
+    };
     let name = new.meta().name.as_deref().unwrap_or_default();
     if let Some(role) = typed_ref::<Role>(new) {
         let current = old.and_then(typed_ref::<Role>);
@@ -38,7 +44,9 @@ pub(crate) fn check_grant(
     }
     if let Some(role) = typed_ref::<ClusterRole>(new) {
         let current = old.and_then(typed_ref::<ClusterRole>);
-        let same = current.is_some_and(|it| it.rules == role.rules && it.aggregation_rule == role.aggregation_rule);
+        let same = current.is_some_and(|it| {
+            it.rules == role.rules && it.aggregation_rule == role.aggregation_rule
+        });
         if role.aggregation_rule.is_some() && !same && !author.may_escalate("clusterroles", name) {
             // An aggregation rule may select any role, so its author needs all permissions.
             author.covers(&everything())?;
@@ -47,12 +55,14 @@ pub(crate) fn check_grant(
     }
     if let Some(binding) = typed_ref::<RoleBinding>(new) {
         let current = old.and_then(typed_ref::<RoleBinding>);
-        let same = current.is_some_and(|it| it.role_ref == binding.role_ref && it.subjects == binding.subjects);
+        let same = current
+            .is_some_and(|it| it.role_ref == binding.role_ref && it.subjects == binding.subjects);
         return author.writes_binding(&binding.role_ref, same);
     }
     if let Some(binding) = typed_ref::<ClusterRoleBinding>(new) {
         let current = old.and_then(typed_ref::<ClusterRoleBinding>);
-        let same = current.is_some_and(|it| it.role_ref == binding.role_ref && it.subjects == binding.subjects);
+        let same = current
+            .is_some_and(|it| it.role_ref == binding.role_ref && it.subjects == binding.subjects);
         return author.writes_binding(&binding.role_ref, same);
     }
     Ok(())
@@ -61,8 +71,17 @@ pub(crate) fn check_grant(
 fn everything() -> [PolicyRule; 2] {
     let all = || vec!["*".to_owned()];
     [
-        PolicyRule { api_groups: Some(all()), resources: Some(all()), verbs: all(), ..PolicyRule::default() },
-        PolicyRule { non_resource_urls: Some(all()), verbs: all(), ..PolicyRule::default() },
+        PolicyRule {
+            api_groups: Some(all()),
+            resources: Some(all()),
+            verbs: all(),
+            ..PolicyRule::default()
+        },
+        PolicyRule {
+            non_resource_urls: Some(all()),
+            verbs: all(),
+            ..PolicyRule::default()
+        },
     ]
 }
 
@@ -75,8 +94,16 @@ struct Author<'a> {
 
 impl Author<'_> {
     fn may(&self, verb: &str, resource: &str, name: &str) -> bool {
-        let (namespace, name) = (self.namespace, Some(name));
-        let action = Action::Resource { verb, group: GROUP, resource, subresource: "", namespace, name };
+        let namespace = self.namespace;
+        let name = Some(name);
+        let action = Action::Resource {
+            verb,
+            group: GROUP,
+            resource,
+            subresource: "",
+            namespace,
+            name,
+        };
         self.authorizers.allows(self.user, &action)
     }
 
@@ -99,11 +126,20 @@ impl Author<'_> {
 
     fn writes_binding(&self, role: &RoleRef, same: bool) -> Result<(), GrantError> {
         let of_cluster = role.kind == "ClusterRole";
-        if same || self.may("bind", if of_cluster { "clusterroles" } else { "roles" }, &role.name) {
+        if same
+            || self.may(
+                "bind",
+                if of_cluster { "clusterroles" } else { "roles" },
+                &role.name,
+            )
+        {
             return Ok(());
         }
         let namespace = self.namespace.filter(|_| !of_cluster).map(str::to_owned);
-        let rules = self.authorizers.role(&RoleKey { namespace, name: role.name.clone() });
+        let rules = self.authorizers.role(&RoleKey {
+            namespace,
+            name: role.name.clone(),
+        });
         let rules = rules.map_err(GrantError::RoleNotFound)?;
         self.covers(&rules)
     }
@@ -115,7 +151,12 @@ impl Author<'_> {
         if missing.is_empty() {
             return Ok(());
         }
-        let groups: Vec<String> = self.user.groups.iter().map(|group| format!("{group:?}")).collect();
+        let groups: Vec<String> = self
+            .user
+            .groups
+            .iter()
+            .map(|group| format!("{group:?}"))
+            .collect();
         let mut text = format!(
             "user {:?} (groups=[{}]) is attempting to grant RBAC permissions not currently held:\n{}",
             self.user.name,

@@ -37,8 +37,12 @@ struct Graph {
 
 impl Graph {
     fn remove_pod(&mut self, key: &str) {
-        let Some((node, references)) = self.pods.remove(key) else { return };
-        let Some(current) = self.nodes.get_mut(&node) else { return };
+        let Some((node, references)) = self.pods.remove(key) else {
+            return;
+        };
+        let Some(current) = self.nodes.get_mut(&node) else {
+            return;
+        };
         for reference in references {
             if let Some(count) = current.get_mut(&reference) {
                 *count -= 1;
@@ -54,7 +58,11 @@ impl Graph {
 
     fn set_pod(&mut self, key: &str, pod: &Pod) {
         self.remove_pod(key);
-        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).filter(|node| !node.is_empty());
+        let node = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.node_name.clone())
+            .filter(|node| !node.is_empty());
         let Some(node) = node else { return };
         let references = granted(pod);
         let current = self.nodes.entry(node.clone()).or_default();
@@ -73,12 +81,17 @@ impl Graph {
                 self.volumes.remove(&claim);
             }
         }
-        let Some(claim) = volume.and_then(claim_ref) else { return };
+        let Some(claim) = volume.and_then(claim_ref) else {
+            return;
+        };
         let part = |part: &Option<String>| part.clone().unwrap_or_default();
         let claim = format!("{}/{}", part(&claim.namespace), part(&claim.name));
         let secrets = volume.map(volume_secrets).unwrap_or_default();
         self.claims.insert(name.to_owned(), claim.clone());
-        self.volumes.entry(claim).or_default().insert(name.to_owned(), secrets);
+        self.volumes
+            .entry(claim)
+            .or_default()
+            .insert(name.to_owned(), secrets);
     }
 
     fn refers(&self, node: &str, kind: &str, key: &str) -> bool {
@@ -88,11 +101,18 @@ impl Graph {
         if kind == "pods" {
             return self.pods.get(key).is_some_and(|(own, _)| own == node);
         }
-        let Some(references) = self.nodes.get(node) else { return false };
+        let Some(references) = self.nodes.get(node) else {
+            return false;
+        };
         if kind == "persistentvolumes" {
-            return self.claims.get(key).is_some_and(|claim| references.contains_key(&(CLAIMS, claim.clone())));
+            return self
+                .claims
+                .get(key)
+                .is_some_and(|claim| references.contains_key(&(CLAIMS, claim.clone())));
         }
-        let Some(known) = KINDS.iter().find(|known| **known == kind) else { return false };
+        let Some(known) = KINDS.iter().find(|known| **known == kind) else {
+            return false;
+        };
         references.contains_key(&(known, key.to_owned()))
             || (kind == "secrets" && self.is_volume_secret(references, key))
     }
@@ -100,14 +120,22 @@ impl Graph {
     /// Whether a node needs the Secret for a volume of its pods.
     fn is_volume_secret(&self, references: &HashMap<Reference, usize>, key: &str) -> bool {
         let claims = references.keys().filter(|(kind, _)| *kind == CLAIMS);
-        let mut volumes = claims.filter_map(|(_, claim)| self.volumes.get(claim)).flat_map(HashMap::values);
+        let mut volumes = claims
+            .filter_map(|(_, claim)| self.volumes.get(claim))
+            .flat_map(HashMap::values);
         volumes.any(|secrets| secrets.iter().any(|secret| secret == key))
     }
 }
 
 const CLAIMS: &str = "persistentvolumeclaims";
 const REQUESTS: &str = "podcertificaterequests";
-const KINDS: [&str; 5] = ["secrets", "configmaps", CLAIMS, "resourceclaims", "serviceaccounts"];
+const KINDS: [&str; 5] = [
+    "secrets",
+    "configmaps",
+    CLAIMS,
+    "resourceclaims",
+    "serviceaccounts",
+];
 
 /// The references of each node's pods. The watch cache keeps them up to date.
 #[derive(Default)]
@@ -120,34 +148,64 @@ impl Nodes {
 
     /// Whether one of the node's pods refers to the object.
     fn refers(&self, node: &str, kind: &str, namespace: &str, name: &str) -> bool {
-        let key = if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") };
+        let key = if namespace.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{namespace}/{name}")
+        };
         self.0.read().refers(node, kind, &key)
     }
 
     /// Decides an action of a node. `selected_node` is the `spec.nodeName` that a list or watch
     /// selects. The error says why it is refused.
-    pub(super) fn decide(&self, node: &str, action: &Action<'_>, selected_node: Option<&str>) -> Result<(), String> {
-        if let Action::Resource { verb, group, resource, subresource, namespace, name } = *action {
+    pub(super) fn decide(
+        &self,
+        node: &str,
+        action: &Action<'_>,
+        selected_node: Option<&str>,
+    ) -> Result<(), String> {
+        if let Action::Resource {
+            verb,
+            group,
+            resource,
+            subresource,
+            namespace,
+            name,
+        } = *action
+        {
             let related = || match name {
                 None => Err("No Object name found".to_owned()),
-                Some(name) if self.refers(node, resource, namespace.unwrap_or_default(), name) => Ok(()),
-                Some(_) => Err(format!("no relationship found between node '{node}' and this object")),
+                Some(name) if self.refers(node, resource, namespace.unwrap_or_default(), name) => {
+                    Ok(())
+                }
+                Some(_) => Err(format!(
+                    "no relationship found between node '{node}' and this object"
+                )),
             };
             match (group, resource, subresource) {
                 ("", "secrets" | "configmaps", _) => {
                     check(is_read(verb), "can only read resources of this type")?;
                     check(subresource.is_empty(), "cannot read subresource")?;
-                    check(namespace.is_some(), "can only read namespaced object of this type")?;
+                    check(
+                        namespace.is_some(),
+                        "can only read namespaced object of this type",
+                    )?;
                     return related();
                 }
                 ("", "persistentvolumeclaims", "status") => {
-                    check(matches!(verb, "get" | "update" | "patch"), "can only get/update/patch this type")?;
+                    check(
+                        matches!(verb, "get" | "update" | "patch"),
+                        "can only get/update/patch this type",
+                    )?;
                     return related();
                 }
                 ("", "persistentvolumeclaims" | "persistentvolumes", _)
                 | ("", "serviceaccounts", "")
                 | ("resource.k8s.io", "resourceclaims", _) => {
-                    check(verb == "get", "can only get individual resources of this type")?;
+                    check(
+                        verb == "get",
+                        "can only get individual resources of this type",
+                    )?;
                     check(subresource.is_empty(), "cannot get subresource")?;
                     return related();
                 }
@@ -161,18 +219,27 @@ impl Nodes {
                         _ if selected_node == Some(node) => Ok(()),
                         Some(_) if resource == "pods" || verb == "get" => related(),
                         _ if resource == "pods" => {
-                            Err("can only list/watch pods with spec.nodeName field selector".to_owned())
+                            Err("can only list/watch pods with spec.nodeName field selector"
+                                .to_owned())
                         }
-                        _ => Err(format!("can only list/watch {REQUESTS} with nodeName field selector")),
+                        _ => Err(format!(
+                            "can only list/watch {REQUESTS} with nodeName field selector"
+                        )),
                     };
                 }
                 ("", "nodes", "") if is_read(verb) => {
-                    let other = name.map_or_else(|| "all nodes".to_owned(), |name| format!("'{name}'"));
-                    let why = format!("node '{node}' cannot read {other}, only its own Node object");
+                    let other =
+                        name.map_or_else(|| "all nodes".to_owned(), |name| format!("'{name}'"));
+                    let why =
+                        format!("node '{node}' cannot read {other}, only its own Node object");
                     return check(name == Some(node), &why);
                 }
-                ("coordination.k8s.io", "leases", _) => return own_lease(node, verb, namespace, name),
-                ("storage.k8s.io", "csinodes", _) => return own_csi_node(node, verb, subresource, name),
+                ("coordination.k8s.io", "leases", _) => {
+                    return own_lease(node, verb, namespace, name);
+                }
+                ("storage.k8s.io", "csinodes", _) => {
+                    return own_csi_node(node, verb, subresource, name);
+                }
                 _ => {}
             }
         }
@@ -193,12 +260,20 @@ pub(crate) fn is_own_lease(node: &str, name: &str) -> bool {
     name.strip_prefix(HEARTBEAT).unwrap_or(name) == node || name.starts_with("address.skep.io.")
 }
 
-fn own_lease(node: &str, verb: &str, namespace: Option<&str>, name: Option<&str>) -> Result<(), String> {
+fn own_lease(
+    node: &str,
+    verb: &str,
+    namespace: Option<&str>,
+    name: Option<&str>,
+) -> Result<(), String> {
     // Nodes watch the address elections, and check each other's heartbeats.
-    let reads =
-        matches!(verb, "list" | "watch") || verb == "get" && name.is_some_and(|name| name.starts_with(HEARTBEAT));
+    let reads = matches!(verb, "list" | "watch")
+        || verb == "get" && name.is_some_and(|name| name.starts_with(HEARTBEAT));
     let known = reads || matches!(verb, "get" | "create" | "update" | "patch" | "delete");
-    check(known, "can only read, create, update, patch, or delete a node lease")?;
+    check(
+        known,
+        "can only read, create, update, patch, or delete a node lease",
+    )?;
     let why = format!("can only access leases in the \"{LEASES}\" system namespace");
     check(namespace == Some(LEASES), &why)?;
     check(
@@ -207,11 +282,25 @@ fn own_lease(node: &str, verb: &str, namespace: Option<&str>, name: Option<&str>
     )
 }
 
-fn own_csi_node(node: &str, verb: &str, subresource: &str, name: Option<&str>) -> Result<(), String> {
+fn own_csi_node(
+    node: &str,
+    verb: &str,
+    subresource: &str,
+    name: Option<&str>,
+) -> Result<(), String> {
     let known = matches!(verb, "get" | "create" | "update" | "patch" | "delete");
-    check(known, "can only get, create, update, patch, or delete a CSINode")?;
-    check(subresource.is_empty(), "cannot authorize CSINode subresources")?;
-    check(verb == "create" || name == Some(node), "can only access CSINode with the same name as the requesting node")
+    check(
+        known,
+        "can only get, create, update, patch, or delete a CSINode",
+    )?;
+    check(
+        subresource.is_empty(),
+        "cannot authorize CSINode subresources",
+    )?;
+    check(
+        verb == "create" || name == Some(node),
+        "can only access CSINode with the same name as the requesting node",
+    )
 }
 
 struct Pods(Arc<Nodes>);
@@ -246,7 +335,8 @@ impl EventHandler for Volumes {
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        let volume = now.and_then(|now| skep_codec::from_slice::<PersistentVolume>(now.bytes()).ok());
+        let volume =
+            now.and_then(|now| skep_codec::from_slice::<PersistentVolume>(now.bytes()).ok());
         self.0.write(|graph| graph.set_volume(key, volume.as_ref()));
     }
 }
@@ -259,26 +349,50 @@ impl EventHandler for Requests {
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        self.0.write(|graph| match now.and_then(|now| now.field("spec.nodeName")) {
-            Some(node) => graph.requests.insert(key.to_owned(), node.to_owned()),
-            None => graph.requests.remove(key),
-        });
+        self.0.write(
+            |graph| match now.and_then(|now| now.field("spec.nodeName")) {
+                Some(node) => graph.requests.insert(key.to_owned(), node.to_owned()),
+                None => graph.requests.remove(key),
+            },
+        );
     }
 }
 
 /// The Secrets with which a node stages, mounts and expands a volume.
 fn volume_secrets(volume: &PersistentVolume) -> Vec<String> {
-    let Some(csi) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { return Vec::new() };
-    let references = [&csi.node_stage_secret_ref, &csi.node_publish_secret_ref, &csi.node_expand_secret_ref];
-    let key = |secret: &SecretReference| Some(format!("{}/{}", secret.namespace.as_ref()?, secret.name.as_ref()?));
+    let Some(csi) = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else {
+        return Vec::new();
+    };
+    let references = [
+        &csi.node_stage_secret_ref,
+        &csi.node_publish_secret_ref,
+        &csi.node_expand_secret_ref,
+    ];
+    let key = |secret: &SecretReference| {
+        Some(format!(
+            "{}/{}",
+            secret.namespace.as_ref()?,
+            secret.name.as_ref()?
+        ))
+    };
     references.into_iter().flatten().filter_map(key).collect()
 }
 
-pub(super) fn event_handlers(nodes: &Arc<Nodes>) -> Vec<(&'static str, &'static str, Arc<dyn EventHandler>)> {
+pub(super) fn event_handlers(
+    nodes: &Arc<Nodes>,
+) -> Vec<(&'static str, &'static str, Arc<dyn EventHandler>)> {
     vec![
         ("", "pods", Arc::new(Pods(Arc::clone(nodes)))),
-        ("", "persistentvolumes", Arc::new(Volumes(Arc::clone(nodes)))),
-        ("certificates.k8s.io", REQUESTS, Arc::new(Requests(Arc::clone(nodes)))),
+        (
+            "",
+            "persistentvolumes",
+            Arc::new(Volumes(Arc::clone(nodes))),
+        ),
+        (
+            "certificates.k8s.io",
+            REQUESTS,
+            Arc::new(Requests(Arc::clone(nodes))),
+        ),
     ]
 }
 
@@ -297,10 +411,18 @@ mod tests {
     }
 
     fn nodes() -> Nodes {
-        let pod: Pod = from_value(json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"nodeName": "a",
-            "serviceAccountName": "bot", "containers": [{"name": "c", "envFrom": [{"secretRef": {"name": "env"}}]}],
-            "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "disk"}},
-                {"name": "w", "projected": {"sources": [{"configMap": {"name": "map"}}]}}]}}))
+        let pod: Pod = from_value(json!({
+            "metadata": {"name": "p", "namespace": "n"},
+            "spec": {
+                "nodeName": "a",
+                "serviceAccountName": "bot",
+                "containers": [{"name": "c", "envFrom": [{"secretRef": {"name": "env"}}]}],
+                "volumes": [
+                    {"name": "v", "persistentVolumeClaim": {"claimName": "disk"}},
+                    {"name": "w", "projected": {"sources": [{"configMap": {"name": "map"}}]}},
+                ],
+            },
+        }))
         .unwrap();
         let nodes = Nodes::default();
         nodes.write(|graph| {
@@ -310,43 +432,135 @@ mod tests {
         nodes
     }
 
-    fn to<'a>(verb: &'a str, resource: &'a str, namespace: Option<&'a str>, name: Option<&'a str>) -> Action<'a> {
+    fn to<'a>(
+        verb: &'a str,
+        resource: &'a str,
+        namespace: Option<&'a str>,
+        name: Option<&'a str>,
+    ) -> Action<'a> {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        let group = if resource == "leases" { "coordination.k8s.io" } else { "" };
-        Action::Resource { verb, group, resource, subresource, namespace, name }
+        let group = if resource == "leases" {
+            "coordination.k8s.io"
+        } else {
+            ""
+        };
+        Action::Resource {
+            verb,
+            group,
+            resource,
+            subresource,
+            namespace,
+            name,
+        }
     }
 
     #[test]
     fn a_node_reads_what_its_pods_refer_to() {
-        let unrelated = |node: &str| Err(format!("no relationship found between node '{node}' and this object"));
+        let unrelated = |node: &str| {
+            Err(format!(
+                "no relationship found between node '{node}' and this object"
+            ))
+        };
         let nodes = nodes();
-        for (resource, name) in [("secrets", "env"), ("configmaps", "map"), ("persistentvolumeclaims", "disk")] {
-            assert_eq!(nodes.decide("a", &to("get", resource, Some("n"), Some(name)), None), Ok(()), "{resource}");
+        for (resource, name) in [
+            ("secrets", "env"),
+            ("configmaps", "map"),
+            ("persistentvolumeclaims", "disk"),
+        ] {
+            assert_eq!(
+                nodes.decide("a", &to("get", resource, Some("n"), Some(name)), None),
+                Ok(()),
+                "{resource}"
+            );
             let other = nodes.decide("b", &to("get", resource, Some("n"), Some(name)), None);
-            assert_eq!(other.unwrap_err(), "no relationship found between node 'b' and this object");
-            assert_eq!(nodes.decide("a", &to("get", resource, Some("n"), Some("x")), None), unrelated("a"));
-            let error = nodes.decide("a", &to("delete", resource, Some("n"), Some(name)), None).unwrap_err();
+            assert_eq!(
+                other.unwrap_err(),
+                "no relationship found between node 'b' and this object"
+            );
+            assert_eq!(
+                nodes.decide("a", &to("get", resource, Some("n"), Some("x")), None),
+                unrelated("a")
+            );
+            let error = nodes
+                .decide("a", &to("delete", resource, Some("n"), Some(name)), None)
+                .unwrap_err();
             assert!(error.contains("resources of this type"), "{error}");
         }
-        assert_eq!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume")), None), Ok(()));
-        assert_eq!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login")), None), Ok(()));
-        assert_eq!(nodes.decide("b", &to("get", "secrets", Some("driver"), Some("login")), None), unrelated("b"));
-        nodes.write(|graph| graph.set_volume("volume", Some(&volume("other"))));
-        assert_eq!(nodes.decide("a", &to("get", "persistentvolumes", None, Some("volume")), None), unrelated("a"));
-        assert_eq!(nodes.decide("a", &to("get", "secrets", Some("driver"), Some("login")), None), unrelated("a"));
-        nodes.write(|graph| graph.set_volume("volume", None));
-        assert!(nodes.write(|graph| graph.claims.is_empty() && graph.volumes.is_empty()));
-        assert_eq!(nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("bot")), None), Ok(()));
         assert_eq!(
-            nodes.decide("a", &to("create", "serviceaccounts/token", Some("n"), Some("default")), None),
+            nodes.decide(
+                "a",
+                &to("get", "persistentvolumes", None, Some("volume")),
+                None
+            ),
+            Ok(())
+        );
+        assert_eq!(
+            nodes.decide(
+                "a",
+                &to("get", "secrets", Some("driver"), Some("login")),
+                None
+            ),
+            Ok(())
+        );
+        assert_eq!(
+            nodes.decide(
+                "b",
+                &to("get", "secrets", Some("driver"), Some("login")),
+                None
+            ),
+            unrelated("b")
+        );
+        nodes.write(|graph| graph.set_volume("volume", Some(&volume("other"))));
+        assert_eq!(
+            nodes.decide(
+                "a",
+                &to("get", "persistentvolumes", None, Some("volume")),
+                None
+            ),
             unrelated("a")
         );
         assert_eq!(
-            nodes.decide("a", &to("list", "secrets", Some("n"), None), None).unwrap_err(),
+            nodes.decide(
+                "a",
+                &to("get", "secrets", Some("driver"), Some("login")),
+                None
+            ),
+            unrelated("a")
+        );
+        nodes.write(|graph| graph.set_volume("volume", None));
+        assert!(nodes.write(|graph| graph.claims.is_empty() && graph.volumes.is_empty()));
+        assert_eq!(
+            nodes.decide(
+                "a",
+                &to("create", "serviceaccounts/token", Some("n"), Some("bot")),
+                None
+            ),
+            Ok(())
+        );
+        assert_eq!(
+            nodes.decide(
+                "a",
+                &to(
+                    "create",
+                    "serviceaccounts/token",
+                    Some("n"),
+                    Some("default")
+                ),
+                None
+            ),
+            unrelated("a")
+        );
+        assert_eq!(
+            nodes
+                .decide("a", &to("list", "secrets", Some("n"), None), None)
+                .unwrap_err(),
             "No Object name found"
         );
         nodes.write(|graph| graph.remove_pod("n/p"));
-        assert_eq!(nodes.decide("a", &to("get", "secrets", Some("n"), Some("env")), None), unrelated("a"));
+        assert_eq!(
+            nodes.decide("a", &to("get", "secrets", Some("n"), Some("env")), None),
+            unrelated("a")
+        );
         assert!(nodes.write(|graph| graph.nodes.is_empty()));
     }
 
@@ -367,21 +581,45 @@ mod tests {
     #[test]
     fn a_node_has_its_own_lease_and_the_rules_of_its_role() {
         let nodes = Nodes::default();
-        assert_eq!(nodes.decide("a", &to("update", "leases", Some(LEASES), Some("a")), None), Ok(()));
-        let error = nodes.decide("a", &to("update", "leases", Some(LEASES), Some("b")), None).unwrap_err();
-        assert!(error.contains("with the same name as the requesting node"), "{error}");
-        for (name, may) in
-            [("heartbeat.skep.io.a", true), ("heartbeat.skep.io.b", false), ("address.skep.io.192.0.2.1", true)]
-        {
+        assert_eq!(
+            nodes.decide("a", &to("update", "leases", Some(LEASES), Some("a")), None),
+            Ok(())
+        );
+        let error = nodes
+            .decide("a", &to("update", "leases", Some(LEASES), Some("b")), None)
+            .unwrap_err();
+        assert!(
+            error.contains("with the same name as the requesting node"),
+            "{error}"
+        );
+        for (name, may) in [
+            ("heartbeat.skep.io.a", true),
+            ("heartbeat.skep.io.b", false),
+            ("address.skep.io.192.0.2.1", true),
+        ] {
             assert_eq!(
-                nodes.decide("a", &to("patch", "leases", Some(LEASES), Some(name)), None).is_ok(),
+                nodes
+                    .decide("a", &to("patch", "leases", Some(LEASES), Some(name)), None)
+                    .is_ok(),
                 may,
                 "{name}"
             );
         }
-        let error = nodes.decide("a", &to("get", "leases", Some("kube-system"), Some("a")), None).unwrap_err();
+        let error = nodes
+            .decide(
+                "a",
+                &to("get", "leases", Some("kube-system"), Some("a")),
+                None,
+            )
+            .unwrap_err();
         assert!(error.contains("can only access leases in the"), "{error}");
-        assert_eq!(nodes.decide("a", &to("patch", "pods/status", Some("n"), Some("p")), None), Ok(()));
-        assert_eq!(nodes.decide("a", &to("patch", "pods", Some("n"), Some("p")), None), Err(String::new()));
+        assert_eq!(
+            nodes.decide("a", &to("patch", "pods/status", Some("n"), Some("p")), None),
+            Ok(())
+        );
+        assert_eq!(
+            nodes.decide("a", &to("patch", "pods", Some("n"), Some("p")), None),
+            Err(String::new())
+        );
     }
 }

@@ -16,15 +16,26 @@ use crate::request::UserInfo;
 pub(super) struct Roles(RwLock<Index>);
 
 fn subject(user: &UserInfo) -> skep_rbac::UserInfo<'_> {
-    skep_rbac::UserInfo { name: &user.name, groups: &user.groups }
+    skep_rbac::UserInfo {
+        name: &user.name,
+        groups: &user.groups,
+    }
 }
 
 impl Roles {
-    pub(super) fn decide(&self, user: &UserInfo, action: &Action<'_>) -> Result<Grant, Vec<RoleNotFound>> {
+    pub(super) fn decide(
+        &self,
+        user: &UserInfo,
+        action: &Action<'_>,
+    ) -> Result<Grant, Vec<RoleNotFound>> {
         self.0.read().decide(subject(user), action)
     }
 
-    pub(super) fn rules(&self, user: &UserInfo, namespace: Option<&str>) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
+    pub(super) fn rules(
+        &self,
+        user: &UserInfo,
+        namespace: Option<&str>,
+    ) -> (Vec<PolicyRule>, Vec<RoleNotFound>) {
         self.0.read().rules(subject(user), namespace)
     }
 
@@ -47,9 +58,14 @@ struct RoleHandler {
     part: Part,
 }
 
-pub(super) fn event_handlers(roles: &Arc<Roles>) -> Vec<(&'static str, &'static str, Arc<dyn EventHandler>)> {
+pub(super) fn event_handlers(
+    roles: &Arc<Roles>,
+) -> Vec<(&'static str, &'static str, Arc<dyn EventHandler>)> {
     let handler = |(plural, part)| {
-        let handler: Arc<dyn EventHandler> = Arc::new(RoleHandler { roles: Arc::clone(roles), part });
+        let handler: Arc<dyn EventHandler> = Arc::new(RoleHandler {
+            roles: Arc::clone(roles),
+            part,
+        });
         ("rbac.authorization.k8s.io", plural, handler)
     };
     let parts = [
@@ -81,7 +97,10 @@ impl EventHandler for RoleHandler {
             Some((namespace, name)) => (Some(namespace), name),
             None => (None, key),
         };
-        let role = || RoleKey { namespace: namespace.map(str::to_owned), name: name.to_owned() };
+        let role = || RoleKey {
+            namespace: namespace.map(str::to_owned),
+            name: name.to_owned(),
+        };
         match self.part {
             Part::ClusterRoles => {
                 let rules = object::<ClusterRole>(now).map(|role| role.rules.unwrap_or_default());
@@ -92,11 +111,13 @@ impl EventHandler for RoleHandler {
                 self.roles.0.write().set_role(role(), rules);
             }
             Part::ClusterRoleBindings => {
-                let binding = object::<ClusterRoleBinding>(now).map(|object| Binding::of_cluster(&object));
+                let binding =
+                    object::<ClusterRoleBinding>(now).map(|object| Binding::of_cluster(&object));
                 self.roles.0.write().set_binding(None, name, binding);
             }
             Part::RoleBindings => {
-                let binding = object::<RoleBinding>(now).map(|object| Binding::of_namespace(&object));
+                let binding =
+                    object::<RoleBinding>(now).map(|object| Binding::of_namespace(&object));
                 self.roles.0.write().set_binding(namespace, name, binding);
             }
         }

@@ -41,7 +41,10 @@ struct Nobody;
 
 impl skep_admission_policy::Authorizer for Nobody {
     fn decide(&self, _: &Access, _: &str) -> skep_admission_policy::Decision {
-        skep_admission_policy::Decision { allowed: false, reason: String::new() }
+        skep_admission_policy::Decision {
+            allowed: false,
+            reason: String::new(),
+        }
     }
 }
 
@@ -58,7 +61,14 @@ fn spec(user: &UserInfo, action: &Action<'_>) -> SubjectAccessReviewSpec {
         ..SubjectAccessReviewSpec::default()
     };
     match action {
-        Action::Resource { verb, group, resource, subresource, namespace, name } => {
+        Action::Resource {
+            verb,
+            group,
+            resource,
+            subresource,
+            namespace,
+            name,
+        } => {
             spec.resource_attributes = Some(ResourceAttributes {
                 verb: some(verb),
                 group: some(group),
@@ -70,7 +80,10 @@ fn spec(user: &UserInfo, action: &Action<'_>) -> SubjectAccessReviewSpec {
             });
         }
         Action::Path { verb, path } => {
-            spec.non_resource_attributes = Some(NonResourceAttributes { verb: some(verb), path: some(path) });
+            spec.non_resource_attributes = Some(NonResourceAttributes {
+                verb: some(verb),
+                path: some(path),
+            });
         }
     }
     spec
@@ -91,7 +104,10 @@ impl WebhookAuthorizer {
         {
             return decision.clone();
         }
-        let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
+        let review = SubjectAccessReview {
+            spec,
+            ..SubjectAccessReview::default()
+        };
         let answer = self.server.review(&review, self.timeout).await;
         let status = match answer {
             Ok(review) => review.status.unwrap_or_default(),
@@ -99,7 +115,10 @@ impl WebhookAuthorizer {
         };
         let reason = status.reason.unwrap_or_default();
         let (decision, ttl) = match (status.allowed, status.denied.unwrap_or_default()) {
-            (true, false) => (Decision::Allowed(Reason::Webhook(reason)), self.authorized_ttl),
+            (true, false) => (
+                Decision::Allowed(Reason::Webhook(reason)),
+                self.authorized_ttl,
+            ),
             (false, false) => (Decision::NoOpinion(reason), self.unauthorized_ttl),
             // Upstream rejects a response that both allows and denies.
             (_, true) => (Decision::Denied(reason), self.unauthorized_ttl),
@@ -112,14 +131,27 @@ impl WebhookAuthorizer {
 
     /// The cause is only logged, because it may contain internal addresses.
     fn failed(&self, error: &str) -> Decision {
-        tracing::error!(webhook = self.name, error, "authorization webhook failed; using failurePolicy");
-        Decision::Failed { error: format!("webhook {:?} failed", self.name), is_denied: self.denies_on_failure }
+        tracing::error!(
+            webhook = self.name,
+            error,
+            "authorization webhook failed; using failurePolicy"
+        );
+        Decision::Failed {
+            error: format!("webhook {:?} failed", self.name),
+            is_denied: self.denies_on_failure,
+        }
     }
 
     fn matches(&self, request: &Value) -> Result<bool, String> {
         let none = &Value::Null;
-        let input =
-            Input { object: none, old_object: none, request, params: none, namespace: none, authorizer: &Nobody };
+        let input = Input {
+            object: none,
+            old_object: none,
+            request,
+            params: none,
+            namespace: none,
+            authorizer: &Nobody,
+        };
         self.conditions.matches(&input)
     }
 

@@ -23,13 +23,25 @@ pub(crate) fn served(registry: &Registry) -> Option<Served> {
 /// The key of the Service that an IPAddress refers to: `namespace/name`.
 pub(crate) fn service_of(address: &Cached) -> Option<String> {
     let parent = &address.typed::<IPAddress>()?.spec.parent_ref;
-    let is_service = parent.resource == "services" && parent.group.as_deref().unwrap_or_default().is_empty();
-    is_service.then(|| format!("{}/{}", parent.namespace.as_deref().unwrap_or_default(), parent.name))
+    let is_service =
+        parent.resource == "services" && parent.group.as_deref().unwrap_or_default().is_empty();
+    is_service.then(|| {
+        format!(
+            "{}/{}",
+            parent.namespace.as_deref().unwrap_or_default(),
+            parent.name
+        )
+    })
 }
 
 /// The key of the object for which an address is reserved: a Service, or the IPAddress itself.
 pub(crate) fn holder(address: &Cached) -> Bytes {
-    service_of(address).map_or_else(|| key(&address.key), |service| format!("/registry/core/services/{service}")).into()
+    service_of(address)
+        .map_or_else(
+            || key(&address.key),
+            |service| format!("/registry/core/services/{service}"),
+        )
+        .into()
 }
 
 /// The address, if the claim is for one.

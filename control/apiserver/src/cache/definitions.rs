@@ -30,7 +30,11 @@ fn read(kv: &KeyValue) -> Option<CustomResourceDefinition> {
 /// deleted.
 fn resources_of(definition: &CustomResourceDefinition) -> Vec<Resource> {
     catch(|| skep_crd::resources(definition)).unwrap_or_else(|error| {
-        tracing::error!(definition = definition.metadata.name, %error, "failed to install CRD; it is not served");
+        tracing::error!(
+            definition = definition.metadata.name,
+            %error,
+            "failed to install CRD; it is not served"
+        );
         Vec::new()
     })
 }
@@ -51,7 +55,10 @@ pub(super) fn any_definition(events: &[Event]) -> bool {
 impl Installed {
     /// Loads all definitions. Returns a registry with their resources, and the revision of the
     /// read.
-    pub(super) async fn load(registry: &Registry, store: &Store) -> Result<(Self, Registry, Revision), StoreError> {
+    pub(super) async fn load(
+        registry: &Registry,
+        store: &Store,
+    ) -> Result<(Self, Registry, Revision), StoreError> {
         let mut all = HashMap::new();
         let revision = for_each_page(store, PREFIX, 0, |page| {
             for kv in page {
@@ -81,7 +88,9 @@ impl Installed {
             };
             let Some(name) = name(key) else { continue };
             let alike = match (self.0.get(&name), &now) {
-                (Some(before), Some(now)) => catch(|| skep_crd::serves_same_api(before, now)).unwrap_or(false),
+                (Some(before), Some(now)) => {
+                    catch(|| skep_crd::serves_same_api(before, now)).unwrap_or(false)
+                }
                 (None, None) => true,
                 _ => false,
             };
@@ -109,18 +118,28 @@ async fn install(
 ) -> Result<(), StoreError> {
     let own = |resource: &&Arc<Resource>| resource.definition.as_deref() == Some(name);
     let old = cache.registry();
-    let gone: Vec<usize> = old.resources().iter().filter(own).map(|resource| resource.slot).collect();
+    let gone: Vec<usize> = old
+        .resources()
+        .iter()
+        .filter(own)
+        .map(|resource| resource.slot)
+        .collect();
     if resources.is_empty() && gone.is_empty() {
         return Ok(());
     }
     let next = old.replaced(&|definition| definition == name, resources);
     let new: Vec<&Arc<Resource>> = next.resources().iter().filter(own).collect();
-    let mut objects: HashMap<usize, Items> = new.iter().map(|resource| (resource.slot, Items::new())).collect();
+    let mut objects: HashMap<usize, Items> = new
+        .iter()
+        .map(|resource| (resource.slot, Items::new()))
+        .collect();
     if let Some(first) = new.first() {
         let prefix = object::prefix(first);
         for_each_page(store, &prefix, revision, |page| {
             for kv in page {
-                let key = std::str::from_utf8(&kv.key).ok().and_then(|key| key.strip_prefix(&prefix));
+                let key = std::str::from_utf8(&kv.key)
+                    .ok()
+                    .and_then(|key| key.strip_prefix(&prefix));
                 for resource in &new {
                     let object = key.and_then(|key| cached(resource, key, kv));
                     if let (Some(object), Some(items)) = (object, objects.get_mut(&resource.slot)) {
@@ -133,12 +152,21 @@ async fn install(
     }
     let count = new.len();
     let mut state = cache.state.write();
-    state.resources.extend(objects.into_iter().map(|(slot, items)| (slot, ResourceCache::new(items, revision))));
+    state.resources.extend(
+        objects
+            .into_iter()
+            .map(|(slot, items)| (slot, ResourceCache::new(items, revision))),
+    );
     cache.registry.store(Arc::new(next));
     for slot in gone {
         state.resources.remove(&slot);
     }
     drop(state);
-    tracing::info!(definition = name, versions = count, revision, "installed a custom resource");
+    tracing::info!(
+        definition = name,
+        versions = count,
+        revision,
+        "installed a custom resource"
+    );
     Ok(())
 }

@@ -21,7 +21,10 @@ pub(crate) struct Event {
 
 impl Event {
     pub(super) fn of(change: Arc<Change>) -> Self {
-        Self { change, lines: Default::default() }
+        Self {
+            change,
+            lines: Default::default(),
+        }
     }
 
     /// The encoded line of the event in a form. The first caller makes it.

@@ -70,12 +70,32 @@ enum Read {
 impl ChangeFeed {
     pub(crate) fn new(cache: Arc<Cache>, sources: &[FeedSource]) -> Self {
         let registry = cache.registry();
-        let served = sources.iter().filter_map(|it| Served::find(&registry, it.group, it.version, it.resource));
-        let shards: BTreeSet<_> = served.map(|served| cache.shard(&served)).chain([MAIN]).collect();
-        let sources = sources.iter().map(|&source| Followed { source, slot: None, objects: HashMap::new() }).collect();
-        let mut wakes: Vec<_> = shards.into_iter().map(|shard| cache.revisions(shard)).collect();
+        let served = sources
+            .iter()
+            .filter_map(|it| Served::find(&registry, it.group, it.version, it.resource));
+        let shards: BTreeSet<_> = served
+            .map(|served| cache.shard(&served))
+            .chain([MAIN])
+            .collect();
+        let sources = sources
+            .iter()
+            .map(|&source| Followed {
+                source,
+                slot: None,
+                objects: HashMap::new(),
+            })
+            .collect();
+        let mut wakes: Vec<_> = shards
+            .into_iter()
+            .map(|shard| cache.revisions(shard))
+            .collect();
         wakes.iter_mut().for_each(watch::Receiver::mark_changed);
-        Self { revisions: vec![0; cache.layout.len()], cache, wakes, sources }
+        Self {
+            revisions: vec![0; cache.layout.len()],
+            cache,
+            wakes,
+            sources,
+        }
     }
 
     /// Waits for a write, and returns the main store's revision with the changes up to it, which
@@ -84,27 +104,46 @@ impl ChangeFeed {
     pub async fn next(&mut self) -> Option<(Revision, Vec<ObjectChange>)> {
         let mut is_reported = false;
         loop {
-            futures::future::select_all(self.wakes.iter_mut().map(|wake| Box::pin(wake.changed()))).await.0.ok()?;
+            futures::future::select_all(self.wakes.iter_mut().map(|wake| Box::pin(wake.changed())))
+                .await
+                .0
+                .ok()?;
             match self.check_readable() {
                 Ok(()) => break,
                 Err(_) if std::mem::replace(&mut is_reported, true) => {}
                 Err(error) => {
-                    tracing::error!(%error, "failed to read all objects; nodes get no changes of the network");
+                    tracing::error!(
+                        %error,
+                        "failed to read all objects; nodes get no changes of the network"
+                    );
                 }
             }
         }
         let (revisions, reads) = {
-            let (state, registry) = (self.cache.state.read(), self.cache.registry());
+            let state = self.cache.state.read();
+            let registry = self.cache.registry();
             let read = |followed: &mut Followed| {
-                let FeedSource { group, version, resource, prefix } = followed.source;
-                let slot = Served::find(&registry, group, version, resource).map(|served| served.index());
+                let FeedSource {
+                    group,
+                    version,
+                    resource,
+                    prefix,
+                } = followed.source;
+                let slot =
+                    Served::find(&registry, group, version, resource).map(|served| served.index());
                 let shard = slot.map_or(MAIN, |slot| self.cache.layout.shard(slot));
-                let from = (std::mem::replace(&mut followed.slot, slot) == slot).then_some(self.revisions[shard]);
+                let from = (std::mem::replace(&mut followed.slot, slot) == slot)
+                    .then_some(self.revisions[shard]);
                 let from = from.filter(|from| *from <= state.revisions[shard]);
                 let resource = slot.and_then(|slot| state.resources.get(&slot));
-                resource.map_or(Read::All(Vec::new()), |resource| resource.read(prefix, from))
+                resource.map_or(Read::All(Vec::new()), |resource| {
+                    resource.read(prefix, from)
+                })
             };
-            (state.revisions.clone(), self.sources.iter_mut().map(read).collect::<Vec<_>>())
+            (
+                state.revisions.clone(),
+                self.sources.iter_mut().map(read).collect::<Vec<_>>(),
+            )
         };
         let revision = revisions[MAIN];
         if revision < std::mem::replace(&mut self.revisions, revisions)[MAIN] {
@@ -120,10 +159,17 @@ impl ChangeFeed {
     /// An object that cannot be decrypted must not look deleted: without a policy, pods are open.
     fn check_readable(&self) -> Result<(), ApiError> {
         let registry = self.cache.registry();
-        self.sources.iter().map(|it| it.source).try_for_each(|FeedSource { group, version, resource, prefix }| {
-            Served::find(&registry, group, version, resource)
-                .map_or(Ok(()), |it| self.cache.check_readable(&it, prefix))
-        })
+        self.sources.iter().map(|it| it.source).try_for_each(
+            |FeedSource {
+                 group,
+                 version,
+                 resource,
+                 prefix,
+             }| {
+                Served::find(&registry, group, version, resource)
+                    .map_or(Ok(()), |it| self.cache.check_readable(&it, prefix))
+            },
+        )
     }
 }
 
@@ -133,17 +179,37 @@ impl ResourceCache {
         let Some(from) = from.filter(|from| *from >= self.floor) else {
             return Read::All(with_prefix(&self.items, prefix).cloned().collect());
         };
-        let recent = self.recent.range(self.recent.partition_point(|(_, change)| change.object.revision <= from)..);
+        let recent = self.recent.range(
+            self.recent
+                .partition_point(|(_, change)| change.object.revision <= from)..,
+        );
         let recent = recent.filter(|(_, change)| change.object.key.starts_with(prefix));
-        Read::Changes(recent.map(|(_, change)| (change.kind, Arc::clone(&change.object))).collect())
+        Read::Changes(
+            recent
+                .map(|(_, change)| (change.kind, Arc::clone(&change.object)))
+                .collect(),
+        )
     }
 }
 
 impl Followed {
-    fn apply(&mut self, source: usize, read: Read, latest: Revision, changes: &mut Vec<ObjectChange>) {
+    fn apply(
+        &mut self,
+        source: usize,
+        read: Read,
+        latest: Revision,
+        changes: &mut Vec<ObjectChange>,
+    ) {
         let mut push = |key: &str, revision, now: Option<&Cached>, before: Option<Arc<Cached>>| {
-            let (now, before) = (now.map(Cached::body), before.map(|before| before.body()));
-            changes.push(ObjectChange { source, key: key.into(), revision, now, before });
+            let now = now.map(Cached::body);
+            let before = before.map(|before| before.body());
+            changes.push(ObjectChange {
+                source,
+                key: key.into(),
+                revision,
+                now,
+                before,
+            });
         };
         match read {
             Read::Changes(recent) => {
@@ -161,12 +227,17 @@ impl Followed {
                 all.sort_by_key(|object| object.revision);
                 for object in all {
                     let before = former.remove(&object.key);
-                    if before.as_ref().is_none_or(|before| before.revision != object.revision) {
+                    if before
+                        .as_ref()
+                        .is_none_or(|before| before.revision != object.revision)
+                    {
                         push(&object.key, object.revision, Some(&object), before);
                     }
                     self.objects.insert(object.key.clone(), object);
                 }
-                former.into_iter().for_each(|(key, before)| push(&key, latest, None, Some(before)));
+                former
+                    .into_iter()
+                    .for_each(|(key, before)| push(&key, latest, None, Some(before)));
             }
         }
     }

@@ -59,20 +59,33 @@ impl Layout {
             let mut is_shared = false;
             for name in resources {
                 let refused = |reason: &str| (name.clone(), reason.to_owned());
-                let is_named =
-                    |it: &&Arc<Resource>| it.is_stored() && name.split_once('/') == Some((&it.group, &it.plural));
+                let is_named = |it: &&Arc<Resource>| {
+                    it.is_stored() && name.split_once('/') == Some((&it.group, &it.plural))
+                };
                 let resource = registry.resources().iter().find(is_named).ok_or_else(|| {
                     refused(
-                        "expected a built-in resource as GROUP/RESOURCE, such as /events or coordination.k8s.io/leases",
+                        "expected a built-in resource as GROUP/RESOURCE, such as /events or \
+                         coordination.k8s.io/leases",
                     )
                 })?;
                 if IN_MAIN_STORE.contains(&&*resource.plural) {
-                    return Err(refused(&format!("these must be in the main store: {}", IN_MAIN_STORE.join(", "))));
+                    return Err(refused(&format!(
+                        "these must be in the main store: {}",
+                        IN_MAIN_STORE.join(", ")
+                    )));
                 }
                 is_shared |= !INDEPENDENT.contains(&&*resource.plural);
                 // All versions, and Events in both their groups, are the same stored objects.
-                for same in registry.resources().iter().filter(|it| object::prefix(it) == object::prefix(resource)) {
-                    if layout.shards.insert(same.slot, index + 1).is_some_and(|other| other != index + 1) {
+                for same in registry
+                    .resources()
+                    .iter()
+                    .filter(|it| object::prefix(it) == object::prefix(resource))
+                {
+                    if layout
+                        .shards
+                        .insert(same.slot, index + 1)
+                        .is_some_and(|other| other != index + 1)
+                    {
                         return Err(refused("it has two stores"));
                     }
                 }

@@ -22,9 +22,25 @@ struct Entry {
 impl PendingWrites {
     /// Adds the object that a write is about to store. Dropping the guard removes it, unless the
     /// guard is [committed](PendingWrite::commit).
-    pub(crate) fn insert(&self, key: Bytes, slot: usize, object: &Arc<EncodedObject>) -> PendingWrite<'_> {
-        self.0.lock().insert(key.clone(), Entry { slot, object: Arc::clone(object) });
-        PendingWrite { pending: self, key, object: Arc::clone(object), committed: false }
+    pub(crate) fn insert(
+        &self,
+        key: Bytes,
+        slot: usize,
+        object: &Arc<EncodedObject>,
+    ) -> PendingWrite<'_> {
+        self.0.lock().insert(
+            key.clone(),
+            Entry {
+                slot,
+                object: Arc::clone(object),
+            },
+        );
+        PendingWrite {
+            pending: self,
+            key,
+            object: Arc::clone(object),
+            committed: false,
+        }
     }
 
     /// Removes the entry of a key. Returns its object and slot if `value` is what was stored.
@@ -64,7 +80,10 @@ impl Drop for PendingWrite<'_> {
         }
         let mut known = self.pending.0.lock();
         // Another write of the same object may have replaced the entry.
-        if known.get(&self.key).is_some_and(|known| Arc::ptr_eq(&known.object, &self.object)) {
+        if known
+            .get(&self.key)
+            .is_some_and(|known| Arc::ptr_eq(&known.object, &self.object))
+        {
             known.remove(&self.key);
         }
     }
@@ -81,7 +100,11 @@ mod tests {
     fn written(name: &str) -> (Arc<EncodedObject>, Bytes) {
         let registry = Registry::builtin();
         let resource = registry.get("", "v1", "configmaps").unwrap();
-        let object = resource.strategy.decode(serde_json::json!({"metadata": {"name": name}})).unwrap().object;
+        let object = resource
+            .strategy
+            .decode(serde_json::json!({"metadata": {"name": name}}))
+            .unwrap()
+            .object;
         let written = EncodedObject::new(resource, name.to_owned(), true, &*object);
         let encoded = written.encoded.clone();
         (Arc::new(written), encoded)
@@ -89,11 +112,16 @@ mod tests {
 
     #[test]
     fn an_entry_is_removed_once_and_only_by_its_value() {
-        let (pending, key) = (PendingWrites::default(), Bytes::from_static(b"k"));
+        let pending = PendingWrites::default();
+        let key = Bytes::from_static(b"k");
         let (object, value) = written("a");
         pending.insert(key.clone(), 7, &object).commit();
         let (slot, known) = pending.remove(b"k", &value).unwrap();
-        assert_eq!((slot, Arc::ptr_eq(&known.at(3), &object.at(3))), (7, true), "all readers share one object");
+        assert_eq!(
+            (slot, Arc::ptr_eq(&known.at(3), &object.at(3))),
+            (7, true),
+            "all readers share one object"
+        );
         assert!(pending.remove(b"k", &value).is_none());
         pending.insert(key, 7, &object).commit();
         assert!(pending.remove(b"k", b"another").is_none());
@@ -102,9 +130,12 @@ mod tests {
 
     #[test]
     fn a_failed_write_keeps_the_entry_of_another() {
-        let (pending, key) = (PendingWrites::default(), Bytes::from_static(b"k"));
-        let ((one, _), (two, value)) = (written("a"), written("b"));
-        let (first, second) = (pending.insert(key.clone(), 7, &one), pending.insert(key.clone(), 7, &two));
+        let pending = PendingWrites::default();
+        let key = Bytes::from_static(b"k");
+        let (one, _) = written("a");
+        let (two, value) = written("b");
+        let first = pending.insert(key.clone(), 7, &one);
+        let second = pending.insert(key.clone(), 7, &two);
         drop(first);
         second.commit();
         assert!(pending.remove(b"k", &value).is_some());

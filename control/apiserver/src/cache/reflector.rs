@@ -55,11 +55,17 @@ pub(crate) async fn start(
     (shard, store): (Shard, Store),
     stop: CancellationToken,
 ) -> Result<(), StoreError> {
-    let source = Arc::new(Source { cache, store, shard });
+    let source = Arc::new(Source {
+        cache,
+        store,
+        shard,
+    });
     // Keys may change during a load.
     let keys = source.store.key_changes();
     let mut loaded = Some(load(&source).await?);
-    task::spawn("watch-cache", &stop, move || follow(Arc::clone(&source), loaded.take(), keys.clone()));
+    task::spawn("watch-cache", &stop, move || {
+        follow(Arc::clone(&source), loaded.take(), keys.clone())
+    });
     Ok(())
 }
 
@@ -72,13 +78,19 @@ async fn follow(source: Arc<Source>, mut loaded: Option<Loaded>, mut keys: watch
             None => reload(&source).await,
         };
         let from = loaded.0 + 1;
-        let batches = store.watch(Bytes::from_static(ALL_START), Some(Bytes::from_static(ALL_END)), from);
+        let batches = store.watch(
+            Bytes::from_static(ALL_START),
+            Some(Bytes::from_static(ALL_END)),
+            from,
+        );
         tokio::select! {
             why = drain(&source, loaded.1.as_mut(), batches) => tracing::warn!(
                 error = why.as_ref().map(tracing::field::display),
                 "store watch ended; reloading the watch cache"
             ),
-            () = unreadable_until_new_keys(cache, &mut keys) => tracing::info!("keys changed; reloading the watch cache"),
+            () = unreadable_until_new_keys(cache, &mut keys) => tracing::info!(
+                "keys changed; reloading the watch cache"
+            ),
         }
     }
 }
@@ -104,11 +116,19 @@ async fn unreadable_until_new_keys(cache: &Cache, keys: &mut watch::Receiver<boo
 }
 
 /// Applies batches until the stream ends or fails.
-async fn drain<S>(source: &Source, mut installed: Option<&mut Installed>, batches: S) -> Option<StoreError>
+async fn drain<S>(
+    source: &Source,
+    mut installed: Option<&mut Installed>,
+    batches: S,
+) -> Option<StoreError>
 where
     S: Stream<Item = Result<WatchBatch, StoreError>>,
 {
-    let &Source { ref cache, ref store, shard } = source;
+    let &Source {
+        ref cache,
+        ref store,
+        shard,
+    } = source;
     // Batches that are ready are applied together, so that waiting readers wake up once.
     let mut chunks = std::pin::pin!(batches.ready_chunks(APPLY_LEN_MAX));
     while let Some(chunk) = chunks.next().await {
@@ -118,10 +138,16 @@ where
                 Ok(batch) => batch,
                 Err(error) => return Some(error),
             };
-            if let Some(installed) = installed.as_mut().filter(|_| definitions::any_definition(&batch.events)) {
+            if let Some(installed) = installed
+                .as_mut()
+                .filter(|_| definitions::any_definition(&batch.events))
+            {
                 cache.apply(shard, &std::mem::take(&mut ready));
                 // A client that sees an established definition must find its resource.
-                if let Err(error) = installed.apply(cache, store, batch.revision, &batch.events).await {
+                if let Err(error) = installed
+                    .apply(cache, store, batch.revision, &batch.events)
+                    .await
+                {
                     return Some(error);
                 }
             }
@@ -132,14 +158,28 @@ where
     None
 }
 
-async fn load(&Source { ref cache, ref store, shard }: &Source) -> Result<Loaded, StoreError> {
+async fn load(
+    &Source {
+        ref cache,
+        ref store,
+        shard,
+    }: &Source,
+) -> Result<Loaded, StoreError> {
     let (installed, registry, revision) = match shard {
-        MAIN => Installed::load(&cache.registry(), store).await.map(|(it, new, at)| (Some(it), Arc::new(new), at))?,
+        MAIN => Installed::load(&cache.registry(), store)
+            .await
+            .map(|(it, new, at)| (Some(it), Arc::new(new), at))?,
         _ => (None, cache.registry(), 0),
     };
-    let own = registry.resources().iter().filter(|resource| cache.layout.shard(resource.slot) == shard);
-    let mut resources: HashMap<usize, Items> = own.map(|resource| (resource.slot, Items::new())).collect();
-    let (mut claims, mut unreadable, mut foreign) = (HashMap::new(), BTreeMap::new(), 0_usize);
+    let own = registry
+        .resources()
+        .iter()
+        .filter(|resource| cache.layout.shard(resource.slot) == shard);
+    let mut resources: HashMap<usize, Items> =
+        own.map(|resource| (resource.slot, Items::new())).collect();
+    let mut claims = HashMap::new();
+    let mut unreadable = BTreeMap::new();
+    let mut foreign = 0_usize;
     let revision = for_each_page(store, REGISTRY_PREFIX, revision, |page| {
         let mut objects = Vec::new();
         for kv in page {
@@ -147,21 +187,34 @@ async fn load(&Source { ref cache, ref store, shard }: &Source) -> Result<Loaded
                 foreign += 1;
             } else if let Some(by) = encrypted_by(&kv.value) {
                 let key = String::from_utf8_lossy(&kv.key).into_owned();
-                tracing::error!(key, by, "failed to decrypt stored object; requests for it will fail");
+                tracing::error!(
+                    key,
+                    by,
+                    "failed to decrypt stored object; requests for it will fail"
+                );
                 unreadable.insert(key, by);
             } else {
                 match route(&kv.key) {
                     Some(Route::Claim) => drop(claims.insert(kv.key.clone(), kv.value.clone())),
                     Some(Route::Object { group, plural, key }) => {
-                        objects.extend(registry.versions(group, plural).map(|resource| (resource, key, kv)));
+                        objects.extend(
+                            registry
+                                .versions(group, plural)
+                                .map(|resource| (resource, key, kv)),
+                        );
                     }
                     None => {}
                 }
             }
         }
-        let decode = |&(resource, key, kv): &(&Arc<Resource>, _, _)| Some((resource.slot, cached(resource, key, kv)?));
+        let decode = |&(resource, key, kv): &(&Arc<Resource>, _, _)| {
+            Some((resource.slot, cached(resource, key, kv)?))
+        };
         for (slot, object) in in_parallel(&objects, decode) {
-            resources.entry(slot).or_default().insert(object.key.clone(), object);
+            resources
+                .entry(slot)
+                .or_default()
+                .insert(object.key.clone(), object);
         }
     })
     .await?;
@@ -172,10 +225,20 @@ async fn load(&Source { ref cache, ref store, shard }: &Source) -> Result<Loaded
         );
     }
     cache.unreadable.rcu(|all| {
-        let others = all.iter().filter(|(key, _)| cache.shard_of_key(&registry, key.as_bytes()) != shard);
-        others.chain(&unreadable).map(|(key, by)| (key.clone(), by.clone())).collect::<BTreeMap<_, _>>()
+        let others = all
+            .iter()
+            .filter(|(key, _)| cache.shard_of_key(&registry, key.as_bytes()) != shard);
+        others
+            .chain(&unreadable)
+            .map(|(key, by)| (key.clone(), by.clone()))
+            .collect::<BTreeMap<_, _>>()
     });
-    cache.replace(shard, (shard == MAIN).then_some((registry, claims)), resources, revision);
+    cache.replace(
+        shard,
+        (shard == MAIN).then_some((registry, claims)),
+        resources,
+        revision,
+    );
     Ok((revision, installed))
 }
 
@@ -188,7 +251,11 @@ fn in_parallel<T: Sync, U: Send>(items: &[T], map: impl Fn(&T) -> Option<U> + Sy
         let own = parts.next().unwrap_or_default();
         let others: Vec<_> = parts.map(|part| scope.spawn(|| run(part))).collect();
         let mut all = run(own);
-        all.extend(others.into_iter().flat_map(|thread| thread.join().expect("decoding catches its panics")));
+        all.extend(
+            others
+                .into_iter()
+                .flat_map(|thread| thread.join().expect("decoding catches its panics")),
+        );
         all
     })
 }
@@ -204,13 +271,23 @@ pub(super) async fn for_each_page(
     let mut start = Bytes::copy_from_slice(prefix.as_bytes());
     let end = object::prefix_end(prefix);
     loop {
-        let range = Range { start, end: Some(end.clone()), revision, limit: PAGE_LEN, ..Range::default() };
+        let range = Range {
+            start,
+            end: Some(end.clone()),
+            revision,
+            limit: PAGE_LEN,
+            ..Range::default()
+        };
         let page = store.range(range).await?;
         if revision == 0 {
             revision = page.revision;
         }
         // The next possible key.
-        start = page.kvs.last().map(|kv| [&kv.key[..], &[0]].concat().into()).unwrap_or_default();
+        start = page
+            .kvs
+            .last()
+            .map(|kv| [&kv.key[..], &[0]].concat().into())
+            .unwrap_or_default();
         visit(&page.kvs);
         if !page.more {
             return Ok(revision);
@@ -234,14 +311,27 @@ fn route(key: &[u8]) -> Option<Route<'_>> {
         return Some(Route::Claim);
     }
     let mut parts = key.strip_prefix(REGISTRY_PREFIX)?.splitn(3, '/');
-    let (group, plural, key) = (parts.next()?, parts.next()?, parts.next()?);
-    Some(Route::Object { group: if group == "core" { "" } else { group }, plural, key })
+    let group = parts.next()?;
+    let plural = parts.next()?;
+    let key = parts.next()?;
+    Some(Route::Object {
+        group: if group == "core" { "" } else { group },
+        plural,
+        key,
+    })
 }
 
 pub(super) fn cached(resource: &Resource, key: &str, kv: &KeyValue) -> Option<Arc<Cached>> {
-    let cached = catch(|| Cached::from_stored(resource, key.to_owned(), kv.mod_revision, &kv.value)).ok().flatten();
+    let cached =
+        catch(|| Cached::from_stored(resource, key.to_owned(), kv.mod_revision, &kv.value))
+            .ok()
+            .flatten();
     if cached.is_none() {
-        tracing::error!(resource = &*resource.plural, key, "failed to decode stored object; it is not served");
+        tracing::error!(
+            resource = &*resource.plural,
+            key,
+            "failed to decode stored object; it is not served"
+        );
     }
     cached.map(Arc::new)
 }
@@ -260,7 +350,12 @@ enum Applied<'a> {
     Object(&'a str, Vec<(usize, Option<Arc<Cached>>)>),
 }
 
-fn decoded<'a>(cache: &Cache, shard: Shard, registry: &Registry, event: &'a Event) -> Option<Applied<'a>> {
+fn decoded<'a>(
+    cache: &Cache,
+    shard: Shard,
+    registry: &Registry,
+    event: &'a Event,
+) -> Option<Applied<'a>> {
     let (raw, kv) = match event {
         Event::Put { kv, .. } => (&kv.key, Some(kv)),
         Event::Delete { key, .. } => (key, None),
@@ -277,7 +372,12 @@ fn decoded<'a>(cache: &Cache, shard: Shard, registry: &Registry, event: &'a Even
                 Some((slot, written)) if *slot == r.slot => Some(written.at(kv.mod_revision)),
                 _ => cached(r, key, kv),
             };
-            Applied::Object(key, versions.map(|r| (r.slot, kv.and_then(|kv| object(r, kv)))).collect())
+            Applied::Object(
+                key,
+                versions
+                    .map(|r| (r.slot, kv.and_then(|kv| object(r, kv))))
+                    .collect(),
+            )
         }
     })
 }
@@ -285,19 +385,28 @@ fn decoded<'a>(cache: &Cache, shard: Shard, registry: &Registry, event: &'a Even
 impl Cache {
     /// The shard to which a key of a store belongs.
     fn shard_of_key(&self, registry: &Registry, key: &[u8]) -> Shard {
-        let Some(Route::Object { group, plural, .. }) = (self.layout.len() > 1).then(|| route(key)).flatten() else {
+        let Some(Route::Object { group, plural, .. }) =
+            (self.layout.len() > 1).then(|| route(key)).flatten()
+        else {
             return MAIN;
         };
-        registry.versions(group, plural).next().map_or(MAIN, |resource| self.layout.shard(resource.slot))
+        registry
+            .versions(group, plural)
+            .next()
+            .map_or(MAIN, |resource| self.layout.shard(resource.slot))
     }
 
     /// Applies transactions in order. Readers see all of them or none.
     fn apply(&self, shard: Shard, batches: &[WatchBatch]) {
-        let Some(revision) = batches.last().map(|batch| batch.revision) else { return };
+        let Some(revision) = batches.last().map(|batch| batch.revision) else {
+            return;
+        };
         // Decoding is slow and happens before locking.
         let registry = self.registry();
         let events = || batches.iter().flat_map(|batch| &batch.events);
-        let decoded: Vec<_> = events().map(|event| decoded(self, shard, &registry, event)).collect();
+        let decoded: Vec<_> = events()
+            .map(|event| decoded(self, shard, &registry, event))
+            .collect();
         let mut state = self.state.write();
         for (event, decoded) in events().zip(decoded) {
             match (decoded, event) {
@@ -316,7 +425,11 @@ impl Cache {
                         if let Some(handler) = self.handlers.get(&slot) {
                             notify(&**handler, key, object.as_deref());
                         }
-                        state.resources.entry(slot).or_default().apply(key, object, at);
+                        state
+                            .resources
+                            .entry(slot)
+                            .or_default()
+                            .apply(key, object, at);
                     }
                 }
                 (None, _) => {}
@@ -339,14 +452,24 @@ impl Cache {
     ) {
         self.pending.clear();
         let mut state = self.state.write();
-        for (slot, handler) in self.handlers.iter().filter(|(slot, _)| self.layout.shard(**slot) == shard) {
+        for (slot, handler) in self
+            .handlers
+            .iter()
+            .filter(|(slot, _)| self.layout.shard(**slot) == shard)
+        {
             handler.reset();
             for item in items.get(slot).into_iter().flat_map(BTreeMap::values) {
                 notify(&**handler, &item.key, Some(item));
             }
         }
-        state.resources.retain(|slot, _| self.layout.shard(*slot) != shard);
-        state.resources.extend(items.into_iter().map(|(slot, items)| (slot, ResourceCache::new(items, revision))));
+        state
+            .resources
+            .retain(|slot, _| self.layout.shard(*slot) != shard);
+        state.resources.extend(
+            items
+                .into_iter()
+                .map(|(slot, items)| (slot, ResourceCache::new(items, revision))),
+        );
         if let Some((registry, claims)) = main {
             self.registry.store(registry);
             state.claims = claims;

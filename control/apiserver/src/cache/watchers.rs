@@ -35,7 +35,10 @@ pub(crate) struct Candidates {
 
 impl From<&str> for Candidates {
     fn from(prefix: &str) -> Self {
-        Self { prefix: prefix.to_owned(), node: None }
+        Self {
+            prefix: prefix.to_owned(),
+            node: None,
+        }
     }
 }
 
@@ -76,29 +79,47 @@ impl Watchers {
             _ => self.by_prefix.entry(candidates.prefix.clone()),
         };
         let (queue, events) = mpsc::channel(WATCHER_QUEUE_LEN_MAX);
-        watchers.or_default().push(Watcher { queue, large_bytes: 0 });
+        watchers.or_default().push(Watcher {
+            queue,
+            large_bytes: 0,
+        });
         events
     }
 
     /// The longest backlog of any watcher, in events.
     pub(super) fn lag(&self) -> usize {
-        self.all().map(|watcher| watcher.queue.max_capacity() - watcher.queue.capacity()).max().unwrap_or(0)
+        self.all()
+            .map(|watcher| watcher.queue.max_capacity() - watcher.queue.capacity())
+            .max()
+            .unwrap_or(0)
     }
 
     pub(super) fn send(&mut self, event: &Arc<Event>) {
-        let (object, before) = (&*event.change.object, event.change.before.as_deref());
+        let object = &*event.change.object;
+        let before = event.change.before.as_deref();
         let mut send = |index: &mut HashMap<String, Vec<Watcher>>, name: &str| {
-            let Some(watchers) = index.get_mut(name) else { return };
+            let Some(watchers) = index.get_mut(name) else {
+                return;
+            };
             watchers.retain_mut(|watcher| watcher.send(event, &mut self.slow));
         };
         let namespace = object.key.find('/').map(|slash| &object.key[..=slash]);
-        ["", &object.key].into_iter().chain(namespace).for_each(|prefix| send(&mut self.by_prefix, prefix));
-        let (node, former) = (node_of(object), before.and_then(node_of));
-        node.into_iter().chain(former.filter(|_| former != node)).for_each(|node| send(&mut self.by_node, node));
+        ["", &object.key]
+            .into_iter()
+            .chain(namespace)
+            .for_each(|prefix| send(&mut self.by_prefix, prefix));
+        let node = node_of(object);
+        let former = before.and_then(node_of);
+        node.into_iter()
+            .chain(former.filter(|_| former != node))
+            .for_each(|node| send(&mut self.by_node, node));
     }
 
     fn all(&self) -> impl Iterator<Item = &Watcher> {
-        self.by_prefix.values().chain(self.by_node.values()).flatten()
+        self.by_prefix
+            .values()
+            .chain(self.by_node.values())
+            .flatten()
     }
 }
 
@@ -113,7 +134,11 @@ impl Watcher {
         let bytes = event.change.object.bytes().len();
         if bytes >= LARGE_OBJECT_BYTES_MIN {
             let is_empty = self.queue.capacity() == self.queue.max_capacity();
-            self.large_bytes = if is_empty { bytes } else { self.large_bytes + bytes };
+            self.large_bytes = if is_empty {
+                bytes
+            } else {
+                self.large_bytes + bytes
+            };
             if self.large_bytes > WATCHER_QUEUE_BYTES_MAX {
                 *slow += 1;
                 return false;

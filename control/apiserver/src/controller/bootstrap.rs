@@ -47,9 +47,18 @@ const PRIORITIES: [(&str, i32, &str); 2] = [
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts the task that calls [`ensure`] periodically.
-pub(crate) fn start(writer: &Arc<Writer>, registry: &Arc<Registry>, options: &Options, stop: &CancellationToken) {
-    let (writer, registry, options) = (Arc::clone(writer), Arc::clone(registry), options.clone());
-    crate::task::spawn("bootstrap", stop, move || run(Arc::clone(&writer), Arc::clone(&registry), options.clone()));
+pub(crate) fn start(
+    writer: &Arc<Writer>,
+    registry: &Arc<Registry>,
+    options: &Options,
+    stop: &CancellationToken,
+) {
+    let writer = Arc::clone(writer);
+    let registry = Arc::clone(registry);
+    let options = options.clone();
+    crate::task::spawn("bootstrap", stop, move || {
+        run(Arc::clone(&writer), Arc::clone(&registry), options.clone())
+    });
 }
 
 async fn run(writer: Arc<Writer>, registry: Arc<Registry>, options: Options) {
@@ -65,7 +74,11 @@ async fn run(writer: Arc<Writer>, registry: Arc<Registry>, options: Options) {
 /// address range, and an APIService for each served version. If an address is advertised, also
 /// creates the Service `kubernetes` and those of the component ports, and if there is one for DNS,
 /// the Service `kube-dns`.
-pub(crate) async fn ensure(writer: &Writer, registry: &Arc<Registry>, options: &Options) -> Result<(), Error> {
+pub(crate) async fn ensure(
+    writer: &Writer,
+    registry: &Arc<Registry>,
+    options: &Options,
+) -> Result<(), Error> {
     for name in NAMESPACES {
         let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
         ensure_object(writer, registry, ("", "namespaces"), &object).await?;
@@ -78,30 +91,64 @@ pub(crate) async fn ensure(writer: &Writer, registry: &Arc<Registry>, options: &
             "value": value,
             "description": description,
         });
-        ensure_object(writer, registry, ("scheduling.k8s.io", "priorityclasses"), &object).await?;
+        ensure_object(
+            writer,
+            registry,
+            ("scheduling.k8s.io", "priorityclasses"),
+            &object,
+        )
+        .await?;
     }
-    ensure_all(writer, registry, vec![service_cidr(options)], repair_service_cidr).await?;
+    ensure_all(
+        writer,
+        registry,
+        vec![service_cidr(options)],
+        repair_service_cidr,
+    )
+    .await?;
     flow_control::ensure(writer, registry).await?;
     ensure_api_services(writer).await?;
     if let Some(address) = options.dns_address
-        && let Err(error) = ensure_object(writer, registry, ("", "services"), &dns_service(address)).await
+        && let Err(error) =
+            ensure_object(writer, registry, ("", "services"), &dns_service(address)).await
     {
         // In an older cluster, another Service may have the address.
         tracing::warn!(%address, %error, "failed to create Service kube-dns");
     }
-    let Some(address) = options.advertise else { return Ok(()) };
+    let Some(address) = options.advertise else {
+        return Ok(());
+    };
     for port in &options.component_ports {
-        if let Err(error) = ensure_object(writer, registry, ("", "services"), &port.manifest()).await {
-            tracing::warn!(service = port.service, %error, "failed to create the Service for metrics");
+        if let Err(error) =
+            ensure_object(writer, registry, ("", "services"), &port.manifest()).await
+        {
+            tracing::warn!(
+                service = port.service,
+                %error,
+                "failed to create the Service for metrics"
+            );
         }
     }
-    ensure_object(writer, registry, ("", "services"), &service(options, address)).await
+    ensure_object(
+        writer,
+        registry,
+        ("", "services"),
+        &service(options, address),
+    )
+    .await
 }
 
 fn service_cidr(options: &Options) -> ServiceCIDR {
-    let cidrs = options.service_cidrs.iter().map(|range| range.trunc().to_string()).collect();
+    let cidrs = options
+        .service_cidrs
+        .iter()
+        .map(|range| range.trunc().to_string())
+        .collect();
     ServiceCIDR {
-        metadata: ObjectMeta { name: Some(DEFAULT_SERVICE_CIDR.to_owned()), ..ObjectMeta::default() },
+        metadata: ObjectMeta {
+            name: Some(DEFAULT_SERVICE_CIDR.to_owned()),
+            ..ObjectMeta::default()
+        },
         spec: Some(ServiceCIDRSpec { cidrs: Some(cidrs) }),
         status: None,
     }
@@ -109,11 +156,18 @@ fn service_cidr(options: &Options) -> ServiceCIDR {
 
 /// An older cluster keeps its ranges, but can get one of the other family.
 fn repair_service_cidr(current: &ServiceCIDR, wanted: &ServiceCIDR) -> Repair<ServiceCIDR> {
-    let cidrs = |object: &ServiceCIDR| object.spec.clone().and_then(|spec| spec.cidrs).unwrap_or_default();
+    let cidrs = |object: &ServiceCIDR| {
+        object
+            .spec
+            .clone()
+            .and_then(|spec| spec.cidrs)
+            .unwrap_or_default()
+    };
     match (cidrs(current).as_slice(), cidrs(wanted).as_slice()) {
-        ([one], [first, _]) if one == first => {
-            Repair::Update(ServiceCIDR { spec: wanted.spec.clone(), ..current.clone() })
-        }
+        ([one], [first, _]) if one == first => Repair::Update(ServiceCIDR {
+            spec: wanted.spec.clone(),
+            ..current.clone()
+        }),
         _ => Repair::Nothing,
     }
 }
@@ -132,7 +186,12 @@ fn service(options: &Options, address: SocketAddr) -> Value {
         },
         "spec": {
             "clusterIP": cluster_ip,
-            "ports": [{"name": "https", "port": 443, "protocol": "TCP", "targetPort": address.port()}],
+            "ports": [{
+                "name": "https",
+                "port": 443,
+                "protocol": "TCP",
+                "targetPort": address.port(),
+            }],
             "sessionAffinity": "None",
             "type": "ClusterIP",
         },
@@ -169,13 +228,18 @@ fn dns_service(address: IpAddr) -> Value {
 #[must_use]
 pub fn own_address(range: &ipnet::IpNet) -> Option<IpAddr> {
     // In IPv6, the first address is the subnet-router anycast address.
-    range.hosts().find(|address| *address != range.network() || range.prefix_len() == range.max_prefix_len())
+    range
+        .hosts()
+        .find(|address| *address != range.network() || range.prefix_len() == range.max_prefix_len())
 }
 
 /// The address of cluster DNS in a range: by convention the tenth host address.
 #[must_use]
 pub fn dns_address(range: &ipnet::IpNet) -> Option<IpAddr> {
-    range.hosts().filter(|address| *address != range.network()).nth(9)
+    range
+        .hosts()
+        .filter(|address| *address != range.network())
+        .nth(9)
 }
 
 /// Creates an object unless it exists. Does nothing if the registry lacks the resource.
@@ -185,18 +249,32 @@ async fn ensure_object(
     (group, plural): (&'static str, &'static str),
     object: &Value,
 ) -> Result<(), Error> {
-    let Some(served) = Served::find(registry, group, "v1", plural) else { return Ok(()) };
-    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
-    let target =
-        Target { namespace: text("/metadata/namespace"), name: text("/metadata/name").unwrap_or_default(), served };
+    let Some(served) = Served::find(registry, group, "v1", plural) else {
+        return Ok(());
+    };
+    let text = |pointer: &str| {
+        object
+            .pointer(pointer)
+            .and_then(Value::as_str)
+            .map(str::to_owned)
+    };
+    let target = Target {
+        namespace: text("/metadata/namespace"),
+        name: text("/metadata/name").unwrap_or_default(),
+        served,
+    };
     let done = ensure_target(writer, &target, object).await;
-    done.map_err(|error| Error::Bootstrap { kind: plural, name: target.name.clone(), reason: error.to_string() })
+    done.map_err(|error| Error::Bootstrap {
+        kind: plural,
+        name: target.name.clone(),
+        reason: error.to_string(),
+    })
 }
 
 async fn ensure_target(writer: &Writer, target: &Target, object: &Value) -> Result<(), ApiError> {
     let bytes = object.to_string();
-    let decoded =
-        decode(&target.served, bytes.as_bytes()).ok_or_else(|| ApiError::internal(&"unexpected object type"))?;
+    let decoded = decode(&target.served, bytes.as_bytes())
+        .ok_or_else(|| ApiError::internal(&"unexpected object type"))?;
     let options = WriteOptions::by_server();
     match writer.storage.current(target).await {
         Ok(_) => Ok(()),

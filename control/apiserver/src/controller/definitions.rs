@@ -34,11 +34,20 @@ const RETRY_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn start(writer: &Arc<Writer>, registry: &Registry, stop: &CancellationToken) {
-    let Some(served) = Served::find(registry, "apiextensions.k8s.io", "v1", "customresourcedefinitions") else {
+    let Some(served) = Served::find(
+        registry,
+        "apiextensions.k8s.io",
+        "v1",
+        "customresourcedefinitions",
+    ) else {
         return;
     };
-    let controller =
-        DefinitionController { writer: Arc::clone(writer), served, stop: stop.clone(), finalizing: Arc::default() };
+    let controller = DefinitionController {
+        writer: Arc::clone(writer),
+        served,
+        stop: stop.clone(),
+        finalizing: Arc::default(),
+    };
     crate::task::spawn("definitions", stop, move || {
         let controller = controller.clone();
         async move {
@@ -81,9 +90,15 @@ fn now() -> Time {
 impl DefinitionController {
     /// Watches the definitions until the watch ends.
     async fn watch(&self) {
-        let Ok(mut subscription) = self.writer.storage.cache.subscribe(&self.served, "", None) else { return };
+        let Ok(mut subscription) = self.writer.storage.cache.subscribe(&self.served, "", None)
+        else {
+            return;
+        };
         let items = std::mem::take(&mut subscription.items);
-        let mut all: Definitions = items.iter().filter_map(|item| Some((item.key.to_string(), read(item)?))).collect();
+        let mut all: Definitions = items
+            .iter()
+            .filter_map(|item| Some((item.key.to_string(), read(item)?)))
+            .collect();
         let first: Vec<String> = all.keys().cloned().collect();
         for name in first {
             self.reconcile(&mut all, &name).await;
@@ -92,7 +107,9 @@ impl DefinitionController {
         while let Some(event) = subscription.events.recv().await {
             let change = &event.change;
             let name = change.object.key.to_string();
-            let now = (change.kind != EventKind::Deleted).then(|| read(&change.object)).flatten();
+            let now = (change.kind != EventKind::Deleted)
+                .then(|| read(&change.object))
+                .flatten();
             let before = match now {
                 Some(now) => all.insert(name.clone(), now),
                 None => all.remove(&name),
@@ -109,7 +126,9 @@ impl DefinitionController {
             let kept = all.get(&name).and_then(names);
             if names(&before).is_some() && names(&before) != kept {
                 let group = &before.spec.group;
-                let others = all.iter().filter(|(other, of)| **other != name && of.spec.group == *group);
+                let others = all
+                    .iter()
+                    .filter(|(other, of)| **other != name && of.spec.group == *group);
                 let others: Vec<String> = others.map(|(name, _)| name.clone()).collect();
                 for other in others {
                     self.reconcile(&mut all, &other).await;
@@ -120,12 +139,16 @@ impl DefinitionController {
 
     /// Updates the status of a definition. Starts to finalize it if it is being deleted.
     async fn reconcile(&self, all: &mut Definitions, name: &str) {
-        let Some(definition) = all.get(name) else { return };
+        let Some(definition) = all.get(name) else {
+            return;
+        };
         if definition.metadata.deletion_timestamp.is_some() {
             return self.start_finalizing(name);
         }
         let others: Vec<&CustomResourceDefinition> = all.values().collect();
-        if !catch(|| skep_crd::status(definition, &others, &now())).is_ok_and(|status| status.is_some()) {
+        if !catch(|| skep_crd::status(definition, &others, &now()))
+            .is_ok_and(|status| status.is_some())
+        {
             return;
         }
         let change = |definition: &mut CustomResourceDefinition| {
@@ -162,7 +185,11 @@ impl DefinitionController {
     }
 
     fn target(&self, name: &str) -> Target {
-        Target { served: self.served.clone(), namespace: None, name: name.to_owned() }
+        Target {
+            served: self.served.clone(),
+            namespace: None,
+            name: name.to_owned(),
+        }
     }
 
     /// Starts the task that finalizes a definition, unless it runs already.
@@ -171,15 +198,21 @@ impl DefinitionController {
         if !new {
             return;
         }
-        let (controller, name) = (self.clone(), name.to_owned());
+        let controller = self.clone();
+        let name = name.to_owned();
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
-            while let Err(error) =
-                catch_future(controller.finalize(&name)).await.unwrap_or_else(|panic| Err(panic.into()))
+            while let Err(error) = catch_future(controller.finalize(&name))
+                .await
+                .unwrap_or_else(|panic| Err(panic.into()))
             {
                 if error.code() == http::StatusCode::NOT_FOUND {
                     break;
                 }
-                tracing::warn!(definition = name, %error, "failed to delete the CRD's objects; retrying");
+                tracing::warn!(
+                    definition = name,
+                    %error,
+                    "failed to delete the CRD's objects; retrying"
+                );
                 tokio::time::sleep(RETRY_WAIT).await;
             }
             controller.finalizing.lock().remove(&name);
@@ -191,19 +224,35 @@ impl DefinitionController {
     async fn finalize(&self, name: &str) -> Result<(), ApiError> {
         let target = self.target(name);
         let current = self.writer.storage.current(&target).await?;
-        let decoded = current.decode(&self.served).ok_or_else(|| target.not_found())?;
-        let Some(definition) = typed_ref::<CustomResourceDefinition>(&*decoded) else { return Ok(()) };
-        let finalizers = definition.metadata.finalizers.as_deref().unwrap_or_default();
-        if !finalizers.iter().any(|finalizer| finalizer == skep_crd::FINALIZER) {
+        let decoded = current
+            .decode(&self.served)
+            .ok_or_else(|| target.not_found())?;
+        let Some(definition) = typed_ref::<CustomResourceDefinition>(&*decoded) else {
+            return Ok(());
+        };
+        let finalizers = definition
+            .metadata
+            .finalizers
+            .as_deref()
+            .unwrap_or_default();
+        if !finalizers
+            .iter()
+            .any(|finalizer| finalizer == skep_crd::FINALIZER)
+        {
             return Ok(());
         }
         let registry = self.writer.storage.cache.registry();
-        let mut namesakes = registry.versions(&definition.spec.group, &definition.spec.names.plural);
+        let mut namesakes =
+            registry.versions(&definition.spec.group, &definition.spec.names.plural);
         let (reason, message) = if namesakes.any(|resource| resource.definition.is_none()) {
-            ("OverlappingBuiltInResource", "instances overlap with built-in resources in storage")
+            (
+                "OverlappingBuiltInResource",
+                "instances overlap with built-in resources in storage",
+            )
         } else if skep_crd::is_established(definition) {
             let message = "CustomResource deletion is in progress";
-            self.set_terminating(name, true, "InstanceDeletionInProgress", message).await?;
+            self.set_terminating(name, true, "InstanceDeletionInProgress", message)
+                .await?;
             self.delete_objects(definition).await?;
             ("InstanceDeletionCompleted", "removed all instances")
         } else {
@@ -218,7 +267,13 @@ impl DefinitionController {
         self.update(name, &change).await.map(|_| ())
     }
 
-    async fn set_terminating(&self, name: &str, going_on: bool, reason: &str, message: &str) -> Result<(), ApiError> {
+    async fn set_terminating(
+        &self,
+        name: &str,
+        going_on: bool,
+        reason: &str,
+        message: &str,
+    ) -> Result<(), ApiError> {
         let change = |definition: &mut CustomResourceDefinition| {
             skep_crd::set_terminating(definition, going_on, reason, message, now());
         };
@@ -229,12 +284,22 @@ impl DefinitionController {
         let name = definition.metadata.name.as_deref().unwrap_or_default();
         loop {
             let registry = self.writer.storage.cache.registry();
-            let own = || registry.resources().iter().filter(|resource| resource.definition.as_deref() == Some(name));
+            let own = || {
+                registry
+                    .resources()
+                    .iter()
+                    .filter(|resource| resource.definition.as_deref() == Some(name))
+            };
             // Objects in the stored version need no conversion.
-            let stored = own().find(|own| own.strategy.stored_api_version() == Some(object::api_version(own).as_str()));
+            let stored = own().find(|own| {
+                own.strategy.stored_api_version() == Some(object::api_version(own).as_str())
+            });
             let own = stored.or_else(|| own().next());
-            let served = own.and_then(|own| Served::find(&registry, &own.group, &own.version, &own.plural));
-            let Some(served) = served else { return self.delete_stored(definition).await };
+            let served =
+                own.and_then(|own| Served::find(&registry, &own.group, &own.version, &own.plural));
+            let Some(served) = served else {
+                return self.delete_stored(definition).await;
+            };
             self.writer.storage.catch_up().await?;
             let snapshot = self.writer.storage.cache.list(&served, "");
             if !snapshot.served {
@@ -246,7 +311,13 @@ impl DefinitionController {
             }
             for item in items {
                 let target = Target::of(&served, &item.key);
-                match write::delete(&self.writer, &WriteOptions::by_server(), &target, &DeleteOptions::default()).await
+                match write::delete(
+                    &self.writer,
+                    &WriteOptions::by_server(),
+                    &target,
+                    &DeleteOptions::default(),
+                )
+                .await
                 {
                     Ok(_) => {}
                     Err(error) if error.code() == http::StatusCode::NOT_FOUND => {}
@@ -260,10 +331,23 @@ impl DefinitionController {
     /// Deletes the stored objects of a definition that serves no version. They would reappear if
     /// the definition were created again.
     async fn delete_stored(&self, definition: &CustomResourceDefinition) -> Result<(), ApiError> {
-        let (group, plural) = (&definition.spec.group, &definition.spec.names.plural);
+        let group = &definition.spec.group;
+        let plural = &definition.spec.names.plural;
         let prefix = format!("/registry/{group}/{plural}/");
         let end = Some(object::prefix_end(&prefix));
-        let txn = Txn { success: vec![Op::Delete { start: prefix.into(), end }], ..Txn::default() };
-        self.writer.storage.store.txn(txn).await.map(|_| ()).map_err(|error| store_error(&error))
+        let txn = Txn {
+            success: vec![Op::Delete {
+                start: prefix.into(),
+                end,
+            }],
+            ..Txn::default()
+        };
+        self.writer
+            .storage
+            .store
+            .txn(txn)
+            .await
+            .map(|_| ())
+            .map_err(|error| store_error(&error))
     }
 }

@@ -13,7 +13,9 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort as SlicePort, EndpointSlice};
+use k8s_openapi::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointPort as SlicePort, EndpointSlice,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Preconditions};
 use ring::digest::{SHA256, digest};
 use skep_registry::{ApiObject, Object, Registry, TypedObject, typed_ref};
@@ -84,12 +86,26 @@ struct Published {
 
 impl Peers {
     /// `None` if the server advertises no address.
-    pub(crate) fn new(writer: &Arc<Writer>, registry: &Registry, options: &Options) -> Option<Self> {
+    pub(crate) fn new(
+        writer: &Arc<Writer>,
+        registry: &Registry,
+        options: &Options,
+    ) -> Option<Self> {
         let address = options.advertise?;
         let leases = Served::find(registry, "coordination.k8s.io", "v1", "leases")?;
-        let identity = options.identity.clone().unwrap_or_else(|| address.to_string());
+        let identity = options
+            .identity
+            .clone()
+            .unwrap_or_else(|| address.to_string());
         let component_ports = options.component_ports.clone();
-        Some(Self { writer: Arc::clone(writer), leases, identity, address, component_ports, state: Mutex::default() })
+        Some(Self {
+            writer: Arc::clone(writer),
+            leases,
+            identity,
+            address,
+            component_ports,
+            state: Mutex::default(),
+        })
     }
 
     /// Makes this server an endpoint of the Service `kubernetes`.
@@ -108,11 +124,17 @@ impl Peers {
                     return;
                 }
                 let others = self.observe(&mut state);
-                let period = if others.live.is_empty() { RENEW_PERIOD_ALONE } else { RENEW_PERIOD };
+                let period = if others.live.is_empty() {
+                    RENEW_PERIOD_ALONE
+                } else {
+                    RENEW_PERIOD
+                };
                 if renewed.is_none_or(|at| at.elapsed() >= period) {
                     match self.renew().await {
                         Ok(()) => renewed = Some(Instant::now()),
-                        Err(error) => tracing::debug!(%error, "failed to renew the API server's Lease"),
+                        Err(error) => {
+                            tracing::debug!(%error, "failed to renew the API server's Lease")
+                        }
                     }
                 }
                 if let Err(error) = self.publish(&others, Some(self.address)).await {
@@ -148,20 +170,38 @@ impl Peers {
     /// The key of this server's Lease.
     fn key(&self) -> String {
         let hash = digest(&SHA256, self.identity.as_bytes());
-        let name = hash.as_ref().iter().take(NAME_BYTES).map(|byte| format!("{byte:02x}"));
+        let name = hash
+            .as_ref()
+            .iter()
+            .take(NAME_BYTES)
+            .map(|byte| format!("{byte:02x}"));
         format!("{NAMESPACE}/{PREFIX}{}", name.collect::<String>())
     }
 
     fn observe(&self, state: &mut State) -> Others {
-        let (now, own) = (Instant::now(), self.key());
-        let current = self.writer.storage.cache.list(&self.leases, &format!("{NAMESPACE}/{PREFIX}")).items;
-        state.seen.retain(|key, _| current.iter().any(|lease| lease.key == *key));
+        let now = Instant::now();
+        let own = self.key();
+        let current = self
+            .writer
+            .storage
+            .cache
+            .list(&self.leases, &format!("{NAMESPACE}/{PREFIX}"))
+            .items;
+        state
+            .seen
+            .retain(|key, _| current.iter().any(|lease| lease.key == *key));
         let mut others = Others::default();
         for lease in current.into_iter().filter(|lease| *lease.key != *own) {
-            let annotations = lease.typed::<Lease>().and_then(|lease| lease.metadata.annotations.as_ref());
-            let address = annotations.and_then(|annotations| annotations.get(ADDRESS)?.parse().ok());
+            let annotations = lease
+                .typed::<Lease>()
+                .and_then(|lease| lease.metadata.annotations.as_ref());
+            let address =
+                annotations.and_then(|annotations| annotations.get(ADDRESS)?.parse().ok());
             let Some(address) = address else { continue };
-            let seen = state.seen.entry(lease.key.clone()).or_insert((lease.revision, now));
+            let seen = state
+                .seen
+                .entry(lease.key.clone())
+                .or_insert((lease.revision, now));
             if seen.0 != lease.revision {
                 *seen = (lease.revision, now);
             }
@@ -192,9 +232,17 @@ impl Peers {
                 ..LeaseSpec::default()
             }),
         };
-        if self.writer.storage.cache.get(&self.leases, &self.key()).is_none() {
+        if self
+            .writer
+            .storage
+            .cache
+            .get(&self.leases, &self.key())
+            .is_none()
+        {
             let lease = Box::new(TypedObject(wanted));
-            return write::create(&self.writer, &options, &self.leases, Some(NAMESPACE), lease).await.map(drop);
+            return write::create(&self.writer, &options, &self.leases, Some(NAMESPACE), lease)
+                .await
+                .map(drop);
         }
         let mut change = |_: &Cached, old: &dyn Object| {
             wanted.metadata = old.meta().clone();
@@ -202,32 +250,66 @@ impl Peers {
             annotations.insert(ADDRESS.to_owned(), self.address.to_string());
             Ok(Box::new(TypedObject(wanted.clone())) as _)
         };
-        write::update(&self.writer, &options, &target, Part::Server, &mut change).await.map(drop)
+        write::update(&self.writer, &options, &target, Part::Server, &mut change)
+            .await
+            .map(drop)
     }
 
     /// Deletes a Lease unless it was renewed.
     async fn remove(&self, key: &str, revision: Revision) {
         let version = Some(revision.to_string());
-        let preconditions = Preconditions { resource_version: version, ..Preconditions::default() };
-        let options = DeleteOptions { preconditions, ..DeleteOptions::default() };
+        let preconditions = Preconditions {
+            resource_version: version,
+            ..Preconditions::default()
+        };
+        let options = DeleteOptions {
+            preconditions,
+            ..DeleteOptions::default()
+        };
         let target = Target::of(&self.leases, key);
-        if let Err(error) = write::delete(&self.writer, &WriteOptions::by_server(), &target, &options).await {
+        if let Err(error) =
+            write::delete(&self.writer, &WriteOptions::by_server(), &target, &options).await
+        {
             tracing::debug!(key, %error, "failed to delete an expired API server Lease");
         }
     }
 
     /// Updates the endpoints of all Services. Without `own`, this server is no longer one of them.
     async fn publish(&self, others: &Others, own: Option<SocketAddr>) -> Result<(), ApiError> {
-        let (port, is_ipv4, own) = (self.address.port(), self.address.is_ipv4(), own.map(|own| own.ip()));
-        let live = others.live.iter().filter(|other| other.port() == port).map(SocketAddr::ip).collect();
-        let api = Published { namespace: "default", name: "kubernetes", port_name: "https", port, is_ipv4 };
+        let port = self.address.port();
+        let is_ipv4 = self.address.is_ipv4();
+        let own = own.map(|own| own.ip());
+        let live = others
+            .live
+            .iter()
+            .filter(|other| other.port() == port)
+            .map(SocketAddr::ip)
+            .collect();
+        let api = Published {
+            namespace: "default",
+            name: "kubernetes",
+            port_name: "https",
+            port,
+            is_ipv4,
+        };
         self.publish_service(&api, &live, own).await?;
         for port in ComponentPort::ALL {
-            let (namespace, port_name) = (component::NAMESPACE, component::PORT_NAME);
-            let service = Published { namespace, name: port.service, port_name, port: port.port, is_ipv4 };
+            let namespace = component::NAMESPACE;
+            let port_name = component::PORT_NAME;
+            let service = Published {
+                namespace,
+                name: port.service,
+                port_name,
+                port: port.port,
+                is_ipv4,
+            };
             let own = own.filter(|_| self.component_ports.contains(&port));
             if let Err(error) = self.publish_service(&service, &live, own).await {
-                tracing::debug!(service = service.name, %error, "failed to update the endpoints for metrics");
+                tracing::debug!(
+                    service = service.name,
+                    %error,
+                    "failed to update the endpoints for metrics"
+                );
             }
         }
         Ok(())
@@ -250,7 +332,10 @@ impl Peers {
         own: Option<IpAddr>,
     ) -> Result<(), ApiError> {
         let registry = self.writer.storage.cache.registry();
-        let Some(served) = Served::find(&registry, T::GROUP, T::VERSION, T::URL_PATH_SEGMENT) else { return Ok(()) };
+        let Some(served) = Served::find(&registry, T::GROUP, T::VERSION, T::URL_PATH_SEGMENT)
+        else {
+            return Ok(());
+        };
         let options = WriteOptions::by_server();
         // The object with the right addresses. `None` if it is up to date.
         let changed = |it: &T| {
@@ -258,13 +343,31 @@ impl Peers {
             let wanted = listed.intersection(live).copied().chain(own).collect();
             (listed != wanted).then(|| T::listing(it.metadata().clone(), &wanted, service))
         };
-        let target = Target { namespace: Some(service.namespace.to_owned()), name: service.name.to_owned(), served };
+        let target = Target {
+            namespace: Some(service.namespace.to_owned()),
+            name: service.name.to_owned(),
+            served,
+        };
         let stored = self.writer.storage.cache.get(&target.served, &target.key());
         let Some(stored) = stored else {
             let Some(own) = own else { return Ok(()) };
-            let metadata = ObjectMeta { name: Some(target.name.clone()), ..ObjectMeta::default() };
-            let new = Box::new(TypedObject(T::listing(metadata, &BTreeSet::from([own]), service)));
-            let created = write::create(&self.writer, &options, &target.served, Some(service.namespace), new).await;
+            let metadata = ObjectMeta {
+                name: Some(target.name.clone()),
+                ..ObjectMeta::default()
+            };
+            let new = Box::new(TypedObject(T::listing(
+                metadata,
+                &BTreeSet::from([own]),
+                service,
+            )));
+            let created = write::create(
+                &self.writer,
+                &options,
+                &target.served,
+                Some(service.namespace),
+                new,
+            )
+            .await;
             // Another server may have created it.
             return created.map(drop).or_else(|error| match error.code() {
                 http::StatusCode::CONFLICT => Ok(()),
@@ -276,11 +379,14 @@ impl Peers {
         }
         let mut change = |_: &Cached, old: &dyn Object| {
             let new = typed_ref::<T>(old).and_then(changed);
-            let mut new = new.map_or_else(|| old.clone_object(), |new| Box::new(TypedObject(new)) as _);
+            let mut new =
+                new.map_or_else(|| old.clone_object(), |new| Box::new(TypedObject(new)) as _);
             new.meta_mut().resource_version = None;
             Ok(new)
         };
-        write::update(&self.writer, &options, &target, Part::Main, &mut change).await.map(drop)
+        write::update(&self.writer, &options, &target, Part::Main, &mut change)
+            .await
+            .map(drop)
     }
 }
 
@@ -294,20 +400,34 @@ trait Listing: ApiObject {
 }
 
 fn with_label(mut metadata: ObjectMeta, key: &str, value: &str) -> ObjectMeta {
-    metadata.labels.get_or_insert_default().insert(key.to_owned(), value.to_owned());
+    metadata
+        .labels
+        .get_or_insert_default()
+        .insert(key.to_owned(), value.to_owned());
     metadata
 }
 
 impl Listing for Endpoints {
     fn addresses(&self, port: u16) -> BTreeSet<IpAddr> {
         let subsets = self.subsets.iter().flatten();
-        let subsets =
-            subsets.filter(|subset| subset.ports.iter().flatten().all(|served| served.port == i32::from(port)));
-        subsets.flat_map(|subset| subset.addresses.iter().flatten()).filter_map(|one| one.ip.parse().ok()).collect()
+        let subsets = subsets.filter(|subset| {
+            subset
+                .ports
+                .iter()
+                .flatten()
+                .all(|served| served.port == i32::from(port))
+        });
+        subsets
+            .flat_map(|subset| subset.addresses.iter().flatten())
+            .filter_map(|one| one.ip.parse().ok())
+            .collect()
     }
 
     fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, service: &Published) -> Self {
-        let address = |ip: &IpAddr| EndpointAddress { ip: ip.to_string(), ..EndpointAddress::default() };
+        let address = |ip: &IpAddr| EndpointAddress {
+            ip: ip.to_string(),
+            ..EndpointAddress::default()
+        };
         let port = EndpointPort {
             name: Some(service.port_name.to_owned()),
             port: service.port.into(),
@@ -315,23 +435,44 @@ impl Listing for Endpoints {
             ..EndpointPort::default()
         };
         let listed = Some(addresses.iter().map(address).collect());
-        let subset = EndpointSubset { addresses: listed, ports: Some(vec![port]), ..EndpointSubset::default() };
+        let subset = EndpointSubset {
+            addresses: listed,
+            ports: Some(vec![port]),
+            ..EndpointSubset::default()
+        };
         let metadata = with_label(metadata, "endpointslice.kubernetes.io/skip-mirror", "true");
-        Self { metadata, subsets: (!addresses.is_empty()).then(|| vec![subset]) }
+        Self {
+            metadata,
+            subsets: (!addresses.is_empty()).then(|| vec![subset]),
+        }
     }
 }
 
 impl Listing for EndpointSlice {
     fn addresses(&self, port: u16) -> BTreeSet<IpAddr> {
-        if self.ports.iter().flatten().any(|served| served.port != Some(port.into())) {
+        if self
+            .ports
+            .iter()
+            .flatten()
+            .any(|served| served.port != Some(port.into()))
+        {
             return BTreeSet::new();
         }
-        let addresses = self.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
-        addresses.filter_map(|address| address.parse().ok()).collect()
+        let addresses = self
+            .endpoints
+            .iter()
+            .flatten()
+            .flat_map(|endpoint| &endpoint.addresses);
+        addresses
+            .filter_map(|address| address.parse().ok())
+            .collect()
     }
 
     fn listing(metadata: ObjectMeta, addresses: &BTreeSet<IpAddr>, service: &Published) -> Self {
-        let ready = EndpointConditions { ready: Some(true), ..EndpointConditions::default() };
+        let ready = EndpointConditions {
+            ready: Some(true),
+            ..EndpointConditions::default()
+        };
         let endpoint = |ip: &IpAddr| Endpoint {
             addresses: vec![ip.to_string()],
             conditions: Some(ready.clone()),

@@ -13,9 +13,15 @@ pub(crate) fn aggregated(registry: &Registry, aggregator: &Aggregator, core: boo
         .into_iter()
         .filter(|(group, _)| group.is_empty() == core)
         .map(|(group, versions)| {
-            let metadata = if group.is_empty() { json!({}) } else { json!({"name": group}) };
+            let metadata = if group.is_empty() {
+                json!({})
+            } else {
+                json!({"name": group})
+            };
             let versions = versions.iter().map(|version| {
-                let remote = remotes.iter().find(|remote| remote.group == group && remote.version == *version);
+                let remote = remotes
+                    .iter()
+                    .find(|remote| remote.group == group && remote.version == *version);
                 match remote {
                     Some(remote) => remote_version(aggregator, remote),
                     None => group_version(registry, group, version),
@@ -25,7 +31,12 @@ pub(crate) fn aggregated(registry: &Registry, aggregator: &Aggregator, core: boo
             json!({"metadata": metadata, "versions": versions})
         })
         .collect();
-    json!({"kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items})
+    json!({
+        "kind": "APIGroupDiscoveryList",
+        "apiVersion": "apidiscovery.k8s.io/v2",
+        "metadata": {},
+        "items": items,
+    })
 }
 
 /// A version of another server. Clients see that its resources are unknown while the server is not
@@ -33,14 +44,21 @@ pub(crate) fn aggregated(registry: &Registry, aggregator: &Aggregator, core: boo
 fn remote_version(aggregator: &Aggregator, remote: &Remote) -> Value {
     match aggregator.document(remote) {
         Some(document) => {
-            json!({"version": remote.version, "freshness": "Current", "resources": document.resources})
+            json!({
+                "version": remote.version,
+                "freshness": "Current",
+                "resources": document.resources,
+            })
         }
         None => json!({"version": remote.version, "freshness": "Stale"}),
     }
 }
 
 fn group_version(registry: &Registry, group: &str, version: &str) -> Value {
-    let of = registry.resources().iter().filter(|r| r.group == group && r.version == version);
+    let of = registry
+        .resources()
+        .iter()
+        .filter(|r| r.group == group && r.version == version);
     let resources: Vec<Value> = of.map(|resource| resource_value(resource)).collect();
     json!({"version": version, "freshness": "Current", "resources": resources})
 }

@@ -33,5 +33,7 @@ const GROUPS: [(&str, i32, i32); 23] = [
 /// The priorities of a group and of one of its versions. Higher ones come first.
 pub(crate) fn priorities(group: &str, version: &str) -> (i32, i32) {
     let known = GROUPS.iter().find(|(known, ..)| *known == group);
-    known.map_or(CUSTOM, |(_, of_group, first)| (*of_group, if version == "v2" { 30 } else { *first }))
+    known.map_or(CUSTOM, |(_, of_group, first)| {
+        (*of_group, if version == "v2" { 30 } else { *first })
+    })
 }

@@ -44,7 +44,9 @@ impl Connector {
         proxy: Option<Proxy>,
     ) -> Self {
         let config = match trust {
-            Trust::Bundle(bundle) => skep_https::client(bundle, identity).map_err(|error| error.to_string()),
+            Trust::Bundle(bundle) => {
+                skep_https::client(bundle, identity).map_err(|error| error.to_string())
+            }
             Trust::Any => {
                 let mut config = ClientConfig::clone(&skep_https::insecure_client());
                 if let Some(identity) = identity {
@@ -54,13 +56,22 @@ impl Connector {
             }
         };
         let tls = config.and_then(|mut config| {
-            let protocols: &[&[u8]] = if http == Http::V1 { &[b"http/1.1"] } else { &[b"h2", b"http/1.1"] };
+            let protocols: &[&[u8]] = if http == Http::V1 {
+                &[b"http/1.1"]
+            } else {
+                &[b"h2", b"http/1.1"]
+            };
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             let name = name.trim_start_matches('[').trim_end_matches(']');
-            let name = ServerName::try_from(name.to_owned()).map_err(|_| format!("invalid server name {name:?}"))?;
+            let name = ServerName::try_from(name.to_owned())
+                .map_err(|_| format!("invalid server name {name:?}"))?;
             Ok((Arc::new(config), name))
         });
-        Self { tls, proxy, is_service: name.ends_with(".svc") }
+        Self {
+            tls,
+            proxy,
+            is_service: name.ends_with(".svc"),
+        }
     }
 }
 
@@ -70,9 +81,18 @@ async fn connect(
     proxy: Option<Proxy>,
 ) -> Result<Stream, DialError> {
     let authority = format!("{host}:{port}");
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, skep_outbound::connect(proxy.as_ref(), host, port)).await;
-    let stream = connected
-        .map_err(|_| DialError::Timeout(proxy.as_ref().map_or_else(|| authority.clone(), Proxy::to_string)))?;
+    let connected = tokio::time::timeout(
+        CONNECT_TIMEOUT,
+        skep_outbound::connect(proxy.as_ref(), host, port),
+    )
+    .await;
+    let stream = connected.map_err(|_| {
+        DialError::Timeout(
+            proxy
+                .as_ref()
+                .map_or_else(|| authority.clone(), Proxy::to_string),
+        )
+    })?;
     let stream = stream.map_err(|error| match proxy {
         Some(_) => DialError::Other(error.to_string()),
         None => DialError::Connect(authority, error),
@@ -80,7 +100,8 @@ async fn connect(
     let (config, name) = tls;
     let handshake = TlsConnector::from(config).connect(name, stream);
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await;
-    let stream = stream.map_err(|_| DialError::Other("net/http: TLS handshake timeout".to_owned()))?;
+    let stream =
+        stream.map_err(|_| DialError::Other("net/http: TLS handshake timeout".to_owned()))?;
     Ok(Stream(TokioIo::new(stream.map_err(DialError::Handshake)?)))
 }
 
@@ -94,10 +115,17 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, to: Uri) -> Self::Future {
-        let Self { tls, proxy, is_service } = self.clone();
+        let Self {
+            tls,
+            proxy,
+            is_service,
+        } = self.clone();
         Box::pin(async move {
-            let (host, port) = (to.host().unwrap_or_default(), to.port_u16().unwrap_or(443));
-            let proxy = proxy.or_else(|| skep_outbound::proxy_for(Protocol::Https, host, port).filter(|_| !is_service));
+            let host = to.host().unwrap_or_default();
+            let port = to.port_u16().unwrap_or(443);
+            let proxy = proxy.or_else(|| {
+                skep_outbound::proxy_for(Protocol::Https, host, port).filter(|_| !is_service)
+            });
             connect(tls.map_err(DialError::Other)?, (host, port), proxy).await
         })
     }
@@ -116,13 +144,21 @@ impl Connection for Stream {
 }
 
 impl Read for Stream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: ReadBufCursor<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: ReadBufCursor<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
 impl Write for Stream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, buf)
     }
 

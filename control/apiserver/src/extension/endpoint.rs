@@ -28,7 +28,9 @@ impl Missing {
         match self {
             Self::Service => format!("service {name:?} not found"),
             Self::Port => format!("no service port {port} found for service {name:?}"),
-            Self::Slices | Self::Endpoints(_) => format!("no endpoints available for service {name:?}"),
+            Self::Slices | Self::Endpoints(_) => {
+                format!("no endpoints available for service {name:?}")
+            }
         }
     }
 }
@@ -55,31 +57,75 @@ impl Endpoints {
     ///
     /// # Errors
     /// The Service, the port or a ready endpoint is missing.
-    pub(super) fn of_service(&self, namespace: &str, name: &str, port: u16) -> Result<Vec<String>, Missing> {
-        let object = self.services.as_ref().and_then(|served| self.cache.get(served, &format!("{namespace}/{name}")));
+    pub(super) fn of_service(
+        &self,
+        namespace: &str,
+        name: &str,
+        port: u16,
+    ) -> Result<Vec<String>, Missing> {
+        let object = self
+            .services
+            .as_ref()
+            .and_then(|served| self.cache.get(served, &format!("{namespace}/{name}")));
         let object = object.ok_or(Missing::Service)?;
-        let spec = object.typed::<Service>().and_then(|service| service.spec.as_ref()).ok_or(Missing::Service)?;
+        let spec = object
+            .typed::<Service>()
+            .and_then(|service| service.spec.as_ref())
+            .ok_or(Missing::Service)?;
         if spec.type_.as_deref() == Some("ExternalName") {
-            return Ok(vec![format!("{}:{port}", spec.external_name.as_deref().unwrap_or_default())]);
+            return Ok(vec![format!(
+                "{}:{port}",
+                spec.external_name.as_deref().unwrap_or_default()
+            )]);
         }
-        let found = spec.ports.iter().flatten().find(|known| known.port == i32::from(port));
+        let found = spec
+            .ports
+            .iter()
+            .flatten()
+            .find(|known| known.port == i32::from(port));
         let found = found.ok_or(Missing::Port)?;
         let port_name = found.name.as_deref().unwrap_or_default();
-        let slices = self.slices.as_ref().map(|served| self.cache.list(served, &format!("{namespace}/")).items);
-        let own = |slice: &&Arc<crate::object::Cached>| slice.selectable.labels.get(SERVICE_NAME) == Some(name);
-        let slices: Vec<_> = slices.into_iter().flatten().filter(|slice| own(&slice)).collect();
+        let slices = self
+            .slices
+            .as_ref()
+            .map(|served| self.cache.list(served, &format!("{namespace}/")).items);
+        let own = |slice: &&Arc<crate::object::Cached>| {
+            slice.selectable.labels.get(SERVICE_NAME) == Some(name)
+        };
+        let slices: Vec<_> = slices
+            .into_iter()
+            .flatten()
+            .filter(|slice| own(&slice))
+            .collect();
         if slices.is_empty() {
             return Err(Missing::Slices);
         }
         let mut addresses = Vec::new();
-        for slice in slices.iter().filter_map(|slice| slice.typed::<EndpointSlice>()) {
-            let port = slice.ports.iter().flatten().find(|port| port.name.as_deref().unwrap_or_default() == port_name);
-            let Some(port) = port.and_then(|port| port.port) else { continue };
-            let ready = |endpoint: &&k8s_openapi::api::discovery::v1::Endpoint| {
-                endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(false)
+        for slice in slices
+            .iter()
+            .filter_map(|slice| slice.typed::<EndpointSlice>())
+        {
+            let port = slice
+                .ports
+                .iter()
+                .flatten()
+                .find(|port| port.name.as_deref().unwrap_or_default() == port_name);
+            let Some(port) = port.and_then(|port| port.port) else {
+                continue;
             };
-            let ready =
-                slice.endpoints.iter().flatten().filter(ready).filter_map(|endpoint| endpoint.addresses.first());
+            let ready = |endpoint: &&k8s_openapi::api::discovery::v1::Endpoint| {
+                endpoint
+                    .conditions
+                    .as_ref()
+                    .and_then(|conditions| conditions.ready)
+                    != Some(false)
+            };
+            let ready = slice
+                .endpoints
+                .iter()
+                .flatten()
+                .filter(ready)
+                .filter_map(|endpoint| endpoint.addresses.first());
             addresses.extend(ready.map(|address| match address.contains(':') {
                 true => format!("[{address}]:{port}"),
                 false => format!("{address}:{port}"),

@@ -12,7 +12,11 @@ use rustls::CertificateError;
 pub(crate) enum CallError {
     /// No response arrived.
     #[error("{method} \"{url}\": {reason}")]
-    Unreachable { method: &'static str, url: String, reason: String },
+    Unreachable {
+        method: &'static str,
+        url: String,
+        reason: String,
+    },
     /// The response has an error status.
     #[error("{message}")]
     Refused { code: StatusCode, message: String },
@@ -29,14 +33,25 @@ impl CallError {
 
     pub(super) fn refused(code: StatusCode, answer: &[u8]) -> Self {
         let status: Option<Status> = skep_codec::from_slice(answer).ok();
-        if let Some(message) = status.filter(|status| status.status.is_some()).and_then(|status| status.message) {
+        if let Some(message) = status
+            .filter(|status| status.status.is_some())
+            .and_then(|status| status.message)
+        {
             return Self::Refused { code, message };
         }
         let text = String::from_utf8_lossy(answer);
-        let text = if answer.is_empty() { "unknown" } else { text.trim() };
+        let text = if answer.is_empty() {
+            "unknown"
+        } else {
+            text.trim()
+        };
         let message = match code {
-            StatusCode::BAD_REQUEST => "the server rejected our request for an unknown reason".to_owned(),
-            StatusCode::UNAUTHORIZED => "the server has asked for the client to provide credentials".to_owned(),
+            StatusCode::BAD_REQUEST => {
+                "the server rejected our request for an unknown reason".to_owned()
+            }
+            StatusCode::UNAUTHORIZED => {
+                "the server has asked for the client to provide credentials".to_owned()
+            }
             StatusCode::NOT_FOUND => "the server could not find the requested resource".to_owned(),
             StatusCode::METHOD_NOT_ALLOWED => {
                 "the server does not allow this method on the requested resource".to_owned()
@@ -46,18 +61,25 @@ impl CallError {
                 "the server rejected our request due to an error in our request".to_owned()
             }
             StatusCode::TOO_MANY_REQUESTS => {
-                "the server has received too many requests and has asked us to try again later".to_owned()
+                "the server has received too many requests and has asked us to try again later"
+                    .to_owned()
             }
-            StatusCode::SERVICE_UNAVAILABLE => "the server is currently unable to handle the request".to_owned(),
+            StatusCode::SERVICE_UNAVAILABLE => {
+                "the server is currently unable to handle the request".to_owned()
+            }
             StatusCode::GATEWAY_TIMEOUT => {
                 let words = "the server was unable to return a response in the time allotted, but may still be \
                              processing the request";
                 words.to_owned()
             }
             code if code.is_server_error() => {
-                format!("an error on the server ({text:?}) has prevented the request from succeeding")
+                format!(
+                    "an error on the server ({text:?}) has prevented the request from succeeding"
+                )
             }
-            StatusCode::FORBIDDEN | StatusCode::NOT_ACCEPTABLE | StatusCode::UNSUPPORTED_MEDIA_TYPE => text.to_owned(),
+            StatusCode::FORBIDDEN
+            | StatusCode::NOT_ACCEPTABLE
+            | StatusCode::UNSUPPORTED_MEDIA_TYPE => text.to_owned(),
             code => format!(
                 "the server responded with the status code {} but did not return more information",
                 code.as_u16()
@@ -91,11 +113,16 @@ fn connect_text(error: &io::Error) -> String {
 /// The system's error text without Rust's additions, as other Kubernetes clients print it.
 pub(crate) fn system_text(error: &io::Error) -> String {
     let text = error.to_string();
-    text.split(" (os error").next().unwrap_or_default().to_lowercase()
+    text.split(" (os error")
+        .next()
+        .unwrap_or_default()
+        .to_lowercase()
 }
 
 fn handshake_text(error: &io::Error) -> String {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+    let cause = error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<rustls::Error>());
     let Some(rustls::Error::InvalidCertificate(cause)) = cause else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
@@ -110,14 +137,26 @@ fn handshake_text(error: &io::Error) -> String {
         CertificateError::Expired
         | CertificateError::ExpiredContext { .. }
         | CertificateError::NotValidYet
-        | CertificateError::NotValidYetContext { .. } => "certificate has expired or is not yet valid".to_owned(),
-        CertificateError::NotValidForNameContext { expected, presented } => {
+        | CertificateError::NotValidYetContext { .. } => {
+            "certificate has expired or is not yet valid".to_owned()
+        }
+        CertificateError::NotValidForNameContext {
+            expected,
+            presented,
+        } => {
             let names = |name: &String| {
-                let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')')).unwrap_or(name);
+                let inner = name
+                    .split_once('(')
+                    .and_then(|(_, rest)| rest.strip_suffix(')'))
+                    .unwrap_or(name);
                 inner.trim_matches('"').to_owned()
             };
             let names: Vec<String> = presented.iter().map(names).collect();
-            format!("certificate is valid for {}, not {}", names.join(", "), expected.to_str())
+            format!(
+                "certificate is valid for {}, not {}",
+                names.join(", "),
+                expected.to_str()
+            )
         }
         other => other.to_string(),
     };
@@ -128,12 +167,18 @@ fn handshake_text(error: &io::Error) -> String {
 pub(super) fn is_closed(error: &hyper_util::client::legacy::Error) -> bool {
     let mut cause: Option<&(dyn Error + 'static)> = Some(error);
     while let Some(error) = cause {
-        let by_http = |error: &hyper::Error| error.is_incomplete_message() || error.is_canceled() || error.is_closed();
+        let by_http = |error: &hyper::Error| {
+            error.is_incomplete_message() || error.is_canceled() || error.is_closed()
+        };
         let by_system = |error: &io::Error| {
             use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-            matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
+            matches!(
+                error.kind(),
+                BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof
+            )
         };
-        if error.downcast_ref().is_some_and(by_http) || error.downcast_ref().is_some_and(by_system) {
+        if error.downcast_ref().is_some_and(by_http) || error.downcast_ref().is_some_and(by_system)
+        {
             return true;
         }
         cause = error.source();
@@ -153,7 +198,10 @@ pub(super) fn reason(error: &hyper_util::client::legacy::Error) -> String {
             None => break,
         }
     }
-    match (cause.downcast_ref::<hyper::Error>(), cause.downcast_ref::<io::Error>()) {
+    match (
+        cause.downcast_ref::<hyper::Error>(),
+        cause.downcast_ref::<io::Error>(),
+    ) {
         (Some(error), _) if error.is_incomplete_message() => "EOF".to_owned(),
         (_, Some(error)) if error.kind() == io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
         (_, Some(error)) => system_text(error),

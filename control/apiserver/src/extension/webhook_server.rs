@@ -102,24 +102,55 @@ impl WebhookServer {
         let config: Kubeconfig = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
         let dir = kubeconfig.parent().unwrap_or(Path::new(""));
         let current = &config.current_context;
-        let context = config.contexts.iter().find(|named| named.name == *current).map(|named| &named.context);
-        let context = context.ok_or_else(|| format!("current-context: context {current:?} not found"))?;
-        let cluster = config.clusters.iter().find(|named| named.name == context.cluster).map(|named| &named.cluster);
-        let cluster = cluster.ok_or_else(|| format!("clusters: cluster {:?} not found", context.cluster))?;
+        let context = config
+            .contexts
+            .iter()
+            .find(|named| named.name == *current)
+            .map(|named| &named.context);
+        let context =
+            context.ok_or_else(|| format!("current-context: context {current:?} not found"))?;
+        let cluster = config
+            .clusters
+            .iter()
+            .find(|named| named.name == context.cluster)
+            .map(|named| &named.cluster);
+        let cluster =
+            cluster.ok_or_else(|| format!("clusters: cluster {:?} not found", context.cluster))?;
         if !cluster.server.starts_with("https://") {
             return Err("clusters: the server of a webhook must start with https://".to_owned());
         }
-        let (data, file) = (&cluster.certificate_authority_data, &cluster.certificate_authority);
+        let data = &cluster.certificate_authority_data;
+        let file = &cluster.certificate_authority;
         let trust = match cluster.insecure_skip_tls_verify {
             true => Trust::Any,
-            false => Trust::Bundle(read(dir, "certificate-authority", data, file)?.unwrap_or_default()),
+            false => {
+                Trust::Bundle(read(dir, "certificate-authority", data, file)?.unwrap_or_default())
+            }
         };
-        let user = config.users.iter().find(|named| named.name == context.user).map(|named| &named.user);
+        let user = config
+            .users
+            .iter()
+            .find(|named| named.name == context.user)
+            .map(|named| &named.user);
         let identity = user.map(|user| identity(dir, user)).transpose()?.flatten();
-        let server = ExtensionServer { address: Address::Url(cluster.server.clone()), trust };
-        let proxy = cluster.proxy_url.as_deref().filter(|url| !url.is_empty()).map(str::parse).transpose();
+        let server = ExtensionServer {
+            address: Address::Url(cluster.server.clone()),
+            trust,
+        };
+        let proxy = cluster
+            .proxy_url
+            .as_deref()
+            .filter(|url| !url.is_empty())
+            .map(str::parse)
+            .transpose();
         let proxy = proxy.map_err(|error| format!("proxy-url: {error}"))?;
-        Ok(Self { clients: ExtensionClients { proxy, ..ExtensionClients::new(cache, identity) }, server })
+        Ok(Self {
+            clients: ExtensionClients {
+                proxy,
+                ..ExtensionClients::new(cache, identity)
+            },
+            server,
+        })
     }
 
     /// Posts a document and decodes the response.
@@ -137,7 +168,8 @@ impl WebhookServer {
         review: &T,
         timeout: Duration,
     ) -> Result<T, CallError> {
-        let (began, mut delays) = (Instant::now(), RETRY_DELAYS_MS.into_iter().map(Duration::from_millis));
+        let began = Instant::now();
+        let mut delays = RETRY_DELAYS_MS.into_iter().map(Duration::from_millis);
         let left = || timeout.saturating_sub(began.elapsed());
         let mut answer = self.post(review, timeout).await;
         while answer.as_ref().is_err_and(CallError::is_transient)
@@ -151,25 +183,42 @@ impl WebhookServer {
 }
 
 /// A part of a kubeconfig: base64, or a file relative to the kubeconfig.
-fn read(dir: &Path, field: &str, data: &Option<String>, file: &Option<String>) -> Result<Option<Vec<u8>>, String> {
+fn read(
+    dir: &Path,
+    field: &str,
+    data: &Option<String>,
+    file: &Option<String>,
+) -> Result<Option<Vec<u8>>, String> {
     match (data, file) {
-        (Some(data), _) => STANDARD.decode(data).map(Some).map_err(|error| format!("{field}-data: {error}")),
-        (None, Some(file)) => {
-            std::fs::read(dir.join(file)).map(Some).map_err(|error| format!("{field} {file}: {error}"))
-        }
+        (Some(data), _) => STANDARD
+            .decode(data)
+            .map(Some)
+            .map_err(|error| format!("{field}-data: {error}")),
+        (None, Some(file)) => std::fs::read(dir.join(file))
+            .map(Some)
+            .map_err(|error| format!("{field} {file}: {error}")),
         (None, None) => Ok(None),
     }
 }
 
 /// The client certificate of a user. `None` if it has none.
 fn identity(dir: &Path, user: &User) -> Result<Option<Arc<dyn ResolvesClientCert>>, String> {
-    let chain = read(dir, "client-certificate", &user.client_certificate_data, &user.client_certificate)?;
+    let chain = read(
+        dir,
+        "client-certificate",
+        &user.client_certificate_data,
+        &user.client_certificate,
+    )?;
     let key = read(dir, "client-key", &user.client_key_data, &user.client_key)?;
-    let Some((chain, key)) = chain.zip(key) else { return Ok(None) };
+    let Some((chain, key)) = chain.zip(key) else {
+        return Ok(None);
+    };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain).collect();
     let chain = chain.map_err(|error| format!("client-certificate: {error}"))?;
-    let key = PrivateKeyDer::from_pem_slice(&key).map_err(|error| format!("client-key: {error}"))?;
+    let key =
+        PrivateKeyDer::from_pem_slice(&key).map_err(|error| format!("client-key: {error}"))?;
     let provider = rustls::crypto::ring::default_provider();
-    let certified = CertifiedKey::from_der(chain, key, &provider).map_err(|error| format!("client-key: {error}"))?;
+    let certified = CertifiedKey::from_der(chain, key, &provider)
+        .map_err(|error| format!("client-key: {error}"))?;
     Ok(Some(Arc::new(SingleCertAndKey::from(certified))))
 }

@@ -32,7 +32,8 @@ impl Meter {
         if body.size_hint().exact().is_some() {
             return body;
         }
-        let (quota, account) = (self.limits.responses.clone(), self.account.clone());
+        let quota = self.limits.responses.clone();
+        let account = self.account.clone();
         let charge = move |chunk: Result<Bytes, BoxError>| {
             let chunk = chunk?;
             Ok(quota.take(&account, chunk.len())?.attach_to_chunk(chunk))
@@ -57,7 +58,10 @@ struct Reader(Arc<Mutex<Progress>>);
 
 impl Readers {
     fn add(&self, body: Body) -> Reader {
-        let progress = Progress { chunks: Some(BodyDataStream::new(body)), behind_since: Some(Instant::now()) };
+        let progress = Progress {
+            chunks: Some(BodyDataStream::new(body)),
+            behind_since: Some(Instant::now()),
+        };
         let progress = Arc::new(Mutex::new(progress));
         self.0.lock().push(Arc::downgrade(&progress));
         Reader(progress)
@@ -67,10 +71,16 @@ impl Readers {
     pub(super) fn end_slow(&self, now: Instant) {
         let mut all = std::mem::take(&mut *self.0.lock());
         all.retain(|progress| {
-            let Some(progress) = progress.upgrade() else { return false };
+            let Some(progress) = progress.upgrade() else {
+                return false;
+            };
             // The body is locked while it is polled.
-            let Some(mut progress) = progress.try_lock() else { return true };
-            let is_slow = progress.behind_since.is_some_and(|since| now.duration_since(since) > READ_TIMEOUT);
+            let Some(mut progress) = progress.try_lock() else {
+                return true;
+            };
+            let is_slow = progress
+                .behind_since
+                .is_some_and(|since| now.duration_since(since) > READ_TIMEOUT);
             if is_slow {
                 progress.chunks = None;
                 count_refusal("bytes in responses", "slow");
@@ -86,9 +96,13 @@ impl Stream for Reader {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let mut progress = self.0.lock();
-        let Some(chunks) = &mut progress.chunks else { return Poll::Ready(Some(Err("client is too slow".into()))) };
+        let Some(chunks) = &mut progress.chunks else {
+            return Poll::Ready(Some(Err("client is too slow".into())));
+        };
         let polled = chunks.poll_next_unpin(cx);
-        progress.behind_since = polled.is_ready().then(|| progress.behind_since.unwrap_or_else(Instant::now));
+        progress.behind_since = polled
+            .is_ready()
+            .then(|| progress.behind_since.unwrap_or_else(Instant::now));
         polled
     }
 }
@@ -110,32 +124,56 @@ mod tests {
             (0..chunks).for_each(|_| sender.unbounded_send(Ok(Bytes::from_static(b"a"))).unwrap());
             (sender, readers.add(response::streamed(receiver)))
         };
-        let ((to_slow, mut slow), (to_idle, mut idle)) = (open(3), open(1));
+        let (to_slow, mut slow) = open(3);
+        let (to_idle, mut idle) = open(1);
         while idle.next().now_or_never().is_some() {}
         tokio::time::advance(READ_TIMEOUT).await;
         assert!(slow.next().await.unwrap().is_ok());
         readers.end_slow(Instant::now());
         assert!(!to_slow.is_closed());
         readers.end_slow(Instant::now().plus(Duration::from_secs(1)));
-        assert!(to_slow.is_closed() && !to_idle.is_closed(), "the body is dropped without a poll");
-        assert_eq!(slow.next().await.unwrap().unwrap_err().to_string(), "client is too slow");
+        assert!(
+            to_slow.is_closed() && !to_idle.is_closed(),
+            "the body is dropped without a poll"
+        );
+        assert_eq!(
+            slow.next().await.unwrap().unwrap_err().to_string(),
+            "client is too slow"
+        );
     }
 
     #[tokio::test]
     async fn chunks_are_charged_until_they_are_dropped() {
-        let (limits, account) = (Arc::new(Limits::new()), Account::User("a".into()));
+        let limits = Arc::new(Limits::new());
+        let account = Account::User("a".into());
         let chunk = Bytes::from(vec![0; USER_RESPONSE_BYTES_MAX / 64]);
         let endless = response::streamed(futures::stream::repeat(chunk).map(Ok));
-        let mut chunks = BodyDataStream::new(limits.meter(account.clone(), Size::Small).stream(endless));
+        let mut chunks =
+            BodyDataStream::new(limits.meter(account.clone(), Size::Small).stream(endless));
         let unread: Vec<Bytes> = chunks.by_ref().take(64).map(Result::unwrap).collect().await;
-        assert!(chunks.next().await.unwrap().unwrap_err().to_string().starts_with("too many bytes in responses"));
+        assert!(
+            chunks
+                .next()
+                .await
+                .unwrap()
+                .unwrap_err()
+                .to_string()
+                .starts_with("too many bytes in responses")
+        );
         drop(unread);
         assert!(chunks.next().await.unwrap().is_ok());
 
-        let whole = limits.reserve(&account, USER_REQUEST_BYTES_MAX).unwrap().attach_to_body(response::full("abc"));
+        let whole = limits
+            .reserve(&account, USER_REQUEST_BYTES_MAX)
+            .unwrap()
+            .attach_to_body(response::full("abc"));
         assert_eq!(whole.size_hint().exact(), Some(3));
         let unread = BodyDataStream::new(whole).next().await;
-        let error = limits.reserve(&account, 0).map(drop).unwrap_err().to_string();
+        let error = limits
+            .reserve(&account, 0)
+            .map(drop)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("too many bytes in requests"), "{error}");
         drop(unread);
         assert!(limits.reserve(&account, 0).is_ok());

@@ -43,15 +43,27 @@ const DEBT_NS_MAX: u64 = 10_000_000_000;
 /// On the scale of `thread_priority`, from 0 to 99. This is nice 10: a tenth of a contended CPU.
 const PRIORITY: u8 = 22;
 
-static THREADS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(2, usize::from).max(2));
+static THREADS: LazyLock<usize> = LazyLock::new(|| {
+    std::thread::available_parallelism()
+        .map_or(2, usize::from)
+        .max(2)
+});
 
 /// Polls run on its blocking threads. It is a runtime of its own because threads inherit their
 /// priority: those that a poll starts must not serve the store's other work.
 static BACKGROUND: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
-    let built =
-        builder.worker_threads(1).max_blocking_threads(*THREADS).thread_name("skep:api-low").enable_all().build();
-    built.inspect_err(|error| tracing::error!(%error, "failed to start threads for expensive requests")).ok()
+    let built = builder
+        .worker_threads(1)
+        .max_blocking_threads(*THREADS)
+        .thread_name("skep:api-low")
+        .enable_all()
+        .build();
+    built
+        .inspect_err(
+            |error| tracing::error!(%error, "failed to start threads for expensive requests"),
+        )
+        .ok()
 });
 
 /// The expected cost of a request.
@@ -79,13 +91,23 @@ pub(super) struct Usage {
 
 /// The limits on requests and watches bound the waiters.
 pub(super) fn threads() -> FairPool {
-    FairPool::new(PoolLimits { permits: *THREADS, tenant_permits: *THREADS / 2, tenant_waiters: usize::MAX })
+    FairPool::new(PoolLimits {
+        permits: *THREADS,
+        tenant_permits: *THREADS / 2,
+        tenant_waiters: usize::MAX,
+    })
 }
 
 impl Usage {
     pub(super) fn new(tenant: String, threads: FairPool) -> Self {
         let turns = Arc::new(Semaphore::new(USER_REQUESTS_MAX));
-        Self { created: Instant::now(), paid_at_ns: AtomicU64::new(0), turns, tenant, threads }
+        Self {
+            created: Instant::now(),
+            paid_at_ns: AtomicU64::new(0),
+            turns,
+            tenant,
+            threads,
+        }
     }
 
     fn now_ns(&self) -> u64 {
@@ -101,8 +123,12 @@ impl Usage {
         let began = self.now_ns();
         let result = work();
         let now = self.now_ns();
-        let later = |paid_at: u64| Some((paid_at.max(began) + (now - began) * BUDGET_DIVISOR).min(now + DEBT_NS_MAX));
-        let _always = self.paid_at_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+        let later = |paid_at: u64| {
+            Some((paid_at.max(began) + (now - began) * BUDGET_DIVISOR).min(now + DEBT_NS_MAX))
+        };
+        let _always = self
+            .paid_at_ns
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
         result
     }
 }
@@ -116,22 +142,45 @@ impl Meter {
             _ if self.usage.is_over_budget() => OVER_BUDGET_WEIGHT,
             _ => 1,
         };
-        let turn = tokio::time::timeout(TURN_TIMEOUT, Arc::clone(&self.usage.turns).acquire_many_owned(weight)).await;
-        let refusal = || Refusal::new("concurrent requests", "account", &self.account, USER_REQUESTS_MAX);
+        let turn = tokio::time::timeout(
+            TURN_TIMEOUT,
+            Arc::clone(&self.usage.turns).acquire_many_owned(weight),
+        )
+        .await;
+        let refusal = || {
+            Refusal::new(
+                "concurrent requests",
+                "account",
+                &self.account,
+                USER_REQUESTS_MAX,
+            )
+        };
         turn.ok().and_then(Result::ok).ok_or_else(refusal)
     }
 
     /// Runs a future at the account's cost. If the caller is dropped, `work` is dropped once its
     /// current poll has ended.
-    pub(crate) async fn run<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
-        match self.metered(Box::pin(futures::stream::once(work))).next().await {
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        match self
+            .metered(Box::pin(futures::stream::once(work)))
+            .next()
+            .await
+        {
             Some(output) => output,
             None => std::future::pending().await,
         }
     }
 
     pub(super) fn metered<S: Stream>(&self, stream: S) -> Metered<S> {
-        Metered { usage: Arc::clone(&self.usage), size: self.size, here: Some(stream), away: None }
+        Metered {
+            usage: Arc::clone(&self.usage),
+            size: self.size,
+            here: Some(stream),
+            away: None,
+        }
     }
 }
 
@@ -164,11 +213,17 @@ where
     type Item = S::Item;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
-        let Self { usage, size, here, away } = self.get_mut();
+        let Self {
+            usage,
+            size,
+            here,
+            away,
+        } = self.get_mut();
         loop {
             if let Some((signal, poll)) = away {
                 let (stream, polled) = ready!(poll.as_mut().poll(cx));
-                let is_stale = signal.woken.load(Ordering::SeqCst) || !signal.task.will_wake(cx.waker());
+                let is_stale =
+                    signal.woken.load(Ordering::SeqCst) || !signal.task.will_wake(cx.waker());
                 (*here, *away) = (Some(stream), None);
                 if polled.is_ready() || !is_stale {
                     return polled;
@@ -176,17 +231,34 @@ where
             }
             let is_expensive = *size != Size::Small || usage.is_over_budget();
             let Some(runtime) = is_expensive.then(|| BACKGROUND.as_ref()).flatten() else {
-                return here.as_mut().map_or(Poll::Ready(None), |stream| usage.charge(|| stream.poll_next_unpin(cx)));
+                return here.as_mut().map_or(Poll::Ready(None), |stream| {
+                    usage.charge(|| stream.poll_next_unpin(cx))
+                });
             };
-            let Some(stream) = here.take() else { return Poll::Ready(None) };
-            let signal = Arc::new(Signal { woken: AtomicBool::new(false), task: cx.waker().clone() });
-            let poll = poll_away(runtime, Arc::clone(usage), stream, Waker::from(Arc::clone(&signal)));
+            let Some(stream) = here.take() else {
+                return Poll::Ready(None);
+            };
+            let signal = Arc::new(Signal {
+                woken: AtomicBool::new(false),
+                task: cx.waker().clone(),
+            });
+            let poll = poll_away(
+                runtime,
+                Arc::clone(usage),
+                stream,
+                Waker::from(Arc::clone(&signal)),
+            );
             *away = Some((signal, Box::pin(poll)));
         }
     }
 }
 
-async fn poll_away<S>(runtime: &Runtime, usage: Arc<Usage>, mut stream: S, waker: Waker) -> (S, Poll<Option<S::Item>>)
+async fn poll_away<S>(
+    runtime: &Runtime,
+    usage: Arc<Usage>,
+    mut stream: S,
+    waker: Waker,
+) -> (S, Poll<Option<S::Item>>)
 where
     S: Stream<Item: Send + 'static> + Send + Unpin + 'static,
 {
@@ -205,14 +277,21 @@ where
         polled.await
     }));
     // The runtime never shuts down, so the error is a panic.
-    polled.await.flatten().unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    polled
+        .await
+        .flatten()
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 fn lower_priority() {
-    let priority = ThreadPriorityValue::try_from(PRIORITY).map_or(ThreadPriority::Min, ThreadPriority::Crossplatform);
+    let priority = ThreadPriorityValue::try_from(PRIORITY)
+        .map_or(ThreadPriority::Min, ThreadPriority::Crossplatform);
     // This also fails if the whole process has a lower priority.
     if let Err(error) = set_current_thread_priority(priority) {
-        tracing::debug!(?error, "failed to lower the priority of a thread for expensive requests");
+        tracing::debug!(
+            ?error,
+            "failed to lower the priority of a thread for expensive requests"
+        );
     }
 }
 
@@ -235,7 +314,14 @@ mod tests {
 
     fn nice() -> i32 {
         let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
-        stat.rsplit(") ").next().unwrap().split(' ').nth(16).unwrap().parse().unwrap()
+        stat.rsplit(") ")
+            .next()
+            .unwrap()
+            .split(' ')
+            .nth(16)
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 
     #[tokio::test]
@@ -250,7 +336,11 @@ mod tests {
             (is_background(), nice())
         });
         assert_eq!(seen.await, (true, nice().max(10)));
-        assert!(meter(&limits, "d", Size::Unpredictable).run(async { is_background() }).await);
+        assert!(
+            meter(&limits, "d", Size::Unpredictable)
+                .run(async { is_background() })
+                .await
+        );
 
         let small = meter(&limits, "b", Size::Small);
         assert!(!small.run(async { is_background() }).await);
@@ -258,21 +348,37 @@ mod tests {
         while !small.run(async { is_background() }).await {
             small.run(async { (0..1_000).map(|_| nice()).max() }).await;
         }
-        assert!(!meter(&limits, "c", Size::Small).run(async { is_background() }).await);
+        assert!(
+            !meter(&limits, "c", Size::Small)
+                .run(async { is_background() })
+                .await
+        );
     }
 
     #[tokio::test]
     async fn an_account_that_blocks_its_threads_delays_no_other() {
         let limits = Arc::new(Limits::new());
-        let (hog, gate) = (meter(&limits, "a", Size::Large), Arc::new(tokio::sync::RwLock::new(())));
+        let hog = meter(&limits, "a", Size::Large);
+        let gate = Arc::new(tokio::sync::RwLock::new(()));
         let closed = gate.write().await;
         for _ in 0..4 * *THREADS {
             let gate = Arc::clone(&gate);
             // Starts the request and drops it, as after a reset.
-            assert!(hog.run(async move { drop(futures::executor::block_on(gate.read())) }).now_or_never().is_none());
+            assert!(
+                hog.run(async move { drop(futures::executor::block_on(gate.read())) })
+                    .now_or_never()
+                    .is_none()
+            );
         }
         let other = meter(&limits, "b", Size::Large);
-        assert!(tokio::time::timeout(Duration::from_secs(60), other.run(async { is_background() })).await.unwrap());
+        assert!(
+            tokio::time::timeout(
+                Duration::from_secs(60),
+                other.run(async { is_background() })
+            )
+            .await
+            .unwrap()
+        );
         drop(closed);
     }
 
@@ -280,7 +386,10 @@ mod tests {
     async fn a_panic_reaches_the_caller_and_frees_the_thread() {
         let large = meter(&Arc::new(Limits::new()), "a", Size::Large);
         for _ in 0..=*THREADS {
-            let error = catch_future(large.run::<()>(async { panic!("planted") })).await.unwrap_err().to_string();
+            let error = catch_future(large.run::<()>(async { panic!("planted") }))
+                .await
+                .unwrap_err()
+                .to_string();
             assert!(error.contains("planted"), "{error}");
         }
     }
@@ -289,20 +398,39 @@ mod tests {
     async fn four_large_requests_of_an_account_run_at_once() {
         let limits = Arc::new(Limits::new());
         let large = meter(&limits, "a", Size::Large);
-        let _held = futures::future::try_join_all([(); 4].map(|()| large.turn())).await.unwrap();
+        let _held = futures::future::try_join_all([(); 4].map(|()| large.turn()))
+            .await
+            .unwrap();
         let refusal = large.turn().await.unwrap_err().to_string();
-        assert_eq!(refusal, "too many concurrent requests: the limit for user \"a\" is 128");
+        assert_eq!(
+            refusal,
+            "too many concurrent requests: the limit for user \"a\" is 128"
+        );
         assert!(meter(&limits, "b", Size::Large).turn().await.is_ok());
     }
 
     /// A page of the dashboard is metered, and so are its requests to the API.
     #[tokio::test]
     async fn metered_work_can_be_nested_with_one_thread() {
-        let threads = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX });
+        let threads = FairPool::new(PoolLimits {
+            permits: 1,
+            tenant_permits: 1,
+            tenant_waiters: usize::MAX,
+        });
         let usage = Arc::new(Usage::new(String::new(), threads));
         let inner = futures::stream::iter([1, 2]);
-        let inner = Metered { usage: Arc::clone(&usage), size: Size::Large, here: Some(inner), away: None };
-        let outer = Metered { usage, size: Size::Large, here: Some(inner), away: None };
+        let inner = Metered {
+            usage: Arc::clone(&usage),
+            size: Size::Large,
+            here: Some(inner),
+            away: None,
+        };
+        let outer = Metered {
+            usage,
+            size: Size::Large,
+            here: Some(inner),
+            away: None,
+        };
         let items = tokio::time::timeout(Duration::from_secs(120), outer.collect::<Vec<_>>()).await;
         assert_eq!(items.ok(), Some(vec![1, 2]));
     }

@@ -10,6 +10,7 @@ const PREFIX_LEN_MAX: usize = 63 - SUFFIX_LEN;
 /// Adds a random suffix to a prefix.
 pub(crate) fn generate_name(prefix: &str) -> String {
     let mut rng = rand::rng();
-    let suffix = (0..SUFFIX_LEN).map(|_| char::from(SUFFIX_ALPHABET[rng.random_range(0..SUFFIX_ALPHABET.len())]));
+    let suffix = (0..SUFFIX_LEN)
+        .map(|_| char::from(SUFFIX_ALPHABET[rng.random_range(0..SUFFIX_ALPHABET.len())]));
     prefix.chars().take(PREFIX_LEN_MAX).chain(suffix).collect()
 }

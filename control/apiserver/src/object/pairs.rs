@@ -11,7 +11,9 @@ const LONG: u8 = u8::MAX;
 
 impl Pairs {
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.iter().find(|(known, _)| *known == name).map(|(_, value)| value)
+        self.iter()
+            .find(|(known, _)| *known == name)
+            .map(|(_, value)| value)
     }
 
     /// All pairs in the order in which they were added.
@@ -24,7 +26,9 @@ impl Pairs {
 /// Removes the first text from `rest`.
 fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a str> {
     let (len, after) = match rest.split_first()? {
-        (&LONG, after) => after.split_first_chunk().map(|(len, after)| (u32::from_le_bytes(*len) as usize, after))?,
+        (&LONG, after) => after
+            .split_first_chunk()
+            .map(|(len, after)| (u32::from_le_bytes(*len) as usize, after))?,
         (&len, after) => (usize::from(len), after),
     };
     let (text, after) = after.split_at_checked(len)?;
@@ -41,7 +45,9 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Pairs {
                 _ => {
                     bytes.push(LONG);
                     // The size limit of bodies is far below 4 GiB.
-                    bytes.extend_from_slice(&u32::try_from(text.len()).unwrap_or(u32::MAX).to_le_bytes());
+                    bytes.extend_from_slice(
+                        &u32::try_from(text.len()).unwrap_or(u32::MAX).to_le_bytes(),
+                    );
                 }
             }
             bytes.extend_from_slice(text.as_bytes());
@@ -63,11 +69,23 @@ mod tests {
     #[test]
     fn pairs_are_found() {
         let long = "x".repeat(255);
-        let given = [("a", "1"), ("", "nameless"), ("b", ""), ("ü", "a\0b"), (&long, &long[..254])];
+        let given = [
+            ("a", "1"),
+            ("", "nameless"),
+            ("b", ""),
+            ("ü", "a\0b"),
+            (&long, &long[..254]),
+        ];
         let pairs: Pairs = given.into_iter().collect();
         assert_eq!(pairs.iter().collect::<Vec<_>>(), given);
-        assert_eq!((pairs.get("ü"), pairs.get("b"), pairs.get("c")), (Some("a\0b"), Some(""), None));
+        assert_eq!(
+            (pairs.get("ü"), pairs.get("b"), pairs.get("c")),
+            (Some("a\0b"), Some(""), None)
+        );
         assert_eq!(Pairs::default().iter().next(), None);
-        assert_eq!(format!("{:?}", Pairs::from_iter([("a", "1"), ("b", "")])), r#"{"a": "1", "b": ""}"#);
+        assert_eq!(
+            format!("{:?}", Pairs::from_iter([("a", "1"), ("b", "")])),
+            r#"{"a": "1", "b": ""}"#
+        );
     }
 }

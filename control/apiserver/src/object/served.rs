@@ -10,7 +10,12 @@ use skep_registry::{Registry, Resource};
 pub(crate) struct Served(Arc<Resource>);
 
 impl Served {
-    pub(crate) fn find(registry: &Registry, group: &str, version: &str, plural: &str) -> Option<Self> {
+    pub(crate) fn find(
+        registry: &Registry,
+        group: &str,
+        version: &str,
+        plural: &str,
+    ) -> Option<Self> {
         registry.get(group, version, plural).cloned().map(Self)
     }
 

@@ -16,9 +16,10 @@ use crate::options::Error;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 static RELOADS: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
-    Component::ApiServer
-        .registry()
-        .counters("apiserver_config_file_reloads", "Configuration reloads by name and status")
+    Component::ApiServer.registry().counters(
+        "apiserver_config_file_reloads",
+        "Configuration reloads by name and status",
+    )
 });
 
 /// The parsed content of a file, kept up to date until `stop`.
@@ -53,10 +54,20 @@ impl ConfigFile {
         path: &Path,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<(Self, T), Error> {
-        let config_error = |reason: String| Error::ConfigFile { path: path.to_owned(), reason };
-        let text = std::fs::read_to_string(path).map_err(|error| config_error(error.to_string()))?;
+        let config_error = |reason: String| Error::ConfigFile {
+            path: path.to_owned(),
+            reason,
+        };
+        let text =
+            std::fs::read_to_string(path).map_err(|error| config_error(error.to_string()))?;
         let parsed = parse(&text).map_err(|error| config_error(error.to_string()))?;
-        Ok((Self { path: path.to_owned(), text }, parsed))
+        Ok((
+            Self {
+                path: path.to_owned(),
+                text,
+            },
+            parsed,
+        ))
     }
 
     /// Applies each change until `stop`. An invalid file is logged, and the previous configuration
@@ -75,16 +86,26 @@ impl ConfigFile {
             loop {
                 tokio::time::sleep(INTERVAL).await;
                 // An editor may be replacing the file.
-                let Ok(text) = tokio::fs::read_to_string(&self.path).await else { continue };
+                let Ok(text) = tokio::fs::read_to_string(&self.path).await else {
+                    continue;
+                };
                 if text == self.text {
                     continue;
                 }
                 self.text = text;
-                let parsed = skep_supervisor::catch(|| parse(&self.text).map_err(|error| error.to_string()));
+                let parsed =
+                    skep_supervisor::catch(|| parse(&self.text).map_err(|error| error.to_string()));
                 let parsed = parsed.unwrap_or_else(|panic| Err(panic.to_string()));
                 let status = if parsed.is_ok() { "success" } else { "failure" };
-                let name = self.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-                RELOADS.get_or_create(&vec![("file", name), ("status", status.to_owned())]).inc();
+                let name = self
+                    .path
+                    .file_name()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned();
+                RELOADS
+                    .get_or_create(&vec![("file", name), ("status", status.to_owned())])
+                    .inc();
                 match parsed {
                     Ok(parsed) => {
                         apply(parsed).await;

@@ -23,7 +23,10 @@ pub(crate) struct Noted {
 impl Annotations {
     /// For a request that is recorded. `has_request` says whether its events have its object.
     pub(crate) fn kept(has_request: bool) -> Self {
-        Self(Some(Arc::new(Mutex::new(Noted { has_request, ..Noted::default() }))))
+        Self(Some(Arc::new(Mutex::new(Noted {
+            has_request,
+            ..Noted::default()
+        }))))
     }
 
     /// Whether the request is recorded.
@@ -33,7 +36,13 @@ impl Annotations {
 
     /// Adds an annotation. The first value of a key stays.
     pub(crate) fn add(&self, key: impl Into<String>, value: impl Into<String>) {
-        self.with(|noted| noted.annotations.entry(key.into()).or_insert_with(|| value.into()).len());
+        self.with(|noted| {
+            noted
+                .annotations
+                .entry(key.into())
+                .or_insert_with(|| value.into())
+                .len()
+        });
     }
 
     /// Adds an annotation with contents of the request, if the event may have them.

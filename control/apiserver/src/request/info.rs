@@ -27,7 +27,10 @@ impl RequestInfo {
     /// Whether the response may take as long as the client wants.
     pub(crate) fn is_long_running(&self) -> bool {
         self.verb == Verb::Watch
-            || self.subresource.as_deref().is_some_and(|name| STREAMS.contains(&name))
+            || self
+                .subresource
+                .as_deref()
+                .is_some_and(|name| STREAMS.contains(&name))
             || self.is_pod_network()
     }
 
@@ -62,7 +65,8 @@ impl RequestInfo {
     pub(crate) fn permission(&self) -> &str {
         let subresource = self.subresource.as_deref().unwrap_or_default();
         // A name with a port may lead to another server of the node.
-        let is_agent = self.resource == "nodes" && self.name.as_ref().is_some_and(|name| !name.contains(':'));
+        let is_agent =
+            self.resource == "nodes" && self.name.as_ref().is_some_and(|name| !name.contains(':'));
         match subresource {
             "proxy" if is_agent && self.tail.starts_with("/volumes/") => "volumes",
             "proxy" if is_agent && self.tail == skep_balancing::sleep::ACTIVITY_PATH => "activity",
@@ -134,16 +138,28 @@ pub(crate) fn parse(method: &Method, path: &str, watch: bool) -> Option<Path> {
     let mut segments = Vec::with_capacity(8);
     let is_escaped = path.contains('%');
     for raw in path.split('/').filter(|s| !s.is_empty()) {
-        segments.push(if is_escaped { percent_decode_str(raw).decode_utf8().ok()? } else { Cow::Borrowed(raw) });
+        segments.push(if is_escaped {
+            percent_decode_str(raw).decode_utf8().ok()?
+        } else {
+            Cow::Borrowed(raw)
+        });
     }
     let parts: Vec<&str> = segments.iter().map(|segment| &**segment).collect();
-    let non_resource = || Some(Path::NonResource(parts.iter().map(|part| (*part).to_owned()).collect()));
+    let non_resource = || {
+        Some(Path::NonResource(
+            parts.iter().map(|part| (*part).to_owned()).collect(),
+        ))
+    };
     let (group, version, rest) = match parts.as_slice() {
         ["api", version, rest @ ..] if !rest.is_empty() => ("", *version, rest),
         ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
         _ => return non_resource(),
     };
-    let mut found = RequestInfo { group: group.to_owned(), version: version.to_owned(), ..RequestInfo::default() };
+    let mut found = RequestInfo {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        ..RequestInfo::default()
+    };
     // The deprecated form of a watch: `/watch` before the path of a collection or an object.
     let (is_watch_path, rest) = match rest {
         ["watch", rest @ ..] if !rest.is_empty() => (true, rest),
@@ -216,13 +232,22 @@ mod tests {
 
     #[test]
     fn namespaces_are_a_resource_and_a_scope() {
-        assert_eq!(resource("/api/v1/namespaces"), ("namespaces".into(), None, None, None));
-        assert_eq!(resource("/api/v1/namespaces/a"), ("namespaces".into(), None, owned("a"), None));
+        assert_eq!(
+            resource("/api/v1/namespaces"),
+            ("namespaces".into(), None, None, None)
+        );
+        assert_eq!(
+            resource("/api/v1/namespaces/a"),
+            ("namespaces".into(), None, owned("a"), None)
+        );
         assert_eq!(
             resource("/api/v1/namespaces/a/finalize"),
             ("namespaces".into(), None, owned("a"), owned("finalize"))
         );
-        assert_eq!(resource("/api/v1/namespaces/a/pods"), ("pods".into(), owned("a"), None, None));
+        assert_eq!(
+            resource("/api/v1/namespaces/a/pods"),
+            ("pods".into(), owned("a"), None, None)
+        );
         assert_eq!(
             resource("/apis/apps/v1/namespaces/a/deployments/b/scale"),
             ("deployments".into(), owned("a"), owned("b"), owned("scale"))
@@ -247,12 +272,25 @@ mod tests {
             other => panic!("not a resource: {other:?}"),
         };
         assert_eq!(permission("/api/v1/nodes/a/proxy/volumes/d/v"), "volumes");
-        assert_eq!(permission("/api/v1/nodes/a/proxy/skep/net/activity"), "activity");
-        assert_eq!(permission("/api/v1/nodes/a/proxy/skep/net/activity/../../../run"), "proxy");
-        for path in ["nodes/a/proxy/exec/volumes/x", "nodes/a:80/proxy/volumes/d/v", "nodes/a/proxy//volumes/d/v"] {
+        assert_eq!(
+            permission("/api/v1/nodes/a/proxy/skep/net/activity"),
+            "activity"
+        );
+        assert_eq!(
+            permission("/api/v1/nodes/a/proxy/skep/net/activity/../../../run"),
+            "proxy"
+        );
+        for path in [
+            "nodes/a/proxy/exec/volumes/x",
+            "nodes/a:80/proxy/volumes/d/v",
+            "nodes/a/proxy//volumes/d/v",
+        ] {
             assert_eq!(permission(&format!("/api/v1/{path}")), "proxy", "{path}");
         }
-        assert_eq!(permission("/api/v1/namespaces/n/pods/a/proxy/volumes/d/v"), "proxy");
+        assert_eq!(
+            permission("/api/v1/namespaces/n/pods/a/proxy/volumes/d/v"),
+            "proxy"
+        );
         assert_eq!(permission("/api/v1/nodes/a/status"), "status");
     }
 
@@ -262,18 +300,43 @@ mod tests {
             Path::Resource(info) => info,
             other => panic!("not a resource: {other:?}"),
         };
-        for path in ["pods", "namespaces/a", "namespaces/a/pods", "namespaces/a/pods/b"] {
-            let watched = RequestInfo { verb: Verb::Watch, ..info(Method::GET, &format!("/api/v1/{path}"), false) };
-            assert_eq!(info(Method::GET, &format!("/api/v1/watch/{path}"), false), watched);
-            assert_eq!(info(Method::DELETE, &format!("/api/v1/watch/{path}"), false).verb, Verb::Other);
+        for path in [
+            "pods",
+            "namespaces/a",
+            "namespaces/a/pods",
+            "namespaces/a/pods/b",
+        ] {
+            let watched = RequestInfo {
+                verb: Verb::Watch,
+                ..info(Method::GET, &format!("/api/v1/{path}"), false)
+            };
+            assert_eq!(
+                info(Method::GET, &format!("/api/v1/watch/{path}"), false),
+                watched
+            );
+            assert_eq!(
+                info(Method::DELETE, &format!("/api/v1/watch/{path}"), false).verb,
+                Verb::Other
+            );
         }
         assert_eq!(info(Method::GET, "/api/v1/nodes/a", true).verb, Verb::Get);
-        assert!(matches!(parse("/api/v1/watch/nodes/a/proxy"), Some(Path::NonResource(_))));
+        assert!(matches!(
+            parse("/api/v1/watch/nodes/a/proxy"),
+            Some(Path::NonResource(_))
+        ));
     }
 
     #[test]
     fn other_paths_are_non_resource() {
-        for path in ["/", "/api", "/api/v1", "/apis/apps", "/apis/apps/v1", "/readyz/ping", "/api/v1/pods/a/b/c/d"] {
+        for path in [
+            "/",
+            "/api",
+            "/api/v1",
+            "/apis/apps",
+            "/apis/apps/v1",
+            "/readyz/ping",
+            "/api/v1/pods/a/b/c/d",
+        ] {
             assert!(matches!(parse(path), Some(Path::NonResource(_))), "{path}");
         }
         assert_eq!(parse("/api/v1/pods/%ff"), None);

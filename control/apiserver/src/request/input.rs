@@ -47,14 +47,18 @@ pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
     match collect(body).await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(ApiError::too_large(BODY_BYTES_MAX)),
-        Err(error) => Err(ApiError::bad_request(format!("failed to read request body: {error}"))),
+        Err(error) => Err(ApiError::bad_request(format!(
+            "failed to read request body: {error}"
+        ))),
     }
 }
 
 /// Like [`read`], for a body that comes from the network.
 pub(crate) async fn read_in_time(body: Body) -> Result<Bytes, ApiError> {
     let late = |_| ApiError::timeout("timed out reading request body");
-    tokio::time::timeout(BODY_TIMEOUT, read(body)).await.map_err(late)?
+    tokio::time::timeout(BODY_TIMEOUT, read(body))
+        .await
+        .map_err(late)?
 }
 
 /// Boxed because rustc cannot prove that the future of a limited body is `Send` inside another
@@ -68,17 +72,28 @@ pub(crate) fn parse(headers: &HeaderMap, body: &[u8]) -> Result<Parsed, ApiError
         Encoding::Json => from_json(body),
         Encoding::Yaml => from_yaml(body),
         Encoding::Protobuf => {
-            let value = skep_protobuf::decode(body).map_err(|error| ApiError::bad_request(error.to_string()))?;
-            return Ok(Parsed { value, duplicates: Vec::new() });
+            let value = skep_protobuf::decode(body)
+                .map_err(|error| ApiError::bad_request(error.to_string()))?;
+            return Ok(Parsed {
+                value,
+                duplicates: Vec::new(),
+            });
         }
     };
-    parsed.map_err(|why| ApiError::bad_request(format!("couldn't get version/kind; json parse error: {why}")))
+    parsed.map_err(|why| {
+        ApiError::bad_request(format!(
+            "couldn't get version/kind; json parse error: {why}"
+        ))
+    })
 }
 
 fn from_json(body: &[u8]) -> Result<Parsed, String> {
     let decoded = decode_json(body).or_else(|_| decode_json(&json::well_formed(body)));
     let (value, StrictErrors { duplicates, .. }) = decoded.map_err(|error| error.message)?;
-    Ok(Parsed { value, duplicates: duplicates.iter().map(duplicate_field).collect() })
+    Ok(Parsed {
+        value,
+        duplicates: duplicates.iter().map(duplicate_field).collect(),
+    })
 }
 
 fn duplicate_field(path: &String) -> String {
@@ -89,15 +104,21 @@ fn duplicate_field(path: &String) -> String {
 fn from_yaml(body: &[u8]) -> Result<Parsed, String> {
     let (mut value, twice) = yaml::parse(body)?;
     json::use_integers(&mut value);
-    Ok(Parsed { value, duplicates: Vec::from_iter(twice) })
+    Ok(Parsed {
+        value,
+        duplicates: Vec::from_iter(twice),
+    })
 }
 
 /// Parses an apply configuration. YAML includes JSON, and its parser reports the lines of duplicate
 /// fields.
 pub(crate) fn parse_configuration(body: &[u8]) -> Result<Parsed, ApiError> {
-    let json = from_json(body).ok().filter(|parsed| parsed.duplicates.is_empty());
+    let json = from_json(body)
+        .ok()
+        .filter(|parsed| parsed.duplicates.is_empty());
     let parsed = json.map_or_else(|| from_yaml(body), Ok);
-    let mut parsed = parsed.map_err(|why| ApiError::bad_request(format!("error decoding YAML: {why}")))?;
+    let mut parsed =
+        parsed.map_err(|why| ApiError::bad_request(format!("error decoding YAML: {why}")))?;
     json::use_integers(&mut parsed.value);
     if !parsed.value.is_object() && !parsed.value.is_null() {
         let found = go_name(&parsed.value);
@@ -138,10 +159,17 @@ pub(crate) fn decode(
     parsed: Parsed,
     validation: FieldValidation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
-    let Parsed { mut value, duplicates } = parsed;
+    let Parsed {
+        mut value,
+        duplicates,
+    } = parsed;
     let kind = check_type_meta(&object::api_version(resource), &resource.kind, &mut value)?;
     if kind != resource.kind {
-        return Err(decode_error(resource, &kind, &format!("the kind is not {}", resource.kind)));
+        return Err(decode_error(
+            resource,
+            &kind,
+            &format!("the kind is not {}", resource.kind),
+        ));
     }
     if resource.definition.is_some() {
         json::use_integers(&mut value);
@@ -157,20 +185,36 @@ pub(crate) fn typed<T: k8s_openapi::Resource + DeserializeOwned>(
     parsed: Parsed,
     validation: FieldValidation,
 ) -> Result<(T, Vec<String>), ApiError> {
-    let Parsed { mut value, duplicates } = parsed;
+    let Parsed {
+        mut value,
+        duplicates,
+    } = parsed;
     let kind = check_type_meta(T::API_VERSION, T::KIND, &mut value)?;
     let refused = |why: String| {
-        let (version, wanted) = (T::VERSION, T::KIND);
-        ApiError::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {wanted}: {why}"))
+        let version = T::VERSION;
+        let wanted = T::KIND;
+        ApiError::bad_request(format!(
+            "{kind} in version \"{version}\" cannot be handled as a {wanted}: {why}"
+        ))
     };
-    let (object, unknown) = skep_registry::decode(value).map_err(|error| refused(wrong_type(T::KIND, &error)))?;
-    let strict_errors = StrictErrors { unknown, duplicates: Vec::new() };
-    Ok((object, surplus_warnings(&strict_errors, duplicates, validation).map_err(refused)?))
+    let (object, unknown) =
+        skep_registry::decode(value).map_err(|error| refused(wrong_type(T::KIND, &error)))?;
+    let strict_errors = StrictErrors {
+        unknown,
+        duplicates: Vec::new(),
+    };
+    Ok((
+        object,
+        surplus_warnings(&strict_errors, duplicates, validation).map_err(refused)?,
+    ))
 }
 
 fn decode_error(resource: &Resource, kind: &str, why: &str) -> ApiError {
-    let (version, wanted) = (&resource.version, &resource.kind);
-    ApiError::bad_request(format!("{kind} in version \"{version}\" cannot be handled as a {wanted}: {why}"))
+    let version = &resource.version;
+    let wanted = &resource.kind;
+    ApiError::bad_request(format!(
+        "{kind} in version \"{version}\" cannot be handled as a {wanted}: {why}"
+    ))
 }
 
 fn check_surplus(
@@ -180,7 +224,10 @@ fn check_surplus(
     validation: FieldValidation,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
     let warnings = surplus_warnings(&decoded.strict_errors, parsed, validation);
-    Ok((decoded.object, warnings.map_err(|why| decode_error(resource, &resource.kind, &why))?))
+    Ok((
+        decoded.object,
+        warnings.map_err(|why| decode_error(resource, &resource.kind, &why))?,
+    ))
 }
 
 /// Handles unknown and duplicate fields as the request asks: refuses the object, warns, or ignores
@@ -190,20 +237,32 @@ fn surplus_warnings(
     parsed: Vec<String>,
     validation: FieldValidation,
 ) -> Result<Vec<String>, String> {
-    let StrictErrors { unknown, duplicates } = strict_errors;
-    let mut errors: Vec<String> = unknown.iter().map(|f| format!("unknown field \"{f}\"")).collect();
+    let StrictErrors {
+        unknown,
+        duplicates,
+    } = strict_errors;
+    let mut errors: Vec<String> = unknown
+        .iter()
+        .map(|f| format!("unknown field \"{f}\""))
+        .collect();
     errors.extend(duplicates.iter().map(duplicate_field));
     errors.extend(parsed);
     errors.truncate(FIELD_ERRORS_MAX);
     match validation {
-        FieldValidation::Strict if !errors.is_empty() => Err(format!("strict decoding error: {}", errors.join(", "))),
+        FieldValidation::Strict if !errors.is_empty() => {
+            Err(format!("strict decoding error: {}", errors.join(", ")))
+        }
         FieldValidation::Warn => Ok(errors),
         FieldValidation::Strict | FieldValidation::Ignore => Ok(Vec::new()),
     }
 }
 
 /// Fills in a missing `apiVersion` and `kind`, and refuses a different version. Returns the kind.
-fn check_type_meta(expected: &str, default_kind: &str, value: &mut Value) -> Result<String, ApiError> {
+fn check_type_meta(
+    expected: &str,
+    default_kind: &str,
+    value: &mut Value,
+) -> Result<String, ApiError> {
     let Some(fields) = value.as_object_mut() else {
         return Err(ApiError::bad_request(format!(
             "couldn't get version/kind; json parse error: json: cannot unmarshal {} into Go value of type struct",
@@ -252,9 +311,15 @@ fn go_name(value: &Value) -> &'static str {
 
 /// A decoding error in the wording of Go's decoder, which users and tools search for.
 pub(crate) fn wrong_type(kind: &str, error: &DecodeError) -> String {
-    let place = if error.path.is_empty() { kind.to_owned() } else { format!("{kind}.{}", error.path) };
-    let Some((found, expected)) =
-        error.message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected "))
+    let place = if error.path.is_empty() {
+        kind.to_owned()
+    } else {
+        format!("{kind}.{}", error.path)
+    };
+    let Some((found, expected)) = error
+        .message
+        .strip_prefix("invalid type: ")
+        .and_then(|rest| rest.rsplit_once(", expected "))
     else {
         return format!("{place}: {}", error.message);
     };
@@ -317,15 +382,27 @@ mod tests {
 
     #[test]
     fn type_errors_have_gos_words() {
-        let error = |message: &str| DecodeError { path: "spec.replicas".to_owned(), message: message.to_owned() };
+        let error = |message: &str| DecodeError {
+            path: "spec.replicas".to_owned(),
+            message: message.to_owned(),
+        };
         assert_eq!(
-            wrong_type("Deployment", &error("invalid type: string \"3\", expected i32")),
+            wrong_type(
+                "Deployment",
+                &error("invalid type: string \"3\", expected i32")
+            ),
             "json: cannot unmarshal string into Go struct field Deployment.spec.replicas of type int32"
         );
         assert_eq!(
-            wrong_type("Deployment", &error("invalid type: floating point `1.5`, expected i32")),
+            wrong_type(
+                "Deployment",
+                &error("invalid type: floating point `1.5`, expected i32")
+            ),
             "json: cannot unmarshal number into Go struct field Deployment.spec.replicas of type int32"
         );
-        assert_eq!(wrong_type("Deployment", &error("too odd")), "Deployment.spec.replicas: too odd");
+        assert_eq!(
+            wrong_type("Deployment", &error("too odd")),
+            "Deployment.spec.replicas: too odd"
+        );
     }
 }

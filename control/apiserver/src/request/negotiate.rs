@@ -56,7 +56,12 @@ struct Clause {
 
 impl Output {
     /// Whole objects in JSON.
-    pub(crate) const JSON: Self = Self { form: Form::Object, encoding: Encoding::Json, pretty: false, gzip: false };
+    pub(crate) const JSON: Self = Self {
+        form: Form::Object,
+        encoding: Encoding::Json,
+        pretty: false,
+        gzip: false,
+    };
 
     /// The preferred form in `Accept` that the server supports.
     pub(crate) fn of(headers: &HeaderMap, query: &Query) -> Result<Self, ApiError> {
@@ -75,7 +80,9 @@ impl Output {
 
     /// Like `of`, for custom resources, which have no protobuf form.
     pub(crate) fn of_custom(headers: &HeaderMap, query: &Query) -> Result<Self, ApiError> {
-        Self::among(headers, query, CUSTOM, |_, encoding| encoding != Encoding::Protobuf)
+        Self::among(headers, query, CUSTOM, |_, encoding| {
+            encoding != Encoding::Protobuf
+        })
     }
 
     fn among(
@@ -84,25 +91,51 @@ impl Output {
         offered: &str,
         has: impl Fn(Form, Encoding) -> bool,
     ) -> Result<Self, ApiError> {
-        let (pretty, gzip) = (pretty(headers, query), takes_gzip(headers));
+        let pretty = pretty(headers, query);
+        let gzip = takes_gzip(headers);
         let values = headers.get_all(header::ACCEPT);
-        if values.iter().all(|value| value == "application/json" || value == "application/json, */*") {
-            return Ok(Self { pretty, gzip, ..Self::JSON });
+        if values
+            .iter()
+            .all(|value| value == "application/json" || value == "application/json, */*")
+        {
+            return Ok(Self {
+                pretty,
+                gzip,
+                ..Self::JSON
+            });
         }
-        let accept = values.iter().filter_map(|v| v.to_str().ok()).collect::<Vec<_>>().join(",");
+        let accept = values
+            .iter()
+            .filter_map(|v| v.to_str().ok())
+            .collect::<Vec<_>>()
+            .join(",");
         if accept.trim().is_empty() {
-            return Ok(Self { pretty, gzip, ..Self::JSON });
+            return Ok(Self {
+                pretty,
+                gzip,
+                ..Self::JSON
+            });
         }
-        let supported = accept.split(',').filter_map(clause).filter(|clause| has(clause.form, clause.encoding));
+        let supported = accept
+            .split(',')
+            .filter_map(clause)
+            .filter(|clause| has(clause.form, clause.encoding));
         supported
             .reduce(|best, next| if next.rank > best.rank { next } else { best })
-            .map(|best| Self { form: best.form, encoding: best.encoding, pretty: pretty || best.pretty, gzip })
+            .map(|best| Self {
+                form: best.form,
+                encoding: best.encoding,
+                pretty: pretty || best.pretty,
+                gzip,
+            })
             .ok_or_else(|| ApiError::not_acceptable(offered))
     }
 
     pub(crate) fn content_type(self) -> &'static str {
         match (self.form, self.encoding) {
-            (Form::Discovery, _) => "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
+            (Form::Discovery, _) => {
+                "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
+            }
             (_, Encoding::Json) => "application/json",
             (_, Encoding::Yaml) => "application/yaml",
             (_, Encoding::Protobuf) => skep_protobuf::MEDIA_TYPE,
@@ -120,7 +153,10 @@ impl Output {
 
 /// Whether the client accepts gzip.
 pub(crate) fn takes_gzip(headers: &HeaderMap) -> bool {
-    let codings = headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|v| v.to_str().ok());
+    let codings = headers
+        .get_all(header::ACCEPT_ENCODING)
+        .iter()
+        .filter_map(|v| v.to_str().ok());
     codings
         .flat_map(|codings| codings.split(','))
         .any(|coding| coding.split(';').next().unwrap_or_default().trim() == "gzip")
@@ -137,8 +173,11 @@ fn clause(text: &str) -> Option<Clause> {
         skep_protobuf::MEDIA_TYPE => (Encoding::Protobuf, 2),
         _ => return None,
     };
-    let (mut kind, mut group, mut version) = ("", "", "");
-    let (mut quality, mut pretty): (f32, bool) = (1.0, false);
+    let mut kind = "";
+    let mut group = "";
+    let mut version = "";
+    let mut quality: f32 = 1.0;
+    let mut pretty: bool = false;
     for (key, value) in parts.filter_map(|p| p.split_once('=')) {
         match key.trim() {
             "as" => kind = value.trim(),
@@ -153,13 +192,20 @@ fn clause(text: &str) -> Option<Clause> {
         ("", _, _) => Form::Object,
         ("Table", "meta.k8s.io", "v1") => Form::Table("meta.k8s.io/v1"),
         ("Table", "meta.k8s.io", "v1beta1") => Form::Table("meta.k8s.io/v1beta1"),
-        ("PartialObjectMetadata" | "PartialObjectMetadataList", "meta.k8s.io", "v1") => Form::Metadata,
+        ("PartialObjectMetadata" | "PartialObjectMetadataList", "meta.k8s.io", "v1") => {
+            Form::Metadata
+        }
         ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2") => Form::Discovery,
         _ => return None,
     };
     // Tables and lists for discovery have no protobuf form.
     let encoded = encoding != Encoding::Protobuf || matches!(form, Form::Object | Form::Metadata);
-    encoded.then_some(Clause { form, encoding, pretty, rank: (quality, specific) })
+    encoded.then_some(Clause {
+        form,
+        encoding,
+        pretty,
+        rank: (quality, specific),
+    })
 }
 
 fn pretty(headers: &HeaderMap, query: &Query) -> bool {
@@ -167,8 +213,13 @@ fn pretty(headers: &HeaderMap, query: &Query) -> bool {
         // Unlike other booleans, upstream reads it with `strconv.ParseBool`.
         return matches!(value, "1" | "t" | "T" | "true" | "True" | "TRUE");
     }
-    let agent = headers.get(header::USER_AGENT).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    ["curl", "Wget", "Mozilla/5.0"].iter().any(|browser| agent.starts_with(browser))
+    let agent = headers
+        .get(header::USER_AGENT)
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or_default();
+    ["curl", "Wget", "Mozilla/5.0"]
+        .iter()
+        .any(|browser| agent.starts_with(browser))
 }
 
 /// The type of a body. The default is JSON.
@@ -187,7 +238,10 @@ pub(crate) fn is_apply(headers: &HeaderMap) -> bool {
 }
 
 pub(crate) fn media_type(headers: &HeaderMap) -> &str {
-    let value = headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    let value = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or_default();
     value.split(';').next().unwrap_or_default().trim()
 }
 
@@ -203,9 +257,20 @@ mod tests {
 
     #[test]
     fn quality_and_then_precision_rank_the_clauses() {
-        assert_eq!(accept("application/yaml;q=0.5, application/json").unwrap().encoding, Encoding::Json);
-        assert_eq!(accept("*/*, application/yaml").unwrap().encoding, Encoding::Yaml);
-        assert_eq!(accept("text/html, *; q=.2, */*; q=.2").unwrap(), Output::JSON);
+        assert_eq!(
+            accept("application/yaml;q=0.5, application/json")
+                .unwrap()
+                .encoding,
+            Encoding::Json
+        );
+        assert_eq!(
+            accept("*/*, application/yaml").unwrap().encoding,
+            Encoding::Yaml
+        );
+        assert_eq!(
+            accept("text/html, *; q=.2, */*; q=.2").unwrap(),
+            Output::JSON
+        );
         assert!(accept("application/json;pretty=1").unwrap().pretty);
     }
 
@@ -214,13 +279,27 @@ mod tests {
         let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
         assert_eq!(accept(kubectl).unwrap().form, Form::Table("meta.k8s.io/v1"));
         let old = "application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
-        assert_eq!(accept(old).unwrap().form, Form::Table("meta.k8s.io/v1beta1"));
+        assert_eq!(
+            accept(old).unwrap().form,
+            Form::Table("meta.k8s.io/v1beta1")
+        );
         let unknown = "application/json;as=Table;v=v2;g=meta.k8s.io,application/json";
         assert_eq!(accept(unknown).unwrap().form, Form::Object);
-        let both = accept("application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io, application/json").unwrap();
+        let both = accept(
+            "application/vnd.kubernetes.protobuf;as=Table;v=v1;g=meta.k8s.io, application/json",
+        )
+        .unwrap();
         assert_eq!((both.form, both.encoding), (Form::Object, Encoding::Json));
-        assert_eq!(accept("application/vnd.kubernetes.protobuf, */*").unwrap().encoding, Encoding::Protobuf);
+        assert_eq!(
+            accept("application/vnd.kubernetes.protobuf, */*")
+                .unwrap()
+                .encoding,
+            Encoding::Protobuf
+        );
         assert_eq!(accept("application/yaml").unwrap().encoding, Encoding::Yaml);
-        assert_eq!(accept("text/plain").unwrap_err().code(), http::StatusCode::NOT_ACCEPTABLE);
+        assert_eq!(
+            accept("text/plain").unwrap_err().code(),
+            http::StatusCode::NOT_ACCEPTABLE
+        );
     }
 }

@@ -64,9 +64,14 @@ pub(crate) const FIELD_MANAGER_LEN_MAX: usize = 128;
 impl Query {
     pub(crate) fn parse(query: Option<&str>) -> Self {
         let mut parsed = Self::default();
-        for pair in query.unwrap_or_default().split('&').filter(|p| !p.is_empty()) {
+        for pair in query
+            .unwrap_or_default()
+            .split('&')
+            .filter(|p| !p.is_empty())
+        {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let (key, value) = (decode(key), decode(value));
+            let key = decode(key);
+            let value = decode(value);
             if LISTS.contains(&key.as_str()) {
                 parsed.lists.push((key.clone(), value.clone()));
             }
@@ -84,7 +89,10 @@ impl Query {
             "DELETE" => "DeleteOptions",
             _ => "GetOptions",
         };
-        Self { options_kind, ..self }
+        Self {
+            options_kind,
+            ..self
+        }
     }
 
     /// A parameter's value, which may be empty.
@@ -99,18 +107,25 @@ impl Query {
 
     /// The values of a list parameter.
     pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
-        self.lists.iter().filter(move |(it, _)| it == key).map(|(_, value)| value.as_str())
+        self.lists
+            .iter()
+            .filter(move |(it, _)| it == key)
+            .map(|(_, value)| value.as_str())
     }
 
     /// The name in a field selector that selects a single object.
     pub(crate) fn selected_name(&self) -> Option<String> {
         let selector = FieldSelector::parse(self.get("fieldSelector")?).ok()?;
-        selector.exact("metadata.name").filter(|name| !name.is_empty()).map(str::to_owned)
+        selector
+            .exact("metadata.name")
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned)
     }
 
     /// `0` and `false` in any case are false. All other values are true, also the empty one.
     pub(crate) fn boolean(&self, key: &str) -> Option<bool> {
-        self.given(key).map(|value| value != "0" && !value.eq_ignore_ascii_case("false"))
+        self.given(key)
+            .map(|value| value != "0" && !value.eq_ignore_ascii_case("false"))
     }
 
     /// A boolean that is false by default.
@@ -124,23 +139,37 @@ impl Query {
     }
 
     pub(crate) fn integer(&self, key: &str) -> Result<Option<i64>, ApiError> {
-        let Some(text) = self.given(key) else { return Ok(None) };
+        let Some(text) = self.given(key) else {
+            return Ok(None);
+        };
         text.parse().map(Some).map_err(|_| {
-            ApiError::bad_request(format!("strconv.ParseInt: parsing \"{text}\": invalid syntax: parameter {key}"))
+            ApiError::bad_request(format!(
+                "strconv.ParseInt: parsing \"{text}\": invalid syntax: parameter {key}"
+            ))
         })
     }
 
     /// How long the client waits for the response. 0 means no limit.
     pub(crate) fn timeout(&self) -> Result<Option<Duration>, ApiError> {
-        let timeout =
-            self.get("timeout").map(duration::parse).transpose().map_err(|why| {
-                ApiError::bad_request(format!("invalid timeout specified in the request URL - {why}"))
+        let timeout = self
+            .get("timeout")
+            .map(duration::parse)
+            .transpose()
+            .map_err(|why| {
+                ApiError::bad_request(format!(
+                    "invalid timeout specified in the request URL - {why}"
+                ))
             })?;
-        Ok(timeout.filter(|timeout| timeout.is_positive()).map(|timeout| timeout.unsigned_abs()))
+        Ok(timeout
+            .filter(|timeout| timeout.is_positive())
+            .map(|timeout| timeout.unsigned_abs()))
     }
 
     pub(crate) fn dry_run(&self) -> Result<bool, ApiError> {
-        dry_run(self.options_kind, &self.all("dryRun").map(str::to_owned).collect::<Vec<_>>())
+        dry_run(
+            self.options_kind,
+            &self.all("dryRun").map(str::to_owned).collect::<Vec<_>>(),
+        )
     }
 
     pub(crate) fn field_validation(&self) -> Result<FieldValidation, ApiError> {
@@ -149,7 +178,8 @@ impl Query {
             Some("Strict") => Ok(FieldValidation::Strict),
             Some("Ignore") => Ok(FieldValidation::Ignore),
             Some(other) => {
-                let why = format!("{other:?}: supported values: \"\", \"Ignore\", \"Strict\", \"Warn\"");
+                let why =
+                    format!("{other:?}: supported values: \"\", \"Ignore\", \"Strict\", \"Warn\"");
                 Err(unsupported(self.options_kind, "fieldValidation", &why))
             }
         }
@@ -157,23 +187,38 @@ impl Query {
 
     /// Errors in `fieldManager` and `force`. Server-side apply requires a field manager.
     pub(crate) fn manager_errors(&self, patch: bool, apply: bool) -> Vec<FieldError> {
-        let field_error = |kind, field: &str, message: String| FieldError { kind, field: field.to_owned(), message };
+        let field_error = |kind, field: &str, message: String| FieldError {
+            kind,
+            field: field.to_owned(),
+            message,
+        };
         let mut errors = Vec::new();
         if patch && !apply && self.given("force").is_some() {
             let why = "Forbidden: may not be specified for non-apply patch";
-            errors.push(field_error(FieldErrorKind::Forbidden, "force", why.to_owned()));
+            errors.push(field_error(
+                FieldErrorKind::Forbidden,
+                "force",
+                why.to_owned(),
+            ));
         }
         let name = self.get("fieldManager").unwrap_or_default();
         if apply && name.is_empty() {
             let why = "Required value: is required for apply patch";
-            errors.push(field_error(FieldErrorKind::Required, "fieldManager", why.to_owned()));
+            errors.push(field_error(
+                FieldErrorKind::Required,
+                "fieldManager",
+                why.to_owned(),
+            ));
         }
         if name.len() > FIELD_MANAGER_LEN_MAX {
             let why = format!("Too long: may not be more than {FIELD_MANAGER_LEN_MAX} bytes");
             errors.push(field_error(FieldErrorKind::TooLong, "fieldManager", why));
         }
         for (at, c) in name.char_indices().filter(|(_, c)| c.is_control()) {
-            let why = format!("Invalid value: {name:?}: invalid character U+{:04X} (at position {at})", u32::from(c));
+            let why = format!(
+                "Invalid value: {name:?}: invalid character U+{:04X} (at position {at})",
+                u32::from(c)
+            );
             errors.push(field_error(FieldErrorKind::Invalid, "fieldManager", why));
         }
         errors
@@ -184,9 +229,15 @@ impl Query {
         let options = ListOptions {
             label_selector: text("labelSelector"),
             field_selector: text("fieldSelector"),
-            limit: self.integer("limit")?.and_then(|l| usize::try_from(l).ok()).unwrap_or(0),
+            limit: self
+                .integer("limit")?
+                .and_then(|l| usize::try_from(l).ok())
+                .unwrap_or(0),
             continue_token: text("continue"),
-            resource_version: self.get("resourceVersion").map(resource_version).transpose()?,
+            resource_version: self
+                .get("resourceVersion")
+                .map(resource_version)
+                .transpose()?,
             version_match: match self.get("resourceVersionMatch") {
                 None => None,
                 Some("NotOlderThan") => Some(VersionMatch::NotOlderThan),
@@ -201,7 +252,10 @@ impl Query {
             watch: self.flag("watch"),
             bookmarks: self.flag("allowWatchBookmarks"),
             send_initial_events: self.boolean("sendInitialEvents"),
-            timeout_seconds: self.integer("timeoutSeconds")?.and_then(|s| u64::try_from(s).ok()).filter(|s| *s > 0),
+            timeout_seconds: self
+                .integer("timeoutSeconds")?
+                .and_then(|s| u64::try_from(s).ok())
+                .filter(|s| *s > 0),
         };
         options.check()?;
         Ok(options)
@@ -212,7 +266,9 @@ impl ListOptions {
     fn check(&self) -> Result<(), ApiError> {
         if self.send_initial_events.is_some() {
             if !self.watch {
-                return Err(invalid_list("sendInitialEvents: Forbidden: sendInitialEvents is forbidden for list"));
+                return Err(invalid_list(
+                    "sendInitialEvents: Forbidden: sendInitialEvents is forbidden for list",
+                ));
             }
             if self.version_match != Some(VersionMatch::NotOlderThan) {
                 return Err(invalid_list(
@@ -222,7 +278,9 @@ impl ListOptions {
             }
             return Ok(());
         }
-        let Some(matching) = self.version_match else { return Ok(()) };
+        let Some(matching) = self.version_match else {
+            return Ok(());
+        };
         let why = if self.watch {
             "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided"
         } else if !self.continue_token.is_empty() {
@@ -234,7 +292,9 @@ impl ListOptions {
         } else {
             return Ok(());
         };
-        Err(invalid_list(&format!("resourceVersionMatch: Forbidden: {why}")))
+        Err(invalid_list(&format!(
+            "resourceVersionMatch: Forbidden: {why}"
+        )))
     }
 }
 
@@ -242,7 +302,8 @@ impl ListOptions {
 pub(crate) fn resource_version(text: &str) -> Result<u64, ApiError> {
     text.parse().map_err(|_| {
         invalid_list(&format!(
-            "resourceVersion: Invalid value: \"{text}\": strconv.ParseUint: parsing \"{text}\": invalid syntax"
+            "resourceVersion: Invalid value: \"{text}\": strconv.ParseUint: parsing \"{text}\": \
+             invalid syntax"
         ))
     })
 }
@@ -252,13 +313,20 @@ pub(crate) fn dry_run(options_kind: &str, values: &[String]) -> Result<bool, Api
     if values.iter().all(|value| value == "All") {
         return Ok(!values.is_empty());
     }
-    let why = format!("{}: supported values: \"All\"", serde_json::Value::from(values));
+    let why = format!(
+        "{}: supported values: \"All\"",
+        serde_json::Value::from(values)
+    );
     Err(unsupported(options_kind, "dryRun", &why))
 }
 
 fn unsupported(options_kind: &str, field: &str, why: &str) -> ApiError {
     let message = format!("Unsupported value: {why}");
-    let error = FieldError { kind: FieldErrorKind::NotSupported, field: field.to_owned(), message };
+    let error = FieldError {
+        kind: FieldErrorKind::NotSupported,
+        field: field.to_owned(),
+        message,
+    };
     ApiError::invalid(options_kind, "meta.k8s.io", "", &[error])
 }
 
@@ -276,7 +344,9 @@ pub(crate) fn encode(text: &str) -> String {
 }
 
 fn decode(text: &str) -> String {
-    percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
+    percent_decode_str(&text.replace('+', " "))
+        .decode_utf8_lossy()
+        .into_owned()
 }
 
 #[cfg(test)]
@@ -287,16 +357,32 @@ mod tests {
 
     #[test]
     fn a_negative_timeout_is_no_limit() {
-        assert!(matches!(Query::parse(Some("timeout=-5s")).timeout(), Ok(None)));
+        assert!(matches!(
+            Query::parse(Some("timeout=-5s")).timeout(),
+            Ok(None)
+        ));
     }
 
     #[test]
     fn only_zero_and_false_are_false() {
         let watch = |query| Query::parse(Some(query)).boolean("watch");
-        for query in ["watch=0", "watch=false", "watch=False", "watch=FALSE", "watch=0&watch=1"] {
+        for query in [
+            "watch=0",
+            "watch=false",
+            "watch=False",
+            "watch=FALSE",
+            "watch=0&watch=1",
+        ] {
             assert_eq!(watch(query), Some(false), "{query}");
         }
-        for query in ["watch", "watch=", "watch=True", "watch=1", "watch=no", "watch=00"] {
+        for query in [
+            "watch",
+            "watch=",
+            "watch=True",
+            "watch=1",
+            "watch=no",
+            "watch=00",
+        ] {
             assert_eq!(watch(query), Some(true), "{query}");
         }
         assert_eq!(watch("Watch=1"), None);

@@ -24,7 +24,11 @@ impl UserInfo {
     #[must_use]
     pub fn anonymous() -> Self {
         let groups = vec!["system:unauthenticated".to_owned()];
-        Self { name: "system:anonymous".to_owned(), groups, ..Self::default() }
+        Self {
+            name: "system:anonymous".to_owned(),
+            groups,
+            ..Self::default()
+        }
     }
 
     /// A user in the given groups and `system:authenticated`.
@@ -34,19 +38,39 @@ impl UserInfo {
         if !groups.iter().any(|g| g == "system:authenticated") {
             groups.push("system:authenticated".to_owned());
         }
-        Self { name: user.to_owned(), groups, ..Self::default() }
+        Self {
+            name: user.to_owned(),
+            groups,
+            ..Self::default()
+        }
     }
 
     /// The common name is the user, and each organization is a group. `None` if the certificate has
     /// no common name. The TLS handshake has already verified the certificate.
     #[must_use]
     pub fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
-        let Credential { subject: Subject { user, groups }, uid, .. } = Credential::of(certificate)?;
+        let Credential {
+            subject: Subject { user, groups },
+            uid,
+            ..
+        } = Credential::of(certificate)?;
         let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
         let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
-        let id = digest.as_ref().iter().fold("X509SHA256=".to_owned(), |text, byte| text + &format!("{byte:02x}"));
-        let extra = BTreeMap::from([("authentication.kubernetes.io/credential-id".to_owned(), vec![id])]);
-        Some(Self { extra, uid, ..Self::authenticated(&user, &groups) })
+        let id = digest
+            .as_ref()
+            .iter()
+            .fold("X509SHA256=".to_owned(), |text, byte| {
+                text + &format!("{byte:02x}")
+            });
+        let extra = BTreeMap::from([(
+            "authentication.kubernetes.io/credential-id".to_owned(),
+            vec![id],
+        )]);
+        Some(Self {
+            extra,
+            uid,
+            ..Self::authenticated(&user, &groups)
+        })
     }
 
     /// Whether the request had no credentials.
@@ -57,7 +81,9 @@ impl UserInfo {
 
     /// The node's name, if the user is a node by upstream's convention.
     pub(crate) fn node(&self) -> Option<&str> {
-        self.name.strip_prefix("system:node:").filter(|name| !name.is_empty() && self.is_in("system:nodes"))
+        self.name
+            .strip_prefix("system:node:")
+            .filter(|name| !name.is_empty() && self.is_in("system:nodes"))
     }
 
     /// The account that is charged for the user's connections and requests.
@@ -71,6 +97,11 @@ impl UserInfo {
 
     /// The user as strategies see it. Some kinds store who created them.
     pub(crate) fn requester(&self) -> Requester<'_> {
-        Requester { user: &self.name, groups: &self.groups, uid: &self.uid, extra: &self.extra }
+        Requester {
+            user: &self.name,
+            groups: &self.groups,
+            uid: &self.uid,
+            extra: &self.extra,
+        }
     }
 }

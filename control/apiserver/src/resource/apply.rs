@@ -51,12 +51,20 @@ impl ApplyRequest {
             FieldValidation::Strict | FieldValidation::Ignore => {}
         }
         let force = call.query.flag("force");
-        Ok(Self { config: value, manager, force, options })
+        Ok(Self {
+            config: value,
+            manager,
+            force,
+            options,
+        })
     }
 
     /// Converts the configuration to one for another object: a scale is a part of the object that
     /// it scales.
-    pub(super) fn map(mut self, with: impl FnOnce(&Value) -> Result<Value, ApiError>) -> Result<Self, ApiError> {
+    pub(super) fn map(
+        mut self,
+        with: impl FnOnce(&Value) -> Result<Value, ApiError>,
+    ) -> Result<Self, ApiError> {
         self.config = with(&self.config)?;
         Ok(self)
     }
@@ -64,13 +72,25 @@ impl ApplyRequest {
     /// Refuses a configuration whose version or kind does not match the target's resource.
     fn check(&self, target: &Target) -> Result<(), ApiError> {
         let served = &target.served;
-        let text = |key| self.config.get(key).and_then(Value::as_str).unwrap_or_default();
-        let (api_version, kind) = (text("apiVersion"), text("kind"));
+        let text = |key| {
+            self.config
+                .get(key)
+                .and_then(Value::as_str)
+                .unwrap_or_default()
+        };
+        let api_version = text("apiVersion");
+        let kind = text("kind");
         if api_version != object::api_version(served) || kind != served.kind {
             let what = group_version_kind(api_version, kind);
-            return Err(ApiError::bad_request(format!("invalid object type: {what}")));
+            return Err(ApiError::bad_request(format!(
+                "invalid object type: {what}"
+            )));
         }
-        if self.config.pointer("/metadata/managedFields").is_some_and(|fields| !fields.is_null()) {
+        if self
+            .config
+            .pointer("/metadata/managedFields")
+            .is_some_and(|fields| !fields.is_null())
+        {
             return Err(ApiError::bad_request("metadata.managedFields must be nil"));
         }
         let errors = skep_apply::check(&served.strategy.shape(), &self.config);
@@ -79,18 +99,30 @@ impl ApplyRequest {
         }
         // The shape does not describe fields inside atomic values. Decoding finds unknown ones
         // there.
-        let decoded =
-            served.strategy.decode(self.config.clone()).map_err(|error| self.invalid_patch(&[wrong_type(&error)]))?;
+        let decoded = served
+            .strategy
+            .decode(self.config.clone())
+            .map_err(|error| self.invalid_patch(&[wrong_type(&error)]))?;
         let unknown = |path: &String| ValidationError {
             path: format!(".{path}"),
             message: "field not declared in schema".into(),
         };
-        let errors: Vec<ValidationError> = decoded.strict_errors.unknown.iter().map(unknown).collect();
-        if errors.is_empty() { Ok(()) } else { Err(self.invalid_patch(&errors)) }
+        let errors: Vec<ValidationError> =
+            decoded.strict_errors.unknown.iter().map(unknown).collect();
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(self.invalid_patch(&errors))
+        }
     }
 
     fn invalid_patch(&self, errors: &[ValidationError]) -> ApiError {
-        let text = |pointer| self.config.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        let text = |pointer| {
+            self.config
+                .pointer(pointer)
+                .and_then(Value::as_str)
+                .unwrap_or_default()
+        };
         let what = group_version_kind(text("/apiVersion"), text("/kind"));
         let message = format!(
             "failed to create typed patch object ({}/{}; {what}): {}",
@@ -102,11 +134,18 @@ impl ApplyRequest {
     }
 
     /// Merges the configuration into the existing object.
-    fn merged(&self, target: &Target, part: Part, old: Option<&dyn Object>) -> Result<Box<dyn Object>, ApiError> {
+    fn merged(
+        &self,
+        target: &Target,
+        part: Part,
+        old: Option<&dyn Object>,
+    ) -> Result<Box<dyn Object>, ApiError> {
         let failed = |why: String| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "", why);
-        let stored = old.and_then(|old| old.meta().managed_fields.as_deref()).unwrap_or_default();
-        let mut managers =
-            Managers::decode(stored).map_err(|error| failed(format!("failed to decode managed fields: {error}")))?;
+        let stored = old
+            .and_then(|old| old.meta().managed_fields.as_deref())
+            .unwrap_or_default();
+        let mut managers = Managers::decode(stored)
+            .map_err(|error| failed(format!("failed to decode managed fields: {error}")))?;
         let live = old.map_or_else(|| Value::Object(Map::new()), write::without_managed_fields);
         let config = part_of(target, part, &self.config);
         let writer = skep_apply::Writer {
@@ -120,19 +159,29 @@ impl ApplyRequest {
         let value = merged.map_err(|refusal| match refusal {
             Refusal::Invalid(errors) => self.invalid_patch(&errors),
             Refusal::Conflicts(conflicts) => {
-                let causes = conflicts.iter().map(|c| (format!("conflict with {}", c.manager), c.field()));
+                let causes = conflicts
+                    .iter()
+                    .map(|c| (format!("conflict with {}", c.manager), c.field()));
                 ApiError::apply_conflict(conflicts_text(&conflicts), causes)
             }
         })?;
-        let decoded =
-            target.served.strategy.decode(value).map_err(|error| self.invalid_patch(&[wrong_type(&error)]))?;
+        let decoded = target
+            .served
+            .strategy
+            .decode(value)
+            .map_err(|error| self.invalid_patch(&[wrong_type(&error)]))?;
         let mut object = decoded.object;
         object.meta_mut().managed_fields = write::encode_managers(&managers);
         Ok(object)
     }
 
     /// Applies the configuration to an existing object.
-    pub(super) async fn update(&self, writer: &Writer, target: &Target, part: Part) -> Result<Arc<Cached>, ApiError> {
+    pub(super) async fn update(
+        &self,
+        writer: &Writer,
+        target: &Target,
+        part: Part,
+    ) -> Result<Arc<Cached>, ApiError> {
         self.check(target)?;
         let mut change = |_: &Cached, old: &dyn Object| self.merged(target, part, Some(old));
         write::update(writer, &self.options, target, part, &mut change).await
@@ -144,17 +193,25 @@ impl ApplyRequest {
         if name != target.name {
             let wanted = &target.name;
             return Err(ApiError::bad_request(if name.is_empty() {
-                format!("the name of the object ({wanted} based on URL) was undeterminable: name must be provided")
+                format!(
+                    "the name of the object ({wanted} based on URL) was undeterminable: name must be provided"
+                )
             } else {
-                format!("the name of the object ({name}) does not match the name on the URL ({wanted})")
+                format!(
+                    "the name of the object ({name}) does not match the name on the URL ({wanted})"
+                )
             }));
         }
         if let Some(uid) = object.meta().uid.as_deref().filter(|uid| !uid.is_empty()) {
-            let why =
-                format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
+            let why = format!(
+                "uid mismatch: the provided object specified uid {uid}, and no existing object was found"
+            );
             return Err(ApiError::conflict(&target.served, &target.name, &why));
         }
-        target.served.strategy.set_requester(&mut *object, &self.options.request.user.requester());
+        target
+            .served
+            .strategy
+            .set_requester(&mut *object, &self.options.request.user.requester());
         let namespace = target.namespace.as_deref();
         write::create(writer, &self.options, &target.served, namespace, object).await
     }
@@ -202,11 +259,17 @@ fn part_of(target: &Target, part: Part, config: &Value) -> Value {
             ("apiVersion" | "kind", _) => value.clone(),
             ("status", _) if has_status => value.clone(),
             ("metadata", Value::Object(metadata)) => {
-                let fields = metadata.iter().filter(|(key, _)| resets.iter().all(|reset| reset.name() != *key));
-                fields.map(|(key, value)| (key.clone(), value.clone())).collect()
+                let fields = metadata
+                    .iter()
+                    .filter(|(key, _)| resets.iter().all(|reset| reset.name() != *key));
+                fields
+                    .map(|(key, value)| (key.clone(), value.clone()))
+                    .collect()
             }
             ("spec", Value::Object(spec)) => match part {
-                Part::Other(part @ (Subresource::EphemeralContainers | Subresource::Resize)) => spec_of(part, spec),
+                Part::Other(part @ (Subresource::EphemeralContainers | Subresource::Resize)) => {
+                    spec_of(part, spec)
+                }
                 _ => continue,
             },
             _ => continue,
@@ -220,14 +283,28 @@ fn part_of(target: &Target, part: Part, config: &Value) -> Value {
 fn spec_of(part: Subresource, spec: &Map<String, Value>) -> Value {
     let container = |container: &Value| -> Value {
         let fields = ["name", "resources", "resizePolicy"].into_iter();
-        fields.filter_map(|key| Some((key.to_owned(), container.get(key)?.clone()))).collect()
+        fields
+            .filter_map(|key| Some((key.to_owned(), container.get(key)?.clone())))
+            .collect()
     };
-    let containers = |list: &Value| -> Value { list.as_array().into_iter().flatten().map(container).collect() };
-    let kept = spec.iter().filter_map(|(key, value)| match (part, key.as_str()) {
-        (Subresource::EphemeralContainers, "ephemeralContainers") => Some((key.clone(), value.clone())),
-        (Subresource::Resize, "containers" | "initContainers") => Some((key.clone(), containers(value))),
-        _ => None,
-    });
+    let containers = |list: &Value| -> Value {
+        list.as_array()
+            .into_iter()
+            .flatten()
+            .map(container)
+            .collect()
+    };
+    let kept = spec
+        .iter()
+        .filter_map(|(key, value)| match (part, key.as_str()) {
+            (Subresource::EphemeralContainers, "ephemeralContainers") => {
+                Some((key.clone(), value.clone()))
+            }
+            (Subresource::Resize, "containers" | "initContainers") => {
+                Some((key.clone(), containers(value)))
+            }
+            _ => None,
+        });
     kept.collect()
 }
 
@@ -239,8 +316,15 @@ pub(super) fn group_version_kind(api_version: &str, kind: &str) -> String {
 
 /// A type error in the wording of `sigs.k8s.io/structured-merge-diff`.
 fn wrong_type(error: &DecodeError) -> ValidationError {
-    let path = if error.path.is_empty() { String::new() } else { format!(".{}", error.path) };
-    let parts = error.message.strip_prefix("invalid type: ").and_then(|rest| rest.rsplit_once(", expected "));
+    let path = if error.path.is_empty() {
+        String::new()
+    } else {
+        format!(".{}", error.path)
+    };
+    let parts = error
+        .message
+        .strip_prefix("invalid type: ")
+        .and_then(|rest| rest.rsplit_once(", expected "));
     let message = parts.and_then(|(found, expected)| {
         let (sort, value) = found.split_once(' ').unwrap_or((found, ""));
         let value = value.trim_matches(['`', '"']);
@@ -254,12 +338,17 @@ fn wrong_type(error: &DecodeError) -> ValidationError {
                 };
                 Some(format!("expected numeric (int or float), got {sort}"))
             }
-            "a string" => Some(format!("expected string, got &value.valueUnstructured{{Value:{value}}}")),
+            "a string" => Some(format!(
+                "expected string, got &value.valueUnstructured{{Value:{value}}}"
+            )),
             "a boolean" => Some(format!("expected boolean, got &{{{value}}}")),
             _ => None,
         }
     });
-    ValidationError { path, message: message.unwrap_or_else(|| error.message.clone()) }
+    ValidationError {
+        path,
+        message: message.unwrap_or_else(|| error.message.clone()),
+    }
 }
 
 #[cfg(test)]
@@ -268,7 +357,10 @@ mod tests {
 
     #[test]
     fn type_errors_have_upstreams_words() {
-        let error = |message: &str| DecodeError { path: "spec.replicas".to_owned(), message: message.to_owned() };
+        let error = |message: &str| DecodeError {
+            path: "spec.replicas".to_owned(),
+            message: message.to_owned(),
+        };
         assert_eq!(
             wrong_type(&error("invalid type: string \"3\", expected i32")).to_string(),
             ".spec.replicas: expected numeric (int or float), got string"
@@ -277,12 +369,18 @@ mod tests {
             wrong_type(&error("invalid type: integer `5`, expected a string")).to_string(),
             ".spec.replicas: expected string, got &value.valueUnstructured{Value:5}"
         );
-        assert_eq!(wrong_type(&error("too odd")).to_string(), ".spec.replicas: too odd");
+        assert_eq!(
+            wrong_type(&error("too odd")).to_string(),
+            ".spec.replicas: too odd"
+        );
     }
 
     #[test]
     fn kinds_are_formatted_as_in_go() {
-        assert_eq!(group_version_kind("apps/v1", "Deployment"), "apps/v1, Kind=Deployment");
+        assert_eq!(
+            group_version_kind("apps/v1", "Deployment"),
+            "apps/v1, Kind=Deployment"
+        );
         assert_eq!(group_version_kind("v1", "Pod"), "/v1, Kind=Pod");
         assert_eq!(group_version_kind("", ""), "/, Kind=");
     }

@@ -31,15 +31,21 @@ pub(crate) async fn handle(
     call: Call,
 ) -> Result<Response<Body>, ApiError> {
     resource::check_scope(&served, path)?;
-    let encoder =
-        ResponseEncoder { served: served.clone(), output: call.output(&served)?, include: Include::of(&call.query)? };
+    let encoder = ResponseEncoder {
+        served: served.clone(),
+        output: call.output(&served)?,
+        include: Include::of(&call.query)?,
+    };
     match path.name.as_deref() {
         Some(STORE) => Ok(encoder.object(StatusCode::OK, &store_status(storage, &served).await)),
         Some(other) => Err(ApiError::object_not_found(&served, other)),
         None => {
             let selection = Selection::new(&served, None, None, &call.query.list_options()?)?;
             let status = Arc::new(store_status(storage, &served).await);
-            let items = Some(status).filter(|status| selection.matches(status)).into_iter().collect();
+            let items = Some(status)
+                .filter(|status| selection.matches(status))
+                .into_iter()
+                .collect();
             Ok(encoder.list(&ListMeta::default(), items))
         }
     }
@@ -57,7 +63,19 @@ async fn store_status(storage: &Storage, served: &Served) -> Cached {
         message: failure.is_none().then(|| "ok".to_owned()),
         error: failure,
     };
-    let metadata = ObjectMeta { name: Some(STORE.to_owned()), ..ObjectMeta::default() };
-    let object = TypedObject(ComponentStatus { metadata, conditions: Some(vec![condition]) });
-    Cached::new(served, STORE.to_owned(), 0, object.to_value().to_string().as_bytes(), &object)
+    let metadata = ObjectMeta {
+        name: Some(STORE.to_owned()),
+        ..ObjectMeta::default()
+    };
+    let object = TypedObject(ComponentStatus {
+        metadata,
+        conditions: Some(vec![condition]),
+    });
+    Cached::new(
+        served,
+        STORE.to_owned(),
+        0,
+        object.to_value().to_string().as_bytes(),
+        &object,
+    )
 }

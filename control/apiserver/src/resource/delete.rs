@@ -22,15 +22,27 @@ pub(super) async fn one(
 ) -> Result<Response<Body>, ApiError> {
     let (given, write_options) = options(call).await?;
     // Only clients that use the deprecated field expect 202.
-    let pending = if given.orphan_dependents == Some(false) { StatusCode::ACCEPTED } else { StatusCode::OK };
+    let pending = if given.orphan_dependents == Some(false) {
+        StatusCode::ACCEPTED
+    } else {
+        StatusCode::OK
+    };
     match write::delete(writer, &write_options, target, &validate_options(given)?).await? {
         Deletion::Pending(object) => Ok(encoder.object(pending, &object)),
         Deletion::Removed(object) if target.served.strategy.returns_deleted() => {
             Ok(encoder.object(StatusCode::OK, &object))
         }
         Deletion::Removed(object) => {
-            let uid = object.value().pointer("/metadata/uid").and_then(|uid| uid.as_str()).map(str::to_owned);
-            Ok(encoder::render(StatusCode::OK, &status::success(&target.served, &target.name, uid), encoder.output))
+            let uid = object
+                .value()
+                .pointer("/metadata/uid")
+                .and_then(|uid| uid.as_str())
+                .map(str::to_owned);
+            Ok(encoder::render(
+                StatusCode::OK,
+                &status::success(&target.served, &target.name, uid),
+                encoder.output,
+            ))
         }
     }
 }
@@ -63,7 +75,11 @@ pub(super) async fn collection(
 /// that a dry run never deletes.
 async fn options(mut call: Call) -> Result<(meta::DeleteOptions, WriteOptions), ApiError> {
     let body = input::read(std::mem::replace(&mut call.body, response::full(""))).await?;
-    let options = if body.is_empty() { from_query(&call.query)? } else { from_body(&call.headers, &body)? };
+    let options = if body.is_empty() {
+        from_query(&call.query)?
+    } else {
+        from_body(&call.headers, &body)?
+    };
     let dry_run = is_dry_run(&options)? || call.query.dry_run()?;
     let mut write_options = call.write_options("", dry_run);
     write_options.request.options = Options::Delete(Box::new(options.clone()));
@@ -71,7 +87,10 @@ async fn options(mut call: Call) -> Result<(meta::DeleteOptions, WriteOptions), 
 }
 
 pub(super) fn is_dry_run(options: &meta::DeleteOptions) -> Result<bool, ApiError> {
-    query::dry_run("DeleteOptions", options.dry_run.as_deref().unwrap_or_default())
+    query::dry_run(
+        "DeleteOptions",
+        options.dry_run.as_deref().unwrap_or_default(),
+    )
 }
 
 /// Validates the options.
@@ -82,7 +101,9 @@ pub(super) fn validate_options(options: meta::DeleteOptions) -> Result<DeleteOpt
         ));
     }
     let propagation = match (options.propagation_policy, options.orphan_dependents) {
-        (Some(policy), _) if matches!(policy.as_str(), "Orphan" | "Background" | "Foreground") => Some(policy),
+        (Some(policy), _) if matches!(policy.as_str(), "Orphan" | "Background" | "Foreground") => {
+            Some(policy)
+        }
         (Some(policy), _) => {
             return Err(invalid(&format!(
                 "propagationPolicy: Unsupported value: \"{policy}\": supported values: \"Foreground\", \"Background\", \
@@ -94,7 +115,9 @@ pub(super) fn validate_options(options: meta::DeleteOptions) -> Result<DeleteOpt
         (None, None) => None,
     };
     Ok(DeleteOptions {
-        grace_period_seconds: options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds }),
+        grace_period_seconds: options
+            .grace_period_seconds
+            .map(|seconds| if seconds < 0 { 1 } else { seconds }),
         preconditions: options.preconditions.unwrap_or_default(),
         propagation,
     })
@@ -102,7 +125,10 @@ pub(super) fn validate_options(options: meta::DeleteOptions) -> Result<DeleteOpt
 
 fn from_query(query: &Query) -> Result<meta::DeleteOptions, ApiError> {
     let text = |key| query.get(key).map(str::to_owned);
-    let preconditions = meta::Preconditions { uid: text("uid"), resource_version: text("resourceVersion") };
+    let preconditions = meta::Preconditions {
+        uid: text("uid"),
+        resource_version: text("resourceVersion"),
+    };
     Ok(meta::DeleteOptions {
         grace_period_seconds: query.integer("gracePeriodSeconds")?,
         propagation_policy: query.given("propagationPolicy").map(str::to_owned),
@@ -118,7 +144,10 @@ fn from_body(headers: &HeaderMap, body: &Bytes) -> Result<meta::DeleteOptions, A
     if value.is_null() {
         return Ok(meta::DeleteOptions::default());
     }
-    let kind = value.get("kind").and_then(|kind| kind.as_str()).unwrap_or_default();
+    let kind = value
+        .get("kind")
+        .and_then(|kind| kind.as_str())
+        .unwrap_or_default();
     if !matches!(kind, "" | "DeleteOptions") {
         return Err(ApiError::bad_request(format!(
             "decoded object cannot be converted to DeleteOptions: it is a {kind}"

@@ -59,21 +59,32 @@ impl ListMeta {
 impl ResponseEncoder {
     pub(crate) fn object(&self, code: StatusCode, object: &Cached) -> Response<Body> {
         match self.output {
-            Output { encoding: Encoding::Protobuf, .. } => {
+            Output {
+                encoding: Encoding::Protobuf,
+                ..
+            } => {
                 let (version, kind) = self.type_meta();
                 return match protobuf::document(&version, kind, object.bytes()) {
                     Ok(document) => chunked(code, std::iter::once(document.into()), self.output),
                     Err(error) => failed(&error, self.output),
                 };
             }
-            Output { form: Form::Object, encoding: Encoding::Json, pretty: false, .. } => {
+            Output {
+                form: Form::Object,
+                encoding: Encoding::Json,
+                pretty: false,
+                ..
+            } => {
                 return chunked(code, std::iter::once(object.body()), self.output);
             }
             _ => {}
         }
         let value = match self.output.form {
             Form::Table(version) => {
-                let meta = ListMeta { revision: object.revision, ..ListMeta::default() };
+                let meta = ListMeta {
+                    revision: object.revision,
+                    ..ListMeta::default()
+                };
                 let mut table = table::head(version, self.served.strategy.columns(), &meta.value());
                 table["rows"] = Value::Array(vec![self.row(object, Timestamp::now())]);
                 table
@@ -92,7 +103,9 @@ impl ResponseEncoder {
             };
         }
         let head = match self.output.form {
-            Form::Table(version) => table::head(version, self.served.strategy.columns(), &meta.value()),
+            Form::Table(version) => {
+                table::head(version, self.served.strategy.columns(), &meta.value())
+            }
             Form::Metadata => json!({
                 "kind": "PartialObjectMetadataList",
                 "apiVersion": "meta.k8s.io/v1",
@@ -112,7 +125,9 @@ impl ResponseEncoder {
         let mut open = serde_json::to_vec(&head).unwrap_or_default();
         // The head ends with an empty array. The items are written into it.
         open.truncate(open.len().saturating_sub(2));
-        let (encoder, now, mut first) = (self.clone(), Timestamp::now(), true);
+        let encoder = self.clone();
+        let now = Timestamp::now();
+        let mut first = true;
         let chunks = chunks(open, items, b"]}", move |item, chunk| {
             if !std::mem::replace(&mut first, false) {
                 chunk.push(b',');
@@ -138,10 +153,17 @@ impl ResponseEncoder {
             false => serde_json::to_string_pretty(value).unwrap_or_default(),
         };
         let open = text(&head);
-        let open = open.rsplit_once("[]").map_or("", |(open, _)| open.trim_end());
-        let (open, close): (_, &[u8]) =
-            if is_yaml { (format!("{open}\n"), b"") } else { (format!("{open} ["), b"\n  ]\n}") };
-        let (encoder, now, mut first) = (self.clone(), Timestamp::now(), true);
+        let open = open
+            .rsplit_once("[]")
+            .map_or("", |(open, _)| open.trim_end());
+        let (open, close): (_, &[u8]) = if is_yaml {
+            (format!("{open}\n"), b"")
+        } else {
+            (format!("{open} ["), b"\n  ]\n}")
+        };
+        let encoder = self.clone();
+        let now = Timestamp::now();
+        let mut first = true;
         let chunks = chunks(open.into_bytes(), items, close, move |item, chunk| {
             let value = match encoder.output.form {
                 Form::Table(_) => encoder.row(item, now),
@@ -151,7 +173,11 @@ impl ResponseEncoder {
             if is_yaml {
                 return chunk.extend_from_slice(text(&Value::Array(vec![value])).as_bytes());
             }
-            chunk.extend_from_slice(if std::mem::replace(&mut first, false) { b"\n    " } else { b",\n    " });
+            chunk.extend_from_slice(if std::mem::replace(&mut first, false) {
+                b"\n    "
+            } else {
+                b",\n    "
+            });
             chunk.extend_from_slice(text(&value).replace('\n', "\n    ").as_bytes());
         });
         chunked(StatusCode::OK, chunks, self.output)
@@ -159,7 +185,11 @@ impl ResponseEncoder {
 
     /// The index of a form that is the same for all watchers. Tables differ by client.
     pub(crate) fn shared_form(&self) -> Option<usize> {
-        let first = if self.output.encoding == Encoding::Protobuf { 2 } else { 0 };
+        let first = if self.output.encoding == Encoding::Protobuf {
+            2
+        } else {
+            0
+        };
         match self.output.form {
             Form::Object | Form::Discovery => Some(first),
             Form::Metadata => Some(first + 1),
@@ -170,7 +200,9 @@ impl ResponseEncoder {
     /// `apiVersion` and `kind` of the objects in the response.
     fn type_meta(&self) -> (Cow<'static, str>, &str) {
         match self.output.form {
-            Form::Object | Form::Discovery => (object::api_version(&self.served).into(), &self.served.kind),
+            Form::Object | Form::Discovery => {
+                (object::api_version(&self.served).into(), &self.served.kind)
+            }
             Form::Metadata => ("meta.k8s.io/v1".into(), "PartialObjectMetadata"),
             Form::Table(version) => (version.into(), "Table"),
         }
@@ -179,11 +211,16 @@ impl ResponseEncoder {
     /// An event of a watch. `first` says whether a table needs its column definitions.
     pub(crate) fn event(&self, kind: EventKind, object: &Cached, first: bool) -> Bytes {
         match self.output.form {
-            _ if self.output.encoding == Encoding::Protobuf => self.protobuf_event(kind.name(), object.bytes()),
+            _ if self.output.encoding == Encoding::Protobuf => {
+                self.protobuf_event(kind.name(), object.bytes())
+            }
             Form::Object | Form::Discovery => object.line(kind),
             Form::Metadata => line(kind.name(), &[&encoded_metadata(object)]),
             Form::Table(version) => {
-                let meta = ListMeta { revision: object.revision, ..ListMeta::default() };
+                let meta = ListMeta {
+                    revision: object.revision,
+                    ..ListMeta::default()
+                };
                 let mut table = table::head(version, self.served.strategy.columns(), &meta.value());
                 if !first {
                     table["columnDefinitions"] = Value::Null;
@@ -267,13 +304,19 @@ fn chunks(
 }
 
 /// Encodes a document as the client asked. Falls back to JSON if it has no protobuf form.
-pub(crate) fn render(code: StatusCode, value: &impl Serialize, mut output: Output) -> Response<Body> {
+pub(crate) fn render(
+    code: StatusCode,
+    value: &impl Serialize,
+    mut output: Output,
+) -> Response<Body> {
     let bytes = match output.encoding {
         Encoding::Protobuf => protobuf::of_json(&encoded(value)).unwrap_or_else(|| {
             output.encoding = Encoding::Json;
             encoded(value)
         }),
-        Encoding::Yaml => serde_saphyr::to_string(value).map(String::into_bytes).unwrap_or_default(),
+        Encoding::Yaml => serde_saphyr::to_string(value)
+            .map(String::into_bytes)
+            .unwrap_or_default(),
         Encoding::Json if output.pretty => serde_json::to_vec_pretty(value).unwrap_or_default(),
         Encoding::Json => encoded(value),
     };
@@ -284,7 +327,9 @@ pub(crate) fn render(code: StatusCode, value: &impl Serialize, mut output: Outpu
 pub(crate) fn failed(error: &ApiError, output: Output) -> Response<Body> {
     let mut response = render(error.code(), error.status(), output);
     if let Some(seconds) = error.retry_after_seconds() {
-        response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, seconds.into());
     }
     response
 }
@@ -295,7 +340,8 @@ fn chunked(
     mut chunks: impl Iterator<Item = Bytes> + Send + 'static,
     output: Output,
 ) -> Response<Body> {
-    let (mut first, mut len) = (Vec::new(), 0);
+    let mut first = Vec::new();
+    let mut len = 0;
     while len < GZIP_BYTES_MIN
         && let Some(chunk) = chunks.next()
     {
@@ -339,7 +385,8 @@ pub(crate) fn metadata_of(mut object: Value) -> Value {
 
 /// Like [`metadata_of`], from encoded bytes: copies the metadata and skips the rest.
 fn encoded_metadata(object: &Cached) -> Vec<u8> {
-    let head: &[u8] = br#"{"apiVersion":"meta.k8s.io/v1","kind":"PartialObjectMetadata","metadata":"#;
+    let head: &[u8] =
+        br#"{"apiVersion":"meta.k8s.io/v1","kind":"PartialObjectMetadata","metadata":"#;
     match skep_json::leading_metadata::<&RawValue>(object.bytes()) {
         Some(metadata) => [head, metadata.get().as_bytes(), b"}"].concat(),
         None => encoded(&metadata(object)),

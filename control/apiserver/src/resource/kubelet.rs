@@ -37,21 +37,37 @@ pub(crate) struct KubeletClient {
 
 impl KubeletClient {
     pub(crate) fn new(tls: Arc<rustls::ClientConfig>) -> Self {
-        Self { connector: TlsConnector::from(tls) }
+        Self {
+            connector: TlsConnector::from(tls),
+        }
     }
 
     /// Reads a text response from a kubelet. The error is for logs.
-    pub(crate) async fn read(&self, nodes: &Served, node: &Cached, path: &str) -> Result<String, String> {
-        let address = endpoint(&Target::of(nodes, &node.key), node).map_err(|error| error.to_string())?;
+    pub(crate) async fn read(
+        &self,
+        nodes: &Served,
+        node: &Cached,
+        path: &str,
+    ) -> Result<String, String> {
+        let address =
+            endpoint(&Target::of(nodes, &node.key), node).map_err(|error| error.to_string())?;
         let read = async {
             let mut request = Request::new(response::full(""));
             *request.uri_mut() = path.parse()?;
-            request.headers_mut().insert(header::HOST, HeaderValue::from_str(&address.to_string())?);
+            request
+                .headers_mut()
+                .insert(header::HOST, HeaderValue::from_str(&address.to_string())?);
             let answer = self.send(&node.key, address, request).await?;
             if answer.status() != StatusCode::OK {
-                return Err(BoxError::from(format!("kubelet returned {}", answer.status())));
+                return Err(BoxError::from(format!(
+                    "kubelet returned {}",
+                    answer.status()
+                )));
             }
-            let body = Limited::new(answer.into_body(), TEXT_LEN_MAX).collect().await?.to_bytes();
+            let body = Limited::new(answer.into_body(), TEXT_LEN_MAX)
+                .collect()
+                .await?
+                .to_bytes();
             Ok(String::from_utf8(body.into())?)
         };
         match tokio::time::timeout(READ_TIMEOUT, read).await {
@@ -78,15 +94,26 @@ impl KubeletClient {
         let connect = async {
             let stream = TcpStream::connect(address).await?;
             skep_streaming::prepare(&stream);
-            self.connector.connect(ServerName::from(address.ip()), stream).await
+            self.connector
+                .connect(ServerName::from(address.ip()), stream)
+                .await
         };
         let answer = async {
             let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
             let stream = connected.map_err(|_| format!("dial tcp {address}: i/o timeout"))??;
-            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let user = certificate.and_then(Subject::of).map(|subject| subject.user).unwrap_or_default();
+            let certificate = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(<[_]>::first);
+            let user = certificate
+                .and_then(Subject::of)
+                .map(|subject| subject.user)
+                .unwrap_or_default();
             if user.strip_prefix("system:node:") != Some(name) {
-                return Err(format!("the server at {address} is {user:?}, not the node {name:?}").into());
+                return Err(
+                    format!("the server at {address} is {user:?}, not the node {name:?}").into(),
+                );
             }
             Ok::<_, BoxError>(skep_streaming::send(stream, request).await?)
         };
@@ -103,20 +130,39 @@ pub(super) struct Kubelet<'a> {
 
 impl<'a> Kubelet<'a> {
     /// Finds a node by name.
-    pub(super) async fn of_node(context: &Context<'a>, name: &str) -> Result<Kubelet<'a>, ApiError> {
+    pub(super) async fn of_node(
+        context: &Context<'a>,
+        name: &str,
+    ) -> Result<Kubelet<'a>, ApiError> {
         let (Some(client), Some(nodes)) = (context.kubelet, context.nodes) else {
-            return Err(ApiError::unavailable("this server has no credentials for nodes"));
+            return Err(ApiError::unavailable(
+                "this server has no credentials for nodes",
+            ));
         };
-        let node = Target { served: nodes.clone(), namespace: None, name: name.to_owned() };
+        let node = Target {
+            served: nodes.clone(),
+            namespace: None,
+            name: name.to_owned(),
+        };
         let address = endpoint(&node, &*context.writer.storage.current(&node).await?)?;
-        Ok(Kubelet { client, name: node.name, address })
+        Ok(Kubelet {
+            client,
+            name: node.name,
+            address,
+        })
     }
 
     /// Finds the node of a pod.
-    pub(super) async fn of_pod(context: &Context<'a>, name: &str, pod: &Value) -> Result<Kubelet<'a>, ApiError> {
+    pub(super) async fn of_pod(
+        context: &Context<'a>,
+        name: &str,
+        pod: &Value,
+    ) -> Result<Kubelet<'a>, ApiError> {
         match pod.pointer("/spec/nodeName").and_then(Value::as_str) {
             Some(node) if !node.is_empty() => Self::of_node(context, node).await,
-            _ => Err(ApiError::bad_request(format!("pod {name} does not have a host assigned"))),
+            _ => Err(ApiError::bad_request(format!(
+                "pod {name} does not have a host assigned"
+            ))),
         }
     }
 
@@ -136,39 +182,67 @@ impl<'a> Kubelet<'a> {
         *request.method_mut() = method;
         *request.uri_mut() = path.parse()?;
         *request.headers_mut() = headers;
-        request.headers_mut().insert(header::HOST, HeaderValue::from_str(&self.address.to_string())?);
+        request.headers_mut().insert(
+            header::HOST,
+            HeaderValue::from_str(&self.address.to_string())?,
+        );
         self.send(request).await
     }
 
     /// Sends a request unchanged.
-    pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+    pub(super) async fn send(
+        &self,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, BoxError> {
         self.client.send(&self.name, self.address, request).await
     }
 
     /// The error for a request without a response.
     pub(super) fn unreachable(&self, method: &str, path: &str, why: &dyn Display) -> ApiError {
-        ApiError::internal(&format!("{method} \"https://{}{path}\": {why}", self.address))
+        ApiError::internal(&format!(
+            "{method} \"https://{}{path}\": {why}",
+            self.address
+        ))
     }
 }
 
 /// The requested container, or the pod's only one.
-pub(super) fn container(name: &str, pod: &Value, requested: Option<&str>) -> Result<String, ApiError> {
+pub(super) fn container(
+    name: &str,
+    pod: &Value,
+    requested: Option<&str>,
+) -> Result<String, ApiError> {
     let names = |field: &str| -> Vec<&str> {
-        let list = pod.pointer(field).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        list.iter().filter_map(|c| c.get("name").and_then(Value::as_str)).collect()
+        let list = pod
+            .pointer(field)
+            .and_then(Value::as_array)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
+        list.iter()
+            .filter_map(|c| c.get("name").and_then(Value::as_str))
+            .collect()
     };
     let containers = names("/spec/containers");
-    let all = [names("/spec/initContainers"), containers.clone(), names("/spec/ephemeralContainers")].concat();
+    let all = [
+        names("/spec/initContainers"),
+        containers.clone(),
+        names("/spec/ephemeralContainers"),
+    ]
+    .concat();
     match (requested, containers.as_slice()) {
         (Some(requested), _) if all.contains(&requested) => Ok(requested.to_owned()),
-        (Some(requested), _) => {
-            Err(ApiError::bad_request(format!("container {requested} is not valid for pod {name}")))
-        }
+        (Some(requested), _) => Err(ApiError::bad_request(format!(
+            "container {requested} is not valid for pod {name}"
+        ))),
         (None, [only]) => Ok((*only).to_owned()),
-        (None, []) => Err(ApiError::bad_request(format!("a container name must be specified for pod {name}"))),
+        (None, []) => Err(ApiError::bad_request(format!(
+            "a container name must be specified for pod {name}"
+        ))),
         (None, _) => {
             let names = all.join(" ");
-            let message = format!("a container name must be specified for pod {name}, choose one of: [{names}]");
+            let message = format!(
+                "a container name must be specified for pod {name}, choose one of: [{names}]"
+            );
             Err(ApiError::bad_request(message))
         }
     }
@@ -177,12 +251,25 @@ pub(super) fn container(name: &str, pod: &Value, requested: Option<&str>) -> Res
 /// The address at which the node's kubelet API listens.
 fn endpoint(node: &Target, object: &Cached) -> Result<SocketAddr, ApiError> {
     let value = object.value();
-    let addresses = value.pointer("/status/addresses").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-    let internal = addresses.iter().find(|a| a.get("type").and_then(Value::as_str) == Some("InternalIP"));
-    let address = internal.and_then(|a| a.get("address")).and_then(Value::as_str);
+    let addresses = value
+        .pointer("/status/addresses")
+        .and_then(Value::as_array)
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    let internal = addresses
+        .iter()
+        .find(|a| a.get("type").and_then(Value::as_str) == Some("InternalIP"));
+    let address = internal
+        .and_then(|a| a.get("address"))
+        .and_then(Value::as_str);
     let address = address.and_then(|a| a.parse::<IpAddr>().ok());
-    let port = value.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
-    match (address, port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p > 0)) {
+    let port = value
+        .pointer("/status/daemonEndpoints/kubeletEndpoint/Port")
+        .and_then(Value::as_u64);
+    match (
+        address,
+        port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p > 0),
+    ) {
         (Some(address), Some(port)) => Ok(SocketAddr::new(address, port)),
         _ => Err(ApiError::internal(&format!(
             "node \"{}\" has no InternalIP or no kubelet port in its status",

@@ -50,16 +50,32 @@ pub(crate) fn is_requested(path: &RequestInfo) -> bool {
 /// The parameters are `labelSelector`, `sinceTime`, `grep` (a regular expression) and `follow`.
 /// Each line of the response is a JSON object with `time`, `namespace`, `pod`, `container`,
 /// `stream` and `text`, or with `node` and `error`.
-pub(crate) async fn stream(context: &Context<'_>, path: &RequestInfo, call: Call) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn stream(
+    context: &Context<'_>,
+    path: &RequestInfo,
+    call: Call,
+) -> Result<Response<Body>, ApiError> {
     let query = query(context, path.namespace.as_deref(), &call)?;
     let storage = &context.writer.storage;
-    let nodes = context.nodes.map(|nodes| storage.cache.list(nodes, "").items).unwrap_or_default();
+    let nodes = context
+        .nodes
+        .map(|nodes| storage.cache.list(nodes, "").items)
+        .unwrap_or_default();
     let sources = join_all(nodes.iter().map(|node| open(context, &node.key, &query))).await;
     let follows = call.query.flag("follow");
-    let mut merged = Merged { sources: Vec::new(), unread: Vec::new(), chunk: Vec::new(), follows };
+    let mut merged = Merged {
+        sources: Vec::new(),
+        unread: Vec::new(),
+        chunk: Vec::new(),
+        follows,
+    };
     for (node, opened) in nodes.iter().zip(sources) {
         match opened {
-            Ok(lines) => merged.unread.push(Source { node: node.key.to_string(), lines, head: Head::default() }),
+            Ok(lines) => merged.unread.push(Source {
+                node: node.key.to_string(),
+                lines,
+                head: Head::default(),
+            }),
             Err(Refusal::Request(error)) => return Err(error),
             Err(Refusal::Node(why)) => merged.report(&node.key, &why),
         }
@@ -70,17 +86,27 @@ pub(crate) async fn stream(context: &Context<'_>, path: &RequestInfo, call: Call
         }
     };
     let chunks = futures::StreamExt::take_until(chunks, call.stop.cancelled_owned());
-    Ok(response::with_type(StatusCode::OK, "application/jsonl", response::streamed(chunks)))
+    Ok(response::with_type(
+        StatusCode::OK,
+        "application/jsonl",
+        response::streamed(chunks),
+    ))
 }
 
 /// The query for the nodes.
 fn query(context: &Context<'_>, namespace: Option<&str>, call: &Call) -> Result<String, ApiError> {
-    let since = call.query.get("sinceTime").filter(|text| !text.is_empty()).map(str::parse::<Timestamp>).transpose();
+    let since = call
+        .query
+        .get("sinceTime")
+        .filter(|text| !text.is_empty())
+        .map(str::parse::<Timestamp>)
+        .transpose();
     let mut since = since.map_err(|error| ApiError::bad_request(format!("sinceTime: {error}")))?;
     let mut query = format!("?follow={}", call.query.flag("follow"));
     if let Some(name) = namespace {
         // Access to a recreated namespace must not expose the logs of its predecessor.
-        let created = created(context, name).ok_or_else(|| ApiError::not_found("namespaces", "", name))?;
+        let created =
+            created(context, name).ok_or_else(|| ApiError::not_found("namespaces", "", name))?;
         since = since.max(Some(created));
         query.push_str(&format!("&namespace={}", encode(name)));
     }
@@ -91,7 +117,10 @@ fn query(context: &Context<'_>, namespace: Option<&str>, call: &Call) -> Result<
     let selector = skep_registry::LabelSelector::parse(selector)
         .and_then(|selector| selector.to_api())
         .map_err(|error| ApiError::bad_request(format!("unable to parse requirement: {error}")))?;
-    query.push_str(&format!("&selector={}", encode(&json!(selector).to_string())));
+    query.push_str(&format!(
+        "&selector={}",
+        encode(&json!(selector).to_string())
+    ));
     if let Some(pattern) = call.query.get("grep") {
         query.push_str(&format!("&grep={}", encode(pattern)));
     }
@@ -102,7 +131,14 @@ fn created(context: &Context<'_>, namespace: &str) -> Option<Timestamp> {
     let cache = &context.writer.storage.cache;
     let namespaces = Served::find(&cache.registry(), "", "v1", "namespaces")?;
     let object = cache.get(&namespaces, namespace)?;
-    Some(object.typed::<Namespace>()?.metadata.creation_timestamp.as_ref()?.0)
+    Some(
+        object
+            .typed::<Namespace>()?
+            .metadata
+            .creation_timestamp
+            .as_ref()?
+            .0,
+    )
 }
 
 /// Why a node's logs are unavailable.
@@ -115,7 +151,9 @@ enum Refusal {
 type Lines = Box<dyn AsyncBufRead + Send + Unpin>;
 
 async fn open(context: &Context<'_>, node: &str, query: &str) -> Result<Lines, Refusal> {
-    let kubelet = Kubelet::of_node(context, node).await.map_err(|error| Refusal::Node(error.to_string()))?;
+    let kubelet = Kubelet::of_node(context, node)
+        .await
+        .map_err(|error| Refusal::Node(error.to_string()))?;
     let path = format!("/skep/logs{query}");
     let request = kubelet.request(Method::GET, &path, HeaderMap::new(), response::full(""));
     let answer = match tokio::time::timeout(TIMEOUT, request).await {
@@ -158,7 +196,10 @@ impl Source {
     /// Reads the next line to `head`, which must be empty. `false` at the end. Cancelling it loses
     /// nothing.
     async fn advance(&mut self) -> std::io::Result<bool> {
-        (&mut self.lines).take(LINE_LEN_MAX).read_until(b'\n', &mut self.head.line).await?;
+        (&mut self.lines)
+            .take(LINE_LEN_MAX)
+            .read_until(b'\n', &mut self.head.line)
+            .await?;
         if self.head.line.is_empty() {
             return Ok(false);
         }
@@ -192,7 +233,9 @@ impl Merged {
                     }
                     None => tokio::time::timeout(limit, source.advance())
                         .await
-                        .unwrap_or_else(|_| Err(std::io::Error::other("the node stopped responding"))),
+                        .unwrap_or_else(|_| {
+                            Err(std::io::Error::other("the node stopped responding"))
+                        }),
                 };
                 match read {
                     Ok(true) => self.sources.push(source),
@@ -201,7 +244,11 @@ impl Merged {
                 }
                 continue;
             }
-            let oldest = self.sources.iter().enumerate().min_by_key(|(_, source)| source.head.time);
+            let oldest = self
+                .sources
+                .iter()
+                .enumerate()
+                .min_by_key(|(_, source)| source.head.time);
             let Some((index, _)) = oldest else { break };
             let mut source = self.sources.swap_remove(index);
             let line = std::mem::take(&mut source.head.line);
@@ -210,7 +257,9 @@ impl Merged {
             }
             self.unread.push(source);
         }
-        Some(std::mem::take(&mut self.chunk)).filter(|chunk| !chunk.is_empty()).map(Bytes::from)
+        Some(std::mem::take(&mut self.chunk))
+            .filter(|chunk| !chunk.is_empty())
+            .map(Bytes::from)
     }
 
     /// Tells the client that lines of a node are missing.

@@ -27,7 +27,8 @@ const TYPES: &str = "application/json-patch+json, application/merge-patch+json, 
                      application/strategic-merge-patch+json, application/apply-patch+yaml";
 
 /// Patch types of resources without merge keys.
-const CUSTOM_TYPES: &str = "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
+const CUSTOM_TYPES: &str =
+    "application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml";
 
 pub(super) enum Patch {
     Json(json_patch::Patch),
@@ -42,8 +43,11 @@ impl Patch {
             return Err(ApiError::unsupported_media_type(TYPES));
         }
         let body = input::read(body).await?;
-        let bad = |error: serde_json::Error| ApiError::bad_request(format!("error decoding patch: {error}"));
-        let value = skep_json::parse(&body).or_else(|_| skep_json::parse(&input::json::well_formed(&body)));
+        let bad = |error: serde_json::Error| {
+            ApiError::bad_request(format!("error decoding patch: {error}"))
+        };
+        let value =
+            skep_json::parse(&body).or_else(|_| skep_json::parse(&input::json::well_formed(&body)));
         let mut value = value.map_err(bad)?;
         input::json::use_integers(&mut value);
         if media_type == "application/json-patch+json" {
@@ -53,7 +57,11 @@ impl Patch {
                     "The allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {}",
                     patch.0.len()
                 );
-                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", message));
+                return Err(ApiError::new(
+                    StatusCode::PAYLOAD_TOO_LARGE,
+                    "RequestEntityTooLarge",
+                    message,
+                ));
             }
             return Ok(Self::Json(patch));
         }
@@ -61,21 +69,27 @@ impl Patch {
             value = Value::Object(serde_json::Map::new());
         }
         let Some(fields) = value.as_object_mut() else {
-            return Err(ApiError::bad_request("error decoding patch: the patch must be a JSON object"));
+            return Err(ApiError::bad_request(
+                "error decoding patch: the patch must be a JSON object",
+            ));
         };
         if media_type == "application/merge-patch+json" {
             return Ok(Self::Merge(value));
         }
         // Upstream takes the type of a strategic merge patch from the path. Ansible's `k8s_scale`
         // names the parent's kind.
-        fields.retain(|key, value| !(value.is_string() && matches!(key.as_str(), "apiVersion" | "kind")));
+        fields.retain(|key, value| {
+            !(value.is_string() && matches!(key.as_str(), "apiVersion" | "kind"))
+        });
         Ok(Self::Strategic(value))
     }
 
     /// The object to patch. It lacks managed fields that the patch cannot change: an update without
     /// them keeps the stored ones.
     fn base(&self, current: &Cached) -> Value {
-        let (Self::Merge(patch) | Self::Strategic(patch)) = self else { return current.value() };
+        let (Self::Merge(patch) | Self::Strategic(patch)) = self else {
+            return current.value();
+        };
         let metadata = patch.get("metadata").and_then(Value::as_object);
         if metadata.is_some_and(|fields| fields.keys().any(|key| key.ends_with("managedFields"))) {
             return current.value();
@@ -85,21 +99,34 @@ impl Patch {
 
     /// The object's shape says how lists are merged. Without a shape, strategic merge is not
     /// supported.
-    pub(super) fn apply(&self, mut value: Value, shape: Option<&ObjectShape>) -> Result<Value, ApiError> {
+    pub(super) fn apply(
+        &self,
+        mut value: Value,
+        shape: Option<&ObjectShape>,
+    ) -> Result<Value, ApiError> {
         match (self, shape) {
             (Self::Json(patch), _) => {
-                skep_registry::apply_json_patch(&mut value, patch).map_err(|error| match error {
-                    JsonPatchError::Operation(_) => ApiError::unprocessable_patch(),
-                    limit => ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", limit.to_string()),
-                })?;
+                skep_registry::apply_json_patch(&mut value, patch).map_err(
+                    |error| match error {
+                        JsonPatchError::Operation(_) => ApiError::unprocessable_patch(),
+                        limit => ApiError::new(
+                            StatusCode::UNPROCESSABLE_ENTITY,
+                            "Invalid",
+                            limit.to_string(),
+                        ),
+                    },
+                )?;
                 Ok(value)
             }
             (Self::Merge(patch), _) => {
                 json_patch::merge(&mut value, patch);
                 Ok(value)
             }
-            (Self::Strategic(patch), Some(shape)) => skep_registry::strategic_merge(value, patch, shape)
-                .map_err(|error| ApiError::bad_request(format!("invalid strategic merge patch: {error}"))),
+            (Self::Strategic(patch), Some(shape)) => {
+                skep_registry::strategic_merge(value, patch, shape).map_err(|error| {
+                    ApiError::bad_request(format!("invalid strategic merge patch: {error}"))
+                })
+            }
             (Self::Strategic(_), None) => Err(ApiError::unsupported_media_type(CUSTOM_TYPES)),
         }
     }
@@ -121,18 +148,30 @@ pub(super) async fn patch(
     let options = call.write_options(part.subresource(), dry_run);
     let patch = Patch::read(&call.headers, call.body).await?;
     // Custom resources have no merge keys.
-    let merged = target.served.definition.is_none().then(|| target.served.strategy.shape());
+    let merged = target
+        .served
+        .definition
+        .is_none()
+        .then(|| target.served.strategy.shape());
     let mut change = |current: &Cached, _: &dyn skep_registry::Object| {
         let value = patch.apply(patch.base(current), merged.as_ref())?;
         // A patch that removes the whole metadata would remove the finalizers and owners too.
-        if value.pointer("/metadata/name").and_then(Value::as_str).is_none_or(str::is_empty) {
+        if value
+            .pointer("/metadata/name")
+            .and_then(Value::as_str)
+            .is_none_or(str::is_empty)
+        {
             return Err(ApiError::bad_request(format!(
                 "the name of the object ({} based on URL) was undeterminable: name must be provided",
                 target.name
             )));
         }
-        let parsed = Parsed { value, duplicates: Vec::new() };
-        let (object, unknown) = decode(target, parsed, validation).map_err(|error| invalid_result(&error))?;
+        let parsed = Parsed {
+            value,
+            duplicates: Vec::new(),
+        };
+        let (object, unknown) =
+            decode(target, parsed, validation).map_err(|error| invalid_result(&error))?;
         options.request.warnings.extend(unknown);
         Ok(object)
     };
@@ -143,7 +182,16 @@ pub(super) async fn patch(
 /// The patched object cannot be decoded. Upstream blames the patch, and names no kind.
 fn invalid_result(error: &ApiError) -> ApiError {
     let message = format!("Invalid value: {error}");
-    ApiError::invalid("", "", "", &[FieldError { kind: FieldErrorKind::Invalid, field: "patch".to_owned(), message }])
+    ApiError::invalid(
+        "",
+        "",
+        "",
+        &[FieldError {
+            kind: FieldErrorKind::Invalid,
+            field: "patch".to_owned(),
+            message,
+        }],
+    )
 }
 
 fn decode(
@@ -151,9 +199,15 @@ fn decode(
     parsed: Parsed,
     validation: FieldValidation,
 ) -> Result<(Box<dyn skep_registry::Object>, Vec<String>), ApiError> {
-    let given = parsed.value.get("kind").and_then(Value::as_str).unwrap_or(&target.served.kind);
+    let given = parsed
+        .value
+        .get("kind")
+        .and_then(Value::as_str)
+        .unwrap_or(&target.served.kind);
     if !given.is_empty() && given != target.served.kind {
-        return Err(ApiError::bad_request(format!("the kind of the object ({given}) cannot be changed by a patch")));
+        return Err(ApiError::bad_request(format!(
+            "the kind of the object ({given}) cannot be changed by a patch"
+        )));
     }
     input::decode(&target.served, parsed, validation)
 }
@@ -170,8 +224,11 @@ mod tests {
     }
 
     fn any_value() -> impl Strategy<Value = Value> {
-        let leaf =
-            prop_oneof![Just(Value::Null), any::<i64>().prop_map(Value::from), "[a-c]{0,2}".prop_map(Value::from)];
+        let leaf = prop_oneof![
+            Just(Value::Null),
+            any::<i64>().prop_map(Value::from),
+            "[a-c]{0,2}".prop_map(Value::from)
+        ];
         leaf.prop_recursive(4, 24, 4, |inner| {
             let fields = proptest::collection::vec(("[a-c]", inner.clone()), 0..4);
             prop_oneof![
@@ -187,9 +244,14 @@ mod tests {
         let patch = json_patch(Value::Array(vec![double; 64]));
         let error = patch.apply(json!({"a": ["x"]}), None).unwrap_err();
         assert_eq!(error.code(), StatusCode::UNPROCESSABLE_ENTITY);
-        let twice =
-            json_patch(json!([{"op": "copy", "from": "/b", "path": "/a"}, {"op": "test", "path": "/a", "value": 1}]));
-        assert_eq!(twice.apply(json!({"b": 1}), None).unwrap(), json!({"b": 1, "a": 1}));
+        let twice = json_patch(json!([
+            {"op": "copy", "from": "/b", "path": "/a"},
+            {"op": "test", "path": "/a", "value": 1},
+        ]));
+        assert_eq!(
+            twice.apply(json!({"b": 1}), None).unwrap(),
+            json!({"b": 1, "a": 1})
+        );
     }
 
     proptest! {

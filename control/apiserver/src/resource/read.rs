@@ -34,7 +34,11 @@ pub(crate) async fn get(
 }
 
 /// Waits until the cache is recent enough: `None` means as recent as the store, and 0 any state.
-async fn wait_until_fresh(storage: &Storage, served: &Served, version: Option<u64>) -> Result<(), ApiError> {
+async fn wait_until_fresh(
+    storage: &Storage,
+    served: &Served,
+    version: Option<u64>,
+) -> Result<(), ApiError> {
     let shard = storage.cache.shard(served);
     match version {
         None => storage.catch_up_shard(shard).await,
@@ -74,7 +78,11 @@ pub(crate) async fn page(
     let page = if !options.continue_token.is_empty() {
         next_page(storage, encoder, selection, options).await?
     } else if let Some(revision) = exact(options) {
-        let from = Token { revision, start: String::new(), remaining: None };
+        let from = Token {
+            revision,
+            start: String::new(),
+            remaining: None,
+        };
         let page = history::page(storage, &encoder.served, selection, &from, options.limit).await;
         page.map_err(|error| match error {
             PageError::Conversion(error) => error,
@@ -90,9 +98,19 @@ pub(crate) async fn page(
         wait_until_fresh(storage, &encoder.served, options.resource_version).await?;
         cached(storage, encoder, selection, options.limit).await?
     };
-    let continue_token =
-        page.next.map(|start| Token { revision: page.revision, start, remaining: page.remaining }.encode());
-    let meta = ListMeta { revision: page.revision, continue_token, remaining: page.remaining };
+    let continue_token = page.next.map(|start| {
+        Token {
+            revision: page.revision,
+            start,
+            remaining: page.remaining,
+        }
+        .encode()
+    });
+    let meta = ListMeta {
+        revision: page.revision,
+        continue_token,
+        remaining: page.remaining,
+    };
     Ok((meta, page.items))
 }
 
@@ -113,10 +131,19 @@ async fn cached(
     selection: &Selection,
     limit: usize,
 ) -> Result<Page, ApiError> {
-    storage.cache.check_readable(&encoder.served, &selection.prefix)?;
+    storage
+        .cache
+        .check_readable(&encoder.served, &selection.prefix)?;
     let (snapshot, others) = match limit > 0 && selection.is_everything() {
-        true => storage.cache.first(&encoder.served, &selection.prefix, limit),
-        false => (storage.cache.list_of(&encoder.served, &selection.candidates()), 0),
+        true => storage
+            .cache
+            .first(&encoder.served, &selection.prefix, limit),
+        false => (
+            storage
+                .cache
+                .list_of(&encoder.served, &selection.candidates()),
+            0,
+        ),
     };
     if !snapshot.served {
         return Err(definition_changed(&encoder.served));
@@ -126,14 +153,20 @@ async fn cached(
         items = storage.converter.convert(&encoder.served, items).await?;
         items.retain(|item| selection.matches(item));
     }
-    let (mut next, mut remaining) = (None, None);
+    let mut next = None;
+    let mut remaining = None;
     if limit > 0 && items.len() + others > limit {
         remaining = selection.is_everything().then_some(others);
         items.truncate(limit);
         next = items.last().map(|last| after(&last.key));
     }
     let items = storage.converter.convert(&encoder.served, items).await?;
-    Ok(Page { revision: snapshot.revision, items, next, remaining })
+    Ok(Page {
+        revision: snapshot.revision,
+        items,
+        next,
+        remaining,
+    })
 }
 
 async fn next_page(
@@ -143,12 +176,18 @@ async fn next_page(
     options: &ListOptions,
 ) -> Result<Page, ApiError> {
     if options.resource_version.is_some_and(|v| v > 0) {
-        return Err(ApiError::bad_request("specifying resource version is not allowed when using continue"));
+        return Err(ApiError::bad_request(
+            "specifying resource version is not allowed when using continue",
+        ));
     }
     let token = Token::decode(&options.continue_token)?;
     let revision = match token.revision {
         // Such a token comes with a 410. The list continues with the current objects.
-        0 => storage.store_of(&encoder.served).read_index().await.map_err(|e| store_error(&e))?,
+        0 => storage
+            .store_of(&encoder.served)
+            .read_index()
+            .await
+            .map_err(|e| store_error(&e))?,
         revision => revision,
     };
     let token = Token { revision, ..token };
@@ -156,7 +195,12 @@ async fn next_page(
     page.map_err(|error| match error {
         PageError::Conversion(error) => error,
         PageError::Store(StoreError::Compacted { .. }) => {
-            let token = Token { revision: 0, start: token.start.clone(), remaining: None }.encode();
+            let token = Token {
+                revision: 0,
+                start: token.start.clone(),
+                remaining: None,
+            }
+            .encode();
             ApiError::expired(token::INCONSISTENT).with_continue(token)
         }
         PageError::Store(StoreError::FutureRevision { .. }) => {

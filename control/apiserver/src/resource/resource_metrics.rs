@@ -12,7 +12,9 @@ use std::sync::Arc;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use skep_registry::{ContainerMetrics, NodeMetrics, Object, PodMetrics, TypedObject, resource_usage};
+use skep_registry::{
+    ContainerMetrics, NodeMetrics, Object, PodMetrics, TypedObject, resource_usage,
+};
 
 pub(crate) use self::sampler::Sampler;
 use self::sampler::Usage;
@@ -37,19 +39,32 @@ pub(crate) async fn handle(
 ) -> Result<Response<Body>, ApiError> {
     resource::check_scope(&served, path)?;
     let options = call.query.list_options()?;
-    let selection = Selection::new(&served, path.namespace.as_deref(), path.name.as_deref(), &options)?;
+    let selection = Selection::new(
+        &served,
+        path.namespace.as_deref(),
+        path.name.as_deref(),
+        &options,
+    )?;
     // The kinds have the same names as those of the measured objects.
     let measured = Served::find(&storage.cache.registry(), "", "v1", &served.plural);
     let (Some(sampler), Some(measured)) = (sampler, measured) else {
-        return Err(ApiError::unavailable("this server has no credentials for nodes"));
+        return Err(ApiError::unavailable(
+            "this server has no credentials for nodes",
+        ));
     };
     let output = Output::of_custom(&call.headers, &call.query)?;
-    let encoder = ResponseEncoder { served, output, include: Include::of(&call.query)? };
+    let encoder = ResponseEncoder {
+        served,
+        output,
+        include: Include::of(&call.query)?,
+    };
     let usage = sampler.usage().await?;
     storage.catch_up().await?;
     let objects = storage.cache.list(&measured, &selection.prefix).items;
     let selected = objects.iter().filter(|object| selection.matches(object));
-    let items: Vec<_> = selected.filter_map(|object| metrics(&encoder.served, object, &usage).map(Arc::new)).collect();
+    let items: Vec<_> = selected
+        .filter_map(|object| metrics(&encoder.served, object, &usage).map(Arc::new))
+        .collect();
     match (&path.name, items.first()) {
         (None, _) => Ok(encoder.list(&ListMeta::default(), items)),
         (Some(_), Some(item)) => Ok(encoder.object(StatusCode::OK, item)),
@@ -64,20 +79,32 @@ fn not_found(served: &Served, key: &str) -> ApiError {
 
 /// The metrics of a node or pod, if it was measured.
 fn metrics(served: &Served, object: &Cached, usage: &Usage) -> Option<Cached> {
-    let (namespace, name) =
-        object.key.split_once('/').map_or((None, &*object.key), |(space, name)| (Some(space), name));
-    let labels = object.selectable.labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let (namespace, name) = object
+        .key
+        .split_once('/')
+        .map_or((None, &*object.key), |(space, name)| (Some(space), name));
+    let labels = object
+        .selectable
+        .labels
+        .iter()
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let metadata = ObjectMeta {
         name: Some(name.to_owned()),
         namespace: namespace.map(str::to_owned),
-        labels: Some(labels.collect()).filter(|labels: &std::collections::BTreeMap<_, _>| !labels.is_empty()),
+        labels: Some(labels.collect())
+            .filter(|labels: &std::collections::BTreeMap<_, _>| !labels.is_empty()),
         creation_timestamp: Some(Time(Timestamp::now())),
         ..ObjectMeta::default()
     };
     let made: Box<dyn Object> = if namespace.is_none() {
         let rate = usage.nodes.get(name)?;
         let amounts = resource_usage(rate.cpu_nanos, rate.memory_bytes);
-        Box::new(TypedObject(NodeMetrics::new(metadata, rate.at, rate.window, amounts)))
+        Box::new(TypedObject(NodeMetrics::new(
+            metadata,
+            rate.at,
+            rate.window,
+            amounts,
+        )))
     } else {
         let containers = usage.pods.get(&*object.key)?;
         let first = containers.first()?.1;
@@ -85,7 +112,18 @@ fn metrics(served: &Served, object: &Cached, usage: &Usage) -> Option<Cached> {
             name: name.clone(),
             usage: resource_usage(rate.cpu_nanos, rate.memory_bytes),
         });
-        Box::new(TypedObject(PodMetrics::new(metadata, first.at, first.window, containers.collect())))
+        Box::new(TypedObject(PodMetrics::new(
+            metadata,
+            first.at,
+            first.window,
+            containers.collect(),
+        )))
     };
-    Some(Cached::new(served, object.key.to_string(), 0, &made.to_json(), &*made))
+    Some(Cached::new(
+        served,
+        object.key.to_string(),
+        0,
+        &made.to_json(),
+        &*made,
+    ))
 }

@@ -32,20 +32,38 @@ pub(super) async fn connect(
     let path = match subresource {
         Subresource::PortForward => {
             let ports = call.query.all("ports").collect::<Vec<_>>().join(",");
-            let query = if ports.is_empty() { ports } else { format!("?port={}", encode(&ports)) };
+            let query = if ports.is_empty() {
+                ports
+            } else {
+                format!("?port={}", encode(&ports))
+            };
             format!("/portForward/{namespace}/{name}{query}")
         }
         _ => {
             let container = container(name, &pod, call.query.get("container"))?;
-            let verb = if subresource == Subresource::Exec { "exec" } else { "attach" };
-            format!("/{verb}/{namespace}/{name}/{container}{}", options(&call.query))
+            let verb = if subresource == Subresource::Exec {
+                "exec"
+            } else {
+                "attach"
+            };
+            format!(
+                "/{verb}/{namespace}/{name}/{container}{}",
+                options(&call.query)
+            )
         }
     };
     let node = Kubelet::of_pod(context, name, &pod).await?;
-    let upgrade = call.upgrade.take().filter(|_| skep_streaming::is_upgrade(&call.headers));
-    let Some(client) = upgrade else { return Err(ApiError::bad_request("Upgrade request required")) };
+    let upgrade = call
+        .upgrade
+        .take()
+        .filter(|_| skep_streaming::is_upgrade(&call.headers));
+    let Some(client) = upgrade else {
+        return Err(ApiError::bad_request("Upgrade request required"));
+    };
     let headers = skep_streaming::headers_to_pass(&call.headers);
-    let answer = node.request(call.method, &path, headers, response::full("")).await;
+    let answer = node
+        .request(call.method, &path, headers, response::full(""))
+        .await;
     relay_upgrade(client, answer, call.stop)
 }
 
@@ -56,15 +74,17 @@ pub(crate) fn relay_upgrade(
     answer: Result<Response<Incoming>, BoxError>,
     stop: CancellationToken,
 ) -> Result<Response<Body>, ApiError> {
-    let mut answer = answer.map_err(|error| ApiError::unnamed(&format!("error dialing backend: {error}")))?;
+    let mut answer =
+        answer.map_err(|error| ApiError::unnamed(&format!("error dialing backend: {error}")))?;
     super::proxy::confine(answer.headers_mut());
     match answer.status() {
         StatusCode::SWITCHING_PROTOCOLS => {
             Ok(skep_streaming::relay(client, answer, stop, ()).map(|()| response::full("")))
         }
-        code if code.as_u16() < 400 => {
-            Err(ApiError::unnamed(&format!("invalid upgrade response: status code {}", code.as_u16())))
-        }
+        code if code.as_u16() < 400 => Err(ApiError::unnamed(&format!(
+            "invalid upgrade response: status code {}",
+            code.as_u16()
+        ))),
         // Forwards the other side's error.
         _ => Ok(answer.map(response::boxed)),
     }
@@ -73,13 +93,26 @@ pub(crate) fn relay_upgrade(
 /// `PodExecOptions` and `PodAttachOptions` in the kubelet's form.
 fn options(query: &Query) -> String {
     let mut pairs = Vec::new();
-    for (ours, theirs) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")] {
+    for (ours, theirs) in [
+        ("stdin", "input"),
+        ("stdout", "output"),
+        ("stderr", "error"),
+        ("tty", "tty"),
+    ] {
         if query.flag(ours) {
             pairs.push(format!("{theirs}=1"));
         }
     }
-    pairs.extend(query.all("command").map(|word| format!("command={}", encode(word))));
-    if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
+    pairs.extend(
+        query
+            .all("command")
+            .map(|word| format!("command={}", encode(word))),
+    );
+    if pairs.is_empty() {
+        String::new()
+    } else {
+        format!("?{}", pairs.join("&"))
+    }
 }
 
 #[cfg(test)]
@@ -88,8 +121,13 @@ mod tests {
 
     #[test]
     fn options_are_translated_for_the_kubelet() {
-        let query = Query::parse(Some("command=sh&command=-c&command=exit+3%26%26x&stdin=true&stdout=true&tty=false"));
-        assert_eq!(options(&query), "?input=1&output=1&command=sh&command=%2Dc&command=exit%203%26%26x");
+        let query = Query::parse(Some(
+            "command=sh&command=-c&command=exit+3%26%26x&stdin=true&stdout=true&tty=false",
+        ));
+        assert_eq!(
+            options(&query),
+            "?input=1&output=1&command=sh&command=%2Dc&command=exit%203%26%26x"
+        );
         assert_eq!(options(&Query::default()), "");
     }
 }

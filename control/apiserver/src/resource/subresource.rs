@@ -8,7 +8,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use skep_registry::{FieldError, FieldErrorKind, Object, SCALE_COLUMNS, Subresource, scale_row, typed_ref};
+use skep_registry::{
+    FieldError, FieldErrorKind, Object, SCALE_COLUMNS, Subresource, scale_row, typed_ref,
+};
 
 use super::apply::{self, ApplyRequest};
 use super::encoder::{self, ResponseEncoder};
@@ -36,35 +38,63 @@ pub(super) async fn handle(
     let writer = context.writer;
     match (subresource, verb) {
         (Subresource::Status, Verb::Get) => read::get(&writer.storage, encoder, target, None).await,
-        (Subresource::Status, Verb::Update) => replace(context, encoder, target, Part::Status, call).await,
-        (Subresource::Status, Verb::Patch) => patch::patch(context, encoder, target, Part::Status, call).await,
-        (Subresource::Approval | Subresource::EphemeralContainers | Subresource::Resize, verb) => match verb {
-            Verb::Get => read::get(&writer.storage, encoder, target, None).await,
-            Verb::Update => replace(context, encoder, target, Part::Other(subresource), call).await,
-            Verb::Patch => patch::patch(context, encoder, target, Part::Other(subresource), call).await,
-            _ => Err(ApiError::method_not_allowed()),
-        },
-        (Subresource::Eviction, Verb::Create) => Box::pin(eviction::evict(writer, target, call, encoder.output)).await,
+        (Subresource::Status, Verb::Update) => {
+            replace(context, encoder, target, Part::Status, call).await
+        }
+        (Subresource::Status, Verb::Patch) => {
+            patch::patch(context, encoder, target, Part::Status, call).await
+        }
+        (Subresource::Approval | Subresource::EphemeralContainers | Subresource::Resize, verb) => {
+            match verb {
+                Verb::Get => read::get(&writer.storage, encoder, target, None).await,
+                Verb::Update => {
+                    replace(context, encoder, target, Part::Other(subresource), call).await
+                }
+                Verb::Patch => {
+                    patch::patch(context, encoder, target, Part::Other(subresource), call).await
+                }
+                _ => Err(ApiError::method_not_allowed()),
+            }
+        }
+        (Subresource::Eviction, Verb::Create) => {
+            Box::pin(eviction::evict(writer, target, call, encoder.output)).await
+        }
         (Subresource::Scale, Verb::Get) => {
             let current = writer.storage.current(target).await?;
             scale_response(target, &current, encoder.output)
         }
-        (Subresource::Scale, Verb::Update | Verb::Patch) => Box::pin(scale(writer, target, call, encoder.output)).await,
-        (Subresource::Binding, Verb::Create) => bind_pod(context, target, call, encoder.output).await,
+        (Subresource::Scale, Verb::Update | Verb::Patch) => {
+            Box::pin(scale(writer, target, call, encoder.output)).await
+        }
+        (Subresource::Binding, Verb::Create) => {
+            bind_pod(context, target, call, encoder.output).await
+        }
         (Subresource::Finalize, Verb::Update) => {
             replace(context, encoder, target, Part::Other(subresource), call).await
         }
-        (Subresource::Token, Verb::Create) => Box::pin(token::create(context, target, call, encoder.output)).await,
+        (Subresource::Token, Verb::Create) => {
+            Box::pin(token::create(context, target, call, encoder.output)).await
+        }
         _ => Err(ApiError::method_not_allowed()),
     }
 }
 
-fn scale_response(target: &Target, object: &Cached, output: Output) -> Result<Response<Body>, ApiError> {
-    let decoded = object.decode(&target.served).ok_or_else(|| target.not_found())?;
+fn scale_response(
+    target: &Target,
+    object: &Cached,
+    output: Output,
+) -> Result<Response<Body>, ApiError> {
+    let decoded = object
+        .decode(&target.served)
+        .ok_or_else(|| target.not_found())?;
     let scale = scale_of(target, &*decoded, object.revision)?;
     let mut value = serde_json::to_value(scale).map_err(|error| ApiError::internal(&error))?;
     if let Form::Table(version) = output.form {
-        let scale = target.served.strategy.scale(&*decoded).ok_or_else(ApiError::no_such_path)?;
+        let scale = target
+            .served
+            .strategy
+            .scale(&*decoded)
+            .ok_or_else(ApiError::no_such_path)?;
         let meta = json!({"resourceVersion": object.revision.to_string()});
         let mut table = encoder::table_head(version, SCALE_COLUMNS, &meta);
         let cells = scale_row(decoded.meta(), &scale, Timestamp::now());
@@ -74,8 +104,16 @@ fn scale_response(target: &Target, object: &Cached, output: Output) -> Result<Re
     Ok(encoder::render(StatusCode::OK, &value, output))
 }
 
-fn scale_of(target: &Target, object: &dyn Object, revision: u64) -> Result<autoscaling::Scale, ApiError> {
-    let scale = target.served.strategy.scale(object).ok_or_else(ApiError::no_such_path)?;
+fn scale_of(
+    target: &Target,
+    object: &dyn Object,
+    revision: u64,
+) -> Result<autoscaling::Scale, ApiError> {
+    let scale = target
+        .served
+        .strategy
+        .scale(object)
+        .ok_or_else(ApiError::no_such_path)?;
     let meta = object.meta();
     Ok(autoscaling::Scale {
         metadata: ObjectMeta {
@@ -86,15 +124,27 @@ fn scale_of(target: &Target, object: &dyn Object, revision: u64) -> Result<autos
             creation_timestamp: meta.creation_timestamp.clone(),
             ..ObjectMeta::default()
         },
-        spec: Some(autoscaling::ScaleSpec { replicas: Some(scale.replicas) }),
-        status: Some(autoscaling::ScaleStatus { replicas: scale.status_replicas, selector: Some(scale.selector) }),
+        spec: Some(autoscaling::ScaleSpec {
+            replicas: Some(scale.replicas),
+        }),
+        status: Some(autoscaling::ScaleStatus {
+            replicas: scale.status_replicas,
+            selector: Some(scale.selector),
+        }),
     })
 }
 
 /// PUT and PATCH of a scale. Only `spec.replicas` has an effect.
-async fn scale(writer: &Writer, target: &Target, mut call: Call, output: Output) -> Result<Response<Body>, ApiError> {
+async fn scale(
+    writer: &Writer,
+    target: &Target,
+    mut call: Call,
+    output: Output,
+) -> Result<Response<Body>, ApiError> {
     if negotiate::is_apply(&call.headers) {
-        let request = ApplyRequest::read("scale", &mut call).await?.map(|scale| scaled_configuration(target, scale))?;
+        let request = ApplyRequest::read("scale", &mut call)
+            .await?
+            .map(|scale| scaled_configuration(target, scale))?;
         let updated = request.update(writer, target, Part::Main).await?;
         return scale_response(target, &updated, output);
     }
@@ -119,7 +169,13 @@ async fn scale(writer: &Writer, target: &Target, mut call: Call, output: Output)
                 }
             }
         };
-        let (scale, warnings) = input::typed(Parsed { value, duplicates: Vec::new() }, validation)?;
+        let (scale, warnings) = input::typed(
+            Parsed {
+                value,
+                duplicates: Vec::new(),
+            },
+            validation,
+        )?;
         options.request.warnings.extend(warnings);
         scaled(target, scale, old)
     };
@@ -135,12 +191,16 @@ enum ScaleChange {
 /// Converts an applied scale to a configuration of the scaled object.
 fn scaled_configuration(target: &Target, scale: &Value) -> Result<Value, ApiError> {
     let text = |key| scale.get(key).and_then(Value::as_str).unwrap_or_default();
-    let (version, kind) = (text("apiVersion"), text("kind"));
+    let version = text("apiVersion");
+    let kind = text("kind");
     if (version, kind) != ("autoscaling/v1", "Scale") {
         let what = apply::group_version_kind(version, kind);
-        return Err(ApiError::bad_request(format!("invalid object type: {what}")));
+        return Err(ApiError::bad_request(format!(
+            "invalid object type: {what}"
+        )));
     }
-    let mut config = json!({"apiVersion": object::api_version(&target.served), "kind": target.served.kind});
+    let mut config =
+        json!({"apiVersion": object::api_version(&target.served), "kind": target.served.kind});
     for (pointer, parent, key) in [
         ("/metadata/name", "metadata", "name"),
         ("/metadata/namespace", "metadata", "namespace"),
@@ -157,7 +217,11 @@ fn scaled_configuration(target: &Target, scale: &Value) -> Result<Value, ApiErro
 
 /// The object with the scale's replicas. The scale's resource version, UID and namespace are
 /// preconditions.
-fn scaled(target: &Target, scale: autoscaling::Scale, old: &dyn Object) -> Result<Box<dyn Object>, ApiError> {
+fn scaled(
+    target: &Target,
+    scale: autoscaling::Scale,
+    old: &dyn Object,
+) -> Result<Box<dyn Object>, ApiError> {
     let name = scale.metadata.name.as_deref().unwrap_or_default();
     if !name.is_empty() && name != target.name {
         let wanted = &target.name;
@@ -172,7 +236,12 @@ fn scaled(target: &Target, scale: autoscaling::Scale, old: &dyn Object) -> Resul
             field: "spec.replicas".to_owned(),
             message: format!("Invalid value: {replicas}: must be greater than or equal to 0"),
         };
-        return Err(ApiError::invalid("Scale", "autoscaling", &target.name, &[error]));
+        return Err(ApiError::invalid(
+            "Scale",
+            "autoscaling",
+            &target.name,
+            &[error],
+        ));
     }
     let mut new = old.clone_object();
     target.served.strategy.set_replicas(&mut *new, replicas);
@@ -196,7 +265,9 @@ async fn bind_pod(
     options.request.warnings.extend(warnings);
     let binding = typed_ref::<Binding>(&*object).ok_or_else(ApiError::no_such_path)?;
     if binding.metadata.name.as_deref().unwrap_or_default() != target.name {
-        return Err(ApiError::bad_request("name in URL does not match name in Binding object"));
+        return Err(ApiError::bad_request(
+            "name in URL does not match name in Binding object",
+        ));
     }
     reject_invalid(served, &target.name, &served.strategy.validate(&*object))?;
     let binding = admit_posted(context.writer, &options, target, binding.clone()).await?;
@@ -212,14 +283,22 @@ pub(super) async fn admit_posted<T: Serialize + DeserializeOwned + Send>(
     target: &Target,
     posted: T,
 ) -> Result<T, ApiError> {
-    let attributes =
-        Attributes { request: &options.request, operation: Operation::Create, target, old: None, prefix: None };
+    let attributes = Attributes {
+        request: &options.request,
+        operation: Operation::Create,
+        target,
+        old: None,
+        prefix: None,
+    };
     if !writer.admission.has_reviews(&attributes) {
         return Ok(posted);
     }
     let mut value = serde_json::to_value(&posted).map_err(|error| ApiError::internal(&error))?;
     value["metadata"]["namespace"] = target.namespace.as_deref().into();
-    let admitted = writer.admission.admit(&attributes, Box::new(Untyped::new(value))).await?;
+    let admitted = writer
+        .admission
+        .admit(&attributes, Box::new(Untyped::new(value)))
+        .await?;
     skep_codec::from_value(admitted.to_value()).map_err(|error| ApiError::internal(&error))
 }
 
@@ -231,24 +310,35 @@ pub(crate) async fn bind(
     binding: &Binding,
 ) -> Result<Value, ApiError> {
     // The node's name has no field manager: it can be set only once.
-    let mut options =
-        WriteOptions { field_manager: FieldManager::Untracked, ..options.clone() }.with_subresource("binding");
+    let mut options = WriteOptions {
+        field_manager: FieldManager::Untracked,
+        ..options.clone()
+    }
+    .with_subresource("binding");
     options.request.internal = true;
     let node = binding.target.name.as_deref().unwrap_or_default();
     let mut change = |_: &Cached, old: &dyn Object| {
         let mut new = old.clone_object();
         new.meta_mut().uid.clone_from(&binding.metadata.uid);
-        new.meta_mut().resource_version.clone_from(&binding.metadata.resource_version);
+        new.meta_mut()
+            .resource_version
+            .clone_from(&binding.metadata.resource_version);
         target
             .served
             .strategy
             .bind(&mut *new, node, Timestamp::now())
             .map_err(|why| ApiError::conflict(&target.served, &target.name, &why))?;
         if let Some(annotations) = &binding.metadata.annotations {
-            new.meta_mut().annotations.get_or_insert_default().extend(annotations.clone());
+            new.meta_mut()
+                .annotations
+                .get_or_insert_default()
+                .extend(annotations.clone());
         }
         if let Some(labels) = &binding.metadata.labels {
-            new.meta_mut().labels.get_or_insert_default().extend(labels.clone());
+            new.meta_mut()
+                .labels
+                .get_or_insert_default()
+                .extend(labels.clone());
         }
         writer.admission.copy_topology(node, new.meta_mut());
         Ok(new)

@@ -3,7 +3,9 @@
 
 use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
+use k8s_openapi::api::authentication::v1::{
+    BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus,
+};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::Deserialize;
@@ -44,19 +46,28 @@ pub(super) async fn create(
     output: Output,
 ) -> Result<Response<Body>, ApiError> {
     let dry_run = call.query.dry_run()?;
-    let parsed =
-        input::parse(&call.headers, &input::read(std::mem::replace(&mut call.body, response::full(""))).await?)?;
+    let parsed = input::parse(
+        &call.headers,
+        &input::read(std::mem::replace(&mut call.body, response::full(""))).await?,
+    )?;
     let (request, warnings) = input::typed::<TokenRequest>(parsed, call.query.field_validation()?)?;
     call.warnings.extend(warnings);
     let account = context.writer.storage.current(target).await?;
     let options = call.write_options("token", dry_run);
     let mut request = admit_posted(context.writer, &options, target, request).await?;
-    let account: MetadataOnly = skep_codec::from_slice(account.bytes()).map_err(|error| ApiError::internal(&error))?;
+    let account: MetadataOnly =
+        skep_codec::from_slice(account.bytes()).map_err(|error| ApiError::internal(&error))?;
     check_identity(&request, target)?;
     let stored = account.metadata.uid.as_deref().unwrap_or_default();
-    if let Some(given) = request.metadata.uid.as_deref().filter(|given| !given.is_empty() && *given != stored) {
-        let why =
-            format!("the UID in the token request ({given}) does not match the UID of the service account ({stored})");
+    if let Some(given) = request
+        .metadata
+        .uid
+        .as_deref()
+        .filter(|given| !given.is_empty() && *given != stored)
+    {
+        let why = format!(
+            "the UID in the token request ({given}) does not match the UID of the service account ({stored})"
+        );
         return Err(ApiError::conflict(&target.served, &target.name, &why));
     }
     let audiences = context.tokens.accounts.audiences();
@@ -70,7 +81,10 @@ pub(super) async fn create(
     let bound = spec.bound_object_ref.clone();
     let namespace = target.namespace.clone().unwrap_or_default();
     let mut private = PrivateClaims {
-        serviceaccount: ObjectRef { name: target.name.clone(), uid: account.metadata.uid.unwrap_or_default() },
+        serviceaccount: ObjectRef {
+            name: target.name.clone(),
+            uid: account.metadata.uid.unwrap_or_default(),
+        },
         namespace,
         node: None,
         pod: None,
@@ -91,27 +105,46 @@ pub(super) async fn create(
     }
     let late = |_| ApiError::bad_request("the expiration time is out of range");
     let expires = now.checked_add(lifetime).map_err(late)?;
-    let shown = now.checked_add(SignedDuration::from_secs(requested)).map_err(late)?;
+    let shown = now
+        .checked_add(SignedDuration::from_secs(requested))
+        .map_err(late)?;
     let shown = Timestamp::from_second(shown.as_second()).map_err(late)?;
     let audiences = spec.audiences.clone().unwrap_or_default();
     let id = uuid::Uuid::new_v4().to_string();
-    let token = context.tokens.accounts.issue(&id, private, &audiences, now, expires);
+    let token = context
+        .tokens
+        .accounts
+        .issue(&id, private, &audiences, now, expires);
     let token = token.map_err(|error| ApiError::internal(&error))?;
-    call.annotations.add("authentication.kubernetes.io/issued-credential-id", format!("JTI={id}"));
+    call.annotations.add(
+        "authentication.kubernetes.io/issued-credential-id",
+        format!("JTI={id}"),
+    );
     request.metadata.name = Some(target.name.clone());
     request.metadata.namespace.clone_from(&target.namespace);
-    request.status = Some(TokenRequestStatus { expiration_timestamp: Some(Time(shown)), token: Some(token) });
+    request.status = Some(TokenRequestStatus {
+        expiration_timestamp: Some(Time(shown)),
+        token: Some(token),
+    });
     let value = serde_json::to_value(&request).map_err(|error| ApiError::internal(&error))?;
     Ok(encoder::render(StatusCode::CREATED, &value, output))
 }
 
 fn check_identity(request: &TokenRequest, target: &Target) -> Result<(), ApiError> {
-    let given =
-        |value: &Option<String>, wanted: &str| value.as_deref().is_none_or(|value| value.is_empty() || value == wanted);
+    let given = |value: &Option<String>, wanted: &str| {
+        value
+            .as_deref()
+            .is_none_or(|value| value.is_empty() || value == wanted)
+    };
     if !given(&request.metadata.name, &target.name) {
-        return Err(ApiError::bad_request("name in URL does not match name in TokenRequest object"));
+        return Err(ApiError::bad_request(
+            "name in URL does not match name in TokenRequest object",
+        ));
     }
-    if !given(&request.metadata.namespace, target.namespace.as_deref().unwrap_or_default()) {
+    if !given(
+        &request.metadata.namespace,
+        target.namespace.as_deref().unwrap_or_default(),
+    ) {
         return Err(ApiError::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));
@@ -130,7 +163,12 @@ fn check_expiration(requested: i64) -> Result<(), ApiError> {
         field: "spec.expirationSeconds".to_owned(),
         message: format!("Invalid value: {requested}: {why}"),
     };
-    Err(ApiError::invalid("TokenRequest", "authentication.k8s.io", "", &[error]))
+    Err(ApiError::invalid(
+        "TokenRequest",
+        "authentication.k8s.io",
+        "",
+        &[error],
+    ))
 }
 
 /// Adds the object to which the token is bound to its claims, after checking that it exists.
@@ -148,15 +186,25 @@ fn bind(
         ("v1", "Node") => "nodes",
         _ => {
             let (group, version) = version.split_once('/').unwrap_or(("", version));
-            let text = format!("cannot bind token to object of type {group}/{version}, Kind={kind}");
+            let text =
+                format!("cannot bind token to object of type {group}/{version}, Kind={kind}");
             return Err(ApiError::bad_request(text));
         }
     };
     let name = bound.name.clone().unwrap_or_default();
-    let namespace = if plural == "nodes" { "" } else { &private.namespace };
-    let found = context.tokens.accounts.object(&context.writer.storage.cache, plural, namespace, &name);
+    let namespace = if plural == "nodes" {
+        ""
+    } else {
+        &private.namespace
+    };
+    let found =
+        context
+            .tokens
+            .accounts
+            .object(&context.writer.storage.cache, plural, namespace, &name);
     let found = found.ok_or_else(|| ApiError::not_found(plural, "", &name))?;
-    let object: MetadataOnly = skep_codec::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
+    let object: MetadataOnly =
+        skep_codec::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
     let uid = object.metadata.uid.unwrap_or_default();
     let requested = bound.uid.as_deref().unwrap_or_default();
     if !requested.is_empty() && requested != uid {
@@ -171,7 +219,8 @@ fn bind(
         "secrets" => private.secret = Some(named),
         "nodes" => private.node = Some(named),
         _ => {
-            let pod: Pod = skep_codec::from_slice(found.bytes()).map_err(|error| ApiError::internal(&error))?;
+            let pod: Pod = skep_codec::from_slice(found.bytes())
+                .map_err(|error| ApiError::internal(&error))?;
             if account_of(&pod) != Some(&target.name) {
                 return Err(ApiError::bad_request(format!(
                     "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
@@ -179,11 +228,25 @@ fn bind(
                 )));
             }
             private.pod = Some(named);
-            private.node = pod.spec.and_then(|spec| spec.node_name).filter(|name| !name.is_empty()).map(|name| {
-                let found = context.tokens.accounts.object(&context.writer.storage.cache, "nodes", "", &name);
-                let node = found.and_then(|found| skep_codec::from_slice::<MetadataOnly>(found.bytes()).ok());
-                ObjectRef { name, uid: node.and_then(|node| node.metadata.uid).unwrap_or_default() }
-            });
+            private.node = pod
+                .spec
+                .and_then(|spec| spec.node_name)
+                .filter(|name| !name.is_empty())
+                .map(|name| {
+                    let found = context.tokens.accounts.object(
+                        &context.writer.storage.cache,
+                        "nodes",
+                        "",
+                        &name,
+                    );
+                    let node = found.and_then(|found| {
+                        skep_codec::from_slice::<MetadataOnly>(found.bytes()).ok()
+                    });
+                    ObjectRef {
+                        name,
+                        uid: node.and_then(|node| node.metadata.uid).unwrap_or_default(),
+                    }
+                });
         }
     }
     Ok(())
@@ -197,9 +260,22 @@ fn check_node(
     target: &Target,
     spec: &TokenRequestSpec,
 ) -> Result<(), ApiError> {
-    let Some(node) = user.node() else { return Ok(()) };
-    let refuse = |why: &str| Err(ApiError::forbidden("serviceaccounts", "", &target.name, why));
-    let Some(bound) = spec.bound_object_ref.as_ref().filter(|bound| bound.kind.as_deref() == Some("Pod")) else {
+    let Some(node) = user.node() else {
+        return Ok(());
+    };
+    let refuse = |why: &str| {
+        Err(ApiError::forbidden(
+            "serviceaccounts",
+            "",
+            &target.name,
+            why,
+        ))
+    };
+    let Some(bound) = spec
+        .bound_object_ref
+        .as_ref()
+        .filter(|bound| bound.kind.as_deref() == Some("Pod"))
+    else {
         return refuse("node requested token not bound to a pod");
     };
     if bound.uid.as_deref().unwrap_or_default().is_empty() {
@@ -207,19 +283,39 @@ fn check_node(
     }
     let name = bound.name.as_deref().unwrap_or_default();
     let namespace = target.namespace.as_deref().unwrap_or_default();
-    let pod = context.tokens.accounts.object(&context.writer.storage.cache, "pods", namespace, name);
+    let pod =
+        context
+            .tokens
+            .accounts
+            .object(&context.writer.storage.cache, "pods", namespace, name);
     let pod = pod.and_then(|found| skep_codec::from_slice::<Pod>(found.bytes()).ok());
-    let Some(pod) = pod.filter(|pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)) else {
+    let Some(pod) = pod
+        .filter(|pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node))
+    else {
         return refuse("node requested token bound to a pod scheduled on a different node");
     };
     let is_allowed = |audience: &str| {
-        let is_default = context.tokens.accounts.audiences().iter().any(|own| own == audience);
+        let is_default = context
+            .tokens
+            .accounts
+            .audiences()
+            .iter()
+            .any(|own| own == audience);
         let is_same = |used: &str| used == audience || (used.is_empty() && is_default);
-        let (verb, name) = ("request-serviceaccounts-token-audience", Some(target.name.as_str()));
-        let action =
-            Action::Resource { verb, group: "", resource: audience, subresource: "", namespace: Some(namespace), name };
+        let verb = "request-serviceaccounts-token-audience";
+        let name = Some(target.name.as_str());
+        let action = Action::Resource {
+            verb,
+            group: "",
+            resource: audience,
+            subresource: "",
+            namespace: Some(namespace),
+            name,
+        };
         token_audiences(&pod).any(is_same)
-            || driver_audiences(&context.writer.storage.cache, &pod).iter().any(|used| is_same(used))
+            || driver_audiences(&context.writer.storage.cache, &pod)
+                .iter()
+                .any(|used| is_same(used))
             || context.writer.admission.authorizers().allows(user, &action)
     };
     match spec.audiences.as_deref().unwrap_or_default() {
@@ -234,16 +330,38 @@ fn check_node(
 /// The audiences in `tokenRequests` of the CSI drivers of a pod's volumes.
 fn driver_audiences(cache: &Cache, pod: &Pod) -> Vec<String> {
     let registry = cache.registry();
-    let get = |group, plural, key: &str| Some(cache.get(&Served::find(&registry, group, "v1", plural)?, key)?.value());
+    let get = |group, plural, key: &str| {
+        Some(
+            cache
+                .get(&Served::find(&registry, group, "v1", plural)?, key)?
+                .value(),
+        )
+    };
     let text = |object: Value, pointer| Some(object.pointer(pointer)?.as_str()?.to_owned());
-    let claims = references(pod).into_iter().filter(|(resource, _)| *resource == "persistentvolumeclaims");
+    let claims = references(pod)
+        .into_iter()
+        .filter(|(resource, _)| *resource == "persistentvolumeclaims");
     let claimed = claims.filter_map(|(resource, key)| {
         let volume = text(get("", resource, &key)?, "/spec/volumeName")?;
         text(get("", "persistentvolumes", &volume)?, "/spec/csi/driver")
     });
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let inline = volumes.flat_map(|volume| &volume.csi).map(|csi| csi.driver.clone());
-    let drivers = inline.chain(claimed).filter_map(|name| get("storage.k8s.io", "csidrivers", &name));
-    let requests = drivers.flat_map(|driver| driver["spec"]["tokenRequests"].as_array().cloned().unwrap_or_default());
-    requests.map(|request| text(request, "/audience").unwrap_or_default()).collect()
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
+    let inline = volumes
+        .flat_map(|volume| &volume.csi)
+        .map(|csi| csi.driver.clone());
+    let drivers = inline
+        .chain(claimed)
+        .filter_map(|name| get("storage.k8s.io", "csidrivers", &name));
+    let requests = drivers.flat_map(|driver| {
+        driver["spec"]["tokenRequests"]
+            .as_array()
+            .cloned()
+            .unwrap_or_default()
+    });
+    requests
+        .map(|request| text(request, "/audience").unwrap_or_default())
+        .collect()
 }

@@ -1,7 +1,9 @@
 //! Responses with upstream's `Status`, reasons and messages.
 
 use http::StatusCode;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, Status, StatusCause, StatusDetails};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
+    ListMeta, Status, StatusCause, StatusDetails,
+};
 use skep_registry::{FieldError, FieldErrorKind, Resource};
 
 /// The error of a failed request.
@@ -26,11 +28,19 @@ pub(crate) fn qualified(resource: &Resource) -> String {
 }
 
 fn dotted(name: &str, group: &str) -> String {
-    if group.is_empty() { name.to_owned() } else { format!("{name}.{group}") }
+    if group.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{name}.{group}")
+    }
 }
 
 fn cause(reason: &str, message: impl Into<String>, field: Option<String>) -> StatusCause {
-    StatusCause { field, message: Some(message.into()), reason: Some(reason.to_owned()) }
+    StatusCause {
+        field,
+        message: Some(message.into()),
+        reason: Some(reason.to_owned()),
+    }
 }
 
 fn some(text: &str) -> Option<String> {
@@ -72,19 +82,29 @@ impl ApiError {
         };
         self.0.code = Some(code.as_u16().into());
         self.0.reason = Some(refusal.reason);
-        self.causes(vec![StatusCause { message: Some(refusal.message), ..StatusCause::default() }])
+        self.causes(vec![StatusCause {
+            message: Some(refusal.message),
+            ..StatusCause::default()
+        }])
     }
 
     /// The refusal of a mutating policy. Upstream has another code and message there.
     pub(crate) fn by_mutating_policy(mut self, refusal: skep_admission_policy::Refusal) -> Self {
         self.0.message = Some(refusal.message.clone());
         self.0.reason = Some(refusal.reason);
-        self.causes(vec![StatusCause { message: Some(refusal.message), ..StatusCause::default() }])
+        self.causes(vec![StatusCause {
+            message: Some(refusal.message),
+            ..StatusCause::default()
+        }])
     }
 
     /// Adds a cause that clients recognise.
     pub(crate) fn because(self, reason: &str) -> Self {
-        self.causes(vec![StatusCause { field: None, message: None, reason: Some(reason.to_owned()) }])
+        self.causes(vec![StatusCause {
+            field: None,
+            message: None,
+            reason: Some(reason.to_owned()),
+        }])
     }
 
     fn retry_after(mut self, seconds: i32) -> Self {
@@ -111,7 +131,11 @@ impl ApiError {
 
     /// Whether an object of the resource `plural` is missing, and not one that it refers to.
     pub(crate) fn is_not_found(&self, plural: &str) -> bool {
-        let kind = self.0.details.as_ref().and_then(|details| details.kind.as_deref());
+        let kind = self
+            .0
+            .details
+            .as_ref()
+            .and_then(|details| details.kind.as_deref());
         self.code() == StatusCode::NOT_FOUND && kind.is_none_or(|kind| kind == plural)
     }
 
@@ -139,11 +163,18 @@ impl ApiError {
     }
 
     pub(crate) fn forbidden_path(why: &str) -> Self {
-        Self::new(StatusCode::FORBIDDEN, "Forbidden", format!("forbidden: {why}")).details("", "", "")
+        Self::new(
+            StatusCode::FORBIDDEN,
+            "Forbidden",
+            format!("forbidden: {why}"),
+        )
+        .details("", "", "")
     }
 
     pub(crate) fn namespace_terminating(resource: &Resource, name: &str, namespace: &str) -> Self {
-        let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
+        let why = format!(
+            "unable to create new content in namespace {namespace} because it is being terminated"
+        );
         Self::forbidden(&resource.plural, &resource.group, name, &why).causes(vec![cause(
             "NamespaceTerminating",
             format!("namespace {namespace} is being terminated"),
@@ -161,8 +192,12 @@ impl ApiError {
     }
 
     pub(crate) fn no_such_path() -> Self {
-        Self::new(StatusCode::NOT_FOUND, "NotFound", "the server could not find the requested resource")
-            .details("", "", "")
+        Self::new(
+            StatusCode::NOT_FOUND,
+            "NotFound",
+            "the server could not find the requested resource",
+        )
+        .details("", "", "")
     }
 
     pub(crate) fn method_not_allowed() -> Self {
@@ -177,25 +212,44 @@ impl ApiError {
 
     pub(crate) fn already_exists(resource: &Resource, name: &str) -> Self {
         let message = format!("{} \"{name}\" already exists", qualified(resource));
-        Self::new(StatusCode::CONFLICT, "AlreadyExists", message).details(&resource.plural, &resource.group, name)
+        Self::new(StatusCode::CONFLICT, "AlreadyExists", message).details(
+            &resource.plural,
+            &resource.group,
+            name,
+        )
     }
 
     /// An applied configuration changes fields that other managers own. Each conflict has a message
     /// and a field.
-    pub(crate) fn apply_conflict(message: String, conflicts: impl Iterator<Item = (String, String)>) -> Self {
-        let causes = conflicts.map(|(message, field)| cause("FieldManagerConflict", message, Some(field))).collect();
+    pub(crate) fn apply_conflict(
+        message: String,
+        conflicts: impl Iterator<Item = (String, String)>,
+    ) -> Self {
+        let causes = conflicts
+            .map(|(message, field)| cause("FieldManagerConflict", message, Some(field)))
+            .collect();
         Self::new(StatusCode::CONFLICT, "Conflict", message).causes(causes)
     }
 
     /// `why` follows `Operation cannot be fulfilled on …: `.
     pub(crate) fn conflict(resource: &Resource, name: &str, why: &str) -> Self {
-        let message = format!("Operation cannot be fulfilled on {} \"{name}\": {why}", qualified(resource));
-        Self::new(StatusCode::CONFLICT, "Conflict", message).details(&resource.plural, &resource.group, name)
+        let message = format!(
+            "Operation cannot be fulfilled on {} \"{name}\": {why}",
+            qualified(resource)
+        );
+        Self::new(StatusCode::CONFLICT, "Conflict", message).details(
+            &resource.plural,
+            &resource.group,
+            name,
+        )
     }
 
     /// The same, for an object by its names.
     pub(crate) fn conflict_of(plural: &str, group: &str, name: &str, why: &str) -> Self {
-        let message = format!("Operation cannot be fulfilled on {} \"{name}\": {why}", dotted(plural, group));
+        let message = format!(
+            "Operation cannot be fulfilled on {} \"{name}\": {why}",
+            dotted(plural, group)
+        );
         Self::new(StatusCode::CONFLICT, "Conflict", message).details(plural, group, name)
     }
 
@@ -210,26 +264,43 @@ impl ApiError {
 
     pub(crate) fn too_large(limit: usize) -> Self {
         let message = format!("Request entity too large: limit is {limit}");
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", message)
+        Self::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "RequestEntityTooLarge",
+            message,
+        )
     }
 
     pub(crate) fn unsupported_media_type(accepted: &str) -> Self {
-        let message =
-            format!("the body of the request was in an unknown format - accepted media types include: {accepted}");
-        Self::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UnsupportedMediaType", message)
+        let message = format!(
+            "the body of the request was in an unknown format - accepted media types include: {accepted}"
+        );
+        Self::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "UnsupportedMediaType",
+            message,
+        )
     }
 
     /// A 422 with a cause for each error.
     pub(crate) fn invalid(kind: &str, group: &str, name: &str, errors: &[FieldError]) -> Self {
-        let mut messages: Vec<String> = errors.iter().map(|e| format!("{}: {}", e.field, e.message)).collect();
+        let mut messages: Vec<String> = errors
+            .iter()
+            .map(|e| format!("{}: {}", e.field, e.message))
+            .collect();
         messages.dedup();
         let list = match messages.as_slice() {
             [one] => one.clone(),
             many => format!("[{}]", many.join(", ")),
         };
-        let causes = errors.iter().map(|e| cause(reason(e.kind), e.message.clone(), some(&e.field))).collect();
+        let causes = errors
+            .iter()
+            .map(|e| cause(reason(e.kind), e.message.clone(), some(&e.field)))
+            .collect();
         let message = format!("{} \"{name}\" is invalid: {list}", dotted(kind, group));
-        Self::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message).details(kind, group, name).causes(causes)
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message)
+            .details(kind, group, name)
+            .causes(causes)
     }
 
     /// The patch cannot be applied to the current object.
@@ -246,11 +317,8 @@ impl ApiError {
     /// The pod may not be evicted now. `seconds` says when to retry, if known.
     pub(crate) fn disruption(why: String, seconds: Option<i32>) -> Self {
         let message = "Cannot evict pod as it would violate the pod's disruption budget.";
-        let refused = Self::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", message).causes(vec![cause(
-            "DisruptionBudget",
-            why,
-            None,
-        )]);
+        let refused = Self::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", message)
+            .causes(vec![cause("DisruptionBudget", why, None)]);
         match seconds {
             Some(seconds) => refused.retry_after(seconds),
             None => refused,
@@ -259,7 +327,8 @@ impl ApiError {
 
     /// An eviction that fails because the status of its budget is invalid.
     pub(crate) fn broken_budget(budget: &str, why: &str) -> Self {
-        let message = format!("The disruption budget {budget} does not allow evicting pods currently: {why}");
+        let message =
+            format!("The disruption budget {budget} does not allow evicting pods currently: {why}");
         Self::forbidden("poddisruptionbudget", "policy", budget, why).causes(vec![cause(
             "DisruptionBudget",
             message,
@@ -269,7 +338,10 @@ impl ApiError {
 
     pub(crate) fn internal(error: &dyn std::fmt::Display) -> Self {
         let message = format!("Internal error occurred: {error}");
-        let causes = vec![StatusCause { message: Some(error.to_string()), ..StatusCause::default() }];
+        let causes = vec![StatusCause {
+            message: Some(error.to_string()),
+            ..StatusCause::default()
+        }];
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message).causes(causes)
     }
 
@@ -279,7 +351,12 @@ impl ApiError {
     }
 
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message).retry_after(1)
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "ServiceUnavailable",
+            message,
+        )
+        .retry_after(1)
     }
 
     pub(crate) fn timeout(message: &str) -> Self {
@@ -288,9 +365,15 @@ impl ApiError {
     }
 
     pub(crate) fn version_too_large(requested: u64, current: u64) -> Self {
-        Self::timeout(&format!("Too large resource version: {requested}, current: {current}"))
-            .causes(vec![cause("ResourceVersionTooLarge", "Too large resource version", None)])
-            .retry_after(1)
+        Self::timeout(&format!(
+            "Too large resource version: {requested}, current: {current}"
+        ))
+        .causes(vec![cause(
+            "ResourceVersionTooLarge",
+            "Too large resource version",
+            None,
+        )])
+        .retry_after(1)
     }
 
     /// How many seconds the client should wait before it retries.
@@ -301,7 +384,12 @@ impl ApiError {
 
 impl From<skep_https::Refusal> for ApiError {
     fn from(refusal: skep_https::Refusal) -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, "TooManyRequests", refusal.to_string()).retry_after(1)
+        Self::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "TooManyRequests",
+            refusal.to_string(),
+        )
+        .retry_after(1)
     }
 }
 
@@ -313,8 +401,21 @@ impl From<skep_supervisor::Panic> for ApiError {
 }
 
 /// Returns an error if validation found any.
-pub(crate) fn reject_invalid(resource: &Resource, name: &str, errors: &[FieldError]) -> Result<(), ApiError> {
-    if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid(&resource.kind, &resource.group, name, errors)) }
+pub(crate) fn reject_invalid(
+    resource: &Resource,
+    name: &str,
+    errors: &[FieldError],
+) -> Result<(), ApiError> {
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(ApiError::invalid(
+            &resource.kind,
+            &resource.group,
+            name,
+            errors,
+        ))
+    }
 }
 
 /// The response to a deletion that removed the object.
@@ -334,7 +435,11 @@ pub(crate) fn success(resource: &Resource, name: &str, uid: Option<String>) -> S
 
 /// The response to a POST that stores no object: a binding or an eviction.
 pub(crate) fn created() -> Status {
-    Status { status: Some("Success".to_owned()), code: Some(201), ..Status::default() }
+    Status {
+        status: Some("Success".to_owned()),
+        code: Some(201),
+        ..Status::default()
+    }
 }
 
 fn reason(kind: FieldErrorKind) -> &'static str {

@@ -19,7 +19,8 @@ pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
     pub(crate) fn add(&self, text: impl Into<String>) {
-        let (text, mut texts) = (text.into(), self.0.lock());
+        let text = text.into();
+        let mut texts = self.0.lock();
         if !text.is_empty() && texts.len() < COUNT_MAX && !texts.contains(&text) {
             texts.push(text);
         }
@@ -34,7 +35,9 @@ impl Warnings {
         let mut room = BYTES_MAX;
         for text in self.0.lock().iter() {
             let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
-            let Some(rest) = room.checked_sub(quoted.len()) else { return };
+            let Some(rest) = room.checked_sub(quoted.len()) else {
+                return;
+            };
             room = rest;
             if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{quoted}\"")) {
                 response.headers_mut().append(header::WARNING, value);
@@ -51,7 +54,11 @@ mod tests {
     #[test]
     fn warnings_are_quoted_and_not_repeated() {
         let warnings = Warnings::default();
-        warnings.extend(["unknown field \"a\"".to_owned(), "unknown field \"a\"".to_owned(), String::new()]);
+        warnings.extend([
+            "unknown field \"a\"".to_owned(),
+            "unknown field \"a\"".to_owned(),
+            String::new(),
+        ]);
         warnings.add("two\nlines");
         warnings.add("x".repeat(BYTES_MAX));
         let mut response = Response::new(full(""));

@@ -35,21 +35,28 @@ pub(crate) struct Client {
 fn negotiate(offer: &WebSocketOffer, watch: bool) -> Result<(Option<&str>, Framing), ApiError> {
     if watch {
         // The subprotocol has no effect. Clients that offer one expect it in the response.
-        let only = Some(offer.protocols()).filter(|all| all.len() == 1).and_then(<[String]>::first);
+        let only = Some(offer.protocols())
+            .filter(|all| all.len() == 1)
+            .and_then(<[String]>::first);
         return Ok((only.map(String::as_str), Framing::Documents));
     }
     if offer.protocols().is_empty() {
         return Ok((None, Framing::Bytes));
     }
-    let known = offer.protocols().iter().find_map(|protocol| match protocol.as_str() {
-        "binary.k8s.io" => Some((Some(protocol.as_str()), Framing::Bytes)),
-        "base64.binary.k8s.io" => Some((Some(protocol.as_str()), Framing::Base64)),
-        _ => None,
-    });
+    let known = offer
+        .protocols()
+        .iter()
+        .find_map(|protocol| match protocol.as_str() {
+            "binary.k8s.io" => Some((Some(protocol.as_str()), Framing::Bytes)),
+            "base64.binary.k8s.io" => Some((Some(protocol.as_str()), Framing::Base64)),
+            _ => None,
+        });
     known.ok_or_else(|| {
         let offered = offer.protocols().join(" ");
         let supported = "base64.binary.k8s.io binary.k8s.io";
-        ApiError::bad_request(format!("requested protocol(s) are not supported: [{offered}]; supports [{supported}]"))
+        ApiError::bad_request(format!(
+            "requested protocol(s) are not supported: [{offered}]; supports [{supported}]"
+        ))
     })
 }
 
@@ -78,7 +85,11 @@ pub(crate) fn serve(
     Ok(head)
 }
 
-async fn send(client: Client, mut stream: BodyDataStream<Body>, framing: Framing) -> Result<(), BoxError> {
+async fn send(
+    client: Client,
+    mut stream: BodyDataStream<Body>,
+    framing: Framing,
+) -> Result<(), BoxError> {
     let (mut sink, mut messages) = client.offer.open(client.connection).await?.split();
     // Messages from the client are ignored. This only detects that it has disconnected.
     let gone = async { while let Some(Ok(_)) = messages.next().await {} };

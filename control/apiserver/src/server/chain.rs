@@ -62,9 +62,16 @@ pub(crate) async fn answer(
     user: Arc<UserInfo>,
     stop: CancellationToken,
 ) -> Response<Body> {
-    let (output, warnings) = (Output::of_error(request.headers()), Warnings::default());
-    let answer = async { Next(STEPS).run(server, Call::new(request, user, warnings.clone(), stop)?).await };
-    let answer = catch_future(answer).await.unwrap_or_else(|panic| Err(panic.into()));
+    let output = Output::of_error(request.headers());
+    let warnings = Warnings::default();
+    let answer = async {
+        Next(STEPS)
+            .run(server, Call::new(request, user, warnings.clone(), stop)?)
+            .await
+    };
+    let answer = catch_future(answer)
+        .await
+        .unwrap_or_else(|panic| Err(panic.into()));
     let mut response = answer.unwrap_or_else(|error| encoder::failed(&error, output));
     warnings.write(&mut response);
     response

@@ -50,7 +50,9 @@ impl Drop for Seat {
     fn drop(&mut self) {
         let mut state = self.fairness.0.lock();
         state.waiting.remove(&self.ticket.id);
-        state.levels.leave(&self.ticket, self.started.elapsed().as_secs_f64());
+        state
+            .levels
+            .leave(&self.ticket, self.started.elapsed().as_secs_f64());
         state.start();
     }
 }
@@ -69,7 +71,11 @@ impl Fairness {
     /// `seats` is the number of requests that run at once, without those of exempt levels.
     pub(crate) fn new(seats: usize) -> Self {
         let levels = Levels::new(u32::try_from(seats).unwrap_or(u32::MAX));
-        Self(Mutex::new(State { schemas: Schemas::default(), levels, waiting: HashMap::new() }))
+        Self(Mutex::new(State {
+            schemas: Schemas::default(),
+            levels,
+            waiting: HashMap::new(),
+        }))
     }
 
     /// Waits until the request may run. `None` if no schema matches it: before the first ones
@@ -83,11 +89,17 @@ impl Fairness {
         action: &Action<'_>,
         seats: u32,
     ) -> Result<Option<Turn>, Flow> {
-        let subject = skep_rbac::UserInfo { name: &user.name, groups: &user.groups };
+        let subject = skep_rbac::UserInfo {
+            name: &user.name,
+            groups: &user.groups,
+        };
         let (mut turn, waits) = {
             let mut state = self.0.lock();
-            let State { schemas, levels, .. } = &*state;
-            let Some(flow) = schemas.flow(subject, action, |level| levels.uid(level).is_some()) else {
+            let State {
+                schemas, levels, ..
+            } = &*state;
+            let Some(flow) = schemas.flow(subject, action, |level| levels.uid(level).is_some())
+            else {
                 return Ok(None);
             };
             let level_uid = levels.uid(&flow.level).cloned().unwrap_or_default();
@@ -102,12 +114,29 @@ impl Fairness {
                     return Err(flow);
                 }
             };
-            let Some(ticket) = ticket else { return Ok(Some(Turn { flow, level_uid, seat: None })) };
+            let Some(ticket) = ticket else {
+                return Ok(Some(Turn {
+                    flow,
+                    level_uid,
+                    seat: None,
+                }));
+            };
             let (sender, waits) = oneshot::channel();
             state.waiting.insert(ticket.id, sender);
             state.start();
-            let seat = Seat { fairness: Arc::clone(self), ticket, started: Instant::now() };
-            (Turn { flow, level_uid, seat: Some(seat) }, waits)
+            let seat = Seat {
+                fairness: Arc::clone(self),
+                ticket,
+                started: Instant::now(),
+            };
+            (
+                Turn {
+                    flow,
+                    level_uid,
+                    seat: Some(seat),
+                },
+                waits,
+            )
         };
         if waits.is_empty() && !matches!(tokio::time::timeout(TIMEOUT, waits).await, Ok(Ok(()))) {
             metrics::observe_refusal(&turn.flow, "time-out");
@@ -125,13 +154,23 @@ struct SchemaHandler(Arc<Fairness>);
 struct LevelHandler(Arc<Fairness>);
 
 /// The event handlers that keep the schemas and levels up to date, with their resources.
-pub(crate) fn event_handlers(fairness: &Arc<Fairness>, registry: &Registry) -> Vec<(Served, Arc<dyn EventHandler>)> {
+pub(crate) fn event_handlers(
+    fairness: &Arc<Fairness>,
+    registry: &Registry,
+) -> Vec<(Served, Arc<dyn EventHandler>)> {
     let all: [(_, Arc<dyn EventHandler>); 2] = [
         ("flowschemas", Arc::new(SchemaHandler(Arc::clone(fairness)))),
-        ("prioritylevelconfigurations", Arc::new(LevelHandler(Arc::clone(fairness)))),
+        (
+            "prioritylevelconfigurations",
+            Arc::new(LevelHandler(Arc::clone(fairness))),
+        ),
     ];
-    let find =
-        |(plural, handler)| Some((Served::find(registry, "flowcontrol.apiserver.k8s.io", "v1", plural)?, handler));
+    let find = |(plural, handler)| {
+        Some((
+            Served::find(registry, "flowcontrol.apiserver.k8s.io", "v1", plural)?,
+            handler,
+        ))
+    };
     all.into_iter().filter_map(find).collect()
 }
 
@@ -141,7 +180,11 @@ impl EventHandler for SchemaHandler {
     }
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
-        self.0.0.lock().schemas.set(key, now.and_then(|object| object.typed::<FlowSchema>()));
+        self.0
+            .0
+            .lock()
+            .schemas
+            .set(key, now.and_then(|object| object.typed::<FlowSchema>()));
     }
 }
 
@@ -152,7 +195,10 @@ impl EventHandler for LevelHandler {
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
         let mut state = self.0.0.lock();
-        state.levels.set(key, now.and_then(|object| object.typed::<PriorityLevelConfiguration>()));
+        state.levels.set(
+            key,
+            now.and_then(|object| object.typed::<PriorityLevelConfiguration>()),
+        );
         metrics::set_nominal_seats(state.levels.nominal_seats());
         state.start();
     }

@@ -51,7 +51,8 @@ impl ApiServer {
         tls: impl Into<skep_https::ServerTls>,
         stop: CancellationToken,
     ) -> Result<(), Error> {
-        self.serve_as(Component::ApiServer, listener, tls.into(), stop).await
+        self.serve_as(Component::ApiServer, listener, tls.into(), stop)
+            .await
     }
 
     /// Like [`ApiServer::serve`], but only for the metrics and health checks of another component.
@@ -66,7 +67,8 @@ impl ApiServer {
         tls: impl Into<skep_https::ServerTls>,
         stop: CancellationToken,
     ) -> Result<(), Error> {
-        self.serve_as(port.component, listener, tls.into(), stop).await
+        self.serve_as(port.component, listener, tls.into(), stop)
+            .await
     }
 
     #[inline(never)]
@@ -92,19 +94,26 @@ impl ApiServer {
         let listener = TcpListener::from_std(listener).map_err(Error::Listen)?;
         // Watches end with the listener and with the server.
         let draining = self.stop_token();
-        let (server, watches) = (self.clone(), draining.clone());
+        let server = self.clone();
+        let watches = draining.clone();
         let service = move |certificate: Option<&CertificateDer<'_>>| {
             // As upstream, a certificate without a common name authenticates nobody.
-            let user = certificate.and_then(UserInfo::from_certificate).unwrap_or_else(UserInfo::anonymous);
+            let user = certificate
+                .and_then(UserInfo::from_certificate)
+                .unwrap_or_else(UserInfo::anonymous);
             let credential = certificate.and_then(Credential::of);
             if let (Some(notice), Some(credential)) = (&server.on_certificate, &credential) {
                 notice(credential);
             }
-            let (user, not_after_s) = (Arc::new(user), credential.map(|it| it.not_after_s));
+            let user = Arc::new(user);
+            let not_after_s = credential.map(|it| it.not_after_s);
             // Requests count references of their connection, not those of the whole server.
-            let (server, watches) = (Arc::new(server.clone()), watches.child_token());
+            let server = Arc::new(server.clone());
+            let watches = watches.child_token();
             service_fn(move |request: Request<Incoming>| {
-                let (server, user, stop) = (server.clone(), user.clone(), watches.clone());
+                let server = server.clone();
+                let user = user.clone();
+                let stop = watches.clone();
                 if let Some(not_after_s) = not_after_s {
                     metrics::observe_certificate(not_after_s);
                 }
@@ -117,7 +126,10 @@ impl ApiServer {
                 }
             })
         };
-        let limits = skep_https::Limits { revoked: self.revoked.clone(), ..self.inner.limits.connections.clone() };
+        let limits = skep_https::Limits {
+            revoked: self.revoked.clone(),
+            ..self.inner.limits.connections.clone()
+        };
         let serving = skep_https::serve(listener, tls, limits, draining.clone(), service);
         tokio::join!(serving, async {
             stop.cancelled().await;
@@ -135,7 +147,10 @@ impl ApiServer {
     ) -> Response<Body> {
         let path = request.uri().path();
         if !matches!(path, "/metrics" | "/metrics/slis") && !non_resource::is_health(path) {
-            return encoder::failed(&ApiError::no_such_path(), Output::of_error(request.headers()));
+            return encoder::failed(
+                &ApiError::no_such_path(),
+                Output::of_error(request.headers()),
+            );
         }
         request.extensions_mut().insert(component);
         self.answer(request, user, stop).await

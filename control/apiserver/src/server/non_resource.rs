@@ -25,11 +25,18 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Names of readiness checks, and whether they pass.
 type Checks = Vec<(&'static str, bool)>;
 
-pub(crate) async fn handle(server: &Inner, segments: &[String], call: Call) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn handle(
+    server: &Inner,
+    segments: &[String],
+    call: Call,
+) -> Result<Response<Body>, ApiError> {
     if call.method != Method::GET && call.method != Method::HEAD {
         return Err(ApiError::method_not_allowed());
     }
-    let address = server.advertise.map(|address| address.to_string()).unwrap_or_default();
+    let address = server
+        .advertise
+        .map(|address| address.to_string())
+        .unwrap_or_default();
     if let Some(document) = server.tokens.accounts.document(segments, &address) {
         return Ok(identity_document(document));
     }
@@ -44,11 +51,25 @@ pub(crate) async fn handle(server: &Inner, segments: &[String], call: Call) -> R
         ["metrics"] => Ok(metrics::exposition(&server.writer.storage, call.component).await),
         ["metrics", "slis"] => Ok(slis(server, call.component).await),
         // The store is no part of liveness, but monitors ask for it here too.
-        ["livez", "etcd"] => health("livez", &["etcd"], &checks(server, call.component, "readyz").await, &call),
-        [kind @ ("livez" | "readyz" | "healthz"), rest @ ..] => {
-            health(kind, rest, &checks(server, call.component, kind).await, &call)
-        }
-        _ => discover(&server.registry(), &server.aggregator, &address, &segments, &call),
+        ["livez", "etcd"] => health(
+            "livez",
+            &["etcd"],
+            &checks(server, call.component, "readyz").await,
+            &call,
+        ),
+        [kind @ ("livez" | "readyz" | "healthz"), rest @ ..] => health(
+            kind,
+            rest,
+            &checks(server, call.component, kind).await,
+            &call,
+        ),
+        _ => discover(
+            &server.registry(),
+            &server.aggregator,
+            &address,
+            &segments,
+            &call,
+        ),
     }
 }
 
@@ -66,32 +87,51 @@ fn discover(
         [] => Some(json!({"paths": paths(registry, &remotes)})),
         [root @ ("api" | "apis")] if output.form == Form::Discovery => {
             let value = discovery::aggregated(registry, aggregator, *root == "api");
-            return Ok(openapi::tagged(&value, document(&value, output), &call.headers));
+            return Ok(openapi::tagged(
+                &value,
+                document(&value, output),
+                &call.headers,
+            ));
         }
         ["api"] => Some(discovery::core_versions(server_address)),
         ["apis"] => Some(discovery::group_list(registry, &remotes)),
         ["api", version] => discovery::resource_list(registry, "", version),
         ["apis", group] => discovery::group(registry, &remotes, group),
-        ["apis", group, version] if !group.is_empty() => discovery::resource_list(registry, group, version),
+        ["apis", group, version] if !group.is_empty() => {
+            discovery::resource_list(registry, group, version)
+        }
         ["version"] => Some(version::info()),
         _ => None,
     };
-    let plain = Output { form: Form::Object, ..output };
-    found.map(|value| document(&value, plain)).ok_or_else(ApiError::no_such_path)
+    let plain = Output {
+        form: Form::Object,
+        ..output
+    };
+    found
+        .map(|value| document(&value, plain))
+        .ok_or_else(ApiError::no_such_path)
 }
 
 /// Runs on a blocking thread, because making a document takes a while.
-async fn openapi(server: &Inner, segments: Vec<&str>, call: Call) -> Result<Response<Body>, ApiError> {
+async fn openapi(
+    server: &Inner,
+    segments: Vec<&str>,
+    call: Call,
+) -> Result<Response<Body>, ApiError> {
     if let ["openapi", "v3", "apis", group, version] = segments.as_slice()
         && let Some(remote) = server.aggregator.remotes.find(group, version)
     {
-        return aggregation::document_of_v3(&server.aggregator, &remote, call.raw_query.as_deref()).await;
+        return aggregation::document_of_v3(&server.aggregator, &remote, call.raw_query.as_deref())
+            .await;
     }
     let remotes = server.aggregator.openapi();
     let segments: Vec<String> = segments.into_iter().map(str::to_owned).collect();
-    let (documents, registry) = (Arc::clone(&server.documents), server.registry());
+    let documents = Arc::clone(&server.documents);
+    let registry = server.registry();
     let Call { headers, query, .. } = call;
-    let made = tokio::task::spawn_blocking(move || documents.answer(&registry, &remotes, &segments, &headers, &query));
+    let made = tokio::task::spawn_blocking(move || {
+        documents.answer(&registry, &remotes, &segments, &headers, &query)
+    });
     made.await.map_err(|error| ApiError::internal(&error))?
 }
 
@@ -111,24 +151,37 @@ async fn checks(server: &Inner, component: Component, kind: &str) -> Checks {
     ];
     if let overrides @ [_, ..] = &server.writer.storage.overrides[..] {
         let all = futures::future::try_join_all(overrides.iter().map(|store| store.read_index()));
-        checks.push(("store-overrides", matches!(tokio::time::timeout(STORE_TIMEOUT, all).await, Ok(Ok(_)))));
+        checks.push((
+            "store-overrides",
+            matches!(tokio::time::timeout(STORE_TIMEOUT, all).await, Ok(Ok(_))),
+        ));
     }
     checks
 }
 
 /// `/metrics/slis`. It runs the checks itself, because no kubelet probes this process.
 async fn slis(server: &Inner, component: Component) -> Response<Body> {
-    let (live, ready) = (checks(server, component, "livez").await, checks(server, component, "readyz").await);
+    let live = checks(server, component, "livez").await;
+    let ready = checks(server, component, "readyz").await;
     for (kind, checks) in [("livez", &live), ("readyz", &ready), ("healthz", &ready)] {
-        checks.iter().for_each(|(name, ok)| component.observe_health(kind, name, *ok));
+        checks
+            .iter()
+            .for_each(|(name, ok)| component.observe_health(kind, name, *ok));
     }
-    response::with_type(StatusCode::OK, CONTENT_TYPE, response::full(component.slis()))
+    response::with_type(
+        StatusCode::OK,
+        CONTENT_TYPE,
+        response::full(component.slis()),
+    )
 }
 
 /// An OpenID document, with which others verify tokens. Clients may cache it for an hour.
 fn identity_document((kind, value): (&'static str, Value)) -> Response<Body> {
     let mut response = response::with_type(StatusCode::OK, kind, response::full(value.to_string()));
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("public, max-age=3600"));
+    response.headers_mut().insert(
+        header::CACHE_CONTROL,
+        HeaderValue::from_static("public, max-age=3600"),
+    );
     response
 }
 
@@ -143,7 +196,11 @@ fn paths(registry: &Registry, remotes: &[Arc<Remote>]) -> Vec<String> {
             paths.push(format!("/apis/{group}"));
         }
         for version in versions {
-            paths.push(if group.is_empty() { format!("/api/{version}") } else { format!("/apis/{group}/{version}") });
+            paths.push(if group.is_empty() {
+                format!("/api/{version}")
+            } else {
+                format!("/apis/{group}/{version}")
+            });
         }
     }
     paths.extend(
@@ -172,22 +229,53 @@ pub(crate) fn is_health(path: &str) -> bool {
 
 /// Returns `ok`, or one line for each check if `?verbose` is set or a check fails. A path below the
 /// endpoint selects a single check.
-fn health(kind: &str, rest: &[&str], checks: &Checks, call: &Call) -> Result<Response<Body>, ApiError> {
-    let is_excluded = |name: &str| call.query.all("exclude").any(|excluded| excluded.trim() == name);
+fn health(
+    kind: &str,
+    rest: &[&str],
+    checks: &Checks,
+    call: &Call,
+) -> Result<Response<Body>, ApiError> {
+    let is_excluded = |name: &str| {
+        call.query
+            .all("exclude")
+            .any(|excluded| excluded.trim() == name)
+    };
     let selected: Vec<(&str, bool)> = match rest {
-        [] => checks.iter().copied().filter(|(name, _)| !is_excluded(name)).collect(),
+        [] => checks
+            .iter()
+            .copied()
+            .filter(|(name, _)| !is_excluded(name))
+            .collect(),
         // Monitors ask for the store and the cache by upstream's names.
-        ["etcd" | "etcd-readiness"] => checks.iter().copied().filter(|(known, _)| *known == "store").collect(),
-        ["informer-sync"] => checks.iter().copied().filter(|(known, _)| *known == "watch-cache").collect(),
-        [name] => checks.iter().copied().filter(|(known, _)| known == name).collect(),
+        ["etcd" | "etcd-readiness"] => checks
+            .iter()
+            .copied()
+            .filter(|(known, _)| *known == "store")
+            .collect(),
+        ["informer-sync"] => checks
+            .iter()
+            .copied()
+            .filter(|(known, _)| *known == "watch-cache")
+            .collect(),
+        [name] => checks
+            .iter()
+            .copied()
+            .filter(|(known, _)| known == name)
+            .collect(),
         _ => return Err(ApiError::no_such_path()),
     };
     if selected.is_empty() {
         return Err(ApiError::no_such_path());
     }
-    selected.iter().for_each(|(name, ok)| call.component.observe_health(kind, name, *ok));
+    selected
+        .iter()
+        .for_each(|(name, ok)| call.component.observe_health(kind, name, *ok));
     let healthy = selected.iter().all(|(_, ok)| *ok);
-    let code = if healthy { StatusCode::OK } else { StatusCode::INTERNAL_SERVER_ERROR };
+    let code = if healthy {
+        StatusCode::OK
+    } else {
+        StatusCode::INTERNAL_SERVER_ERROR
+    };
     if healthy && !call.query.verbose() {
         return Ok(response::text(code, "ok"));
     }
@@ -198,6 +286,9 @@ fn health(kind: &str, rest: &[&str], checks: &Checks, call: &Call) -> Result<Res
             false => format!("[-]{name} failed: reason withheld\n"),
         });
     }
-    lines.push_str(&format!("{kind} check {}\n", if healthy { "passed" } else { "failed" }));
+    lines.push_str(&format!(
+        "{kind} check {}\n",
+        if healthy { "passed" } else { "failed" }
+    ));
     Ok(response::text(code, lines))
 }

@@ -24,7 +24,11 @@ pub trait Site: Send + Sync {
     fn prefix(&self) -> &str;
 
     /// Handles a request. `caller` is the user of its connection.
-    fn answer(&self, request: Request<Body>, caller: Caller) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
+    fn answer(
+        &self,
+        request: Request<Body>,
+        caller: Caller,
+    ) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 }
 
 /// The API as the user of one connection sees it. Requests take the same path as those of clients
@@ -66,7 +70,10 @@ impl Caller {
     /// # Errors
     /// The connection is unauthenticated and has too many such requests.
     pub fn begin(&self) -> Result<Option<Busy>, Refusal> {
-        self.connection.as_ref().map(Connection::try_busy).transpose()
+        self.connection
+            .as_ref()
+            .map(Connection::try_busy)
+            .transpose()
     }
 
     /// Reserves memory for a request's body, charged to the connection's user. Call it after a
@@ -75,8 +82,13 @@ impl Caller {
     /// # Errors
     /// The user's requests in progress are too large.
     pub fn reserve(&self, bytes: usize) -> Result<Option<Permit>, Refusal> {
-        let Some(connection) = &self.connection else { return Ok(None) };
-        let account = connection.account().cloned().unwrap_or_else(|| UserInfo::anonymous().account());
+        let Some(connection) = &self.connection else {
+            return Ok(None);
+        };
+        let account = connection
+            .account()
+            .cloned()
+            .unwrap_or_else(|| UserInfo::anonymous().account());
         self.server.inner.limits.reserve(&account, bytes).map(Some)
     }
 
@@ -92,11 +104,17 @@ impl Caller {
         let headers = request.headers_mut();
         headers.remove(header::COOKIE);
         headers.remove(header::AUTHORIZATION);
-        headers.extend(self.token.clone().map(|token| (header::AUTHORIZATION, token)));
+        headers.extend(
+            self.token
+                .clone()
+                .map(|token| (header::AUTHORIZATION, token)),
+        );
         if let Some(connection) = &self.connection {
             request.extensions_mut().insert(connection.clone());
         }
-        self.server.answer(request, Arc::clone(&self.user), self.stop.clone()).await
+        self.server
+            .answer(request, Arc::clone(&self.user), self.stop.clone())
+            .await
     }
 }
 
@@ -104,7 +122,13 @@ impl ApiServer {
     /// The API for a user, as a site gets it.
     #[must_use]
     pub fn caller(&self, user: UserInfo) -> Caller {
-        Caller { server: self.clone(), user: Arc::new(user), connection: None, token: None, stop: self.stop_token() }
+        Caller {
+            server: self.clone(),
+            user: Arc::new(user),
+            connection: None,
+            token: None,
+            stop: self.stop_token(),
+        }
     }
 
     /// The same server, which also serves a site on the listeners that are added from now on.
@@ -122,7 +146,9 @@ impl ApiServer {
         stop: CancellationToken,
     ) -> Response<Body> {
         if !user.is_anonymous() && is_cross_origin(&request) {
-            let error = ApiError::forbidden_path("cross-origin requests may not use the browser's client certificate");
+            let error = ApiError::forbidden_path(
+                "cross-origin requests may not use the browser's client certificate",
+            );
             return encoder::failed(&error, Output::of_error(request.headers()));
         }
         let first = request.uri().path().split('/').nth(1).unwrap_or_default();
@@ -130,17 +156,28 @@ impl ApiServer {
             return self.answer(request, user, stop).await;
         };
         let connection: Option<Connection> = request.extensions().get().cloned();
-        let account = connection.as_ref().and_then(Connection::account).filter(|account| !account.is_system());
+        let account = connection
+            .as_ref()
+            .and_then(Connection::account)
+            .filter(|account| !account.is_system());
         let meter = account.map(|account| self.inner.limits.meter(account.clone(), Size::Small));
         let output = Output::of_error(request.headers());
-        let caller = Caller { server: self.clone(), user, connection, token: None, stop };
+        let caller = Caller {
+            server: self.clone(),
+            user,
+            connection,
+            token: None,
+            stop,
+        };
         let answer = async {
             match meter {
                 Some(meter) => meter.run(site.answer(request, caller)).await,
                 None => site.answer(request, caller).await,
             }
         };
-        catch_future(answer).await.unwrap_or_else(|panic| encoder::failed(&panic.into(), output))
+        catch_future(answer)
+            .await
+            .unwrap_or_else(|panic| encoder::failed(&panic.into(), output))
     }
 }
 
@@ -148,9 +185,20 @@ impl ApiServer {
 /// certificate to those too, and for WebSockets it asks for no permission. Other clients send
 /// arbitrary origins.
 fn is_cross_origin(request: &Request<Body>) -> bool {
-    let text = |name| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    let Some(origin) = text(header::ORIGIN) else { return false };
-    let host = request.uri().authority().map(http::uri::Authority::as_str).or_else(|| text(header::HOST));
+    let text = |name| {
+        request
+            .headers()
+            .get(name)
+            .map(|value| value.to_str().unwrap_or_default())
+    };
+    let Some(origin) = text(header::ORIGIN) else {
+        return false;
+    };
+    let host = request
+        .uri()
+        .authority()
+        .map(http::uri::Authority::as_str)
+        .or_else(|| text(header::HOST));
     text(header::USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"))
         && origin.strip_prefix("https://") != host
 }

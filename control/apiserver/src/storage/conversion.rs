@@ -46,8 +46,18 @@ fn address(object: &Arc<Cached>) -> usize {
 
 impl Converter {
     pub(crate) fn new(cache: &Arc<Cache>, clients: Arc<ExtensionClients>) -> Self {
-        let definitions = Served::find(&cache.registry(), "apiextensions.k8s.io", "v1", "customresourcedefinitions");
-        Self { cache: Arc::clone(cache), definitions, clients, reviews: Arc::default() }
+        let definitions = Served::find(
+            &cache.registry(),
+            "apiextensions.k8s.io",
+            "v1",
+            "customresourcedefinitions",
+        );
+        Self {
+            cache: Arc::clone(cache),
+            definitions,
+            clients,
+            reviews: Arc::default(),
+        }
     }
 
     /// The objects in the version of `served`. Objects already in that version are skipped.
@@ -68,7 +78,11 @@ impl Converter {
     }
 
     /// Like [`Converter::convert`], for one object.
-    pub(crate) async fn convert_one(&self, served: &Served, object: Arc<Cached>) -> Result<Arc<Cached>, ApiError> {
+    pub(crate) async fn convert_one(
+        &self,
+        served: &Served,
+        object: Arc<Cached>,
+    ) -> Result<Arc<Cached>, ApiError> {
         if object.unconverted {
             self.prepare(served, std::slice::from_ref(&object)).await?;
         }
@@ -76,7 +90,11 @@ impl Converter {
     }
 
     /// Makes sure that all objects have their converted form.
-    pub(crate) async fn prepare(&self, served: &Served, objects: &[Arc<Cached>]) -> Result<(), ApiError> {
+    pub(crate) async fn prepare(
+        &self,
+        served: &Served,
+        objects: &[Arc<Cached>],
+    ) -> Result<(), ApiError> {
         let mut reviews: Vec<Review> = Vec::new();
         {
             let mut known = self.reviews.lock();
@@ -102,32 +120,66 @@ impl Converter {
 
     /// Starts a review. It continues even if all waiters are gone.
     fn start(&self, served: &Served, batch: Vec<Arc<Cached>>) -> Review {
-        let (served, definition) = (served.clone(), self.definition(served));
-        let (clients, reviews) = (Arc::clone(&self.clients), Arc::clone(&self.reviews));
+        let definition = self.definition(served);
+        let served = served.clone();
+        let clients = Arc::clone(&self.clients);
+        let reviews = Arc::clone(&self.reviews);
         let review = tokio::spawn(async move {
-            let converted = skep_supervisor::catch_future(convert_cached(&clients, definition, &served, &batch)).await;
-            let converted = converted.unwrap_or_else(|panic| Err(ApiError::from(panic).to_string()));
+            let converted = skep_supervisor::catch_future(convert_cached(
+                &clients, definition, &served, &batch,
+            ))
+            .await;
+            let converted =
+                converted.unwrap_or_else(|panic| Err(ApiError::from(panic).to_string()));
             let mut known = reviews.lock();
-            batch.iter().for_each(|object| drop(known.remove(&address(object))));
+            batch
+                .iter()
+                .for_each(|object| drop(known.remove(&address(object))));
             converted.map_err(Arc::from)
         });
-        review.map(|done| done.unwrap_or_else(|error| Err(error.to_string().into()))).boxed().shared()
+        review
+            .map(|done| done.unwrap_or_else(|error| Err(error.to_string().into())))
+            .boxed()
+            .shared()
     }
 
     fn definition(&self, served: &Served) -> Option<Arc<Cached>> {
-        self.cache.get(self.definitions.as_ref()?, served.definition.as_deref()?)
+        self.cache
+            .get(self.definitions.as_ref()?, served.definition.as_deref()?)
     }
 
     /// Asks the webhook for a JSON object in another version, such as `example.com/v1`.
-    pub(crate) async fn convert_value(&self, served: &Served, version: &str, object: Value) -> Result<Value, ApiError> {
-        let converted = review(&self.clients, self.definition(served), version, vec![object]).await;
-        Ok(converted.map_err(|why| ApiError::unnamed(&why))?.pop().unwrap_or_default())
+    pub(crate) async fn convert_value(
+        &self,
+        served: &Served,
+        version: &str,
+        object: Value,
+    ) -> Result<Value, ApiError> {
+        let converted = review(
+            &self.clients,
+            self.definition(served),
+            version,
+            vec![object],
+        )
+        .await;
+        Ok(converted
+            .map_err(|why| ApiError::unnamed(&why))?
+            .pop()
+            .unwrap_or_default())
     }
 
     /// The bytes of an encoded object in the version in which it is stored.
-    pub(crate) async fn to_stored(&self, served: &Served, encoded: &Bytes) -> Result<Bytes, ApiError> {
+    pub(crate) async fn to_stored(
+        &self,
+        served: &Served,
+        encoded: &Bytes,
+    ) -> Result<Bytes, ApiError> {
         let encoded = encoded.clone();
-        let Some(version) = served.strategy.stored_api_version().filter(|_| served.strategy.has_converter()) else {
+        let Some(version) = served
+            .strategy
+            .stored_api_version()
+            .filter(|_| served.strategy.has_converter())
+        else {
             return Ok(object::to_stored(served, encoded));
         };
         if version == object::api_version(served) {
@@ -140,7 +192,10 @@ impl Converter {
         let (group, name) = version.split_once('/').unwrap_or_default();
         match registry.get(group, name, &served.plural) {
             Some(stored) => {
-                let decoded = stored.strategy.decode(converted).map_err(|error| ApiError::internal(&error))?;
+                let decoded = stored
+                    .strategy
+                    .decode(converted)
+                    .map_err(|error| ApiError::internal(&error))?;
                 Ok(object::encode(&*decoded.object))
             }
             None => Ok(converted.to_string().into()),
@@ -156,13 +211,28 @@ async fn convert_cached(
     batch: &[Arc<Cached>],
 ) -> Result<(), String> {
     let version = object::api_version(served);
-    let converted = review(clients, definition, &version, batch.iter().map(|object| object.value()).collect()).await?;
+    let converted = review(
+        clients,
+        definition,
+        &version,
+        batch.iter().map(|object| object.value()).collect(),
+    )
+    .await?;
     for (object, converted) in batch.iter().zip(converted) {
-        let decoded = served.strategy.decode(converted).map_err(|error| error.to_string())?;
+        let decoded = served
+            .strategy
+            .decode(converted)
+            .map_err(|error| error.to_string())?;
         let mut decoded = decoded.object;
         served.strategy.default(&mut *decoded);
         let bytes = object::splice(&object::encode(&*decoded), object.revision).unwrap_or_default();
-        let mut cached = Cached::new(served, object.key.to_string(), object.revision, &bytes, &*decoded);
+        let mut cached = Cached::new(
+            served,
+            object.key.to_string(),
+            object.revision,
+            &bytes,
+            &*decoded,
+        );
         cached.stale = object.stale;
         object.set_converted(Arc::new(cached));
     }
@@ -176,12 +246,23 @@ async fn review(
     version: &str,
     objects: Vec<Value>,
 ) -> Result<Vec<Value>, String> {
-    let definition = definition.as_ref().and_then(|definition| definition.typed::<CustomResourceDefinition>());
+    let definition = definition
+        .as_ref()
+        .and_then(|definition| definition.typed::<CustomResourceDefinition>());
     let definition = definition.ok_or("the definition of the resource is missing")?;
-    let webhook = definition.spec.conversion.as_ref().and_then(|conversion| conversion.webhook.as_ref());
+    let webhook = definition
+        .spec
+        .conversion
+        .as_ref()
+        .and_then(|conversion| conversion.webhook.as_ref());
     let client = webhook.and_then(|webhook| webhook.client_config.as_ref());
     let server = ExtensionServer::from(client.ok_or("the definition has no conversion webhook")?);
-    let conversion = Conversion::new(definition, version, objects, uuid::Uuid::new_v4().to_string())?;
+    let conversion = Conversion::new(
+        definition,
+        version,
+        objects,
+        uuid::Uuid::new_v4().to_string(),
+    )?;
     let answer = clients.post(&server, &conversion.request(), TIMEOUT).await;
     let answer = answer.map_err(|error| conversion.failed(&error.to_string()))?;
     let converted = conversion.finish(answer)?;
@@ -191,7 +272,9 @@ async fn review(
             Ok(_) => skep_json::Excess::Size,
             Err(excess) => excess,
         };
-        return Err(format!("the conversion webhook returned an invalid object: {why}"));
+        return Err(format!(
+            "the conversion webhook returned an invalid object: {why}"
+        ));
     }
     Ok(converted)
 }

@@ -75,7 +75,10 @@ async fn attempts(
     let mut _precedence = None;
     for attempt in 0..ATTEMPTS_MAX {
         if let Some(key) = change.replaces().map(Target::store_key) {
-            _precedence = writer.precedence.enter(&options.request.user, key, attempt > 0).await;
+            _precedence = writer
+                .precedence
+                .enter(&options.request.user, key, attempt > 0)
+                .await;
         }
         // Other requests may just have created the namespace, or released a value.
         let current = match change.replaces() {
@@ -94,7 +97,10 @@ async fn attempts(
             Attempt::ClaimConflict(claims) => {
                 refused.extend(claims);
                 let Target { served, name, .. } = &draft.target;
-                let why = format!("no free values could be allocated for {} \"{name}\"", served.plural);
+                let why = format!(
+                    "no free values could be allocated for {} \"{name}\"",
+                    served.plural
+                );
                 failure = Some(ApiError::internal(&why));
             }
         }
@@ -102,9 +108,23 @@ async fn attempts(
     Err(failure.unwrap_or_else(ApiError::too_many_requests))
 }
 
-fn attributes<'a>(options: &'a WriteOptions, target: &'a Target, stored: Option<&'a Stored>) -> Attributes<'a> {
-    let operation = if stored.is_some() { Operation::Update } else { Operation::Create };
-    Attributes { request: &options.request, operation, target, old: stored.map(|stored| &*stored.object), prefix: None }
+fn attributes<'a>(
+    options: &'a WriteOptions,
+    target: &'a Target,
+    stored: Option<&'a Stored>,
+) -> Attributes<'a> {
+    let operation = if stored.is_some() {
+        Operation::Update
+    } else {
+        Operation::Create
+    };
+    Attributes {
+        request: &options.request,
+        operation,
+        target,
+        old: stored.map(|stored| &*stored.object),
+        prefix: None,
+    }
 }
 
 async fn mutate(
@@ -113,9 +133,17 @@ async fn mutate(
     prefix: Option<&str>,
     draft: &mut Draft,
 ) -> Result<(), ApiError> {
-    let Draft { target, stored, new } = draft;
-    let attributes = Attributes { prefix, ..attributes(options, target, stored.as_ref()) };
-    let (uid, created) = (new.meta().uid.clone(), new.meta().creation_timestamp.clone());
+    let Draft {
+        target,
+        stored,
+        new,
+    } = draft;
+    let attributes = Attributes {
+        prefix,
+        ..attributes(options, target, stored.as_ref())
+    };
+    let uid = new.meta().uid.clone();
+    let created = new.meta().creation_timestamp.clone();
     writer.admission.mutate(&attributes, Some(new)).await?;
     // Defaults can depend on what admission sets, as pod-level requests do on a LimitRange. Set by
     // a later update, they would look like a change of an immutable field.
@@ -140,19 +168,33 @@ async fn store(
     draft: &mut Draft,
     refused: &[Claim],
 ) -> Result<Attempt, ApiError> {
-    let Draft { target, stored, new } = draft;
-    let (storage, strategy) = (&*writer.storage, &target.served.strategy);
+    let Draft {
+        target,
+        stored,
+        new,
+    } = draft;
+    let storage = &*writer.storage;
+    let strategy = &target.served.strategy;
     let attributes = attributes(options, target, stored.as_ref());
     let current = stored.as_ref().map(|stored| &*stored.cached);
     let encoded = check(storage, &attributes, part, current, &mut **new, refused)?;
     let new = &**new;
     if part == Part::Main && !writer.admission.is_foreign_ingress(new) {
-        let (served, old) = (&target.served, current.map(Cached::bytes));
-        options.request.warnings.extend(ignored_fields(&served.group, &served.plural, &encoded.encoded, old));
+        let served = &target.served;
+        let old = current.map(Cached::bytes);
+        options.request.warnings.extend(ignored_fields(
+            &served.group,
+            &served.plural,
+            &encoded.encoded,
+            old,
+        ));
     }
     writer.admission.validate(&attributes, Some(new)).await?;
 
-    let mut old_claims = attributes.old.map(|old| strategy.claims(old)).unwrap_or_default();
+    let mut old_claims = attributes
+        .old
+        .map(|old| strategy.claims(old))
+        .unwrap_or_default();
     let count = old_claims.len();
     // Clients can delete an IPAddress while its Service lives.
     old_claims.retain(|claim| storage.cache.holder(claim).is_some());
@@ -188,7 +230,8 @@ fn check(
     new: &mut dyn Object,
     refused: &[Claim],
 ) -> Result<Arc<EncodedObject>, ApiError> {
-    let (target, old) = (attributes.target, attributes.old);
+    let target = attributes.target;
+    let old = attributes.old;
     let strategy = &target.served.strategy;
     let allocated = match part {
         Part::Main => strategy.allocate(new, old, &storage.pools(&target.store_key(), refused)),
@@ -206,7 +249,10 @@ fn check(
     }
     reject_invalid(&target.served, &target.name, &errors)?;
     if part == Part::Main {
-        attributes.request.warnings.extend(strategy.warnings(new, old));
+        attributes
+            .request
+            .warnings
+            .extend(strategy.warnings(new, old));
     }
     Ok(encoded)
 }
@@ -221,16 +267,30 @@ async fn commit(
     encoded: &Arc<EncodedObject>,
     old_claims: &[Claim],
 ) -> Result<Attempt, ApiError> {
-    let (storage, target) = (&*writer.storage, attributes.target);
+    let storage = &*writer.storage;
+    let target = attributes.target;
     let removes = deletes_during_update(target, new);
-    let claims = if removes { Vec::new() } else { target.served.strategy.claims(new) };
+    let claims = if removes {
+        Vec::new()
+    } else {
+        target.served.strategy.claims(new)
+    };
     let value = match removes || attributes.request.dry_run {
         true => None,
-        false => Some(storage.converter.to_stored(&target.served, &encoded.encoded).await?),
+        false => Some(
+            storage
+                .converter
+                .to_stored(&target.served, &encoded.encoded)
+                .await?,
+        ),
     };
     let mut quotas = writer.admission.lock_quotas(attributes).await;
     for _ in 0..ATTEMPTS_MAX {
-        let charges = if removes { Charges::default() } else { quotas.charge(attributes, new).await? };
+        let charges = if removes {
+            Charges::default()
+        } else {
+            quotas.charge(attributes, new).await?
+        };
         if attributes.request.dry_run {
             let shown = match current {
                 Some(current) => Some(encoded.at(current.revision)),
@@ -248,8 +308,12 @@ async fn commit(
         };
         match storage.commit(commit).await? {
             Outcome::Committed(revision) => {
-                charges.commit(storage, storage.cache.shard(&target.served), revision).await;
-                return Ok(Attempt::Written(storage.written(target, encoded, revision).await));
+                charges
+                    .commit(storage, storage.cache.shard(&target.served), revision)
+                    .await;
+                return Ok(Attempt::Written(
+                    storage.written(target, encoded, revision).await,
+                ));
             }
             Outcome::Conflict => return Ok(Attempt::Conflict),
             Outcome::ClaimConflict(claims) => return Ok(Attempt::ClaimConflict(claims)),
@@ -260,7 +324,12 @@ async fn commit(
     Err(ApiError::too_many_requests())
 }
 
-fn validate(target: &Target, part: Part, new: &dyn Object, old: Option<&dyn Object>) -> Vec<FieldError> {
+fn validate(
+    target: &Target,
+    part: Part,
+    new: &dyn Object,
+    old: Option<&dyn Object>,
+) -> Vec<FieldError> {
     let strategy = &target.served.strategy;
     let specific = match (part, old) {
         (Part::Server, _) => return Vec::new(),
@@ -272,13 +341,22 @@ fn validate(target: &Target, part: Part, new: &dyn Object, old: Option<&dyn Obje
     let mut errors = skep_registry::validate_metadata(new.meta(), target.served.scope, &**strategy);
     if let Some(old) = old.filter(|_| part == Part::Status && !errors.is_empty()) {
         // Stored metadata that is invalid must not block the status.
-        let [had, kept] =
-            [old, new].map(Object::meta).map(|it| (&it.labels, &it.annotations, &it.finalizers, &it.owner_references));
+        let [had, kept] = [old, new].map(Object::meta).map(|it| {
+            (
+                &it.labels,
+                &it.annotations,
+                &it.finalizers,
+                &it.owner_references,
+            )
+        });
         if had == kept {
             errors.clear();
         }
     }
-    errors.extend(old.iter().flat_map(|old| skep_registry::validate_metadata_update(new.meta(), old.meta())));
+    errors.extend(
+        old.iter()
+            .flat_map(|old| skep_registry::validate_metadata_update(new.meta(), old.meta())),
+    );
     errors.extend(specific);
     errors.dedup();
     if !errors.is_empty() && old.is_some_and(|old| only_removes_finalizers(new, old)) {
@@ -290,12 +368,20 @@ fn validate(target: &Target, part: Part, new: &dyn Object, old: Option<&dyn Obje
 /// Whether an update does nothing but remove finalizers. This is always valid, so that an object
 /// that today's rules refuse cannot block the deletion of its namespace.
 fn only_removes_finalizers(new: &dyn Object, old: &dyn Object) -> bool {
-    let [kept, had] = [new, old].map(|object| object.meta().finalizers.iter().flatten().collect::<HashSet<_>>());
+    let [kept, had] = [new, old].map(|object| {
+        object
+            .meta()
+            .finalizers
+            .iter()
+            .flatten()
+            .collect::<HashSet<_>>()
+    });
     let mut restored = new.clone_object();
     let meta = restored.meta_mut();
     meta.finalizers.clone_from(&old.meta().finalizers);
     meta.managed_fields.clone_from(&old.meta().managed_fields);
-    meta.resource_version.clone_from(&old.meta().resource_version);
+    meta.resource_version
+        .clone_from(&old.meta().resource_version);
     kept.len() < had.len() && kept.is_subset(&had) && restored.to_value() == old.to_value()
 }
 
@@ -306,7 +392,13 @@ fn dry_run_create(storage: &Storage, target: &Target, object: &dyn Object) -> Op
         return None;
     }
     let bytes = serde_json::to_vec(&object.to_value()).unwrap_or_default();
-    Some(Arc::new(Cached::new(&target.served, target.key(), 0, &bytes, object)))
+    Some(Arc::new(Cached::new(
+        &target.served,
+        target.key(),
+        0,
+        &bytes,
+        object,
+    )))
 }
 
 /// Whether an update deletes the object, because it removes the last finalizer.

@@ -46,7 +46,9 @@ pub(super) fn encode(
     let target = attributes.target;
     loop {
         let encoded = target.encode(current.is_none(), object);
-        match check_size(attributes, part, current, &encoded.encoded).and_then(|()| check(target, &encoded.encoded)) {
+        match check_size(attributes, part, current, &encoded.encoded)
+            .and_then(|()| check(target, &encoded.encoded))
+        {
             Ok(()) => return Ok(encoded),
             Err(error) if object.meta_mut().managed_fields.take().is_none() => return Err(error),
             Err(_) => {}
@@ -54,23 +56,40 @@ pub(super) fn encode(
     }
 }
 
-fn check_size(attributes: &Attributes<'_>, part: Part, current: Option<&Cached>, json: &[u8]) -> Result<(), ApiError> {
+fn check_size(
+    attributes: &Attributes<'_>,
+    part: Part,
+    current: Option<&Cached>,
+    json: &[u8],
+) -> Result<(), ApiError> {
     if json.len() <= CONTENT_BYTES_MAX {
         return Ok(());
     }
     // An object that is already too large can still shrink. Only the cached form has a revision.
     let grows_beyond = |limit: usize, len: fn(&[u8]) -> usize| {
-        let stored_len = |current: &Cached| len(current.bytes()).saturating_sub(current.revision.to_string().len());
+        let stored_len = |current: &Cached| {
+            len(current.bytes()).saturating_sub(current.revision.to_string().len())
+        };
         len(json) > current.map_or(0, stored_len).max(limit)
     };
     let reserve = current.map_or(0, |_| reserve(attributes, part));
     if grows_beyond(OBJECT_BYTES_MAX + reserve, <[u8]>::len) {
         return Err(ApiError::too_large(OBJECT_BYTES_MAX + reserve));
     }
-    let has_status = attributes.target.served.subresources.contains(&Subresource::Status);
+    let has_status = attributes
+        .target
+        .served
+        .subresources
+        .contains(&Subresource::Status);
     if has_status && reserve == 0 && grows_beyond(CONTENT_BYTES_MAX, content_len) {
-        let why = format!("Request entity too large: limit is {CONTENT_BYTES_MAX} without status and managed fields");
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "RequestEntityTooLarge", why));
+        let why = format!(
+            "Request entity too large: limit is {CONTENT_BYTES_MAX} without status and managed fields"
+        );
+        return Err(ApiError::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "RequestEntityTooLarge",
+            why,
+        ));
     }
     Ok(())
 }
@@ -101,20 +120,40 @@ fn content_len(json: &[u8]) -> usize {
         #[serde(borrow, rename = "managedFields")]
         managed_fields: Option<&'a RawValue>,
     }
-    let Ok(Parts { status, metadata }) = serde_json::from_slice(json) else { return json.len() };
-    let len = |key: &str, value: Option<&RawValue>| value.map_or(0, |value| key.len() + value.get().len());
-    json.len().saturating_sub(len(r#","status":"#, status) + len(r#","managedFields":"#, metadata.managed_fields))
+    let Ok(Parts { status, metadata }) = serde_json::from_slice(json) else {
+        return json.len();
+    };
+    let len = |key: &str, value: Option<&RawValue>| {
+        value.map_or(0, |value| key.len() + value.get().len())
+    };
+    json.len().saturating_sub(
+        len(r#","status":"#, status) + len(r#","managedFields":"#, metadata.managed_fields),
+    )
 }
 
 fn check(target: &Target, json: &[u8]) -> Result<(), ApiError> {
     let refuse = |field: &str, why: String| {
-        let (kind, message) = (FieldErrorKind::Forbidden, format!("Forbidden: {why}"));
-        let error = FieldError { kind, field: field.to_owned(), message };
-        ApiError::invalid(&target.served.kind, &target.served.group, &target.name, &[error])
+        let kind = FieldErrorKind::Forbidden;
+        let message = format!("Forbidden: {why}");
+        let error = FieldError {
+            kind,
+            field: field.to_owned(),
+            message,
+        };
+        ApiError::invalid(
+            &target.served.kind,
+            &target.served.group,
+            &target.name,
+            &[error],
+        )
     };
     skep_json::check_encoded(json).map_err(|excess| refuse("<nil>", excess.to_string()))?;
     if json.len() > SMALL_BYTES && target.served.definition.is_none() {
-        target.served.strategy.decode_json(json).map_err(|error| refuse(&error.path, error.message))?;
+        target
+            .served
+            .strategy
+            .decode_json(json)
+            .map_err(|error| refuse(&error.path, error.message))?;
     }
     Ok(())
 }

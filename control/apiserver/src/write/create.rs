@@ -26,13 +26,30 @@ pub(crate) async fn create(
 ) -> Result<Arc<Cached>, ApiError> {
     ensure_namespace(&mut *object, namespace)?;
     if let Some(why) = served.strategy.refuses_creation() {
-        return Err(ApiError::new(http::StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", why));
+        return Err(ApiError::new(
+            http::StatusCode::METHOD_NOT_ALLOWED,
+            "MethodNotAllowed",
+            why,
+        ));
     }
-    if object.meta().resource_version.as_deref().is_some_and(|v| !v.is_empty() && v != "0") {
+    if object
+        .meta()
+        .resource_version
+        .as_deref()
+        .is_some_and(|v| !v.is_empty() && v != "0")
+    {
         let message = "resourceVersion should not be set on objects to be created";
-        return Err(ApiError::new(http::StatusCode::INTERNAL_SERVER_ERROR, "", message));
+        return Err(ApiError::new(
+            http::StatusCode::INTERNAL_SERVER_ERROR,
+            "",
+            message,
+        ));
     }
-    let prefix = object.meta().generate_name.clone().filter(|prefix| !prefix.is_empty());
+    let prefix = object
+        .meta()
+        .generate_name
+        .clone()
+        .filter(|prefix| !prefix.is_empty());
     let prefix = prefix.filter(|_| object.meta().name.as_deref().unwrap_or_default().is_empty());
     // Most creations need one attempt and no copy of the object.
     let may_repeat = prefix.is_some() || served.strategy.allocates();
@@ -74,8 +91,16 @@ impl Change for Creation<'_> {
     }
 
     fn draft(&mut self, _: Option<Arc<Cached>>) -> Result<Draft, ApiError> {
-        let again = || self.template.as_ref().map(|template| template.clone_object());
-        let mut new = self.object.take().or_else(again).ok_or_else(|| ApiError::internal(&"no object"))?;
+        let again = || {
+            self.template
+                .as_ref()
+                .map(|template| template.clone_object())
+        };
+        let mut new = self
+            .object
+            .take()
+            .or_else(again)
+            .ok_or_else(|| ApiError::internal(&"no object"))?;
         let meta = new.meta_mut();
         if let Some(prefix) = &self.prefix {
             meta.name = Some(generate_name(prefix));
@@ -89,10 +114,18 @@ impl Change for Creation<'_> {
         let given = meta.managed_fields.take();
         meta.generation = None;
         let name = meta.name.clone().unwrap_or_default();
-        let target = Target { served: self.served.clone(), namespace: self.namespace.map(str::to_owned), name };
+        let target = Target {
+            served: self.served.clone(),
+            namespace: self.namespace.map(str::to_owned),
+            name,
+        };
         self.served.strategy.default(&mut *new);
         self.owners = managed_fields::after_create(self.options, &target, &*new, given);
-        Ok(Draft { target, stored: None, new })
+        Ok(Draft {
+            target,
+            stored: None,
+            new,
+        })
     }
 
     fn prepare(&mut self, draft: &mut Draft) {
@@ -114,7 +147,10 @@ impl Change for Creation<'_> {
 
 /// The namespace in the object, if set, must match the path. Kinds without namespaces ignore it:
 /// many charts set one for a ClusterRole.
-pub(crate) fn ensure_namespace(object: &mut dyn Object, namespace: Option<&str>) -> Result<(), ApiError> {
+pub(crate) fn ensure_namespace(
+    object: &mut dyn Object,
+    namespace: Option<&str>,
+) -> Result<(), ApiError> {
     let meta = object.meta_mut();
     let given = meta.namespace.as_deref().unwrap_or_default();
     if !given.is_empty() && namespace.is_some_and(|namespace| namespace != given) {

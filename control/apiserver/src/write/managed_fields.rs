@@ -38,12 +38,25 @@ pub(crate) fn with_kind<T>(target: &Target, part: Part, with: impl FnOnce(&Kind<
     // An update of the main object does not change its status. For other parts, `prepare` has
     // already restored what they do not change.
     let keeps_status = part == Part::Main && served.subresources.contains(&Subresource::Status);
-    let reset = if keeps_status { Set::of_fields(&["status"]) } else { Set::new() };
+    let reset = if keeps_status {
+        Set::of_fields(&["status"])
+    } else {
+        Set::new()
+    };
     let api_version = object::api_version(served);
-    let group = |version: &str| version.rsplit_once('/').map_or(String::new(), |(group, _)| group.to_owned());
+    let group = |version: &str| {
+        version
+            .rsplit_once('/')
+            .map_or(String::new(), |(group, _)| group.to_owned())
+    };
     let own = group(&api_version);
     let is_served = |version: &str| group(version) == own;
-    with(&Kind { shape: &served.strategy.shape(), api_version: &api_version, reset: &reset, is_served: &is_served })
+    with(&Kind {
+        shape: &served.strategy.shape(),
+        api_version: &api_version,
+        reset: &reset,
+        is_served: &is_served,
+    })
 }
 
 /// Managed fields of a new object. `object` has none, and `given` came from the client.
@@ -59,11 +72,19 @@ pub(super) fn after_create(
         FieldManager::Untracked => return None,
     };
     let given = given.filter(|entries| entries.len() <= GIVEN_MANAGERS_MAX);
-    let mut managers = given.and_then(|entries| Managers::decode(&entries).ok()).unwrap_or_default();
-    let writer = Writer { name, subresource: options.request.subresource, now: Timestamp::now() };
+    let mut managers = given
+        .and_then(|entries| Managers::decode(&entries).ok())
+        .unwrap_or_default();
+    let writer = Writer {
+        name,
+        subresource: options.request.subresource,
+        now: Timestamp::now(),
+    };
     // Custom resources have no structs that are always present.
     let built_in = target.served.definition.is_none();
-    with_kind(target, Part::Main, |kind| managers.create(kind, &writer, &object.to_json(), built_in));
+    with_kind(target, Part::Main, |kind| {
+        managers.create(kind, &writer, &object.to_json(), built_in)
+    });
     encode_managers(&managers)
 }
 
@@ -78,31 +99,55 @@ pub(super) struct Update<'a> {
 }
 
 /// Managed fields after an update.
-pub(super) fn after_update(options: &WriteOptions, target: &Target, part: Part, update: Update<'_>) -> ManagedFields {
-    let Update { old, new, recorded, given } = update;
+pub(super) fn after_update(
+    options: &WriteOptions,
+    target: &Target,
+    part: Part,
+    update: Update<'_>,
+) -> ManagedFields {
+    let Update {
+        old,
+        new,
+        recorded,
+        given,
+    } = update;
     let name = match &options.field_manager {
         FieldManager::Named(name) => name,
         FieldManager::Applied => return given,
         FieldManager::Untracked => return recorded.take(),
     };
     // Clients can set managed fields only through the main object.
-    let given = given.filter(|given| options.request.subresource.is_empty() && Some(given) != recorded.as_ref());
+    let given = given
+        .filter(|given| options.request.subresource.is_empty() && Some(given) != recorded.as_ref());
     if given.as_deref().is_some_and(is_reset) {
         return None;
     }
-    let (before, after) = (old.to_value(), new.to_value());
+    let before = old.to_value();
+    let after = new.to_value();
     let changed = before != after;
-    let given = given.filter(|entries| entries.len() <= GIVEN_MANAGERS_MAX.max(recorded.as_ref().map_or(0, Vec::len)));
-    let given = given.and_then(|entries| Managers::decode(&entries).ok()).filter(|managers| !managers.is_empty());
+    let given = given.filter(|entries| {
+        entries.len() <= GIVEN_MANAGERS_MAX.max(recorded.as_ref().map_or(0, Vec::len))
+    });
+    let given = given
+        .and_then(|entries| Managers::decode(&entries).ok())
+        .filter(|managers| !managers.is_empty());
     let mut managers = match given {
         Some(managers) => managers,
-        None if changed => Managers::decode(recorded.as_deref().unwrap_or_default()).unwrap_or_default(),
+        None if changed => {
+            Managers::decode(recorded.as_deref().unwrap_or_default()).unwrap_or_default()
+        }
         None => return recorded.take(),
     };
     // Objects without managed fields get none until somebody uses server-side apply.
     if changed && !managers.is_empty() {
-        let writer = Writer { name, subresource: options.request.subresource, now: Timestamp::now() };
-        with_kind(target, part, |kind| managers.update(kind, &writer, &before, &after));
+        let writer = Writer {
+            name,
+            subresource: options.request.subresource,
+            now: Timestamp::now(),
+        };
+        with_kind(target, part, |kind| {
+            managers.update(kind, &writer, &before, &after)
+        });
     }
     encode_managers(&managers)
 }

@@ -43,7 +43,9 @@ const WAITERS_MAX: usize = 32;
 
 static PACED: LazyLock<Family<Labels, Counter>> = LazyLock::new(|| {
     let help = "Writes that waited because their user had written large network objects";
-    Component::ApiServer.registry().counters("skep_apiserver_paced_writes", help)
+    Component::ApiServer
+        .registry()
+        .counters("skep_apiserver_paced_writes", help)
 });
 
 /// An account and a namespace. Writes wait before they are authorized, so they must share nothing
@@ -68,17 +70,26 @@ impl Debt {
 
 impl Pacing {
     /// Waits until a request may run. Keep the guard until it has.
-    pub(crate) async fn admit(&self, call: &mut Call) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
-        let Path::Resource(info) = &*call.info else { return Ok(None) };
+    pub(crate) async fn admit(
+        &self,
+        call: &mut Call,
+    ) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
+        let Path::Resource(info) = &*call.info else {
+            return Ok(None);
+        };
         let is_paced = matches!(info.verb, Verb::Create | Verb::Update | Verb::Patch)
             && info.subresource.is_none()
             && estimator(&info.group, &info.resource).is_some()
             && !call.query.dry_run().unwrap_or_default();
-        let Some(namespace) = info.namespace.as_ref().filter(|_| is_paced) else { return Ok(None) };
+        let Some(namespace) = info.namespace.as_ref().filter(|_| is_paced) else {
+            return Ok(None);
+        };
         let turn = self.wait(&(call.user.account(), namespace.clone())).await?;
         if turn.is_some() {
             PACED.get_or_create(&Labels::new()).inc();
-            call.warnings.add("this write was delayed, because you have just written large network objects here");
+            call.warnings.add(
+                "this write was delayed, because you have just written large network objects here",
+            );
         }
         Ok(turn)
     }
@@ -96,32 +107,59 @@ impl Pacing {
     }
 
     async fn wait(&self, key: &Key) -> Result<Option<OwnedMutexGuard<()>>, Refusal> {
-        let turn = self.0.lock().get(key).filter(|debt| debt.is_open()).map(|debt| Arc::clone(&debt.turn));
+        let turn = self
+            .0
+            .lock()
+            .get(key)
+            .filter(|debt| debt.is_open())
+            .map(|debt| Arc::clone(&debt.turn));
         let Some(turn) = turn else { return Ok(None) };
         if Arc::strong_count(&turn) - 1 > WAITERS_MAX {
-            return Err(Refusal::new("delayed writes in one namespace", "account", &key.0, WAITERS_MAX));
+            return Err(Refusal::new(
+                "delayed writes in one namespace",
+                "account",
+                &key.0,
+                WAITERS_MAX,
+            ));
         }
         let paid = async {
             let turn = turn.lock_owned().await;
-            let paid_at = self.0.lock().get(key).map_or_else(Instant::now, |debt| debt.paid_at);
+            let paid_at = self
+                .0
+                .lock()
+                .get(key)
+                .map_or_else(Instant::now, |debt| debt.paid_at);
             tokio::time::sleep_until(paid_at).await;
             Some(turn)
         };
         let what = "entries a second in large network objects";
         let refusal = |_| Refusal::new(what, "account", &key.0, ENTRIES_PER_SECOND as usize);
-        tokio::time::timeout(WAIT_TIMEOUT, paid).await.map_err(refusal)
+        tokio::time::timeout(WAIT_TIMEOUT, paid)
+            .await
+            .map_err(refusal)
     }
 
     fn add(&self, key: Key, entries: usize) {
-        let entries = entries.saturating_sub(FREE_ENTRIES).min(CHARGED_ENTRIES_MAX);
+        let entries = entries
+            .saturating_sub(FREE_ENTRIES)
+            .min(CHARGED_ENTRIES_MAX);
         if entries == 0 {
             return;
         }
-        let (mut debts, now) = (self.0.lock(), Instant::now());
+        let mut debts = self.0.lock();
+        let now = Instant::now();
         debts.retain(|_, debt| debt.is_open());
-        let debt = debts.entry(key).or_insert_with(|| Debt { paid_at: now, turn: Arc::default() });
+        let debt = debts.entry(key).or_insert_with(|| Debt {
+            paid_at: now,
+            turn: Arc::default(),
+        });
         let cost = skep_clock::seconds_f64(entries as f64 / f64::from(ENTRIES_PER_SECOND));
-        debt.paid_at = now.plus(debt.paid_at.duration_since(now).saturating_add(cost).min(DEBT_MAX));
+        debt.paid_at = now.plus(
+            debt.paid_at
+                .duration_since(now)
+                .saturating_add(cost)
+                .min(DEBT_MAX),
+        );
     }
 }
 
@@ -134,20 +172,24 @@ fn estimator(group: &str, resource: &str) -> Option<fn(&Value) -> usize> {
         (NETWORKING, "networkpolicies") => {
             |it| rows(&it["spec"]["ingress"], "from") + rows(&it["spec"]["egress"], "to")
         }
-        (NETWORKING, "ingresses") => {
-            |it| sum(&it["spec"]["rules"], |rule| len(&rule["http"]["paths"])) + len(&it["spec"]["tls"])
-        }
-        (GATEWAY, "gateways" | "listenersets") => {
-            |it| sum(&it["spec"]["listeners"], |one| LISTENER_ENTRIES * len(&one["tls"]["certificateRefs"]))
-        }
+        (NETWORKING, "ingresses") => |it| {
+            sum(&it["spec"]["rules"], |rule| len(&rule["http"]["paths"])) + len(&it["spec"]["tls"])
+        },
+        (GATEWAY, "gateways" | "listenersets") => |it| {
+            sum(&it["spec"]["listeners"], |one| {
+                LISTENER_ENTRIES * len(&one["tls"]["certificateRefs"])
+            })
+        },
         (GATEWAY, _) if resource.ends_with("routes") => route_entries,
         _ => return None,
     })
 }
 
 fn service_entries(service: &Value) -> usize {
-    let annotations = Deserialize::deserialize(&service["metadata"]["annotations"]).unwrap_or_default();
-    let (spec, is_hashed) = (&service["spec"], Options::parse(&annotations).0.algorithm.is_hashed());
+    let annotations =
+        Deserialize::deserialize(&service["metadata"]["annotations"]).unwrap_or_default();
+    let spec = &service["spec"];
+    let is_hashed = Options::parse(&annotations).0.algorithm.is_hashed();
     let table = if is_hashed { TABLE_ENTRIES } else { 0 };
     let frontends = match spec["type"].as_str() {
         Some("LoadBalancer") => 3,
@@ -160,16 +202,26 @@ fn service_entries(service: &Value) -> usize {
 
 /// Peers times ports. A range takes about one row for each bit of its length.
 fn rows(rules: &Value, peers: &str) -> usize {
-    let bits = |port: &Value| port["endPort"].as_u64()?.checked_sub(port["port"].as_u64()?)?.checked_ilog2();
+    let bits = |port: &Value| {
+        port["endPort"]
+            .as_u64()?
+            .checked_sub(port["port"].as_u64()?)?
+            .checked_ilog2()
+    };
     sum(rules, |rule| {
-        sum(&rule[peers], |peer| 1 + items(&peer["ipBlock"]["except"]).len())
-            * sum(&rule["ports"], |port| 1 + bits(port).unwrap_or_default() as usize)
+        sum(&rule[peers], |peer| {
+            1 + items(&peer["ipBlock"]["except"]).len()
+        }) * sum(&rule["ports"], |port| {
+            1 + bits(port).unwrap_or_default() as usize
+        })
     })
 }
 
 fn route_entries(route: &Value) -> usize {
     let spec = &route["spec"];
-    let rules = sum(&spec["rules"], |rule| len(&rule["matches"]).max(len(&rule["backendRefs"])));
+    let rules = sum(&spec["rules"], |rule| {
+        len(&rule["matches"]).max(len(&rule["backendRefs"]))
+    });
     len(&spec["parentRefs"]) * len(&spec["hostnames"]) * rules
 }
 
@@ -198,7 +250,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_the_author_of_a_large_object_waits() {
-        let (pacing, began) = (Pacing::default(), Instant::now());
+        let pacing = Pacing::default();
+        let began = Instant::now();
         pacing.add(key("a", "x"), FREE_ENTRIES + 1);
         pacing.add(key("b", "x"), FREE_ENTRIES);
         for other in [key("b", "x"), key("a", "y")] {
@@ -212,40 +265,89 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_writes_pay_for_each_other_until_they_time_out() {
-        let (pacing, began) = (Pacing::default(), Instant::now());
+        let pacing = Pacing::default();
+        let began = Instant::now();
         let write = async || {
-            let _turn = pacing.wait(&key("a", "x")).await.map_err(|refusal| refusal.to_string())?;
+            let _turn = pacing
+                .wait(&key("a", "x"))
+                .await
+                .map_err(|refusal| refusal.to_string())?;
             pacing.add(key("a", "x"), FREE_ENTRIES + 2_250);
             Ok(began.elapsed().as_secs())
         };
-        let refusal = "too many entries a second in large network objects: the limit for user \"a\" is 250";
+        let refusal =
+            "too many entries a second in large network objects: the limit for user \"a\" is 250";
         let written = futures::future::join_all([(); 5].map(|()| write())).await;
-        assert_eq!(written, [Ok(0), Ok(9), Ok(18), Ok(27), Err(refusal.to_owned())]);
+        assert_eq!(
+            written,
+            [Ok(0), Ok(9), Ok(18), Ok(27), Err(refusal.to_owned())]
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_waiting_writes_are_bounded() {
         let pacing = Pacing::default();
         pacing.add(key("a", "x"), FREE_ENTRIES + 1);
-        let waits = (0..=WAITERS_MAX).map(async |_| pacing.wait(&key("a", "x")).await.err().map(|it| it.to_string()));
+        let waits = (0..=WAITERS_MAX).map(async |_| {
+            pacing
+                .wait(&key("a", "x"))
+                .await
+                .err()
+                .map(|it| it.to_string())
+        });
         let refusals = Vec::from_iter(futures::future::join_all(waits).await.into_iter().flatten());
-        assert_eq!(refusals, ["too many delayed writes in one namespace: the limit for user \"a\" is 32"]);
+        assert_eq!(
+            refusals,
+            ["too many delayed writes in one namespace: the limit for user \"a\" is 32"]
+        );
     }
 
     #[test]
     fn lists_multiply_as_they_do_on_nodes() {
-        let (networking, gateway, two) = ("networking.k8s.io", "gateway.networking.k8s.io", json!([{}, {}]));
-        let rule = json!({"to": [{}, {"ipBlock": {"except": two}}], "ports": [{}, {"port": 1, "endPort": 8}]});
+        let networking = "networking.k8s.io";
+        let gateway = "gateway.networking.k8s.io";
+        let two = json!([{}, {}]);
+        let rule = json!({
+            "to": [{}, {"ipBlock": {"except": two}}],
+            "ports": [{}, {"port": 1, "endPort": 8}],
+        });
         for (group, resource, spec, expected) in [
-            ("", "services", json!({"type": "NodePort", "ports": two, "clusterIPs": two, "externalIPs": two}), 12),
-            (networking, "networkpolicies", json!({"ingress": two, "egress": [rule]}), 18),
-            (networking, "ingresses", json!({"rules": [{"http": {"paths": two}}, {}], "tls": two}), 5),
+            (
+                "",
+                "services",
+                json!({"type": "NodePort", "ports": two, "clusterIPs": two, "externalIPs": two}),
+                12,
+            ),
+            (
+                networking,
+                "networkpolicies",
+                json!({"ingress": two, "egress": [rule]}),
+                18,
+            ),
+            (
+                networking,
+                "ingresses",
+                json!({"rules": [{"http": {"paths": two}}, {}], "tls": two}),
+                5,
+            ),
             (gateway, "listenersets", json!({"listeners": two}), 32),
-            (gateway, "grpcroutes", json!({"parentRefs": two, "hostnames": two, "rules": [{"matches": two}]}), 8),
+            (
+                gateway,
+                "grpcroutes",
+                json!({"parentRefs": two, "hostnames": two, "rules": [{"matches": two}]}),
+                8,
+            ),
         ] {
-            assert_eq!(estimator(group, resource).unwrap()(&json!({"spec": spec})), expected, "{resource}");
+            assert_eq!(
+                estimator(group, resource).unwrap()(&json!({"spec": spec})),
+                expected,
+                "{resource}"
+            );
         }
         let metadata = json!({"annotations": {"service.skep.io/lb-algorithm": "source-hash"}});
-        assert_eq!(service_entries(&json!({"metadata": metadata, "spec": {"ports": two}})), 50);
+        assert_eq!(
+            service_entries(&json!({"metadata": metadata, "spec": {"ports": two}})),
+            50
+        );
     }
 }

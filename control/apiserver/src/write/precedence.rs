@@ -50,14 +50,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_user_waits_only_while_a_node_retries_the_same_object() {
-        let (node, user) = (UserInfo::authenticated("system:node:a", &["system:nodes"]), UserInfo::anonymous());
+        let node = UserInfo::authenticated("system:node:a", &["system:nodes"]);
+        let user = UserInfo::anonymous();
         let precedence = Precedence::default();
         assert!(precedence.enter(&user, "a".into(), true).await.is_none());
         assert!(precedence.enter(&node, "a".into(), false).await.is_none());
         let guard = precedence.enter(&node, "a".into(), true).await;
         let mut waiting = precedence.enter(&user, "a".into(), false).boxed();
         assert!(waiting.as_mut().now_or_never().is_none());
-        assert!(precedence.enter(&user, "b".into(), false).now_or_never().is_some());
+        assert!(
+            precedence
+                .enter(&user, "b".into(), false)
+                .now_or_never()
+                .is_some()
+        );
         drop(guard);
         assert!(waiting.now_or_never().is_some());
     }

@@ -38,7 +38,8 @@ impl Part {
 }
 
 /// Makes the new object from the current one. Called again after a conflict.
-pub(crate) type Edit<'a> = dyn FnMut(&Cached, &dyn Object) -> Result<Box<dyn Object>, ApiError> + Send + 'a;
+pub(crate) type Edit<'a> =
+    dyn FnMut(&Cached, &dyn Object) -> Result<Box<dyn Object>, ApiError> + Send + 'a;
 
 /// Edits an object. If the new object has a resource version, it must be the current one. Otherwise
 /// conflicts are retried.
@@ -49,7 +50,15 @@ pub(crate) async fn update(
     part: Part,
     edit: &mut Edit<'_>,
 ) -> Result<Arc<Cached>, ApiError> {
-    let mut update = Update { options, target, part, edit, recorded: None, given: None, owners: None };
+    let mut update = Update {
+        options,
+        target,
+        part,
+        edit,
+        recorded: None,
+        given: None,
+        owners: None,
+    };
     attempt::write(writer, options, part, &mut update).await
 }
 
@@ -68,7 +77,12 @@ struct Update<'a, 'b> {
 
 impl Update<'_, '_> {
     fn track(&mut self, new: &dyn Object, old: &dyn Object) -> ManagedFields {
-        let update = managed_fields::Update { old, new, recorded: &mut self.recorded, given: self.given.take() };
+        let update = managed_fields::Update {
+            old,
+            new,
+            recorded: &mut self.recorded,
+            given: self.given.take(),
+        };
         managed_fields::after_update(self.options, self.target, self.part, update)
     }
 }
@@ -96,13 +110,34 @@ impl Change for Update<'_, '_> {
         // For the main object, the client owns the fields as it sent them. For other parts, it owns
         // only the fields that `prepare` lets them change.
         self.owners = (self.part == Part::Main).then(|| self.track(&*new, &*old));
-        Ok(Draft { target: target.clone(), stored: Some(Stored { cached, object: old }), new })
+        Ok(Draft {
+            target: target.clone(),
+            stored: Some(Stored {
+                cached,
+                object: old,
+            }),
+            new,
+        })
     }
 
     fn prepare(&mut self, draft: &mut Draft) {
-        let Draft { stored: Some(Stored { cached, object: old }), new, .. } = draft else { return };
+        let Draft {
+            stored:
+                Some(Stored {
+                    cached,
+                    object: old,
+                }),
+            new,
+            ..
+        } = draft
+        else {
+            return;
+        };
         prepare(self.target, self.part, &mut **new, &**old);
-        let owners = self.owners.take().unwrap_or_else(|| self.track(&**new, &**old));
+        let owners = self
+            .owners
+            .take()
+            .unwrap_or_else(|| self.track(&**new, &**old));
         new.meta_mut().managed_fields = owners;
         retain_timestamps(cached, &self.recorded, &mut **new);
     }
@@ -112,7 +147,12 @@ impl Change for Update<'_, '_> {
     }
 }
 
-fn check_preconditions(target: &Target, current: &Cached, old: &dyn Object, new: &dyn Object) -> Result<(), ApiError> {
+fn check_preconditions(
+    target: &Target,
+    current: &Cached,
+    old: &dyn Object,
+    new: &dyn Object,
+) -> Result<(), ApiError> {
     let name = new.meta().name.as_deref().unwrap_or_default();
     if !name.is_empty() && name != target.name {
         return Err(ApiError::bad_request(format!(
@@ -123,7 +163,9 @@ fn check_preconditions(target: &Target, current: &Cached, old: &dyn Object, new:
     let uid = new.meta().uid.as_deref().unwrap_or_default();
     let recorded = old.meta().uid.as_deref().unwrap_or_default();
     if !uid.is_empty() && uid != recorded {
-        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {recorded}");
+        let why = format!(
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {recorded}"
+        );
         return Err(ApiError::conflict(&target.served, &target.name, &why));
     }
     match new.meta().resource_version.as_deref() {
@@ -145,9 +187,13 @@ fn check_preconditions(target: &Target, current: &Cached, old: &dyn Object, new:
 
 /// Restores metadata that clients cannot change, and sets defaults.
 fn retain_metadata(target: &Target, new: &mut dyn Object, old: &dyn Object) {
-    let (kept, meta) = (old.meta(), new.meta_mut());
+    let kept = old.meta();
+    let meta = new.meta_mut();
     meta.name.clone_from(&kept.name);
-    meta.generate_name = kept.generate_name.clone().or_else(|| meta.generate_name.take());
+    meta.generate_name = kept
+        .generate_name
+        .clone()
+        .or_else(|| meta.generate_name.take());
     meta.uid.clone_from(&kept.uid);
     meta.creation_timestamp.clone_from(&kept.creation_timestamp);
     meta.deletion_timestamp.clone_from(&kept.deletion_timestamp);
@@ -177,7 +223,9 @@ fn prepare(target: &Target, part: Part, new: &mut dyn Object, old: &dyn Object) 
 
 /// A new timestamp alone in the managed fields does not count as a change.
 fn retain_timestamps(current: &Cached, owners: &ManagedFields, new: &mut dyn Object) {
-    let (Some(recorded), Some(entries)) = (owners, &new.meta().managed_fields) else { return };
+    let (Some(recorded), Some(entries)) = (owners, &new.meta().managed_fields) else {
+        return;
+    };
     if recorded == entries || !skep_apply::same_but_for_times(recorded, entries) {
         return;
     }

@@ -31,15 +31,35 @@ const FLUNDERS: &str = "/apis/wardle.example.com/v1alpha1/namespaces/default/flu
 async fn answer(mut request: Request<Incoming>) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let text = |name: &http::HeaderName| -> Vec<String> {
-        request.headers().get_all(name).iter().map(|value| value.to_str().unwrap().to_owned()).collect()
+        request
+            .headers()
+            .get_all(name)
+            .iter()
+            .map(|value| value.to_str().unwrap().to_owned())
+            .collect()
     };
     let document = match path.as_str() {
-        ROOT => json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": "wardle.example.com/v1alpha1",
-            "resources": [{"name": "flunders", "singularName": "flunder", "namespaced": true, "kind": "Flunder",
-                "verbs": ["create", "delete", "get", "list", "watch"]}]}),
+        ROOT => {
+            json!({
+                "kind": "APIResourceList",
+                "apiVersion": "v1",
+                "groupVersion": "wardle.example.com/v1alpha1",
+                "resources": [{
+                    "name": "flunders",
+                    "singularName": "flunder",
+                    "namespaced": true,
+                    "kind": "Flunder",
+                    "verbs": ["create", "delete", "get", "list", "watch"],
+                }],
+            })
+        }
         "/openapi/v3" => json!({"paths": {"apis/wardle.example.com/v1alpha1":
             {"serverRelativeURL": "/openapi/v3/apis/wardle.example.com/v1alpha1?hash=A"}}}),
-        _ if request.uri().query().is_some_and(|query| query.contains("watch=true")) => {
+        _ if request
+            .uri()
+            .query()
+            .is_some_and(|query| query.contains("watch=true")) =>
+        {
             // The second event comes after the first was read.
             let events = futures::stream::iter(["one\n", "two\n"]).then(|line| async move {
                 tokio::task::yield_now().await;
@@ -54,18 +74,32 @@ async fn answer(mut request: Request<Incoming>) -> Response<Body> {
                 let (mut read, mut write) = tokio::io::split(TokioIo::new(upgrade.await.unwrap()));
                 tokio::io::copy(&mut read, &mut write).await
             });
-            let answer = Response::builder().status(StatusCode::SWITCHING_PROTOCOLS).header("connection", "upgrade");
+            let answer = Response::builder()
+                .status(StatusCode::SWITCHING_PROTOCOLS)
+                .header("connection", "upgrade");
             return answer.header("upgrade", "echo").body(body("")).unwrap();
         }
         _ => {
-            let headers: serde_json::Map<String, Value> =
-                request.headers().keys().map(|name| (name.to_string(), json!(text(name)))).collect();
-            let (method, uri) = (request.method().to_string(), request.uri().path_and_query().unwrap().to_string());
+            let headers: serde_json::Map<String, Value> = request
+                .headers()
+                .keys()
+                .map(|name| (name.to_string(), json!(text(name))))
+                .collect();
+            let method = request.method().to_string();
+            let uri = request.uri().path_and_query().unwrap().to_string();
             let sent = request.into_body().collect().await.unwrap().to_bytes();
-            json!({"method": method, "uri": uri, "headers": headers, "body": String::from_utf8_lossy(&sent)})
+            json!({
+                "method": method,
+                "uri": uri,
+                "headers": headers,
+                "body": String::from_utf8_lossy(&sent),
+            })
         }
     };
-    Response::builder().header("content-type", "application/json").body(body(document.to_string())).unwrap()
+    Response::builder()
+        .header("content-type", "application/json")
+        .body(body(document.to_string()))
+        .unwrap()
 }
 
 struct Cluster {
@@ -78,20 +112,39 @@ impl Cluster {
     /// The APIService exists, but not its Service.
     async fn start() -> Self {
         let pki = Pki::new().unwrap();
-        let identity = Arc::clone(&pki.client_tls("front-proxy-client", None).unwrap().client_auth_cert_resolver);
+        let identity = Arc::clone(
+            &pki.client_tls("front-proxy-client", None)
+                .unwrap()
+                .client_auth_cert_resolver,
+        );
         let server = Server::start_with_proxy(identity).await;
         let extension = Extension::start("wardle.default.svc", Some(&pki.ca), answer).await;
-        let service = json!({"metadata": {"name": "v1alpha1.wardle.example.com"}, "spec": {
-            "group": "wardle.example.com", "version": "v1alpha1", "groupPriorityMinimum": 2000, "versionPriority": 200,
-            "service": {"namespace": "default", "name": "wardle"}, "caBundle": STANDARD.encode(&extension.ca_bundle)}});
+        let service = json!({
+            "metadata": {"name": "v1alpha1.wardle.example.com"},
+            "spec": {
+                "group": "wardle.example.com",
+                "version": "v1alpha1",
+                "groupPriorityMinimum": 2000,
+                "versionPriority": 200,
+                "service": {"namespace": "default", "name": "wardle"},
+                "caBundle": STANDARD.encode(&extension.ca_bundle),
+            },
+        });
         server.create(SERVICES, &service).await;
-        Self { server, extension, pki }
+        Self {
+            server,
+            extension,
+            pki,
+        }
     }
 
     /// Waits until the condition `Available` has a reason, and returns it.
     async fn until(&self, reason: &str) -> Value {
         let path = format!("{SERVICES}/v1alpha1.wardle.example.com");
-        let object = until(&self.server, &path, |object| object["status"]["conditions"][0]["reason"] == reason).await;
+        let object = until(&self.server, &path, |object| {
+            object["status"]["conditions"][0]["reason"] == reason
+        })
+        .await;
         object["status"]["conditions"][0].clone()
     }
 
@@ -99,7 +152,10 @@ impl Cluster {
         let cluster = Self::start().await;
         cluster.extension.serve(&cluster.server, "wardle").await;
         let condition = cluster.until("Passed").await;
-        assert_eq!((&condition["status"], &condition["message"]), (&json!("True"), &json!("all checks passed")));
+        assert_eq!(
+            (&condition["status"], &condition["message"]),
+            (&json!("True"), &json!("all checks passed"))
+        );
         cluster
     }
 }
@@ -108,17 +164,28 @@ impl Cluster {
 async fn the_condition_says_why_a_server_is_not_available() {
     let cluster = Cluster::start().await;
     let condition = cluster.until("ServiceNotFound").await;
-    assert_eq!(condition["message"], "service/wardle in \"default\" is not present");
+    assert_eq!(
+        condition["message"],
+        "service/wardle in \"default\" is not present"
+    );
     let (code, text) = cluster.server.raw("GET", FLUNDERS, &[], "").await;
     assert_eq!((code, text.as_str()), (503, "service unavailable\n"));
     cluster.extension.serve(&cluster.server, "wardle").await;
     cluster.until("Passed").await;
-    let Cluster { server, extension, pki } = cluster;
+    let Cluster {
+        server,
+        extension,
+        pki,
+    } = cluster;
     drop(extension);
     // Another server has taken the address, but nobody trusts it.
     let foreign = Extension::start("wardle.default.svc", None, answer).await;
     foreign.serve(&server, "wardle").await;
-    let cluster = Cluster { server, extension: foreign, pki };
+    let cluster = Cluster {
+        server,
+        extension: foreign,
+        pki,
+    };
     let condition = cluster.until("FailedDiscoveryCheck").await;
     let url = "https://wardle.default.svc:443/apis/wardle.example.com/v1alpha1";
     let expected = format!(
@@ -133,21 +200,40 @@ async fn the_condition_says_why_a_server_is_not_available() {
 #[tokio::test]
 async fn requests_are_authorized_and_forwarded_with_their_user() {
     let cluster = Cluster::available().await;
-    let headers =
-        [("x-remote-user", "root"), ("authorization", "Bearer x"), ("content-type", "text/x"), ("x-own", "1")];
-    let (code, got) = cluster.server.raw("POST", &format!("{FLUNDERS}?a=b%20c"), &headers, "sent").await;
+    let headers = [
+        ("x-remote-user", "root"),
+        ("authorization", "Bearer x"),
+        ("content-type", "text/x"),
+        ("x-own", "1"),
+    ];
+    let (code, got) = cluster
+        .server
+        .raw("POST", &format!("{FLUNDERS}?a=b%20c"), &headers, "sent")
+        .await;
     let got: Value = serde_json::from_str(&got).unwrap();
-    assert_eq!((code, &got["method"], &got["body"]), (200, &json!("POST"), &json!("sent")));
+    assert_eq!(
+        (code, &got["method"], &got["body"]),
+        (200, &json!("POST"), &json!("sent"))
+    );
     assert_eq!(got["uri"], format!("{FLUNDERS}?a=b%20c"));
     assert_eq!(got["headers"]["x-remote-user"], json!(["system:kube-test"]));
-    assert_eq!(got["headers"]["x-remote-group"], json!(["system:masters", "system:authenticated"]));
-    assert_eq!((&got["headers"]["authorization"], &got["headers"]["x-own"]), (&Value::Null, &json!(["1"])));
+    assert_eq!(
+        got["headers"]["x-remote-group"],
+        json!(["system:masters", "system:authenticated"])
+    );
+    assert_eq!(
+        (&got["headers"]["authorization"], &got["headers"]["x-own"]),
+        (&Value::Null, &json!(["1"]))
+    );
 
     let other = cluster.server.api.client("jo", &[]);
-    let request = Request::get(FLUNDERS).body(kube::client::Body::empty()).unwrap();
+    let request = Request::get(FLUNDERS)
+        .body(kube::client::Body::empty())
+        .unwrap();
     let answer = other.send(request).await.unwrap();
     assert_eq!(answer.status(), 403);
-    let status: Value = serde_json::from_slice(&answer.into_body().collect_bytes().await.unwrap()).unwrap();
+    let status: Value =
+        serde_json::from_slice(&answer.into_body().collect_bytes().await.unwrap()).unwrap();
     let expected = "flunders.wardle.example.com is forbidden: User \"jo\" cannot list resource \"flunders\" in API group \
                     \"wardle.example.com\" in the namespace \"default\"";
     assert_eq!(message(&status), expected);
@@ -159,56 +245,118 @@ async fn discovery_and_openapi_include_other_servers() {
     let get = async |path: &str| cluster.server.json("GET", path, &Value::Null).await.1;
     let groups = get("/apis").await;
     let named = |group: &&Value| group["name"] == "wardle.example.com";
-    let group = groups["groups"].as_array().unwrap().iter().find(named).unwrap().clone();
-    assert_eq!(group["preferredVersion"]["groupVersion"], "wardle.example.com/v1alpha1");
-    assert_eq!(get("/apis/wardle.example.com").await["versions"], group["versions"]);
+    let group = groups["groups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(named)
+        .unwrap()
+        .clone();
+    assert_eq!(
+        group["preferredVersion"]["groupVersion"],
+        "wardle.example.com/v1alpha1"
+    );
+    assert_eq!(
+        get("/apis/wardle.example.com").await["versions"],
+        group["versions"]
+    );
     assert_eq!(get(ROOT).await["resources"][0]["name"], "flunders");
     let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
     let aggregated = async || {
-        let (_, text) = cluster.server.raw("GET", "/apis", &[("accept", accept)], "").await;
+        let (_, text) = cluster
+            .server
+            .raw("GET", "/apis", &[("accept", accept)], "")
+            .await;
         let list: Value = serde_json::from_str(&text).unwrap();
         let items = list["items"].as_array().unwrap();
-        items.iter().find(|item| item["metadata"]["name"] == "wardle.example.com").unwrap()["versions"][0].clone()
+        items
+            .iter()
+            .find(|item| item["metadata"]["name"] == "wardle.example.com")
+            .unwrap()["versions"][0]
+            .clone()
     };
     let version = aggregated().await;
-    assert_eq!((&version["freshness"], &version["resources"][0]["resource"]), (&json!("Current"), &json!("flunders")));
+    assert_eq!(
+        (&version["freshness"], &version["resources"][0]["resource"]),
+        (&json!("Current"), &json!("flunders"))
+    );
     let index = get("/openapi/v3").await;
     let url = &index["paths"]["apis/wardle.example.com/v1alpha1"]["serverRelativeURL"];
-    assert_eq!(get(url.as_str().unwrap()).await["uri"], "/openapi/v3/apis/wardle.example.com/v1alpha1?hash=A");
+    assert_eq!(
+        get(url.as_str().unwrap()).await["uri"],
+        "/openapi/v3/apis/wardle.example.com/v1alpha1?hash=A"
+    );
 
-    assert_eq!(cluster.server.code("DELETE", "/api/v1/namespaces/default/services/wardle").await, 200);
+    assert_eq!(
+        cluster
+            .server
+            .code("DELETE", "/api/v1/namespaces/default/services/wardle")
+            .await,
+        200
+    );
     cluster.until("ServiceNotFound").await;
-    assert_eq!(aggregated().await, json!({"version": "v1alpha1", "freshness": "Stale"}));
+    assert_eq!(
+        aggregated().await,
+        json!({"version": "v1alpha1", "freshness": "Stale"})
+    );
 }
 
 #[tokio::test]
 async fn watches_and_upgrades_are_passed_on() {
     let cluster = Cluster::available().await;
-    let request = Request::get(format!("{FLUNDERS}?watch=true")).body(kube::client::Body::empty()).unwrap();
-    let mut lines = cluster.server.client().send(request).await.unwrap().into_body().into_data_stream();
+    let request = Request::get(format!("{FLUNDERS}?watch=true"))
+        .body(kube::client::Body::empty())
+        .unwrap();
+    let mut lines = cluster
+        .server
+        .client()
+        .send(request)
+        .await
+        .unwrap()
+        .into_body()
+        .into_data_stream();
     let mut text = String::new();
     while text != "one\ntwo\n" {
-        let chunk = tokio::time::timeout(SOON, lines.next()).await.unwrap().unwrap().unwrap();
+        let chunk = tokio::time::timeout(SOON, lines.next())
+            .await
+            .unwrap()
+            .unwrap()
+            .unwrap();
         text.push_str(std::str::from_utf8(&chunk).unwrap());
     }
 
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
+    let address = listener.local_addr().unwrap();
+    let stop = CancellationToken::new();
     tokio::spawn({
-        let (api, tls, stop) = (cluster.server.api.clone(), cluster.pki.server_tls().unwrap(), stop.clone());
+        let api = cluster.server.api.clone();
+        let tls = cluster.pki.server_tls().unwrap();
+        let stop = stop.clone();
         async move { api.serve(listener, tls, stop).await.unwrap() }
     });
-    let root = cluster.pki.client_tls("root", Some("system:masters")).unwrap();
+    let root = cluster
+        .pki
+        .client_tls("root", Some("system:masters"))
+        .unwrap();
     let stream = TcpStream::connect(address).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
-    let mut stream = TlsConnector::from(Arc::new(root)).connect(name, stream).await.unwrap();
-    let head = format!("GET {FLUNDERS}/a/connect HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n");
+    let mut stream = TlsConnector::from(Arc::new(root))
+        .connect(name, stream)
+        .await
+        .unwrap();
+    let head = format!(
+        "GET {FLUNDERS}/a/connect HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n"
+    );
     stream.write_all(head.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") {
         answer.push(stream.read_u8().await.unwrap());
     }
-    assert!(answer.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&answer));
+    assert!(
+        answer.starts_with(b"HTTP/1.1 101"),
+        "{}",
+        String::from_utf8_lossy(&answer)
+    );
     stream.write_all(b"hello").await.unwrap();
     let mut echo = [0; 5];
     stream.read_exact(&mut echo).await.unwrap();

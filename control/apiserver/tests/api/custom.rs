@@ -14,30 +14,62 @@ pub(crate) const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefin
 pub(crate) const FOOS: &str = "/apis/example.com/v1/namespaces/default/foos";
 
 pub(crate) fn spec_schema() -> Value {
-    json!({"type": "object", "properties": {
-        "spec": {"type": "object", "required": ["size"], "properties": {
-            "size": {"type": "integer", "minimum": 1, "maximum": 10},
-            "color": {"type": "string", "default": "red", "enum": ["red", "blue"]},
-            "names": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
-            "replicas": {"type": "integer"},
-        }},
-        "status": {"type": "object", "properties": {"phase": {"type": "string"}, "replicas": {"type": "integer"}}},
-    }})
+    json!({
+        "type": "object",
+        "properties": {
+            "spec": {
+                "type": "object",
+                "required": ["size"],
+                "properties": {
+                    "size": {"type": "integer", "minimum": 1, "maximum": 10},
+                    "color": {"type": "string", "default": "red", "enum": ["red", "blue"]},
+                    "names": {
+                        "type": "array",
+                        "x-kubernetes-list-type": "set",
+                        "items": {"type": "string"},
+                    },
+                    "replicas": {"type": "integer"},
+                },
+            },
+            "status": {
+                "type": "object",
+                "properties": {"phase": {"type": "string"}, "replicas": {"type": "integer"}},
+            },
+        },
+    })
 }
 
 pub(crate) fn definition(plural: &str, kind: &str, schema: &Value) -> Value {
     json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
         "metadata": {"name": format!("{plural}.example.com")},
         "spec": {
-            "group": "example.com", "scope": "Namespaced",
-            "names": {"plural": plural, "kind": kind, "shortNames": [format!("{plural}x")], "categories": ["all"]},
+            "group": "example.com",
+            "scope": "Namespaced",
+            "names": {
+                "plural": plural,
+                "kind": kind,
+                "shortNames": [format!("{plural}x")],
+                "categories": ["all"],
+            },
             "versions": [{
-                "name": "v1", "served": true, "storage": true,
+                "name": "v1",
+                "served": true,
+                "storage": true,
                 "schema": {"openAPIV3Schema": schema},
-                "subresources": {"status": {},
-                    "scale": {"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"}},
-                "additionalPrinterColumns": [{"name": "Size", "type": "integer", "jsonPath": ".spec.size"}],
+                "subresources": {
+                    "status": {},
+                    "scale": {
+                        "specReplicasPath": ".spec.replicas",
+                        "statusReplicasPath": ".status.replicas",
+                    },
+                },
+                "additionalPrinterColumns": [{
+                    "name": "Size",
+                    "type": "integer",
+                    "jsonPath": ".spec.size",
+                }],
                 "selectableFields": [{"jsonPath": ".spec.color"}],
             }],
         },
@@ -46,8 +78,14 @@ pub(crate) fn definition(plural: &str, kind: &str, schema: &Value) -> Value {
 
 pub(crate) fn plain_definition(schema: &Value) -> Value {
     let mut definition = definition("foos", "Foo", schema);
-    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("subresources");
-    definition["spec"]["versions"][0].as_object_mut().unwrap().remove("selectableFields");
+    definition["spec"]["versions"][0]
+        .as_object_mut()
+        .unwrap()
+        .remove("subresources");
+    definition["spec"]["versions"][0]
+        .as_object_mut()
+        .unwrap()
+        .remove("selectableFields");
     definition
 }
 
@@ -63,14 +101,24 @@ pub(crate) fn message(status: &Value) -> &str {
 pub(crate) async fn establish(server: &Server, definition: &Value) -> Duration {
     let began = Instant::now();
     server.create(CRDS, definition).await;
-    let path = format!("{CRDS}/{}", definition["metadata"]["name"].as_str().unwrap());
-    until(server, &path, |crd| condition(crd, "Established")["status"] == "True").await;
+    let path = format!(
+        "{CRDS}/{}",
+        definition["metadata"]["name"].as_str().unwrap()
+    );
+    until(server, &path, |crd| {
+        condition(crd, "Established")["status"] == "True"
+    })
+    .await;
     began.elapsed()
 }
 
 fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
     let conditions = object["status"]["conditions"].as_array();
-    conditions.into_iter().flatten().find(|condition| condition["type"] == kind).unwrap_or(&Value::Null)
+    conditions
+        .into_iter()
+        .flatten()
+        .find(|condition| condition["type"] == kind)
+        .unwrap_or(&Value::Null)
 }
 
 /// Reads until the result matches.
@@ -102,27 +150,52 @@ async fn deleting_a_definition_deletes_its_objects() {
         assert_eq!(created["metadata"]["generation"], 1);
     }
     let with_finalizer = json!({"metadata": {"finalizers": ["example.com/hold"]}});
-    server.patch(&format!("{FOOS}/a"), "application/merge-patch+json", &with_finalizer).await;
+    server
+        .patch(
+            &format!("{FOOS}/a"),
+            "application/merge-patch+json",
+            &with_finalizer,
+        )
+        .await;
     let crd = format!("{CRDS}/foos.example.com");
     let (code, pending) = server.json("DELETE", &crd, &Value::Null).await;
     assert_eq!(code, 200);
-    assert_eq!(pending["metadata"]["finalizers"], json!(["customresourcecleanup.apiextensions.k8s.io"]));
+    assert_eq!(
+        pending["metadata"]["finalizers"],
+        json!(["customresourcecleanup.apiextensions.k8s.io"])
+    );
     until(&server, &format!("{FOOS}/b"), |b| b["reason"] == "NotFound").await;
-    let (code, status) = server.json("POST", FOOS, &foo("c", json!({"size": 3}))).await;
+    let (code, status) = server
+        .json("POST", FOOS, &foo("c", json!({"size": 3})))
+        .await;
     assert_eq!(code, 405);
-    assert_eq!(message(&status), "create not allowed while custom resource definition is terminating");
-    assert_eq!(condition(&until(&server, &crd, |_| true).await, "Terminating")["reason"], "InstanceDeletionInProgress");
+    assert_eq!(
+        message(&status),
+        "create not allowed while custom resource definition is terminating"
+    );
+    assert_eq!(
+        condition(&until(&server, &crd, |_| true).await, "Terminating")["reason"],
+        "InstanceDeletionInProgress"
+    );
 
     let free = json!({"metadata": {"finalizers": null}});
-    server.patch(&format!("{FOOS}/a"), "application/merge-patch+json", &free).await;
+    server
+        .patch(&format!("{FOOS}/a"), "application/merge-patch+json", &free)
+        .await;
     until(&server, &crd, |crd| crd["reason"] == "NotFound").await;
     let (code, status) = server.json("GET", FOOS, &Value::Null).await;
-    assert_eq!((code, message(&status)), (404, "the server could not find the requested resource"));
+    assert_eq!(
+        (code, message(&status)),
+        (404, "the server could not find the requested resource")
+    );
 
     // The old objects must not reappear when the definition is created again.
     establish(&server, &definition("foos", "Foo", &spec_schema())).await;
     let (_, list) = server.json("GET", FOOS, &Value::Null).await;
-    assert_eq!((&list["kind"], &list["items"]), (&json!("FooList"), &json!([])));
+    assert_eq!(
+        (&list["kind"], &list["items"]),
+        (&json!("FooList"), &json!([]))
+    );
 }
 
 #[tokio::test]
@@ -138,15 +211,29 @@ async fn objects_are_pruned_defaulted_and_validated() {
     let server = foos().await;
     let odd = foo("a", json!({"size": 3, "other": 1}));
     let (code, created) = server.json("POST", FOOS, &odd).await;
-    assert_eq!((code, &created["spec"]), (201, &json!({"size": 3, "color": "red"})));
-    let (code, status) =
-        server.json("POST", &format!("{FOOS}?fieldValidation=Strict"), &foo("b", json!({"size": 3, "other": 1}))).await;
+    assert_eq!(
+        (code, &created["spec"]),
+        (201, &json!({"size": 3, "color": "red"}))
+    );
+    let (code, status) = server
+        .json(
+            "POST",
+            &format!("{FOOS}?fieldValidation=Strict"),
+            &foo("b", json!({"size": 3, "other": 1})),
+        )
+        .await;
     assert_eq!(code, 400);
     assert_eq!(
         message(&status),
         "Foo in version \"v1\" cannot be handled as a Foo: strict decoding error: unknown field \"spec.other\""
     );
-    let (code, status) = server.json("POST", FOOS, &foo("b", json!({"size": 30, "names": ["x", "x"]}))).await;
+    let (code, status) = server
+        .json(
+            "POST",
+            FOOS,
+            &foo("b", json!({"size": 30, "names": ["x", "x"]})),
+        )
+        .await;
     assert_eq!(code, 422);
     assert_eq!(
         message(&status),
@@ -154,8 +241,20 @@ async fn objects_are_pruned_defaulted_and_validated() {
          equal to 10, spec.names[1]: Duplicate value: \"x\"]"
     );
     let (code, status) = server.json("POST", FOOS, &foo("b", json!({}))).await;
-    assert_eq!((code, message(&status)), (422, "Foo.example.com \"b\" is invalid: spec.size: Required value"));
-    let (code, status) = server.patch(&format!("{FOOS}/a"), "application/strategic-merge-patch+json", &json!({})).await;
+    assert_eq!(
+        (code, message(&status)),
+        (
+            422,
+            "Foo.example.com \"b\" is invalid: spec.size: Required value"
+        )
+    );
+    let (code, status) = server
+        .patch(
+            &format!("{FOOS}/a"),
+            "application/strategic-merge-patch+json",
+            &json!({}),
+        )
+        .await;
     assert_eq!(code, 415, "{status}");
 }
 
@@ -170,22 +269,57 @@ async fn status_scale_columns_and_selectors() {
     }
     let merge = "application/merge-patch+json";
     let (_, updated) = server
-        .patch(&format!("{FOOS}/a/status"), merge, &json!({"status": {"phase": "Up"}, "spec": {"size": 9}}))
+        .patch(
+            &format!("{FOOS}/a/status"),
+            merge,
+            &json!({"status": {"phase": "Up"}, "spec": {"size": 9}}),
+        )
         .await;
-    assert_eq!((&updated["status"]["phase"], &updated["spec"]["size"]), (&json!("Up"), &json!(3)));
+    assert_eq!(
+        (&updated["status"]["phase"], &updated["spec"]["size"]),
+        (&json!("Up"), &json!(3))
+    );
     assert_eq!(updated["metadata"]["generation"], 1);
-    let (_, updated) =
-        server.patch(&format!("{FOOS}/a"), merge, &json!({"status": {"phase": "No"}, "spec": {"size": 9}})).await;
-    assert_eq!((&updated["status"]["phase"], &updated["metadata"]["generation"]), (&json!("Up"), &json!(2)));
+    let (_, updated) = server
+        .patch(
+            &format!("{FOOS}/a"),
+            merge,
+            &json!({"status": {"phase": "No"}, "spec": {"size": 9}}),
+        )
+        .await;
+    assert_eq!(
+        (
+            &updated["status"]["phase"],
+            &updated["metadata"]["generation"]
+        ),
+        (&json!("Up"), &json!(2))
+    );
 
-    let (code, scale) = server.patch(&format!("{FOOS}/a/scale"), merge, &json!({"spec": {"replicas": 5}})).await;
+    let (code, scale) = server
+        .patch(
+            &format!("{FOOS}/a/scale"),
+            merge,
+            &json!({"spec": {"replicas": 5}}),
+        )
+        .await;
     assert_eq!((code, &scale["spec"]["replicas"]), (200, &json!(5)));
     let (_, read) = server.json("GET", &format!("{FOOS}/a"), &Value::Null).await;
     assert_eq!(read["spec"]["replicas"], 5);
 
-    let (_, list) = server.json("GET", &format!("{FOOS}?fieldSelector=spec.color%3Dblue"), &Value::Null).await;
+    let (_, list) = server
+        .json(
+            "GET",
+            &format!("{FOOS}?fieldSelector=spec.color%3Dblue"),
+            &Value::Null,
+        )
+        .await;
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
-    assert_eq!(server.code("GET", &format!("{FOOS}?fieldSelector=spec.size%3D3")).await, 400);
+    assert_eq!(
+        server
+            .code("GET", &format!("{FOOS}?fieldSelector=spec.size%3D3"))
+            .await,
+        400
+    );
 
     let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     let (_, body) = server.raw("GET", &format!("{FOOS}/a"), &table, "").await;
@@ -203,24 +337,67 @@ async fn status_scale_columns_and_selectors() {
 async fn discovery_includes_custom_resources() {
     let server = foos().await;
     let (_, groups) = server.json("GET", "/apis", &Value::Null).await;
-    let find = |name: &str| groups["groups"].as_array().unwrap().iter().find(|group| group["name"] == name).cloned();
-    assert_eq!(find("apiextensions.k8s.io").unwrap()["preferredVersion"]["version"], "v1");
-    assert_eq!(find("example.com").unwrap()["preferredVersion"]["groupVersion"], "example.com/v1");
-    let (_, group) = server.json("GET", "/apis/apiextensions.k8s.io", &Value::Null).await;
-    assert_eq!(group["versions"][0]["groupVersion"], "apiextensions.k8s.io/v1");
-    let (_, list) = server.json("GET", "/apis/apiextensions.k8s.io/v1", &Value::Null).await;
-    assert!(list["resources"].as_array().unwrap().iter().any(|r| r["name"] == "customresourcedefinitions"));
-    let (_, list) = server.json("GET", "/apis/example.com/v1", &Value::Null).await;
-    let names: Vec<&str> = list["resources"].as_array().unwrap().iter().map(|r| r["name"].as_str().unwrap()).collect();
+    let find = |name: &str| {
+        groups["groups"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|group| group["name"] == name)
+            .cloned()
+    };
+    assert_eq!(
+        find("apiextensions.k8s.io").unwrap()["preferredVersion"]["version"],
+        "v1"
+    );
+    assert_eq!(
+        find("example.com").unwrap()["preferredVersion"]["groupVersion"],
+        "example.com/v1"
+    );
+    let (_, group) = server
+        .json("GET", "/apis/apiextensions.k8s.io", &Value::Null)
+        .await;
+    assert_eq!(
+        group["versions"][0]["groupVersion"],
+        "apiextensions.k8s.io/v1"
+    );
+    let (_, list) = server
+        .json("GET", "/apis/apiextensions.k8s.io/v1", &Value::Null)
+        .await;
+    assert!(
+        list["resources"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|r| r["name"] == "customresourcedefinitions")
+    );
+    let (_, list) = server
+        .json("GET", "/apis/example.com/v1", &Value::Null)
+        .await;
+    let names: Vec<&str> = list["resources"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|r| r["name"].as_str().unwrap())
+        .collect();
     assert_eq!(names, ["foos", "foos/status", "foos/scale"]);
     assert_eq!(list["resources"][0]["shortNames"], json!(["foosx"]));
 
-    let accept = [("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList")];
+    let accept = [(
+        "accept",
+        "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
+    )];
     let (code, body) = server.raw("GET", "/apis", &accept, "").await;
     let body: Value = serde_json::from_str(&body).unwrap();
-    let group = body["items"].as_array().unwrap().iter().find(|group| group["metadata"]["name"] == "example.com");
+    let group = body["items"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|group| group["metadata"]["name"] == "example.com");
     let found = &group.unwrap()["versions"][0];
-    assert_eq!((code, &found["version"], &found["resources"][0]["resource"]), (200, &json!("v1"), &json!("foos")));
+    assert_eq!(
+        (code, &found["version"], &found["resources"][0]["resource"]),
+        (200, &json!("v1"), &json!("foos"))
+    );
     let below = found["resources"][0]["subresources"].as_array().unwrap();
     assert!(below.iter().any(|below| below["subresource"] == "scale"));
 }
@@ -235,17 +412,32 @@ async fn new_defaults_apply_to_stored_objects() {
     let mut crd = definition("foos", "Foo", &schema);
     crd["spec"]["versions"][0]["selectableFields"] = json!([]);
     establish(&server, &crd).await;
-    let (_, created) = server.json("POST", FOOS, &foo("a", json!({"size": 1}))).await;
+    let (_, created) = server
+        .json("POST", FOOS, &foo("a", json!({"size": 1})))
+        .await;
     assert_eq!(created["spec"], json!({"size": 1}));
-    let patch = json!([{"op": "add", "path":
-        "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/color/default", "value": "blue"}]);
-    let (code, patched) =
-        server.patch(&format!("{CRDS}/foos.example.com"), "application/json-patch+json", &patch).await;
+    let patch = json!([{
+        "op": "add",
+        "path": "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/color/default",
+        "value": "blue",
+    }]);
+    let (code, patched) = server
+        .patch(
+            &format!("{CRDS}/foos.example.com"),
+            "application/json-patch+json",
+            &patch,
+        )
+        .await;
     assert_eq!(code, 200, "{patched}");
-    until(&server, &format!("{FOOS}/a"), |a| a["spec"]["color"] == "blue").await;
+    until(&server, &format!("{FOOS}/a"), |a| {
+        a["spec"]["color"] == "blue"
+    })
+    .await;
     let (_, list) = server.json("GET", FOOS, &Value::Null).await;
     assert_eq!(list["items"][0]["spec"]["color"], "blue");
-    let (_, created) = server.json("POST", FOOS, &foo("b", json!({"size": 1}))).await;
+    let (_, created) = server
+        .json("POST", FOOS, &foo("b", json!({"size": 1})))
+        .await;
     assert_eq!(created["spec"]["color"], "blue");
 }
 
@@ -262,7 +454,10 @@ async fn objects_are_served_in_all_versions() {
     let mut object = foo("a", json!({"size": 1}));
     object["apiVersion"] = "example.com/v1beta1".into();
     let (code, created) = server.json("POST", &betas, &object).await;
-    assert_eq!((code, &created["apiVersion"]), (201, &json!("example.com/v1beta1")));
+    assert_eq!(
+        (code, &created["apiVersion"]),
+        (201, &json!("example.com/v1beta1"))
+    );
     let (_, read) = server.json("GET", &format!("{FOOS}/a"), &Value::Null).await;
     assert_eq!(
         (&read["apiVersion"], &read["metadata"]["uid"]),
@@ -275,27 +470,55 @@ async fn objects_are_served_in_all_versions() {
     let patch = json!([{"op": "replace", "path": "/spec/versions/0/storage", "value": false},
         {"op": "replace", "path": "/spec/versions/1/storage", "value": true}]);
     let path = format!("{CRDS}/foos.example.com");
-    let (code, patched) = server.patch(&path, "application/json-patch+json", &patch).await;
-    assert_eq!((code, &patched["status"]["storedVersions"]), (200, &json!(["v1", "v1beta1"])));
+    let (code, patched) = server
+        .patch(&path, "application/json-patch+json", &patch)
+        .await;
+    assert_eq!(
+        (code, &patched["status"]["storedVersions"]),
+        (200, &json!(["v1", "v1beta1"]))
+    );
     // While the definition is being installed, requests for its objects are told to retry.
     until(&server, &format!("{FOOS}/a"), |read| read["kind"] == "Foo").await;
     // An update without changes stores the object in the new storage version.
     let (_, before) = server.json("GET", &format!("{FOOS}/a"), &Value::Null).await;
     let (code, moved) = server.json("PUT", &format!("{FOOS}/a"), &before).await;
     assert_eq!(code, 200);
-    assert_ne!(moved["metadata"]["resourceVersion"], before["metadata"]["resourceVersion"]);
+    assert_ne!(
+        moved["metadata"]["resourceVersion"],
+        before["metadata"]["resourceVersion"]
+    );
     let (_, again) = server.json("PUT", &format!("{FOOS}/a"), &moved).await;
-    assert_eq!(again["metadata"]["resourceVersion"], moved["metadata"]["resourceVersion"]);
+    assert_eq!(
+        again["metadata"]["resourceVersion"],
+        moved["metadata"]["resourceVersion"]
+    );
 
     let drop = json!([{"op": "remove", "path": "/spec/versions/0"}]);
-    let (code, status) = server.patch(&path, "application/json-patch+json", &drop).await;
+    let (code, status) = server
+        .patch(&path, "application/json-patch+json", &drop)
+        .await;
     assert_eq!(code, 422);
-    assert!(message(&status).contains("v1 was previously a storage version"), "{status}");
+    assert!(
+        message(&status).contains("v1 was previously a storage version"),
+        "{status}"
+    );
     let none = json!({"status": {"storedVersions": []}});
-    let (code, patched) = server.patch(&format!("{path}/status"), "application/merge-patch+json", &none).await;
-    assert_eq!((code, &patched["status"]["storedVersions"]), (200, &json!(["v1beta1"])), "the storage version stays");
+    let (code, patched) = server
+        .patch(
+            &format!("{path}/status"),
+            "application/merge-patch+json",
+            &none,
+        )
+        .await;
+    assert_eq!(
+        (code, &patched["status"]["storedVersions"]),
+        (200, &json!(["v1beta1"])),
+        "the storage version stays"
+    );
     let off = json!([{"op": "replace", "path": "/spec/versions/0/served", "value": false}]);
-    server.patch(&path, "application/json-patch+json", &off).await;
+    server
+        .patch(&path, "application/json-patch+json", &off)
+        .await;
     until(&server, FOOS, |list| list["reason"] == "NotFound").await;
     assert_eq!(server.code("GET", &format!("{betas}/a")).await, 200);
 }
@@ -306,11 +529,22 @@ async fn names_belong_to_one_definition() {
     let second = definition("bars", "Foo", &spec_schema());
     server.create(CRDS, &second).await;
     let path = format!("{CRDS}/bars.example.com");
-    let bars = until(&server, &path, |crd| !condition(crd, "NamesAccepted").is_null()).await;
-    assert_eq!(condition(&bars, "NamesAccepted")["reason"], "ListKindConflict");
+    let bars = until(&server, &path, |crd| {
+        !condition(crd, "NamesAccepted").is_null()
+    })
+    .await;
+    assert_eq!(
+        condition(&bars, "NamesAccepted")["reason"],
+        "ListKindConflict"
+    );
     assert_eq!(condition(&bars, "Established")["status"], "False");
-    server.json("DELETE", &format!("{CRDS}/foos.example.com"), &Value::Null).await;
-    until(&server, &path, |crd| condition(crd, "Established")["status"] == "True").await;
+    server
+        .json("DELETE", &format!("{CRDS}/foos.example.com"), &Value::Null)
+        .await;
+    until(&server, &path, |crd| {
+        condition(crd, "Established")["status"] == "True"
+    })
+    .await;
 }
 
 /// `[sig-api-machinery] CustomResourceDefinition resources [Privileged:ClusterAdmin] Simple
@@ -322,19 +556,39 @@ async fn definitions_have_a_status_subresource() {
     let path = format!("{CRDS}/foos.example.com/status");
     let (code, mut crd) = server.json("GET", &path, &Value::Null).await;
     assert_eq!(code, 200);
-    let added = json!({"type": "StatusUpdate", "status": "True", "reason": "E2E", "message": "Set from e2e test"});
-    crd["status"]["conditions"].as_array_mut().unwrap().push(added);
+    let added = json!({
+        "type": "StatusUpdate",
+        "status": "True",
+        "reason": "E2E",
+        "message": "Set from e2e test",
+    });
+    crd["status"]["conditions"]
+        .as_array_mut()
+        .unwrap()
+        .push(added);
     let (code, updated) = server.json("PUT", &path, &crd).await;
-    assert_eq!((code, &condition(&updated, "StatusUpdate")["reason"]), (200, &json!("E2E")));
+    assert_eq!(
+        (code, &condition(&updated, "StatusUpdate")["reason"]),
+        (200, &json!("E2E"))
+    );
     let patch = json!({"status": {"conditions": [{"type": "StatusPatched", "status": "True"}]}});
-    let (code, patched) = server.patch(&path, "application/merge-patch+json", &patch).await;
-    assert_eq!((code, &condition(&patched, "StatusPatched")["status"]), (200, &json!("True")));
+    let (code, patched) = server
+        .patch(&path, "application/merge-patch+json", &patch)
+        .await;
+    assert_eq!(
+        (code, &condition(&patched, "StatusPatched")["status"]),
+        (200, &json!("True"))
+    );
 }
 
 #[tokio::test]
 async fn invalid_definitions_are_refused() {
     let server = Server::start().await;
-    let mut crd = definition("foos", "Foo", &json!({"properties": {"spec": {"x-kubernetes-list-type": "map"}}}));
+    let mut crd = definition(
+        "foos",
+        "Foo",
+        &json!({"properties": {"spec": {"x-kubernetes-list-type": "map"}}}),
+    );
     crd["metadata"]["name"] = "other.example.com".into();
     crd["spec"]["conversion"] = json!({"strategy": "Webhook"});
     let (code, status) = server.json("POST", CRDS, &crd).await;
@@ -343,7 +597,13 @@ async fn invalid_definitions_are_refused() {
         .as_array()
         .unwrap()
         .iter()
-        .map(|cause| format!("{}: {}", cause["field"].as_str().unwrap(), cause["message"].as_str().unwrap()))
+        .map(|cause| {
+            format!(
+                "{}: {}",
+                cause["field"].as_str().unwrap(),
+                cause["message"].as_str().unwrap()
+            )
+        })
         .collect();
     for expected in [
         "metadata.name: Invalid value: \"other.example.com\": must be spec.names.plural+\".\"+spec.group",
@@ -351,7 +611,10 @@ async fn invalid_definitions_are_refused() {
         "spec.validation.openAPIV3Schema.properties[spec].type: Required value: must not be empty for specified object fields",
         "spec.conversion.webhookClientConfig: Required value: required when strategy is set to Webhook",
     ] {
-        assert!(causes.iter().any(|cause| cause == expected), "{expected} is not in {causes:#?}");
+        assert!(
+            causes.iter().any(|cause| cause == expected),
+            "{expected} is not in {causes:#?}"
+        );
     }
 }
 
@@ -360,17 +623,36 @@ async fn invalid_definitions_are_refused() {
 async fn validation_rules_are_enforced() {
     let server = Server::start().await;
     let rule = |rule: &str| {
-        json!({"type": "object", "properties": {"spec": {"type": "object",
-            "x-kubernetes-validations": [{"rule": rule}],
-            "properties": {"x": {"type": "integer"}, "y": {"type": "integer"}, "color": {"type": "string"},
-                "list": {"type": "array", "items": {"type": "array", "items": {"type": "string"}}}}}}})
+        json!({
+            "type": "object",
+            "properties": {
+                "spec": {
+                    "type": "object",
+                    "x-kubernetes-validations": [{"rule": rule}],
+                    "properties": {
+                        "x": {"type": "integer"},
+                        "y": {"type": "integer"},
+                        "color": {"type": "string"},
+                        "list": {
+                            "type": "array",
+                            "items": {"type": "array", "items": {"type": "string"}},
+                        },
+                    },
+                },
+            },
+        })
     };
     for (bad, why) in [
         ("self = 42", "compilation failed: "),
         ("self.z == 1", "undefined field 'z'"),
-        ("self.list.all(a, a.all(b, b == 'x'))", "estimated rule cost exceeds budget by factor of more than 100x"),
+        (
+            "self.list.all(a, a.all(b, b == 'x'))",
+            "estimated rule cost exceeds budget by factor of more than 100x",
+        ),
     ] {
-        let (code, status) = server.json("POST", CRDS, &definition("foos", "Foo", &rule(bad))).await;
+        let (code, status) = server
+            .json("POST", CRDS, &definition("foos", "Foo", &rule(bad)))
+            .await;
         assert_eq!(code, 422, "{bad}");
         assert!(message(&status).contains(why), "{status}");
     }
@@ -379,17 +661,33 @@ async fn validation_rules_are_enforced() {
     spec["properties"]["y"]["x-kubernetes-validations"] =
         json!([{"rule": "self >= oldSelf", "message": "y may not shrink"}]);
     establish(&server, &definition("foos", "Foo", &schema)).await;
-    server.create(FOOS, &foo("a", json!({"x": 1, "y": 2}))).await;
-    let (code, status) = server.json("POST", FOOS, &foo("b", json!({"x": 2, "y": 1}))).await;
+    server
+        .create(FOOS, &foo("a", json!({"x": 1, "y": 2})))
+        .await;
+    let (code, status) = server
+        .json("POST", FOOS, &foo("b", json!({"x": 2, "y": 1})))
+        .await;
     assert_eq!(
         (code, message(&status)),
-        (422, "Foo.example.com \"b\" is invalid: spec: Invalid value: failed rule: self.x < self.y")
+        (
+            422,
+            "Foo.example.com \"b\" is invalid: spec: Invalid value: failed rule: self.x < self.y"
+        )
     );
     let merge = "application/merge-patch+json";
-    let (code, status) = server.patch(&format!("{FOOS}/a"), merge, &json!({"spec": {"y": 1, "x": 0}})).await;
+    let (code, status) = server
+        .patch(
+            &format!("{FOOS}/a"),
+            merge,
+            &json!({"spec": {"y": 1, "x": 0}}),
+        )
+        .await;
     assert_eq!(
         (code, message(&status)),
-        (422, "Foo.example.com \"a\" is invalid: spec.y: Invalid value: 1: y may not shrink")
+        (
+            422,
+            "Foo.example.com \"a\" is invalid: spec.y: Invalid value: 1: y may not shrink"
+        )
     );
 }
 
@@ -398,23 +696,50 @@ async fn validation_rules_are_enforced() {
 #[tokio::test]
 async fn objects_are_watched_until_their_definition_changes() {
     use futures::TryStreamExt;
-    use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, PostParams, WatchEvent, WatchParams};
+    use kube::api::{
+        Api, ApiResource, DynamicObject, GroupVersionKind, PostParams, WatchEvent, WatchParams,
+    };
 
     let server = foos().await;
-    let resource = ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk("example.com", "v1", "Foo"), "foos");
+    let resource = ApiResource::from_gvk_with_plural(
+        &GroupVersionKind::gvk("example.com", "v1", "Foo"),
+        "foos",
+    );
     let api: Api<DynamicObject> = Api::default_namespaced_with(server.client(), &resource);
     let mut events = Box::pin(api.watch(&WatchParams::default(), "0").await.unwrap());
     let object: DynamicObject = skep_codec::from_value(foo("a", json!({"size": 1}))).unwrap();
     api.create(&PostParams::default(), &object).await.unwrap();
-    let next = tokio::time::timeout(SOON, events.try_next()).await.unwrap().unwrap();
-    assert!(matches!(next, Some(WatchEvent::Added(added)) if added.metadata.name.as_deref() == Some("a")));
-    api.delete("a", &kube::api::DeleteParams::default()).await.unwrap();
-    let next = tokio::time::timeout(SOON, events.try_next()).await.unwrap().unwrap();
+    let next = tokio::time::timeout(SOON, events.try_next())
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        matches!(next, Some(WatchEvent::Added(added)) if added.metadata.name.as_deref() == Some("a"))
+    );
+    api.delete("a", &kube::api::DeleteParams::default())
+        .await
+        .unwrap();
+    let next = tokio::time::timeout(SOON, events.try_next())
+        .await
+        .unwrap()
+        .unwrap();
     assert!(matches!(next, Some(WatchEvent::Deleted(_))));
-    let patch = json!([{"op": "add", "path": "/spec/versions/0/schema/openAPIV3Schema/properties/more",
-        "value": {"type": "string"}}]);
-    server.patch(&format!("{CRDS}/foos.example.com"), "application/json-patch+json", &patch).await;
-    let end = tokio::time::timeout(SOON, events.try_next()).await.unwrap().unwrap();
+    let patch = json!([{
+        "op": "add",
+        "path": "/spec/versions/0/schema/openAPIV3Schema/properties/more",
+        "value": {"type": "string"},
+    }]);
+    server
+        .patch(
+            &format!("{CRDS}/foos.example.com"),
+            "application/json-patch+json",
+            &patch,
+        )
+        .await;
+    let end = tokio::time::timeout(SOON, events.try_next())
+        .await
+        .unwrap()
+        .unwrap();
     assert!(end.is_none());
 }
 
@@ -439,7 +764,8 @@ async fn definitions_are_listed_and_deleted_by_label() {
 #[tokio::test]
 async fn requests_go_on_while_a_definition_changes() {
     let server = foos().await;
-    let (path, merge) = (format!("{CRDS}/foos.example.com"), "application/merge-patch+json");
+    let path = format!("{CRDS}/foos.example.com");
+    let merge = "application/merge-patch+json";
     let changing = Cell::new(true);
     let changes = async {
         for round in 0..30 {
@@ -452,13 +778,17 @@ async fn requests_go_on_while_a_definition_changes() {
     let requests = async |name: &str| {
         let one = format!("{FOOS}/{name}");
         while changing.get() {
-            let (code, status) = server.json("POST", FOOS, &foo(name, json!({"size": 1}))).await;
+            let (code, status) = server
+                .json("POST", FOOS, &foo(name, json!({"size": 1})))
+                .await;
             assert_eq!(code, 201, "{status}");
             for path in [FOOS, &one] {
                 let (code, status) = server.json("GET", path, &Value::Null).await;
                 assert_eq!(code, 200, "{status}");
             }
-            let (code, status) = server.patch(&one, merge, &json!({"spec": {"size": 2}})).await;
+            let (code, status) = server
+                .patch(&one, merge, &json!({"spec": {"size": 2}}))
+                .await;
             assert_eq!(code, 200, "{status}");
             let (code, status) = server.json("DELETE", &one, &Value::Null).await;
             assert_eq!(code, 200, "{status}");
@@ -472,22 +802,41 @@ async fn requests_go_on_while_a_definition_changes() {
 async fn a_ca_bundle_needs_certificates() {
     let server = Server::start().await;
     let conversion = |bundle: &str| {
-        let client = json!({"url": "https://example.com/convert", "caBundle": STANDARD.encode(bundle)});
-        json!({"strategy": "Webhook", "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]}})
+        let client =
+            json!({"url": "https://example.com/convert", "caBundle": STANDARD.encode(bundle)});
+        json!({
+            "strategy": "Webhook",
+            "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]},
+        })
     };
     let mut crd = definition("foos", "Foo", &spec_schema());
     crd["spec"]["conversion"] = conversion("none");
     assert_eq!(server.json("POST", CRDS, &crd).await.0, 201);
     let path = format!("{CRDS}/foos.example.com");
-    let refused = until(&server, &path, |crd| !condition(crd, "Established").is_null()).await;
+    let refused = until(&server, &path, |crd| {
+        !condition(crd, "Established").is_null()
+    })
+    .await;
     let established = condition(&refused, "Established");
-    assert_eq!((&established["status"], &established["reason"]), (&json!("False"), &json!("InvalidCABundle")));
+    assert_eq!(
+        (&established["status"], &established["reason"]),
+        (&json!("False"), &json!("InvalidCABundle"))
+    );
 
     let change = async |bundle: &str| {
-        server.patch(&path, "application/merge-patch+json", &json!({"spec": {"conversion": conversion(bundle)}})).await
+        server
+            .patch(
+                &path,
+                "application/merge-patch+json",
+                &json!({"spec": {"conversion": conversion(bundle)}}),
+            )
+            .await
     };
     assert_eq!(change(&Pki::new().unwrap().ca).await.0, 200);
-    until(&server, &path, |crd| condition(crd, "Established")["status"] == "True").await;
+    until(&server, &path, |crd| {
+        condition(crd, "Established")["status"] == "True"
+    })
+    .await;
     let (code, status) = change("none").await;
     let expected = "spec.conversion.webhookClientConfig.caBundle: Invalid value: \"bm9uZQ==\": unable to load root \
                     certificates: unable to parse bytes as PEM block";

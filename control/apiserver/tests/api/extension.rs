@@ -42,7 +42,8 @@ impl Extension {
         F: Fn(Request<Incoming>) -> A + Clone + Send + 'static,
         A: Future<Output = Response<Body>> + Send + 'static,
     {
-        let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+        let rcgen::CertifiedKey { cert, signing_key } =
+            rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider));
         let tls = tls.with_safe_default_protocol_versions().unwrap();
@@ -50,15 +51,21 @@ impl Extension {
             None => tls.with_no_client_auth(),
             Some(pem) => {
                 let mut roots = RootCertStore::empty();
-                roots.add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()).unwrap();
-                let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+                roots
+                    .add(CertificateDer::from_pem_slice(pem.as_bytes()).unwrap())
+                    .unwrap();
+                let verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
                 tls.with_client_cert_verifier(verifier.build().unwrap())
             }
         };
         let key = PrivatePkcs8KeyDer::from(signing_key.serialize_der());
-        let tls = tls.with_single_cert(vec![cert.der().clone()], key.into()).unwrap();
+        let tls = tls
+            .with_single_cert(vec![cert.der().clone()], key.into())
+            .unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
+        let address = listener.local_addr().unwrap();
+        let stop = CancellationToken::new();
         let stopped = stop.clone();
         tokio::spawn(async move {
             let service = move |_: Option<&CertificateDer<'_>>| {
@@ -68,27 +75,59 @@ impl Extension {
                     async move { Ok::<_, Infallible>(answer.await) }
                 })
             };
-            skep_https::serve(listener, tls, skep_https::Limits::default(), stopped, service).await;
+            skep_https::serve(
+                listener,
+                tls,
+                skep_https::Limits::default(),
+                stopped,
+                service,
+            )
+            .await;
         });
-        Self { address, ca_bundle: cert.pem(), _stop: stop.drop_guard() }
+        Self {
+            address,
+            ca_bundle: cert.pem(),
+            _stop: stop.drop_guard(),
+        }
     }
 
     /// Makes this server the only endpoint of a Service in the namespace `default`. The slice is
     /// written to the store, because validation refuses loopback addresses.
     pub(crate) async fn serve(&self, server: &Server, name: &str) {
-        let service = json!({"metadata": {"name": name}, "spec": {"ports": [{"port": 443, "name": "https"}]}});
-        let (code, status) = server.json("POST", "/api/v1/namespaces/default/services", &service).await;
+        let service = json!({
+            "metadata": {"name": name},
+            "spec": {"ports": [{"port": 443, "name": "https"}]},
+        });
+        let (code, status) = server
+            .json("POST", "/api/v1/namespaces/default/services", &service)
+            .await;
         assert!(code == 201 || code == 409, "{status}");
         let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
             "metadata": {"resourceVersion": "", "name": name, "namespace": "default", "uid": name,
                 "labels": {"kubernetes.io/service-name": name}},
             "addressType": "IPv4", "ports": [{"name": "https", "port": self.address.port()}],
             "endpoints": [{"addresses": ["127.0.0.1"], "conditions": {"ready": true}}]});
-        put(server, &format!("discovery.k8s.io/endpointslices/default/{name}"), &slice).await;
+        put(
+            server,
+            &format!("discovery.k8s.io/endpointslices/default/{name}"),
+            &slice,
+        )
+        .await;
     }
 }
 
 pub(crate) async fn put(server: &Server, key: &str, value: &Value) {
-    let op = Op::Put { key: format!("/registry/{key}").into(), value: value.to_string().into(), lease: 0 };
-    server.store.txn(Txn { success: vec![op], ..Txn::default() }).await.unwrap();
+    let op = Op::Put {
+        key: format!("/registry/{key}").into(),
+        value: value.to_string().into(),
+        lease: 0,
+    };
+    server
+        .store
+        .txn(Txn {
+            success: vec![op],
+            ..Txn::default()
+        })
+        .await
+        .unwrap();
 }

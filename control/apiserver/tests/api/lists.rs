@@ -17,7 +17,10 @@ async fn fill(maps: &Api<ConfigMap>, count: usize) {
 }
 
 fn names(items: &[ConfigMap]) -> Vec<String> {
-    items.iter().map(|m| m.metadata.name.clone().unwrap()).collect()
+    items
+        .iter()
+        .map(|m| m.metadata.name.clone().unwrap())
+        .collect()
 }
 
 /// `Servers with support for API chunking should return chunks of results for list calls`.
@@ -29,12 +32,19 @@ async fn pages_have_the_revision_of_the_first() {
     let mut page = maps.list(&ListParams::default().limit(3)).await.unwrap();
     assert_eq!(page.metadata.remaining_item_count, Some(4));
     let version = page.metadata.resource_version.clone();
-    maps.delete("m05", &kube::api::DeleteParams::default()).await.unwrap();
-    maps.create(&PostParams::default(), &config_map("m99", "x")).await.unwrap();
+    maps.delete("m05", &kube::api::DeleteParams::default())
+        .await
+        .unwrap();
+    maps.create(&PostParams::default(), &config_map("m99", "x"))
+        .await
+        .unwrap();
 
     let mut all = names(&page.items);
     while let Some(token) = page.metadata.continue_.filter(|t| !t.is_empty()) {
-        page = maps.list(&ListParams::default().limit(3).continue_token(&token)).await.unwrap();
+        page = maps
+            .list(&ListParams::default().limit(3).continue_token(&token))
+            .await
+            .unwrap();
         assert_eq!(page.metadata.resource_version, version);
         all.extend(names(&page.items));
     }
@@ -48,13 +58,24 @@ async fn pages_and_counts_ignore_keys_that_were_added_between_the_listed_ones() 
     fill(&maps, 20).await;
     let mut page = maps.list(&ListParams::default().limit(2)).await.unwrap();
     for i in 0..8 {
-        maps.create(&PostParams::default(), &config_map(&format!("m06-{i}"), "x")).await.unwrap();
+        maps.create(
+            &PostParams::default(),
+            &config_map(&format!("m06-{i}"), "x"),
+        )
+        .await
+        .unwrap();
     }
     for first in (2..20).step_by(2) {
         assert_eq!(page.metadata.remaining_item_count, Some(20 - first));
         let token = page.metadata.continue_.unwrap();
-        page = maps.list(&ListParams::default().limit(2).continue_token(&token)).await.unwrap();
-        assert_eq!(names(&page.items), [first, first + 1].map(|i| format!("m{i:02}")));
+        page = maps
+            .list(&ListParams::default().limit(2).continue_token(&token))
+            .await
+            .unwrap();
+        assert_eq!(
+            names(&page.items),
+            [first, first + 1].map(|i| format!("m{i:02}"))
+        );
     }
     assert_eq!(page.metadata.continue_.unwrap_or_default(), "");
 }
@@ -69,7 +90,10 @@ async fn pages_with_a_selector_have_only_matching_objects() {
     assert_eq!(names(&first.items), ["m01", "m03"]);
     assert_eq!(first.metadata.remaining_item_count, None);
     let token = first.metadata.continue_.unwrap();
-    let second = maps.list(&params.clone().continue_token(&token)).await.unwrap();
+    let second = maps
+        .list(&params.clone().continue_token(&token))
+        .await
+        .unwrap();
     assert_eq!(names(&second.items), ["m05", "m07"]);
     // A full page does not say whether any further object matches.
     let token = second.metadata.continue_.unwrap();
@@ -87,20 +111,32 @@ async fn compacted_revisions_are_gone() {
     fill(&maps, 4).await;
     let page = maps.list(&ListParams::default().limit(2)).await.unwrap();
     let old = page.metadata.resource_version.unwrap();
-    maps.create(&PostParams::default(), &config_map("z", "x")).await.unwrap();
-    server.store.compact(server.store.read_index().await.unwrap()).await.unwrap();
+    maps.create(&PostParams::default(), &config_map("z", "x"))
+        .await
+        .unwrap();
+    server
+        .store
+        .compact(server.store.read_index().await.unwrap())
+        .await
+        .unwrap();
 
     let token = page.metadata.continue_.unwrap();
     let path = format!("/api/v1/namespaces/default/configmaps?limit=2&continue={token}");
     let (code, status) = server.json("GET", &path, &Value::Null).await;
     assert_eq!((code, status["reason"].as_str()), (410, Some("Expired")));
     let token = status["metadata"]["continue"].as_str().unwrap();
-    let rest = maps.list(&ListParams::default().continue_token(token)).await.unwrap();
+    let rest = maps
+        .list(&ListParams::default().continue_token(token))
+        .await
+        .unwrap();
     assert_eq!(names(&rest.items), ["m02", "m03", "z"]);
 
     let exact = ListParams::default().at(&old).matching(VersionMatch::Exact);
     let status = refusal(maps.list(&exact).await);
-    assert_eq!(status.message, "The resourceVersion for the provided list is too old.");
+    assert_eq!(
+        status.message,
+        "The resourceVersion for the provided list is too old."
+    );
     let future = refusal(maps.list(&ListParams::default().at("999999")).await);
     assert_eq!((future.code, future.reason.as_str()), (504, "Timeout"));
 }
@@ -110,22 +146,49 @@ async fn invalid_selectors_are_refused() {
     let server = Server::start().await;
     let maps = server.config_maps();
     fill(&maps, 3).await;
-    let one = maps.list(&ListParams::default().fields("metadata.name=m01")).await.unwrap();
+    let one = maps
+        .list(&ListParams::default().fields("metadata.name=m01"))
+        .await
+        .unwrap();
     assert_eq!(names(&one.items), ["m01"]);
-    let status = refusal(maps.list(&ListParams::default().fields("spec.color=red")).await);
-    let known = r#""spec.color" is not a known field selector: only "metadata.name", "metadata.namespace""#;
+    let status = refusal(
+        maps.list(&ListParams::default().fields("spec.color=red"))
+            .await,
+    );
+    let known =
+        r#""spec.color" is not a known field selector: only "metadata.name", "metadata.namespace""#;
     assert_eq!((status.code, status.message.as_str()), (400, known));
     for (path, why) in [
         ("/api/v1/pods", "field label not supported: spec.color"),
-        ("/apis/batch/v1/jobs", r#"field label "spec.color" not supported for Job"#),
+        (
+            "/apis/batch/v1/jobs",
+            r#"field label "spec.color" not supported for Job"#,
+        ),
     ] {
-        let (_, status) = server.json("GET", &format!("{path}?fieldSelector=spec.color%3Dred"), &Value::Null).await;
+        let (_, status) = server
+            .json(
+                "GET",
+                &format!("{path}?fieldSelector=spec.color%3Dred"),
+                &Value::Null,
+            )
+            .await;
         assert_eq!(status["message"], why);
     }
-    assert_eq!(refusal(maps.list(&ListParams::default().labels("a in (b")).await).code, 400);
+    assert_eq!(
+        refusal(maps.list(&ListParams::default().labels("a in (b")).await).code,
+        400
+    );
     assert_eq!(server.code("GET", "/api/v1/configmaps?limit=x").await, 400);
-    assert_eq!(server.code("GET", "/api/v1/configmaps?continue=x").await, 400);
-    assert_eq!(server.code("GET", "/api/v1/configmaps?resourceVersion=x").await, 422);
+    assert_eq!(
+        server.code("GET", "/api/v1/configmaps?continue=x").await,
+        400
+    );
+    assert_eq!(
+        server
+            .code("GET", "/api/v1/configmaps?resourceVersion=x")
+            .await,
+        422
+    );
 }
 
 #[tokio::test]
@@ -149,10 +212,23 @@ async fn lists_are_served_as_tables_and_metadata() {
     assert_eq!(list["items"][0]["metadata"]["name"], "m00");
     assert!(list["items"][0].get("data").is_none());
 
-    let (_, yaml) = server.raw("GET", &format!("{path}/m00"), &[("accept", "application/yaml")], "").await;
+    let (_, yaml) = server
+        .raw(
+            "GET",
+            &format!("{path}/m00"),
+            &[("accept", "application/yaml")],
+            "",
+        )
+        .await;
     let map: Value = serde_saphyr::from_str(&yaml).unwrap();
     assert_eq!(map["data"], json!({"key": "x"}));
-    assert_eq!(server.raw("GET", path, &[("accept", "text/plain")], "").await.0, 406);
+    assert_eq!(
+        server
+            .raw("GET", path, &[("accept", "text/plain")], "")
+            .await
+            .0,
+        406
+    );
 }
 
 #[tokio::test]
@@ -160,13 +236,27 @@ async fn large_responses_are_compressed_if_accepted() {
     let server = Server::start().await;
     let maps = server.config_maps();
     for i in 0..3 {
-        maps.create(&PostParams::default(), &config_map(&format!("m{i}"), &"x".repeat(60_000))).await.unwrap();
+        maps.create(
+            &PostParams::default(),
+            &config_map(&format!("m{i}"), &"x".repeat(60_000)),
+        )
+        .await
+        .unwrap();
     }
     let path = "/api/v1/namespaces/default/configmaps";
     let get = async |path: &str, encoding: &str| {
-        let request = http::Request::builder().uri(path).header("accept-encoding", encoding);
-        let answer = server.client().send(request.body(kube::client::Body::empty()).unwrap()).await.unwrap();
-        let coding = answer.headers().get("content-encoding").map(|v| v.to_str().unwrap().to_owned());
+        let request = http::Request::builder()
+            .uri(path)
+            .header("accept-encoding", encoding);
+        let answer = server
+            .client()
+            .send(request.body(kube::client::Body::empty()).unwrap())
+            .await
+            .unwrap();
+        let coding = answer
+            .headers()
+            .get("content-encoding")
+            .map(|v| v.to_str().unwrap().to_owned());
         (coding, answer.into_body().collect_bytes().await.unwrap())
     };
     let (coding, plain) = get(path, "identity").await;
@@ -186,27 +276,63 @@ async fn version_match_is_respected() {
     let server = Server::start().await;
     let maps = server.config_maps();
     fill(&maps, 2).await;
-    let old = maps.list(&ListParams::default()).await.unwrap().metadata.resource_version.unwrap();
+    let old = maps
+        .list(&ListParams::default())
+        .await
+        .unwrap()
+        .metadata
+        .resource_version
+        .unwrap();
     fill_one(&maps, "new").await;
     let path = |query: &str| format!("/api/v1/namespaces/default/configmaps?{query}");
     for (query, versions, count) in [
         (String::new(), "newer", 3),
         ("resourceVersion=0".to_owned(), "newer", 3),
-        ("resourceVersion=0&resourceVersionMatch=NotOlderThan".to_owned(), "newer", 3),
+        (
+            "resourceVersion=0&resourceVersionMatch=NotOlderThan".to_owned(),
+            "newer",
+            3,
+        ),
         (format!("resourceVersion={old}"), "newer", 3),
-        (format!("resourceVersion={old}&resourceVersionMatch=NotOlderThan"), "newer", 3),
-        (format!("resourceVersion={old}&resourceVersionMatch=NotOlderThan&limit=1"), "newer", 1),
-        (format!("resourceVersion={old}&resourceVersionMatch=Exact"), "same", 2),
-        (format!("resourceVersion={old}&resourceVersionMatch=Exact&limit=1"), "same", 1),
+        (
+            format!("resourceVersion={old}&resourceVersionMatch=NotOlderThan"),
+            "newer",
+            3,
+        ),
+        (
+            format!("resourceVersion={old}&resourceVersionMatch=NotOlderThan&limit=1"),
+            "newer",
+            1,
+        ),
+        (
+            format!("resourceVersion={old}&resourceVersionMatch=Exact"),
+            "same",
+            2,
+        ),
+        (
+            format!("resourceVersion={old}&resourceVersionMatch=Exact&limit=1"),
+            "same",
+            1,
+        ),
         (format!("resourceVersion={old}&limit=1"), "same", 1),
     ] {
         let (code, list) = server.json("GET", &path(&query), &Value::Null).await;
-        assert_eq!((code, list["items"].as_array().map(Vec::len)), (200, Some(count)), "{query}: {list}");
+        assert_eq!(
+            (code, list["items"].as_array().map(Vec::len)),
+            (200, Some(count)),
+            "{query}: {list}"
+        );
         let same = list["metadata"]["resourceVersion"] == *old;
         assert_eq!(same, versions == "same", "{query}");
     }
     let refused = "ListOptions.meta.k8s.io \"\" is invalid: resourceVersionMatch: ";
-    let token = maps.list(&ListParams::default().limit(1)).await.unwrap().metadata.continue_.unwrap();
+    let token = maps
+        .list(&ListParams::default().limit(1))
+        .await
+        .unwrap()
+        .metadata
+        .continue_
+        .unwrap();
     for (query, why) in [
         (
             "resourceVersionMatch=Exact".to_owned(),
@@ -238,13 +364,25 @@ async fn version_match_is_respected() {
         ),
     ] {
         let (code, status) = server.json("GET", &path(&query), &Value::Null).await;
-        assert_eq!((code, status["message"].as_str()), (422, Some(format!("{refused}{why}").as_str())), "{query}");
+        assert_eq!(
+            (code, status["message"].as_str()),
+            (422, Some(format!("{refused}{why}").as_str())),
+            "{query}"
+        );
     }
-    let (code, status) =
-        server.json("GET", &path(&format!("continue={token}&resourceVersion={old}")), &Value::Null).await;
+    let (code, status) = server
+        .json(
+            "GET",
+            &path(&format!("continue={token}&resourceVersion={old}")),
+            &Value::Null,
+        )
+        .await;
     assert_eq!(
         (code, status["message"].as_str()),
-        (400, Some("specifying resource version is not allowed when using continue"))
+        (
+            400,
+            Some("specifying resource version is not allowed when using continue")
+        )
     );
 }
 
@@ -258,15 +396,28 @@ async fn tokens_are_stable() {
     let version = first.metadata.resource_version.unwrap();
     let token = first.metadata.continue_.unwrap();
     fill_one(&maps, "a").await;
-    let again = maps.list(&ListParams::default().limit(2).at(&version).matching(VersionMatch::Exact)).await.unwrap();
+    let again = maps
+        .list(
+            &ListParams::default()
+                .limit(2)
+                .at(&version)
+                .matching(VersionMatch::Exact),
+        )
+        .await
+        .unwrap();
     assert_eq!(again.metadata.continue_.as_ref(), Some(&token));
     for _ in 0..2 {
-        let second = maps.list(&ListParams::default().limit(2).continue_token(&token)).await.unwrap();
+        let second = maps
+            .list(&ListParams::default().limit(2).continue_token(&token))
+            .await
+            .unwrap();
         assert_eq!(names(&second.items), ["m02", "m03"]);
         assert_eq!(second.metadata.remaining_item_count, Some(1));
     }
 }
 
 async fn fill_one(maps: &Api<ConfigMap>, name: &str) {
-    maps.create(&PostParams::default(), &config_map(name, "x")).await.unwrap();
+    maps.create(&PostParams::default(), &config_map(name, "x"))
+        .await
+        .unwrap();
 }

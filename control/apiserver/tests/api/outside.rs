@@ -24,21 +24,39 @@ pub(crate) struct Outside {
 
 impl Outside {
     /// `answer` gets the server's URL, too.
-    pub(crate) async fn start(answer: impl Fn(&str, &str, Value) -> Value + Send + Sync + 'static) -> Self {
+    pub(crate) async fn start(
+        answer: impl Fn(&str, &str, Value) -> Value + Send + Sync + 'static,
+    ) -> Self {
         let pki = Pki::new().unwrap();
-        let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+            .await
+            .unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
-        let (tls, stop, own) = (pki.server_tls().unwrap(), CancellationToken::new(), url.clone());
+        let tls = pki.server_tls().unwrap();
+        let stop = CancellationToken::new();
+        let own = url.clone();
         let stopped = stop.clone();
         let answer: Arc<Answer> = Arc::new(move |path, document| answer(&own, path, document));
         tokio::spawn(async move {
-            skep_https::serve(listener, tls, skep_https::Limits::default(), stopped, move |_| {
-                let answer = Arc::clone(&answer);
-                service_fn(move |request: Request<Incoming>| reply(request, Arc::clone(&answer)))
-            })
+            skep_https::serve(
+                listener,
+                tls,
+                skep_https::Limits::default(),
+                stopped,
+                move |_| {
+                    let answer = Arc::clone(&answer);
+                    service_fn(move |request: Request<Incoming>| {
+                        reply(request, Arc::clone(&answer))
+                    })
+                },
+            )
             .await;
         });
-        Self { pki, url, _stop: stop.drop_guard() }
+        Self {
+            pki,
+            url,
+            _stop: stop.drop_guard(),
+        }
     }
 
     /// A kubeconfig that leads to a path of this server.
@@ -47,10 +65,16 @@ impl Outside {
     }
 }
 
-async fn reply(request: Request<Incoming>, answer: Arc<Answer>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn reply(
+    request: Request<Incoming>,
+    answer: Arc<Answer>,
+) -> Result<Response<Full<Bytes>>, Infallible> {
     let path = request.uri().path().to_owned();
     let body = request.into_body().collect().await.unwrap().to_bytes();
     let answer = answer(&path, serde_json::from_slice(&body).unwrap_or_default());
     let code = if answer.is_null() { 404 } else { 200 };
-    Ok(Response::builder().status(code).body(Full::from(answer.to_string())).unwrap())
+    Ok(Response::builder()
+        .status(code)
+        .body(Full::from(answer.to_string()))
+        .unwrap())
 }

@@ -15,13 +15,20 @@ async fn unknown_and_duplicate_fields_cause_errors_or_warnings() {
         "paused":false,"selector":{"matchLabels":{"a":"b"}},"template":{"metadata":{"labels":{"a":"b"}},"spec":{"containers":[
         {"name":"c","image":"i","unknownNested":"v","imagePullPolicy":"Always","imagePullPolicy":"Never"}]}}}}"#;
     let json = [("content-type", "application/json")];
-    let (code, answer) = server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Strict"), &json, body).await;
+    let (code, answer) = server
+        .raw(
+            "POST",
+            &format!("{DEPLOYMENTS}?fieldValidation=Strict"),
+            &json,
+            body,
+        )
+        .await;
     let status: Value = serde_json::from_str(&answer).unwrap();
     assert_eq!((code, &status["reason"]), (400, &json!("BadRequest")));
     let message = status["message"].as_str().unwrap();
-    assert!(
-        message.starts_with("Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: ")
-    );
+    assert!(message.starts_with(
+        "Deployment in version \"v1\" cannot be handled as a Deployment: strict decoding error: "
+    ));
     for error in [
         "unknown field \"spec.template.spec.containers[0].unknownNested\"",
         "unknown field \"spec.unknown1\"",
@@ -30,8 +37,26 @@ async fn unknown_and_duplicate_fields_cause_errors_or_warnings() {
     ] {
         assert!(message.contains(error), "{message}");
     }
-    assert_eq!(server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Ignore"), &json, body).await.0, 201);
-    let (code, answer) = server.raw("POST", &format!("{DEPLOYMENTS}?fieldValidation=Other"), &json, body).await;
+    assert_eq!(
+        server
+            .raw(
+                "POST",
+                &format!("{DEPLOYMENTS}?fieldValidation=Ignore"),
+                &json,
+                body
+            )
+            .await
+            .0,
+        201
+    );
+    let (code, answer) = server
+        .raw(
+            "POST",
+            &format!("{DEPLOYMENTS}?fieldValidation=Other"),
+            &json,
+            body,
+        )
+        .await;
     assert_eq!(code, 422, "{answer}");
 }
 
@@ -40,12 +65,29 @@ async fn unknown_and_duplicate_fields_cause_errors_or_warnings() {
 async fn unknown_metadata_is_refused() {
     let server = Server::start().await;
     let mut body = json!({"metadata": {"name": "a", "unknownMeta": "v"}});
-    let (code, status) = server.json("POST", &format!("{MAPS}?fieldValidation=Strict"), &body).await;
+    let (code, status) = server
+        .json("POST", &format!("{MAPS}?fieldValidation=Strict"), &body)
+        .await;
     assert_eq!(code, 400);
-    assert!(status["message"].as_str().unwrap().contains("unknown field \"metadata.unknownMeta\""), "{status}");
-    assert_eq!(server.json("POST", MAPS, &body).await.0, 201, "the default is to warn");
+    assert!(
+        status["message"]
+            .as_str()
+            .unwrap()
+            .contains("unknown field \"metadata.unknownMeta\""),
+        "{status}"
+    );
+    assert_eq!(
+        server.json("POST", MAPS, &body).await.0,
+        201,
+        "the default is to warn"
+    );
     body["data"] = json!({"k": "v"});
-    let (code, status) =
-        server.patch(&format!("{MAPS}/a?fieldValidation=Strict"), "application/merge-patch+json", &body).await;
+    let (code, status) = server
+        .patch(
+            &format!("{MAPS}/a?fieldValidation=Strict"),
+            "application/merge-patch+json",
+            &body,
+        )
+        .await;
     assert_eq!(code, 422, "{status}");
 }

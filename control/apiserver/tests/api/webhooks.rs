@@ -54,15 +54,30 @@ impl Hooks {
             let hooks = Arc::clone(&hooks);
             async move {
                 let path = request.uri().path().to_owned();
-                let connection = request.extensions().get::<skep_https::Connection>().unwrap().clone();
+                let connection = request
+                    .extensions()
+                    .get::<skep_https::Connection>()
+                    .unwrap()
+                    .clone();
                 let review = request.into_body().collect().await.unwrap().to_bytes();
                 match path.as_str() {
-                    "/error" => return Response::builder().status(500).body(body("broken")).unwrap(),
+                    "/error" => {
+                        return Response::builder()
+                            .status(500)
+                            .body(body("broken"))
+                            .unwrap();
+                    }
                     "/close" => close(&connection).await,
-                    "/restart" if !hooks.restarted.swap(true, Ordering::Relaxed) => close(&connection).await,
+                    "/restart" if !hooks.restarted.swap(true, Ordering::Relaxed) => {
+                        close(&connection).await
+                    }
                     _ => {}
                 }
-                Response::new(body(hooks.answer(&path, serde_json::from_slice(&review).unwrap()).await))
+                Response::new(body(
+                    hooks
+                        .answer(&path, serde_json::from_slice(&review).unwrap())
+                        .await,
+                ))
             }
         };
         Extension::start(name, None, answer).await
@@ -76,13 +91,30 @@ impl Hooks {
         let uid = request["uid"].clone();
         self.requests.lock().push((path.to_owned(), review));
         let (kind, argument) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
-        let patched = |patch: Value| json!({"uid": uid, "allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(patch.to_string())});
+        let patched = |patch: Value| {
+            json!({
+                "uid": uid,
+                "allowed": true,
+                "patchType": "JSONPatch",
+                "patch": STANDARD.encode(patch.to_string()),
+            })
+        };
         let response = match kind {
-            "deny" => json!({"uid": uid, "allowed": false, "status": {"code": 403, "message": "not today"}}),
+            "deny" => {
+                json!({
+                    "uid": uid,
+                    "allowed": false,
+                    "status": {"code": 403, "message": "not today"},
+                })
+            }
             "warn" => json!({"uid": uid, "allowed": true, "warnings": ["mind the gap"]}),
             // Adds a key to the data of a ConfigMap.
-            "add" => patched(json!([{"op": "add", "path": format!("/data/{argument}"), "value": "added"}])),
-            "patch" => patched(serde_json::from_slice(&STANDARD.decode(argument).unwrap()).unwrap()),
+            "add" => patched(
+                json!([{"op": "add", "path": format!("/data/{argument}"), "value": "added"}]),
+            ),
+            "patch" => {
+                patched(serde_json::from_slice(&STANDARD.decode(argument).unwrap()).unwrap())
+            }
             "nonsense" => return "<html>".to_owned(),
             "stranger" => json!({"uid": "other", "allowed": true}),
             "slow" => {
@@ -97,12 +129,19 @@ impl Hooks {
             "write" => {
                 let client = self.client.lock().clone().unwrap();
                 let maps: Api<ConfigMap> = Api::default_namespaced(client);
-                maps.create(&PostParams::default(), &config_map("by-webhook", "1")).await.unwrap();
+                maps.create(&PostParams::default(), &config_map("by-webhook", "1"))
+                    .await
+                    .unwrap();
                 json!({"uid": uid, "allowed": true})
             }
             _ => json!({"uid": uid, "allowed": true}),
         };
-        json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}).to_string()
+        json!({
+            "apiVersion": "admission.k8s.io/v1",
+            "kind": "AdmissionReview",
+            "response": response,
+        })
+        .to_string()
     }
 }
 
@@ -117,14 +156,26 @@ fn converted(review: &Value) -> Value {
     let request = &review["request"];
     let convert = |object: &Value| {
         let mut new = object.clone();
-        let (from, to) =
-            if request["desiredAPIVersion"] == "example.com/v1" { ("data", "former") } else { ("former", "data") };
+        let (from, to) = if request["desiredAPIVersion"] == "example.com/v1" {
+            ("data", "former")
+        } else {
+            ("former", "data")
+        };
         new["apiVersion"] = request["desiredAPIVersion"].clone();
         new[to] = new.as_object_mut().unwrap().remove(from).unwrap();
         new
     };
-    let objects: Vec<Value> = request["objects"].as_array().unwrap().iter().map(convert).collect();
-    let response = json!({"uid": request["uid"], "result": {"status": "Success"}, "convertedObjects": objects});
+    let objects: Vec<Value> = request["objects"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(convert)
+        .collect();
+    let response = json!({
+        "uid": request["uid"],
+        "result": {"status": "Success"},
+        "convertedObjects": objects,
+    });
     json!({"kind": "ConversionReview", "apiVersion": review["apiVersion"], "response": response})
 }
 
@@ -137,7 +188,11 @@ impl Cluster {
         let hooks = Arc::new(Hooks::default());
         *hooks.client.lock() = Some(server.client());
         let extension = hooks.listen("localhost").await;
-        Self { server, extension, hooks }
+        Self {
+            server,
+            extension,
+            hooks,
+        }
     }
 
     fn client(&self, path: &str) -> Value {
@@ -158,7 +213,12 @@ impl Cluster {
             "sideEffects": "None",
             "admissionReviewVersions": ["v1"],
             "clientConfig": self.client(path),
-            "rules": [{"apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource], "operations": ["*"]}],
+            "rules": [{
+                "apiGroups": ["*"],
+                "apiVersions": ["*"],
+                "resources": [resource],
+                "operations": ["*"],
+            }],
         });
         extend(&mut hook, &more);
         hook
@@ -166,7 +226,12 @@ impl Cluster {
 
     async fn configure(&self, kind: &str, name: &str, hooks: Vec<Value>) {
         let path = format!("{CONFIGURATIONS}/{kind}webhookconfigurations");
-        self.server.create(&path, &json!({"metadata": {"name": name}, "webhooks": hooks})).await;
+        self.server
+            .create(
+                &path,
+                &json!({"metadata": {"name": name}, "webhooks": hooks}),
+            )
+            .await;
     }
 
     async fn validating(&self, hooks: Vec<Value>) {
@@ -178,17 +243,39 @@ impl Cluster {
     }
 
     async fn create_map(&self, name: &str) -> (u16, Value) {
-        self.server.json("POST", MAPS, &json!({"metadata": {"name": name}, "data": {"a": "b"}})).await
+        self.server
+            .json(
+                "POST",
+                MAPS,
+                &json!({"metadata": {"name": name}, "data": {"a": "b"}}),
+            )
+            .await
     }
 
     /// Limits the number of objects in the namespace.
     async fn limit(&self, hard: Value) {
         let path = "/api/v1/namespaces/default/resourcequotas";
-        let mut quota = self.server.create(path, &json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await;
-        let used: serde_json::Map<String, Value> =
-            hard.as_object().unwrap().keys().map(|resource| (resource.clone(), json!("0"))).collect();
+        let mut quota = self
+            .server
+            .create(
+                path,
+                &json!({"metadata": {"name": "q"}, "spec": {"hard": hard}}),
+            )
+            .await;
+        let used: serde_json::Map<String, Value> = hard
+            .as_object()
+            .unwrap()
+            .keys()
+            .map(|resource| (resource.clone(), json!("0")))
+            .collect();
         quota["status"] = json!({"hard": hard, "used": used});
-        assert_eq!(self.server.json("PUT", &format!("{path}/q/status"), &quota).await.0, 200);
+        assert_eq!(
+            self.server
+                .json("PUT", &format!("{path}/q/status"), &quota)
+                .await
+                .0,
+            200
+        );
     }
 
     /// The requests since the last call.
@@ -202,7 +289,10 @@ impl Cluster {
 }
 
 fn refusal((code, status): (u16, Value)) -> (u16, String) {
-    (code, status["message"].as_str().unwrap_or_default().to_owned())
+    (
+        code,
+        status["message"].as_str().unwrap_or_default().to_owned(),
+    )
 }
 
 /// AdmissionWebhook should be able to deny pod and configmap creation
@@ -210,44 +300,102 @@ fn refusal((code, status): (u16, Value)) -> (u16, String) {
 async fn a_validating_webhook_sees_and_denies_requests() {
     let cluster = Cluster::start().await;
     assert_eq!(cluster.create_map("before").await.0, 201);
-    cluster.validating(vec![cluster.hook("/deny", "configmaps", json!({}))]).await;
-    let denied = (403, "admission webhook \"deny.example.com\" denied the request: not today".to_owned());
+    cluster
+        .validating(vec![cluster.hook("/deny", "configmaps", json!({}))])
+        .await;
+    let denied = (
+        403,
+        "admission webhook \"deny.example.com\" denied the request: not today".to_owned(),
+    );
     assert_eq!(refusal(cluster.create_map("x").await), denied);
     let (_, review) = cluster.requests().pop().unwrap();
-    assert_eq!((&review["kind"], &review["apiVersion"]), (&json!("AdmissionReview"), &json!("admission.k8s.io/v1")));
+    assert_eq!(
+        (&review["kind"], &review["apiVersion"]),
+        (&json!("AdmissionReview"), &json!("admission.k8s.io/v1"))
+    );
     let mut request = review["request"].clone();
     let object = request["object"].take();
-    assert_eq!((&object["kind"], &object["data"]), (&json!("ConfigMap"), &json!({"a": "b"})));
-    request.as_object_mut().unwrap().retain(|key, _| key != "uid" && key != "object");
+    assert_eq!(
+        (&object["kind"], &object["data"]),
+        (&json!("ConfigMap"), &json!({"a": "b"}))
+    );
+    request
+        .as_object_mut()
+        .unwrap()
+        .retain(|key, _| key != "uid" && key != "object");
     let kind = json!({"group": "", "version": "v1", "kind": "ConfigMap"});
     let resource = json!({"group": "", "version": "v1", "resource": "configmaps"});
     let expected = json!({
-        "kind": kind, "resource": resource, "requestKind": kind, "requestResource": resource,
-        "name": "x", "namespace": "default", "operation": "CREATE",
-        "userInfo": {"username": "system:kube-test", "groups": ["system:masters", "system:authenticated"]},
-        "oldObject": null, "dryRun": false, "options": {"kind": "CreateOptions", "apiVersion": "meta.k8s.io/v1"},
+        "kind": kind,
+        "resource": resource,
+        "requestKind": kind,
+        "requestResource": resource,
+        "name": "x",
+        "namespace": "default",
+        "operation": "CREATE",
+        "userInfo": {
+            "username": "system:kube-test",
+            "groups": ["system:masters", "system:authenticated"],
+        },
+        "oldObject": null,
+        "dryRun": false,
+        "options": {"kind": "CreateOptions", "apiVersion": "meta.k8s.io/v1"},
     });
     assert_eq!(request, expected);
 
     let change = json!({"data": {"a": "c"}});
     let path = format!("{MAPS}/before?dryRun=All&fieldManager=me");
-    assert_eq!(refusal(cluster.server.patch(&path, "application/merge-patch+json", &change).await), denied);
+    assert_eq!(
+        refusal(
+            cluster
+                .server
+                .patch(&path, "application/merge-patch+json", &change)
+                .await
+        ),
+        denied
+    );
     let request = cluster.requests().pop().unwrap().1["request"].clone();
-    assert_eq!((&request["operation"], &request["dryRun"]), (&json!("UPDATE"), &json!(true)));
-    assert_eq!((&request["object"]["data"]["a"], &request["oldObject"]["data"]["a"]), (&json!("c"), &json!("b")));
-    let options =
-        json!({"kind": "UpdateOptions", "apiVersion": "meta.k8s.io/v1", "dryRun": ["All"], "fieldManager": "me"});
+    assert_eq!(
+        (&request["operation"], &request["dryRun"]),
+        (&json!("UPDATE"), &json!(true))
+    );
+    assert_eq!(
+        (
+            &request["object"]["data"]["a"],
+            &request["oldObject"]["data"]["a"]
+        ),
+        (&json!("c"), &json!("b"))
+    );
+    let options = json!({
+        "kind": "UpdateOptions",
+        "apiVersion": "meta.k8s.io/v1",
+        "dryRun": ["All"],
+        "fieldManager": "me",
+    });
     assert_eq!(request["options"], options);
 
     let path = format!("{MAPS}/before?gracePeriodSeconds=3");
-    assert_eq!(refusal(cluster.server.json("DELETE", &path, &Value::Null).await), denied);
+    assert_eq!(
+        refusal(cluster.server.json("DELETE", &path, &Value::Null).await),
+        denied
+    );
     let request = cluster.requests().pop().unwrap().1["request"].clone();
-    assert_eq!((&request["operation"], &request["object"]), (&json!("DELETE"), &Value::Null));
+    assert_eq!(
+        (&request["operation"], &request["object"]),
+        (&json!("DELETE"), &Value::Null)
+    );
     assert_eq!(request["oldObject"]["metadata"]["name"], "before");
     assert_eq!(request["options"]["gracePeriodSeconds"], 3);
     // Other kinds do not pass it.
     let secret = json!({"metadata": {"name": "s"}});
-    assert_eq!(cluster.server.json("POST", "/api/v1/namespaces/default/secrets", &secret).await.0, 201);
+    assert_eq!(
+        cluster
+            .server
+            .json("POST", "/api/v1/namespaces/default/secrets", &secret)
+            .await
+            .0,
+        201
+    );
     assert_eq!(cluster.paths(), Vec::<String>::new());
 }
 
@@ -257,24 +405,45 @@ async fn mutating_webhooks_run_in_order_and_again_if_needed() {
     let cluster = Cluster::start().await;
     let again = json!({"reinvocationPolicy": "IfNeeded"});
     // Configurations are sorted by name.
-    cluster.configure("mutating", "b", vec![cluster.hook("/add/third", "configmaps", json!({}))]).await;
+    cluster
+        .configure(
+            "mutating",
+            "b",
+            vec![cluster.hook("/add/third", "configmaps", json!({}))],
+        )
+        .await;
     cluster
         .configure(
             "mutating",
             "a",
-            vec![cluster.hook("/add/first", "configmaps", again), cluster.hook("/add/second", "configmaps", json!({}))],
+            vec![
+                cluster.hook("/add/first", "configmaps", again),
+                cluster.hook("/add/second", "configmaps", json!({})),
+            ],
         )
         .await;
     let (code, created) = cluster.create_map("x").await;
     assert_eq!(code, 201, "{created}");
-    assert_eq!(created["data"], json!({"a": "b", "first": "added", "second": "added", "third": "added"}));
+    assert_eq!(
+        created["data"],
+        json!({"a": "b", "first": "added", "second": "added", "third": "added"})
+    );
     let requests = cluster.requests();
     let paths: Vec<&str> = requests.iter().map(|(path, _)| path.as_str()).collect();
-    assert_eq!(paths, ["/add/first", "/add/second", "/add/third", "/add/first"]);
-    assert_eq!(requests[1].1["request"]["object"]["data"], json!({"a": "b", "first": "added"}));
+    assert_eq!(
+        paths,
+        ["/add/first", "/add/second", "/add/third", "/add/first"]
+    );
+    assert_eq!(
+        requests[1].1["request"]["object"]["data"],
+        json!({"a": "b", "first": "added"})
+    );
     assert_eq!(requests[3].1["request"]["object"]["data"], created["data"]);
     // Nothing changes any more, so nobody is called again.
-    let (code, _) = cluster.server.json("PUT", &format!("{MAPS}/x"), &created).await;
+    let (code, _) = cluster
+        .server
+        .json("PUT", &format!("{MAPS}/x"), &created)
+        .await;
     assert_eq!((code, cluster.paths().len()), (200, 3));
 }
 
@@ -289,27 +458,43 @@ async fn defaults_and_plugins_follow_a_mutation() {
         {"op": "remove", "path": "/spec/preemptionPolicy"},
     ]);
     let path = format!("/patch/{}", STANDARD.encode(patch.to_string()));
-    cluster.mutating(vec![cluster.hook(&path, "pods", json!({}))]).await;
-    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
+    cluster
+        .mutating(vec![cluster.hook(&path, "pods", json!({}))])
+        .await;
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
     let created = cluster.server.create(PODS, &pod).await;
     let added = &created["spec"]["initContainers"][0];
-    assert_eq!((&added["terminationMessagePolicy"], &added["name"]), (&json!("File"), &json!("added")));
-    assert_eq!(created["spec"]["priority"], 2_000_001_000, "the plugin Priority runs again");
+    assert_eq!(
+        (&added["terminationMessagePolicy"], &added["name"]),
+        (&json!("File"), &json!("added"))
+    );
+    assert_eq!(
+        created["spec"]["priority"], 2_000_001_000,
+        "the plugin Priority runs again"
+    );
 }
 
 #[tokio::test]
 async fn selectors_and_conditions_limit_webhooks() {
     let cluster = Cluster::start().await;
-    let condition = |expression: &str| json!({"matchConditions": [{"name": "c", "expression": expression}]});
+    let condition =
+        |expression: &str| json!({"matchConditions": [{"name": "c", "expression": expression}]});
     let labels = |value: &str| json!({"matchLabels": {"kubernetes.io/metadata.name": value}});
     let all = [
         ("/a", json!({"namespaceSelector": labels("default")})),
         ("/b", json!({"namespaceSelector": labels("other")})),
         ("/c", json!({"objectSelector": {"matchLabels": {"l": "1"}}})),
         ("/d", json!({"objectSelector": {"matchLabels": {"l": "2"}}})),
-        ("/e", condition("request.operation == 'CREATE' && object.data.a == 'b' && oldObject == null")),
+        (
+            "/e",
+            condition("request.operation == 'CREATE' && object.data.a == 'b' && oldObject == null"),
+        ),
         ("/f", condition("object.metadata.name != 'x'")),
-        ("/g", condition("authorizer.group('').resource('secrets').check('get').allowed()")),
+        (
+            "/g",
+            condition("authorizer.group('').resource('secrets').check('get').allowed()"),
+        ),
         (
             "/h",
             json!({"rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"],
@@ -317,12 +502,25 @@ async fn selectors_and_conditions_limit_webhooks() {
         ),
         (
             "/i",
-            json!({"rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["*"], "operations": ["CREATE"],
-            "scope": "Cluster"}]}),
+            json!({
+                "rules": [{
+                    "apiGroups": [""],
+                    "apiVersions": ["v1"],
+                    "resources": ["*"],
+                    "operations": ["CREATE"],
+                    "scope": "Cluster",
+                }],
+            }),
         ),
         ("/j", json!({"rules": []})),
     ];
-    cluster.validating(all.iter().map(|(path, more)| cluster.hook(path, "configmaps", more.clone())).collect()).await;
+    cluster
+        .validating(
+            all.iter()
+                .map(|(path, more)| cluster.hook(path, "configmaps", more.clone()))
+                .collect(),
+        )
+        .await;
     let map = json!({"metadata": {"name": "x", "labels": {"l": "1"}}, "data": {"a": "b"}});
     assert_eq!(cluster.server.json("POST", MAPS, &map).await.0, 201);
     let mut paths = cluster.paths();
@@ -331,7 +529,13 @@ async fn selectors_and_conditions_limit_webhooks() {
 
     // An error in a condition is handled by the failure policy.
     let fails = condition("object.data.missing == 'x'");
-    cluster.configure("validating", "b", vec![cluster.hook("/z", "configmaps", fails)]).await;
+    cluster
+        .configure(
+            "validating",
+            "b",
+            vec![cluster.hook("/z", "configmaps", fails)],
+        )
+        .await;
     let (code, why) = refusal(cluster.create_map("y").await);
     assert_eq!(code, 403);
     assert!(why.contains("no such key: missing"), "{why}");
@@ -341,13 +545,20 @@ async fn selectors_and_conditions_limit_webhooks() {
 #[tokio::test]
 async fn malformed_conditions_are_refused() {
     let cluster = Cluster::start().await;
-    let hook = cluster.hook("/a", "pods", json!({"matchConditions": [{"name": "c", "expression": "... [] bad"}]}));
+    let hook = cluster.hook(
+        "/a",
+        "pods",
+        json!({"matchConditions": [{"name": "c", "expression": "... [] bad"}]}),
+    );
     for kind in ["validating", "mutating"] {
         let path = format!("{CONFIGURATIONS}/{kind}webhookconfigurations");
         let body = json!({"metadata": {"name": "a"}, "webhooks": [hook]});
         let (code, why) = refusal(cluster.server.json("POST", &path, &body).await);
         assert_eq!(code, 422);
-        assert!(why.contains("webhooks[0].matchConditions[0].expression: Invalid value"), "{why}");
+        assert!(
+            why.contains("webhooks[0].matchConditions[0].expression: Invalid value"),
+            "{why}"
+        );
         assert!(why.contains("compilation failed"), "{why}");
     }
 }
@@ -355,78 +566,180 @@ async fn malformed_conditions_are_refused() {
 #[tokio::test]
 async fn equivalent_versions_match_and_are_converted() {
     let cluster = Cluster::start().await;
-    let rules = json!([{"apiGroups": ["autoscaling"], "apiVersions": ["v2"], "resources": ["horizontalpodautoscalers"],
-        "operations": ["CREATE"]}]);
-    let patch = json!([{"op": "replace", "path": "/spec/metrics/0/resource/target/averageUtilization", "value": 7}]);
+    let rules = json!([{
+        "apiGroups": ["autoscaling"],
+        "apiVersions": ["v2"],
+        "resources": ["horizontalpodautoscalers"],
+        "operations": ["CREATE"],
+    }]);
+    let patch = json!([{
+        "op": "replace",
+        "path": "/spec/metrics/0/resource/target/averageUtilization",
+        "value": 7,
+    }]);
     let path = format!("/patch/{}", STANDARD.encode(patch.to_string()));
     let exact = json!({"rules": rules, "matchPolicy": "Exact"});
-    cluster.mutating(vec![cluster.hook(&path, "x", json!({"rules": rules})), cluster.hook("/exact", "x", exact)]).await;
+    cluster
+        .mutating(vec![
+            cluster.hook(&path, "x", json!({"rules": rules})),
+            cluster.hook("/exact", "x", exact),
+        ])
+        .await;
     let scaler = json!({"metadata": {"name": "h"}, "spec": {
         "maxReplicas": 3, "targetCPUUtilizationPercentage": 50,
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}}});
     let path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers";
     let created = cluster.server.create(path, &scaler).await;
     assert_eq!(
-        (&created["apiVersion"], &created["spec"]["targetCPUUtilizationPercentage"]),
+        (
+            &created["apiVersion"],
+            &created["spec"]["targetCPUUtilizationPercentage"]
+        ),
         (&json!("autoscaling/v1"), &json!(7))
     );
     let requests = cluster.requests();
     assert_eq!(requests.len(), 1);
     let request = &requests[0].1["request"];
     assert_eq!(request["object"]["apiVersion"], "autoscaling/v2");
-    assert_eq!((&request["kind"]["version"], &request["requestKind"]["version"]), (&json!("v2"), &json!("v1")));
+    assert_eq!(
+        (
+            &request["kind"]["version"],
+            &request["requestKind"]["version"]
+        ),
+        (&json!("v2"), &json!("v1"))
+    );
 }
 
 /// AdmissionWebhook should be able to deny attaching pod
 #[tokio::test]
 async fn subresources_have_their_own_objects() {
     let cluster = Cluster::start().await;
-    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
+    let pod =
+        json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "a"}]}});
     assert_eq!(cluster.server.json("POST", PODS, &pod).await.0, 201);
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": pod["spec"]});
     let deployment = json!({"metadata": {"name": "d"}, "spec": {
         "replicas": 1, "selector": {"matchLabels": {"a": "b"}}, "template": template}});
     let deployments = "/apis/apps/v1/namespaces/default/deployments";
-    assert_eq!(cluster.server.json("POST", deployments, &deployment).await.0, 201);
+    assert_eq!(
+        cluster
+            .server
+            .json("POST", deployments, &deployment)
+            .await
+            .0,
+        201
+    );
     let patch = json!([{"op": "replace", "path": "/spec/replicas", "value": 9}]);
     let scale = format!("/patch/{}", STANDARD.encode(patch.to_string()));
-    cluster.mutating(vec![cluster.hook(&scale, "deployments/scale", json!({}))]).await;
-    cluster.validating(vec![cluster.hook("/deny", "pods/*", json!({}))]).await;
+    cluster
+        .mutating(vec![cluster.hook(&scale, "deployments/scale", json!({}))])
+        .await;
+    cluster
+        .validating(vec![cluster.hook("/deny", "pods/*", json!({}))])
+        .await;
 
     let merge = "application/merge-patch+json";
-    let (code, scaled) =
-        cluster.server.patch(&format!("{deployments}/d/scale"), merge, &json!({"spec": {"replicas": 2}})).await;
-    assert_eq!((code, &scaled["spec"]["replicas"]), (200, &json!(9)), "{scaled}");
+    let (code, scaled) = cluster
+        .server
+        .patch(
+            &format!("{deployments}/d/scale"),
+            merge,
+            &json!({"spec": {"replicas": 2}}),
+        )
+        .await;
+    assert_eq!(
+        (code, &scaled["spec"]["replicas"]),
+        (200, &json!(9)),
+        "{scaled}"
+    );
     let request = cluster.requests().pop().unwrap().1["request"].clone();
-    assert_eq!(request["kind"], json!({"group": "autoscaling", "version": "v1", "kind": "Scale"}));
-    assert_eq!((&request["subResource"], &request["object"]["spec"]["replicas"]), (&json!("scale"), &json!(2)));
+    assert_eq!(
+        request["kind"],
+        json!({"group": "autoscaling", "version": "v1", "kind": "Scale"})
+    );
+    assert_eq!(
+        (
+            &request["subResource"],
+            &request["object"]["spec"]["replicas"]
+        ),
+        (&json!("scale"), &json!(2))
+    );
     assert_eq!(request["oldObject"]["spec"]["replicas"], 1);
 
     let node = json!({"metadata": {"name": "p"}, "target": {"kind": "Node", "name": "n"}});
     let eviction = json!({"metadata": {"name": "p"}});
     for (method, path, body, operation, kind) in [
-        ("POST", "p/exec?command=sh&stdin=1&container=c", Value::Null, "CONNECT", "PodExecOptions"),
-        ("POST", "p/attach?stdout=true", Value::Null, "CONNECT", "PodAttachOptions"),
-        ("GET", "p/proxy/a/b", Value::Null, "CONNECT", "PodProxyOptions"),
+        (
+            "POST",
+            "p/exec?command=sh&stdin=1&container=c",
+            Value::Null,
+            "CONNECT",
+            "PodExecOptions",
+        ),
+        (
+            "POST",
+            "p/attach?stdout=true",
+            Value::Null,
+            "CONNECT",
+            "PodAttachOptions",
+        ),
+        (
+            "GET",
+            "p/proxy/a/b",
+            Value::Null,
+            "CONNECT",
+            "PodProxyOptions",
+        ),
         ("POST", "p/binding", node, "CREATE", "Binding"),
         ("POST", "p/eviction", eviction, "CREATE", "Eviction"),
     ] {
-        let (code, why) = refusal(cluster.server.json(method, &format!("{PODS}/{path}"), &body).await);
-        assert_eq!((code, why.ends_with("denied the request: not today")), (403, true), "{path}: {why}");
+        let (code, why) = refusal(
+            cluster
+                .server
+                .json(method, &format!("{PODS}/{path}"), &body)
+                .await,
+        );
+        assert_eq!(
+            (code, why.ends_with("denied the request: not today")),
+            (403, true),
+            "{path}: {why}"
+        );
         let requests = cluster.requests();
         assert_eq!(requests.len(), 1, "{path}");
         let request = &requests[0].1["request"];
-        assert_eq!((&request["operation"], &request["kind"]["kind"]), (&json!(operation), &json!(kind)));
-        assert_eq!((&request["resource"]["resource"], &request["name"]), (&json!("pods"), &json!("p")));
+        assert_eq!(
+            (&request["operation"], &request["kind"]["kind"]),
+            (&json!(operation), &json!(kind))
+        );
+        assert_eq!(
+            (&request["resource"]["resource"], &request["name"]),
+            (&json!("pods"), &json!("p"))
+        );
         if operation == "CREATE" {
             assert_eq!(request["object"]["metadata"]["namespace"], "default");
         }
         if kind == "PodExecOptions" {
-            let options = json!({"kind": kind, "apiVersion": "v1", "stdin": true, "container": "c", "command": ["sh"]});
-            assert_eq!((&request["object"], &request["options"]), (&options, &Value::Null));
+            let options = json!({
+                "kind": kind,
+                "apiVersion": "v1",
+                "stdin": true,
+                "container": "c",
+                "command": ["sh"],
+            });
+            assert_eq!(
+                (&request["object"], &request["options"]),
+                (&options, &Value::Null)
+            );
         }
     }
-    assert_eq!(cluster.server.json("GET", &format!("{PODS}/p"), &Value::Null).await.1["spec"]["nodeName"], Value::Null);
+    assert_eq!(
+        cluster
+            .server
+            .json("GET", &format!("{PODS}/p"), &Value::Null)
+            .await
+            .1["spec"]["nodeName"],
+        Value::Null
+    );
 }
 
 /// AdmissionWebhook should unconditionally reject operations on fail closed webhook
@@ -435,7 +748,11 @@ async fn subresources_have_their_own_objects() {
 async fn the_failure_policy_decides_about_broken_webhooks() {
     let cluster = Cluster::start().await;
     // Nobody listens on a port that was just released.
-    let dead = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
+    let dead = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
+        .await
+        .unwrap()
+        .local_addr()
+        .unwrap();
     let dead = json!({"clientConfig": {"url": format!("https://{dead}/dead")}});
     let mut untrusted = json!({"clientConfig": cluster.client("/untrusted")});
     untrusted["clientConfig"]["caBundle"] = json!(STANDARD.encode(Pki::new().unwrap().ca));
@@ -449,8 +766,16 @@ async fn the_failure_policy_decides_about_broken_webhooks() {
             "failed to call webhook: an error on the server (\"broken\") has prevented the request from succeeding",
         ),
         ("/close", json!({}), ": EOF"),
-        ("/stranger", json!({}), "received invalid webhook response: expected response.uid="),
-        ("/untrusted", untrusted, "certificate signed by unknown authority"),
+        (
+            "/stranger",
+            json!({}),
+            "received invalid webhook response: expected response.uid=",
+        ),
+        (
+            "/untrusted",
+            untrusted,
+            "certificate signed by unknown authority",
+        ),
     ] {
         for kind in ["mutating", "validating"] {
             for policy in ["Fail", "Ignore"] {
@@ -465,8 +790,10 @@ async fn the_failure_policy_decides_about_broken_webhooks() {
                     "Ignore" => assert_eq!(code, 201, "{name}: {status}"),
                     _ => {
                         let text = status["message"].as_str().unwrap();
-                        let begin =
-                            format!("Internal error occurred: failed calling webhook \"{}.example.com\": ", &path[1..]);
+                        let begin = format!(
+                            "Internal error occurred: failed calling webhook \"{}.example.com\": ",
+                            &path[1..]
+                        );
                         assert_eq!(code, 500, "{name}");
                         assert!(text.starts_with(&begin) && text.contains(why), "{text}");
                     }
@@ -484,20 +811,39 @@ async fn a_patch_that_does_not_apply_is_an_error() {
     let cluster = Cluster::start().await;
     let patch = json!([{"op": "remove", "path": "/data/missing"}]);
     let path = format!("/patch/{}", STANDARD.encode(patch.to_string()));
-    cluster.mutating(vec![cluster.hook(&path, "configmaps", json!({"failurePolicy": "Ignore"}))]).await;
+    cluster
+        .mutating(vec![cluster.hook(
+            &path,
+            "configmaps",
+            json!({"failurePolicy": "Ignore"}),
+        )])
+        .await;
     let (code, why) = refusal(cluster.create_map("x").await);
-    assert_eq!((code, why.starts_with("Internal error occurred: ")), (500, true), "{why}");
+    assert_eq!(
+        (code, why.starts_with("Internal error occurred: ")),
+        (500, true),
+        "{why}"
+    );
 }
 
 #[tokio::test]
 async fn the_audit_log_has_patches() {
     let dir = tempfile::tempdir().unwrap();
-    let policy = "rules:\n- {level: Request, resources: [{resources: [configmaps]}]}\n- {level: Metadata}\n";
-    let cluster = Cluster::of(Server::start_with(options_with(dir.path(), policy, None)).await).await;
-    cluster.mutating(vec![cluster.hook("/add/b", "*", json!({}))]).await;
+    let policy =
+        "rules:\n- {level: Request, resources: [{resources: [configmaps]}]}\n- {level: Metadata}\n";
+    let cluster =
+        Cluster::of(Server::start_with(options_with(dir.path(), policy, None)).await).await;
+    cluster
+        .mutating(vec![cluster.hook("/add/b", "*", json!({}))])
+        .await;
     assert_eq!(cluster.create_map("x").await.0, 201);
-    let event = event(dir.path(), |event| event["objectRef"]["name"] == "x" && !event["annotations"].is_null()).await;
-    let note = event["annotations"]["patch.webhook.admission.k8s.io/round_0_index_0"].as_str().unwrap();
+    let event = event(dir.path(), |event| {
+        event["objectRef"]["name"] == "x" && !event["annotations"].is_null()
+    })
+    .await;
+    let note = event["annotations"]["patch.webhook.admission.k8s.io/round_0_index_0"]
+        .as_str()
+        .unwrap();
     assert_eq!(
         serde_json::from_str::<Value>(note).unwrap(),
         json!({"configuration": "a", "webhook": "add-b.example.com", "patchType": "JSONPatch",
@@ -510,9 +856,14 @@ async fn a_webhook_can_rename_a_new_object_but_not_move_it() {
     let cluster = Cluster::start().await;
     let hook = |map: &str, path: &str, value: &str| {
         let patch = json!([{"op": "replace", "path": path, "value": value}]).to_string();
-        let only = json!([{"name": "only", "expression": format!("object.metadata.name == '{map}'")}]);
+        let only =
+            json!([{"name": "only", "expression": format!("object.metadata.name == '{map}'")}]);
         let path = format!("/patch/{}", STANDARD.encode(patch));
-        cluster.hook(&path, "configmaps", json!({"name": format!("{map}.example.com"), "matchConditions": only}))
+        cluster.hook(
+            &path,
+            "configmaps",
+            json!({"name": format!("{map}.example.com"), "matchConditions": only}),
+        )
     };
     let hooks = vec![
         hook("moved", "/metadata/namespace", "kube-system"),
@@ -520,18 +871,36 @@ async fn a_webhook_can_rename_a_new_object_but_not_move_it() {
         hook("identified", "/metadata/uid", "mine"),
     ];
     cluster.mutating(hooks).await;
-    let why = "the namespace of the provided object does not match the namespace sent on the request";
-    assert_eq!(refusal(cluster.create_map("moved").await), (400, why.to_owned()));
-    assert_eq!(cluster.create_map("renamed").await.1["metadata"]["name"], "other");
-    assert_eq!(cluster.server.code("GET", &format!("{MAPS}/other")).await, 200);
-    assert_eq!(cluster.server.code("GET", &format!("{MAPS}/renamed")).await, 404);
-    assert_ne!(cluster.create_map("identified").await.1["metadata"]["uid"], "mine");
+    let why =
+        "the namespace of the provided object does not match the namespace sent on the request";
+    assert_eq!(
+        refusal(cluster.create_map("moved").await),
+        (400, why.to_owned())
+    );
+    assert_eq!(
+        cluster.create_map("renamed").await.1["metadata"]["name"],
+        "other"
+    );
+    assert_eq!(
+        cluster.server.code("GET", &format!("{MAPS}/other")).await,
+        200
+    );
+    assert_eq!(
+        cluster.server.code("GET", &format!("{MAPS}/renamed")).await,
+        404
+    );
+    assert_ne!(
+        cluster.create_map("identified").await.1["metadata"]["uid"],
+        "mine"
+    );
 }
 
 #[tokio::test]
 async fn a_server_that_closes_its_connection_is_asked_again() {
     let cluster = Cluster::start().await;
-    cluster.validating(vec![cluster.hook("/restart", "configmaps", json!({}))]).await;
+    cluster
+        .validating(vec![cluster.hook("/restart", "configmaps", json!({}))])
+        .await;
     let (code, created) = cluster.create_map("x").await;
     assert_eq!(code, 201, "{created}");
     assert_eq!(cluster.paths(), ["/restart"]);
@@ -541,18 +910,32 @@ async fn a_server_that_closes_its_connection_is_asked_again() {
 async fn a_waiting_webhook_stops_nobody_else() {
     let cluster = Cluster::start().await;
     // With a quota, writes of a namespace are charged one after the other.
-    cluster.limit(json!({"count/configmaps": "10", "count/secrets": "10"})).await;
-    cluster.validating(vec![cluster.hook("/wait", "configmaps", json!({"timeoutSeconds": 30}))]).await;
+    cluster
+        .limit(json!({"count/configmaps": "10", "count/secrets": "10"}))
+        .await;
+    cluster
+        .validating(vec![cluster.hook(
+            "/wait",
+            "configmaps",
+            json!({"timeoutSeconds": 30}),
+        )])
+        .await;
     let secrets = "/api/v1/namespaces/default/secrets";
-    let (waiting, other) = (cluster.create_map("x"), async {
+    let waiting = cluster.create_map("x");
+    let other = async {
         while cluster.hooks.requests.lock().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let created = cluster.server.json("POST", secrets, &json!({"metadata": {"name": "s"}})).await;
+        let created = cluster
+            .server
+            .json("POST", secrets, &json!({"metadata": {"name": "s"}}))
+            .await;
         cluster.hooks.released.notify_one();
         created
-    });
-    let (waited, other) = tokio::time::timeout(SOON, async { tokio::join!(waiting, other) }).await.unwrap();
+    };
+    let (waited, other) = tokio::time::timeout(SOON, async { tokio::join!(waiting, other) })
+        .await
+        .unwrap();
     assert_eq!((waited.0, other.0), (201, 201));
 }
 
@@ -560,11 +943,18 @@ async fn a_waiting_webhook_stops_nobody_else() {
 async fn a_webhook_may_write_into_the_namespace() {
     let cluster = Cluster::start().await;
     cluster.limit(json!({"count/configmaps": "2"})).await;
-    let only = json!({"matchConditions": [{"name": "c", "expression": "object.metadata.name == 'x'"}]});
-    cluster.validating(vec![cluster.hook("/write", "configmaps", only)]).await;
+    let only =
+        json!({"matchConditions": [{"name": "c", "expression": "object.metadata.name == 'x'"}]});
+    cluster
+        .validating(vec![cluster.hook("/write", "configmaps", only)])
+        .await;
     assert_eq!(cluster.create_map("x").await.0, 201);
     let (code, why) = refusal(cluster.create_map("y").await);
-    assert_eq!((code, why.contains("exceeded quota: q")), (403, true), "{why}");
+    assert_eq!(
+        (code, why.contains("exceeded quota: q")),
+        (403, true),
+        "{why}"
+    );
 }
 
 /// AdmissionWebhook should not be able to mutate or prevent deletion of webhook configuration
@@ -572,8 +962,12 @@ async fn a_webhook_may_write_into_the_namespace() {
 #[tokio::test]
 async fn webhooks_never_see_the_configuration_of_admission() {
     let cluster = Cluster::start().await;
-    cluster.validating(vec![cluster.hook("/deny", "*/*", json!({}))]).await;
-    cluster.mutating(vec![cluster.hook("/deny/all", "*/*", json!({}))]).await;
+    cluster
+        .validating(vec![cluster.hook("/deny", "*/*", json!({}))])
+        .await;
+    cluster
+        .mutating(vec![cluster.hook("/deny/all", "*/*", json!({}))])
+        .await;
     assert_eq!(cluster.create_map("x").await.0, 403);
     for kind in ["validating", "mutating"] {
         let path = format!("{CONFIGURATIONS}/{kind}webhookconfigurations/a");
@@ -589,9 +983,18 @@ async fn a_webhook_can_be_a_service() {
     service.serve(&cluster.server, "hooks").await;
     let reference = json!({"namespace": "default", "name": "hooks", "path": "/warn"});
     let client = json!({"caBundle": STANDARD.encode(&service.ca_bundle), "service": reference});
-    cluster.validating(vec![cluster.hook("/warn", "configmaps", json!({"clientConfig": client}))]).await;
+    cluster
+        .validating(vec![cluster.hook(
+            "/warn",
+            "configmaps",
+            json!({"clientConfig": client}),
+        )])
+        .await;
     let body = json!({"metadata": {"name": "x"}});
-    let (code, warnings) = cluster.server.warnings("POST", MAPS, "application/json", &body).await;
+    let (code, warnings) = cluster
+        .server
+        .warnings("POST", MAPS, "application/json", &body)
+        .await;
     assert_eq!((code, warnings), (201, vec!["mind the gap".to_owned()]));
 }
 
@@ -607,15 +1010,35 @@ async fn create_thing(cluster: &Cluster, field: &str, conversion: Value) -> Valu
     crd["spec"]["versions"] = json!([version("v1", field, false), version("v2", "data", true)]);
     crd["spec"]["conversion"] = conversion;
     establish(&cluster.server, &crd).await;
-    let patch =
-        json!([{"op": "add", "path": "/pruned", "value": 1}, {"op": "add", "path": "/data/kept", "value": "1"}]);
-    let rules = json!([{"apiGroups": ["example.com"], "apiVersions": ["v2"], "resources": ["things"], "operations": ["CREATE"]}]);
+    let patch = json!([
+        {"op": "add", "path": "/pruned", "value": 1},
+        {"op": "add", "path": "/data/kept", "value": "1"},
+    ]);
+    let rules = json!([{
+        "apiGroups": ["example.com"],
+        "apiVersions": ["v2"],
+        "resources": ["things"],
+        "operations": ["CREATE"],
+    }]);
     let path = format!("/patch/{}", STANDARD.encode(patch.to_string()));
-    cluster.mutating(vec![cluster.hook(&path, "things", json!({"rules": rules}))]).await;
-    let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "t"}, field: {"a": "b"}});
-    let created = cluster.server.create("/apis/example.com/v1/namespaces/default/things", &thing).await;
+    cluster
+        .mutating(vec![cluster.hook(&path, "things", json!({"rules": rules}))])
+        .await;
+    let thing = json!({
+        "apiVersion": "example.com/v1",
+        "kind": "Thing",
+        "metadata": {"name": "t"},
+        field: {"a": "b"},
+    });
+    let created = cluster
+        .server
+        .create("/apis/example.com/v1/namespaces/default/things", &thing)
+        .await;
     let object = cluster.requests()[0].1["request"]["object"].clone();
-    assert_eq!((&object["apiVersion"], &object["data"]), (&json!("example.com/v2"), &json!({"a": "b"})));
+    assert_eq!(
+        (&object["apiVersion"], &object["data"]),
+        (&json!("example.com/v2"), &json!({"a": "b"}))
+    );
     created
 }
 
@@ -625,13 +1048,22 @@ async fn create_thing(cluster: &Cluster, field: &str, conversion: Value) -> Valu
 async fn custom_resources_pass_webhooks() {
     let cluster = Cluster::start().await;
     let created = create_thing(&cluster, "data", json!({"strategy": "None"})).await;
-    assert_eq!((&created["data"], &created["pruned"]), (&json!({"a": "b", "kept": "1"}), &Value::Null));
+    assert_eq!(
+        (&created["data"], &created["pruned"]),
+        (&json!({"a": "b", "kept": "1"}), &Value::Null)
+    );
 }
 
 #[tokio::test]
 async fn webhooks_convert_custom_resources_for_webhooks() {
     let cluster = Cluster::start().await;
-    let webhook = json!({"clientConfig": cluster.client("/convert"), "conversionReviewVersions": ["v1"]});
-    let created = create_thing(&cluster, "former", json!({"strategy": "Webhook", "webhook": webhook})).await;
+    let webhook =
+        json!({"clientConfig": cluster.client("/convert"), "conversionReviewVersions": ["v1"]});
+    let created = create_thing(
+        &cluster,
+        "former",
+        json!({"strategy": "Webhook", "webhook": webhook}),
+    )
+    .await;
     assert_eq!(created["former"], json!({"a": "b", "kept": "1"}));
 }

@@ -8,8 +8,18 @@ use crate::{Managers, Set, check, compare, created, fields};
 
 /// Names from a small set, so that they often collide.
 fn name() -> impl Strategy<Value = String> {
-    prop::sample::select(vec!["a", "b", "c", "metadata", "spec", "labels", "name", "containers", ""])
-        .prop_map(str::to_owned)
+    prop::sample::select(vec![
+        "a",
+        "b",
+        "c",
+        "metadata",
+        "spec",
+        "labels",
+        "name",
+        "containers",
+        "",
+    ])
+    .prop_map(str::to_owned)
 }
 
 fn scalar() -> impl Strategy<Value = Value> {
@@ -39,31 +49,54 @@ fn anything() -> impl Strategy<Value = Value> {
         ]);
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
-            prop::collection::vec((key, inner), 0..5)
-                .prop_map(|all| Value::Object(all.into_iter().map(|(k, v)| (k.to_owned(), v)).collect::<Map<_, _>>())),
+            prop::collection::vec((key, inner), 0..5).prop_map(|all| Value::Object(
+                all.into_iter()
+                    .map(|(k, v)| (k.to_owned(), v))
+                    .collect::<Map<_, _>>()
+            )),
         ]
     })
 }
 
 fn strings() -> impl Strategy<Value = Value> {
-    prop::collection::btree_map(prop::sample::select(vec!["x", "y", "z"]), 0..3i64, 0..3)
-        .prop_map(|map| map.into_iter().map(|(k, v)| (k.to_owned(), json!(v.to_string()))).collect())
+    prop::collection::btree_map(prop::sample::select(vec!["x", "y", "z"]), 0..3i64, 0..3).prop_map(
+        |map| {
+            map.into_iter()
+                .map(|(k, v)| (k.to_owned(), json!(v.to_string())))
+                .collect()
+        },
+    )
 }
 
 fn container() -> impl Strategy<Value = Value> {
-    let field = |name: &'static str| prop::option::of((0..2i64).prop_map(move |v| (name, json!(v.to_string()))));
-    let ports =
-        prop::option::of(prop::collection::btree_set(80..82i64, 0..3).prop_map(|ports| {
-            ("ports", ports.into_iter().map(|port| json!({"containerPort": port})).collect::<Value>())
-        }));
+    let field = |name: &'static str| {
+        prop::option::of((0..2i64).prop_map(move |v| (name, json!(v.to_string()))))
+    };
+    let ports = prop::option::of(
+        prop::collection::btree_set(80..82i64, 0..3).prop_map(|ports| {
+            (
+                "ports",
+                ports
+                    .into_iter()
+                    .map(|port| json!({"containerPort": port}))
+                    .collect::<Value>(),
+            )
+        }),
+    );
     let command = prop::option::of(Just(("command", json!(["a", "b"]))));
-    (field("image"), ports, command)
-        .prop_map(|(a, b, c)| [a, b, c].into_iter().flatten().map(|(key, value)| (key.to_owned(), value)).collect())
+    (field("image"), ports, command).prop_map(|(a, b, c)| {
+        [a, b, c]
+            .into_iter()
+            .flatten()
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect()
+    })
 }
 
 /// A configuration that matches the shape.
 fn config() -> impl Strategy<Value = Value> {
-    let containers = prop::collection::btree_map(prop::sample::select(vec!["m", "n", "o"]), container(), 1..3);
+    let containers =
+        prop::collection::btree_map(prop::sample::select(vec!["m", "n", "o"]), container(), 1..3);
     let containers = (containers, any::<bool>()).prop_map(|(all, reversed)| {
         let mut list: Vec<Value> = all
             .into_iter()
@@ -79,9 +112,16 @@ fn config() -> impl Strategy<Value = Value> {
     });
     // An empty list has no owner.
     let names = prop::collection::btree_set(prop::sample::select(vec!["p", "q"]), 1..3);
-    (strings(), names, prop::option::of(0..3i64), prop::option::of(containers), any::<u8>()).prop_map(
-        |(labels, names, replicas, containers, parts)| {
-            let mut config = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"}});
+    (
+        strings(),
+        names,
+        prop::option::of(0..3i64),
+        prop::option::of(containers),
+        any::<u8>(),
+    )
+        .prop_map(|(labels, names, replicas, containers, parts)| {
+            let mut config =
+                json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a"}});
             if parts & 1 != 0 {
                 config["metadata"]["labels"] = labels;
             }
@@ -89,7 +129,8 @@ fn config() -> impl Strategy<Value = Value> {
                 config["spec"]["template"]["spec"]["names"] = names.into_iter().collect();
             }
             if parts & 4 != 0 {
-                config["spec"]["template"]["spec"]["owners"] = json!([{"uid": "u", "name": parts.to_string()}]);
+                config["spec"]["template"]["spec"]["owners"] =
+                    json!([{"uid": "u", "name": parts.to_string()}]);
             }
             if let Some(replicas) = replicas {
                 config["spec"]["replicas"] = json!(replicas);
@@ -98,18 +139,23 @@ fn config() -> impl Strategy<Value = Value> {
                 config["spec"]["template"]["spec"]["containers"] = json!(containers);
             }
             config
-        },
-    )
+        })
 }
 
 /// An object with only those fields that every built-in object has.
 fn blank(object: &Value) -> Value {
     let always = ["metadata", "spec", "template"];
-    let fields = object.as_object().into_iter().flatten().filter_map(|(key, value)| match key.as_str() {
-        "containers" => Some((key.clone(), Value::Null)),
-        name if always.contains(&name) && value.is_object() => Some((key.clone(), blank(value))),
-        _ => None,
-    });
+    let fields = object
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter_map(|(key, value)| match key.as_str() {
+            "containers" => Some((key.clone(), Value::Null)),
+            name if always.contains(&name) && value.is_object() => {
+                Some((key.clone(), blank(value)))
+            }
+            _ => None,
+        });
     Value::Object(fields.collect())
 }
 
@@ -122,7 +168,8 @@ proptest! {
         world.apply("a", &first, true).unwrap();
         world.apply("b", &second, true).unwrap();
         world.apply("a", &third, true).unwrap();
-        let (object, managers) = (world.object.clone(), world.managers.clone());
+        let object = world.object.clone();
+        let managers = world.managers.clone();
         world.apply("a", &third, false).unwrap();
         prop_assert_eq!(&world.object, &object);
         let entries = |managers: &Managers| managers.iter().map(|(id, o)| (id.clone(), o.set.clone())).collect::<Vec<_>>();
@@ -181,7 +228,8 @@ proptest! {
 
     #[test]
     fn set_algebra_holds(a in anything(), b in anything()) {
-        let (a, b) = (fields(&shape(), &a), fields(&shape(), &b));
+        let a = fields(&shape(), &a);
+        let b = fields(&shape(), &b);
         let union = a.union(&b);
         prop_assert_eq!(&union, &b.union(&a));
         prop_assert_eq!(union.difference(&b).union(&b), union);
@@ -201,7 +249,12 @@ proptest! {
         world.update("u", config);
         let _ = check(&shape(), &other);
         let _ = created(&shape(), other.to_string().as_bytes(), true);
-        let entry = json!({"apiVersion": "apps/v1", "operation": "Apply", "fieldsType": "FieldsV1", "fieldsV1": fields});
+        let entry = json!({
+            "apiVersion": "apps/v1",
+            "operation": "Apply",
+            "fieldsType": "FieldsV1",
+            "fieldsV1": fields,
+        });
         if let Ok(entry) = serde_json::from_value(entry) {
             let _ = Managers::decode(&[entry]);
         }

@@ -24,7 +24,11 @@ pub struct ValidationError {
 
 impl fmt::Display for ValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.path.is_empty() { f.write_str(&self.message) } else { write!(f, "{}: {}", self.path, self.message) }
+        if self.path.is_empty() {
+            f.write_str(&self.message)
+        } else {
+            write!(f, "{}: {}", self.path, self.message)
+        }
     }
 }
 
@@ -33,7 +37,9 @@ impl fmt::Display for ValidationError {
 pub fn errors_text(errors: &[ValidationError]) -> String {
     match errors {
         [one] => one.to_string(),
-        many => many.iter().fold("errors:".to_owned(), |text, error| format!("{text}\n  {error}")),
+        many => many.iter().fold("errors:".to_owned(), |text, error| {
+            format!("{text}\n  {error}")
+        }),
     }
 }
 
@@ -45,7 +51,13 @@ pub fn check(shape: &ObjectShape, value: &Value) -> Vec<ValidationError> {
     errors
 }
 
-fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, errors: &mut Vec<ValidationError>) {
+fn walk(
+    shapes: &Shapes,
+    id: ShapeId,
+    value: &Value,
+    path: String,
+    errors: &mut Vec<ValidationError>,
+) {
     if errors.len() >= ERRORS_MAX {
         return;
     }
@@ -59,7 +71,10 @@ fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, errors: &mut 
                 match child(shape, key).0 {
                     Some(id) => walk(shapes, id, value, path, errors),
                     None if errors.len() >= ERRORS_MAX => return,
-                    None => errors.push(ValidationError { path, message: "field not declared in schema".to_owned() }),
+                    None => errors.push(ValidationError {
+                        path,
+                        message: "field not declared in schema".to_owned(),
+                    }),
                 }
             }
         }
@@ -69,22 +84,36 @@ fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, errors: &mut 
                 let element = match item_element(shape, item) {
                     Ok(element) => element,
                     Err(why) => {
-                        errors.push(ValidationError { path, message: format!("element {i}: {why}") });
+                        errors.push(ValidationError {
+                            path,
+                            message: format!("element {i}: {why}"),
+                        });
                         return;
                     }
                 };
                 if seen.contains(&element) && errors.len() < ERRORS_MAX {
                     let message = format!("duplicate entries for key {element}");
-                    errors.push(ValidationError { path: path.clone(), message });
+                    errors.push(ValidationError {
+                        path: path.clone(),
+                        message,
+                    });
                 }
                 if let Some(id) = item_shape(shape) {
-                    walk(shapes, id, item, cut_path(format!("{path}{element}")), errors);
+                    walk(
+                        shapes,
+                        id,
+                        item,
+                        cut_path(format!("{path}{element}")),
+                        errors,
+                    );
                 }
                 seen.insert(element);
             }
         }
         (Shape::Map { .. }, _) if is_untyped(shapes, id) => {}
-        (Shape::Map { .. }, other) => error(path, format!("expected map, got &{{{}}}", plain(other))),
+        (Shape::Map { .. }, other) => {
+            error(path, format!("expected map, got &{{{}}}", plain(other)))
+        }
         (_, other) => error(path, format!("expected list, got &{{{}}}", plain(other))),
     }
 }
@@ -93,9 +122,15 @@ fn walk(shapes: &Shapes, id: ShapeId, value: &Value, path: String, errors: &mut 
 fn plain(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", items.iter().map(plain).collect::<Vec<_>>().join(" ")),
+        Value::Array(items) => format!(
+            "[{}]",
+            items.iter().map(plain).collect::<Vec<_>>().join(" ")
+        ),
         Value::Object(map) => {
-            let mut fields: Vec<String> = map.iter().map(|(key, value)| format!("{key}:{}", plain(value))).collect();
+            let mut fields: Vec<String> = map
+                .iter()
+                .map(|(key, value)| format!("{key}:{}", plain(value)))
+                .collect();
             fields.sort();
             format!("map[{}]", fields.join(" "))
         }

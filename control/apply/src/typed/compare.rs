@@ -31,7 +31,9 @@ impl Changes {
     /// Removes the paths in `ignored` and everything below them.
     #[must_use]
     pub fn without(mut self, ignored: &Set) -> Self {
-        [&mut self.removed, &mut self.modified, &mut self.added].into_iter().for_each(|set| set.prune(ignored));
+        [&mut self.removed, &mut self.modified, &mut self.added]
+            .into_iter()
+            .for_each(|set| set.prune(ignored));
         self
     }
 }
@@ -40,7 +42,11 @@ impl Changes {
 #[must_use]
 pub fn compare(shape: &ObjectShape, old: &Value, new: &Value) -> Changes {
     let at = differ(&shape.shapes, Some(shape.root), Some(old), Some(new));
-    Changes { removed: at.removed.build(), modified: at.modified.build(), added: at.added.build() }
+    Changes {
+        removed: at.removed.build(),
+        modified: at.modified.build(),
+        added: at.added.build(),
+    }
 }
 
 /// The changes at an element and below it.
@@ -66,7 +72,11 @@ impl SetBuilder {
 
     fn push(&mut self, element: &impl Fn() -> Element, below: Self) {
         if below.member || !below.nodes.is_empty() {
-            self.nodes.push(Node { element: element(), member: below.member, children: below.build() });
+            self.nodes.push(Node {
+                element: element(),
+                member: below.member,
+                children: below.build(),
+            });
         }
     }
 }
@@ -99,13 +109,22 @@ impl Difference {
 }
 
 /// At least one of the values exists.
-fn differ(shapes: &Shapes, id: Option<ShapeId>, old: Option<&Value>, new: Option<&Value>) -> Difference {
+fn differ(
+    shapes: &Shapes,
+    id: Option<ShapeId>,
+    old: Option<&Value>,
+    new: Option<&Value>,
+) -> Difference {
     let shape = id.map_or(&Shape::Leaf, |id| shapes.shape(id));
     if old.is_none_or(is_empty) && new.is_none_or(is_empty) {
         return Difference::leaf(old, new);
     }
-    let mut difference = match (old.map(|old| typed_value(shape, old)), new.map(|new| typed_value(shape, new))) {
-        (Some(TypedValue::Leaf), Some(TypedValue::Leaf) | None) | (None, Some(TypedValue::Leaf)) => {
+    let mut difference = match (
+        old.map(|old| typed_value(shape, old)),
+        new.map(|new| typed_value(shape, new)),
+    ) {
+        (Some(TypedValue::Leaf), Some(TypedValue::Leaf) | None)
+        | (None, Some(TypedValue::Leaf)) => {
             return Difference::leaf(old, new);
         }
         (Some(TypedValue::Leaf), _) => return differ(shapes, id, None, new).replaced(),
@@ -126,8 +145,14 @@ fn differ(shapes: &Shapes, id: Option<ShapeId>, old: Option<&Value>, new: Option
     difference
 }
 
-fn differ_in_fields(shapes: &Shapes, shape: &Shape, old: Option<&Value>, new: Option<&Value>) -> Difference {
-    let (old, new) = (old.and_then(Value::as_object), new.and_then(Value::as_object));
+fn differ_in_fields(
+    shapes: &Shapes,
+    shape: &Shape,
+    old: Option<&Value>,
+    new: Option<&Value>,
+) -> Difference {
+    let old = old.and_then(Value::as_object);
+    let new = new.and_then(Value::as_object);
     let mut difference = Difference::default();
     let mut field = |key: &str, old, new| {
         let below = differ(shapes, child(shape, key).0, old, new);

@@ -12,16 +12,31 @@ use crate::set::{Node, Set};
 
 /// Structs that every built-in object has, and lists that exist whenever the struct does. No
 /// manager sets them.
-const ALWAYS: &[&str] = &["metadata", "spec", "status", "template", "strategy", "updateStrategy", "jobTemplate"];
+const ALWAYS: &[&str] = &[
+    "metadata",
+    "spec",
+    "status",
+    "template",
+    "strategy",
+    "updateStrategy",
+    "jobTemplate",
+];
 const ALWAYS_LISTS: &[&str] = &["containers"];
 
 /// Returns the same set as `added` from [`compare`](super::compare) with no old object. `built_in`
 /// says whether the kind has structs that are always present. Invalid JSON sets nothing.
 #[must_use]
 pub fn created(shape: &ObjectShape, json: &[u8], built_in: bool) -> Set {
-    let root = ValueSeed { shapes: &shape.shapes, id: Some(shape.root), keys: &[], always: built_in };
+    let root = ValueSeed {
+        shapes: &shape.shapes,
+        id: Some(shape.root),
+        keys: &[],
+        always: built_in,
+    };
     let found = root.deserialize(&mut serde_json::Deserializer::from_slice(json));
-    found.map(|found| Set::from_nodes(found.nodes)).unwrap_or_default()
+    found
+        .map(|found| Set::from_nodes(found.nodes))
+        .unwrap_or_default()
 }
 
 /// The seed for deserializing a value.
@@ -58,17 +73,36 @@ impl<'a> ValueSeed<'a> {
     }
 
     /// Visits a field.
-    fn field<'de, A: MapAccess<'de>>(self, name: Box<str>, map: &mut A, found: &mut Visited) -> Result<Node, A::Error> {
+    fn field<'de, A: MapAccess<'de>>(
+        self,
+        name: Box<str>,
+        map: &mut A,
+        found: &mut Visited,
+    ) -> Result<Node, A::Error> {
         if self.keys.iter().any(|key| key.name == name) {
             let value: Value = map.next_value()?;
             found.keys.push((name.clone(), Scalar(value)));
-            return Ok(Node { element: Element::Field(name), member: true, children: Set::new() });
+            return Ok(Node {
+                element: Element::Field(name),
+                member: true,
+                children: Set::new(),
+            });
         }
-        let (id, always) = (child(self.shape(), &name).0, self.always && ALWAYS.contains(&&*name));
-        let below = map.next_value_seed(ValueSeed { id, keys: &[], always, ..self })?;
+        let id = child(self.shape(), &name).0;
+        let always = self.always && ALWAYS.contains(&&*name);
+        let below = map.next_value_seed(ValueSeed {
+            id,
+            keys: &[],
+            always,
+            ..self
+        })?;
         let given = (always && below.kind == ValueKind::Map)
             || (self.always && ALWAYS_LISTS.contains(&&*name) && below.kind == ValueKind::List);
-        Ok(Node { element: Element::Field(name), member: !given, children: Set::from_nodes(below.nodes) })
+        Ok(Node {
+            element: Element::Field(name),
+            member: !given,
+            children: Set::from_nodes(below.nodes),
+        })
     }
 
     /// The element of a list item, if it has one.
@@ -90,7 +124,9 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Visited, D::Error> {
         if matches!(self.shape(), Shape::Leaf) && self.keys.is_empty() {
-            return deserializer.deserialize_ignored_any(IgnoredAny).map(|_| Visited::default());
+            return deserializer
+                .deserialize_ignored_any(IgnoredAny)
+                .map(|_| Visited::default());
         }
         deserializer.deserialize_any(self)
     }
@@ -126,7 +162,10 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
             return Ok(Visited::default());
         }
-        let mut found = Visited { kind: ValueKind::Map, ..Visited::default() };
+        let mut found = Visited {
+            kind: ValueKind::Map,
+            ..Visited::default()
+        };
         while let Some(name) = map.next_key::<Box<str>>()? {
             let node = self.field(name, &mut map, &mut found)?;
             // Atomic items may still have keys.
@@ -140,20 +179,32 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Visited, A::Error> {
         let shape = self.shape();
         // Without the items that cannot be distinguished.
-        let (mut nodes, mut len) = (Vec::new(), 0);
+        let mut nodes = Vec::new();
+        let mut len = 0;
         let mut add = |item: Option<(Element, Set)>| {
             len += 1;
-            nodes.extend(item.map(|(element, children)| Node { element, member: true, children }));
+            nodes.extend(item.map(|(element, children)| Node {
+                element,
+                member: true,
+                children,
+            }));
         };
         match shape {
             Shape::Leaf | Shape::Map { .. } => while seq.next_element::<IgnoredAny>()?.is_some() {},
             Shape::Set => {
                 while let Some(item) = seq.next_element::<Value>()? {
-                    add(item_element(shape, &item).ok().map(|element| (element, Set::new())));
+                    add(item_element(shape, &item)
+                        .ok()
+                        .map(|element| (element, Set::new())));
                 }
             }
             Shape::Keyed { keys, .. } => {
-                let at = ValueSeed { id: item_shape(shape), keys, always: false, ..self };
+                let at = ValueSeed {
+                    id: item_shape(shape),
+                    keys,
+                    always: false,
+                    ..self
+                };
                 while let Some(item) = seq.next_element_seed(at)? {
                     add(Self::element(keys, item));
                 }
@@ -171,6 +222,10 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             }
             alike
         });
-        Ok(Visited { kind: ValueKind::List, nodes, ..Visited::default() })
+        Ok(Visited {
+            kind: ValueKind::List,
+            nodes,
+            ..Visited::default()
+        })
     }
 }

@@ -19,7 +19,9 @@ pub fn fields(shape: &ObjectShape, value: &Value) -> Set {
 /// Whether the value itself is a member, and its children.
 fn found(shapes: &Shapes, id: Option<ShapeId>, value: &Value) -> (bool, Set) {
     let leaf = (true, Set::new());
-    let Some(shape) = id.map(|id| shapes.shape(id)) else { return leaf };
+    let Some(shape) = id.map(|id| shapes.shape(id)) else {
+        return leaf;
+    };
     match typed_value(shape, value) {
         TypedValue::Leaf => leaf,
         TypedValue::Map(None) => (false, Set::new()),
@@ -27,8 +29,13 @@ fn found(shapes: &Shapes, id: Option<ShapeId>, value: &Value) -> (bool, Set) {
             let nodes = map.iter().map(|(key, value)| {
                 let (id, named) = child(shape, key);
                 let (member, children) = found(shapes, id, value);
-                let empty = value.is_null() || value.as_object().is_some_and(serde_json::Map::is_empty);
-                Node { element: Element::field(key), member: member || empty || !named, children }
+                let empty =
+                    value.is_null() || value.as_object().is_some_and(serde_json::Map::is_empty);
+                Node {
+                    element: Element::field(key),
+                    member: member || empty || !named,
+                    children,
+                }
             });
             (false, Set::from_nodes(nodes.collect()))
         }
@@ -55,7 +62,11 @@ fn found_items(shapes: &Shapes, shape: &Shape, items: &[(Element, &Value)]) -> S
             Some(_) => found(shapes, super::item_shape(shape), value).1,
             None => continue,
         };
-        nodes.push(Node { element: element.clone(), member: true, children });
+        nodes.push(Node {
+            element: element.clone(),
+            member: true,
+            children,
+        });
     }
     Set::from_nodes(nodes)
 }

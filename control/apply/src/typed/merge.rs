@@ -14,14 +14,20 @@ pub(crate) fn merge(shape: &ObjectShape, live: &Value, config: &Value) -> Value 
     value(&shape.shapes, Some(shape.root), Some(live), Some(config)).unwrap_or_default()
 }
 
-fn value(shapes: &Shapes, id: Option<ShapeId>, live: Option<&Value>, config: Option<&Value>) -> Option<Value> {
+fn value(
+    shapes: &Shapes,
+    id: Option<ShapeId>,
+    live: Option<&Value>,
+    config: Option<&Value>,
+) -> Option<Value> {
     let replaced = || config.or(live).cloned();
     if live.is_none_or(is_empty) && config.is_none_or(is_empty) {
         return replaced();
     }
     let leaf = Shape::Leaf;
     let shape = id.map_or(&leaf, |id| shapes.shape(id));
-    let (old, new) = (live.map(|live| typed_value(shape, live)), config.map(|config| typed_value(shape, config)));
+    let old = live.map(|live| typed_value(shape, live));
+    let new = config.map(|config| typed_value(shape, config));
     match (old, new) {
         (_, Some(TypedValue::Leaf)) | (Some(TypedValue::Leaf), _) => replaced(),
         (Some(TypedValue::List(old)), new) => list(shapes, shape, old, items_of(new)),
@@ -70,20 +76,38 @@ fn map(
 fn list(shapes: &Shapes, shape: &Shape, live: &[Value], config: &[Value]) -> Option<Value> {
     let (Some(live_items), Some(config_items)) = (items(shape, live), items(shape, config)) else {
         // The stored items cannot be distinguished: the configuration replaces them.
-        return Some(Value::Array(if config.is_empty() { live.to_vec() } else { config.to_vec() }));
+        return Some(Value::Array(if config.is_empty() {
+            live.to_vec()
+        } else {
+            config.to_vec()
+        }));
     };
     let mut old: BTreeMap<&Element, Option<&Value>> = BTreeMap::new();
     for (element, item) in &live_items {
         // Items that cannot be distinguished are not merged.
-        old.entry(element).and_modify(|found| *found = None).or_insert(Some(item));
+        old.entry(element)
+            .and_modify(|found| *found = None)
+            .or_insert(Some(item));
     }
-    let new: BTreeMap<&Element, &Value> = config_items.iter().map(|(element, item)| (element, *item)).collect();
+    let new: BTreeMap<&Element, &Value> = config_items
+        .iter()
+        .map(|(element, item)| (element, *item))
+        .collect();
     let id = item_shape(shape);
-    let merged = |element: &Element| value(shapes, id, old.get(element).copied().flatten(), new.get(element).copied());
+    let merged = |element: &Element| {
+        value(
+            shapes,
+            id,
+            old.get(element).copied().flatten(),
+            new.get(element).copied(),
+        )
+    };
     let mut out = Vec::with_capacity(live.len().max(config.len()));
     for step in order(&live_items, &config_items) {
         out.extend(match step {
-            Step::Merged(at) => config_items.get(at).and_then(|(element, _)| merged(element)),
+            Step::Merged(at) => config_items
+                .get(at)
+                .and_then(|(element, _)| merged(element)),
             Step::Kept(at) => live_items.get(at).map(|(_, item)| (*item).clone()),
         });
     }
@@ -103,11 +127,15 @@ enum Step {
 fn order(live: &[(Element, &Value)], config: &[(Element, &Value)]) -> Vec<Step> {
     let in_live: BTreeSet<&Element> = live.iter().map(|(element, _)| element).collect();
     let in_config: BTreeSet<&Element> = config.iter().map(|(element, _)| element).collect();
-    let mut shared: VecDeque<&Element> =
-        config.iter().map(|(element, _)| element).filter(|element| in_live.contains(element)).collect();
+    let mut shared: VecDeque<&Element> = config
+        .iter()
+        .map(|(element, _)| element)
+        .filter(|element| in_live.contains(element))
+        .collect();
     let mut placed: BTreeSet<&Element> = BTreeSet::new();
     let mut steps = Vec::with_capacity(live.len().max(config.len()));
-    let (mut l, mut c) = (0, 0);
+    let mut l = 0;
+    let mut c = 0;
     while l < live.len() || c < config.len() {
         let here = live.get(l).map(|(element, _)| element);
         let next = config.get(c).map(|(element, _)| element);

@@ -14,13 +14,24 @@ use crate::element::Element;
 pub fn overlay(shape: &ObjectShape, live: &Value, config: &Value) -> Result<Value, String> {
     let errors = check(shape, config);
     if !errors.is_empty() {
-        return Err(format!("failed to convert patch object to typed object: {}", errors_text(&errors)));
+        return Err(format!(
+            "failed to convert patch object to typed object: {}",
+            errors_text(&errors)
+        ));
     }
     let mut atomic = Vec::new();
-    find_atomic(&shape.shapes, shape.root, config, String::new(), &mut atomic);
+    find_atomic(
+        &shape.shapes,
+        shape.root,
+        config,
+        String::new(),
+        &mut atomic,
+    );
     if !atomic.is_empty() {
         let paths = atomic.join(", ");
-        return Err(format!("invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {paths}"));
+        return Err(format!(
+            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {paths}"
+        ));
     }
     Ok(merge(shape, live, config))
 }
@@ -33,7 +44,13 @@ fn find_atomic(shapes: &Shapes, id: ShapeId, value: &Value, path: String, found:
         Value::Object(fields) => {
             for (key, value) in fields {
                 if let Some(id) = child(shape, key).0 {
-                    find_atomic(shapes, id, value, format!("{path}{}", Element::field(key)), found);
+                    find_atomic(
+                        shapes,
+                        id,
+                        value,
+                        format!("{path}{}", Element::field(key)),
+                        found,
+                    );
                 }
             }
         }
@@ -58,15 +75,22 @@ mod tests {
     fn merged(config: &Value) -> Result<Value, String> {
         let template = |spec: Value| json!({"spec": {"template": {"spec": spec}}});
         let live = template(json!({"containers": [{"name": "a", "image": "i", "args": ["x"]}]}));
-        overlay(&ObjectShape::of::<Deployment>(), &live, &template(config.clone()))
-            .map(|merged| merged["spec"]["template"]["spec"].clone())
+        overlay(
+            &ObjectShape::of::<Deployment>(),
+            &live,
+            &template(config.clone()),
+        )
+        .map(|merged| merged["spec"]["template"]["spec"].clone())
     }
 
     #[test]
     fn lists_are_merged_by_their_keys() {
-        let config = json!({"containers": [{"name": "a", "env": [{"name": "K", "value": "v"}]}, {"name": "b"}]});
+        let config = json!({
+            "containers": [{"name": "a", "env": [{"name": "K", "value": "v"}]}, {"name": "b"}],
+        });
         let env = json!([{"name": "K", "value": "v"}]);
-        let expected = json!([{"name": "a", "image": "i", "args": ["x"], "env": env}, {"name": "b"}]);
+        let expected =
+            json!([{"name": "a", "image": "i", "args": ["x"], "env": env}, {"name": "b"}]);
         assert_eq!(merged(&config).unwrap()["containers"], expected);
     }
 
@@ -76,6 +100,10 @@ mod tests {
         let why = "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: \
                    .spec.template.spec.containers[0].args";
         assert_eq!(merged(&args).unwrap_err(), why);
-        assert!(merged(&json!({"imagee": 1})).unwrap_err().ends_with(".imagee: field not declared in schema"));
+        assert!(
+            merged(&json!({"imagee": 1}))
+                .unwrap_err()
+                .ends_with(".imagee: field not declared in schema")
+        );
     }
 }

@@ -14,7 +14,9 @@ pub(crate) fn remove(shape: &ObjectShape, value: &Value, gone: &Set) -> Value {
 }
 
 fn below(shapes: &Shapes, id: Option<ShapeId>, value: &Value, gone: &Set) -> Option<Value> {
-    let Some(shape) = id.filter(|_| !gone.is_empty()).map(|id| shapes.shape(id)) else { return Some(value.clone()) };
+    let Some(shape) = id.filter(|_| !gone.is_empty()).map(|id| shapes.shape(id)) else {
+        return Some(value.clone());
+    };
     match typed_value(shape, value) {
         TypedValue::Leaf => Some(value.clone()),
         TypedValue::Map(map) => {
@@ -31,7 +33,9 @@ fn below(shapes: &Shapes, id: Option<ShapeId>, value: &Value, gone: &Set) -> Opt
         }
         TypedValue::List(items) => {
             let kept = items.iter().filter_map(|item| {
-                let node = item_element(shape, item).ok().and_then(|element| gone.get(&element));
+                let node = item_element(shape, item)
+                    .ok()
+                    .and_then(|element| gone.get(&element));
                 match node {
                     Some(node) if node.member => None,
                     Some(node) => below(shapes, item_shape(shape), item, &node.children),

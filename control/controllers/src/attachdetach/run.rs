@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod, Taint};
+use k8s_openapi::api::core::v1::{
+    Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod, Taint,
+};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use kube::api::DeleteParams;
 use skep_informer::{Index, Recorder, reference};
@@ -29,17 +31,27 @@ pub(crate) async fn run(context: Context) {
         drivers: Objects::cluster(&context.informers),
         pods_by_node: pod::by_node(&pods),
         pods_by_claim: pod::by_claim(&pods),
-        by_node: attachments.informer().index("node", |it| vec![it.spec.node_name.clone()]),
-        by_volume: attachments
+        by_node: attachments
             .informer()
-            .index("volume", |it| it.spec.source.persistent_volume_name.iter().cloned().collect()),
+            .index("node", |it| vec![it.spec.node_name.clone()]),
+        by_volume: attachments.informer().index("volume", |it| {
+            it.spec
+                .source
+                .persistent_volume_name
+                .iter()
+                .cloned()
+                .collect()
+        }),
         recorder: context.recorder("attachdetach-controller"),
         attachments,
     };
     let queue = context.queue::<Controller>("attachdetach");
     controller.watch(&pods, &queue);
     // Two workers could attach a volume to two nodes.
-    let options = Options { workers: 1, ..context.reconcile.clone() };
+    let options = Options {
+        workers: 1,
+        ..context.reconcile.clone()
+    };
     context.run_with(controller, queue, options).await;
 }
 
@@ -59,8 +71,13 @@ struct Controller {
 /// The node fields that affect its volumes: volumes in use, taints and readiness.
 fn relevant(node: &Node) -> (Option<&Vec<String>>, Option<&Vec<Taint>>, Option<&str>) {
     let status = node.status.as_ref();
-    let mut conditions = status.and_then(|status| status.conditions.as_ref()).into_iter().flatten();
-    let ready = conditions.find(|condition| condition.type_ == "Ready").map(|condition| condition.status.as_str());
+    let mut conditions = status
+        .and_then(|status| status.conditions.as_ref())
+        .into_iter()
+        .flatten();
+    let ready = conditions
+        .find(|condition| condition.type_ == "Ready")
+        .map(|condition| condition.status.as_str());
     (
         status.and_then(|status| status.volumes_in_use.as_ref()),
         node.spec.as_ref().and_then(|spec| spec.taints.as_ref()),
@@ -72,8 +89,14 @@ impl Controller {
     fn watch(&self, pods: &Objects<Pod>, queue: &WorkQueue<String>) {
         let keys = queue.clone();
         pods.informer().on_change(move |change| {
-            let uses_volumes = change.latest().is_some_and(|pod| pod_claims(pod).next().is_some());
-            for node in change.each().filter(|_| uses_volumes).filter_map(|pod| pod::node_name(pod)) {
+            let uses_volumes = change
+                .latest()
+                .is_some_and(|pod| pod_claims(pod).next().is_some());
+            for node in change
+                .each()
+                .filter(|_| uses_volumes)
+                .filter_map(|pod| pod::node_name(pod))
+            {
                 keys.add(node.to_owned(), "Pod");
             }
         });
@@ -92,15 +115,20 @@ impl Controller {
             }
         });
         // A driver's `attachRequired` can change.
-        let (keys, pods, attachments) = (queue.clone(), self.pods_by_node.clone(), self.by_node.clone());
+        let keys = queue.clone();
+        let pods = self.pods_by_node.clone();
+        let attachments = self.by_node.clone();
         self.drivers.informer().on_change(move |_| {
             for node in pods.keys().into_iter().chain(attachments.keys()) {
                 keys.add(node, "CSIDriver");
             }
         });
-        let (keys, pods) = (queue.clone(), self.pods_by_claim.clone());
+        let keys = queue.clone();
+        let pods = self.pods_by_claim.clone();
         self.claims.informer().on_change(move |change| {
-            let Some(claim) = change.latest().filter(|claim| is_fully_bound(claim)) else { return };
+            let Some(claim) = change.latest().filter(|claim| is_fully_bound(claim)) else {
+                return;
+            };
             for pod in pods.get(&ObjectKey::of(claim.as_ref()).to_string()) {
                 if let Some(node) = pod::node_name(&pod) {
                     keys.add(node.to_owned(), "PersistentVolumeClaim");
@@ -112,14 +140,23 @@ impl Controller {
     /// The volumes of a pod that have to be attached.
     fn wanted(&self, node: &str, pod: &Arc<Pod>) -> Vec<Wanted> {
         let volumes = pod_claims(pod).filter_map(|claim| {
-            let claim = self.claims.get(&ObjectKey::new(namespace(pod.as_ref()), &claim.name))?;
-            let volume = self.volumes.get(&ObjectKey::new("", volume_name(&claim)?))?;
+            let claim = self
+                .claims
+                .get(&ObjectKey::new(namespace(pod.as_ref()), &claim.name))?;
+            let volume = self
+                .volumes
+                .get(&ObjectKey::new("", volume_name(&claim)?))?;
             let driver = &volume.spec.as_ref()?.csi.as_ref()?.driver;
             let driver = self.drivers.get(&ObjectKey::new("", driver));
-            let is_attached = driver.is_none_or(|driver| driver.spec.attach_required != Some(false));
+            let is_attached =
+                driver.is_none_or(|driver| driver.spec.attach_required != Some(false));
             let others = self.by_volume.get(name(volume.as_ref()));
             let is_elsewhere = others.iter().any(|other| other.spec.node_name != node);
-            is_attached.then(|| Wanted { volume, pod: Arc::clone(pod), is_elsewhere })
+            is_attached.then(|| Wanted {
+                volume,
+                pod: Arc::clone(pod),
+                is_elsewhere,
+            })
         });
         volumes.collect()
     }
@@ -170,14 +207,21 @@ impl Reconciler for Controller {
             self.attachments.create(attachment).await?;
         }
         for attachment in &plan.detach {
-            self.attachments.delete(attachment, DeleteParams::default()).await?;
+            self.attachments
+                .delete(attachment, DeleteParams::default())
+                .await?;
         }
         for (pod, volume) in &plan.blocked {
             let message = format!(
                 "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't \
                  be attached to another"
             );
-            warning(&self.recorder, reference(pod.as_ref()), "FailedAttachVolume", message);
+            warning(
+                &self.recorder,
+                reference(pod.as_ref()),
+                "FailedAttachVolume",
+                message,
+            );
         }
         Ok(())
     }

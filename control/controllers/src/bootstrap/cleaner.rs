@@ -14,7 +14,9 @@ use crate::error::Error;
 use crate::objects::{ObjectKey, Objects};
 
 pub(crate) async fn run(context: Context) {
-    let controller = Controller { secrets: Objects::namespaced(&context.informers) };
+    let controller = Controller {
+        secrets: Objects::namespaced(&context.informers),
+    };
     let queue = context.queue::<Controller>("tokencleaner");
     enqueue_on_change(&controller.secrets, &queue, ObjectKey::of);
     context.run(controller, queue).await;
@@ -52,7 +54,12 @@ impl Reconciler for Controller {
     type Error = Error;
 
     fn keys(&self) -> Vec<ObjectKey> {
-        self.secrets.all().iter().filter(|secret| is_token(secret)).map(|secret| ObjectKey::of(&**secret)).collect()
+        self.secrets
+            .all()
+            .iter()
+            .filter(|secret| is_token(secret))
+            .map(|secret| ObjectKey::of(&**secret))
+            .collect()
     }
 
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
@@ -71,12 +78,20 @@ impl Reconciler for Controller {
     async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         if *plan == Plan::Delete {
             info!(secret = %key, "deleting an expired bootstrap token");
-            self.secrets.delete(&observed.secret, DeleteParams::default()).await?;
+            self.secrets
+                .delete(&observed.secret, DeleteParams::default())
+                .await?;
         }
         Ok(())
     }
 
-    async fn report(&self, _: &ObjectKey, _: &Observed, plan: &Plan, _: &Result<(), Error>) -> Result<Requeue, Error> {
+    async fn report(
+        &self,
+        _: &ObjectKey,
+        _: &Observed,
+        plan: &Plan,
+        _: &Result<(), Error>,
+    ) -> Result<Requeue, Error> {
         Ok(match plan {
             Plan::Wait(left) => Requeue::After(context::wait(*left)),
             _ => Requeue::No,
@@ -94,12 +109,20 @@ mod tests {
     #[test]
     fn expired_or_invalid_tokens_are_deleted() {
         let planned = |expiration: &str| {
-            let secret = json!({"data": {"expiration": k8s_openapi::ByteString(expiration.as_bytes().to_vec())}});
+            let secret = json!({
+                "data": {"expiration": k8s_openapi::ByteString(expiration.as_bytes().to_vec())},
+            });
             let secret = Arc::new(from_value(secret).unwrap());
-            plan(&Observed { secret, now: "2026-01-01T00:00:00Z".parse().unwrap() })
+            plan(&Observed {
+                secret,
+                now: "2026-01-01T00:00:00Z".parse().unwrap(),
+            })
         };
         assert_eq!(planned(""), Plan::Keep);
-        assert_eq!(planned("2026-01-01T00:01:00Z"), Plan::Wait(SignedDuration::from_mins(1)));
+        assert_eq!(
+            planned("2026-01-01T00:01:00Z"),
+            Plan::Wait(SignedDuration::from_mins(1))
+        );
         assert_eq!(planned("2026-01-01T00:00:00Z"), Plan::Delete);
         assert_eq!(planned("soon"), Plan::Delete);
     }

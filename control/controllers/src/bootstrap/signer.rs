@@ -34,7 +34,10 @@ pub(crate) async fn run(context: Context) {
     enqueue_on_change(&controller.secrets, &queue, |_| key());
     let changed = queue.clone();
     controller.config_maps.informer().on_change(move |change| {
-        if change.latest().is_some_and(|object| ObjectKey::of(&**object) == key()) {
+        if change
+            .latest()
+            .is_some_and(|object| ObjectKey::of(&**object) == key())
+        {
             changed.add(key(), "ConfigMap");
         }
     });
@@ -65,7 +68,12 @@ struct Plan {
 
 fn plan(observed: &Observed) -> Plan {
     let current = observed.config_map.data.clone().unwrap_or_default();
-    let Some(content) = current.get(CONTENT) else { return Plan { data: None, until: None } };
+    let Some(content) = current.get(CONTENT) else {
+        return Plan {
+            data: None,
+            until: None,
+        };
+    };
     let mut wanted = current.clone();
     wanted.retain(|key, _| !key.starts_with(SIGNATURE));
     let mut until: Option<SignedDuration> = None;
@@ -73,13 +81,20 @@ fn plan(observed: &Observed) -> Plan {
         let [id, secret] = ["token-id", "token-secret"].map(|key| data(token, key));
         let left = time_left(token, observed.now);
         let over = left.is_some_and(|left| !left.is_positive());
-        if over || id.is_empty() || secret.is_empty() || data(token, "usage-bootstrap-signing") != "true" {
+        if over
+            || id.is_empty()
+            || secret.is_empty()
+            || data(token, "usage-bootstrap-signing") != "true"
+        {
             continue;
         }
         until = until.into_iter().chain(left).min();
         wanted.insert(format!("{SIGNATURE}{id}"), sign(content, id, secret));
     }
-    Plan { data: (wanted != current).then_some(wanted), until }
+    Plan {
+        data: (wanted != current).then_some(wanted),
+        until,
+    }
 }
 
 /// A JSON Web Signature by HMAC-SHA256 with detached content (RFC 7515, appendix F).
@@ -87,7 +102,10 @@ fn sign(content: &str, id: &str, secret: &str) -> String {
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let header = encode(json!({"alg": "HS256", "kid": id}).to_string().as_bytes());
     let signed = format!("{header}.{}", encode(content.as_bytes()));
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), signed.as_bytes());
+    let tag = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()),
+        signed.as_bytes(),
+    );
     format!("{header}..{}", encode(tag.as_ref()))
 }
 
@@ -107,10 +125,16 @@ impl Reconciler for Controller {
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(config_map) = self.config_maps.get(key) else { return Ok(None) };
+        let Some(config_map) = self.config_maps.get(key) else {
+            return Ok(None);
+        };
         let mut tokens = self.secrets.list(super::NAMESPACE);
         tokens.retain(|secret| is_token(secret));
-        Ok(Some(Observed { config_map, tokens, now: now() }))
+        Ok(Some(Observed {
+            config_map,
+            tokens,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -118,13 +142,26 @@ impl Reconciler for Controller {
     }
 
     async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
-        let Some(data) = plan.data.clone() else { return Ok(()) };
-        let config_map = ConfigMap { data: Some(data), ..ConfigMap::clone(&observed.config_map) };
+        let Some(data) = plan.data.clone() else {
+            return Ok(());
+        };
+        let config_map = ConfigMap {
+            data: Some(data),
+            ..ConfigMap::clone(&observed.config_map)
+        };
         self.config_maps.replace(&config_map).await.map(|_| ())
     }
 
-    async fn report(&self, _: &ObjectKey, _: &Observed, plan: &Plan, _: &Result<(), Error>) -> Result<Requeue, Error> {
-        Ok(plan.until.map_or(Requeue::No, |left| Requeue::After(context::wait(left))))
+    async fn report(
+        &self,
+        _: &ObjectKey,
+        _: &Observed,
+        plan: &Plan,
+        _: &Result<(), Error>,
+    ) -> Result<Requeue, Error> {
+        Ok(plan
+            .until
+            .map_or(Requeue::No, |left| Requeue::After(context::wait(left))))
     }
 }
 
@@ -172,7 +209,12 @@ mod tests {
         let data = data.unwrap();
         assert_eq!(
             data.keys().collect::<Vec<_>>(),
-            ["jws-kubeconfig-signs1", "jws-kubeconfig-signs2", "kubeconfig", "other"]
+            [
+                "jws-kubeconfig-signs1",
+                "jws-kubeconfig-signs2",
+                "kubeconfig",
+                "other"
+            ]
         );
         assert_eq!(until, Some(SignedDuration::from_mins(1)));
         Arc::make_mut(&mut observed.config_map).data = Some(data);

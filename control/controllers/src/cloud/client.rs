@@ -50,9 +50,11 @@ impl FromStr for Plugin {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected = "expected the absolute path of an executable, unix:///PATH or http://HOST:PORT";
+        let expected =
+            "expected the absolute path of an executable, unix:///PATH or http://HOST:PORT";
         if text.starts_with('/') {
-            std::fs::metadata(text).map_err(|error| format!("cannot find the executable: {error}"))?;
+            std::fs::metadata(text)
+                .map_err(|error| format!("cannot find the executable: {error}"))?;
             return Ok(Self(Transport::Executable(text.into())));
         }
         if !text.starts_with("unix:///") && !text.starts_with("http://") {
@@ -77,15 +79,25 @@ impl Plugin {
             match &self.0 {
                 Transport::Executable(path) => run(Command::new(path).arg(method), request).await,
                 Transport::Grpc(endpoint, channel) => {
-                    let mut client =
-                        tonic::client::Grpc::new(channel.get_or_init(|| skep_outbound::channel(endpoint)).clone());
+                    let mut client = tonic::client::Grpc::new(
+                        channel
+                            .get_or_init(|| skep_outbound::channel(endpoint))
+                            .clone(),
+                    );
                     client.ready().await.map_err(|error| error.to_string())?;
                     let path = PathAndQuery::try_from(format!("/skep.cloud.v1.Cloud/{method}"));
-                    let (request, codec) = (tonic::Request::new(request), tonic_prost::ProstCodec::default());
-                    let answer = client.unary(request, path.map_err(|error| error.to_string())?, codec).await;
+                    let request = tonic::Request::new(request);
+                    let codec = tonic_prost::ProstCodec::default();
+                    let answer = client
+                        .unary(request, path.map_err(|error| error.to_string())?, codec)
+                        .await;
                     answer.map(tonic::Response::into_inner).map_err(|status| {
                         let cause = std::error::Error::source(&status).map(skep_informer::describe);
-                        format!("{:?}: {}", status.code(), cause.as_deref().unwrap_or(status.message()))
+                        format!(
+                            "{:?}: {}",
+                            status.code(),
+                            cause.as_deref().unwrap_or(status.message())
+                        )
                     })
                 }
             }
@@ -97,19 +109,32 @@ impl Plugin {
     }
 }
 
-async fn run<A: DeserializeOwned + Default>(command: &mut Command, request: impl Serialize) -> Result<A, String> {
+async fn run<A: DeserializeOwned + Default>(
+    command: &mut Command,
+    request: impl Serialize,
+) -> Result<A, String> {
     let input = serde_json::to_string(&request).map_err(|error| error.to_string())? + "\n";
     let program = command.as_std().get_program().display().to_string();
     let failed = |error: std::io::Error| format!("run {program}: {error}");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
     let mut child = command.spawn().map_err(failed)?;
     let stdin = child.stdin.take();
     // The executable need not read stdin.
     let write = async move { stdin?.write_all(input.as_bytes()).await.ok() };
-    let output = tokio::join!(write, child.wait_with_output()).1.map_err(failed)?;
+    let output = tokio::join!(write, child.wait_with_output())
+        .1
+        .map_err(failed)?;
     if !output.status.success() {
         let said = String::from_utf8_lossy(&output.stderr);
-        return Err(format!("{}: {}", output.status, said.trim().chars().take(1_000).collect::<String>()));
+        return Err(format!(
+            "{}: {}",
+            output.status,
+            said.trim().chars().take(1_000).collect::<String>()
+        ));
     }
     match output.stdout.trim_ascii() {
         [] => Ok(A::default()),

@@ -23,12 +23,22 @@ pub(crate) struct Cloud {
 
 /// Converts a node to the plugin's message.
 pub(crate) fn describe(node: &Node) -> v1::Node {
-    let addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let addresses = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
     v1::Node {
         name: name(node).to_owned(),
-        provider_id: node.spec.as_ref().and_then(|spec| spec.provider_id.clone()).unwrap_or_default(),
+        provider_id: node
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.provider_id.clone())
+            .unwrap_or_default(),
         addresses: addresses
-            .map(|one| v1::Address { r#type: one.type_.clone(), address: one.address.clone() })
+            .map(|one| v1::Address {
+                r#type: one.type_.clone(),
+                address: one.address.clone(),
+            })
             .collect(),
     }
 }
@@ -37,7 +47,8 @@ pub(crate) fn describe(node: &Node) -> v1::Node {
 /// the load balancer's checks.
 fn as_backend(node: &Node) -> Option<(v1::Node, bool)> {
     let described = describe(node);
-    (!described.provider_id.is_empty() && takes_load_balancers(node)).then(|| (described, is_confirmed(node)))
+    (!described.provider_id.is_empty() && takes_load_balancers(node))
+        .then(|| (described, is_confirmed(node)))
 }
 
 /// Calls the plugin with all backends, and if that fails, with the confirmed ones. The others are
@@ -46,14 +57,24 @@ pub(super) async fn with_backends<T, F: Future<Output = Result<T, client::Error>
     nodes: Vec<Arc<Node>>,
     call: impl Fn(Vec<v1::Node>) -> F,
 ) -> Result<T, client::Error> {
-    let mut all: Vec<_> = nodes.into_iter().filter_map(|node| as_backend(&node)).collect();
+    let mut all: Vec<_> = nodes
+        .into_iter()
+        .filter_map(|node| as_backend(&node))
+        .collect();
     all.sort_by(|a, b| a.0.name.cmp(&b.0.name));
     let result = call(all.iter().map(|(node, _)| node.clone()).collect()).await;
-    let (confirmed, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, is_confirmed)| *is_confirmed);
+    let (confirmed, others): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|(_, is_confirmed)| *is_confirmed);
     match (result, others.first()) {
         (Err(error), Some((first, _))) if !confirmed.is_empty() => {
-            let (nodes, first) = (others.len(), &first.name);
-            tracing::warn!(%error, nodes, first, "load balancer call failed; retrying without unconfirmed nodes");
+            let nodes = others.len();
+            let first = &first.name;
+            tracing::warn!(
+                %error,
+                nodes,
+                first,
+                "load balancer call failed; retrying without unconfirmed nodes"
+            );
             call(confirmed.into_iter().map(|(node, _)| node).collect()).await
         }
         (result, _) => result,
@@ -62,7 +83,11 @@ pub(super) async fn with_backends<T, F: Future<Output = Result<T, client::Error>
 
 impl Cloud {
     pub(crate) fn new(context: &Context, plugin: Plugin) -> Self {
-        Self { plugin, nodes: Objects::cluster(&context.informers), services: Objects::namespaced(&context.informers) }
+        Self {
+            plugin,
+            nodes: Objects::cluster(&context.informers),
+            services: Objects::namespaced(&context.informers),
+        }
     }
 
     fn load_balancer(service: &Service, nodes: Vec<v1::Node>) -> v1::LoadBalancer {
@@ -76,7 +101,13 @@ impl Cloud {
             uid: uid(service).to_owned(),
             namespace: namespace(service).to_owned(),
             name: name(service).to_owned(),
-            annotations: service.metadata.annotations.clone().into_iter().flatten().collect(),
+            annotations: service
+                .metadata
+                .annotations
+                .clone()
+                .into_iter()
+                .flatten()
+                .collect(),
             ports: ports.collect(),
             ip_families: spec.ip_families.unwrap_or_default(),
             source_ranges: spec.load_balancer_source_ranges.unwrap_or_default(),
@@ -98,27 +129,46 @@ impl Provider for Cloud {
         let instance: Instance = self.plugin.call("GetInstance", describe(node)).await?;
         if instance.provider_id.is_empty() && !instance.gone {
             let message = "response has no providerId".to_owned();
-            return Err(client::Error { method: "GetInstance", message }.into());
+            return Err(client::Error {
+                method: "GetInstance",
+                message,
+            }
+            .into());
         }
         Ok(instance)
     }
 
     async fn routes(&self) -> Result<Vec<Route>, Error> {
-        Ok(self.plugin.call::<_, v1::Routes>("ListRoutes", Empty {}).await?.routes)
+        Ok(self
+            .plugin
+            .call::<_, v1::Routes>("ListRoutes", Empty {})
+            .await?
+            .routes)
     }
 
     async fn create_route(&self, route: &Route) -> Result<(), Error> {
-        Ok(self.plugin.call("CreateRoute", route.clone()).await.map(|Empty {}| ())?)
+        Ok(self
+            .plugin
+            .call("CreateRoute", route.clone())
+            .await
+            .map(|Empty {}| ())?)
     }
 
     async fn delete_route(&self, route: &Route) -> Result<(), Error> {
-        Ok(self.plugin.call("DeleteRoute", route.clone()).await.map(|Empty {}| ())?)
+        Ok(self
+            .plugin
+            .call("DeleteRoute", route.clone())
+            .await
+            .map(|Empty {}| ())?)
     }
 
     fn watch_load_balancers(&self, queue: &WorkQueue<ObjectKey>) {
-        let (queue, services) = (queue.clone(), self.services.clone());
+        let queue = queue.clone();
+        let services = self.services.clone();
         self.nodes.informer().on_change(move |change| {
-            if change.old.as_deref().and_then(as_backend) != change.new.as_deref().and_then(as_backend) {
+            if change.old.as_deref().and_then(as_backend)
+                != change.new.as_deref().and_then(as_backend)
+            {
                 enqueue_all(&services, &queue, "Node");
             }
         });
@@ -129,23 +179,39 @@ impl Provider for Cloud {
     }
 
     async fn ensure_load_balancer(&self, service: &Service) -> Result<Balancer, Error> {
-        let call = |nodes| self.plugin.call("EnsureLoadBalancer", Self::load_balancer(service, nodes));
+        let call = |nodes| {
+            self.plugin
+                .call("EnsureLoadBalancer", Self::load_balancer(service, nodes))
+        };
         let status: v1::LoadBalancerStatus = with_backends(self.nodes.all(), call).await?;
         if status.ingress.is_empty() {
             let message = "response has no ingress yet".to_owned();
-            return Err(client::Error { method: "EnsureLoadBalancer", message }.into());
+            return Err(client::Error {
+                method: "EnsureLoadBalancer",
+                message,
+            }
+            .into());
         }
         let ingress = status.ingress.into_iter().map(|one| LoadBalancerIngress {
-            ip_mode: (!one.ip.is_empty()).then(|| if one.proxy { "Proxy" } else { "VIP" }.to_owned()),
+            ip_mode: (!one.ip.is_empty())
+                .then(|| if one.proxy { "Proxy" } else { "VIP" }.to_owned()),
             ip: Some(one.ip).filter(|ip| !ip.is_empty()),
             hostname: Some(one.hostname).filter(|hostname| !hostname.is_empty()),
             ports: None,
         });
-        Ok(Balancer { ingress: ingress.collect(), missing: None })
+        Ok(Balancer {
+            ingress: ingress.collect(),
+            missing: None,
+        })
     }
 
     async fn delete_load_balancer(&self, service: &Service) -> Result<(), Error> {
-        let call = |nodes| self.plugin.call("DeleteLoadBalancer", Self::load_balancer(service, nodes));
-        Ok(with_backends(self.nodes.all(), call).await.map(|Empty {}| ())?)
+        let call = |nodes| {
+            self.plugin
+                .call("DeleteLoadBalancer", Self::load_balancer(service, nodes))
+        };
+        Ok(with_backends(self.nodes.all(), call)
+            .await
+            .map(|Empty {}| ())?)
     }
 }

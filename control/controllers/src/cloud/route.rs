@@ -27,15 +27,24 @@ pub(crate) async fn run<P: Provider>(context: Context, provider: P) {
     if !capabilities(&context, &provider).await.routes {
         return;
     }
-    let (nodes, queue) = (Objects::<Node>::cluster(&context.informers), context.queue::<Controller<P>>("node_route"));
+    let nodes = Objects::<Node>::cluster(&context.informers);
+    let queue = context.queue::<Controller<P>>("node_route");
     let keys = queue.clone();
     nodes.informer().on_change(move |change| {
         if change.old.as_deref().map(routes) != change.new.as_deref().map(routes) {
             keys.add(ALL, "Node");
         }
     });
-    let controller = Controller { provider, nodes, recorder: context.recorder("node-route-controller") };
-    let options = Options { resync: PERIOD, backoff_max: Duration::from_mins(1), ..context.reconcile.clone() };
+    let controller = Controller {
+        provider,
+        nodes,
+        recorder: context.recorder("node-route-controller"),
+    };
+    let options = Options {
+        resync: PERIOD,
+        backoff_max: Duration::from_mins(1),
+        ..context.reconcile.clone()
+    };
     context.run_with(controller, queue, options).await;
 }
 
@@ -54,32 +63,71 @@ struct Plan {
 /// The routes that a node needs, once it has a provider ID.
 fn routes(node: &Node) -> Vec<Route> {
     let described = describe(node);
-    let ranges = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let ranges = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.pod_cidrs.iter().flatten());
     let ranges = ranges.filter(|_| !described.provider_id.is_empty());
-    ranges.map(|range| Route { destination: range.clone(), node: Some(described.clone()) }).collect()
+    ranges
+        .map(|range| Route {
+            destination: range.clone(),
+            node: Some(described.clone()),
+        })
+        .collect()
 }
 
 fn identity(route: &Route) -> (&str, &str) {
-    (&route.destination, route.node.as_ref().map_or("", |node| &node.name))
+    (
+        &route.destination,
+        route.node.as_ref().map_or("", |node| &node.name),
+    )
 }
 
 fn plan(nodes: &[Arc<Node>], current: &[Route]) -> Plan {
-    let mut create: Vec<_> = nodes.iter().map(|node| (ObjectKey::new("", name(node.as_ref())), routes(node))).collect();
+    let mut create: Vec<_> = nodes
+        .iter()
+        .map(|node| (ObjectKey::new("", name(node.as_ref())), routes(node)))
+        .collect();
     create.retain(|(_, routes)| !routes.is_empty());
-    let wanted: BTreeSet<_> = create.iter().flat_map(|(_, routes)| routes).map(identity).collect();
-    let delete = current.iter().filter(|route| !wanted.contains(&identity(route))).cloned().collect();
+    let wanted: BTreeSet<_> = create
+        .iter()
+        .flat_map(|(_, routes)| routes)
+        .map(identity)
+        .collect();
+    let delete = current
+        .iter()
+        .filter(|route| !wanted.contains(&identity(route)))
+        .cloned()
+        .collect();
     let current: BTreeSet<_> = current.iter().map(identity).collect();
-    create.iter_mut().for_each(|(_, routes)| routes.retain(|route| !current.contains(&identity(route))));
+    create
+        .iter_mut()
+        .for_each(|(_, routes)| routes.retain(|route| !current.contains(&identity(route))));
     Plan { delete, create }
 }
 
 fn set_condition(node: &mut Node, is_routed: bool) {
     let (status, reason, message) = match is_routed {
-        true => ("False", "RouteCreated", "the cloud routes the node's pod CIDRs"),
-        false => ("True", "NoRouteCreated", "the cloud has not created a route"),
+        true => (
+            "False",
+            "RouteCreated",
+            "the cloud routes the node's pod CIDRs",
+        ),
+        false => (
+            "True",
+            "NoRouteCreated",
+            "the cloud has not created a route",
+        ),
     };
-    let conditions = node.status.get_or_insert_default().conditions.get_or_insert_default();
-    if !conditions.iter().any(|condition| condition.type_ == CONDITION && condition.status == status) {
+    let conditions = node
+        .status
+        .get_or_insert_default()
+        .conditions
+        .get_or_insert_default();
+    if !conditions
+        .iter()
+        .any(|condition| condition.type_ == CONDITION && condition.status == status)
+    {
         conditions.retain(|condition| condition.type_ != CONDITION);
         conditions.push(NodeCondition {
             type_: CONDITION.to_owned(),
@@ -98,12 +146,23 @@ impl<P: Provider> Controller<P> {
         for route in routes {
             created = created.and(self.provider.create_route(route).await);
         }
-        let Some(node) = self.nodes.get(key) else { return created };
+        let Some(node) = self.nodes.get(key) else {
+            return created;
+        };
         if let Err(error) = &created {
-            warning(&self.recorder, reference(node.as_ref()), "FailedToCreateRoute", error.answer());
+            warning(
+                &self.recorder,
+                reference(node.as_ref()),
+                "FailedToCreateRoute",
+                error.answer(),
+            );
         }
         let is_routed = created.is_ok();
-        created.and(self.nodes.update_status(&node, |node| set_condition(node, is_routed)).await)
+        created.and(
+            self.nodes
+                .update_status(&node, |node| set_condition(node, is_routed))
+                .await,
+        )
     }
 }
 
@@ -133,12 +192,27 @@ impl<P: Provider> Reconciler for Controller<P> {
 
     /// Deletes first, since a pod CIDR may have moved to another node. Continues after failures.
     async fn apply(&self, _: &&'static str, _: &Self::Observed, plan: &Plan) -> Result<(), Error> {
-        let deleted = all(plan.delete.iter().map(|route| self.provider.delete_route(route)).collect()).await;
-        deleted.and(all(plan.create.iter().map(|(key, routes)| self.create(key, routes)).collect()).await)
+        let deleted = all(plan
+            .delete
+            .iter()
+            .map(|route| self.provider.delete_route(route))
+            .collect())
+        .await;
+        deleted.and(
+            all(plan
+                .create
+                .iter()
+                .map(|(key, routes)| self.create(key, routes))
+                .collect())
+            .await,
+        )
     }
 }
 
 async fn all(calls: Vec<impl Future<Output = Result<(), Error>>>) -> Result<(), Error> {
-    let results: Vec<_> = futures::stream::iter(calls).buffer_unordered(CALLS_AT_ONCE).collect().await;
+    let results: Vec<_> = futures::stream::iter(calls)
+        .buffer_unordered(CALLS_AT_ONCE)
+        .collect()
+        .await;
     results.into_iter().collect()
 }

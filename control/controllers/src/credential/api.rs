@@ -58,7 +58,9 @@ impl From<&Credential> for IssuedCertificateSpec {
         Self {
             user: credential.subject.user.clone(),
             groups: credential.subject.groups.clone(),
-            not_after: Time(Timestamp::from_second(credential.not_after_s).unwrap_or(Timestamp::MAX)),
+            not_after: Time(
+                Timestamp::from_second(credential.not_after_s).unwrap_or(Timestamp::MAX),
+            ),
             fingerprints: Vec::new(),
             node_uid: None,
             revoked: false,
@@ -70,7 +72,9 @@ impl IssuedCertificateSpec {
     /// When the record is deleted.
     #[must_use]
     pub fn kept_until(&self) -> Timestamp {
-        self.not_after.0.plus(if self.revoked { KEPT_REVOKED } else { KEPT })
+        self.not_after
+            .0
+            .plus(if self.revoked { KEPT_REVOKED } else { KEPT })
     }
 }
 
@@ -101,7 +105,13 @@ impl IssuedCertificate {
     pub fn of_pem(pem: &[u8]) -> Option<Self> {
         let credential = Credential::of_pem(pem)?;
         let spec = IssuedCertificateSpec::from(&credential);
-        Some(Self::new(credential.id, IssuedCertificateSpec { fingerprints: vec![credential.fingerprint], ..spec }))
+        Some(Self::new(
+            credential.id,
+            IssuedCertificateSpec {
+                fingerprints: vec![credential.fingerprint],
+                ..spec
+            },
+        ))
     }
 
     /// A record that is not stored yet.
@@ -110,7 +120,10 @@ impl IssuedCertificate {
         Self {
             api_version: <Self as k8s_openapi::Resource>::API_VERSION.to_owned(),
             kind: <Self as k8s_openapi::Resource>::KIND.to_owned(),
-            metadata: ObjectMeta { name: Some(id), ..ObjectMeta::default() },
+            metadata: ObjectMeta {
+                name: Some(id),
+                ..ObjectMeta::default()
+            },
             spec,
         }
     }
@@ -120,33 +133,74 @@ impl IssuedCertificate {
     /// # Errors
     /// Never fails: the definition is a constant.
     pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
-        let spec = json!({"type": "object", "required": ["user", "notAfter"], "properties": {
-            "user": {"description": "The common name.", "type": "string"},
-            "groups": {"description": "The organizations.", "type": "array", "items": {"type": "string"}},
-            "notAfter": {"description": "When the last renewal expires.", "type": "string", "format": "date-time"},
-            "fingerprints": {"description": "SHA-256 of the last renewals.", "type": "array", "items": {"type": "string"}},
-            "nodeUID": {"description": "For a node's certificate, the Node that it registered.", "type": "string"},
-            "revoked": {"description": "Whether servers and nodes reject it.", "type": "boolean", "default": false},
-        }});
+        let spec = json!({
+            "type": "object",
+            "required": ["user", "notAfter"],
+            "properties": {
+                "user": {"description": "The common name.", "type": "string"},
+                "groups": {
+                    "description": "The organizations.",
+                    "type": "array",
+                    "items": {"type": "string"},
+                },
+                "notAfter": {
+                    "description": "When the last renewal expires.",
+                    "type": "string",
+                    "format": "date-time",
+                },
+                "fingerprints": {
+                    "description": "SHA-256 of the last renewals.",
+                    "type": "array",
+                    "items": {"type": "string"},
+                },
+                "nodeUID": {
+                    "description": "For a node's certificate, the Node that it registered.",
+                    "type": "string",
+                },
+                "revoked": {
+                    "description": "Whether servers and nodes reject it.",
+                    "type": "boolean",
+                    "default": false,
+                },
+            },
+        });
         let description = "A client certificate and its renewals. See `skep certificate --help`.";
         skep_codec::from_value(json!({
             "metadata": {"name": "issuedcertificates.skep.io"},
             "spec": {
                 "group": "skep.io",
                 "scope": "Cluster",
-                "names": {"kind": "IssuedCertificate", "plural": "issuedcertificates", "singular": "issuedcertificate"},
+                "names": {
+                    "kind": "IssuedCertificate",
+                    "plural": "issuedcertificates",
+                    "singular": "issuedcertificate",
+                },
                 "versions": [{
-                    "name": "v1alpha1", "served": true, "storage": true,
-                    "selectableFields": [{"jsonPath": ".spec.revoked"}, {"jsonPath": ".spec.user"}],
+                    "name": "v1alpha1",
+                    "served": true,
+                    "storage": true,
+                    "selectableFields": [
+                        {"jsonPath": ".spec.revoked"},
+                        {"jsonPath": ".spec.user"},
+                    ],
                     "additionalPrinterColumns": [
                         {"name": "User", "type": "string", "jsonPath": ".spec.user"},
                         {"name": "Expires", "type": "string", "jsonPath": ".spec.notAfter"},
                         {"name": "Revoked", "type": "boolean", "jsonPath": ".spec.revoked"},
-                        {"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"},
+                        {
+                            "name": "Age",
+                            "type": "date",
+                            "jsonPath": ".metadata.creationTimestamp",
+                        },
                     ],
-                    "schema": {"openAPIV3Schema": {
-                        "description": description, "type": "object", "required": ["spec"], "properties": {"spec": spec},
-                    }},
+                    "schema": {
+                        "openAPIV3Schema": {
+                            "description": description,
+                            "type": "object",
+                            "required": ["spec"],
+                            "properties": {"spec": spec},
+                        },
+                    },
                 }],
             },
         }))

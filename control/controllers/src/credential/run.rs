@@ -42,8 +42,15 @@ struct Controller {
 }
 
 enum Observed {
-    Requests { issued: Vec<(IssuedCertificate, Origin)>, existing: Vec<Arc<IssuedCertificate>> },
-    Record { record: Arc<IssuedCertificate>, node_uid: Option<String>, now: Timestamp },
+    Requests {
+        issued: Vec<(IssuedCertificate, Origin)>,
+        existing: Vec<Arc<IssuedCertificate>>,
+    },
+    Record {
+        record: Arc<IssuedCertificate>,
+        node_uid: Option<String>,
+        now: Timestamp,
+    },
 }
 
 pub(crate) async fn run(context: Context) {
@@ -54,33 +61,58 @@ pub(crate) async fn run(context: Context) {
     let controller = Controller {
         requests_by_user: requests.informer().index("node user", |csr| {
             Vec::from_iter(
-                record_of(csr).filter(|_| csr.spec.signer_name == NODE_CLIENT).map(|record| record.spec.user),
+                record_of(csr)
+                    .filter(|_| csr.spec.signer_name == NODE_CLIENT)
+                    .map(|record| record.spec.user),
             )
         }),
         requests,
         nodes: Objects::cluster(&context.informers),
-        by_user: records.informer().index("user", |record| vec![record.spec.user.clone()]),
+        by_user: records
+            .informer()
+            .index("user", |record| vec![record.spec.user.clone()]),
         records,
     };
     let queue = context.queue::<Controller>("issuedcertificate");
     let [for_requests, for_records, for_nodes] = [(); 3].map(|()| queue.clone());
     controller.requests.informer().on_change(move |change| {
-        change.new.iter().for_each(|new| for_requests.add(Key::Request(name(&**new).to_owned()), "request"));
+        change
+            .new
+            .iter()
+            .for_each(|new| for_requests.add(Key::Request(name(&**new).to_owned()), "request"));
     });
     controller.records.informer().on_change(move |change| {
-        change.new.iter().for_each(|new| for_records.add(Key::Record(name(&**new).to_owned()), "record"));
+        change
+            .new
+            .iter()
+            .for_each(|new| for_records.add(Key::Record(name(&**new).to_owned()), "record"));
     });
     let by_user = controller.by_user.clone();
     controller.nodes.informer().on_change(move |change| {
-        let is_same = change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| uid(&**old) == uid(&**new));
-        let Some(node) = change.latest().filter(|_| !is_same) else { return };
+        let is_same = change
+            .old
+            .as_ref()
+            .zip(change.new.as_ref())
+            .is_some_and(|(old, new)| uid(&**old) == uid(&**new));
+        let Some(node) = change.latest().filter(|_| !is_same) else {
+            return;
+        };
         for record in by_user.get(&format!("{NODE_PREFIX}{}", name(&**node))) {
             for_nodes.add(Key::Record(name(&*record).to_owned()), "Node");
         }
     });
     if own.synced().await {
         // One worker, so that two joins with the same name see each other.
-        context.run_with(controller, queue, Options { workers: 1, ..context.reconcile.clone() }).await;
+        context
+            .run_with(
+                controller,
+                queue,
+                Options {
+                    workers: 1,
+                    ..context.reconcile.clone()
+                },
+            )
+            .await;
     }
 }
 
@@ -92,8 +124,19 @@ impl Reconciler for Controller {
     type Error = Error;
 
     fn keys(&self) -> Vec<Key> {
-        let requests = self.requests.keys().into_iter().map(|key| Key::Request(key.name));
-        requests.chain(self.records.keys().into_iter().map(|key| Key::Record(key.name))).collect()
+        let requests = self
+            .requests
+            .keys()
+            .into_iter()
+            .map(|key| Key::Request(key.name));
+        requests
+            .chain(
+                self.records
+                    .keys()
+                    .into_iter()
+                    .map(|key| Key::Record(key.name)),
+            )
+            .collect()
     }
 
     fn regarding(&self, key: &Key) -> Option<ObjectReference> {
@@ -106,12 +149,20 @@ impl Reconciler for Controller {
     async fn observe(&self, key: &Key) -> Result<Option<Observed>, Error> {
         match key {
             Key::Request(name) => {
-                let Some(csr) = self.requests.get(&ObjectKey::new("", name)) else { return Ok(None) };
+                let Some(csr) = self.requests.get(&ObjectKey::new("", name)) else {
+                    return Ok(None);
+                };
                 self.observe_request(csr).await
             }
             Key::Record(name) => {
-                let Some(record) = self.records.get(&ObjectKey::new("", name)) else { return Ok(None) };
-                Ok(Some(Observed::Record { node_uid: self.node_uid(&record).await?, record, now: now() }))
+                let Some(record) = self.records.get(&ObjectKey::new("", name)) else {
+                    return Ok(None);
+                };
+                Ok(Some(Observed::Record {
+                    node_uid: self.node_uid(&record).await?,
+                    record,
+                    now: now(),
+                }))
             }
         }
     }
@@ -119,9 +170,11 @@ impl Reconciler for Controller {
     fn plan(observed: &Observed) -> Vec<Write> {
         match observed {
             Observed::Requests { issued, existing } => plan_requests(issued, existing),
-            Observed::Record { record, node_uid, now } => {
-                Vec::from_iter(plan_record(record, node_uid.as_deref(), *now))
-            }
+            Observed::Record {
+                record,
+                node_uid,
+                now,
+            } => Vec::from_iter(plan_record(record, node_uid.as_deref(), *now)),
         }
     }
 
@@ -132,10 +185,18 @@ impl Reconciler for Controller {
                 Write::Replace(record) => {
                     self.records.replace(record).await?;
                     if record.spec.revoked {
-                        tracing::info!(id = name(record), user = record.spec.user, "certificate revoked");
+                        tracing::info!(
+                            id = name(record),
+                            user = record.spec.user,
+                            "certificate revoked"
+                        );
                     }
                 }
-                Write::Delete(record) => self.records.delete_unchanged(record, DeleteParams::default()).await?,
+                Write::Delete(record) => {
+                    self.records
+                        .delete_unchanged(record, DeleteParams::default())
+                        .await?
+                }
             }
         }
         Ok(())
@@ -149,7 +210,9 @@ impl Reconciler for Controller {
         _: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
         Ok(match observed {
-            Observed::Record { record, now, .. } if plan.is_empty() => Requeue::After(wait(time_left(record, *now))),
+            Observed::Record { record, now, .. } if plan.is_empty() => {
+                Requeue::After(wait(time_left(record, *now)))
+            }
             _ => Requeue::No,
         })
     }
@@ -157,25 +220,50 @@ impl Reconciler for Controller {
 
 impl Controller {
     /// Includes the node's other unrecorded requests, because their order matters.
-    async fn observe_request(&self, csr: Arc<CertificateSigningRequest>) -> Result<Option<Observed>, Error> {
-        let valid_record = |csr: &_| record_of(csr).filter(|record| time_left(record, now()).is_positive());
-        let Some(record) = valid_record(&csr) else { return Ok(None) };
+    async fn observe_request(
+        &self,
+        csr: Arc<CertificateSigningRequest>,
+    ) -> Result<Option<Observed>, Error> {
+        let valid_record =
+            |csr: &_| record_of(csr).filter(|record| time_left(record, now()).is_positive());
+        let Some(record) = valid_record(&csr) else {
+            return Ok(None);
+        };
         let existing = self.by_user.get(&record.spec.user);
-        let is_new = |record: &IssuedCertificate| existing.iter().all(|it| it.metadata.name != record.metadata.name);
+        let is_new = |record: &IssuedCertificate| {
+            existing
+                .iter()
+                .all(|it| it.metadata.name != record.metadata.name)
+        };
         let mut requests = vec![(Arc::clone(&csr), record.clone())];
         if is_new(&record) {
-            let others =
-                self.requests_by_user.get(&record.spec.user).into_iter().filter(|other| name(&**other) != name(&*csr));
-            requests
-                .extend(others.filter_map(|other| valid_record(&other).filter(is_new).map(|record| (other, record))));
+            let others = self
+                .requests_by_user
+                .get(&record.spec.user)
+                .into_iter()
+                .filter(|other| name(&**other) != name(&*csr));
+            requests.extend(others.filter_map(|other| {
+                valid_record(&other)
+                    .filter(is_new)
+                    .map(|record| (other, record))
+            }));
         }
         // The certificate is the last thing written to a request.
-        requests
-            .sort_by_key(|(csr, _)| csr.metadata.resource_version.as_ref().and_then(|text| text.parse::<u64>().ok()));
+        requests.sort_by_key(|(csr, _)| {
+            csr.metadata
+                .resource_version
+                .as_ref()
+                .and_then(|text| text.parse::<u64>().ok())
+        });
         let mut issued = Vec::new();
         for (csr, record) in requests {
-            let is_join = csr.spec.signer_name == NODE_CLIENT && csr.spec.username.as_ref() != Some(&record.spec.user);
-            let origin = if is_join { Origin::Join(self.node_uid(&record).await?) } else { Origin::Renewal };
+            let is_join = csr.spec.signer_name == NODE_CLIENT
+                && csr.spec.username.as_ref() != Some(&record.spec.user);
+            let origin = if is_join {
+                Origin::Join(self.node_uid(&record).await?)
+            } else {
+                Origin::Renewal
+            };
             issued.push((record, origin));
         }
         Ok(Some(Observed::Requests { issued, existing }))
@@ -184,11 +272,20 @@ impl Controller {
     /// The UID of a certificate's Node. The cache may lag behind the record, so it is trusted only
     /// if it leads to no change.
     async fn node_uid(&self, record: &IssuedCertificate) -> Result<Option<String>, Error> {
-        let Some(key) = node_name(record).map(|name| ObjectKey::new("", name)) else { return Ok(None) };
-        let cached = self.nodes.get(&key).and_then(|node| node.metadata.uid.clone());
+        let Some(key) = node_name(record).map(|name| ObjectKey::new("", name)) else {
+            return Ok(None);
+        };
+        let cached = self
+            .nodes
+            .get(&key)
+            .and_then(|node| node.metadata.uid.clone());
         if record.spec.revoked || cached == record.spec.node_uid {
             return Ok(cached);
         }
-        Ok(self.nodes.read(&key).await?.and_then(|node| node.metadata.uid.clone()))
+        Ok(self
+            .nodes
+            .read(&key)
+            .await?
+            .and_then(|node| node.metadata.uid.clone()))
     }
 }

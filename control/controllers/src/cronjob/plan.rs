@@ -52,7 +52,9 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     if cron_job.metadata.deletion_timestamp.is_none() && cron_job.spec.suspend != Some(true) {
         match zone(&cron_job.spec, &observed.local_zone) {
             Ok(zone) => plan_next(&mut plan, observed, &jobs, &zone),
-            Err(message) => plan.events.push((EventType::Warning, "UnknownTimeZone", message)),
+            Err(message) => plan
+                .events
+                .push((EventType::Warning, "UnknownTimeZone", message)),
         }
     }
     plan
@@ -60,7 +62,12 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
 
 /// The time for which the CronJob created this Job.
 fn scheduled_at(job: &Job) -> Option<Timestamp> {
-    job.metadata.annotations.as_ref()?.get(SCHEDULED)?.parse().ok()
+    job.metadata
+        .annotations
+        .as_ref()?
+        .get(SCHEDULED)?
+        .parse()
+        .ok()
 }
 
 /// Whether the Job is unfinished and was created by the schedule, not by a user from the template.
@@ -70,7 +77,8 @@ fn is_active(job: &Job) -> bool {
 
 fn plan_status(plan: &mut Plan, observed: &Observed, jobs: &[Arc<Job>]) {
     let stored = observed.cron_job.status.clone().unwrap_or_default();
-    let by_uid: HashMap<&str, &Arc<Job>> = jobs.iter().map(|job| (uid(job.as_ref()), job)).collect();
+    let by_uid: HashMap<&str, &Arc<Job>> =
+        jobs.iter().map(|job| (uid(job.as_ref()), job)).collect();
     let mut active = Vec::new();
     for known in stored.active.into_iter().flatten() {
         let job = known.uid.as_deref().and_then(|uid| by_uid.get(uid));
@@ -79,9 +87,14 @@ fn plan_status(plan: &mut Plan, observed: &Observed, jobs: &[Arc<Job>]) {
             Some(None) => active.push(known),
             Some(Some(condition)) => {
                 let message = format!("Saw completed job: {name}, condition: {}", condition.type_);
-                plan.events.push((EventType::Normal, "SawCompletedJob", message));
+                plan.events
+                    .push((EventType::Normal, "SawCompletedJob", message));
             }
-            None => plan.events.push((EventType::Normal, "MissingJob", format!("Active job went missing: {name}"))),
+            None => plan.events.push((
+                EventType::Normal,
+                "MissingJob",
+                format!("Active job went missing: {name}"),
+            )),
         }
     }
     for job in jobs.iter().filter(|job| is_active(job)) {
@@ -89,9 +102,17 @@ fn plan_status(plan: &mut Plan, observed: &Observed, jobs: &[Arc<Job>]) {
             active.push(reference(job.as_ref()));
         }
     }
-    let scheduled = jobs.iter().filter_map(|job| scheduled_at(job)).filter(|at| *at <= observed.now);
-    let succeeded = jobs.iter().filter_map(|job| job.status.as_ref()?.completion_time.as_ref()).map(|time| time.0);
-    let latest = |stored: Option<Time>, seen: Option<Timestamp>| stored.map(|time| time.0).max(seen).map(Time);
+    let scheduled = jobs
+        .iter()
+        .filter_map(|job| scheduled_at(job))
+        .filter(|at| *at <= observed.now);
+    let succeeded = jobs
+        .iter()
+        .filter_map(|job| job.status.as_ref()?.completion_time.as_ref())
+        .map(|time| time.0);
+    let latest = |stored: Option<Time>, seen: Option<Timestamp>| {
+        stored.map(|time| time.0).max(seen).map(Time)
+    };
     plan.status = CronJobStatus {
         active: (!active.is_empty()).then_some(active),
         last_schedule_time: latest(stored.last_schedule_time, scheduled.max()),
@@ -101,84 +122,155 @@ fn plan_status(plan: &mut Plan, observed: &Observed, jobs: &[Arc<Job>]) {
 
 /// Deletes the oldest finished Jobs above the limits.
 fn plan_history(plan: &mut Plan, spec: &CronJobSpec, jobs: &[Arc<Job>]) {
-    for (kind, limit) in [("Complete", spec.successful_jobs_history_limit), ("Failed", spec.failed_jobs_history_limit)]
-    {
+    for (kind, limit) in [
+        ("Complete", spec.successful_jobs_history_limit),
+        ("Failed", spec.failed_jobs_history_limit),
+    ] {
         let Some(limit) = limit else { continue };
-        let ended = jobs.iter().filter(|job| finished(job).is_some_and(|condition| condition.type_ == kind));
-        let mut ended: Vec<_> = ended.filter(|job| job.metadata.deletion_timestamp.is_none()).cloned().collect();
-        let start =
-            |job: &Arc<Job>| job.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0);
+        let ended = jobs
+            .iter()
+            .filter(|job| finished(job).is_some_and(|condition| condition.type_ == kind));
+        let mut ended: Vec<_> = ended
+            .filter(|job| job.metadata.deletion_timestamp.is_none())
+            .cloned()
+            .collect();
+        let start = |job: &Arc<Job>| {
+            job.status
+                .as_ref()
+                .and_then(|status| status.start_time.as_ref())
+                .map(|time| time.0)
+        };
         ended.sort_by_key(|job| (start(job).is_none(), start(job)));
-        ended.truncate(ended.len().saturating_sub(usize::try_from(limit).unwrap_or(0)));
+        ended.truncate(
+            ended
+                .len()
+                .saturating_sub(usize::try_from(limit).unwrap_or(0)),
+        );
         plan.delete.extend(ended);
     }
 }
 
 fn zone(spec: &CronJobSpec, local: &TimeZone) -> Result<TimeZone, String> {
-    let Some(name) = spec.time_zone.as_deref() else { return Ok(local.clone()) };
+    let Some(name) = spec.time_zone.as_deref() else {
+        return Ok(local.clone());
+    };
     time_zone(name).ok_or_else(|| format!("invalid timeZone: {name:?}: unknown time zone {name}"))
 }
 
 /// Creates the Job of the latest scheduled time, if it is missing.
 fn plan_next(plan: &mut Plan, observed: &Observed, jobs: &[Arc<Job>], zone: &TimeZone) {
-    let (cron_job, now) = (observed.cron_job.as_ref(), observed.now);
+    let cron_job = observed.cron_job.as_ref();
+    let now = observed.now;
     let spec = &cron_job.spec;
     let schedule = match Schedule::parse(&spec.schedule) {
         Ok(schedule) => schedule,
         Err(why) => {
             let message = format!("unparseable schedule: {:?} : {why}", spec.schedule);
-            return plan.events.push((EventType::Warning, "UnparseableSchedule", message));
+            return plan
+                .events
+                .push((EventType::Warning, "UnparseableSchedule", message));
         }
     };
-    let created = cron_job.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
-    let last = plan.status.last_schedule_time.as_ref().map_or(created, |time| time.0);
-    let since = observed.rescheduled.map_or(last, |changed| changed.max(last));
+    let created = cron_job
+        .metadata
+        .creation_timestamp
+        .as_ref()
+        .map_or(now, |time| time.0);
+    let last = plan
+        .status
+        .last_schedule_time
+        .as_ref()
+        .map_or(created, |time| time.0);
+    let since = observed
+        .rescheduled
+        .map_or(last, |changed| changed.max(last));
     let due = schedule.latest(since, now, zone);
     let Some(next) = schedule.next(due.unwrap_or(since), zone) else {
         let message = format!("invalid schedule: {} : no date matches it", spec.schedule);
-        return plan.events.push((EventType::Warning, "InvalidSchedule", message));
+        return plan
+            .events
+            .push((EventType::Warning, "InvalidSchedule", message));
     };
     plan.next_in = Some(next.duration_since(now));
     let Some(due) = due else { return };
 
-    let deadline = spec.starting_deadline_seconds.map(SignedDuration::from_secs);
+    let deadline = spec
+        .starting_deadline_seconds
+        .map(SignedDuration::from_secs);
     if deadline.is_some_and(|deadline| now.duration_since(due) > deadline) {
-        let message = format!("Missed scheduled time to start a job: {}", due.strftime("%a, %d %b %Y %H:%M:%S +0000"));
-        return plan.events.push((EventType::Warning, "MissSchedule", message));
+        let message = format!(
+            "Missed scheduled time to start a job: {}",
+            due.strftime("%a, %d %b %Y %H:%M:%S +0000")
+        );
+        return plan
+            .events
+            .push((EventType::Warning, "MissSchedule", message));
     }
-    let first = deadline.and_then(|deadline| now.checked_sub(deadline).ok()).map_or(since, |first| first.max(since));
+    let first = deadline
+        .and_then(|deadline| now.checked_sub(deadline).ok())
+        .map_or(since, |first| first.max(since));
     let times = std::iter::successors(schedule.next(first, zone), |at| schedule.next(*at, zone));
-    if times.take_while(|at| *at <= now).take(MISSED_MAX + 1).count() > MISSED_MAX {
-        let message =
-            "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew".to_owned();
-        plan.events.push((EventType::Warning, "TooManyMissedTimes", message));
+    if times
+        .take_while(|at| *at <= now)
+        .take(MISSED_MAX + 1)
+        .count()
+        > MISSED_MAX
+    {
+        let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds \
+                       or check clock skew"
+            .to_owned();
+        plan.events
+            .push((EventType::Warning, "TooManyMissedTimes", message));
     }
     let mut active = jobs.iter().filter(|job| is_active(job)).peekable();
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if active.peek().is_some() => {
             let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
-            return plan.events.push((EventType::Normal, "JobAlreadyActive", message.to_owned()));
+            return plan
+                .events
+                .push((EventType::Normal, "JobAlreadyActive", message.to_owned()));
         }
         Some("Replace") => {
-            let replaced: Vec<_> = active.filter(|job| job.metadata.deletion_timestamp.is_none()).cloned().collect();
-            let stays = |known: &ObjectReference| replaced.iter().all(|job| job.metadata.uid != known.uid);
-            let stay: Vec<_> = plan.status.active.take().into_iter().flatten().filter(stays).collect();
+            let replaced: Vec<_> = active
+                .filter(|job| job.metadata.deletion_timestamp.is_none())
+                .cloned()
+                .collect();
+            let stays =
+                |known: &ObjectReference| replaced.iter().all(|job| job.metadata.uid != known.uid);
+            let stay: Vec<_> = plan
+                .status
+                .active
+                .take()
+                .into_iter()
+                .flatten()
+                .filter(stays)
+                .collect();
             plan.status.active = (!stay.is_empty()).then_some(stay);
             plan.delete.extend(replaced);
         }
         _ => {}
     }
     // Names have minute resolution, but `@every 10s` is valid.
-    plan.create = Some(job_for(cron_job, due)).filter(|new| jobs.iter().all(|job| name(job.as_ref()) != name(new)));
+    plan.create = Some(job_for(cron_job, due))
+        .filter(|new| jobs.iter().all(|job| name(job.as_ref()) != name(new)));
 }
 
 /// The Job for a scheduled time.
 fn job_for(cron_job: &CronJob, at: Timestamp) -> Job {
     let template = cron_job.spec.job_template.clone();
     let meta = template.metadata.unwrap_or_default();
-    let zone = cron_job.spec.time_zone.as_deref().and_then(time_zone).unwrap_or(TimeZone::UTC);
+    let zone = cron_job
+        .spec
+        .time_zone
+        .as_deref()
+        .and_then(time_zone)
+        .unwrap_or(TimeZone::UTC);
     let offset = zone.to_offset(at);
-    let shown = if offset.seconds() == 0 { at.to_string() } else { at.display_with_offset(offset).to_string() };
+    let shown = if offset.seconds() == 0 {
+        at.to_string()
+    } else {
+        at.display_with_offset(offset).to_string()
+    };
     let mut annotations = meta.annotations.unwrap_or_default();
     annotations.insert(SCHEDULED.to_owned(), shown);
     let metadata = ObjectMeta {
@@ -189,7 +281,11 @@ fn job_for(cron_job: &CronJob, at: Timestamp) -> Job {
         owner_references: Some(vec![controller_reference(cron_job)]),
         ..ObjectMeta::default()
     };
-    Job { metadata, spec: template.spec, status: None }
+    Job {
+        metadata,
+        spec: template.spec,
+        status: None,
+    }
 }
 
 #[cfg(test)]

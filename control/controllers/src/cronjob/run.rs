@@ -34,7 +34,9 @@ pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>("cronjob");
     let rescheduled = Arc::clone(&controller.rescheduled);
     controller.cron_jobs.informer().on_change(move |change| {
-        let (Some(old), Some(new)) = (&change.old, &change.new) else { return };
+        let (Some(old), Some(new)) = (&change.old, &change.new) else {
+            return;
+        };
         if old.spec.schedule != new.spec.schedule || old.spec.time_zone != new.spec.time_zone {
             let mut times = rescheduled.lock();
             times.insert(ObjectKey::of(new.as_ref()), Timestamp::now());
@@ -43,7 +45,12 @@ pub(crate) async fn run(context: Context) {
     controller.cron_jobs.enqueue_on_change(&queue, "CronJob");
     // CronJobs adopt no Jobs.
     let jobs = &controller.jobs;
-    jobs.enqueue_controllers(&controller.cron_jobs, |_| Cow::Owned(LabelSelector::default()), &queue, "Job");
+    jobs.enqueue_controllers(
+        &controller.cron_jobs,
+        |_| Cow::Owned(LabelSelector::default()),
+        &queue,
+        "Job",
+    );
     context.run(controller, queue).await;
 }
 
@@ -70,8 +77,15 @@ impl Reconciler for Controller {
             rescheduled.remove(key);
             return Ok(None);
         };
-        let (jobs, rescheduled) = (self.jobs.of(&key.namespace, uid(cron_job.as_ref())), rescheduled.get(key).copied());
-        Ok(Some(Observed { cron_job, jobs, rescheduled, local_zone: TimeZone::system(), now: Timestamp::now() }))
+        let jobs = self.jobs.of(&key.namespace, uid(cron_job.as_ref()));
+        let rescheduled = rescheduled.get(key).copied();
+        Ok(Some(Observed {
+            cron_job,
+            jobs,
+            rescheduled,
+            local_zone: TimeZone::system(),
+            now: Timestamp::now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -81,7 +95,12 @@ impl Reconciler for Controller {
     async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         let cron_job = observed.cron_job.as_ref();
         for job in &plan.delete {
-            if let Err(error) = self.jobs.objects.delete(job, DeleteParams::background()).await {
+            if let Err(error) = self
+                .jobs
+                .objects
+                .delete(job, DeleteParams::background())
+                .await
+            {
                 warning(
                     &self.recorder,
                     reference::<CronJob>(cron_job),
@@ -91,20 +110,41 @@ impl Reconciler for Controller {
                 return Err(error);
             }
             let message = format!("Deleted job {}", name(job.as_ref()));
-            normal(&self.recorder, reference::<CronJob>(cron_job), "SuccessfulDelete", message);
+            normal(
+                &self.recorder,
+                reference::<CronJob>(cron_job),
+                "SuccessfulDelete",
+                message,
+            );
         }
-        let Some(job) = &plan.create else { return Ok(()) };
+        let Some(job) = &plan.create else {
+            return Ok(());
+        };
         match self.jobs.objects.create(job).await {
             Ok(created) => {
                 let message = format!("Created job {}", name(&created));
-                normal(&self.recorder, reference::<CronJob>(cron_job), "SuccessfulCreate", message);
+                normal(
+                    &self.recorder,
+                    reference::<CronJob>(cron_job),
+                    "SuccessfulCreate",
+                    message,
+                );
                 Ok(())
             }
             // A Job with another owner has the name.
-            Err(error) if error.is_already_exists() && !self.owns(cron_job, &ObjectKey::of(job)) => Ok(()),
+            Err(error)
+                if error.is_already_exists() && !self.owns(cron_job, &ObjectKey::of(job)) =>
+            {
+                Ok(())
+            }
             Err(error) => {
                 let message = format!("Error creating job: {}", error.answer());
-                warning(&self.recorder, reference::<CronJob>(cron_job), "FailedCreate", message);
+                warning(
+                    &self.recorder,
+                    reference::<CronJob>(cron_job),
+                    "FailedCreate",
+                    message,
+                );
                 Err(error)
             }
         }
@@ -118,17 +158,27 @@ impl Reconciler for Controller {
         _: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
         let cron_job = &observed.cron_job;
-        self.cron_jobs.update_status(cron_job, |cron_job| cron_job.status = Some(plan.status.clone())).await?;
+        self.cron_jobs
+            .update_status(cron_job, |cron_job| {
+                cron_job.status = Some(plan.status.clone())
+            })
+            .await?;
         for (kind, reason, message) in &plan.events {
-            self.recorder.event(*kind, reference(cron_job.as_ref()), reason, message.clone());
+            self.recorder
+                .event(*kind, reference(cron_job.as_ref()), reason, message.clone());
         }
-        Ok(plan.next_in.map_or(Requeue::No, |next| Requeue::After(wait(next).min(WAIT_MAX))))
+        Ok(plan
+            .next_in
+            .map_or(Requeue::No, |next| Requeue::After(wait(next).min(WAIT_MAX))))
     }
 }
 
 impl Controller {
     /// Whether the Job with this name belongs to the CronJob, or is not known yet.
     fn owns(&self, cron_job: &CronJob, key: &ObjectKey) -> bool {
-        self.jobs.objects.get(key).is_none_or(|job| is_controlled_by(&job.metadata, uid(cron_job)))
+        self.jobs
+            .objects
+            .get(key)
+            .is_none_or(|job| is_controlled_by(&job.metadata, uid(cron_job)))
     }
 }

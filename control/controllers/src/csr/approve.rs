@@ -26,11 +26,17 @@ pub(super) enum Verdict {
 /// The name of the node that a request is for.
 pub(super) fn node_name(csr: &CertificateSigningRequest) -> Option<String> {
     let request = CertificateRequest::from_pem(&csr.spec.request.0).ok()?;
-    request.common_name.strip_prefix(NODE_PREFIX).filter(|name| !name.is_empty()).map(str::to_owned)
+    request
+        .common_name
+        .strip_prefix(NODE_PREFIX)
+        .filter(|name| !name.is_empty())
+        .map(str::to_owned)
 }
 
 pub(super) fn is_decided(csr: &CertificateSigningRequest) -> bool {
-    ["Approved", "Denied", "Failed"].iter().any(|condition| has_condition(csr, condition))
+    ["Approved", "Denied", "Failed"]
+        .iter()
+        .any(|condition| has_condition(csr, condition))
 }
 
 /// Approves, denies or defers a request. `node` is the requesting Node.
@@ -38,7 +44,9 @@ pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> 
     if is_decided(csr) {
         return Verdict::Ignore;
     }
-    let Ok(request) = CertificateRequest::from_pem(&csr.spec.request.0) else { return Verdict::Ignore };
+    let Ok(request) = CertificateRequest::from_pem(&csr.spec.request.0) else {
+        return Verdict::Ignore;
+    };
     if !is_of_a_node(&request) {
         return Verdict::Ignore;
     }
@@ -51,10 +59,14 @@ pub(super) fn approval(csr: &CertificateSigningRequest, node: Option<&Node>) -> 
         NODE_CLIENT if is_in(BOOTSTRAPPERS) && node.is_some() => Verdict::Deny(
             "a Node with this name exists. Choose another name, or delete the Node if this machine replaces it",
         ),
-        NODE_CLIENT if is_in(BOOTSTRAPPERS) => Verdict::Approve("Auto approving kubelet client certificate."),
+        NODE_CLIENT if is_in(BOOTSTRAPPERS) => {
+            Verdict::Approve("Auto approving kubelet client certificate.")
+        }
         NODE_SERVING if own && is_for_serving(csr, &request) => {
             if has_names(node, &request) {
-                Verdict::Approve("Auto approving kubelet serving certificate for the node's own addresses.")
+                Verdict::Approve(
+                    "Auto approving kubelet serving certificate for the node's own addresses.",
+                )
             } else {
                 Verdict::Wait
             }
@@ -67,7 +79,10 @@ fn is_of_a_node(request: &CertificateRequest) -> bool {
     request.organizations == [NODES]
         && request.emails.is_empty()
         && request.uris.is_empty()
-        && request.common_name.strip_prefix(NODE_PREFIX).is_some_and(|name| !name.is_empty())
+        && request
+            .common_name
+            .strip_prefix(NODE_PREFIX)
+            .is_some_and(|name| !name.is_empty())
 }
 
 /// Whether the request has exactly the expected usages; `key encipherment` is optional.
@@ -85,7 +100,10 @@ pub(super) fn is_for_client(csr: &CertificateSigningRequest, request: &Certifica
     is_of_a_node(request) && nameless && has_usages(csr, "client auth")
 }
 
-pub(super) fn is_for_serving(csr: &CertificateSigningRequest, request: &CertificateRequest) -> bool {
+pub(super) fn is_for_serving(
+    csr: &CertificateSigningRequest,
+    request: &CertificateRequest,
+) -> bool {
     let named = !request.dns_names.is_empty() || !request.addresses.is_empty();
     is_of_a_node(request) && named && has_usages(csr, "server auth")
 }
@@ -93,15 +111,24 @@ pub(super) fn is_for_serving(csr: &CertificateSigningRequest, request: &Certific
 /// Whether the Node has every name and address of the request.
 fn has_names(node: Option<&Node>, request: &CertificateRequest) -> bool {
     let Some(node) = node else { return false };
-    let addresses = || node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let addresses = || {
+        node.status
+            .iter()
+            .flat_map(|status| status.addresses.iter().flatten())
+    };
     let address = |wanted: &IpAddr| {
-        addresses().any(|one| one.type_.ends_with("IP") && one.address.parse::<IpAddr>().is_ok_and(|it| it == *wanted))
+        addresses().any(|one| {
+            one.type_.ends_with("IP") && one.address.parse::<IpAddr>().is_ok_and(|it| it == *wanted)
+        })
     };
     // A cloud may replace the node's name among its addresses.
     let name = |wanted: &String| {
         node.metadata.name.as_ref() == Some(wanted)
             || addresses().any(|one| {
-                matches!(one.type_.as_str(), "Hostname" | "InternalDNS" | "ExternalDNS") && one.address == *wanted
+                matches!(
+                    one.type_.as_str(),
+                    "Hostname" | "InternalDNS" | "ExternalDNS"
+                ) && one.address == *wanted
             })
     };
     request.addresses.iter().all(address) && request.dns_names.iter().all(name)
@@ -116,17 +143,40 @@ mod tests {
     use super::*;
 
     fn request(user: &str, group: &str, names: &[&str], addresses: &[&str]) -> ByteString {
-        let mut params =
-            CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
-        params.subject_alt_names.extend(addresses.iter().map(|address| SanType::IpAddress(address.parse().unwrap())));
+        let mut params = CertificateParams::new(
+            names
+                .iter()
+                .map(|name| (*name).to_owned())
+                .collect::<Vec<_>>(),
+        )
+        .unwrap();
+        params.subject_alt_names.extend(
+            addresses
+                .iter()
+                .map(|address| SanType::IpAddress(address.parse().unwrap())),
+        );
         params.distinguished_name = rcgen::DistinguishedName::new();
-        params.distinguished_name.push(DnType::OrganizationName, group);
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, group);
         params.distinguished_name.push(DnType::CommonName, user);
         let key = KeyPair::generate().unwrap();
-        ByteString(params.serialize_request(&key).unwrap().pem().unwrap().into_bytes())
+        ByteString(
+            params
+                .serialize_request(&key)
+                .unwrap()
+                .pem()
+                .unwrap()
+                .into_bytes(),
+        )
     }
 
-    fn csr(signer: &str, who: (&str, &str), usages: &[&str], request: ByteString) -> CertificateSigningRequest {
+    fn csr(
+        signer: &str,
+        who: (&str, &str),
+        usages: &[&str],
+        request: ByteString,
+    ) -> CertificateSigningRequest {
         let mut csr = CertificateSigningRequest::default();
         csr.spec.signer_name = signer.to_owned();
         csr.spec.username = Some(who.0.to_owned());
@@ -143,35 +193,101 @@ mod tests {
 
     #[test]
     fn first_and_own_client_certificates_are_approved() {
-        let client = |who, usages| csr(NODE_CLIENT, who, usages, request("system:node:a", NODES, &[], &[]));
-        assert!(matches!(approval(&client(TOKEN, CLIENT), None), Verdict::Approve(_)));
+        let client = |who, usages| {
+            csr(
+                NODE_CLIENT,
+                who,
+                usages,
+                request("system:node:a", NODES, &[], &[]),
+            )
+        };
+        assert!(matches!(
+            approval(&client(TOKEN, CLIENT), None),
+            Verdict::Approve(_)
+        ));
         let registered = Node::default();
-        assert!(matches!(approval(&client(TOKEN, CLIENT), Some(&registered)), Verdict::Deny(_)));
-        assert!(matches!(approval(&client(A, CLIENT), Some(&registered)), Verdict::Approve(_)));
-        assert_eq!(approval(&client(("system:node:b", NODES), CLIENT), None), Verdict::Ignore, "another node's");
-        assert_eq!(approval(&client(("jane", "people"), CLIENT), None), Verdict::Ignore);
-        assert_eq!(approval(&client(TOKEN, SERVING), None), Verdict::Ignore, "usages");
-        let masters = csr(NODE_CLIENT, TOKEN, CLIENT, request("system:node:a", "system:masters", &[], &[]));
+        assert!(matches!(
+            approval(&client(TOKEN, CLIENT), Some(&registered)),
+            Verdict::Deny(_)
+        ));
+        assert!(matches!(
+            approval(&client(A, CLIENT), Some(&registered)),
+            Verdict::Approve(_)
+        ));
+        assert_eq!(
+            approval(&client(("system:node:b", NODES), CLIENT), None),
+            Verdict::Ignore,
+            "another node's"
+        );
+        assert_eq!(
+            approval(&client(("jane", "people"), CLIENT), None),
+            Verdict::Ignore
+        );
+        assert_eq!(
+            approval(&client(TOKEN, SERVING), None),
+            Verdict::Ignore,
+            "usages"
+        );
+        let masters = csr(
+            NODE_CLIENT,
+            TOKEN,
+            CLIENT,
+            request("system:node:a", "system:masters", &[], &[]),
+        );
         assert_eq!(approval(&masters, None), Verdict::Ignore);
-        let named = csr(NODE_CLIENT, TOKEN, CLIENT, request("system:node:a", NODES, &["kubernetes"], &[]));
+        let named = csr(
+            NODE_CLIENT,
+            TOKEN,
+            CLIENT,
+            request("system:node:a", NODES, &["kubernetes"], &[]),
+        );
         assert_eq!(approval(&named, None), Verdict::Ignore);
         let mut denied = client(TOKEN, CLIENT);
-        denied.status = skep_codec::from_value(json!({"conditions": [{"type": "Denied", "status": "True"}]})).unwrap();
+        denied.status =
+            skep_codec::from_value(json!({"conditions": [{"type": "Denied", "status": "True"}]}))
+                .unwrap();
         assert_eq!(approval(&denied, None), Verdict::Ignore);
     }
 
     #[test]
     fn serving_certificates_are_for_the_nodes_own_addresses() {
-        let addresses = json!([{"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"}]);
-        let node: Node = skep_codec::from_value(json!({"status": {"addresses": addresses}})).unwrap();
+        let addresses = json!([
+            {"type": "InternalIP", "address": "192.0.2.1"},
+            {"type": "Hostname", "address": "a"},
+        ]);
+        let node: Node =
+            skep_codec::from_value(json!({"status": {"addresses": addresses}})).unwrap();
         let serving = |who, names: &[&str], addresses: &[&str]| {
-            csr(NODE_SERVING, who, SERVING, request("system:node:a", NODES, names, addresses))
+            csr(
+                NODE_SERVING,
+                who,
+                SERVING,
+                request("system:node:a", NODES, names, addresses),
+            )
         };
-        assert!(matches!(approval(&serving(A, &["a"], &["192.0.2.1"]), Some(&node)), Verdict::Approve(_)));
-        assert_eq!(approval(&serving(A, &["a"], &["192.0.2.1"]), None), Verdict::Wait);
-        assert_eq!(approval(&serving(A, &[], &["192.0.2.1", "192.0.2.2"]), Some(&node)), Verdict::Wait);
-        assert_eq!(approval(&serving(A, &["kubernetes"], &[]), Some(&node)), Verdict::Wait);
-        assert_eq!(approval(&serving(TOKEN, &["a"], &["192.0.2.1"]), Some(&node)), Verdict::Ignore);
-        assert_eq!(approval(&serving(A, &[], &[]), Some(&node)), Verdict::Ignore);
+        assert!(matches!(
+            approval(&serving(A, &["a"], &["192.0.2.1"]), Some(&node)),
+            Verdict::Approve(_)
+        ));
+        assert_eq!(
+            approval(&serving(A, &["a"], &["192.0.2.1"]), None),
+            Verdict::Wait
+        );
+        assert_eq!(
+            approval(&serving(A, &[], &["192.0.2.1", "192.0.2.2"]), Some(&node)),
+            Verdict::Wait
+        );
+        assert_eq!(
+            approval(&serving(A, &["kubernetes"], &[]), Some(&node)),
+            Verdict::Wait
+        );
+        assert_eq!(
+            approval(&serving(TOKEN, &["a"], &["192.0.2.1"]), Some(&node)),
+            Verdict::Ignore
+        );
+        assert_eq!(
+            approval(&serving(A, &[], &[]), Some(&node)),
+            Verdict::Ignore
+        );
     }
 }

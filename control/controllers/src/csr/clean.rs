@@ -22,7 +22,11 @@ const NODE_REQUESTS_MAX: usize = 16;
 pub(super) fn split_at_limit(mut kept: Requests) -> (Requests, Requests) {
     // Timestamps have whole seconds.
     kept.sort_by_cached_key(|csr| {
-        let version = csr.metadata.resource_version.as_ref().and_then(|text| text.parse::<u64>().ok());
+        let version = csr
+            .metadata
+            .resource_version
+            .as_ref()
+            .and_then(|text| text.parse::<u64>().ok());
         Reverse((csr.metadata.creation_timestamp.clone(), version))
     });
     let excess = kept.split_off(NODE_REQUESTS_MAX.min(kept.len()));
@@ -31,11 +35,26 @@ pub(super) fn split_at_limit(mut kept: Requests) -> (Requests, Requests) {
 
 /// The time until the request is deleted; zero or negative if it is due.
 pub(super) fn time_left(csr: &CertificateSigningRequest, now: Timestamp) -> SignedDuration {
-    let conditions = || csr.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let decided = conditions().filter_map(|condition| condition.last_update_time.as_ref()).map(|time| time.0).max();
-    let created = csr.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+    let conditions = || {
+        csr.status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten())
+    };
+    let decided = conditions()
+        .filter_map(|condition| condition.last_update_time.as_ref())
+        .map(|time| time.0)
+        .max();
+    let created = csr
+        .metadata
+        .creation_timestamp
+        .as_ref()
+        .map_or(now, |time| time.0);
     let done = is_issued(csr) || has_condition(csr, "Denied") || has_condition(csr, "Failed");
-    let (since, keep) = if done { (decided.unwrap_or(created), DECIDED) } else { (created, PENDING) };
+    let (since, keep) = if done {
+        (decided.unwrap_or(created), DECIDED)
+    } else {
+        (created, PENDING)
+    };
     keep.saturating_sub(now.duration_since(since))
 }
 
@@ -49,7 +68,8 @@ mod tests {
     fn a_nodes_oldest_requests_are_beyond_the_limit() {
         let request = |index: usize| {
             let created = format!("2026-01-01T00:00:0{}Z", index / 10);
-            let meta = json!({"resourceVersion": (index + 9).to_string(), "creationTimestamp": created});
+            let meta =
+                json!({"resourceVersion": (index + 9).to_string(), "creationTimestamp": created});
             Arc::new(skep_codec::from_value(json!({"metadata": meta, "spec": {}})).unwrap())
         };
         let excess = |count| split_at_limit((0..count).map(request).collect()).1;
@@ -61,13 +81,28 @@ mod tests {
     fn decided_requests_expire_after_an_hour_and_pending_after_a_day() {
         let left = |status: Value| {
             let meta = json!({"name": "a", "creationTimestamp": "2026-01-01T00:00:00Z"});
-            let csr = skep_codec::from_value(json!({"metadata": meta, "spec": {}, "status": status})).unwrap();
+            let csr =
+                skep_codec::from_value(json!({"metadata": meta, "spec": {}, "status": status}))
+                    .unwrap();
             time_left(&csr, "2026-01-01T02:00:00Z".parse().unwrap()).as_hours()
         };
         assert_eq!(left(json!({})), 22);
-        let decided = |what: &str| json!([{"type": what, "status": "True", "lastUpdateTime": "2026-01-01T00:30:00Z"}]);
-        assert_eq!(left(json!({"conditions": decided("Approved")})), 22, "it may still be signed");
+        let decided = |what: &str| {
+            json!([{
+                "type": what,
+                "status": "True",
+                "lastUpdateTime": "2026-01-01T00:30:00Z",
+            }])
+        };
+        assert_eq!(
+            left(json!({"conditions": decided("Approved")})),
+            22,
+            "it may still be signed"
+        );
         assert_eq!(left(json!({"conditions": decided("Denied")})), 0);
-        assert_eq!(left(json!({"conditions": decided("Approved"), "certificate": "eA=="})), 0);
+        assert_eq!(
+            left(json!({"conditions": decided("Approved"), "certificate": "eA=="})),
+            0
+        );
     }
 }

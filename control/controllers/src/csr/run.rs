@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
+use k8s_openapi::api::certificates::v1::{
+    CertificateSigningRequest, CertificateSigningRequestCondition,
+};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::DeleteParams;
@@ -38,7 +40,9 @@ pub(crate) async fn run(context: Context, stage: Stage) {
     let requests = Objects::<CertificateSigningRequest>::cluster(&context.informers);
     let controller = Controller {
         client: context.client.clone(),
-        pending_by_node: requests.informer().index("pending by node", |request| Vec::from_iter(waiting_node(request))),
+        pending_by_node: requests.informer().index("pending by node", |request| {
+            Vec::from_iter(waiting_node(request))
+        }),
         requests,
         nodes: Objects::cluster(&context.informers),
         stage,
@@ -48,7 +52,9 @@ pub(crate) async fn run(context: Context, stage: Stage) {
         Stage::Sign(_) => "csrsigning",
         Stage::Clean => "csrcleaner",
     });
-    controller.requests.enqueue_on_change(&queue, "CertificateSigningRequest");
+    controller
+        .requests
+        .enqueue_on_change(&queue, "CertificateSigningRequest");
     if let Stage::Approve = controller.stage {
         controller.enqueue_on_new_addresses(&queue);
     }
@@ -93,22 +99,36 @@ impl Reconciler for Controller {
     with_keys_of!(requests);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(request) = self.requests.get(key) else { return Ok(None) };
-        let node = if matches!(self.stage, Stage::Approve) { self.node_of(&request).await? } else { None };
+        let Some(request) = self.requests.get(key) else {
+            return Ok(None);
+        };
+        let node = if matches!(self.stage, Stage::Approve) {
+            self.node_of(&request).await?
+        } else {
+            None
+        };
         let excess = match (&self.stage, waiting_node(&request)) {
             (Stage::Clean, Some(node)) => split_at_limit(self.pending_by_node.get(&node)).1,
             _ => Vec::new(),
         };
-        Ok(Some(Observed { request, node, excess, stage: self.stage.clone(), now: now() }))
+        Ok(Some(Observed {
+            request,
+            node,
+            excess,
+            stage: self.stage.clone(),
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
         match &observed.stage {
-            Stage::Approve => match approve::approval(&observed.request, observed.node.as_deref()) {
-                Verdict::Approve(why) => Plan::Approve(why),
-                Verdict::Deny(why) => Plan::Deny(why),
-                Verdict::Wait | Verdict::Ignore => Plan::Nothing,
-            },
+            Stage::Approve => {
+                match approve::approval(&observed.request, observed.node.as_deref()) {
+                    Verdict::Approve(why) => Plan::Approve(why),
+                    Verdict::Deny(why) => Plan::Deny(why),
+                    Verdict::Wait | Verdict::Ignore => Plan::Nothing,
+                }
+            }
             Stage::Sign(_) => match sign::decide(&observed.request) {
                 SigningDecision::Ignore => Plan::Nothing,
                 SigningDecision::Sign(order) => Plan::Sign(order),
@@ -133,16 +153,28 @@ impl Reconciler for Controller {
         }
         match plan {
             Plan::Nothing | Plan::After(_) => Ok(()),
-            Plan::Approve(why) => self.decide(key, observed, ("Approved", "AutoApproved"), why).await,
-            Plan::Deny(why) => self.decide(key, observed, ("Denied", "NodeExists"), why).await,
+            Plan::Approve(why) => {
+                self.decide(key, observed, ("Approved", "AutoApproved"), why)
+                    .await
+            }
+            Plan::Deny(why) => {
+                self.decide(key, observed, ("Denied", "NodeExists"), why)
+                    .await
+            }
             Plan::Sign(order) => match self.sign(order) {
                 Ok(pem) => {
                     let certificate = Some(k8s_openapi::ByteString(pem.into_bytes()));
                     let set_certificate = |request: &mut CertificateSigningRequest| {
                         request.status.get_or_insert_default().certificate = certificate;
                     };
-                    self.requests.update_status(request, set_certificate).await?;
-                    tracing::info!(request = key.name, user = request.spec.username, "certificate signed");
+                    self.requests
+                        .update_status(request, set_certificate)
+                        .await?;
+                    tracing::info!(
+                        request = key.name,
+                        user = request.spec.username,
+                        "certificate signed"
+                    );
                     Ok(())
                 }
                 Err(why) => self.fail(observed, &why).await,
@@ -152,7 +184,13 @@ impl Reconciler for Controller {
         }
     }
 
-    async fn report(&self, _: &ObjectKey, _: &Observed, plan: &Plan, _: &Result<(), Error>) -> Result<Requeue, Error> {
+    async fn report(
+        &self,
+        _: &ObjectKey,
+        _: &Observed,
+        plan: &Plan,
+        _: &Result<(), Error>,
+    ) -> Result<Requeue, Error> {
         Ok(match plan {
             Plan::After(left) => Requeue::After(*left),
             _ => Requeue::No,
@@ -163,21 +201,33 @@ impl Reconciler for Controller {
 impl Controller {
     /// A node requests its serving certificate before its Node has the addresses.
     fn enqueue_on_new_addresses(&self, queue: &WorkQueue<ObjectKey>) {
-        let (pending, queue) = (self.pending_by_node.clone(), queue.clone());
+        let pending = self.pending_by_node.clone();
+        let queue = queue.clone();
         self.nodes.informer().on_change(move |change| {
-            let addresses = |node: &Node| node.status.as_ref().and_then(|status| status.addresses.clone());
+            let addresses = |node: &Node| {
+                node.status
+                    .as_ref()
+                    .and_then(|status| status.addresses.clone())
+            };
             if let Some(node) = change.new.as_deref()
                 && change.old.as_deref().map(addresses) != Some(addresses(node))
             {
                 let (requests, _) = split_at_limit(pending.get(name(node)));
-                requests.iter().for_each(|request| queue.add(ObjectKey::of(request.as_ref()), "Node"));
+                requests
+                    .iter()
+                    .for_each(|request| queue.add(ObjectKey::of(request.as_ref()), "Node"));
             }
         });
     }
 
     /// The Node that a request is for. A request that keeps waiting costs no API call.
-    async fn node_of(&self, request: &CertificateSigningRequest) -> Result<Option<Arc<Node>>, Error> {
-        let Some(name) = approve::node_name(request) else { return Ok(None) };
+    async fn node_of(
+        &self,
+        request: &CertificateSigningRequest,
+    ) -> Result<Option<Arc<Node>>, Error> {
+        let Some(name) = approve::node_name(request) else {
+            return Ok(None);
+        };
         let key = ObjectKey::new("", &name);
         let cached = self.nodes.get(&key);
         match approve::approval(request, cached.as_deref()) {
@@ -188,7 +238,9 @@ impl Controller {
     }
 
     fn sign(&self, order: &CertificateOrder) -> Result<String, String> {
-        let Stage::Sign(signer) = &self.stage else { return Err("this controller does not sign".to_owned()) };
+        let Stage::Sign(signer) = &self.stage else {
+            return Err("this controller does not sign".to_owned());
+        };
         signer.0.sign(order)
     }
 
@@ -209,35 +261,72 @@ impl Controller {
         });
         let api = Api::<CertificateSigningRequest>::all(self.client.clone());
         let patch = kube::api::Patch::Merge(patch);
-        let patched = api.patch_subresource("approval", &key.name, &kube::api::PatchParams::default(), &patch).await;
-        let patched =
-            patched.map_err(|source| Error::api("approve", format!("CertificateSigningRequest {key}"), source))?;
+        let patched = api
+            .patch_subresource(
+                "approval",
+                &key.name,
+                &kube::api::PatchParams::default(),
+                &patch,
+            )
+            .await;
+        let patched = patched.map_err(|source| {
+            Error::api(
+                "approve",
+                format!("CertificateSigningRequest {key}"),
+                source,
+            )
+        })?;
         self.requests.informer().record(patched);
-        tracing::info!(request = key.name, user = observed.request.spec.username, decision = type_, "request decided");
+        tracing::info!(
+            request = key.name,
+            user = observed.request.spec.username,
+            decision = type_,
+            "request decided"
+        );
         Ok(())
     }
 
     async fn fail(&self, observed: &Observed, why: &str) -> Result<(), Error> {
         let mut conditions = conditions(&observed.request);
-        conditions.push(condition("Failed", "SignerValidationFailure", why, observed.now));
+        conditions.push(condition(
+            "Failed",
+            "SignerValidationFailure",
+            why,
+            observed.now,
+        ));
         let set_conditions = |request: &mut CertificateSigningRequest| {
             request.status.get_or_insert_default().conditions = Some(conditions);
         };
-        self.requests.update_status(&observed.request, set_conditions).await
+        self.requests
+            .update_status(&observed.request, set_conditions)
+            .await
     }
 }
 
 /// The node that made a request, while the request is pending.
 fn waiting_node(request: &CertificateSigningRequest) -> Option<String> {
-    let node = request.spec.username.as_deref()?.strip_prefix(NODE_PREFIX)?;
+    let node = request
+        .spec
+        .username
+        .as_deref()?
+        .strip_prefix(NODE_PREFIX)?;
     (!approve::is_decided(request)).then(|| node.to_owned())
 }
 
 fn conditions(request: &CertificateSigningRequest) -> Vec<CertificateSigningRequestCondition> {
-    request.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default()
+    request
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.clone())
+        .unwrap_or_default()
 }
 
-fn condition(type_: &str, reason: &str, message: &str, now: Timestamp) -> CertificateSigningRequestCondition {
+fn condition(
+    type_: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) -> CertificateSigningRequestCondition {
     CertificateSigningRequestCondition {
         type_: type_.to_owned(),
         status: "True".to_owned(),

@@ -20,7 +20,10 @@ pub(super) enum SigningDecision {
 }
 
 pub(super) fn decide(csr: &CertificateSigningRequest) -> SigningDecision {
-    if !has_condition(csr, "Approved") || has_condition(csr, "Denied") || has_condition(csr, "Failed") || is_issued(csr)
+    if !has_condition(csr, "Approved")
+        || has_condition(csr, "Denied")
+        || has_condition(csr, "Failed")
+        || is_issued(csr)
     {
         return SigningDecision::Ignore;
     }
@@ -39,10 +42,19 @@ pub(super) fn decide(csr: &CertificateSigningRequest) -> SigningDecision {
     if !fits {
         return SigningDecision::Refuse("subject, names or usages not allowed for this signer");
     }
-    let seconds = csr.spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
+    let seconds = csr
+        .spec
+        .expiration_seconds
+        .and_then(|seconds| u64::try_from(seconds).ok());
     let is_renewal = csr.spec.username.as_ref() == Some(&request.common_name);
-    let requester_uid = csr.spec.uid.as_ref().filter(|uid| is_renewal && !uid.is_empty());
-    let uid = requester_uid.or(csr.metadata.uid.as_ref()).filter(|_| signer == NODE_CLIENT);
+    let requester_uid = csr
+        .spec
+        .uid
+        .as_ref()
+        .filter(|uid| is_renewal && !uid.is_empty());
+    let uid = requester_uid
+        .or(csr.metadata.uid.as_ref())
+        .filter(|_| signer == NODE_CLIENT);
     SigningDecision::Sign(Box::new(CertificateOrder {
         request,
         uid: uid.cloned().unwrap_or_default(),
@@ -58,5 +70,8 @@ fn is_plain_client(csr: &CertificateSigningRequest, request: &CertificateRequest
     let usages = usages(csr);
     usages.contains(&"client auth")
         && usages.iter().all(|usage| USAGES.contains(usage))
-        && !request.organizations.iter().any(|group| group == "system:masters")
+        && !request
+            .organizations
+            .iter()
+            .any(|group| group == "system:masters")
 }

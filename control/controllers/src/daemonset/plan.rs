@@ -63,7 +63,11 @@ impl Versioned for DaemonSet {
     }
 
     fn pod_label(revision: &ControllerRevision) -> &str {
-        let hash = revision.metadata.labels.as_ref().and_then(|labels| labels.get(Self::HASH));
+        let hash = revision
+            .metadata
+            .labels
+            .as_ref()
+            .and_then(|labels| labels.get(Self::HASH));
         hash.map_or_else(|| name(revision), String::as_str)
     }
 }
@@ -114,18 +118,34 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let live: BTreeSet<&str> = claims.owned.iter().map(|pod| revision_of(pod)).collect();
     let history = history::plan(set, &observed.revisions, &live);
     let revision = DaemonSet::pod_label(&history.update);
-    let daemon = Daemon { set, spec: pod_spec(set), revision, now: observed.now };
+    let daemon = Daemon {
+        set,
+        spec: pod_spec(set),
+        revision,
+        now: observed.now,
+    };
 
     let mut by_node: HashMap<&str, Vec<&Arc<Pod>>> = HashMap::new();
     // Ignore terminated pods that only wait for a finalizer.
-    for pod in claims.owned.iter().filter(|pod| !(pod::is_terminal(pod) && is_terminating(pod))) {
-        by_node.entry(target_node(pod).unwrap_or_default()).or_default().push(pod);
+    for pod in claims
+        .owned
+        .iter()
+        .filter(|pod| !(pod::is_terminal(pod) && is_terminating(pod)))
+    {
+        by_node
+            .entry(target_node(pod).unwrap_or_default())
+            .or_default()
+            .push(pod);
     }
     let mut nodes: Vec<DaemonNode<'_>> = Vec::with_capacity(observed.nodes.len());
     for node in &observed.nodes {
         let mut pods = by_node.remove(name(node.as_ref())).unwrap_or_default();
         pods.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
-        nodes.push(DaemonNode { name: name(node.as_ref()), placement: Placement::of(&daemon.spec, node), pods });
+        nodes.push(DaemonNode {
+            name: name(node.as_ref()),
+            placement: Placement::of(&daemon.spec, node),
+            pods,
+        });
     }
     nodes.sort_by_key(|node| node.name);
 
@@ -136,8 +156,13 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     }
     // Pods for nodes that no longer exist. If they are bound, the pod garbage collector deletes
     // them.
-    let lost = by_node.iter().filter(|(node, _)| !node.is_empty()).flat_map(|(_, pods)| pods);
-    changes.delete.extend(lost.filter(|pod| pod::node_name(pod).is_none() && !is_terminating(pod)));
+    let lost = by_node
+        .iter()
+        .filter(|(node, _)| !node.is_empty())
+        .flat_map(|(_, pods)| pods);
+    changes
+        .delete
+        .extend(lost.filter(|pod| pod::node_name(pod).is_none() && !is_terminating(pod)));
     if changes.create.is_empty() && changes.delete.is_empty() {
         rollout::plan(&daemon, &strategy, &nodes, &mut changes);
     }
@@ -151,7 +176,15 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let delete = changes.delete.into_iter().take(BURST).cloned().collect();
     let (status, available_in) = status::plan(&daemon, &nodes);
     let again_in = observed.backoff.values().copied().chain(available_in).min();
-    Plan { adopt: claims.adopt, release: claims.release, create, delete, status, again_in, history }
+    Plan {
+        adopt: claims.adopt,
+        release: claims.release,
+        create,
+        delete,
+        status,
+        again_in,
+        history,
+    }
 }
 
 /// Plans the pods of one node, apart from updates.
@@ -178,11 +211,17 @@ fn plan_node<'a>(
         }
     }
     // With a surge, a new pod need not wait until the old one has terminated.
-    let is_free = if strategy.surges() { running.is_empty() && !failed } else { node.pods.is_empty() };
+    let is_free = if strategy.surges() {
+        running.is_empty() && !failed
+    } else {
+        node.pods.is_empty()
+    };
     if is_free && node.placement == Placement::Run {
         changes.create.push(node.name);
     }
-    changes.delete.extend(rollout::surplus(daemon, strategy, running));
+    changes
+        .delete
+        .extend(rollout::surplus(daemon, strategy, running));
 }
 
 pub(super) fn is_terminating(pod: &Pod) -> bool {
@@ -190,7 +229,11 @@ pub(super) fn is_terminating(pod: &Pod) -> bool {
 }
 
 fn age_order(pod: &Pod) -> (bool, Option<Timestamp>, &str) {
-    (pod::node_name(pod).is_none(), pod.metadata.creation_timestamp.as_ref().map(|time| time.0), name(pod))
+    (
+        pod::node_name(pod).is_none(),
+        pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
+        name(pod),
+    )
 }
 
 #[cfg(test)]

@@ -36,8 +36,15 @@ impl Placement {
             return Self::Leave;
         }
         let tolerations = spec.tolerations.as_deref().unwrap_or_default();
-        let is_tolerated = |taint: &Taint| tolerations.iter().any(|toleration| tolerates(toleration, taint));
-        let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+        let is_tolerated = |taint: &Taint| {
+            tolerations
+                .iter()
+                .any(|toleration| tolerates(toleration, taint))
+        };
+        let taints = node
+            .spec
+            .iter()
+            .flat_map(|spec| spec.taints.iter().flatten());
         let mut placement = Self::Run;
         for taint in taints.filter(|taint| !is_tolerated(taint)) {
             match taint.effect.as_str() {
@@ -78,7 +85,12 @@ fn tolerate(spec: &mut PodSpec, condition: &str, effect: &str) {
         ..Toleration::default()
     };
     let tolerations = spec.tolerations.get_or_insert_default();
-    tolerations.retain(|toleration| Toleration { toleration_seconds: None, ..toleration.clone() } != wanted);
+    tolerations.retain(|toleration| {
+        Toleration {
+            toleration_seconds: None,
+            ..toleration.clone()
+        } != wanted
+    });
     tolerations.push(wanted);
 }
 
@@ -96,21 +108,43 @@ pub(crate) fn new_pod(daemon_set: &DaemonSet, spec: &PodSpec, node: &str, revisi
         operator: "In".to_owned(),
         values: Some(vec![node.to_owned()]),
     };
-    let affinity = spec.affinity.get_or_insert_default().node_affinity.get_or_insert_default();
+    let affinity = spec
+        .affinity
+        .get_or_insert_default()
+        .node_affinity
+        .get_or_insert_default();
     // The node matches the terms of the template, so this term can take their place.
     affinity.required_during_scheduling_ignored_during_execution = Some(NodeSelector {
-        node_selector_terms: vec![NodeSelectorTerm { match_fields: Some(vec![name]), match_expressions: None }],
+        node_selector_terms: vec![NodeSelectorTerm {
+            match_fields: Some(vec![name]),
+            match_expressions: None,
+        }],
     });
-    Pod { spec: Some(spec), ..pod }
+    Pod {
+        spec: Some(spec),
+        ..pod
+    }
 }
 
 /// A pod's target node: the one it is bound to, or the one in its affinity.
 pub(crate) fn target_node(pod: &Pod) -> Option<&str> {
     pod::node_name(pod).or_else(|| {
-        let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
-        let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
-        let fields = required.node_selector_terms.iter().flat_map(|term| term.match_fields.iter().flatten());
-        let mut names = fields.filter(|field| field.key == "metadata.name" && field.operator == "In");
+        let affinity = pod
+            .spec
+            .as_ref()?
+            .affinity
+            .as_ref()?
+            .node_affinity
+            .as_ref()?;
+        let required = affinity
+            .required_during_scheduling_ignored_during_execution
+            .as_ref()?;
+        let fields = required
+            .node_selector_terms
+            .iter()
+            .flat_map(|term| term.match_fields.iter().flatten());
+        let mut names =
+            fields.filter(|field| field.key == "metadata.name" && field.operator == "In");
         names.next()?.values.as_ref()?.first().map(String::as_str)
     })
 }
@@ -119,19 +153,40 @@ pub(crate) fn target_node(pod: &Pod) -> Option<&str> {
 pub(crate) fn ended(pod: &Pod) -> Option<(EventType, &'static str, String)> {
     let (kind, reason, found, verb) = match pod::phase(pod) {
         "Failed" => (EventType::Warning, "FailedDaemonPod", "failed", "kill"),
-        "Succeeded" => (EventType::Normal, "SucceededDaemonPod", "succeeded", "delete"),
+        "Succeeded" => (
+            EventType::Normal,
+            "SucceededDaemonPod",
+            "succeeded",
+            "delete",
+        ),
         _ => return None,
     };
-    let (pod, node) = (ObjectKey::of(pod), target_node(pod).unwrap_or_default());
-    Some((kind, reason, format!("Found {found} daemon pod {pod} on node {node}, will try to {verb} it")))
+    let node = target_node(pod).unwrap_or_default();
+    let pod = ObjectKey::of(pod);
+    Some((
+        kind,
+        reason,
+        format!("Found {found} daemon pod {pod} on node {node}, will try to {verb} it"),
+    ))
 }
 
 /// Whether a pod has the current template.
 pub(crate) fn is_updated(daemon_set: &DaemonSet, pod: &Pod, revision: &str) -> bool {
-    let generation = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_GENERATION)).map(String::as_str);
-    revision_of(pod) == revision || generation.is_some() && generation == template_generation(daemon_set)
+    let generation = pod
+        .metadata
+        .labels
+        .as_ref()
+        .and_then(|labels| labels.get(POD_GENERATION))
+        .map(String::as_str);
+    revision_of(pod) == revision
+        || generation.is_some() && generation == template_generation(daemon_set)
 }
 
 fn template_generation(daemon_set: &DaemonSet) -> Option<&str> {
-    daemon_set.metadata.annotations.as_ref()?.get(TEMPLATE_GENERATION).map(String::as_str)
+    daemon_set
+        .metadata
+        .annotations
+        .as_ref()?
+        .get(TEMPLATE_GENERATION)
+        .map(String::as_str)
 }

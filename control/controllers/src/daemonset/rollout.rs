@@ -36,7 +36,13 @@ impl Strategy {
         };
         match scaled(rolling.and_then(|rolling| rolling.max_surge.as_ref()), 0) {
             // One must be above 0, or the update could never start.
-            0 => Self::Unavailable(scaled(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), 1).max(1)),
+            0 => Self::Unavailable(
+                scaled(
+                    rolling.and_then(|rolling| rolling.max_unavailable.as_ref()),
+                    1,
+                )
+                .max(1),
+            ),
             surge => Self::Surge(surge),
         }
     }
@@ -47,19 +53,26 @@ impl Strategy {
 }
 
 /// The nodes that should have a pod.
-pub(super) fn desired<'a, 'b>(nodes: &'b [DaemonNode<'a>]) -> impl Iterator<Item = &'b DaemonNode<'a>> {
+pub(super) fn desired<'a, 'b>(
+    nodes: &'b [DaemonNode<'a>],
+) -> impl Iterator<Item = &'b DaemonNode<'a>> {
     nodes.iter().filter(|node| node.placement == Placement::Run)
 }
 
 /// The surplus among a node's running pods. `running` is sorted by age.
-pub(super) fn surplus<'a>(daemon: &Daemon<'_>, strategy: &Strategy, running: Vec<&'a Arc<Pod>>) -> Vec<&'a Arc<Pod>> {
+pub(super) fn surplus<'a>(
+    daemon: &Daemon<'_>,
+    strategy: &Strategy,
+    running: Vec<&'a Arc<Pod>>,
+) -> Vec<&'a Arc<Pod>> {
     if !strategy.surges() {
         return all_but_one(running);
     }
-    let (new, mut old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| daemon.is_updated(pod));
+    let (new, mut old): (Vec<_>, Vec<_>) =
+        running.into_iter().partition(|pod| daemon.is_updated(pod));
     // An old pod stays until a new one is available, as long as it is ready itself.
-    let is_needed =
-        new.is_empty() || old.iter().any(|pod| is_ready(pod)) && !new.iter().any(|pod| daemon.is_available(pod));
+    let is_needed = new.is_empty()
+        || old.iter().any(|pod| is_ready(pod)) && !new.iter().any(|pod| daemon.is_available(pod));
     if is_needed {
         old = all_but_one(old);
     }
@@ -76,8 +89,15 @@ fn all_but_one(mut pods: Vec<&Arc<Pod>>) -> Vec<&Arc<Pod>> {
 }
 
 /// Plans the next step of a rolling update. Each node has at most one old and one new pod.
-pub(super) fn plan<'a>(daemon: &Daemon<'_>, strategy: &Strategy, nodes: &[DaemonNode<'a>], changes: &mut Changes<'a>) {
-    let (Strategy::Unavailable(bound) | Strategy::Surge(bound)) = *strategy else { return };
+pub(super) fn plan<'a>(
+    daemon: &Daemon<'_>,
+    strategy: &Strategy,
+    nodes: &[DaemonNode<'a>],
+    changes: &mut Changes<'a>,
+) {
+    let (Strategy::Unavailable(bound) | Strategy::Surge(bound)) = *strategy else {
+        return;
+    };
     // Nodes with an update in progress.
     let mut busy = 0;
     let mut candidates = Vec::new();
@@ -85,7 +105,9 @@ pub(super) fn plan<'a>(daemon: &Daemon<'_>, strategy: &Strategy, nodes: &[Daemon
         let new = alive(node).find(|pod| daemon.is_updated(pod));
         let old = alive(node).find(|pod| !daemon.is_updated(pod));
         match (new, old) {
-            _ if node.placement != Placement::Run => busy += usize::from(new.is_some() && old.is_some()),
+            _ if node.placement != Placement::Run => {
+                busy += usize::from(new.is_some() && old.is_some())
+            }
             (None, Some(old)) if daemon.is_available(old) => candidates.push((node.name, old)),
             // Replacing a pod that is not available makes nothing worse.
             (None, Some(old)) => {
@@ -102,11 +124,21 @@ pub(super) fn plan<'a>(daemon: &Daemon<'_>, strategy: &Strategy, nodes: &[Daemon
     }
 
     // Old pods on nodes that get no new pod are deleted once enough others are available.
-    let available = nodes.iter().filter(|node| alive(node).any(|pod| daemon.is_available(pod))).count();
-    let stay = nodes.iter().filter(|node| node.placement == Placement::Stay);
+    let available = nodes
+        .iter()
+        .filter(|node| alive(node).any(|pod| daemon.is_available(pod)))
+        .count();
+    let stay = nodes
+        .iter()
+        .filter(|node| node.placement == Placement::Stay);
     let old = stay.flat_map(alive).filter(|pod| !daemon.is_updated(pod));
     let (spare, broken): (Vec<_>, Vec<_>) = old.partition(|pod| daemon.is_available(pod));
-    changes.delete.extend(spare.into_iter().take(available.saturating_sub(desired(nodes).count())).chain(broken));
+    changes.delete.extend(
+        spare
+            .into_iter()
+            .take(available.saturating_sub(desired(nodes).count()))
+            .chain(broken),
+    );
 }
 
 /// The pods of a node that are not being deleted.

@@ -32,13 +32,29 @@ pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>("daemonset");
     let daemon_sets = &controller.daemon_sets;
     daemon_sets.enqueue_on_change(&queue, "DaemonSet");
-    controller.pods.enqueue_controllers(daemon_sets, history::selector, &queue, "Pod");
-    controller.revisions.enqueue_controllers(daemon_sets, history::selector, &queue, "ControllerRevision");
-    let (daemon_sets, keys) = (daemon_sets.clone(), queue.clone());
+    controller
+        .pods
+        .enqueue_controllers(daemon_sets, history::selector, &queue, "Pod");
+    controller.revisions.enqueue_controllers(
+        daemon_sets,
+        history::selector,
+        &queue,
+        "ControllerRevision",
+    );
+    let daemon_sets = daemon_sets.clone();
+    let keys = queue.clone();
     controller.nodes.informer().on_change(move |change| {
-        let selected_by = |node: &Node| (node.metadata.labels.clone(), node.spec.clone().unwrap_or_default().taints);
+        let selected_by = |node: &Node| {
+            (
+                node.metadata.labels.clone(),
+                node.spec.clone().unwrap_or_default().taints,
+            )
+        };
         if change.old.as_deref().map(selected_by) != change.new.as_deref().map(selected_by) {
-            daemon_sets.keys().into_iter().for_each(|key| keys.add(key, "Node"));
+            daemon_sets
+                .keys()
+                .into_iter()
+                .for_each(|key| keys.add(key, "Node"));
         }
     });
     context.run(controller, queue).await;
@@ -65,15 +81,36 @@ impl Reconciler for Controller {
     with_keys_of!(daemon_sets);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let found = self.daemon_sets.get(key).filter(|set| set.metadata.deletion_timestamp.is_none());
-        let Some(daemon_set) = found else { return Ok(None) };
+        let found = self
+            .daemon_sets
+            .get(key)
+            .filter(|set| set.metadata.deletion_timestamp.is_none());
+        let Some(daemon_set) = found else {
+            return Ok(None);
+        };
         let selector = &daemon_set.spec.selector;
-        let (pods, now) = (self.pods.candidates(daemon_set.as_ref(), selector), now());
-        let failed = pods.iter().filter(|pod| pod::phase(pod) == "Failed").filter_map(|pod| target_node(pod));
-        let waits = failed.map(|node| (node.to_owned(), self.replaced.left(&attempt(&daemon_set, node), now)));
+        let pods = self.pods.candidates(daemon_set.as_ref(), selector);
+        let now = now();
+        let failed = pods
+            .iter()
+            .filter(|pod| pod::phase(pod) == "Failed")
+            .filter_map(|pod| target_node(pod));
+        let waits = failed.map(|node| {
+            (
+                node.to_owned(),
+                self.replaced.left(&attempt(&daemon_set, node), now),
+            )
+        });
         let backoff: HashMap<_, _> = waits.filter(|(_, left)| !left.is_zero()).collect();
         let revisions = self.revisions.candidates(daemon_set.as_ref(), selector);
-        Ok(Some(Observed { daemon_set, pods, revisions, nodes: self.nodes.all(), backoff, now }))
+        Ok(Some(Observed {
+            daemon_set,
+            pods,
+            revisions,
+            nodes: self.nodes.all(),
+            backoff,
+            now,
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -82,16 +119,25 @@ impl Reconciler for Controller {
 
     async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
         let set = observed.daemon_set.as_ref();
-        self.pods.adopt_and_release(set, &plan.adopt, &plan.release).await?;
+        self.pods
+            .adopt_and_release(set, &plan.adopt, &plan.release)
+            .await?;
         self.revisions.apply(set, &plan.history).await?;
         for pod in &plan.delete {
             if let Some((kind, reason, message)) = ended(pod) {
-                self.replaced.record(attempt(set, target_node(pod).unwrap_or_default()), observed.now);
-                self.control.recorder.event(kind, reference(set), reason, message);
+                self.replaced.record(
+                    attempt(set, target_node(pod).unwrap_or_default()),
+                    observed.now,
+                );
+                self.control
+                    .recorder
+                    .event(kind, reference(set), reason, message);
             }
         }
         self.control.delete(set, &plan.delete).await?;
-        self.control.create(set, &plan.create.iter().collect::<Vec<_>>()).await
+        self.control
+            .create(set, &plan.create.iter().collect::<Vec<_>>())
+            .await
     }
 
     async fn report(
@@ -103,11 +149,19 @@ impl Reconciler for Controller {
     ) -> Result<Requeue, Error> {
         let mut status = plan.status.clone();
         count_collision(&mut status.collision_count, applied);
-        self.daemon_sets.update_status(&observed.daemon_set, |set| set.status = Some(status)).await?;
-        Ok(plan.again_in.map_or(Requeue::No, |left| Requeue::After(wait(left))))
+        self.daemon_sets
+            .update_status(&observed.daemon_set, |set| set.status = Some(status))
+            .await?;
+        Ok(plan
+            .again_in
+            .map_or(Requeue::No, |left| Requeue::After(wait(left))))
     }
 }
 
 fn attempt(daemon_set: &DaemonSet, node: &str) -> (String, Option<i64>, String) {
-    (uid(daemon_set).to_owned(), daemon_set.metadata.generation, node.to_owned())
+    (
+        uid(daemon_set).to_owned(),
+        daemon_set.metadata.generation,
+        node.to_owned(),
+    )
 }

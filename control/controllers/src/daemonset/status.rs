@@ -10,12 +10,22 @@ use crate::pod;
 
 /// Returns the new status, and the time until the next ready pod becomes available. The oldest pod
 /// of a node counts.
-pub(super) fn plan(daemon: &Daemon<'_>, nodes: &[DaemonNode<'_>]) -> (DaemonSetStatus, Option<SignedDuration>) {
-    let pods: Vec<_> = desired(nodes).filter_map(|node| node.pods.first().copied()).collect();
-    let waits: Vec<_> = pods.iter().filter_map(|pod| daemon.available_in(pod)).collect();
+pub(super) fn plan(
+    daemon: &Daemon<'_>,
+    nodes: &[DaemonNode<'_>],
+) -> (DaemonSetStatus, Option<SignedDuration>) {
+    let pods: Vec<_> = desired(nodes)
+        .filter_map(|node| node.pods.first().copied())
+        .collect();
+    let waits: Vec<_> = pods
+        .iter()
+        .filter_map(|pod| daemon.available_in(pod))
+        .collect();
     let desired_count = count(desired(nodes).count());
     let available = count(waits.iter().filter(|wait| wait.is_zero()).count());
-    let unwanted = nodes.iter().filter(|node| node.placement != Placement::Run && !node.pods.is_empty());
+    let unwanted = nodes
+        .iter()
+        .filter(|node| node.placement != Placement::Run && !node.pods.is_empty());
     let known = daemon.set.status.clone().unwrap_or_default();
     let status = DaemonSetStatus {
         observed_generation: daemon.set.metadata.generation,
@@ -23,7 +33,9 @@ pub(super) fn plan(daemon: &Daemon<'_>, nodes: &[DaemonNode<'_>]) -> (DaemonSetS
         current_number_scheduled: count(pods.len()),
         number_misscheduled: count(unwanted.count()),
         number_ready: count(pods.iter().filter(|pod| pod::is_ready(pod)).count()),
-        updated_number_scheduled: Some(count(pods.iter().filter(|pod| daemon.is_updated(pod)).count())),
+        updated_number_scheduled: Some(count(
+            pods.iter().filter(|pod| daemon.is_updated(pod)).count(),
+        )),
         number_available: Some(available),
         number_unavailable: Some(desired_count - available),
         collision_count: known.collision_count,
@@ -31,7 +43,9 @@ pub(super) fn plan(daemon: &Daemon<'_>, nodes: &[DaemonNode<'_>]) -> (DaemonSetS
     };
     // A pod that waits to become available may be one of two on its node.
     let pods = nodes.iter().flat_map(|node| &node.pods);
-    let waits = pods.filter_map(|pod| daemon.available_in(pod)).filter(|wait| !wait.is_zero());
+    let waits = pods
+        .filter_map(|pod| daemon.available_in(pod))
+        .filter(|wait| !wait.is_zero());
     (status, waits.min())
 }
 

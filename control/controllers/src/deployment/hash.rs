@@ -9,7 +9,10 @@ pub(crate) const POD_TEMPLATE_HASH: &str = "pod-template-hash";
 /// The hash of a template. `collisions` changes the hash if another ReplicaSet already has the
 /// name.
 pub(crate) fn template_hash(template: &PodTemplateSpec, collisions: i32) -> String {
-    name_hash(&serde_json::to_vec(template).expect("a template's keys are strings"), collisions)
+    name_hash(
+        &serde_json::to_vec(template).expect("a template's keys are strings"),
+        collisions,
+    )
 }
 
 /// Whether two templates are equal, apart from the hash label.
@@ -24,7 +27,8 @@ fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
         labels.remove(POD_TEMPLATE_HASH);
     }
     meta.labels.take_if(|labels| labels.is_empty());
-    meta.annotations.take_if(|annotations| annotations.is_empty());
+    meta.annotations
+        .take_if(|annotations| annotations.is_empty());
     meta.creation_timestamp = None;
     template
 }
@@ -38,11 +42,15 @@ mod tests {
 
     #[test]
     fn the_hash_is_stable_and_the_label_is_ignored() {
-        let plain: PodTemplateSpec =
-            from_value(json!({"metadata": {}, "spec": {"containers": [{"name": "c"}]}})).unwrap();
-        let labelled: PodTemplateSpec = from_value(
-            json!({"metadata": {"labels": {POD_TEMPLATE_HASH: "x"}}, "spec": {"containers": [{"name": "c"}]}}),
-        )
+        let plain: PodTemplateSpec = from_value(json!({
+            "metadata": {},
+            "spec": {"containers": [{"name": "c"}]},
+        }))
+        .unwrap();
+        let labelled: PodTemplateSpec = from_value(json!({
+            "metadata": {"labels": {POD_TEMPLATE_HASH: "x"}},
+            "spec": {"containers": [{"name": "c"}]},
+        }))
         .unwrap();
         assert_eq!(template_hash(&plain, 0), template_hash(&plain, 0));
         assert_ne!(template_hash(&plain, 0), template_hash(&plain, 1));

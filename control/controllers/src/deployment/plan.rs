@@ -43,10 +43,19 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         // ReplicaSets.
         let mut status = deployment.status.clone().unwrap_or_default();
         status.observed_generation = deployment.metadata.generation;
-        return Plan { status, ..Plan::default() };
+        return Plan {
+            status,
+            ..Plan::default()
+        };
     }
     let claims = claim(&deployment.metadata, &spec.selector, &observed.replica_sets);
-    let mut sets = ReplicaSets::new(deployment, Settings::of(spec), &spec.template, &claims.owned, observed.now);
+    let mut sets = ReplicaSets::new(
+        deployment,
+        Settings::of(spec),
+        &spec.template,
+        &claims.owned,
+        observed.now,
+    );
 
     let deleting = deployment.metadata.deletion_timestamp.is_some();
     if !deleting {
@@ -67,7 +76,11 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     }
     let (status, deadline_in) = status::plan_status(&mut sets, rolling_out);
     let noted = revision(&deployment.metadata);
-    let wanted_revision = sets.new.as_ref().map(|new| revision(&new.metadata)).filter(|revision| *revision > 0);
+    let wanted_revision = sets
+        .new
+        .as_ref()
+        .map(|new| revision(&new.metadata))
+        .filter(|revision| *revision > 0);
     Plan {
         adopt: claims.adopt,
         release: claims.release,

@@ -9,7 +9,8 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use super::annotations::{
-    desired_replicas, replicas_annotations_outdated, revision, set_replicas_annotations, set_revision_annotations,
+    desired_replicas, replicas_annotations_outdated, revision, set_replicas_annotations,
+    set_revision_annotations,
 };
 use super::conditions::Conditions;
 use super::hash::{POD_TEMPLATE_HASH, same_template, template_hash};
@@ -52,13 +53,37 @@ impl<'a> ReplicaSets<'a> {
     ) -> Self {
         let mut sets: Vec<ReplicaSet> = owned.iter().map(|set| ReplicaSet::clone(set)).collect();
         sets.sort_by(|a, b| age_order(a).cmp(&age_order(b)));
-        let is_new = |set: &ReplicaSet| set.spec.template.as_ref().is_some_and(|own| same_template(own, template));
+        let is_new = |set: &ReplicaSet| {
+            set.spec
+                .template
+                .as_ref()
+                .is_some_and(|own| same_template(own, template))
+        };
         // If several ReplicaSets have the template, the oldest is the new one, so that the choice
         // is stable.
         let new = sets.iter().position(is_new).map(|index| sets.remove(index));
-        let next_revision = sets.iter().map(|set| revision(&set.metadata)).max().unwrap_or(0).saturating_add(1);
-        let conditions = Conditions::new(deployment.status.as_ref().and_then(|status| status.conditions.clone()));
-        Self { deployment, settings, new, old: sets, next_revision, steps: Vec::new(), conditions, now }
+        let next_revision = sets
+            .iter()
+            .map(|set| revision(&set.metadata))
+            .max()
+            .unwrap_or(0)
+            .saturating_add(1);
+        let conditions = Conditions::new(
+            deployment
+                .status
+                .as_ref()
+                .and_then(|status| status.conditions.clone()),
+        );
+        Self {
+            deployment,
+            settings,
+            new,
+            old: sets,
+            next_revision,
+            steps: Vec::new(),
+            conditions,
+            now,
+        }
     }
 
     /// All ReplicaSets, old ones first.
@@ -72,7 +97,9 @@ impl<'a> ReplicaSets<'a> {
     pub(crate) fn is_scaling(&self) -> bool {
         let mut active = self.all().filter(|set| wanted(set) > 0);
         matches!(self.settings.strategy, Strategy::Rolling { .. })
-            && active.any(|set| desired_replicas(set).is_some_and(|desired| desired != self.settings.replicas))
+            && active.any(|set| {
+                desired_replicas(set).is_some_and(|desired| desired != self.settings.replicas)
+            })
     }
 
     /// Updates annotations and `minReadySeconds` of the new ReplicaSet, if it exists.
@@ -87,17 +114,27 @@ impl<'a> ReplicaSets<'a> {
             let changed = new.clone();
             self.push_update(changed);
         }
-        let name = self.new.as_ref().and_then(|new| new.metadata.name.clone()).unwrap_or_default();
+        let name = self
+            .new
+            .as_ref()
+            .and_then(|new| new.metadata.name.clone())
+            .unwrap_or_default();
         self.conditions.set_found(&self.settings, &name, self.now);
     }
 
     /// Creates the new ReplicaSet.
     pub(crate) fn create_new(&mut self, replicas: i32) {
         let spec = &self.deployment.spec;
-        let collisions = self.deployment.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0);
+        let collisions = self
+            .deployment
+            .status
+            .as_ref()
+            .and_then(|status| status.collision_count)
+            .unwrap_or(0);
         let mut new = new_replica_set(self.deployment, &spec.selector, &spec.template, collisions);
         new.spec.replicas = Some(replicas);
-        new.spec.min_ready_seconds = (self.settings.min_ready_seconds > 0).then_some(self.settings.min_ready_seconds);
+        new.spec.min_ready_seconds =
+            (self.settings.min_ready_seconds > 0).then_some(self.settings.min_ready_seconds);
         set_revision_annotations(&mut new, self.deployment, self.next_revision);
         set_replicas_annotations(&mut new, &self.settings);
         let name = new.metadata.name.clone().unwrap_or_default();
@@ -141,7 +178,10 @@ impl<'a> ReplicaSets<'a> {
                 _ => {}
             }
         }
-        self.steps.push(Step::Update { new: Box::new(changed), from });
+        self.steps.push(Step::Update {
+            new: Box::new(changed),
+            from,
+        });
     }
 }
 
@@ -155,7 +195,10 @@ pub(crate) enum SetIndex {
 
 /// Oldest first, then by name.
 pub(crate) fn age_order(set: &ReplicaSet) -> (Option<Timestamp>, Option<&str>) {
-    (set.metadata.creation_timestamp.as_ref().map(|time| time.0), set.metadata.name.as_deref())
+    (
+        set.metadata.creation_timestamp.as_ref().map(|time| time.0),
+        set.metadata.name.as_deref(),
+    )
 }
 
 fn new_replica_set(
@@ -166,14 +209,21 @@ fn new_replica_set(
 ) -> ReplicaSet {
     let hash = template_hash(template, collisions);
     let mut template = template.clone();
-    let labels = template.metadata.get_or_insert_default().labels.get_or_insert_default();
+    let labels = template
+        .metadata
+        .get_or_insert_default()
+        .labels
+        .get_or_insert_default();
     labels.insert(POD_TEMPLATE_HASH.to_owned(), hash.clone());
     let labels = labels.clone();
     let mut selector = selector.clone();
     let pairs: &mut BTreeMap<_, _> = selector.match_labels.get_or_insert_default();
     pairs.insert(POD_TEMPLATE_HASH.to_owned(), hash.clone());
     // A name has at most 253 characters. Shorten the Deployment's name, not the hash.
-    let base: String = deployment_name(deployment).chars().take(253 - 1 - hash.len()).collect();
+    let base: String = deployment_name(deployment)
+        .chars()
+        .take(253 - 1 - hash.len())
+        .collect();
     ReplicaSet {
         metadata: ObjectMeta {
             name: Some(format!("{base}-{hash}")),
@@ -182,7 +232,11 @@ fn new_replica_set(
             owner_references: Some(vec![controller_reference(deployment)]),
             ..ObjectMeta::default()
         },
-        spec: ReplicaSetSpec { selector, template: Some(template), ..ReplicaSetSpec::default() },
+        spec: ReplicaSetSpec {
+            selector,
+            template: Some(template),
+            ..ReplicaSetSpec::default()
+        },
         status: None,
     }
 }

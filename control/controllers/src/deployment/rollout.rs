@@ -73,7 +73,11 @@ fn scale_down_old(sets: &mut ReplicaSets<'_>) -> bool {
 
 /// Scales down the old ReplicaSets by up to `room` replicas in total, oldest first, and each by at
 /// most `spare`.
-fn scale_down_each(sets: &mut ReplicaSets<'_>, mut room: i32, spare: impl Fn(&ReplicaSet) -> i32) -> bool {
+fn scale_down_each(
+    sets: &mut ReplicaSets<'_>,
+    mut room: i32,
+    spare: impl Fn(&ReplicaSet) -> i32,
+) -> bool {
     let mut moved = false;
     for index in 0..sets.old.len() {
         let set = &sets.old[index];
@@ -108,22 +112,48 @@ fn plan_recreate(sets: &mut ReplicaSets<'_>, pods: &[Arc<Pod>]) -> bool {
 
 /// Whether pods of old ReplicaSets still run, including terminating ones.
 fn old_pods_running(sets: &ReplicaSets<'_>, pods: &[Arc<Pod>]) -> bool {
-    let new_uid = sets.new.as_ref().and_then(|new| new.metadata.uid.as_deref());
-    let is_old = |pod: &Pod| controller_of(&pod.metadata).map(|owner| owner.uid.as_str()) != new_uid;
-    sets.old.iter().any(|set| actual(set) > 0) || pods.iter().any(|pod| is_old(pod) && !pod::is_terminal(pod))
+    let new_uid = sets
+        .new
+        .as_ref()
+        .and_then(|new| new.metadata.uid.as_deref());
+    let is_old =
+        |pod: &Pod| controller_of(&pod.metadata).map(|owner| owner.uid.as_str()) != new_uid;
+    sets.old.iter().any(|set| actual(set) > 0)
+        || pods.iter().any(|pod| is_old(pod) && !pod::is_terminal(pod))
 }
 
 /// Deletes the oldest empty ReplicaSets above `revisionHistoryLimit`.
 pub(crate) fn plan_cleanup(sets: &mut ReplicaSets<'_>) {
-    let Some(limit) = sets.settings.revision_history_limit else { return };
-    let mut alive: Vec<_> = sets.old.iter().filter(|set| set.metadata.deletion_timestamp.is_none()).collect();
-    let surplus = alive.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-    alive.sort_by_key(|set| (revision(&set.metadata), set.metadata.creation_timestamp.as_ref().map(|time| time.0)));
+    let Some(limit) = sets.settings.revision_history_limit else {
+        return;
+    };
+    let mut alive: Vec<_> = sets
+        .old
+        .iter()
+        .filter(|set| set.metadata.deletion_timestamp.is_none())
+        .collect();
+    let surplus = alive
+        .len()
+        .saturating_sub(usize::try_from(limit).unwrap_or(0));
+    alive.sort_by_key(|set| {
+        (
+            revision(&set.metadata),
+            set.metadata.creation_timestamp.as_ref().map(|time| time.0),
+        )
+    });
     let settled = |set: &&&ReplicaSet| {
-        let observed = set.status.as_ref().and_then(|status| status.observed_generation).unwrap_or(0);
+        let observed = set
+            .status
+            .as_ref()
+            .and_then(|status| status.observed_generation)
+            .unwrap_or(0);
         actual(set) == 0 && wanted(set) == 0 && set.metadata.generation.unwrap_or(0) <= observed
     };
-    let steps: Vec<_> =
-        alive.iter().take(surplus).filter(settled).map(|set| Step::Delete(Arc::new(ReplicaSet::clone(set)))).collect();
+    let steps: Vec<_> = alive
+        .iter()
+        .take(surplus)
+        .filter(settled)
+        .map(|set| Step::Delete(Arc::new(ReplicaSet::clone(set))))
+        .collect();
     sets.steps.extend(steps);
 }

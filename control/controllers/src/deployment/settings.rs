@@ -37,8 +37,12 @@ impl Settings {
             paused: spec.paused.unwrap_or(false),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
             // Clients of older API versions use the largest number for "no limit".
-            progress_deadline_seconds: spec.progress_deadline_seconds.filter(|seconds| *seconds != i32::MAX),
-            revision_history_limit: spec.revision_history_limit.filter(|limit| *limit != i32::MAX),
+            progress_deadline_seconds: spec
+                .progress_deadline_seconds
+                .filter(|seconds| *seconds != i32::MAX),
+            revision_history_limit: spec
+                .revision_history_limit
+                .filter(|limit| *limit != i32::MAX),
         }
     }
 
@@ -66,13 +70,21 @@ fn strategy(spec: &DeploymentSpec, replicas: i32) -> Strategy {
     }
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let quarter = IntOrString::String("25%".to_owned());
-    let surge = rolling.and_then(|rolling| rolling.max_surge.as_ref()).unwrap_or(&quarter);
-    let unavailable = rolling.and_then(|rolling| rolling.max_unavailable.as_ref()).unwrap_or(&quarter);
+    let surge = rolling
+        .and_then(|rolling| rolling.max_surge.as_ref())
+        .unwrap_or(&quarter);
+    let unavailable = rolling
+        .and_then(|rolling| rolling.max_unavailable.as_ref())
+        .unwrap_or(&quarter);
     let surge = scaled_value(surge, replicas, true);
     let unavailable = scaled_value(unavailable, replicas, false);
     // Both percentages can round to 0. Then one pod may be unavailable; otherwise the rollout could
     // never start.
-    let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
+    let unavailable = if surge == 0 && unavailable == 0 {
+        1
+    } else {
+        unavailable
+    };
     Strategy::Rolling { surge, unavailable }
 }
 
@@ -82,9 +94,16 @@ pub(crate) fn scaled_value(value: &IntOrString, total: i32, round_up: bool) -> i
     match value {
         IntOrString::Int(number) => *number,
         IntOrString::String(text) => {
-            let percent = text.strip_suffix('%').and_then(|digits| digits.parse::<i64>().ok()).unwrap_or(0);
+            let percent = text
+                .strip_suffix('%')
+                .and_then(|digits| digits.parse::<i64>().ok())
+                .unwrap_or(0);
             let product = percent.saturating_mul(i64::from(total));
-            let scaled = if round_up { product.saturating_add(99).div_euclid(100) } else { product.div_euclid(100) };
+            let scaled = if round_up {
+                product.saturating_add(99).div_euclid(100)
+            } else {
+                product.div_euclid(100)
+            };
             i32::try_from(scaled).unwrap_or(i32::MAX)
         }
     }
@@ -102,12 +121,19 @@ pub(crate) fn wanted(replica_set: &ReplicaSet) -> i32 {
 
 /// `status.availableReplicas` of a ReplicaSet.
 pub(crate) fn available(replica_set: &ReplicaSet) -> i32 {
-    replica_set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or(0)
+    replica_set
+        .status
+        .as_ref()
+        .and_then(|status| status.available_replicas)
+        .unwrap_or(0)
 }
 
 /// `status.replicas` of a ReplicaSet.
 pub(crate) fn actual(replica_set: &ReplicaSet) -> i32 {
-    replica_set.status.as_ref().map_or(0, |status| status.replicas)
+    replica_set
+        .status
+        .as_ref()
+        .map_or(0, |status| status.replicas)
 }
 
 /// `metadata.name`.
@@ -137,8 +163,14 @@ mod tests {
         #[test]
         fn a_rollout_can_always_progress(surge in 0..200i64, unavailable in 0..100i64, replicas in 0..1000) {
             let spec: DeploymentSpec = skep_codec::from_value(serde_json::json!({
-                "selector": {}, "template": {},
-                "strategy": {"rollingUpdate": {"maxSurge": format!("{surge}%"), "maxUnavailable": format!("{unavailable}%")}},
+                "selector": {},
+                "template": {},
+                "strategy": {
+                    "rollingUpdate": {
+                        "maxSurge": format!("{surge}%"),
+                        "maxUnavailable": format!("{unavailable}%"),
+                    },
+                },
             })).expect("a valid spec");
             let super::Strategy::Rolling { surge, unavailable } = strategy(&spec, replicas) else { panic!("rolling") };
             prop_assert!(surge + unavailable > 0);

@@ -21,7 +21,9 @@ pub(crate) fn is_complete(sets: &ReplicaSets<'_>) -> bool {
 
 fn complete(status: &DeploymentStatus, settings: &Settings) -> bool {
     let wanted = Some(settings.replicas);
-    status.updated_replicas == wanted && status.replicas == wanted && status.available_replicas == wanted
+    status.updated_replicas == wanted
+        && status.replicas == wanted
+        && status.available_replicas == wanted
 }
 
 fn numbers(sets: &ReplicaSets<'_>) -> DeploymentStatus {
@@ -36,13 +38,20 @@ fn numbers(sets: &ReplicaSets<'_>) -> DeploymentStatus {
         available_replicas: Some(available_total),
         unavailable_replicas: Some((wanted_total - available_total).max(0)),
         terminating_replicas: Some(of(|set| set.status.as_ref()?.terminating_replicas)),
-        collision_count: sets.deployment.status.as_ref().and_then(|status| status.collision_count),
+        collision_count: sets
+            .deployment
+            .status
+            .as_ref()
+            .and_then(|status| status.collision_count),
         conditions: None,
     }
 }
 
 /// Returns the new status, and the time until the progress deadline.
-pub(crate) fn plan_status(sets: &mut ReplicaSets<'_>, rolling_out: bool) -> (DeploymentStatus, Option<SignedDuration>) {
+pub(crate) fn plan_status(
+    sets: &mut ReplicaSets<'_>,
+    rolling_out: bool,
+) -> (DeploymentStatus, Option<SignedDuration>) {
     let mut status = numbers(sets);
     let mut conditions = std::mem::take(&mut sets.conditions);
     let enough = available_enough(&status, &sets.settings);
@@ -51,7 +60,13 @@ pub(crate) fn plan_status(sets: &mut ReplicaSets<'_>, rolling_out: bool) -> (Dep
     } else {
         ("False", "MinimumReplicasUnavailable", "does not have")
     };
-    conditions.set(AVAILABLE, value, reason, format!("Deployment {verb} minimum availability."), sets.now);
+    conditions.set(
+        AVAILABLE,
+        value,
+        reason,
+        format!("Deployment {verb} minimum availability."),
+        sets.now,
+    );
     let mut deadline_in = None;
     if rolling_out {
         plan_progressing(sets, &status, &mut conditions);
@@ -66,18 +81,29 @@ fn available_enough(status: &DeploymentStatus, settings: &Settings) -> bool {
     status.available_replicas.unwrap_or(0) >= settings.replicas - settings.max_unavailable()
 }
 
-fn plan_progressing(sets: &ReplicaSets<'_>, status: &DeploymentStatus, conditions: &mut Conditions) {
+fn plan_progressing(
+    sets: &ReplicaSets<'_>,
+    status: &DeploymentStatus,
+    conditions: &mut Conditions,
+) {
     let Some(deadline) = sets.settings.progress_deadline_seconds else {
         conditions.remove(PROGRESSING);
         return;
     };
     let was_complete = conditions.progressing_reason() == Some("NewReplicaSetAvailable");
-    let is_scaled = sets.new.as_ref().is_some_and(|new| wanted(new) == sets.settings.replicas);
+    let is_scaled = sets
+        .new
+        .as_ref()
+        .is_some_and(|new| wanted(new) == sets.settings.replicas);
     // A complete rollout stays complete, even if its pods fail later.
     if was_complete && is_scaled && status.replicas == status.updated_replicas {
         return;
     }
-    let subject = match sets.new.as_ref().and_then(|new| new.metadata.name.as_deref()) {
+    let subject = match sets
+        .new
+        .as_ref()
+        .and_then(|new| new.metadata.name.as_deref())
+    {
         Some(name) => format!("ReplicaSet {name:?}"),
         None => format!("Deployment {:?}", deployment_name(sets.deployment)),
     };
@@ -85,19 +111,33 @@ fn plan_progressing(sets: &ReplicaSets<'_>, status: &DeploymentStatus, condition
     let before = sets.deployment.status.as_ref().unwrap_or(&none);
     if complete(status, &sets.settings) {
         let message = format!("{subject} has successfully progressed.");
-        conditions.set(PROGRESSING, "True", "NewReplicaSetAvailable", message, sets.now);
+        conditions.set(
+            PROGRESSING,
+            "True",
+            "NewReplicaSetAvailable",
+            message,
+            sets.now,
+        );
     } else if was_complete || conditions.get(PROGRESSING).is_none() || progressed(before, status) {
         let message = format!("{subject} is progressing.");
         conditions.renew(PROGRESSING, "True", "ReplicaSetUpdated", message, sets.now);
     } else if left(conditions, deadline, sets.now).is_some_and(|left| left.is_negative()) {
         let message = format!("{subject} has timed out progressing.");
-        conditions.set(PROGRESSING, "False", "ProgressDeadlineExceeded", message, sets.now);
+        conditions.set(
+            PROGRESSING,
+            "False",
+            "ProgressDeadlineExceeded",
+            message,
+            sets.now,
+        );
     }
 }
 
 /// Whether the rollout has progressed since the last status.
 fn progressed(before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
-    let old = |status: &DeploymentStatus| status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0);
+    let old = |status: &DeploymentStatus| {
+        status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0)
+    };
     after.updated_replicas.unwrap_or(0) > before.updated_replicas.unwrap_or(0)
         || old(after) < old(before)
         || after.ready_replicas.unwrap_or(0) > before.ready_replicas.unwrap_or(0)
@@ -106,7 +146,10 @@ fn progressed(before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
 
 fn left(conditions: &Conditions, deadline_seconds: i32, now: Timestamp) -> Option<SignedDuration> {
     let since = conditions.get(PROGRESSING)?.last_update_time.as_ref()?.0;
-    Some(SignedDuration::from_secs(i64::from(deadline_seconds)).saturating_sub(now.duration_since(since)))
+    Some(
+        SignedDuration::from_secs(i64::from(deadline_seconds))
+            .saturating_sub(now.duration_since(since)),
+    )
 }
 
 /// The time until the progress deadline, plus one second so that it has passed then. `None` if the
@@ -118,12 +161,17 @@ fn time_left(
     now: Timestamp,
 ) -> Option<SignedDuration> {
     let deadline = settings.progress_deadline_seconds?;
-    let done = matches!(conditions.progressing_reason(), Some("NewReplicaSetAvailable" | "ProgressDeadlineExceeded"));
+    let done = matches!(
+        conditions.progressing_reason(),
+        Some("NewReplicaSetAvailable" | "ProgressDeadlineExceeded")
+    );
     if done || complete(status, settings) {
         return None;
     }
-    left(conditions, deadline, now)
-        .map(|left| left.max(SignedDuration::ZERO).saturating_add(SignedDuration::from_secs(1)))
+    left(conditions, deadline, now).map(|left| {
+        left.max(SignedDuration::ZERO)
+            .saturating_add(SignedDuration::from_secs(1))
+    })
 }
 
 /// Copies the ReplicaFailure condition of a ReplicaSet, preferably of the new one.

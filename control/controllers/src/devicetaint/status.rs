@@ -40,7 +40,12 @@ struct Counts {
 }
 
 fn condition(rule: &DeviceTaintRule) -> Option<&Condition> {
-    rule.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == TYPE)
+    rule.status
+        .as_ref()?
+        .conditions
+        .as_ref()?
+        .iter()
+        .find(|condition| condition.type_ == TYPE)
 }
 
 fn counted(count: usize, noun: &str) -> String {
@@ -50,14 +55,32 @@ fn counted(count: usize, noun: &str) -> String {
 /// The status, reason and message of the condition.
 fn describe(effect: &str, counts: &Counts) -> (&'static str, &'static str, String) {
     let pods = counted(counts.pods, "pod");
-    let namespaces =
-        counted(counts.namespaces, if counts.namespaces == 1 { "namespace" } else { "different namespace" });
+    let namespaces = counted(
+        counts.namespaces,
+        if counts.namespaces == 1 {
+            "namespace"
+        } else {
+            "different namespace"
+        },
+    );
     let (status, reason, message) = match effect {
         NO_EXECUTE if counts.pods > 0 => {
             let verb = if counts.pods == 1 { "needs" } else { "need" };
-            ("True", "PodsPendingEviction", format!("{pods} {verb} to be evicted in {namespaces}."))
+            (
+                "True",
+                "PodsPendingEviction",
+                format!("{pods} {verb} to be evicted in {namespaces}."),
+            )
         }
-        NO_EXECUTE => ("False", if counts.evicted_pods > 0 { "Completed" } else { "NotStarted" }, String::new()),
+        NO_EXECUTE => (
+            "False",
+            if counts.evicted_pods > 0 {
+                "Completed"
+            } else {
+                "NotStarted"
+            },
+            String::new(),
+        ),
         "None" => {
             let message = format!(
                 "{} selected. {} selected. {pods} would be evicted in {namespaces} if the effect was NoExecute. This \
@@ -67,40 +90,68 @@ fn describe(effect: &str, counts: &Counts) -> (&'static str, &'static str, Strin
             );
             ("False", "NoEffect", message)
         }
-        _ => ("False", "OtherEffect", "Eviction only happens for the NoExecute effect.".to_owned()),
+        _ => (
+            "False",
+            "OtherEffect",
+            "Eviction only happens for the NoExecute effect.".to_owned(),
+        ),
     };
     if counts.evicted_pods == 0 {
         return (status, reason, message);
     }
-    let message = format!("{message} {} evicted since starting the controller.", counted(counts.evicted_pods, "pod"));
+    let message = format!(
+        "{message} {} evicted since starting the controller.",
+        counted(counts.evicted_pods, "pod")
+    );
     (status, reason, message.trim_start().to_owned())
 }
 
 impl Controller {
     fn count(&self, rule: &DeviceTaintRule, now: Timestamp) -> Counts {
         let caches = &self.caches;
-        let taint = DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() };
-        let (mut allocated, mut pods) = (BTreeSet::new(), BTreeSet::new());
+        let taint = DeviceTaint {
+            effect: NO_EXECUTE.to_owned(),
+            ..rule.spec.taint.clone()
+        };
+        let mut allocated = BTreeSet::new();
+        let mut pods = BTreeSet::new();
         for claim in caches.claims_of(rule) {
-            let selected = || devices(&claim).iter().filter(|device| is_selected(rule, device));
-            allocated.extend(selected().map(|one| (one.driver.clone(), one.pool.clone(), one.device.clone())));
+            let selected = || {
+                devices(&claim)
+                    .iter()
+                    .filter(|device| is_selected(rule, device))
+            };
+            allocated.extend(
+                selected().map(|one| (one.driver.clone(), one.pool.clone(), one.device.clone())),
+            );
             if selected().any(|device| time_left(device, &taint, now).is_some()) {
-                pods.extend(caches.pods_of(&claim).iter().map(|pod| ObjectKey::of(pod.as_ref())));
+                pods.extend(
+                    caches
+                        .pods_of(&claim)
+                        .iter()
+                        .map(|pod| ObjectKey::of(pod.as_ref())),
+                );
             }
         }
         let mut counts = Counts {
             allocated_devices: allocated.len(),
             pods: pods.len(),
-            namespaces: pods.iter().map(|pod| &pod.namespace).collect::<BTreeSet<_>>().len(),
+            namespaces: pods
+                .iter()
+                .map(|pod| &pod.namespace)
+                .collect::<BTreeSet<_>>()
+                .len(),
             evicted_pods: caches.evicted.lock().get(uid(rule)).copied().unwrap_or(0),
             ..Counts::default()
         };
         if rule.spec.taint.effect == "None" {
             let pools = pools_of(rule, || caches.slices_by_pool.keys());
             for slice in pools.iter().flat_map(|pool| caches.slices(pool, |_| true)) {
-                let (spec, published) = (&slice.spec, slice.spec.devices.iter().flatten());
-                counts.published_devices +=
-                    published.filter(|device| selects(rule, &spec.driver, &spec.pool.name, &device.name)).count();
+                let spec = &slice.spec;
+                let published = slice.spec.devices.iter().flatten();
+                counts.published_devices += published
+                    .filter(|device| selects(rule, &spec.driver, &spec.pool.name, &device.name))
+                    .count();
             }
         }
         counts
@@ -118,12 +169,16 @@ impl Reconciler for Controller {
     with_keys_of!(caches.rules);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let (Some(rule), now) = (self.caches.rules.get(key), now()) else { return Ok(None) };
-        let reported = condition(&rule).filter(|it| it.observed_generation == rule.metadata.generation);
+        let (Some(rule), now) = (self.caches.rules.get(key), now()) else {
+            return Ok(None);
+        };
+        let reported =
+            condition(&rule).filter(|it| it.observed_generation == rule.metadata.generation);
         if reported.is_some() && rule.spec.taint.effect != NO_EXECUTE {
             return Ok(None);
         }
-        let left = reported.map(|it| PERIOD.saturating_sub(now.duration_since(it.last_transition_time.0)));
+        let left =
+            reported.map(|it| PERIOD.saturating_sub(now.duration_since(it.last_transition_time.0)));
         let counts = match left.filter(|left| left.is_positive() && *left <= PERIOD) {
             Some(left) => Err(left),
             None => Ok(self.count(&rule, now)),
@@ -141,18 +196,33 @@ impl Reconciler for Controller {
             observed_generation: rule.metadata.generation,
             last_transition_time: Time(*now),
         };
-        let current = condition(rule).map(|it| Condition { last_transition_time: Time(*now), ..it.clone() });
+        let current = condition(rule).map(|it| Condition {
+            last_transition_time: Time(*now),
+            ..it.clone()
+        });
         (current.as_ref() != Some(&new)).then_some(new)
     }
 
-    async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Option<Condition>) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        observed: &Observed,
+        plan: &Option<Condition>,
+    ) -> Result<(), Error> {
         let Some(condition) = plan else { return Ok(()) };
         let change = |rule: &mut DeviceTaintRule| {
-            let conditions = rule.status.get_or_insert_default().conditions.get_or_insert_default();
+            let conditions = rule
+                .status
+                .get_or_insert_default()
+                .conditions
+                .get_or_insert_default();
             conditions.retain(|condition| condition.type_ != TYPE);
             conditions.push(condition.clone());
         };
-        self.caches.rules.update_status(&observed.rule, change).await
+        self.caches
+            .rules
+            .update_status(&observed.rule, change)
+            .await
     }
 
     async fn report(

@@ -41,21 +41,48 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let (expected, desired) = match shares(observed) {
         Ok(shares) => shares,
         Err(why) => {
-            let condition = condition(&known, ("False", "SyncFailed", why), generation, observed.now);
-            let status =
-                PodDisruptionBudgetStatus { conditions: Some(vec![condition]), disruptions_allowed: Some(0), ..known };
-            return Plan { status, forget_in: None, has_unmanaged: false };
+            let condition = condition(
+                &known,
+                ("False", "SyncFailed", why),
+                generation,
+                observed.now,
+            );
+            let status = PodDisruptionBudgetStatus {
+                conditions: Some(vec![condition]),
+                disruptions_allowed: Some(0),
+                ..known
+            };
+            return Plan {
+                status,
+                forget_in: None,
+                has_unmanaged: false,
+            };
         }
     };
     let (evicted, forget_in) = evicted(observed, &known);
     let healthy = observed.pods.iter().filter(|pod| {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        pod.metadata.deletion_timestamp.is_none() && !evicted.contains_key(name) && pod::is_ready(pod)
+        pod.metadata.deletion_timestamp.is_none()
+            && !evicted.contains_key(name)
+            && pod::is_ready(pod)
     });
     let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
-    let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
-    let said = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
-    let condition = condition(&known, (said.0, said.1, String::new()), generation, observed.now);
+    let allowed = if expected > 0 {
+        (healthy - desired).max(0)
+    } else {
+        0
+    };
+    let said = if allowed > 0 {
+        ("True", "SufficientPods")
+    } else {
+        ("False", "InsufficientPods")
+    };
+    let condition = condition(
+        &known,
+        (said.0, said.1, String::new()),
+        generation,
+        observed.now,
+    );
     let status = PodDisruptionBudgetStatus {
         conditions: Some(vec![condition]),
         current_healthy: Some(healthy),
@@ -65,9 +92,16 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         expected_pods: Some(expected),
         observed_generation: generation,
     };
-    let has_unmanaged =
-        needs_controllers(&observed.budget) && observed.pods.iter().any(|pod| controller_of(&pod.metadata).is_none());
-    Plan { status, forget_in, has_unmanaged }
+    let has_unmanaged = needs_controllers(&observed.budget)
+        && observed
+            .pods
+            .iter()
+            .any(|pod| controller_of(&pod.metadata).is_none());
+    Plan {
+        status,
+        forget_in,
+        has_unmanaged,
+    }
 }
 
 /// Whether the budget depends on the replicas of its pods' controllers.
@@ -85,7 +119,10 @@ fn shares(observed: &Observed) -> Result<(i32, i32), String> {
             let wanted = observed.wanted.clone()?;
             (wanted, (wanted - scaled_value(share, wanted, true)).max(0))
         }
-        (None, Some(IntOrString::Int(least))) => (i32::try_from(observed.pods.len()).unwrap_or(i32::MAX), *least),
+        (None, Some(IntOrString::Int(least))) => (
+            i32::try_from(observed.pods.len()).unwrap_or(i32::MAX),
+            *least,
+        ),
         (None, Some(share)) => {
             let wanted = observed.wanted.clone()?;
             (wanted, scaled_value(share, wanted, true))
@@ -95,12 +132,27 @@ fn shares(observed: &Observed) -> Result<(i32, i32), String> {
 }
 
 /// Pods whose eviction the API server allowed, and that are not deleted yet.
-fn evicted(observed: &Observed, known: &PodDisruptionBudgetStatus) -> (BTreeMap<String, Time>, Option<SignedDuration>) {
+fn evicted(
+    observed: &Observed,
+    known: &PodDisruptionBudgetStatus,
+) -> (BTreeMap<String, Time>, Option<SignedDuration>) {
     let mut evicted = BTreeMap::new();
     let mut forget_in: Option<SignedDuration> = None;
-    for pod in observed.pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
-        let Some(name) = &pod.metadata.name else { continue };
-        let Some(since) = known.disrupted_pods.as_ref().and_then(|pods| pods.get(name)) else { continue };
+    for pod in observed
+        .pods
+        .iter()
+        .filter(|pod| pod.metadata.deletion_timestamp.is_none())
+    {
+        let Some(name) = &pod.metadata.name else {
+            continue;
+        };
+        let Some(since) = known
+            .disrupted_pods
+            .as_ref()
+            .and_then(|pods| pods.get(name))
+        else {
+            continue;
+        };
         let left = EVICTION.saturating_sub(observed.now.duration_since(since.0));
         if left.is_positive() {
             evicted.insert(name.clone(), since.clone());
@@ -117,8 +169,14 @@ fn condition(
     generation: Option<i64>,
     now: Timestamp,
 ) -> Condition {
-    let previous = known.conditions.iter().flatten().find(|condition| condition.type_ == ALLOWED);
-    let since = previous.filter(|it| it.status == status).map(|it| it.last_transition_time.clone());
+    let previous = known
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == ALLOWED);
+    let since = previous
+        .filter(|it| it.status == status)
+        .map(|it| it.last_transition_time.clone());
     Condition {
         type_: ALLOWED.to_owned(),
         status: status.to_owned(),
@@ -141,14 +199,25 @@ mod tests {
             let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
             Arc::new(from_value(json!({"metadata": {"name": name}, "status": status})).unwrap())
         };
-        let disrupted =
-            json!({"gone": "2026-01-01T00:00:00Z", "b": "2026-01-01T00:09:00Z", "c": "2026-01-01T00:01:00Z"});
+        let disrupted = json!({
+            "gone": "2026-01-01T00:00:00Z",
+            "b": "2026-01-01T00:09:00Z",
+            "c": "2026-01-01T00:01:00Z",
+        });
         let budget = json!({
-            "metadata": {"name": "x", "generation": 4}, "spec": spec, "status": {"disruptedPods": disrupted},
+            "metadata": {"name": "x", "generation": 4},
+            "spec": spec,
+            "status": {"disruptedPods": disrupted},
         });
         Observed {
             budget: Arc::new(from_value(budget).unwrap()),
-            pods: vec![pod("a", "True"), pod("b", "True"), pod("c", "True"), pod("d", "True"), pod("e", "False")],
+            pods: vec![
+                pod("a", "True"),
+                pod("b", "True"),
+                pod("c", "True"),
+                pod("d", "True"),
+                pod("e", "False"),
+            ],
             wanted,
             now: "2026-01-01T00:10:00Z".parse().unwrap(),
         }
@@ -157,8 +226,13 @@ mod tests {
     /// Expected, desired, healthy, allowed.
     fn numbers(spec: Value) -> [i32; 4] {
         let status = plan(&observed(spec, Ok(5))).status;
-        [status.expected_pods, status.desired_healthy, status.current_healthy, status.disruptions_allowed]
-            .map(Option::unwrap)
+        [
+            status.expected_pods,
+            status.desired_healthy,
+            status.current_healthy,
+            status.disruptions_allowed,
+        ]
+        .map(Option::unwrap)
     }
 
     #[test]
@@ -173,22 +247,42 @@ mod tests {
     #[test]
     fn an_eviction_counts_until_its_pod_is_gone_or_it_times_out() {
         let plan = plan(&observed(json!({"minAvailable": 2}), Ok(5)));
-        assert_eq!(plan.status.disrupted_pods.unwrap().keys().collect::<Vec<_>>(), ["b"]);
+        assert_eq!(
+            plan.status
+                .disrupted_pods
+                .unwrap()
+                .keys()
+                .collect::<Vec<_>>(),
+            ["b"]
+        );
         assert_eq!(plan.forget_in, Some(SignedDuration::from_mins(1)));
         assert_eq!(plan.status.observed_generation, Some(4));
     }
 
     #[test]
     fn only_a_number_of_available_pods_needs_no_controller() {
-        let specs = [json!({"minAvailable": 2}), json!({"minAvailable": "50%"}), json!({"maxUnavailable": 1})];
-        assert_eq!(specs.map(|spec| plan(&observed(spec, Ok(0))).has_unmanaged), [false, true, true]);
+        let specs = [
+            json!({"minAvailable": 2}),
+            json!({"minAvailable": "50%"}),
+            json!({"maxUnavailable": 1}),
+        ];
+        assert_eq!(
+            specs.map(|spec| plan(&observed(spec, Ok(0))).has_unmanaged),
+            [false, true, true]
+        );
     }
 
     #[test]
     fn no_disruption_is_allowed_if_the_scale_is_unknown() {
-        let plan = plan(&observed(json!({"maxUnavailable": 1}), Err("why".to_owned())));
+        let plan = plan(&observed(
+            json!({"maxUnavailable": 1}),
+            Err("why".to_owned()),
+        ));
         let condition = &plan.status.conditions.unwrap()[0];
-        assert_eq!((condition.reason.as_str(), condition.message.as_str()), ("SyncFailed", "why"));
+        assert_eq!(
+            (condition.reason.as_str(), condition.message.as_str()),
+            ("SyncFailed", "why")
+        );
         assert_eq!(plan.status.disruptions_allowed, Some(0));
     }
 }

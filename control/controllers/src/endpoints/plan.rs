@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service};
+use k8s_openapi::api::core::v1::{
+    EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::pod;
 use crate::service::{
-    TRIGGER_TIME, addresses, endpoint_hostname, endpoint_labels, is_headless, managed_selector, protocol,
-    publishes_not_ready, target_port, target_ref, trigger_time,
+    TRIGGER_TIME, addresses, endpoint_hostname, endpoint_labels, is_headless, managed_selector,
+    protocol, publishes_not_ready, target_port, target_ref, trigger_time,
 };
 
 /// The label with the name of the object's controller.
@@ -46,7 +48,9 @@ pub(crate) enum Plan {
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let Some(service) = &observed.service else {
         return match &observed.endpoints {
-            Some(endpoints) if is_own(endpoints) || observed.is_abandoned => Plan::Delete(Arc::clone(endpoints)),
+            Some(endpoints) if is_own(endpoints) || observed.is_abandoned => {
+                Plan::Delete(Arc::clone(endpoints))
+            }
             _ => Plan::Nothing,
         };
     };
@@ -62,11 +66,13 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     {
         return Plan::Nothing;
     }
-    let mut metadata = known.map(|known| known.metadata.clone()).unwrap_or_else(|| ObjectMeta {
-        namespace: service.metadata.namespace.clone(),
-        name: service.metadata.name.clone(),
-        ..ObjectMeta::default()
-    });
+    let mut metadata = known
+        .map(|known| known.metadata.clone())
+        .unwrap_or_else(|| ObjectMeta {
+            namespace: service.metadata.namespace.clone(),
+            name: service.metadata.name.clone(),
+            ..ObjectMeta::default()
+        });
     metadata.labels = Some(labels);
     let annotations = metadata.annotations.get_or_insert_default();
     annotations.remove(OVER_CAPACITY);
@@ -77,13 +83,25 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     if let Some(stamp) = trigger_time(service, &observed.pods, observed.now) {
         annotations.insert(TRIGGER_TIME.to_owned(), stamp.to_string());
     }
-    let endpoints = Box::new(Endpoints { metadata, subsets: (!subsets.is_empty()).then_some(subsets) });
-    if known.is_some() { Plan::Update(endpoints) } else { Plan::Create(endpoints) }
+    let endpoints = Box::new(Endpoints {
+        metadata,
+        subsets: (!subsets.is_empty()).then_some(subsets),
+    });
+    if known.is_some() {
+        Plan::Update(endpoints)
+    } else {
+        Plan::Create(endpoints)
+    }
 }
 
 /// Whether this controller manages the object.
 pub(crate) fn is_own(endpoints: &Endpoints) -> bool {
-    endpoints.metadata.labels.as_ref().and_then(|labels| labels.get(MANAGED_BY)).is_some_and(|by| by == CONTROLLER)
+    endpoints
+        .metadata
+        .labels
+        .as_ref()
+        .and_then(|labels| labels.get(MANAGED_BY))
+        .is_some_and(|by| by == CONTROLLER)
 }
 
 type PortKey = (String, i32, String, Option<String>);
@@ -96,7 +114,9 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) 
         if pod.metadata.deletion_timestamp.is_some() && !publish {
             continue;
         }
-        let Some(ip) = addresses(pod).find(|ip| ip.contains(':') == ipv6) else { continue };
+        let Some(ip) = addresses(pod).find(|ip| ip.contains(':') == ipv6) else {
+            continue;
+        };
         let ports = ports(service, pod);
         if ports.is_empty() && !is_headless(service) {
             continue;
@@ -128,10 +148,18 @@ fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<EndpointSubset>, bool) 
 }
 
 fn ports(service: &Service, pod: &Pod) -> Vec<PortKey> {
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let ports = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten());
     let key = |port: &k8s_openapi::api::core::v1::ServicePort| {
         let number = target_port(port, pod)?;
-        Some((port.name.clone().unwrap_or_default(), number, protocol(port).to_owned(), port.app_protocol.clone()))
+        Some((
+            port.name.clone().unwrap_or_default(),
+            number,
+            protocol(port).to_owned(),
+            port.app_protocol.clone(),
+        ))
     };
     let mut keys: Vec<_> = ports.filter_map(key).collect();
     keys.sort();
@@ -140,7 +168,12 @@ fn ports(service: &Service, pod: &Pod) -> Vec<PortKey> {
 
 fn endpoint_port((name, port, protocol, app_protocol): PortKey) -> EndpointPort {
     let name = (!name.is_empty()).then_some(name);
-    EndpointPort { name, port, protocol: Some(protocol), app_protocol }
+    EndpointPort {
+        name,
+        port,
+        protocol: Some(protocol),
+        app_protocol,
+    }
 }
 
 fn address(service: &Service, pod: &Pod, ip: &str) -> EndpointAddress {
@@ -162,21 +195,35 @@ mod tests {
     fn observed(pods: usize) -> Observed {
         let service = json!({
             "metadata": {"name": "web", "namespace": "default"},
-            "spec": {"clusterIP": "10.96.0.9", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]},
+            "spec": {
+                "clusterIP": "10.96.0.9",
+                "selector": {"app": "web"},
+                "ports": [{"port": 80, "targetPort": 8080}],
+            },
         });
         let pod = |n: usize| {
             json!({
-                "metadata": {"name": format!("p{n}"), "namespace": "default", "uid": format!("u{n}")},
+                "metadata": {
+                    "name": format!("p{n}"),
+                    "namespace": "default",
+                    "uid": format!("u{n}"),
+                },
                 "spec": {"nodeName": "n", "containers": []},
                 "status": {
-                    "phase": "Running", "podIP": format!("10.42.{}.{}", n / 250, n % 250),
-                    "conditions": [{"type": "Ready", "status": if n == 1 { "False" } else { "True" }}],
+                    "phase": "Running",
+                    "podIP": format!("10.42.{}.{}", n / 250, n % 250),
+                    "conditions": [{
+                        "type": "Ready",
+                        "status": if n == 1 { "False" } else { "True" },
+                    }],
                 },
             })
         };
         Observed {
             service: Some(Arc::new(from_value(service).unwrap())),
-            pods: (0..pods).map(|n| Arc::new(from_value(pod(n)).unwrap())).collect(),
+            pods: (0..pods)
+                .map(|n| Arc::new(from_value(pod(n)).unwrap()))
+                .collect(),
             endpoints: None,
             is_abandoned: false,
             now: Timestamp::UNIX_EPOCH,
@@ -185,30 +232,46 @@ mod tests {
 
     #[test]
     fn ready_and_not_ready_share_a_subset() {
-        let Plan::Create(endpoints) = plan(&observed(3)) else { panic!("creates") };
+        let Plan::Create(endpoints) = plan(&observed(3)) else {
+            panic!("creates")
+        };
         let subsets = endpoints.subsets.clone().unwrap();
         assert_eq!(subsets.len(), 1);
         assert_eq!(subsets[0].addresses.as_ref().unwrap().len(), 2);
         assert_eq!(subsets[0].not_ready_addresses.as_ref().unwrap().len(), 1);
         assert_eq!(subsets[0].ports.as_ref().unwrap()[0].port, 8080);
-        let again = Observed { endpoints: Some(Arc::new(*endpoints)), ..observed(3) };
+        let again = Observed {
+            endpoints: Some(Arc::new(*endpoints)),
+            ..observed(3)
+        };
         assert_eq!(plan(&again), Plan::Nothing);
     }
 
     #[test]
     fn more_than_a_thousand_are_cut_off() {
-        let Plan::Create(endpoints) = plan(&observed(1005)) else { panic!("creates") };
+        let Plan::Create(endpoints) = plan(&observed(1005)) else {
+            panic!("creates")
+        };
         let subset = &endpoints.subsets.as_ref().unwrap()[0];
         assert_eq!(subset.addresses.as_ref().unwrap().len(), 1000);
         assert_eq!(subset.not_ready_addresses, None);
-        assert_eq!(endpoints.metadata.annotations.as_ref().unwrap()[OVER_CAPACITY], "truncated");
+        assert_eq!(
+            endpoints.metadata.annotations.as_ref().unwrap()[OVER_CAPACITY],
+            "truncated"
+        );
     }
 
     #[test]
     fn leftover_endpoints_are_deleted() {
-        let Plan::Create(endpoints) = plan(&observed(1)) else { panic!("creates") };
+        let Plan::Create(endpoints) = plan(&observed(1)) else {
+            panic!("creates")
+        };
         let endpoints = Arc::new(*endpoints);
-        let gone = Observed { service: None, endpoints: Some(Arc::clone(&endpoints)), ..observed(0) };
+        let gone = Observed {
+            service: None,
+            endpoints: Some(Arc::clone(&endpoints)),
+            ..observed(0)
+        };
         assert_eq!(plan(&gone), Plan::Delete(endpoints));
     }
 }

@@ -21,14 +21,21 @@ pub(crate) async fn run(context: Context) {
         abandoned: Arc::default(),
     };
     let queue = context.queue::<Controller>("endpoints");
-    let (endpoints, abandoned) = (controller.endpoints.clone(), Arc::clone(&controller.abandoned));
-    controller.selection.services.informer().on_change(move |change| {
-        let (Some(service), None) = (&change.old, &change.new) else { return };
-        let key = ObjectKey::of(service.as_ref());
-        if let Some(endpoints) = endpoints.get(&key) {
-            abandoned.lock().insert(key, endpoints.metadata.uid.clone());
-        }
-    });
+    let endpoints = controller.endpoints.clone();
+    let abandoned = Arc::clone(&controller.abandoned);
+    controller
+        .selection
+        .services
+        .informer()
+        .on_change(move |change| {
+            let (Some(service), None) = (&change.old, &change.new) else {
+                return;
+            };
+            let key = ObjectKey::of(service.as_ref());
+            if let Some(endpoints) = endpoints.get(&key) {
+                abandoned.lock().insert(key, endpoints.metadata.uid.clone());
+            }
+        });
     controller.selection.enqueue_on_change(&queue);
     controller.endpoints.enqueue_on_change(&queue, "Endpoints");
     context.run(controller, queue).await;
@@ -53,7 +60,9 @@ impl Reconciler for Controller {
         let mut keys = self.selection.services.keys();
         let own = self.endpoints.all();
         keys.extend(
-            own.iter().filter(|endpoints| is_own(endpoints)).map(|endpoints| ObjectKey::of(endpoints.as_ref())),
+            own.iter()
+                .filter(|endpoints| is_own(endpoints))
+                .map(|endpoints| ObjectKey::of(endpoints.as_ref())),
         );
         keys
     }
@@ -64,15 +73,26 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let service = self.selection.services.get(key);
-        let pods = service.as_ref().map(|service| self.selection.pods_of(service)).unwrap_or_default();
+        let pods = service
+            .as_ref()
+            .map(|service| self.selection.pods_of(service))
+            .unwrap_or_default();
         let endpoints = self.endpoints.get(key);
         let mut abandoned = self.abandoned.lock();
-        let is_abandoned =
-            service.is_none() && endpoints.as_ref().is_some_and(|it| abandoned.get(key) == Some(&it.metadata.uid));
+        let is_abandoned = service.is_none()
+            && endpoints
+                .as_ref()
+                .is_some_and(|it| abandoned.get(key) == Some(&it.metadata.uid));
         if !is_abandoned {
             abandoned.remove(key);
         }
-        Ok(Some(Observed { service, pods, endpoints, is_abandoned, now: now() }))
+        Ok(Some(Observed {
+            service,
+            pods,
+            endpoints,
+            is_abandoned,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -87,7 +107,11 @@ impl Reconciler for Controller {
                 result => result.map(|_| ()),
             },
             Plan::Update(endpoints) => self.endpoints.replace(endpoints).await.map(|_| ()),
-            Plan::Delete(endpoints) => self.endpoints.delete(endpoints, DeleteParams::default()).await,
+            Plan::Delete(endpoints) => {
+                self.endpoints
+                    .delete(endpoints, DeleteParams::default())
+                    .await
+            }
         }
     }
 }

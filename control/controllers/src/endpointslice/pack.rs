@@ -20,7 +20,10 @@ pub(crate) struct Packed {
 
 /// The identity of an endpoint. An endpoint with the same identity is updated in its slice.
 fn identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>) {
-    let uid = endpoint.target_ref.as_ref().and_then(|target| target.uid.clone());
+    let uid = endpoint
+        .target_ref
+        .as_ref()
+        .and_then(|target| target.uid.clone());
     (endpoint.addresses.clone(), uid)
 }
 
@@ -28,35 +31,50 @@ fn identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>) {
 /// The remaining endpoints fill the slices that are written anyway, then the fullest other slice
 /// that has room for all of them, then new slices.
 pub(crate) fn pack(existing: &[Vec<Endpoint>], desired: Vec<Endpoint>) -> Packed {
-    let mut missing: HashMap<_, _> = desired.iter().map(|endpoint| (identity(endpoint), endpoint)).collect();
+    let mut missing: HashMap<_, _> = desired
+        .iter()
+        .map(|endpoint| (identity(endpoint), endpoint))
+        .collect();
     let mut kept: Vec<(Vec<Endpoint>, bool)> = existing
         .iter()
         .map(|slice| {
-            let endpoints: Vec<_> =
-                slice.iter().filter_map(|endpoint| missing.remove(&identity(endpoint)).cloned()).collect();
+            let endpoints: Vec<_> = slice
+                .iter()
+                .filter_map(|endpoint| missing.remove(&identity(endpoint)).cloned())
+                .collect();
             let changed = endpoints != *slice;
             (endpoints, changed)
         })
         .collect();
-    let mut rest: Vec<Endpoint> =
-        desired.iter().filter(|endpoint| missing.remove(&identity(endpoint)).is_some()).cloned().collect();
+    let mut rest: Vec<Endpoint> = desired
+        .iter()
+        .filter(|endpoint| missing.remove(&identity(endpoint)).is_some())
+        .cloned()
+        .collect();
 
     let mut order: Vec<usize> = (0..kept.len()).filter(|index| kept[*index].1).collect();
     order.sort_by_key(|index| std::cmp::Reverse(kept[*index].0.len()));
     for index in order {
-        let room = ENDPOINTS_MAX.saturating_sub(kept[index].0.len()).min(rest.len());
+        let room = ENDPOINTS_MAX
+            .saturating_sub(kept[index].0.len())
+            .min(rest.len());
         kept[index].0.extend(rest.drain(..room));
     }
     let tail = rest.len() % ENDPOINTS_MAX;
     if tail > 0 {
         let fits = |index: &usize| !kept[*index].1 && kept[*index].0.len() + tail <= ENDPOINTS_MAX;
-        let fullest = (0..kept.len()).filter(fits).max_by_key(|index| kept[*index].0.len());
+        let fullest = (0..kept.len())
+            .filter(fits)
+            .max_by_key(|index| kept[*index].0.len());
         if let Some(index) = fullest {
             kept[index].0.extend(rest.drain(..tail));
             kept[index].1 = true;
         }
     }
-    let mut packed = Packed { new: rest.chunks(ENDPOINTS_MAX).map(<[_]>::to_vec).collect(), ..Packed::default() };
+    let mut packed = Packed {
+        new: rest.chunks(ENDPOINTS_MAX).map(<[_]>::to_vec).collect(),
+        ..Packed::default()
+    };
     for (index, (endpoints, changed)) in kept.into_iter().enumerate() {
         if endpoints.is_empty() {
             packed.emptied.push(index);
@@ -76,7 +94,10 @@ mod tests {
     use super::*;
 
     fn endpoint(id: u32) -> Endpoint {
-        Endpoint { addresses: vec![format!("10.0.{}.{}", id / 256, id % 256)], ..Endpoint::default() }
+        Endpoint {
+            addresses: vec![format!("10.0.{}.{}", id / 256, id % 256)],
+            ..Endpoint::default()
+        }
     }
 
     fn endpoints(ids: impl IntoIterator<Item = u32>) -> Vec<Endpoint> {

@@ -48,7 +48,13 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         // A Service without endpoints has one empty slice without ports. It shows clients that the
         // Service was processed.
         if !desired.keys().any(|key| key.address_type == address_type) {
-            desired.insert(SliceKey { address_type, ports: Vec::new() }, Vec::new());
+            desired.insert(
+                SliceKey {
+                    address_type,
+                    ports: Vec::new(),
+                },
+                Vec::new(),
+            );
         }
     }
     let template = SliceTemplate {
@@ -57,7 +63,11 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         labels: labels(service),
         owner: controller_reference(service),
         trigger_time: trigger_time(service, &observed.pods, observed.now),
-        weights: observed.pods.iter().filter_map(|pod| Some((pod.metadata.name.clone()?, weight(pod)?))).collect(),
+        weights: observed
+            .pods
+            .iter()
+            .filter_map(|pod| Some((pod.metadata.name.clone()?, weight(pod)?)))
+            .collect(),
     };
     template.plan(desired, &observed.slices)
 }
@@ -77,11 +87,18 @@ pub(crate) struct SliceTemplate {
 
 impl SliceTemplate {
     /// Plans the writes after which the slices hold exactly the `desired` endpoints.
-    pub(crate) fn plan(&self, desired: BTreeMap<SliceKey, Vec<Endpoint>>, slices: &[Arc<EndpointSlice>]) -> Plan {
+    pub(crate) fn plan(
+        &self,
+        desired: BTreeMap<SliceKey, Vec<Endpoint>>,
+        slices: &[Arc<EndpointSlice>],
+    ) -> Plan {
         let mut plan = Plan::default();
         let mut existing: BTreeMap<SliceKey, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
         for slice in slices {
-            let key = SliceKey::of(&slice.address_type, slice.ports.as_deref().unwrap_or_default());
+            let key = SliceKey::of(
+                &slice.address_type,
+                slice.ports.as_deref().unwrap_or_default(),
+            );
             if desired.contains_key(&key) {
                 existing.entry(key).or_default().push(slice);
             } else {
@@ -95,9 +112,18 @@ impl SliceTemplate {
         plan
     }
 
-    fn plan_slices(&self, key: &SliceKey, endpoints: Vec<Endpoint>, slices: &[&Arc<EndpointSlice>], plan: &mut Plan) {
+    fn plan_slices(
+        &self,
+        key: &SliceKey,
+        endpoints: Vec<Endpoint>,
+        slices: &[&Arc<EndpointSlice>],
+        plan: &mut Plan,
+    ) {
         let placeholder = endpoints.is_empty();
-        let contents: Vec<_> = slices.iter().map(|slice| slice.endpoints.clone().unwrap_or_default()).collect();
+        let contents: Vec<_> = slices
+            .iter()
+            .map(|slice| slice.endpoints.clone().unwrap_or_default())
+            .collect();
         let mut packed = pack(&contents, endpoints);
         if placeholder {
             match packed.emptied.first().copied() {
@@ -110,11 +136,17 @@ impl SliceTemplate {
                 None => packed.new.push(Vec::new()),
             }
         }
-        plan.delete.extend(packed.emptied.iter().map(|index| Arc::clone(slices[*index])));
+        plan.delete.extend(
+            packed
+                .emptied
+                .iter()
+                .map(|index| Arc::clone(slices[*index])),
+        );
         let mut touched: HashMap<usize, Vec<_>> = packed.changed.into_iter().collect();
         for (index, slice) in slices.iter().enumerate() {
             let contents = touched.remove(&index);
-            if packed.emptied.contains(&index) || (contents.is_none() && self.is_up_to_date(slice)) {
+            if packed.emptied.contains(&index) || (contents.is_none() && self.is_up_to_date(slice))
+            {
                 continue;
             }
             let mut updated = EndpointSlice::clone(slice);
@@ -134,8 +166,14 @@ impl SliceTemplate {
                 owner_references: Some(vec![self.owner.clone()]),
                 ..ObjectMeta::default()
             };
-            let (address_type, ports) = (key.address_type.clone(), Some(key.endpoint_ports()));
-            let mut slice = EndpointSlice { metadata, address_type, endpoints: Some(contents), ports };
+            let address_type = key.address_type.clone();
+            let ports = Some(key.endpoint_ports());
+            let mut slice = EndpointSlice {
+                metadata,
+                address_type,
+                endpoints: Some(contents),
+                ports,
+            };
             self.annotate(&mut slice);
             plan.create.push(slice);
         }
@@ -145,32 +183,43 @@ impl SliceTemplate {
         let meta = &slice.metadata;
         meta.labels.as_ref() == Some(&self.labels)
             && meta.owner_references.as_deref() == Some(std::slice::from_ref(&self.owner))
-            && meta.annotations.as_ref().and_then(|all| all.get(WEIGHTS)) == self.weights_of(slice).as_ref()
+            && meta.annotations.as_ref().and_then(|all| all.get(WEIGHTS))
+                == self.weights_of(slice).as_ref()
     }
 
     fn weights_of(&self, slice: &EndpointSlice) -> Option<String> {
         format_weights(slice.endpoints.iter().flatten().filter_map(|endpoint| {
-            let weight = self.weights.get(endpoint.target_ref.as_ref()?.name.as_ref()?)?;
+            let weight = self
+                .weights
+                .get(endpoint.target_ref.as_ref()?.name.as_ref()?)?;
             Some((endpoint.addresses.first()?.as_str(), *weight))
         }))
     }
 
     fn annotate(&self, slice: &mut EndpointSlice) {
-        let values =
-            [(TRIGGER_TIME, self.trigger_time.map(|time| time.to_string())), (WEIGHTS, self.weights_of(slice))];
+        let values = [
+            (TRIGGER_TIME, self.trigger_time.map(|time| time.to_string())),
+            (WEIGHTS, self.weights_of(slice)),
+        ];
         let annotations = slice.metadata.annotations.get_or_insert_default();
         for (key, value) in values {
             annotations.remove(key);
             annotations.extend(value.map(|value| (key.to_owned(), value)));
         }
-        slice.metadata.annotations.take_if(|annotations| annotations.is_empty());
+        slice
+            .metadata
+            .annotations
+            .take_if(|annotations| annotations.is_empty());
     }
 }
 
 /// The labels of the Service's slices.
 fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = endpoint_labels(service, MANAGED_BY, CONTROLLER);
-    labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
+    labels.insert(
+        SERVICE_NAME.to_owned(),
+        service.metadata.name.clone().unwrap_or_default(),
+    );
     labels
 }
 
@@ -183,22 +232,65 @@ mod tests {
     use crate::service::HEADLESS;
 
     fn service(spec: Value) -> Arc<Service> {
-        Arc::new(from_value(json!({"metadata": {"name": "web", "namespace": "default", "uid": "s", "labels": {"team": "a"}}, "spec": spec})).unwrap())
+        Arc::new(
+            from_value(json!({
+                "metadata": {
+                    "name": "web",
+                    "namespace": "default",
+                    "uid": "s",
+                    "labels": {"team": "a"},
+                },
+                "spec": spec,
+            }))
+            .unwrap(),
+        )
     }
 
     fn pod(name: &str, ip: &str, ready: bool, deleting: bool) -> Arc<Pod> {
-        Arc::new(from_value(json!({
-            "metadata": {"name": name, "namespace": "default", "uid": name, "deletionTimestamp": deleting.then_some("2026-01-01T00:00:00Z")},
-            "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"name": "http", "containerPort": 8080}]}]},
-            "status": {"phase": "Running", "podIP": ip, "podIPs": [{"ip": ip}],
-                "conditions": [{"type": "Ready", "status": if ready { "True" } else { "False" }, "lastTransitionTime": "2026-01-01T00:00:05Z"}]},
-        })).unwrap())
+        Arc::new(
+            from_value(json!({
+                "metadata": {
+                    "name": name,
+                    "namespace": "default",
+                    "uid": name,
+                    "deletionTimestamp": deleting.then_some("2026-01-01T00:00:00Z"),
+                },
+                "spec": {
+                    "nodeName": "n1",
+                    "containers": [{
+                        "name": "c",
+                        "ports": [{"name": "http", "containerPort": 8080}],
+                    }],
+                },
+                "status": {
+                    "phase": "Running",
+                    "podIP": ip,
+                    "podIPs": [{"ip": ip}],
+                    "conditions": [{
+                        "type": "Ready",
+                        "status": if ready { "True" } else { "False" },
+                        "lastTransitionTime": "2026-01-01T00:00:05Z",
+                    }],
+                },
+            }))
+            .unwrap(),
+        )
     }
 
-    fn observed(service: Arc<Service>, pods: Vec<Arc<Pod>>, slices: Vec<EndpointSlice>) -> Observed {
+    fn observed(
+        service: Arc<Service>,
+        pods: Vec<Arc<Pod>>,
+        slices: Vec<EndpointSlice>,
+    ) -> Observed {
         let zones = HashMap::from([("n1".to_owned(), "z1".to_owned())]);
         let slices = slices.into_iter().map(Arc::new).collect();
-        Observed { service, pods, slices, zones, now: "2026-01-01T00:01:00Z".parse().unwrap() }
+        Observed {
+            service,
+            pods,
+            slices,
+            zones,
+            now: "2026-01-01T00:01:00Z".parse().unwrap(),
+        }
     }
 
     fn web() -> Arc<Service> {
@@ -212,15 +304,24 @@ mod tests {
     fn a_slice_follows_the_weights_of_its_pods() {
         let pods = |weight: Option<&str>| {
             let mut first = pod("a", "10.42.0.2", true, false);
-            let annotations = weight.map(|weight| [(skep_balancing::WEIGHT.to_owned(), weight.to_owned())].into());
+            let annotations = weight
+                .map(|weight| [(skep_balancing::WEIGHT.to_owned(), weight.to_owned())].into());
             Arc::make_mut(&mut first).metadata.annotations = annotations;
             vec![first, pod("b", "10.42.0.3", true, false)]
         };
-        let weights = |slice: &EndpointSlice| slice.metadata.annotations.as_ref()?.get(WEIGHTS).cloned();
+        let weights =
+            |slice: &EndpointSlice| slice.metadata.annotations.as_ref()?.get(WEIGHTS).cloned();
         let created = plan(&observed(web(), pods(Some("5")), vec![])).create;
         assert_eq!(weights(&created[0]).unwrap(), "10.42.0.2=5");
-        assert!(plan(&observed(web(), pods(Some("5")), created.clone())).update.is_empty());
-        assert_eq!(weights(&plan(&observed(web(), pods(None), created)).update[0]), None);
+        assert!(
+            plan(&observed(web(), pods(Some("5")), created.clone()))
+                .update
+                .is_empty()
+        );
+        assert_eq!(
+            weights(&plan(&observed(web(), pods(None), created)).update[0]),
+            None
+        );
     }
 
     #[test]
@@ -231,17 +332,34 @@ mod tests {
             pod("c", "10.42.0.4", true, true),
         ];
         let plan = plan(&observed(web(), pods, vec![]));
-        assert_eq!((plan.create.len(), plan.update.len(), plan.delete.len()), (1, 0, 0));
+        assert_eq!(
+            (plan.create.len(), plan.update.len(), plan.delete.len()),
+            (1, 0, 0)
+        );
         let slice = serde_json::to_value(&plan.create[0]).unwrap();
         assert_eq!(slice["metadata"]["generateName"], "web-");
         assert_eq!(
             slice["metadata"]["labels"],
-            json!({"endpointslice.kubernetes.io/managed-by": CONTROLLER, "kubernetes.io/service-name": "web", "team": "a"})
+            json!({
+                "endpointslice.kubernetes.io/managed-by": CONTROLLER,
+                "kubernetes.io/service-name": "web",
+                "team": "a",
+            })
         );
-        assert_eq!(slice["metadata"]["annotations"][TRIGGER_TIME], "2026-01-01T00:00:05Z");
-        assert_eq!(slice["ports"], json!([{"name": "http", "port": 8080, "protocol": "TCP"}]));
-        let conditions: Vec<_> =
-            slice["endpoints"].as_array().unwrap().iter().map(|e| e["conditions"].clone()).collect();
+        assert_eq!(
+            slice["metadata"]["annotations"][TRIGGER_TIME],
+            "2026-01-01T00:00:05Z"
+        );
+        assert_eq!(
+            slice["ports"],
+            json!([{"name": "http", "port": 8080, "protocol": "TCP"}])
+        );
+        let conditions: Vec<_> = slice["endpoints"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|e| e["conditions"].clone())
+            .collect();
         assert_eq!(
             conditions,
             [
@@ -273,7 +391,11 @@ mod tests {
         assert!(first[0].ports.as_ref().unwrap().is_empty());
         let again = plan(&observed(web(), vec![], first.clone()));
         assert!(again.create.is_empty() && again.update.is_empty() && again.delete.is_empty());
-        let filled = plan(&observed(web(), vec![pod("a", "10.42.0.2", true, false)], first));
+        let filled = plan(&observed(
+            web(),
+            vec![pod("a", "10.42.0.2", true, false)],
+            first,
+        ));
         assert_eq!((filled.create.len(), filled.delete.len()), (1, 1));
     }
 
@@ -282,16 +404,25 @@ mod tests {
         let mut spec = serde_json::to_value(web().spec.as_ref()).unwrap();
         spec["publishNotReadyAddresses"] = json!(true);
         spec["clusterIP"] = json!("None");
-        let plan = plan(&observed(service(spec), vec![pod("a", "10.42.0.2", false, true)], vec![]));
+        let plan = plan(&observed(
+            service(spec),
+            vec![pod("a", "10.42.0.2", false, true)],
+            vec![],
+        ));
         let endpoints = plan.create[0].endpoints.as_ref().unwrap();
         assert_eq!(endpoints[0].conditions.as_ref().unwrap().ready, Some(true));
-        assert_eq!(plan.create[0].metadata.labels.as_ref().unwrap()[HEADLESS], "");
+        assert_eq!(
+            plan.create[0].metadata.labels.as_ref().unwrap()[HEADLESS],
+            ""
+        );
     }
 
     #[test]
     fn a_slice_of_another_family_goes() {
         let pods = vec![pod("a", "10.42.0.2", true, false)];
-        let mut slice = plan(&observed(web(), pods.clone(), vec![])).create.remove(0);
+        let mut slice = plan(&observed(web(), pods.clone(), vec![]))
+            .create
+            .remove(0);
         slice.address_type = "IPv6".to_owned();
         let plan = plan(&observed(web(), pods, vec![slice]));
         assert_eq!((plan.create.len(), plan.delete.len()), (1, 1));

@@ -33,7 +33,12 @@ pub(crate) async fn run(context: Context) {
 
 /// The slices of this controller, by `namespace/name` of their Service.
 pub(crate) fn by_service(slices: &Objects<EndpointSlice>) -> Index<EndpointSlice> {
-    slices.informer().index("service", |slice| service_of(slice, CONTROLLER).iter().map(ObjectKey::to_string).collect())
+    slices.informer().index("service", |slice| {
+        service_of(slice, CONTROLLER)
+            .iter()
+            .map(ObjectKey::to_string)
+            .collect()
+    })
 }
 
 struct Controller {
@@ -49,7 +54,10 @@ fn watch(controller: &Controller, queue: &WorkQueue<ObjectKey>) {
     controller.selection.enqueue_on_change(queue);
     let keys = queue.clone();
     controller.slices.informer().on_change(move |change| {
-        for service in change.each().filter_map(|slice| service_of(slice, CONTROLLER)) {
+        for service in change
+            .each()
+            .filter_map(|slice| service_of(slice, CONTROLLER))
+        {
             keys.add(service, "EndpointSlice");
         }
     });
@@ -58,7 +66,9 @@ fn watch(controller: &Controller, queue: &WorkQueue<ObjectKey>) {
 /// The Service of a slice; `None` if another controller manages the slice.
 pub(super) fn service_of(slice: &EndpointSlice, controller: &str) -> Option<ObjectKey> {
     let labels = slice.metadata.labels.as_ref()?;
-    labels.get(MANAGED_BY).filter(|keeper| *keeper == controller)?;
+    labels
+        .get(MANAGED_BY)
+        .filter(|keeper| *keeper == controller)?;
     Some(ObjectKey::new(namespace(slice), labels.get(SERVICE_NAME)?))
 }
 
@@ -91,7 +101,9 @@ impl Reconciler for Controller {
     with_keys_of!(selection.services);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(service) = self.selection.services.get(key) else { return Ok(None) };
+        let Some(service) = self.selection.services.get(key) else {
+            return Ok(None);
+        };
         if managed_selector(&service).is_none() || service.metadata.deletion_timestamp.is_some() {
             return Ok(None);
         }
@@ -101,10 +113,22 @@ impl Reconciler for Controller {
         let pods = self.selection.pods_of(&service);
         let zone = |node: &str| {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
-            Some((name(node.as_ref()).to_owned(), node.metadata.labels.as_ref()?.get(ZONE)?.clone()))
+            Some((
+                name(node.as_ref()).to_owned(),
+                node.metadata.labels.as_ref()?.get(ZONE)?.clone(),
+            ))
         };
-        let zones = pods.iter().filter_map(|pod| zone(pod::node_name(pod)?)).collect();
-        Ok(Some(Observed { pods, service, slices, zones, now: now() }))
+        let zones = pods
+            .iter()
+            .filter_map(|pod| zone(pod::node_name(pod)?))
+            .collect();
+        Ok(Some(Observed {
+            pods,
+            service,
+            slices,
+            zones,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -125,9 +149,17 @@ impl Reconciler for Controller {
         if let Err(error) = applied
             && !error.is_conflict()
         {
-            let message = format!("Error updating Endpoint Slices for Service {key}: {}", error.answer());
+            let message = format!(
+                "Error updating Endpoint Slices for Service {key}: {}",
+                error.answer()
+            );
             let service = reference(observed.service.as_ref());
-            warning(&self.recorder, service, "FailedToUpdateEndpointSlices", message);
+            warning(
+                &self.recorder,
+                service,
+                "FailedToUpdateEndpointSlices",
+                message,
+            );
         }
         Ok(Requeue::No)
     }

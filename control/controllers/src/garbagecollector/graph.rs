@@ -49,15 +49,31 @@ struct Details {
 
 impl Node {
     pub(crate) fn new(resource: Arc<ApiResource>, meta: Meta) -> Self {
-        let identity = [&meta.namespace, &meta.name, &meta.resource_version, &meta.uid];
-        let identity = identity.map(|text| text.as_deref().unwrap_or_default()).join("/");
+        let identity = [
+            &meta.namespace,
+            &meta.name,
+            &meta.resource_version,
+            &meta.uid,
+        ];
+        let identity = identity
+            .map(|text| text.as_deref().unwrap_or_default())
+            .join("/");
         let details = Details {
             deleting: meta.deletion_timestamp.is_some(),
             finalizers: meta.finalizers.unwrap_or_default(),
-            owners: meta.owner_references.into_iter().flatten().map(Arc::new).collect(),
+            owners: meta
+                .owner_references
+                .into_iter()
+                .flatten()
+                .map(Arc::new)
+                .collect(),
         };
         let free = !details.deleting && details.finalizers.is_empty() && details.owners.is_empty();
-        Self { resource, identity: identity.into(), details: (!free).then(|| Box::new(details)) }
+        Self {
+            resource,
+            identity: identity.into(),
+            details: (!free).then(|| Box::new(details)),
+        }
     }
 
     fn part(&self, number: usize) -> &str {
@@ -87,15 +103,23 @@ impl Node {
     }
 
     pub(crate) fn owners(&self) -> &[Arc<OwnerReference>] {
-        self.details.as_ref().map(|details| &*details.owners).unwrap_or_default()
+        self.details
+            .as_ref()
+            .map(|details| &*details.owners)
+            .unwrap_or_default()
     }
 
     pub(crate) fn finalizers(&self) -> &[String] {
-        self.details.as_ref().map(|details| &*details.finalizers).unwrap_or_default()
+        self.details
+            .as_ref()
+            .map(|details| &*details.finalizers)
+            .unwrap_or_default()
     }
 
     pub(crate) fn is_deleting(&self) -> bool {
-        self.details.as_ref().is_some_and(|details| details.deleting)
+        self.details
+            .as_ref()
+            .is_some_and(|details| details.deleting)
     }
 
     pub(crate) fn has_finalizer(&self, name: &str) -> bool {
@@ -119,8 +143,12 @@ impl Node {
 
     /// Whether the foreground deletion of `owner` waits for it.
     pub(crate) fn blocks(&self, owner: &Self) -> bool {
-        let mut references = self.owners().iter().filter(|reference| reference.uid == owner.uid());
-        owner.can_own(self) && references.any(|reference| reference.block_owner_deletion == Some(true))
+        let mut references = self
+            .owners()
+            .iter()
+            .filter(|reference| reference.uid == owner.uid());
+        owner.can_own(self)
+            && references.any(|reference| reference.block_owner_deletion == Some(true))
     }
 }
 
@@ -166,7 +194,12 @@ impl Graph {
     }
 
     pub(crate) fn dependents(&self, uid: &str) -> Vec<Arc<Node>> {
-        self.dependents.get(uid).into_iter().flatten().map(|ByUid(node)| Arc::clone(node)).collect()
+        self.dependents
+            .get(uid)
+            .into_iter()
+            .flatten()
+            .map(|ByUid(node)| Arc::clone(node))
+            .collect()
     }
 
     /// The keys of all objects that may need work: those with owners and those that are being
@@ -179,10 +212,17 @@ impl Graph {
 
     /// Adds or updates an object. Returns the UIDs to enqueue.
     pub(crate) fn set(&mut self, mut node: Node) -> Vec<String> {
-        for owner in node.details.iter_mut().flat_map(|details| &mut details.owners) {
-            let sibling = self.dependents.get(&owner.uid).and_then(|siblings| siblings.iter().next());
-            if let Some(shared) =
-                sibling.and_then(|ByUid(node)| node.owners().first().filter(|known| ***known == **owner))
+        for owner in node
+            .details
+            .iter_mut()
+            .flat_map(|details| &mut details.owners)
+        {
+            let sibling = self
+                .dependents
+                .get(&owner.uid)
+                .and_then(|siblings| siblings.iter().next());
+            if let Some(shared) = sibling
+                .and_then(|ByUid(node)| node.owners().first().filter(|known| ***known == **owner))
             {
                 *owner = Arc::clone(shared);
             }
@@ -195,14 +235,20 @@ impl Graph {
             self.unlink(old);
         }
         for owner in node.owners() {
-            self.dependents.entry(owner.uid.clone()).or_default().insert(ByUid(Arc::clone(&node)));
+            self.dependents
+                .entry(owner.uid.clone())
+                .or_default()
+                .insert(ByUid(Arc::clone(&node)));
         }
         let owners_changed = old.as_ref().is_none_or(|old| old.owners() != node.owners());
         let began = node.is_deleting()
-            && old.as_ref().is_none_or(|old| old.finalizers() != node.finalizers() || !old.is_deleting());
+            && old
+                .as_ref()
+                .is_none_or(|old| old.finalizers() != node.finalizers() || !old.is_deleting());
         // Nothing to do while all owners exist and none waits for this object.
         let stays = |owner: &Arc<OwnerReference>| {
-            self.find(&owner.uid).is_some_and(|owner| owner.can_own(&node) && !owner.is_foreground())
+            self.find(&owner.uid)
+                .is_some_and(|owner| owner.can_own(&node) && !owner.is_foreground())
         };
         if (owners_changed && !node.owners().iter().all(stays)) || began {
             concerned.push(uid.clone());
@@ -211,8 +257,16 @@ impl Graph {
             concerned.extend(self.dependent_uids(&uid));
         }
         // An owner in foreground deletion may have waited for a reference that was removed.
-        for owner in old.iter().flat_map(|old| old.owners()).filter(|_| owners_changed) {
-            concerned.extend(self.find(&owner.uid).filter(|owner| owner.is_foreground()).map(|_| owner.uid.clone()));
+        for owner in old
+            .iter()
+            .flat_map(|old| old.owners())
+            .filter(|_| owners_changed)
+        {
+            concerned.extend(
+                self.find(&owner.uid)
+                    .filter(|owner| owner.is_foreground())
+                    .map(|_| owner.uid.clone()),
+            );
         }
         self.nodes.replace(ByUid(node));
         concerned
@@ -220,24 +274,45 @@ impl Graph {
 
     /// Removes an object. Returns the UIDs to enqueue.
     pub(crate) fn remove(&mut self, uid: &str) -> Vec<String> {
-        let Some(ByUid(node)) = self.nodes.take(uid) else { return Vec::new() };
+        let Some(ByUid(node)) = self.nodes.take(uid) else {
+            return Vec::new();
+        };
         self.unlink(&node);
-        let waiting =
-            node.owners().iter().filter(|owner| self.find(&owner.uid).is_some_and(|node| node.is_foreground()));
+        let waiting = node.owners().iter().filter(|owner| {
+            self.find(&owner.uid)
+                .is_some_and(|node| node.is_foreground())
+        });
         let mut concerned: Vec<String> = waiting.map(|owner| owner.uid.clone()).collect();
         concerned.extend(self.dependent_uids(uid));
         concerned
     }
 
     fn dependent_uids(&self, uid: &str) -> impl Iterator<Item = String> {
-        self.dependents.get(uid).into_iter().flatten().map(|ByUid(node)| node.uid().to_owned())
+        self.dependents
+            .get(uid)
+            .into_iter()
+            .flatten()
+            .map(|ByUid(node)| node.uid().to_owned())
     }
 
     /// Removes all objects of a resource except these. Returns the UIDs to enqueue.
-    pub(crate) fn retain(&mut self, resource: &Arc<ApiResource>, uids: &HashSet<String>) -> Vec<String> {
-        let is_gone = |node: &&Arc<Node>| Arc::ptr_eq(&node.resource, resource) && !uids.contains(node.uid());
-        let gone: Vec<Arc<Node>> = self.nodes.iter().map(|ByUid(node)| node).filter(is_gone).cloned().collect();
-        gone.iter().flat_map(|node| self.remove(node.uid())).collect()
+    pub(crate) fn retain(
+        &mut self,
+        resource: &Arc<ApiResource>,
+        uids: &HashSet<String>,
+    ) -> Vec<String> {
+        let is_gone =
+            |node: &&Arc<Node>| Arc::ptr_eq(&node.resource, resource) && !uids.contains(node.uid());
+        let gone: Vec<Arc<Node>> = self
+            .nodes
+            .iter()
+            .map(|ByUid(node)| node)
+            .filter(is_gone)
+            .cloned()
+            .collect();
+        gone.iter()
+            .flat_map(|node| self.remove(node.uid()))
+            .collect()
     }
 
     fn unlink(&mut self, node: &Node) {

@@ -36,7 +36,10 @@ pub(crate) struct ServedResource {
 
 impl From<(ApiResource, ApiCapabilities)> for ServedResource {
     fn from((resource, capabilities): (ApiResource, ApiCapabilities)) -> Self {
-        Self { resource: Arc::new(resource), namespaced: capabilities.scope == Scope::Namespaced }
+        Self {
+            resource: Arc::new(resource),
+            namespaced: capabilities.scope == Scope::Namespaced,
+        }
     }
 }
 
@@ -60,7 +63,10 @@ impl Unlisted {
         let mut unlisted = self.0.subscribe();
         let all = unlisted.wait_for(|kinds| kinds.as_ref().is_some_and(HashSet::is_empty));
         if tokio::time::timeout(SYNC_TIMEOUT, all).await.is_err() {
-            warn!(kinds = ?*self.0.borrow(), "failed to list resources; their objects do not block owner deletion");
+            warn!(
+                kinds = ?*self.0.borrow(),
+                "failed to list resources; their objects do not block owner deletion"
+            );
         }
     }
 }
@@ -69,12 +75,16 @@ impl Unlisted {
 /// out: they have no owners and own nothing.
 pub(crate) async fn deletable_resources(client: &Client) -> kube::Result<Vec<ServedResource>> {
     let discovery = Discovery::new(client.clone()).run_aggregated().await?;
-    Ok(discovery.groups().flat_map(|group| collectable(group.recommended_resources())).collect())
+    Ok(discovery
+        .groups()
+        .flat_map(|group| collectable(group.recommended_resources()))
+        .collect())
 }
 
 fn collectable(found: Vec<(ApiResource, ApiCapabilities)>) -> impl Iterator<Item = ServedResource> {
-    let is_event =
-        |resource: &ApiResource| resource.plural == "events" && matches!(&*resource.group, "" | "events.k8s.io");
+    let is_event = |resource: &ApiResource| {
+        resource.plural == "events" && matches!(&*resource.group, "" | "events.k8s.io")
+    };
     found
         .into_iter()
         .filter(move |(resource, can)| !is_event(resource) && is_collectable(can))
@@ -82,7 +92,9 @@ fn collectable(found: Vec<(ApiResource, ApiCapabilities)>) -> impl Iterator<Item
 }
 
 fn is_collectable(capabilities: &ApiCapabilities) -> bool {
-    [verbs::LIST, verbs::WATCH, verbs::DELETE].iter().all(|verb| capabilities.supports_operation(verb))
+    [verbs::LIST, verbs::WATCH, verbs::DELETE]
+        .iter()
+        .all(|verb| capabilities.supports_operation(verb))
 }
 
 /// Watches all resources until `stop` is cancelled.
@@ -99,12 +111,16 @@ pub(crate) async fn run_monitors(
         let wait = match Discovery::new(client.clone()).run_aggregated().await {
             Ok(discovery) => {
                 let by_kind = |served: ServedResource| (key(&served.resource), served);
-                let recommended = discovery.groups().flat_map(|group| collectable(group.recommended_resources()));
+                let recommended = discovery
+                    .groups()
+                    .flat_map(|group| collectable(group.recommended_resources()));
                 let served: ResourcesByKind = recommended.map(by_kind).collect();
                 // References can name any version of their owners.
-                let versions =
-                    discovery.groups().flat_map(|group| group.versions().map(move |version| (group, version)));
-                let owners = versions.flat_map(|(group, version)| group.versioned_resources(version));
+                let versions = discovery
+                    .groups()
+                    .flat_map(|group| group.versions().map(move |version| (group, version)));
+                let owners =
+                    versions.flat_map(|(group, version)| group.versioned_resources(version));
                 let owners = owners.map(ServedResource::from).map(by_kind).collect();
                 *resources.lock() = owners;
                 unlisted.0.send_if_modified(|kinds| {
@@ -113,9 +129,20 @@ pub(crate) async fn run_monitors(
                     first
                 });
                 watches.sync(served.keys().cloned(), |key| {
-                    let (client, served, graph) = (client.clone(), served[key].clone(), Arc::clone(&graph));
-                    let (queue, unlisted) = (queue.clone(), unlisted.clone());
-                    move || watch(client.clone(), served.clone(), Arc::clone(&graph), queue.clone(), unlisted.clone())
+                    let client = client.clone();
+                    let served = served[key].clone();
+                    let graph = Arc::clone(&graph);
+                    let queue = queue.clone();
+                    let unlisted = unlisted.clone();
+                    move || {
+                        watch(
+                            client.clone(),
+                            served.clone(),
+                            Arc::clone(&graph),
+                            queue.clone(),
+                            unlisted.clone(),
+                        )
+                    }
                 });
                 DISCOVERY_PERIOD
             }
@@ -160,10 +187,14 @@ async fn watch(
             let uids = process_event(&mut graph, &served.resource, &mut listing, event);
             Vec::from_iter(uids.iter().filter_map(|uid| graph.get(uid)))
         };
-        concerned.into_iter().for_each(|node| queue.add(node.key(), "metadata"));
+        concerned
+            .into_iter()
+            .for_each(|node| queue.add(node.key(), "metadata"));
         if is_listed {
             let kind = key(&served.resource);
-            unlisted.0.send_if_modified(|kinds| kinds.as_mut().is_some_and(|kinds| kinds.remove(&kind)));
+            unlisted
+                .0
+                .send_if_modified(|kinds| kinds.as_mut().is_some_and(|kinds| kinds.remove(&kind)));
         }
     }
 }
@@ -176,9 +207,19 @@ fn process_event(
     event: WatchEvent,
 ) -> Vec<String> {
     let read = |object: &RawObject| {
-        let why =
-            |error: &_| warn!(kind = resource.kind, name = object.name, %error, "failed to decode object metadata");
-        object.decode::<Object>().inspect_err(why).ok().map(|object| object.metadata)
+        let why = |error: &_| {
+            warn!(
+                kind = resource.kind,
+                name = object.name,
+                %error,
+                "failed to decode object metadata"
+            )
+        };
+        object
+            .decode::<Object>()
+            .inspect_err(why)
+            .ok()
+            .map(|object| object.metadata)
     };
     match event {
         WatchEvent::Init => {
@@ -186,7 +227,9 @@ fn process_event(
             Vec::new()
         }
         WatchEvent::Apply(object) => {
-            let Some(meta) = read(&object) else { return Vec::new() };
+            let Some(meta) = read(&object) else {
+                return Vec::new();
+            };
             if let Some(listing) = listing {
                 listing.extend(meta.uid.clone());
             }
@@ -196,6 +239,9 @@ fn process_event(
             let uid = read(&object).and_then(|meta| meta.uid);
             uid.map(|uid| graph.remove(&uid)).unwrap_or_default()
         }
-        WatchEvent::InitDone(_) => listing.take().map(|uids| graph.retain(resource, &uids)).unwrap_or_default(),
+        WatchEvent::InitDone(_) => listing
+            .take()
+            .map(|uids| graph.retain(resource, &uids))
+            .unwrap_or_default(),
     }
 }

@@ -66,11 +66,22 @@ impl From<Policy> for PropagationPolicy {
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let node = observed.node.as_ref();
     if node.is_orphaning() {
-        return if observed.dependents.is_empty() { Plan::RemoveFinalizer(ORPHAN) } else { Plan::OrphanDependents };
+        return if observed.dependents.is_empty() {
+            Plan::RemoveFinalizer(ORPHAN)
+        } else {
+            Plan::OrphanDependents
+        };
     }
     if node.is_foreground() {
-        let blocked = observed.dependents.iter().any(|dependent| dependent.blocks(node));
-        return if blocked { Plan::EnqueueDependents } else { Plan::RemoveFinalizer(FOREGROUND) };
+        let blocked = observed
+            .dependents
+            .iter()
+            .any(|dependent| dependent.blocks(node));
+        return if blocked {
+            Plan::EnqueueDependents
+        } else {
+            Plan::RemoveFinalizer(FOREGROUND)
+        };
     }
     if node.is_deleting() || observed.owners.is_empty() {
         return Plan::Nothing;
@@ -82,14 +93,33 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         return Plan::Nothing;
     }
     if in_state(OwnerState::Solid).next().is_some() {
-        let gone = observed.owners.iter().filter(|(_, state)| *state != OwnerState::Solid);
+        let gone = observed
+            .owners
+            .iter()
+            .filter(|(_, state)| *state != OwnerState::Solid);
         let uids: Vec<_> = gone.map(|(owner, _)| owner.uid.clone()).collect();
-        return if uids.is_empty() { Plan::Nothing } else { Plan::RemoveOwners(uids) };
+        return if uids.is_empty() {
+            Plan::Nothing
+        } else {
+            Plan::RemoveOwners(uids)
+        };
     }
-    if in_state(OwnerState::WaitingForDependents).next().is_some() && !observed.dependents.is_empty() {
-        let ring = observed.dependents.iter().any(|dependent| dependent.is_foreground());
-        let blocks = observed.owners.iter().any(|(owner, _)| owner.block_owner_deletion == Some(true));
-        return if ring && blocks { Plan::UnblockOwners } else { Plan::Delete(Policy::Foreground) };
+    if in_state(OwnerState::WaitingForDependents).next().is_some()
+        && !observed.dependents.is_empty()
+    {
+        let ring = observed
+            .dependents
+            .iter()
+            .any(|dependent| dependent.is_foreground());
+        let blocks = observed
+            .owners
+            .iter()
+            .any(|(owner, _)| owner.block_owner_deletion == Some(true));
+        return if ring && blocks {
+            Plan::UnblockOwners
+        } else {
+            Plan::Delete(Policy::Foreground)
+        };
     }
     Plan::Delete(if node.has_finalizer(ORPHAN) {
         Policy::Orphan
@@ -112,10 +142,21 @@ mod tests {
     fn node(uid: &str, owners: &[&str], more: Value) -> Node {
         let owners: Vec<_> = owners
             .iter()
-            .map(|uid| json!({"apiVersion": "v1", "kind": "ConfigMap", "name": uid, "uid": uid, "blockOwnerDeletion": true}))
+            .map(|uid| {
+                json!({
+                    "apiVersion": "v1",
+                    "kind": "ConfigMap",
+                    "name": uid,
+                    "uid": uid,
+                    "blockOwnerDeletion": true,
+                })
+            })
             .collect();
-        let mut meta = json!({"name": uid, "namespace": "default", "uid": uid, "ownerReferences": owners});
-        meta.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
+        let mut meta =
+            json!({"name": uid, "namespace": "default", "uid": uid, "ownerReferences": owners});
+        meta.as_object_mut()
+            .unwrap()
+            .extend(more.as_object().cloned().unwrap_or_default());
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("", "v1", "ConfigMap"));
         Node::new(Arc::new(resource), from_value(meta).unwrap())
     }
@@ -136,24 +177,44 @@ mod tests {
             Some(owner) if owner.is_foreground() => OwnerState::WaitingForDependents,
             Some(_) => OwnerState::Solid,
         };
-        let owners = node.owners().iter().map(|owner| (Arc::clone(owner), state(owner))).collect();
-        plan(&Observed { owners, dependents: graph.dependents(uid), node })
+        let owners = node
+            .owners()
+            .iter()
+            .map(|owner| (Arc::clone(owner), state(owner)))
+            .collect();
+        plan(&Observed {
+            owners,
+            dependents: graph.dependents(uid),
+            node,
+        })
     }
 
     #[test]
     fn an_object_goes_with_its_last_owner() {
         let owner = node("o", &[], Value::Null);
-        assert_eq!(decide(&[owner.clone(), node("d", &["o"], Value::Null)], "d"), Plan::Nothing);
-        assert_eq!(decide(&[node("d", &["o"], Value::Null)], "d"), Plan::Delete(Policy::Background));
+        assert_eq!(
+            decide(&[owner.clone(), node("d", &["o"], Value::Null)], "d"),
+            Plan::Nothing
+        );
+        assert_eq!(
+            decide(&[node("d", &["o"], Value::Null)], "d"),
+            Plan::Delete(Policy::Background)
+        );
         let two = node("d", &["o", "gone"], Value::Null);
-        assert_eq!(decide(&[owner, two], "d"), Plan::RemoveOwners(vec!["gone".to_owned()]));
+        assert_eq!(
+            decide(&[owner, two], "d"),
+            Plan::RemoveOwners(vec!["gone".to_owned()])
+        );
     }
 
     #[test]
     fn an_owner_in_another_namespace_counts_as_missing_except_for_cluster_scoped_objects() {
         let owner = node("o", &[], Value::Null);
         let elsewhere = node("d", &["o"], json!({"namespace": "other"}));
-        assert_eq!(decide(&[owner.clone(), elsewhere], "d"), Plan::Delete(Policy::Background));
+        assert_eq!(
+            decide(&[owner.clone(), elsewhere], "d"),
+            Plan::Delete(Policy::Background)
+        );
         let cluster_scoped = node("d", &["o", "gone"], json!({"namespace": null}));
         assert_eq!(decide(&[owner, cluster_scoped.clone()], "d"), Plan::Nothing);
         let goes = node("o", &[], deleting(FOREGROUND));
@@ -169,16 +230,28 @@ mod tests {
         let owner = node("o", &[], deleting(FOREGROUND));
         let dependent = node("d", &["o"], Value::Null);
         let leaf = node("l", &["d"], Value::Null);
-        assert_eq!(decide(&[owner.clone(), dependent.clone()], "o"), Plan::EnqueueDependents);
-        assert_eq!(decide(&[owner.clone(), dependent.clone()], "d"), Plan::Delete(Policy::Background));
-        assert_eq!(decide(&[owner.clone(), dependent, leaf], "d"), Plan::Delete(Policy::Foreground));
+        assert_eq!(
+            decide(&[owner.clone(), dependent.clone()], "o"),
+            Plan::EnqueueDependents
+        );
+        assert_eq!(
+            decide(&[owner.clone(), dependent.clone()], "d"),
+            Plan::Delete(Policy::Background)
+        );
+        assert_eq!(
+            decide(&[owner.clone(), dependent, leaf], "d"),
+            Plan::Delete(Policy::Foreground)
+        );
         assert_eq!(decide(&[owner], "o"), Plan::RemoveFinalizer(FOREGROUND));
     }
 
     #[test]
     fn an_orphaning_owner_releases_its_dependents_first() {
         let owner = node("o", &[], deleting(ORPHAN));
-        assert_eq!(decide(&[owner.clone(), node("d", &["o"], Value::Null)], "o"), Plan::OrphanDependents);
+        assert_eq!(
+            decide(&[owner.clone(), node("d", &["o"], Value::Null)], "o"),
+            Plan::OrphanDependents
+        );
         assert_eq!(decide(&[owner], "o"), Plan::RemoveFinalizer(ORPHAN));
     }
 
@@ -192,11 +265,22 @@ mod tests {
     #[test]
     fn changes_enqueue_waiting_objects() {
         let mut graph = Graph::default();
-        assert_eq!(graph.set(node("d", &["o"], Value::Null)), ["d"], "its owner is unknown");
-        assert!(graph.set(node("d", &["o"], json!({"labels": {"a": "b"}}))).is_empty());
+        assert_eq!(
+            graph.set(node("d", &["o"], Value::Null)),
+            ["d"],
+            "its owner is unknown"
+        );
+        assert!(
+            graph
+                .set(node("d", &["o"], json!({"labels": {"a": "b"}})))
+                .is_empty()
+        );
         graph.remove("d");
         graph.set(node("o", &[], Value::Null));
-        assert!(graph.set(node("d", &["o"], Value::Null)).is_empty(), "its owner exists");
+        assert!(
+            graph.set(node("d", &["o"], Value::Null)).is_empty(),
+            "its owner exists"
+        );
         assert_eq!(graph.set(node("o", &[], deleting(FOREGROUND))), ["o", "d"]);
         assert_eq!(graph.remove("d"), ["o"]);
         graph.set(node("d", &["o"], Value::Null));

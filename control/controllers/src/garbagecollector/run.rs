@@ -21,7 +21,10 @@ use crate::error::Error;
 use crate::objects::ObjectKey;
 
 pub(crate) async fn run(context: Context) {
-    let options = skep_reconcile::Options { workers: 20, ..context.reconcile.clone() };
+    let options = skep_reconcile::Options {
+        workers: 20,
+        ..context.reconcile.clone()
+    };
     let queue = WorkQueue::new("garbagecollector", &options);
     let controller = Controller {
         client: context.client.clone(),
@@ -40,7 +43,12 @@ pub(crate) async fn run(context: Context) {
         context.stop.clone(),
     );
     let work = async {
-        if context.stop.run_until_cancelled(unlisted.synced()).await.is_some() {
+        if context
+            .stop
+            .run_until_cancelled(unlisted.synced())
+            .await
+            .is_some()
+        {
             context.run_with(controller, queue, options).await;
         }
     };
@@ -67,11 +75,16 @@ impl Reconciler for Controller {
     }
 
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.with_graph(|graph| graph.get(&key.name)).map(|node| reference(&node))
+        self.with_graph(|graph| graph.get(&key.name))
+            .map(|node| reference(&node))
     }
 
-    async fn observe(&self, ObjectKey { name: uid, .. }: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some((node, mut dependents)) = self.with_graph(|graph| Some((graph.get(uid)?, graph.dependents(uid))))
+    async fn observe(
+        &self,
+        ObjectKey { name: uid, .. }: &ObjectKey,
+    ) -> Result<Option<Observed>, Error> {
+        let Some((node, mut dependents)) =
+            self.with_graph(|graph| Some((graph.get(uid)?, graph.dependents(uid))))
         else {
             return Ok(None);
         };
@@ -82,7 +95,11 @@ impl Reconciler for Controller {
                 owners.push((Arc::clone(owner), self.owner_state(&node, owner).await?));
             }
         }
-        Ok(Some(Observed { node, owners, dependents }))
+        Ok(Some(Observed {
+            node,
+            owners,
+            dependents,
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -94,27 +111,48 @@ impl Reconciler for Controller {
         match plan {
             Plan::Nothing => Ok(()),
             Plan::EnqueueDependents => {
-                observed.dependents.iter().for_each(|dependent| self.queue.add(dependent.key(), "owner"));
+                observed
+                    .dependents
+                    .iter()
+                    .for_each(|dependent| self.queue.add(dependent.key(), "owner"));
                 Ok(())
             }
             Plan::Delete(policy) => {
-                info!(object = %describe(node), policy = ?policy, "deleting an object whose owners no longer exist");
+                info!(
+                    object = %describe(node),
+                    policy = ?policy,
+                    "deleting an object whose owners no longer exist"
+                );
                 self.delete(node, *policy).await
             }
-            Plan::RemoveOwners(uids) => self.set_owners(node, |owner| !uids.contains(&owner.uid)).await,
+            Plan::RemoveOwners(uids) => {
+                self.set_owners(node, |owner| !uids.contains(&owner.uid))
+                    .await
+            }
             Plan::RemoveFinalizer(finalizer) => {
-                let rest: Vec<_> = node.finalizers().iter().filter(|name| name != finalizer).collect();
+                let rest: Vec<_> = node
+                    .finalizers()
+                    .iter()
+                    .filter(|name| name != finalizer)
+                    .collect();
                 self.patch(node, json!({"finalizers": rest})).await
             }
             Plan::OrphanDependents => {
                 for dependent in &observed.dependents {
-                    self.set_owners(dependent, |owner| owner.uid != node.uid()).await?;
+                    self.set_owners(dependent, |owner| owner.uid != node.uid())
+                        .await?;
                 }
                 Ok(())
             }
             Plan::UnblockOwners => {
-                let mut owners: Vec<_> = node.owners().iter().map(|owner| OwnerReference::clone(owner)).collect();
-                owners.iter_mut().for_each(|owner| owner.block_owner_deletion = Some(false));
+                let mut owners: Vec<_> = node
+                    .owners()
+                    .iter()
+                    .map(|owner| OwnerReference::clone(owner))
+                    .collect();
+                owners
+                    .iter_mut()
+                    .for_each(|owner| owner.block_owner_deletion = Some(false));
                 self.patch(node, json!({"ownerReferences": owners})).await
             }
         }
@@ -127,13 +165,24 @@ impl Reconciler for Controller {
         plan: &Plan,
         applied: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
-        for (owner, _) in observed.owners.iter().filter(|(_, state)| *state == OwnerState::InvalidNamespace) {
+        for (owner, _) in observed
+            .owners
+            .iter()
+            .filter(|(_, state)| *state == OwnerState::InvalidNamespace)
+        {
             let message = invalid_namespace(&observed.node, owner);
-            warning(&self.recorder, reference(&observed.node), "OwnerRefInvalidNamespace", message);
+            warning(
+                &self.recorder,
+                reference(&observed.node),
+                "OwnerRefInvalidNamespace",
+                message,
+            );
         }
         // The watch reports the change, and that enqueues the next step.
         Ok(match (plan, applied) {
-            (Plan::OrphanDependents, Ok(())) => Requeue::RateLimited("dependents lost their references"),
+            (Plan::OrphanDependents, Ok(())) => {
+                Requeue::RateLimited("dependents lost their references")
+            }
             _ => Requeue::No,
         })
     }
@@ -146,7 +195,9 @@ impl Controller {
 
     fn api(&self, node: &Node) -> Api<DynamicObject> {
         match node.namespace() {
-            Some(namespace) => Api::namespaced_with(self.client.clone(), namespace, node.resource.as_ref()),
+            Some(namespace) => {
+                Api::namespaced_with(self.client.clone(), namespace, node.resource.as_ref())
+            }
             None => Api::all_with(self.client.clone(), node.resource.as_ref()),
         }
     }
@@ -163,21 +214,40 @@ impl Controller {
         }
         let kind = (owner.api_version.clone(), owner.kind.clone());
         let served = self.resources.lock().get(&kind).cloned();
-        let Some(ServedResource { resource, namespaced }) = served else {
-            let message = format!("the kind of the owner is not served: {} {}", owner.api_version, owner.kind);
-            return Err(Error::Unusable { object: describe(node), message });
+        let Some(ServedResource {
+            resource,
+            namespaced,
+        }) = served
+        else {
+            let message = format!(
+                "the kind of the owner is not served: {} {}",
+                owner.api_version, owner.kind
+            );
+            return Err(Error::Unusable {
+                object: describe(node),
+                message,
+            });
         };
         let namespace = node.namespace();
         let api: Api<DynamicObject> = match (namespaced, namespace) {
-            (true, Some(namespace)) => Api::namespaced_with(self.client.clone(), namespace, resource.as_ref()),
+            (true, Some(namespace)) => {
+                Api::namespaced_with(self.client.clone(), namespace, resource.as_ref())
+            }
             (true, None) => return Ok(OwnerState::InvalidNamespace),
             (false, _) => Api::all_with(self.client.clone(), resource.as_ref()),
         };
-        let found = api.get_metadata_opt(&owner.name).await.map_err(|source| error("get owner of", node, source))?;
+        let found = api
+            .get_metadata_opt(&owner.name)
+            .await
+            .map_err(|source| error("get owner of", node, source))?;
         Ok(match found {
             Some(found) if found.metadata.uid.as_deref() == Some(&owner.uid) => {
                 let meta = found.metadata;
-                let waits = meta.finalizers.iter().flatten().any(|finalizer| finalizer == FOREGROUND);
+                let waits = meta
+                    .finalizers
+                    .iter()
+                    .flatten()
+                    .any(|finalizer| finalizer == FOREGROUND);
                 if waits && meta.deletion_timestamp.is_some() {
                     OwnerState::WaitingForDependents
                 } else {
@@ -197,13 +267,32 @@ impl Controller {
             }),
             ..DeleteParams::default()
         };
-        self.ignore_not_found(node, "delete", self.api(node).delete(node.name(), &params).await.map(|_| ()))
+        self.ignore_not_found(
+            node,
+            "delete",
+            self.api(node)
+                .delete(node.name(), &params)
+                .await
+                .map(|_| ()),
+        )
     }
 
-    async fn set_owners(&self, node: &Node, keep: impl Fn(&OwnerReference) -> bool) -> Result<(), Error> {
-        let owners: Vec<&OwnerReference> =
-            node.owners().iter().map(|owner| &**owner).filter(|owner| keep(owner)).collect();
-        let owners = if owners.is_empty() { Value::Null } else { json!(owners) };
+    async fn set_owners(
+        &self,
+        node: &Node,
+        keep: impl Fn(&OwnerReference) -> bool,
+    ) -> Result<(), Error> {
+        let owners: Vec<&OwnerReference> = node
+            .owners()
+            .iter()
+            .map(|owner| &**owner)
+            .filter(|owner| keep(owner))
+            .collect();
+        let owners = if owners.is_empty() {
+            Value::Null
+        } else {
+            json!(owners)
+        };
         self.patch(node, json!({"ownerReferences": owners})).await
     }
 
@@ -212,11 +301,19 @@ impl Controller {
         metadata["uid"] = json!(node.uid());
         metadata["resourceVersion"] = json!(node.version());
         let patch = Patch::Merge(json!({"metadata": metadata}));
-        let patched = self.api(node).patch_metadata(node.name(), &PatchParams::default(), &patch).await;
+        let patched = self
+            .api(node)
+            .patch_metadata(node.name(), &PatchParams::default(), &patch)
+            .await;
         self.ignore_not_found(node, "patch", patched.map(|_| ()))
     }
 
-    fn ignore_not_found(&self, node: &Node, verb: &'static str, answer: kube::Result<()>) -> Result<(), Error> {
+    fn ignore_not_found(
+        &self,
+        node: &Node,
+        verb: &'static str,
+        answer: kube::Result<()>,
+    ) -> Result<(), Error> {
         match answer.map_err(|source| error(verb, node, source)) {
             // The object is already gone; its watch will report that.
             Err(error) if error.is_not_found() => Ok(()),
@@ -238,7 +335,13 @@ fn reference(node: &Node) -> ObjectReference {
 
 /// The event's message, in upstream's words.
 fn invalid_namespace(node: &Node, owner: &OwnerReference) -> String {
-    let OwnerReference { api_version, kind, name, uid, .. } = owner;
+    let OwnerReference {
+        api_version,
+        kind,
+        name,
+        uid,
+        ..
+    } = owner;
     let namespace = node.namespace().unwrap_or_default();
     let owner = format!("[{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}]");
     format!("ownerRef {owner} does not exist in namespace {namespace:?}")

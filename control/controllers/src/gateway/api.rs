@@ -45,12 +45,42 @@ macro_rules! kind {
     };
 }
 
-kind!(GatewayClass, ClassSpec, "v1", "gatewayclasses", ClusterResourceScope);
-kind!(Gateway, GatewaySpec, "v1", "gateways", NamespaceResourceScope);
-kind!(ListenerSet, SetSpec, "v1", "listenersets", NamespaceResourceScope);
-kind!(BackendTLSPolicy, PolicySpec, "v1", "backendtlspolicies", NamespaceResourceScope);
+kind!(
+    GatewayClass,
+    ClassSpec,
+    "v1",
+    "gatewayclasses",
+    ClusterResourceScope
+);
+kind!(
+    Gateway,
+    GatewaySpec,
+    "v1",
+    "gateways",
+    NamespaceResourceScope
+);
+kind!(
+    ListenerSet,
+    SetSpec,
+    "v1",
+    "listenersets",
+    NamespaceResourceScope
+);
+kind!(
+    BackendTLSPolicy,
+    PolicySpec,
+    "v1",
+    "backendtlspolicies",
+    NamespaceResourceScope
+);
 // The version that all releases of the CRDs serve.
-kind!(ReferenceGrant, GrantSpec, "v1beta1", "referencegrants", NamespaceResourceScope);
+kind!(
+    ReferenceGrant,
+    GrantSpec,
+    "v1beta1",
+    "referencegrants",
+    NamespaceResourceScope
+);
 
 macro_rules! structs {
     ($($(#[$doc:meta])* $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty),+ $(,)? })+) => {$(
@@ -149,12 +179,20 @@ impl Reference {
 impl RouteRule {
     /// Its filters, and those of its backends.
     pub(super) fn all_filters(&self) -> impl Iterator<Item = &RouteFilter> {
-        self.filters.iter().chain(self.backend_refs.iter().flat_map(|backend| &backend.filters))
+        self.filters.iter().chain(
+            self.backend_refs
+                .iter()
+                .flat_map(|backend| &backend.filters),
+        )
     }
 
     /// Its backends and mirrors.
     pub(super) fn references(&self) -> impl Iterator<Item = &Reference> {
-        let mirrors = self.all_filters().filter_map(|filter| filter.request_mirror.as_ref());
-        self.backend_refs.iter().chain(mirrors.map(|mirror| &mirror.backend_ref))
+        let mirrors = self
+            .all_filters()
+            .filter_map(|filter| filter.request_mirror.as_ref());
+        self.backend_refs
+            .iter()
+            .chain(mirrors.map(|mirror| &mirror.backend_ref))
     }
 }

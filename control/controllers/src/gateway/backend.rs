@@ -27,7 +27,12 @@ pub(super) struct Backends<'a> {
 
 impl<'a> Backends<'a> {
     pub(super) fn new(caches: &'a Caches) -> Self {
-        Self { caches, budget: Budget::default(), by_policy: HashMap::new(), tls: Vec::new() }
+        Self {
+            caches,
+            budget: Budget::default(),
+            by_policy: HashMap::new(),
+            tls: Vec::new(),
+        }
     }
 
     /// Resolves a reference of a route in `namespace`.
@@ -38,10 +43,15 @@ impl<'a> Backends<'a> {
         backend: &Reference,
     ) -> Result<Target, Problem> {
         if !backend.is("", "Service") {
-            return Err(Problem::new("InvalidKind", format!("the kind is {}, but must be Service", backend.kind)));
+            return Err(Problem::new(
+                "InvalidKind",
+                format!("the kind is {}, but must be Service", backend.kind),
+            ));
         }
         let service = self.caches.permitted(kind.name(), namespace, backend)?;
-        let port = backend.port.ok_or_else(|| Problem::new("BackendNotFound", "port is required"))?;
+        let port = backend
+            .port
+            .ok_or_else(|| Problem::new("BackendNotFound", "port is required"))?;
         self.resolve(kind, &service, (Some(port.into()), None), false)
     }
 
@@ -53,28 +63,48 @@ impl<'a> Backends<'a> {
         port: Port<'_>,
         needs_tls: bool,
     ) -> Result<Target, Problem> {
-        let port = find_port(self.caches, service, port, if kind == RouteKind::Udp { "UDP" } else { "TCP" })?;
-        let (name, protocol) = (port.name.unwrap_or_default(), port.app_protocol.unwrap_or_default());
-        let policy = (!kind.is_forwarded()).then(|| backend_tls::applied(self.caches, service, &name)).flatten();
+        let port = find_port(
+            self.caches,
+            service,
+            port,
+            if kind == RouteKind::Udp { "UDP" } else { "TCP" },
+        )?;
+        let name = port.name.unwrap_or_default();
+        let protocol = port.app_protocol.unwrap_or_default();
+        let policy = (!kind.is_forwarded())
+            .then(|| backend_tls::applied(self.caches, service, &name))
+            .flatten();
         let is_http = matches!(kind, RouteKind::Http | RouteKind::Grpc);
         let mut tls = None;
         if policy.is_some() || needs_tls {
             let key = policy.as_deref().map(ObjectKey::of);
             let load = || {
                 self.budget.check()?;
-                let settings =
-                    policy.map_or(Ok(BackendTls::default()), |it| backend_tls::settings(self.caches, &it))?;
+                let settings = policy.map_or(Ok(BackendTls::default()), |it| {
+                    backend_tls::settings(self.caches, &it)
+                })?;
                 self.budget.spend(&settings)?;
                 self.tls.push(settings);
                 Ok(self.tls.len() - 1)
             };
             tls = Some(self.by_policy.entry(key).or_insert_with(load).clone()?);
-        } else if is_http && ["https", "kubernetes.io/wss"].iter().any(|it| it.eq_ignore_ascii_case(&protocol)) {
-            let message = format!("Service {service} has the appProtocol {protocol}, and needs a BackendTLSPolicy");
+        } else if is_http
+            && ["https", "kubernetes.io/wss"]
+                .iter()
+                .any(|it| it.eq_ignore_ascii_case(&protocol))
+        {
+            let message = format!(
+                "Service {service} has the appProtocol {protocol}, and needs a BackendTLSPolicy"
+            );
             return Err(Problem::new("UnsupportedProtocol", message));
         }
         let http2 = kind == RouteKind::Grpc || protocol == "kubernetes.io/h2c";
-        Ok(Target { service: service.to_string(), port: name, http2, tls })
+        Ok(Target {
+            service: service.to_string(),
+            port: name,
+            http2,
+            tls,
+        })
     }
 }
 
@@ -91,16 +121,29 @@ fn find_port(
 ) -> Result<ServicePort, Problem> {
     let problem = |why: &str| Problem::new("BackendNotFound", format!("Service {key} {why}"));
     let service = caches.services.get(key);
-    let spec = service.as_ref().and_then(|service| service.spec.as_ref()).ok_or_else(|| problem("does not exist"))?;
+    let spec = service
+        .as_ref()
+        .and_then(|service| service.spec.as_ref())
+        .ok_or_else(|| problem("does not exist"))?;
     if spec.type_.as_deref() == Some("ExternalName") {
         return Err(problem("has the type ExternalName, which is not supported"));
     }
     let is_wanted = |port: &&ServicePort| {
         port.protocol.as_deref().unwrap_or("TCP") == protocol
-            && number.map_or(name.is_some() && port.name.as_deref() == name, |number| port.port == number)
+            && number.map_or(name.is_some() && port.name.as_deref() == name, |number| {
+                port.port == number
+            })
     };
-    spec.ports.iter().flatten().find(is_wanted).cloned().ok_or_else(|| {
-        let wanted = number.map_or_else(|| name.unwrap_or_default().to_owned(), |number| number.to_string());
-        problem(&format!("has no {protocol} port {wanted}"))
-    })
+    spec.ports
+        .iter()
+        .flatten()
+        .find(is_wanted)
+        .cloned()
+        .ok_or_else(|| {
+            let wanted = number.map_or_else(
+                || name.unwrap_or_default().to_owned(),
+                |number| number.to_string(),
+            );
+            problem(&format!("has no {protocol} port {wanted}"))
+        })
 }

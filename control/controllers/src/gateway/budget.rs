@@ -29,14 +29,22 @@ pub(super) struct Budget {
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { used: 0, regexes: 0, steps: compile_budget() }
+        Self {
+            used: 0,
+            regexes: 0,
+            steps: compile_budget(),
+        }
     }
 }
 
 /// Closes the part of an object that exceeds a limit, and shrinks it until it fits.
 pub(super) fn close(part: &mut Part) {
     part.close();
-    let smaller: [fn(&mut Part); 3] = [|it| it.certificates.clear(), Part::close_hosts, |it| it.owned_hosts.clear()];
+    let smaller: [fn(&mut Part); 3] = [
+        |it| it.certificates.clear(),
+        Part::close_hosts,
+        |it| it.owned_hosts.clear(),
+    ];
     for shrink in smaller {
         if Budget::default().spend(part).is_err() {
             shrink(part);
@@ -48,7 +56,9 @@ impl Budget {
     /// Accounts for `item` as an element of a JSON list.
     pub(super) fn spend(&mut self, item: &impl Serialize) -> Result<(), Problem> {
         if !self.is_spent() {
-            self.used = self.used.saturating_add(serde_json::to_vec(item).map_or(usize::MAX, |json| json.len() + 1));
+            self.used = self
+                .used
+                .saturating_add(serde_json::to_vec(item).map_or(usize::MAX, |json| json.len() + 1));
         }
         self.check()
     }
@@ -75,7 +85,9 @@ impl Budget {
             return Err(Problem::new("LimitExceeded", message));
         }
         if self.is_spent() {
-            let message = format!("rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object");
+            let message = format!(
+                "rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object"
+            );
             return Err(Problem::new("LimitExceeded", message));
         }
         Ok(())
@@ -94,7 +106,12 @@ pub(super) struct Certificates {
 
 impl Certificates {
     /// Loads a Secret once. Returns its index for [`Certificates::serve`].
-    pub(super) fn load(&mut self, caches: &Caches, budget: &mut Budget, secret: &ObjectKey) -> Result<usize, Problem> {
+    pub(super) fn load(
+        &mut self,
+        caches: &Caches,
+        budget: &mut Budget,
+        secret: &ObjectKey,
+    ) -> Result<usize, Problem> {
         let load = || {
             budget.check()?;
             let certificate = caches.certificate(secret)?;
@@ -102,7 +119,10 @@ impl Certificates {
             self.list.push(certificate);
             Ok(self.list.len() - 1)
         };
-        self.by_secret.entry(secret.clone()).or_insert_with(load).clone()
+        self.by_secret
+            .entry(secret.clone())
+            .or_insert_with(load)
+            .clone()
     }
 
     /// The index of the entry that stands for the default certificate.
@@ -114,7 +134,12 @@ impl Certificates {
     }
 
     /// Uses a loaded certificate for a hostname.
-    pub(super) fn serve(&mut self, budget: &mut Budget, number: usize, host: (Socket, String)) -> Result<(), Problem> {
+    pub(super) fn serve(
+        &mut self,
+        budget: &mut Budget,
+        number: usize,
+        host: (Socket, String),
+    ) -> Result<(), Problem> {
         budget.spend(&host)?;
         self.list[number].hosts.push(host);
         Ok(())
@@ -122,7 +147,8 @@ impl Certificates {
 
     /// The certificates that some host uses.
     pub(super) fn into_used(mut self) -> Vec<Certificate> {
-        self.list.retain(|certificate| !certificate.hosts.is_empty());
+        self.list
+            .retain(|certificate| !certificate.hosts.is_empty());
         self.list
     }
 }

@@ -14,7 +14,10 @@ pub(super) struct Problem {
 
 impl Problem {
     pub(super) fn new(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into() }
+        Self {
+            reason,
+            message: message.into(),
+        }
     }
 
     /// Prefixes the message with the field path.
@@ -43,8 +46,12 @@ impl Conditions<'_> {
 
     pub(super) fn with(&self, kind: &str, holds: bool, reason: &str, message: &str) -> Value {
         let status = if holds { "True" } else { "False" };
-        let same = items(&self.previous["conditions"]).find(|it| it["type"] == kind && it["status"] == status);
-        let since = same.map_or_else(|| json!(self.now.to_string()), |it| it["lastTransitionTime"].clone());
+        let same = items(&self.previous["conditions"])
+            .find(|it| it["type"] == kind && it["status"] == status);
+        let since = same.map_or_else(
+            || json!(self.now.to_string()),
+            |it| it["lastTransitionTime"].clone(),
+        );
         let message: String = message.chars().take(1_024).collect();
         json!({"type": kind, "status": status, "reason": reason, "message": message,
             "observedGeneration": self.generation, "lastTransitionTime": since})
@@ -53,7 +60,10 @@ impl Conditions<'_> {
     /// These conditions, plus those of other types that other controllers set.
     pub(super) fn list(&self, mut own: Vec<Value>) -> Vec<Value> {
         let is_other = |it: &&Value| own.iter().all(|one| one["type"] != it["type"]);
-        let others: Vec<Value> = items(&self.previous["conditions"]).filter(is_other).cloned().collect();
+        let others: Vec<Value> = items(&self.previous["conditions"])
+            .filter(is_other)
+            .cloned()
+            .collect();
         own.extend(others);
         own
     }
@@ -66,7 +76,9 @@ pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 /// The condition of a type, in an object that has a list of them.
 pub(super) fn find<'a>(holder: &'a Value, kind: &str) -> &'a Value {
-    items(&holder["conditions"]).find(|one| one["type"] == kind).unwrap_or(&Value::Null)
+    items(&holder["conditions"])
+        .find(|one| one["type"] == kind)
+        .unwrap_or(&Value::Null)
 }
 
 pub(super) fn holds(holder: &Value, kind: &str) -> bool {
@@ -80,8 +92,14 @@ pub(super) fn is_own(entry: &Value) -> bool {
 
 /// The status with these own entries in its list `field`, unless it is up to date. Other
 /// controllers also have entries, and may order them differently.
-pub(super) fn with_entries(status: &Value, field: &str, mut own: Vec<Value>, entries_max: usize) -> Option<Value> {
-    let (previous, others): (Vec<Value>, Vec<Value>) = items(&status[field]).cloned().partition(is_own);
+pub(super) fn with_entries(
+    status: &Value,
+    field: &str,
+    mut own: Vec<Value>,
+    entries_max: usize,
+) -> Option<Value> {
+    let (previous, others): (Vec<Value>, Vec<Value>) =
+        items(&status[field]).cloned().partition(is_own);
     own.truncate(entries_max.saturating_sub(others.len()));
     (previous != own).then(|| json!({field: ([others, own].concat())}))
 }

@@ -26,10 +26,18 @@ pub(super) type Endpoints = BTreeMap<SocketAddr, (u16, Option<String>)>;
 /// A backend's weight is divided among its endpoints. The share of one without any goes to the
 /// others.
 pub(super) fn endpoints(caches: &Caches, kind: RouteKind, route: &Route) -> Endpoints {
-    let (mut backends, mut shares) = (Backends::new(caches), BTreeMap::<SocketAddr, (f64, Option<String>)>::new());
-    let references = route.spec.rules.iter().flat_map(|rule| &rule.backend_refs).filter(|backend| backend.weight > 0);
+    let mut backends = Backends::new(caches);
+    let mut shares = BTreeMap::<SocketAddr, (f64, Option<String>)>::new();
+    let references = route
+        .spec
+        .rules
+        .iter()
+        .flat_map(|rule| &rule.backend_refs)
+        .filter(|backend| backend.weight > 0);
     for reference in references {
-        let Ok(target) = backends.of_route(kind, route.namespace(), reference) else { continue };
+        let Ok(target) = backends.of_route(kind, route.namespace(), reference) else {
+            continue;
+        };
         for family in ["IPv4", "IPv6"] {
             let usable = usable(caches, &target, family);
             let share = f64::from(reference.weight) / usable.len() as f64;
@@ -40,7 +48,10 @@ pub(super) fn endpoints(caches: &Caches, kind: RouteKind, route: &Route) -> Endp
     }
     let largest = shares.values().map(|(share, _)| *share).fold(0.0, f64::max);
     let weight = |share: f64| (share / largest * WEIGHT_MAX).round().max(1.0) as u16;
-    shares.into_iter().map(|(address, (share, node))| (address, (weight(share), node))).collect()
+    shares
+        .into_iter()
+        .map(|(address, (share, node))| (address, (weight(share), node)))
+        .collect()
 }
 
 /// The ready endpoints, or else the terminating ones that still serve, each with its node.
@@ -48,18 +59,42 @@ fn usable(caches: &Caches, target: &Target, family: &str) -> Vec<(SocketAddr, Op
     let [mut ready, mut serving] = [BTreeMap::new(), BTreeMap::new()];
     // The Service of a Gateway could feed its own slices.
     let slices = caches.slices_of.get(&target.service);
-    for slice in slices.iter().filter(|slice| slice.address_type == family && Key::of(&slice.metadata).is_none()) {
-        let named = slice.ports.iter().flatten().find(|port| port.name.as_deref().unwrap_or_default() == target.port);
-        let Some(port) = named.and_then(|port| u16::try_from(port.port?).ok()) else { continue };
+    for slice in slices
+        .iter()
+        .filter(|slice| slice.address_type == family && Key::of(&slice.metadata).is_none())
+    {
+        let named = slice
+            .ports
+            .iter()
+            .flatten()
+            .find(|port| port.name.as_deref().unwrap_or_default() == target.port);
+        let Some(port) = named.and_then(|port| u16::try_from(port.port?).ok()) else {
+            continue;
+        };
         for endpoint in slice.endpoints.iter().flatten() {
-            let Some(ip) = endpoint.addresses.first().and_then(|text| text.parse::<IpAddr>().ok()) else { continue };
+            let Some(ip) = endpoint
+                .addresses
+                .first()
+                .and_then(|text| text.parse::<IpAddr>().ok())
+            else {
+                continue;
+            };
             let class = match endpoint.conditions.clone().unwrap_or_default() {
-                EndpointConditions { ready: None | Some(true), .. } => &mut ready,
-                EndpointConditions { serving: Some(true), .. } => &mut serving,
+                EndpointConditions {
+                    ready: None | Some(true),
+                    ..
+                } => &mut ready,
+                EndpointConditions {
+                    serving: Some(true),
+                    ..
+                } => &mut serving,
                 _ => continue,
             };
             class.insert(SocketAddr::new(ip, port), endpoint.node_name.clone());
         }
     }
-    if ready.is_empty() { serving } else { ready }.into_iter().take(BACKEND_ENDPOINTS_MAX).collect()
+    if ready.is_empty() { serving } else { ready }
+        .into_iter()
+        .take(BACKEND_ENDPOINTS_MAX)
+        .collect()
 }

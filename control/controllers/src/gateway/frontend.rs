@@ -29,7 +29,11 @@ pub(super) struct Builder<'a> {
 /// Whether some listener may serve clients without a valid certificate.
 pub(super) fn has_insecure_fallback(gateway: &Gateway) -> bool {
     let tls = &gateway.spec.tls.frontend;
-    let mut all = tls.per_port.iter().flat_map(|it| &it.tls.validation).chain(&tls.default.validation);
+    let mut all = tls
+        .per_port
+        .iter()
+        .flat_map(|it| &it.tls.validation)
+        .chain(&tls.default.validation);
     all.any(|validation| validation.mode == INSECURE_FALLBACK)
 }
 
@@ -37,19 +41,40 @@ impl<'a> Builder<'a> {
     pub(super) fn new(caches: &'a Caches, gateway: &'a Gateway, budget: &mut Budget) -> Self {
         let edge = Edge::parse(gateway.annotations()).unwrap_or_default();
         let _exceeded = budget.spend(&edge);
-        let identity = gateway.spec.tls.backend.client_certificate_ref.as_ref().map(|reference| {
-            let invalid = |message| Problem::new("InvalidClientCertificateRef", message);
-            if !reference.is("", "Secret") {
-                return Err(invalid("the kind must be Secret, of the core group".to_owned()));
-            }
-            let key = caches.permitted("Gateway", namespace(gateway), reference)?;
-            let certificate = caches.certificate(&key).map_err(|problem| invalid(problem.message))?;
-            budget.spend(&certificate).map(|()| certificate)
-        });
+        let identity = gateway
+            .spec
+            .tls
+            .backend
+            .client_certificate_ref
+            .as_ref()
+            .map(|reference| {
+                let invalid = |message| Problem::new("InvalidClientCertificateRef", message);
+                if !reference.is("", "Secret") {
+                    return Err(invalid(
+                        "the kind must be Secret, of the core group".to_owned(),
+                    ));
+                }
+                let key = caches.permitted("Gateway", namespace(gateway), reference)?;
+                let certificate = caches
+                    .certificate(&key)
+                    .map_err(|problem| invalid(problem.message))?;
+                budget.spend(&certificate).map(|()| certificate)
+            });
         let unresolved = identity.as_ref().and_then(|it| it.as_ref().err().cloned());
-        let frontend = Frontend { edge, client_certificate: identity.and_then(Result::ok), ..Frontend::default() };
-        let unresolved = unresolved.map(|problem| problem.at("spec.tls.backend.clientCertificateRef"));
-        Self { caches, gateway, frontend, unresolved, checked: HashMap::new() }
+        let frontend = Frontend {
+            edge,
+            client_certificate: identity.and_then(Result::ok),
+            ..Frontend::default()
+        };
+        let unresolved =
+            unresolved.map(|problem| problem.at("spec.tls.backend.clientCertificateRef"));
+        Self {
+            caches,
+            gateway,
+            frontend,
+            unresolved,
+            checked: HashMap::new(),
+        }
     }
 
     /// Adds the validation for a port with HTTPS, if it has one. Returns whether the port may be
@@ -57,7 +82,10 @@ impl<'a> Builder<'a> {
     pub(super) fn validate(&mut self, port: u16, budget: &mut Budget) -> (bool, Option<Problem>) {
         let tls = &self.gateway.spec.tls.frontend;
         let own = tls.per_port.iter().position(|it| it.port == port);
-        let Some(validation) = &own.map_or(&tls.default, |index| &tls.per_port[index].tls).validation else {
+        let Some(validation) = &own
+            .map_or(&tls.default, |index| &tls.per_port[index].tls)
+            .validation
+        else {
             return (true, None);
         };
         let (index, problem) = match self.checked.get(&own) {
@@ -70,16 +98,30 @@ impl<'a> Builder<'a> {
         if let Some(ports) = index.map(|index| &mut self.frontend.validations[index].ports) {
             ports.extend((!ports.contains(&port)).then_some(port));
         }
-        (index.is_some(), problem.map(|problem| problem.at("spec.tls.frontend")))
+        (
+            index.is_some(),
+            problem.map(|problem| problem.at("spec.tls.frontend")),
+        )
     }
 
-    fn load(&mut self, wanted: &Validation, budget: &mut Budget) -> (Option<usize>, Option<Problem>) {
+    fn load(
+        &mut self,
+        wanted: &Validation,
+        budget: &mut Budget,
+    ) -> (Option<usize>, Option<Problem>) {
         if let Err(exceeded) = budget.check() {
             return (None, Some(exceeded));
         }
-        let (own, references) = (namespace(self.gateway), &wanted.ca_certificate_refs);
-        let (ca, problem) = self.caches.bundle("Gateway", own, references, "InvalidCACertificateKind");
-        let validation = ClientValidation { ports: Vec::new(), ca, is_optional: wanted.mode == INSECURE_FALLBACK };
+        let own = namespace(self.gateway);
+        let references = &wanted.ca_certificate_refs;
+        let (ca, problem) =
+            self.caches
+                .bundle("Gateway", own, references, "InvalidCACertificateKind");
+        let validation = ClientValidation {
+            ports: Vec::new(),
+            ca,
+            is_optional: wanted.mode == INSECURE_FALLBACK,
+        };
         match budget.spend(&validation) {
             Err(exceeded) => (None, Some(exceeded)),
             Ok(()) if validation.ca.is_empty() => (None, problem),

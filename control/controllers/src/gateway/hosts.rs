@@ -24,23 +24,41 @@ pub(super) const SHARED_WITH: &str = "ingress.skep.io/share-hosts-with";
 
 /// The hosts of the rules. A rule without one claims nothing.
 pub(super) fn claimed(ingress: &Ingress) -> BTreeSet<&str> {
-    let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
-    rules.filter_map(|rule| rule.host.as_deref()).filter(|host| !host.is_empty()).collect()
+    let rules = ingress
+        .spec
+        .iter()
+        .flat_map(|spec| spec.rules.iter().flatten());
+    rules
+        .filter_map(|rule| rule.host.as_deref())
+        .filter(|host| !host.is_empty())
+        .collect()
 }
 
 /// The wildcard that matches a host.
 pub(super) fn wildcard(host: &str) -> Option<String> {
-    host.split_once('.').filter(|(label, _)| *label != "*").map(|(_, domain)| format!("*.{domain}"))
+    host.split_once('.')
+        .filter(|(label, _)| *label != "*")
+        .map(|(_, domain)| format!("*.{domain}"))
 }
 
 /// The index keys of an Ingress: `Host/` for its claims, and `Uses/` for each host whose owner
 /// matters to it.
 pub(super) fn index_keys(ingress: &Ingress) -> Vec<String> {
     let claimed = claimed(ingress);
-    let tls = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()).flat_map(|tls| tls.hosts.iter().flatten());
+    let tls = ingress
+        .spec
+        .iter()
+        .flat_map(|spec| spec.tls.iter().flatten())
+        .flat_map(|tls| tls.hosts.iter().flatten());
     let named = claimed.iter().copied().chain(tls.map(String::as_str));
-    let used: BTreeSet<String> = named.flat_map(|host| wildcard(host).into_iter().chain([host.to_owned()])).collect();
-    claimed.iter().map(|host| format!("Host/{host}")).chain(used.iter().map(|host| format!("Uses/{host}"))).collect()
+    let used: BTreeSet<String> = named
+        .flat_map(|host| wildcard(host).into_iter().chain([host.to_owned()]))
+        .collect();
+    claimed
+        .iter()
+        .map(|host| format!("Host/{host}"))
+        .chain(used.iter().map(|host| format!("Uses/{host}")))
+        .collect()
 }
 
 /// The index keys of a part: the hosts that it owns.
@@ -50,7 +68,10 @@ pub(super) fn owned(part: &Secret) -> Vec<String> {
         owned_hosts: Vec<String>,
     }
     let bytes = part.data.as_ref().and_then(|data| data.get(PART_KEY));
-    bytes.and_then(|bytes| serde_json::from_slice::<Owned>(&bytes.0).ok()).map(|it| it.owned_hosts).unwrap_or_default()
+    bytes
+        .and_then(|bytes| serde_json::from_slice::<Owned>(&bytes.0).ok())
+        .map(|it| it.owned_hosts)
+        .unwrap_or_default()
 }
 
 /// Checks host ownership for one namespace.
@@ -67,17 +88,33 @@ impl Owners<'_> {
     /// # Errors
     /// Another namespace owns the host, and does not share it.
     pub(super) fn check(&self, host: &str) -> Result<bool, Problem> {
-        let names = || [Some(host.to_owned()), wildcard(host)].into_iter().flatten();
+        let names = || {
+            [Some(host.to_owned()), wildcard(host)]
+                .into_iter()
+                .flatten()
+        };
         let served = names().find_map(|name| Some((self.served_owner(&name)?, name)));
-        let claims = || names().flat_map(|name| self.claimants(&name).map(move |claimant| (claimant, name.clone())));
-        let Some((owner, name)) = served.or_else(|| claims().min_by_key(|(claimant, _)| rank(&claimant.metadata)))
+        let claims = || {
+            names().flat_map(|name| {
+                self.claimants(&name)
+                    .map(move |claimant| (claimant, name.clone()))
+            })
+        };
+        let Some((owner, name)) =
+            served.or_else(|| claims().min_by_key(|(claimant, _)| rank(&claimant.metadata)))
         else {
             return Ok(false);
         };
         let owner = namespace(&*owner);
         let shares = |ingress: Arc<Ingress>| {
-            let list = ingress.annotations().get(SHARED_WITH).filter(|_| namespace(&*ingress) == owner);
-            list.is_some_and(|list| list.split(',').any(|other| ["*", self.namespace].contains(&other.trim())))
+            let list = ingress
+                .annotations()
+                .get(SHARED_WITH)
+                .filter(|_| namespace(&*ingress) == owner);
+            list.is_some_and(|list| {
+                list.split(',')
+                    .any(|other| ["*", self.namespace].contains(&other.trim()))
+            })
         };
         if owner == self.namespace || self.claimants(&name).any(shares) {
             return Ok(owner == self.namespace);
@@ -91,17 +128,31 @@ impl Owners<'_> {
 
     /// An Ingress whose part says that it owns the host, and that still has it.
     fn served_owner(&self, host: &str) -> Option<Arc<Ingress>> {
-        let keys = self.caches.parts_owning.get(host).into_iter().filter_map(|part| match Key::of(&part.metadata)? {
-            Key::Ingress(key) => Some(key),
-            _ => None,
-        });
+        let keys = self
+            .caches
+            .parts_owning
+            .get(host)
+            .into_iter()
+            .filter_map(|part| match Key::of(&part.metadata)? {
+                Key::Ingress(key) => Some(key),
+                _ => None,
+            });
         let keys: BTreeSet<ObjectKey> = keys.collect();
-        let claimants = self.claimants(host).map(|ingress| (ObjectKey::of(&*ingress), ingress));
-        claimants.filter(|(key, _)| keys.contains(key)).min_by(|a, b| a.0.cmp(&b.0)).map(|(_, ingress)| ingress)
+        let claimants = self
+            .claimants(host)
+            .map(|ingress| (ObjectKey::of(&*ingress), ingress));
+        claimants
+            .filter(|(key, _)| keys.contains(key))
+            .min_by(|a, b| a.0.cmp(&b.0))
+            .map(|(_, ingress)| ingress)
     }
 
     fn claimants(&self, host: &str) -> impl Iterator<Item = Arc<Ingress>> + use<'_> {
-        self.caches.ingresses_using.get(&format!("Host/{host}")).into_iter().filter(|ingress| self.is_ours(ingress))
+        self.caches
+            .ingresses_using
+            .get(&format!("Host/{host}"))
+            .into_iter()
+            .filter(|ingress| self.is_ours(ingress))
     }
 
     fn is_ours(&self, ingress: &Ingress) -> bool {

@@ -60,7 +60,8 @@ impl Key {
     /// proxies' namespace it can only name a Gateway of the object's own namespace.
     pub(super) fn of(made: &ObjectMeta) -> Option<Self> {
         let namespace = made.namespace.as_deref()?;
-        let is_local = |key: &Self| matches!(key, Self::Gateway(gateway) if gateway.namespace == namespace);
+        let is_local =
+            |key: &Self| matches!(key, Self::Gateway(gateway) if gateway.namespace == namespace);
         Self::annotated(made).filter(|key| namespace == NAMESPACE || is_local(key))
     }
 
@@ -68,11 +69,15 @@ impl Key {
         let words: Vec<&str> = made.annotations.as_ref()?.get(SOURCE)?.split('/').collect();
         match words[..] {
             ["gateway", namespace, name] => Some(Self::Gateway(ObjectKey::new(namespace, name))),
-            ["listenerset", namespace, name] => Some(Self::ListenerSet(ObjectKey::new(namespace, name))),
+            ["listenerset", namespace, name] => {
+                Some(Self::ListenerSet(ObjectKey::new(namespace, name)))
+            }
             ["ingress", namespace, name] => Some(Self::Ingress(ObjectKey::new(namespace, name))),
             ["ingresses"] => Some(Self::Ingresses),
             [kind, namespace, name] => {
-                let kind = RouteKind::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(kind))?;
+                let kind = RouteKind::ALL
+                    .into_iter()
+                    .find(|it| it.name().eq_ignore_ascii_case(kind))?;
                 Some(Self::Route(kind, ObjectKey::new(namespace, name)))
             }
             _ => None,
@@ -87,9 +92,9 @@ impl Key {
             | Self::ListenerSet(key)
             | Self::Route(_, key)
             | Self::Policy(key)
-            | Self::Ingress(key) => {
-                [&key.namespace, &key.name].iter().all(|part| !part.is_empty() && !part.contains('/'))
-            }
+            | Self::Ingress(key) => [&key.namespace, &key.name]
+                .iter()
+                .all(|part| !part.is_empty() && !part.contains('/')),
             Self::Class(_) | Self::Ingresses | Self::Proxies => true,
         }
     }
@@ -107,7 +112,11 @@ impl Key {
     /// The name of the Secret with this key's part. Collision-resistant.
     pub(super) fn secret_name(&self) -> String {
         let text = self.to_string();
-        let hash: String = Sha256::digest(&text).iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+        let hash: String = Sha256::digest(&text)
+            .iter()
+            .take(16)
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         format!("{}-{hash}", text.split('/').next().unwrap_or_default())
     }
 }

@@ -71,15 +71,28 @@ pub(super) struct Summary<'a> {
 /// Why a whole Gateway is not served.
 pub(super) fn refusal(caches: &Caches, gateway: &Gateway) -> Option<Problem> {
     let spec = &gateway.spec;
-    let class_has_parameters = caches.own_class(&spec.gateway_class_name)?.spec.parameters_ref.is_some();
+    let class_has_parameters = caches
+        .own_class(&spec.gateway_class_name)?
+        .spec
+        .parameters_ref
+        .is_some();
     if class_has_parameters || spec.infrastructure.parameters_ref.is_some() {
-        return Some(Problem::new("InvalidParameters", "neither a Gateway nor its class can have a parametersRef"));
+        return Some(Problem::new(
+            "InvalidParameters",
+            "neither a Gateway nor its class can have a parametersRef",
+        ));
     }
     if let Err(why) = Edge::parse(gateway.annotations()) {
         return Some(Problem::new("InvalidParameters", why));
     }
-    let other = spec.addresses.iter().position(|address| address.r#type != "IPAddress")?;
-    Some(Problem::new("UnsupportedAddress", format!("spec.addresses[{other}].type must be IPAddress")))
+    let other = spec
+        .addresses
+        .iter()
+        .position(|address| address.r#type != "IPAddress")?;
+    Some(Problem::new(
+        "UnsupportedAddress",
+        format!("spec.addresses[{other}].type must be IPAddress"),
+    ))
 }
 
 impl Listener {
@@ -121,35 +134,67 @@ impl Listener {
 
     fn kinds(&self) -> impl Iterator<Item = RouteKind> {
         let allowed = &self.allowed_routes.kinds;
-        let is_allowed = |kind: &RouteKind| allowed.is_empty() || allowed.iter().any(|it| it.is(GROUP, kind.name()));
+        let is_allowed = |kind: &RouteKind| {
+            allowed.is_empty() || allowed.iter().any(|it| it.is(GROUP, kind.name()))
+        };
         self.possible_kinds().iter().copied().filter(is_allowed)
     }
 
     fn invalid_kind(&self) -> Option<Problem> {
-        let is_possible = |it: &&Reference| self.possible_kinds().iter().any(|kind| it.is(GROUP, kind.name()));
-        let other = self.allowed_routes.kinds.iter().find(|it| !is_possible(it))?;
-        let message =
-            format!("allowedRoutes.kinds has {}, which the protocol {} cannot have", other.kind, self.protocol);
+        let is_possible = |it: &&Reference| {
+            self.possible_kinds()
+                .iter()
+                .any(|kind| it.is(GROUP, kind.name()))
+        };
+        let other = self
+            .allowed_routes
+            .kinds
+            .iter()
+            .find(|it| !is_possible(it))?;
+        let message = format!(
+            "allowedRoutes.kinds has {}, which the protocol {} cannot have",
+            other.kind, self.protocol
+        );
         Some(Problem::new("InvalidRouteKinds", message))
     }
 
     fn claim(&self) -> Option<((u16, bool), Transport, &str)> {
-        let hostname = if self.is_forwarded() { "" } else { &self.hostname };
-        self.transport().map(|transport| ((self.port, transport == Transport::Udp), transport, hostname))
+        let hostname = if self.is_forwarded() {
+            ""
+        } else {
+            &self.hostname
+        };
+        self.transport().map(|transport| {
+            (
+                (self.port, transport == Transport::Udp),
+                transport,
+                hostname,
+            )
+        })
     }
 }
 
 impl Claims {
     fn add(&mut self, listener: &Listener) {
-        let Some((port, transport, hostname)) = listener.claim() else { return };
-        self.0.entry(port).or_insert((transport, BTreeSet::new())).1.insert(hostname.to_owned());
+        let Some((port, transport, hostname)) = listener.claim() else {
+            return;
+        };
+        self.0
+            .entry(port)
+            .or_insert((transport, BTreeSet::new()))
+            .1
+            .insert(hostname.to_owned());
     }
 
     fn conflict(&self, listener: &Listener) -> Option<Problem> {
         let (port, transport, hostname) = listener.claim()?;
         let (previous, hostnames) = self.0.get(&port)?;
-        let problem =
-            |reason, what| Some(Problem::new(reason, format!("another listener has the same port and {what}")));
+        let problem = |reason, what| {
+            Some(Problem::new(
+                reason,
+                format!("another listener has the same port and {what}"),
+            ))
+        };
         match (*previous == transport, hostnames.contains(hostname)) {
             (false, _) => problem("ProtocolConflict", "another protocol"),
             (true, true) => problem("HostnameConflict", "hostname"),
@@ -161,9 +206,16 @@ impl Claims {
     pub(super) fn add_all(&mut self, listeners: &[Listener]) -> Conflicts {
         let mut new = BTreeSet::new();
         let beyond_limit = |listener: &Listener| {
-            let (port, ..) = listener.claim().filter(|(port, ..)| !self.0.contains_key(port) && !new.contains(port))?;
+            let (port, ..) = listener
+                .claim()
+                .filter(|(port, ..)| !self.0.contains_key(port) && !new.contains(port))?;
             let has_room = self.0.len() + new.len() < PORTS_MAX && new.insert(port);
-            (!has_room).then(|| Problem::new("PortUnavailable", format!("the Gateway has {PORTS_MAX} ports")))
+            (!has_room).then(|| {
+                Problem::new(
+                    "PortUnavailable",
+                    format!("the Gateway has {PORTS_MAX} ports"),
+                )
+            })
         };
         let earlier: Vec<_> = listeners
             .iter()
@@ -171,16 +223,27 @@ impl Claims {
             .zip(listeners)
             .map(|(full, it)| full.or_else(|| self.conflict(it)))
             .collect();
-        let left = || listeners.iter().zip(&earlier).filter(|(_, lost)| lost.is_none()).map(|(listener, _)| listener);
+        let left = || {
+            listeners
+                .iter()
+                .zip(&earlier)
+                .filter(|(_, lost)| lost.is_none())
+                .map(|(listener, _)| listener)
+        };
         let mutual = |listener: &Listener| {
-            let mut others = left().filter(|other| other.port == listener.port && other.name != listener.name);
+            let mut others =
+                left().filter(|other| other.port == listener.port && other.name != listener.name);
             others.find_map(|other| {
                 let mut claims = Self::default();
                 claims.add(other);
                 claims.conflict(listener)
             })
         };
-        let all = listeners.iter().zip(&earlier).map(|(it, lost)| lost.clone().or_else(|| mutual(it))).collect();
+        let all = listeners
+            .iter()
+            .zip(&earlier)
+            .map(|(it, lost)| lost.clone().or_else(|| mutual(it)))
+            .collect();
         left().for_each(|listener| self.add(listener));
         all
     }
@@ -213,7 +276,10 @@ impl Parent {
         let key = reference.key(namespace);
         match reference.kind.as_str() {
             _ if reference.group != GROUP => None,
-            "Gateway" => Some(Self { gateway: caches.own_gateway(&key)?, set: None }),
+            "Gateway" => Some(Self {
+                gateway: caches.own_gateway(&key)?,
+                set: None,
+            }),
             "ListenerSet" => Self::of_set(caches, caches.sets.get(&key)?),
             _ => None,
         }
@@ -221,48 +287,82 @@ impl Parent {
 
     pub(super) fn of_set(caches: &Caches, set: Arc<ListenerSet>) -> Option<Self> {
         let parent = Some(&set.spec.parent_ref).filter(|parent| parent.is(GROUP, "Gateway"))?;
-        Some(Self { gateway: caches.own_gateway(&parent.key(namespace(&*set)))?, set: Some(set) })
+        Some(Self {
+            gateway: caches.own_gateway(&parent.key(namespace(&*set)))?,
+            set: Some(set),
+        })
     }
 
     /// `false` for a ListenerSet that its Gateway does not allow.
     pub(super) fn is_allowed(&self, caches: &Caches) -> bool {
-        self.set.as_deref().is_none_or(|set| allows(caches, &self.gateway, set))
+        self.set
+            .as_deref()
+            .is_none_or(|set| allows(caches, &self.gateway, set))
     }
 
     /// A forwarded port changes the whole Service, which another namespace must not cause.
     fn unavailable(&self, listener: &Listener) -> Option<Problem> {
-        let is_guest = self.set.as_deref().is_some_and(|set| namespace(set) != namespace(&*self.gateway));
-        let is_refused =
-            is_guest && listener.is_forwarded() && !self.gateway.spec.listeners.iter().any(Listener::is_forwarded);
-        let message = "TCP and UDP need a Gateway that has such a listener itself, or is in this namespace";
+        let is_guest = self
+            .set
+            .as_deref()
+            .is_some_and(|set| namespace(set) != namespace(&*self.gateway));
+        let is_refused = is_guest
+            && listener.is_forwarded()
+            && !self
+                .gateway
+                .spec
+                .listeners
+                .iter()
+                .any(Listener::is_forwarded);
+        let message =
+            "TCP and UDP need a Gateway that has such a listener itself, or is in this namespace";
         is_refused.then(|| Problem::new("UnsupportedProtocol", message))
     }
 
     /// Whether a client could reuse a connection of another listener for this one.
     fn overlaps(&self, listener: &Listener) -> bool {
-        let has_tls = |it: &Listener| it.port == listener.port && it.transport() == Some(Transport::Tls);
-        let mut others = self.listeners().iter().filter(|other| other.name != listener.name && has_tls(other));
+        let has_tls =
+            |it: &Listener| it.port == listener.port && it.transport() == Some(Transport::Tls);
+        let mut others = self
+            .listeners()
+            .iter()
+            .filter(|other| other.name != listener.name && has_tls(other));
         has_tls(listener) && others.any(|other| intersects(&other.hostname, &listener.hostname))
     }
 
     pub(super) fn listeners(&self) -> &[Listener] {
-        self.set.as_ref().map_or(&self.gateway.spec.listeners, |set| &set.spec.listeners)
+        self.set
+            .as_ref()
+            .map_or(&self.gateway.spec.listeners, |set| &set.spec.listeners)
     }
 
     fn kind(&self) -> &'static str {
-        if self.set.is_some() { "ListenerSet" } else { "Gateway" }
+        if self.set.is_some() {
+            "ListenerSet"
+        } else {
+            "Gateway"
+        }
     }
 
     fn key(&self) -> ObjectKey {
-        self.set.as_deref().map_or_else(|| ObjectKey::of(&*self.gateway), ObjectKey::of)
+        self.set
+            .as_deref()
+            .map_or_else(|| ObjectKey::of(&*self.gateway), ObjectKey::of)
     }
 
     fn object(&self) -> (&ObjectMeta, &Value) {
-        self.set.as_ref().map_or((&self.gateway.metadata, &self.gateway.status), |set| (&set.metadata, &set.status))
+        self.set
+            .as_ref()
+            .map_or((&self.gateway.metadata, &self.gateway.status), |set| {
+                (&set.metadata, &set.status)
+            })
     }
 
     pub(super) fn socket(&self, listener: &Listener) -> Socket {
-        Socket { gateway: ObjectKey::of(&*self.gateway).to_string(), port: listener.port }
+        Socket {
+            gateway: ObjectKey::of(&*self.gateway).to_string(),
+            port: listener.port,
+        }
     }
 
     pub(super) fn for_proxy(&self, listener: &Listener) -> skep_httproute::Listener {
@@ -271,7 +371,11 @@ impl Parent {
             hostname: listener.hostname.clone(),
             tls: listener.transport() == Some(Transport::Tls),
             mode: listener.mode(),
-            owner: self.set.as_deref().map(|set| ObjectKey::of(set).to_string()).unwrap_or_default(),
+            owner: self
+                .set
+                .as_deref()
+                .map(|set| ObjectKey::of(set).to_string())
+                .unwrap_or_default(),
         }
     }
 
@@ -283,35 +387,64 @@ impl Parent {
         conflicts: Option<Conflicts>,
         may_open: bool,
     ) -> (Vec<Checked>, Part, Option<Problem>) {
-        let (mut budget, mut certificates) = (Budget::default(), Certificates::default());
+        let mut budget = Budget::default();
+        let mut certificates = Certificates::default();
         let mut settings = frontend::Builder::new(caches, &self.gateway, &mut budget);
-        let (mut all, mut part) = (Vec::new(), Part { rank: rank(self.object().0), ..Part::default() });
+        let mut all = Vec::new();
+        let mut part = Part {
+            rank: rank(self.object().0),
+            ..Part::default()
+        };
         let conflicts = conflicts.unwrap_or_else(|| Claims::default().add_all(self.listeners()));
         for (listener, conflict) in self.listeners().iter().zip(conflicts) {
-            let (own, message) = (
-                self.for_proxy(listener),
-                "the protocol must be HTTP, HTTPS, TLS, TCP or UDP; only TLS can have the mode Passthrough",
-            );
-            let mut unaccepted = listener.transport().is_none().then(|| Problem::new("UnsupportedProtocol", message));
-            unaccepted = unaccepted.or_else(|| self.unavailable(listener).filter(|_| conflict.is_none()));
+            let own = self.for_proxy(listener);
+            let message = "the protocol must be HTTP, HTTPS, TLS, TCP or UDP; only TLS can have the mode Passthrough";
+            let mut unaccepted = listener
+                .transport()
+                .is_none()
+                .then(|| Problem::new("UnsupportedProtocol", message));
+            unaccepted =
+                unaccepted.or_else(|| self.unavailable(listener).filter(|_| conflict.is_none()));
             let (is_validated, unresolved) = if own.tls && own.mode == Mode::Http {
                 settings.validate(listener.port, &mut budget)
             } else {
                 (true, None)
             };
             if !is_validated {
-                unaccepted = Some(Problem::new("NoValidCACertificate", "no CA certificate for clients is usable"));
+                unaccepted = Some(Problem::new(
+                    "NoValidCACertificate",
+                    "no CA certificate for clients is usable",
+                ));
             }
             let is_valid = may_open && unaccepted.is_none() && conflict.is_none();
             let terminates = own.tls && own.mode != Mode::Passthrough;
-            let loaded =
-                if terminates { self.load(caches, listener, &mut budget, &mut certificates) } else { Ok(Vec::new()) };
-            let serve = |number| certificates.serve(&mut budget, number, (own.socket.clone(), own.hostname.clone()));
-            let found = loaded.and_then(|numbers| numbers.into_iter().filter(|_| is_valid).try_for_each(serve));
+            let loaded = if terminates {
+                self.load(caches, listener, &mut budget, &mut certificates)
+            } else {
+                Ok(Vec::new())
+            };
+            let serve = |number| {
+                certificates.serve(
+                    &mut budget,
+                    number,
+                    (own.socket.clone(), own.hostname.clone()),
+                )
+            };
+            let found = loaded
+                .and_then(|numbers| numbers.into_iter().filter(|_| is_valid).try_for_each(serve));
             let is_open = is_valid && found.is_ok();
-            part.listeners.extend((is_open && !listener.is_forwarded()).then_some(own));
-            let unresolved = found.err().or(unresolved).or_else(|| listener.invalid_kind());
-            all.push(Checked { unaccepted, conflict, unresolved, is_open });
+            part.listeners
+                .extend((is_open && !listener.is_forwarded()).then_some(own));
+            let unresolved = found
+                .err()
+                .or(unresolved)
+                .or_else(|| listener.invalid_kind());
+            all.push(Checked {
+                unaccepted,
+                conflict,
+                unresolved,
+                is_open,
+            });
         }
         (part.certificates, part.frontend) = (certificates.into_used(), settings.frontend);
         (all, part, settings.unresolved)
@@ -324,9 +457,17 @@ impl Parent {
         budget: &mut Budget,
         certificates: &mut Certificates,
     ) -> Result<Vec<usize>, Problem> {
-        let (references, own) = (&listener.tls.certificate_refs, self.key().namespace);
-        if references.is_empty() || references.iter().any(|reference| !reference.is("", "Secret")) {
-            return Err(Problem::new("InvalidCertificateRef", "tls.certificateRefs must name one or more Secrets"));
+        let references = &listener.tls.certificate_refs;
+        let own = self.key().namespace;
+        if references.is_empty()
+            || references
+                .iter()
+                .any(|reference| !reference.is("", "Secret"))
+        {
+            return Err(Problem::new(
+                "InvalidCertificateRef",
+                "tls.certificateRefs must name one or more Secrets",
+            ));
         }
         references
             .iter()
@@ -341,24 +482,52 @@ impl Parent {
         (kind, route): (RouteKind, &Route),
         reference: &Reference,
     ) -> Result<Vec<&Listener>, Problem> {
-        let (is_allowed, own) = (self.is_allowed(caches), self.key().namespace);
+        let is_allowed = self.is_allowed(caches);
+        let own = self.key().namespace;
         let is_named = |listener: &Listener| {
-            reference.section_name.as_ref().is_none_or(|name| *name == listener.name)
+            reference
+                .section_name
+                .as_ref()
+                .is_none_or(|name| *name == listener.name)
                 && reference.port.is_none_or(|port| port == listener.port)
         };
         let allows = |listener: &Listener| {
             listener.kinds().any(|allowed| allowed == kind)
-                && includes(caches, &listener.allowed_routes.namespaces, &own, route.namespace())
+                && includes(
+                    caches,
+                    &listener.allowed_routes.namespaces,
+                    &own,
+                    route.namespace(),
+                )
         };
         let hostnames = &route.spec.hostnames;
         let shares_host = |listener: &Listener| {
-            hostnames.is_empty() || hostnames.iter().any(|name| intersects(name, &listener.hostname))
+            hostnames.is_empty()
+                || hostnames
+                    .iter()
+                    .any(|name| intersects(name, &listener.hostname))
         };
         let steps: [(&dyn Fn(&Listener) -> bool, _, _); 4] = [
-            (&|_| is_allowed, "NoMatchingParent", "the Gateway does not allow this ListenerSet"),
-            (&is_named, "NoMatchingParent", "no listener has this sectionName and port"),
-            (&allows, "NotAllowedByListeners", "no listener allows routes of this kind and namespace"),
-            (&shares_host, "NoMatchingListenerHostname", "no listener's hostname matches spec.hostnames"),
+            (
+                &|_| is_allowed,
+                "NoMatchingParent",
+                "the Gateway does not allow this ListenerSet",
+            ),
+            (
+                &is_named,
+                "NoMatchingParent",
+                "no listener has this sectionName and port",
+            ),
+            (
+                &allows,
+                "NotAllowedByListeners",
+                "no listener allows routes of this kind and namespace",
+            ),
+            (
+                &shares_host,
+                "NoMatchingListenerHostname",
+                "no listener's hostname matches spec.hostnames",
+            ),
         ];
         let mut listeners: Vec<&Listener> = self.listeners().iter().collect();
         for (keeps, reason, message) in steps {
@@ -376,46 +545,93 @@ impl Parent {
         caches: &Caches,
         kinds: &[RouteKind],
     ) -> BTreeMap<&str, Vec<(RouteKind, Arc<Route>)>> {
-        let (key, mut all) = (self.key(), BTreeMap::<_, Vec<_>>::new());
+        let key = self.key();
+        let mut all = BTreeMap::<_, Vec<_>>::new();
         for &kind in kinds {
-            let routes = caches.routes.of(kind).using(&format!("{}/{key}", self.kind()));
+            let routes = caches
+                .routes
+                .of(kind)
+                .using(&format!("{}/{key}", self.kind()));
             for route in routes.into_iter().filter(|route| route::is_accepted(route)) {
-                let is_own = |it: &&Reference| it.is(GROUP, self.kind()) && it.key(route.namespace()) == key;
+                let is_own =
+                    |it: &&Reference| it.is(GROUP, self.kind()) && it.key(route.namespace()) == key;
                 let references = route.spec.parent_refs.iter().filter(is_own);
-                let listeners = references.flat_map(|it| self.attach(caches, (kind, &route), it).unwrap_or_default());
-                for name in listeners.map(|listener| listener.name.as_str()).collect::<BTreeSet<_>>() {
-                    all.entry(name).or_default().push((kind, Arc::clone(&route)));
+                let listeners = references
+                    .flat_map(|it| self.attach(caches, (kind, &route), it).unwrap_or_default());
+                for name in listeners
+                    .map(|listener| listener.name.as_str())
+                    .collect::<BTreeSet<_>>()
+                {
+                    all.entry(name)
+                        .or_default()
+                        .push((kind, Arc::clone(&route)));
                 }
             }
         }
         all
     }
 
-    pub(super) fn summarize(&self, caches: &Caches, checked: &[Checked], now: Timestamp) -> Summary<'_> {
-        let ((metadata, status), attached) = (self.object(), self.attached(caches, &RouteKind::ALL));
-        let mut summary = Summary { listeners: Vec::new(), invalid: Vec::new(), pending: None, unresolved: None };
+    pub(super) fn summarize(
+        &self,
+        caches: &Caches,
+        checked: &[Checked],
+        now: Timestamp,
+    ) -> Summary<'_> {
+        let (metadata, status) = self.object();
+        let attached = self.attached(caches, &RouteKind::ALL);
+        let mut summary = Summary {
+            listeners: Vec::new(),
+            invalid: Vec::new(),
+            pending: None,
+            unresolved: None,
+        };
         for (listener, one) in self.listeners().iter().zip(checked) {
-            let previous = items(&status["listeners"]).find(|it| it["name"] == listener.name.as_str());
-            let conditions =
-                Conditions { previous: previous.unwrap_or(&Value::Null), generation: metadata.generation, now };
+            let previous =
+                items(&status["listeners"]).find(|it| it["name"] == listener.name.as_str());
+            let conditions = Conditions {
+                previous: previous.unwrap_or(&Value::Null),
+                generation: metadata.generation,
+                now,
+            };
             let unprogrammed = match one.is_open {
-                true if listener.is_forwarded() || exposure::is_served(caches, &self.socket(listener)) => None,
-                true => Some(summary.pending.insert(Problem::new("Pending", "no proxy is listening yet")).clone()),
+                true if listener.is_forwarded()
+                    || exposure::is_served(caches, &self.socket(listener)) =>
+                {
+                    None
+                }
+                true => Some(
+                    summary
+                        .pending
+                        .insert(Problem::new("Pending", "no proxy is listening yet"))
+                        .clone(),
+                ),
                 false => {
                     summary.invalid.push(&listener.name);
-                    one.conflict
-                        .clone()
-                        .or_else(|| Some(Problem::new("Invalid", "the listener or its parent is not valid")))
+                    one.conflict.clone().or_else(|| {
+                        Some(Problem::new(
+                            "Invalid",
+                            "the listener or its parent is not valid",
+                        ))
+                    })
                 }
             };
             let conflicted = match &one.conflict {
-                Some(problem) => conditions.with("Conflicted", true, problem.reason, &problem.message),
+                Some(problem) => {
+                    conditions.with("Conflicted", true, problem.reason, &problem.message)
+                }
                 None => conditions.with("Conflicted", false, "NoConflicts", ""),
             };
-            let unresolved = || one.unresolved.clone().map(|it| it.at(format!("listener {}", listener.name)));
+            let unresolved = || {
+                one.unresolved
+                    .clone()
+                    .map(|it| it.at(format!("listener {}", listener.name)))
+            };
             summary.unresolved = summary.unresolved.take().or_else(unresolved);
             let mut all = conditions.list(vec![
-                conditions.unless("Accepted", one.unaccepted.as_ref().or(one.conflict.as_ref())),
+                conditions.unless(
+                    "Accepted",
+                    one.unaccepted.as_ref().or(one.conflict.as_ref()),
+                ),
                 conflicted,
                 conditions.unless("ResolvedRefs", one.unresolved.as_ref()),
                 conditions.unless("Programmed", unprogrammed.as_ref()),
@@ -431,7 +647,9 @@ impl Parent {
             }
             summary.listeners.push(json!({
                 "name": listener.name,
-                "supportedKinds": listener.kinds().map(|kind| json!({"group": GROUP, "kind": kind.name()})).collect::<Value>(),
+                "supportedKinds": listener.kinds().map(
+                    |kind| json!({"group": GROUP, "kind": kind.name()})
+                ).collect::<Value>(),
                 "attachedRoutes": attached.get(listener.name.as_str()).map_or(0, Vec::len),
                 "conditions": all,
             }));

@@ -49,7 +49,10 @@ impl RouteKind {
 
 impl Route {
     pub(super) fn key(&self) -> ObjectKey {
-        ObjectKey::new(self.namespace(), self.metadata.name.as_deref().unwrap_or_default())
+        ObjectKey::new(
+            self.namespace(),
+            self.metadata.name.as_deref().unwrap_or_default(),
+        )
     }
 
     pub(super) fn namespace(&self) -> &str {
@@ -97,7 +100,11 @@ pub(super) trait Store: Send + Sync {
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference>;
     fn on_change(&self, handler: Handler);
     fn synced<'a>(&'a self, client: &'a kube::Client) -> BoxFuture<'a, ()>;
-    fn set_status<'a>(&'a self, route: Arc<Route>, status: &'a Value) -> BoxFuture<'a, Result<(), Error>>;
+    fn set_status<'a>(
+        &'a self,
+        route: Arc<Route>,
+        status: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Error>>;
     #[cfg(test)]
     fn record(&self, route: Route);
 }
@@ -134,14 +141,20 @@ impl<const KIND: usize> Store for Cache<KIND> {
     }
 
     fn on_change(&self, handler: Handler) {
-        self.0.informer().on_change(move |change| handler([&change.old, &change.new].map(|it| Some(&*it.as_ref()?.0))));
+        self.0.informer().on_change(move |change| {
+            handler([&change.old, &change.new].map(|it| Some(&*it.as_ref()?.0)))
+        });
     }
 
     fn synced<'a>(&'a self, client: &'a kube::Client) -> BoxFuture<'a, ()> {
         Box::pin(synced_or_undefined(client, &self.0))
     }
 
-    fn set_status<'a>(&'a self, route: Arc<Route>, status: &'a Value) -> BoxFuture<'a, Result<(), Error>> {
+    fn set_status<'a>(
+        &'a self,
+        route: Arc<Route>,
+        status: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move { set_status(&self.0, &Typed(route), status).await })
     }
 
@@ -161,7 +174,13 @@ impl Routes {
             let index = objects.informer().index("uses", |route| uses(&route.0));
             Box::new(Cache(objects, index))
         }
-        Self([of::<0>(informers), of::<1>(informers), of::<2>(informers), of::<3>(informers), of::<4>(informers)])
+        Self([
+            of::<0>(informers),
+            of::<1>(informers),
+            of::<2>(informers),
+            of::<3>(informers),
+            of::<4>(informers),
+        ])
     }
 
     pub(super) fn of(&self, kind: RouteKind) -> &dyn Store {
@@ -169,12 +188,23 @@ impl Routes {
     }
 
     /// The routes of any kind with a reference.
-    pub(super) fn using<'a>(&'a self, used: &'a str) -> impl Iterator<Item = (RouteKind, Arc<Route>)> + 'a {
-        RouteKind::ALL.into_iter().flat_map(|kind| self.of(kind).using(used).into_iter().map(move |it| (kind, it)))
+    pub(super) fn using<'a>(
+        &'a self,
+        used: &'a str,
+    ) -> impl Iterator<Item = (RouteKind, Arc<Route>)> + 'a {
+        RouteKind::ALL.into_iter().flat_map(|kind| {
+            self.of(kind)
+                .using(used)
+                .into_iter()
+                .map(move |it| (kind, it))
+        })
     }
 }
 
 fn uses(route: &Route) -> Vec<String> {
     let backends = route.spec.rules.iter().flat_map(|rule| rule.references());
-    backends.chain(&route.spec.parent_refs).flat_map(|reference| index_keys(reference, route.namespace())).collect()
+    backends
+        .chain(&route.spec.parent_refs)
+        .flat_map(|reference| index_keys(reference, route.namespace()))
+        .collect()
 }

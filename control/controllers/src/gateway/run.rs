@@ -33,28 +33,66 @@ pub(crate) async fn run(context: Context) {
     triggers::watch(&caches, &queue);
     let client = &context.client;
     let synced = async {
-        tokio::join!(caches.classes.informer().synced(), caches.gateways.informer().synced());
-        tokio::join!(caches.grants.informer().synced(), caches.pools.informer().synced());
-        let routes = futures::future::join_all(RouteKind::ALL.map(|kind| caches.routes.of(kind).synced(client)));
-        tokio::join!(routes, synced_or_undefined(client, &caches.sets), synced_or_undefined(client, &caches.policies));
+        tokio::join!(
+            caches.classes.informer().synced(),
+            caches.gateways.informer().synced()
+        );
+        tokio::join!(
+            caches.grants.informer().synced(),
+            caches.pools.informer().synced()
+        );
+        let routes = futures::future::join_all(
+            RouteKind::ALL.map(|kind| caches.routes.of(kind).synced(client)),
+        );
+        tokio::join!(
+            routes,
+            synced_or_undefined(client, &caches.sets),
+            synced_or_undefined(client, &caches.policies)
+        );
     };
     if context.stop.run_until_cancelled(synced).await.is_some() {
         let recorder = context.recorder("gateway-controller");
-        let controller = Controller { caches, recorder, informers: own, queue: queue.clone() };
+        let controller = Controller {
+            caches,
+            recorder,
+            informers: own,
+            queue: queue.clone(),
+        };
         // One worker, so that no port on the nodes is assigned twice.
-        let options = Options { workers: 1, backoff_max: Duration::from_secs(30), ..context.reconcile.clone() };
+        let options = Options {
+            workers: 1,
+            backoff_max: Duration::from_secs(30),
+            ..context.reconcile.clone()
+        };
         context.run_with(controller, queue, options).await;
     }
 }
 
 /// Waits for a cache, unless the cluster has the CRDs of a release without its kind or version.
 pub(super) async fn synced_or_undefined<K: Writable>(client: &Client, objects: &Objects<K>) {
-    let (name, version) = (format!("{}.{}", K::plural(&()), K::group(&())), K::version(&()));
-    while tokio::time::timeout(DEFINITION_CHECK_INTERVAL, objects.informer().synced()).await.is_err() {
+    let name = format!("{}.{}", K::plural(&()), K::group(&()));
+    let version = K::version(&());
+    while tokio::time::timeout(DEFINITION_CHECK_INTERVAL, objects.informer().synced())
+        .await
+        .is_err()
+    {
         let params = ListParams::default().fields(&format!("metadata.name={name}"));
-        let Ok(found) = Api::<CustomResourceDefinition>::all(client.clone()).list(&params).await else { continue };
-        if !found.iter().flat_map(|it| &it.spec.versions).any(|it| it.served && it.name == version) {
-            return tracing::warn!(crd = name, %version, "the CRD lacks this version; its objects are not served");
+        let Ok(found) = Api::<CustomResourceDefinition>::all(client.clone())
+            .list(&params)
+            .await
+        else {
+            continue;
+        };
+        if !found
+            .iter()
+            .flat_map(|it| &it.spec.versions)
+            .any(|it| it.served && it.name == version)
+        {
+            return tracing::warn!(
+                crd = name,
+                %version,
+                "the CRD lacks this version; its objects are not served"
+            );
         }
     }
 }
@@ -99,16 +137,41 @@ impl Reconciler for Controller {
     fn keys(&self) -> Vec<Key> {
         let caches = &self.caches;
         let mut keys = vec![Key::Ingresses, Key::Proxies];
-        keys.extend(caches.classes.keys().into_iter().map(|key| Key::Class(key.name)));
+        keys.extend(
+            caches
+                .classes
+                .keys()
+                .into_iter()
+                .map(|key| Key::Class(key.name)),
+        );
         keys.extend(caches.gateways.keys().into_iter().map(Key::Gateway));
         keys.extend(caches.sets.keys().into_iter().map(Key::ListenerSet));
         for kind in RouteKind::ALL {
-            keys.extend(caches.routes.of(kind).keys().into_iter().map(|key| Key::Route(kind, key)));
+            keys.extend(
+                caches
+                    .routes
+                    .of(kind)
+                    .keys()
+                    .into_iter()
+                    .map(|key| Key::Route(kind, key)),
+            );
         }
         keys.extend(caches.policies.keys().into_iter().map(Key::Policy));
         keys.extend(caches.ingresses.keys().into_iter().map(Key::Ingress));
-        keys.extend(caches.parts.all().iter().filter_map(|secret| Key::of(&secret.metadata)));
-        keys.extend(caches.services_made.get(MADE).iter().filter_map(|service| Key::of(&service.metadata)));
+        keys.extend(
+            caches
+                .parts
+                .all()
+                .iter()
+                .filter_map(|secret| Key::of(&secret.metadata)),
+        );
+        keys.extend(
+            caches
+                .services_made
+                .get(MADE)
+                .iter()
+                .filter_map(|service| Key::of(&service.metadata)),
+        );
         keys
     }
 
@@ -130,7 +193,10 @@ impl Reconciler for Controller {
             caches.bundles.get_or_init(|| self.watch("")).await;
         }
         if caches.ingresses_using.len(ON_DEMAND) > 0 {
-            caches.passwords.get_or_init(|| self.watch("type=Opaque")).await;
+            caches
+                .passwords
+                .get_or_init(|| self.watch("type=Opaque"))
+                .await;
         }
         for affected in blocking(|| caches.precedence.observe(caches, key)) {
             self.queue.add(affected, "ListenerSet");
@@ -176,28 +242,55 @@ impl Controller {
         let caches = &self.caches;
         match write {
             Write::Namespace => {
-                let metadata = ObjectMeta { name: Some(NAMESPACE.to_owned()), ..ObjectMeta::default() };
-                caches.namespaces.create(&Namespace { metadata, ..Namespace::default() }).await.map(drop)
+                let metadata = ObjectMeta {
+                    name: Some(NAMESPACE.to_owned()),
+                    ..ObjectMeta::default()
+                };
+                caches
+                    .namespaces
+                    .create(&Namespace {
+                        metadata,
+                        ..Namespace::default()
+                    })
+                    .await
+                    .map(drop)
             }
             Write::Secret(change) => apply(&caches.parts, change).await,
             Write::Service(change) => apply(&caches.services, change).await,
             Write::Slice(change) => apply(&caches.slices, change).await,
             Write::Binding(change) => apply(&caches.bindings, change).await,
             Write::Node(node, is_chosen) => {
-                let annotations = json!({PROXY_ANNOTATION: is_chosen.then_some("true"), REPORT_ANNOTATION: null});
-                let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
+                let annotations =
+                    json!({PROXY_ANNOTATION: is_chosen.then_some("true"), REPORT_ANNOTATION: null});
+                let patch =
+                    json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
                 caches.nodes.merge(node, &patch).await.map(drop)
             }
             Write::ClassStatus(class, status) => set_status(&caches.classes, class, status).await,
-            Write::GatewayStatus(gateway, status) => set_status(&caches.gateways, gateway, status).await,
+            Write::GatewayStatus(gateway, status) => {
+                set_status(&caches.gateways, gateway, status).await
+            }
             Write::SetStatus(set, status) => set_status(&caches.sets, set, status).await,
             Write::RouteStatus(kind, route, status) => {
-                caches.routes.of(*kind).set_status(Arc::clone(route), status).await
+                caches
+                    .routes
+                    .of(*kind)
+                    .set_status(Arc::clone(route), status)
+                    .await
             }
-            Write::PolicyStatus(policy, status) => set_status(&caches.policies, policy, status).await,
-            Write::IngressStatus(ingress, status) => set_status(&caches.ingresses, ingress, status).await,
+            Write::PolicyStatus(policy, status) => {
+                set_status(&caches.policies, policy, status).await
+            }
+            Write::IngressStatus(ingress, status) => {
+                set_status(&caches.ingresses, ingress, status).await
+            }
             Write::Warning(object, problem) => {
-                warning(&self.recorder, (**object).clone(), problem.reason, problem.message.clone());
+                warning(
+                    &self.recorder,
+                    (**object).clone(),
+                    problem.reason,
+                    problem.message.clone(),
+                );
                 Ok(())
             }
         }
@@ -212,7 +305,12 @@ async fn apply<K: Writable>(objects: &Objects<K>, change: &Change<K>) -> Result<
     }
 }
 
-pub(super) async fn set_status<K: Writable>(objects: &Objects<K>, object: &K, status: &Value) -> Result<(), Error> {
-    let patch = json!({"metadata": {"resourceVersion": object.meta().resource_version}, "status": status});
+pub(super) async fn set_status<K: Writable>(
+    objects: &Objects<K>,
+    object: &K,
+    status: &Value,
+) -> Result<(), Error> {
+    let patch =
+        json!({"metadata": {"resourceVersion": object.meta().resource_version}, "status": status});
     objects.merge_status(object, &patch).await.map(drop)
 }

@@ -25,68 +25,133 @@ use crate::objects::{ObjectKey, Objects, Writable};
 
 /// Caches without watches, preloaded with our class.
 fn caches() -> Caches {
-    let silent = |_| std::future::pending::<Result<http::Response<kube::client::Body>, Infallible>>();
-    let informers = Informers::new(kube::Client::new(tower::service_fn(silent), "a"), CancellationToken::new());
+    let silent =
+        |_| std::future::pending::<Result<http::Response<kube::client::Body>, Infallible>>();
+    let informers = Informers::new(
+        kube::Client::new(tower::service_fn(silent), "a"),
+        CancellationToken::new(),
+    );
     let caches = Caches::new(&informers, &informers);
-    put(&caches.classes, "/skep", json!({"spec": {"controllerName": GATEWAY_CONTROLLER}}));
+    put(
+        &caches.classes,
+        "/skep",
+        json!({"spec": {"controllerName": GATEWAY_CONTROLLER}}),
+    );
     caches
 }
 
 fn put<K: Writable + DeserializeOwned>(objects: &Objects<K>, key: &str, mut object: Value) {
     let (namespace, name) = key.split_once('/').unwrap();
     let current = objects.get(&ObjectKey::new(namespace, name));
-    let version = current.map_or(0, |it| it.meta().resource_version.as_ref().unwrap().parse().unwrap()) + 1_u32;
-    for (field, value) in [("namespace", namespace), ("name", name), ("resourceVersion", &version.to_string())] {
+    let version = current.map_or(0, |it| {
+        it.meta()
+            .resource_version
+            .as_ref()
+            .unwrap()
+            .parse()
+            .unwrap()
+    }) + 1_u32;
+    for (field, value) in [
+        ("namespace", namespace),
+        ("name", name),
+        ("resourceVersion", &version.to_string()),
+    ] {
         object["metadata"][field] = value.into();
     }
     objects.informer().record(from_value(object).unwrap());
 }
 
 fn put_route(caches: &Caches, kind: RouteKind, name: &str, mut route: Value) -> Key {
-    let (store, key) = (caches.routes.of(kind), ObjectKey::new("a", name));
-    let version =
-        store.get(&key).map_or(0, |it| it.metadata.resource_version.as_ref().unwrap().parse().unwrap()) + 1_u32;
-    route["metadata"] = json!({"namespace": "a", "name": name, "resourceVersion": version.to_string()});
+    let store = caches.routes.of(kind);
+    let key = ObjectKey::new("a", name);
+    let version = store.get(&key).map_or(0, |it| {
+        it.metadata
+            .resource_version
+            .as_ref()
+            .unwrap()
+            .parse()
+            .unwrap()
+    }) + 1_u32;
+    route["metadata"] =
+        json!({"namespace": "a", "name": name, "resourceVersion": version.to_string()});
     store.record(from_value(route).unwrap());
     Key::Route(kind, key)
 }
 
 fn status(caches: &Caches, key: &Key) -> Value {
-    let found = plan(caches, key, Timestamp::UNIX_EPOCH).into_iter().find_map(|write| match write {
-        Write::GatewayStatus(_, status)
-        | Write::SetStatus(_, status)
-        | Write::RouteStatus(_, _, status)
-        | Write::PolicyStatus(_, status) => Some(status),
-        _ => None,
-    });
+    let found = plan(caches, key, Timestamp::UNIX_EPOCH)
+        .into_iter()
+        .find_map(|write| match write {
+            Write::GatewayStatus(_, status)
+            | Write::SetStatus(_, status)
+            | Write::RouteStatus(_, _, status)
+            | Write::PolicyStatus(_, status) => Some(status),
+            _ => None,
+        });
     found.unwrap()
 }
 
 fn reasons(status: &Value) -> String {
-    items(&status["conditions"]).map(|one| one["reason"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+    items(&status["conditions"])
+        .map(|one| one["reason"].as_str().unwrap())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn grant(from: &str, to: &str, name: &str) -> Value {
-    json!({"spec": {"from": [{"group": GROUP, "kind": from, "namespace": "a"}], "to": [{"kind": to, "name": name}]}})
+    json!({
+        "spec": {
+            "from": [{"group": GROUP, "kind": from, "namespace": "a"}],
+            "to": [{"kind": to, "name": name}],
+        },
+    })
 }
 
 #[tokio::test]
 async fn neither_a_tenant_nor_a_node_removes_the_address_of_ingresses() {
     let caches = caches();
-    put(&caches.ingress_classes, "/skep", json!({"spec": {"controller": GATEWAY_CONTROLLER}}));
-    put(&caches.ingresses, "a/web", json!({"spec": {"ingressClassName": "skep", "tls": [{"secretName": "s"}]}}));
-    let nodes = [("a", "192.0.2.1", None), ("b", "192.0.2.2", Some("test://b")), ("c", "127.0.0.1", None)];
+    put(
+        &caches.ingress_classes,
+        "/skep",
+        json!({"spec": {"controller": GATEWAY_CONTROLLER}}),
+    );
+    put(
+        &caches.ingresses,
+        "a/web",
+        json!({"spec": {"ingressClassName": "skep", "tls": [{"secretName": "s"}]}}),
+    );
+    let nodes = [
+        ("a", "192.0.2.1", None),
+        ("b", "192.0.2.2", Some("test://b")),
+        ("c", "127.0.0.1", None),
+    ];
     for (name, ip, provider) in nodes {
         let report = json!({"ingresses:80": [format!("{ip}:62000")]}).to_string();
-        let node = json!({"metadata": {"annotations": {skep_httproute::REPORT_ANNOTATION: report}},
-            "spec": {"providerID": provider}, "status": {"addresses": [{"type": "InternalIP", "address": ip}],
-            "conditions": [{"type": "Ready", "status": "True"}]}});
+        let node = json!({
+            "metadata": {"annotations": {skep_httproute::REPORT_ANNOTATION: report}},
+            "spec": {"providerID": provider},
+            "status": {
+                "addresses": [{"type": "InternalIP", "address": ip}],
+                "conditions": [{"type": "Ready", "status": "True"}],
+            },
+        });
         put(&caches.nodes, &format!("/{name}"), node);
     }
-    let subjects = nodes.map(|(name, ..)| json!({"kind": "User", "name": format!("system:node:{name}")}));
-    put(&caches.bindings, "skep-ingress/skep:ingress-proxy", json!({"subjects": subjects}));
+    let subjects =
+        nodes.map(|(name, ..)| json!({"kind": "User", "name": format!("system:node:{name}")}));
+    put(
+        &caches.bindings,
+        "skep-ingress/skep:ingress-proxy",
+        json!({"subjects": subjects}),
+    );
     for (service, source, ip, port, expected) in [
-        ("skep-ingress/ingress", "ingresses", "192.0.2.9", 80, ("192.0.2.1", 2)),
+        (
+            "skep-ingress/ingress",
+            "ingresses",
+            "192.0.2.9",
+            80,
+            ("192.0.2.1", 2),
+        ),
         ("a/s", "gateway/a/g", "198.51.100.1", 80, ("192.0.2.1", 2)),
         ("a/s", "gateway/b/g", "192.0.2.1", 80, ("192.0.2.1", 2)),
         // Only the controller can write these.
@@ -96,24 +161,50 @@ async fn neither_a_tenant_nor_a_node_removes_the_address_of_ingresses() {
         let object = json!({"metadata": {"annotations": {"ingress.skep.io/source": source}},
             "spec": {"externalIPs": [ip], "ports": [{"port": port}]}});
         put(&caches.services, service, object);
-        let Some(Write::Service(change)) = plan(&caches, &Key::Ingresses, Timestamp::UNIX_EPOCH).pop() else {
+        let Some(Write::Service(change)) =
+            plan(&caches, &Key::Ingresses, Timestamp::UNIX_EPOCH).pop()
+        else {
             panic!()
         };
-        let Change::Replace(written) = *change else { panic!() };
+        let Change::Replace(written) = *change else {
+            panic!()
+        };
         let addresses = super::exposure::external_ips(&written).join(" ");
-        assert_eq!((addresses.as_str(), written.spec.unwrap().ports.unwrap().len()), expected, "{source} {ip}");
+        assert_eq!(
+            (
+                addresses.as_str(),
+                written.spec.unwrap().ports.unwrap().len()
+            ),
+            expected,
+            "{source} {ip}"
+        );
     }
 }
 
 #[tokio::test]
 async fn invalid_listeners_report_conditions() {
     let caches = caches();
-    let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap());
-    for (key, signer) in [("a/good", &own), ("a/odd", &other), ("b/far", &own), ("b/granted", &own)] {
-        let [chain, private] = [own.cert.pem(), signer.signing_key.serialize_pem()].map(|it| ByteString(it.into()));
-        put(&caches.certificates, key, json!({"data": {"tls.crt": chain, "tls.key": private}}));
+    let [own, other] =
+        [(); 2].map(|()| rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap());
+    for (key, signer) in [
+        ("a/good", &own),
+        ("a/odd", &other),
+        ("b/far", &own),
+        ("b/granted", &own),
+    ] {
+        let [chain, private] =
+            [own.cert.pem(), signer.signing_key.serialize_pem()].map(|it| ByteString(it.into()));
+        put(
+            &caches.certificates,
+            key,
+            json!({"data": {"tls.crt": chain, "tls.key": private}}),
+        );
     }
-    put(&caches.grants, "b/grant", grant("Gateway", "Secret", "granted"));
+    put(
+        &caches.grants,
+        "b/grant",
+        grant("Gateway", "Secret", "granted"),
+    );
     put(&caches.grants, "b/routes", grant("HTTPRoute", "Secret", ""));
     let https = |port: u16, namespace: &str, name: &str| {
         let secret = json!({"kind": "Secret", "namespace": namespace, "name": name});
@@ -121,44 +212,99 @@ async fn invalid_listeners_report_conditions() {
     };
     let kinds = json!({"kinds": [{"group": GROUP, "kind": "TCPRoute"}]});
     let cases = [
-        (https(1, "a", "good"), "Accepted NoConflicts ResolvedRefs Pending"),
-        (https(2, "b", "granted"), "Accepted NoConflicts ResolvedRefs Pending"),
-        (https(3, "b", "far"), "Accepted NoConflicts RefNotPermitted Invalid"),
-        (https(4, "a", "odd"), "Accepted NoConflicts InvalidCertificateRef Invalid"),
-        (https(5, "a", "none"), "Accepted NoConflicts InvalidCertificateRef Invalid"),
-        (https(6, "a", "good"), "ProtocolConflict ProtocolConflict ResolvedRefs ProtocolConflict"),
-        (json!({"port": 6, "protocol": "HTTP"}), "ProtocolConflict ProtocolConflict ResolvedRefs ProtocolConflict"),
-        (json!({"port": 7, "protocol": "SCTP"}), "UnsupportedProtocol NoConflicts ResolvedRefs Invalid"),
-        (json!({"port": 1, "protocol": "UDP"}), "Accepted NoConflicts ResolvedRefs Programmed"),
+        (
+            https(1, "a", "good"),
+            "Accepted NoConflicts ResolvedRefs Pending",
+        ),
+        (
+            https(2, "b", "granted"),
+            "Accepted NoConflicts ResolvedRefs Pending",
+        ),
+        (
+            https(3, "b", "far"),
+            "Accepted NoConflicts RefNotPermitted Invalid",
+        ),
+        (
+            https(4, "a", "odd"),
+            "Accepted NoConflicts InvalidCertificateRef Invalid",
+        ),
+        (
+            https(5, "a", "none"),
+            "Accepted NoConflicts InvalidCertificateRef Invalid",
+        ),
+        (
+            https(6, "a", "good"),
+            "ProtocolConflict ProtocolConflict ResolvedRefs ProtocolConflict",
+        ),
+        (
+            json!({"port": 6, "protocol": "HTTP"}),
+            "ProtocolConflict ProtocolConflict ResolvedRefs ProtocolConflict",
+        ),
+        (
+            json!({"port": 7, "protocol": "SCTP"}),
+            "UnsupportedProtocol NoConflicts ResolvedRefs Invalid",
+        ),
+        (
+            json!({"port": 1, "protocol": "UDP"}),
+            "Accepted NoConflicts ResolvedRefs Programmed",
+        ),
         (
             json!({"port": 8, "protocol": "HTTP", "allowedRoutes": kinds}),
             "Accepted NoConflicts InvalidRouteKinds Pending",
         ),
     ];
     let mut listeners = cases.clone().map(|(listener, _)| listener);
-    listeners.iter_mut().enumerate().for_each(|(index, listener)| listener["name"] = json!(index.to_string()));
+    listeners
+        .iter_mut()
+        .enumerate()
+        .for_each(|(index, listener)| listener["name"] = json!(index.to_string()));
     let mut gateway = json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}});
     put(&caches.gateways, "a/front", gateway.clone());
     let key = Key::Gateway(ObjectKey::new("a", "front"));
     let written = status(&caches, &key);
-    assert_eq!(items(&written["listeners"]).map(reasons).collect::<Vec<_>>(), cases.map(|(_, expected)| expected));
-    assert_eq!(reasons(&written), "ListenersNotValid Pending ListenersNotResolved");
+    assert_eq!(
+        items(&written["listeners"])
+            .map(reasons)
+            .collect::<Vec<_>>(),
+        cases.map(|(_, expected)| expected)
+    );
+    assert_eq!(
+        reasons(&written),
+        "ListenersNotValid Pending ListenersNotResolved"
+    );
 
     gateway["status"] = written;
     put(&caches.gateways, "a/front", gateway.clone());
     let later = plan(&caches, &key, Timestamp::MAX);
-    let [Write::Namespace, Write::Secret(_), Write::Service(service)] = &later[..] else { panic!("other writes") };
-    let Change::Create(service) = service.as_ref() else { panic!("there is no Service yet") };
-    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
-    assert_eq!(ports.map(|port| port.port).collect::<Vec<_>>(), [1, 2, 8, 1]);
+    let [Write::Namespace, Write::Secret(_), Write::Service(service)] = &later[..] else {
+        panic!("other writes")
+    };
+    let Change::Create(service) = service.as_ref() else {
+        panic!("there is no Service yet")
+    };
+    let ports = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.ports.iter().flatten());
+    assert_eq!(
+        ports.map(|port| port.port).collect::<Vec<_>>(),
+        [1, 2, 8, 1]
+    );
 
     // A listener that must validate client certificates is not served without a CA.
     let validation = json!({"caCertificateRefs": [{"kind": "ConfigMap", "name": "none"}]});
-    gateway["spec"]["tls"] = json!({"frontend": {"default": {"validation": validation}, "perPort": [{"port": 2}]}});
+    gateway["spec"]["tls"] =
+        json!({"frontend": {"default": {"validation": validation}, "perPort": [{"port": 2}]}});
     put(&caches.gateways, "a/front", gateway);
     let listeners = &status(&caches, &key)["listeners"];
-    assert_eq!(reasons(&listeners[0]), "NoValidCACertificate NoConflicts InvalidCACertificateRef Invalid");
-    assert_eq!(reasons(&listeners[1]), "Accepted NoConflicts ResolvedRefs Pending");
+    assert_eq!(
+        reasons(&listeners[0]),
+        "NoValidCACertificate NoConflicts InvalidCACertificateRef Invalid"
+    );
+    assert_eq!(
+        reasons(&listeners[1]),
+        "Accepted NoConflicts ResolvedRefs Pending"
+    );
 }
 
 #[tokio::test]
@@ -166,50 +312,121 @@ async fn routes_say_why_they_are_not_served() {
     const UNSUPPORTED: &str = "UnsupportedValue ResolvedRefs";
     let caches = caches();
     let all = json!({"namespaces": {"from": "All"}});
-    let selected = json!({"namespaces": {"from": "Selector", "selector": {"matchLabels": {"a": "b"}}}});
+    let selected =
+        json!({"namespaces": {"from": "Selector", "selector": {"matchLabels": {"a": "b"}}}});
     let listeners = json!([
-        {"name": "all", "port": 80, "protocol": "HTTP", "hostname": "*.test", "allowedRoutes": all},
-        {"name": "other", "port": 80, "protocol": "HTTP", "hostname": "b.example", "allowedRoutes": all},
+        {
+            "name": "all",
+            "port": 80,
+            "protocol": "HTTP",
+            "hostname": "*.test",
+            "allowedRoutes": all,
+        },
+        {
+            "name": "other",
+            "port": 80,
+            "protocol": "HTTP",
+            "hostname": "b.example",
+            "allowedRoutes": all,
+        },
         {"name": "same", "port": 81, "protocol": "HTTP"},
         {"name": "selected", "port": 82, "protocol": "HTTP", "allowedRoutes": selected},
     ]);
-    put(&caches.gateways, "b/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
+    put(
+        &caches.gateways,
+        "b/front",
+        json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}),
+    );
     put(&caches.namespaces, "/a", json!({}));
     put(&caches.grants, "b/grant", grant("HTTPRoute", "Service", ""));
     for key in ["a/web", "b/web", "c/web"] {
-        put(&caches.services, key, json!({"spec": {"ports": [{"port": 80}]}}));
+        put(
+            &caches.services,
+            key,
+            json!({"spec": {"ports": [{"port": 80}]}}),
+        );
     }
-    let to = |kind: &str, namespace: &str, port: u16| json!({"backendRefs": [{"kind": kind, "namespace": namespace, "name": "web", "port": port}]});
-    let (good, foreign) = (to("Service", "a", 80), json!({"controllerName": "other.example/c"}));
-    let rewrite = json!({"type": "URLRewrite", "urlRewrite": {"path": {"replacePrefixMatch": "/b"}}});
+    let to = |kind: &str, namespace: &str, port: u16| {
+        json!({
+            "backendRefs": [{"kind": kind, "namespace": namespace, "name": "web", "port": port}],
+        })
+    };
+    let good = to("Service", "a", 80);
+    let foreign = json!({"controllerName": "other.example/c"});
+    let rewrite =
+        json!({"type": "URLRewrite", "urlRewrite": {"path": {"replacePrefixMatch": "/b"}}});
     let redirect = json!({"type": "RequestRedirect", "requestRedirect": {}});
     for (section, rule, expected) in [
         ("all", good.clone(), "Accepted ResolvedRefs"),
         ("none", good.clone(), "NoMatchingParent ResolvedRefs"),
         ("same", good.clone(), "NotAllowedByListeners ResolvedRefs"),
-        ("selected", good.clone(), "NotAllowedByListeners ResolvedRefs"),
+        (
+            "selected",
+            good.clone(),
+            "NotAllowedByListeners ResolvedRefs",
+        ),
         ("other", good, "NoMatchingListenerHostname ResolvedRefs"),
         ("all", to("Service", "b", 80), "Accepted ResolvedRefs"),
         ("all", to("Service", "c", 80), "Accepted RefNotPermitted"),
         ("all", to("Service", "a", 81), "Accepted BackendNotFound"),
         ("all", to("Bucket", "a", 80), "Accepted InvalidKind"),
-        ("all", json!({"filters": [{"type": "ExtensionRef"}]}), "Accepted InvalidKind"),
-        ("all", json!({"filters": [{"type": "RequestMirror"}]}), UNSUPPORTED),
-        ("all", json!([{"filters": [{"type": "RequestMirror"}]}, {}]), "Accepted ResolvedRefs UnsupportedValue"),
-        ("all", json!({"matches": [{"path": {"type": "Exact", "value": "/a"}}], "filters": [rewrite]}), UNSUPPORTED),
-        ("all", json!({"filters": [rewrite]}), "Accepted ResolvedRefs"),
-        ("all", json!({"filters": [redirect], "backendRefs": to("Service", "a", 80)["backendRefs"]}), UNSUPPORTED),
-        ("all", json!({"timeouts": {"request": "1m30s", "backendRequest": "500ms"}}), "Accepted ResolvedRefs"),
+        (
+            "all",
+            json!({"filters": [{"type": "ExtensionRef"}]}),
+            "Accepted InvalidKind",
+        ),
+        (
+            "all",
+            json!({"filters": [{"type": "RequestMirror"}]}),
+            UNSUPPORTED,
+        ),
+        (
+            "all",
+            json!([{"filters": [{"type": "RequestMirror"}]}, {}]),
+            "Accepted ResolvedRefs UnsupportedValue",
+        ),
+        (
+            "all",
+            json!({"matches": [{"path": {"type": "Exact", "value": "/a"}}], "filters": [rewrite]}),
+            UNSUPPORTED,
+        ),
+        (
+            "all",
+            json!({"filters": [rewrite]}),
+            "Accepted ResolvedRefs",
+        ),
+        (
+            "all",
+            json!({"filters": [redirect], "backendRefs": to("Service", "a", 80)["backendRefs"]}),
+            UNSUPPORTED,
+        ),
+        (
+            "all",
+            json!({"timeouts": {"request": "1m30s", "backendRequest": "500ms"}}),
+            "Accepted ResolvedRefs",
+        ),
     ] {
-        let parent =
-            json!({"group": GROUP, "kind": "Gateway", "namespace": "b", "name": "front", "sectionName": section});
+        let parent = json!({
+            "group": GROUP,
+            "kind": "Gateway",
+            "namespace": "b",
+            "name": "front",
+            "sectionName": section,
+        });
         let rules = if rule.is_array() { rule } else { json!([rule]) };
         let spec = json!({"parentRefs": [parent], "hostnames": ["a.test"], "rules": rules});
-        let key = put_route(&caches, RouteKind::Http, "route", json!({"spec": spec, "status": {"parents": [foreign]}}));
+        let key = put_route(
+            &caches,
+            RouteKind::Http,
+            "route",
+            json!({"spec": spec, "status": {"parents": [foreign]}}),
+        );
         let parents = &status(&caches, &key)["parents"];
         assert_eq!((&parents[0], &parents[1]["parentRef"]), (&foreign, &parent));
         assert_eq!(reasons(&parents[1]), expected, "{spec}");
-        let is_served = plan(&caches, &key, Timestamp::MAX).iter().any(|write| matches!(write, Write::Secret(_)));
+        let is_served = plan(&caches, &key, Timestamp::MAX)
+            .iter()
+            .any(|write| matches!(write, Write::Secret(_)));
         assert_eq!(is_served, expected.starts_with("Accepted"), "{spec}");
     }
 }
@@ -221,20 +438,39 @@ fn translated(caches: &Caches, spec: &Value) -> (Part, Vec<String>) {
 
 /// With annotations of ingress-nginx.
 fn annotated(caches: &Caches, spec: &Value, annotations: &[(&str, &str)]) -> (Part, Vec<String>) {
-    put(&caches.ingress_classes, "/skep", json!({"spec": {"controller": GATEWAY_CONTROLLER}}));
-    let all: Value =
-        annotations.iter().map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), *value)).collect();
-    put(&caches.ingresses, "a/web", json!({"metadata": {"annotations": all}, "spec": spec}));
-    let (mut part, mut warnings) = (None, Vec::new());
-    for write in plan(caches, &Key::Ingress(ObjectKey::new("a", "web")), Timestamp::UNIX_EPOCH) {
+    put(
+        &caches.ingress_classes,
+        "/skep",
+        json!({"spec": {"controller": GATEWAY_CONTROLLER}}),
+    );
+    let all: Value = annotations
+        .iter()
+        .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), *value))
+        .collect();
+    put(
+        &caches.ingresses,
+        "a/web",
+        json!({"metadata": {"annotations": all}, "spec": spec}),
+    );
+    let mut part = None;
+    let mut warnings = Vec::new();
+    for write in plan(
+        caches,
+        &Key::Ingress(ObjectKey::new("a", "web")),
+        Timestamp::UNIX_EPOCH,
+    ) {
         match write {
             Write::Secret(change) => {
-                let Change::Create(secret) = *change else { panic!("there is no part yet") };
+                let Change::Create(secret) = *change else {
+                    panic!("there is no part yet")
+                };
                 let json = &secret.data.unwrap()[PART_KEY].0;
                 assert!(json.len() < 1 << 20, "it must fit into a Secret");
                 part = Some(serde_json::from_slice(json).unwrap());
             }
-            Write::Warning(_, problem) if problem.reason != "AddressNotAssigned" => warnings.push(problem.message),
+            Write::Warning(_, problem) if problem.reason != "AddressNotAssigned" => {
+                warnings.push(problem.message)
+            }
             _ => {}
         }
     }
@@ -245,76 +481,141 @@ fn annotated(caches: &Caches, spec: &Value, annotations: &[(&str, &str)]) -> (Pa
 async fn a_certificate_is_stored_once_and_an_ingress_has_a_budget() {
     let caches = caches();
     let own = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
-    let [chain, private] = [own.cert.pem(), own.signing_key.serialize_pem()].map(|it| ByteString(it.into()));
-    put(&caches.certificates, "a/good", json!({"data": {"tls.crt": chain, "tls.key": private}}));
+    let [chain, private] =
+        [own.cert.pem(), own.signing_key.serialize_pem()].map(|it| ByteString(it.into()));
+    put(
+        &caches.certificates,
+        "a/good",
+        json!({"data": {"tls.crt": chain, "tls.key": private}}),
+    );
     let spec = |hosts: usize, entries: usize| {
-        let rules: Vec<_> = (0..hosts).map(|host| json!({"host": format!("h{host:05}.test")})).collect();
-        json!({"ingressClassName": "skep", "rules": rules, "tls": vec![json!({"secretName": "good"}); entries]})
+        let rules: Vec<_> = (0..hosts)
+            .map(|host| json!({"host": format!("h{host:05}.test")}))
+            .collect();
+        json!({
+            "ingressClassName": "skep",
+            "rules": rules,
+            "tls": vec![json!({"secretName": "good"}); entries],
+        })
     };
     let (part, warnings) = translated(&caches, &spec(2000, 1));
-    assert_eq!((part.certificates.len(), part.certificates[0].hosts.len(), part.routes.len()), (1, 2000, 2000));
+    assert_eq!(
+        (
+            part.certificates.len(),
+            part.certificates[0].hosts.len(),
+            part.routes.len()
+        ),
+        (1, 2000, 2000)
+    );
     assert_eq!(warnings, [""; 0]);
 
     let limit = format!(
         "rules, hosts and certificates exceed {ROUTES_BYTES_MAX} bytes; split this object; this Ingress is not served"
     );
     let (part, warnings) = translated(&caches, &spec(4000, 1));
-    assert!(warnings[0].starts_with("spec.rules[") && warnings[0].ends_with(&limit), "{warnings:?}");
+    assert!(
+        warnings[0].starts_with("spec.rules[") && warnings[0].ends_with(&limit),
+        "{warnings:?}"
+    );
     assert!(part.routes.is_empty());
     let (part, warnings) = translated(&caches, &spec(2000, 10));
-    assert_eq!((part.routes.len(), warnings), (0, vec![format!("spec.tls[8]: {limit}")]));
+    assert_eq!(
+        (part.routes.len(), warnings),
+        (0, vec![format!("spec.tls[8]: {limit}")])
+    );
 }
 
 #[tokio::test]
 async fn the_namespace_that_serves_a_host_first_owns_it() {
     let caches = caches();
-    put(&caches.ingress_classes, "/skep", json!({"spec": {"controller": GATEWAY_CONTROLLER}}));
+    put(
+        &caches.ingress_classes,
+        "/skep",
+        json!({"spec": {"controller": GATEWAY_CONTROLLER}}),
+    );
     // Stores an Ingress and then its part. Returns the hosts that are served.
     let serve = |namespace: &str, hosts: &[&str], shared_with: &str| {
         let rules: Value = hosts.iter().map(|host| json!({"host": host})).collect();
         let key = ObjectKey::new(namespace, "web");
-        put(&caches.ingresses, &key.to_string(), json!({"spec": {"ingressClassName": "skep", "rules": rules}}));
+        put(
+            &caches.ingresses,
+            &key.to_string(),
+            json!({"spec": {"ingressClassName": "skep", "rules": rules}}),
+        );
         let mut ingress = std::sync::Arc::unwrap_or_clone(caches.ingresses.get(&key).unwrap());
-        ingress.metadata.annotations = Some([(super::hosts::SHARED_WITH.to_owned(), shared_with.to_owned())].into());
-        ingress.metadata.resource_version = ingress.metadata.resource_version.map(|version| version + "0");
+        ingress.metadata.annotations =
+            Some([(super::hosts::SHARED_WITH.to_owned(), shared_with.to_owned())].into());
+        ingress.metadata.resource_version = ingress
+            .metadata
+            .resource_version
+            .map(|version| version + "0");
         caches.ingresses.informer().record(ingress.clone());
         for write in plan(&caches, &Key::Ingress(key.clone()), Timestamp::UNIX_EPOCH) {
             if let Write::Secret(change) = write
                 && let Change::Create(mut part) | Change::Replace(mut part) = *change
             {
-                part.metadata.resource_version.clone_from(&ingress.metadata.resource_version);
+                part.metadata
+                    .resource_version
+                    .clone_from(&ingress.metadata.resource_version);
                 caches.parts.informer().record(part);
             }
         }
         let part = super::write::current_part(&caches, &Key::Ingress(key)).unwrap();
         let part: Part = serde_json::from_slice(&part.data.as_ref().unwrap()[PART_KEY].0).unwrap();
-        part.routes.into_iter().flat_map(|route| route.hostnames).collect::<Vec<_>>()
+        part.routes
+            .into_iter()
+            .flat_map(|route| route.hostnames)
+            .collect::<Vec<_>>()
     };
-    assert_eq!(serve("owner", &["shop.test", "*.apps.test"], ""), ["shop.test", "*.apps.test"]);
+    assert_eq!(
+        serve("owner", &["shop.test", "*.apps.test"], ""),
+        ["shop.test", "*.apps.test"]
+    );
     // This namespace would win by rank.
     let wanted = ["shop.test", "x.apps.test", "own.test", ""];
     assert_eq!(serve("a", &wanted, "*"), ["own.test", ""]);
-    assert_eq!(serve("owner", &["shop.test", "*.apps.test"], "b, a"), ["shop.test", "*.apps.test"]);
+    assert_eq!(
+        serve("owner", &["shop.test", "*.apps.test"], "b, a"),
+        ["shop.test", "*.apps.test"]
+    );
     assert_eq!(serve("a", &wanted, ""), wanted);
     serve("owner", &["shop.test"], "");
-    assert_eq!(serve("a", &wanted, ""), ["x.apps.test", "own.test", ""], "a grant can be taken back");
+    assert_eq!(
+        serve("a", &wanted, ""),
+        ["x.apps.test", "own.test", ""],
+        "a grant can be taken back"
+    );
 }
 
 #[tokio::test]
 async fn an_ingress_whose_restrictions_cannot_be_enforced_keeps_its_paths_closed() {
     let caches = caches();
-    put(&caches.services, "a/web", json!({"spec": {"ports": [{"port": 80}]}}));
+    put(
+        &caches.services,
+        "a/web",
+        json!({"spec": {"ports": [{"port": 80}]}}),
+    );
     for key in ["b/shared", "b/private"] {
-        put(&caches.services, key, json!({"spec": {"ports": [{"port": 80}]}}));
+        put(
+            &caches.services,
+            key,
+            json!({"spec": {"ports": [{"port": 80}]}}),
+        );
     }
     let mut shared = grant("Ingress", "Service", "shared");
     shared["spec"]["from"][0]["group"] = "networking.k8s.io".into();
     put(&caches.grants, "b/ingresses", shared);
-    put(&caches.grants, "b/routes", grant("HTTPRoute", "Service", ""));
+    put(
+        &caches.grants,
+        "b/routes",
+        grant("HTTPRoute", "Service", ""),
+    );
     let passwords = skep_informer::Informer::new();
     let metadata = json!({"namespace": "a", "name": "users", "resourceVersion": "1"});
-    passwords
-        .record(from_value(json!({"metadata": metadata, "data": {"auth": ByteString(b"a:{SHA}h".into())}})).unwrap());
+    passwords.record(
+        from_value(json!({"metadata": metadata, "data": {"auth": ByteString(b"a:{SHA}h".into())}}))
+            .unwrap(),
+    );
     assert!(caches.passwords.set(passwords).is_ok());
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let paths = ["/admin(?!x)", "/b", "/.well-known/acme-challenge/t"]
@@ -326,29 +627,60 @@ async fn an_ingress_whose_restrictions_cannot_be_enforced_keeps_its_paths_closed
         (basic("none"), Some("Secret a/none: does not exist")),
         (basic("b/users"), Some("must be in the namespace")),
         (vec![("auth-url", "http://web.a.svc.cluster.local/")], None),
-        (vec![("auth-url", "http://none.a.svc.cluster.local/")], Some("Service a/none does not exist")),
+        (
+            vec![("auth-url", "http://none.a.svc.cluster.local/")],
+            Some("Service a/none does not exist"),
+        ),
         (vec![("auth-url", "http://shared.b.svc/")], None),
-        (vec![("auth-url", "http://private.b.svc/")], Some("needs a ReferenceGrant")),
-        (vec![("auth-url", "https://$host/auth")], Some("no wildcard")),
-        (vec![("server-snippet", "deny all;")], Some("may restrict access")),
+        (
+            vec![("auth-url", "http://private.b.svc/")],
+            Some("needs a ReferenceGrant"),
+        ),
+        (
+            vec![("auth-url", "https://$host/auth")],
+            Some("no wildcard"),
+        ),
+        (
+            vec![("server-snippet", "deny all;")],
+            Some("may restrict access"),
+        ),
     ] {
-        let (part, warnings) = annotated(&caches, &spec, &[&annotations[..], &[("use-regex", "true")]].concat());
+        let (part, warnings) = annotated(
+            &caches,
+            &spec,
+            &[&annotations[..], &[("use-regex", "true")]].concat(),
+        );
         let rules = Vec::from_iter(
-            part.routes[0].rules.iter().map(|it| (it.matches[0].path(), it.backends.len(), it.is_exempt)),
+            part.routes[0]
+                .rules
+                .iter()
+                .map(|it| (it.matches[0].path(), it.backends.len(), it.is_exempt)),
         );
         let served = usize::from(refusal.is_none());
         assert_eq!(
             rules,
-            [("/admin", 0, false), ("/b", served, false), ("/.well-known/acme-challenge/t", served, true)]
+            [
+                ("/admin", 0, false),
+                ("/b", served, false),
+                ("/.well-known/acme-challenge/t", served, true)
+            ]
         );
-        assert!(warnings[0].contains(refusal.unwrap_or("look-around")), "{warnings:?}");
+        assert!(
+            warnings[0].contains(refusal.unwrap_or("look-around")),
+            "{warnings:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn an_ingress_or_route_beyond_its_budget_keeps_its_paths_closed() {
-    let (caches, texts) = (caches(), ["/a", "/b/x{9000}", "/c"]);
-    put(&caches.services, "a/web", json!({"spec": {"ports": [{"port": 80}]}}));
+    let caches = caches();
+    let texts = ["/a", "/b/x{9000}", "/c"];
+    put(
+        &caches.services,
+        "a/web",
+        json!({"spec": {"ports": [{"port": 80}]}}),
+    );
     let assert_closed = |part: &Part| {
         let matches = part.routes[0].rules.iter().flat_map(|rule| &rule.matches);
         let starts = matches.map(|it| (&it.path().trim_start_matches('^')[..2], it.regexes()));
@@ -359,23 +691,47 @@ async fn an_ingress_or_route_beyond_its_budget_keeps_its_paths_closed() {
     let paths = texts.map(|path| json!({"path": path, "pathType": "Prefix", "backend": backend}));
     let spec = json!({"ingressClassName": "skep", "rules": [{"http": {"paths": paths}}]});
     let (part, warnings) = annotated(&caches, &spec, &[("use-regex", "true")]);
-    assert!(warnings[0].starts_with("spec.rules[0]: regular expressions are too expensive"), "{warnings:?}");
+    assert!(
+        warnings[0].starts_with("spec.rules[0]: regular expressions are too expensive"),
+        "{warnings:?}"
+    );
     assert_closed(&part);
 
     let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
-    put(&caches.gateways, "a/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
+    put(
+        &caches.gateways,
+        "a/front",
+        json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}),
+    );
     let backends = json!([{"kind": "Service", "name": "web", "port": 80}]);
-    let large = json!({"type": "RequestHeaderModifier", "requestHeaderModifier": {"remove": ["x".repeat(64 << 10)]}});
+    let large = json!({
+        "type": "RequestHeaderModifier",
+        "requestHeaderModifier": {"remove": ["x".repeat(64 << 10)]},
+    });
     for (kind, filters) in [("RegularExpression", json!([])), ("Exact", json!([large]))] {
         let rules = texts.map(|path| {
-            json!({"matches": [{"path": {"type": kind, "value": path}}], "backendRefs": backends, "filters": filters})
+            json!({
+                "matches": [{"path": {"type": kind, "value": path}}],
+                "backendRefs": backends,
+                "filters": filters,
+            })
         });
-        let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "rules": rules});
+        let spec = json!({
+            "parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}],
+            "rules": rules,
+        });
         let key = put_route(&caches, RouteKind::Http, "web", json!({"spec": spec}));
-        assert_eq!(reasons(&status(&caches, &key)["parents"][0]), "LimitExceeded ResolvedRefs");
+        assert_eq!(
+            reasons(&status(&caches, &key)["parents"][0]),
+            "LimitExceeded ResolvedRefs"
+        );
         let writes = plan(&caches, &key, Timestamp::UNIX_EPOCH);
-        let [_, Write::Secret(change), Write::Warning(..), _] = &writes[..] else { panic!("other writes") };
-        let Change::Create(secret) = &**change else { panic!("there is no part yet") };
+        let [_, Write::Secret(change), Write::Warning(..), _] = &writes[..] else {
+            panic!("other writes")
+        };
+        let Change::Create(secret) = &**change else {
+            panic!("there is no part yet")
+        };
         assert_closed(&serde_json::from_slice(&secret.data.as_ref().unwrap()[PART_KEY].0).unwrap());
     }
 }
@@ -387,66 +743,150 @@ async fn the_oldest_tcp_route_becomes_weighted_endpoints() {
     put(
         &caches.gateways,
         "a/front",
-        json!({"metadata": {"uid": "1"}, "spec": {"gatewayClassName": "skep", "listeners": listeners}}),
+        json!({
+            "metadata": {"uid": "1"},
+            "spec": {"gatewayClassName": "skep", "listeners": listeners},
+        }),
     );
-    for (name, ips) in [("old", &["10.0.0.1", "10.0.0.2"][..]), ("new", &["10.0.0.3"]), ("off", &["10.0.0.4"])] {
-        put(&caches.services, &format!("a/{name}"), json!({"spec": {"ports": [{"port": 80}]}}));
+    for (name, ips) in [
+        ("old", &["10.0.0.1", "10.0.0.2"][..]),
+        ("new", &["10.0.0.3"]),
+        ("off", &["10.0.0.4"]),
+    ] {
+        put(
+            &caches.services,
+            &format!("a/{name}"),
+            json!({"spec": {"ports": [{"port": 80}]}}),
+        );
         let endpoints: Value = ips.iter().map(|ip| json!({"addresses": [ip]})).collect();
         let metadata = json!({"labels": {"kubernetes.io/service-name": name}});
-        let slice =
-            json!({"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints, "ports": [{"port": 8080}]});
+        let slice = json!({
+            "metadata": metadata,
+            "addressType": "IPv4",
+            "endpoints": endpoints,
+            "ports": [{"port": 8080}],
+        });
         put(&caches.slices, &format!("a/{name}"), slice);
     }
     for (name, weights) in [("first", [8, 2, 0]), ("second", [0, 0, 1])] {
-        let backend = |(name, weight)| json!({"kind": "Service", "name": name, "port": 80, "weight": weight});
-        let backends: Value = ["old", "new", "off"].into_iter().zip(weights).map(backend).collect();
-        let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "rules": [{"backendRefs": backends}]});
+        let backend =
+            |(name, weight)| json!({"kind": "Service", "name": name, "port": 80, "weight": weight});
+        let backends: Value = ["old", "new", "off"]
+            .into_iter()
+            .zip(weights)
+            .map(backend)
+            .collect();
+        let spec = json!({
+            "parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}],
+            "rules": [{"backendRefs": backends}],
+        });
         let key = put_route(&caches, RouteKind::Tcp, name, json!({"spec": spec}));
-        put_route(&caches, RouteKind::Tcp, name, json!({"spec": spec, "status": status(&caches, &key)}));
+        put_route(
+            &caches,
+            RouteKind::Tcp,
+            name,
+            json!({"spec": spec, "status": status(&caches, &key)}),
+        );
     }
-    let writes = || plan(&caches, &Key::Gateway(ObjectKey::new("a", "front")), Timestamp::UNIX_EPOCH);
-    let [Write::GatewayStatus(_, status), Write::Service(service)] = &writes()[..] else { panic!("other writes") };
-    let Change::Create(service) = &**service else { panic!("there is no Service yet") };
+    let writes = || {
+        plan(
+            &caches,
+            &Key::Gateway(ObjectKey::new("a", "front")),
+            Timestamp::UNIX_EPOCH,
+        )
+    };
+    let [Write::GatewayStatus(_, status), Write::Service(service)] = &writes()[..] else {
+        panic!("other writes")
+    };
+    let Change::Create(service) = &**service else {
+        panic!("there is no Service yet")
+    };
     assert_eq!(
-        (&status["listeners"][0]["attachedRoutes"], &json!(service)["spec"]["externalTrafficPolicy"]),
+        (
+            &status["listeners"][0]["attachedRoutes"],
+            &json!(service)["spec"]["externalTrafficPolicy"]
+        ),
         (&json!(2), &json!("Cluster"))
     );
-    put(&caches.services, &ObjectKey::of(service).to_string(), json!(service));
-    let [_, Write::Slice(slice)] = &writes()[..] else { panic!("other writes") };
-    let Change::Create(slice) = &**slice else { panic!("there is no slice yet") };
+    put(
+        &caches.services,
+        &ObjectKey::of(service).to_string(),
+        json!(service),
+    );
+    let [_, Write::Slice(slice)] = &writes()[..] else {
+        panic!("other writes")
+    };
+    let Change::Create(slice) = &**slice else {
+        panic!("there is no slice yet")
+    };
     assert_eq!(
         json!(slice)["metadata"]["annotations"][skep_balancing::WEIGHTS],
         "10.0.0.1=1000,10.0.0.2=1000,10.0.0.3=500"
     );
-    assert_eq!(json!(slice.ports), json!([{"name": "port-5432", "port": 8080, "protocol": "TCP"}]));
+    assert_eq!(
+        json!(slice.ports),
+        json!([{"name": "port-5432", "port": 8080, "protocol": "TCP"}])
+    );
 }
 
 #[tokio::test]
 async fn listener_sets_get_only_what_is_allowed_and_free() {
     let caches = caches();
-    let listener = |protocol: &str, hostname: &str| json!({"name": hostname, "port": 80, "protocol": protocol, "hostname": hostname});
-    let spec = json!({"gatewayClassName": "skep", "listeners": [listener("HTTP", "own")], "allowedListeners": {"namespaces": {"from": "Same"}}});
+    let listener = |protocol: &str, hostname: &str| {
+        json!({
+            "name": hostname,
+            "port": 80,
+            "protocol": protocol,
+            "hostname": hostname,
+        })
+    };
+    let spec = json!({
+        "gatewayClassName": "skep",
+        "listeners": [listener("HTTP", "own")],
+        "allowedListeners": {"namespaces": {"from": "Same"}},
+    });
     put(&caches.gateways, "b/front", json!({"spec": spec}));
     let parent = json!({"group": GROUP, "kind": "Gateway", "namespace": "b", "name": "front"});
     for (key, listeners, expected) in [
-        ("a/stranger", vec![listener("HTTP", "x")], "NotAllowed: Accepted"),
+        (
+            "a/stranger",
+            vec![listener("HTTP", "x")],
+            "NotAllowed: Accepted",
+        ),
         (
             "b/1",
-            vec![listener("TCP", "tcp"), listener("HTTP", "x"), listener("HTTP", "own")],
+            vec![
+                listener("TCP", "tcp"),
+                listener("HTTP", "x"),
+                listener("HTTP", "own"),
+            ],
             "ListenersNotValid: ProtocolConflict Accepted HostnameConflict",
         ),
-        ("b/2", vec![listener("HTTP", "x"), listener("HTTP", "y")], "ListenersNotValid: HostnameConflict Accepted"),
+        (
+            "b/2",
+            vec![listener("HTTP", "x"), listener("HTTP", "y")],
+            "ListenersNotValid: HostnameConflict Accepted",
+        ),
     ] {
-        put(&caches.sets, key, json!({"spec": {"parentRef": parent, "listeners": listeners}}));
+        put(
+            &caches.sets,
+            key,
+            json!({"spec": {"parentRef": parent, "listeners": listeners}}),
+        );
         let (namespace, name) = key.split_once('/').unwrap();
         let key = Key::ListenerSet(ObjectKey::new(namespace, name));
         caches.precedence.invalidate(&ObjectKey::new("b", "front"));
         caches.precedence.observe(&caches, &key);
-        let (status, accepted) =
-            (status(&caches, &key), |it: &Value| it["conditions"][0]["reason"].as_str().unwrap().to_owned());
+        let status = status(&caches, &key);
+        let accepted = |it: &Value| it["conditions"][0]["reason"].as_str().unwrap().to_owned();
         let listeners = Vec::from_iter(items(&status["listeners"]).map(accepted));
-        assert_eq!(format!("{}: {}", accepted(&status), listeners.join(" ")), expected);
-        let is_served = plan(&caches, &key, Timestamp::MAX).iter().any(|write| matches!(write, Write::Secret(_)));
+        assert_eq!(
+            format!("{}: {}", accepted(&status), listeners.join(" ")),
+            expected
+        );
+        let is_served = plan(&caches, &key, Timestamp::MAX)
+            .iter()
+            .any(|write| matches!(write, Write::Secret(_)));
         assert_eq!(is_served, namespace == "b");
     }
 }
@@ -455,34 +895,74 @@ async fn listener_sets_get_only_what_is_allowed_and_free() {
 async fn a_backend_with_an_invalid_tls_policy_gets_no_requests() {
     let caches = caches();
     let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
-    put(&caches.gateways, "a/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
-    put(&caches.services, "a/web", json!({"spec": {"ports": [{"name": "https", "port": 443}]}}));
+    put(
+        &caches.gateways,
+        "a/front",
+        json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}),
+    );
+    put(
+        &caches.services,
+        "a/web",
+        json!({"spec": {"ports": [{"name": "https", "port": 443}]}}),
+    );
     let rules = json!([{"backendRefs": [{"kind": "Service", "name": "web", "port": 443}]}]);
-    let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "rules": rules});
+    let spec = json!({
+        "parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}],
+        "rules": rules,
+    });
     let route = put_route(&caches, RouteKind::Http, "web", json!({"spec": spec}));
     let system = json!({"hostname": "web.test", "wellKnownCACertificates": "System"});
-    let missing = json!({"hostname": "web.test", "caCertificateRefs": [{"kind": "ConfigMap", "name": "none"}]});
+    let missing = json!({
+        "hostname": "web.test",
+        "caCertificateRefs": [{"kind": "ConfigMap", "name": "none"}],
+    });
     for (name, section, validation, expected) in [
-        ("1", None, &system, ["Accepted ResolvedRefs", "Accepted ResolvedRefs"]),
-        ("2", None, &missing, ["Conflicted InvalidCACertificateRef", "Accepted ResolvedRefs"]),
+        (
+            "1",
+            None,
+            &system,
+            ["Accepted ResolvedRefs", "Accepted ResolvedRefs"],
+        ),
+        (
+            "2",
+            None,
+            &missing,
+            [
+                "Conflicted InvalidCACertificateRef",
+                "Accepted ResolvedRefs",
+            ],
+        ),
         (
             "3",
             Some("https"),
             &missing,
-            ["NoValidCACertificate InvalidCACertificateRef", "Accepted InvalidCACertificateRef"],
+            [
+                "NoValidCACertificate InvalidCACertificateRef",
+                "Accepted InvalidCACertificateRef",
+            ],
         ),
     ] {
         let targets = json!([{"kind": "Service", "name": "web", "sectionName": section}]);
-        put(&caches.policies, &format!("a/{name}"), json!({"spec": {"targetRefs": targets, "validation": validation}}));
+        put(
+            &caches.policies,
+            &format!("a/{name}"),
+            json!({"spec": {"targetRefs": targets, "validation": validation}}),
+        );
         let policy = status(&caches, &Key::Policy(ObjectKey::new("a", name)));
-        assert_eq!([reasons(&policy["ancestors"][0]), reasons(&status(&caches, &route)["parents"][0])], expected);
+        assert_eq!(
+            [
+                reasons(&policy["ancestors"][0]),
+                reasons(&status(&caches, &route)["parents"][0])
+            ],
+            expected
+        );
     }
 }
 
 #[test]
 fn a_reference_cannot_have_the_key_of_another_object() {
-    let [own, other] =
-        [("a", "front"), ("", "a/front")].map(|(namespace, name)| Key::Gateway(ObjectKey::new(namespace, name)));
+    let [own, other] = [("a", "front"), ("", "a/front")]
+        .map(|(namespace, name)| Key::Gateway(ObjectKey::new(namespace, name)));
     assert_eq!([own.is_valid(), other.is_valid()], [true, false]);
 }
 
@@ -490,16 +970,30 @@ fn a_reference_cannot_have_the_key_of_another_object() {
 async fn the_older_of_an_http_and_a_grpc_route_gets_a_hostname() {
     let caches = caches();
     let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
-    put(&caches.gateways, "a/front", json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}));
+    put(
+        &caches.gateways,
+        "a/front",
+        json!({"spec": {"gatewayClassName": "skep", "listeners": listeners}}),
+    );
     for (kind, name, hostname, expected) in [
         (RouteKind::Http, "1", "*.a.test", "Accepted"),
         (RouteKind::Grpc, "2", "x.a.test", "HostnameConflict"),
         (RouteKind::Grpc, "3", "b.test", "Accepted"),
         (RouteKind::Http, "4", "x.a.test", "Accepted"),
     ] {
-        let spec = json!({"parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}], "hostnames": [hostname], "rules": [{}]});
-        let status = status(&caches, &put_route(&caches, kind, name, json!({"spec": spec})));
-        assert_eq!(reasons(&status["parents"][0]), format!("{expected} ResolvedRefs"));
+        let spec = json!({
+            "parentRefs": [{"group": GROUP, "kind": "Gateway", "name": "front"}],
+            "hostnames": [hostname],
+            "rules": [{}],
+        });
+        let status = status(
+            &caches,
+            &put_route(&caches, kind, name, json!({"spec": spec})),
+        );
+        assert_eq!(
+            reasons(&status["parents"][0]),
+            format!("{expected} ResolvedRefs")
+        );
         put_route(&caches, kind, name, json!({"spec": spec, "status": status}));
     }
 }

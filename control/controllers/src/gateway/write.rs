@@ -48,7 +48,11 @@ pub(super) enum Change<K> {
 impl<K: Resource + Clone + PartialEq> Change<K> {
     /// The write that turns `current` into `wanted`. `copy` copies the fields that this controller
     /// owns.
-    pub(super) fn plan(current: Option<Arc<K>>, wanted: Option<K>, copy: impl FnOnce(K, &mut K)) -> Option<Box<Self>> {
+    pub(super) fn plan(
+        current: Option<Arc<K>>,
+        wanted: Option<K>,
+        copy: impl FnOnce(K, &mut K),
+    ) -> Option<Box<Self>> {
         let change = match (current, wanted) {
             (None, wanted) => Self::Create(wanted?),
             (Some(current), None) if current.meta().deletion_timestamp.is_some() => return None,
@@ -64,28 +68,43 @@ impl<K: Resource + Clone + PartialEq> Change<K> {
 }
 
 pub(super) fn current_part(caches: &Caches, key: &Key) -> Option<Arc<Secret>> {
-    caches.parts.get(&ObjectKey::new(NAMESPACE, &key.secret_name()))
+    caches
+        .parts
+        .get(&ObjectKey::new(NAMESPACE, &key.secret_name()))
 }
 
 /// Stores or removes the part of a key.
 pub(super) fn plan_part(caches: &Caches, key: &Key, part: Option<&Part>) -> Vec<Write> {
     // If the write failed, the former part would stay, with references that are no longer
     // permitted.
-    let json = part.map(|part| json!(part).to_string().into_bytes()).filter(|json| json.len() < SECRET_BYTES_MAX);
+    let json = part
+        .map(|part| json!(part).to_string().into_bytes())
+        .filter(|json| json.len() < SECRET_BYTES_MAX);
     let wanted = json.map(|json| Secret {
         metadata: key.mark(&ObjectKey::new(NAMESPACE, &key.secret_name())),
         type_: Some("skep.io/routes".to_owned()),
         data: Some([(PART_KEY.to_owned(), ByteString(json))].into()),
         ..Secret::default()
     });
-    let lacks_namespace = part.is_some() && caches.namespaces.get(&ObjectKey::new("", NAMESPACE)).is_none();
-    let change = Change::plan(current_part(caches, key), wanted, |wanted, it| it.data = wanted.data);
-    lacks_namespace.then_some(Write::Namespace).into_iter().chain(change.map(Write::Secret)).collect()
+    let lacks_namespace = part.is_some()
+        && caches
+            .namespaces
+            .get(&ObjectKey::new("", NAMESPACE))
+            .is_none();
+    let change = Change::plan(current_part(caches, key), wanted, |wanted, it| {
+        it.data = wanted.data
+    });
+    lacks_namespace
+        .then_some(Write::Namespace)
+        .into_iter()
+        .chain(change.map(Write::Secret))
+        .collect()
 }
 
 /// The status fields to write, unless they are up to date. A missing list equals an empty one.
 pub(super) fn changed(current: &Value, fields: Value) -> Option<Value> {
-    let has =
-        |(name, value): (&String, &Value)| current[name] == *value || (current[name].is_null() && *value == json!([]));
+    let has = |(name, value): (&String, &Value)| {
+        current[name] == *value || (current[name].is_null() && *value == json!([]))
+    };
     (!fields.as_object()?.iter().all(has)).then_some(fields)
 }

@@ -6,7 +6,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 /// The condition of this type, if it is true.
 pub(super) fn find<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
-    status.conditions.iter().flatten().find(|condition| condition.type_ == kind && condition.status == "True")
+    status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == kind && condition.status == "True")
 }
 
 /// The condition `Complete` or `Failed` of a finished Job.
@@ -16,10 +20,23 @@ pub(crate) fn finished(job: &Job) -> Option<&JobCondition> {
 }
 
 /// Sets a condition. A missing condition is not added as false.
-pub(super) fn set(status: &mut JobStatus, kind: &str, value: bool, why: (&str, &str), now: Timestamp) {
-    let (value, (reason, message)) = (if value { "True" } else { "False" }, why);
-    let known = status.conditions.iter().flatten().find(|condition| condition.type_ == kind);
-    if known.map_or(value == "False", |known| known.status == value && known.reason.as_deref() == Some(reason)) {
+pub(super) fn set(
+    status: &mut JobStatus,
+    kind: &str,
+    value: bool,
+    why: (&str, &str),
+    now: Timestamp,
+) {
+    let value = if value { "True" } else { "False" };
+    let (reason, message) = why;
+    let known = status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == kind);
+    if known.map_or(value == "False", |known| {
+        known.status == value && known.reason.as_deref() == Some(reason)
+    }) {
         return;
     }
     let condition = JobCondition {

@@ -31,8 +31,12 @@ pub(super) fn plan_counting(
     current: &BTreeMap<i32, &Member<'_>>,
 ) -> Counting {
     let mut status = tally.stored.clone();
-    let tracked: HashSet<&str> =
-        tally.pods.iter().filter(|member| member.tracked).map(|member| uid(member.pod.as_ref())).collect();
+    let tracked: HashSet<&str> = tally
+        .pods
+        .iter()
+        .filter(|member| member.tracked)
+        .map(|member| uid(member.pod.as_ref()))
+        .collect();
     let uncounted = status.uncounted_terminated_pods.take().unwrap_or_default();
     let mut succeeded = take_counted(uncounted.succeeded, &tracked, &mut status.succeeded);
     let mut failed = take_counted(uncounted.failed, &tracked, &mut status.failed);
@@ -42,8 +46,10 @@ pub(super) fn plan_counting(
     let fails = ending.is_some_and(|ending| !ending.success) && !deleting;
     let mut untrack = Vec::new();
     for member in tally.pods.iter().filter(|member| member.tracked) {
-        let keeps_finalizer =
-            member.index.and_then(|index| current.get(&index)).is_some_and(|last| Arc::ptr_eq(&last.pod, &member.pod));
+        let keeps_finalizer = member
+            .index
+            .and_then(|index| current.get(&index))
+            .is_some_and(|last| Arc::ptr_eq(&last.pod, &member.pod));
         let outcome = match member.outcome {
             _ if forgets && !pod::is_terminal(&member.pod) => Some(Outcome::Ignored),
             None if fails => Some(Outcome::Failed),
@@ -57,27 +63,41 @@ pub(super) fn plan_counting(
             Some(Outcome::Ignored) => untrack.push(Arc::clone(&member.pod)),
             // The completed indexes are the record.
             Some(Outcome::Succeeded) if is_indexed(tally.spec) => {}
-            Some(Outcome::Succeeded) if has_room => succeeded.push(uid(member.pod.as_ref()).to_owned()),
+            Some(Outcome::Succeeded) if has_room => {
+                succeeded.push(uid(member.pod.as_ref()).to_owned())
+            }
             Some(Outcome::Failed) if has_room => failed.push(uid(member.pod.as_ref()).to_owned()),
             // The next reconcile records it.
             Some(_) => {}
         }
     }
     let list = |uids: Vec<String>| (!uids.is_empty()).then_some(uids);
-    status.uncounted_terminated_pods =
-        Some(UncountedTerminatedPods { succeeded: list(succeeded), failed: list(failed) });
+    status.uncounted_terminated_pods = Some(UncountedTerminatedPods {
+        succeeded: list(succeeded),
+        failed: list(failed),
+    });
     if is_indexed(tally.spec) {
         status.succeeded = some(tally.succeeded);
-        status.completed_indexes = Some(tally.completed.to_string()).filter(|text| !text.is_empty());
-        status.failed_indexes = tally.spec.backoff_limit_per_index.map(|_| tally.failed_indexes.to_string());
+        status.completed_indexes =
+            Some(tally.completed.to_string()).filter(|text| !text.is_empty());
+        status.failed_indexes = tally
+            .spec
+            .backoff_limit_per_index
+            .map(|_| tally.failed_indexes.to_string());
     }
     Counting { status, untrack }
 }
 
 /// Adds the pods that have lost their finalizer to the counter, and returns the others.
-fn take_counted(uids: Option<Vec<String>>, tracked: &HashSet<&str>, counter: &mut Option<i32>) -> Vec<String> {
-    let (rest, done): (Vec<String>, Vec<String>) =
-        uids.unwrap_or_default().into_iter().partition(|uid| tracked.contains(uid.as_str()));
+fn take_counted(
+    uids: Option<Vec<String>>,
+    tracked: &HashSet<&str>,
+    counter: &mut Option<i32>,
+) -> Vec<String> {
+    let (rest, done): (Vec<String>, Vec<String>) = uids
+        .unwrap_or_default()
+        .into_iter()
+        .partition(|uid| tracked.contains(uid.as_str()));
     *counter = some(counter.unwrap_or(0).saturating_add(count(done.len())));
     rest
 }

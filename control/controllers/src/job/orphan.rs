@@ -20,10 +20,17 @@ use crate::owner::controller_of;
 
 pub(super) async fn run(context: Context) {
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
-    let tracked =
-        pods.informer().index("job-tracking", |pod| Vec::from_iter(is_tracked(pod).then(|| namespace(pod).to_owned())));
-    let (jobs, namespaces) = (Objects::namespaced(&context.informers), Objects::cluster(&context.informers));
-    let controller = Controller { jobs, namespaces, pods, tracked };
+    let tracked = pods.informer().index("job-tracking", |pod| {
+        Vec::from_iter(is_tracked(pod).then(|| namespace(pod).to_owned()))
+    });
+    let jobs = Objects::namespaced(&context.informers);
+    let namespaces = Objects::cluster(&context.informers);
+    let controller = Controller {
+        jobs,
+        namespaces,
+        pods,
+        tracked,
+    };
     let queue = context.queue::<Controller>("job-orphan");
     controller.watch(Owned::new(&context.informers), &queue);
     context.run(controller, queue).await;
@@ -41,19 +48,32 @@ struct Controller {
 impl Controller {
     fn watch(&self, owned: Owned<Pod>, queue: &WorkQueue<ObjectKey>) {
         let controller = self.clone();
-        self.pods.enqueue_if(queue, "Pod", move |pod| is_tracked(pod) && controller.is_orphan(pod));
+        self.pods.enqueue_if(queue, "Pod", move |pod| {
+            is_tracked(pod) && controller.is_orphan(pod)
+        });
         let keys = queue.clone();
         self.jobs.informer().on_change(move |change| {
-            let Some(job) = change.latest().filter(|job| change.new.is_none() || finished(job).is_some()) else {
+            let Some(job) = change
+                .latest()
+                .filter(|job| change.new.is_none() || finished(job).is_some())
+            else {
                 return;
             };
-            for pod in owned.of(namespace(job.as_ref()), uid(job.as_ref())).iter().filter(|pod| is_tracked(pod)) {
+            for pod in owned
+                .of(namespace(job.as_ref()), uid(job.as_ref()))
+                .iter()
+                .filter(|pod| is_tracked(pod))
+            {
                 keys.add(ObjectKey::of(pod.as_ref()), "Job");
             }
         });
-        let (keys, tracked) = (queue.clone(), self.tracked.clone());
+        let keys = queue.clone();
+        let tracked = self.tracked.clone();
         self.namespaces.informer().on_change(move |change| {
-            let ending = change.new.iter().filter(|namespace| namespace.metadata.deletion_timestamp.is_some());
+            let ending = change
+                .new
+                .iter()
+                .filter(|namespace| namespace.metadata.deletion_timestamp.is_some());
             for pod in ending.flat_map(|namespace| tracked.get(name(namespace.as_ref()))) {
                 keys.add(ObjectKey::of(pod.as_ref()), "Namespace");
             }
@@ -62,12 +82,15 @@ impl Controller {
 
     fn is_orphan(&self, pod: &Pod) -> bool {
         let job = controller_of(&pod.metadata).and_then(|owner| {
-            self.jobs.get(&ObjectKey::new(namespace(pod), &owner.name)).filter(|job| uid(job.as_ref()) == owner.uid)
+            self.jobs
+                .get(&ObjectKey::new(namespace(pod), &owner.name))
+                .filter(|job| uid(job.as_ref()) == owner.uid)
         });
         // A Job keeps the last failed pod of an index until it has created the next one. That
         // cannot happen in a terminating namespace, which deletes the Job only after its pods.
         let namespace = self.namespaces.get(&ObjectKey::new("", namespace(pod)));
-        let is_ending = namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some());
+        let is_ending =
+            namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some());
         is_orphan(pod, job.as_deref().filter(|_| !is_ending))
     }
 }
@@ -94,7 +117,11 @@ impl Reconciler for Controller {
     type Error = Error;
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let pods = self.tracked.keys().into_iter().flat_map(|namespace| self.tracked.get(&namespace));
+        let pods = self
+            .tracked
+            .keys()
+            .into_iter()
+            .flat_map(|namespace| self.tracked.get(&namespace));
         pods.map(|pod| ObjectKey::of(pod.as_ref())).collect()
     }
 
@@ -125,17 +152,30 @@ mod tests {
     #[test]
     fn only_pods_that_nobody_counts_are_orphans() {
         let job = |status: Value, manager: Option<&str>| -> Job {
-            from_value(json!({"spec": {"managedBy": manager, "template": {}}, "status": status})).unwrap()
+            from_value(json!({"spec": {"managedBy": manager, "template": {}}, "status": status}))
+                .unwrap()
         };
         let complete = json!({"conditions": [{"type": "Complete", "status": "True"}]});
-        let (running, ended) = (job(json!({}), None), job(complete.clone(), None));
+        let running = job(json!({}), None);
+        let ended = job(complete.clone(), None);
         let foreign = job(complete, Some("example.com/other"));
         let pod = |owner: Option<&str>, deleted: bool| -> Pod {
-            let owner = owner
-                .map(|kind| json!([{"apiVersion": "v1", "kind": kind, "name": "j", "uid": "u", "controller": true}]));
+            let owner = owner.map(|kind| {
+                json!([{
+                    "apiVersion": "v1",
+                    "kind": kind,
+                    "name": "j",
+                    "uid": "u",
+                    "controller": true,
+                }])
+            });
             let deleted = deleted.then_some("2026-01-01T00:00:00Z");
             let finalizers = ["batch.kubernetes.io/job-tracking"];
-            let meta = json!({"ownerReferences": owner, "deletionTimestamp": deleted, "finalizers": finalizers});
+            let meta = json!({
+                "ownerReferences": owner,
+                "deletionTimestamp": deleted,
+                "finalizers": finalizers,
+            });
             from_value(json!({"metadata": meta})).unwrap()
         };
         for (expected, pod, job) in [

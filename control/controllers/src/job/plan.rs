@@ -18,7 +18,9 @@ use super::ending::{Ending, deadline_in, decide};
 use super::scale::{Scaling, plan_scaling};
 use super::tally::{Outcome, Tally, count, is_suspended};
 use super::template::{finalizers, is_tracked, tracking_patch};
-use crate::owner::{Claims, adopt_patch, claim, controller_reference, is_controlled_by, release_patch};
+use crate::owner::{
+    Claims, adopt_patch, claim, controller_reference, is_controlled_by, release_patch,
+};
 use crate::pod;
 
 /// A Job and its pods.
@@ -50,8 +52,13 @@ pub(crate) struct Plan {
 /// Plans one Job that is not finished.
 pub(crate) fn plan(observed: &Observed) -> Plan {
     let job = observed.job.as_ref();
-    let (spec, stored) = (job.spec.clone().unwrap_or_default(), job.status.clone().unwrap_or_default());
-    let Claims { owned, adopt, release } = claim_pods(job, &spec, &observed.pods);
+    let spec = job.spec.clone().unwrap_or_default();
+    let stored = job.status.clone().unwrap_or_default();
+    let Claims {
+        owned,
+        adopt,
+        release,
+    } = claim_pods(job, &spec, &observed.pods);
     let mut changes = Vec::new();
     changes.extend(release.into_iter().map(|pod| {
         let mut patch = release_patch(&pod.metadata, uid(job));
@@ -65,9 +72,16 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
             patch["metadata"]["finalizers"] = finalizers(&pod.metadata, true);
             (pod, patch)
         }));
-        return Plan { patch: changes, status: stored, ..Plan::default() };
+        return Plan {
+            patch: changes,
+            status: stored,
+            ..Plan::default()
+        };
     }
-    let owned: Vec<_> = owned.into_iter().filter(|pod| is_controlled_by(&pod.metadata, uid(job))).collect();
+    let owned: Vec<_> = owned
+        .into_iter()
+        .filter(|pod| is_controlled_by(&pod.metadata, uid(job)))
+        .collect();
     let mut plan = plan_owned(observed, &Tally::new(&spec, &stored, &owned));
     plan.patch.extend(changes);
     plan
@@ -75,25 +89,43 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
 
 /// Plans a Job and the pods that it controls.
 fn plan_owned(observed: &Observed, tally: &Tally<'_>) -> Plan {
-    let (job, now) = (observed.job.as_ref(), observed.now);
+    let job = observed.job.as_ref();
+    let now = observed.now;
     let deleting = job.metadata.deletion_timestamp.is_some();
     let failures = failures(tally, observed.failures);
     let ending = Ending::stored(tally.stored).or_else(|| decide(tally, now).filter(|_| !deleting));
     let goes_on = ending.is_none() && !deleting;
-    let last_failures = if goes_on { tally.last_failures() } else { BTreeMap::new() };
+    let last_failures = if goes_on {
+        tally.last_failures()
+    } else {
+        BTreeMap::new()
+    };
     let scaling = match &ending {
         _ if deleting => Scaling::default(),
         None => plan_scaling(job, tally, &last_failures, failures, now),
-        Some(_) => {
-            Scaling { delete: tally.active().map(|member| Arc::clone(&member.pod)).collect(), ..Scaling::default() }
-        }
+        Some(_) => Scaling {
+            delete: tally
+                .active()
+                .map(|member| Arc::clone(&member.pod))
+                .collect(),
+            ..Scaling::default()
+        },
     };
-    let Counting { mut status, untrack } = plan_counting(tally, ending.as_ref(), deleting, &last_failures);
-    let mut patch: Vec<_> = untrack.iter().map(|pod| tracking_change(pod, false)).collect();
+    let Counting {
+        mut status,
+        untrack,
+    } = plan_counting(tally, ending.as_ref(), deleting, &last_failures);
+    let mut patch: Vec<_> = untrack
+        .iter()
+        .map(|pod| tracking_change(pod, false))
+        .collect();
     if goes_on {
         // Surplus pods are not counted, and all others are.
         for pod in tally.active().map(|member| &member.pod) {
-            let stays = !scaling.delete.iter().any(|deleted| Arc::ptr_eq(deleted, pod));
+            let stays = !scaling
+                .delete
+                .iter()
+                .any(|deleted| Arc::ptr_eq(deleted, pod));
             if stays != is_tracked(pod) {
                 patch.push(tracking_change(pod, stays));
             }
@@ -101,10 +133,20 @@ fn plan_owned(observed: &Observed, tally: &Tally<'_>) -> Plan {
     }
 
     status.active = some(count(tally.active().count()));
-    status.ready = Some(count(tally.active().filter(|member| pod::is_ready(&member.pod)).count()));
+    status.ready = Some(count(
+        tally
+            .active()
+            .filter(|member| pod::is_ready(&member.pod))
+            .count(),
+    ));
     status.terminating = Some(count(tally.terminating().count()));
     match &ending {
-        Some(ending) => set_ending(&mut status, ending, tally.pods.iter().all(|member| !member.tracked), now),
+        Some(ending) => set_ending(
+            &mut status,
+            ending,
+            tally.pods.iter().all(|member| !member.tracked),
+            now,
+        ),
         None if !deleting => set_suspended(&mut status, is_suspended(tally.spec), now),
         None => {}
     }
@@ -128,7 +170,11 @@ fn claim_pods(job: &Job, spec: &JobSpec, pods: &[Arc<Pod>]) -> Claims<Pod> {
     let none = LabelSelector::default();
     let label_selector = spec.selector.as_ref().unwrap_or(&none);
     // Validation rejects an empty selector. If one gets through, it must not select all pods.
-    let candidates = if selector::is_empty(label_selector) { &[][..] } else { pods };
+    let candidates = if selector::is_empty(label_selector) {
+        &[][..]
+    } else {
+        pods
+    };
     claim(&job.metadata, label_selector, candidates)
 }
 
@@ -140,10 +186,17 @@ fn tracking_change(pod: &Arc<Pod>, tracked: bool) -> (Arc<Pod>, Value) {
 /// that were already counted.
 fn failures(tally: &Tally<'_>, known: Option<Failures>) -> Failures {
     let ended = |counted: bool| {
-        let pods = tally.pods.iter().filter(move |member| (member.recorded || !member.tracked) == counted);
-        pods.filter_map(|member| Some((ended_at(&member.pod), member.outcome? == Outcome::Succeeded)))
+        let pods = tally
+            .pods
+            .iter()
+            .filter(move |member| (member.recorded || !member.tracked) == counted);
+        pods.filter_map(|member| {
+            Some((ended_at(&member.pod), member.outcome? == Outcome::Succeeded))
+        })
     };
-    known.unwrap_or_else(|| Failures::default().after(ended(true))).after(ended(false))
+    known
+        .unwrap_or_else(|| Failures::default().after(ended(true)))
+        .after(ended(false))
 }
 
 /// Sets the interim condition, and the terminal one when all pods have finished and are counted.
@@ -167,38 +220,76 @@ fn set_ending(status: &mut JobStatus, ending: &Ending, is_settled: bool, now: Ti
 fn set_suspended(status: &mut JobStatus, suspended: bool, now: Timestamp) {
     if !suspended {
         let resumes = condition::find(status, "Suspended").is_some();
-        condition::set(status, "Suspended", false, ("JobResumed", "Job resumed"), now);
+        condition::set(
+            status,
+            "Suspended",
+            false,
+            ("JobResumed", "Job resumed"),
+            now,
+        );
         if resumes || status.start_time.is_none() {
             status.start_time = Some(Time(now));
         }
     } else if status.active.is_none() {
-        condition::set(status, "Suspended", true, ("JobSuspended", "Job suspended"), now);
+        condition::set(
+            status,
+            "Suspended",
+            true,
+            ("JobSuspended", "Job suspended"),
+            now,
+        );
         status.start_time = None;
     }
 }
 
 /// Reasons of failures, which become the reasons of events.
-const FAILURES: [&str; 5] =
-    ["PodFailurePolicy", "BackoffLimitExceeded", "DeadlineExceeded", "MaxFailedIndexesExceeded", "FailedIndexes"];
+const FAILURES: [&str; 5] = [
+    "PodFailurePolicy",
+    "BackoffLimitExceeded",
+    "DeadlineExceeded",
+    "MaxFailedIndexesExceeded",
+    "FailedIndexes",
+];
 
-fn events(spec: &JobSpec, old: &JobStatus, new: &JobStatus) -> Vec<(EventType, &'static str, String)> {
-    let became = |kind: &str| condition::find(new, kind).filter(|_| condition::find(old, kind).is_none());
+fn events(
+    spec: &JobSpec,
+    old: &JobStatus,
+    new: &JobStatus,
+) -> Vec<(EventType, &'static str, String)> {
+    let became =
+        |kind: &str| condition::find(new, kind).filter(|_| condition::find(old, kind).is_none());
     let mut events = Vec::new();
     if became("Suspended").is_some() {
         events.push((EventType::Normal, "Suspended", "Job suspended".to_owned()));
-    } else if condition::find(old, "Suspended").is_some() && condition::find(new, "Suspended").is_none() {
+    } else if condition::find(old, "Suspended").is_some()
+        && condition::find(new, "Suspended").is_none()
+    {
         events.push((EventType::Normal, "Resumed", "Job resumed".to_owned()));
     }
     if became("Complete").is_some() {
-        if spec.completions.is_some_and(|completions| new.succeeded.unwrap_or(0) > completions) {
+        if spec
+            .completions
+            .is_some_and(|completions| new.succeeded.unwrap_or(0) > completions)
+        {
             let message = "Too many succeeded pods running after completion count reached";
-            events.push((EventType::Warning, "TooManySucceededPods", message.to_owned()));
+            events.push((
+                EventType::Warning,
+                "TooManySucceededPods",
+                message.to_owned(),
+            ));
         }
         events.push((EventType::Normal, "Completed", "Job completed".to_owned()));
     }
     if let Some(failed) = became("Failed") {
-        let reason = FAILURES.into_iter().find(|reason| failed.reason.as_deref() == Some(reason)).unwrap_or("Failed");
-        events.push((EventType::Warning, reason, failed.message.clone().unwrap_or_default()));
+        let reason = FAILURES
+            .into_iter()
+            .find(|reason| failed.reason.as_deref() == Some(reason))
+            .unwrap_or("Failed");
+        events.push((
+            EventType::Warning,
+            reason,
+            failed.message.clone().unwrap_or_default(),
+        ));
     }
     events
 }

@@ -33,7 +33,9 @@ pub(crate) async fn run(context: Context) {
     };
     let queue = context.queue::<Controller>("job");
     controller.jobs.enqueue_on_change(&queue, "Job");
-    controller.pods.enqueue_controllers(&controller.jobs, selector, &queue, "Pod");
+    controller
+        .pods
+        .enqueue_controllers(&controller.jobs, selector, &queue, "Pod");
     join(orphan::run(context.clone()), context.run(controller, queue)).await;
 }
 
@@ -62,13 +64,25 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let mut known = self.failures.lock();
-        let Some(job) = self.jobs.get(key).filter(|job| finished(job).is_none() && !is_managed_elsewhere(job)) else {
+        let Some(job) = self
+            .jobs
+            .get(key)
+            .filter(|job| finished(job).is_none() && !is_managed_elsewhere(job))
+        else {
             known.remove(key);
             return Ok(None);
         };
-        let failures = known.get(key).filter(|(uid, _)| *uid == job.metadata.uid).map(|(_, failures)| *failures);
+        let failures = known
+            .get(key)
+            .filter(|(uid, _)| *uid == job.metadata.uid)
+            .map(|(_, failures)| *failures);
         let pods = self.pods.candidates(job.as_ref(), &selector(&job));
-        Ok(Some(Observed { job, pods, failures, now: now() }))
+        Ok(Some(Observed {
+            job,
+            pods,
+            failures,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -76,12 +90,28 @@ impl Reconciler for Controller {
     }
 
     async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
-        let patched = join_all(plan.patch.iter().map(|(pod, patch)| self.pods.objects.merge(pod, patch))).await;
-        if let Some(error) = patched.into_iter().filter_map(Result::err).find(|error| !error.is_not_found()) {
+        let patched = join_all(
+            plan.patch
+                .iter()
+                .map(|(pod, patch)| self.pods.objects.merge(pod, patch)),
+        )
+        .await;
+        if let Some(error) = patched
+            .into_iter()
+            .filter_map(Result::err)
+            .find(|error| !error.is_not_found())
+        {
             return Err(error);
         }
-        self.control.delete(observed.job.as_ref(), &plan.delete).await?;
-        self.control.create(observed.job.as_ref(), &plan.create.iter().collect::<Vec<_>>()).await
+        self.control
+            .delete(observed.job.as_ref(), &plan.delete)
+            .await?;
+        self.control
+            .create(
+                observed.job.as_ref(),
+                &plan.create.iter().collect::<Vec<_>>(),
+            )
+            .await
     }
 
     async fn report(
@@ -91,14 +121,23 @@ impl Reconciler for Controller {
         plan: &Plan,
         _: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
-        self.jobs.update_status(&observed.job, |job| job.status = Some(plan.status.clone())).await?;
+        self.jobs
+            .update_status(&observed.job, |job| job.status = Some(plan.status.clone()))
+            .await?;
         let uid = observed.job.metadata.uid.clone();
         if let Some(failures) = plan.failures {
             self.failures.lock().insert(key.clone(), (uid, failures));
         }
         for (kind, reason, message) in &plan.events {
-            self.recorder.event(*kind, reference(observed.job.as_ref()), reason, message.clone());
+            self.recorder.event(
+                *kind,
+                reference(observed.job.as_ref()),
+                reason,
+                message.clone(),
+            );
         }
-        Ok(plan.wake_in.map_or(Requeue::No, |left| Requeue::After(wait(left))))
+        Ok(plan
+            .wake_in
+            .map_or(Requeue::No, |left| Requeue::After(wait(left))))
     }
 }

@@ -36,9 +36,16 @@ pub(super) fn plan_scaling(
     let mut delete = surplus(tally, active.saturating_sub(wanted), now);
     if !delete.is_empty() {
         delete.truncate(BURST_REPLICAS);
-        return Scaling { delete, ..Scaling::default() };
+        return Scaling {
+            delete,
+            ..Scaling::default()
+        };
     }
-    let terminating = if replaces_only_failed(tally.spec) { tally.terminating().count() } else { 0 };
+    let terminating = if replaces_only_failed(tally.spec) {
+        tally.terminating().count()
+    } else {
+        0
+    };
     let missing = wanted.saturating_sub(active + terminating);
     if missing == 0 {
         return Scaling::default();
@@ -47,25 +54,45 @@ pub(super) fn plan_scaling(
     if tally.spec.backoff_limit_per_index.is_none() {
         let wait = job_failures.wait(now);
         if !wait.is_zero() {
-            return Scaling { wait: Some(wait), ..Scaling::default() };
+            return Scaling {
+                wait: Some(wait),
+                ..Scaling::default()
+            };
         }
     }
     if !is_indexed(tally.spec) {
-        return Scaling { create: vec![plain_pod(job); missing], ..Scaling::default() };
+        return Scaling {
+            create: vec![plain_pod(job); missing],
+            ..Scaling::default()
+        };
     }
     let mut wait: Option<SignedDuration> = None;
     let mut is_due = |index: &i32| {
-        let Some(last) = last_failures.get(index) else { return true };
-        let count = u32::try_from(failures(&last.pod).total()).unwrap_or(0).saturating_add(1);
+        let Some(last) = last_failures.get(index) else {
+            return true;
+        };
+        let count = u32::try_from(failures(&last.pod).total())
+            .unwrap_or(0)
+            .saturating_add(1);
         let left = backoff::wait(count, ended_at(&last.pod), now);
         if !left.is_zero() {
             wait = Some(wait.map_or(left, |shortest| shortest.min(left)));
         }
         left.is_zero()
     };
-    let indexes: Vec<i32> = pending_indexes(tally).filter(|index| is_due(index)).take(missing).collect();
-    let create = indexes.into_iter().map(|index| indexed_pod(job, index, last_failures.get(&index).copied())).collect();
-    Scaling { create, delete: Vec::new(), wait }
+    let indexes: Vec<i32> = pending_indexes(tally)
+        .filter(|index| is_due(index))
+        .take(missing)
+        .collect();
+    let create = indexes
+        .into_iter()
+        .map(|index| indexed_pod(job, index, last_failures.get(&index).copied()))
+        .collect();
+    Scaling {
+        create,
+        delete: Vec::new(),
+        wait,
+    }
 }
 
 /// How many pods should run at once.
@@ -83,7 +110,10 @@ fn wanted_pods(tally: &Tally<'_>, active: usize) -> usize {
 
 /// The active pods to delete: at least `excess`, and all that have no index of their own.
 fn surplus(tally: &Tally<'_>, excess: usize, now: Timestamp) -> Vec<Arc<Pod>> {
-    let active: Vec<Arc<Pod>> = tally.active().map(|member| Arc::clone(&member.pod)).collect();
+    let active: Vec<Arc<Pod>> = tally
+        .active()
+        .map(|member| Arc::clone(&member.pod))
+        .collect();
     let indexes: HashSet<i32> = tally.active().filter_map(|member| member.index).collect();
     let all_differ = !is_indexed(tally.spec) || indexes.len() == active.len();
     if excess == 0 && all_differ {
@@ -96,8 +126,10 @@ fn surplus(tally: &Tally<'_>, excess: usize, now: Timestamp) -> Vec<Arc<Pod>> {
     }
     // Keep the best pod of each index.
     let mut missing = indexes;
-    let (kept, mut delete): (Vec<_>, Vec<_>) =
-        ranked.into_iter().rev().partition(|pod| completion_index(pod).is_some_and(|index| missing.remove(&index)));
+    let (kept, mut delete): (Vec<_>, Vec<_>) = ranked
+        .into_iter()
+        .rev()
+        .partition(|pod| completion_index(pod).is_some_and(|index| missing.remove(&index)));
     let more = excess.saturating_sub(delete.len());
     delete.extend(kept.into_iter().rev().take(more));
     delete

@@ -19,7 +19,11 @@ const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 const PREFIX_BYTES_MAX: usize = 58;
 
 pub(super) fn is_tracked(pod: &Pod) -> bool {
-    pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == TRACKING)
+    pod.metadata
+        .finalizers
+        .iter()
+        .flatten()
+        .any(|finalizer| finalizer == TRACKING)
 }
 
 /// An object's finalizers with or without the tracking finalizer, for a merge patch.
@@ -29,14 +33,24 @@ pub(super) fn finalizers(meta: &ObjectMeta, tracked: bool) -> Value {
     if tracked {
         finalizers.push(TRACKING.to_owned());
     }
-    if finalizers.is_empty() { Value::Null } else { json!(finalizers) }
+    if finalizers.is_empty() {
+        Value::Null
+    } else {
+        json!(finalizers)
+    }
 }
 
 /// The merge patch that adds or removes the finalizer. It fails with a conflict if the pod has
 /// changed.
 pub(super) fn tracking_patch(meta: &ObjectMeta, tracked: bool) -> Value {
     let finalizers = finalizers(meta, tracked);
-    json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version, "finalizers": finalizers}})
+    json!({
+        "metadata": {
+            "uid": meta.uid,
+            "resourceVersion": meta.resource_version,
+            "finalizers": finalizers,
+        },
+    })
 }
 
 fn annotation(pod: &Pod, key: &str) -> Option<i32> {
@@ -70,7 +84,11 @@ pub(super) fn failures(pod: &Pod) -> IndexFailures {
 
 /// A pod for a Job that is not indexed.
 pub(super) fn plain_pod(job: &Job) -> Pod {
-    let template = job.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
+    let template = job
+        .spec
+        .as_ref()
+        .map(|spec| spec.template.clone())
+        .unwrap_or_default();
     let mut pod = pod::from_template(job, &template);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
     if !finalizers.iter().any(|finalizer| finalizer == TRACKING) {
@@ -87,10 +105,17 @@ pub(super) fn indexed_pod(job: &Job, index: i32, last: Option<&Member<'_>>) -> P
     let mut prefix = name(job).to_owned();
     prefix.truncate(PREFIX_BYTES_MAX.saturating_sub(suffix.len()));
     pod.metadata.generate_name = Some(prefix + &suffix);
-    pod.metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), index.to_string());
+    pod.metadata
+        .labels
+        .get_or_insert_default()
+        .insert(INDEX.to_owned(), index.to_string());
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), index.to_string());
-    if job.spec.as_ref().is_some_and(|spec| spec.backoff_limit_per_index.is_some()) {
+    if job
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.backoff_limit_per_index.is_some())
+    {
         let mut failures = last.map(|last| failures(&last.pod)).unwrap_or_default();
         match last.map(|last| last.outcome) {
             Some(Some(Outcome::Ignored)) => failures.ignored = failures.ignored.saturating_add(1),
@@ -104,19 +129,31 @@ pub(super) fn indexed_pod(job: &Job, index: i32, last: Option<&Member<'_>>) -> P
     }
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(format!("{}-{index}", name(job)));
-    spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()).for_each(add_variable);
+    spec.containers
+        .iter_mut()
+        .chain(spec.init_containers.iter_mut().flatten())
+        .for_each(add_variable);
     pod
 }
 
 fn add_variable(container: &mut Container) {
     let variables = container.env.get_or_insert_default();
-    if variables.iter().any(|variable| variable.name == INDEX_VARIABLE) {
+    if variables
+        .iter()
+        .any(|variable| variable.name == INDEX_VARIABLE)
+    {
         return;
     }
-    let field = ObjectFieldSelector { api_version: None, field_path: format!("metadata.labels['{INDEX}']") };
+    let field = ObjectFieldSelector {
+        api_version: None,
+        field_path: format!("metadata.labels['{INDEX}']"),
+    };
     variables.push(EnvVar {
         name: INDEX_VARIABLE.to_owned(),
         value: None,
-        value_from: Some(EnvVarSource { field_ref: Some(field), ..EnvVarSource::default() }),
+        value_from: Some(EnvVarSource {
+            field_ref: Some(field),
+            ..EnvVarSource::default()
+        }),
     });
 }

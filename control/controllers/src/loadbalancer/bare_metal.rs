@@ -36,27 +36,51 @@ impl BareMetal {
     pub(super) async fn start(context: &Context) -> Option<Self> {
         // Only this controller waits if the pools' CRD was deleted.
         let own = Informers::new(context.client.clone(), context.stop.clone());
-        let (services, pools) = (Objects::<Service>::namespaced(&context.informers), Objects::cluster(&own));
+        let services = Objects::<Service>::namespaced(&context.informers);
+        let pools = Objects::cluster(&own);
         let by_address = services.informer().index("load-balancer-address", index);
         let nodes = Objects::<Node>::cluster(&context.informers);
         let nodes_by_address = by_internal_address(&context.informers);
-        own.synced().await.then_some(Self { services, by_address, nodes, nodes_by_address, pools })
+        own.synced().await.then_some(Self {
+            services,
+            by_address,
+            nodes,
+            nodes_by_address,
+            pools,
+        })
     }
 
     /// Exports the pressure of the pools until the result is dropped.
     pub(super) fn export_metrics(&self) -> impl Send + use<> {
-        let caches = Arc::new((self.pools.clone(), self.by_address.clone(), self.nodes_by_address.clone()));
+        let caches = Arc::new((
+            self.pools.clone(),
+            self.by_address.clone(),
+            self.nodes_by_address.clone(),
+        ));
         let weak = Arc::downgrade(&caches);
-        Component::ControllerManager.registry().add_source(move |text| {
-            let Some(caches) = weak.upgrade() else { return };
-            let (pools, services, nodes) = &*caches;
-            let used: Vec<_> = services.keys().iter().chain(&nodes.keys()).filter_map(|ip| ip.parse().ok()).collect();
-            let sample = |pool: Arc<LoadBalancerIPPool>| {
-                Sample::new(labels([("pool", &*pool.name_any())]), pool.pressure(&used))
-            };
-            let help = "Fraction of a LoadBalancerIPPool in use";
-            write_metric(text, "skep_load_balancer_pool_pressure", "gauge", help, pools.all().into_iter().map(sample));
-        });
+        Component::ControllerManager
+            .registry()
+            .add_source(move |text| {
+                let Some(caches) = weak.upgrade() else { return };
+                let (pools, services, nodes) = &*caches;
+                let used: Vec<_> = services
+                    .keys()
+                    .iter()
+                    .chain(&nodes.keys())
+                    .filter_map(|ip| ip.parse().ok())
+                    .collect();
+                let sample = |pool: Arc<LoadBalancerIPPool>| {
+                    Sample::new(labels([("pool", &*pool.name_any())]), pool.pressure(&used))
+                };
+                let help = "Fraction of a LoadBalancerIPPool in use";
+                write_metric(
+                    text,
+                    "skep_load_balancer_pool_pressure",
+                    "gauge",
+                    help,
+                    pools.all().into_iter().map(sample),
+                );
+            });
         caches
     }
 }
@@ -75,27 +99,42 @@ impl Provider for BareMetal {
     /// Nodes know their addresses and route to each other. An external cloud-controller-manager may
     /// manage them.
     async fn capabilities(&self) -> Result<Capabilities, Error> {
-        Ok(Capabilities { load_balancers: true, instances: false, routes: false })
+        Ok(Capabilities {
+            load_balancers: true,
+            instances: false,
+            routes: false,
+        })
     }
 
     fn watch_load_balancers(&self, queue: &WorkQueue<ObjectKey>) {
-        let (keys, waiting) = (queue.clone(), self.by_address.clone());
+        let keys = queue.clone();
+        let waiting = self.by_address.clone();
         self.services.informer().on_change(move |change| {
             // Another Service may be waiting for the freed address.
-            let (old, new) = (change.old.as_deref().map(addresses), change.new.as_deref().map(addresses));
+            let old = change.old.as_deref().map(addresses);
+            let new = change.new.as_deref().map(addresses);
             if old != new && old.is_some_and(|old| !old.is_empty()) {
-                waiting.get(WAITING).iter().for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Service"));
+                waiting
+                    .get(WAITING)
+                    .iter()
+                    .for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Service"));
             }
         });
-        let (keys, by_address) = (queue.clone(), self.by_address.clone());
+        let keys = queue.clone();
+        let by_address = self.by_address.clone();
         self.nodes.informer().on_change(move |change| {
-            if change.old.as_deref().map(internal_addresses) != change.new.as_deref().map(internal_addresses) {
+            if change.old.as_deref().map(internal_addresses)
+                != change.new.as_deref().map(internal_addresses)
+            {
                 let services = by_address.get(WAITING).into_iter();
                 services.for_each(|service| keys.add(ObjectKey::of(service.as_ref()), "Node"));
             }
         });
-        let (keys, services) = (queue.clone(), self.services.clone());
-        self.pools.informer().on_change(move |_| enqueue_all(&services, &keys, "LoadBalancerIPPool"));
+        let keys = queue.clone();
+        let services = self.services.clone();
+        self.pools
+            .informer()
+            .on_change(move |_| enqueue_all(&services, &keys, "LoadBalancerIPPool"));
     }
 
     fn offers_load_balancers(&self) -> bool {
@@ -106,7 +145,14 @@ impl Provider for BareMetal {
         let holders = |address: &IpAddr| {
             let address = address.to_string();
             let node = (self.nodes_by_address.len(&address) > 0).then_some(Holder::Node);
-            node.into_iter().chain(self.by_address.get(&address).into_iter().map(Holder::Service)).collect()
+            node.into_iter()
+                .chain(
+                    self.by_address
+                        .get(&address)
+                        .into_iter()
+                        .map(Holder::Service),
+                )
+                .collect()
         };
         let Choice { given, missing } = choose(service, &self.pools.all(), &holders);
         let ingress = |ip: &IpAddr| LoadBalancerIngress {
@@ -114,7 +160,10 @@ impl Provider for BareMetal {
             ip_mode: Some("VIP".to_owned()),
             ..LoadBalancerIngress::default()
         };
-        Ok(Balancer { ingress: given.iter().map(ingress).collect(), missing })
+        Ok(Balancer {
+            ingress: given.iter().map(ingress).collect(),
+            missing,
+        })
     }
 
     /// An address is free when no Service's status has it.

@@ -72,7 +72,11 @@ impl Resource for LoadBalancerIPPool {
 impl LoadBalancerIPPool {
     /// All addresses, in order. The network and broadcast addresses of an IPv4 prefix are left out.
     pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.spec.addresses.iter().filter_map(|text| range(text)).flatten()
+        self.spec
+            .addresses
+            .iter()
+            .filter_map(|text| range(text))
+            .flatten()
     }
 
     pub(super) fn contains(&self, address: &IpAddr) -> bool {
@@ -88,15 +92,24 @@ impl LoadBalancerIPPool {
             let ranges = self.spec.addresses.iter().filter_map(|text| range(text));
             let own = ranges.filter(|range| matches!(range, IpAddrRange::V4(_)) == is_v4);
             let size: f64 = own.map(|range| range.size_hint().0 as f64).sum();
-            used.iter().filter(|ip| ip.is_ipv4() == is_v4 && self.contains(ip)).count() as f64 / size.max(1.0)
+            used.iter()
+                .filter(|ip| ip.is_ipv4() == is_v4 && self.contains(ip))
+                .count() as f64
+                / size.max(1.0)
         };
         of_family(true).max(of_family(false)).min(1.0)
     }
 
     /// Whether a Service may use the pool.
     pub(crate) fn is_for(&self, service: &Service) -> bool {
-        let Spec { service_selector, namespaces, .. } = &self.spec;
-        service_selector.as_ref().is_none_or(|selector| matches(selector, service.metadata.labels.as_ref()))
+        let Spec {
+            service_selector,
+            namespaces,
+            ..
+        } = &self.spec;
+        service_selector
+            .as_ref()
+            .is_none_or(|selector| matches(selector, service.metadata.labels.as_ref()))
             && (namespaces.is_empty() || namespaces.iter().any(|name| name == namespace(service)))
     }
 }
@@ -104,14 +117,19 @@ impl LoadBalancerIPPool {
 /// The bounds of a range, the lower one first.
 fn bounds(text: &str) -> Option<(IpAddr, IpAddr)> {
     let (a, b) = text.split_once('-')?;
-    let (a, b): (IpAddr, IpAddr) = (a.trim().parse().ok()?, b.trim().parse().ok()?);
+    let a: IpAddr = a.trim().parse().ok()?;
+    let b: IpAddr = b.trim().parse().ok()?;
     (a.is_ipv4() == b.is_ipv4()).then(|| (a.min(b), a.max(b)))
 }
 
 fn range(text: &str) -> Option<IpAddrRange> {
     match bounds(text) {
-        Some((IpAddr::V4(first), IpAddr::V4(last))) => Some(IpAddrRange::V4(Ipv4AddrRange::new(first, last))),
-        Some((IpAddr::V6(first), IpAddr::V6(last))) => Some(IpAddrRange::V6(Ipv6AddrRange::new(first, last))),
+        Some((IpAddr::V4(first), IpAddr::V4(last))) => {
+            Some(IpAddrRange::V4(Ipv4AddrRange::new(first, last)))
+        }
+        Some((IpAddr::V6(first), IpAddr::V6(last))) => {
+            Some(IpAddrRange::V6(Ipv6AddrRange::new(first, last)))
+        }
         _ => text.parse::<IpNet>().ok().map(|net| net.hosts()),
     }
 }
@@ -126,24 +144,51 @@ pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
                  ip(self.split('-')[0].trim()).family() == ip(self.split('-')[1].trim()).family())";
     let unicast = "self.split('/')[0].split('-').all(part, !isIP(part.trim()) || ip(part.trim()).isGlobalUnicast())";
     let message = "must be a prefix such as 192.0.2.0/24, or a range such as 192.0.2.10-192.0.2.20";
-    let address = json!({"type": "string", "maxLength": 80,
-    "x-kubernetes-validations": [
-        {"rule": valid, "message": message},
-        {"rule": unicast, "message": "must be unicast addresses, and neither loopback nor link-local ones"},
-    ]});
-    let requirement = json!({"type": "object", "required": ["key", "operator"], "properties": {
-        "key": {"type": "string"}, "operator": {"type": "string", "enum": ["In", "NotIn", "Exists", "DoesNotExist"]},
-        "values": {"type": "array", "items": {"type": "string"}}}});
+    let address = json!({
+        "type": "string",
+        "maxLength": 80,
+        "x-kubernetes-validations": [
+            {"rule": valid, "message": message},
+            {
+                "rule": unicast,
+                "message": "must be unicast addresses, and neither loopback nor link-local ones",
+            },
+        ],
+    });
+    let requirement = json!({
+        "type": "object",
+        "required": ["key", "operator"],
+        "properties": {
+            "key": {"type": "string"},
+            "operator": {"type": "string", "enum": ["In", "NotIn", "Exists", "DoesNotExist"]},
+            "values": {"type": "array", "items": {"type": "string"}},
+        },
+    });
     let selector = json!({"type": "object", "properties": {
         "matchLabels": {"type": "object", "additionalProperties": {"type": "string"}},
         "matchExpressions": {"type": "array", "items": requirement}},
         "description": "The labels of the Services that may use the pool. All may by default."});
-    let spec = json!({"type": "object", "required": ["addresses"], "properties": {
-        "addresses": {"type": "array", "minItems": 1, "maxItems": 64, "items": address,
-            "description": "Prefixes, and ranges of addresses, that the network routes to the nodes."},
-        "serviceSelector": selector,
-        "namespaces": {"type": "array", "maxItems": 64, "items": {"type": "string"},
-            "description": "The namespaces of these Services. All by default."}}});
+    let spec = json!({
+        "type": "object",
+        "required": ["addresses"],
+        "properties": {
+            "addresses": {
+                "type": "array",
+                "minItems": 1,
+                "maxItems": 64,
+                "items": address,
+                "description": "Prefixes, and ranges of addresses, that the network routes to \
+                 the nodes.",
+            },
+            "serviceSelector": selector,
+            "namespaces": {
+                "type": "array",
+                "maxItems": 64,
+                "items": {"type": "string"},
+                "description": "The namespaces of these Services. All by default.",
+            },
+        },
+    });
     let schema = json!({"type": "object", "required": ["spec"], "properties": {"spec": spec},
         "description": "Addresses for Services of type LoadBalancer."});
     skep_codec::from_value(json!({
@@ -151,9 +196,16 @@ pub fn definition() -> serde_json::Result<CustomResourceDefinition> {
         "spec": {
             "group": GROUP,
             "scope": "Cluster",
-            "names": {"kind": KIND, "plural": PLURAL, "singular": "loadbalancerippool", "shortNames": ["lbpool"]},
+            "names": {
+                "kind": KIND,
+                "plural": PLURAL,
+                "singular": "loadbalancerippool",
+                "shortNames": ["lbpool"],
+            },
             "versions": [{
-                "name": VERSION, "served": true, "storage": true,
+                "name": VERSION,
+                "served": true,
+                "storage": true,
                 "schema": {"openAPIV3Schema": schema},
                 "additionalPrinterColumns": [
                     {"name": "Addresses", "type": "string", "jsonPath": ".spec.addresses"},

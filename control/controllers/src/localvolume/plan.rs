@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    CSIPersistentVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
-    PersistentVolumeClaim, PersistentVolumeSpec, TopologySelectorTerm, VolumeNodeAffinity,
+    CSIPersistentVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, TopologySelectorTerm,
+    VolumeNodeAffinity,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -71,8 +72,17 @@ pub(super) struct Created {
 
 pub(super) fn plan(observed: &Observed) -> Plan {
     match observed {
-        Observed::Claim { claim, volume: Some(volume), .. } => plan_bound(claim, volume),
-        Observed::Claim { claim, class: Some(class), volume: None, nodes } => plan_claim(claim, class, nodes),
+        Observed::Claim {
+            claim,
+            volume: Some(volume),
+            ..
+        } => plan_bound(claim, volume),
+        Observed::Claim {
+            claim,
+            class: Some(class),
+            volume: None,
+            nodes,
+        } => plan_claim(claim, class, nodes),
         Observed::Claim { .. } => Plan::Nothing,
         Observed::Volume { volume, has_node } => plan_volume(volume, *has_node),
     }
@@ -84,26 +94,46 @@ fn plan_claim(claim: &PersistentVolumeClaim, class: &StorageClass, nodes: &[Arc<
     let is_open = volume_name(claim).is_none() && claim.metadata.deletion_timestamp.is_none();
     let nodes = match annotation(annotations, SELECTED_NODE) {
         Some(node) => vec![node.to_owned()],
-        None if class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer") => return Plan::Nothing,
-        None => {
-            nodes.iter().filter(|node| is_allowed(node, class)).map(|node| name(node.as_ref()).to_owned()).collect()
+        None if class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer") => {
+            return Plan::Nothing;
         }
+        None => nodes
+            .iter()
+            .filter(|node| is_allowed(node, class))
+            .map(|node| name(node.as_ref()).to_owned())
+            .collect(),
     };
     if !is_ours || !is_open {
         return Plan::Nothing;
     }
     let spec = claim.spec.clone().unwrap_or_default();
-    let source = spec.data_source_ref.as_ref().map(|source| source.kind.as_str());
+    let source = spec
+        .data_source_ref
+        .as_ref()
+        .map(|source| source.kind.as_str());
     match source.or(spec.data_source.as_ref().map(|source| source.kind.as_str())) {
         None => {}
-        Some("VolumeSnapshot") => return Plan::Refuse { why: "CSI driver does not support snapshot restore" },
-        Some("PersistentVolumeClaim") => return Plan::Refuse { why: "CSI driver does not support clone operations" },
+        Some("VolumeSnapshot") => {
+            return Plan::Refuse {
+                why: "CSI driver does not support snapshot restore",
+            };
+        }
+        Some("PersistentVolumeClaim") => {
+            return Plan::Refuse {
+                why: "CSI driver does not support clone operations",
+            };
+        }
         Some(_) => return Plan::LeaveToPopulator,
     }
     if spec.selector.is_some() {
-        return Plan::Refuse { why: "claim Selector is not supported" };
+        return Plan::Refuse {
+            why: "claim Selector is not supported",
+        };
     }
-    if spec.volume_attributes_class_name.is_some_and(|class| !class.is_empty()) {
+    if spec
+        .volume_attributes_class_name
+        .is_some_and(|class| !class.is_empty())
+    {
         return Plan::Refuse { why: NO_ATTRIBUTES };
     }
     let wanted = json!({
@@ -118,11 +148,18 @@ fn plan_claim(claim: &PersistentVolumeClaim, class: &StorageClass, nodes: &[Arc<
 /// Whether a node runs the driver, is schedulable, and is in the class's topology.
 fn is_allowed(node: &Node, class: &StorageClass) -> bool {
     let labels = node.metadata.labels.clone().unwrap_or_default();
-    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    let mut taints = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.taints.iter().flatten());
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     let fits = |term: &TopologySelectorTerm| {
         let mut requirements = term.match_label_expressions.iter().flatten();
-        requirements.all(|wanted| labels.get(&wanted.key).is_some_and(|value| wanted.values.contains(value)))
+        requirements.all(|wanted| {
+            labels
+                .get(&wanted.key)
+                .is_some_and(|value| wanted.values.contains(value))
+        })
     };
     labels.contains_key(&topology_key())
         && !taints.any(|taint| taint.effect != "PreferNoSchedule")
@@ -131,7 +168,9 @@ fn is_allowed(node: &Node, class: &StorageClass) -> bool {
 
 fn plan_bound(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     let is_bound = is_ours(volume) && volume_name(claim) == Some(name(volume));
-    resize::plan(claim, volume).filter(|_| is_bound).map_or(Plan::Nothing, Plan::Resize)
+    resize::plan(claim, volume)
+        .filter(|_| is_bound)
+        .map_or(Plan::Nothing, Plan::Resize)
 }
 
 /// Volumes of other drivers have names like these, too.
@@ -140,27 +179,48 @@ fn is_ours(volume: &PersistentVolume) -> bool {
 }
 
 fn plan_volume(volume: &PersistentVolume, has_node: bool) -> Plan {
-    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref());
+    let phase = volume
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
     let is_deleting = volume.metadata.deletion_timestamp.is_some();
     // Wait until the volume is no longer protected as in use.
     let is_free = phase != Some("Bound");
     let deletes = reclaim_policy(volume) == Some("Delete");
-    let has_finalizer = volume.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER);
-    if !is_ours(volume) || !is_free || !(is_deleting && has_finalizer || deletes && phase == Some("Released")) {
+    let has_finalizer = volume
+        .metadata
+        .finalizers
+        .iter()
+        .flatten()
+        .any(|finalizer| finalizer == FINALIZER);
+    if !is_ours(volume)
+        || !is_free
+        || !(is_deleting && has_finalizer || deletes && phase == Some("Released"))
+    {
         return Plan::Nothing;
     }
     // The data of a deleted node is gone with it.
-    Plan::Delete { node: node_of(volume).filter(|_| deletes && has_node) }
+    Plan::Delete {
+        node: node_of(volume).filter(|_| deletes && has_node),
+    }
 }
 
 fn reclaim_policy(volume: &PersistentVolume) -> Option<&str> {
-    volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref()
+    volume
+        .spec
+        .as_ref()?
+        .persistent_volume_reclaim_policy
+        .as_deref()
 }
 
 impl Created {
     /// Does not trust the volume name or location that a node reports.
     pub(super) fn confined(self, volume: &str, node: &str) -> Self {
-        Self { handle: volume.to_owned(), topology: vec![[(topology_key(), node.to_owned())].into()], ..self }
+        Self {
+            handle: volume.to_owned(),
+            topology: vec![[(topology_key(), node.to_owned())].into()],
+            ..self
+        }
     }
 }
 
@@ -171,9 +231,23 @@ fn topology_key() -> String {
 
 /// The node that has the volume.
 pub(super) fn node_of(volume: &PersistentVolume) -> Option<String> {
-    let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
-    let mut requirements = required.node_selector_terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
-    requirements.find(|requirement| requirement.key == topology_key())?.values.as_ref()?.first().cloned()
+    let required = volume
+        .spec
+        .as_ref()?
+        .node_affinity
+        .as_ref()?
+        .required
+        .as_ref()?;
+    let mut requirements = required
+        .node_selector_terms
+        .iter()
+        .flat_map(|term| term.match_expressions.iter().flatten());
+    requirements
+        .find(|requirement| requirement.key == topology_key())?
+        .values
+        .as_ref()?
+        .first()
+        .cloned()
 }
 
 /// The name of the volume for a claim.
@@ -182,23 +256,35 @@ pub(super) fn volume_name_for(claim: &PersistentVolumeClaim) -> String {
 }
 
 /// The volume for a claim, reserved for it.
-pub(super) fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, created: Created) -> PersistentVolume {
-    let terms = created.topology.into_iter().map(|segments| NodeSelectorTerm {
-        match_expressions: Some(
-            segments
-                .into_iter()
-                .map(|(key, value)| NodeSelectorRequirement {
-                    key,
-                    operator: "In".to_owned(),
-                    values: Some(vec![value]),
-                })
-                .collect(),
-        ),
-        match_fields: None,
+pub(super) fn new_volume(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    created: Created,
+) -> PersistentVolume {
+    let terms = created
+        .topology
+        .into_iter()
+        .map(|segments| NodeSelectorTerm {
+            match_expressions: Some(
+                segments
+                    .into_iter()
+                    .map(|(key, value)| NodeSelectorRequirement {
+                        key,
+                        operator: "In".to_owned(),
+                        values: Some(vec![value]),
+                    })
+                    .collect(),
+            ),
+            match_fields: None,
+        });
+    let required = Some(NodeSelector {
+        node_selector_terms: terms.collect(),
     });
-    let required = Some(NodeSelector { node_selector_terms: terms.collect() });
     let wanted = claim.spec.clone().unwrap_or_default();
-    let policy = class.reclaim_policy.clone().unwrap_or_else(|| "Delete".to_owned());
+    let policy = class
+        .reclaim_policy
+        .clone()
+        .unwrap_or_else(|| "Delete".to_owned());
     let volume = PersistentVolume {
         metadata: ObjectMeta {
             name: Some(volume_name_for(claim)),
@@ -212,7 +298,8 @@ pub(super) fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, cr
             csi: Some(CSIPersistentVolumeSource {
                 driver: LOCAL_VOLUME_DRIVER.to_owned(),
                 volume_handle: created.handle,
-                volume_attributes: Some(created.attributes).filter(|attributes| !attributes.is_empty()),
+                volume_attributes: Some(created.attributes)
+                    .filter(|attributes| !attributes.is_empty()),
                 ..CSIPersistentVolumeSource::default()
             }),
             mount_options: class.mount_options.clone(),
@@ -235,21 +322,35 @@ mod tests {
 
     fn claim() -> PersistentVolumeClaim {
         let annotations = json!({PROVISIONER: LOCAL_VOLUME_DRIVER, SELECTED_NODE: "a"});
-        let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+        let spec = json!({
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": "1Gi"}},
+        });
         let meta = json!({"name": "c", "namespace": "n", "uid": "u", "annotations": annotations});
         from_value(json!({"metadata": meta, "spec": spec})).unwrap()
     }
 
     fn class() -> StorageClass {
         let mode = "WaitForFirstConsumer";
-        let class =
-            json!({"metadata": {"name": "local"}, "provisioner": LOCAL_VOLUME_DRIVER, "volumeBindingMode": mode});
+        let class = json!({
+            "metadata": {"name": "local"},
+            "provisioner": LOCAL_VOLUME_DRIVER,
+            "volumeBindingMode": mode,
+        });
         from_value(class).unwrap()
     }
 
     fn volume() -> PersistentVolume {
         let topology = vec![[(topology_key(), "a".to_owned())].into()];
-        new_volume(&claim(), &class(), Created { handle: "h".to_owned(), attributes: BTreeMap::new(), topology })
+        new_volume(
+            &claim(),
+            &class(),
+            Created {
+                handle: "h".to_owned(),
+                attributes: BTreeMap::new(),
+                topology,
+            },
+        )
     }
 
     #[test]
@@ -262,8 +363,13 @@ mod tests {
                 nodes: Vec::new(),
             })
         };
-        let Plan::Create { nodes, wanted } = planned(claim(), None) else { panic!() };
-        assert_eq!((nodes, &wanted["sizeBytes"]), (vec!["a".to_owned()], &json!(1 << 30)));
+        let Plan::Create { nodes, wanted } = planned(claim(), None) else {
+            panic!()
+        };
+        assert_eq!(
+            (nodes, &wanted["sizeBytes"]),
+            (vec!["a".to_owned()], &json!(1 << 30))
+        );
         assert_eq!(planned(claim(), Some(volume())), Plan::Nothing);
         let with = |field: &str, value: Value| {
             let mut claim = serde_json::to_value(claim()).unwrap();
@@ -271,16 +377,30 @@ mod tests {
             planned(from_value(claim).unwrap(), None)
         };
         for (field, value) in [
-            ("dataSourceRef", json!({"kind": "VolumeSnapshot", "name": "s"})),
-            ("dataSource", json!({"kind": "PersistentVolumeClaim", "name": "s"})),
+            (
+                "dataSourceRef",
+                json!({"kind": "VolumeSnapshot", "name": "s"}),
+            ),
+            (
+                "dataSource",
+                json!({"kind": "PersistentVolumeClaim", "name": "s"}),
+            ),
             ("selector", json!({})),
             ("volumeAttributesClassName", json!("fast")),
         ] {
             assert!(matches!(with(field, value), Plan::Refuse { .. }), "{field}");
         }
-        assert_eq!(with("dataSourceRef", json!({"kind": "Hello", "name": "s"})), Plan::LeaveToPopulator);
+        assert_eq!(
+            with("dataSourceRef", json!({"kind": "Hello", "name": "s"})),
+            Plan::LeaveToPopulator
+        );
         let mut other = claim();
-        other.metadata.annotations.as_mut().unwrap().remove(SELECTED_NODE);
+        other
+            .metadata
+            .annotations
+            .as_mut()
+            .unwrap()
+            .remove(SELECTED_NODE);
         assert_eq!(planned(other, None), Plan::Nothing);
         assert_eq!(node_of(&volume()).as_deref(), Some("a"));
     }
@@ -289,7 +409,8 @@ mod tests {
     fn a_class_can_create_volumes_before_there_are_pods() {
         let node = |name: &str, zone: &str, taints: Value| -> Arc<Node> {
             let labels = json!({topology_key(): name, "zone": zone});
-            let node = json!({"metadata": {"name": name, "labels": labels}, "spec": {"taints": taints}});
+            let node =
+                json!({"metadata": {"name": name, "labels": labels}, "spec": {"taints": taints}});
             Arc::new(from_value(node).unwrap())
         };
         let nodes = vec![
@@ -301,10 +422,18 @@ mod tests {
         let mut class = class();
         class.volume_binding_mode = Some("Immediate".to_owned());
         let expressions = json!([{"key": "zone", "values": ["0", "1"]}]);
-        class.allowed_topologies = from_value(json!([{"matchLabelExpressions": expressions}])).unwrap();
+        class.allowed_topologies =
+            from_value(json!([{"matchLabelExpressions": expressions}])).unwrap();
         let mut claim = claim();
-        claim.metadata.annotations.as_mut().unwrap().remove(SELECTED_NODE);
-        let Plan::Create { nodes, .. } = plan_claim(&claim, &class, &nodes) else { panic!() };
+        claim
+            .metadata
+            .annotations
+            .as_mut()
+            .unwrap()
+            .remove(SELECTED_NODE);
+        let Plan::Create { nodes, .. } = plan_claim(&claim, &class, &nodes) else {
+            panic!()
+        };
         assert_eq!(nodes, ["b", "a"]);
     }
 
@@ -315,15 +444,25 @@ mod tests {
         spec.volume_name = volume().metadata.name;
         spec.resources = from_value(json!({"requests": {"storage": "2Gi"}})).unwrap();
         let planned = |claim: &PersistentVolumeClaim, volume: PersistentVolume| {
-            let (claim, volume) = (Arc::new(claim.clone()), Some(Arc::new(volume)));
-            plan(&Observed::Claim { claim, class: None, volume, nodes: Vec::new() })
+            let claim = Arc::new(claim.clone());
+            let volume = Some(Arc::new(volume));
+            plan(&Observed::Claim {
+                claim,
+                class: None,
+                volume,
+                nodes: Vec::new(),
+            })
         };
         assert_eq!(planned(&claim, volume()), Plan::Nothing, "not bound yet");
         claim.status = from_value(json!({"capacity": {"storage": "1Gi"}})).unwrap();
         let mut other = volume();
-        other.metadata.annotations = from_value(json!({PROVISIONED_BY: "other.example.com"})).unwrap();
+        other.metadata.annotations =
+            from_value(json!({PROVISIONED_BY: "other.example.com"})).unwrap();
         assert_eq!(planned(&claim, other), Plan::Nothing, "another driver's");
-        assert_eq!(planned(&claim, volume()), Plan::Resize(Step::Begin(requested(&claim))));
+        assert_eq!(
+            planned(&claim, volume()),
+            Plan::Resize(Step::Begin(requested(&claim)))
+        );
     }
 
     #[test]
@@ -331,20 +470,41 @@ mod tests {
         let planned = |phase: &str, policy: &str, is_deleting: bool, has_node: bool| {
             let mut volume = volume();
             volume.status.get_or_insert_default().phase = Some(phase.to_owned());
-            volume.spec.as_mut().unwrap().persistent_volume_reclaim_policy = Some(policy.to_owned());
+            volume
+                .spec
+                .as_mut()
+                .unwrap()
+                .persistent_volume_reclaim_policy = Some(policy.to_owned());
             volume.metadata.deletion_timestamp =
                 from_value(json!(is_deleting.then_some("2026-01-01T00:00:00Z"))).unwrap();
-            plan(&Observed::Volume { volume: Arc::new(volume), has_node })
+            plan(&Observed::Volume {
+                volume: Arc::new(volume),
+                has_node,
+            })
         };
-        let deletes = Plan::Delete { node: Some("a".to_owned()) };
+        let deletes = Plan::Delete {
+            node: Some("a".to_owned()),
+        };
         assert_eq!(planned("Released", "Delete", false, true), deletes);
         assert_eq!(planned("Available", "Delete", true, true), deletes);
-        assert_eq!(planned("Released", "Delete", false, false), Plan::Delete { node: None });
-        assert_eq!(planned("Released", "Retain", true, true), Plan::Delete { node: None });
-        for (phase, policy, is_deleting) in
-            [("Bound", "Delete", true), ("Available", "Delete", false), ("Released", "Retain", false)]
-        {
-            assert_eq!(planned(phase, policy, is_deleting, true), Plan::Nothing, "{phase} {policy}");
+        assert_eq!(
+            planned("Released", "Delete", false, false),
+            Plan::Delete { node: None }
+        );
+        assert_eq!(
+            planned("Released", "Retain", true, true),
+            Plan::Delete { node: None }
+        );
+        for (phase, policy, is_deleting) in [
+            ("Bound", "Delete", true),
+            ("Available", "Delete", false),
+            ("Released", "Retain", false),
+        ] {
+            assert_eq!(
+                planned(phase, policy, is_deleting, true),
+                Plan::Nothing,
+                "{phase} {policy}"
+            );
         }
     }
 }

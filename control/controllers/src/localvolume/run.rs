@@ -35,20 +35,31 @@ pub(crate) async fn run(context: Context) {
     let keys = queue.clone();
     controller.claims.informer().on_change(move |change| {
         if let Some(claim) = &change.new {
-            keys.add(Key::Claim(ObjectKey::of(claim.as_ref())), "PersistentVolumeClaim");
+            keys.add(
+                Key::Claim(ObjectKey::of(claim.as_ref())),
+                "PersistentVolumeClaim",
+            );
         }
     });
     let keys = queue.clone();
     controller.volumes.informer().on_change(move |change| {
         if let Some(volume) = &change.new {
-            keys.add(Key::Volume(name(volume.as_ref()).to_owned()), "PersistentVolume");
+            keys.add(
+                Key::Volume(name(volume.as_ref()).to_owned()),
+                "PersistentVolume",
+            );
         }
     });
     // The deletion of a volume waits for its node to answer, or to be deleted.
-    let by_node = controller.volumes.informer().index("local-node", |volume| Vec::from_iter(node_of(volume)));
+    let by_node = controller
+        .volumes
+        .informer()
+        .index("local-node", |volume| Vec::from_iter(node_of(volume)));
     let keys = queue.clone();
     controller.nodes.informer().on_change(move |change| {
-        let (Some(node), None) = (&change.old, &change.new) else { return };
+        let (Some(node), None) = (&change.old, &change.new) else {
+            return;
+        };
         for volume in by_node.get(name(node.as_ref())) {
             keys.add(Key::Volume(name(volume.as_ref()).to_owned()), "Node");
         }
@@ -67,10 +78,22 @@ struct Controller {
 
 impl Controller {
     /// Sends a request to a node's kubelet. The error contains the driver's response.
-    async fn ask(&self, node: &str, method: Method, volume: &str, body: Option<&Value>) -> Result<String, Error> {
+    async fn ask(
+        &self,
+        node: &str,
+        method: Method,
+        volume: &str,
+        body: Option<&Value>,
+    ) -> Result<String, Error> {
         let uri = format!("/api/v1/nodes/{node}/proxy/volumes/{LOCAL_VOLUME_DRIVER}/{volume}");
-        let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
-        let request = Request::builder().method(method).uri(uri).header("content-type", "application/json").body(body);
+        let body = body
+            .map(|body| body.to_string().into_bytes())
+            .unwrap_or_default();
+        let request = Request::builder()
+            .method(method)
+            .uri(uri)
+            .header("content-type", "application/json")
+            .body(body);
         let answer = match request {
             Ok(request) => self.client.request_text(request).await,
             Err(error) => Err(kube::Error::HttpError(error)),
@@ -79,23 +102,55 @@ impl Controller {
         answer.map_err(|source| Error::api("provision", object, source))
     }
 
-    async fn create(&self, observed: &Observed, nodes: &[String], wanted: &Value) -> Result<(), Error> {
-        let Observed::Claim { claim, class: Some(class), .. } = observed else { return Ok(()) };
+    async fn create(
+        &self,
+        observed: &Observed,
+        nodes: &[String],
+        wanted: &Value,
+    ) -> Result<(), Error> {
+        let Observed::Claim {
+            claim,
+            class: Some(class),
+            ..
+        } = observed
+        else {
+            return Ok(());
+        };
         let volume = volume_name_for(claim);
         let error = match self.create_on(nodes, &volume, wanted).await {
             Ok(created) => {
-                self.volumes.create(&new_volume(claim, class, created)).await?;
+                self.volumes
+                    .create(&new_volume(claim, class, created))
+                    .await?;
                 let message = format!("Successfully provisioned volume {volume}");
-                normal(&self.recorder, reference(claim.as_ref()), "ProvisioningSucceeded", message);
+                normal(
+                    &self.recorder,
+                    reference(claim.as_ref()),
+                    "ProvisioningSucceeded",
+                    message,
+                );
                 return Ok(());
             }
             Err(error) => error,
         };
         let class = name(class.as_ref());
-        let message = format!("failed to provision volume with StorageClass {class:?}: {}", error.answer());
-        warning(&self.recorder, reference(claim.as_ref()), "ProvisioningFailed", message);
+        let message = format!(
+            "failed to provision volume with StorageClass {class:?}: {}",
+            error.answer()
+        );
+        warning(
+            &self.recorder,
+            reference(claim.as_ref()),
+            "ProvisioningFailed",
+            message,
+        );
         let mut released = claim.as_ref().clone();
-        match released.metadata.annotations.get_or_insert_default().remove(SELECTED_NODE) {
+        match released
+            .metadata
+            .annotations
+            .get_or_insert_default()
+            .remove(SELECTED_NODE)
+        {
             // The scheduler chooses a node again.
             Some(_) => self.claims.replace(&released).await.map(drop),
             None => Err(error),
@@ -103,16 +158,24 @@ impl Controller {
     }
 
     /// Creates a volume on the first node that has room for it.
-    async fn create_on(&self, nodes: &[String], volume: &str, wanted: &Value) -> Result<Created, Error> {
+    async fn create_on(
+        &self,
+        nodes: &[String],
+        volume: &str,
+        wanted: &Value,
+    ) -> Result<Created, Error> {
         let unusable = |object: String, message: String| Error::Unusable { object, message };
-        let mut last =
-            unusable(format!("volume {volume}"), "no node with the driver is eligible for the volume".to_owned());
+        let mut last = unusable(
+            format!("volume {volume}"),
+            "no node with the driver is eligible for the volume".to_owned(),
+        );
         for node in nodes {
             match self.ask(node, Method::PUT, volume, Some(wanted)).await {
                 Err(error) if error.is_out_of_storage() => last = error,
                 answer => {
-                    let created: Created = serde_json::from_str(&answer?)
-                        .map_err(|error| unusable(format!("node {node}"), format!("invalid response: {error}")))?;
+                    let created: Created = serde_json::from_str(&answer?).map_err(|error| {
+                        unusable(format!("node {node}"), format!("invalid response: {error}"))
+                    })?;
                     return Ok(created.confined(volume, node));
                 }
             }
@@ -123,7 +186,12 @@ impl Controller {
     /// All nodes, those with the fewest volumes first.
     fn nodes(&self) -> Vec<Arc<Node>> {
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-        for node in self.volumes.all().iter().filter_map(|volume| node_of(volume)) {
+        for node in self
+            .volumes
+            .all()
+            .iter()
+            .filter_map(|volume| node_of(volume))
+        {
             *counts.entry(node).or_default() += 1;
         }
         let mut nodes = self.nodes.all();
@@ -131,18 +199,39 @@ impl Controller {
         nodes
     }
 
-    async fn resize(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume, step: &Step) -> Result<(), Error> {
+    async fn resize(
+        &self,
+        claim: &PersistentVolumeClaim,
+        volume: &PersistentVolume,
+        step: &Step,
+    ) -> Result<(), Error> {
         match step {
             Step::Begin(size) => {
-                self.claims.update_status(claim, |claim| resize::mark_in_progress(claim, size, now())).await?;
-                normal(&self.recorder, reference(claim), "Resizing", format!("Resizing volume {}", name(volume)));
+                self.claims
+                    .update_status(claim, |claim| resize::mark_in_progress(claim, size, now()))
+                    .await?;
+                normal(
+                    &self.recorder,
+                    reference(claim),
+                    "Resizing",
+                    format!("Resizing volume {}", name(volume)),
+                );
                 Ok(())
             }
             Step::Expand(size) => self.expand(claim, volume, size).await,
             Step::Modify(new) => {
-                self.claims.update_status(claim, |claim| resize::mark_modification(claim, new.as_ref(), now())).await?;
+                self.claims
+                    .update_status(claim, |claim| {
+                        resize::mark_modification(claim, new.as_ref(), now())
+                    })
+                    .await?;
                 if new.is_some() {
-                    warning(&self.recorder, reference(claim), "VolumeModifyFailed", NO_ATTRIBUTES.to_owned());
+                    warning(
+                        &self.recorder,
+                        reference(claim),
+                        "VolumeModifyFailed",
+                        NO_ATTRIBUTES.to_owned(),
+                    );
                 }
                 Ok(())
             }
@@ -155,36 +244,70 @@ impl Controller {
         volume: &PersistentVolume,
         size: &Quantity,
     ) -> Result<(), Error> {
-        let size_bytes = json!(skep_kubernetes::Quantity::try_from(size).unwrap_or_default().value());
-        let (node, path) = (node_of(volume).unwrap_or_default(), format!("{}/size", name(volume)));
+        let size_bytes = json!(
+            skep_kubernetes::Quantity::try_from(size)
+                .unwrap_or_default()
+                .value()
+        );
+        let node = node_of(volume).unwrap_or_default();
+        let path = format!("{}/size", name(volume));
         if let Err(error) = self.ask(&node, Method::PUT, &path, Some(&size_bytes)).await {
             let why = error.answer();
             let message = format!("resize volume {:?} failed: {why}", name(volume));
-            warning(&self.recorder, reference(claim), "VolumeResizeFailed", message);
+            warning(
+                &self.recorder,
+                reference(claim),
+                "VolumeResizeFailed",
+                message,
+            );
             if error.is_out_of_storage() {
-                self.claims.update_status(claim, |claim| resize::mark_infeasible(claim, &why, now())).await?;
+                self.claims
+                    .update_status(claim, |claim| resize::mark_infeasible(claim, &why, now()))
+                    .await?;
             }
             return Err(error);
         }
-        self.volumes.merge(volume, &json!({"spec": {"capacity": {"storage": size}}})).await?;
-        self.claims.update_status(claim, |claim| resize::mark_finished(claim, size)).await?;
-        normal(&self.recorder, reference(claim), "VolumeResizeSuccessful", "Resize volume succeeded".to_owned());
+        self.volumes
+            .merge(volume, &json!({"spec": {"capacity": {"storage": size}}}))
+            .await?;
+        self.claims
+            .update_status(claim, |claim| resize::mark_finished(claim, size))
+            .await?;
+        normal(
+            &self.recorder,
+            reference(claim),
+            "VolumeResizeSuccessful",
+            "Resize volume succeeded".to_owned(),
+        );
         Ok(())
     }
 
     async fn delete(&self, volume: &PersistentVolume, node: Option<&str>) -> Result<(), Error> {
         if let Some(node) = node {
             let csi = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref());
-            let handle = csi.map(|csi| csi.volume_handle.as_str()).unwrap_or_default();
+            let handle = csi
+                .map(|csi| csi.volume_handle.as_str())
+                .unwrap_or_default();
             if let Err(error) = self.ask(node, Method::DELETE, handle, None).await {
-                warning(&self.recorder, reference(volume), "VolumeFailedDelete", error.answer());
+                warning(
+                    &self.recorder,
+                    reference(volume),
+                    "VolumeFailedDelete",
+                    error.answer(),
+                );
                 return Err(error);
             }
         }
         self.volumes.delete(volume, DeleteParams::default()).await?;
-        let Some(current) = self.volumes.get(&ObjectKey::of(volume)) else { return Ok(()) };
+        let Some(current) = self.volumes.get(&ObjectKey::of(volume)) else {
+            return Ok(());
+        };
         let mut freed = current.as_ref().clone();
-        freed.metadata.finalizers.get_or_insert_default().retain(|finalizer| finalizer != FINALIZER);
+        freed
+            .metadata
+            .finalizers
+            .get_or_insert_default()
+            .retain(|finalizer| finalizer != FINALIZER);
         self.volumes.replace(&freed).await.map(drop)
     }
 }
@@ -198,7 +321,14 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<Key> {
         let claims = self.claims.keys().into_iter().map(Key::Claim);
-        claims.chain(self.volumes.keys().into_iter().map(|volume| Key::Volume(volume.name))).collect()
+        claims
+            .chain(
+                self.volumes
+                    .keys()
+                    .into_iter()
+                    .map(|volume| Key::Volume(volume.name)),
+            )
+            .collect()
     }
 
     fn regarding(&self, key: &Key) -> Option<ObjectReference> {
@@ -211,14 +341,26 @@ impl Reconciler for Controller {
     async fn observe(&self, key: &Key) -> Result<Option<Observed>, Error> {
         Ok(match key {
             Key::Claim(key) => self.claims.get(key).map(|claim| {
-                let class = claim_class(&claim).and_then(|class| self.classes.get(&ObjectKey::new("", class)));
-                let volume = self.volumes.get(&ObjectKey::new("", &volume_name_for(&claim)));
+                let class = claim_class(&claim)
+                    .and_then(|class| self.classes.get(&ObjectKey::new("", class)));
+                let volume = self
+                    .volumes
+                    .get(&ObjectKey::new("", &volume_name_for(&claim)));
                 let is_new = volume.is_none() && volume_name(&claim).is_none();
-                Observed::Claim { claim, class, volume, nodes: if is_new { self.nodes() } else { Vec::new() } }
+                Observed::Claim {
+                    claim,
+                    class,
+                    volume,
+                    nodes: if is_new { self.nodes() } else { Vec::new() },
+                }
             }),
             Key::Volume(volume) => self.volumes.get(&ObjectKey::new("", volume)).map(|volume| {
-                let node = node_of(&volume).and_then(|node| self.nodes.get(&ObjectKey::new("", &node)));
-                Observed::Volume { has_node: node.is_some(), volume }
+                let node =
+                    node_of(&volume).and_then(|node| self.nodes.get(&ObjectKey::new("", &node)));
+                Observed::Volume {
+                    has_node: node.is_some(),
+                    volume,
+                }
             }),
         })
     }
@@ -232,19 +374,37 @@ impl Reconciler for Controller {
             (Plan::Create { nodes, wanted }, _) => self.create(observed, nodes, wanted).await,
             (Plan::Refuse { why }, Observed::Claim { claim, .. }) => {
                 let class = claim_class(claim).unwrap_or_default();
-                let message = format!("failed to provision volume with StorageClass {class:?}: {why}");
-                warning(&self.recorder, reference(claim.as_ref()), "ProvisioningFailed", message);
+                let message =
+                    format!("failed to provision volume with StorageClass {class:?}: {why}");
+                warning(
+                    &self.recorder,
+                    reference(claim.as_ref()),
+                    "ProvisioningFailed",
+                    message,
+                );
                 Ok(())
             }
             (Plan::LeaveToPopulator, Observed::Claim { claim, .. }) => {
                 let message = "Assuming an external populator will provision the volume".to_owned();
-                normal(&self.recorder, reference(claim.as_ref()), "Provisioning", message);
+                normal(
+                    &self.recorder,
+                    reference(claim.as_ref()),
+                    "Provisioning",
+                    message,
+                );
                 Ok(())
             }
-            (Plan::Resize(step), Observed::Claim { claim, volume: Some(volume), .. }) => {
-                self.resize(claim, volume, step).await
+            (
+                Plan::Resize(step),
+                Observed::Claim {
+                    claim,
+                    volume: Some(volume),
+                    ..
+                },
+            ) => self.resize(claim, volume, step).await,
+            (Plan::Delete { node }, Observed::Volume { volume, .. }) => {
+                self.delete(volume, node.as_deref()).await
             }
-            (Plan::Delete { node }, Observed::Volume { volume, .. }) => self.delete(volume, node.as_deref()).await,
             _ => Ok(()),
         }
     }

@@ -67,24 +67,50 @@ pub(crate) fn is_pods(resource: &ApiResource) -> bool {
 }
 
 pub(crate) fn plan(observed: &Observed) -> Plan {
-    let Observed { namespace, remains, now } = observed;
-    let pods_left = remains.are_pods_unknown || remains.contents.iter().any(|content| is_pods(&content.resource));
+    let Observed {
+        namespace,
+        remains,
+        now,
+    } = observed;
+    let pods_left = remains.are_pods_unknown
+        || remains
+            .contents
+            .iter()
+            .any(|content| is_pods(&content.resource));
     // Pods first: while they run, they need their policies, accounts and volumes.
-    let turn = remains.contents.iter().filter(|content| !pods_left || is_pods(&content.resource));
+    let turn = remains
+        .contents
+        .iter()
+        .filter(|content| !pods_left || is_pods(&content.resource));
     Plan {
-        delete: turn.filter(|content| content.untouched > 0).map(|content| content.resource.clone()).collect(),
-        finalize: remains.is_empty() && conditions(namespace, remains, *now) == known_conditions(namespace),
+        delete: turn
+            .filter(|content| content.untouched > 0)
+            .map(|content| content.resource.clone())
+            .collect(),
+        finalize: remains.is_empty()
+            && conditions(namespace, remains, *now) == known_conditions(namespace),
     }
 }
 
 fn known_conditions(namespace: &Namespace) -> &[NamespaceCondition] {
-    namespace.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default()
+    namespace
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.as_deref())
+        .unwrap_or_default()
 }
 
 /// The namespace conditions for these remaining contents.
-pub(crate) fn conditions(namespace: &Namespace, remains: &Remains, now: Timestamp) -> Vec<NamespaceCondition> {
+pub(crate) fn conditions(
+    namespace: &Namespace,
+    remains: &Remains,
+    now: Timestamp,
+) -> Vec<NamespaceCondition> {
     let mut conditions = known_conditions(namespace).to_vec();
-    let undeleted = format!("Failed to delete all resource types, {} remaining", remains.content_failures.len());
+    let undeleted = format!(
+        "Failed to delete all resource types, {} remaining",
+        remains.content_failures.len()
+    );
     for (type_, reason, problem, reason_without, message_without) in [
         (
             "NamespaceDeletionDiscoveryFailure",
@@ -117,20 +143,33 @@ pub(crate) fn conditions(namespace: &Namespace, remains: &Remains, now: Timestam
         (
             "NamespaceFinalizersRemaining",
             "SomeFinalizersRemain",
-            told("Some content in the namespace has finalizers remaining", finalizers(&remains.contents)),
+            told(
+                "Some content in the namespace has finalizers remaining",
+                finalizers(&remains.contents),
+            ),
             "ContentHasNoFinalizers",
             "All content-preserving finalizers finished",
         ),
     ] {
-        let (status, reason) = if problem.is_some() { ("True", reason) } else { ("False", reason_without) };
-        let known = conditions.iter().position(|condition| condition.type_ == type_);
-        let since = known.and_then(|i| conditions.get(i)).filter(|known| known.status == status);
+        let (status, reason) = if problem.is_some() {
+            ("True", reason)
+        } else {
+            ("False", reason_without)
+        };
+        let known = conditions
+            .iter()
+            .position(|condition| condition.type_ == type_);
+        let since = known
+            .and_then(|i| conditions.get(i))
+            .filter(|known| known.status == status);
         let condition = NamespaceCondition {
             type_: type_.to_owned(),
             status: status.to_owned(),
             reason: Some(reason.to_owned()),
             message: Some(problem.unwrap_or_else(|| message_without.to_owned())),
-            last_transition_time: since.and_then(|known| known.last_transition_time.clone()).or(Some(Time(now))),
+            last_transition_time: since
+                .and_then(|known| known.last_transition_time.clone())
+                .or(Some(Time(now))),
         };
         match known.and_then(|i| conditions.get_mut(i)) {
             Some(known) => *known = condition,
@@ -147,8 +186,13 @@ fn told(what: &str, mut list: Vec<String>) -> Option<String> {
 }
 
 fn resources(contents: &[Content]) -> Vec<String> {
-    let text = |Content { resource, count, .. }: &Content| {
-        format!("{}.{} has {count} resource instances", resource.plural, resource.group)
+    let text = |Content {
+                    resource, count, ..
+                }: &Content| {
+        format!(
+            "{}.{} has {count} resource instances",
+            resource.plural, resource.group
+        )
     };
     contents.iter().map(text).collect()
 }
@@ -158,7 +202,10 @@ fn finalizers(contents: &[Content]) -> Vec<String> {
     for (finalizer, count) in contents.iter().flat_map(|content| &content.finalizers) {
         *finalizers.entry(finalizer).or_default() += count;
     }
-    finalizers.iter().map(|(finalizer, count)| format!("{finalizer} in {count} resource instances")).collect()
+    finalizers
+        .iter()
+        .map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -171,46 +218,99 @@ mod tests {
 
     fn content(group: &str, kind: &str, untouched: usize, count: usize) -> Content {
         let resource = ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind));
-        let finalizers =
-            if untouched < count { BTreeMap::from([("example.com/hold".to_owned(), count)]) } else { BTreeMap::new() };
-        Content { resource, untouched, count, finalizers }
+        let finalizers = if untouched < count {
+            BTreeMap::from([("example.com/hold".to_owned(), count)])
+        } else {
+            BTreeMap::new()
+        };
+        Content {
+            resource,
+            untouched,
+            count,
+            finalizers,
+        }
     }
 
     fn namespace() -> Namespace {
-        from_value(json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}})).unwrap()
+        from_value(json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}}))
+            .unwrap()
     }
 
     fn decide(contents: Vec<Content>) -> Plan {
-        let remains = Remains { contents, ..Default::default() };
-        plan(&Observed { namespace: Arc::new(namespace()), remains, now: Timestamp::UNIX_EPOCH })
+        let remains = Remains {
+            contents,
+            ..Default::default()
+        };
+        plan(&Observed {
+            namespace: Arc::new(namespace()),
+            remains,
+            now: Timestamp::UNIX_EPOCH,
+        })
     }
 
     #[test]
     fn pods_go_first() {
-        let plan = decide(vec![content("", "Pod", 2, 2), content("apps", "Deployment", 1, 1)]);
-        assert_eq!(plan.delete.iter().map(|resource| resource.plural.as_str()).collect::<Vec<_>>(), ["pods"]);
+        let plan = decide(vec![
+            content("", "Pod", 2, 2),
+            content("apps", "Deployment", 1, 1),
+        ]);
+        assert_eq!(
+            plan.delete
+                .iter()
+                .map(|resource| resource.plural.as_str())
+                .collect::<Vec<_>>(),
+            ["pods"]
+        );
         assert!(!plan.finalize);
-        let plan = decide(vec![content("apps", "Deployment", 1, 1), content("", "Secret", 3, 3)]);
+        let plan = decide(vec![
+            content("apps", "Deployment", 1, 1),
+            content("", "Secret", 3, 3),
+        ]);
         assert_eq!(plan.delete.len(), 2);
-        assert!(decide(vec![content("", "Pod", 0, 1), content("", "Secret", 3, 3)]).delete.is_empty());
+        assert!(
+            decide(vec![content("", "Pod", 0, 1), content("", "Secret", 3, 3)])
+                .delete
+                .is_empty()
+        );
         let contents = vec![content("", "Secret", 3, 3)];
-        let remains = Remains { contents, are_pods_unknown: true, ..Default::default() };
-        let observed = Observed { namespace: Arc::new(namespace()), remains, now: Timestamp::UNIX_EPOCH };
+        let remains = Remains {
+            contents,
+            are_pods_unknown: true,
+            ..Default::default()
+        };
+        let observed = Observed {
+            namespace: Arc::new(namespace()),
+            remains,
+            now: Timestamp::UNIX_EPOCH,
+        };
         assert!(super::plan(&observed).delete.is_empty());
     }
 
     #[test]
     fn conditions_report_remaining_content() {
-        let contents = vec![content("apps", "Deployment", 0, 2), content("", "Secret", 1, 1)];
-        let remains = Remains { contents, content_failures: vec!["no".to_owned()], ..Default::default() };
+        let contents = vec![
+            content("apps", "Deployment", 0, 2),
+            content("", "Secret", 1, 1),
+        ];
+        let remains = Remains {
+            contents,
+            content_failures: vec!["no".to_owned()],
+            ..Default::default()
+        };
         let conditions = conditions(&namespace(), &remains, Timestamp::UNIX_EPOCH);
-        let told: Vec<_> = conditions.iter().map(|c| (c.status.as_str(), c.message.as_deref().unwrap())).collect();
+        let told: Vec<_> = conditions
+            .iter()
+            .map(|c| (c.status.as_str(), c.message.as_deref().unwrap()))
+            .collect();
         assert_eq!(
             told,
             [
                 ("False", "All resources successfully discovered"),
                 ("False", "All legacy kube types successfully parsed"),
-                ("True", "Failed to delete all resource types, 1 remaining: no"),
+                (
+                    "True",
+                    "Failed to delete all resource types, 1 remaining: no"
+                ),
                 (
                     "True",
                     "Some resources are remaining: deployments.apps has 2 resource instances, \
@@ -231,7 +331,11 @@ mod tests {
         let conditions = conditions(&namespace, &Remains::default(), Timestamp::UNIX_EPOCH);
         namespace.status.get_or_insert_default().conditions = Some(conditions);
         let now = Timestamp::from_second(9).unwrap();
-        let observed = Observed { namespace: Arc::new(namespace), remains: Remains::default(), now };
+        let observed = Observed {
+            namespace: Arc::new(namespace),
+            remains: Remains::default(),
+            now,
+        };
         assert!(plan(&observed).finalize);
     }
 }

@@ -27,15 +27,29 @@ pub(crate) async fn run(context: Context) {
     let queue = context.queue::<Controller>("namespace");
     namespaces.enqueue_if(&queue, "Namespace", is_due);
     // The other objects wait for the last pod.
-    let (keys, ending, left) = (queue.clone(), namespaces.clone(), pods.clone());
+    let keys = queue.clone();
+    let ending = namespaces.clone();
+    let left = pods.clone();
     pods.informer().on_change(move |change| {
-        let (None, Some(pod)) = (&change.new, &change.old) else { return };
+        let (None, Some(pod)) = (&change.new, &change.old) else {
+            return;
+        };
         let key = ObjectKey::new("", namespace(pod.as_ref()));
-        if ending.get(&key).is_some_and(|namespace| is_due(&namespace)) && left.list(&key.name).is_empty() {
+        if ending.get(&key).is_some_and(|namespace| is_due(&namespace))
+            && left.list(&key.name).is_empty()
+        {
             keys.add(key, "Pod");
         }
     });
-    context.run(Controller { client: context.client.clone(), namespaces }, queue).await;
+    context
+        .run(
+            Controller {
+                client: context.client.clone(),
+                namespaces,
+            },
+            queue,
+        )
+        .await;
 }
 
 struct Controller {
@@ -45,11 +59,15 @@ struct Controller {
 
 /// Whether the namespace is being deleted and has this controller's finalizer.
 fn is_due(namespace: &Namespace) -> bool {
-    namespace.metadata.deletion_timestamp.is_some() && finalizers(namespace).any(|name| name == FINALIZER)
+    namespace.metadata.deletion_timestamp.is_some()
+        && finalizers(namespace).any(|name| name == FINALIZER)
 }
 
 fn finalizers(namespace: &Namespace) -> impl Iterator<Item = &String> {
-    namespace.spec.iter().flat_map(|spec| spec.finalizers.iter().flatten())
+    namespace
+        .spec
+        .iter()
+        .flat_map(|spec| spec.finalizers.iter().flatten())
 }
 
 impl Reconciler for Controller {
@@ -62,8 +80,18 @@ impl Reconciler for Controller {
     with_keys_of!(namespaces);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(namespace) = self.namespaces.get(key).filter(|namespace| is_due(namespace)) else { return Ok(None) };
-        Ok(Some(Observed { namespace, remains: self.remains(&key.name).await, now: now() }))
+        let Some(namespace) = self
+            .namespaces
+            .get(key)
+            .filter(|namespace| is_due(namespace))
+        else {
+            return Ok(None);
+        };
+        Ok(Some(Observed {
+            namespace,
+            remains: self.remains(&key.name).await,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -71,15 +99,24 @@ impl Reconciler for Controller {
     }
 
     /// Returns the remaining contents.
-    async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<Remains, Error> {
+    async fn apply(
+        &self,
+        key: &ObjectKey,
+        observed: &Observed,
+        plan: &Plan,
+    ) -> Result<Remains, Error> {
         let mut remains = observed.remains.clone();
         for resource in &plan.delete {
             match self.delete(&key.name, resource).await {
                 Ok(content) => {
-                    remains.contents.retain(|content| content.resource != *resource);
+                    remains
+                        .contents
+                        .retain(|content| content.resource != *resource);
                     remains.contents.extend(content);
                 }
-                Err(error) => remains.content_failures.push(skep_informer::describe(&error)),
+                Err(error) => remains
+                    .content_failures
+                    .push(skep_informer::describe(&error)),
             }
         }
         if plan.finalize {
@@ -95,17 +132,28 @@ impl Reconciler for Controller {
         plan: &Plan,
         applied: &Result<Remains, Error>,
     ) -> Result<Requeue, Error> {
-        let (false, Ok(remains)) = (plan.finalize, applied) else { return Ok(Requeue::No) };
+        let (false, Ok(remains)) = (plan.finalize, applied) else {
+            return Ok(Requeue::No);
+        };
         let Observed { namespace, now, .. } = observed;
         let conditions = plan::conditions(namespace, remains, *now);
-        let set_conditions =
-            |namespace: &mut Namespace| namespace.status.get_or_insert_default().conditions = Some(conditions);
-        self.namespaces.update_status(namespace, set_conditions).await?;
+        let set_conditions = |namespace: &mut Namespace| {
+            namespace.status.get_or_insert_default().conditions = Some(conditions)
+        };
+        self.namespaces
+            .update_status(namespace, set_conditions)
+            .await?;
         if remains.is_empty() {
             return Ok(Requeue::After(Duration::ZERO));
         }
-        let since = namespace.metadata.deletion_timestamp.as_ref().map_or(*now, |time| time.0);
-        Ok(Requeue::After(fraction(wait(now.duration_since(since)), 1, 8).clamp(PERIOD_MIN, PERIOD_MAX)))
+        let since = namespace
+            .metadata
+            .deletion_timestamp
+            .as_ref()
+            .map_or(*now, |time| time.0);
+        Ok(Requeue::After(
+            fraction(wait(now.duration_since(since)), 1, 8).clamp(PERIOD_MIN, PERIOD_MAX),
+        ))
     }
 }
 
@@ -116,7 +164,10 @@ impl Controller {
             Ok(groups) => unknown_resources(&groups),
             Err(error) => Some(skep_informer::describe(&error)),
         };
-        let mut remains = Remains { discovery_failure, ..Remains::default() };
+        let mut remains = Remains {
+            discovery_failure,
+            ..Remains::default()
+        };
         let discovery = match Discovery::new(self.client.clone()).run_aggregated().await {
             Ok(discovery) => discovery,
             Err(error @ kube::Error::Discovery(_)) => {
@@ -128,14 +179,21 @@ impl Controller {
                 return remains;
             }
         };
-        for (resource, capabilities) in discovery.groups().flat_map(|group| group.resources_by_stability()) {
-            let deletes = [verbs::LIST, verbs::DELETE].iter().all(|verb| capabilities.supports_operation(verb));
+        for (resource, capabilities) in discovery
+            .groups()
+            .flat_map(|group| group.resources_by_stability())
+        {
+            let deletes = [verbs::LIST, verbs::DELETE]
+                .iter()
+                .all(|verb| capabilities.supports_operation(verb));
             if capabilities.scope == Scope::Namespaced && deletes {
                 match self.content(namespace, &resource).await {
                     Ok(content) => remains.contents.extend(content),
                     Err(error) => {
                         remains.are_pods_unknown |= super::plan::is_pods(&resource);
-                        remains.content_failures.push(skep_informer::describe(&error));
+                        remains
+                            .content_failures
+                            .push(skep_informer::describe(&error));
                     }
                 }
             }
@@ -144,42 +202,85 @@ impl Controller {
     }
 
     /// Deletes all objects of a resource, and returns those that stay for now.
-    async fn delete(&self, namespace: &str, resource: &ApiResource) -> kube::Result<Option<Content>> {
-        let api: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, resource);
-        match api.delete_collection(&DeleteParams::background(), &ListParams::default()).await {
+    async fn delete(
+        &self,
+        namespace: &str,
+        resource: &ApiResource,
+    ) -> kube::Result<Option<Content>> {
+        let api: Api<DynamicObject> =
+            Api::namespaced_with(self.client.clone(), namespace, resource);
+        match api
+            .delete_collection(&DeleteParams::background(), &ListParams::default())
+            .await
+        {
             // An aggregated API need not have the verb.
-            Err(kube::Error::Api(status)) if status.is_not_found() || status.code == 405 => delete_each(&api).await?,
+            Err(kube::Error::Api(status)) if status.is_not_found() || status.code == 405 => {
+                delete_each(&api).await?
+            }
             deleted => drop(deleted?),
         }
         self.content(namespace, resource).await
     }
 
-    async fn content(&self, namespace: &str, resource: &ApiResource) -> kube::Result<Option<Content>> {
-        let api: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, resource);
+    async fn content(
+        &self,
+        namespace: &str,
+        resource: &ApiResource,
+    ) -> kube::Result<Option<Content>> {
+        let api: Api<DynamicObject> =
+            Api::namespaced_with(self.client.clone(), namespace, resource);
         let list = match api.list_metadata(&ListParams::default()).await {
             Ok(list) => list,
             // The resource was removed after discovery.
-            Err(kube::Error::Api(status)) if status.is_not_found() || status.code == 405 => return Ok(None),
+            Err(kube::Error::Api(status)) if status.is_not_found() || status.code == 405 => {
+                return Ok(None);
+            }
             Err(error) => return Err(error),
         };
         if list.items.is_empty() {
             return Ok(None);
         }
         let mut finalizers: BTreeMap<String, usize> = BTreeMap::new();
-        for finalizer in list.items.iter().flat_map(|item| item.metadata.finalizers.iter().flatten()) {
+        for finalizer in list
+            .items
+            .iter()
+            .flat_map(|item| item.metadata.finalizers.iter().flatten())
+        {
             *finalizers.entry(finalizer.clone()).or_default() += 1;
         }
-        let untouched = list.items.iter().filter(|item| item.metadata.deletion_timestamp.is_none()).count();
-        Ok(Some(Content { resource: resource.clone(), untouched, count: list.items.len(), finalizers }))
+        let untouched = list
+            .items
+            .iter()
+            .filter(|item| item.metadata.deletion_timestamp.is_none())
+            .count();
+        Ok(Some(Content {
+            resource: resource.clone(),
+            untouched,
+            count: list.items.len(),
+            finalizers,
+        }))
     }
 
     async fn finalize(&self, key: &ObjectKey, namespace: &Namespace) -> Result<(), Error> {
         let mut finalized = namespace.clone();
         if let Some(spec) = &mut finalized.spec {
-            spec.finalizers = Some(finalizers(namespace).filter(|name| *name != FINALIZER).cloned().collect());
+            spec.finalizers = Some(
+                finalizers(namespace)
+                    .filter(|name| *name != FINALIZER)
+                    .cloned()
+                    .collect(),
+            );
         }
         let api: Api<Namespace> = Api::all(self.client.clone());
-        match api.replace_subresource("finalize", name(namespace), &PostParams::default(), &finalized).await {
+        match api
+            .replace_subresource(
+                "finalize",
+                name(namespace),
+                &PostParams::default(),
+                &finalized,
+            )
+            .await
+        {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
             Err(source) => Err(Error::api("finalize", format!("Namespace {key}"), source)),
@@ -189,7 +290,13 @@ impl Controller {
 
 async fn delete_each(api: &Api<DynamicObject>) -> kube::Result<()> {
     for object in api.list_metadata(&ListParams::default()).await? {
-        match api.delete(object.metadata.name.as_deref().unwrap_or_default(), &DeleteParams::background()).await {
+        match api
+            .delete(
+                object.metadata.name.as_deref().unwrap_or_default(),
+                &DeleteParams::background(),
+            )
+            .await
+        {
             Err(kube::Error::Api(status)) if status.is_not_found() => {}
             deleted => drop(deleted?),
         }
@@ -202,18 +309,32 @@ async fn delete_each(api: &Api<DynamicObject>) -> kube::Result<()> {
 fn unknown_resources(groups: &APIGroupDiscoveryList) -> Option<String> {
     let mut stale = Vec::new();
     for group in &groups.items {
-        let name = group.metadata.as_ref().and_then(|metadata| metadata.name.as_deref()).unwrap_or_default();
-        let of_group = group.versions.iter().filter(|version| version.freshness.as_deref() == Some("Stale"));
-        stale.extend(of_group.map(|version| format!("{name}/{}", version.version.as_deref().unwrap_or_default())));
+        let name = group
+            .metadata
+            .as_ref()
+            .and_then(|metadata| metadata.name.as_deref())
+            .unwrap_or_default();
+        let of_group = group
+            .versions
+            .iter()
+            .filter(|version| version.freshness.as_deref() == Some("Stale"));
+        stale.extend(
+            of_group.map(|version| {
+                format!("{name}/{}", version.version.as_deref().unwrap_or_default())
+            }),
+        );
     }
     stale.sort();
-    let listed: Vec<String> =
-        stale.iter().map(|version| format!("{version}: stale GroupVersion discovery: {version}")).collect();
+    let listed: Vec<String> = stale
+        .iter()
+        .map(|version| format!("{version}: stale GroupVersion discovery: {version}"))
+        .collect();
     (!stale.is_empty()).then(|| {
-        let (count, listed) = (stale.len(), listed.join(", "));
+        let count = stale.len();
+        let listed = listed.join(", ");
         format!(
-            "Discovery failed for some groups, {count} failing: unable to retrieve the complete list of server APIs: \
-             {listed}"
+            "Discovery failed for some groups, {count} failing: unable to retrieve the complete \
+             list of server APIs: {listed}"
         )
     })
 }
@@ -236,24 +357,43 @@ mod tests {
     async fn objects_without_deletecollection_are_deleted_one_by_one() {
         let left = Arc::new(Mutex::new(vec!["a", "b"]));
         let api = tower::service_fn(move |request: http::Request<Body>| {
-            let (last, mut left) = (request.uri().path().rsplit('/').next().unwrap(), left.lock());
+            let last = request.uri().path().rsplit('/').next().unwrap();
+            let mut left = left.lock();
             let (code, body) = match (request.method() == Method::DELETE, last) {
-                (true, "pods") => (405, json!({"kind": "Status", "status": "Failure", "code": 405})),
+                (true, "pods") => (
+                    405,
+                    json!({"kind": "Status", "status": "Failure", "code": 405}),
+                ),
                 (true, _) => {
                     left.retain(|name| *name != last);
                     (200, json!({"kind": "Status", "status": "Success"}))
                 }
                 (false, _) => {
-                    let items: Vec<_> = left.iter().map(|name| json!({"metadata": {"name": name}})).collect();
+                    let items: Vec<_> = left
+                        .iter()
+                        .map(|name| json!({"metadata": {"name": name}}))
+                        .collect();
                     (200, json!({"metadata": {}, "items": items}))
                 }
             };
-            let response = http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()));
+            let response = http::Response::builder()
+                .status(code)
+                .body(Body::from(body.to_string().into_bytes()));
             std::future::ready(Ok::<_, Infallible>(response.unwrap()))
         });
-        let (client, stop) = (Client::new(api, "n"), CancellationToken::new());
+        let client = Client::new(api, "n");
+        let stop = CancellationToken::new();
         stop.cancel();
-        let controller = Controller { namespaces: Objects::cluster(&Informers::new(client.clone(), stop)), client };
-        assert!(controller.delete("n", &ApiResource::erase::<Pod>(&())).await.unwrap().is_none());
+        let controller = Controller {
+            namespaces: Objects::cluster(&Informers::new(client.clone(), stop)),
+            client,
+        };
+        assert!(
+            controller
+                .delete("n", &ApiResource::erase::<Pod>(&()))
+                .await
+                .unwrap()
+                .is_none()
+        );
     }
 }

@@ -45,7 +45,10 @@ pub(super) fn plan(observed: &Observed) -> Plan {
 
 /// The pod CIDRs of a node.
 pub(super) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
-    let cidrs = node.spec.iter().flat_map(|spec| spec.pod_cidrs.iter().flatten());
+    let cidrs = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.pod_cidrs.iter().flatten());
     cidrs.filter_map(|cidr| cidr.parse().ok()).collect()
 }
 
@@ -74,13 +77,19 @@ fn free(range: &PodRange, from: u64, used: &[IpNet]) -> Option<(u64, IpNet)> {
 
 /// The number after the last block in use. The first search after a start begins here.
 pub(super) fn after_last(range: &PodRange, used: &[IpNet]) -> u64 {
-    used.iter().filter_map(|net| covered(range, net)).map(|(_, last)| last + 1).max().unwrap_or(0)
+    used.iter()
+        .filter_map(|net| covered(range, net))
+        .map(|(_, last)| last + 1)
+        .max()
+        .unwrap_or(0)
 }
 
 fn covered(range: &PodRange, net: &IpNet) -> Option<(u64, u64)> {
-    let (first, last) = (bits(range.cluster.network())?, bits(range.cluster.broadcast())?);
+    let first = bits(range.cluster.network())?;
+    let last = bits(range.cluster.broadcast())?;
     let same = range.cluster.network().is_ipv4() == net.network().is_ipv4();
-    let (begin, end) = (bits(net.network())?, bits(net.broadcast())?);
+    let begin = bits(net.network())?;
+    let end = bits(net.broadcast())?;
     if !same || end < first || begin > last {
         return None;
     }
@@ -133,11 +142,22 @@ mod tests {
         let mut observed = Observed {
             node: Arc::default(),
             used: nets(&["10.42.0.0/24", "fd00:42::/64"]),
-            ranges: vec![(range("10.42.0.0/16", 24), 1), (range("fd00:42::/48", 64), 1)],
+            ranges: vec![
+                (range("10.42.0.0/16", 24), 1),
+                (range("fd00:42::/48", 64), 1),
+            ],
         };
-        assert_eq!(assigned(&observed).unwrap(), ["10.42.1.0/24", "fd00:42:0:1::/64"]);
-        observed.node = Arc::new(skep_codec::from_value(json!({"spec": {"podCIDRs": ["10.42.7.0/24"]}})).unwrap());
-        assert!(matches!(plan(&observed), Plan::Nothing), "a node keeps what it has");
+        assert_eq!(
+            assigned(&observed).unwrap(),
+            ["10.42.1.0/24", "fd00:42:0:1::/64"]
+        );
+        observed.node = Arc::new(
+            skep_codec::from_value(json!({"spec": {"podCIDRs": ["10.42.7.0/24"]}})).unwrap(),
+        );
+        assert!(
+            matches!(plan(&observed), Plan::Nothing),
+            "a node keeps what it has"
+        );
     }
 
     #[test]
@@ -146,8 +166,23 @@ mod tests {
         let free = |from, used: &[&str]| free(&four, from, &nets(used)).map(|(number, _)| number);
         assert_eq!(free(2, &["10.42.1.0/24"]), Some(2));
         assert_eq!(free(2, &["10.42.2.0/23"]), Some(0), "around the end");
-        assert_eq!(free(0, &["10.42.0.0/25", "10.42.1.128/26"]), Some(2), "smaller ones count");
-        assert_eq!(free(3, &["10.42.0.0/24", "10.42.1.0/24", "10.42.2.0/24", "10.42.3.0/24"]), None);
+        assert_eq!(
+            free(0, &["10.42.0.0/25", "10.42.1.128/26"]),
+            Some(2),
+            "smaller ones count"
+        );
+        assert_eq!(
+            free(
+                3,
+                &[
+                    "10.42.0.0/24",
+                    "10.42.1.0/24",
+                    "10.42.2.0/24",
+                    "10.42.3.0/24"
+                ]
+            ),
+            None
+        );
         assert_eq!(free(0, &["10.0.0.0/8"]), None, "larger ones count");
         assert_eq!(free(0, &["10.43.0.0/24", "fd00::/8"]), Some(0));
         assert_eq!(after_last(&four, &nets(&["10.42.1.0/24"])), 2);

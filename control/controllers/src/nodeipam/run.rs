@@ -16,7 +16,9 @@ use crate::options::PodRange;
 pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
     let nodes = Objects::cluster(&context.informers);
     let controller = Controller {
-        by_cidr: nodes.informer().index("pod-cidr", |node| pod_cidrs(node).iter().map(IpNet::to_string).collect()),
+        by_cidr: nodes.informer().index("pod-cidr", |node| {
+            pod_cidrs(node).iter().map(IpNet::to_string).collect()
+        }),
         nodes,
         recorder: context.recorder("cidrAllocator"),
         next: Mutex::new(vec![None; ranges.len()]),
@@ -27,16 +29,24 @@ pub(crate) async fn run(context: Context, ranges: Vec<PodRange>) {
     let waiting = controller
         .nodes
         .informer()
-        .index("without-pod-cidr", |node| Vec::from_iter(pod_cidrs(node).is_empty().then(String::new)));
+        .index("without-pod-cidr", |node| {
+            Vec::from_iter(pod_cidrs(node).is_empty().then(String::new))
+        });
     let keys = queue.clone();
     controller.nodes.informer().on_change(move |change| {
         // A deleted node frees its blocks.
         if change.new.is_none() {
-            waiting.get("").iter().for_each(|node| keys.add(ObjectKey::of(node.as_ref()), "Node"));
+            waiting
+                .get("")
+                .iter()
+                .for_each(|node| keys.add(ObjectKey::of(node.as_ref()), "Node"));
         }
     });
     // One worker: each reconcile must see the CIDRs that the previous one assigned.
-    let options = skep_reconcile::Options { workers: 1, ..context.reconcile.clone() };
+    let options = skep_reconcile::Options {
+        workers: 1,
+        ..context.reconcile.clone()
+    };
     context.run_with(controller, queue, options).await;
 }
 
@@ -60,11 +70,23 @@ impl Reconciler for Controller {
     with_keys_of!(nodes);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
-        let Some(node) = self.nodes.get(key).filter(|node| pod_cidrs(node).is_empty()) else { return Ok(None) };
-        let used: Vec<IpNet> = self.by_cidr.keys().iter().filter_map(|cidr| cidr.parse().ok()).collect();
+        let Some(node) = self
+            .nodes
+            .get(key)
+            .filter(|node| pod_cidrs(node).is_empty())
+        else {
+            return Ok(None);
+        };
+        let used: Vec<IpNet> = self
+            .by_cidr
+            .keys()
+            .iter()
+            .filter_map(|cidr| cidr.parse().ok())
+            .collect();
         let next = self.next.lock();
-        let from =
-            |(range, next): (&PodRange, &Option<u64>)| (*range, next.unwrap_or_else(|| after_last(range, &used)));
+        let from = |(range, next): (&PodRange, &Option<u64>)| {
+            (*range, next.unwrap_or_else(|| after_last(range, &used)))
+        };
         let ranges = self.ranges.iter().zip(next.iter()).map(from).collect();
         Ok(Some(Observed { node, used, ranges }))
     }
@@ -74,7 +96,9 @@ impl Reconciler for Controller {
     }
 
     async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
-        let Plan::Assign(blocks) = plan else { return Ok(()) };
+        let Plan::Assign(blocks) = plan else {
+            return Ok(());
+        };
         let node = observed.node.as_ref();
         let cidrs: Vec<String> = blocks.iter().map(|(_, net)| net.to_string()).collect();
         let version = &node.metadata.resource_version;
@@ -99,13 +123,20 @@ impl Reconciler for Controller {
         match plan {
             Plan::Assign(blocks) if applied.is_ok() => {
                 let cidrs: Vec<String> = blocks.iter().map(|(_, net)| net.to_string()).collect();
-                tracing::info!(node = key.name, cidrs = cidrs.join(","), "pod CIDR assigned");
+                tracing::info!(
+                    node = key.name,
+                    cidrs = cidrs.join(","),
+                    "pod CIDR assigned"
+                );
                 let message = format!("Node {} has pod CIDR {}", key.name, cidrs.join(","));
                 normal(&self.recorder, regarding, "CIDRAssigned", message);
                 Ok(Requeue::No)
             }
             Plan::Exhausted(range) => {
-                let message = format!("Node {} has no pod CIDR: no block of {range} is free", key.name);
+                let message = format!(
+                    "Node {} has no pod CIDR: no block of {range} is free",
+                    key.name
+                );
                 warning(&self.recorder, regarding, "CIDRNotAvailable", message);
                 Ok(Requeue::RateLimited("no block is free"))
             }

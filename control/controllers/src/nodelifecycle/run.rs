@@ -43,7 +43,13 @@ pub(crate) async fn run(context: Context, settings: NodeHealth) {
     // A healthy node is not polled, so each renewal is timed when it arrives.
     let health_data = Arc::clone(&controller.health_data);
     controller.leases.informer().on_change(move |change| {
-        let Some(lease) = change.new.as_deref().filter(|lease| namespace(*lease) == LEASES) else { return };
+        let Some(lease) = change
+            .new
+            .as_deref()
+            .filter(|lease| namespace(*lease) == LEASES)
+        else {
+            return;
+        };
         if let Some(last) = health_data.lock().get_mut(name(lease))
             && last.lease != lease.metadata.resource_version
         {
@@ -97,9 +103,20 @@ impl Reconciler for Controller {
             silent = self.silence(&node, &key.name);
         }
         let is_healthy = plan::is_healthy(&node, silent, &self.settings);
-        let pods = if is_healthy { Vec::new() } else { self.of_node.get(&key.name) };
+        let pods = if is_healthy {
+            Vec::new()
+        } else {
+            self.of_node.get(&key.name)
+        };
         let is_evicting = self.is_evicting(&node, &key.name);
-        Ok(Some(Observed { node, silent, pods, is_evicting, settings: self.settings, now: now() }))
+        Ok(Some(Observed {
+            node,
+            silent,
+            pods,
+            is_evicting,
+            settings: self.settings,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -110,9 +127,14 @@ impl Reconciler for Controller {
         let node = observed.node.as_ref();
         if let Some(taints) = &plan.taints {
             let version = &node.metadata.resource_version;
-            let taints = if taints.is_empty() { serde_json::Value::Null } else { json!(taints) };
+            let taints = if taints.is_empty() {
+                serde_json::Value::Null
+            } else {
+                json!(taints)
+            };
             let patch = json!({
-                "metadata": {"uid": uid(node), "resourceVersion": version}, "spec": {"taints": taints},
+                "metadata": {"uid": uid(node), "resourceVersion": version},
+                "spec": {"taints": taints},
             });
             self.nodes.merge(node, &patch).await?;
         }
@@ -121,12 +143,28 @@ impl Reconciler for Controller {
         }
         for pod in &plan.evict {
             let message = format!("Marking for deletion Pod {}", ObjectKey::of(pod.as_ref()));
-            normal(&self.recorder, reference(pod.as_ref()), "TaintManagerEviction", message);
+            normal(
+                &self.recorder,
+                reference(pod.as_ref()),
+                "TaintManagerEviction",
+                message,
+            );
             // The pod may have been reported as not ready a moment ago.
-            let latest =
-                self.pods.get(&ObjectKey::of(pod.as_ref())).filter(|latest| uid(latest.as_ref()) == uid(pod.as_ref()));
-            let why = ("DeletionByTaintManager", "Taint manager: deleting due to NoExecute taint");
-            pod::evict(&self.pods, latest.as_ref().unwrap_or(pod), why, observed.now).await?;
+            let latest = self
+                .pods
+                .get(&ObjectKey::of(pod.as_ref()))
+                .filter(|latest| uid(latest.as_ref()) == uid(pod.as_ref()));
+            let why = (
+                "DeletionByTaintManager",
+                "Taint manager: deleting due to NoExecute taint",
+            );
+            pod::evict(
+                &self.pods,
+                latest.as_ref().unwrap_or(pod),
+                why,
+                observed.now,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -139,18 +177,34 @@ impl Reconciler for Controller {
         _: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
         if let Some(conditions) = &plan.conditions {
-            warn!(node = key.name, silent_s = observed.silent.as_secs(), "node stopped reporting");
-            let patch = json!({"metadata": {"uid": uid(observed.node.as_ref())}, "status": {"conditions": conditions}});
+            warn!(
+                node = key.name,
+                silent_s = observed.silent.as_secs(),
+                "node stopped reporting"
+            );
+            let patch = json!({
+                "metadata": {"uid": uid(observed.node.as_ref())},
+                "status": {"conditions": conditions},
+            });
             self.nodes.merge_status(&observed.node, &patch).await?;
             let message = format!("Node {} status is now: NodeNotReady", key.name);
-            normal(&self.recorder, reference(observed.node.as_ref()), "NodeNotReady", message);
+            normal(
+                &self.recorder,
+                reference(observed.node.as_ref()),
+                "NodeNotReady",
+                message,
+            );
         }
         let NodeHealth { period, grace, .. } = self.settings;
         if plan::is_healthy(&observed.node, observed.silent, &self.settings) {
             // Until then, only a change of the Node can matter.
-            return Ok(Requeue::After(grace.saturating_sub(observed.silent).max(period)));
+            return Ok(Requeue::After(
+                grace.saturating_sub(observed.silent).max(period),
+            ));
         }
-        Ok(Requeue::After(plan.evict_in.map_or(period, |left| period.min(wait(left)))))
+        Ok(Requeue::After(
+            plan.evict_in.map_or(period, |left| period.min(wait(left))),
+        ))
     }
 }
 
@@ -165,7 +219,11 @@ impl Controller {
             Pace::Withdrawn => false,
             _ if plan::has_eviction_taint(node) => true,
             Pace::Halted => false,
-            Pace::Every(interval) => self.limiter.lock().take(&zone, name, interval, Instant::now()),
+            Pace::Every(interval) => {
+                self.limiter
+                    .lock()
+                    .take(&zone, name, interval, Instant::now())
+            }
         }
     }
 
@@ -173,33 +231,57 @@ impl Controller {
     fn silence(&self, node: &Node, name: &str) -> Duration {
         let lease = self.leases.get(&ObjectKey::new(LEASES, name));
         let lease = lease.and_then(|lease| lease.metadata.resource_version.clone());
-        let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let ready = conditions.clone().find(|condition| condition.type_ == "Ready");
+        let conditions = node
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
+        let ready = conditions
+            .clone()
+            .find(|condition| condition.type_ == "Ready");
         let heartbeat = ready.and_then(|ready| ready.last_heartbeat_time.clone());
         let mut health_data = self.health_data.lock();
-        let last = health_data.entry(name.to_owned()).or_insert_with(|| HealthData {
-            lease: lease.clone(),
-            heartbeat: heartbeat.clone(),
-            at: Instant::now(),
-        });
+        let last = health_data
+            .entry(name.to_owned())
+            .or_insert_with(|| HealthData {
+                lease: lease.clone(),
+                heartbeat: heartbeat.clone(),
+                at: Instant::now(),
+            });
         if last.lease != lease || last.heartbeat != heartbeat {
-            *last = HealthData { lease, heartbeat, at: Instant::now() };
+            *last = HealthData {
+                lease,
+                heartbeat,
+                at: Instant::now(),
+            };
         }
         last.at.elapsed()
     }
 
     async fn report_not_ready(&self, pod: &Arc<Pod>, observed: &Observed) -> Result<(), Error> {
-        let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-        for condition in conditions.iter_mut().filter(|condition| condition.type_ == "Ready") {
+        let mut conditions = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.clone())
+            .unwrap_or_default();
+        for condition in conditions
+            .iter_mut()
+            .filter(|condition| condition.type_ == "Ready")
+        {
             condition.status = "False".to_owned();
             condition.last_transition_time = Some(Time(observed.now));
         }
         let version = &pod.metadata.resource_version;
         let patch = json!({
-            "metadata": {"uid": uid(pod.as_ref()), "resourceVersion": version}, "status": {"conditions": conditions},
+            "metadata": {"uid": uid(pod.as_ref()), "resourceVersion": version},
+            "status": {"conditions": conditions},
         });
         if self.pods.merge_status(pod, &patch).await? {
-            warning(&self.recorder, reference(pod.as_ref()), "NodeNotReady", "Node is not ready".to_owned());
+            warning(
+                &self.recorder,
+                reference(pod.as_ref()),
+                "NodeNotReady",
+                "Node is not ready".to_owned(),
+            );
         }
         Ok(())
     }

@@ -38,7 +38,8 @@ pub(super) enum Pace {
 
 pub(super) fn pace(zone: Count, cluster: Count, settings: &NodeHealth) -> Pace {
     let size = zone.ready + zone.unready;
-    let is_unhealthy = zone.unready >= UNREADY_MIN && zone.unready * 100 >= size * settings.unhealthy_zone_percent;
+    let is_unhealthy =
+        zone.unready >= UNREADY_MIN && zone.unready * 100 >= size * settings.unhealthy_zone_percent;
     if cluster.ready == 0 && cluster.unready > 0 {
         Pace::Withdrawn
     } else if zone.ready == 0 || !is_unhealthy {
@@ -55,9 +56,15 @@ pub(super) fn zone_of(node: &Node) -> String {
     let label = |name: &str| {
         let labels = node.metadata.labels.as_ref()?;
         let under = |domain: &str| labels.get(&format!("{domain}.kubernetes.io/{name}"));
-        under("failure-domain.beta").or_else(|| under("topology")).map(String::as_str)
+        under("failure-domain.beta")
+            .or_else(|| under("topology"))
+            .map(String::as_str)
     };
-    format!("{}:{}", label("region").unwrap_or_default(), label("zone").unwrap_or_default())
+    format!(
+        "{}:{}",
+        label("region").unwrap_or_default(),
+        label("zone").unwrap_or_default()
+    )
 }
 
 fn key(zone: &str, is_ready: bool) -> String {
@@ -70,14 +77,25 @@ pub(super) struct Census(Index<Node>);
 impl Census {
     pub(super) fn new(nodes: &Objects<Node>) -> Self {
         Self(nodes.informer().index("zone-readiness", |node| {
-            let is_excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDED));
+            let is_excluded = node
+                .metadata
+                .labels
+                .as_ref()
+                .is_some_and(|labels| labels.contains_key(EXCLUDED));
             let keys = [&zone_of(node), CLUSTER].map(|zone| key(zone, node::is_ready(node)));
-            if is_excluded { Vec::new() } else { keys.to_vec() }
+            if is_excluded {
+                Vec::new()
+            } else {
+                keys.to_vec()
+            }
         }))
     }
 
     pub(super) fn pace(&self, zone: &str, settings: &NodeHealth) -> Pace {
-        let count = |zone| Count { ready: self.0.len(&key(zone, true)), unready: self.0.len(&key(zone, false)) };
+        let count = |zone| Count {
+            ready: self.0.len(&key(zone, true)),
+            unready: self.0.len(&key(zone, false)),
+        };
         pace(count(zone), count(CLUSTER), settings)
     }
 }
@@ -89,7 +107,13 @@ pub(super) struct ZoneLimiter(HashMap<String, (String, Instant)>);
 impl ZoneLimiter {
     /// Whether a node may be tainted now. It keeps its turn until the next node's, in case the
     /// write fails.
-    pub(super) fn take(&mut self, zone: &str, node: &str, interval: Duration, now: Instant) -> bool {
+    pub(super) fn take(
+        &mut self,
+        zone: &str,
+        node: &str,
+        interval: Duration,
+        now: Instant,
+    ) -> bool {
         match self.0.get(zone) {
             Some((last, at)) if now.duration_since(*at) < interval => last == node,
             _ => {
@@ -106,7 +130,8 @@ mod tests {
 
     #[test]
     fn eviction_slows_as_more_nodes_fail() {
-        let (usual, slow) = (Pace::Every(Duration::from_secs(10)), Pace::Every(Duration::from_secs(100)));
+        let usual = Pace::Every(Duration::from_secs(10));
+        let slow = Pace::Every(Duration::from_secs(100));
         for (ready, unready, ready_elsewhere, expected) in [
             (1, 2, 0, usual),
             (46, 54, 0, usual),
@@ -117,16 +142,30 @@ mod tests {
             (0, 9, 0, Pace::Withdrawn),
             (0, 0, 0, usual),
         ] {
-            let cluster = Count { ready: ready + ready_elsewhere, unready };
-            assert_eq!(pace(Count { ready, unready }, cluster, &NodeHealth::default()), expected, "{ready} {unready}");
+            let cluster = Count {
+                ready: ready + ready_elsewhere,
+                unready,
+            };
+            assert_eq!(
+                pace(Count { ready, unready }, cluster, &NodeHealth::default()),
+                expected,
+                "{ready} {unready}"
+            );
         }
     }
 
     #[test]
     fn each_zone_has_one_turn_in_an_interval() {
-        let (mut limiter, start) = (ZoneLimiter::default(), Instant::now());
-        let mut take =
-            |zone, node, at_s| limiter.take(zone, node, Duration::from_secs(10), start + Duration::from_secs(at_s));
+        let mut limiter = ZoneLimiter::default();
+        let start = Instant::now();
+        let mut take = |zone, node, at_s| {
+            limiter.take(
+                zone,
+                node,
+                Duration::from_secs(10),
+                start + Duration::from_secs(at_s),
+            )
+        };
         assert!(take("a", "1", 0) && take("b", "2", 0));
         assert!(!take("a", "3", 9) && take("a", "1", 9));
         assert!(take("a", "3", 10) && !take("a", "4", 19));

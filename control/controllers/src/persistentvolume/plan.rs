@@ -24,7 +24,10 @@ pub(super) struct Change<K> {
 impl<K: PartialEq> Change<K> {
     /// `None` if nothing changes.
     pub(super) fn of(old: &Arc<K>, new: K) -> Option<Self> {
-        (new != **old).then(|| Self { old: Arc::clone(old), new })
+        (new != **old).then(|| Self {
+            old: Arc::clone(old),
+            new,
+        })
     }
 }
 

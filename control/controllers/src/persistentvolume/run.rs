@@ -9,7 +9,9 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::Resource;
 use skep_informer::{Index, Recorder, reference};
 use skep_reconcile::{Options, Reconciler, Requeue, WorkQueue};
-use skep_registry::{claim_class, claim_ref, default_class, is_fully_bound, volume_class, volume_name};
+use skep_registry::{
+    claim_class, claim_ref, default_class, is_fully_bound, volume_class, volume_name,
+};
 use skep_scheduler::VolumeIndex;
 
 use super::claim::{ClaimState, is_delayed};
@@ -40,7 +42,10 @@ pub(crate) async fn run(context: Context) {
     controller.watch_volumes(&queue);
     controller.watch_classes(&queue);
     // Two workers could choose the same volume for two claims. One write would fail.
-    let options = Options { workers: 1, ..context.reconcile.clone() };
+    let options = Options {
+        workers: 1,
+        ..context.reconcile.clone()
+    };
     context.run_with(controller, queue, options).await;
 }
 
@@ -87,7 +92,10 @@ fn claim_keys(claim: &PersistentVolumeClaim) -> Vec<String> {
 }
 
 fn claim_key(reference: &ObjectReference) -> ObjectKey {
-    ObjectKey::new(reference.namespace.as_deref().unwrap_or_default(), reference.name.as_deref().unwrap_or_default())
+    ObjectKey::new(
+        reference.namespace.as_deref().unwrap_or_default(),
+        reference.name.as_deref().unwrap_or_default(),
+    )
 }
 
 fn of_volume(volume: &str) -> String {
@@ -100,22 +108,33 @@ fn of_class(class: &str) -> String {
 
 impl Controller {
     fn watch_claims(&self, queue: &WorkQueue<Key>) {
-        let (volumes, queue) = (self.volume_index.clone(), queue.clone());
+        let volumes = self.volume_index.clone();
+        let queue = queue.clone();
         self.claims.informer().on_change(move |change| {
             let Some(claim) = change.latest() else { return };
             let key = ObjectKey::of(claim.as_ref());
             for volume in volumes.reserved(&key.namespace, &key.name) {
-                queue.add(Key::Volume(name(volume.as_ref()).to_owned()), "PersistentVolumeClaim");
+                queue.add(
+                    Key::Volume(name(volume.as_ref()).to_owned()),
+                    "PersistentVolumeClaim",
+                );
             }
             queue.add(Key::Claim(key), "PersistentVolumeClaim");
         });
     }
 
     fn watch_volumes(&self, queue: &WorkQueue<Key>) {
-        let (claims, classes, queue) = (self.claims_by_volume.clone(), self.classes.clone(), queue.clone());
+        let claims = self.claims_by_volume.clone();
+        let classes = self.classes.clone();
+        let queue = queue.clone();
         self.volumes.informer().on_change(move |change| {
-            let Some(volume) = change.latest() else { return };
-            queue.add(Key::Volume(name(volume.as_ref()).to_owned()), "PersistentVolume");
+            let Some(volume) = change.latest() else {
+                return;
+            };
+            queue.add(
+                Key::Volume(name(volume.as_ref()).to_owned()),
+                "PersistentVolume",
+            );
             for reference in change.each().filter_map(|volume| claim_ref(volume)) {
                 queue.add(Key::Claim(claim_key(reference)), "PersistentVolume");
             }
@@ -124,14 +143,22 @@ impl Controller {
                 && change.new.is_some()
                 && !is_delayed(classes.get(&ObjectKey::new("", class)).as_deref());
             let of_class = serves_all.then(|| claims.get(&of_class(class)));
-            for claim in claims.get(&of_volume(name(volume.as_ref()))).iter().chain(of_class.iter().flatten()) {
-                queue.add(Key::Claim(ObjectKey::of(claim.as_ref())), "PersistentVolume");
+            for claim in claims
+                .get(&of_volume(name(volume.as_ref())))
+                .iter()
+                .chain(of_class.iter().flatten())
+            {
+                queue.add(
+                    Key::Claim(ObjectKey::of(claim.as_ref())),
+                    "PersistentVolume",
+                );
             }
         });
     }
 
     fn watch_classes(&self, queue: &WorkQueue<Key>) {
-        let (claims, queue) = (self.claims_by_volume.clone(), queue.clone());
+        let claims = self.claims_by_volume.clone();
+        let queue = queue.clone();
         self.classes.informer().on_change(move |change| {
             let Some(class) = change.latest() else { return };
             // The class may have become the default.
@@ -144,7 +171,9 @@ impl Controller {
     }
 
     async fn observe_claim(&self, key: &ObjectKey) -> Result<Option<ClaimState>, Error> {
-        let Some(claim) = self.claims.get(key) else { return Ok(None) };
+        let Some(claim) = self.claims.get(key) else {
+            return Ok(None);
+        };
         let class_name = claim_class(&claim).unwrap_or_default();
         let named = match volume_name(&claim).map(|name| ObjectKey::new("", name)) {
             None => None,
@@ -166,22 +195,32 @@ impl Controller {
             state.volumes = self.volume_index.reserved(&key.namespace, &key.name);
             state.volumes.extend(self.volume_index.free(class_name));
             let classes = self.classes.all();
-            state.default_class = default_class(classes.iter().map(Arc::as_ref)).map(|class| name(class).to_owned());
+            state.default_class =
+                default_class(classes.iter().map(Arc::as_ref)).map(|class| name(class).to_owned());
             let mut pods = self.pods_by_claim.get(&key.to_string());
             pods.retain(|pod| pod::node_name(pod).is_none() && !pod::is_terminal(pod));
-            state.pods = pods.iter().map(|pod| name(pod.as_ref()).to_owned()).collect();
+            state.pods = pods
+                .iter()
+                .map(|pod| name(pod.as_ref()).to_owned())
+                .collect();
             state.pods.sort();
         }
         Ok(Some(state))
     }
 
     async fn observe_volume(&self, volume: &str) -> Result<Option<VolumeState>, Error> {
-        let Some(volume) = self.volumes.get(&ObjectKey::new("", volume)) else { return Ok(None) };
+        let Some(volume) = self.volumes.get(&ObjectKey::new("", volume)) else {
+            return Ok(None);
+        };
         let claim = match claim_ref(&volume) {
             None => None,
             Some(reference) => {
                 let key = claim_key(reference);
-                match self.claims.get(&key).filter(|claim| claim.metadata.uid == reference.uid) {
+                match self
+                    .claims
+                    .get(&key)
+                    .filter(|claim| claim.metadata.uid == reference.uid)
+                {
                     // A stale cache must not release the volume.
                     None if reference.uid.is_some() => self.claims.read(&key).await?,
                     claim => claim,
@@ -201,7 +240,14 @@ impl Reconciler for Controller {
 
     fn keys(&self) -> Vec<Key> {
         let claims = self.claims.keys().into_iter().map(Key::Claim);
-        claims.chain(self.volumes.keys().into_iter().map(|volume| Key::Volume(volume.name))).collect()
+        claims
+            .chain(
+                self.volumes
+                    .keys()
+                    .into_iter()
+                    .map(|volume| Key::Volume(volume.name)),
+            )
+            .collect()
     }
 
     fn regarding(&self, key: &Key) -> Option<ObjectReference> {
@@ -234,13 +280,24 @@ impl Reconciler for Controller {
                 Subject::Claim(claim) => reference(claim.as_ref()),
                 Subject::Volume(volume) => reference(volume.as_ref()),
             };
-            self.recorder.event(event.kind, about, event.reason, event.message.clone());
+            self.recorder
+                .event(event.kind, about, event.reason, event.message.clone());
         }
         Ok(())
     }
 
-    async fn report(&self, _: &Key, _: &Observed, plan: &Plan, _: &Result<(), Error>) -> Result<Requeue, Error> {
-        Ok(if plan.waits { Requeue::After(REPEAT) } else { Requeue::No })
+    async fn report(
+        &self,
+        _: &Key,
+        _: &Observed,
+        plan: &Plan,
+        _: &Result<(), Error>,
+    ) -> Result<Requeue, Error> {
+        Ok(if plan.waits {
+            Requeue::After(REPEAT)
+        } else {
+            Requeue::No
+        })
     }
 }
 
@@ -254,10 +311,13 @@ where
     K: Writable + Resource<DynamicType = ()> + PartialEq,
     S: Send,
 {
-    let (mut current, mut new) = (change.old.as_ref().clone(), change.new.clone());
+    let mut current = change.old.as_ref().clone();
+    let mut new = change.new.clone();
     let wanted = std::mem::replace(status(&mut new), status(&mut current.clone()).take());
     if new != current {
         current = objects.replace(&new).await?;
     }
-    objects.update_status(&current, |object| *status(object) = wanted).await
+    objects
+        .update_status(&current, |object| *status(object) = wanted)
+        .await
 }

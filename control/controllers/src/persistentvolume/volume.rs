@@ -20,19 +20,33 @@ pub(super) struct VolumeState {
 
 pub(super) fn plan(state: &VolumeState) -> Plan {
     let volume = &state.volume;
-    let uid = claim_ref(volume).and_then(|reference| reference.uid.as_deref()).unwrap_or_default();
+    let uid = claim_ref(volume)
+        .and_then(|reference| reference.uid.as_deref())
+        .unwrap_or_default();
     if uid.is_empty() {
         return enter(volume, "Available");
     }
-    let Some(claim) = state.claim.as_ref().filter(|claim| claim.metadata.uid.as_deref() == Some(uid)) else {
+    let Some(claim) = state
+        .claim
+        .as_ref()
+        .filter(|claim| claim.metadata.uid.as_deref() == Some(uid))
+    else {
         return release(volume);
     };
     match volume_name(claim) {
         // The claim's own reconcile completes the binding.
-        None => Plan { events: mismatch(volume, claim), ..Plan::default() },
+        None => Plan {
+            events: mismatch(volume, claim),
+            ..Plan::default()
+        },
         Some(wanted) if wanted == name(volume.as_ref()) => enter(volume, "Bound"),
-        Some(_) if provisioner(volume).is_some() && reclaim_policy(volume) == "Delete" => release(volume),
-        Some(_) => Plan { volume: Change::of(volume, unbound(volume)), ..Plan::default() },
+        Some(_) if provisioner(volume).is_some() && reclaim_policy(volume) == "Delete" => {
+            release(volume)
+        }
+        Some(_) => Plan {
+            volume: Change::of(volume, unbound(volume)),
+            ..Plan::default()
+        },
     }
 }
 
@@ -48,12 +62,19 @@ pub(super) fn set_phase(volume: &mut PersistentVolume, phase: &str, message: Opt
 fn enter(volume: &Arc<PersistentVolume>, phase: &str) -> Plan {
     let mut new = volume.as_ref().clone();
     set_phase(&mut new, phase, None);
-    Plan { volume: Change::of(volume, new), ..Plan::default() }
+    Plan {
+        volume: Change::of(volume, new),
+        ..Plan::default()
+    }
 }
 
 /// The claim is gone: marks the volume as released, and then follows its reclaim policy.
 fn release(volume: &Arc<PersistentVolume>) -> Plan {
-    match volume.status.as_ref().and_then(|status| status.phase.as_deref()) {
+    match volume
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref())
+    {
         Some("Released") => reclaim(volume),
         Some("Failed") => Plan::default(),
         _ => enter(volume, "Released"),
@@ -62,21 +83,32 @@ fn release(volume: &Arc<PersistentVolume>) -> Plan {
 
 /// Only the provisioner that created a volume can delete it.
 fn reclaim(volume: &Arc<PersistentVolume>) -> Plan {
-    let has_deleter = provisioner(volume).is_some_and(|provisioner| !provisioner.starts_with("kubernetes.io/"))
+    let has_deleter = provisioner(volume)
+        .is_some_and(|provisioner| !provisioner.starts_with("kubernetes.io/"))
         || volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some());
     let (reason, message) = match reclaim_policy(volume) {
         "Delete" if !has_deleter => {
             let name = name(volume.as_ref());
             let why = "no deletable volume plugin matched";
-            ("VolumeFailedDelete", format!("error getting deleter volume plugin for volume {name:?}: {why}"))
+            (
+                "VolumeFailedDelete",
+                format!("error getting deleter volume plugin for volume {name:?}: {why}"),
+            )
         }
-        "Recycle" => ("VolumeFailedRecycle", "No recycler plugin found for the volume!".to_owned()),
+        "Recycle" => (
+            "VolumeFailedRecycle",
+            "No recycler plugin found for the volume!".to_owned(),
+        ),
         _ => return Plan::default(),
     };
     let mut new = volume.as_ref().clone();
     set_phase(&mut new, "Failed", Some(message.clone()));
     let events = vec![event(volume, reason, message)];
-    Plan { volume: Change::of(volume, new), events, ..Plan::default() }
+    Plan {
+        volume: Change::of(volume, new),
+        events,
+        ..Plan::default()
+    }
 }
 
 /// The volume without its reference to a claim that is bound to another one. A reservation by a
@@ -100,30 +132,60 @@ fn unbound(volume: &PersistentVolume) -> PersistentVolume {
 /// A claim never gets a volume of the other mode, even if that is reserved for it.
 fn mismatch(volume: &Arc<PersistentVolume>, claim: &Arc<PersistentVolumeClaim>) -> Vec<Event> {
     let mode = |mode: Option<&String>| mode.map_or("Filesystem", String::as_str).to_owned();
-    if mode(volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_ref()))
-        == mode(claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_ref()))
-    {
+    if mode(
+        volume
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_mode.as_ref()),
+    ) == mode(
+        claim
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.volume_mode.as_ref()),
+    ) {
         return Vec::new();
     }
-    let (reason, kind) = ("VolumeMismatch", EventType::Warning);
+    let reason = "VolumeMismatch";
+    let kind = EventType::Warning;
     let why = "due to incompatible volumeMode.";
-    let of_volume =
-        format!("Cannot bind PersistentVolume to requested PersistentVolumeClaim {:?} {why}", name(claim.as_ref()));
-    let of_claim =
-        format!("Cannot bind PersistentVolume {:?} to requested PersistentVolumeClaim {why}", name(volume.as_ref()));
+    let of_volume = format!(
+        "Cannot bind PersistentVolume to requested PersistentVolumeClaim {:?} {why}",
+        name(claim.as_ref())
+    );
+    let of_claim = format!(
+        "Cannot bind PersistentVolume {:?} to requested PersistentVolumeClaim {why}",
+        name(volume.as_ref())
+    );
     let subject = Subject::Claim(Arc::clone(claim));
-    vec![event(volume, reason, of_volume), Event { subject, kind, reason, message: of_claim }]
+    vec![
+        event(volume, reason, of_volume),
+        Event {
+            subject,
+            kind,
+            reason,
+            message: of_claim,
+        },
+    ]
 }
 
 fn event(volume: &Arc<PersistentVolume>, reason: &'static str, message: String) -> Event {
-    Event { subject: Subject::Volume(Arc::clone(volume)), kind: EventType::Warning, reason, message }
+    Event {
+        subject: Subject::Volume(Arc::clone(volume)),
+        kind: EventType::Warning,
+        reason,
+        message,
+    }
 }
 
 fn provisioner(volume: &PersistentVolume) -> Option<&str> {
-    annotation(volume.metadata.annotations.as_ref(), PROVISIONED_BY).filter(|provisioner| !provisioner.is_empty())
+    annotation(volume.metadata.annotations.as_ref(), PROVISIONED_BY)
+        .filter(|provisioner| !provisioner.is_empty())
 }
 
 fn reclaim_policy(volume: &PersistentVolume) -> &str {
-    let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+    let policy = volume
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     policy.unwrap_or("Retain")
 }

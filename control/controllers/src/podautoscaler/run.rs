@@ -33,7 +33,9 @@ pub(crate) async fn run(context: Context) {
         autoscalers: Objects::namespaced(&context.informers),
         pods: Objects::namespaced(&context.informers),
         resources: Resources::new(context.client.clone()),
-        metrics: Metrics { client: context.client.clone() },
+        metrics: Metrics {
+            client: context.client.clone(),
+        },
         recorder: context.recorder("horizontal-pod-autoscaler"),
         memory: Mutex::default(),
     };
@@ -41,11 +43,15 @@ pub(crate) async fn run(context: Context) {
     let keys = queue.clone();
     controller.autoscalers.informer().on_change(move |change| {
         // Ignore the controller's own status updates.
-        let generation = |entry: Option<&Arc<HorizontalPodAutoscaler>>| entry.map(|it| it.metadata.generation);
+        let generation =
+            |entry: Option<&Arc<HorizontalPodAutoscaler>>| entry.map(|it| it.metadata.generation);
         if generation(change.old.as_ref()) != generation(change.new.as_ref())
             && let Some(autoscaler) = change.latest()
         {
-            keys.add(ObjectKey::of(autoscaler.as_ref()), "HorizontalPodAutoscaler");
+            keys.add(
+                ObjectKey::of(autoscaler.as_ref()),
+                "HorizontalPodAutoscaler",
+            );
         }
     });
     context.run(controller, queue).await;
@@ -84,19 +90,49 @@ impl Reconciler for Controller {
             self.memory.lock().remove(key);
             return Ok(None);
         };
-        if self.memory.lock().get(key).is_none_or(|memory| memory.uid != autoscaler.metadata.uid) {
-            self.memory
-                .lock()
-                .insert(key.clone(), Memory { uid: autoscaler.metadata.uid.clone(), ..Memory::default() });
+        if self
+            .memory
+            .lock()
+            .get(key)
+            .is_none_or(|memory| memory.uid != autoscaler.metadata.uid)
+        {
+            self.memory.lock().insert(
+                key.clone(),
+                Memory {
+                    uid: autoscaler.metadata.uid.clone(),
+                    ..Memory::default()
+                },
+            );
         }
-        let scale = self.scale(&autoscaler).await.map_err(|error| error.to_string());
-        let current = scale.as_ref().ok().and_then(|scale| scale.spec.as_ref()?.replicas).unwrap_or(0);
+        let scale = self
+            .scale(&autoscaler)
+            .await
+            .map_err(|error| error.to_string());
+        let current = scale
+            .as_ref()
+            .ok()
+            .and_then(|scale| scale.spec.as_ref()?.replicas)
+            .unwrap_or(0);
         let measured = match &scale {
-            Ok(scale) if plan::needs_metrics(&autoscaler, current) => Some(self.measure(key, &autoscaler, scale).await),
+            Ok(scale) if plan::needs_metrics(&autoscaler, current) => {
+                Some(self.measure(key, &autoscaler, scale).await)
+            }
             _ => None,
         };
-        let history = self.memory.lock().entry(key.clone()).or_default().history.clone();
-        Ok(Some(Observed { autoscaler, scale, measured, history, now: now() }))
+        let history = self
+            .memory
+            .lock()
+            .entry(key.clone())
+            .or_default()
+            .history
+            .clone();
+        Ok(Some(Observed {
+            autoscaler,
+            scale,
+            measured,
+            history,
+            now: now(),
+        }))
     }
 
     fn plan(observed: &Observed) -> Plan {
@@ -104,16 +140,27 @@ impl Reconciler for Controller {
     }
 
     async fn apply(&self, key: &ObjectKey, observed: &Observed, plan: &Plan) -> Result<(), Error> {
-        let (Some((replicas, _)), Ok(scale)) = (&plan.rescale, &observed.scale) else { return Ok(()) };
+        let (Some((replicas, _)), Ok(scale)) = (&plan.rescale, &observed.scale) else {
+            return Ok(());
+        };
         let target = &observed.autoscaler.spec.scale_target_ref;
         let failed = |source| {
-            Error::api("update scale of", format!("{} {}/{}", target.kind, key.namespace, target.name), source)
+            Error::api(
+                "update scale of",
+                format!("{} {}/{}", target.kind, key.namespace, target.name),
+                source,
+            )
         };
         let version = target.api_version.as_deref().unwrap_or_default();
         let resource = self.resources.find(version, &target.kind).await;
-        let resource =
-            resource.map_err(|error| Error::Unusable { object: key.to_string(), message: error.to_string() })?;
-        self.resources.set_replicas(&resource, scale.clone(), *replicas).await.map_err(failed)
+        let resource = resource.map_err(|error| Error::Unusable {
+            object: key.to_string(),
+            message: error.to_string(),
+        })?;
+        self.resources
+            .set_replicas(&resource, scale.clone(), *replicas)
+            .await
+            .map_err(failed)
     }
 
     async fn report(
@@ -124,14 +171,26 @@ impl Reconciler for Controller {
         applied: &Result<(), Error>,
     ) -> Result<Requeue, Error> {
         let written = applied.as_ref().copied().map_err(Error::answer);
-        let Plan { status, history, events, .. } = plan.concluded(written, observed.now);
+        let Plan {
+            status,
+            history,
+            events,
+            ..
+        } = plan.concluded(written, observed.now);
         if let Some(memory) = self.memory.lock().get_mut(key) {
             memory.history = history;
         }
         for (kind, reason, message) in events {
-            self.recorder.event(kind, reference(observed.autoscaler.as_ref()), reason, message);
+            self.recorder.event(
+                kind,
+                reference(observed.autoscaler.as_ref()),
+                reason,
+                message,
+            );
         }
-        self.autoscalers.update_status(&observed.autoscaler, |it| it.status = Some(status)).await?;
+        self.autoscalers
+            .update_status(&observed.autoscaler, |it| it.status = Some(status))
+            .await?;
         Ok(Requeue::After(PERIOD))
     }
 }
@@ -139,8 +198,16 @@ impl Reconciler for Controller {
 impl Controller {
     async fn scale(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<Scale, ScaleError> {
         let target = &autoscaler.spec.scale_target_ref;
-        let resource = self.resources.find(target.api_version.as_deref().unwrap_or_default(), &target.kind).await?;
-        self.resources.scale(&resource, namespace(autoscaler), &target.name).await
+        let resource = self
+            .resources
+            .find(
+                target.api_version.as_deref().unwrap_or_default(),
+                &target.kind,
+            )
+            .await?;
+        self.resources
+            .scale(&resource, namespace(autoscaler), &target.name)
+            .await
     }
 
     async fn measure(
@@ -149,12 +216,21 @@ impl Controller {
         autoscaler: &HorizontalPodAutoscaler,
         scale: &Scale,
     ) -> Result<Measured, Failure> {
-        let text = scale.status.as_ref().and_then(|status| status.selector.as_deref()).unwrap_or_default();
+        let text = scale
+            .status
+            .as_ref()
+            .and_then(|status| status.selector.as_deref())
+            .unwrap_or_default();
         if text.is_empty() {
-            return Err(("InvalidSelector", "the HPA target's scale is missing a selector".to_owned()));
+            return Err((
+                "InvalidSelector",
+                "the HPA target's scale is missing a selector".to_owned(),
+            ));
         }
         let selector = LabelSelector::parse(text).map_err(|error| {
-            let message = format!("couldn't convert selector into a corresponding internal selector object: {error}");
+            let message = format!(
+                "couldn't convert selector into a corresponding internal selector object: {error}"
+            );
             ("InvalidSelector", message)
         })?;
         let mut pods = self.pods.list(&key.namespace);
@@ -162,14 +238,21 @@ impl Controller {
         let others = self.others(key, &selector, &pods);
         if !others.is_empty() {
             let all = [vec![key.to_string()], others].concat().join(" ");
-            let message = format!("pods by selector {text} are controlled by multiple HPAs: [{all}]");
+            let message =
+                format!("pods by selector {text} are controlled by multiple HPAs: [{all}]");
             return Err(("AmbiguousSelector", message));
         }
         let specs = autoscaler.spec.metrics.as_deref().unwrap_or_default();
         if specs.len() > METRICS_MAX {
-            return Err(("TooManyMetrics", format!("spec.metrics must have at most {METRICS_MAX} items")));
+            return Err((
+                "TooManyMetrics",
+                format!("spec.metrics must have at most {METRICS_MAX} items"),
+            ));
         }
-        let reads = specs.iter().map(|spec| self.metrics.read(&key.namespace, &selector, spec, &self.resources));
+        let reads = specs.iter().map(|spec| {
+            self.metrics
+                .read(&key.namespace, &selector, spec, &self.resources)
+        });
         let metrics = futures::future::join_all(reads).await;
         Ok(Measured { pods, metrics })
     }
@@ -181,7 +264,11 @@ impl Controller {
         let mut others: Vec<String> = memory
             .iter()
             .filter(|(other, it)| {
-                let counts = |pod: &Arc<Pod>| it.selector.as_ref().is_some_and(|selector| selects(selector, pod));
+                let counts = |pod: &Arc<Pod>| {
+                    it.selector
+                        .as_ref()
+                        .is_some_and(|selector| selects(selector, pod))
+                };
                 other.namespace == key.namespace && *other != key && pods.iter().any(counts)
             })
             .map(|(other, _)| other.to_string())

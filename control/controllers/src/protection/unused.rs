@@ -19,14 +19,24 @@ const UNUSED: &str = "Unused";
 
 pub(super) async fn run(context: &Context) {
     let pods: Objects<Pod> = Objects::namespaced(&context.informers);
-    let controller = Controller { claims: Objects::namespaced(&context.informers), pods: pod::by_claim(&pods) };
+    let controller = Controller {
+        claims: Objects::namespaced(&context.informers),
+        pods: pod::by_claim(&pods),
+    };
     let queue = context.queue::<Controller>("pvcunused");
-    controller.claims.enqueue_on_change(&queue, "PersistentVolumeClaim");
+    controller
+        .claims
+        .enqueue_on_change(&queue, "PersistentVolumeClaim");
     let keys = queue.clone();
     pods.informer().on_change(move |change| {
-        let [old, new] = [&change.old, &change.new].map(|pod| pod.as_deref().is_some_and(|pod| !pod::is_terminal(pod)));
-        let Some(pod) = change.latest().filter(|_| old != new) else { return };
-        pod_claims(pod).for_each(|claim| keys.add(ObjectKey::new(namespace(pod.as_ref()), &claim.name), "Pod"));
+        let [old, new] = [&change.old, &change.new]
+            .map(|pod| pod.as_deref().is_some_and(|pod| !pod::is_terminal(pod)));
+        let Some(pod) = change.latest().filter(|_| old != new) else {
+            return;
+        };
+        pod_claims(pod).for_each(|claim| {
+            keys.add(ObjectKey::new(namespace(pod.as_ref()), &claim.name), "Pod")
+        });
     });
     context.run(controller, queue).await;
 }
@@ -55,33 +65,73 @@ impl Reconciler for Controller {
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         Ok(self.claims.get(key).map(|claim| {
-            let is_used = self.pods.get(&key.to_string()).iter().any(|pod| !pod::is_terminal(pod));
-            Observed { claim, is_used, now: now() }
+            let is_used = self
+                .pods
+                .get(&key.to_string())
+                .iter()
+                .any(|pod| !pod::is_terminal(pod));
+            Observed {
+                claim,
+                is_used,
+                now: now(),
+            }
         }))
     }
 
-    fn plan(Observed { claim, is_used, now }: &Observed) -> Self::Plan {
+    fn plan(
+        Observed {
+            claim,
+            is_used,
+            now,
+        }: &Observed,
+    ) -> Self::Plan {
         // A write during the binding would conflict with the binder's.
-        let bound = claim.status.as_ref().filter(|status| status.phase.as_deref() == Some("Bound"))?;
+        let bound = claim
+            .status
+            .as_ref()
+            .filter(|status| status.phase.as_deref() == Some("Bound"))?;
         let (status, reason, message) = match is_used {
-            true => ("False", "PodUsingPVC", "A pod is currently referencing this PVC"),
-            false => ("True", "NoPodsUsingPVC", "No pods are currently referencing this PVC"),
+            true => (
+                "False",
+                "PodUsingPVC",
+                "A pod is currently referencing this PVC",
+            ),
+            false => (
+                "True",
+                "NoPodsUsingPVC",
+                "No pods are currently referencing this PVC",
+            ),
         };
-        let is_known = bound.conditions.iter().flatten().any(|known| known.type_ == UNUSED && known.status == status);
-        (!is_known && claim.metadata.deletion_timestamp.is_none()).then(|| PersistentVolumeClaimCondition {
-            type_: UNUSED.to_owned(),
-            status: status.to_owned(),
-            reason: Some(reason.to_owned()),
-            message: Some(message.to_owned()),
-            last_transition_time: Some(Time(*now)),
-            last_probe_time: None,
+        let is_known = bound
+            .conditions
+            .iter()
+            .flatten()
+            .any(|known| known.type_ == UNUSED && known.status == status);
+        (!is_known && claim.metadata.deletion_timestamp.is_none()).then(|| {
+            PersistentVolumeClaimCondition {
+                type_: UNUSED.to_owned(),
+                status: status.to_owned(),
+                reason: Some(reason.to_owned()),
+                message: Some(message.to_owned()),
+                last_transition_time: Some(Time(*now)),
+                last_probe_time: None,
+            }
         })
     }
 
-    async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Self::Plan) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        observed: &Observed,
+        plan: &Self::Plan,
+    ) -> Result<(), Error> {
         let Some(condition) = plan else { return Ok(()) };
         let set = |claim: &mut PersistentVolumeClaim| {
-            let conditions = claim.status.get_or_insert_default().conditions.get_or_insert_default();
+            let conditions = claim
+                .status
+                .get_or_insert_default()
+                .conditions
+                .get_or_insert_default();
             conditions.retain(|known| known.type_ != UNUSED);
             conditions.push(condition.clone());
         };

@@ -3,8 +3,12 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::{ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus};
+use k8s_openapi::api::apps::v1::{
+    ReplicaSet, ReplicaSetCondition, ReplicaSetSpec, ReplicaSetStatus,
+};
+use k8s_openapi::api::core::v1::{
+    ReplicationController, ReplicationControllerCondition, ReplicationControllerStatus,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::Resource;
 use kube::core::NamespaceResourceScope;
@@ -12,7 +16,9 @@ use kube::core::NamespaceResourceScope;
 use crate::objects::Writable;
 
 /// ReplicaSet or ReplicationController.
-pub(crate) trait Replicated: Writable + PartialEq + Resource<Scope = NamespaceResourceScope> {
+pub(crate) trait Replicated:
+    Writable + PartialEq + Resource<Scope = NamespaceResourceScope>
+{
     /// The name of the controller in spans and metrics.
     const LOOP: &'static str;
     /// The component in its events.
@@ -51,7 +57,10 @@ impl Replicated for ReplicationController {
 
     fn selector(&self) -> Cow<'_, LabelSelector> {
         let labels = self.spec.as_ref().and_then(|spec| spec.selector.clone());
-        Cow::Owned(LabelSelector { match_labels: labels, match_expressions: None })
+        Cow::Owned(LabelSelector {
+            match_labels: labels,
+            match_expressions: None,
+        })
     }
 
     fn replica_set(set: &Arc<Self>) -> Arc<ReplicaSet> {
@@ -69,7 +78,9 @@ impl Replicated for ReplicationController {
     }
 
     fn set_status(&mut self, status: ReplicaSetStatus) {
-        let conditions = status.conditions.map(|conditions| conditions.into_iter().map(write_condition).collect());
+        let conditions = status
+            .conditions
+            .map(|conditions| conditions.into_iter().map(write_condition).collect());
         self.status = Some(ReplicationControllerStatus {
             available_replicas: status.available_replicas,
             conditions,
@@ -91,7 +102,9 @@ fn read_status(status: ReplicationControllerStatus) -> ReplicaSetStatus {
     };
     ReplicaSetStatus {
         available_replicas: status.available_replicas,
-        conditions: status.conditions.map(|conditions| conditions.into_iter().map(read).collect()),
+        conditions: status
+            .conditions
+            .map(|conditions| conditions.into_iter().map(read).collect()),
         fully_labeled_replicas: status.fully_labeled_replicas,
         observed_generation: status.observed_generation,
         ready_replicas: status.ready_replicas,

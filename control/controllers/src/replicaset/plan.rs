@@ -42,16 +42,42 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let replica_set = observed.replica_set.as_ref();
     let label_selector = &replica_set.spec.selector;
     // Validation rejects an empty selector. If one gets through, it must not select all pods.
-    let candidates = if selector::is_empty(label_selector) { &[][..] } else { &observed.pods[..] };
+    let candidates = if selector::is_empty(label_selector) {
+        &[][..]
+    } else {
+        &observed.pods[..]
+    };
     let claims = claim(&replica_set.metadata, label_selector, candidates);
-    let active: Vec<_> = claims.owned.iter().filter(|pod| pod::is_active(pod)).cloned().collect();
-    let terminating = claims.owned.iter().filter(|pod| !pod::is_terminal(pod)).count() - active.len();
+    let active: Vec<_> = claims
+        .owned
+        .iter()
+        .filter(|pod| pod::is_active(pod))
+        .cloned()
+        .collect();
+    let terminating = claims
+        .owned
+        .iter()
+        .filter(|pod| !pod::is_terminal(pod))
+        .count()
+        - active.len();
 
     let wanted = usize::try_from(wanted_replicas(replica_set)).unwrap_or(0);
     let deleting = replica_set.metadata.deletion_timestamp.is_some();
-    let missing = if deleting { 0 } else { wanted.saturating_sub(active.len()) };
-    let create = if missing > 1 { missing.min(burst(&replica_set.spec.template, BURST_REPLICAS)) } else { missing };
-    let surplus = if deleting { 0 } else { active.len().saturating_sub(wanted).min(BURST_REPLICAS) };
+    let missing = if deleting {
+        0
+    } else {
+        wanted.saturating_sub(active.len())
+    };
+    let create = if missing > 1 {
+        missing.min(burst(&replica_set.spec.template, BURST_REPLICAS))
+    } else {
+        missing
+    };
+    let surplus = if deleting {
+        0
+    } else {
+        active.len().saturating_sub(wanted).min(BURST_REPLICAS)
+    };
     let mut delete = Vec::new();
     if surplus > 0 {
         delete = rank_for_deletion(&active, &observed.related_by_node, observed.now);
@@ -59,7 +85,14 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     }
 
     let (status, available_in) = plan_status(replica_set, &active, terminating, observed.now);
-    Plan { adopt: claims.adopt, release: claims.release, create, delete, status, available_in }
+    Plan {
+        adopt: claims.adopt,
+        release: claims.release,
+        create,
+        delete,
+        status,
+        available_in,
+    }
 }
 
 /// `spec.replicas`, 1 by default.
@@ -81,9 +114,13 @@ fn plan_status(
         .and_then(|template| template.metadata.as_ref())
         .and_then(|meta| meta.labels.as_ref());
     let fully_labeled = |pod: &&Arc<Pod>| {
-        template_labels.is_none_or(|labels| selector::matches_map(labels, pod.metadata.labels.as_ref()))
+        template_labels
+            .is_none_or(|labels| selector::matches_map(labels, pod.metadata.labels.as_ref()))
     };
-    let waits: Vec<_> = active.iter().filter_map(|pod| pod::available_in(pod, min_ready_seconds, now)).collect();
+    let waits: Vec<_> = active
+        .iter()
+        .filter_map(|pod| pod::available_in(pod, min_ready_seconds, now))
+        .collect();
     let ready = active.iter().filter(|pod| pod::is_ready(pod)).count();
     let status = ReplicaSetStatus {
         replicas: count(active.len()),
@@ -92,9 +129,15 @@ fn plan_status(
         available_replicas: Some(count(waits.iter().filter(|wait| wait.is_zero()).count())),
         terminating_replicas: Some(count(terminating)),
         observed_generation: replica_set.metadata.generation,
-        conditions: replica_set.status.as_ref().and_then(|status| status.conditions.clone()),
+        conditions: replica_set
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.clone()),
     };
-    (status, waits.into_iter().filter(|wait| !wait.is_zero()).min())
+    (
+        status,
+        waits.into_iter().filter(|wait| !wait.is_zero()).min(),
+    )
 }
 
 fn count(n: usize) -> i32 {
@@ -102,9 +145,15 @@ fn count(n: usize) -> i32 {
 }
 
 /// Sets or removes the ReplicaFailure condition. `failure` is its reason and message.
-pub(crate) fn set_failure(status: &mut ReplicaSetStatus, failure: Option<(&str, String)>, now: Timestamp) {
+pub(crate) fn set_failure(
+    status: &mut ReplicaSetStatus,
+    failure: Option<(&str, String)>,
+    now: Timestamp,
+) {
     let mut conditions = status.conditions.take().unwrap_or_default();
-    let known = conditions.iter().any(|condition| condition.type_.as_deref() == Some("ReplicaFailure"));
+    let known = conditions
+        .iter()
+        .any(|condition| condition.type_.as_deref() == Some("ReplicaFailure"));
     match failure {
         Some((reason, message)) if !known => conditions.push(ReplicaSetCondition {
             type_: Some("ReplicaFailure".to_owned()),
@@ -137,7 +186,10 @@ mod tests {
         });
         Observed {
             replica_set: Arc::new(from_value(replica_set).unwrap()),
-            pods: pods.into_iter().map(|pod| Arc::new(from_value(pod).unwrap())).collect(),
+            pods: pods
+                .into_iter()
+                .map(|pod| Arc::new(from_value(pod).unwrap()))
+                .collect(),
             related_by_node: HashMap::new(),
             now: "2026-01-01T00:01:00Z".parse().unwrap(),
         }
@@ -147,11 +199,27 @@ mod tests {
         let status = if ready_at.is_some() { "True" } else { "False" };
         json!({
             "metadata": {
-                "name": name, "namespace": "default", "uid": name, "labels": {"app": "web"},
-                "ownerReferences": [{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "rs", "controller": true}],
+                "name": name,
+                "namespace": "default",
+                "uid": name,
+                "labels": {"app": "web"},
+                "ownerReferences": [{
+                    "apiVersion": "apps/v1",
+                    "kind": "ReplicaSet",
+                    "name": "web",
+                    "uid": "rs",
+                    "controller": true,
+                }],
             },
             "spec": {"containers": [], "nodeName": "n"},
-            "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": status, "lastTransitionTime": ready_at}]},
+            "status": {
+                "phase": "Running",
+                "conditions": [{
+                    "type": "Ready",
+                    "status": status,
+                    "lastTransitionTime": ready_at,
+                }],
+            },
         })
     }
 
@@ -176,14 +244,23 @@ mod tests {
     #[test]
     fn a_deleted_replica_set_does_nothing_but_count() {
         let mut observed = observed(3, vec![pod("a", None)]);
-        Arc::make_mut(&mut observed.replica_set).metadata.deletion_timestamp = Some(Time(observed.now));
+        Arc::make_mut(&mut observed.replica_set)
+            .metadata
+            .deletion_timestamp = Some(Time(observed.now));
         let plan = plan(&observed);
-        assert_eq!((plan.create, plan.delete.len(), plan.status.replicas), (0, 0, 1));
+        assert_eq!(
+            (plan.create, plan.delete.len(), plan.status.replicas),
+            (0, 0, 1)
+        );
     }
 
     #[test]
     fn a_pod_is_available_once_it_was_ready_long_enough() {
-        let pods = vec![pod("a", Some("2026-01-01T00:00:00Z")), pod("b", Some("2026-01-01T00:00:53Z")), pod("c", None)];
+        let pods = vec![
+            pod("a", Some("2026-01-01T00:00:00Z")),
+            pod("b", Some("2026-01-01T00:00:53Z")),
+            pod("c", None),
+        ];
         let plan = plan(&observed(3, pods));
         assert_eq!(plan.status.ready_replicas, Some(2));
         assert_eq!(plan.status.available_replicas, Some(1));
@@ -201,7 +278,11 @@ mod tests {
         let now = Timestamp::UNIX_EPOCH;
         let mut status = ReplicaSetStatus::default();
         set_failure(&mut status, Some(("FailedCreate", "quota".to_owned())), now);
-        set_failure(&mut status, Some(("FailedCreate", "quota again".to_owned())), now);
+        set_failure(
+            &mut status,
+            Some(("FailedCreate", "quota again".to_owned())),
+            now,
+        );
         let conditions = status.conditions.clone().unwrap();
         assert_eq!(conditions.len(), 1);
         assert_eq!(conditions[0].message.as_deref(), Some("quota"));

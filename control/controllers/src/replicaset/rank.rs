@@ -20,7 +20,10 @@ pub(crate) fn rank_for_deletion(
     related_by_node: &HashMap<String, usize>,
     now: Timestamp,
 ) -> Vec<Arc<Pod>> {
-    let mut ranked: Vec<_> = pods.iter().map(|pod| (Rank::of(pod, related_by_node, now), Arc::clone(pod))).collect();
+    let mut ranked: Vec<_> = pods
+        .iter()
+        .map(|pod| (Rank::of(pod, related_by_node, now), Arc::clone(pod)))
+        .collect();
     ranked.sort_by(|(a, _), (b, _)| a.cmp(b));
     ranked.into_iter().map(|(_, pod)| pod).collect()
 }
@@ -45,7 +48,10 @@ impl Rank {
     fn of(pod: &Pod, related_by_node: &HashMap<String, usize>, now: Timestamp) -> Self {
         let node = pod::node_name(pod);
         let meta = &pod.metadata;
-        let cost = meta.annotations.as_ref().and_then(|annotations| annotations.get(DELETION_COST));
+        let cost = meta
+            .annotations
+            .as_ref()
+            .and_then(|annotations| annotations.get(DELETION_COST));
         Self {
             assigned: node.is_some(),
             phase: match pod::phase(pod) {
@@ -55,7 +61,11 @@ impl Rank {
             },
             ready: pod::is_ready(pod),
             cost: cost.and_then(|cost| cost.parse().ok()).unwrap_or(0),
-            crowd: Reverse(node.and_then(|node| related_by_node.get(node)).copied().unwrap_or(0)),
+            crowd: Reverse(
+                node.and_then(|node| related_by_node.get(node))
+                    .copied()
+                    .unwrap_or(0),
+            ),
             ready_age: age(pod::ready_since(pod), now),
             restarts: Reverse(pod::restarts_max(pod)),
             age: age(meta.creation_timestamp.as_ref().map(|time| time.0), now),
@@ -66,7 +76,12 @@ impl Rank {
 
 fn age(since: Option<Timestamp>, now: Timestamp) -> Age {
     let nanos = now.duration_since(since?).as_nanos();
-    Some(u128::try_from(nanos).ok().and_then(u128::checked_ilog2).unwrap_or(0))
+    Some(
+        u128::try_from(nanos)
+            .ok()
+            .and_then(u128::checked_ilog2)
+            .unwrap_or(0),
+    )
 }
 
 impl Ord for Rank {
@@ -99,18 +114,35 @@ mod tests {
 
     #[test]
     fn the_order_matches_upstream() {
-        let pod = |name: &str, node: Option<&str>, phase: &str, ready: Option<&str>, cost: &str, restarts: i32| {
+        let pod = |name: &str,
+                   node: Option<&str>,
+                   phase: &str,
+                   ready: Option<&str>,
+                   cost: &str,
+                   restarts: i32| {
             let pod = json!({
                 "metadata": {
-                    "name": name, "uid": name, "annotations": {DELETION_COST: cost},
+                    "name": name,
+                    "uid": name,
+                    "annotations": {DELETION_COST: cost},
                     "creationTimestamp": "2026-01-01T00:00:00Z",
                 },
                 "spec": {"containers": [], "nodeName": node},
                 "status": {
                     "phase": phase,
-                    "conditions": ready.map(|at| json!([{"type": "Ready", "status": "True", "lastTransitionTime": at}])),
+                    "conditions": ready.map(
+                        |at| json!([{
+                            "type": "Ready",
+                            "status": "True",
+                            "lastTransitionTime": at,
+                        }])
+                    ),
                     "containerStatuses": [{
-                        "name": "c", "image": "", "imageID": "", "ready": true, "restartCount": restarts,
+                        "name": "c",
+                        "image": "",
+                        "imageID": "",
+                        "ready": true,
+                        "restartCount": restarts,
                     }],
                 },
             });
@@ -120,7 +152,14 @@ mod tests {
         let pods = [
             pod("steady", Some("a"), "Running", old, "0", 0),
             pod("restarted", Some("a"), "Running", old, "0", 3),
-            pod("young", Some("a"), "Running", Some("2026-01-01T09:59:00Z"), "0", 0),
+            pod(
+                "young",
+                Some("a"),
+                "Running",
+                Some("2026-01-01T09:59:00Z"),
+                "0",
+                0,
+            ),
             pod("crowded", Some("b"), "Running", old, "0", 0),
             pod("cheap", Some("a"), "Running", old, "-5", 0),
             pod("unready", Some("a"), "Running", None, "0", 0),
@@ -129,7 +168,22 @@ mod tests {
         ];
         let related = HashMap::from([("a".to_owned(), 1), ("b".to_owned(), 4)]);
         let ranked = rank_for_deletion(&pods, &related, "2026-01-01T10:00:00Z".parse().unwrap());
-        let names: Vec<_> = ranked.iter().filter_map(|pod| pod.metadata.name.as_deref()).collect();
-        assert_eq!(names, ["unassigned", "pending", "unready", "cheap", "crowded", "young", "restarted", "steady"]);
+        let names: Vec<_> = ranked
+            .iter()
+            .filter_map(|pod| pod.metadata.name.as_deref())
+            .collect();
+        assert_eq!(
+            names,
+            [
+                "unassigned",
+                "pending",
+                "unready",
+                "cheap",
+                "crowded",
+                "young",
+                "restarted",
+                "steady"
+            ]
+        );
     }
 }

@@ -26,7 +26,9 @@ pub(crate) async fn run<K: Replicated>(context: Context) {
     };
     let queue = context.queue::<Controller<K>>(K::LOOP);
     controller.sets.enqueue_on_change(&queue, K::LOOP);
-    controller.pods.enqueue_controllers(&controller.sets, K::selector, &queue, "Pod");
+    controller
+        .pods
+        .enqueue_controllers(&controller.sets, K::selector, &queue, "Pod");
     context.run(controller, queue).await;
 }
 
@@ -54,10 +56,17 @@ impl<K: Replicated> Reconciler for Controller<K> {
     with_keys_of!(sets);
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed<K>>, Error> {
-        let Some(set) = self.sets.get(key) else { return Ok(None) };
+        let Some(set) = self.sets.get(key) else {
+            return Ok(None);
+        };
         let pods = self.pods.candidates(set.as_ref(), &K::selector(&set));
         let related_by_node = self.related_by_node(&set);
-        let read = plan::Observed { replica_set: K::replica_set(&set), pods, related_by_node, now: now() };
+        let read = plan::Observed {
+            replica_set: K::replica_set(&set),
+            pods,
+            related_by_node,
+            now: now(),
+        };
         Ok(Some(Observed { set, read }))
     }
 
@@ -67,8 +76,16 @@ impl<K: Replicated> Reconciler for Controller<K> {
 
     async fn apply(&self, _: &ObjectKey, observed: &Observed<K>, plan: &Plan) -> Result<(), Error> {
         let set = observed.set.as_ref();
-        self.pods.adopt_and_release(set, &plan.adopt, &plan.release).await?;
-        let template = observed.read.replica_set.spec.template.clone().unwrap_or_default();
+        self.pods
+            .adopt_and_release(set, &plan.adopt, &plan.release)
+            .await?;
+        let template = observed
+            .read
+            .replica_set
+            .spec
+            .template
+            .clone()
+            .unwrap_or_default();
         let pod = pod::from_template(set, &template);
         self.control.create(set, &vec![&pod; plan.create]).await?;
         self.control.delete(set, &plan.delete).await
@@ -89,8 +106,12 @@ impl<K: Replicated> Reconciler for Controller<K> {
         };
         let mut status = plan.status.clone();
         set_failure(&mut status, failure, observed.read.now);
-        self.sets.update_status(&observed.set, |set| set.set_status(status)).await?;
-        Ok(plan.available_in.map_or(Requeue::No, |left| Requeue::After(wait(left))))
+        self.sets
+            .update_status(&observed.set, |set| set.set_status(status))
+            .await?;
+        Ok(plan
+            .available_in
+            .map_or(Requeue::No, |left| Requeue::After(wait(left))))
     }
 }
 
@@ -106,8 +127,10 @@ impl<K: Replicated> Controller<K> {
             None => vec![uid(set).to_owned()],
         };
         let mut by_node = HashMap::new();
-        for pod in
-            siblings.iter().flat_map(|sibling| self.pods.of(namespace(set), sibling)).filter(|pod| pod::is_active(pod))
+        for pod in siblings
+            .iter()
+            .flat_map(|sibling| self.pods.of(namespace(set), sibling))
+            .filter(|pod| pod::is_active(pod))
         {
             if let Some(node) = pod::node_name(&pod) {
                 *by_node.entry(node.to_owned()).or_default() += 1;

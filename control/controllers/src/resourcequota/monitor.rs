@@ -37,8 +37,18 @@ pub(crate) struct QuotaMonitor {
 }
 
 impl QuotaMonitor {
-    pub(crate) fn new(client: Client, quotas: Objects<ResourceQuota>, queue: WorkQueue<ObjectKey>) -> Self {
-        Self { client, quotas, queue, known: Arc::default(), wanted: Arc::new(Notify::new()) }
+    pub(crate) fn new(
+        client: Client,
+        quotas: Objects<ResourceQuota>,
+        queue: WorkQueue<ObjectKey>,
+    ) -> Self {
+        Self {
+            client,
+            quotas,
+            queue,
+            known: Arc::default(),
+            wanted: Arc::new(Notify::new()),
+        }
     }
 
     /// The number of objects in a namespace; `None` if the resource is not known yet.
@@ -67,21 +77,31 @@ impl QuotaMonitor {
         loop {
             match garbagecollector::deletable_resources(&self.client).await {
                 Ok(served) => {
-                    let named = served.iter().filter(|served| served.namespaced).map(|served| {
-                        let resource = &served.resource;
-                        (
-                            count_name(GroupResource { group: &resource.group, plural: &resource.plural }),
-                            Arc::clone(resource),
-                        )
-                    });
+                    let named = served
+                        .iter()
+                        .filter(|served| served.namespaced)
+                        .map(|served| {
+                            let resource = &served.resource;
+                            (
+                                count_name(GroupResource {
+                                    group: &resource.group,
+                                    plural: &resource.plural,
+                                }),
+                                Arc::clone(resource),
+                            )
+                        });
                     let named: HashMap<_, _> = named.collect();
                     // Before the watches start, because a quota that they enqueue needs the
                     // resource.
                     self.known.lock().clone_from(&named);
                     let counted = self.quotas.all();
-                    let counted = counted.iter().flat_map(|quota| plan::monitored_names(quota));
+                    let counted = counted
+                        .iter()
+                        .flat_map(|quota| plan::monitored_names(quota));
                     watches.sync(counted.filter(|name| named.contains_key(name)), |name| {
-                        let (monitor, name, resource) = (self.clone(), name.clone(), Arc::clone(&named[name]));
+                        let monitor = self.clone();
+                        let resource = Arc::clone(&named[name]);
+                        let name = name.clone();
                         move || monitor.clone().watch(name.clone(), Arc::clone(&resource))
                     });
                 }
@@ -109,8 +129,14 @@ impl QuotaMonitor {
     }
 
     fn enqueue(&self, namespace: Option<&str>, name: &str) {
-        let quotas = namespace.map_or_else(|| self.quotas.all(), |namespace| self.quotas.list(namespace));
-        for quota in quotas.iter().filter(|quota| plan::monitored_names(quota).iter().any(|own| own == name)) {
+        let quotas = namespace.map_or_else(
+            || self.quotas.all(),
+            |namespace| self.quotas.list(namespace),
+        );
+        for quota in quotas
+            .iter()
+            .filter(|quota| plan::monitored_names(quota).iter().any(|own| own == name))
+        {
             self.queue.add(ObjectKey::of(quota.as_ref()), "count");
         }
     }

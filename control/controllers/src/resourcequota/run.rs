@@ -30,7 +30,12 @@ pub(crate) async fn run(context: Context) {
     let monitor = QuotaMonitor::new(context.client.clone(), quotas.clone(), queue.clone());
     let keys = queue.clone();
     quotas.informer().on_change(move |change| {
-        let hard = |quota: &ResourceQuota| (plan::hard(quota), quota.status.as_ref().and_then(|s| s.hard.clone()));
+        let hard = |quota: &ResourceQuota| {
+            (
+                plan::hard(quota),
+                quota.status.as_ref().and_then(|s| s.hard.clone()),
+            )
+        };
         // `status.used` changes with every charge and is ignored.
         if let Some(new) = &change.new
             && change.old.as_ref().is_none_or(|old| hard(old) != hard(new))
@@ -38,13 +43,38 @@ pub(crate) async fn run(context: Context) {
             keys.add(ObjectKey::of(new.as_ref()), "ResourceQuota");
         }
     });
-    enqueue_on_release(&Objects::<Pod>::namespaced(&context.informers), PODS, &quotas, &queue);
-    enqueue_on_release(&Objects::<Service>::namespaced(&context.informers), SERVICES, &quotas, &queue);
+    enqueue_on_release(
+        &Objects::<Pod>::namespaced(&context.informers),
+        PODS,
+        &quotas,
+        &queue,
+    );
+    enqueue_on_release(
+        &Objects::<Service>::namespaced(&context.informers),
+        SERVICES,
+        &quotas,
+        &queue,
+    );
     // A cancelled expansion releases storage.
-    enqueue_on_release(&Objects::<PersistentVolumeClaim>::namespaced(&context.informers), CLAIMS, &quotas, &queue);
-    let controller = Controller { client: context.client.clone(), quotas, monitor: monitor.clone() };
-    let options = Options { resync: RESYNC, ..context.reconcile.clone() };
-    tokio::join!(monitor.run(context.stop.clone()), context.run_with(controller, queue, options));
+    enqueue_on_release(
+        &Objects::<PersistentVolumeClaim>::namespaced(&context.informers),
+        CLAIMS,
+        &quotas,
+        &queue,
+    );
+    let controller = Controller {
+        client: context.client.clone(),
+        quotas,
+        monitor: monitor.clone(),
+    };
+    let options = Options {
+        resync: RESYNC,
+        ..context.reconcile.clone()
+    };
+    tokio::join!(
+        monitor.run(context.stop.clone()),
+        context.run_with(controller, queue, options)
+    );
 }
 
 /// Enqueues the quotas of a namespace when one of its objects is deleted, changes its usage, or
@@ -55,7 +85,8 @@ fn enqueue_on_release<K: Writable + ApiObject>(
     quotas: &Objects<ResourceQuota>,
     queue: &WorkQueue<ObjectKey>,
 ) {
-    let (quotas, queue) = (quotas.clone(), queue.clone());
+    let quotas = quotas.clone();
+    let queue = queue.clone();
     objects.informer().on_change(move |change| {
         let Some(old) = &change.old else { return };
         let quotas = quotas.list(namespace(old.as_ref()));
@@ -64,13 +95,19 @@ fn enqueue_on_release<K: Writable + ApiObject>(
         }
         let usage = |object| resource.usage(object, Timestamp::UNIX_EPOCH);
         let old = TypedObject(old.as_ref().clone());
-        let new = change.new.as_ref().map(|new| TypedObject(new.as_ref().clone()));
+        let new = change
+            .new
+            .as_ref()
+            .map(|new| TypedObject(new.as_ref().clone()));
         let new = new.as_ref().filter(|new| usage(*new) == usage(&old));
         let is_charged = |quota: &ResourceQuota| !resource.names(&plan::hard(quota)).is_empty();
         let is_kept = |quota: &ResourceQuota| {
             new.is_some_and(|new| resource.is_within(quota, new) == resource.is_within(quota, &old))
         };
-        for quota in quotas.iter().filter(|quota| is_charged(quota) && !is_kept(quota)) {
+        for quota in quotas
+            .iter()
+            .filter(|quota| is_charged(quota) && !is_kept(quota))
+        {
             queue.add(ObjectKey::of(quota.as_ref()), resource.plural);
         }
     });
@@ -88,7 +125,11 @@ struct Observed {
 }
 
 impl Controller {
-    async fn measure<K>(&self, quota: &ResourceQuota, resource: GroupResource<'_>) -> Result<Amounts, Error>
+    async fn measure<K>(
+        &self,
+        quota: &ResourceQuota,
+        resource: GroupResource<'_>,
+    ) -> Result<Amounts, Error>
     where
         K: ApiObject + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Debug,
     {
@@ -107,7 +148,11 @@ impl Controller {
 }
 
 fn failed(verb: &'static str, quota: &ResourceQuota, source: kube::Error) -> Error {
-    Error::api(verb, format!("objects counted by ResourceQuota {}", ObjectKey::of(quota)), source)
+    Error::api(
+        verb,
+        format!("objects counted by ResourceQuota {}", ObjectKey::of(quota)),
+        source,
+    )
 }
 
 impl Reconciler for Controller {
@@ -123,17 +168,30 @@ impl Reconciler for Controller {
     // conflict.
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Observed>, Error> {
         let api: Api<ResourceQuota> = Api::namespaced(self.client.clone(), &key.namespace);
-        let found =
-            api.get_opt(&key.name).await.map_err(|source| Error::api("get", format!("ResourceQuota {key}"), source))?;
-        let Some(quota) = found.filter(|quota| quota.metadata.deletion_timestamp.is_none()) else { return Ok(None) };
+        let found = api
+            .get_opt(&key.name)
+            .await
+            .map_err(|source| Error::api("get", format!("ResourceQuota {key}"), source))?;
+        let Some(quota) = found.filter(|quota| quota.metadata.deletion_timestamp.is_none()) else {
+            return Ok(None);
+        };
         let mut measured = self.measure::<Pod>(&quota, PODS).await?;
         measured.add(&self.measure::<Service>(&quota, SERVICES).await?);
-        measured.add(&self.measure::<PersistentVolumeClaim>(&quota, CLAIMS).await?);
+        measured.add(
+            &self
+                .measure::<PersistentVolumeClaim>(&quota, CLAIMS)
+                .await?,
+        );
         measured.add(&self.measure::<ResourceClaim>(&quota, DEVICE_CLAIMS).await?);
         for name in plan::counted_names(&quota) {
             let number = self.monitor.count_objects(&key.namespace, &name).await;
-            if let Some((resource, number)) = number.map_err(|source| failed("count", &quota, source))? {
-                let resource = GroupResource { group: &resource.group, plural: &resource.plural };
+            if let Some((resource, number)) =
+                number.map_err(|source| failed("count", &quota, source))?
+            {
+                let resource = GroupResource {
+                    group: &resource.group,
+                    plural: &resource.plural,
+                };
                 measured.add(&plan::count(&quota, resource, number));
             }
         }
@@ -144,8 +202,17 @@ impl Reconciler for Controller {
         plan::plan(&observed.quota, &observed.measured).map(Box::new)
     }
 
-    async fn apply(&self, _: &ObjectKey, observed: &Observed, plan: &Option<Box<ResourceQuota>>) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        _: &ObjectKey,
+        observed: &Observed,
+        plan: &Option<Box<ResourceQuota>>,
+    ) -> Result<(), Error> {
         let Some(planned) = plan else { return Ok(()) };
-        self.quotas.update_status(&observed.quota, |quota| quota.status.clone_from(&planned.status)).await
+        self.quotas
+            .update_status(&observed.quota, |quota| {
+                quota.status.clone_from(&planned.status)
+            })
+            .await
     }
 }

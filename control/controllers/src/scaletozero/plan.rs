@@ -76,20 +76,34 @@ impl Observed {
     }
 
     fn all_in(&self, phase: Phase) -> bool {
-        self.members.iter().all(|member| member.is_settled_in(phase))
+        self.members
+            .iter()
+            .all(|member| member.is_settled_in(phase))
     }
 
     fn enter(&self, member: &Member, phase: Phase, replicas: i32) -> Option<State> {
-        let target = member.settings.as_ref().map(|_| member.state.target.clone())?;
-        Some(State { phase, replicas, ..State::new(target, self.now) })
+        let target = member
+            .settings
+            .as_ref()
+            .map(|_| member.state.target.clone())?;
+        Some(State {
+            phase,
+            replicas,
+            ..State::new(target, self.now)
+        })
     }
 
     fn enter_all(&self, phase: Phase, replicas: i32) -> Vec<Option<State>> {
-        self.members.iter().map(|member| self.enter(member, phase, replicas)).collect()
+        self.members
+            .iter()
+            .map(|member| self.enter(member, phase, replicas))
+            .collect()
     }
 
     fn warn_all(&self, reason: &'static str, message: &str) -> Vec<(usize, &'static str, String)> {
-        (0..self.members.len().min(WORKLOAD_SERVICES_MAX)).map(|index| (index, reason, message.to_owned())).collect()
+        (0..self.members.len().min(WORKLOAD_SERVICES_MAX))
+            .map(|index| (index, reason, message.to_owned()))
+            .collect()
     }
 }
 
@@ -100,67 +114,136 @@ impl Member {
     }
 
     fn idle_s(&self) -> i64 {
-        self.settings.as_ref().map_or(0, |settings| settings.idle_s.into())
+        self.settings
+            .as_ref()
+            .map_or(0, |settings| settings.idle_s.into())
     }
 
     fn wake_timeout_s(&self) -> i64 {
-        self.settings.as_ref().map_or(0, |settings| settings.wake_timeout_s.into())
+        self.settings
+            .as_ref()
+            .map_or(0, |settings| settings.wake_timeout_s.into())
     }
 }
 
 pub(super) fn plan(observed: &Observed) -> Plan {
-    let same = Plan { states: observed.members.iter().map(|it| Some(it.state.clone())).collect(), ..Plan::default() };
+    let same = Plan {
+        states: observed
+            .members
+            .iter()
+            .map(|it| Some(it.state.clone()))
+            .collect(),
+        ..Plan::default()
+    };
     match &observed.replicas {
         Err(error) => plan_unreadable(observed, error, same),
         Ok(..=0) => plan_at_zero(observed, same),
         Ok(replicas) if observed.all_in(Phase::Awake) => plan_awake(observed, *replicas, same),
-        Ok(replicas) if observed.all_in(Phase::Draining) => plan_draining(observed, *replicas, same),
+        Ok(replicas) if observed.all_in(Phase::Draining) => {
+            plan_draining(observed, *replicas, same)
+        }
         Ok(_) => plan_waking(observed, same),
     }
 }
 
 fn plan_awake(observed: &Observed, replicas: i32, same: Plan) -> Plan {
     if observed.members.len() > WORKLOAD_SERVICES_MAX {
-        let message = format!("Not scaling to zero: more than {WORKLOAD_SERVICES_MAX} Services have this scale target");
-        return Plan { warnings: observed.warn_all("LimitExceeded", &message), ..same };
+        let message = format!(
+            "Not scaling to zero: more than {WORKLOAD_SERVICES_MAX} Services have this scale target"
+        );
+        return Plan {
+            warnings: observed.warn_all("LimitExceeded", &message),
+            ..same
+        };
     }
-    let left_s = observed.members.iter().map(|it| it.idle_s() - observed.age_s(it.state.since)).max();
-    let retry_s = observed.members.iter().map(|it| it.idle_s().clamp(5, RETRY_MAX_S)).max();
+    let left_s = observed
+        .members
+        .iter()
+        .map(|it| it.idle_s() - observed.age_s(it.state.since))
+        .max();
+    let retry_s = observed
+        .members
+        .iter()
+        .map(|it| it.idle_s().clamp(5, RETRY_MAX_S))
+        .max();
     match &observed.answer {
-        _ if left_s > Some(0) => Plan { again_in_s: left_s, ..same },
-        None => Plan { asks_nodes: true, ..same },
-        Some(Answer::Idle) => Plan { states: observed.enter_all(Phase::Draining, replicas), ..same },
-        Some(Answer::Busy(seconds)) => Plan { again_in_s: Some((*seconds).into()), ..same },
-        Some(Answer::Behind) => Plan { again_in_s: retry_s, ..same },
+        _ if left_s > Some(0) => Plan {
+            again_in_s: left_s,
+            ..same
+        },
+        None => Plan {
+            asks_nodes: true,
+            ..same
+        },
+        Some(Answer::Idle) => Plan {
+            states: observed.enter_all(Phase::Draining, replicas),
+            ..same
+        },
+        Some(Answer::Busy(seconds)) => Plan {
+            again_in_s: Some((*seconds).into()),
+            ..same
+        },
+        Some(Answer::Behind) => Plan {
+            again_in_s: retry_s,
+            ..same
+        },
         Some(Answer::Silent(node)) => {
-            let message = format!("Not scaling to zero: node {node} did not report its connections");
-            Plan { warnings: observed.warn_all("NodeSilent", &message), again_in_s: retry_s, ..same }
+            let message =
+                format!("Not scaling to zero: node {node} did not report its connections");
+            Plan {
+                warnings: observed.warn_all("NodeSilent", &message),
+                again_in_s: retry_s,
+                ..same
+            }
         }
     }
 }
 
 fn plan_draining(observed: &Observed, replicas: i32, same: Plan) -> Plan {
-    let is_current = |it: &Member| it.state.replicas == replicas && observed.age_s(it.state.since) < DRAIN_TIMEOUT_S;
-    let goes_on = observed.members.len() <= WORKLOAD_SERVICES_MAX && observed.members.iter().all(is_current);
+    let is_current = |it: &Member| {
+        it.state.replicas == replicas && observed.age_s(it.state.since) < DRAIN_TIMEOUT_S
+    };
+    let goes_on =
+        observed.members.len() <= WORKLOAD_SERVICES_MAX && observed.members.iter().all(is_current);
     match observed.answer {
-        None | Some(Answer::Behind) if goes_on => Plan { asks_nodes: true, ..same },
-        Some(Answer::Idle) if goes_on => Plan { replicas: Some(0), again_in_s: Some(0), ..same },
-        _ => Plan { states: observed.enter_all(Phase::Awake, 0), ..same },
+        None | Some(Answer::Behind) if goes_on => Plan {
+            asks_nodes: true,
+            ..same
+        },
+        Some(Answer::Idle) if goes_on => Plan {
+            replicas: Some(0),
+            again_in_s: Some(0),
+            ..same
+        },
+        _ => Plan {
+            states: observed.enter_all(Phase::Awake, 0),
+            ..same
+        },
     }
 }
 
 fn plan_at_zero(observed: &Observed, mut plan: Plan) -> Plan {
     let members = &observed.members;
-    let replicas = members.iter().map(|it| it.state.replicas).max().unwrap_or(0);
+    let replicas = members
+        .iter()
+        .map(|it| it.state.replicas)
+        .max()
+        .unwrap_or(0);
     let is_released = replicas > 0 && members.iter().any(|it| it.settings.is_none());
     let patience_s = |it: &Member| {
         let waited_s = observed.age_s(it.state.wake_requested?).max(0);
         Some(STOP_TIMEOUT_S.min(it.wake_timeout_s() / 2) - waited_s)
     };
     let patience_s = members.iter().filter_map(patience_s).min();
-    let is_stopping = members.iter().any(|it| it.has_pods && it.state.phase == Phase::Draining);
+    let is_stopping = members
+        .iter()
+        .any(|it| it.has_pods && it.state.phase == Phase::Draining);
     if is_released || patience_s.is_some_and(|left_s| !is_stopping || left_s <= 0) {
-        return Plan { replicas: Some(replicas.max(1)), states: observed.enter_all(Phase::Waking, replicas), ..plan };
+        return Plan {
+            replicas: Some(replicas.max(1)),
+            states: observed.enter_all(Phase::Waking, replicas),
+            ..plan
+        };
     }
     for (member, state) in members.iter().zip(&mut plan.states) {
         let has_stopped = !is_stopping && !member.has_pods && member.state.phase != Phase::Asleep;
@@ -168,7 +251,10 @@ fn plan_at_zero(observed: &Observed, mut plan: Plan) -> Plan {
             *state = observed.enter(member, Phase::Asleep, replicas);
         }
     }
-    Plan { again_in_s: patience_s, ..plan }
+    Plan {
+        again_in_s: patience_s,
+        ..plan
+    }
 }
 
 /// The workload has replicas, whoever gave it them.
@@ -183,10 +269,16 @@ fn plan_waking(observed: &Observed, mut plan: Plan) -> Plan {
         } else if member.state.phase != Phase::Waking {
             *state = observed.enter(member, Phase::Waking, member.state.replicas);
         } else if left_s > 0 {
-            plan.again_in_s = Some(plan.again_in_s.map_or(left_s, |other_s| other_s.min(left_s)));
+            plan.again_in_s = Some(
+                plan.again_in_s
+                    .map_or(left_s, |other_s| other_s.min(left_s)),
+            );
         } else {
-            let (target, timeout_s) = (&member.state.target, member.wake_timeout_s());
-            let message = format!("No pod of {target} became ready in {timeout_s}s; waiting connections are refused");
+            let target = &member.state.target;
+            let timeout_s = member.wake_timeout_s();
+            let message = format!(
+                "No pod of {target} became ready in {timeout_s}s; waiting connections are refused"
+            );
             plan.warnings.push((index, "WakeTimedOut", message));
             *state = observed.enter(member, Phase::Awake, 0);
         }
@@ -197,18 +289,35 @@ fn plan_waking(observed: &Observed, mut plan: Plan) -> Plan {
 fn plan_unreadable(observed: &Observed, error: &Unreadable, mut plan: Plan) -> Plan {
     let mut again_in_s = RETRY_MAX_S;
     for (index, (member, state)) in observed.members.iter().zip(&mut plan.states).enumerate() {
-        let State { target, phase, since, replicas, wake_requested } = &member.state;
+        let State {
+            target,
+            phase,
+            since,
+            replicas,
+            wake_requested,
+        } = &member.state;
         // Nothing may keep connections from pods that run.
         let is_blocked = *phase == Phase::Draining && member.has_ready;
         if is_blocked || (member.settings.is_none() && error.is_missing) {
             *state = observed.enter(member, Phase::Awake, *replicas);
-        } else if wake_requested.is_some_and(|time| observed.age_s(time) > member.wake_timeout_s()) {
-            *state = Some(State { wake_requested: None, ..member.state.clone() });
+        } else if wake_requested.is_some_and(|time| observed.age_s(time) > member.wake_timeout_s())
+        {
+            *state = Some(State {
+                wake_requested: None,
+                ..member.state.clone()
+            });
         }
         if wake_requested.is_some() || observed.age_s(*since) >= MISSING_GRACE_S {
-            plan.warnings.push((index, "FailedGetScale", format!("Cannot scale {target}: {}", error.message)));
+            plan.warnings.push((
+                index,
+                "FailedGetScale",
+                format!("Cannot scale {target}: {}", error.message),
+            ));
         }
         again_in_s = again_in_s.min(observed.age_s(wake_requested.unwrap_or(*since)).max(1));
     }
-    Plan { again_in_s: Some(again_in_s), ..plan }
+    Plan {
+        again_in_s: Some(again_in_s),
+        ..plan
+    }
 }

@@ -53,7 +53,12 @@ impl Poller {
 
     /// Drops an answer to another question.
     pub(super) fn take(&self, key: &ObjectKey, question: &Question) -> Option<Answer> {
-        self.state.lock().answers.remove(key).filter(|(asked, _)| asked == question).map(|(_, answer)| answer)
+        self.state
+            .lock()
+            .answers
+            .remove(key)
+            .filter(|(asked, _)| asked == question)
+            .map(|(_, answer)| answer)
     }
 
     /// The workloads that have an answer, also deleted ones.
@@ -62,9 +67,15 @@ impl Poller {
     }
 
     /// Never returns.
-    pub(super) async fn run(&self, client: &Client, nodes: &Objects<Node>, queue: &WorkQueue<ObjectKey>) {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        nodes: &Objects<Node>,
+        queue: &WorkQueue<ObjectKey>,
+    ) {
         loop {
-            let (began, (keys, questions)) = (Instant::now(), self.next_round());
+            let began = Instant::now();
+            let (keys, questions) = self.next_round();
             if keys.is_empty() {
                 self.asked.notified().await;
                 continue;
@@ -79,11 +90,15 @@ impl Poller {
     }
 
     fn next_round(&self) -> (Vec<ObjectKey>, Vec<Question>) {
-        let (mut state, mut len) = (self.state.lock(), 0);
+        let mut state = self.state.lock();
+        let mut len = 0;
         let next = || {
-            let (turn, key) = (len + WORKLOAD_SERVICES_MAX <= ACTIVITY_SERVICES_MAX).then(|| state.order.pop())??;
+            let (turn, key) = (len + WORKLOAD_SERVICES_MAX <= ACTIVITY_SERVICES_MAX)
+                .then(|| state.order.pop())??;
             let question = state.questions.remove(&key).unwrap_or_default();
-            state.order.finish(turn, Duration::from_millis(question.len() as u64));
+            state
+                .order
+                .finish(turn, Duration::from_millis(question.len() as u64));
             len += question.len();
             Some((key, question))
         };
@@ -92,25 +107,42 @@ impl Poller {
 }
 
 /// Stops as soon as no workload can be idle.
-pub(super) async fn ask_all(client: &Client, nodes: Vec<ObjectKey>, questions: &[Question]) -> Vec<Answer> {
-    let names: Vec<&str> = questions.iter().flatten().map(|(name, _)| name.as_str()).collect();
+pub(super) async fn ask_all(
+    client: &Client,
+    nodes: Vec<ObjectKey>,
+    questions: &[Question],
+) -> Vec<Answer> {
+    let names: Vec<&str> = questions
+        .iter()
+        .flatten()
+        .map(|(name, _)| name.as_str())
+        .collect();
     let body = serde_json::to_vec(&names).unwrap_or_default();
     // By what clients have sent, and by what backends have received.
     let mut answers = vec![[Answer::Idle, Answer::Idle]; questions.len()];
     let asked = nodes.into_iter().map(|node: ObjectKey| {
-        let report = timeout(NODE_TIMEOUT, ask(client.clone(), node.name.clone(), body.clone()));
+        let report = timeout(
+            NODE_TIMEOUT,
+            ask(client.clone(), node.name.clone(), body.clone()),
+        );
         async move { (report.await.ok().flatten(), node.name) }
     });
     let mut reports = futures::stream::iter(asked).buffer_unordered(NODES_AT_ONCE);
     while answers.as_flattened().contains(&Answer::Idle)
         && let Some((report, node)) = reports.next().await
     {
-        let mut report = report.filter(|all| all.len() == names.len()).into_iter().flatten();
+        let mut report = report
+            .filter(|all| all.len() == names.len())
+            .into_iter()
+            .flatten();
         for (question, [sent, delivered]) in questions.iter().zip(&mut answers) {
             for (_, sleep) in question {
                 let own = report.next();
                 let add = |answer: &mut Answer, idle_s: fn(Activity) -> u32| {
-                    let own = own.map_or_else(|| Answer::Silent(node.clone()), |it| evaluate(sleep, it, idle_s));
+                    let own = own.map_or_else(
+                        || Answer::Silent(node.clone()),
+                        |it| evaluate(sleep, it, idle_s),
+                    );
                     *answer = own.max(answer.clone());
                 };
                 add(sent, |it| it.idle_s);
@@ -118,21 +150,38 @@ pub(super) async fn ask_all(client: &Client, nodes: Vec<ObjectKey>, questions: &
             }
         }
     }
-    answers.into_iter().map(|[sent, delivered]| sent.min(delivered)).collect()
+    answers
+        .into_iter()
+        .map(|[sent, delivered]| sent.min(delivered))
+        .collect()
 }
 
 async fn ask(client: Client, node: String, body: Vec<u8>) -> Option<Vec<Option<Activity>>> {
     let request = http::Request::post(format!("/api/v1/nodes/{node}/proxy{ACTIVITY_PATH}"));
-    let request = request.header(http::header::CONTENT_TYPE, "application/json").body(Body::from(body)).ok()?;
-    let response = client.send(request).await.ok().filter(|response| response.status().is_success())?;
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.ok()?;
+    let request = request
+        .header(http::header::CONTENT_TYPE, "application/json")
+        .body(Body::from(body))
+        .ok()?;
+    let response = client
+        .send(request)
+        .await
+        .ok()
+        .filter(|response| response.status().is_success())?;
+    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+        .collect()
+        .await
+        .ok()?;
     serde_json::from_slice(&body.to_bytes()).ok()
 }
 
 fn evaluate(sleep: &Sleep, activity: Option<Activity>, idle_s: fn(Activity) -> u32) -> Answer {
     match activity {
         Some(it) if idle_s(it) < sleep.idle_s => Answer::Busy(sleep.idle_s - idle_s(it)),
-        Some(it) if sleep.phase != Phase::Draining || it.draining_since_s == Some(sleep.since_s) => Answer::Idle,
+        Some(it)
+            if sleep.phase != Phase::Draining || it.draining_since_s == Some(sleep.since_s) =>
+        {
+            Answer::Idle
+        }
         _ => Answer::Behind,
     }
 }

@@ -25,36 +25,49 @@ use crate::scale::{Resources, ScaleError};
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(context: Context) {
-    let (services, slices) =
-        (Objects::<Service>::namespaced(&context.informers), Objects::<EndpointSlice>::namespaced(&context.informers));
-    let (nodes, poller) = (Objects::<Node>::cluster(&context.informers), Arc::new(Poller::default()));
+    let services = Objects::<Service>::namespaced(&context.informers);
+    let slices = Objects::<EndpointSlice>::namespaced(&context.informers);
+    let nodes = Objects::<Node>::cluster(&context.informers);
+    let poller = Arc::new(Poller::default());
     let help = "Events of Services that scale to zero, by reason";
     let controller = Controller {
-        by_workload: services
-            .informer()
-            .index("scale-target", |it| workload(it).iter().map(ToString::to_string).collect()),
+        by_workload: services.informer().index("scale-target", |it| {
+            workload(it).iter().map(ToString::to_string).collect()
+        }),
         slices: endpointslice::by_service(&slices),
         services: services.clone(),
         resources: Resources::new(context.client.clone()),
         poller: Arc::clone(&poller),
         recorder: context.recorder("scale-to-zero-controller"),
-        events: Component::ControllerManager.registry().counters("skep_scale_to_zero_events", help),
+        events: Component::ControllerManager
+            .registry()
+            .counters("skep_scale_to_zero_events", help),
     };
-    let (queue, _exported) = (context.queue::<Controller>("scale-to-zero"), export_metrics(&services));
+    let queue = context.queue::<Controller>("scale-to-zero");
+    let _exported = export_metrics(&services);
     let keys = queue.clone();
     services.informer().on_change(move |change| {
-        change.each().filter_map(|service| workload(service)).for_each(|key| keys.add(key, "Service"));
+        change
+            .each()
+            .filter_map(|service| workload(service))
+            .for_each(|key| keys.add(key, "Service"));
     });
     let keys = queue.clone();
     slices.informer().on_change(move |change| {
         if let Some(slice) = change.latest()
             && let Some(name) = slice.labels().get("kubernetes.io/service-name")
-            && let Some(key) = services.informer().get(namespace(slice.as_ref()), name).and_then(|it| workload(&it))
+            && let Some(key) = services
+                .informer()
+                .get(namespace(slice.as_ref()), name)
+                .and_then(|it| workload(&it))
         {
             keys.add(key, "EndpointSlice");
         }
     });
-    let options = Options { backoff_max: BACKOFF_MAX, ..context.reconcile.clone() };
+    let options = Options {
+        backoff_max: BACKOFF_MAX,
+        ..context.reconcile.clone()
+    };
     tokio::select! {
         () = context.run_with(controller, queue.clone(), options) => {}
         () = poller.run(&context.client, &nodes, &queue) => {}
@@ -79,52 +92,109 @@ impl Reconciler for Controller {
     type Error = Error;
 
     fn keys(&self) -> Vec<ObjectKey> {
-        let key = |text: String| text.split_once('/').map(|(namespace, target)| ObjectKey::new(namespace, target));
-        self.by_workload.keys().into_iter().filter_map(key).chain(self.poller.keys()).collect()
+        let key = |text: String| {
+            text.split_once('/')
+                .map(|(namespace, target)| ObjectKey::new(namespace, target))
+        };
+        self.by_workload
+            .keys()
+            .into_iter()
+            .filter_map(key)
+            .chain(self.poller.keys())
+            .collect()
     }
 
     fn regarding(&self, key: &ObjectKey) -> Option<ObjectReference> {
-        self.by_workload.get(&key.to_string()).first().map(|service| reference(service.as_ref()))
+        self.by_workload
+            .get(&key.to_string())
+            .first()
+            .map(|service| reference(service.as_ref()))
     }
 
     async fn observe(&self, key: &ObjectKey) -> Result<Option<Self::Observed>, Error> {
         let services = self.by_workload.get(&key.to_string());
-        let mut members: Vec<Member> = services.into_iter().filter_map(|service| self.member(service)).collect();
+        let mut members: Vec<Member> = services
+            .into_iter()
+            .filter_map(|service| self.member(service))
+            .collect();
         members.sort_unstable_by(|a, b| a.service.metadata.name.cmp(&b.service.metadata.name));
         let answer = self.poller.take(key, &question(&members));
         // A workload that sleeps costs no request.
-        let Some(member) = members.iter().find(|it| it.has_pods || !it.is_settled_in(Phase::Asleep)) else {
+        let Some(member) = members
+            .iter()
+            .find(|it| it.has_pods || !it.is_settled_in(Phase::Asleep))
+        else {
             return Ok(None);
         };
         let scale = self.scale(&key.namespace, &member.state.target).await;
         let replicas = match &scale {
-            Ok((_, scale)) => Ok(scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)),
-            Err(error) => Err(Unreadable { is_missing: error.is_not_found(), message: error.to_string() }),
+            Ok((_, scale)) => Ok(scale
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.replicas)
+                .unwrap_or(0)),
+            Err(error) => Err(Unreadable {
+                is_missing: error.is_not_found(),
+                message: error.to_string(),
+            }),
         };
-        Ok(Some((Observed { members, replicas, answer, now: now() }, scale.ok())))
+        Ok(Some((
+            Observed {
+                members,
+                replicas,
+                answer,
+                now: now(),
+            },
+            scale.ok(),
+        )))
     }
 
     fn plan((observed, _): &Self::Observed) -> Plan {
         plan::plan(observed)
     }
 
-    async fn apply(&self, key: &ObjectKey, (observed, scale): &Self::Observed, plan: &Plan) -> Result<(), Error> {
+    async fn apply(
+        &self,
+        key: &ObjectKey,
+        (observed, scale): &Self::Observed,
+        plan: &Plan,
+    ) -> Result<(), Error> {
         if let (Some(replicas), Some((resource, scale))) = (plan.replicas, scale) {
-            let written = self.resources.set_replicas(resource, scale.clone(), replicas).await;
-            let written = written.map_err(|source| Error::api("update scale of", key.to_string(), source));
-            let reason = if replicas == 0 { "ScaledToZero" } else { "ScaledFromZero" };
+            let written = self
+                .resources
+                .set_replicas(resource, scale.clone(), replicas)
+                .await;
+            let written =
+                written.map_err(|source| Error::api("update scale of", key.to_string(), source));
+            let reason = if replicas == 0 {
+                "ScaledToZero"
+            } else {
+                "ScaledFromZero"
+            };
             for Member { service, .. } in &observed.members {
-                let (service, message) = (service.as_ref(), format!("Scaled {} to {replicas}", key.name));
+                let service = service.as_ref();
+                let message = format!("Scaled {} to {replicas}", key.name);
                 match &written {
-                    Ok(()) => normal(&self.recorder, reference(service), self.count(reason), message),
-                    Err(error) => report(&self.recorder, service, self.count("FailedRescale"), error),
+                    Ok(()) => normal(
+                        &self.recorder,
+                        reference(service),
+                        self.count(reason),
+                        message,
+                    ),
+                    Err(error) => {
+                        report(&self.recorder, service, self.count("FailedRescale"), error)
+                    }
                 }
             }
             written?;
         }
         for (member, state) in observed.members.iter().zip(&plan.states) {
             if state.as_ref() != Some(&member.state) {
-                self.services.update_status(&member.service, |service| State::set(service, state.as_ref())).await?;
+                self.services
+                    .update_status(&member.service, |service| {
+                        State::set(service, state.as_ref())
+                    })
+                    .await?;
             }
         }
         if plan.asks_nodes {
@@ -142,10 +212,17 @@ impl Reconciler for Controller {
     ) -> Result<Requeue, Error> {
         for (index, reason, message) in &plan.warnings {
             if let Some(member) = observed.members.get(*index) {
-                warning(&self.recorder, reference(member.service.as_ref()), self.count(reason), message.clone());
+                warning(
+                    &self.recorder,
+                    reference(member.service.as_ref()),
+                    self.count(reason),
+                    message.clone(),
+                );
             }
         }
-        Ok(plan.again_in_s.map_or(Requeue::No, |seconds| Requeue::After(skep_clock::seconds(seconds))))
+        Ok(plan.again_in_s.map_or(Requeue::No, |seconds| {
+            Requeue::After(skep_clock::seconds(seconds))
+        }))
     }
 }
 
@@ -153,24 +230,47 @@ impl Controller {
     fn member(&self, service: Arc<Service>) -> Option<Member> {
         let state = State::of(&service)?;
         let settings = Settings::of(&service).filter(|settings| settings.target == state.target);
-        let slices = self.slices.get(&ObjectKey::of(service.as_ref()).to_string());
-        let mut all =
-            slices.iter().flat_map(|it| it.endpoints.iter().flatten()).filter_map(|it| it.conditions.as_ref());
+        let slices = self
+            .slices
+            .get(&ObjectKey::of(service.as_ref()).to_string());
+        let mut all = slices
+            .iter()
+            .flat_map(|it| it.endpoints.iter().flatten())
+            .filter_map(|it| it.conditions.as_ref());
         let has_ready = all.clone().any(|it| it.ready != Some(false));
         let has_pods = has_ready || all.any(|it| it.terminating != Some(true));
-        Some(Member { service, state, settings, has_ready, has_pods })
+        Some(Member {
+            service,
+            state,
+            settings,
+            has_ready,
+            has_pods,
+        })
     }
 
-    async fn scale(&self, namespace: &str, target: &Target) -> Result<(ApiResource, Scale), ScaleError> {
-        let resource = self.resources.find_plural(&target.group, &target.resource).await?;
-        let mut scale = self.resources.scale(&resource, namespace, &target.name).await?;
+    async fn scale(
+        &self,
+        namespace: &str,
+        target: &Target,
+    ) -> Result<(ApiResource, Scale), ScaleError> {
+        let resource = self
+            .resources
+            .find_plural(&target.group, &target.resource)
+            .await?;
+        let mut scale = self
+            .resources
+            .scale(&resource, namespace, &target.name)
+            .await?;
         // The write goes to this name, whatever an aggregated API server has responded.
-        (scale.metadata.namespace, scale.metadata.name) = (Some(namespace.to_owned()), Some(target.name.clone()));
+        (scale.metadata.namespace, scale.metadata.name) =
+            (Some(namespace.to_owned()), Some(target.name.clone()));
         Ok((resource, scale))
     }
 
     fn count(&self, reason: &'static str) -> &'static str {
-        self.events.get_or_create(&vec![("reason", reason.to_owned())]).inc();
+        self.events
+            .get_or_create(&vec![("reason", reason.to_owned())])
+            .inc();
         reason
     }
 }
@@ -182,20 +282,43 @@ fn workload(service: &Service) -> Option<ObjectKey> {
 fn question(members: &[Member]) -> Question {
     members
         .iter()
-        .filter_map(|it| Some((ObjectKey::of(it.service.as_ref()).to_string(), Sleep::of(&it.service)?)))
+        .filter_map(|it| {
+            Some((
+                ObjectKey::of(it.service.as_ref()).to_string(),
+                Sleep::of(&it.service)?,
+            ))
+        })
         .collect()
 }
 
 /// Exports the number of Services in each phase until the result is dropped.
 fn export_metrics(services: &Objects<Service>) -> Arc<Index<Service>> {
-    let phase = |service: &Service| State::of(service).iter().map(|state| state.phase.name().to_owned()).collect();
+    let phase = |service: &Service| {
+        State::of(service)
+            .iter()
+            .map(|state| state.phase.name().to_owned())
+            .collect()
+    };
     let index = Arc::new(services.informer().index("sleep-phase", phase));
     let weak = Arc::downgrade(&index);
-    Component::ControllerManager.registry().add_source(move |text| {
-        let Some(index) = weak.upgrade() else { return };
-        let sample = |phase: Phase| Sample::new(labels([("phase", phase.name())]), index.len(phase.name()) as f64);
-        let help = "Services that scale to zero, by phase";
-        write_metric(text, "skep_scale_to_zero_services", "gauge", help, Phase::ALL.map(sample));
-    });
+    Component::ControllerManager
+        .registry()
+        .add_source(move |text| {
+            let Some(index) = weak.upgrade() else { return };
+            let sample = |phase: Phase| {
+                Sample::new(
+                    labels([("phase", phase.name())]),
+                    index.len(phase.name()) as f64,
+                )
+            };
+            let help = "Services that scale to zero, by phase";
+            write_metric(
+                text,
+                "skep_scale_to_zero_services",
+                "gauge",
+                help,
+                Phase::ALL.map(sample),
+            );
+        });
     index
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, Volume,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Resource;
 
@@ -28,8 +30,13 @@ pub(super) fn names(set: &StatefulSet, ordinal: i32) -> impl Iterator<Item = Str
 /// The names of the claims of all pods, and of the next `new` ones.
 pub(super) fn all_names(set: &StatefulSet, pods: &[Arc<Pod>], new: usize) -> Vec<String> {
     let present = pods.iter().filter_map(|pod| ordinal(set, pod));
-    let ordinals: BTreeSet<i32> = present.chain(wanted(set).take(pods.len().saturating_add(new))).collect();
-    ordinals.into_iter().flat_map(|ordinal| names(set, ordinal)).collect()
+    let ordinals: BTreeSet<i32> = present
+        .chain(wanted(set).take(pods.len().saturating_add(new)))
+        .collect();
+    ordinals
+        .into_iter()
+        .flat_map(|ordinal| names(set, ordinal))
+        .collect()
 }
 
 /// The volumes of a pod that are claims.
@@ -46,7 +53,10 @@ pub(super) fn volumes(set: &StatefulSet, ordinal: i32) -> Vec<Volume> {
 }
 
 /// New claims of a pod.
-pub(super) fn new_claims(set: &StatefulSet, ordinal: i32) -> impl Iterator<Item = PersistentVolumeClaim> {
+pub(super) fn new_claims(
+    set: &StatefulSet,
+    ordinal: i32,
+) -> impl Iterator<Item = PersistentVolumeClaim> {
     templates(set).map(move |template| {
         let mut labels = template.metadata.labels.clone().unwrap_or_default();
         labels.extend(set.spec.selector.match_labels.clone().unwrap_or_default());
@@ -56,10 +66,16 @@ pub(super) fn new_claims(set: &StatefulSet, ordinal: i32) -> impl Iterator<Item 
             labels: Some(labels),
             annotations: template.metadata.annotations.clone(),
             finalizers: template.metadata.finalizers.clone(),
-            owner_references: deletes(set).when_deleted.then(|| vec![controller_reference(set)]),
+            owner_references: deletes(set)
+                .when_deleted
+                .then(|| vec![controller_reference(set)]),
             ..ObjectMeta::default()
         };
-        PersistentVolumeClaim { metadata, spec: template.spec.clone(), status: None }
+        PersistentVolumeClaim {
+            metadata,
+            spec: template.spec.clone(),
+            status: None,
+        }
     })
 }
 
@@ -70,21 +86,31 @@ struct Deletes {
 }
 
 fn deletes(set: &StatefulSet) -> Deletes {
-    let policy = set.spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
+    let policy = set
+        .spec
+        .persistent_volume_claim_retention_policy
+        .clone()
+        .unwrap_or_default();
     let deletes = |policy: Option<String>| policy.as_deref() == Some("Delete");
-    Deletes { when_deleted: deletes(policy.when_deleted), when_scaled: deletes(policy.when_scaled) }
+    Deletes {
+        when_deleted: deletes(policy.when_deleted),
+        when_scaled: deletes(policy.when_scaled),
+    }
 }
 
 /// Whether a reference is to an object with this kind and name.
 fn refers_to<K: Resource<DynamicType = ()>>(reference: &OwnerReference, name: &str) -> bool {
-    reference.kind == K::kind(&()) && reference.api_version == K::api_version(&()) && reference.name == name
+    reference.kind == K::kind(&())
+        && reference.api_version == K::api_version(&())
+        && reference.name == name
 }
 
 /// Whether a new pod has to wait until the claim is gone: it is being deleted, or it belongs to an
 /// earlier pod of that name and will be deleted.
 pub(super) fn is_stale(claim: &PersistentVolumeClaim, pod_name: &str) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    claim.metadata.deletion_timestamp.is_some() || owners.any(|owner| refers_to::<Pod>(owner, pod_name))
+    claim.metadata.deletion_timestamp.is_some()
+        || owners.any(|owner| refers_to::<Pod>(owner, pod_name))
 }
 
 /// The new owners of a claim, if they change. The garbage collector deletes a claim together with
@@ -97,14 +123,27 @@ pub(super) fn owners(
     surplus: bool,
 ) -> Option<Vec<OwnerReference>> {
     let deletes = deletes(set);
-    let known = claim.metadata.owner_references.as_deref().unwrap_or_default();
-    let is_own =
-        |owner: &&OwnerReference| refers_to::<StatefulSet>(owner, name(set)) || refers_to::<Pod>(owner, name(pod));
+    let known = claim
+        .metadata
+        .owner_references
+        .as_deref()
+        .unwrap_or_default();
+    let is_own = |owner: &&OwnerReference| {
+        refers_to::<StatefulSet>(owner, name(set)) || refers_to::<Pod>(owner, name(pod))
+    };
     // An earlier set or pod of the same name owns it: leave it to the garbage collector.
-    if known.iter().filter(is_own).any(|owner| owner.uid != uid(set) && owner.uid != uid(pod)) {
+    if known
+        .iter()
+        .filter(is_own)
+        .any(|owner| owner.uid != uid(set) && owner.uid != uid(pod))
+    {
         return None;
     }
-    let mut owners: Vec<_> = known.iter().filter(|owner| !is_own(owner)).cloned().collect();
+    let mut owners: Vec<_> = known
+        .iter()
+        .filter(|owner| !is_own(owner))
+        .cloned()
+        .collect();
     let has_controller = owners.iter().any(|owner| owner.controller == Some(true));
     if !has_controller && surplus && deletes.when_scaled {
         owners.push(controller_reference(pod));

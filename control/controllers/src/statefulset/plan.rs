@@ -103,20 +103,43 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
     let is_member = |pod: &Arc<Pod>| ordinal(set, pod).is_some();
     claims.adopt.retain(is_member);
     let own_uid = set.metadata.uid.as_deref().unwrap_or_default();
-    let strays = claims.owned.iter().filter(|pod| !is_member(pod) && is_controlled_by(&pod.metadata, own_uid));
+    let strays = claims
+        .owned
+        .iter()
+        .filter(|pod| !is_member(pod) && is_controlled_by(&pod.metadata, own_uid));
     claims.release.extend(strays.cloned());
     claims.owned.retain(is_member);
 
-    let known = set.status.as_ref().and_then(|status| status.current_revision.as_deref()).unwrap_or_default();
-    let live: BTreeSet<&str> = claims.owned.iter().map(|pod| revision_of(pod)).chain([known]).collect();
+    let known = set
+        .status
+        .as_ref()
+        .and_then(|status| status.current_revision.as_deref())
+        .unwrap_or_default();
+    let live: BTreeSet<&str> = claims
+        .owned
+        .iter()
+        .map(|pod| revision_of(pod))
+        .chain([known])
+        .collect();
     let history = history::plan(set, &observed.revisions, &live);
-    let current = observed.revisions.iter().find(|revision| name(revision.as_ref()) == known);
+    let current = observed
+        .revisions
+        .iter()
+        .find(|revision| name(revision.as_ref()) == known);
 
     let replicas = Replicas {
         set,
-        pods: claims.owned.iter().filter_map(|pod| Some((ordinal(set, pod)?, pod))).collect(),
+        pods: claims
+            .owned
+            .iter()
+            .filter_map(|pod| Some((ordinal(set, pod)?, pod)))
+            .collect(),
         wanted: wanted(set),
-        rollout: Rollout::new(set, current.map_or(&history.update, |current| current), &history.update),
+        rollout: Rollout::new(
+            set,
+            current.map_or(&history.update, |current| current),
+            &history.update,
+        ),
         claims: &observed.claims,
         now: observed.now,
     };
@@ -127,7 +150,14 @@ pub(crate) fn plan(observed: &Observed) -> Plan {
         _ => plan_ordered(&replicas, &mut changes),
     }
     let (status, available_in) = status::plan(&replicas);
-    Plan { adopt: claims.adopt, release: claims.release, changes, status, available_in, history }
+    Plan {
+        adopt: claims.adopt,
+        release: claims.release,
+        changes,
+        status,
+        available_in,
+        history,
+    }
 }
 
 /// Plans pods with the policy `Parallel`.
@@ -140,7 +170,10 @@ fn plan_parallel(replicas: &Replicas<'_>, changes: &mut Changes) {
         replicas.plan_wanted(ordinal, changes);
     }
     replicas.own_surplus_claims(changes);
-    replicas.surplus().filter(|pod| !is_terminating(pod)).for_each(|pod| changes.delete.push(Arc::clone(pod)));
+    replicas
+        .surplus()
+        .filter(|pod| !is_terminating(pod))
+        .for_each(|pod| changes.delete.push(Arc::clone(pod)));
     if changes.delete.is_empty() && changes.create.len() < burst {
         replicas.plan_update(changes);
     }
@@ -148,7 +181,11 @@ fn plan_parallel(replicas: &Replicas<'_>, changes: &mut Changes) {
 
 /// Plans pods with the policy `OrderedReady`: each step waits until the one before is complete.
 fn plan_ordered(replicas: &Replicas<'_>, changes: &mut Changes) {
-    if !replicas.wanted.clone().all(|ordinal| replicas.plan_wanted(ordinal, changes)) {
+    if !replicas
+        .wanted
+        .clone()
+        .all(|ordinal| replicas.plan_wanted(ordinal, changes))
+    {
         return;
     }
     replicas.own_surplus_claims(changes);
@@ -156,7 +193,8 @@ fn plan_ordered(replicas: &Replicas<'_>, changes: &mut Changes) {
     if let Some(last) = surplus.next() {
         // Pods are deleted one by one. If several run but are not available, wait until only one is
         // left.
-        let in_trouble = |pod: &Pod| !replicas.is_available(pod) && !pod::is_terminal(pod) && !is_blocked(pod);
+        let in_trouble =
+            |pod: &Pod| !replicas.is_available(pod) && !pod::is_terminal(pod) && !is_blocked(pod);
         if !is_terminating(last) && (!in_trouble(last) || !surplus.any(|pod| in_trouble(pod))) {
             changes.delete.push(Arc::clone(last));
         }
@@ -168,7 +206,11 @@ fn plan_ordered(replicas: &Replicas<'_>, changes: &mut Changes) {
 impl Replicas<'_> {
     /// Pods above the wanted number, or below the first ordinal; the highest ordinal first.
     fn surplus(&self) -> impl Iterator<Item = &Arc<Pod>> {
-        let surplus = self.pods.iter().rev().filter(|(ordinal, _)| !self.wanted.contains(ordinal));
+        let surplus = self
+            .pods
+            .iter()
+            .rev()
+            .filter(|(ordinal, _)| !self.wanted.contains(ordinal));
         surplus.map(|(_, pod)| *pod)
     }
 
@@ -187,11 +229,14 @@ impl Replicas<'_> {
     fn plan_wanted(&self, ordinal: i32, changes: &mut Changes) -> bool {
         let Some(pod) = self.pods.get(&ordinal) else {
             let pod_name = pod_name(self.set, ordinal);
-            let mut known = claims::names(self.set, ordinal).filter_map(|name| self.claims.get(&name));
+            let mut known =
+                claims::names(self.set, ordinal).filter_map(|name| self.claims.get(&name));
             if !known.any(|claim| claims::is_stale(claim, &pod_name)) {
                 self.create_claims(ordinal, changes);
                 let (template, revision) = self.rollout.revision_for(ordinal);
-                changes.create.push(new_pod(self.set, ordinal, &template, revision));
+                changes
+                    .create
+                    .push(new_pod(self.set, ordinal, &template, revision));
             }
             return false;
         };
@@ -200,7 +245,9 @@ impl Replicas<'_> {
             return false;
         }
         // The next pod of that name can only be created when this one is gone.
-        if pod::is_terminal(pod) || self.rollout.is_abandoned(ordinal, pod) && !self.is_available(pod) {
+        if pod::is_terminal(pod)
+            || self.rollout.is_abandoned(ordinal, pod) && !self.is_available(pod)
+        {
             changes.delete.push(Arc::clone(pod));
             return false;
         }
@@ -208,7 +255,13 @@ impl Replicas<'_> {
             self.create_claims(ordinal, changes);
         }
         let mut missing = identity(self.set, ordinal);
-        missing.retain(|label, value| pod.metadata.labels.as_ref().and_then(|labels| labels.get(label)) != Some(value));
+        missing.retain(|label, value| {
+            pod.metadata
+                .labels
+                .as_ref()
+                .and_then(|labels| labels.get(label))
+                != Some(value)
+        });
         if !missing.is_empty() {
             changes.label.push((Arc::clone(pod), missing));
         }
@@ -216,7 +269,11 @@ impl Replicas<'_> {
     }
 
     fn own_surplus_claims(&self, changes: &mut Changes) {
-        for (ordinal, pod) in self.pods.iter().filter(|(ordinal, _)| !self.wanted.contains(ordinal)) {
+        for (ordinal, pod) in self
+            .pods
+            .iter()
+            .filter(|(ordinal, _)| !self.wanted.contains(ordinal))
+        {
             self.own_claims(*ordinal, pod, true, changes);
         }
     }
@@ -224,7 +281,9 @@ impl Replicas<'_> {
     /// Creates the claims that are missing.
     fn create_claims(&self, ordinal: i32, changes: &mut Changes) {
         let new = claims::new_claims(self.set, ordinal);
-        changes.create_claims.extend(new.filter(|claim| !self.claims.contains_key(name(claim))));
+        changes
+            .create_claims
+            .extend(new.filter(|claim| !self.claims.contains_key(name(claim))));
     }
 
     fn own_claims(&self, ordinal: i32, pod: &Pod, surplus: bool, changes: &mut Changes) {

@@ -26,15 +26,23 @@ pub(super) struct Rollout<'a> {
 }
 
 impl<'a> Rollout<'a> {
-    pub(super) fn new(set: &'a StatefulSet, current: &'a ControllerRevision, update: &'a ControllerRevision) -> Self {
+    pub(super) fn new(
+        set: &'a StatefulSet,
+        current: &'a ControllerRevision,
+        update: &'a ControllerRevision,
+    ) -> Self {
         let strategy = set.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
         let unavailable = rolling.and_then(|rolling| rolling.max_unavailable.as_ref());
-        let unavailable = unavailable.map_or(1, |value| scaled_value(value, set.spec.replicas.unwrap_or(1), false));
+        let unavailable = unavailable.map_or(1, |value| {
+            scaled_value(value, set.spec.replicas.unwrap_or(1), false)
+        });
         Self {
             set,
             on_delete: strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete"),
-            first: wanted(set).start.saturating_add(rolling.and_then(|rolling| rolling.partition).unwrap_or(0)),
+            first: wanted(set)
+                .start
+                .saturating_add(rolling.and_then(|rolling| rolling.partition).unwrap_or(0)),
             // A small percentage can be less than one pod.
             max_unavailable: usize::try_from(unavailable).unwrap_or(0).max(1),
             current,
@@ -65,22 +73,35 @@ impl<'a> Rollout<'a> {
     /// Whether an outdated pod can be replaced before it is available: it cannot run, or it is from
     /// an abandoned update.
     pub(super) fn is_abandoned(&self, ordinal: i32, pod: &Pod) -> bool {
-        self.is_outdated(ordinal, pod) && (is_blocked(pod) || revision_of(pod) != name(self.current))
+        self.is_outdated(ordinal, pod)
+            && (is_blocked(pod) || revision_of(pod) != name(self.current))
     }
 }
 
 impl Replicas<'_> {
     /// Plans the next step of a rolling update: deletes outdated pods, the highest ordinal first.
     pub(super) fn plan_update(&self, changes: &mut Changes) {
-        let present = || self.pods.range(self.wanted.clone()).rev().filter(|(_, pod)| !is_terminating(pod));
+        let present = || {
+            self.pods
+                .range(self.wanted.clone())
+                .rev()
+                .filter(|(_, pod)| !is_terminating(pod))
+        };
         let missing = self.wanted.len() - present().count();
         let is_outdated = |ordinal: i32, pod: &Pod| self.rollout.is_outdated(ordinal, pod);
         let unavailable = || present().filter(|(_, pod)| !self.is_available(pod));
         let mut unavailable_count = missing + unavailable().count();
-        let mut replaced = missing + unavailable().filter(|(ordinal, pod)| !is_outdated(**ordinal, pod)).count();
+        let mut replaced = missing
+            + unavailable()
+                .filter(|(ordinal, pod)| !is_outdated(**ordinal, pod))
+                .count();
         for (_, pod) in present().filter(|(ordinal, pod)| is_outdated(**ordinal, pod)) {
             let is_available = self.is_available(pod);
-            let bound = if is_available { unavailable_count } else { replaced };
+            let bound = if is_available {
+                unavailable_count
+            } else {
+                replaced
+            };
             if bound < self.rollout.max_unavailable {
                 changes.delete.push(Arc::clone(pod));
                 unavailable_count += usize::from(is_available);

@@ -15,7 +15,8 @@ pub(super) fn plan(replicas: &Replicas<'_>) -> (StatefulSetStatus, Option<Signed
         i32::try_from(replicas.pods.values().filter(|pod| counts(pod)).count()).unwrap_or(i32::MAX)
     };
     let (mut current, update) = replicas.rollout.revisions();
-    let of_revision = |revision: &str| count(&|pod| !is_terminating(pod) && revision_of(pod) == revision);
+    let of_revision =
+        |revision: &str| count(&|pod| !is_terminating(pod) && revision_of(pod) == revision);
     let total = count(&|_| true);
     let ready = count(&|pod| pod::phase(pod) == "Running" && pod::is_ready(pod));
     let updated = of_revision(update);
@@ -28,7 +29,11 @@ pub(super) fn plan(replicas: &Replicas<'_>) -> (StatefulSetStatus, Option<Signed
         observed_generation: set.metadata.generation,
         replicas: total,
         ready_replicas: Some(ready),
-        available_replicas: Some(count(&|pod| replicas.available_in(pod).is_some_and(|left| left.is_zero()))),
+        available_replicas: Some(count(&|pod| {
+            replicas
+                .available_in(pod)
+                .is_some_and(|left| left.is_zero())
+        })),
         current_replicas: Some(of_revision(current)),
         updated_replicas: Some(updated),
         current_revision: Some(current.to_owned()),
@@ -36,6 +41,10 @@ pub(super) fn plan(replicas: &Replicas<'_>) -> (StatefulSetStatus, Option<Signed
         collision_count: known.collision_count,
         conditions: known.conditions,
     };
-    let waits = replicas.pods.values().filter_map(|pod| replicas.available_in(pod)).filter(|left| !left.is_zero());
+    let waits = replicas
+        .pods
+        .values()
+        .filter_map(|pod| replicas.available_in(pod))
+        .filter(|left| !left.is_zero());
     (status, waits.min())
 }

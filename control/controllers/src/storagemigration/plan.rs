@@ -48,9 +48,16 @@ pub(super) enum Step {
 pub(super) fn current(migrations: Vec<Arc<Migration>>) -> Option<Arc<Migration>> {
     let order = |migration: &Arc<Migration>| {
         let meta = &migration.metadata;
-        (!is_true(migration, RUNNING), meta.creation_timestamp.as_ref().map(|time| time.0), meta.name.clone())
+        (
+            !is_true(migration, RUNNING),
+            meta.creation_timestamp.as_ref().map(|time| time.0),
+            meta.name.clone(),
+        )
     };
-    migrations.into_iter().filter(|migration| !is_finished(migration)).min_by_key(order)
+    migrations
+        .into_iter()
+        .filter(|migration| !is_finished(migration))
+        .min_by_key(order)
 }
 
 pub(super) fn is_finished(migration: &Migration) -> bool {
@@ -58,45 +65,103 @@ pub(super) fn is_finished(migration: &Migration) -> bool {
 }
 
 fn is_true(migration: &Migration, type_: &str) -> bool {
-    let mut conditions = migration.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let mut conditions = migration
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|condition| condition.type_ == type_ && condition.status == "True")
 }
 
 pub(super) fn plan(observed: &Observed) -> Step {
-    let Some(migration) = &observed.migration else { return Step::Unmark };
+    let Some(migration) = &observed.migration else {
+        return Step::Unmark;
+    };
     let Some((resource, capabilities)) = &observed.resource else {
-        let created = migration.metadata.creation_timestamp.as_ref().map_or(observed.now, |time| time.0);
+        let created = migration
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map_or(observed.now, |time| time.0);
         return match observed.now.duration_since(created) < DISCOVERY_GRACE {
             true => Step::WaitForResource,
             false => Step::Fail("resource does not exist in discovery".to_owned()),
         };
     };
-    if !VERBS.iter().all(|verb| capabilities.supports_operation(verb)) {
-        return Step::Fail(format!("resource {:?} does not support the verbs {}", resource.plural, VERBS.join(", ")));
+    if !VERBS
+        .iter()
+        .all(|verb| capabilities.supports_operation(verb))
+    {
+        return Step::Fail(format!(
+            "resource {:?} does not support the verbs {}",
+            resource.plural,
+            VERBS.join(", ")
+        ));
     }
-    let checkpoint = migration.status.as_ref().and_then(|status| status.resource_version.as_deref());
-    match checkpoint.filter(|checkpoint| !checkpoint.is_empty()).map(str::parse) {
+    let checkpoint = migration
+        .status
+        .as_ref()
+        .and_then(|status| status.resource_version.as_deref());
+    match checkpoint
+        .filter(|checkpoint| !checkpoint.is_empty())
+        .map(str::parse)
+    {
         None => Step::Start(resource.clone()),
         Some(Ok(checkpoint)) => Step::Rewrite(resource.clone(), checkpoint),
-        Some(Err(_)) => Step::Fail("status.resourceVersion is not a revision of this cluster".to_owned()),
+        Some(Err(_)) => {
+            Step::Fail("status.resourceVersion is not a revision of this cluster".to_owned())
+        }
     }
 }
 
 pub(super) fn start(migration: &mut Migration, checkpoint: Option<String>, now: Timestamp) {
     migration.status.get_or_insert_default().resource_version = checkpoint;
-    set(migration, (RUNNING, "True"), "MigrationRunning", "The migration is running", now);
+    set(
+        migration,
+        (RUNNING, "True"),
+        "MigrationRunning",
+        "The migration is running",
+        now,
+    );
 }
 
 pub(super) fn finish(migration: &mut Migration, failure: Option<&str>, now: Timestamp) {
-    set(migration, (RUNNING, "False"), "MigrationCompleted", "Migration completed", now);
+    set(
+        migration,
+        (RUNNING, "False"),
+        "MigrationCompleted",
+        "Migration completed",
+        now,
+    );
     match failure {
-        None => set(migration, (SUCCEEDED, "True"), "StorageVersionMigrationSucceeded", "", now),
-        Some(why) => set(migration, (FAILED, "True"), "StorageVersionMigrationFailed", why, now),
+        None => set(
+            migration,
+            (SUCCEEDED, "True"),
+            "StorageVersionMigrationSucceeded",
+            "",
+            now,
+        ),
+        Some(why) => set(
+            migration,
+            (FAILED, "True"),
+            "StorageVersionMigrationFailed",
+            why,
+            now,
+        ),
     }
 }
 
-fn set(migration: &mut Migration, (type_, status): (&str, &str), reason: &str, message: &str, now: Timestamp) {
-    let conditions = migration.status.get_or_insert_default().conditions.get_or_insert_default();
+fn set(
+    migration: &mut Migration,
+    (type_, status): (&str, &str),
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) {
+    let conditions = migration
+        .status
+        .get_or_insert_default()
+        .conditions
+        .get_or_insert_default();
     conditions.retain(|condition| condition.type_ != type_);
     conditions.push(Condition {
         type_: type_.to_owned(),
@@ -110,7 +175,12 @@ fn set(migration: &mut Migration, (type_, status): (&str, &str), reason: &str, m
 }
 
 pub(super) fn storage_version(definition: &Definition) -> Option<&str> {
-    definition.spec.versions.iter().find(|version| version.storage).map(|version| version.name.as_str())
+    definition
+        .spec
+        .versions
+        .iter()
+        .find(|version| version.storage)
+        .map(|version| version.name.as_str())
 }
 
 /// The definition, marked with the generation that the migration starts from.
@@ -121,16 +191,30 @@ pub(super) fn marked(definition: &Definition, migration: &Migration, now: Timest
 
 /// The definition without its mark; `None` if it has none. After a success, only the storage
 /// version counts as stored, unless the definition has changed in the meantime.
-pub(super) fn unmarked(definition: &Definition, succeeded: bool, now: Timestamp) -> Option<Definition> {
+pub(super) fn unmarked(
+    definition: &Definition,
+    succeeded: bool,
+    now: Timestamp,
+) -> Option<Definition> {
     let conditions = definition.status.as_ref()?.conditions.as_ref()?;
-    let mark = conditions.iter().find(|condition| condition.type_ == MIGRATING && condition.status == "True")?;
+    let mark = conditions
+        .iter()
+        .find(|condition| condition.type_ == MIGRATING && condition.status == "True")?;
     if !succeeded {
-        return Some(with_condition(definition, "False", "MigrationFailed", "The migration has failed", now));
+        return Some(with_condition(
+            definition,
+            "False",
+            "MigrationFailed",
+            "The migration has failed",
+            now,
+        ));
     }
     let is_unchanged = mark.observed_generation == definition.metadata.generation;
     let message = match is_unchanged {
         true => "The migration has succeeded, and storedVersions was updated",
-        false => "The migration has succeeded, but storedVersions was kept because the generation changed",
+        false => {
+            "The migration has succeeded, but storedVersions was kept because the generation changed"
+        }
     };
     let mut definition = with_condition(definition, "False", "MigrationSucceeded", message, now);
     if is_unchanged {
@@ -140,9 +224,19 @@ pub(super) fn unmarked(definition: &Definition, succeeded: bool, now: Timestamp)
     Some(definition)
 }
 
-fn with_condition(definition: &Definition, status: &str, reason: &str, message: &str, now: Timestamp) -> Definition {
+fn with_condition(
+    definition: &Definition,
+    status: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) -> Definition {
     let mut changed = definition.clone();
-    let conditions = changed.status.get_or_insert_default().conditions.get_or_insert_default();
+    let conditions = changed
+        .status
+        .get_or_insert_default()
+        .conditions
+        .get_or_insert_default();
     conditions.retain(|condition| condition.type_ != MIGRATING);
     conditions.push(CustomResourceDefinitionCondition {
         type_: MIGRATING.to_owned(),
@@ -171,14 +265,23 @@ mod tests {
             "status": {"storedVersions": ["v1", "v2"]}});
         let mut definition = marked(&from_value(definition).unwrap(), &Migration::default(), NOW);
         let stored = |definition: &Definition, succeeded| {
-            unmarked(definition, succeeded, NOW).unwrap().status.unwrap().stored_versions.unwrap()
+            unmarked(definition, succeeded, NOW)
+                .unwrap()
+                .status
+                .unwrap()
+                .stored_versions
+                .unwrap()
         };
         assert_eq!(stored(&definition, true), ["v2"]);
         assert_eq!(stored(&definition, false), ["v1", "v2"]);
         definition.metadata.generation = Some(3);
         assert_eq!(stored(&definition, true), ["v1", "v2"]);
         let done = unmarked(&definition, true, NOW).unwrap();
-        assert_eq!(unmarked(&done, true, NOW), None, "a repeated step does not take the new generation for the old");
+        assert_eq!(
+            unmarked(&done, true, NOW),
+            None,
+            "a repeated step does not take the new generation for the old"
+        );
     }
 
     #[test]
@@ -187,7 +290,12 @@ mod tests {
             let created = format!("2026-01-01T00:00:0{second}Z");
             from_value(json!({"metadata": {"name": name, "creationTimestamp": created}})).unwrap()
         };
-        let next = |all: &[Migration]| current(all.iter().cloned().map(Arc::new).collect())?.metadata.name.clone();
+        let next = |all: &[Migration]| {
+            current(all.iter().cloned().map(Arc::new).collect())?
+                .metadata
+                .name
+                .clone()
+        };
         let mut all = [migration("new", 2), migration("old", 1)];
         assert_eq!(next(&all).as_deref(), Some("old"));
         start(&mut all[0], None, NOW);

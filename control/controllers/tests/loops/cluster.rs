@@ -41,18 +41,36 @@ impl Cluster {
 
     pub(crate) async fn start_with(scheduler: skep_scheduler::Options) -> Self {
         let dir = TempDir::new().unwrap();
-        let store = skep_raft::Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
+        let store = skep_raft::Store::open(skep_raft::Options::new(dir.path(), 1))
+            .await
+            .unwrap();
         let registry = Arc::new(skep_registry::Registry::builtin());
-        let server = ApiServer::start(skep_apiserver::Options::new(), registry, store.clone()).await.unwrap();
+        let server = ApiServer::start(skep_apiserver::Options::new(), registry, store.clone())
+            .await
+            .unwrap();
         let stop = CancellationToken::new();
         let mut kubelet = JoinSet::new();
-        kubelet.spawn(play_kubelet(server.client("system:admin", &["system:masters"]), stop.clone()));
+        kubelet.spawn(play_kubelet(
+            server.client("system:admin", &["system:masters"]),
+            stop.clone(),
+        ));
         let control = Control::start(&server, Writes::default(), scheduler.clone());
-        let cluster = Self { server, store, stop, kubelet, control, scheduler, _dir: dir };
+        let cluster = Self {
+            server,
+            store,
+            stop,
+            kubelet,
+            control,
+            scheduler,
+            _dir: dir,
+        };
         cluster.add_node("small", "8").await;
         // Pods are refused until a controller has created their service account.
         let accounts: Api<ServiceAccount> = Api::default_namespaced(cluster.client());
-        eventually("the default service account exists", async || accounts.get("default").await.is_ok()).await;
+        eventually("the default service account exists", async || {
+            accounts.get("default").await.is_ok()
+        })
+        .await;
         cluster
     }
 
@@ -63,7 +81,11 @@ impl Cluster {
 
     /// Waits like [`eventually`]. Meanwhile the controllers and the scheduler are killed after each
     /// of their writes, and start again.
-    pub(crate) async fn eventually_despite_crashes(&mut self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    pub(crate) async fn eventually_despite_crashes(
+        &mut self,
+        what: &str,
+        mut holds: impl AsyncFnMut() -> bool,
+    ) {
         eventually(what, async || {
             let writes = Writes::limited(1);
             self.restart_with(writes.clone()).await;
@@ -96,11 +118,13 @@ impl Cluster {
     }
 
     pub(crate) fn node_client(&self, name: &str) -> Client {
-        self.server.client(&format!("system:node:{name}"), &["system:nodes"])
+        self.server
+            .client(&format!("system:node:{name}"), &["system:nodes"])
     }
 
     pub(crate) fn join_token_client(&self) -> Client {
-        self.server.client("system:bootstrap:abcdef", &["system:bootstrappers"])
+        self.server
+            .client("system:bootstrap:abcdef", &["system:bootstrappers"])
     }
 
     pub(crate) async fn add_node(&self, name: &str, cpu: &str) {
@@ -109,8 +133,13 @@ impl Cluster {
         nodes.create(&PostParams::default(), &node).await.unwrap();
         let resources = json!({"cpu": cpu, "memory": "8Gi", "pods": "110"});
         let ready = json!([{"type": "Ready", "status": "True", "reason": "KubeletReady"}]);
-        let status = json!({"status": {"allocatable": resources, "capacity": resources, "conditions": ready}});
-        nodes.patch_status(name, &PatchParams::default(), &Patch::Merge(status)).await.unwrap();
+        let status = json!({
+            "status": {"allocatable": resources, "capacity": resources, "conditions": ready},
+        });
+        nodes
+            .patch_status(name, &PatchParams::default(), &Patch::Merge(status))
+            .await
+            .unwrap();
     }
 
     pub(crate) async fn stop(mut self) {
@@ -130,7 +159,10 @@ impl Cluster {
 pub(crate) static CA: LazyLock<String> = LazyLock::new(|| {
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem()
+    params
+        .self_signed(&rcgen::KeyPair::generate().unwrap())
+        .unwrap()
+        .pem()
 });
 
 impl Control {
@@ -140,7 +172,11 @@ impl Control {
         let range = skep_controllers::PodRange::new("10.42.0.0/22".parse().unwrap(), 24).unwrap();
         let options = skep_controllers::Options {
             trust: Some(
-                tokio::sync::watch::channel(skep_https::ClusterTrust { ca_bundle: CA.clone(), ..Default::default() }).1,
+                tokio::sync::watch::channel(skep_https::ClusterTrust {
+                    ca_bundle: CA.clone(),
+                    ..Default::default()
+                })
+                .1,
             ),
             pod_ranges: vec![range],
             // These nodes send no heartbeats. Within a test, only one node per zone is evicted.
@@ -152,12 +188,20 @@ impl Control {
             ..Default::default()
         };
         // The controllers have only the permissions of their roles, as in a real cluster.
-        let informers =
-            Informers::new(writes.count(server.client("system:kube-controller-manager", &[])), stop.clone());
-        let (shared, token) = (informers.clone(), stop.clone());
+        let informers = Informers::new(
+            writes.count(server.client("system:kube-controller-manager", &[])),
+            stop.clone(),
+        );
+        let shared = informers.clone();
+        let token = stop.clone();
         tasks.spawn(skep_controllers::run(shared, options, token));
-        let (own, token) = (writes.count(server.client("system:kube-scheduler", &[])), stop.clone());
-        tasks.spawn(async move { skep_scheduler::run(own, informers, scheduler, token).await.unwrap() });
+        let own = writes.count(server.client("system:kube-scheduler", &[]));
+        let token = stop.clone();
+        tasks.spawn(async move {
+            skep_scheduler::run(own, informers, scheduler, token)
+                .await
+                .unwrap()
+        });
         Self { stop, tasks }
     }
 }
@@ -185,14 +229,20 @@ impl Writes {
     fn count(&self, client: Client) -> Client {
         let writes = Arc::clone(&self.0);
         let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
-            let (client, writes) = (client.clone(), Arc::clone(&writes));
+            let client = client.clone();
+            let writes = Arc::clone(&writes);
             async move {
                 if request.method() == Method::GET || request.uri().path().ends_with("/events") {
                     return client.send(request).await;
                 }
-                let Ok(permit) = writes.acquire().await else { return std::future::pending().await };
+                let Ok(permit) = writes.acquire().await else {
+                    return std::future::pending().await;
+                };
                 let answer = client.send(request).await;
-                if answer.as_ref().is_ok_and(|answer| answer.status().is_success()) {
+                if answer
+                    .as_ref()
+                    .is_ok_and(|answer| answer.status().is_success())
+                {
                     permit.forget();
                     if writes.available_permits() == 0 {
                         writes.close();
@@ -213,7 +263,12 @@ pub(crate) async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool)
             tick.tick().await;
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(120), all).await.is_ok(), "timed out waiting until: {what}");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(120), all)
+            .await
+            .is_ok(),
+        "timed out waiting until: {what}"
+    );
 }
 
 /// Containers of this image never become ready.
@@ -227,7 +282,11 @@ pub(crate) const STUCK: &str = "stuck";
 
 async fn play_kubelet(client: Client, stop: CancellationToken) {
     let pods: Api<Pod> = Api::all(client.clone());
-    let mut events = std::pin::pin!(watcher(pods, watcher::Config::default()).default_backoff().applied_objects());
+    let mut events = std::pin::pin!(
+        watcher(pods, watcher::Config::default())
+            .default_backoff()
+            .applied_objects()
+    );
     let mut number = 1;
     loop {
         let pod = tokio::select! {
@@ -235,16 +294,37 @@ async fn play_kubelet(client: Client, stop: CancellationToken) {
             event = events.next() => event,
         };
         let Some(Ok(pod)) = pod else { continue };
-        let bound = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
-        let pending = pod.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"));
-        let image = pod.spec.as_ref().and_then(|spec| spec.containers[0].image.as_deref());
-        let api: Api<Pod> = Api::namespaced(client.clone(), pod.metadata.namespace.as_deref().unwrap());
+        let bound = pod
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.node_name.is_some());
+        let pending = pod
+            .status
+            .as_ref()
+            .is_none_or(|status| status.phase.as_deref() == Some("Pending"));
+        let image = pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.containers[0].image.as_deref());
+        let api: Api<Pod> =
+            Api::namespaced(client.clone(), pod.metadata.namespace.as_deref().unwrap());
         let name = pod.metadata.name.as_deref().unwrap();
         // The event may be stale. The request then fails, and the next event repeats it.
-        let (uid, version) = (pod.metadata.uid.clone(), &pod.metadata.resource_version);
+        let uid = pod.metadata.uid.clone();
+        let version = &pod.metadata.resource_version;
         if pod.metadata.deletion_timestamp.is_some() && image != Some(STUCK) {
-            let same_pod = Preconditions { uid, resource_version: None };
-            let _ = api.delete(name, &DeleteParams::default().grace_period(0).preconditions(same_pod)).await;
+            let same_pod = Preconditions {
+                uid,
+                resource_version: None,
+            };
+            let _ = api
+                .delete(
+                    name,
+                    &DeleteParams::default()
+                        .grace_period(0)
+                        .preconditions(same_pod),
+                )
+                .await;
         } else if bound && pending && image != Some(BROKEN) {
             number += 1;
             let ip = format!("10.42.0.{number}");
@@ -257,10 +337,15 @@ async fn play_kubelet(client: Client, stop: CancellationToken) {
                 Some(FAILS) => "Failed",
                 _ => "Running",
             };
-            let status = json!({"phase": phase, "podIP": ip, "podIPs": [{"ip": ip}], "conditions": ready});
+            let status =
+                json!({"phase": phase, "podIP": ip, "podIPs": [{"ip": ip}], "conditions": ready});
             // A strategic patch keeps the conditions of others, such as `DisruptionTarget`.
-            let patch = Patch::Strategic(json!({"metadata": {"resourceVersion": version}, "status": status}));
-            let _ = api.patch_status(name, &PatchParams::default(), &patch).await;
+            let patch = Patch::Strategic(
+                json!({"metadata": {"resourceVersion": version}, "status": status}),
+            );
+            let _ = api
+                .patch_status(name, &PatchParams::default(), &patch)
+                .await;
         }
     }
 }

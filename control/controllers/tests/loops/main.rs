@@ -29,7 +29,9 @@ mod tokens;
 mod volumes;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
-use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Namespace, Node, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Endpoints, Namespace, Node, Pod, Service, ServiceAccount,
+};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, Client};
@@ -40,12 +42,21 @@ use cluster::{Cluster, eventually};
 
 fn deployment(image: &str) -> Deployment {
     from_value(json!({
-        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": "web"},
         "spec": {
-            "replicas": 3, "selector": {"matchLabels": {"app": "web"}},
+            "replicas": 3,
+            "selector": {"matchLabels": {"app": "web"}},
             "template": {
                 "metadata": {"labels": {"app": "web"}},
-                "spec": {"containers": [{"name": "c", "image": image, "resources": {"requests": {"cpu": "100m"}}}]},
+                "spec": {
+                    "containers": [{
+                        "name": "c",
+                        "image": image,
+                        "resources": {"requests": {"cpu": "100m"}},
+                    }],
+                },
             },
         },
     }))
@@ -79,39 +90,73 @@ async fn a_deployment_rolls_out_and_is_garbage_collected() {
         "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]},
     }))
     .unwrap();
-    Api::<Service>::namespaced(client.clone(), "default").create(&PostParams::default(), &service).await.unwrap();
-    deployments.create(&PostParams::default(), &deployment("one")).await.unwrap();
+    Api::<Service>::namespaced(client.clone(), "default")
+        .create(&PostParams::default(), &service)
+        .await
+        .unwrap();
+    deployments
+        .create(&PostParams::default(), &deployment("one"))
+        .await
+        .unwrap();
     rolled_out(&client, "default").await;
 
     let slices: Api<EndpointSlice> = Api::namespaced(client.clone(), "default");
     let of_web = ListParams::default().labels("kubernetes.io/service-name=web");
     eventually("three endpoints are ready", async || {
         let slices = slices.list(&of_web).await.unwrap();
-        let endpoints = slices.items.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-        endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(|c| c.ready) == Some(true)).count() == 3
+        let endpoints = slices
+            .items
+            .iter()
+            .flat_map(|slice| slice.endpoints.iter().flatten());
+        endpoints
+            .filter(|endpoint| endpoint.conditions.as_ref().and_then(|c| c.ready) == Some(true))
+            .count()
+            == 3
     })
     .await;
     let endpoints: Api<Endpoints> = Api::namespaced(client.clone(), "default");
     eventually("Endpoints have three addresses", async || {
         let endpoints = endpoints.get_opt("web").await.unwrap();
-        let subsets = endpoints.and_then(|endpoints| endpoints.subsets).unwrap_or_default();
-        subsets.iter().flat_map(|subset| subset.addresses.iter().flatten()).count() == 3
+        let subsets = endpoints
+            .and_then(|endpoints| endpoints.subsets)
+            .unwrap_or_default();
+        subsets
+            .iter()
+            .flat_map(|subset| subset.addresses.iter().flatten())
+            .count()
+            == 3
     })
     .await;
 
-    let patch = json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "two"}]}}}});
-    deployments.patch("web", &PatchParams::default(), &Patch::Strategic(patch)).await.unwrap();
+    let patch =
+        json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "two"}]}}}});
+    deployments
+        .patch("web", &PatchParams::default(), &Patch::Strategic(patch))
+        .await
+        .unwrap();
     rolled_out(&client, "default").await;
     let all = sets.list(&ListParams::default()).await.unwrap();
     assert_eq!(all.items.len(), 2);
     let meta = deployments.get("web").await.unwrap().metadata;
-    assert_eq!(meta.annotations.unwrap_or_default()["deployment.kubernetes.io/revision"], "2");
+    assert_eq!(
+        meta.annotations.unwrap_or_default()["deployment.kubernetes.io/revision"],
+        "2"
+    );
     assert_eq!(meta.generation, Some(2), "only its owner has changed it");
 
-    deployments.delete("web", &DeleteParams::background()).await.unwrap();
+    deployments
+        .delete("web", &DeleteParams::background())
+        .await
+        .unwrap();
     eventually("ReplicaSets and pods are collected", async || {
         let sets = sets.list(&ListParams::default()).await.unwrap();
-        sets.items.is_empty() && pods.list(&ListParams::default()).await.unwrap().items.is_empty()
+        sets.items.is_empty()
+            && pods
+                .list(&ListParams::default())
+                .await
+                .unwrap()
+                .items
+                .is_empty()
     })
     .await;
     cluster.stop().await;
@@ -127,39 +172,86 @@ async fn a_namespace_is_populated_and_emptied() {
     let client = cluster.client();
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let namespace: Namespace = from_value(json!({"metadata": {"name": "shop"}})).unwrap();
-    namespaces.create(&PostParams::default(), &namespace).await.unwrap();
+    namespaces
+        .create(&PostParams::default(), &namespace)
+        .await
+        .unwrap();
     let accounts: Api<ServiceAccount> = Api::namespaced(client.clone(), "shop");
     let config_maps: Api<ConfigMap> = Api::namespaced(client.clone(), "shop");
     eventually("account and certificate are there", async || {
         accounts.get_opt("default").await.unwrap().is_some()
-            && config_maps.get_opt("kube-root-ca.crt").await.unwrap().is_some()
+            && config_maps
+                .get_opt("kube-root-ca.crt")
+                .await
+                .unwrap()
+                .is_some()
     })
     .await;
     let intact = async |what: &str| {
         eventually(what, async || {
-            let map = config_maps.get_opt("kube-root-ca.crt").await.unwrap().and_then(|map| map.data);
+            let map = config_maps
+                .get_opt("kube-root-ca.crt")
+                .await
+                .unwrap()
+                .and_then(|map| map.data);
             map.is_some_and(|data| data["ca.crt"] == *cluster::CA)
         })
         .await;
     };
-    config_maps.delete("kube-root-ca.crt", &DeleteParams::default()).await.unwrap();
+    config_maps
+        .delete("kube-root-ca.crt", &DeleteParams::default())
+        .await
+        .unwrap();
     intact("the certificate is there again").await;
     let other = Patch::Merge(json!({"data": {"ca.crt": "another"}}));
-    config_maps.patch("kube-root-ca.crt", &PatchParams::default(), &other).await.unwrap();
+    config_maps
+        .patch("kube-root-ca.crt", &PatchParams::default(), &other)
+        .await
+        .unwrap();
     intact("the certificate is the right one again").await;
 
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "shop");
-    deployments.create(&PostParams::default(), &deployment("one")).await.unwrap();
+    deployments
+        .create(&PostParams::default(), &deployment("one"))
+        .await
+        .unwrap();
     let services: Api<Service> = Api::namespaced(client.clone(), "shop");
-    let service = from_value(json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}]}})).unwrap();
-    services.create(&PostParams::default(), &service).await.unwrap();
+    let service =
+        from_value(json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}]}}))
+            .unwrap();
+    services
+        .create(&PostParams::default(), &service)
+        .await
+        .unwrap();
     rolled_out(&client, "shop").await;
-    namespaces.delete("shop", &DeleteParams::default()).await.unwrap();
-    eventually("the namespace is gone", async || namespaces.get_opt("shop").await.unwrap().is_none()).await;
-    namespaces.create(&PostParams::default(), &namespace).await.unwrap();
+    namespaces
+        .delete("shop", &DeleteParams::default())
+        .await
+        .unwrap();
+    eventually("the namespace is gone", async || {
+        namespaces.get_opt("shop").await.unwrap().is_none()
+    })
+    .await;
+    namespaces
+        .create(&PostParams::default(), &namespace)
+        .await
+        .unwrap();
     let pods: Api<Pod> = Api::namespaced(client.clone(), "shop");
-    assert!(pods.list(&ListParams::default()).await.unwrap().items.is_empty());
-    assert!(services.list(&ListParams::default()).await.unwrap().items.is_empty());
+    assert!(
+        pods.list(&ListParams::default())
+            .await
+            .unwrap()
+            .items
+            .is_empty()
+    );
+    assert!(
+        services
+            .list(&ListParams::default())
+            .await
+            .unwrap()
+            .items
+            .is_empty()
+    );
     cluster.stop().await;
 }
 
@@ -169,11 +261,26 @@ async fn a_foreground_deletion_ends_after_its_dependents() {
     let client = cluster.client();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     let pods: Api<Pod> = Api::namespaced(client.clone(), "default");
-    deployments.create(&PostParams::default(), &deployment("one")).await.unwrap();
+    deployments
+        .create(&PostParams::default(), &deployment("one"))
+        .await
+        .unwrap();
     rolled_out(&client, "default").await;
-    deployments.delete("web", &DeleteParams::foreground()).await.unwrap();
-    eventually("the Deployment is gone", async || deployments.get_opt("web").await.unwrap().is_none()).await;
-    assert!(pods.list(&ListParams::default()).await.unwrap().items.is_empty());
+    deployments
+        .delete("web", &DeleteParams::foreground())
+        .await
+        .unwrap();
+    eventually("the Deployment is gone", async || {
+        deployments.get_opt("web").await.unwrap().is_none()
+    })
+    .await;
+    assert!(
+        pods.list(&ListParams::default())
+            .await
+            .unwrap()
+            .items
+            .is_empty()
+    );
     cluster.stop().await;
 }
 
@@ -185,10 +292,19 @@ async fn orphans_stay_and_have_no_owner() {
     let client = cluster.client();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), "default");
     let sets: Api<ReplicaSet> = Api::namespaced(client.clone(), "default");
-    deployments.create(&PostParams::default(), &deployment("one")).await.unwrap();
+    deployments
+        .create(&PostParams::default(), &deployment("one"))
+        .await
+        .unwrap();
     rolled_out(&client, "default").await;
-    deployments.delete("web", &DeleteParams::orphan()).await.unwrap();
-    eventually("the Deployment is gone", async || deployments.get_opt("web").await.unwrap().is_none()).await;
+    deployments
+        .delete("web", &DeleteParams::orphan())
+        .await
+        .unwrap();
+    eventually("the Deployment is gone", async || {
+        deployments.get_opt("web").await.unwrap().is_none()
+    })
+    .await;
     let left = sets.list(&ListParams::default()).await.unwrap().items;
     assert_eq!(left.len(), 1);
     assert_eq!(left[0].metadata.owner_references, None);
@@ -201,27 +317,47 @@ async fn orphans_stay_and_have_no_owner() {
 async fn custom_endpoints_are_mirrored_to_slices() {
     let cluster = Cluster::start().await;
     let client = cluster.client();
-    let service = from_value(json!({"metadata": {"name": "db"}, "spec": {"ports": [{"port": 5432}]}})).unwrap();
-    Api::<Service>::default_namespaced(client.clone()).create(&PostParams::default(), &service).await.unwrap();
+    let service =
+        from_value(json!({"metadata": {"name": "db"}, "spec": {"ports": [{"port": 5432}]}}))
+            .unwrap();
+    Api::<Service>::default_namespaced(client.clone())
+        .create(&PostParams::default(), &service)
+        .await
+        .unwrap();
     let subsets = |ip: &str| json!([{"addresses": [{"ip": ip}], "ports": [{"port": 5432}]}]);
     let endpoints: Api<Endpoints> = Api::default_namespaced(client.clone());
-    let custom = from_value(json!({"metadata": {"name": "db"}, "subsets": subsets("192.0.2.1")})).unwrap();
-    endpoints.create(&PostParams::default(), &custom).await.unwrap();
+    let custom =
+        from_value(json!({"metadata": {"name": "db"}, "subsets": subsets("192.0.2.1")})).unwrap();
+    endpoints
+        .create(&PostParams::default(), &custom)
+        .await
+        .unwrap();
     let slices: Api<EndpointSlice> = Api::default_namespaced(client.clone());
     let of_db = ListParams::default().labels("kubernetes.io/service-name=db");
     let holds = async |expected: &[&str]| {
         eventually(&format!("slices hold {expected:?}"), async || {
             let slices = slices.list(&of_db).await.unwrap().items;
-            let endpoints = slices.into_iter().flat_map(|slice| slice.endpoints.unwrap_or_default());
-            endpoints.flat_map(|endpoint| endpoint.addresses).collect::<Vec<_>>() == expected
+            let endpoints = slices
+                .into_iter()
+                .flat_map(|slice| slice.endpoints.unwrap_or_default());
+            endpoints
+                .flat_map(|endpoint| endpoint.addresses)
+                .collect::<Vec<_>>()
+                == expected
         })
         .await;
     };
     holds(&["192.0.2.1"]).await;
     let patch = Patch::Merge(json!({"subsets": subsets("192.0.2.2")}));
-    endpoints.patch("db", &PatchParams::default(), &patch).await.unwrap();
+    endpoints
+        .patch("db", &PatchParams::default(), &patch)
+        .await
+        .unwrap();
     holds(&["192.0.2.2"]).await;
-    endpoints.delete("db", &DeleteParams::default()).await.unwrap();
+    endpoints
+        .delete("db", &DeleteParams::default())
+        .await
+        .unwrap();
     holds(&[]).await;
     cluster.stop().await;
 }
@@ -234,19 +370,35 @@ async fn an_oversized_pod_is_unschedulable_until_capacity_is_added() {
     let pods: Api<Pod> = Api::namespaced(cluster.client(), "default");
     let pod: Pod = from_value(json!({
         "metadata": {"name": "large"},
-        "spec": {"containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": "64"}}}]},
+        "spec": {
+            "containers": [{
+                "name": "c",
+                "image": "i",
+                "resources": {"requests": {"cpu": "64"}},
+            }],
+        },
     }))
     .unwrap();
     pods.create(&PostParams::default(), &pod).await.unwrap();
     eventually("the pod says why it waits", async || {
         let status = pods.get("large").await.unwrap().status.unwrap_or_default();
-        let mut messages = status.conditions.iter().flatten().filter_map(|condition| condition.message.as_deref());
+        let mut messages = status
+            .conditions
+            .iter()
+            .flatten()
+            .filter_map(|condition| condition.message.as_deref());
         messages.any(|message| message.starts_with("0/1 nodes are available: 1 Insufficient cpu. "))
     })
     .await;
     cluster.add_node("big", "128").await;
     eventually("it is bound", async || {
-        pods.get("large").await.unwrap().spec.and_then(|spec| spec.node_name).as_deref() == Some("big")
+        pods.get("large")
+            .await
+            .unwrap()
+            .spec
+            .and_then(|spec| spec.node_name)
+            .as_deref()
+            == Some("big")
     })
     .await;
     cluster.stop().await;
@@ -258,7 +410,8 @@ async fn each_node_has_a_range_of_its_own_until_there_is_none_left() {
     let nodes: Api<Node> = Api::all(cluster.client());
     let range = async |name: &str| {
         let node = nodes.get_opt(name).await.unwrap();
-        node.and_then(|node| node.spec).and_then(|spec| spec.pod_cidr)
+        node.and_then(|node| node.spec)
+            .and_then(|spec| spec.pod_cidr)
     };
     // There are four blocks.
     let names = ["small", "a", "b", "c", "d"];
@@ -278,8 +431,14 @@ async fn each_node_has_a_range_of_its_own_until_there_is_none_left() {
     let ranges: std::collections::BTreeSet<&String> = current.values().collect();
     assert_eq!(ranges.len(), 4, "{current:?}");
     let (goes, block) = current.iter().find(|(name, _)| **name != "small").unwrap();
-    let waits = names.into_iter().find(|name| !current.contains_key(name)).unwrap();
+    let waits = names
+        .into_iter()
+        .find(|name| !current.contains_key(name))
+        .unwrap();
     nodes.delete(goes, &DeleteParams::default()).await.unwrap();
-    eventually("the block that was given back is used", async || range(waits).await.as_ref() == Some(block)).await;
+    eventually("the block that was given back is used", async || {
+        range(waits).await.as_ref() == Some(block)
+    })
+    .await;
     cluster.stop().await;
 }

@@ -15,25 +15,56 @@ async fn pods_go_first_and_the_conditions_say_what_remains() {
     let client = cluster.client();
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let params = PostParams::default();
-    namespaces.create(&params, &from_value(json!({"metadata": {"name": "ends"}})).unwrap()).await.unwrap();
+    namespaces
+        .create(
+            &params,
+            &from_value(json!({"metadata": {"name": "ends"}})).unwrap(),
+        )
+        .await
+        .unwrap();
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "ends");
-    maps.create(&params, &from_value(json!({"metadata": {"name": "waits"}})).unwrap()).await.unwrap();
+    maps.create(
+        &params,
+        &from_value(json!({"metadata": {"name": "waits"}})).unwrap(),
+    )
+    .await
+    .unwrap();
     let pods: Api<Pod> = Api::namespaced(client, "ends");
     let pod = json!({"metadata": {"name": "held", "finalizers": ["example.com/hold"]},
         "spec": {"containers": [{"name": "c", "image": "i"}]}});
     eventually("the service account is there", async || {
-        pods.create(&params, &from_value(pod.clone()).unwrap()).await.is_ok()
+        pods.create(&params, &from_value(pod.clone()).unwrap())
+            .await
+            .is_ok()
     })
     .await;
-    namespaces.delete("ends", &DeleteParams::default()).await.unwrap();
+    namespaces
+        .delete("ends", &DeleteParams::default())
+        .await
+        .unwrap();
 
     let conditions = async || {
-        let status = namespaces.get("ends").await.unwrap().status.unwrap_or_default();
+        let status = namespaces
+            .get("ends")
+            .await
+            .unwrap()
+            .status
+            .unwrap_or_default();
         status.conditions.unwrap_or_default()
     };
-    eventually("the namespace has conditions", async || !conditions().await.is_empty()).await;
-    let told: Vec<_> = conditions().await.into_iter().map(|told| (told.type_, told.status)).collect();
-    let told: Vec<_> = told.iter().map(|(type_, status)| (type_.as_str(), status.as_str())).collect();
+    eventually("the namespace has conditions", async || {
+        !conditions().await.is_empty()
+    })
+    .await;
+    let told: Vec<_> = conditions()
+        .await
+        .into_iter()
+        .map(|told| (told.type_, told.status))
+        .collect();
+    let told: Vec<_> = told
+        .iter()
+        .map(|(type_, status)| (type_.as_str(), status.as_str()))
+        .collect();
     assert_eq!(
         told,
         [
@@ -45,12 +76,34 @@ async fn pods_go_first_and_the_conditions_say_what_remains() {
         ]
     );
     let remaining = conditions().await[3].message.clone().unwrap();
-    assert!(remaining.contains("pods. has 1 resource instances"), "{remaining}");
-    assert!(pods.get("held").await.unwrap().metadata.deletion_timestamp.is_some());
-    assert!(maps.get("waits").await.unwrap().metadata.deletion_timestamp.is_none());
+    assert!(
+        remaining.contains("pods. has 1 resource instances"),
+        "{remaining}"
+    );
+    assert!(
+        pods.get("held")
+            .await
+            .unwrap()
+            .metadata
+            .deletion_timestamp
+            .is_some()
+    );
+    assert!(
+        maps.get("waits")
+            .await
+            .unwrap()
+            .metadata
+            .deletion_timestamp
+            .is_none()
+    );
 
     let free = Patch::Merge(json!({"metadata": {"finalizers": null}}));
-    pods.patch("held", &PatchParams::default(), &free).await.unwrap();
-    eventually("the namespace is gone", async || namespaces.get_opt("ends").await.unwrap().is_none()).await;
+    pods.patch("held", &PatchParams::default(), &free)
+        .await
+        .unwrap();
+    eventually("the namespace is gone", async || {
+        namespaces.get_opt("ends").await.unwrap().is_none()
+    })
+    .await;
     cluster.stop().await;
 }

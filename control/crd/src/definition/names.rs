@@ -23,16 +23,24 @@ pub(crate) fn status(
         None => ("True", "NoConflicts", "no conflicts found"),
     };
     let now = Some(now.clone());
-    Condition { kind: "NamesAccepted", status: value, reason, message }.set(&mut status, now.clone());
+    Condition {
+        kind: "NamesAccepted",
+        status: value,
+        reason,
+        message,
+    }
+    .set(&mut status, now.clone());
     let established = super::is_true(definition, "Established");
     match conflict {
-        None if !established && super::validate::ca_bundle_error(&definition.spec).is_some() => Condition {
-            kind: "Established",
-            status: "False",
-            reason: "InvalidCABundle",
-            message: "The conversion webhook CABundle is invalid",
+        None if !established && super::validate::ca_bundle_error(&definition.spec).is_some() => {
+            Condition {
+                kind: "Established",
+                status: "False",
+                reason: "InvalidCABundle",
+                message: "The conversion webhook CABundle is invalid",
+            }
+            .set(&mut status, now.clone())
         }
-        .set(&mut status, now.clone()),
         None if !established => Condition {
             kind: "Established",
             status: "True",
@@ -70,8 +78,13 @@ fn approval(
     } else {
         ("True", "ApprovedAnnotation", approved)
     };
-    Condition { kind: "KubernetesAPIApprovalPolicyConformant", status: value, reason, message: &message }
-        .set(status, now);
+    Condition {
+        kind: "KubernetesAPIApprovalPolicyConformant",
+        status: value,
+        reason,
+        message: &message,
+    }
+    .set(status, now);
 }
 
 /// Names that other definitions of the group use.
@@ -82,16 +95,29 @@ struct NamesInUse<'a> {
 }
 
 impl<'a> NamesInUse<'a> {
-    fn by_others(definition: &'a api::CustomResourceDefinition, others: &[&'a api::CustomResourceDefinition]) -> Self {
+    fn by_others(
+        definition: &'a api::CustomResourceDefinition,
+        others: &[&'a api::CustomResourceDefinition],
+    ) -> Self {
         let mut in_use_names = Self::default();
         for other in others {
-            if other.spec.group != definition.spec.group || other.metadata.name == definition.metadata.name {
+            if other.spec.group != definition.spec.group
+                || other.metadata.name == definition.metadata.name
+            {
                 continue;
             }
-            let Some(names) = other.status.as_ref().and_then(|status| status.accepted_names.as_ref()) else { continue };
+            let Some(names) = other
+                .status
+                .as_ref()
+                .and_then(|status| status.accepted_names.as_ref())
+            else {
+                continue;
+            };
             in_use_names.resources.insert(&names.plural);
             in_use_names.resources.extend(names.singular.as_deref());
-            in_use_names.resources.extend(names.short_names.iter().flatten().map(String::as_str));
+            in_use_names
+                .resources
+                .extend(names.short_names.iter().flatten().map(String::as_str));
             in_use_names.kinds.insert(&names.kind);
             in_use_names.kinds.extend(names.list_kind.as_deref());
         }
@@ -105,9 +131,16 @@ impl<'a> NamesInUse<'a> {
 fn accept_names(
     definition: &api::CustomResourceDefinition,
     in_use_names: &NamesInUse<'_>,
-) -> (api::CustomResourceDefinitionNames, Option<(&'static str, String)>) {
+) -> (
+    api::CustomResourceDefinitionNames,
+    Option<(&'static str, String)>,
+) {
     let wanted = &definition.spec.names;
-    let had = definition.status.as_ref().and_then(|status| status.accepted_names.clone()).unwrap_or_default();
+    let had = definition
+        .status
+        .as_ref()
+        .and_then(|status| status.accepted_names.clone())
+        .unwrap_or_default();
     let mut names = had.clone();
     let mut conflict = None;
     let in_use = |name: &str| format!("\"{name}\" is already in use");
@@ -118,7 +151,11 @@ fn accept_names(
         conflict = Some(("PluralConflict", in_use(&wanted.plural)));
     }
     let singular = wanted.singular.as_deref().unwrap_or_default();
-    if fresh(singular, had.singular.as_deref().unwrap_or_default(), &in_use_names.resources) {
+    if fresh(
+        singular,
+        had.singular.as_deref().unwrap_or_default(),
+        &in_use_names.resources,
+    ) {
         names.singular.clone_from(&wanted.singular);
     } else {
         conflict = Some(("SingularConflict", in_use(singular)));
@@ -140,7 +177,11 @@ fn accept_names(
         conflict = Some(("KindConflict", in_use(&wanted.kind)));
     }
     let list = wanted.list_kind.as_deref().unwrap_or_default();
-    if fresh(list, had.list_kind.as_deref().unwrap_or_default(), &in_use_names.kinds) {
+    if fresh(
+        list,
+        had.list_kind.as_deref().unwrap_or_default(),
+        &in_use_names.kinds,
+    ) {
         names.list_kind.clone_from(&wanted.list_kind);
     } else {
         conflict = Some(("ListKindConflict", in_use(list)));
@@ -158,8 +199,17 @@ mod tests {
     fn definition(plural: &str, kind: &str, short: &[&str]) -> api::CustomResourceDefinition {
         skep_codec::from_value(json!({
             "metadata": {"name": format!("{plural}.example.com")},
-            "spec": {"group": "example.com", "scope": "Namespaced", "versions": [],
-                "names": {"plural": plural, "kind": kind, "listKind": format!("{kind}List"), "shortNames": short}},
+            "spec": {
+                "group": "example.com",
+                "scope": "Namespaced",
+                "versions": [],
+                "names": {
+                    "plural": plural,
+                    "kind": kind,
+                    "listKind": format!("{kind}List"),
+                    "shortNames": short,
+                },
+            },
         }))
         .unwrap()
     }
@@ -169,7 +219,10 @@ mod tests {
         let now = Time(jiff::Timestamp::UNIX_EPOCH);
         let mut first = definition("foos", "Foo", &["f"]);
         first.status = status(&first, &[], &now);
-        assert!(super::super::is_true(&first, "Established") && super::super::is_true(&first, "NamesAccepted"));
+        assert!(
+            super::super::is_true(&first, "Established")
+                && super::super::is_true(&first, "NamesAccepted")
+        );
         assert_eq!(status(&first, &[&first], &now), None);
 
         let mut second = definition("bars", "Foo", &["f"]);
@@ -177,7 +230,20 @@ mod tests {
         assert!(!super::super::is_true(&second, "Established"));
         let conditions = second.status.as_ref().unwrap().conditions.as_ref().unwrap();
         assert_eq!(conditions[0].reason.as_deref(), Some("ListKindConflict"));
-        assert_eq!(conditions[0].message.as_deref(), Some("\"FooList\" is already in use"));
-        assert_eq!(second.status.as_ref().unwrap().accepted_names.as_ref().unwrap().plural, "bars");
+        assert_eq!(
+            conditions[0].message.as_deref(),
+            Some("\"FooList\" is already in use")
+        );
+        assert_eq!(
+            second
+                .status
+                .as_ref()
+                .unwrap()
+                .accepted_names
+                .as_ref()
+                .unwrap()
+                .plural,
+            "bars"
+        );
     }
 }

@@ -18,7 +18,13 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, schema: &Structural
     complete(errors, path, path, schema, schema);
 }
 
-fn invariants(errors: &mut Errors, path: &Path<'_>, schema: &Structural, raw: &Value, level: Level) {
+fn invariants(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    schema: &Structural,
+    raw: &Value,
+    level: Level,
+) {
     if schema.kind == "array" && schema.items.is_none() {
         errors.required(&path.child("items"), "must be specified");
     }
@@ -27,24 +33,47 @@ fn invariants(errors: &mut Errors, path: &Path<'_>, schema: &Structural, raw: &V
     }
     let properties = path.child("properties");
     for (key, child) in &schema.properties {
-        let raw = raw.get("properties").and_then(|properties| properties.get(key)).unwrap_or(&Value::Null);
+        let raw = raw
+            .get("properties")
+            .and_then(|properties| properties.get(key))
+            .unwrap_or(&Value::Null);
         let place = properties.key(key);
         // The metadata at the root is checked below.
         invariants(errors, &place, child, raw, Level::Field);
     }
     if schema.additional.is_some() && level == Level::Root {
-        errors.forbidden(&path.child("additionalProperties"), "must not be used at the root");
+        errors.forbidden(
+            &path.child("additionalProperties"),
+            "must not be used at the root",
+        );
     }
-    if let (Some(Additional::Fit(child)), Some(raw)) = (&schema.additional, raw.get("additionalProperties")) {
-        invariants(errors, &path.child("additionalProperties"), child, raw, Level::Field);
+    if let (Some(Additional::Fit(child)), Some(raw)) =
+        (&schema.additional, raw.get("additionalProperties"))
+    {
+        invariants(
+            errors,
+            &path.child("additionalProperties"),
+            child,
+            raw,
+            Level::Field,
+        );
     }
     extensions(errors, path, schema);
     values(errors, path, raw);
     types(errors, path, schema, level);
     let whole = level == Level::Root || schema.embedded;
     for key in ["kind", "apiVersion"] {
-        if whole && let Some(child) = schema.properties.get(key).filter(|child| child.kind != "string") {
-            errors.invalid(&properties.key(key).child("type"), child.kind.as_str(), "must be string");
+        if whole
+            && let Some(child) = schema
+                .properties
+                .get(key)
+                .filter(|child| child.kind != "string")
+        {
+            errors.invalid(
+                &properties.key(key).child("type"),
+                child.kind.as_str(),
+                "must be string",
+            );
         }
     }
     if whole && let Some(meta) = schema.properties.get("metadata") {
@@ -52,13 +81,19 @@ fn invariants(errors: &mut Errors, path: &Path<'_>, schema: &Structural, raw: &V
         if meta.kind != "object" {
             errors.invalid(&at.child("type"), meta.kind.as_str(), "must be object");
         }
-        let raw = raw.pointer("/properties/metadata").and_then(Value::as_object);
-        let plain =
-            raw.into_iter().flatten().all(|(key, _)| matches!(key.as_str(), "type" | "properties" | "description"));
-        let names = meta.properties.keys().all(|key| key == "name" || key == "generateName");
+        let raw = raw
+            .pointer("/properties/metadata")
+            .and_then(Value::as_object);
+        let plain = raw
+            .into_iter()
+            .flatten()
+            .all(|(key, _)| matches!(key.as_str(), "type" | "properties" | "description"));
+        let names = meta
+            .properties
+            .keys()
+            .all(|key| key == "name" || key == "generateName");
         if level == Level::Root && !(plain && names) {
-            let detail =
-                "must not specify anything other than name and generateName, but metadata is implicitly specified";
+            let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
             errors.forbidden(&at, detail);
         }
     }
@@ -98,11 +133,16 @@ fn extensions(errors: &mut Errors, path: &Path<'_>, schema: &Structural) {
     if !schema.int_or_string {
         return;
     }
-    for (key, set) in
-        [("x-kubernetes-preserve-unknown-fields", schema.preserve), ("x-kubernetes-embedded-resource", schema.embedded)]
-    {
+    for (key, set) in [
+        ("x-kubernetes-preserve-unknown-fields", schema.preserve),
+        ("x-kubernetes-embedded-resource", schema.embedded),
+    ] {
         if set {
-            errors.invalid(&path.child(key), true, "must be false if x-kubernetes-int-or-string is true");
+            errors.invalid(
+                &path.child(key),
+                true,
+                "must be false if x-kubernetes-int-or-string is true",
+            );
         }
     }
 }
@@ -116,7 +156,13 @@ fn values(errors: &mut Errors, path: &Path<'_>, raw: &Value) {
             continue;
         }
         let list = path.child(key);
-        for (i, nested) in raw.get(key).and_then(Value::as_array).into_iter().flatten().enumerate() {
+        for (i, nested) in raw
+            .get(key)
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .enumerate()
+        {
             let skip = key == "allOf" && i == 0 && nested.get("anyOf") == Some(&int_or_string);
             self::nested(errors, &list.index(i), nested, skip);
         }
@@ -146,10 +192,18 @@ fn nested(errors: &mut Errors, path: &Path<'_>, raw: &Value, skip_any_of: bool) 
         nested(errors, &path.child("items"), items, false);
     }
     let properties = path.child("properties");
-    for (key, child) in raw.get("properties").and_then(Value::as_object).into_iter().flatten() {
+    for (key, child) in raw
+        .get("properties")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
+    {
         nested(errors, &properties.key(key), child, false);
         if key == "metadata" {
-            errors.forbidden(&properties.key(key), "must not be specified in a nested context");
+            errors.forbidden(
+                &properties.key(key),
+                "must not be specified in a nested context",
+            );
         }
     }
     let forbidden = [
@@ -159,25 +213,56 @@ fn nested(errors: &mut Errors, path: &Path<'_>, raw: &Value, skip_any_of: bool) 
         ("title", "must be empty to be structural"),
         ("description", "must be empty to be structural"),
         ("nullable", "must be false to be structural"),
-        ("x-kubernetes-preserve-unknown-fields", "must be false to be structural"),
-        ("x-kubernetes-embedded-resource", "must be false to be structural"),
-        ("x-kubernetes-int-or-string", "must be false to be structural"),
-        ("x-kubernetes-list-map-keys", "must be empty to be structural"),
-        ("x-kubernetes-list-type", "must be undefined to be structural"),
-        ("x-kubernetes-map-type", "must be undefined to be structural"),
+        (
+            "x-kubernetes-preserve-unknown-fields",
+            "must be false to be structural",
+        ),
+        (
+            "x-kubernetes-embedded-resource",
+            "must be false to be structural",
+        ),
+        (
+            "x-kubernetes-int-or-string",
+            "must be false to be structural",
+        ),
+        (
+            "x-kubernetes-list-map-keys",
+            "must be empty to be structural",
+        ),
+        (
+            "x-kubernetes-list-type",
+            "must be undefined to be structural",
+        ),
+        (
+            "x-kubernetes-map-type",
+            "must be undefined to be structural",
+        ),
         ("x-kubernetes-validations", "must be empty to be structural"),
     ];
     for (key, detail) in forbidden {
-        if raw.get(key).is_some_and(|value| *value != Value::Bool(false) || key == "additionalProperties") {
+        if raw
+            .get(key)
+            .is_some_and(|value| *value != Value::Bool(false) || key == "additionalProperties")
+        {
             errors.forbidden(&path.child(key), detail);
         }
     }
 }
 
 /// Checks that every restricted field is specified in `structure`, too.
-fn complete(errors: &mut Errors, path: &Path<'_>, at: &Path<'_>, structure: &Structural, values: &Structural) {
+fn complete(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    at: &Path<'_>,
+    structure: &Structural,
+    values: &Structural,
+) {
     let checks = &values.checks;
-    for (key, list) in [("allOf", &checks.all_of), ("anyOf", &checks.any_of), ("oneOf", &checks.one_of)] {
+    for (key, list) in [
+        ("allOf", &checks.all_of),
+        ("anyOf", &checks.any_of),
+        ("oneOf", &checks.one_of),
+    ] {
         let place = at.child(key);
         for (i, nested) in list.iter().enumerate() {
             complete_nested(errors, path, &place.index(i), Some(structure), nested);
@@ -200,11 +285,19 @@ fn complete_nested(
     };
     complete(errors, path, at, structure, nested);
     if let Some(items) = &nested.items {
-        complete_nested(errors, &path.child("items"), &at.child("items"), structure.items.as_deref(), items);
+        complete_nested(
+            errors,
+            &path.child("items"),
+            &at.child("items"),
+            structure.items.as_deref(),
+            items,
+        );
     }
-    let (properties, places) = (path.child("properties"), at.child("properties"));
+    let properties = path.child("properties");
+    let places = at.child("properties");
     for (key, child) in &nested.properties {
-        let (path, at) = (properties.key(key), places.key(key));
+        let path = properties.key(key);
+        let at = places.key(key);
         complete_nested(errors, &path, &at, structure.properties.get(key), child);
     }
 }

@@ -7,8 +7,13 @@ use skep_schema::{Additional, Structural};
 pub(super) fn of_definition(definition: &api::CustomResourceDefinition) -> Vec<String> {
     let mut found = Vec::new();
     for version in &definition.spec.versions {
-        let schema = version.schema.as_ref().and_then(|schema| schema.open_api_v3_schema.as_ref());
-        let raw = schema.and_then(|schema| serde_json::to_value(schema).ok()).unwrap_or_default();
+        let schema = version
+            .schema
+            .as_ref()
+            .and_then(|schema| schema.open_api_v3_schema.as_ref());
+        let raw = schema
+            .and_then(|schema| serde_json::to_value(schema).ok())
+            .unwrap_or_default();
         add_warnings(&mut found, &Structural::read(&raw));
     }
     found.dedup();
@@ -31,13 +36,19 @@ fn add_warnings(found: &mut Vec<String>, schema: &Structural) {
         && matches!(items.kind.as_str(), "object" | "array")
     {
         found.push(format!(
-            "x-kubernetes-list-type: set for items of type \"{}\" is not supported by server-side apply or CEL validation \
-             rules",
+            "x-kubernetes-list-type: set for items of type \"{}\" is not supported by server-side \
+             apply or CEL validation rules",
             items.kind
         ));
     }
-    schema.properties.values().for_each(|child| add_warnings(found, child));
-    schema.items.iter().for_each(|child| add_warnings(found, child));
+    schema
+        .properties
+        .values()
+        .for_each(|child| add_warnings(found, child));
+    schema
+        .items
+        .iter()
+        .for_each(|child| add_warnings(found, child));
     if let Some(Additional::Fit(child)) = &schema.additional {
         add_warnings(found, child);
     }

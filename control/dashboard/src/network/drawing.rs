@@ -29,8 +29,16 @@ type Places<'a> = BTreeMap<&'a str, (usize, usize)>;
 /// Draws the links.
 pub(crate) fn draw(links: &Links<'_>) -> Markup {
     let places = places(links);
-    let columns = places.values().map(|(column, _)| column + 1).max().unwrap_or_default();
-    let rows = places.values().map(|(_, row)| row + 1).max().unwrap_or_default();
+    let columns = places
+        .values()
+        .map(|(column, _)| column + 1)
+        .max()
+        .unwrap_or_default();
+    let rows = places
+        .values()
+        .map(|(_, row)| row + 1)
+        .max()
+        .unwrap_or_default();
     // On the right, there is room for lines that go back.
     let width = columns.saturating_sub(1) * COLUMN + BOX_WIDTH + BEND + 2 * MARGIN;
     let height = rows * ROW + 2 * MARGIN - (ROW - BOX_HEIGHT);
@@ -49,16 +57,28 @@ fn corner((column, row): (usize, usize)) -> (usize, usize) {
 }
 
 fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Markup {
-    let (start, end) = (corner(from), corner(to));
-    let (y1, y2) = (start.1 + BOX_HEIGHT / 2, end.1 + BOX_HEIGHT / 2);
+    let start = corner(from);
+    let end = corner(to);
+    let y1 = start.1 + BOX_HEIGHT / 2;
+    let y2 = end.1 + BOX_HEIGHT / 2;
     let x1 = start.0 + BOX_WIDTH;
     // Lines to the same or an earlier column leave and arrive on the right.
-    let (x2, x3) = if to.0 > from.0 { (end.0, end.0 - BEND) } else { (end.0 + BOX_WIDTH, end.0 + BOX_WIDTH + BEND) };
+    let (x2, x3) = if to.0 > from.0 {
+        (end.0, end.0 - BEND)
+    } else {
+        (end.0 + BOX_WIDTH, end.0 + BOX_WIDTH + BEND)
+    };
     let path = format!("M{x1} {y1}C{} {y1} {x3} {y2} {x2} {y2}", x1 + BEND);
     let is_refused = link.refused > 0;
     // One more pixel per tenfold increase in connections, or in bytes from 10 kB/s on.
-    let width = 1 + (link.forwarded + link.refused).max(link.bytes_per_second() / 1_000).max(1).ilog10().min(4);
-    let (x, y) = (usize::midpoint(x1 + BEND, x3), usize::midpoint(y1, y2));
+    let width = 1
+        + (link.forwarded + link.refused)
+            .max(link.bytes_per_second() / 1_000)
+            .max(1)
+            .ilog10()
+            .min(4);
+    let x = usize::midpoint(x1 + BEND, x3);
+    let y = usize::midpoint(y1, y2);
     html! {
         path.(if is_refused { "refused" } else { "forwarded" }) d=(path) stroke-width=(width) {}
         @if is_refused {
@@ -74,7 +94,10 @@ fn line(from: (usize, usize), to: (usize, usize), link: &Link) -> Markup {
 fn workload(name: &str, place: (usize, usize)) -> Markup {
     let (x, y) = corner(place);
     let (namespace, short) = name.split_once('/').unwrap_or(("", name));
-    let cut = short.char_indices().nth(NAME_LEN_MAX).map_or(short, |(end, _)| &short[..end]);
+    let cut = short
+        .char_indices()
+        .nth(NAME_LEN_MAX)
+        .map_or(short, |(end, _)| &short[..end]);
     html! {
         g {
             title { (name) }
@@ -90,13 +113,25 @@ fn workload(name: &str, place: (usize, usize)) -> Markup {
 /// A name's column is its distance from the names without clients. In a column, names are near
 /// their clients.
 fn places<'a>(links: &Links<'a>) -> Places<'a> {
-    let names: BTreeSet<&str> = links.iter().flat_map(|(from, to, _)| [*from, *to]).collect();
-    let used: BTreeSet<&str> = links.iter().filter(|(from, to, _)| from != to).map(|(_, to, _)| *to).collect();
+    let names: BTreeSet<&str> = links
+        .iter()
+        .flat_map(|(from, to, _)| [*from, *to])
+        .collect();
+    let used: BTreeSet<&str> = links
+        .iter()
+        .filter(|(from, to, _)| from != to)
+        .map(|(_, to, _)| *to)
+        .collect();
     let mut columns: BTreeMap<&str, usize> = BTreeMap::new();
     // Each round starts at a name that no earlier round reached, which is on a cycle.
     while columns.len() < names.len() {
         let mut left = names.iter().filter(|name| !columns.contains_key(**name));
-        let starts: Vec<&str> = match left.clone().filter(|name| !used.contains(**name)).copied().collect::<Vec<_>>() {
+        let starts: Vec<&str> = match left
+            .clone()
+            .filter(|name| !used.contains(**name))
+            .copied()
+            .collect::<Vec<_>>()
+        {
             starts if starts.is_empty() => left.next().copied().into_iter().collect(),
             starts => starts,
         };
@@ -106,22 +141,41 @@ fn places<'a>(links: &Links<'a>) -> Places<'a> {
             if reached.is_empty() {
                 break;
             }
-            columns.extend(reached.iter().map(|name| (*name, column.min(COLUMNS_MAX - 1))));
-            let next = links.iter().filter(|(from, ..)| reached.contains(from)).map(|(_, to, _)| *to);
+            columns.extend(
+                reached
+                    .iter()
+                    .map(|name| (*name, column.min(COLUMNS_MAX - 1))),
+            );
+            let next = links
+                .iter()
+                .filter(|(from, ..)| reached.contains(from))
+                .map(|(_, to, _)| *to);
             reached = next.collect::<BTreeSet<_>>().into_iter().collect();
         }
     }
     let mut places = Places::new();
     for column in 0..COLUMNS_MAX {
-        let mut members: Vec<&str> = columns.iter().filter(|(_, own)| **own == column).map(|(name, _)| *name).collect();
+        let mut members: Vec<&str> = columns
+            .iter()
+            .filter(|(_, own)| **own == column)
+            .map(|(name, _)| *name)
+            .collect();
         let height = |name: &str| {
-            let rows = links.iter().filter(|(_, to, _)| *to == name).filter_map(|(from, ..)| places.get(from));
+            let rows = links
+                .iter()
+                .filter(|(_, to, _)| *to == name)
+                .filter_map(|(from, ..)| places.get(from));
             let (sum, count) = rows.fold((0, 0), |(sum, count), (_, row)| (sum + row, count + 1));
             // In hundredths, to order names between two rows.
             (sum * 100usize).checked_div(count).unwrap_or_default()
         };
         members.sort_by_cached_key(|name| (height(name), *name));
-        places.extend(members.into_iter().enumerate().map(|(row, name)| (name, (column, row))));
+        places.extend(
+            members
+                .into_iter()
+                .enumerate()
+                .map(|(row, name)| (name, (column, row))),
+        );
     }
     places
 }
@@ -136,7 +190,9 @@ mod tests {
 
     fn graph(links: &[(&str, &str, &str)]) -> Graph {
         let mut graph = Graph::default();
-        links.iter().for_each(|(from, to, verdict)| graph.add(flow(from, to, verdict), &nodes(), Instant::now()));
+        links.iter().for_each(|(from, to, verdict)| {
+            graph.add(flow(from, to, verdict), &nodes(), Instant::now())
+        });
         graph
     }
 
@@ -150,7 +206,8 @@ mod tests {
             ("a/self", "a/self", "forwarded"),
         ]);
         let places = places(&graph.shown().0);
-        let columns = ["a/web", "a/api", "a/db", "a/one", "a/two", "a/self"].map(|name| places[name].0);
+        let columns =
+            ["a/web", "a/api", "a/db", "a/one", "a/two", "a/self"].map(|name| places[name].0);
         assert_eq!(columns, [0, 1, 2, 0, 1, 0]);
         let distinct: BTreeSet<_> = places.values().collect();
         assert_eq!(distinct.len(), places.len());
@@ -163,7 +220,13 @@ mod tests {
         refused.policy = Some("a/<closed>".to_owned());
         graph.add(refused, &nodes(), Instant::now());
         let svg = draw(&graph.shown().0).into_string();
-        assert_eq!((svg.matches("class=\"refused\"").count(), svg.matches("class=\"forwarded\"").count()), (1, 1));
+        assert_eq!(
+            (
+                svg.matches("class=\"refused\"").count(),
+                svg.matches("class=\"forwarded\"").count()
+            ),
+            (1, 1)
+        );
         assert!(svg.contains("a/&lt;closed&gt;</text>"), "{svg}");
         assert!(draw(&[]).into_string().contains("svg"));
     }

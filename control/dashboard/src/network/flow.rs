@@ -86,13 +86,19 @@ impl Flow {
             None if nodes.0.contains_key(&end.ip) => None,
             None => Some(OUTSIDE.to_owned()),
         };
-        let service = || self.service.as_ref().and_then(|service| service.split(':').next()).map(str::to_owned);
+        let service = || {
+            self.service
+                .as_ref()
+                .and_then(|service| service.split(':').next())
+                .map(str::to_owned)
+        };
         // A Service without backends has no pod at its end.
         let destination = name(self.destination.as_ref()?).map(|name| match name == OUTSIDE {
             true => service().unwrap_or(name),
             false => name,
         });
-        Some((name(self.source.as_ref()?)?, destination?)).filter(|(from, to)| from != OUTSIDE || to != OUTSIDE)
+        Some((name(self.source.as_ref()?)?, destination?))
+            .filter(|(from, to)| from != OUTSIDE || to != OUTSIDE)
     }
 }
 
@@ -104,7 +110,9 @@ pub(super) mod tests {
 
     pub(in super::super) fn nodes() -> NodeNames {
         let address = json!([{"type": "InternalIP", "address": "192.0.2.1"}]);
-        NodeNames::new(&json!({"items": [{"metadata": {"name": "node-1"}, "status": {"addresses": address}}]}))
+        NodeNames::new(
+            &json!({"items": [{"metadata": {"name": "node-1"}, "status": {"addresses": address}}]}),
+        )
     }
 
     /// A connection between pods, or addresses if they have no slash.
@@ -113,13 +121,19 @@ pub(super) mod tests {
             true => json!({"ip": "10.42.0.7", "pod": name}),
             false => json!({"ip": name}),
         };
-        serde_json::from_value(json!({"source": end(from), "destination": end(to), "verdict": verdict})).unwrap()
+        serde_json::from_value(
+            json!({"source": end(from), "destination": end(to), "verdict": verdict}),
+        )
+        .unwrap()
     }
 
     #[test]
     fn ends_are_named() {
         let ends = |from: &str, to: &str| flow(from, to, "forwarded").ends(&nodes());
-        assert_eq!(ends("a/x", "203.0.113.9"), Some(("a/x".to_owned(), OUTSIDE.to_owned())));
+        assert_eq!(
+            ends("a/x", "203.0.113.9"),
+            Some(("a/x".to_owned(), OUTSIDE.to_owned()))
+        );
         assert_eq!(ends("192.0.2.1", "a/x"), None, "a probe");
         assert_eq!(ends("203.0.113.9", "198.51.100.1"), None);
         let mut nobody = flow("a/x", "10.96.0.9", "refused");

@@ -43,15 +43,22 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn bytes_per_second(&self) -> u64 {
-        self.rates.values().fold(0, |sum, (rate, _)| sum.saturating_add(*rate))
+        self.rates
+            .values()
+            .fold(0, |sum, (rate, _)| sum.saturating_add(*rate))
     }
 
     /// The rate for display; `None` if the link is idle.
     pub(crate) fn rate(&self) -> Option<String> {
         let rate = self.bytes_per_second();
-        let (unit, bits) =
-            [("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)].into_iter().find(|(_, bits)| rate >> *bits > 0_u64)?;
-        Some(format!("{:.*} {unit}/s", usize::from(bits > 0), rate as f64 / 2_f64.powi(bits)))
+        let (unit, bits) = [("GiB", 30), ("MiB", 20), ("KiB", 10), ("B", 0)]
+            .into_iter()
+            .find(|(_, bits)| rate >> *bits > 0_u64)?;
+        Some(format!(
+            "{:.*} {unit}/s",
+            usize::from(bits > 0),
+            rate as f64 / 2_f64.powi(bits)
+        ))
     }
 
     /// The highest RTT that a node reports, in microseconds.
@@ -63,10 +70,15 @@ impl Link {
 impl Graph {
     pub(crate) fn add(&mut self, flow: Flow, nodes: &NodeNames, now: Instant) {
         self.lost += flow.lost.unwrap_or_default();
-        let Some(ends) = flow.ends(nodes).filter(|_| flow.verdict.as_deref().is_some_and(|it| it != "waiting")) else {
+        let Some(ends) = flow
+            .ends(nodes)
+            .filter(|_| flow.verdict.as_deref().is_some_and(|it| it != "waiting"))
+        else {
             return;
         };
-        let Some(link) = self.touch(ends, now) else { return };
+        let Some(link) = self.touch(ends, now) else {
+            return;
+        };
         if flow.is_refused() {
             link.refused += 1;
             (link.reason, link.policy) = (flow.reason, flow.policy);
@@ -78,15 +90,26 @@ impl Graph {
     }
 
     /// Replaces a node's rates with those between two readings of its counters.
-    pub(crate) fn measure(&mut self, node: &str, [before, after]: [&[Pair]; 2], elapsed: Duration, now: Instant) {
+    pub(crate) fn measure(
+        &mut self,
+        node: &str,
+        [before, after]: [&[Pair]; 2],
+        elapsed: Duration,
+        now: Instant,
+    ) {
         for link in self.links.values_mut() {
             link.rates.remove(node);
         }
         let total = |pair: &Pair| pair.sent_bytes.saturating_add(pair.received_bytes);
-        let before: BTreeMap<_, _> =
-            before.iter().map(|it| ((&it.client, &it.server, &it.service), total(it))).collect();
+        let before: BTreeMap<_, _> = before
+            .iter()
+            .map(|it| ((&it.client, &it.server, &it.service), total(it)))
+            .collect();
         let is_shown = |name: &str| name.contains('/') || name == OUTSIDE;
-        for pair in after.iter().filter(|pair| is_shown(&pair.client) && is_shown(&pair.server)) {
+        for pair in after
+            .iter()
+            .filter(|pair| is_shown(&pair.client) && is_shown(&pair.server))
+        {
             let earlier = before.get(&(&pair.client, &pair.server, &pair.service));
             let bytes = total(pair).saturating_sub(earlier.copied().unwrap_or(0));
             if (bytes > 0 || pair.rtt_us.is_some())
@@ -123,13 +146,20 @@ impl Graph {
 
     /// Removes expired links.
     pub(crate) fn expire(&mut self, now: Instant) {
-        self.links.retain(|_, link| now.duration_since(link.last) < KEPT);
+        self.links
+            .retain(|_, link| now.duration_since(link.last) < KEPT);
     }
 
     /// The most important links, and how many others there are.
     pub(crate) fn shown(&self) -> (Vec<(&str, &str, &Link)>, usize) {
-        let mut links: Vec<_> = self.links.iter().map(|((from, to), link)| (&**from, &**to, link)).collect();
-        links.sort_by_key(|(.., link)| std::cmp::Reverse((link.refused > 0, link.bytes_per_second(), link.forwarded)));
+        let mut links: Vec<_> = self
+            .links
+            .iter()
+            .map(|((from, to), link)| (&**from, &**to, link))
+            .collect();
+        links.sort_by_key(|(.., link)| {
+            std::cmp::Reverse((link.refused > 0, link.bytes_per_second(), link.forwarded))
+        });
         let others = links.len().saturating_sub(LINKS_MAX);
         links.truncate(LINKS_MAX);
         // Positions on the map must not depend on the counts.
@@ -145,7 +175,9 @@ mod tests {
 
     #[test]
     fn the_rates_of_nodes_are_added_and_replaced() {
-        let (mut graph, now, elapsed) = (Graph::default(), Instant::now(), Duration::from_secs(2));
+        let mut graph = Graph::default();
+        let now = Instant::now();
+        let elapsed = Duration::from_secs(2);
         let pair = |client: &str, sent_bytes, rtt_us| Pair {
             client: client.into(),
             server: "a/db".into(),
@@ -153,29 +185,63 @@ mod tests {
             rtt_us,
             ..Pair::default()
         };
-        graph.measure("n1", [&[pair("a/web", 100, None)], &[pair("a/web", 300, Some(7))]], elapsed, now);
-        graph.measure("n2", [&[], &[pair("a/web", 20, Some(5)), pair("node", 20, None)]], elapsed, now);
+        graph.measure(
+            "n1",
+            [&[pair("a/web", 100, None)], &[pair("a/web", 300, Some(7))]],
+            elapsed,
+            now,
+        );
+        graph.measure(
+            "n2",
+            [&[], &[pair("a/web", 20, Some(5)), pair("node", 20, None)]],
+            elapsed,
+            now,
+        );
         let shown = |graph: &Graph| -> Vec<_> {
-            graph.shown().0.iter().map(|(.., link)| (link.bytes_per_second(), link.rtt_us())).collect()
+            graph
+                .shown()
+                .0
+                .iter()
+                .map(|(.., link)| (link.bytes_per_second(), link.rtt_us()))
+                .collect()
         };
         assert_eq!(shown(&graph), [(110, Some(7))]);
-        graph.measure("n1", [&[pair("a/web", 300, None)], &[pair("a/web", 1, None)]], elapsed, now);
+        graph.measure(
+            "n1",
+            [&[pair("a/web", 300, None)], &[pair("a/web", 1, None)]],
+            elapsed,
+            now,
+        );
         assert_eq!(shown(&graph), [(10, Some(5))], "the node has restarted");
     }
 
     #[test]
     fn links_are_counted_and_expire() {
-        let (mut graph, now) = (Graph::default(), Instant::now());
+        let mut graph = Graph::default();
+        let now = Instant::now();
         graph.add(flow("a/web-0", "a/db-0", "forwarded"), &nodes(), now);
         graph.add(flow("a/web-1", "a/db-0", "forwarded"), &nodes(), now);
         let mut refused = flow("b/spy", "a/db-0", "refused");
         refused.policy = Some("a/db".to_owned());
         graph.add(refused, &nodes(), now + KEPT / 2);
-        graph.add(Flow { lost: Some(3), ..Flow::default() }, &nodes(), now);
+        graph.add(
+            Flow {
+                lost: Some(3),
+                ..Flow::default()
+            },
+            &nodes(),
+            now,
+        );
         let (links, others) = graph.shown();
         assert_eq!((links.len(), others, graph.lost), (2, 0, 3));
-        assert_eq!((links[0].0, links[0].1, links[0].2.forwarded), ("a/web", "a/db", 2));
-        assert_eq!((links[1].2.refused, links[1].2.policy.as_deref()), (1, Some("a/db")));
+        assert_eq!(
+            (links[0].0, links[0].1, links[0].2.forwarded),
+            ("a/web", "a/db", 2)
+        );
+        assert_eq!(
+            (links[1].2.refused, links[1].2.policy.as_deref()),
+            (1, Some("a/db"))
+        );
         graph.expire(now + KEPT);
         assert_eq!(graph.shown().0.len(), 1);
     }

@@ -56,7 +56,11 @@ pub(crate) struct Seen {
 
 impl FlowCollector {
     pub(crate) fn new(client: &Client, stop: &CancellationToken) -> Self {
-        Self { client: client.clone(), stop: stop.clone(), current: Mutex::default() }
+        Self {
+            client: client.clone(),
+            stop: stop.clone(),
+            current: Mutex::default(),
+        }
     }
 
     /// The traffic, for a user who may get `nodes/proxy`.
@@ -66,12 +70,17 @@ impl FlowCollector {
             return traffic;
         }
         let stop = self.stop.child_token();
-        let traffic = Arc::new(Traffic { seen: Mutex::default(), _stop: stop.clone().drop_guard() });
+        let traffic = Arc::new(Traffic {
+            seen: Mutex::default(),
+            _stop: stop.clone().drop_guard(),
+        });
         *current = Arc::downgrade(&traffic);
-        let (client, shared) = (self.client.clone(), Weak::clone(&current));
+        let client = self.client.clone();
+        let shared = Weak::clone(&current);
         tokio::spawn(async move {
-            let follow =
-                skep_supervisor::supervise("dashboard-traffic", &stop, || follow_all(client.clone(), shared.clone()));
+            let follow = skep_supervisor::supervise("dashboard-traffic", &stop, || {
+                follow_all(client.clone(), shared.clone())
+            });
             stop.run_until_cancelled(follow).await
         });
         traffic
@@ -89,14 +98,20 @@ impl Traffic {
 
 /// Follows every node that the cluster has, also those that join later.
 async fn follow_all(client: Client, traffic: Weak<Traffic>) {
-    let (mut tasks, mut followed) = (JoinSet::new(), HashMap::<String, AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut followed = HashMap::<String, AbortHandle>::new();
     loop {
         let request = Request::get(NODES.list_path(None)).body(Vec::new());
         let listed = match request {
-            Ok(request) => client.request::<Value>(request).await.map_err(|error| error.to_string()),
+            Ok(request) => client
+                .request::<Value>(request)
+                .await
+                .map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
-        let Some(traffic) = traffic.upgrade() else { return };
+        let Some(traffic) = traffic.upgrade() else {
+            return;
+        };
         match listed {
             Err(error) => tracing::warn!(error, "failed to list nodes for the connection map"),
             Ok(nodes) => {
@@ -106,7 +121,12 @@ async fn follow_all(client: Client, traffic: Weak<Traffic>) {
                     let is_there = names.contains(name);
                     if !is_there {
                         task.abort();
-                        traffic.seen.lock().graph.measure(name, [&[], &[]], MEASURE, Instant::now());
+                        traffic.seen.lock().graph.measure(
+                            name,
+                            [&[], &[]],
+                            MEASURE,
+                            Instant::now(),
+                        );
                     }
                     is_there
                 });
@@ -142,7 +162,9 @@ async fn follow(client: Client, node: String, traffic: Weak<Traffic>) {
                 }
             },
         };
-        let Some(traffic) = traffic.upgrade() else { return };
+        let Some(traffic) = traffic.upgrade() else {
+            return;
+        };
         traffic.seen.lock().problems.insert(node.clone(), why);
         drop(traffic);
         tokio::time::sleep(RETRY).await;
@@ -151,12 +173,23 @@ async fn follow(client: Client, node: String, traffic: Weak<Traffic>) {
 
 /// Polls a node's byte counters. A node without them still shows its connections.
 async fn measure(client: Client, node: String, traffic: Weak<Traffic>) {
-    let (mut before, mut read_at) = (None::<Vec<Pair>>, Instant::now());
+    let mut before = None::<Vec<Pair>>;
+    let mut read_at = Instant::now();
     loop {
-        let after = tokio::time::timeout(REFRESH, read_pairs(&client, &node)).await.ok().flatten();
+        let after = tokio::time::timeout(REFRESH, read_pairs(&client, &node))
+            .await
+            .ok()
+            .flatten();
         let readings = before.as_deref().zip(after.as_deref()).unwrap_or_default();
-        let Some(traffic) = traffic.upgrade() else { return };
-        traffic.seen.lock().graph.measure(&node, readings.into(), read_at.elapsed(), Instant::now());
+        let Some(traffic) = traffic.upgrade() else {
+            return;
+        };
+        traffic.seen.lock().graph.measure(
+            &node,
+            readings.into(),
+            read_at.elapsed(),
+            Instant::now(),
+        );
         drop(traffic);
         (before, read_at) = (after, Instant::now());
         tokio::time::sleep(MEASURE).await;
@@ -164,23 +197,37 @@ async fn measure(client: Client, node: String, traffic: Weak<Traffic>) {
 }
 
 async fn read_pairs(client: &Client, node: &str) -> Option<Vec<Pair>> {
-    let request = Request::get(kernel_path(node, "traffic?by=pair")).body(Vec::new()).ok()?;
-    let (body, mut json) = (Box::pin(client.request_stream(request).await.ok()?), Vec::new());
+    let request = Request::get(kernel_path(node, "traffic?by=pair"))
+        .body(Vec::new())
+        .ok()?;
+    let body = Box::pin(client.request_stream(request).await.ok()?);
+    let mut json = Vec::new();
     body.take(PAIRS_LEN_MAX).read_to_end(&mut json).await.ok()?;
     serde_json::from_slice(&json).ok()
 }
 
 async fn read(lines: impl AsyncBufRead, node: &str, traffic: &Weak<Traffic>) {
-    let (mut lines, mut line) = (std::pin::pin!(lines), Vec::new());
+    let mut lines = std::pin::pin!(lines);
+    let mut line = Vec::new();
     loop {
         line.clear();
-        let read = lines.as_mut().take(LINE_LEN_MAX).read_until(b'\n', &mut line).await;
+        let read = lines
+            .as_mut()
+            .take(LINE_LEN_MAX)
+            .read_until(b'\n', &mut line)
+            .await;
         if read.is_err() || !line.ends_with(b"\n") {
             return;
         }
-        let Some(traffic) = traffic.upgrade() else { return };
+        let Some(traffic) = traffic.upgrade() else {
+            return;
+        };
         let mut seen = traffic.seen.lock();
-        let Seen { graph, problems, nodes } = &mut *seen;
+        let Seen {
+            graph,
+            problems,
+            nodes,
+        } = &mut *seen;
         problems.remove(node);
         // A newer node may report events that this version does not know.
         if let Ok(flow) = serde_json::from_slice::<Flow>(&line) {

@@ -17,9 +17,20 @@ use crate::visit::{Query, Visit};
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 
 /// The actions that the user may perform, as buttons.
-pub(super) async fn buttons(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &serde_json::Value) -> Markup {
-    let may = async |verb, subresource| visit.api.may(verb, kind, subresource, Some(namespace)).await;
-    let (scales, patches, deletes) = futures::join!(may("patch", "scale"), may("patch", ""), may("delete", ""));
+pub(super) async fn buttons(
+    visit: &Visit,
+    kind: &Kind<'_>,
+    namespace: &str,
+    object: &serde_json::Value,
+) -> Markup {
+    let may = async |verb, subresource| {
+        visit
+            .api
+            .may(verb, kind, subresource, Some(namespace))
+            .await
+    };
+    let (scales, patches, deletes) =
+        futures::join!(may("patch", "scale"), may("patch", ""), may("delete", ""));
     let button = |action: &str, label: &str| {
         html! {
             form method="post" action=(action) { button { (label) } }
@@ -87,11 +98,21 @@ pub(crate) fn ask(
             a.button href=(page) autofocus { "Keep it" }
         }
     };
-    Ok(Page { title: name, section: kind.section(), content }.render(visit))
+    Ok(Page {
+        title: name,
+        section: kind.section(),
+        content,
+    }
+    .render(visit))
 }
 
 fn replicas(form: &Query) -> Result<u32, ApiError> {
-    let wrong = |_| ApiError::new(StatusCode::BAD_REQUEST, "Replicas must be a whole number, 0 or more.");
+    let wrong = |_| {
+        ApiError::new(
+            StatusCode::BAD_REQUEST,
+            "Replicas must be a whole number, 0 or more.",
+        )
+    };
     form.get("replicas").parse().map_err(wrong)
 }
 
@@ -101,7 +122,10 @@ fn consequence(kind: &Kind<'_>) -> &'static str {
         "pods" => "Its containers are stopped. If a workload controls it, a new pod replaces it.",
         "persistentvolumeclaims" | "persistentvolumes" => "The data in the volume may be lost.",
         "nodes" => "Its pods are deleted, too.",
-        _ if kind.is_scalable() || kind.is_restartable() || matches!(kind.plural, "jobs" | "cronjobs") => {
+        _ if kind.is_scalable()
+            || kind.is_restartable()
+            || matches!(kind.plural, "jobs" | "cronjobs") =>
+        {
             "Its pods are deleted, too."
         }
         _ => "Anything that uses it may stop working.",
@@ -120,11 +144,20 @@ pub(crate) async fn perform(
     let done = match action {
         "delete" => {
             // As `kubectl` does. Without it, the pods of a Job would stay.
-            visit.api.delete(&format!("{path}?propagationPolicy=Background")).await?;
+            visit
+                .api
+                .delete(&format!("{path}?propagationPolicy=Background"))
+                .await?;
             return Ok(answer::redirect(&visit.list_link(kind)));
         }
         "scale" if kind.is_scalable() => {
-            visit.api.patch(&format!("{path}/scale"), &json!({"spec": {"replicas": replicas(form)?}})).await?;
+            visit
+                .api
+                .patch(
+                    &format!("{path}/scale"),
+                    &json!({"spec": {"replicas": replicas(form)?}}),
+                )
+                .await?;
             "scaled"
         }
         "restart" if kind.is_restartable() => {
@@ -134,16 +167,33 @@ pub(crate) async fn perform(
             "restarted"
         }
         "suspend" | "resume" if kind.plural == "cronjobs" => {
-            visit.api.patch(&path, &json!({"spec": {"suspend": action == "suspend"}})).await?;
+            visit
+                .api
+                .patch(&path, &json!({"spec": {"suspend": action == "suspend"}}))
+                .await?;
             "changed"
         }
         "cordon" | "uncordon" if kind.plural == NODES.plural => {
-            visit.api.patch(&path, &json!({"spec": {"unschedulable": action == "cordon"}})).await?;
+            visit
+                .api
+                .patch(
+                    &path,
+                    &json!({"spec": {"unschedulable": action == "cordon"}}),
+                )
+                .await?;
             "changed"
         }
-        _ => return Err(ApiError::new(StatusCode::NOT_FOUND, "There is no such action.")),
+        _ => {
+            return Err(ApiError::new(
+                StatusCode::NOT_FOUND,
+                "There is no such action.",
+            ));
+        }
     };
-    Ok(answer::redirect(&visit.link_with(&kind.page_path(namespace, name), &[("done", done)])))
+    Ok(answer::redirect(&visit.link_with(
+        &kind.page_path(namespace, name),
+        &[("done", done)],
+    )))
 }
 
 /// The notice about the last action.

@@ -27,18 +27,32 @@ const AT_ONCE: usize = 8;
 /// Shows the section's kinds, or only the one in the parameter `kind`.
 pub(crate) async fn show(visit: &Visit, section: &Section) -> Response<Body> {
     let only = visit.query.get("kind");
-    let wanted = section.kinds.iter().filter(|plural| only.is_empty() || only == **plural);
+    let wanted = section
+        .kinds
+        .iter()
+        .filter(|plural| only.is_empty() || only == **plural);
     let kinds: Vec<&Kind<'_>> = wanted.filter_map(|plural| Kind::find(plural)).collect();
     of_kinds(visit, section, section.title, &kinds).await
 }
 
 /// Shows the objects of these kinds.
-pub(crate) async fn of_kinds(visit: &Visit, section: &Section, title: &str, kinds: &[&Kind<'_>]) -> Response<Body> {
+pub(crate) async fn of_kinds(
+    visit: &Visit,
+    section: &Section,
+    title: &str,
+    kinds: &[&Kind<'_>],
+) -> Response<Body> {
     let tables = join_all(kinds.iter().map(|kind| rows(visit, kind))).await;
     let is_single = kinds.len() == 1;
     // Sections often have kinds that nobody uses.
-    let is_empty = |table: &Result<Table, ApiError>| table.as_ref().is_ok_and(|table| table.rows.is_empty());
-    let empty: Vec<_> = kinds.iter().zip(&tables).filter(|(_, table)| is_empty(table)).map(|(kind, _)| kind).collect();
+    let is_empty =
+        |table: &Result<Table, ApiError>| table.as_ref().is_ok_and(|table| table.rows.is_empty());
+    let empty: Vec<_> = kinds
+        .iter()
+        .zip(&tables)
+        .filter(|(_, table)| is_empty(table))
+        .map(|(kind, _)| kind)
+        .collect();
     let content = html! {
         div.head {
             h1 { (title) }
@@ -65,7 +79,12 @@ pub(crate) async fn of_kinds(visit: &Visit, section: &Section, title: &str, kind
             }
         }
     };
-    Page { title, section: section.path, content }.render(visit)
+    Page {
+        title,
+        section: section.path,
+        content,
+    }
+    .render(visit)
 }
 
 pub(super) fn filter(visit: &Visit, section: &Section, only: &str) -> Markup {
@@ -107,11 +126,14 @@ async fn rows(visit: &Visit, kind: &Kind<'_>) -> Result<Table, ApiError> {
     let mut found = page(visit, kind, CHUNK_LEN, "").await?;
     // Table rows are expensive. Counted resources can be searched without them, except for
     // the addresses and ports of Services.
-    let is_address =
-        kind.plural == SERVICES.plural && (wanted.contains(['.', ':', '/']) || wanted.parse::<u16>().is_ok());
+    let is_address = kind.plural == SERVICES.plural
+        && (wanted.contains(['.', ':', '/']) || wanted.parse::<u16>().is_ok());
     if !found.metadata.next.is_empty()
         && !is_address
-        && let Some(keys) = visit.summary.find(kind.plural, visit.namespace.as_deref(), &wanted, PAGE_LEN)
+        && let Some(keys) =
+            visit
+                .summary
+                .find(kind.plural, visit.namespace.as_deref(), &wanted, PAGE_LEN)
     {
         return named(visit, kind, keys).await;
     }
@@ -120,7 +142,9 @@ async fn rows(visit: &Visit, kind: &Kind<'_>) -> Result<Table, ApiError> {
     while found.rows.len() < PAGE_LEN && !found.metadata.next.is_empty() {
         let next = page(visit, kind, CHUNK_LEN, &found.metadata.next).await?;
         found.metadata = next.metadata;
-        found.rows.extend(next.rows.into_iter().filter(|row| row.contains(&wanted)));
+        found
+            .rows
+            .extend(next.rows.into_iter().filter(|row| row.contains(&wanted)));
     }
     found.rows.truncate(PAGE_LEN);
     found.metadata = Default::default();
@@ -131,7 +155,10 @@ async fn rows(visit: &Visit, kind: &Kind<'_>) -> Result<Table, ApiError> {
 async fn named(visit: &Visit, kind: &Kind<'_>, keys: Vec<Key>) -> Result<Table, ApiError> {
     let row = async |(namespace, name): Key| {
         let select = query(&[("fieldSelector", &format!("metadata.name={name}"))]);
-        visit.api.table(&format!("{}{select}", kind.list_path(Some(&namespace)))).await
+        visit
+            .api
+            .table(&format!("{}{select}", kind.list_path(Some(&namespace))))
+            .await
     };
     let mut tables = stream::iter(keys.into_iter().map(row)).buffered(AT_ONCE);
     let mut all = Table::default();
@@ -148,13 +175,19 @@ async fn page(visit: &Visit, kind: &Kind<'_>, limit: usize, from: &str) -> Resul
 }
 
 fn path_with(path: &str, limit: usize, from: &str) -> String {
-    format!("{path}{}", query(&[("limit", &limit.to_string()), ("continue", from)]))
+    format!(
+        "{path}{}",
+        query(&[("limit", &limit.to_string()), ("continue", from)])
+    )
 }
 
 /// The latest events. The API sorts them by name, so all have to be read.
 async fn events(visit: &Visit, wanted: &str) -> Result<Table, ApiError> {
     let path = EVENTS.list_path(visit.namespace.as_deref());
-    let mut events = visit.api.table(&format!("{path}?includeObject=Object")).await?;
+    let mut events = visit
+        .api
+        .table(&format!("{path}?includeObject=Object"))
+        .await?;
     events.rows.retain(|row| row.contains(wanted));
     latest_first(&mut events.rows);
     events.rows.truncate(PAGE_LEN);
@@ -164,8 +197,15 @@ async fn events(visit: &Visit, wanted: &str) -> Result<Table, ApiError> {
 /// Sorts events by when they were last seen.
 pub(super) fn latest_first(events: &mut [Row]) {
     let time = |row: &Row| {
-        let fields = ["/series/lastObservedTime", "/lastTimestamp", "/eventTime", "/metadata/creationTimestamp"];
-        let mut times = fields.iter().filter_map(|field| row.object.pointer(field).and_then(Value::as_str));
+        let fields = [
+            "/series/lastObservedTime",
+            "/lastTimestamp",
+            "/eventTime",
+            "/metadata/creationTimestamp",
+        ];
+        let mut times = fields
+            .iter()
+            .filter_map(|field| row.object.pointer(field).and_then(Value::as_str));
         // All times are in UTC, and precise to the second at least.
         times.next().unwrap_or_default().to_owned()
     };

@@ -16,11 +16,19 @@ use crate::visit::{Query, Visit};
 /// How many earlier lines are shown.
 const LINES: &str = "1000";
 
-pub(crate) async fn show(visit: &Visit, namespace: &str, name: &str) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn show(
+    visit: &Visit,
+    namespace: &str,
+    name: &str,
+) -> Result<Response<Body>, ApiError> {
     let pod: Value = visit.api.get(&PODS.object_path(namespace, name)).await?;
-    let (container, previous) = (containers::chosen(&pod, &visit.query), visit.query.get("previous"));
+    let container = containers::chosen(&pod, &visit.query);
+    let previous = visit.query.get("previous");
     let path = format!("{}/log", PODS.page_path(namespace, name));
-    let source = format!("{path}{}", text_of(&[("container", container), ("previous", previous)]));
+    let source = format!(
+        "{path}{}",
+        text_of(&[("container", container), ("previous", previous)])
+    );
     let content = html! {
         (head(visit, &PODS, namespace, name, "logs"))
         form.choices {
@@ -34,17 +42,36 @@ pub(crate) async fn show(visit: &Visit, namespace: &str, name: &str) -> Result<R
         pre #log data-source=(source) tabindex="0" role="log" aria-label="Log" {}
         p #log-state .calm role="status" { noscript { "Following a log requires JavaScript. " a href=(source) { "Show it as text" } } }
     };
-    Ok(Page { title: name, section: PODS.section(), content }.render(visit))
+    Ok(Page {
+        title: name,
+        section: PODS.section(),
+        content,
+    }
+    .render(visit))
 }
 
 /// The log as text. Streams new lines if the browser asks to follow.
-pub(crate) async fn stream(api: &Api, query: &Query, namespace: &str, name: &str) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn stream(
+    api: &Api,
+    query: &Query,
+    namespace: &str,
+    name: &str,
+) -> Result<Response<Body>, ApiError> {
     let options = text_of(&[
         ("container", query.get("container")),
         ("previous", query.get("previous")),
         ("follow", query.get("follow")),
         ("tailLines", LINES),
     ]);
-    let log = api.stream(&format!("{}/log{options}", PODS.object_path(namespace, name))).await?;
-    Ok(with_type(StatusCode::OK, "text/plain; charset=utf-8", log.into_body()))
+    let log = api
+        .stream(&format!(
+            "{}/log{options}",
+            PODS.object_path(namespace, name)
+        ))
+        .await?;
+    Ok(with_type(
+        StatusCode::OK,
+        "text/plain; charset=utf-8",
+        log.into_body(),
+    ))
 }

@@ -14,12 +14,16 @@ use crate::visit::Visit;
 /// Lists them, or the objects of the one in the parameter `kind`.
 pub(crate) async fn show(visit: &Visit, section: &Section) -> Result<Response<Body>, ApiError> {
     let resources = Resource::all(&visit.api).await?;
-    if let Some(resource) = resources.iter().find(|resource| resource.name == visit.query.get("kind")) {
+    if let Some(resource) = resources
+        .iter()
+        .find(|resource| resource.name == visit.query.get("kind"))
+    {
         return Ok(list::of_kinds(visit, section, &resource.name, &[&resource.kind()]).await);
     }
     let wanted = visit.query.get("q").to_lowercase();
     let shown = resources.iter().filter(|resource| {
-        resource.name.to_lowercase().contains(&wanted) || resource.kind.to_lowercase().contains(&wanted)
+        resource.name.to_lowercase().contains(&wanted)
+            || resource.kind.to_lowercase().contains(&wanted)
     });
     let content = html! {
         div.head {
@@ -38,5 +42,10 @@ pub(crate) async fn show(visit: &Visit, section: &Section) -> Result<Response<Bo
             } }
         }
     };
-    Ok(Page { title: section.title, section: section.path, content }.render(visit))
+    Ok(Page {
+        title: section.title,
+        section: section.path,
+        content,
+    }
+    .render(visit))
 }

@@ -27,7 +27,17 @@ const EVERY: Duration = Duration::from_secs(1);
 /// The keepalive interval: an SSE comment detects a browser that has disconnected.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
-const COLUMNS: [&str; 9] = ["From", "To", "Service", "Connections", "Refused", "By", "Connect time", "Traffic", "RTT"];
+const COLUMNS: [&str; 9] = [
+    "From",
+    "To",
+    "Service",
+    "Connections",
+    "Refused",
+    "By",
+    "Connect time",
+    "Traffic",
+    "RTT",
+];
 
 const REFUSED: &str = "The connection map requires permission to get nodes/proxy.";
 
@@ -47,18 +57,29 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
             p.problem { (REFUSED) }
         }
     };
-    Page { title: "Network", section: "network", content }.render(visit)
+    Page {
+        title: "Network",
+        section: "network",
+        content,
+    }
+    .render(visit)
 }
 
 /// The map as server-sent events. Each event has the whole map.
-pub(crate) async fn stream(api: &Api, query: &Query, collector: &FlowCollector) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn stream(
+    api: &Api,
+    query: &Query,
+    collector: &FlowCollector,
+) -> Result<Response<Body>, ApiError> {
     if !may_look(api).await {
         return Err(ApiError::new(StatusCode::FORBIDDEN, REFUSED));
     }
     let events = events(collector.watch(), query.get("namespace").to_owned());
     let events = events.take_until(api.stop_token().cancelled_owned());
     let frames = events.map(|event| Ok::<_, Infallible>(Frame::data(Bytes::from(event))));
-    let body = StreamBody::new(frames).map_err(|never| match never {}).boxed_unsync();
+    let body = StreamBody::new(frames)
+        .map_err(|never| match never {})
+        .boxed_unsync();
     Ok(with_type(StatusCode::OK, "text/event-stream", body))
 }
 
@@ -70,7 +91,8 @@ fn events(traffic: Arc<Traffic>, namespace: String) -> Pin<Box<dyn Stream<Item =
     Box::pin(async_stream::stream! {
         let mut every = tokio::time::interval(EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut last, mut sent) = (String::new(), Instant::now());
+        let mut last = String::new();
+        let mut sent = Instant::now();
         loop {
             every.tick().await;
             let now = view(&traffic.seen(), &namespace).into_string();
@@ -85,7 +107,12 @@ fn events(traffic: Arc<Traffic>, namespace: String) -> Pin<Box<dyn Stream<Item =
     })
 }
 
-fn view(Seen { graph, problems, .. }: &Seen, namespace: &str) -> Markup {
+fn view(
+    Seen {
+        graph, problems, ..
+    }: &Seen,
+    namespace: &str,
+) -> Markup {
     let (mut links, others) = graph.shown();
     let belongs = |name: &str| namespace.is_empty() || name.split('/').next() == Some(namespace);
     links.retain(|(from, to, _)| belongs(from) || belongs(to));
@@ -142,6 +169,9 @@ mod tests {
 
     #[test]
     fn durations_have_fitting_units() {
-        assert_eq!([250, 1_500, 2_000_000].map(duration), ["250 µs", "1.5 ms", "2.0 s"]);
+        assert_eq!(
+            [250, 1_500, 2_000_000].map(duration),
+            ["250 µs", "1.5 ms", "2.0 s"]
+        );
     }
 }

@@ -34,11 +34,23 @@ pub(crate) async fn show(
 ) -> Result<Response<Body>, ApiError> {
     let object: Value = visit.api.get(&kind.object_path(namespace, name)).await?;
     let pods = OptionFuture::from(pods_query(kind, name, &object).map(async |select| {
-        visit.api.table(&format!("{}{select}", PODS.list_path(Some(namespace).filter(|_| kind.namespaced)))).await
+        visit
+            .api
+            .table(&format!(
+                "{}{select}",
+                PODS.list_path(Some(namespace).filter(|_| kind.namespaced))
+            ))
+            .await
     }));
-    let kernel = OptionFuture::from((kind.plural == SERVICES.plural).then(|| kernel::view(visit, namespace, name)));
-    let (buttons, events, pods, kernel) =
-        futures::join!(action::buttons(visit, kind, namespace, &object), events(visit, kind, &object), pods, kernel);
+    let kernel = OptionFuture::from(
+        (kind.plural == SERVICES.plural).then(|| kernel::view(visit, namespace, name)),
+    );
+    let (buttons, events, pods, kernel) = futures::join!(
+        action::buttons(visit, kind, namespace, &object),
+        events(visit, kind, &object),
+        pods,
+        kernel
+    );
     let chosen = visit.namespace.as_deref();
     let content = html! {
         (head(visit, kind, namespace, name, ""))
@@ -68,11 +80,22 @@ pub(crate) async fn show(
             }
         }
     };
-    Ok(Page { title: name, section: kind.section(), content }.render(visit))
+    Ok(Page {
+        title: name,
+        section: kind.section(),
+        content,
+    }
+    .render(visit))
 }
 
 /// The header: name, back link, and tabs.
-pub(crate) fn head(visit: &Visit, kind: &Kind<'_>, namespace: &str, name: &str, tab: &str) -> Markup {
+pub(crate) fn head(
+    visit: &Visit,
+    kind: &Kind<'_>,
+    namespace: &str,
+    name: &str,
+    tab: &str,
+) -> Markup {
     let page = kind.page_path(namespace, name);
     let mut tabs = vec![("", "Overview"), ("yaml", "YAML")];
     if kind.plural == PODS.plural {
@@ -98,7 +121,10 @@ pub(crate) fn head(visit: &Visit, kind: &Kind<'_>, namespace: &str, name: &str, 
 /// The query for the pods that belong to an object. `None` if a kind has none.
 fn pods_query(kind: &Kind<'_>, name: &str, object: &Value) -> Option<String> {
     if kind.plural == NODES.plural {
-        return Some(query(&[("fieldSelector", &format!("spec.nodeName={name}")), ("limit", PODS_MAX)]));
+        return Some(query(&[
+            ("fieldSelector", &format!("spec.nodeName={name}")),
+            ("limit", PODS_MAX),
+        ]));
     }
     let selector = match kind.plural {
         "services" | "replicationcontrollers" => labels(&object["spec"]["selector"]),
@@ -110,11 +136,17 @@ fn pods_query(kind: &Kind<'_>, name: &str, object: &Value) -> Option<String> {
 
 /// A `LabelSelector` as text.
 fn selector(selector: &Value) -> String {
-    let expressions = selector["matchExpressions"].as_array().into_iter().flatten();
+    let expressions = selector["matchExpressions"]
+        .as_array()
+        .into_iter()
+        .flatten();
     let expressions = expressions.filter_map(|expression| {
         let key = expression["key"].as_str()?;
         let values = expression["values"].as_array().into_iter().flatten();
-        let values = values.filter_map(Value::as_str).collect::<Vec<_>>().join(",");
+        let values = values
+            .filter_map(Value::as_str)
+            .collect::<Vec<_>>()
+            .join(",");
         match expression["operator"].as_str()? {
             "In" => Some(format!("{key} in ({values})")),
             "NotIn" => Some(format!("{key} notin ({values})")),
@@ -124,20 +156,30 @@ fn selector(selector: &Value) -> String {
         }
     });
     let labels = Some(labels(&selector["matchLabels"])).filter(|labels| !labels.is_empty());
-    labels.into_iter().chain(expressions).collect::<Vec<_>>().join(",")
+    labels
+        .into_iter()
+        .chain(expressions)
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// A map of labels as text.
 fn labels(labels: &Value) -> String {
     let pairs = labels.as_object().into_iter().flatten();
-    pairs.filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?))).collect::<Vec<_>>().join(",")
+    pairs
+        .filter_map(|(key, value)| Some(format!("{key}={}", value.as_str()?)))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// The latest events about an object. `None` if the user may not see them.
 async fn events(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Option<Table> {
     // A node's events refer to it by name, not by UID.
     let select = match kind.plural == NODES.plural {
-        true => format!("involvedObject.kind=Node,involvedObject.name={}", object["metadata"]["name"].as_str()?),
+        true => format!(
+            "involvedObject.kind=Node,involvedObject.name={}",
+            object["metadata"]["name"].as_str()?
+        ),
         false => format!("involvedObject.uid={}", object["metadata"]["uid"].as_str()?),
     };
     let path = EVENTS.list_path(object["metadata"]["namespace"].as_str());
@@ -149,8 +191,12 @@ async fn events(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Option<Table>
 }
 
 fn conditions(object: &Value) -> Markup {
-    let conditions = object["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let text = |condition: &Value, field: &str| condition[field].as_str().unwrap_or_default().to_owned();
+    let conditions = object["status"]["conditions"]
+        .as_array()
+        .map(Vec::as_slice)
+        .unwrap_or_default();
+    let text =
+        |condition: &Value, field: &str| condition[field].as_str().unwrap_or_default().to_owned();
     let now = Timestamp::now();
     html! {
         @if !conditions.is_empty() {
@@ -190,8 +236,13 @@ mod tests {
 
     #[test]
     fn selectors_become_text() {
-        let both = json!({"matchLabels": {"app": "web"}, "matchExpressions": [
-            {"key": "tier", "operator": "In", "values": ["a", "b"]}, {"key": "old", "operator": "DoesNotExist"}]});
+        let both = json!({
+            "matchLabels": {"app": "web"},
+            "matchExpressions": [
+                {"key": "tier", "operator": "In", "values": ["a", "b"]},
+                {"key": "old", "operator": "DoesNotExist"},
+            ],
+        });
         assert_eq!(selector(&both), "app=web,tier in (a,b),!old");
         assert_eq!(selector(&json!(null)), "");
         assert_eq!(labels(&json!({"app": "web", "x": "y"})), "app=web,x=y");

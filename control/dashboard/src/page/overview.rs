@@ -16,8 +16,15 @@ use crate::tone::Tone;
 use crate::visit::Visit;
 
 /// The counted resources, in page order.
-const TILES: [&str; 7] =
-    ["nodes", "pods", "deployments", "statefulsets", "daemonsets", "jobs", "persistentvolumeclaims"];
+const TILES: [&str; 7] = [
+    "nodes",
+    "pods",
+    "deployments",
+    "statefulsets",
+    "daemonsets",
+    "jobs",
+    "persistentvolumeclaims",
+];
 
 /// Maximum problems listed per kind, and maximum warnings.
 const PROBLEMS_MAX: usize = 8;
@@ -26,10 +33,16 @@ const WARNINGS_MAX: usize = 12;
 pub(crate) async fn show(visit: &Visit) -> Response<Body> {
     let now = Timestamp::now();
     let kinds = TILES.iter().filter_map(|plural| Kind::find(plural));
-    let kinds = kinds.filter(|kind| kind.namespaced || visit.namespace.is_none()).chain([&EVENTS]);
-    let allowed = join_all(
-        kinds.map(async |kind| visit.api.may("list", kind, "", visit.namespace.as_deref()).await.then_some(kind)),
-    );
+    let kinds = kinds
+        .filter(|kind| kind.namespaced || visit.namespace.is_none())
+        .chain([&EVENTS]);
+    let allowed = join_all(kinds.map(async |kind| {
+        visit
+            .api
+            .may("list", kind, "", visit.namespace.as_deref())
+            .await
+            .then_some(kind)
+    }));
     let allowed: Vec<&Kind<'_>> = allowed.await.into_iter().flatten().collect();
     let title = visit.namespace.as_deref().unwrap_or("Cluster");
     let content = html! {
@@ -41,14 +54,26 @@ pub(crate) async fn show(visit: &Visit) -> Response<Body> {
             @if allowed.iter().any(|kind| kind.plural == EVENTS.plural) { (warnings(visit, now)) }
         }
     };
-    Page { title, section: "", content }.render(visit)
+    Page {
+        title,
+        section: "",
+        content,
+    }
+    .render(visit)
 }
 
 /// Objects that need attention.
 fn problems(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
     let found = allowed.iter().filter(|kind| kind.plural != EVENTS.plural);
     let namespace = visit.namespace.as_deref();
-    let found = found.map(|kind| (kind, visit.summary.problems(kind.plural, namespace, now, PROBLEMS_MAX)));
+    let found = found.map(|kind| {
+        (
+            kind,
+            visit
+                .summary
+                .problems(kind.plural, namespace, now, PROBLEMS_MAX),
+        )
+    });
     let found: Vec<_> = found.filter(|(_, (count, _))| *count > 0).collect();
     html! {
         section aria-labelledby="attention" {
@@ -72,7 +97,13 @@ fn problems(visit: &Visit, allowed: &[&Kind<'_>], now: Timestamp) -> Markup {
     }
 }
 
-fn line(visit: &Visit, kind: &Kind<'_>, (namespace, name): &Key, problem: &Problem, now: Timestamp) -> Markup {
+fn line(
+    visit: &Visit,
+    kind: &Kind<'_>,
+    (namespace, name): &Key,
+    problem: &Problem,
+    now: Timestamp,
+) -> Markup {
     html! {
         span.state.bad { (problem.reason) }
         span.object {
@@ -86,7 +117,9 @@ fn line(visit: &Visit, kind: &Kind<'_>, (namespace, name): &Key, problem: &Probl
 
 /// A kind's object count, by state. Empty for unused kinds.
 fn tile(visit: &Visit, kind: &Kind<'_>) -> Markup {
-    let counts = visit.summary.counts(kind.plural, visit.namespace.as_deref());
+    let counts = visit
+        .summary
+        .counts(kind.plural, visit.namespace.as_deref());
     let total: usize = counts.values().sum();
     if total == 0 && kind.plural != PODS.plural {
         return html! {};
@@ -122,7 +155,10 @@ fn bar(counts: &BTreeMap<&'static str, usize>, total: usize) -> Markup {
 
 /// The latest events that are warnings.
 fn warnings(visit: &Visit, now: Timestamp) -> Markup {
-    let (count, warnings) = visit.summary.problems(EVENTS.plural, visit.namespace.as_deref(), now, WARNINGS_MAX);
+    let (count, warnings) =
+        visit
+            .summary
+            .problems(EVENTS.plural, visit.namespace.as_deref(), now, WARNINGS_MAX);
     html! {
         section aria-labelledby="warnings" {
             h2 #warnings { "Warnings" }

@@ -15,10 +15,18 @@ use crate::visit::{Query, Visit};
 /// The best shell that the container has. The page interprets no escape sequences.
 const COMMAND: &str = "export TERM=dumb; command -v bash >/dev/null && exec bash; exec sh";
 
-pub(crate) async fn show(visit: &Visit, namespace: &str, name: &str) -> Result<Response<Body>, ApiError> {
+pub(crate) async fn show(
+    visit: &Visit,
+    namespace: &str,
+    name: &str,
+) -> Result<Response<Body>, ApiError> {
     let pod: Value = visit.api.get(&PODS.object_path(namespace, name)).await?;
     let container = containers::chosen(&pod, &visit.query);
-    let path = format!("{}/exec{}", PODS.page_path(namespace, name), text_of(&[("container", container)]));
+    let path = format!(
+        "{}/exec{}",
+        PODS.page_path(namespace, name),
+        text_of(&[("container", container)])
+    );
     let content = html! {
         (head(visit, &PODS, namespace, name, "shell"))
         form.choices { (containers::choice(visit, &pod, container)) noscript { button { "Show" } } }
@@ -33,7 +41,12 @@ pub(crate) async fn show(visit: &Visit, namespace: &str, name: &str) -> Result<R
         p #shell-state .calm role="status" { noscript { "The shell requires JavaScript." } }
         p.hint { kbd { "Ctrl C" } " interrupts, " kbd { "Ctrl D" } " ends the input, " kbd { "↑" } " recalls earlier lines." }
     };
-    Ok(Page { title: name, section: PODS.section(), content }.render(visit))
+    Ok(Page {
+        title: name,
+        section: PODS.section(),
+        content,
+    }
+    .render(visit))
 }
 
 /// Hands the browser's connection to the container.
@@ -53,5 +66,9 @@ pub(crate) async fn connect(
         ("command", "-c"),
         ("command", COMMAND),
     ]);
-    api.forward(request, &format!("{}/exec{options}", PODS.object_path(namespace, name))).await
+    api.forward(
+        request,
+        &format!("{}/exec{options}", PODS.object_path(namespace, name)),
+    )
+    .await
 }

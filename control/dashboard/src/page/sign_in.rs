@@ -11,7 +11,12 @@ use crate::{answer, assets, frame, route, session};
 /// The form. `to` is the page to redirect to.
 pub(crate) fn form(query: &Query, refusal: Option<&str>) -> Response<Body> {
     let expired = (query.get("why") == "expired").then_some("Your token is no longer valid.");
-    let (code, focus) = (if refusal.is_some() { StatusCode::FORBIDDEN } else { StatusCode::OK }, true);
+    let code = if refusal.is_some() {
+        StatusCode::FORBIDDEN
+    } else {
+        StatusCode::OK
+    };
+    let focus = true;
     let body = html! {
         main.sign-in {
             h1 { img src=(assets::path("icon.svg")) alt="" width="28" height="28"; "Skep" }
@@ -45,7 +50,9 @@ pub(crate) async fn submit(connection: Caller, form: &Query) -> Response<Body> {
         return self::form(form, Some(why));
     }
     // Other URLs would be an open redirect.
-    let to = Some(form.get("to")).filter(|to| to.starts_with("/ui/")).unwrap_or("/ui/");
+    let to = Some(form.get("to"))
+        .filter(|to| to.starts_with("/ui/"))
+        .unwrap_or("/ui/");
     let mut response = answer::redirect(to);
     for cookie in cookies {
         response.headers_mut().append(header::SET_COOKIE, cookie);

@@ -45,15 +45,36 @@ pub(crate) async fn save(
     (namespace, name): (&str, &str),
     text: String,
 ) -> Result<Response<Body>, ApiError> {
-    match visit.api.replace(&kind.object_path(namespace, name), text.clone()).await {
-        Ok(_) => Ok(answer::redirect(&visit.link_with(&kind.page_path(namespace, name), &[("done", "saved")]))),
-        Err(error) => Ok(page(visit, kind, (namespace, name), &editor(visit, &text, Some(&error), true))),
+    match visit
+        .api
+        .replace(&kind.object_path(namespace, name), text.clone())
+        .await
+    {
+        Ok(_) => Ok(answer::redirect(
+            &visit.link_with(&kind.page_path(namespace, name), &[("done", "saved")]),
+        )),
+        Err(error) => Ok(page(
+            visit,
+            kind,
+            (namespace, name),
+            &editor(visit, &text, Some(&error), true),
+        )),
     }
 }
 
-fn page(visit: &Visit, kind: &Kind<'_>, (namespace, name): (&str, &str), content: &Markup) -> Response<Body> {
+fn page(
+    visit: &Visit,
+    kind: &Kind<'_>,
+    (namespace, name): (&str, &str),
+    content: &Markup,
+) -> Response<Body> {
     let content = html! { (head(visit, kind, namespace, name, "yaml")) (content) };
-    Page { title: name, section: kind.section(), content }.render(visit)
+    Page {
+        title: name,
+        section: kind.section(),
+        content,
+    }
+    .render(visit)
 }
 
 fn editor(visit: &Visit, text: &str, refusal: Option<&ApiError>, can_save: bool) -> Markup {

@@ -69,7 +69,11 @@ struct Condition {
 
 impl Condition {
     fn problem(&self, grace_s: i64) -> Problem {
-        let reason = if self.reason.is_empty() { &self.kind } else { &self.reason };
+        let reason = if self.reason.is_empty() {
+            &self.kind
+        } else {
+            &self.reason
+        };
         Problem {
             reason: reason.clone(),
             message: self.message.clone(),
@@ -81,7 +85,9 @@ impl Condition {
 }
 
 fn find<'a>(conditions: &'a [Condition], kind: &str, status: &str) -> Option<&'a Condition> {
-    conditions.iter().find(|condition| condition.kind == kind && condition.status == status)
+    conditions
+        .iter()
+        .find(|condition| condition.kind == kind && condition.status == status)
 }
 
 #[derive(Default, Deserialize)]
@@ -123,28 +129,52 @@ pub(super) fn pod(object: &RawObject) -> Option<Fact> {
     decode(object).map(pod_fact)
 }
 
-fn pod_fact(Object { metadata, status, .. }: Object<Nothing, PodStatus>) -> Fact {
+fn pod_fact(
+    Object {
+        metadata, status, ..
+    }: Object<Nothing, PodStatus>,
+) -> Fact {
     let fact = |class, problem| Fact { class, problem };
-    let of_job = metadata.owner_references.iter().any(|owner| owner.kind == "Job");
+    let of_job = metadata
+        .owner_references
+        .iter()
+        .any(|owner| owner.kind == "Job");
     match &*status.phase {
         _ if metadata.deletion_timestamp.is_some() => return fact("Ending", None),
         "Succeeded" => return fact("Succeeded", None),
         "Failed" => {
-            let reason = if status.reason.is_empty() { "Failed".to_owned() } else { status.reason };
+            let reason = if status.reason.is_empty() {
+                "Failed".to_owned()
+            } else {
+                status.reason
+            };
             let since = metadata.creation_timestamp;
-            let problem = Problem { reason, message: status.message, since, ..Problem::default() };
+            let problem = Problem {
+                reason,
+                message: status.message,
+                since,
+                ..Problem::default()
+            };
             // The Job starts another pod, or reports the failure itself.
             return fact("Failed", Some(problem).filter(|_| !of_job));
         }
         _ => {}
     }
-    let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses);
+    let mut containers = status
+        .init_container_statuses
+        .iter()
+        .chain(&status.container_statuses);
     let stuck = containers.find_map(|container| {
-        let waiting = container.state.waiting.as_ref().filter(|waiting| !USUAL.contains(&&*waiting.reason))?;
+        let waiting = container
+            .state
+            .waiting
+            .as_ref()
+            .filter(|waiting| !USUAL.contains(&&*waiting.reason))?;
         Some(Problem {
             reason: waiting.reason.clone(),
             message: format!("{}: {}", container.name, waiting.message),
-            since: find(&status.conditions, "Ready", "False").and_then(|ready| ready.last_transition_time),
+            since: find(&status.conditions, "Ready", "False")
+                .and_then(|ready| ready.last_transition_time),
             ..Problem::default()
         })
     });
@@ -156,7 +186,12 @@ fn pod_fact(Object { metadata, status, .. }: Object<Nothing, PodStatus>) -> Fact
     }
     if status.phase == "Pending" {
         let since = metadata.creation_timestamp;
-        let slow = Problem { reason: "SlowStart".to_owned(), since, grace_s: START_S, ..Problem::default() };
+        let slow = Problem {
+            reason: "SlowStart".to_owned(),
+            since,
+            grace_s: START_S,
+            ..Problem::default()
+        };
         return fact("Pending", Some(slow));
     }
     match find(&status.conditions, "Ready", "False") {
@@ -181,14 +216,35 @@ pub(super) fn node(object: &RawObject) -> Option<Fact> {
     decode(object).map(node_fact)
 }
 
-fn node_fact(Object { spec, status: Conditions { conditions }, .. }: Object<NodeSpec, Conditions>) -> Fact {
+fn node_fact(
+    Object {
+        spec,
+        status: Conditions { conditions },
+        ..
+    }: Object<NodeSpec, Conditions>,
+) -> Fact {
     if find(&conditions, "Ready", "True").is_none() {
-        let problem = conditions.iter().find(|condition| condition.kind == "Ready").map(|ready| ready.problem(0));
-        return Fact { class: "Not ready", problem };
+        let problem = conditions
+            .iter()
+            .find(|condition| condition.kind == "Ready")
+            .map(|ready| ready.problem(0));
+        return Fact {
+            class: "Not ready",
+            problem,
+        };
     }
-    let pressure = conditions.iter().find(|condition| condition.kind != "Ready" && condition.status == "True");
-    let class = if spec.unschedulable { "Cordoned" } else { "Ready" };
-    Fact { class, problem: pressure.map(|pressure| pressure.problem(0)) }
+    let pressure = conditions
+        .iter()
+        .find(|condition| condition.kind != "Ready" && condition.status == "True");
+    let class = if spec.unschedulable {
+        "Cordoned"
+    } else {
+        "Ready"
+    };
+    Fact {
+        class,
+        problem: pressure.map(|pressure| pressure.problem(0)),
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -219,11 +275,21 @@ fn workload_fact(Object { spec, status, .. }: Object<WorkloadSpec, WorkloadStatu
     };
     let stuck = find(&status.conditions, "Progressing", "False");
     let problem = stuck.or_else(|| find(&status.conditions, "ReplicaFailure", "True"));
-    Fact { class: if ready >= wanted { "Ready" } else { "Not ready" }, problem: problem.map(|why| why.problem(0)) }
+    Fact {
+        class: if ready >= wanted {
+            "Ready"
+        } else {
+            "Not ready"
+        },
+        problem: problem.map(|why| why.problem(0)),
+    }
 }
 
 pub(super) fn job(object: &RawObject) -> Option<Fact> {
-    let Object { status: Conditions { conditions }, .. } = decode::<Nothing, Conditions>(object)?;
+    let Object {
+        status: Conditions { conditions },
+        ..
+    } = decode::<Nothing, Conditions>(object)?;
     let failed = find(&conditions, "Failed", "True");
     let class = match failed {
         Some(_) => "Failed",
@@ -231,7 +297,10 @@ pub(super) fn job(object: &RawObject) -> Option<Fact> {
         None if find(&conditions, "Suspended", "True").is_some() => "Suspended",
         None => "Running",
     };
-    Some(Fact { class, problem: failed.map(|why| why.problem(0)) })
+    Some(Fact {
+        class,
+        problem: failed.map(|why| why.problem(0)),
+    })
 }
 
 #[derive(Default, Deserialize)]
@@ -241,12 +310,27 @@ struct ClaimStatus {
 }
 
 pub(super) fn claim(object: &RawObject) -> Option<Fact> {
-    let Object { metadata, status, .. } = decode::<Nothing, ClaimStatus>(object)?;
-    let lost = || Problem { reason: "ClaimLost".to_owned(), since: metadata.creation_timestamp, ..Problem::default() };
+    let Object {
+        metadata, status, ..
+    } = decode::<Nothing, ClaimStatus>(object)?;
+    let lost = || Problem {
+        reason: "ClaimLost".to_owned(),
+        since: metadata.creation_timestamp,
+        ..Problem::default()
+    };
     Some(match &*status.phase {
-        "Bound" => Fact { class: "Bound", problem: None },
-        "Lost" => Fact { class: "Lost", problem: Some(lost()) },
-        _ => Fact { class: "Pending", problem: None },
+        "Bound" => Fact {
+            class: "Bound",
+            problem: None,
+        },
+        "Lost" => Fact {
+            class: "Lost",
+            problem: Some(lost()),
+        },
+        _ => Fact {
+            class: "Pending",
+            problem: None,
+        },
     })
 }
 
@@ -259,8 +343,13 @@ struct ServiceSpec {
 
 pub(super) fn service(object: &RawObject) -> Option<Fact> {
     let kind = decode::<ServiceSpec, Nothing>(object)?.spec.kind;
-    let class = ["NodePort", "LoadBalancer", "ExternalName"].into_iter().find(|known| *known == kind);
-    Some(Fact { class: class.unwrap_or("ClusterIP"), problem: None })
+    let class = ["NodePort", "LoadBalancer", "ExternalName"]
+        .into_iter()
+        .find(|known| *known == kind);
+    Some(Fact {
+        class: class.unwrap_or("ClusterIP"),
+        problem: None,
+    })
 }
 
 #[derive(Default, Deserialize)]
@@ -291,12 +380,18 @@ pub(super) fn event(object: &RawObject) -> Option<Fact> {
         since: last.or(event.last_timestamp).or(event.event_time),
         grace_s: 0,
     };
-    Some(Fact { class: "Warning", problem: Some(problem) })
+    Some(Fact {
+        class: "Warning",
+        problem: Some(problem),
+    })
 }
 
 /// An object that is only counted.
 pub(super) fn any(_: &RawObject) -> Option<Fact> {
-    Some(Fact { class: "Existing", problem: None })
+    Some(Fact {
+        class: "Existing",
+        problem: None,
+    })
 }
 
 fn decode<S, T>(object: &RawObject) -> Option<Object<S, T>>
@@ -314,7 +409,8 @@ mod tests {
     use super::*;
 
     fn pod(status: Value) -> (&'static str, Option<String>) {
-        let pod = json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:00Z"}, "status": status});
+        let pod =
+            json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:00Z"}, "status": status});
         let fact = pod_fact(serde_json::from_value(pod).unwrap());
         (fact.class, fact.problem.map(|problem| problem.reason))
     }
@@ -325,30 +421,60 @@ mod tests {
 
     #[test]
     fn pods_say_what_is_wrong() {
-        let waiting = |reason: &str| json!([{"name": "c", "state": {"waiting": {"reason": reason, "message": "why"}}}]);
+        let waiting = |reason: &str| {
+            json!([{
+                "name": "c",
+                "state": {"waiting": {"reason": reason, "message": "why"}},
+            }])
+        };
         let ready = json!([{"type": "Ready", "status": "True"}]);
-        assert_eq!(pod(json!({"phase": "Running", "conditions": ready})), ("Running", None));
+        assert_eq!(
+            pod(json!({"phase": "Running", "conditions": ready})),
+            ("Running", None)
+        );
         let crash = json!({"phase": "Running", "containerStatuses": waiting("CrashLoopBackOff")});
         assert_eq!(pod(crash), wrong("Failing", "CrashLoopBackOff"));
         let starts = json!({"phase": "Pending", "containerStatuses": waiting("ContainerCreating")});
         assert_eq!(pod(starts), wrong("Pending", "SlowStart"));
-        let nowhere = json!([{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]);
-        assert_eq!(pod(json!({"phase": "Pending", "conditions": nowhere})), wrong("Pending", "Unschedulable"));
-        assert_eq!(pod(json!({"phase": "Failed", "reason": "Evicted"})), wrong("Failed", "Evicted"));
+        let nowhere =
+            json!([{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]);
+        assert_eq!(
+            pod(json!({"phase": "Pending", "conditions": nowhere})),
+            wrong("Pending", "Unschedulable")
+        );
+        assert_eq!(
+            pod(json!({"phase": "Failed", "reason": "Evicted"})),
+            wrong("Failed", "Evicted")
+        );
         let unready = json!([{"type": "Ready", "status": "False", "reason": "ContainersNotReady"}]);
-        assert_eq!(pod(json!({"phase": "Running", "conditions": unready})), wrong("Not ready", "ContainersNotReady"));
+        assert_eq!(
+            pod(json!({"phase": "Running", "conditions": unready})),
+            wrong("Not ready", "ContainersNotReady")
+        );
     }
 
     #[test]
     fn workloads_are_ready_when_their_pods_are() {
         let class = |object: Value| workload_fact(serde_json::from_value(object).unwrap()).class;
-        assert_eq!(class(json!({"spec": {"replicas": 2}, "status": {"readyReplicas": 2}})), "Ready");
-        assert_eq!(class(json!({"spec": {"replicas": 2}, "status": {}})), "Not ready");
-        assert_eq!(class(json!({"spec": {}, "status": {"desiredNumberScheduled": 3, "numberReady": 2}})), "Not ready");
+        assert_eq!(
+            class(json!({"spec": {"replicas": 2}, "status": {"readyReplicas": 2}})),
+            "Ready"
+        );
+        assert_eq!(
+            class(json!({"spec": {"replicas": 2}, "status": {}})),
+            "Not ready"
+        );
+        assert_eq!(
+            class(json!({"spec": {}, "status": {"desiredNumberScheduled": 3, "numberReady": 2}})),
+            "Not ready"
+        );
         let full = json!({"spec": {}, "status": {"conditions": [
             {"type": "MemoryPressure", "status": "True", "reason": "KubeletHasInsufficientMemory"},
             {"type": "Ready", "status": "True"}]}});
         let fact = node_fact(serde_json::from_value(full).unwrap());
-        assert_eq!((fact.class, fact.problem.unwrap().reason), ("Ready", "KubeletHasInsufficientMemory".to_owned()));
+        assert_eq!(
+            (fact.class, fact.problem.unwrap().reason),
+            ("Ready", "KubeletHasInsufficientMemory".to_owned())
+        );
     }
 }

@@ -11,15 +11,24 @@ type Wish = (usize, i64);
 /// `owners` has the request of each device. `same` is the constraint on the first two requests.
 fn is_right(numas: &[i64], wishes: &[Wish], same: Option<bool>, owners: &[Option<usize>]) -> bool {
     let of = |is_wanted: &dyn Fn(usize) -> bool| -> Vec<i64> {
-        numas.iter().zip(owners).filter(|(_, owner)| owner.is_some_and(is_wanted)).map(|(numa, _)| *numa).collect()
+        numas
+            .iter()
+            .zip(owners)
+            .filter(|(_, owner)| owner.is_some_and(is_wanted))
+            .map(|(numa, _)| *numa)
+            .collect()
     };
     let is_met = |(i, (count, lowest)): (usize, &Wish)| {
         let own = of(&|owner| owner == i);
         own.len() == *count && own.iter().all(|numa| numa >= lowest)
     };
     let bound = of(&|owner| owner < 2);
-    let agree =
-        |same: bool| bound.iter().enumerate().all(|(i, one)| bound[..i].iter().all(|other| (one == other) == same));
+    let agree = |same: bool| {
+        bound
+            .iter()
+            .enumerate()
+            .all(|(i, one)| bound[..i].iter().all(|other| (one == other) == same))
+    };
     wishes.iter().enumerate().all(is_met) && same.is_none_or(agree)
 }
 
@@ -43,7 +52,10 @@ proptest! {
             request(&i.to_string(), &with(selecting(&format!("a.numa >= {lowest}")), &json!({"count": count})))
         };
         let kind = same.map(|same| if same { "matchAttribute" } else { "distinctAttribute" });
-        let constraints = Vec::from_iter(kind.map(|kind| json!({kind: "gpu.io/numa", "requests": ["0", "1"]})));
+        let constraints = Vec::from_iter(kind.map(|kind| json!({
+            kind: "gpu.io/numa",
+            "requests": ["0", "1"]
+        })));
         let requests: Vec<_> = wishes.iter().enumerate().map(wish).collect();
         let found = site.allocate("a", &json!({"requests": requests, "constraints": constraints}));
         prop_assert_eq!(found.is_ok(), exists);

@@ -27,20 +27,37 @@ struct Plugin {
 impl KeyManagementService for Plugin {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let key_id = self.key.load(Ordering::Relaxed).to_string();
-        Ok(Response::new(StatusResponse { version: "v2".to_owned(), healthz: "ok".to_owned(), key_id }))
+        Ok(Response::new(StatusResponse {
+            version: "v2".to_owned(),
+            healthz: "ok".to_owned(),
+            key_id,
+        }))
     }
 
-    async fn encrypt(&self, request: Request<EncryptRequest>) -> Result<Response<EncryptResponse>, Status> {
-        let (ciphertext, key_id) = (request.into_inner().plaintext, self.key.load(Ordering::Relaxed).to_string());
-        Ok(Response::new(EncryptResponse { ciphertext, key_id, annotations: HashMap::new() }))
+    async fn encrypt(
+        &self,
+        request: Request<EncryptRequest>,
+    ) -> Result<Response<EncryptResponse>, Status> {
+        let ciphertext = request.into_inner().plaintext;
+        let key_id = self.key.load(Ordering::Relaxed).to_string();
+        Ok(Response::new(EncryptResponse {
+            ciphertext,
+            key_id,
+            annotations: HashMap::new(),
+        }))
     }
 
-    async fn decrypt(&self, request: Request<DecryptRequest>) -> Result<Response<DecryptResponse>, Status> {
+    async fn decrypt(
+        &self,
+        request: Request<DecryptRequest>,
+    ) -> Result<Response<DecryptResponse>, Status> {
         self.decrypted.fetch_add(1, Ordering::Relaxed);
         if self.refuses.load(Ordering::Relaxed) {
             return Err(Status::unknown("refused"));
         }
-        Ok(Response::new(DecryptResponse { plaintext: request.into_inner().ciphertext }))
+        Ok(Response::new(DecryptResponse {
+            plaintext: request.into_inner().ciphertext,
+        }))
     }
 }
 
@@ -68,21 +85,34 @@ async fn refresh(encryption: &Encryption) -> Result<(), String> {
 
 #[tokio::test]
 async fn a_plugin_encrypts_the_seed_of_the_keys() {
-    let (dir, plugin) = (tempfile::tempdir().unwrap(), Plugin::default());
+    let dir = tempfile::tempdir().unwrap();
+    let plugin = Plugin::default();
     let value = Bytes::from_static(br#"{"kind":"Secret"}"#);
     let first = encryption(&dir);
     let error = refresh(&first).await.unwrap_err();
     assert!(error.contains("code = Unavailable"), "{error}");
-    assert!(first.encrypt(KEY, &value).unwrap_err().contains("KMS plugin \"vault\" is unavailable"));
+    assert!(
+        first
+            .encrypt(KEY, &value)
+            .unwrap_err()
+            .contains("KMS plugin \"vault\" is unavailable")
+    );
 
     let _serving = serve(&plugin, &dir);
     refresh(&first).await.unwrap();
     let stored = first.encrypt(KEY, &value).unwrap();
     assert!(stored.starts_with(b"k8s:enc:kms:v2:vault:"));
     assert_eq!(first.decrypt(KEY, &stored).await.unwrap(), value);
-    assert_eq!(plugin.decrypted.load(Ordering::Relaxed), 0, "the seed is known");
     assert_eq!(
-        first.decrypt(b"/registry/core/secrets/default/b", &stored).await.unwrap_err(),
+        plugin.decrypted.load(Ordering::Relaxed),
+        0,
+        "the seed is known"
+    );
+    assert_eq!(
+        first
+            .decrypt(b"/registry/core/secrets/default/b", &stored)
+            .await
+            .unwrap_err(),
         "wrong key or corrupt value",
         "a value stays at its path"
     );
@@ -105,10 +135,18 @@ async fn a_plugin_encrypts_the_seed_of_the_keys() {
 
 #[tokio::test]
 async fn values_are_read_again_after_an_outage_between_health_checks() {
-    let (dir, plugin) = (tempfile::tempdir().unwrap(), Plugin::default());
+    let dir = tempfile::tempdir().unwrap();
+    let plugin = Plugin::default();
     let encryption = encryption(&dir);
-    let line = include_str!("../../tests/upstream_kms.txt").lines().next().unwrap();
-    let stored = [b"k8s:enc:kms:v2:vault:", &STANDARD.decode(line).unwrap()[..]].concat();
+    let line = include_str!("../../tests/upstream_kms.txt")
+        .lines()
+        .next()
+        .unwrap();
+    let stored = [
+        b"k8s:enc:kms:v2:vault:",
+        &STANDARD.decode(line).unwrap()[..],
+    ]
+    .concat();
     let error = encryption.decrypt(KEY, &stored).await.unwrap_err();
     assert!(error.contains("KMS plugin \"vault\": rpc error"), "{error}");
     let _serving = serve(&plugin, &dir);
@@ -123,11 +161,16 @@ async fn values_are_read_again_after_an_outage_between_health_checks() {
 /// Upstream's transformers made these values.
 #[tokio::test]
 async fn values_of_upstream_are_read() {
-    let (dir, plugin) = (tempfile::tempdir().unwrap(), Plugin::default());
+    let dir = tempfile::tempdir().unwrap();
+    let plugin = Plugin::default();
     let _serving = serve(&plugin, &dir);
     let encryption = encryption(&dir);
     for line in include_str!("../../tests/upstream_kms.txt").lines() {
-        let stored = [b"k8s:enc:kms:v2:vault:", &STANDARD.decode(line).unwrap()[..]].concat();
+        let stored = [
+            b"k8s:enc:kms:v2:vault:",
+            &STANDARD.decode(line).unwrap()[..],
+        ]
+        .concat();
         let value = encryption.decrypt(KEY, &stored).await.unwrap();
         assert_eq!(value, &br#"{"kind":"Secret","apiVersion":"v1"}"#[..]);
     }

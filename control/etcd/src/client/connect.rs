@@ -63,11 +63,20 @@ pub(crate) struct Endpoints {
 impl Endpoints {
     pub(super) fn new(options: &ClientOptions) -> Result<Endpoints, EndpointError> {
         let open = |given: &String| Ok((given.clone(), connect(given, &options.credentials)?));
-        let channels: Vec<_> = options.endpoints.iter().map(open).collect::<Result<_, _>>()?;
+        let channels: Vec<_> = options
+            .endpoints
+            .iter()
+            .map(open)
+            .collect::<Result<_, _>>()?;
         if channels.is_empty() {
-            return Err(EndpointError { endpoint: String::new() });
+            return Err(EndpointError {
+                endpoint: String::new(),
+            });
         }
-        Ok(Endpoints { channels, current: AtomicUsize::new(0) })
+        Ok(Endpoints {
+            channels,
+            current: AtomicUsize::new(0),
+        })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -83,13 +92,19 @@ impl Endpoints {
     /// Switches to the next endpoint, unless another request already did.
     pub(super) fn leave(&self, at: usize) {
         let next = (at + 1) % self.len();
-        let _ = self.current.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self
+            .current
+            .compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
 impl fmt::Display for Endpoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<&str> = self.channels.iter().map(|(name, _)| name.as_str()).collect();
+        let names: Vec<&str> = self
+            .channels
+            .iter()
+            .map(|(name, _)| name.as_str())
+            .collect();
         f.write_str(&names.join(","))
     }
 }
@@ -116,7 +131,9 @@ pub(super) fn was_not_sent(status: &tonic::Status) -> bool {
 /// # Errors
 /// [`EndpointError`] if the endpoint is malformed.
 pub fn connect(endpoint: &str, credentials: &Credentials) -> Result<Channel, EndpointError> {
-    let malformed = || EndpointError { endpoint: endpoint.to_owned() };
+    let malformed = || EndpointError {
+        endpoint: endpoint.to_owned(),
+    };
     let timed = |uri: Uri| {
         Endpoint::from(uri)
             .connect_timeout(CONNECT_TIMEOUT)
@@ -129,7 +146,9 @@ pub fn connect(endpoint: &str, credentials: &Credentials) -> Result<Channel, End
             let path = path.clone();
             async move { UnixStream::connect(path).await.map(TokioIo::new) }
         });
-        return Ok(timed(Uri::from_static("http://localhost")).connect_with_connector_lazy(connector));
+        return Ok(
+            timed(Uri::from_static("http://localhost")).connect_with_connector_lazy(connector)
+        );
     }
     let has_credentials = credentials.ca.is_some() || credentials.identity.is_some();
     let (tls, address) = match endpoint.split_once("://") {
@@ -138,21 +157,39 @@ pub fn connect(endpoint: &str, credentials: &Credentials) -> Result<Channel, End
         Some(_) => return Err(malformed()),
         None => (has_credentials, endpoint),
     };
-    let url: Url = format!("http://{address}").parse().map_err(|_| malformed())?;
+    let url: Url = format!("http://{address}")
+        .parse()
+        .map_err(|_| malformed())?;
     if url.path() != "/" || url.query().is_some() {
         return Err(malformed());
     }
-    let host = url.host_str().ok_or_else(malformed)?.trim_matches(['[', ']']).to_owned();
+    let host = url
+        .host_str()
+        .ok_or_else(malformed)?
+        .trim_matches(['[', ']'])
+        .to_owned();
     let port = url.port().unwrap_or(2379);
-    let uri: Uri = format!("http://{}:{port}", url.host_str().unwrap_or_default()).parse().map_err(|_| malformed())?;
+    let uri: Uri = format!("http://{}:{port}", url.host_str().unwrap_or_default())
+        .parse()
+        .map_err(|_| malformed())?;
     let name = ServerName::try_from(host.clone()).map_err(|_| malformed())?;
     let credentials = Arc::new(credentials.clone());
     let connector = tower::service_fn(move |_: Uri| {
-        let (host, name, credentials) = (host.clone(), name.clone(), Arc::clone(&credentials));
+        let host = host.clone();
+        let name = name.clone();
+        let credentials = Arc::clone(&credentials);
         async move {
-            let stream = skep_outbound::connect(proxy_for(Protocol::Https, &host, port).as_ref(), &host, port).await?;
-            let stream: Box<dyn Stream> =
-                if tls { Box::new(credentials.connector()?.connect(name, stream).await?) } else { stream };
+            let stream = skep_outbound::connect(
+                proxy_for(Protocol::Https, &host, port).as_ref(),
+                &host,
+                port,
+            )
+            .await?;
+            let stream: Box<dyn Stream> = if tls {
+                Box::new(credentials.connector()?.connect(name, stream).await?)
+            } else {
+                stream
+            };
             Ok::<_, io::Error>(TokioIo::new(stream))
         }
     });
@@ -162,14 +199,19 @@ pub fn connect(endpoint: &str, credentials: &Credentials) -> Result<Channel, End
 impl Credentials {
     fn connector(&self) -> io::Result<TlsConnector> {
         let read = |path: &PathBuf| {
-            std::fs::read(path).map_err(|source| io::Error::new(source.kind(), format!("{}: {source}", path.display())))
+            std::fs::read(path).map_err(|source| {
+                io::Error::new(source.kind(), format!("{}: {source}", path.display()))
+            })
         };
         let ca = self.ca.as_ref().map(read).transpose()?.unwrap_or_default();
         let identity = match &self.identity {
             Some((certificate, key)) => {
-                let chain: Vec<_> = CertificateDer::pem_slice_iter(&read(certificate)?).flatten().collect();
+                let chain: Vec<_> = CertificateDer::pem_slice_iter(&read(certificate)?)
+                    .flatten()
+                    .collect();
                 let key = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(io::Error::other)?;
-                let certified = CertifiedKey::from_der(chain, key, &default_provider()).map_err(io::Error::other)?;
+                let certified = CertifiedKey::from_der(chain, key, &default_provider())
+                    .map_err(io::Error::other)?;
                 Some(Arc::new(SingleCertAndKey::from(certified)) as _)
             }
             None => None,
@@ -187,8 +229,13 @@ mod tests {
     #[tokio::test]
     async fn endpoints_have_a_host() {
         let credentials = Credentials::default();
-        for good in ["https://192.0.2.1:2379", "http://[2001:db8::1]:2379/", "etcd.example", "localhost:1", "unix:///a"]
-        {
+        for good in [
+            "https://192.0.2.1:2379",
+            "http://[2001:db8::1]:2379/",
+            "etcd.example",
+            "localhost:1",
+            "unix:///a",
+        ] {
             connect(good, &credentials).unwrap();
         }
         for bad in ["", "ftp://a:1", "https://", "https://a/b", "https://a:b"] {

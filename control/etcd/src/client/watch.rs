@@ -88,13 +88,20 @@ pub(super) fn watch(
     }
 }
 
-async fn open(endpoints: &Endpoints, request: WatchCreateRequest) -> (usize, Result<Streaming<WatchResponse>, Status>) {
+async fn open(
+    endpoints: &Endpoints,
+    request: WatchCreateRequest,
+) -> (usize, Result<Streaming<WatchResponse>, Status>) {
     let (at, channel) = endpoints.current();
-    let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(request)),
+    };
     // The watch ends when the request stream does.
     let mut request = Request::new(stream::iter([request]).chain(stream::pending()));
     // A partitioned member cancels the watch.
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    request
+        .metadata_mut()
+        .insert("hasleader", MetadataValue::from_static("true"));
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
     let opened = match tokio::time::timeout(REQUEST_TIMEOUT, client.watch(request)).await {
         Ok(opened) => opened.map(tonic::Response::into_inner),
@@ -108,16 +115,25 @@ fn batches(response: WatchResponse, next: Revision) -> VecDeque<WatchBatch> {
     let mut batches: VecDeque<WatchBatch> = VecDeque::new();
     let reached = revision(response.header.as_ref());
     if response.events.is_empty() && !response.created && reached >= next {
-        batches.push_back(WatchBatch { revision: reached, events: Vec::new() });
+        batches.push_back(WatchBatch {
+            revision: reached,
+            events: Vec::new(),
+        });
     }
     for event in response.events.into_iter().map(Event::from) {
         let revision = match &event {
             Event::Put { kv, .. } => kv.mod_revision,
             Event::Delete { revision, .. } => *revision,
         };
-        match batches.back_mut().filter(|batch| batch.revision == revision) {
+        match batches
+            .back_mut()
+            .filter(|batch| batch.revision == revision)
+        {
             Some(batch) => batch.events.push(event),
-            None => batches.push_back(WatchBatch { revision, events: vec![event] }),
+            None => batches.push_back(WatchBatch {
+                revision,
+                events: vec![event],
+            }),
         }
     }
     batches

@@ -38,7 +38,10 @@ const NO_ID: i64 = -1;
 impl Watch for Frontend {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<Streaming<WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let responses = Watches::new(self.clone()).responses(request.into_inner());
         Ok(Response::new(responses.boxed()))
     }
@@ -70,7 +73,14 @@ struct OneWatch {
 impl Watches {
     fn new(frontend: Frontend) -> Watches {
         let dispatcher = frontend.dispatcher.get(&frontend.store);
-        Watches { frontend, dispatcher, batches: SelectAll::new(), watches: HashMap::new(), next_id: 0, progress: None }
+        Watches {
+            frontend,
+            dispatcher,
+            batches: SelectAll::new(),
+            watches: HashMap::new(),
+            next_id: 0,
+            progress: None,
+        }
     }
 
     fn responses(
@@ -118,17 +128,29 @@ impl Watches {
     /// The response to the client's progress request.
     fn progressed(&mut self, revision: Revision) -> WatchResponse {
         self.progress = None;
-        WatchResponse { header: self.frontend.header(revision), watch_id: NO_ID, ..Default::default() }
+        WatchResponse {
+            header: self.frontend.header(revision),
+            watch_id: NO_ID,
+            ..Default::default()
+        }
     }
 
     fn answer(&mut self, request: WatchRequest) -> Vec<WatchResponse> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => vec![self.create(create)],
             Some(RequestUnion::CancelRequest(cancel)) => {
-                let Some(watch) = self.watches.remove(&cancel.watch_id) else { return Vec::new() };
+                let Some(watch) = self.watches.remove(&cancel.watch_id) else {
+                    return Vec::new();
+                };
                 watch.stop.abort();
-                let (header, watch_id) = (self.frontend.current(), cancel.watch_id);
-                vec![WatchResponse { header, watch_id, canceled: true, ..Default::default() }]
+                let header = self.frontend.current();
+                let watch_id = cancel.watch_id;
+                vec![WatchResponse {
+                    header,
+                    watch_id,
+                    canceled: true,
+                    ..Default::default()
+                }]
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.progress = Some(self.frontend.store.revision());
@@ -152,7 +174,10 @@ impl Watches {
             request.key = bytes::Bytes::from_static(b"\0");
         }
         let until = end(&request.range_end);
-        if until.as_ref().is_some_and(|until| until.as_ref() != b"\0" && *until <= request.key) {
+        if until
+            .as_ref()
+            .is_some_and(|until| until.as_ref() != b"\0" && *until <= request.key)
+        {
             return refused("mvcc: watcher range is empty");
         }
         if self.watches.contains_key(&request.watch_id) && request.watch_id != 0 {
@@ -168,46 +193,90 @@ impl Watches {
             request.watch_id = self.next_id;
             self.next_id += 1;
         }
-        let (id, from) = (request.watch_id, if start == 0 { current + 1 } else { start });
+        let id = request.watch_id;
+        let from = if start == 0 { current + 1 } else { start };
         let interest = self.dispatcher.interest(&request.key, until.as_ref());
         // Copy, because the request would retain its whole buffer.
         (request.key, request.range_end) = Default::default();
-        let batches = self.dispatcher.watch(interest.clone(), from).ready_chunks(REVISIONS_MAX);
+        let batches = self
+            .dispatcher
+            .watch(interest.clone(), from)
+            .ready_chunks(REVISIONS_MAX);
         let (batches, stop) = stream::abortable(batches.map(move |batches| (id, batches)));
         self.batches.push(batches.boxed());
         // A watch on a future revision has missed nothing.
-        self.watches.insert(id, OneWatch { stop, request, interest, reached: from - 1, is_busy: false });
-        WatchResponse { header: self.frontend.header(current), watch_id: id, created: true, ..Default::default() }
+        self.watches.insert(
+            id,
+            OneWatch {
+                stop,
+                request,
+                interest,
+                reached: from - 1,
+                is_busy: false,
+            },
+        );
+        WatchResponse {
+            header: self.frontend.header(current),
+            watch_id: id,
+            created: true,
+            ..Default::default()
+        }
     }
 
     /// The response for some revisions, fragmented if the client allows it. A watch error ends the
     /// watch, and a store error ends the stream.
-    fn events(&mut self, id: i64, batches: Vec<Result<WatchBatch, StoreError>>) -> Result<Vec<WatchResponse>, Status> {
+    fn events(
+        &mut self,
+        id: i64,
+        batches: Vec<Result<WatchBatch, StoreError>>,
+    ) -> Result<Vec<WatchResponse>, Status> {
         // A cancelled watch may still have pending events.
-        let Some(watch) = self.watches.get_mut(&id) else { return Ok(Vec::new()) };
-        let (mut events, mut compacted) = (Vec::new(), None);
+        let Some(watch) = self.watches.get_mut(&id) else {
+            return Ok(Vec::new());
+        };
+        let mut events = Vec::new();
+        let mut compacted = None;
         for batch in batches {
             match batch {
                 Ok(batch) => {
                     watch.reached = watch.reached.max(batch.revision);
-                    events.extend(batch.events.into_iter().filter_map(|event| watch.wanted(event)));
+                    events.extend(
+                        batch
+                            .events
+                            .into_iter()
+                            .filter_map(|event| watch.wanted(event)),
+                    );
                 }
-                Err(StoreError::Compacted { compact_revision }) => compacted = Some(compact_revision + 1),
+                Err(StoreError::Compacted { compact_revision }) => {
+                    compacted = Some(compact_revision + 1)
+                }
                 Err(error) => return Err(error_status(&error)),
             }
         }
         watch.is_busy |= !events.is_empty();
-        let response =
-            WatchResponse { header: self.frontend.header(watch.reached), watch_id: id, ..Default::default() };
+        let response = WatchResponse {
+            header: self.frontend.header(watch.reached),
+            watch_id: id,
+            ..Default::default()
+        };
         let mut responses = match events.is_empty() {
             true => Vec::new(),
             false if watch.request.fragment => fragments(&response, events),
-            false => vec![WatchResponse { events, ..response.clone() }],
+            false => vec![WatchResponse {
+                events,
+                ..response.clone()
+            }],
         };
         if let Some(first) = compacted {
             self.watches.remove(&id);
-            let (header, compact_revision) = (self.frontend.current(), first.cast_signed());
-            responses.push(WatchResponse { header, canceled: true, compact_revision, ..response });
+            let header = self.frontend.current();
+            let compact_revision = first.cast_signed();
+            responses.push(WatchResponse {
+                header,
+                canceled: true,
+                compact_revision,
+                ..response
+            });
         }
         Ok(responses)
     }
@@ -215,9 +284,12 @@ impl Watches {
     fn report(&mut self) -> Vec<WatchResponse> {
         let mut responses = Vec::new();
         for (id, watch) in &mut self.watches {
-            let reached = (watch.request.progress_notify && !watch.is_busy).then(|| watch.reached(&self.dispatcher));
+            let reached = (watch.request.progress_notify && !watch.is_busy)
+                .then(|| watch.reached(&self.dispatcher));
             // A watch on a future revision reports nothing yet.
-            if let Some(reached) = reached.filter(|reached| *reached <= self.frontend.store.revision()) {
+            if let Some(reached) =
+                reached.filter(|reached| *reached <= self.frontend.store.revision())
+            {
                 responses.push(WatchResponse {
                     header: self.frontend.header(reached),
                     watch_id: *id,
@@ -239,7 +311,8 @@ impl Drop for Watches {
 impl OneWatch {
     /// The revision up to which the client has all events.
     fn reached(&self, dispatcher: &Dispatcher) -> Revision {
-        self.reached.max(dispatcher.idle_until(&self.interest).unwrap_or_default())
+        self.reached
+            .max(dispatcher.idle_until(&self.interest).unwrap_or_default())
     }
 
     fn wanted(&self, event: Event) -> Option<mvccpb::Event> {
@@ -258,12 +331,19 @@ impl OneWatch {
     }
 }
 
-fn have_reached(watches: &HashMap<i64, OneWatch>, dispatcher: &Dispatcher, revision: Revision) -> bool {
-    watches.values().all(|watch| watch.reached(dispatcher) >= revision)
+fn have_reached(
+    watches: &HashMap<i64, OneWatch>,
+    dispatcher: &Dispatcher,
+    revision: Revision,
+) -> bool {
+    watches
+        .values()
+        .all(|watch| watch.reached(dispatcher) >= revision)
 }
 
 fn fragments(response: &WatchResponse, events: Vec<mvccpb::Event>) -> Vec<WatchResponse> {
-    let (mut fragments, mut len): (Vec<WatchResponse>, usize) = (Vec::new(), 0);
+    let mut fragments: Vec<WatchResponse> = Vec::new();
+    let mut len: usize = 0;
     for event in events {
         len += event.encoded_len();
         match fragments.last_mut() {
@@ -271,7 +351,10 @@ fn fragments(response: &WatchResponse, events: Vec<mvccpb::Event>) -> Vec<WatchR
             last => {
                 last.into_iter().for_each(|last| last.fragment = true);
                 len = event.encoded_len();
-                fragments.push(WatchResponse { events: vec![event], ..response.clone() });
+                fragments.push(WatchResponse {
+                    events: vec![event],
+                    ..response.clone()
+                });
             }
         }
     }

@@ -46,14 +46,22 @@ impl Element {
         head[..4].copy_from_slice(&flags.to_le_bytes());
         head[8..12].copy_from_slice(&length(key).to_le_bytes());
         head[12..].copy_from_slice(&length(value).to_le_bytes());
-        Element { head, distance_at: 4, data: [key, value].concat() }
+        Element {
+            head,
+            distance_at: 4,
+            data: [key, value].concat(),
+        }
     }
 
     fn of_branch(key: Vec<u8>, page: u64) -> Element {
         let mut head = [0; ELEMENT_LEN];
         head[4..8].copy_from_slice(&length(&key).to_le_bytes());
         head[8..].copy_from_slice(&page.to_le_bytes());
-        Element { head, distance_at: 0, data: key }
+        Element {
+            head,
+            distance_at: 0,
+            data: key,
+        }
     }
 }
 
@@ -80,8 +88,19 @@ impl Writer {
     pub(super) fn new(file: File) -> io::Result<Writer> {
         let mut file = BufWriter::with_capacity(64 * PAGE_LEN, file);
         file.seek(SeekFrom::Start(2 * PAGE_LEN as u64))?;
-        let (first, leaf, pages, buckets) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        Ok(Writer { file, next_page: 2, first, leaf, leaf_len: HEADER_LEN, pages, buckets })
+        let first = Vec::new();
+        let leaf = Vec::new();
+        let pages = Vec::new();
+        let buckets = Vec::new();
+        Ok(Writer {
+            file,
+            next_page: 2,
+            first,
+            leaf,
+            leaf_len: HEADER_LEN,
+            pages,
+            buckets,
+        })
     }
 
     /// Adds an entry to the current bucket.
@@ -114,7 +133,8 @@ impl Writer {
         while self.pages.len() > 1 {
             self.end_level()?;
         }
-        self.buckets.extend(self.pages.pop().map(|(_, root)| (name.to_owned(), root)));
+        self.buckets
+            .extend(self.pages.pop().map(|(_, root)| (name.to_owned(), root)));
         Ok(())
     }
 
@@ -122,10 +142,11 @@ impl Writer {
     fn end_level(&mut self) -> io::Result<()> {
         let mut below = std::mem::take(&mut self.pages).into_iter().peekable();
         while let Some((first, _)) = below.peek().cloned() {
-            let (mut branch, mut len) = (Vec::new(), HEADER_LEN);
+            let mut branch = Vec::new();
+            let mut len = HEADER_LEN;
             // At least two, so that each level has fewer pages.
-            while let Some((key, page)) =
-                below.next_if(|(key, _)| branch.len() < 2 || len + ELEMENT_LEN + key.len() <= PAGE_LEN)
+            while let Some((key, page)) = below
+                .next_if(|(key, _)| branch.len() < 2 || len + ELEMENT_LEN + key.len() <= PAGE_LEN)
             {
                 len += ELEMENT_LEN + key.len();
                 branch.push(Element::of_branch(key, page));
@@ -139,17 +160,28 @@ impl Writer {
     /// Writes the next page, which may be longer than others. Returns its number.
     fn write_page(&mut self, kind: u16, elements: &[Element]) -> io::Result<u64> {
         let mut data_at = HEADER_LEN + ELEMENT_LEN * elements.len();
-        let len = data_at + elements.iter().map(|element| element.data.len()).sum::<usize>();
-        let (page, further) = (self.next_page, (len - 1) / PAGE_LEN);
+        let len = data_at
+            + elements
+                .iter()
+                .map(|element| element.data.len())
+                .sum::<usize>();
+        let page = self.next_page;
+        let further = (len - 1) / PAGE_LEN;
         let mut bytes = header(page, kind, elements.len(), further)?;
         for (number, element) in elements.iter().enumerate() {
-            let distance = u32::try_from(data_at - HEADER_LEN - ELEMENT_LEN * number).map_err(io::Error::other)?;
+            let distance = u32::try_from(data_at - HEADER_LEN - ELEMENT_LEN * number)
+                .map_err(io::Error::other)?;
             let mut head = element.head;
-            head.iter_mut().skip(element.distance_at).zip(distance.to_le_bytes()).for_each(|(to, byte)| *to = byte);
+            head.iter_mut()
+                .skip(element.distance_at)
+                .zip(distance.to_le_bytes())
+                .for_each(|(to, byte)| *to = byte);
             bytes.extend(head);
             data_at += element.data.len();
         }
-        elements.iter().for_each(|element| bytes.extend(&element.data));
+        elements
+            .iter()
+            .for_each(|element| bytes.extend(&element.data));
         bytes.resize((further + 1) * PAGE_LEN, 0);
         self.file.write_all(&bytes)?;
         self.next_page += further as u64 + 1;
@@ -170,7 +202,9 @@ impl Writer {
         for transaction in 0..2u64 {
             let mut meta = Vec::with_capacity(META_LEN + 8);
             #[allow(clippy::cast_possible_truncation, reason = "a small constant")]
-            [MAGIC, VERSION, PAGE_LEN as u32, 0].iter().for_each(|number| meta.extend(number.to_le_bytes()));
+            [MAGIC, VERSION, PAGE_LEN as u32, 0]
+                .iter()
+                .for_each(|number| meta.extend(number.to_le_bytes()));
             for number in [root, 0, free_list, self.next_page, transaction] {
                 meta.extend(number.to_le_bytes());
             }
@@ -180,7 +214,9 @@ impl Writer {
             bytes.resize(PAGE_LEN, 0);
             self.file.write_all(&bytes)?;
         }
-        self.file.into_inner().map_err(io::IntoInnerError::into_error)
+        self.file
+            .into_inner()
+            .map_err(io::IntoInnerError::into_error)
     }
 }
 
@@ -220,7 +256,10 @@ impl Reader {
         // The offset of the second meta page depends on the page size.
         for at in [0, 4096, 8192, 16384, 32768, 65536] {
             let mut meta = [0; META_LEN + 8];
-            if file.read_exact_at(&mut meta, at + HEADER_LEN as u64).is_err() {
+            if file
+                .read_exact_at(&mut meta, at + HEADER_LEN as u64)
+                .is_err()
+            {
                 break;
             }
             let is_valid = u32_at(&meta, 0)? == MAGIC
@@ -228,7 +267,11 @@ impl Reader {
                 && u64_at(&meta, META_LEN)? == fnv1a(&meta[..META_LEN]);
             let transaction = u64_at(&meta, 48)?;
             if is_valid && newest.is_none_or(|(before, ..)| transaction > before) {
-                newest = Some((transaction, u64::from(u32_at(&meta, 8)?), u64_at(&meta, 16)?));
+                newest = Some((
+                    transaction,
+                    u64::from(u32_at(&meta, 8)?),
+                    u64_at(&meta, 16)?,
+                ));
             }
         }
         let (_, page_len, root) = newest.ok_or_else(|| invalid("no valid meta page"))?;
@@ -236,21 +279,31 @@ impl Reader {
             return Err(invalid("page size too small"));
         }
         let len = file.metadata()?.len();
-        Ok(Reader { file, len, page_len, root, unread: Cell::new(0) })
+        Ok(Reader {
+            file,
+            len,
+            page_len,
+            root,
+            unread: Cell::new(0),
+        })
     }
 
     /// All buckets by their names, in order.
     pub(super) fn buckets(&self) -> io::Result<Vec<(Vec<u8>, Bucket)>> {
         let mut buckets = Vec::new();
         self.unread.set(2 * self.len);
-        self.walk(&self.page(self.root)?, DEPTH_MAX, &mut |flags, name, value| {
-            if flags & IS_BUCKET != 0 {
-                let inline = || Bucket::Inline(value.get(16..).unwrap_or_default().to_owned());
-                let root = Some(u64_at(value, 0)?).filter(|root| *root > 0);
-                buckets.push((name.to_owned(), root.map_or_else(inline, Bucket::Page)));
-            }
-            Ok(())
-        })?;
+        self.walk(
+            &self.page(self.root)?,
+            DEPTH_MAX,
+            &mut |flags, name, value| {
+                if flags & IS_BUCKET != 0 {
+                    let inline = || Bucket::Inline(value.get(16..).unwrap_or_default().to_owned());
+                    let root = Some(u64_at(value, 0)?).filter(|root| *root > 0);
+                    buckets.push((name.to_owned(), root.map_or_else(inline, Bucket::Page)));
+                }
+                Ok(())
+            },
+        )?;
         Ok(buckets)
     }
 
@@ -269,7 +322,9 @@ impl Reader {
     }
 
     fn page(&self, number: u64) -> io::Result<Vec<u8>> {
-        let at = number.checked_mul(self.page_len).ok_or_else(|| invalid("missing page"))?;
+        let at = number
+            .checked_mul(self.page_len)
+            .ok_or_else(|| invalid("missing page"))?;
         let mut header = [0; HEADER_LEN];
         self.file.read_exact_at(&mut header, at)?;
         let len = (u64::from(u32_at(&header, 12)?) + 1) * self.page_len;
@@ -283,7 +338,11 @@ impl Reader {
     }
 
     fn count(&self, bytes: u64) -> io::Result<()> {
-        let unread = self.unread.get().checked_sub(bytes).ok_or_else(|| invalid("overlapping pages or entries"))?;
+        let unread = self
+            .unread
+            .get()
+            .checked_sub(bytes)
+            .ok_or_else(|| invalid("overlapping pages or entries"))?;
         self.unread.set(unread);
         Ok(())
     }
@@ -298,10 +357,16 @@ impl Reader {
                 page.get(start..start + len as usize).ok_or_else(cut)
             };
             if kind & u32::from(LEAF) != 0 {
-                let (flags, distance) = (u32_at(page, at)?, u32_at(page, at + 4)?);
-                let (key_len, value_len) = (u32_at(page, at + 8)?, u32_at(page, at + 12)?);
+                let flags = u32_at(page, at)?;
+                let distance = u32_at(page, at + 4)?;
+                let key_len = u32_at(page, at + 8)?;
+                let value_len = u32_at(page, at + 12)?;
                 self.count(u64::from(key_len) + u64::from(value_len))?;
-                visit(flags, data(distance, 0, key_len)?, data(distance, key_len, value_len)?)?;
+                visit(
+                    flags,
+                    data(distance, 0, key_len)?,
+                    data(distance, key_len, value_len)?,
+                )?;
             } else if kind & u32::from(BRANCH) != 0 && depth_left > 0 {
                 self.walk(&self.page(u64_at(page, at + 8)?)?, depth_left - 1, visit)?;
             } else {
@@ -313,8 +378,12 @@ impl Reader {
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> io::Result<u32> {
-    let bytes = bytes.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
-    bytes.map(u32::from_le_bytes).ok_or_else(|| invalid("truncated page"))
+    let bytes = bytes
+        .get(at..at + 4)
+        .and_then(|bytes| bytes.try_into().ok());
+    bytes
+        .map(u32::from_le_bytes)
+        .ok_or_else(|| invalid("truncated page"))
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> io::Result<u64> {
@@ -328,19 +397,32 @@ mod tests {
     #[test]
     fn buckets_of_all_sizes_are_read_again() {
         // Several levels, a value longer than a page, and no entries at all.
-        let many: Vec<_> = (0..60_000u32).map(|n| (n.to_be_bytes().to_vec(), vec![7; 20])).collect();
-        let large = vec![(b"a".to_vec(), vec![1; 10_000]), (b"b".to_vec(), vec![2; 3])];
+        let many: Vec<_> = (0..60_000u32)
+            .map(|n| (n.to_be_bytes().to_vec(), vec![7; 20]))
+            .collect();
+        let large = vec![
+            (b"a".to_vec(), vec![1; 10_000]),
+            (b"b".to_vec(), vec![2; 3]),
+        ];
         let buckets = [("many", many), ("large", large), ("empty", vec![])];
         let mut writer = Writer::new(tempfile::tempfile().unwrap()).unwrap();
         for (name, entries) in &buckets {
-            entries.iter().for_each(|(key, value)| writer.put(key, value).unwrap());
+            entries
+                .iter()
+                .for_each(|(key, value)| writer.put(key, value).unwrap());
             writer.end_bucket(name).unwrap();
         }
         let reader = Reader::new(writer.finish().unwrap()).unwrap();
         let found = reader.buckets().unwrap();
-        assert_eq!(found.iter().map(|(name, _)| &name[..]).collect::<Vec<_>>(), [&b"empty"[..], b"large", b"many"]);
+        assert_eq!(
+            found.iter().map(|(name, _)| &name[..]).collect::<Vec<_>>(),
+            [&b"empty"[..], b"large", b"many"]
+        );
         for (name, entries) in &buckets {
-            let (_, bucket) = found.iter().find(|(found, _)| found == name.as_bytes()).unwrap();
+            let (_, bucket) = found
+                .iter()
+                .find(|(found, _)| found == name.as_bytes())
+                .unwrap();
             let mut read = Vec::new();
             let visited = reader.visit(bucket, &mut |key, value| {
                 read.push((key.to_owned(), value.to_owned()));

@@ -7,7 +7,8 @@ const TABLE: [u32; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
     while byte < 256 {
-        let (mut crc, mut bit) = (byte as u32, 0);
+        let mut crc = byte as u32;
+        let mut bit = 0;
         while bit < 8 {
             crc = (crc >> 1) ^ (if crc & 1 == 1 { CASTAGNOLI } else { 0 });
             bit += 1;
@@ -31,7 +32,9 @@ impl Default for Crc32c {
 impl Crc32c {
     pub(crate) fn update(&mut self, bytes: &[u8]) {
         let entry = |index: u8| TABLE.get(usize::from(index)).copied().unwrap_or_default();
-        self.0 = bytes.iter().fold(self.0, |crc, byte| (crc >> 8) ^ entry(crc.to_le_bytes()[0] ^ byte));
+        self.0 = bytes.iter().fold(self.0, |crc, byte| {
+            (crc >> 8) ^ entry(crc.to_le_bytes()[0] ^ byte)
+        });
     }
 
     pub(crate) fn finish(self) -> u32 {
@@ -41,7 +44,9 @@ impl Crc32c {
 
 /// FNV-1a with 64 bits.
 pub(super) fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 #[cfg(test)]

@@ -16,16 +16,23 @@ fn level(
 ) -> PriorityLevelConfiguration {
     let response = match queuing {
         Some((queues, hand, len)) => {
-            json!({"type": "Queue", "queuing": {"queues": queues, "handSize": hand, "queueLengthLimit": len}})
+            json!({
+                "type": "Queue",
+                "queuing": {"queues": queues, "handSize": hand, "queueLengthLimit": len},
+            })
         }
         None => json!({"type": "Reject"}),
     };
-    let mut limited =
-        json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable, "limitResponse": response});
+    let mut limited = json!({
+        "nominalConcurrencyShares": shares,
+        "lendablePercent": lendable,
+        "limitResponse": response,
+    });
     if let Some(percent) = borrowing {
         limited["borrowingLimitPercent"] = json!(percent);
     }
-    from_value(json!({"metadata": {"name": "l"}, "spec": {"type": "Limited", "limited": limited}})).unwrap()
+    from_value(json!({"metadata": {"name": "l"}, "spec": {"type": "Limited", "limited": limited}}))
+        .unwrap()
 }
 
 /// Starts all requests whose turn it is.
@@ -42,19 +49,35 @@ fn seats_are_lent_but_not_those_that_a_level_keeps() {
     let mut levels = Levels::new(SEATS);
     levels.set("busy", Some(&level(10, 0, None, Some((4, 1, 50)))));
     levels.set("idle", Some(&level(10, 50, None, Some((4, 1, 50)))));
-    assert_eq!(levels.nominal_seats().collect::<Vec<_>>(), [("busy", 10), ("idle", 10)]);
-    let busy: Vec<Ticket> = (0..40).map(|flow| enter(&mut levels, "busy", flow).unwrap()).collect();
+    assert_eq!(
+        levels.nominal_seats().collect::<Vec<_>>(),
+        [("busy", 10), ("idle", 10)]
+    );
+    let busy: Vec<Ticket> = (0..40)
+        .map(|flow| enter(&mut levels, "busy", flow).unwrap())
+        .collect();
     assert_eq!(started(&mut levels).len(), 15);
     // The idle level gets what it keeps at once, and the rest when others end.
-    let idle: Vec<Ticket> = (0..10).map(|flow| enter(&mut levels, "idle", flow).unwrap()).collect();
-    let ids = |tickets: &[Ticket]| tickets.iter().map(|ticket| ticket.id).collect::<BTreeSet<_>>();
+    let idle: Vec<Ticket> = (0..10)
+        .map(|flow| enter(&mut levels, "idle", flow).unwrap())
+        .collect();
+    let ids = |tickets: &[Ticket]| {
+        tickets
+            .iter()
+            .map(|ticket| ticket.id)
+            .collect::<BTreeSet<_>>()
+    };
     assert_eq!(started(&mut levels), ids(&idle[..5]));
     for (ended, next) in busy.iter().zip(&idle[5..]) {
         levels.leave(ended, 0.1);
         assert_eq!(started(&mut levels), [next.id].into());
     }
     levels.leave(&idle[0], 0.1);
-    assert_eq!(started(&mut levels).len(), 1, "now both have ten, and the busy one may borrow again");
+    assert_eq!(
+        started(&mut levels).len(),
+        1,
+        "now both have ten, and the busy one may borrow again"
+    );
 }
 
 #[test]
@@ -79,7 +102,9 @@ fn a_level_without_queues_refuses_and_full_queues_do() {
 fn a_noisy_flow_delays_only_itself() {
     let mut levels = Levels::new(1);
     levels.set("a", Some(&level(1, 0, None, Some((64, 8, 50)))));
-    let noisy: Vec<Ticket> = (0..100).map(|_| enter(&mut levels, "a", 12_345).unwrap()).collect();
+    let noisy: Vec<Ticket> = (0..100)
+        .map(|_| enter(&mut levels, "a", 12_345).unwrap())
+        .collect();
     assert_eq!(levels.start(), Some(noisy[0].id));
     let quiet = enter(&mut levels, "a", 67_890_123).unwrap();
     assert_eq!(levels.start(), None);
@@ -125,7 +150,8 @@ proptest! {
         for (name, shares, lendable) in [("a", 5, 0), ("b", 10, 50), ("c", 5, 90)] {
             levels.set(name, Some(&level(shares, lendable, None, Some((4, 2, 50)))));
         }
-        let (mut waiting, mut running) = (Vec::new(), Vec::<Ticket>::new());
+        let mut waiting = Vec::new();
+        let mut running = Vec::<Ticket>::new();
         for (name, flow, seats, ends) in steps {
             if ends && !running.is_empty() {
                 let ended = running.swap_remove(usize::try_from(flow % running.len() as u64).unwrap());

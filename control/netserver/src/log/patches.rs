@@ -22,9 +22,14 @@ impl Patches {
     /// Adds the change from the entry `base`, which has existed since `revision`, to `next`. `None`
     /// if a patch would save little.
     pub(super) fn then(self, base: Bytes, revision: u64, next: Bytes) -> Option<Self> {
-        let (base, mut header) = (Entry::decode(base).ok()?.value?, Entry::decode(next).ok()?);
+        let base = Entry::decode(base).ok()?.value?;
+        let mut header = Entry::decode(next).ok()?;
         let value = header.value.take()?;
-        let patch = Entry { patches: vec![Patch::between(&base, &value)], ..Entry::default() }.encode_to_vec();
+        let patch = Entry {
+            patches: vec![Patch::between(&base, &value)],
+            ..Entry::default()
+        }
+        .encode_to_vec();
         let room = (value.len() / 2).checked_sub(patch.len())?;
         let Self { bytes, mut bases } = self;
         let mut kept = &bytes[..bases.iter().map(|(_, len)| len).sum::<usize>()];
@@ -32,12 +37,22 @@ impl Patches {
             kept = &kept[bases.remove(0).1..];
         }
         bases.push((revision, patch.len()));
-        Some(Self { bytes: [kept, &patch, &header.encode_to_vec()].concat().into(), bases })
+        Some(Self {
+            bytes: [kept, &patch, &header.encode_to_vec()].concat().into(),
+            bases,
+        })
     }
 
     /// The entry for a node that has all changes up to `revision`, if its version is remembered.
     pub(super) fn since(&self, revision: u64) -> Option<Bytes> {
         let first = self.bases.iter().rposition(|(base, _)| *base <= revision)?;
-        Some(self.bytes.slice(self.bases[..first].iter().map(|(_, len)| len).sum::<usize>()..))
+        Some(
+            self.bytes.slice(
+                self.bases[..first]
+                    .iter()
+                    .map(|(_, len)| len)
+                    .sum::<usize>()..,
+            ),
+        )
     }
 }

@@ -20,7 +20,10 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn create(path: &Path) -> io::Result<Writer> {
-        let mut writer = Writer { file: BufWriter::new(File::create(path)?), hash: Sha256::new() };
+        let mut writer = Writer {
+            file: BufWriter::new(File::create(path)?),
+            hash: Sha256::new(),
+        };
         writer.write(MAGIC)?;
         Ok(writer)
     }
@@ -40,7 +43,10 @@ impl Writer {
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.frame(&[])?;
         self.file.write_all(&self.hash.finalize())?;
-        self.file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()
+        self.file
+            .into_inner()
+            .map_err(io::IntoInnerError::into_error)?
+            .sync_all()
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -57,7 +63,10 @@ pub(super) struct Reader<R: Read> {
 
 impl<R: Read> Reader<R> {
     pub(super) fn new(file: R) -> io::Result<Reader<R>> {
-        let mut reader = Reader { file: BufReader::new(file), hash: Sha256::new() };
+        let mut reader = Reader {
+            file: BufReader::new(file),
+            hash: Sha256::new(),
+        };
         if reader.read(MAGIC.len())? != MAGIC {
             return Err(invalid("unsupported snapshot format"));
         }
@@ -66,7 +75,10 @@ impl<R: Read> Reader<R> {
 
     /// The next frame. `None` at the end of a complete file.
     pub(super) fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let len = self.read(size_of::<u32>())?.try_into().expect("as many bytes as were asked for");
+        let len = self
+            .read(size_of::<u32>())?
+            .try_into()
+            .expect("as many bytes as were asked for");
         let len = u32::from_le_bytes(len) as usize;
         if len > FRAME_BYTES_MAX {
             return Err(invalid("snapshot frame too large"));

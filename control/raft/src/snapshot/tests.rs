@@ -30,16 +30,32 @@ impl Member {
         let limits = WatchLogLimits::default();
         let state = Arc::new(State::restore(Arc::new(db), limits).unwrap());
         let machine = Machine::new(state.clone(), snapshots.clone(), limits).unwrap();
-        Member { state, snapshots, machine, index: 0, dir }
+        Member {
+            state,
+            snapshots,
+            machine,
+            index: 0,
+            dir,
+        }
     }
 
     async fn put(&mut self, key: &'static str, value: &'static str) {
         self.index += 1;
-        let op = Op::Put { key: key.into(), value: value.into(), lease: 0 };
-        let command = Command::Txns(vec![Txn { success: vec![op], ..Txn::default() }]);
+        let op = Op::Put {
+            key: key.into(),
+            value: value.into(),
+            lease: 0,
+        };
+        let command = Command::Txns(vec![Txn {
+            success: vec![op],
+            ..Txn::default()
+        }]);
         let (payload, _) = Payload::new(command);
         let log_id = openraft::testing::log_id::<Config>(1, 1, self.index);
-        let entry = Entry { log_id, payload: EntryPayload::Normal(payload) };
+        let entry = Entry {
+            log_id,
+            payload: EntryPayload::Normal(payload),
+        };
         self.machine.apply_all(vec![entry]).await.unwrap();
     }
 
@@ -49,7 +65,8 @@ impl Member {
             records.push((at, record));
             std::ops::ControlFlow::Continue(())
         };
-        skep_store::Backend::scan(&Records(self.state.db()), Position::default(), &mut visit).unwrap();
+        skep_store::Backend::scan(&Records(self.state.db()), Position::default(), &mut visit)
+            .unwrap();
         records
     }
 
@@ -63,7 +80,14 @@ async fn source() -> (Member, SnapshotMeta) {
     for (key, value) in [("a", "1"), ("b", "2"), ("a", "3")] {
         member.put(key, value).await;
     }
-    let meta = member.machine.get_snapshot_builder().await.build_snapshot().await.unwrap().meta;
+    let meta = member
+        .machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap()
+        .meta;
     member.put("c", "after the snapshot").await;
     (member, meta)
 }
@@ -77,16 +101,37 @@ async fn another_member_installs_a_snapshot() {
     fs::copy(from.path("current"), to.path("received")).unwrap();
     let mut log = Log::of(&to.state);
     let mut purge = std::pin::pin!(log.purge(meta.last_log_id.unwrap()));
-    assert!(futures::poll!(&mut purge).is_pending(), "entries stay until the snapshot is installed");
+    assert!(
+        futures::poll!(&mut purge).is_pending(),
+        "entries stay until the snapshot is installed"
+    );
     to.machine.install_snapshot(&meta, file).await.unwrap();
     purge.await.unwrap();
 
-    assert_eq!(to.machine.applied_state().await.unwrap().0, meta.last_log_id);
+    assert_eq!(
+        to.machine.applied_state().await.unwrap().0,
+        meta.last_log_id
+    );
     assert_eq!(to.records(), from.records()[..3]);
     assert_eq!(to.state.revision(), 3);
-    let then = Range { start: "a".into(), revision: 1, ..Range::default() };
-    assert_eq!(to.state.clone().range(then).await.unwrap().kvs[0].value, "1");
-    assert_eq!(to.machine.get_current_snapshot().await.unwrap().unwrap().meta, meta);
+    let then = Range {
+        start: "a".into(),
+        revision: 1,
+        ..Range::default()
+    };
+    assert_eq!(
+        to.state.clone().range(then).await.unwrap().kvs[0].value,
+        "1"
+    );
+    assert_eq!(
+        to.machine
+            .get_current_snapshot()
+            .await
+            .unwrap()
+            .unwrap()
+            .meta,
+        meta
+    );
     to.index = 3;
     to.put("c", "after the snapshot").await;
     assert_eq!(to.records(), from.records());
@@ -106,7 +151,10 @@ async fn an_interrupted_installation_is_finished_at_the_next_start() {
     to.snapshots.resume(db).unwrap();
     assert_eq!(to.records(), from.records()[..3]);
     assert_eq!(db.meta::<()>(db::INSTALLING).unwrap(), None);
-    assert_eq!(db.meta::<Applied>(db::APPLIED).unwrap().unwrap().log_id, meta.last_log_id);
+    assert_eq!(
+        db.meta::<Applied>(db::APPLIED).unwrap().unwrap().log_id,
+        meta.last_log_id
+    );
 }
 
 #[tokio::test]
@@ -121,11 +169,18 @@ async fn a_damaged_snapshot_is_refused() {
         fs::write(from.path("received"), damaged).unwrap();
         let kind = from.snapshots.received().unwrap_err().kind();
         assert!(
-            matches!(kind, std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof),
+            matches!(
+                kind,
+                std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof
+            ),
             "a flipped bit at {at}"
         );
         fs::write(from.path("received"), &whole[..at]).unwrap();
-        assert_eq!(from.snapshots.received().unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof, "cut off at {at}");
+        assert_eq!(
+            from.snapshots.received().unwrap_err().kind(),
+            std::io::ErrorKind::UnexpectedEof,
+            "cut off at {at}"
+        );
     }
     assert_eq!(from.records().len(), 4);
 }

@@ -22,12 +22,16 @@ const VALUE_BYTES: usize = 8 << 10;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "started by another test"]
 async fn child() {
-    let Some(dir) = std::env::var_os(CHILD_DIR) else { return };
+    let Some(dir) = std::env::var_os(CHILD_DIR) else {
+        return;
+    };
     let store = Store::open(Options::new(dir, 1)).await.unwrap();
     say(&format!("open {}", store.read_index().await.unwrap()));
     let writers = (0..WRITERS).map(|writer| {
         let store = store.clone();
-        tokio::spawn(async move { write_numbers(&store, &writer.to_string(), VALUE_BYTES, say_ack).await })
+        tokio::spawn(async move {
+            write_numbers(&store, &writer.to_string(), VALUE_BYTES, say_ack).await
+        })
     });
     futures::future::join_all(writers).await;
 }
@@ -40,15 +44,25 @@ pub(crate) fn say_ack(Ack { revision, key, n }: Ack) -> bool {
 
 /// The reverse of [`say_ack`].
 pub(crate) fn read_ack(line: &str) -> Option<Ack> {
-    let ["ack", revision, key, n] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-    Some(Ack { revision: revision.parse().unwrap(), key: key.to_owned(), n: n.parse().unwrap() })
+    let ["ack", revision, key, n] = line.split(' ').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    Some(Ack {
+        revision: revision.parse().unwrap(),
+        key: key.to_owned(),
+        n: n.parse().unwrap(),
+    })
 }
 
 /// Prints a separate line, whatever the test runner has printed, and flushes it. The child exits if
 /// the pipe is closed.
 pub(crate) fn say(line: &str) {
     let mut out = std::io::stdout().lock();
-    if out.write_all(format!("\n{line}\n").as_bytes()).and_then(|()| out.flush()).is_err() {
+    if out
+        .write_all(format!("\n{line}\n").as_bytes())
+        .and_then(|()| out.flush())
+        .is_err()
+    {
         std::process::exit(0);
     }
 }
@@ -76,8 +90,13 @@ pub(crate) enum Tear {
 
 /// Ends the write-ahead log of a killed store with a torn record.
 pub(crate) fn tear_log(dir: &Path, tear: Tear) {
-    let files = fs::read_dir(dir.join("db")).unwrap().map(|file| file.unwrap().path());
-    let newest = files.filter(|path| path.extension().is_some_and(|kind| kind == "log")).max().unwrap();
+    let files = fs::read_dir(dir.join("db"))
+        .unwrap()
+        .map(|file| file.unwrap().path());
+    let newest = files
+        .filter(|path| path.extension().is_some_and(|kind| kind == "log"))
+        .max()
+        .unwrap();
     // RocksDB's header: a checksum, the length, and the type of a record in one piece.
     let mut record = [&[0x5a; 4][..], &200u16.to_le_bytes(), &[1], &[b'v'; 100]].concat();
     match tear {
@@ -85,13 +104,26 @@ pub(crate) fn tear_log(dir: &Path, tear: Tear) {
         Tear::Header => record.truncate(5),
         Tear::Hole => record.extend([0; 100]),
     }
-    File::options().append(true).open(newest).unwrap().write_all(&record).unwrap();
+    File::options()
+        .append(true)
+        .open(newest)
+        .unwrap()
+        .write_all(&record)
+        .unwrap();
 }
 
 /// Runs a child, kills it after `kill_after` acknowledgements, and returns all acknowledgements.
 fn run(dir: &Path, kill_after: usize) -> Vec<Ack> {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "crash::child", "--ignored", "--nocapture", "--test-threads=1"]).env(CHILD_DIR, dir);
+    command
+        .args([
+            "--exact",
+            "crash::child",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
+        .env(CHILD_DIR, dir);
     let mut child = Killed(command.stdout(Stdio::piped()).spawn().unwrap());
     let lines = BufReader::new(child.0.stdout.take().unwrap()).split(b'\n');
     let mut acks = Vec::new();
@@ -120,12 +152,23 @@ async fn a_killed_store_keeps_acknowledged_writes() {
         random ^= random << 17;
         let kill_after = usize::try_from(random % 600).unwrap();
         let path = dir.path().to_owned();
-        let acks = tokio::task::spawn_blocking(move || run(&path, kill_after)).await.unwrap();
-        if let Some(tear) = [None, Some(Tear::Short), Some(Tear::Header), Some(Tear::Hole)][round as usize % 4] {
+        let acks = tokio::task::spawn_blocking(move || run(&path, kill_after))
+            .await
+            .unwrap();
+        if let Some(tear) = [
+            None,
+            Some(Tear::Short),
+            Some(Tear::Header),
+            Some(Tear::Hole),
+        ][round as usize % 4]
+        {
             tear_log(dir.path(), tear);
         }
         let revision = check(dir.path(), &acks, last).await;
-        eprintln!("round {round}: {} acknowledged, revision {revision}", acks.len());
+        eprintln!(
+            "round {round}: {} acknowledged, revision {revision}",
+            acks.len()
+        );
         last = revision;
     }
 }
@@ -134,8 +177,14 @@ async fn a_killed_store_keeps_acknowledged_writes() {
 async fn check(dir: &Path, acks: &[Ack], last: Revision) -> Revision {
     let store = Store::open(Options::new(dir, 1)).await.unwrap();
     let revision = check_history(&store, acks).await;
-    assert!(revision >= last, "revision went back from {last} to {revision}");
-    assert!(acks.iter().all(|ack| ack.revision > last), "a revision of the run before is repeated");
+    assert!(
+        revision >= last,
+        "revision went back from {last} to {revision}"
+    );
+    assert!(
+        acks.iter().all(|ack| ack.revision > last),
+        "a revision of the run before is repeated"
+    );
     store.shutdown().await.unwrap();
     revision
 }

@@ -18,8 +18,14 @@ impl Disk {
     pub(crate) fn new(mib: u32) -> Disk {
         let dir = TempDir::new().unwrap();
         let options = format!("size={mib}m");
-        mount(Some("tmpfs"), dir.path(), Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
-            .expect("mounting a tmpfs needs root");
+        mount(
+            Some("tmpfs"),
+            dir.path(),
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some(options.as_str()),
+        )
+        .expect("mounting a tmpfs needs root");
         Disk { dir }
     }
 
@@ -53,7 +59,10 @@ impl Drop for Disk {
 }
 
 fn options(disk: &Disk, reserve_bytes: u64) -> Options {
-    Options { reserve_bytes, ..Options::new(disk.path().join("store"), 1) }
+    Options {
+        reserve_bytes,
+        ..Options::new(disk.path().join("store"), 1)
+    }
 }
 
 #[tokio::test]
@@ -63,14 +72,20 @@ async fn writes_are_refused_before_the_disk_is_full_and_resume() {
     store.txn(put("kept", "v")).await.unwrap();
     let mut written = 0;
     let full = loop {
-        match store.txn(put(format!("large/{written}"), vec![7; 1 << 20])).await {
+        match store
+            .txn(put(format!("large/{written}"), vec![7; 1 << 20]))
+            .await
+        {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
         assert!(written < 200, "the disk should be full by now");
     };
     assert!(matches!(full, StoreError::DiskFull { .. }), "{full:?}");
-    assert!(full.to_string().contains(disk.path().to_str().unwrap()), "{full}");
+    assert!(
+        full.to_string().contains(disk.path().to_str().unwrap()),
+        "{full}"
+    );
     assert_eq!(store.range(all(0)).await.unwrap().count, written + 1);
     store.txn(delete("large/", Some("large0"))).await.unwrap();
     let revision = store.read_index().await.unwrap();
@@ -78,12 +93,18 @@ async fn writes_are_refused_before_the_disk_is_full_and_resume() {
 
     let ballast = disk.fill();
     let refused = store.txn(put("kept", "w")).await;
-    assert!(matches!(refused, Err(StoreError::DiskFull { bytes_free: 0, .. })), "{refused:?}");
+    assert!(
+        matches!(refused, Err(StoreError::DiskFull { bytes_free: 0, .. })),
+        "{refused:?}"
+    );
     fs::remove_file(ballast).unwrap();
     fs::remove_dir_all(disk.path().join("store/snapshots")).unwrap();
     store.shutdown().await.unwrap();
     let store = Store::open(options(&disk, 0)).await.unwrap();
-    assert_eq!(store.txn(put("kept", "x")).await.unwrap().revision, revision + 1);
+    assert_eq!(
+        store.txn(put("kept", "x")).await.unwrap().revision,
+        revision + 1
+    );
     assert_eq!(store.range(all(0)).await.unwrap().count, 1);
     store.shutdown().await.unwrap();
 }
@@ -94,12 +115,19 @@ async fn a_snapshot_that_does_not_fit_stops_nothing() {
     let store = Store::open(options(&disk, 96 << 20)).await.unwrap();
     // The database compresses these values, and a snapshot does not: soon it does not fit.
     for number in 0..400 {
-        match store.txn(put(format!("large/{number}"), vec![7; 1 << 20])).await {
+        match store
+            .txn(put(format!("large/{number}"), vec![7; 1 << 20]))
+            .await
+        {
             Ok(_) | Err(StoreError::DiskFull { .. }) => {}
             Err(error) => panic!("{error}"),
         }
     }
-    let revision = store.txn(delete("large/", Some("large0"))).await.unwrap().revision;
+    let revision = store
+        .txn(delete("large/", Some("large0")))
+        .await
+        .unwrap()
+        .revision;
     store.compact(revision).await.unwrap();
     store.shutdown().await.unwrap();
 }
@@ -116,7 +144,13 @@ async fn without_a_reserve_the_store_fails_and_can_be_reopened() {
             break error;
         }
     };
-    assert!(matches!(error, StoreError::DiskFull { .. } | StoreError::Failed { .. }), "{error:?}");
+    assert!(
+        matches!(
+            error,
+            StoreError::DiskFull { .. } | StoreError::Failed { .. }
+        ),
+        "{error:?}"
+    );
     fs::remove_file(ballast).unwrap();
     // The store may have failed permanently. Only data loss matters here.
     let _ = store.shutdown().await;

@@ -45,12 +45,23 @@ enum Fault {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "started by other tests"]
 async fn member() {
-    let Ok(member) = std::env::var(MEMBER) else { return };
-    let [dir, id, address, writer] = member.split(' ').collect::<Vec<_>>()[..] else { panic!("{member}") };
-    let (dir, id, address) = (PathBuf::from(dir), id.parse().unwrap(), address.parse().unwrap());
+    let Ok(member) = std::env::var(MEMBER) else {
+        return;
+    };
+    let [dir, id, address, writer] = member.split(' ').collect::<Vec<_>>()[..] else {
+        panic!("{member}")
+    };
+    let dir = PathBuf::from(dir);
+    let id = id.parse().unwrap();
+    let address = address.parse().unwrap();
     let line = Arc::new(Line::default());
-    let (_, options) = fleet::options(&dir, &Pki::read(&dir), id, Some(address), line.clone()).await;
-    thread::spawn(move || std::io::stdin().lines().for_each(|order| line.set_cut(order.unwrap() == "cut")));
+    let (_, options) =
+        fleet::options(&dir, &Pki::read(&dir), id, Some(address), line.clone()).await;
+    thread::spawn(move || {
+        std::io::stdin()
+            .lines()
+            .for_each(|order| line.set_cut(order.unwrap() == "cut"))
+    });
     let store = fleet::open(options).await;
     let report = |ack| {
         if store.inspect().is_ok_and(|state| state.is_leader) {
@@ -82,12 +93,39 @@ impl Members {
     fn start(&mut self, id: NodeId) {
         self.starts += 1;
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "faults::member", "--ignored", "--nocapture", "--test-threads=1"]);
-        command.env(MEMBER, format!("{} {id} {} {}", self.dir.display(), self.addresses[&id], self.starts));
-        let mut child = Killed(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-        let (lines, sender) = (BufReader::new(child.0.stdout.take().unwrap()).lines(), self.news.0.clone());
+        command.args([
+            "--exact",
+            "faults::member",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ]);
+        command.env(
+            MEMBER,
+            format!(
+                "{} {id} {} {}",
+                self.dir.display(),
+                self.addresses[&id],
+                self.starts
+            ),
+        );
+        let mut child = Killed(
+            command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap(),
+        );
+        let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
+        let sender = self.news.0.clone();
         thread::spawn(move || {
-            let read = |line: String| if line == "leads" { Some(News::Leads) } else { read_ack(&line).map(News::Ack) };
+            let read = |line: String| {
+                if line == "leads" {
+                    Some(News::Leads)
+                } else {
+                    read_ack(&line).map(News::Ack)
+                }
+            };
             for news in lines.map_while(Result::ok).filter_map(read) {
                 // The test may have ended.
                 let _ = sender.send((id, news));
@@ -101,12 +139,16 @@ impl Members {
         let mut counts: BTreeMap<NodeId, usize> = ids.iter().map(|id| (*id, 0)).collect();
         let deadline = Instant::now() + BOUND;
         while counts.values().any(|count| *count < WRITES) {
-            let left = deadline.checked_duration_since(Instant::now()).unwrap_or(Duration::ZERO);
+            let left = deadline
+                .checked_duration_since(Instant::now())
+                .unwrap_or(Duration::ZERO);
             assert!(!left.is_zero(), "writes make no progress: {counts:?}");
             match self.news.1.recv_timeout(left) {
                 Ok((id, News::Leads)) => self.leader = id,
                 Ok((id, News::Ack(ack))) => {
-                    counts.entry(id).and_modify(|count| *count += usize::from(ids.contains(&self.leader)));
+                    counts
+                        .entry(id)
+                        .and_modify(|count| *count += usize::from(ids.contains(&self.leader)));
                     self.acks.push(ack);
                 }
                 Err(_) => {}
@@ -120,7 +162,18 @@ impl Members {
         let others: Vec<NodeId> = (1..=3).filter(|other| *other != id).collect();
         let pid = Pid::from_raw(self.processes[&id].0.id().cast_signed());
         let tell = |members: &mut Members, order: &str| {
-            writeln!(members.processes.get_mut(&id).unwrap().0.stdin.as_ref().unwrap(), "{order}").unwrap();
+            writeln!(
+                members
+                    .processes
+                    .get_mut(&id)
+                    .unwrap()
+                    .0
+                    .stdin
+                    .as_ref()
+                    .unwrap(),
+                "{order}"
+            )
+            .unwrap();
         };
         match fault {
             Fault::Kill | Fault::PowerFailure => {
@@ -163,16 +216,43 @@ async fn survive(faults: &'static [Fault], disks: BTreeMap<NodeId, Disk>) {
     fleet.grow(3).await;
     fleet.shutdown().await;
     let dir = fleet.dir.path().to_owned();
-    let addresses = fleet.addresses.iter().map(|(id, address)| (*id, address.to_string())).collect();
+    let addresses = fleet
+        .addresses
+        .iter()
+        .map(|(id, address)| (*id, address.to_string()))
+        .collect();
     let run = move || {
-        let (processes, news, acks) = (BTreeMap::new(), mpsc::channel(), Vec::new());
-        let mut members = Members { dir, addresses, disks, processes, starts: 0, news, leader: 0, acks };
+        let processes = BTreeMap::new();
+        let news = mpsc::channel();
+        let acks = Vec::new();
+        let mut members = Members {
+            dir,
+            addresses,
+            disks,
+            processes,
+            starts: 0,
+            news,
+            leader: 0,
+            acks,
+        };
         (1..=3).for_each(|id| members.start(id));
         members.progress(&[1, 2, 3]);
         faults.iter().for_each(|fault| members.inject(*fault));
-        let Members { processes, news: (sender, news), mut acks, disks, .. } = members;
+        let Members {
+            processes,
+            news: (sender, news),
+            mut acks,
+            disks,
+            ..
+        } = members;
         drop((processes, sender));
-        acks.extend(news.into_iter().filter_map(|(_, news)| if let News::Ack(ack) = news { Some(ack) } else { None }));
+        acks.extend(news.into_iter().filter_map(|(_, news)| {
+            if let News::Ack(ack) = news {
+                Some(ack)
+            } else {
+                None
+            }
+        }));
         (acks, disks)
     };
     let (acks, _disks) = tokio::task::spawn_blocking(run).await.unwrap();
@@ -183,13 +263,20 @@ async fn survive(faults: &'static [Fault], disks: BTreeMap<NodeId, Disk>) {
     }
     for id in 1..=3 {
         let revision = check_history(fleet.store(id), &acks).await;
-        eprintln!("member {id}: {} acknowledged, revision {revision}", acks.len());
+        eprintln!(
+            "member {id}: {} acknowledged, revision {revision}",
+            acks.len()
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_members_keep_acknowledged_writes() {
-    survive(&[Fault::Kill, Fault::PowerFailure, Fault::Kill], BTreeMap::new()).await;
+    survive(
+        &[Fault::Kill, Fault::PowerFailure, Fault::Kill],
+        BTreeMap::new(),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

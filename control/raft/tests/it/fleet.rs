@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use skep_raft::{Handler, NodeId, OpenError, Options, Peers, Store, Timing, Tls, Transport, TransportError};
+use skep_raft::{
+    Handler, NodeId, OpenError, Options, Peers, Store, Timing, Tls, Transport, TransportError,
+};
 use tempfile::TempDir;
 
 use crate::pki::Pki;
@@ -41,10 +43,18 @@ impl Fleet {
 
     /// A directory and certificates, but no member yet.
     pub(crate) fn empty() -> Fleet {
-        let (dir, pki) = (TempDir::new().unwrap(), Pki::new());
+        let dir = TempDir::new().unwrap();
+        let pki = Pki::new();
         pki.write(dir.path());
         let (addresses, stores, lines, timing) = Default::default();
-        Fleet { dir, addresses, stores, lines, pki, timing }
+        Fleet {
+            dir,
+            addresses,
+            stores,
+            lines,
+            pki,
+            timing,
+        }
     }
 
     /// Starts the members of an empty fleet.
@@ -58,20 +68,39 @@ impl Fleet {
     /// Opens a member's store, which may have been open before.
     pub(crate) async fn start(&mut self, id: NodeId) {
         let line = self.lines.entry(id).or_default().clone();
-        let (address, options) = options(self.dir.path(), &self.pki, id, self.addresses.get(&id).copied(), line).await;
+        let (address, options) = options(
+            self.dir.path(),
+            &self.pki,
+            id,
+            self.addresses.get(&id).copied(),
+            line,
+        )
+        .await;
         self.addresses.insert(id, address);
-        self.stores.insert(id, open(Options { timing: self.timing.clone(), ..options }).await);
+        self.stores.insert(
+            id,
+            open(Options {
+                timing: self.timing.clone(),
+                ..options
+            })
+            .await,
+        );
     }
 
     /// Starts a member, and waits until it votes.
     pub(crate) async fn add(&mut self, id: NodeId) {
         self.start(id).await;
         let others = self.stores.values().next().unwrap();
-        others.add_member(id, &self.addresses[&id].to_string()).await.unwrap();
+        others
+            .add_member(id, &self.addresses[&id].to_string())
+            .await
+            .unwrap();
         self.stores[&id].ready().await.unwrap();
         self.wait_for("the new member votes", async |fleet| {
             let members = fleet.stores[&id].members().await.unwrap();
-            members.iter().any(|member| member.id == id && member.is_voter)
+            members
+                .iter()
+                .any(|member| member.id == id && member.is_voter)
         })
         .await;
     }
@@ -104,10 +133,20 @@ impl Fleet {
     pub(crate) async fn leader(&self) -> (NodeId, u64) {
         let mut found = None;
         self.wait_for("all members follow one leader", async |fleet| {
-            let states: Vec<_> = fleet.stores.values().map(|store| store.inspect().unwrap()).collect();
-            let leader = states.iter().find(|state| state.is_leader).map(|state| (state.vote.1, state.vote.0));
-            found =
-                leader.filter(|(id, term)| states.iter().all(|state| state.vote == (*term, *id) && state.is_elected));
+            let states: Vec<_> = fleet
+                .stores
+                .values()
+                .map(|store| store.inspect().unwrap())
+                .collect();
+            let leader = states
+                .iter()
+                .find(|state| state.is_leader)
+                .map(|state| (state.vote.1, state.vote.0));
+            found = leader.filter(|(id, term)| {
+                states
+                    .iter()
+                    .all(|state| state.vote == (*term, *id) && state.is_elected)
+            });
             found.is_some()
         })
         .await;
@@ -115,13 +154,19 @@ impl Fleet {
     }
 
     /// Waits until a condition holds.
-    pub(crate) async fn wait_for(&self, what: &str, mut condition: impl AsyncFnMut(&Fleet) -> bool) {
+    pub(crate) async fn wait_for(
+        &self,
+        what: &str,
+        mut condition: impl AsyncFnMut(&Fleet) -> bool,
+    ) {
         let waiting = async {
             while !condition(self).await {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(BOUND, waiting).await.unwrap_or_else(|_| panic!("timed out: {what}"));
+        tokio::time::timeout(BOUND, waiting)
+            .await
+            .unwrap_or_else(|_| panic!("timed out: {what}"));
     }
 }
 
@@ -138,8 +183,18 @@ pub(crate) async fn options(
     let address = listener.local_addr().unwrap();
     let tls = Tls::new(listener, pki.server(), pki.client()).unwrap();
     let transport = Arc::new(Cuttable { tls, line });
-    let peers = Peers { advertise: address.to_string(), join: id != 1, transport };
-    (address, Options { peers: Some(peers), ..Options::new(dir.join(id.to_string()), id) })
+    let peers = Peers {
+        advertise: address.to_string(),
+        join: id != 1,
+        transport,
+    };
+    (
+        address,
+        Options {
+            peers: Some(peers),
+            ..Options::new(dir.join(id.to_string()), id)
+        },
+    )
 }
 
 /// Opens a store, if necessary after the previous process or task has closed it.
@@ -147,12 +202,16 @@ pub(crate) async fn open(options: Options) -> Store {
     let opening = async {
         loop {
             match Store::open(options.clone()).await {
-                Err(OpenError::Locked { .. }) => tokio::time::sleep(Duration::from_millis(20)).await,
+                Err(OpenError::Locked { .. }) => {
+                    tokio::time::sleep(Duration::from_millis(20)).await
+                }
                 opened => return opened.unwrap(),
             }
         }
     };
-    tokio::time::timeout(BOUND, opening).await.expect("the store's directory is free in time")
+    tokio::time::timeout(BOUND, opening)
+        .await
+        .expect("the store's directory is free in time")
 }
 
 async fn retry<T>(attempt: impl Fn() -> Option<T>) -> T {
@@ -164,7 +223,9 @@ async fn retry<T>(attempt: impl Fn() -> Option<T>) -> T {
             }
         }
     };
-    tokio::time::timeout(BOUND, trying).await.expect("succeeds in time")
+    tokio::time::timeout(BOUND, trying)
+        .await
+        .expect("succeeds in time")
 }
 
 /// Can partition a member from its peers, and counts some requests. Drops one snapshot chunk.
@@ -202,7 +263,11 @@ impl Line {
     }
 
     fn check(&self) -> Result<(), TransportError> {
-        if self.is_cut.load(Ordering::Relaxed) { Err(TransportError::Lost("cut".to_owned())) } else { Ok(()) }
+        if self.is_cut.load(Ordering::Relaxed) {
+            Err(TransportError::Lost("cut".to_owned()))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -214,15 +279,28 @@ struct Cuttable {
 
 impl Transport for Cuttable {
     fn serve(&self, handler: Arc<dyn Handler>) -> BoxFuture<'static, ()> {
-        self.tls.serve(Arc::new(CuttableHandler { handler, line: self.line.clone() }))
+        self.tls.serve(Arc::new(CuttableHandler {
+            handler,
+            line: self.line.clone(),
+        }))
     }
 
-    fn call(&self, target: NodeId, address: &str, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
+    fn call(
+        &self,
+        target: NodeId,
+        address: &str,
+        request: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, TransportError>> {
         let is_lost = self.line.count(&request);
-        let (line, answer) = (self.line.clone(), self.tls.call(target, address, request));
+        let line = self.line.clone();
+        let answer = self.tls.call(target, address, request);
         async move {
             line.check()?;
-            if is_lost { Err(TransportError::Lost("this time".to_owned())) } else { answer.await }
+            if is_lost {
+                Err(TransportError::Lost("this time".to_owned()))
+            } else {
+                answer.await
+            }
         }
         .boxed()
     }
@@ -235,7 +313,8 @@ struct CuttableHandler {
 
 impl Handler for CuttableHandler {
     fn handle(&self, request: Bytes) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        let (line, answer) = (self.line.clone(), self.handler.handle(request));
+        let line = self.line.clone();
+        let answer = self.handler.handle(request);
         async move {
             line.check()?;
             answer.await

@@ -19,8 +19,14 @@ async fn error(options: Options) -> OpenError {
 async fn a_directory_has_one_store_at_a_time() {
     let fixture = Fixture::new().await;
     let error = error(fixture.options.clone()).await;
-    assert!(matches!(&error, OpenError::Locked { dir } if *dir == fixture.options.dir), "{error:?}");
-    assert!(error.to_string().contains("in use by another process"), "{error}");
+    assert!(
+        matches!(&error, OpenError::Locked { dir } if *dir == fixture.options.dir),
+        "{error:?}"
+    );
+    assert!(
+        error.to_string().contains("in use by another process"),
+        "{error}"
+    );
     fixture.put("a", "1").await;
 }
 
@@ -40,7 +46,10 @@ async fn a_file_instead_of_the_directory_is_reported() {
     fs::write(&path, "").unwrap();
     let error = error(Options::new(&path, 1)).await;
     assert!(matches!(error, OpenError::Directory { .. }), "{error:?}");
-    assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+    assert!(
+        error.to_string().contains(path.to_str().unwrap()),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -50,13 +59,19 @@ async fn a_damaged_store_is_reported() {
     fixture.store.shutdown().await.unwrap();
     fs::write(fixture.options.dir.join("db/CURRENT"), "MANIFEST-999999\n").unwrap();
     let error = error(fixture.options.clone()).await;
-    assert!(matches!(error, OpenError::Corrupt { .. } | OpenError::Io { .. }), "{error:?}");
+    assert!(
+        matches!(error, OpenError::Corrupt { .. } | OpenError::Io { .. }),
+        "{error:?}"
+    );
 }
 
 #[tokio::test]
 async fn other_users_cannot_read_the_store() {
     let fixture = Fixture::new().await;
-    let mode = fs::metadata(&fixture.options.dir).unwrap().permissions().mode();
+    let mode = fs::metadata(&fixture.options.dir)
+        .unwrap()
+        .permissions()
+        .mode();
     assert_eq!(mode & 0o077, 0, "secrets are in there");
 }
 
@@ -73,5 +88,7 @@ async fn restarts_do_not_postpone_a_snapshot() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), created).await.expect("12 MiB of log make a snapshot due");
+    tokio::time::timeout(Duration::from_secs(60), created)
+        .await
+        .expect("12 MiB of log make a snapshot due");
 }

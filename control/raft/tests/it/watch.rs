@@ -4,7 +4,9 @@ use skep_store::{Event, Storage, StoreError, Txn, WatchLogLimits};
 use crate::support::{Batches, Fixture, delete, next, put};
 
 fn follow(fixture: &Fixture, prefix: &'static str, end: &'static str, from: u64) -> Batches {
-    fixture.store.watch(Bytes::from(prefix), Some(Bytes::from(end)), from)
+    fixture
+        .store
+        .watch(Bytes::from(prefix), Some(Bytes::from(end)), from)
 }
 
 fn keys(events: &[Event]) -> Vec<Bytes> {
@@ -20,18 +22,26 @@ async fn starts_now_or_at_a_revision() {
     let fixture = Fixture::new().await;
     fixture.put("a/1", "x").await;
     let mut live = follow(&fixture, "a/", "a0", 0);
-    let two = Txn { success: [put("a/2", "y").success, put("b", "z").success].concat(), ..Txn::default() };
+    let two = Txn {
+        success: [put("a/2", "y").success, put("b", "z").success].concat(),
+        ..Txn::default()
+    };
     fixture.store.txn(two).await.unwrap();
     fixture.store.txn(delete("a/1", None)).await.unwrap();
     let mut past = follow(&fixture, "a/", "a0", 1);
     assert_eq!(next(&mut past).await.unwrap().revision, 1);
     for watch in [&mut live, &mut past] {
         let batch = next(watch).await.unwrap();
-        assert_eq!((batch.revision, keys(&batch.events)), (2, vec![Bytes::from("a/2")]));
+        assert_eq!(
+            (batch.revision, keys(&batch.events)),
+            (2, vec![Bytes::from("a/2")])
+        );
         let batch = next(watch).await.unwrap();
         assert_eq!(batch.revision, 3);
-        assert!(matches!(&batch.events[..], [Event::Delete { revision: 3, prev: Some(prev), .. }]
-            if prev.value == "x" && prev.mod_revision == 1));
+        assert!(
+            matches!(&batch.events[..], [Event::Delete { revision: 3, prev: Some(prev), .. }]
+            if prev.value == "x" && prev.mod_revision == 1)
+        );
     }
 }
 
@@ -56,7 +66,10 @@ async fn waits_for_a_future_revision() {
 
 #[tokio::test]
 async fn a_slow_reader_gets_changes_from_disk() {
-    let limits = WatchLogLimits { revisions_max: 4, bytes_max: 1 << 20 };
+    let limits = WatchLogLimits {
+        revisions_max: 4,
+        bytes_max: 1 << 20,
+    };
     let mut fixture = Fixture::with(|options| options.watch_log = limits).await;
     let mut watch = follow(&fixture, "a", "b", 0);
     for _ in 0..600 {
@@ -65,8 +78,16 @@ async fn a_slow_reader_gets_changes_from_disk() {
     for revision in 1..=600 {
         let batch = next(&mut watch).await.unwrap();
         assert_eq!(batch.revision, revision);
-        let [Event::Put { kv, prev }] = &batch.events[..] else { panic!("{batch:?}") };
-        assert_eq!((kv.mod_revision, prev.as_ref().map_or(0, |prev| prev.mod_revision)), (revision, revision - 1));
+        let [Event::Put { kv, prev }] = &batch.events[..] else {
+            panic!("{batch:?}")
+        };
+        assert_eq!(
+            (
+                kv.mod_revision,
+                prev.as_ref().map_or(0, |prev| prev.mod_revision)
+            ),
+            (revision, revision - 1)
+        );
     }
     drop(watch);
     fixture.reopen().await;
@@ -83,11 +104,15 @@ async fn ends_if_compacted() {
         fixture.put("a", value).await;
     }
     fixture.store.compact(2).await.unwrap();
-    let compacted = Err(StoreError::Compacted { compact_revision: 2 });
+    let compacted = Err(StoreError::Compacted {
+        compact_revision: 2,
+    });
     assert_eq!(next(&mut behind).await, compacted);
     assert_eq!(next(&mut follow(&fixture, "a", "b", 1)).await, compacted);
     let batch = next(&mut ahead).await.unwrap();
-    assert!(matches!(&batch.events[..], [Event::Put { prev: Some(prev), .. }] if prev.value == "2"));
+    assert!(
+        matches!(&batch.events[..], [Event::Put { prev: Some(prev), .. }] if prev.value == "2")
+    );
 }
 
 #[tokio::test]
@@ -99,7 +124,10 @@ async fn ends_at_shutdown_and_releases_the_directory() {
     fixture.reopen().await;
     assert_eq!(next(&mut watch).await, Err(StoreError::Stopped));
     assert_eq!(old.txn(put("a", "2")).await, Err(StoreError::Stopped));
-    assert_eq!(next(&mut old.watch(Bytes::new(), None, 0)).await, Err(StoreError::Stopped));
+    assert_eq!(
+        next(&mut old.watch(Bytes::new(), None, 0)).await,
+        Err(StoreError::Stopped)
+    );
     old.shutdown().await.unwrap();
     assert_eq!(fixture.put("a", "2").await.revision, 2);
 }

@@ -3,9 +3,9 @@
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule};
 
 use super::{
-    APPS, AUTHORIZATION, AUTOSCALING, BATCH, CERTIFICATES, CONTROLLER_MANAGER, COORDINATION, CORE, DISCOVERY,
-    EXTENSIONS, NETWORKING, POLICY, RBAC, READ, RESOURCE, STORAGE, binding, events, named, role, rule, service_account,
-    user,
+    APPS, AUTHORIZATION, AUTOSCALING, BATCH, CERTIFICATES, CONTROLLER_MANAGER, COORDINATION, CORE,
+    DISCOVERY, EXTENSIONS, NETWORKING, POLICY, RBAC, READ, RESOURCE, STORAGE, binding, events,
+    named, role, rule, service_account, user,
 };
 
 const PREFIX: &str = "system:controller:";
@@ -14,7 +14,9 @@ const PREFIX: &str = "system:controller:";
 const ALL: &str = "skep:controllers";
 
 const EXCLUSIVE: &[&str] = &["create", "delete", "get", "list", "update", "watch"];
-const OWNED: &[&str] = &["create", "delete", "get", "list", "patch", "update", "watch"];
+const OWNED: &[&str] = &[
+    "create", "delete", "get", "list", "patch", "update", "watch",
+];
 const PODS: &[&str] = &["create", "delete", "list", "patch", "watch"];
 
 pub(super) fn roles() -> Vec<ClusterRole> {
@@ -30,8 +32,17 @@ pub(super) fn roles() -> Vec<ClusterRole> {
     }
     // Skep approves the serving certificates of nodes if their names are the node's. In upstream an
     // operator does this.
-    all.push(named(&["approve"], CERTIFICATES, "signers", &["kubernetes.io/kubelet-serving"]));
-    all.push(rule(&["create", "delete", "update"], &["skep.io"], &["issuedcertificates"]));
+    all.push(named(
+        &["approve"],
+        CERTIFICATES,
+        "signers",
+        &["kubernetes.io/kubelet-serving"],
+    ));
+    all.push(rule(
+        &["create", "delete", "update"],
+        &["skep.io"],
+        &["issuedcertificates"],
+    ));
     // Nodes create and delete local volumes for the controller.
     all.push(rule(&["delete", "update"], &[CORE], &["nodes/volumes"]));
     // Nodes say which Services are idle (ADR 354).
@@ -49,9 +60,17 @@ pub(super) fn roles() -> Vec<ClusterRole> {
         "udproutes/status",
     ];
     all.extend([
-        rule(&["patch"], &["gateway.networking.k8s.io"], &gateway_statuses),
+        rule(
+            &["patch"],
+            &["gateway.networking.k8s.io"],
+            &gateway_statuses,
+        ),
         rule(&["patch"], &[NETWORKING], &["ingresses/status"]),
-        rule(&["create", "delete", "patch", "update"], &[CORE], &["services"]),
+        rule(
+            &["create", "delete", "patch", "update"],
+            &[CORE],
+            &["services"],
+        ),
         rule(&["use"], &[CORE], &["nodes/addresses"]),
         rule(&["create"], &[CORE], &["namespaces"]),
         rule(&["create", "delete", "update"], &[RBAC], &["rolebindings"]),
@@ -65,7 +84,9 @@ pub(super) fn roles() -> Vec<ClusterRole> {
 /// replace.
 fn patching(rule: &PolicyRule) -> PolicyRule {
     let mut rule = rule.clone();
-    if rule.verbs.iter().any(|verb| verb == "update") && rule.verbs.iter().all(|verb| verb != "patch") {
+    if rule.verbs.iter().any(|verb| verb == "update")
+        && rule.verbs.iter().all(|verb| verb != "patch")
+    {
         rule.verbs.push("patch".to_owned());
     }
     rule
@@ -120,7 +141,11 @@ fn workloads() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "deployment-controller",
             vec![
-                rule(&["get", "list", "update", "watch"], &[APPS, EXTENSIONS], &["deployments"]),
+                rule(
+                    &["get", "list", "update", "watch"],
+                    &[APPS, EXTENSIONS],
+                    &["deployments"],
+                ),
                 rule(update, &[APPS, EXTENSIONS], &["deployments/status"]),
                 rule(update, &[APPS, EXTENSIONS], &["deployments/finalizers"]),
                 rule(OWNED, &[APPS, EXTENSIONS], &["replicasets"]),
@@ -131,7 +156,11 @@ fn workloads() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "replicaset-controller",
             vec![
-                rule(&["get", "list", "update", "watch"], &[APPS, EXTENSIONS], &["replicasets"]),
+                rule(
+                    &["get", "list", "update", "watch"],
+                    &[APPS, EXTENSIONS],
+                    &["replicasets"],
+                ),
                 rule(update, &[APPS, EXTENSIONS], &["replicasets/status"]),
                 rule(update, &[APPS, EXTENSIONS], &["replicasets/finalizers"]),
                 rule(PODS, &[CORE], &["pods"]),
@@ -141,7 +170,11 @@ fn workloads() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "replication-controller",
             vec![
-                rule(&["get", "list", "update", "watch"], &[CORE], &["replicationcontrollers"]),
+                rule(
+                    &["get", "list", "update", "watch"],
+                    &[CORE],
+                    &["replicationcontrollers"],
+                ),
                 rule(update, &[CORE], &["replicationcontrollers/status"]),
                 rule(update, &[CORE], &["replicationcontrollers/finalizers"]),
                 rule(PODS, &[CORE], &["pods"]),
@@ -155,9 +188,17 @@ fn workloads() -> Vec<(&'static str, Vec<PolicyRule>)> {
                 rule(READ, &[APPS], &["statefulsets"]),
                 rule(update, &[APPS], &["statefulsets/status"]),
                 rule(update, &[APPS], &["statefulsets/finalizers"]),
-                rule(&["create", "delete", "get", "patch", "update"], &[CORE], &["pods"]),
+                rule(
+                    &["create", "delete", "get", "patch", "update"],
+                    &[CORE],
+                    &["pods"],
+                ),
                 rule(OWNED, &[APPS], &["controllerrevisions"]),
-                rule(&["create", "get", "list", "watch"], &[CORE], &["persistentvolumeclaims"]),
+                rule(
+                    &["create", "get", "list", "watch"],
+                    &[CORE],
+                    &["persistentvolumeclaims"],
+                ),
                 rule(&["delete", "update"], &[CORE], &["persistentvolumeclaims"]),
                 rule(update, &[CORE], &["pods/finalizers"]),
                 events(),
@@ -166,7 +207,11 @@ fn workloads() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "job-controller",
             vec![
-                rule(&["get", "list", "patch", "update", "watch"], &[BATCH], &["jobs"]),
+                rule(
+                    &["get", "list", "patch", "update", "watch"],
+                    &[BATCH],
+                    &["jobs"],
+                ),
                 rule(update, &[BATCH], &["jobs/status"]),
                 rule(update, &[BATCH], &["jobs/finalizers"]),
                 rule(PODS, &[CORE], &["pods"]),
@@ -175,7 +220,10 @@ fn workloads() -> Vec<(&'static str, Vec<PolicyRule>)> {
         ),
         (
             "ttl-after-finished-controller",
-            vec![rule(&["delete", "get", "list", "watch"], &[BATCH], &["jobs"]), events()],
+            vec![
+                rule(&["delete", "get", "list", "watch"], &[BATCH], &["jobs"]),
+                events(),
+            ],
         ),
         (
             "disruption-controller",
@@ -239,7 +287,11 @@ fn network() -> Vec<(&'static str, Vec<PolicyRule>)> {
         ),
         (
             "route-controller",
-            vec![rule(&["list", "watch"], &[CORE], &["nodes"]), rule(&["patch"], &[CORE], &["nodes/status"]), events()],
+            vec![
+                rule(&["list", "watch"], &[CORE], &["nodes"]),
+                rule(&["patch"], &[CORE], &["nodes/status"]),
+                events(),
+            ],
         ),
         (
             "service-controller",
@@ -253,9 +305,21 @@ fn network() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "service-cidrs-controller",
             vec![
-                rule(&["get", "list", "patch", "update", "watch"], &[NETWORKING], &["servicecidrs"]),
-                rule(&["patch", "update"], &[NETWORKING], &["servicecidrs/finalizers"]),
-                rule(&["patch", "update"], &[NETWORKING], &["servicecidrs/status"]),
+                rule(
+                    &["get", "list", "patch", "update", "watch"],
+                    &[NETWORKING],
+                    &["servicecidrs"],
+                ),
+                rule(
+                    &["patch", "update"],
+                    &[NETWORKING],
+                    &["servicecidrs/finalizers"],
+                ),
+                rule(
+                    &["patch", "update"],
+                    &[NETWORKING],
+                    &["servicecidrs/status"],
+                ),
                 rule(READ, &[NETWORKING], &["ipaddresses"]),
                 events(),
             ],
@@ -268,12 +332,20 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "attachdetach-controller",
             vec![
-                rule(&["list", "watch"], &[CORE], &["persistentvolumeclaims", "persistentvolumes"]),
+                rule(
+                    &["list", "watch"],
+                    &[CORE],
+                    &["persistentvolumeclaims", "persistentvolumes"],
+                ),
                 rule(READ, &[CORE], &["nodes"]),
                 rule(&["patch", "update"], &[CORE], &["nodes/status"]),
                 rule(&["list", "watch"], &[CORE], &["pods"]),
                 events(),
-                rule(&["create", "delete", "get", "list", "watch"], &[STORAGE], &["volumeattachments"]),
+                rule(
+                    &["create", "delete", "get", "list", "watch"],
+                    &[STORAGE],
+                    &["volumeattachments"],
+                ),
                 rule(READ, &[STORAGE], &["csidrivers"]),
                 rule(READ, &[STORAGE], &["csinodes"]),
             ],
@@ -281,8 +353,16 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "expand-controller",
             vec![
-                rule(&["get", "list", "patch", "update", "watch"], &[CORE], &["persistentvolumes"]),
-                rule(&["patch", "update"], &[CORE], &["persistentvolumeclaims/status"]),
+                rule(
+                    &["get", "list", "patch", "update", "watch"],
+                    &[CORE],
+                    &["persistentvolumes"],
+                ),
+                rule(
+                    &["patch", "update"],
+                    &[CORE],
+                    &["persistentvolumeclaims/status"],
+                ),
                 rule(READ, &[CORE], &["persistentvolumeclaims"]),
                 events(),
             ],
@@ -292,7 +372,11 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
             vec![
                 rule(READ, &[CORE], &["pods"]),
                 rule(&["update"], &[CORE], &["pods/finalizers"]),
-                rule(&["create", "get", "list", "watch"], &[CORE], &["persistentvolumeclaims"]),
+                rule(
+                    &["create", "get", "list", "watch"],
+                    &[CORE],
+                    &["persistentvolumeclaims"],
+                ),
                 events(),
             ],
         ),
@@ -301,9 +385,17 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
             vec![
                 rule(EXCLUSIVE, &[CORE], &["persistentvolumes"]),
                 rule(&["update"], &[CORE], &["persistentvolumes/status"]),
-                rule(&["get", "list", "update", "watch"], &[CORE], &["persistentvolumeclaims"]),
+                rule(
+                    &["get", "list", "update", "watch"],
+                    &[CORE],
+                    &["persistentvolumeclaims"],
+                ),
                 rule(&["update"], &[CORE], &["persistentvolumeclaims/status"]),
-                rule(&["create", "delete", "get", "list", "watch"], &[CORE], &["pods"]),
+                rule(
+                    &["create", "delete", "get", "list", "watch"],
+                    &[CORE],
+                    &["pods"],
+                ),
                 rule(READ, &[STORAGE], &["storageclasses"]),
                 rule(&["list", "watch"], &[CORE], &["nodes"]),
                 events(),
@@ -313,7 +405,11 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
         (
             "pvc-protection-controller",
             vec![
-                rule(&["get", "list", "update", "watch"], &[CORE], &["persistentvolumeclaims"]),
+                rule(
+                    &["get", "list", "update", "watch"],
+                    &[CORE],
+                    &["persistentvolumeclaims"],
+                ),
                 rule(&["update"], &[CORE], &["persistentvolumeclaims/status"]),
                 rule(READ, &[CORE], &["pods"]),
                 events(),
@@ -321,14 +417,25 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
         ),
         (
             "pv-protection-controller",
-            vec![rule(&["get", "list", "update", "watch"], &[CORE], &["persistentvolumes"]), events()],
+            vec![
+                rule(
+                    &["get", "list", "update", "watch"],
+                    &[CORE],
+                    &["persistentvolumes"],
+                ),
+                events(),
+            ],
         ),
         (
             "volumeattributesclass-protection-controller",
             vec![
                 rule(READ, &[CORE], &["persistentvolumeclaims"]),
                 rule(READ, &[CORE], &["persistentvolumes"]),
-                rule(&["get", "list", "update", "watch"], &[STORAGE], &["volumeattributesclasses"]),
+                rule(
+                    &["get", "list", "update", "watch"],
+                    &[STORAGE],
+                    &["volumeattributesclasses"],
+                ),
                 events(),
             ],
         ),
@@ -337,11 +444,23 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
             vec![
                 rule(READ, &[CORE], &["pods"]),
                 rule(&["update"], &[CORE], &["pods/finalizers"]),
-                rule(&["create", "delete", "get", "list", "watch"], &[RESOURCE], &["resourceclaims"]),
-                rule(&["patch", "update"], &[RESOURCE], &["resourceclaims", "resourceclaims/status"]),
+                rule(
+                    &["create", "delete", "get", "list", "watch"],
+                    &[RESOURCE],
+                    &["resourceclaims"],
+                ),
+                rule(
+                    &["patch", "update"],
+                    &[RESOURCE],
+                    &["resourceclaims", "resourceclaims/status"],
+                ),
                 rule(&["patch", "update"], &[CORE], &["pods/status"]),
                 events(),
-                rule(&["patch", "update"], &[RESOURCE], &["resourceclaims/binding"]),
+                rule(
+                    &["patch", "update"],
+                    &[RESOURCE],
+                    &["resourceclaims/binding"],
+                ),
             ],
         ),
         (
@@ -353,7 +472,11 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
                 rule(READ, &[RESOURCE], &["resourceslices"]),
                 rule(READ, &[RESOURCE], &["deviceclasses"]),
                 events(),
-                rule(&["patch", "update"], &[RESOURCE], &["devicetaintrules/status"]),
+                rule(
+                    &["patch", "update"],
+                    &[RESOURCE],
+                    &["devicetaintrules/status"],
+                ),
                 rule(READ, &[RESOURCE], &["devicetaintrules"]),
             ],
         ),
@@ -361,32 +484,67 @@ fn storage() -> Vec<(&'static str, Vec<PolicyRule>)> {
 }
 
 fn cluster() -> Vec<(&'static str, Vec<PolicyRule>)> {
-    let signers =
-        |names: &[&str]| -> Vec<String> { names.iter().map(|name| format!("kubernetes.io/{name}")).collect() };
-    let signed =
-        signers(&["legacy-unknown", "kube-apiserver-client", "kube-apiserver-client-kubelet", "kubelet-serving"]);
+    let signers = |names: &[&str]| -> Vec<String> {
+        names
+            .iter()
+            .map(|name| format!("kubernetes.io/{name}"))
+            .collect()
+    };
+    let signed = signers(&[
+        "legacy-unknown",
+        "kube-apiserver-client",
+        "kube-apiserver-client-kubelet",
+        "kubelet-serving",
+    ]);
     let signed: Vec<&str> = signed.iter().map(String::as_str).collect();
     vec![
         (
             "clusterrole-aggregation-controller",
-            vec![rule(&["escalate", "get", "list", "patch", "update", "watch"], &[RBAC], &["clusterroles"])],
+            vec![rule(
+                &["escalate", "get", "list", "patch", "update", "watch"],
+                &[RBAC],
+                &["clusterroles"],
+            )],
         ),
         (
             "generic-garbage-collector",
-            vec![rule(&["delete", "get", "list", "patch", "update", "watch"], &["*"], &["*"]), events()],
+            vec![
+                rule(
+                    &["delete", "get", "list", "patch", "update", "watch"],
+                    &["*"],
+                    &["*"],
+                ),
+                events(),
+            ],
         ),
         (
             "namespace-controller",
             vec![
-                rule(&["delete", "get", "list", "watch"], &[CORE], &["namespaces"]),
-                rule(&["update"], &[CORE], &["namespaces/finalize", "namespaces/status"]),
-                rule(&["delete", "deletecollection", "get", "list", "watch"], &["*"], &["*"]),
+                rule(
+                    &["delete", "get", "list", "watch"],
+                    &[CORE],
+                    &["namespaces"],
+                ),
+                rule(
+                    &["update"],
+                    &[CORE],
+                    &["namespaces/finalize", "namespaces/status"],
+                ),
+                rule(
+                    &["delete", "deletecollection", "get", "list", "watch"],
+                    &["*"],
+                    &["*"],
+                ),
             ],
         ),
         (
             "node-controller",
             vec![
-                rule(&["delete", "get", "list", "patch", "update", "watch"], &[CORE], &["nodes"]),
+                rule(
+                    &["delete", "get", "list", "patch", "update", "watch"],
+                    &[CORE],
+                    &["nodes"],
+                ),
                 rule(&["patch", "update"], &[CORE], &["nodes/status"]),
                 rule(&["patch", "update"], &[CORE], &["pods/status"]),
                 rule(&["delete", "get", "list", "watch"], &[CORE], &["pods"]),
@@ -410,35 +568,71 @@ fn cluster() -> Vec<(&'static str, Vec<PolicyRule>)> {
                 events(),
             ],
         ),
-        ("service-account-controller", vec![rule(&["create"], &[CORE], &["serviceaccounts"]), events()]),
-        ("ttl-controller", vec![rule(&["list", "patch", "update", "watch"], &[CORE], &["nodes"]), events()]),
+        (
+            "service-account-controller",
+            vec![rule(&["create"], &[CORE], &["serviceaccounts"]), events()],
+        ),
+        (
+            "ttl-controller",
+            vec![
+                rule(&["list", "patch", "update", "watch"], &[CORE], &["nodes"]),
+                events(),
+            ],
+        ),
         (
             "certificate-controller",
             vec![
-                rule(&["delete", "get", "list", "watch"], &[CERTIFICATES], &["certificatesigningrequests"]),
+                rule(
+                    &["delete", "get", "list", "watch"],
+                    &[CERTIFICATES],
+                    &["certificatesigningrequests"],
+                ),
                 rule(
                     &["update"],
                     &[CERTIFICATES],
-                    &["certificatesigningrequests/approval", "certificatesigningrequests/status"],
+                    &[
+                        "certificatesigningrequests/approval",
+                        "certificatesigningrequests/status",
+                    ],
                 ),
-                named(&["approve"], CERTIFICATES, "signers", &["kubernetes.io/kube-apiserver-client-kubelet"]),
+                named(
+                    &["approve"],
+                    CERTIFICATES,
+                    "signers",
+                    &["kubernetes.io/kube-apiserver-client-kubelet"],
+                ),
                 named(&["sign"], CERTIFICATES, "signers", &signed),
                 rule(&["create"], &[AUTHORIZATION], &["subjectaccessreviews"]),
                 events(),
             ],
         ),
-        ("root-ca-cert-publisher", vec![rule(&["create", "update"], &[CORE], &["configmaps"]), events()]),
+        (
+            "root-ca-cert-publisher",
+            vec![
+                rule(&["create", "update"], &[CORE], &["configmaps"]),
+                events(),
+            ],
+        ),
         (
             "legacy-service-account-token-cleaner",
             vec![
-                named(&["get"], CORE, "configmaps", &["kube-apiserver-legacy-service-account-token-tracking"]),
+                named(
+                    &["get"],
+                    CORE,
+                    "configmaps",
+                    &["kube-apiserver-legacy-service-account-token-tracking"],
+                ),
                 rule(&["delete", "patch"], &[CORE], &["secrets"]),
             ],
         ),
         (
             "validatingadmissionpolicy-status-controller",
             vec![
-                rule(READ, &["admissionregistration.k8s.io"], &["validatingadmissionpolicies"]),
+                rule(
+                    READ,
+                    &["admissionregistration.k8s.io"],
+                    &["validatingadmissionpolicies"],
+                ),
                 rule(
                     &["get", "patch", "update"],
                     &["admissionregistration.k8s.io"],
@@ -464,13 +658,26 @@ fn certificates_and_migrations() -> Vec<(&'static str, Vec<PolicyRule>)> {
     vec![
         (
             "podcertificaterequestcleaner",
-            vec![rule(&["delete", "get", "list", "watch"], &[CERTIFICATES], &["podcertificaterequests"])],
+            vec![rule(
+                &["delete", "get", "list", "watch"],
+                &[CERTIFICATES],
+                &["podcertificaterequests"],
+            )],
         ),
         (
             "kube-apiserver-serving-clustertrustbundle-publisher",
             vec![
-                named(&["attest"], CERTIFICATES, "signers", &["kubernetes.io/kube-apiserver-serving"]),
-                rule(&["create", "delete", "list", "update", "watch"], &[CERTIFICATES], &["clustertrustbundles"]),
+                named(
+                    &["attest"],
+                    CERTIFICATES,
+                    "signers",
+                    &["kubernetes.io/kube-apiserver-serving"],
+                ),
+                rule(
+                    &["create", "delete", "list", "update", "watch"],
+                    &[CERTIFICATES],
+                    &["clustertrustbundles"],
+                ),
                 events(),
             ],
         ),
@@ -479,9 +686,21 @@ fn certificates_and_migrations() -> Vec<(&'static str, Vec<PolicyRule>)> {
             vec![
                 // Upstream also needs `create`, because it rewrites objects with server-side apply.
                 rule(&["list", "patch"], &["*"], &["*"]),
-                rule(&["get"], &["apiextensions.k8s.io"], &["customresourcedefinitions"]),
-                rule(&["patch"], &["apiextensions.k8s.io"], &["customresourcedefinitions/status"]),
-                rule(&["update"], &["storagemigration.k8s.io"], &["storageversionmigrations/status"]),
+                rule(
+                    &["get"],
+                    &["apiextensions.k8s.io"],
+                    &["customresourcedefinitions"],
+                ),
+                rule(
+                    &["patch"],
+                    &["apiextensions.k8s.io"],
+                    &["customresourcedefinitions/status"],
+                ),
+                rule(
+                    &["update"],
+                    &["storagemigration.k8s.io"],
+                    &["storageversionmigrations/status"],
+                ),
             ],
         ),
     ]

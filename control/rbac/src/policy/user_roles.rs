@@ -6,16 +6,19 @@ use k8s_openapi::api::rbac::v1::{AggregationRule, ClusterRole, ClusterRoleBindin
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::{
-    APPS, AUTHENTICATED, AUTHENTICATION, AUTHORIZATION, AUTOSCALING, BATCH, COORDINATION, CORE, DISCOVERY, EXTENSIONS,
-    METRICS, NETWORKING, POLICY, RBAC, READ, READ_WRITE, RESOURCE, UNAUTHENTICATED, WRITE, binding, group, paths, role,
-    rule,
+    APPS, AUTHENTICATED, AUTHENTICATION, AUTHORIZATION, AUTOSCALING, BATCH, COORDINATION, CORE,
+    DISCOVERY, EXTENSIONS, METRICS, NETWORKING, POLICY, RBAC, READ, READ_WRITE, RESOURCE,
+    UNAUTHENTICATED, WRITE, binding, group, paths, role, rule,
 };
 
 const HEALTH: [&str; 5] = ["/healthz", "/livez", "/readyz", "/version", "/version/"];
 
 pub(super) fn roles() -> Vec<ClusterRole> {
     vec![
-        role("cluster-admin", [rule(&["*"], &["*"], &["*"]), paths(&["*"], &["*"])]),
+        role(
+            "cluster-admin",
+            [rule(&["*"], &["*"], &["*"]), paths(&["*"], &["*"])],
+        ),
         role(
             "system:discovery",
             [paths(
@@ -39,7 +42,11 @@ pub(super) fn roles() -> Vec<ClusterRole> {
         role(
             "system:basic-user",
             [
-                rule(&["create"], &[AUTHORIZATION], &["selfsubjectaccessreviews", "selfsubjectrulesreviews"]),
+                rule(
+                    &["create"],
+                    &[AUTHORIZATION],
+                    &["selfsubjectaccessreviews", "selfsubjectrulesreviews"],
+                ),
                 rule(&["create"], &[AUTHENTICATION], &["selfsubjectreviews"]),
             ],
         ),
@@ -47,7 +54,16 @@ pub(super) fn roles() -> Vec<ClusterRole> {
             "system:monitoring",
             [paths(
                 &["get"],
-                &["/healthz", "/healthz/*", "/livez", "/livez/*", "/metrics", "/metrics/slis", "/readyz", "/readyz/*"],
+                &[
+                    "/healthz",
+                    "/healthz/*",
+                    "/livez",
+                    "/livez/*",
+                    "/metrics",
+                    "/metrics/slis",
+                    "/readyz",
+                    "/readyz/*",
+                ],
             )],
         ),
         role(
@@ -75,15 +91,27 @@ pub(super) fn roles() -> Vec<ClusterRole> {
 
 /// Upstream's metrics-server installs this role.
 fn metrics_reader() -> ClusterRole {
-    let mut role = role("system:aggregated-metrics-reader", [rule(READ, &[METRICS], &["nodes", "pods"])]);
-    role.metadata.labels.get_or_insert_default().extend(["admin", "edit", "view"].into_iter().flat_map(label));
+    let mut role = role(
+        "system:aggregated-metrics-reader",
+        [rule(READ, &[METRICS], &["nodes", "pods"])],
+    );
+    role.metadata
+        .labels
+        .get_or_insert_default()
+        .extend(["admin", "edit", "view"].into_iter().flat_map(label));
     role
 }
 
 /// Allows `skep net` for a namespace (ADR 347).
 fn network_viewer() -> ClusterRole {
-    let mut role = role("skep:network-viewer", [rule(&["get"], &[CORE], &["pods/network"])]);
-    role.metadata.labels.get_or_insert_default().extend(label("view"));
+    let mut role = role(
+        "skep:network-viewer",
+        [rule(&["get"], &[CORE], &["pods/network"])],
+    );
+    role.metadata
+        .labels
+        .get_or_insert_default()
+        .extend(label("view"));
     role
 }
 
@@ -95,21 +123,36 @@ fn label(to: &str) -> BTreeMap<String, String> {
 fn aggregated(name: &str, of: &str, part_of: Option<&str>) -> ClusterRole {
     let mut role = role(name, []);
     role.rules = None;
-    let selector = LabelSelector { match_labels: Some(label(of)), match_expressions: None };
-    role.aggregation_rule = Some(AggregationRule { cluster_role_selectors: Some(vec![selector]) });
-    role.metadata.labels.get_or_insert_default().extend(part_of.map(label).unwrap_or_default());
+    let selector = LabelSelector {
+        match_labels: Some(label(of)),
+        match_expressions: None,
+    };
+    role.aggregation_rule = Some(AggregationRule {
+        cluster_role_selectors: Some(vec![selector]),
+    });
+    role.metadata
+        .labels
+        .get_or_insert_default()
+        .extend(part_of.map(label).unwrap_or_default());
     role
 }
 
 fn part_of(name: &str, rules: Vec<PolicyRule>) -> ClusterRole {
     let mut role = role(&format!("system:aggregate-to-{name}"), rules);
-    role.metadata.labels.get_or_insert_default().extend(label(name));
+    role.metadata
+        .labels
+        .get_or_insert_default()
+        .extend(label(name));
     role
 }
 
 fn admin() -> Vec<PolicyRule> {
     vec![
-        rule(&["create"], &[AUTHORIZATION], &["localsubjectaccessreviews"]),
+        rule(
+            &["create"],
+            &[AUTHORIZATION],
+            &["localsubjectaccessreviews"],
+        ),
         rule(READ_WRITE, &[RBAC], &["rolebindings", "roles"]),
     ]
 }
@@ -119,10 +162,27 @@ fn edit() -> Vec<PolicyRule> {
         rule(
             READ,
             &[CORE],
-            &["pods/attach", "pods/exec", "pods/portforward", "pods/proxy", "secrets", "services/proxy"],
+            &[
+                "pods/attach",
+                "pods/exec",
+                "pods/portforward",
+                "pods/proxy",
+                "secrets",
+                "services/proxy",
+            ],
         ),
         rule(&["impersonate"], &[CORE], &["serviceaccounts"]),
-        rule(WRITE, &[CORE], &["pods", "pods/attach", "pods/exec", "pods/portforward", "pods/proxy"]),
+        rule(
+            WRITE,
+            &[CORE],
+            &[
+                "pods",
+                "pods/attach",
+                "pods/exec",
+                "pods/portforward",
+                "pods/proxy",
+            ],
+        ),
         rule(&["create"], &[CORE], &["pods/eviction"]),
         rule(
             WRITE,
@@ -174,7 +234,11 @@ fn edit() -> Vec<PolicyRule> {
         rule(WRITE, &[POLICY], &["poddisruptionbudgets"]),
         rule(WRITE, &[NETWORKING], &["ingresses", "networkpolicies"]),
         rule(READ_WRITE, &[COORDINATION], &["leases"]),
-        rule(WRITE, &[RESOURCE], &["resourceclaims", "resourceclaimtemplates"]),
+        rule(
+            WRITE,
+            &[RESOURCE],
+            &["resourceclaims", "resourceclaimtemplates"],
+        ),
     ]
 }
 
@@ -231,8 +295,19 @@ fn view() -> Vec<PolicyRule> {
                 "statefulsets/status",
             ],
         ),
-        rule(READ, &[AUTOSCALING], &["horizontalpodautoscalers", "horizontalpodautoscalers/status"]),
-        rule(READ, &[BATCH], &["cronjobs", "cronjobs/status", "jobs", "jobs/status"]),
+        rule(
+            READ,
+            &[AUTOSCALING],
+            &[
+                "horizontalpodautoscalers",
+                "horizontalpodautoscalers/status",
+            ],
+        ),
+        rule(
+            READ,
+            &[BATCH],
+            &["cronjobs", "cronjobs/status", "jobs", "jobs/status"],
+        ),
         rule(
             READ,
             &[EXTENSIONS],
@@ -251,18 +326,46 @@ fn view() -> Vec<PolicyRule> {
                 "replicationcontrollers/scale",
             ],
         ),
-        rule(READ, &[POLICY], &["poddisruptionbudgets", "poddisruptionbudgets/status"]),
-        rule(READ, &[NETWORKING], &["ingresses", "ingresses/status", "networkpolicies"]),
-        rule(READ, &[RESOURCE], &["resourceclaims", "resourceclaims/status", "resourceclaimtemplates"]),
+        rule(
+            READ,
+            &[POLICY],
+            &["poddisruptionbudgets", "poddisruptionbudgets/status"],
+        ),
+        rule(
+            READ,
+            &[NETWORKING],
+            &["ingresses", "ingresses/status", "networkpolicies"],
+        ),
+        rule(
+            READ,
+            &[RESOURCE],
+            &[
+                "resourceclaims",
+                "resourceclaims/status",
+                "resourceclaimtemplates",
+            ],
+        ),
     ]
 }
 
 pub(super) fn bindings() -> Vec<ClusterRoleBinding> {
     vec![
         binding("cluster-admin", "cluster-admin", [group("system:masters")]),
-        binding("system:monitoring", "system:monitoring", [group("system:monitoring")]),
-        binding("system:discovery", "system:discovery", [group(AUTHENTICATED)]),
-        binding("system:basic-user", "system:basic-user", [group(AUTHENTICATED)]),
+        binding(
+            "system:monitoring",
+            "system:monitoring",
+            [group("system:monitoring")],
+        ),
+        binding(
+            "system:discovery",
+            "system:discovery",
+            [group(AUTHENTICATED)],
+        ),
+        binding(
+            "system:basic-user",
+            "system:basic-user",
+            [group(AUTHENTICATED)],
+        ),
         binding(
             "system:public-info-viewer",
             "system:public-info-viewer",

@@ -9,7 +9,10 @@ use k8s_openapi::ByteString;
 use serde::de::{Error, SeqAccess, Visitor};
 
 /// Go does not require the unused bits of the last character to be zero.
-const GO: GeneralPurpose = GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+const GO: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    PAD.with_decode_allow_trailing_bits(true),
+);
 
 /// Whether a type is that of byte fields. It asks a deserializer for a plain string, so only its
 /// name identifies it.
@@ -23,7 +26,9 @@ pub(super) struct Canonical<V>(pub V);
 /// Whether a text has none of the forms that only Go accepts. It may still be invalid.
 fn is_strict(text: &str) -> bool {
     let last = text.as_bytes().last_chunk::<4>();
-    !text.contains('\n') && !text.contains('\r') && last.is_none_or(|last| STANDARD.decode(last).is_ok())
+    !text.contains('\n')
+        && !text.contains('\r')
+        && last.is_none_or(|last| STANDARD.decode(last).is_ok())
 }
 
 impl<'de, V: Visitor<'de>> Visitor<'de> for Canonical<V> {
@@ -34,7 +39,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Canonical<V> {
     }
 
     fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<V::Value, E> {
-        if text.is_empty() { self.0.visit_borrowed_str(text) } else { self.visit_str(text) }
+        if text.is_empty() {
+            self.0.visit_borrowed_str(text)
+        } else {
+            self.visit_str(text)
+        }
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
@@ -42,7 +51,8 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Canonical<V> {
             return self.0.visit_str(text);
         }
         let bytes = GO.decode(text.replace(['\r', '\n'], ""));
-        let bytes = bytes.map_err(|error| E::custom(format_args!("illegal base64 data: {error}")))?;
+        let bytes =
+            bytes.map_err(|error| E::custom(format_args!("illegal base64 data: {error}")))?;
         self.0.visit_str(&STANDARD.encode(bytes))
     }
 

@@ -14,7 +14,10 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::Deserialize;
 use serde::de::value::StrDeserializer;
-use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    DeserializeSeed, Deserializer, Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess,
+    Visitor,
+};
 use skep_kubernetes::canonical_quantity;
 use skep_protobuf::Place;
 
@@ -60,7 +63,10 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn new(root: Option<Place>) -> Self {
-        Self { root, ..Self::default() }
+        Self {
+            root,
+            ..Self::default()
+        }
     }
 
     #[cold]
@@ -78,7 +84,8 @@ impl Report {
     #[inline(never)]
     fn note_zero(&self, path: Option<&FieldPath<'_>>) {
         if !self.has_zeros.get() && !self.is_opaque.get() {
-            self.has_zeros.set(self.place(path).is_some_and(Place::omits_zero));
+            self.has_zeros
+                .set(self.place(path).is_some_and(Place::omits_zero));
         }
     }
 
@@ -109,8 +116,15 @@ fn required_time(name: &str) -> Option<&'static str> {
 fn representable(time: Cow<'_, str>) -> Cow<'_, str> {
     let is_beyond = time.starts_with("9999-12-3")
         && time.parse::<Timestamp>().is_err()
-        && time.replacen("9999", "9998", 1).parse::<Timestamp>().is_ok();
-    if is_beyond { Timestamp::MAX.to_string().into() } else { time }
+        && time
+            .replacen("9999", "9998", 1)
+            .parse::<Timestamp>()
+            .is_ok();
+    if is_beyond {
+        Timestamp::MAX.to_string().into()
+    } else {
+        time
+    }
 }
 
 fn add(paths: &mut Vec<String>, path: Option<&FieldPath<'_>>) {
@@ -156,15 +170,28 @@ pub(super) struct Tracked<'a, T> {
 
 /// The seed for a whole text.
 pub(super) fn root<T>(report: &Report) -> Tracked<'_, PhantomData<T>> {
-    Tracked { inner: PhantomData, path: None, report }
+    Tracked {
+        inner: PhantomData,
+        path: None,
+        report,
+    }
 }
 
 impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Tracked<'_, S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
-        let Self { inner: seed, path, report } = self;
-        seed.deserialize(Tracked { inner, path, report }).inspect_err(|_| report.note_failure(path))
+        let Self {
+            inner: seed,
+            path,
+            report,
+        } = self;
+        seed.deserialize(Tracked {
+            inner,
+            path,
+            report,
+        })
+        .inspect_err(|_| report.note_failure(path))
     }
 }
 
@@ -233,22 +260,43 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
         self.inner.deserialize_enum(name, variants, visitor)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Result<V::Value, D::Error> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, D::Error> {
         match name {
             "Quantity" => {
                 let given = Option::<Quantity>::deserialize(self.inner)?;
-                let given = given.map_or_else(|| "0".to_owned(), |Quantity(given)| canonical_quantity(given));
+                let given = given.map_or_else(
+                    || "0".to_owned(),
+                    |Quantity(given)| canonical_quantity(given),
+                );
                 visitor.visit_newtype_struct(given.into_deserializer())
             }
             "Time" | "MicroTime" => {
                 let given = Option::<Text<'_>>::deserialize(self.inner)?;
-                let given = given.map_or_else(|| ZERO_TIME.to_string().into(), |Text(given)| representable(given));
+                let given = given.map_or_else(
+                    || ZERO_TIME.to_string().into(),
+                    |Text(given)| representable(given),
+                );
                 visitor.visit_newtype_struct(StrDeserializer::new(&given))
             }
             _ => {
-                let Self { inner, path, report } = self;
+                let Self {
+                    inner,
+                    path,
+                    report,
+                } = self;
                 let outer = report.is_opaque.replace(name == "FieldsV1");
-                let value = inner.deserialize_newtype_struct(name, Tracked { inner: visitor, path, report });
+                let value = inner.deserialize_newtype_struct(
+                    name,
+                    Tracked {
+                        inner: visitor,
+                        path,
+                        report,
+                    },
+                );
                 report.is_opaque.set(outer);
                 value
             }
@@ -259,7 +307,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Tracked<'_, D> {
         if !bytes::is_bytes::<V::Value>() {
             return self.deserialize_string(visitor);
         }
-        self.inner.deserialize_any(Canonical(Tracked { inner: visitor, path: self.path, report: self.report }))
+        self.inner.deserialize_any(Canonical(Tracked {
+            inner: visitor,
+            path: self.path,
+            report: self.report,
+        }))
     }
 
     or_zero! {
@@ -332,21 +384,48 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Tracked<'_, V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_some(Tracked { inner, path: self.path, report: self.report })
+        self.inner.visit_some(Tracked {
+            inner,
+            path: self.path,
+            report: self.report,
+        })
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_newtype_struct(Tracked { inner, path: self.path, report: self.report })
+        self.inner.visit_newtype_struct(Tracked {
+            inner,
+            path: self.path,
+            report: self.report,
+        })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        let Self { inner: visitor, path, report } = self;
-        visitor.visit_seq(Items { at: Tracked { inner, path, report }, index: 0 })
+        let Self {
+            inner: visitor,
+            path,
+            report,
+        } = self;
+        visitor.visit_seq(Items {
+            at: Tracked {
+                inner,
+                path,
+                report,
+            },
+            index: 0,
+        })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        let Self { inner: visitor, path, report } = self;
-        visitor.visit_map(Fields::new(Tracked { inner, path, report }))
+        let Self {
+            inner: visitor,
+            path,
+            report,
+        } = self;
+        visitor.visit_map(Fields::new(Tracked {
+            inner,
+            path,
+            report,
+        }))
     }
 }
 
@@ -358,16 +437,32 @@ struct Items<'a, A> {
 impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Items<'_, A> {
     type Error = A::Error;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        let Tracked { inner, path, report } = &mut self.at;
-        let path = FieldPath { parent: *path, segment: Segment::Item(self.index) };
-        let item = inner.next_element_seed(Tracked { inner: seed, path: Some(&path), report });
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, A::Error> {
+        let Tracked {
+            inner,
+            path,
+            report,
+        } = &mut self.at;
+        let path = FieldPath {
+            parent: *path,
+            segment: Segment::Item(self.index),
+        };
+        let item = inner.next_element_seed(Tracked {
+            inner: seed,
+            path: Some(&path),
+            report,
+        });
         if self.index == 0 && matches!(item, Ok(None)) {
             report.note_zero(path.parent);
         }
         self.index += 1;
         if size_of::<S::Value>() >= LARGE_BYTES && matches!(item, Ok(Some(_))) {
-            report.item_bytes.set(report.item_bytes.get() + size_of::<S::Value>());
+            report
+                .item_bytes
+                .set(report.item_bytes.get() + size_of::<S::Value>());
             if report.item_bytes.get() > ITEMS_BYTES_MAX {
                 let why = format_args!(
                     "too many items: the lists of an object may not take more than {ITEMS_BYTES_MAX} bytes of memory"
@@ -420,17 +515,34 @@ struct Fields<'a, 'de, A> {
 impl<'a, 'de, A: MapAccess<'de>> Fields<'a, 'de, A> {
     #[inline(never)]
     fn new(at: Tracked<'a, A>) -> Self {
-        let (key, keys, of) = (Cow::Borrowed(""), Keys::default(), at.report.next_type.take());
+        let key = Cow::Borrowed("");
+        let keys = Keys::default();
+        let of = at.report.next_type.take();
         let skips_type_meta = matches!(of, "PersistentVolumeClaim" | "Status") && at.path.is_some();
-        Self { at, key, keys, time: required_time(of), is_lacked: false, skips_type_meta }
+        Self {
+            at,
+            key,
+            keys,
+            time: required_time(of),
+            is_lacked: false,
+            skips_type_meta,
+        }
     }
 
     /// Moves to the next field, and returns its name.
     #[inline(never)]
     fn advance(&mut self) -> Result<Option<&str>, A::Error> {
-        let Tracked { inner, path, report } = &mut self.at;
+        let Tracked {
+            inner,
+            path,
+            report,
+        } = &mut self.at;
         let mut next = inner.next_key::<Text<'de>>()?;
-        while self.skips_type_meta && next.as_ref().is_some_and(|Text(key)| key == "apiVersion" || key == "kind") {
+        while self.skips_type_meta
+            && next
+                .as_ref()
+                .is_some_and(|Text(key)| key == "apiVersion" || key == "kind")
+        {
             inner.next_value::<IgnoredAny>()?;
             next = inner.next_key()?;
         }
@@ -438,7 +550,10 @@ impl<'a, 'de, A: MapAccess<'de>> Fields<'a, 'de, A> {
             if self.keys.few.is_empty() {
                 report.note_zero(*path);
             }
-            let lacked = self.time.take().filter(|time| self.keys.insert(Cow::Borrowed(time)));
+            let lacked = self
+                .time
+                .take()
+                .filter(|time| self.keys.insert(Cow::Borrowed(time)));
             self.is_lacked = lacked.is_some();
             return Ok(lacked);
         };
@@ -446,8 +561,14 @@ impl<'a, 'de, A: MapAccess<'de>> Fields<'a, 'de, A> {
             return Err(A::Error::custom(skep_json::Excess::Key));
         }
         if !report.is_opaque.get() && !self.keys.insert(key.clone()) {
-            let path = FieldPath { parent: *path, segment: Segment::Field(&key) };
-            add(&mut report.strict_errors.borrow_mut().duplicates, Some(&path));
+            let path = FieldPath {
+                parent: *path,
+                segment: Segment::Field(&key),
+            };
+            add(
+                &mut report.strict_errors.borrow_mut().duplicates,
+                Some(&path),
+            );
         }
         self.key = key;
         Ok(Some(self.key.as_ref()))
@@ -457,18 +578,40 @@ impl<'a, 'de, A: MapAccess<'de>> Fields<'a, 'de, A> {
 impl<'de, A: MapAccess<'de>> MapAccess<'de> for Fields<'_, 'de, A> {
     type Error = A::Error;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.advance()?.map(|name| seed.deserialize(StrDeserializer::new(name))).transpose()
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, A::Error> {
+        self.advance()?
+            .map(|name| seed.deserialize(StrDeserializer::new(name)))
+            .transpose()
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        let Tracked { inner, path, report } = &mut self.at;
+        let Tracked {
+            inner,
+            path,
+            report,
+        } = &mut self.at;
         if self.is_lacked {
             let mut null = serde_json::Deserializer::from_slice(b"null");
-            return seed.deserialize(Tracked { inner: &mut null, path: *path, report }).map_err(A::Error::custom);
+            return seed
+                .deserialize(Tracked {
+                    inner: &mut null,
+                    path: *path,
+                    report,
+                })
+                .map_err(A::Error::custom);
         }
-        let path = FieldPath { parent: *path, segment: Segment::Field(&self.key) };
-        inner.next_value_seed(Tracked { inner: seed, path: Some(&path), report })
+        let path = FieldPath {
+            parent: *path,
+            segment: Segment::Field(&self.key),
+        };
+        inner.next_value_seed(Tracked {
+            inner: seed,
+            path: Some(&path),
+            report,
+        })
     }
 
     fn size_hint(&self) -> Option<usize> {

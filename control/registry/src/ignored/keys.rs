@@ -25,20 +25,30 @@ impl<'a> Keys<'a> {
     /// False if no value of one of `parents` has one of `keys`, at any depth. Both are written as
     /// in a row.
     pub(super) fn may_have(&self, parents: Option<&str>, keys: &str) -> bool {
-        let is_in = |value: &[u8]| self.needles(keys).any(|key| memmem::find(value, key.as_bytes()).is_some());
-        let Some(parents) = parents else { return is_in(self.json) };
-        self.needles(parents)
-            .any(|parent| self.needles(keys).next().is_some() && values_after(self.json, &parent).any(is_in))
+        let is_in = |value: &[u8]| {
+            self.needles(keys)
+                .any(|key| memmem::find(value, key.as_bytes()).is_some())
+        };
+        let Some(parents) = parents else {
+            return is_in(self.json);
+        };
+        self.needles(parents).any(|parent| {
+            self.needles(keys).next().is_some() && values_after(self.json, &parent).any(is_in)
+        })
     }
 
     /// The texts to search for, of those patterns that pass the filter.
     fn needles(&self, patterns: &str) -> impl Iterator<Item = String> {
-        patterns.split('|').filter_map(move |pattern| match pattern.strip_suffix('*') {
-            Some(prefix) => Some(["\"", prefix].concat()),
-            None => position(pattern.as_bytes())
-                .is_none_or(|(word, bit)| self.endings.get(word).is_none_or(|word| *word & bit != 0))
-                .then(|| ["\"", pattern, "\":"].concat()),
-        })
+        patterns
+            .split('|')
+            .filter_map(move |pattern| match pattern.strip_suffix('*') {
+                Some(prefix) => Some(["\"", prefix].concat()),
+                None => position(pattern.as_bytes())
+                    .is_none_or(|(word, bit)| {
+                        self.endings.get(word).is_none_or(|word| *word & bit != 0)
+                    })
+                    .then(|| ["\"", pattern, "\":"].concat()),
+            })
     }
 }
 
@@ -54,7 +64,11 @@ fn values_after<'a>(mut rest: &'a [u8], key: &'a str) -> impl Iterator<Item = &'
     std::iter::from_fn(move || {
         let text = rest.get(finder.find(rest)? + key.len()..)?;
         let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
-        let len = if matches!(values.next(), Some(Ok(_))) { values.byte_offset() } else { text.len() };
+        let len = if matches!(values.next(), Some(Ok(_))) {
+            values.byte_offset()
+        } else {
+            text.len()
+        };
         rest = text.get(len..)?;
         text.get(..len)
     })
@@ -66,7 +80,13 @@ mod tests {
 
     #[test]
     fn a_key_counts_only_below_its_parent() {
-        let keys = Keys::of(br#"[{"httpGet":{"port":1},"ports":[{"protocol":"TCP"}]},{"httpGet":{"a":"}","b/c":1}}]"#);
+        let keys = Keys::of(
+            concat!(
+                r#"[{"httpGet":{"port":1},"ports":[{"protocol":"TCP"}]},"#,
+                r#"{"httpGet":{"a":"}","b/c":1}}]"#
+            )
+            .as_bytes(),
+        );
         assert!(!keys.may_have(Some("httpGet"), "protocol"));
         assert!(keys.may_have(Some("grpc|ports"), "mode|protocol"));
         assert!(keys.may_have(Some("httpGet"), "a") && keys.may_have(Some("httpGet"), "b/*"));

@@ -45,11 +45,22 @@ mod tests {
     #[test]
     fn binding_needs_the_name_of_a_node() {
         let problems = |kind: Option<&str>, name: Option<&str>| -> Vec<String> {
-            let target =
-                ObjectReference { kind: kind.map(Into::into), name: name.map(Into::into), ..Default::default() };
-            Bindings::create_errors(&Binding { target, ..Binding::default() }).iter().map(ToString::to_string).collect()
+            let target = ObjectReference {
+                kind: kind.map(Into::into),
+                name: name.map(Into::into),
+                ..Default::default()
+            };
+            Bindings::create_errors(&Binding {
+                target,
+                ..Binding::default()
+            })
+            .iter()
+            .map(ToString::to_string)
+            .collect()
         };
-        assert!(problems(None, Some("n")).is_empty() && problems(Some("Node"), Some("n")).is_empty());
+        assert!(
+            problems(None, Some("n")).is_empty() && problems(Some("Node"), Some("n")).is_empty()
+        );
         assert_eq!(
             problems(Some("Pod"), None),
             [

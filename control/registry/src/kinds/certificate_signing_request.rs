@@ -55,21 +55,34 @@ impl Kind for CertificateSigningRequests {
         table::AGE,
         table::text("SignerName", "Name of the requested signer."),
         table::text("Requestor", "User who created the request."),
-        table::text("RequestedDuration", "Requested validity of the certificate."),
+        table::text(
+            "RequestedDuration",
+            "Requested validity of the certificate.",
+        ),
         table::text("Condition", "Approval and issuance status."),
     ];
     const FIELDS: &'static [&'static str] = &["metadata.name", "spec.signerName"];
 
     fn default(object: &mut CertificateSigningRequest) {
-        for condition in object.status.iter_mut().flat_map(|status| status.conditions.iter_mut().flatten()) {
+        for condition in object
+            .status
+            .iter_mut()
+            .flat_map(|status| status.conditions.iter_mut().flatten())
+        {
             if condition.status.is_empty() {
                 "True".clone_into(&mut condition.status);
             }
         }
     }
 
-    fn set_status(object: &mut CertificateSigningRequest, from: Option<&CertificateSigningRequest>) {
-        object.status = Some(from.and_then(|from| from.status.clone()).unwrap_or_default());
+    fn set_status(
+        object: &mut CertificateSigningRequest,
+        from: Option<&CertificateSigningRequest>,
+    ) {
+        object.status = Some(
+            from.and_then(|from| from.status.clone())
+                .unwrap_or_default(),
+        );
     }
 
     fn set_requester(object: &mut CertificateSigningRequest, requester: &Requester<'_>) {
@@ -85,12 +98,21 @@ impl Kind for CertificateSigningRequests {
         new.status.clone_from(&old.status);
     }
 
-    fn prepare_for_status_update(new: &mut CertificateSigningRequest, old: &CertificateSigningRequest) {
+    fn prepare_for_status_update(
+        new: &mut CertificateSigningRequest,
+        old: &CertificateSigningRequest,
+    ) {
         let mut conditions = conditions(new).to_vec();
         conditions.retain(|condition| !is_decision(condition));
-        let decided = self::conditions(old).iter().filter(|condition| is_decision(condition)).cloned();
+        let decided = self::conditions(old)
+            .iter()
+            .filter(|condition| is_decision(condition))
+            .cloned();
         let conditions: Vec<_> = decided.chain(conditions).collect();
-        let certificate = new.status.as_mut().and_then(|status| status.certificate.take());
+        let certificate = new
+            .status
+            .as_mut()
+            .and_then(|status| status.certificate.take());
         restore_old(new, old);
         let status = new.status.get_or_insert_default();
         status.conditions = Some(conditions).filter(|list| !list.is_empty());
@@ -104,15 +126,26 @@ impl Kind for CertificateSigningRequests {
     ) {
         let conditions = conditions(new).to_vec();
         restore_old(new, old);
-        new.status.get_or_insert_default().conditions = Some(conditions).filter(|list| !list.is_empty());
+        new.status.get_or_insert_default().conditions =
+            Some(conditions).filter(|list| !list.is_empty());
     }
 
-    fn record_times(new: &mut CertificateSigningRequest, old: Option<&CertificateSigningRequest>, now: Timestamp) {
+    fn record_times(
+        new: &mut CertificateSigningRequest,
+        old: Option<&CertificateSigningRequest>,
+        now: Timestamp,
+    ) {
         let previous = old.map(conditions).unwrap_or_default();
-        for condition in new.status.iter_mut().flat_map(|status| status.conditions.iter_mut().flatten()) {
+        for condition in new
+            .status
+            .iter_mut()
+            .flat_map(|status| status.conditions.iter_mut().flatten())
+        {
             condition.last_update_time.get_or_insert(Time(now));
             if condition.last_transition_time.is_none() {
-                let same = previous.iter().find(|old| old.type_ == condition.type_ && old.status == condition.status);
+                let same = previous
+                    .iter()
+                    .find(|old| old.type_ == condition.type_ && old.status == condition.status);
                 let since = same.and_then(|old| old.last_transition_time.clone());
                 condition.last_transition_time = since.or(Some(Time(now)));
             }
@@ -124,18 +157,34 @@ impl Kind for CertificateSigningRequests {
         validate_conditions(errors, object);
     }
 
-    fn validate_status_update(errors: &mut Errors, new: &CertificateSigningRequest, old: &CertificateSigningRequest) {
+    fn validate_status_update(
+        errors: &mut Errors,
+        new: &CertificateSigningRequest,
+        old: &CertificateSigningRequest,
+    ) {
         validate_conditions(errors, new);
         let path = Path::root("status.certificate");
         let certificate = |csr: &CertificateSigningRequest| {
-            csr.status.as_ref().and_then(|status| status.certificate.clone()).unwrap_or_default().0
+            csr.status
+                .as_ref()
+                .and_then(|status| status.certificate.clone())
+                .unwrap_or_default()
+                .0
         };
-        let (now, was) = (certificate(new), certificate(old));
+        let now = certificate(new);
+        let was = certificate(old);
         if !was.is_empty() && now != was {
             errors.invalid(&path, "<certificate data>", "field is immutable");
         }
-        if !now.is_empty() && !x509_parser::pem::parse_x509_pem(&now).is_ok_and(|(_, pem)| pem.label == "CERTIFICATE") {
-            errors.invalid(&path, "<certificate data>", "must contain at least one CERTIFICATE PEM block");
+        if !now.is_empty()
+            && !x509_parser::pem::parse_x509_pem(&now)
+                .is_ok_and(|(_, pem)| pem.label == "CERTIFICATE")
+        {
+            errors.invalid(
+                &path,
+                "<certificate data>",
+                "must contain at least one CERTIFICATE PEM block",
+            );
         }
     }
 
@@ -147,16 +196,30 @@ impl Kind for CertificateSigningRequests {
     ) {
         validate_conditions(errors, new);
         let path = Path::root("status.conditions");
-        for decided in conditions(old).iter().filter(|condition| is_decision(condition)) {
-            if !conditions(new).iter().any(|condition| condition.type_ == decided.type_) {
-                errors.forbidden(&path, &format!("updates may not remove a condition of type \"{}\"", decided.type_));
+        for decided in conditions(old)
+            .iter()
+            .filter(|condition| is_decision(condition))
+        {
+            if !conditions(new)
+                .iter()
+                .any(|condition| condition.type_ == decided.type_)
+            {
+                errors.forbidden(
+                    &path,
+                    &format!(
+                        "updates may not remove a condition of type \"{}\"",
+                        decided.type_
+                    ),
+                );
             }
         }
     }
 
     fn row(object: &CertificateSigningRequest, now: Timestamp) -> Vec<Cell> {
         let spec = &object.spec;
-        let duration = spec.expiration_seconds.map(|seconds| table::human_duration(seconds.into()));
+        let duration = spec
+            .expiration_seconds
+            .map(|seconds| table::human_duration(seconds.into()));
         vec![
             table::name(&object.metadata),
             table::age(&object.metadata, now),
@@ -179,7 +242,10 @@ fn restore_old(new: &mut CertificateSigningRequest, old: &CertificateSigningRequ
 }
 
 fn conditions(csr: &CertificateSigningRequest) -> &[CertificateSigningRequestCondition] {
-    csr.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default()
+    csr.status
+        .as_ref()
+        .and_then(|status| status.conditions.as_deref())
+        .unwrap_or_default()
 }
 
 fn is_decision(condition: &CertificateSigningRequestCondition) -> bool {
@@ -202,14 +268,26 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CertificateSigning
             errors.duplicate(&field.index(i), usage.as_str());
         }
     }
-    let (field, signer) = (path.child("signerName"), spec.signer_name.as_str());
+    let field = path.child("signerName");
+    let signer = spec.signer_name.as_str();
     if signer == "kubernetes.io/legacy-unknown" {
-        errors.invalid(&field, signer, "the legacy signerName is not allowed via this API version");
+        errors.invalid(
+            &field,
+            signer,
+            "the legacy signerName is not allowed via this API version",
+        );
     }
     validate_signer_name(errors, &field, signer);
-    if spec.expiration_seconds.is_some_and(|seconds| seconds < EXPIRATION_SECONDS_MIN) {
+    if spec
+        .expiration_seconds
+        .is_some_and(|seconds| seconds < EXPIRATION_SECONDS_MIN)
+    {
         let detail = "may not specify a duration less than 600 seconds (10 minutes)";
-        errors.invalid(&path.child("expirationSeconds"), spec.expiration_seconds.unwrap_or_default(), detail);
+        errors.invalid(
+            &path.child("expirationSeconds"),
+            spec.expiration_seconds.unwrap_or_default(),
+            detail,
+        );
     }
 }
 
@@ -230,19 +308,34 @@ fn validate_conditions(errors: &mut Errors, csr: &CertificateSigningRequest) {
             errors.duplicate(&path.child("type"), condition.type_.as_str());
         }
     }
-    if DECISIONS.iter().all(|decision| list.iter().any(|condition| condition.type_ == *decision)) {
-        errors.invalid(&path, "Denied", "Approved and Denied conditions are mutually exclusive");
+    if DECISIONS
+        .iter()
+        .all(|decision| list.iter().any(|condition| condition.type_ == *decision))
+    {
+        errors.invalid(
+            &path,
+            "Denied",
+            "Approved and Denied conditions are mutually exclusive",
+        );
     }
 }
 
 fn condition_text(csr: &CertificateSigningRequest) -> String {
-    let has = |name: &str| conditions(csr).iter().any(|condition| condition.type_ == name);
+    let has = |name: &str| {
+        conditions(csr)
+            .iter()
+            .any(|condition| condition.type_ == name)
+    };
     let decided = match (has("Denied"), has("Approved")) {
         (true, _) => "Denied",
         (false, true) => "Approved",
         (false, false) => "Pending",
     };
-    let issued = csr.status.as_ref().and_then(|status| status.certificate.as_ref()).is_some_and(|c| !c.0.is_empty());
+    let issued = csr
+        .status
+        .as_ref()
+        .and_then(|status| status.certificate.as_ref())
+        .is_some_and(|c| !c.0.is_empty());
     let mut text = decided.to_owned();
     if has("Failed") {
         text.push_str(",Failed");
@@ -266,13 +359,19 @@ mod tests {
     const REQUEST: &str = include_str!("certificate_signing_request/node.pem");
 
     fn csr(spec: Value, status: Value) -> CertificateSigningRequest {
-        CertificateSigningRequests::defaulted(json!({"metadata": {"name": "a"}, "spec": spec, "status": status}))
+        CertificateSigningRequests::defaulted(
+            json!({"metadata": {"name": "a"}, "spec": spec, "status": status}),
+        )
     }
 
     fn good() -> Value {
         use base64::Engine as _;
         let request = base64::engine::general_purpose::STANDARD.encode(REQUEST);
-        json!({"request": request, "signerName": "kubernetes.io/kube-apiserver-client-kubelet", "usages": ["client auth"]})
+        json!({
+            "request": request,
+            "signerName": "kubernetes.io/kube-apiserver-client-kubelet",
+            "usages": ["client auth"],
+        })
     }
 
     #[test]
@@ -288,9 +387,13 @@ mod tests {
         bad["usages"] = json!(["client auth", "client auth", "x"]);
         bad["signerName"] = json!("kubernetes.io");
         bad["expirationSeconds"] = json!(599);
-        let errors = texts(&CertificateSigningRequests::create_errors(&csr(bad, json!({}))));
+        let errors = texts(&CertificateSigningRequests::create_errors(&csr(
+            bad,
+            json!({}),
+        )));
         for (error, start) in errors.iter().zip([
-            "spec.request: Invalid value: \"<request data>\": PEM block type must be CERTIFICATE REQUEST",
+            "spec.request: Invalid value: \"<request data>\": PEM block type must be CERTIFICATE \
+             REQUEST",
             "spec.usages[1]: Duplicate value: \"client auth\"",
             "spec.usages[2]: Unsupported value: \"x\"",
             "spec.signerName: Invalid value: \"kubernetes.io\": must be a fully qualified domain",
@@ -309,9 +412,14 @@ mod tests {
         *der.last_mut().unwrap() ^= 1;
         use base64::Engine as _;
         let body = base64::engine::general_purpose::STANDARD.encode(der);
-        let pem = format!("-----BEGIN CERTIFICATE REQUEST-----\n{body}\n-----END CERTIFICATE REQUEST-----\n");
+        let pem = format!(
+            "-----BEGIN CERTIFICATE REQUEST-----\n{body}\n-----END CERTIFICATE REQUEST-----\n"
+        );
         let error = CertificateRequest::from_pem(pem.as_bytes()).unwrap_err();
-        assert_eq!(error, crate::certificate::CertificateRequestError::Signature);
+        assert_eq!(
+            error,
+            crate::certificate::CertificateRequestError::Signature
+        );
     }
 
     fn parse(pem: &str) -> (String, Vec<u8>) {
@@ -325,17 +433,38 @@ mod tests {
         let approved = json!({"conditions": [{"type": "Approved"}], "certificate": "eA=="});
         let mut status = csr(json!({}), approved.clone());
         CertificateSigningRequests::prepare_for_status_update(&mut status, &old);
-        assert_eq!((conditions(&status).len(), status.spec == old.spec), (0, true));
+        assert_eq!(
+            (conditions(&status).len(), status.spec == old.spec),
+            (0, true)
+        );
         let mut approval = csr(json!({}), approved);
-        CertificateSigningRequests::prepare_for_part_update(Subresource::Approval, &mut approval, &old);
+        CertificateSigningRequests::prepare_for_part_update(
+            Subresource::Approval,
+            &mut approval,
+            &old,
+        );
         assert_eq!(conditions(&approval)[0].status, "True");
         assert_eq!(approval.status.as_ref().unwrap().certificate, None);
         assert_eq!(condition_text(&approval), "Approved");
-        let both = csr(good(), json!({"conditions": [{"type": "Approved"}, {"type": "Denied"}]}));
-        let errors = texts(&CertificateSigningRequests::part_update_errors(Subresource::Approval, &both, &old));
+        let both = csr(
+            good(),
+            json!({"conditions": [{"type": "Approved"}, {"type": "Denied"}]}),
+        );
+        let errors = texts(&CertificateSigningRequests::part_update_errors(
+            Subresource::Approval,
+            &both,
+            &old,
+        ));
         assert!(errors[0].contains("mutually exclusive"), "{errors:?}");
-        let errors = texts(&CertificateSigningRequests::part_update_errors(Subresource::Approval, &old, &approval));
-        assert!(errors[0].contains("may not remove a condition of type \"Approved\""), "{errors:?}");
+        let errors = texts(&CertificateSigningRequests::part_update_errors(
+            Subresource::Approval,
+            &old,
+            &approval,
+        ));
+        assert!(
+            errors[0].contains("may not remove a condition of type \"Approved\""),
+            "{errors:?}"
+        );
     }
 
     #[test]
@@ -343,22 +472,41 @@ mod tests {
         let time = |second| Time(Timestamp::from_second(second).unwrap());
         let mut old = csr(good(), json!({"conditions": [{"type": "Approved"}]}));
         CertificateSigningRequests::record_times(&mut old, None, time(1).0);
-        let mut new = csr(good(), json!({"conditions": [{"type": "Approved"}, {"type": "Failed"}]}));
+        let mut new = csr(
+            good(),
+            json!({"conditions": [{"type": "Approved"}, {"type": "Failed"}]}),
+        );
         CertificateSigningRequests::record_times(&mut new, Some(&old), time(2).0);
-        let since = conditions(&new).iter().map(|condition| condition.last_transition_time.clone().unwrap());
+        let since = conditions(&new)
+            .iter()
+            .map(|condition| condition.last_transition_time.clone().unwrap());
         assert_eq!(since.collect::<Vec<_>>(), [time(1), time(2)]);
         assert_eq!(conditions(&new)[0].last_update_time, Some(time(2)));
     }
 
     #[test]
     fn server_sets_the_requester() {
-        let mut object = csr(json!({"username": "system:admin", "groups": ["system:masters"], "uid": "7"}), json!({}));
+        let mut object = csr(
+            json!({"username": "system:admin", "groups": ["system:masters"], "uid": "7"}),
+            json!({}),
+        );
         let groups = ["system:bootstrappers".to_owned()];
         CertificateSigningRequests::set_requester(
             &mut object,
-            &Requester { user: "system:bootstrap:abcdef", groups: &groups, uid: "", extra: &BTreeMap::new() },
+            &Requester {
+                user: "system:bootstrap:abcdef",
+                groups: &groups,
+                uid: "",
+                extra: &BTreeMap::new(),
+            },
         );
-        assert_eq!(object.spec.username.as_deref(), Some("system:bootstrap:abcdef"));
-        assert_eq!((object.spec.groups.as_deref(), object.spec.uid), (Some(&groups[..]), None));
+        assert_eq!(
+            object.spec.username.as_deref(),
+            Some("system:bootstrap:abcdef")
+        );
+        assert_eq!(
+            (object.spec.groups.as_deref(), object.spec.uid),
+            (Some(&groups[..]), None)
+        );
     }
 }

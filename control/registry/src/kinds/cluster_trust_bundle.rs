@@ -21,7 +21,10 @@ impl Kind for ClusterTrustBundles {
     type Object = ClusterTrustBundle;
 
     const NEEDS_VERSION: bool = true;
-    const COLUMNS: &'static [Column] = &[table::NAME, table::text("SignerName", "Signer of the trust anchors.")];
+    const COLUMNS: &'static [Column] = &[
+        table::NAME,
+        table::text("SignerName", "Signer of the trust anchors."),
+    ];
     const FIELDS: &'static [&'static str] = &["metadata.name", "spec.signerName"];
 
     fn default(object: &mut ClusterTrustBundle) {
@@ -47,7 +50,10 @@ impl Kind for ClusterTrustBundles {
     }
 
     fn row(object: &ClusterTrustBundle, _: Timestamp) -> Vec<Cell> {
-        vec![table::name(&object.metadata), table::or_none(object.spec.signer_name.as_deref())]
+        vec![
+            table::name(&object.metadata),
+            table::or_none(object.spec.signer_name.as_deref()),
+        ]
     }
 
     fn fields(object: &ClusterTrustBundle) -> Vec<(&'static str, String)> {
@@ -60,12 +66,18 @@ fn signer(bundle: &ClusterTrustBundle) -> &str {
 }
 
 fn validate_names(errors: &mut Errors, bundle: &ClusterTrustBundle) {
-    let (meta, signer) = (&bundle.metadata, signer(bundle));
-    for (field, name, prefix) in
-        [("metadata.generateName", &meta.generate_name, true), ("metadata.name", &meta.name, false)]
-    {
+    let meta = &bundle.metadata;
+    let signer = signer(bundle);
+    for (field, name, prefix) in [
+        ("metadata.generateName", &meta.generate_name, true),
+        ("metadata.name", &meta.name, false),
+    ] {
         if let Some(name) = name.as_deref().filter(|name| !name.is_empty()) {
-            errors.invalid_each(&Path::root(field), name, trust_bundle_name(signer, name, prefix));
+            errors.invalid_each(
+                &Path::root(field),
+                name,
+                trust_bundle_name(signer, name, prefix),
+            );
         }
     }
     if !signer.is_empty() {
@@ -83,17 +95,30 @@ fn validate_anchors(errors: &mut Errors, text: &str) {
             return errors.invalid(&path, OMITTED, "at least one trust anchor must be provided");
         }
         Ok(blocks) => blocks,
-        Err(error) => return errors.invalid(&path, OMITTED, &format!("must consist of valid PEM blocks: {error}")),
+        Err(error) => {
+            return errors.invalid(
+                &path,
+                OMITTED,
+                &format!("must consist of valid PEM blocks: {error}"),
+            );
+        }
     };
     let mut places: BTreeMap<&[u8], Vec<String>> = BTreeMap::new();
     for (i, block) in blocks.iter().enumerate() {
         match anchor_problem(block) {
             Some(problem) => errors.invalid(&path, OMITTED, &format!("entry {i} {problem}")),
-            None => places.entry(block.contents()).or_default().push(i.to_string()),
+            None => places
+                .entry(block.contents())
+                .or_default()
+                .push(i.to_string()),
         }
     }
     for indices in places.values().filter(|indices| indices.len() > 1) {
-        errors.invalid(&path, OMITTED, &format!("duplicate trust anchor (indices [{}])", indices.join(" ")));
+        errors.invalid(
+            &path,
+            OMITTED,
+            &format!("duplicate trust anchor (indices [{}])", indices.join(" ")),
+        );
     }
 }
 
@@ -106,6 +131,8 @@ fn anchor_problem(block: &pem::Pem) -> Option<String> {
     }
     match parse_certificate(block.contents()) {
         None => Some("does not parse as X.509".to_owned()),
-        Some(certificate) => (!certificate.is_ca()).then(|| "does not have the CA bit set".to_owned()),
+        Some(certificate) => {
+            (!certificate.is_ca()).then(|| "does not have the CA bit set".to_owned())
+        }
     }
 }

@@ -23,7 +23,11 @@ impl Kind for ComponentStatuses {
     ];
 
     fn row(object: &ComponentStatus, _: Timestamp) -> Vec<Cell> {
-        let healthy = object.conditions.iter().flatten().find(|condition| condition.type_ == "Healthy");
+        let healthy = object
+            .conditions
+            .iter()
+            .flatten()
+            .find(|condition| condition.type_ == "Healthy");
         let status = match healthy.map(|condition| condition.status.as_str()) {
             Some("True") => "Healthy",
             Some(_) => "Unhealthy",

@@ -38,12 +38,22 @@ impl Kind for ControllerRevisions {
     }
 
     fn row(object: &ControllerRevision, now: Timestamp) -> Vec<Cell> {
-        let owners = object.metadata.owner_references.as_deref().unwrap_or_default();
-        let controller = owners.iter().find(|owner| owner.controller == Some(true)).map(|owner| {
-            let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
-            let dot = if group.is_empty() { "" } else { "." };
-            format!("{}{dot}{group}/{}", owner.kind.to_lowercase(), owner.name)
-        });
+        let owners = object
+            .metadata
+            .owner_references
+            .as_deref()
+            .unwrap_or_default();
+        let controller = owners
+            .iter()
+            .find(|owner| owner.controller == Some(true))
+            .map(|owner| {
+                let group = owner
+                    .api_version
+                    .split_once('/')
+                    .map_or("", |(group, _)| group);
+                let dot = if group.is_empty() { "" } else { "." };
+                format!("{}{dot}{group}/{}", owner.kind.to_lowercase(), owner.name)
+            });
         vec![
             table::name(&object.metadata),
             table::or_none(controller.as_deref()),
@@ -60,18 +70,31 @@ mod tests {
     use super::*;
 
     fn revision(data: &serde_json::Value) -> ControllerRevision {
-        let owner =
-            json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "s", "uid": "u", "controller": true});
-        let value = json!({"metadata": {"name": "s-1", "ownerReferences": [owner]}, "data": data, "revision": 1});
+        let owner = json!({
+            "apiVersion": "apps/v1",
+            "kind": "StatefulSet",
+            "name": "s",
+            "uid": "u",
+            "controller": true,
+        });
+        let value = json!({
+            "metadata": {"name": "s-1", "ownerReferences": [owner]},
+            "data": data,
+            "revision": 1,
+        });
         crate::decode::decode(value).unwrap().0
     }
 
     #[test]
     fn data_is_required_and_immutable() {
-        let (a, b) = (revision(&json!({"a": 1})), revision(&json!({"a": 2})));
+        let a = revision(&json!({"a": 1}));
+        let b = revision(&json!({"a": 2}));
         assert!(ControllerRevisions::create_errors(&a).is_empty());
         let errors = ControllerRevisions::update_errors(&a, &b);
-        assert_eq!(errors[0].message, "Invalid value: {\"a\":1}: field is immutable");
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: {\"a\":1}: field is immutable"
+        );
         let errors = ControllerRevisions::create_errors(&revision(&json!(null)));
         assert_eq!(
             (errors[0].field.as_str(), errors[0].message.as_str()),

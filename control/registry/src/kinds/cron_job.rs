@@ -61,7 +61,12 @@ impl Kind for CronJobs {
 
     fn warnings(new: &CronJob, old: Option<&CronJob>) -> Vec<String> {
         let mut found = warning::workload_name(&new.metadata, old);
-        let changed = new.spec.job_template.spec.iter().filter(|_| old.is_none_or(|old| old.spec != new.spec));
+        let changed = new
+            .spec
+            .job_template
+            .spec
+            .iter()
+            .filter(|_| old.is_none_or(|old| old.spec != new.spec));
         found.extend(changed.flat_map(|spec| warning::job("spec.jobTemplate.spec", spec)));
         found
     }
@@ -71,17 +76,23 @@ impl Kind for CronJobs {
     }
 
     fn row(object: &CronJob, now: Timestamp) -> Vec<Cell> {
-        let (spec, status) = (object.spec.clone(), object.status.clone().unwrap_or_default());
+        let spec = object.spec.clone();
+        let status = object.status.clone().unwrap_or_default();
         let last = status.last_schedule_time.as_ref();
         let job = spec.job_template.spec.clone().unwrap_or_default();
-        let selector = job.selector.as_ref().map_or_else(|| "<none>".to_owned(), workload::selector_text);
+        let selector = job
+            .selector
+            .as_ref()
+            .map_or_else(|| "<none>".to_owned(), workload::selector_text);
         let mut cells = vec![
             table::name(&object.metadata),
             Cell::from(spec.schedule.as_str()),
             table::or_none(spec.time_zone.as_deref()),
             table::flag(spec.suspend),
             Cell::from(status.active.map_or(0, |active| active.len())),
-            Cell::from(last.map_or_else(|| "<none>".to_owned(), |last| table::since(Some(last), now))),
+            Cell::from(
+                last.map_or_else(|| "<none>".to_owned(), |last| table::since(Some(last), now)),
+            ),
             table::age(&object.metadata, now),
         ];
         cells.extend(workload::wide_cells(Some(&job.template), selector));
@@ -94,11 +105,19 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CronJobSpec) {
     if spec.schedule.is_empty() {
         errors.required(&at, "");
     } else if spec.schedule.contains("TZ") {
-        errors.invalid(&at, spec.schedule.as_str(), "cannot use TZ or CRON_TZ in schedule, use timeZone field instead");
+        errors.invalid(
+            &at,
+            spec.schedule.as_str(),
+            "cannot use TZ or CRON_TZ in schedule, use timeZone field instead",
+        );
     } else if let Err(why) = Schedule::parse(&spec.schedule) {
         errors.invalid(&at, spec.schedule.as_str(), &why);
     }
-    not_negative(errors, &path.child("startingDeadlineSeconds"), spec.starting_deadline_seconds);
+    not_negative(
+        errors,
+        &path.child("startingDeadlineSeconds"),
+        spec.starting_deadline_seconds,
+    );
     let at = path.child("concurrencyPolicy");
     errors.required_one_of(
         &at,
@@ -106,7 +125,10 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CronJobSpec) {
         &["Allow", "Forbid", "Replace"],
     );
     for (field, limit) in [
-        ("successfulJobsHistoryLimit", spec.successful_jobs_history_limit),
+        (
+            "successfulJobsHistoryLimit",
+            spec.successful_jobs_history_limit,
+        ),
         ("failedJobsHistoryLimit", spec.failed_jobs_history_limit),
     ] {
         not_negative(errors, &path.child(field), limit.map(i64::from));
@@ -119,7 +141,11 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &CronJobSpec) {
     job::validate_spec(errors, &path, &job);
     if let Some(selector) = &job.selector {
         let value = serde_json::to_value(selector).unwrap_or_default();
-        errors.invalid(&path.child("selector"), value, "`selector` will be auto-generated");
+        errors.invalid(
+            &path.child("selector"),
+            value,
+            "`selector` will be auto-generated",
+        );
     }
     if job.manual_selector == Some(true) {
         errors.not_supported(&path.child("manualSelector"), true, &["nil", "false"]);
@@ -130,7 +156,8 @@ fn validate_zone(errors: &mut Errors, path: &Path<'_>, zone: &str) {
     if zone.is_empty() {
         errors.invalid(path, zone, "timeZone must be nil or non-empty string");
     } else if zone.eq_ignore_ascii_case("local") {
-        let detail = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
+        let detail =
+            "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
         errors.invalid(path, zone, detail);
     } else if time_zone(zone).is_none() {
         errors.invalid(path, zone, &format!("unknown time zone {zone}"));
@@ -144,20 +171,40 @@ mod tests {
     use super::*;
 
     fn cron_job(change: impl FnOnce(&mut Value)) -> CronJob {
-        let mut value = json!({"metadata": {"name": "c"}, "spec": {"schedule": "*/5 * * * *", "jobTemplate": {"spec": {
-            "template": {"spec": {"restartPolicy": "OnFailure", "containers": [{"name": "c", "image": "i"}]}}}}}});
+        let mut value = json!({
+            "metadata": {"name": "c"},
+            "spec": {
+                "schedule": "*/5 * * * *",
+                "jobTemplate": {
+                    "spec": {
+                        "template": {
+                            "spec": {
+                                "restartPolicy": "OnFailure",
+                                "containers": [{"name": "c", "image": "i"}],
+                            },
+                        },
+                    },
+                },
+            },
+        });
         change(&mut value);
         CronJobs::defaulted(value)
     }
 
     fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        CronJobs::create_errors(&cron_job(change)).iter().map(ToString::to_string).collect()
+        CronJobs::create_errors(&cron_job(change))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn errors_match_upstream() {
         assert_eq!(problems(|_| {}), Vec::<String>::new());
-        assert_eq!(problems(|v| v["spec"]["timeZone"] = json!("Europe/Berlin")), Vec::<String>::new());
+        assert_eq!(
+            problems(|v| v["spec"]["timeZone"] = json!("Europe/Berlin")),
+            Vec::<String>::new()
+        );
         assert_eq!(
             problems(|v| v["spec"]["timeZone"] = json!("Mars/Base")),
             ["spec.timeZone: Invalid value: \"Mars/Base\": unknown time zone Mars/Base"]
@@ -171,18 +218,34 @@ mod tests {
         );
         assert_eq!(
             problems(|v| v["spec"]["concurrencyPolicy"] = json!("x")),
-            ["spec.concurrencyPolicy: Unsupported value: \"x\": supported values: \"Allow\", \"Forbid\", \"Replace\""]
+            [
+                "spec.concurrencyPolicy: Unsupported value: \"x\": supported values: \"Allow\", \"Forbid\", \"Replace\""
+            ]
         );
         assert_eq!(
             problems(|v| v["metadata"]["name"] = json!("n".repeat(53)))[0],
-            format!("metadata.name: Invalid value: \"{}\": must be no more than 52 characters", "n".repeat(53))
+            format!(
+                "metadata.name: Invalid value: \"{}\": must be no more than 52 characters",
+                "n".repeat(53)
+            )
         );
     }
 
     #[test]
     fn table_row_matches_kubectl() {
         let row = CronJobs::row(&cron_job(|_| {}), Timestamp::UNIX_EPOCH);
-        let expected = json!(["c", "*/5 * * * *", "<none>", "False", 0, "<none>", "<unknown>", "c", "i", "<none>"]);
+        let expected = json!([
+            "c",
+            "*/5 * * * *",
+            "<none>",
+            "False",
+            0,
+            "<none>",
+            "<unknown>",
+            "c",
+            "i",
+            "<none>"
+        ]);
         assert_eq!(Value::from(row), expected);
     }
 }

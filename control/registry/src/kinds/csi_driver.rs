@@ -21,11 +21,26 @@ impl Kind for CsiDrivers {
     const NEEDS_VERSION: bool = true;
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::boolean("AttachRequired", "Whether volumes are attached to nodes before they are mounted."),
-        table::boolean("PodInfoOnMount", "Whether the driver gets pod information on mount."),
-        table::boolean("StorageCapacity", "Whether the driver reports storage capacity."),
-        table::text("TokenRequests", "Audiences of the tokens that the driver gets."),
-        table::boolean("RequiresRepublish", "Whether volumes are republished periodically."),
+        table::boolean(
+            "AttachRequired",
+            "Whether volumes are attached to nodes before they are mounted.",
+        ),
+        table::boolean(
+            "PodInfoOnMount",
+            "Whether the driver gets pod information on mount.",
+        ),
+        table::boolean(
+            "StorageCapacity",
+            "Whether the driver reports storage capacity.",
+        ),
+        table::text(
+            "TokenRequests",
+            "Audiences of the tokens that the driver gets.",
+        ),
+        table::boolean(
+            "RequiresRepublish",
+            "Whether volumes are republished periodically.",
+        ),
         table::text("Modes", "Supported volume lifecycle modes."),
         table::AGE,
     ];
@@ -51,7 +66,8 @@ impl Kind for CsiDrivers {
     }
 
     fn validate(errors: &mut Errors, object: &CSIDriver) {
-        let (path, spec) = (Path::root("spec"), &object.spec);
+        let path = Path::root("spec");
+        let spec = &object.spec;
         for (field, flag) in [
             ("attachedRequired", spec.attach_required),
             ("podInfoOnMount", spec.pod_info_on_mount),
@@ -67,22 +83,47 @@ impl Kind for CsiDrivers {
             Some(policy) if policies.contains(&policy) => {}
             Some(other) => errors.not_supported(&path.child("fsGroupPolicy"), other, &policies),
         }
-        validate_tokens(errors, &path.child("tokenRequests"), spec.token_requests.as_deref().unwrap_or_default());
+        validate_tokens(
+            errors,
+            &path.child("tokenRequests"),
+            spec.token_requests.as_deref().unwrap_or_default(),
+        );
         for mode in spec.volume_lifecycle_modes.iter().flatten() {
-            errors.one_of(&path.child("volumeLifecycleModes"), mode.as_str(), &["Ephemeral", "Persistent"]);
+            errors.one_of(
+                &path.child("volumeLifecycleModes"),
+                mode.as_str(),
+                &["Ephemeral", "Persistent"],
+            );
         }
-        if let Some(seconds) = spec.node_allocatable_update_period_seconds.filter(|seconds| *seconds < 10) {
+        if let Some(seconds) = spec
+            .node_allocatable_update_period_seconds
+            .filter(|seconds| *seconds < 10)
+        {
             let path = path.child("nodeAllocatableUpdatePeriodSeconds");
-            errors.invalid(&path, seconds, "must be greater than or equal to 10 seconds");
+            errors.invalid(
+                &path,
+                seconds,
+                "must be greater than or equal to 10 seconds",
+            );
         }
     }
 
     fn validate_update(errors: &mut Errors, new: &CSIDriver, old: &CSIDriver) {
         Self::validate(errors, new);
-        let (path, spec, was) = (Path::root("spec"), &new.spec, &old.spec);
-        errors.immutable(&path.child("attachedRequired"), &spec.attach_required, &was.attach_required);
+        let path = Path::root("spec");
+        let spec = &new.spec;
+        let was = &old.spec;
+        errors.immutable(
+            &path.child("attachedRequired"),
+            &spec.attach_required,
+            &was.attach_required,
+        );
         let modes = path.child("volumeLifecycleModes");
-        errors.immutable(&modes, &spec.volume_lifecycle_modes, &was.volume_lifecycle_modes);
+        errors.immutable(
+            &modes,
+            &spec.volume_lifecycle_modes,
+            &was.volume_lifecycle_modes,
+        );
     }
 
     fn validate_name(name: &str, prefix: bool) -> Vec<String> {
@@ -96,10 +137,17 @@ impl Kind for CsiDrivers {
     fn row(object: &CSIDriver, now: Timestamp) -> Vec<Cell> {
         let spec = &object.spec;
         let audiences = spec.token_requests.as_ref().map(|requests| {
-            let audiences: Vec<&str> = requests.iter().map(|request| request.audience.as_str()).collect();
+            let audiences: Vec<&str> = requests
+                .iter()
+                .map(|request| request.audience.as_str())
+                .collect();
             audiences.join(",")
         });
-        let modes = spec.volume_lifecycle_modes.clone().unwrap_or_default().join(",");
+        let modes = spec
+            .volume_lifecycle_modes
+            .clone()
+            .unwrap_or_default()
+            .join(",");
         vec![
             table::name(&object.metadata),
             Cell::from(spec.attach_required.unwrap_or(true)),
@@ -123,10 +171,18 @@ fn validate_tokens(errors: &mut Errors, path: &Path<'_>, requests: &[TokenReques
         let at = path.child("expirationSeconds");
         match request.expiration_seconds {
             Some(seconds) if seconds < 600 => {
-                errors.invalid(&at, seconds, "may not specify a duration less than 10 minutes");
+                errors.invalid(
+                    &at,
+                    seconds,
+                    "may not specify a duration less than 10 minutes",
+                );
             }
             Some(seconds) if seconds > 1 << 32 => {
-                errors.invalid(&at, seconds, "may not specify a duration larger than 2^32 seconds");
+                errors.invalid(
+                    &at,
+                    seconds,
+                    "may not specify a duration larger than 2^32 seconds",
+                );
             }
             _ => {}
         }
@@ -146,9 +202,14 @@ mod tests {
     #[test]
     fn errors_match_upstream_and_table_row_matches_kubectl() {
         assert!(CsiDrivers::create_errors(&driver(&json!({}))).is_empty());
-        let bad = driver(&json!({"tokenRequests": [{"audience": "a", "expirationSeconds": 1}, {"audience": "a"}],
-            "volumeLifecycleModes": ["x"]}));
-        let text: Vec<String> = CsiDrivers::create_errors(&bad).iter().map(ToString::to_string).collect();
+        let bad = driver(
+            &json!({"tokenRequests": [{"audience": "a", "expirationSeconds": 1}, {"audience": "a"}],
+            "volumeLifecycleModes": ["x"]}),
+        );
+        let text: Vec<String> = CsiDrivers::create_errors(&bad)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         assert_eq!(
             text,
             [
@@ -158,6 +219,18 @@ mod tests {
             ]
         );
         let row = CsiDrivers::row(&driver(&json!({})), Timestamp::UNIX_EPOCH);
-        assert_eq!(Value::from(row), json!(["d", true, false, false, "<unset>", false, "Persistent", "<unknown>"]));
+        assert_eq!(
+            Value::from(row),
+            json!([
+                "d",
+                true,
+                false,
+                false,
+                "<unset>",
+                false,
+                "Persistent",
+                "<unknown>"
+            ])
+        );
     }
 }

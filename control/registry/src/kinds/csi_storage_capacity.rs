@@ -26,11 +26,18 @@ impl Kind for CsiStorageCapacities {
 
     fn validate(errors: &mut Errors, object: &CSIStorageCapacity) {
         let class = object.storage_class_name.as_str();
-        errors.invalid_each(&Path::root("storageClassName"), class, names::dns1123_subdomain(class));
+        errors.invalid_each(
+            &Path::root("storageClassName"),
+            class,
+            names::dns1123_subdomain(class),
+        );
         if let Some(topology) = &object.node_topology {
             validate_label_selector(errors, &Path::root("nodeTopology"), topology);
         }
-        for (field, quantity) in [("capacity", &object.capacity), ("maximumVolumeSize", &object.maximum_volume_size)] {
+        for (field, quantity) in [
+            ("capacity", &object.capacity),
+            ("maximumVolumeSize", &object.maximum_volume_size),
+        ] {
             if let Some(quantity) = quantity {
                 validate_quantity(errors, &Path::root(field), quantity);
             }
@@ -39,8 +46,16 @@ impl Kind for CsiStorageCapacities {
 
     fn validate_update(errors: &mut Errors, new: &CSIStorageCapacity, old: &CSIStorageCapacity) {
         Self::validate(errors, new);
-        errors.immutable(&Path::root("nodeTopology"), &new.node_topology, &old.node_topology);
-        errors.immutable(&Path::root("storageClassName"), &new.storage_class_name, &old.storage_class_name);
+        errors.immutable(
+            &Path::root("nodeTopology"),
+            &new.node_topology,
+            &old.node_topology,
+        );
+        errors.immutable(
+            &Path::root("storageClassName"),
+            &new.storage_class_name,
+            &old.storage_class_name,
+        );
     }
 
     fn warnings(new: &CSIStorageCapacity, old: Option<&CSIStorageCapacity>) -> Vec<String> {
@@ -49,6 +64,10 @@ impl Kind for CsiStorageCapacities {
 
     fn row(object: &CSIStorageCapacity, _now: Timestamp) -> Vec<Cell> {
         let capacity = object.capacity.as_ref().map(|capacity| capacity.0.as_str());
-        vec![table::name(&object.metadata), Cell::from(object.storage_class_name.as_str()), table::or_unset(capacity)]
+        vec![
+            table::name(&object.metadata),
+            Cell::from(object.storage_class_name.as_str()),
+            table::or_unset(capacity),
+        ]
     }
 }

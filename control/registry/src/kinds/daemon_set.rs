@@ -12,7 +12,10 @@ use crate::workload::{self, KindNames, not_negative};
 
 /// `apps/v1` has the template's generation in this annotation. Older versions had a field.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
-const KIND_NAMES: KindNames = KindNames { selector: "daemonset", template: "DaemonSet" };
+const KIND_NAMES: KindNames = KindNames {
+    selector: "daemonset",
+    template: "DaemonSet",
+};
 
 pub(crate) struct DaemonSets;
 
@@ -63,7 +66,10 @@ impl Kind for DaemonSets {
     fn prepare_for_update(new: &mut DaemonSet, old: &DaemonSet) {
         Self::set_status(new, Some(old));
         let changed = new.spec.template != old.spec.template;
-        set_template_generation(new, template_generation(old).saturating_add(i64::from(changed)));
+        set_template_generation(
+            new,
+            template_generation(old).saturating_add(i64::from(changed)),
+        );
     }
 
     fn prepare_for_status_update(new: &mut DaemonSet, old: &DaemonSet) {
@@ -73,30 +79,60 @@ impl Kind for DaemonSets {
     }
 
     fn validate(errors: &mut Errors, object: &DaemonSet) {
-        let (path, spec) = (Path::root("spec"), &object.spec);
-        workload::validate_selected_template(errors, &path, &spec.selector, Some(&spec.template), KIND_NAMES);
-        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
+        let path = Path::root("spec");
+        let spec = &object.spec;
+        workload::validate_selected_template(
+            errors,
+            &path,
+            &spec.selector,
+            Some(&spec.template),
+            KIND_NAMES,
+        );
+        not_negative(
+            errors,
+            &path.child("minReadySeconds"),
+            spec.min_ready_seconds.map(i64::from),
+        );
         let strategy = spec.update_strategy.clone().unwrap_or_default();
         validate_strategy(errors, &path.child("updateStrategy"), &strategy);
-        not_negative(errors, &path.child("revisionHistoryLimit"), spec.revision_history_limit.map(i64::from));
+        not_negative(
+            errors,
+            &path.child("revisionHistoryLimit"),
+            spec.revision_history_limit.map(i64::from),
+        );
     }
 
     fn warnings(new: &DaemonSet, old: Option<&DaemonSet>) -> Vec<String> {
-        workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template))
+        workload::template_warnings(
+            &new.spec,
+            old.map(|old| &old.spec),
+            Some(&new.spec.template),
+        )
     }
 
     fn validate_update(errors: &mut Errors, new: &DaemonSet, old: &DaemonSet) {
         Self::validate(errors, new);
-        errors.immutable(&Path::root("spec.selector"), &new.spec.selector, &old.spec.selector);
+        errors.immutable(
+            &Path::root("spec.selector"),
+            &new.spec.selector,
+            &old.spec.selector,
+        );
     }
 
     fn validate_status_update(errors: &mut Errors, new: &DaemonSet, old: &DaemonSet) {
-        let (status, was) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
+        let status = new.status.clone().unwrap_or_default();
+        let was = old.status.clone().unwrap_or_default();
         let path = Path::root("status");
         for (field, count) in [
-            ("currentNumberScheduled", Some(status.current_number_scheduled)),
+            (
+                "currentNumberScheduled",
+                Some(status.current_number_scheduled),
+            ),
             ("numberMisscheduled", Some(status.number_misscheduled)),
-            ("desiredNumberScheduled", Some(status.desired_number_scheduled)),
+            (
+                "desiredNumberScheduled",
+                Some(status.desired_number_scheduled),
+            ),
             ("numberReady", Some(status.number_ready)),
             ("updatedNumberScheduled", status.updated_number_scheduled),
             ("numberAvailable", status.number_available),
@@ -104,13 +140,22 @@ impl Kind for DaemonSets {
         ] {
             not_negative(errors, &path.child(field), count.map(i64::from));
         }
-        not_negative(errors, &path.child("observedGeneration"), status.observed_generation);
+        not_negative(
+            errors,
+            &path.child("observedGeneration"),
+            status.observed_generation,
+        );
         workload::validate_collisions(errors, status.collision_count, was.collision_count);
     }
 
     fn row(object: &DaemonSet, now: Timestamp) -> Vec<Cell> {
         let status = object.status.clone().unwrap_or_default();
-        let nodes = object.spec.template.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
+        let nodes = object
+            .spec
+            .template
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.node_selector.as_ref());
         let mut cells = vec![
             table::name(&object.metadata),
             Cell::from(status.desired_number_scheduled),
@@ -129,7 +174,10 @@ impl Kind for DaemonSets {
 
 fn template_generation(object: &DaemonSet) -> i64 {
     let annotations = object.metadata.annotations.as_ref();
-    annotations.and_then(|all| all.get(TEMPLATE_GENERATION)).and_then(|text| text.parse().ok()).unwrap_or(0)
+    annotations
+        .and_then(|all| all.get(TEMPLATE_GENERATION))
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0)
 }
 
 fn set_template_generation(object: &mut DaemonSet, generation: i64) {
@@ -139,7 +187,10 @@ fn set_template_generation(object: &mut DaemonSet, generation: i64) {
 
 fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &DaemonSetUpdateStrategy) {
     let at = path.child("rollingUpdate");
-    match (strategy.type_.as_deref().unwrap_or_default(), &strategy.rolling_update) {
+    match (
+        strategy.type_.as_deref().unwrap_or_default(),
+        &strategy.rolling_update,
+    ) {
         ("OnDelete", _) => {}
         ("RollingUpdate", None) => errors.required(&at, ""),
         ("RollingUpdate", Some(rolling)) => validate_rolling(errors, &at, rolling),
@@ -151,7 +202,8 @@ fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &DaemonSetU
 }
 
 fn validate_rolling(errors: &mut Errors, path: &Path<'_>, rolling: &RollingUpdateDaemonSet) {
-    let (unavailable, surge) = (rolling.max_unavailable.as_ref(), rolling.max_surge.as_ref());
+    let unavailable = rolling.max_unavailable.as_ref();
+    let surge = rolling.max_surge.as_ref();
     for (field, share) in [("maxUnavailable", unavailable), ("maxSurge", surge)] {
         let path = path.child(field);
         if let Some(share) = share {
@@ -162,9 +214,16 @@ fn validate_rolling(errors: &mut Errors, path: &Path<'_>, rolling: &RollingUpdat
     match (workload::is_zero(unavailable), workload::is_zero(surge)) {
         (false, false) => {
             let value = workload::share_value(surge);
-            errors.invalid(&path.child("maxSurge"), value, "may not be set when maxUnavailable is non-zero");
+            errors.invalid(
+                &path.child("maxSurge"),
+                value,
+                "may not be set when maxUnavailable is non-zero",
+            );
         }
-        (true, true) => errors.required(&path.child("maxUnavailable"), "cannot be 0 when maxSurge is 0"),
+        (true, true) => errors.required(
+            &path.child("maxUnavailable"),
+            "cannot be 0 when maxSurge is 0",
+        ),
         _ => {}
     }
 }
@@ -176,9 +235,17 @@ mod tests {
     use super::*;
 
     fn daemon_set(strategy: Value) -> DaemonSet {
-        let mut object = crate::decode::decode(json!({"metadata": {"name": "d"}, "spec": {
-            "selector": {"matchLabels": {"app": "d"}}, "updateStrategy": strategy,
-            "template": {"metadata": {"labels": {"app": "d"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}}}}))
+        let mut object = crate::decode::decode(json!({
+            "metadata": {"name": "d"},
+            "spec": {
+                "selector": {"matchLabels": {"app": "d"}},
+                "updateStrategy": strategy,
+                "template": {
+                    "metadata": {"labels": {"app": "d"}},
+                    "spec": {"containers": [{"name": "c", "image": "i"}]},
+                },
+            },
+        }))
         .unwrap()
         .0;
         DaemonSets::default(&mut object);
@@ -186,23 +253,34 @@ mod tests {
     }
 
     fn problems(strategy: Value) -> Vec<String> {
-        DaemonSets::create_errors(&daemon_set(strategy)).iter().map(ToString::to_string).collect()
+        DaemonSets::create_errors(&daemon_set(strategy))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn update_strategies_match_upstream() {
         let spec = daemon_set(Value::Null).spec;
-        let expected = json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
-        assert_eq!(serde_json::to_value(spec.update_strategy).unwrap(), expected);
+        let expected =
+            json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+        assert_eq!(
+            serde_json::to_value(spec.update_strategy).unwrap(),
+            expected
+        );
         assert_eq!(problems(json!({"type": "OnDelete"})), Vec::<String>::new());
         assert_eq!(
             problems(json!({"rollingUpdate": {"maxSurge": 1}})),
-            ["spec.updateStrategy.rollingUpdate.maxSurge: Invalid value: 1: may not be set when maxUnavailable is \
-              non-zero"]
+            [
+                "spec.updateStrategy.rollingUpdate.maxSurge: Invalid value: 1: may not be set when maxUnavailable is \
+              non-zero"
+            ]
         );
         assert_eq!(
             problems(json!({"rollingUpdate": {"maxUnavailable": "0%"}})),
-            ["spec.updateStrategy.rollingUpdate.maxUnavailable: Required value: cannot be 0 when maxSurge is 0"]
+            [
+                "spec.updateStrategy.rollingUpdate.maxUnavailable: Required value: cannot be 0 when maxSurge is 0"
+            ]
         );
     }
 
@@ -215,7 +293,15 @@ mod tests {
         new.metadata.annotations = None;
         DaemonSets::prepare_for_update(&mut new, &old);
         assert_eq!(template_generation(&new), 1);
-        new.spec.template.metadata.as_mut().unwrap().labels.as_mut().unwrap().insert("a".into(), "b".into());
+        new.spec
+            .template
+            .metadata
+            .as_mut()
+            .unwrap()
+            .labels
+            .as_mut()
+            .unwrap()
+            .insert("a".into(), "b".into());
         DaemonSets::prepare_for_update(&mut new, &old);
         assert_eq!(template_generation(&new), 2);
     }

@@ -54,12 +54,35 @@ impl Kind for Deployments {
     with_status!(Deployment);
 
     fn validate(errors: &mut Errors, object: &Deployment) {
-        let (path, spec) = (Path::root("spec"), &object.spec);
-        not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
-        workload::validate_selected_template(errors, &path, &spec.selector, Some(&spec.template), REPLICAS);
-        validate_strategy(errors, &path.child("strategy"), &spec.strategy.clone().unwrap_or_default());
-        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
-        not_negative(errors, &path.child("revisionHistoryLimit"), spec.revision_history_limit.map(i64::from));
+        let path = Path::root("spec");
+        let spec = &object.spec;
+        not_negative(
+            errors,
+            &path.child("replicas"),
+            spec.replicas.map(i64::from),
+        );
+        workload::validate_selected_template(
+            errors,
+            &path,
+            &spec.selector,
+            Some(&spec.template),
+            REPLICAS,
+        );
+        validate_strategy(
+            errors,
+            &path.child("strategy"),
+            &spec.strategy.clone().unwrap_or_default(),
+        );
+        not_negative(
+            errors,
+            &path.child("minReadySeconds"),
+            spec.min_ready_seconds.map(i64::from),
+        );
+        not_negative(
+            errors,
+            &path.child("revisionHistoryLimit"),
+            spec.revision_history_limit.map(i64::from),
+        );
         if let Some(deadline) = spec.progress_deadline_seconds {
             let path = path.child("progressDeadlineSeconds");
             not_negative(errors, &path, Some(i64::from(deadline)));
@@ -70,17 +93,26 @@ impl Kind for Deployments {
     }
 
     fn warnings(new: &Deployment, old: Option<&Deployment>) -> Vec<String> {
-        let of_template = workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template));
+        let of_template = workload::template_warnings(
+            &new.spec,
+            old.map(|old| &old.spec),
+            Some(&new.spec.template),
+        );
         [warning::workload_name(&new.metadata, old), of_template].concat()
     }
 
     fn validate_update(errors: &mut Errors, new: &Deployment, old: &Deployment) {
         Self::validate(errors, new);
-        errors.immutable(&Path::root("spec.selector"), &new.spec.selector, &old.spec.selector);
+        errors.immutable(
+            &Path::root("spec.selector"),
+            &new.spec.selector,
+            &old.spec.selector,
+        );
     }
 
     fn validate_status_update(errors: &mut Errors, new: &Deployment, old: &Deployment) {
-        let (status, was) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
+        let status = new.status.clone().unwrap_or_default();
+        let was = old.status.clone().unwrap_or_default();
         validate_status(errors, &status);
         workload::validate_collisions(errors, status.collision_count, was.collision_count);
     }
@@ -94,7 +126,11 @@ impl Kind for Deployments {
     fn scale(object: &Deployment) -> Option<Scale> {
         Some(Scale {
             replicas: object.spec.replicas.unwrap_or(0),
-            status_replicas: object.status.as_ref().and_then(|status| status.replicas).unwrap_or(0),
+            status_replicas: object
+                .status
+                .as_ref()
+                .and_then(|status| status.replicas)
+                .unwrap_or(0),
             selector: workload::selector_text(&object.spec.selector),
         })
     }
@@ -105,7 +141,8 @@ impl Kind for Deployments {
 
     fn row(object: &Deployment, now: Timestamp) -> Vec<Cell> {
         let status = object.status.clone().unwrap_or_default();
-        let (ready, wanted) = (status.ready_replicas.unwrap_or(0), object.spec.replicas.unwrap_or(0));
+        let ready = status.ready_replicas.unwrap_or(0);
+        let wanted = object.spec.replicas.unwrap_or(0);
         let mut cells = vec![
             table::name(&object.metadata),
             Cell::from(format!("{ready}/{wanted}")),
@@ -113,19 +150,31 @@ impl Kind for Deployments {
             Cell::from(status.available_replicas.unwrap_or(0)),
             table::age(&object.metadata, now),
         ];
-        cells.extend(workload::wide_cells(Some(&object.spec.template), workload::selector_text(&object.spec.selector)));
+        cells.extend(workload::wide_cells(
+            Some(&object.spec.template),
+            workload::selector_text(&object.spec.selector),
+        ));
         cells
     }
 }
 
 fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &DeploymentStrategy) {
     let at = path.child("rollingUpdate");
-    match (strategy.type_.as_deref().unwrap_or_default(), &strategy.rolling_update) {
+    match (
+        strategy.type_.as_deref().unwrap_or_default(),
+        &strategy.rolling_update,
+    ) {
         ("Recreate", None) => {}
-        ("Recreate", Some(_)) => errors.forbidden(&at, "may not be specified when strategy `type` is 'Recreate'"),
-        ("RollingUpdate", None) => errors.required(&at, "this should be defaulted and never be nil"),
+        ("Recreate", Some(_)) => errors.forbidden(
+            &at,
+            "may not be specified when strategy `type` is 'Recreate'",
+        ),
+        ("RollingUpdate", None) => {
+            errors.required(&at, "this should be defaulted and never be nil")
+        }
         ("RollingUpdate", Some(rolling)) => {
-            let (unavailable, surge) = (rolling.max_unavailable.as_ref(), rolling.max_surge.as_ref());
+            let unavailable = rolling.max_unavailable.as_ref();
+            let surge = rolling.max_surge.as_ref();
             for (field, share) in [("maxUnavailable", unavailable), ("maxSurge", surge)] {
                 if let Some(share) = share {
                     workload::validate_share(errors, &at.child(field), share);
@@ -133,7 +182,11 @@ fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &Deployment
             }
             let path = at.child("maxUnavailable");
             if workload::is_zero(unavailable) && workload::is_zero(surge) {
-                errors.invalid(&path, workload::share_value(unavailable), "may not be 0 when `maxSurge` is 0");
+                errors.invalid(
+                    &path,
+                    workload::share_value(unavailable),
+                    "may not be 0 when `maxSurge` is 0",
+                );
             }
             workload::validate_share_of_whole(errors, &path, unavailable);
         }
@@ -145,7 +198,11 @@ fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &Deployment
 }
 
 fn validate_status(errors: &mut Errors, status: &DeploymentStatus) {
-    not_negative(errors, &Path::root("status.observedGeneration"), status.observed_generation);
+    not_negative(
+        errors,
+        &Path::root("status.observedGeneration"),
+        status.observed_generation,
+    );
     let counts = [
         ("replicas", status.replicas),
         ("updatedReplicas", status.updated_replicas),
@@ -154,7 +211,8 @@ fn validate_status(errors: &mut Errors, status: &DeploymentStatus) {
         ("unavailableReplicas", status.unavailable_replicas),
         ("terminatingReplicas", status.terminating_replicas),
     ];
-    let (replicas, ready) = (status.replicas.unwrap_or(0), status.ready_replicas.unwrap_or(0));
+    let replicas = status.replicas.unwrap_or(0);
+    let ready = status.ready_replicas.unwrap_or(0);
     workload::validate_counts(errors, &counts, replicas, ready);
 }
 
@@ -174,7 +232,10 @@ mod tests {
     }
 
     fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        Deployments::create_errors(&deployment(change)).iter().map(ToString::to_string).collect()
+        Deployments::create_errors(&deployment(change))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -191,10 +252,20 @@ mod tests {
         assert_eq!(
             value["template"]["spec"],
             json!({
-            "containers": [{"name": "c", "image": "i", "imagePullPolicy": "Always", "resources": {},
-                "terminationMessagePath": "/dev/termination-log", "terminationMessagePolicy": "File"}],
-            "dnsPolicy": "ClusterFirst", "restartPolicy": "Always", "schedulerName": "default-scheduler",
-            "securityContext": {}, "terminationGracePeriodSeconds": 30})
+                "containers": [{
+                    "name": "c",
+                    "image": "i",
+                    "imagePullPolicy": "Always",
+                    "resources": {},
+                    "terminationMessagePath": "/dev/termination-log",
+                    "terminationMessagePolicy": "File",
+                }],
+                "dnsPolicy": "ClusterFirst",
+                "restartPolicy": "Always",
+                "schedulerName": "default-scheduler",
+                "securityContext": {},
+                "terminationGracePeriodSeconds": 30,
+            })
         );
         assert!(text(|_| {}).is_empty(), "{:?}", text(|_| {}));
     }
@@ -208,12 +279,17 @@ mod tests {
             ]
         );
         assert_eq!(
-            text(|v| v["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": "0%"}})),
-            ["spec.strategy.rollingUpdate.maxUnavailable: Invalid value: \"0%\": may not be 0 when `maxSurge` is 0"]
+            text(|v| v["spec"]["strategy"] =
+                json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": "0%"}})),
+            [
+                "spec.strategy.rollingUpdate.maxUnavailable: Invalid value: \"0%\": may not be 0 when `maxSurge` is 0"
+            ]
         );
         assert_eq!(
             text(|v| v["spec"]["strategy"] = json!({"type": "Recreate", "rollingUpdate": {}})),
-            ["spec.strategy.rollingUpdate: Forbidden: may not be specified when strategy `type` is 'Recreate'"]
+            [
+                "spec.strategy.rollingUpdate: Forbidden: may not be specified when strategy `type` is 'Recreate'"
+            ]
         );
         assert_eq!(
             text(|v| v["spec"]["replicas"] = json!(-1)),
@@ -221,16 +297,22 @@ mod tests {
         );
         assert_eq!(
             text(|v| v["spec"]["template"]["spec"]["restartPolicy"] = json!("Never")),
-            ["spec.template.spec.restartPolicy: Unsupported value: \"Never\": supported values: \"Always\""]
+            [
+                "spec.template.spec.restartPolicy: Unsupported value: \"Never\": supported values: \"Always\""
+            ]
         );
         assert_eq!(
             text(|v| v["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": "x"}})),
-            ["spec.strategy.rollingUpdate.maxSurge: Invalid value: \"x\": a valid percent string must be a numeric \
-              string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')"]
+            [
+                "spec.strategy.rollingUpdate.maxSurge: Invalid value: \"x\": a valid percent string must be a numeric \
+              string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')"
+            ]
         );
         assert_eq!(
             text(|v| v["spec"]["strategy"] = json!({"type": "x"})),
-            ["spec.strategy: Unsupported value: {\"type\":\"x\"}: supported values: \"Recreate\", \"RollingUpdate\""]
+            [
+                "spec.strategy: Unsupported value: {\"type\":\"x\"}: supported values: \"Recreate\", \"RollingUpdate\""
+            ]
         );
     }
 
@@ -243,7 +325,10 @@ mod tests {
         });
         let errors = Deployments::update_errors(&new, &old);
         assert_eq!(errors.len(), 1);
-        assert_eq!(errors[0].message, "Invalid value: {\"matchLabels\":{\"b\":\"c\"}}: field is immutable");
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: {\"matchLabels\":{\"b\":\"c\"}}: field is immutable"
+        );
         assert!(Deployments::spec_changed(&new, &old));
         assert!(!Deployments::spec_changed(&old.clone(), &old));
     }
@@ -251,9 +336,15 @@ mod tests {
     #[test]
     fn table_row_matches_kubectl() {
         let mut object = deployment(|_| {});
-        object.status =
-            Some(DeploymentStatus { ready_replicas: Some(1), updated_replicas: Some(2), ..Default::default() });
+        object.status = Some(DeploymentStatus {
+            ready_replicas: Some(1),
+            updated_replicas: Some(2),
+            ..Default::default()
+        });
         let row = Deployments::row(&object, Timestamp::UNIX_EPOCH);
-        assert_eq!(Value::from(row), json!(["web", "1/1", 2, 0, "<unknown>", "c", "i", "app=web"]));
+        assert_eq!(
+            Value::from(row),
+            json!(["web", "1/1", 2, 0, "<unknown>", "c", "i", "app=web"])
+        );
     }
 }

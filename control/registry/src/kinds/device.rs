@@ -55,7 +55,12 @@ fn validate_set<T>(
 ) {
     validate_items(errors, path, items, max, validate);
     let mut keys = BTreeSet::new();
-    for (i, item) in items.into_iter().flatten().enumerate().take_while(|(i, _)| *i < max) {
+    for (i, item) in items
+        .into_iter()
+        .flatten()
+        .enumerate()
+        .take_while(|(i, _)| *i < max)
+    {
         let key = key(item);
         if keys.contains(&key) {
             errors.duplicate(&path.index(i), key);
@@ -108,23 +113,39 @@ fn validate_uid(errors: &mut Errors, path: &Path<'_>, uid: &str) {
 }
 
 /// Validates selectors. The API server compiles their expressions.
-fn validate_selectors(errors: &mut Errors, path: &Path<'_>, selectors: Option<&Vec<DeviceSelector>>) {
-    validate_items(errors, path, selectors, LIST_MAX, |errors, path, selector| {
-        let path = path.child("cel");
-        match &selector.cel {
-            None => errors.required(&path, ""),
-            Some(cel) if cel.expression.len() > EXPRESSION_BYTES_MAX => {
-                errors.too_long(&path.child("expression"), EXPRESSION_BYTES_MAX);
+fn validate_selectors(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    selectors: Option<&Vec<DeviceSelector>>,
+) {
+    validate_items(
+        errors,
+        path,
+        selectors,
+        LIST_MAX,
+        |errors, path, selector| {
+            let path = path.child("cel");
+            match &selector.cel {
+                None => errors.required(&path, ""),
+                Some(cel) if cel.expression.len() > EXPRESSION_BYTES_MAX => {
+                    errors.too_long(&path.child("expression"), EXPRESSION_BYTES_MAX);
+                }
+                Some(_) => {}
             }
-            Some(_) => {}
-        }
-    });
+        },
+    );
 }
 
 /// Validates a configuration for a driver.
-fn validate_configuration(errors: &mut Errors, path: &Path<'_>, opaque: Option<&OpaqueDeviceConfiguration>) {
+fn validate_configuration(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    opaque: Option<&OpaqueDeviceConfiguration>,
+) {
     let path = path.child("opaque");
-    let Some(opaque) = opaque else { return errors.required(&path, "") };
+    let Some(opaque) = opaque else {
+        return errors.required(&path, "");
+    };
     names::validate_csi_driver(errors, &path.child("driver"), &opaque.driver);
     validate_data(errors, &path.child("parameters"), &opaque.parameters);
 }
@@ -146,27 +167,52 @@ fn validate_binding_conditions(
     conditions: Option<&Vec<String>>,
     failures: Option<&Vec<String>>,
 ) {
-    let (at, failures_at) = (path.child("bindingConditions"), path.child("bindingFailureConditions"));
+    let at = path.child("bindingConditions");
+    let failures_at = path.child("bindingFailureConditions");
     for (at, list) in [(&at, conditions), (&failures_at, failures)] {
-        validate_set(errors, at, list, CONDITIONS_MAX, String::clone, |errors, path, name| {
-            errors.invalid_each(path, name, names::qualified_name(name));
-        });
+        validate_set(
+            errors,
+            at,
+            list,
+            CONDITIONS_MAX,
+            String::clone,
+            |errors, path, name| {
+                errors.invalid_each(path, name, names::qualified_name(name));
+            },
+        );
     }
-    let [conditions, failures] = [conditions, failures].map(|list| list.map(Vec::as_slice).unwrap_or_default());
-    for (i, failure) in failures.iter().enumerate().filter(|(_, failure)| conditions.contains(failure)) {
+    let [conditions, failures] =
+        [conditions, failures].map(|list| list.map(Vec::as_slice).unwrap_or_default());
+    for (i, failure) in failures
+        .iter()
+        .enumerate()
+        .filter(|(_, failure)| conditions.contains(failure))
+    {
         let detail = "bindingFailureConditions must not overlap with bindingConditions";
         errors.invalid(&failures_at.index(i), failure.as_str(), detail);
     }
     if conditions.is_empty() && !failures.is_empty() {
-        errors.invalid(&at, Value::Null, "bindingConditions are required to use bindingFailureConditions");
+        errors.invalid(
+            &at,
+            Value::Null,
+            "bindingConditions are required to use bindingFailureConditions",
+        );
     }
     if failures.is_empty() && !conditions.is_empty() {
-        errors.invalid(&failures_at, Value::Null, "bindingFailureConditions are required to use bindingConditions");
+        errors.invalid(
+            &failures_at,
+            Value::Null,
+            "bindingFailureConditions are required to use bindingConditions",
+        );
     }
 }
 
 fn validate_taint(errors: &mut Errors, path: &Path<'_>, taint: &DeviceTaint) {
-    errors.invalid_each(&path.child("key"), &taint.key, names::qualified_name(&taint.key));
+    errors.invalid_each(
+        &path.child("key"),
+        &taint.key,
+        names::qualified_name(&taint.key),
+    );
     let value = taint.value.as_deref().unwrap_or_default();
     errors.invalid_each(&path.child("value"), value, names::label_value(value));
     errors.required_one_of(&path.child("effect"), &taint.effect, &EFFECTS);

@@ -55,7 +55,11 @@ impl Kind for EndpointSlices {
             validate_endpoint(errors, &path.index(i), endpoint, kind);
         }
         validate_ports(errors, object);
-        let weights = object.metadata.annotations.as_ref().and_then(|all| all.get(skep_balancing::WEIGHTS));
+        let weights = object
+            .metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(skep_balancing::WEIGHTS));
         if let Some(Err(invalid)) = weights.map(|text| skep_balancing::parse_weights(text)) {
             errors.invalid_annotation(&invalid);
         }
@@ -64,14 +68,20 @@ impl Kind for EndpointSlices {
     fn validate_update(errors: &mut Errors, new: &EndpointSlice, old: &EndpointSlice) {
         Self::validate(errors, new);
         if new.address_type != old.address_type {
-            errors.invalid(&Path::root("addressType"), new.address_type.as_str(), "field is immutable");
+            errors.invalid(
+                &Path::root("addressType"),
+                new.address_type.as_str(),
+                "field is immutable",
+            );
         }
     }
 
     const GENERATIONS: bool = true;
 
     fn spec_changed(new: &EndpointSlice, old: &EndpointSlice) -> bool {
-        new.ports != old.ports || new.endpoints != old.endpoints || new.metadata.labels != old.metadata.labels
+        new.ports != old.ports
+            || new.endpoints != old.endpoints
+            || new.metadata.labels != old.metadata.labels
     }
 
     fn warnings(new: &EndpointSlice, old: Option<&EndpointSlice>) -> Vec<String> {
@@ -83,10 +93,17 @@ impl Kind for EndpointSlices {
             .ports
             .iter()
             .flatten()
-            .map(|port| port.port.map_or_else(|| "*".to_owned(), |port| port.to_string()))
+            .map(|port| {
+                port.port
+                    .map_or_else(|| "*".to_owned(), |port| port.to_string())
+            })
             .collect();
-        let addresses: Vec<String> =
-            object.endpoints.iter().flatten().flat_map(|endpoint| endpoint.addresses.iter().cloned()).collect();
+        let addresses: Vec<String> = object
+            .endpoints
+            .iter()
+            .flatten()
+            .flat_map(|endpoint| endpoint.addresses.iter().cloned())
+            .collect();
         vec![
             table::name(&object.metadata),
             Cell::from(object.address_type.as_str()),
@@ -108,14 +125,32 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
         validate_address(errors, &at.index(i), address, kind);
     }
     if let Some(hostname) = &endpoint.hostname {
-        errors.invalid_each(&path.child("hostname"), hostname, names::dns1123_label(hostname));
+        errors.invalid_each(
+            &path.child("hostname"),
+            hostname,
+            names::dns1123_label(hostname),
+        );
     }
     if let Some(node) = &endpoint.node_name {
-        errors.invalid_each(&path.child("nodeName"), node, names::dns1123_subdomain(node));
+        errors.invalid_each(
+            &path.child("nodeName"),
+            node,
+            names::dns1123_subdomain(node),
+        );
     }
     let hints = endpoint.hints.clone().unwrap_or_default();
-    let zones: Vec<String> = hints.for_zones.into_iter().flatten().map(|zone| zone.name).collect();
-    let nodes: Vec<String> = hints.for_nodes.into_iter().flatten().map(|node| node.name).collect();
+    let zones: Vec<String> = hints
+        .for_zones
+        .into_iter()
+        .flatten()
+        .map(|zone| zone.name)
+        .collect();
+    let nodes: Vec<String> = hints
+        .for_nodes
+        .into_iter()
+        .flatten()
+        .map(|node| node.name)
+        .collect();
     for (field, names) in [("hints.forZones", zones), ("hints.forNodes", nodes)] {
         let path = path.child(field);
         errors.max_items(&path, names.len(), HINTS_MAX);
@@ -126,7 +161,11 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
                 errors.duplicate(&path.child("name"), name.as_str());
             }
             let is_node = field == "hints.forNodes";
-            let details = if is_node { names::dns1123_subdomain(name) } else { names::label_value(name) };
+            let details = if is_node {
+                names::dns1123_subdomain(name)
+            } else {
+                names::label_value(name)
+            };
             errors.invalid_each(&path.child("name"), name, details);
         }
     }
@@ -135,8 +174,12 @@ fn validate_endpoint(errors: &mut Errors, path: &Path<'_>, endpoint: &Endpoint, 
 fn validate_address(errors: &mut Errors, path: &Path<'_>, address: &str, kind: &str) {
     match (kind, names::ip(address)) {
         ("FQDN", _) => errors.invalid_each(path, address, names::dns1123_subdomain(address)),
-        ("IPv4", Ok(ip)) if !ip.is_ipv4() => errors.invalid(path, address, "must be an IPv4 address"),
-        ("IPv6", Ok(ip)) if !ip.is_ipv6() => errors.invalid(path, address, "must be an IPv6 address"),
+        ("IPv4", Ok(ip)) if !ip.is_ipv4() => {
+            errors.invalid(path, address, "must be an IPv4 address")
+        }
+        ("IPv6", Ok(ip)) if !ip.is_ipv6() => {
+            errors.invalid(path, address, "must be an IPv6 address")
+        }
         ("IPv4" | "IPv6", _) => endpoint::validate_ip(errors, path, address),
         _ => {}
     }
@@ -163,7 +206,11 @@ fn validate_ports(errors: &mut Errors, slice: &EndpointSlice) {
             errors.port_number(&path.child("port"), number);
         }
         endpoint::validate_protocol(errors, &path.child("protocol"), port.protocol.as_deref());
-        endpoint::validate_app_protocol(errors, &path.child("appProtocol"), port.app_protocol.as_deref());
+        endpoint::validate_app_protocol(
+            errors,
+            &path.child("appProtocol"),
+            port.app_protocol.as_deref(),
+        );
     }
 }
 
@@ -178,7 +225,10 @@ mod tests {
     }
 
     fn text(value: Value) -> Vec<String> {
-        EndpointSlices::create_errors(&slice(value)).iter().map(ToString::to_string).collect()
+        EndpointSlices::create_errors(&slice(value))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -192,13 +242,21 @@ mod tests {
 
     #[test]
     fn errors_match_upstream() {
-        assert_eq!(text(json!({"addressType": ""})), ["addressType: Required value"]);
+        assert_eq!(
+            text(json!({"addressType": ""})),
+            ["addressType: Required value"]
+        );
         assert_eq!(
             text(json!({"addressType": "x"})),
-            ["addressType: Unsupported value: \"x\": supported values: \"FQDN\", \"IPv4\", \"IPv6\""]
+            [
+                "addressType: Unsupported value: \"x\": supported values: \"FQDN\", \"IPv4\", \"IPv6\""
+            ]
         );
-        let value = json!({"addressType": "IPv4", "ports": [{"name": "a", "port": 0}, {"name": "a", "protocol": "x"}],
-            "endpoints": [{"addresses": []}, {"addresses": ["::2", "1.2.3"]}]});
+        let value = json!({
+            "addressType": "IPv4",
+            "ports": [{"name": "a", "port": 0}, {"name": "a", "protocol": "x"}],
+            "endpoints": [{"addresses": []}, {"addresses": ["::2", "1.2.3"]}],
+        });
         assert_eq!(
             text(value),
             [
@@ -215,8 +273,15 @@ mod tests {
 
     #[test]
     fn address_type_is_immutable_and_content_changes_generation() {
-        let (a, b) = (slice(json!({"addressType": "IPv4"})), slice(json!({"addressType": "IPv6"})));
-        assert_eq!(EndpointSlices::update_errors(&a, &b)[0].message, "Invalid value: \"IPv4\": field is immutable");
-        assert!(EndpointSlices::spec_changed(&a, &slice(json!({"addressType": "IPv4", "ports": [{"port": 1}]}))));
+        let a = slice(json!({"addressType": "IPv4"}));
+        let b = slice(json!({"addressType": "IPv6"}));
+        assert_eq!(
+            EndpointSlices::update_errors(&a, &b)[0].message,
+            "Invalid value: \"IPv4\": field is immutable"
+        );
+        assert!(EndpointSlices::spec_changed(
+            &a,
+            &slice(json!({"addressType": "IPv4", "ports": [{"port": 1}]}))
+        ));
     }
 }

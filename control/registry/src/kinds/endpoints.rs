@@ -21,11 +21,19 @@ impl Kind for EndpointsKind {
     const DEPRECATION: Option<&'static str> =
         Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice");
     const SHORT_NAMES: &'static [&'static str] = &["ep"];
-    const COLUMNS: &'static [Column] =
-        &[table::NAME, table::text("Endpoints", "Addresses and ports that are ready."), table::AGE];
+    const COLUMNS: &'static [Column] = &[
+        table::NAME,
+        table::text("Endpoints", "Addresses and ports that are ready."),
+        table::AGE,
+    ];
 
     fn default(object: &mut Endpoints) {
-        for port in object.subsets.iter_mut().flatten().flat_map(|subset| subset.ports.iter_mut().flatten()) {
+        for port in object
+            .subsets
+            .iter_mut()
+            .flatten()
+            .flat_map(|subset| subset.ports.iter_mut().flatten())
+        {
             default_text(&mut port.protocol, "TCP");
         }
     }
@@ -58,7 +66,12 @@ impl Kind for EndpointsKind {
     fn row(object: &Endpoints, now: Timestamp) -> Vec<Cell> {
         let mut list = Vec::new();
         for subset in object.subsets.iter().flatten() {
-            let ips: Vec<&str> = subset.addresses.iter().flatten().map(|address| address.ip.as_str()).collect();
+            let ips: Vec<&str> = subset
+                .addresses
+                .iter()
+                .flatten()
+                .map(|address| address.ip.as_str())
+                .collect();
             let ports = subset.ports.as_deref().unwrap_or_default();
             if ports.is_empty() {
                 list.extend(ips.iter().map(|ip| (*ip).to_owned()));
@@ -71,15 +84,27 @@ impl Kind for EndpointsKind {
             }
         }
         let endpoints = endpoint::abridged(&list, "<none>");
-        vec![table::name(&object.metadata), Cell::from(endpoints), table::age(&object.metadata, now)]
+        vec![
+            table::name(&object.metadata),
+            Cell::from(endpoints),
+            table::age(&object.metadata, now),
+        ]
     }
 }
 
 fn validate_address(errors: &mut Errors, path: &Path<'_>, address: &EndpointAddress) {
     endpoint::validate_ip(errors, &path.child("ip"), &address.ip);
-    errors.optional_name(&path.child("hostname"), address.hostname.as_deref(), names::dns1123_label);
+    errors.optional_name(
+        &path.child("hostname"),
+        address.hostname.as_deref(),
+        names::dns1123_label,
+    );
     if let Some(node) = &address.node_name {
-        errors.invalid_each(&path.child("nodeName"), node, names::dns1123_subdomain(node));
+        errors.invalid_each(
+            &path.child("nodeName"),
+            node,
+            names::dns1123_subdomain(node),
+        );
     }
 }
 
@@ -91,7 +116,11 @@ fn validate_port(errors: &mut Errors, path: &Path<'_>, port: &EndpointPort, name
     }
     errors.port_number(&path.child("port"), port.port);
     endpoint::validate_protocol(errors, &path.child("protocol"), port.protocol.as_deref());
-    endpoint::validate_app_protocol(errors, &path.child("appProtocol"), port.app_protocol.as_deref());
+    endpoint::validate_app_protocol(
+        errors,
+        &path.child("appProtocol"),
+        port.app_protocol.as_deref(),
+    );
 }
 
 #[cfg(test)]
@@ -102,15 +131,35 @@ mod tests {
 
     #[test]
     fn errors_have_paths_and_rows_are_abridged() {
-        let mut object: Endpoints = crate::decode::decode(json!({"metadata": {"name": "e"}, "subsets": [
-            {"addresses": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}], "ports": [{"name": "a", "port": 80}, {"port": 0}]},
-            {}]}))
+        let mut object: Endpoints = crate::decode::decode(json!({
+            "metadata": {"name": "e"},
+            "subsets": [
+                {
+                    "addresses": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}],
+                    "ports": [{"name": "a", "port": 80}, {"port": 0}],
+                },
+                {},
+            ],
+        }))
         .unwrap()
         .0;
         EndpointsKind::default(&mut object);
-        let fields: Vec<String> = EndpointsKind::create_errors(&object).into_iter().map(|error| error.field).collect();
-        assert_eq!(fields, ["subsets[0].ports[1].name", "subsets[0].ports[1].port", "subsets[1]"]);
+        let fields: Vec<String> = EndpointsKind::create_errors(&object)
+            .into_iter()
+            .map(|error| error.field)
+            .collect();
+        assert_eq!(
+            fields,
+            [
+                "subsets[0].ports[1].name",
+                "subsets[0].ports[1].port",
+                "subsets[1]"
+            ]
+        );
         let row = EndpointsKind::row(&object, Timestamp::UNIX_EPOCH);
-        assert_eq!(Value::from(row)[1], "10.0.0.1:80,10.0.0.2:80,10.0.0.1:0 + 1 more...");
+        assert_eq!(
+            Value::from(row)[1],
+            "10.0.0.1:80,10.0.0.2:80,10.0.0.1:0 + 1 more..."
+        );
     }
 }

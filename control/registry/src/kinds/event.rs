@@ -77,7 +77,11 @@ impl Kind for Events {
 
     fn validate(errors: &mut Errors, object: &Event) {
         let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
-        let about = object.involved_object.namespace.as_deref().unwrap_or_default();
+        let about = object
+            .involved_object
+            .namespace
+            .as_deref()
+            .unwrap_or_default();
         // Events about cluster-scoped objects are in the namespace `default`.
         let fits = match (about, object.event_time.is_some()) {
             ("", false) => matches!(namespace, "" | "default"),
@@ -85,7 +89,11 @@ impl Kind for Events {
             (about, is_new_form) => is_new_form || namespace == about,
         };
         if !fits {
-            errors.invalid(&Path::root("involvedObject.namespace"), about, "does not match event.namespace");
+            errors.invalid(
+                &Path::root("involvedObject.namespace"),
+                about,
+                "does not match event.namespace",
+            );
         }
         if object.event_time.is_some() {
             validate_reporter(errors, object);
@@ -99,10 +107,19 @@ impl Kind for Events {
             "" => kind,
             name => format!("{kind}/{name}"),
         };
-        let first = object.first_timestamp.clone().or_else(|| object.event_time.as_ref().map(|t| Time(t.0)));
+        let first = object
+            .first_timestamp
+            .clone()
+            .or_else(|| object.event_time.as_ref().map(|t| Time(t.0)));
         let (last, count) = match &object.series {
-            Some(series) => (series.last_observed_time.as_ref().map(|t| Time(t.0)), series.count.unwrap_or(0)),
-            None => (object.last_timestamp.clone(), object.count.filter(|count| *count != 0).unwrap_or(1)),
+            Some(series) => (
+                series.last_observed_time.as_ref().map(|t| Time(t.0)),
+                series.count.unwrap_or(0),
+            ),
+            None => (
+                object.last_timestamp.clone(),
+                object.count.filter(|count| *count != 0).unwrap_or(1),
+            ),
         };
         let text = |value: Option<&String>| Cell::from(value.map_or("", String::as_str));
         vec![
@@ -123,17 +140,35 @@ impl Kind for Events {
         let text = |value: Option<&String>| value.cloned().unwrap_or_default();
         let about = &object.involved_object;
         let reporting = text(object.reporting_component.as_ref());
-        let source = text(object.source.as_ref().and_then(|source| source.component.as_ref()));
+        let source = text(
+            object
+                .source
+                .as_ref()
+                .and_then(|source| source.component.as_ref()),
+        );
         vec![
             ("involvedObject.kind", text(about.kind.as_ref())),
             ("involvedObject.namespace", text(about.namespace.as_ref())),
             ("involvedObject.name", text(about.name.as_ref())),
             ("involvedObject.uid", text(about.uid.as_ref())),
-            ("involvedObject.apiVersion", text(about.api_version.as_ref())),
-            ("involvedObject.resourceVersion", text(about.resource_version.as_ref())),
+            (
+                "involvedObject.apiVersion",
+                text(about.api_version.as_ref()),
+            ),
+            (
+                "involvedObject.resourceVersion",
+                text(about.resource_version.as_ref()),
+            ),
             ("involvedObject.fieldPath", text(about.field_path.as_ref())),
             ("reason", text(object.reason.as_ref())),
-            ("source", if source.is_empty() { reporting.clone() } else { source }),
+            (
+                "source",
+                if source.is_empty() {
+                    reporting.clone()
+                } else {
+                    source
+                },
+            ),
             ("reportingComponent", reporting),
             ("type", text(object.type_.as_ref())),
         ]
@@ -141,11 +176,24 @@ impl Kind for Events {
 }
 
 fn reporter(event: &Event) -> String {
-    let component = event.source.as_ref().and_then(|source| source.component.as_deref()).unwrap_or_default();
+    let component = event
+        .source
+        .as_ref()
+        .and_then(|source| source.component.as_deref())
+        .unwrap_or_default();
     let (component, instance) = if component.is_empty() {
-        (event.reporting_component.as_deref(), event.reporting_instance.as_deref())
+        (
+            event.reporting_component.as_deref(),
+            event.reporting_instance.as_deref(),
+        )
     } else {
-        (Some(component), event.source.as_ref().and_then(|source| source.host.as_deref()))
+        (
+            Some(component),
+            event
+                .source
+                .as_ref()
+                .and_then(|source| source.host.as_deref()),
+        )
     };
     match (component.unwrap_or_default(), instance.unwrap_or_default()) {
         (component, "") => component.to_owned(),
@@ -156,9 +204,17 @@ fn reporter(event: &Event) -> String {
 /// Newer clients set `eventTime`, and must name their controller.
 fn validate_reporter(errors: &mut Errors, event: &Event) {
     let controller = Path::root("reportingController");
-    errors.required_name(&controller, event.reporting_component.as_deref().unwrap_or_default(), names::qualified_name);
+    errors.required_name(
+        &controller,
+        event.reporting_component.as_deref().unwrap_or_default(),
+        names::qualified_name,
+    );
     for (field, value, max) in [
-        ("reportingInstance", &event.reporting_instance, REPORTING_INSTANCE_BYTES_MAX),
+        (
+            "reportingInstance",
+            &event.reporting_instance,
+            REPORTING_INSTANCE_BYTES_MAX,
+        ),
         ("action", &event.action, ACTION_BYTES_MAX),
         ("reason", &event.reason, REASON_BYTES_MAX),
     ] {
@@ -185,26 +241,53 @@ mod tests {
 
     #[test]
     fn table_row_matches_kubectl() {
-        let object = event(json!({"metadata": {"name": "e"}, "type": "Normal", "reason": "Pulled", "message": " ok\n",
-            "involvedObject": {"kind": "Pod", "name": "p"}, "source": {"component": "kubelet", "host": "n"},
-            "firstTimestamp": "2024-01-01T00:00:00Z", "lastTimestamp": "2024-01-01T00:01:00Z", "count": 3}));
+        let object = event(json!({
+            "metadata": {"name": "e"},
+            "type": "Normal",
+            "reason": "Pulled",
+            "message": " ok\n",
+            "involvedObject": {"kind": "Pod", "name": "p"},
+            "source": {"component": "kubelet", "host": "n"},
+            "firstTimestamp": "2024-01-01T00:00:00Z",
+            "lastTimestamp": "2024-01-01T00:01:00Z",
+            "count": 3,
+        }));
         let row = Events::row(&object, "2024-01-01T00:01:30Z".parse().unwrap());
-        let expected = json!(["30s", "Normal", "Pulled", "pod/p", "", "kubelet, n", "ok", "90s", 3, "e"]);
+        let expected = json!([
+            "30s",
+            "Normal",
+            "Pulled",
+            "pod/p",
+            "",
+            "kubelet, n",
+            "ok",
+            "90s",
+            3,
+            "e"
+        ]);
         assert_eq!(Value::from(row), expected);
     }
 
     #[test]
     fn namespace_must_be_that_of_the_object() {
         let object = |namespace: &str, about: &str| {
-            event(json!({"metadata": {"namespace": namespace}, "involvedObject": {"namespace": about}}))
+            event(json!({
+                "metadata": {"namespace": namespace},
+                "involvedObject": {"namespace": about},
+            }))
         };
         assert!(Events::create_errors(&object("a", "a")).is_empty());
         assert!(Events::create_errors(&object("default", "")).is_empty());
-        for errors in [Events::create_errors(&object("a", "b")), Events::create_errors(&object("a", ""))] {
+        for errors in [
+            Events::create_errors(&object("a", "b")),
+            Events::create_errors(&object("a", "")),
+        ] {
             assert_eq!(errors[0].field, "involvedObject.namespace");
         }
-        let timed = event(json!({"metadata": {"namespace": "a"}, "involvedObject": {"namespace": "a"},
-            "eventTime": "2024-01-01T00:00:00.000000Z"}));
+        let timed = event(
+            json!({"metadata": {"namespace": "a"}, "involvedObject": {"namespace": "a"},
+            "eventTime": "2024-01-01T00:00:00.000000Z"}),
+        );
         assert_eq!(Events::create_errors(&timed).len(), 4);
     }
 }

@@ -45,16 +45,32 @@ impl Kind for HorizontalPodAutoscalers {
         validate::spec(errors, &Path::root("spec"), &object.spec);
     }
 
-    fn validate_status_update(errors: &mut Errors, new: &HorizontalPodAutoscaler, _old: &HorizontalPodAutoscaler) {
+    fn validate_status_update(
+        errors: &mut Errors,
+        new: &HorizontalPodAutoscaler,
+        _old: &HorizontalPodAutoscaler,
+    ) {
         let status = new.status.clone().unwrap_or_default();
         let path = Path::root("status");
-        not_negative(errors, &path.child("currentReplicas"), status.current_replicas.map(i64::from));
-        not_negative(errors, &path.child("desiredReplicas"), Some(i64::from(status.desired_replicas)));
+        not_negative(
+            errors,
+            &path.child("currentReplicas"),
+            status.current_replicas.map(i64::from),
+        );
+        not_negative(
+            errors,
+            &path.child("desiredReplicas"),
+            Some(i64::from(status.desired_replicas)),
+        );
     }
 
     fn row(object: &HorizontalPodAutoscaler, now: Timestamp) -> Vec<Cell> {
-        let (spec, status) = (&object.spec, object.status.clone().unwrap_or_default());
-        let reference = format!("{}/{}", spec.scale_target_ref.kind, spec.scale_target_ref.name);
+        let spec = &object.spec;
+        let status = object.status.clone().unwrap_or_default();
+        let reference = format!(
+            "{}/{}",
+            spec.scale_target_ref.kind, spec.scale_target_ref.name
+        );
         let targets = metrics::text(
             spec.metrics.as_deref().unwrap_or_default(),
             status.current_metrics.as_deref().unwrap_or_default(),
@@ -63,7 +79,10 @@ impl Kind for HorizontalPodAutoscalers {
             table::name(&object.metadata),
             Cell::from(reference),
             Cell::from(targets),
-            Cell::from(spec.min_replicas.map_or_else(|| "<unset>".to_owned(), |least| least.to_string())),
+            Cell::from(
+                spec.min_replicas
+                    .map_or_else(|| "<unset>".to_owned(), |least| least.to_string()),
+            ),
             Cell::from(spec.max_replicas),
             Cell::from(status.current_replicas.unwrap_or(0)),
             table::age(&object.metadata, now),

@@ -18,15 +18,25 @@ impl Kind for IngressClasses {
 
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Controller", "Controller that is responsible for handling this class"),
-        table::text("Parameters", "A reference to a resource with additional parameters"),
+        table::text(
+            "Controller",
+            "Controller that is responsible for handling this class",
+        ),
+        table::text(
+            "Parameters",
+            "A reference to a resource with additional parameters",
+        ),
         table::AGE,
     ];
 
     with_generations!(IngressClass);
 
     fn default(object: &mut IngressClass) {
-        if let Some(parameters) = object.spec.as_mut().and_then(|spec| spec.parameters.as_mut()) {
+        if let Some(parameters) = object
+            .spec
+            .as_mut()
+            .and_then(|spec| spec.parameters.as_mut())
+        {
             parameters.scope.get_or_insert_with(|| "Cluster".to_owned());
         }
     }
@@ -34,7 +44,8 @@ impl Kind for IngressClasses {
     fn validate(errors: &mut Errors, object: &IngressClass) {
         let spec = object.spec.clone().unwrap_or_default();
         let path = Path::root("spec");
-        let (at, controller) = (path.child("controller"), spec.controller.unwrap_or_default());
+        let at = path.child("controller");
+        let controller = spec.controller.unwrap_or_default();
         errors.max_bytes(&at, controller.len(), CONTROLLER_BYTES_MAX);
         names::validate_domain_path(errors, &at, &controller);
         if let Some(parameters) = &spec.parameters {
@@ -43,16 +54,33 @@ impl Kind for IngressClasses {
     }
 
     fn validate_update(errors: &mut Errors, new: &IngressClass, old: &IngressClass) {
-        let controller = |object: &IngressClass| object.spec.as_ref().and_then(|spec| spec.controller.clone());
-        errors.immutable(&Path::root("spec.controller"), &controller(new), &controller(old));
+        let controller = |object: &IngressClass| {
+            object
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.controller.clone())
+        };
+        errors.immutable(
+            &Path::root("spec.controller"),
+            &controller(new),
+            &controller(old),
+        );
         Self::validate(errors, new);
     }
 
     fn row(object: &IngressClass, now: Timestamp) -> Vec<Cell> {
         let spec = object.spec.clone().unwrap_or_default();
         let parameters = spec.parameters.map(|parameters| {
-            let group = parameters.api_group.filter(|group| !group.is_empty()).map(|group| format!(".{group}"));
-            format!("{}{}/{}", parameters.kind, group.unwrap_or_default(), parameters.name)
+            let group = parameters
+                .api_group
+                .filter(|group| !group.is_empty())
+                .map(|group| format!(".{group}"));
+            format!(
+                "{}{}/{}",
+                parameters.kind,
+                group.unwrap_or_default(),
+                parameters.name
+            )
         });
         vec![
             table::name(&object.metadata),
@@ -63,11 +91,20 @@ impl Kind for IngressClasses {
     }
 }
 
-fn validate_parameters(errors: &mut Errors, path: &Path<'_>, parameters: &IngressClassParametersReference) {
-    errors.optional_name(&path.child("apiGroup"), parameters.api_group.as_deref(), names::dns1123_subdomain);
-    for (field, required, value) in
-        [("kind", "kind is required", &parameters.kind), ("name", "name is required", &parameters.name)]
-    {
+fn validate_parameters(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    parameters: &IngressClassParametersReference,
+) {
+    errors.optional_name(
+        &path.child("apiGroup"),
+        parameters.api_group.as_deref(),
+        names::dns1123_subdomain,
+    );
+    for (field, required, value) in [
+        ("kind", "kind is required", &parameters.kind),
+        ("name", "name is required", &parameters.name),
+    ] {
         if value.is_empty() {
             errors.required(&path.child(field), required);
         } else {
@@ -82,7 +119,9 @@ fn validate_parameters(errors: &mut Errors, path: &Path<'_>, parameters: &Ingres
             "" => errors.required(&at, "`parameters.scope` is set to 'Namespace'"),
             name => errors.invalid_each(&at, name, names::dns1123_label(name)),
         },
-        Some("Cluster") if namespace.is_some() => errors.forbidden(&at, "`parameters.scope` is set to 'Cluster'"),
+        Some("Cluster") if namespace.is_some() => {
+            errors.forbidden(&at, "`parameters.scope` is set to 'Cluster'")
+        }
         Some("Cluster") => {}
         Some(other) => errors.not_supported(&path.child("scope"), other, &["Cluster", "Namespace"]),
     }
@@ -101,12 +140,24 @@ mod tests {
     #[test]
     fn parameters_need_a_scope_and_controller_is_immutable() {
         let text = |spec: &Value| -> Vec<String> {
-            IngressClasses::create_errors(&class(spec)).iter().map(ToString::to_string).collect()
+            IngressClasses::create_errors(&class(spec))
+                .iter()
+                .map(ToString::to_string)
+                .collect()
         };
-        let good = json!({"controller": "example.com/c", "parameters": {"kind": "K", "name": "n", "apiGroup": "g"}});
+        let good = json!({
+            "controller": "example.com/c",
+            "parameters": {"kind": "K", "name": "n", "apiGroup": "g"},
+        });
         assert_eq!(text(&good), Vec::<String>::new());
-        assert_eq!(IngressClasses::row(&class(&good), Timestamp::UNIX_EPOCH)[2], "K.g/n");
-        let bad = json!({"controller": "c", "parameters": {"kind": "", "name": "n", "scope": "Namespace"}});
+        assert_eq!(
+            IngressClasses::row(&class(&good), Timestamp::UNIX_EPOCH)[2],
+            "K.g/n"
+        );
+        let bad = json!({
+            "controller": "c",
+            "parameters": {"kind": "", "name": "n", "scope": "Namespace"},
+        });
         assert_eq!(
             text(&bad),
             [
@@ -117,6 +168,9 @@ mod tests {
         );
         let other = class(&json!({"controller": "example.com/d"}));
         let errors = IngressClasses::update_errors(&other, &class(&good));
-        assert_eq!(errors[0].message, "Invalid value: \"example.com/d\": field is immutable");
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: \"example.com/d\": field is immutable"
+        );
     }
 }

@@ -25,10 +25,19 @@ impl Kind for LimitRanges {
 
     const CREATES_ON_UPDATE: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["limits"];
-    const COLUMNS: &'static [Column] = &[table::NAME, table::text("Created At", "Creation time of the object.")];
+    const COLUMNS: &'static [Column] = &[
+        table::NAME,
+        table::text("Created At", "Creation time of the object."),
+    ];
 
     fn default(object: &mut LimitRange) {
-        for item in object.spec.get_or_insert_default().limits.iter_mut().filter(|item| item.type_ == "Container") {
+        for item in object
+            .spec
+            .get_or_insert_default()
+            .limits
+            .iter_mut()
+            .filter(|item| item.type_ == "Container")
+        {
             // `default` falls back to `max`, and `defaultRequest` to `default` or `min`.
             default_from(&mut item.default, &item.max);
             default_from(&mut item.default_request, &item.default);
@@ -44,7 +53,11 @@ impl Kind for LimitRanges {
             let kind = path.child("type");
             errors.invalid_each(&kind, &item.type_, names::qualified_name(&item.type_));
             if !item.type_.contains('/') && !TYPES.contains(&item.type_.as_str()) {
-                errors.invalid(&kind, item.type_.as_str(), "must be a standard limit type or fully qualified");
+                errors.invalid(
+                    &kind,
+                    item.type_.as_str(),
+                    "must be a standard limit type or fully qualified",
+                );
             }
             if !types.insert(&item.type_) {
                 errors.duplicate(&kind, item.type_.as_str());
@@ -55,13 +68,18 @@ impl Kind for LimitRanges {
 
     fn row(object: &LimitRange, _: Timestamp) -> Vec<Cell> {
         let created = object.metadata.creation_timestamp.as_ref();
-        vec![table::name(&object.metadata), Cell::from(created.map(|time| time.0.to_string()).unwrap_or_default())]
+        vec![
+            table::name(&object.metadata),
+            Cell::from(created.map(|time| time.0.to_string()).unwrap_or_default()),
+        ]
     }
 }
 
 fn default_from(into: &mut Amounts, from: &Amounts) {
     for (name, amount) in from.iter().flatten() {
-        into.get_or_insert_default().entry(name.clone()).or_insert_with(|| amount.clone());
+        into.get_or_insert_default()
+            .entry(name.clone())
+            .or_insert_with(|| amount.clone());
     }
 }
 
@@ -94,13 +112,19 @@ fn validate_item(errors: &mut Errors, path: &Path<'_>, item: &LimitRangeItem) {
             }
         }
     }
-    let has_storage = |amounts: &Amounts| amounts.as_ref().is_some_and(|amounts| amounts.contains_key("storage"));
+    let has_storage = |amounts: &Amounts| {
+        amounts
+            .as_ref()
+            .is_some_and(|amounts| amounts.contains_key("storage"))
+    };
     if item.type_ == "PersistentVolumeClaim" && !has_storage(&item.min) && !has_storage(&item.max) {
         let why = "either minimum or maximum storage value is required, but neither was provided";
         errors.required(&path.child("limits"), why);
     }
-    let names: BTreeSet<&String> =
-        bounds.iter().flat_map(|(_, amounts)| amounts.iter().flat_map(BTreeMap::keys)).collect();
+    let names: BTreeSet<&String> = bounds
+        .iter()
+        .flat_map(|(_, amounts)| amounts.iter().flat_map(BTreeMap::keys))
+        .collect();
     for name in names {
         validate_order(errors, path, item, name);
     }
@@ -123,16 +147,36 @@ fn validate_order(errors: &mut Errors, path: &Path<'_>, item: &LimitRangeItem, n
     // which is in the message.
     let rules = [
         (("min", "min value"), ("max", "max value"), "min", "min"),
-        (("min", "min value"), ("defaultRequest", "default request value"), "defaultRequest", "defaultRequest"),
-        (("defaultRequest", "default request value"), ("max", "max value"), "defaultRequest", "defaultRequest"),
+        (
+            ("min", "min value"),
+            ("defaultRequest", "default request value"),
+            "defaultRequest",
+            "defaultRequest",
+        ),
+        (
+            ("defaultRequest", "default request value"),
+            ("max", "max value"),
+            "defaultRequest",
+            "defaultRequest",
+        ),
         (
             ("defaultRequest", "default request value"),
             ("default", "default limit value"),
             "defaultRequest",
             "defaultRequest",
         ),
-        (("min", "min value"), ("default", "default value"), "default", "min"),
-        (("default", "default value"), ("max", "max value"), "default", "max"),
+        (
+            ("min", "min value"),
+            ("default", "default value"),
+            "default",
+            "min",
+        ),
+        (
+            ("default", "default value"),
+            ("max", "max value"),
+            "default",
+            "max",
+        ),
     ];
     for ((small, small_name), (large, large_name), field, shown) in rules {
         if let (Some((small, least)), Some((large, most)), Some((shown, _))) =
@@ -143,19 +187,35 @@ fn validate_order(errors: &mut Errors, path: &Path<'_>, item: &LimitRangeItem, n
             errors.invalid(&path.child(field).key(name), shown, &why);
         }
     }
-    validate_ratio(errors, path, name, given("maxLimitRequestRatio"), given("min"), given("max"));
-    if let (Some((limit, most)), Some((request, wanted))) = (given("default"), given("defaultRequest"))
+    validate_ratio(
+        errors,
+        path,
+        name,
+        given("maxLimitRequestRatio"),
+        given("min"),
+        given("max"),
+    );
+    if let (Some((limit, most)), Some((request, wanted))) =
+        (given("default"), given("defaultRequest"))
         && !resource_name::may_overcommit(name)
         && most != wanted
     {
-        let why = format!("default value {limit} must equal to defaultRequest value {request} in {name}");
+        let why =
+            format!("default value {limit} must equal to defaultRequest value {request} in {name}");
         errors.invalid(&path.child("defaultRequest").key(name), request, &why);
     }
 }
 
 type Bound<'a> = Option<(&'a str, Quantity)>;
 
-fn validate_ratio(errors: &mut Errors, path: &Path<'_>, name: &str, ratio: Bound<'_>, min: Bound<'_>, max: Bound<'_>) {
+fn validate_ratio(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    name: &str,
+    ratio: Bound<'_>,
+    min: Bound<'_>,
+    max: Bound<'_>,
+) {
     let Some((text, ratio)) = ratio else { return };
     let field = path.child("maxLimitRequestRatio");
     let path = field.key(name);
@@ -168,7 +228,11 @@ fn validate_ratio(errors: &mut Errors, path: &Path<'_>, name: &str, ratio: Bound
         #[allow(clippy::cast_precision_loss)]
         let asked = ratio.millis() as f64 / 1000.0;
         if asked > most {
-            errors.invalid(&path, text, &format!("ratio {text} is greater than max/min = {most:.6}"));
+            errors.invalid(
+                &path,
+                text,
+                &format!("ratio {text} is greater than max/min = {most:.6}"),
+            );
         }
     }
 }
@@ -184,25 +248,42 @@ mod tests {
     }
 
     fn problems(item: Value) -> Vec<String> {
-        LimitRanges::create_errors(&range(item)).iter().map(ToString::to_string).collect()
+        LimitRanges::create_errors(&range(item))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn missing_bounds_get_the_next_stronger_one() {
-        let item =
-            json!({"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1Mi"}, "default": {"memory": "2Mi"}});
+        let item = json!({
+            "type": "Container",
+            "max": {"cpu": "2"},
+            "min": {"memory": "1Mi"},
+            "default": {"memory": "2Mi"},
+        });
         let range = range(item);
         let item = &range.spec.unwrap().limits[0];
         let text = |amounts: &Amounts| serde_json::to_value(amounts).unwrap();
         assert_eq!(text(&item.default), json!({"cpu": "2", "memory": "2Mi"}));
-        assert_eq!(text(&item.default_request), json!({"cpu": "2", "memory": "2Mi"}));
+        assert_eq!(
+            text(&item.default_request),
+            json!({"cpu": "2", "memory": "2Mi"})
+        );
     }
 
     #[test]
     fn contradicting_bounds_are_refused() {
-        assert!(problems(json!({"type": "Pod", "max": {"cpu": "2"}, "min": {"cpu": "2"}})).is_empty());
+        assert!(
+            problems(json!({"type": "Pod", "max": {"cpu": "2"}, "min": {"cpu": "2"}})).is_empty()
+        );
         assert_eq!(
-            problems(json!({"type": "Pod", "max": {"cpu": "1"}, "min": {"cpu": "2"}, "default": {"cpu": "1"}})),
+            problems(json!({
+                "type": "Pod",
+                "max": {"cpu": "1"},
+                "min": {"cpu": "2"},
+                "default": {"cpu": "1"},
+            })),
             [
                 "spec.limits[0].default: Forbidden: may not be specified when `type` is 'Pod'",
                 "spec.limits[0].min[cpu]: Invalid value: \"2\": min value 2 is greater than max value 1",
@@ -210,9 +291,12 @@ mod tests {
             ]
         );
         assert_eq!(
-            problems(
-                json!({"type": "Container", "max": {"cpu": "1"}, "default": {"cpu": "3"}, "defaultRequest": {"cpu": "2"}})
-            ),
+            problems(json!({
+                "type": "Container",
+                "max": {"cpu": "1"},
+                "default": {"cpu": "3"},
+                "defaultRequest": {"cpu": "2"},
+            })),
             [
                 "spec.limits[0].defaultRequest[cpu]: Invalid value: \"2\": default request value 2 is greater than max \
                  value 1",
@@ -220,9 +304,12 @@ mod tests {
             ]
         );
         assert_eq!(
-            problems(
-                json!({"type": "Container", "max": {"cpu": "2"}, "min": {"cpu": "1"}, "maxLimitRequestRatio": {"cpu": "3"}})
-            ),
+            problems(json!({
+                "type": "Container",
+                "max": {"cpu": "2"},
+                "min": {"cpu": "1"},
+                "maxLimitRequestRatio": {"cpu": "3"},
+            })),
             [
                 "spec.limits[0].maxLimitRequestRatio[cpu]: Invalid value: \"3\": ratio 3 is greater than max/min = 2.000000"
             ]

@@ -24,13 +24,28 @@ impl Kind for Namespaces {
     const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["ns"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Finalize];
-    const VERBS: &'static [&'static str] = &["create", "delete", "get", "list", "patch", "update", "watch"];
-    const COLUMNS: &'static [Column] = &[table::NAME, table::text("Status", "Active or Terminating."), table::AGE];
-    const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace", "name", "status.phase"];
+    const VERBS: &'static [&'static str] = &[
+        "create", "delete", "get", "list", "patch", "update", "watch",
+    ];
+    const COLUMNS: &'static [Column] = &[
+        table::NAME,
+        table::text("Status", "Active or Terminating."),
+        table::AGE,
+    ];
+    const FIELDS: &'static [&'static str] = &[
+        "metadata.name",
+        "metadata.namespace",
+        "name",
+        "status.phase",
+    ];
 
     fn default(object: &mut Namespace) {
         if let Some(name) = object.metadata.name.clone().filter(|name| !name.is_empty()) {
-            object.metadata.labels.get_or_insert_with(BTreeMap::new).insert(NAME_LABEL.to_owned(), name);
+            object
+                .metadata
+                .labels
+                .get_or_insert_with(BTreeMap::new)
+                .insert(NAME_LABEL.to_owned(), name);
         }
         object.spec.get_or_insert_default();
         default_text(&mut object.status.get_or_insert_default().phase, "Active");
@@ -41,8 +56,15 @@ impl Kind for Namespaces {
     }
 
     fn prepare_for_create(object: &mut Namespace) {
-        object.status = Some(NamespaceStatus { phase: Some("Active".to_owned()), ..Default::default() });
-        let finalizers = object.spec.get_or_insert_default().finalizers.get_or_insert_default();
+        object.status = Some(NamespaceStatus {
+            phase: Some("Active".to_owned()),
+            ..Default::default()
+        });
+        let finalizers = object
+            .spec
+            .get_or_insert_default()
+            .finalizers
+            .get_or_insert_default();
         if !finalizers.iter().any(|f| f == FINALIZER) {
             finalizers.push(FINALIZER.to_owned());
         }
@@ -58,7 +80,12 @@ impl Kind for Namespaces {
         new.status.clone_from(&old.status);
     }
 
-    fn validate_part_update(errors: &mut Errors, _part: Subresource, new: &Namespace, _old: &Namespace) {
+    fn validate_part_update(
+        errors: &mut Errors,
+        _part: Subresource,
+        new: &Namespace,
+        _old: &Namespace,
+    ) {
         let path = Path::root("spec.finalizers");
         for (index, name) in Self::spec_finalizers(new).iter().enumerate() {
             validate_finalizer(errors, &path.index(index), name);
@@ -73,12 +100,24 @@ impl Kind for Namespaces {
     }
 
     fn validate_status_update(errors: &mut Errors, new: &Namespace, _old: &Namespace) {
-        let phase = new.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or_default();
+        let phase = new
+            .status
+            .as_ref()
+            .and_then(|s| s.phase.as_deref())
+            .unwrap_or_default();
         let path = Path::root("status.phase");
         match (new.metadata.deletion_timestamp.is_some(), phase) {
             (true, "Terminating") | (false, "Active") => {}
-            (true, _) => errors.invalid(&path, phase, "may only be 'Terminating' if `deletionTimestamp` is not empty"),
-            (false, _) => errors.invalid(&path, phase, "may only be 'Active' if `deletionTimestamp` is empty"),
+            (true, _) => errors.invalid(
+                &path,
+                phase,
+                "may only be 'Terminating' if `deletionTimestamp` is not empty",
+            ),
+            (false, _) => errors.invalid(
+                &path,
+                phase,
+                "may only be 'Active' if `deletionTimestamp` is empty",
+            ),
         }
     }
 
@@ -87,7 +126,11 @@ impl Kind for Namespaces {
     }
 
     fn spec_finalizers(object: &Namespace) -> Vec<String> {
-        object.spec.as_ref().and_then(|spec| spec.finalizers.clone()).unwrap_or_default()
+        object
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.finalizers.clone())
+            .unwrap_or_default()
     }
 
     fn begin_deletion(object: &mut Namespace) {
@@ -95,13 +138,28 @@ impl Kind for Namespaces {
     }
 
     fn row(object: &Namespace, now: Timestamp) -> Vec<Cell> {
-        let phase = object.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or_default();
-        vec![table::name(&object.metadata), Cell::from(phase), table::age(&object.metadata, now)]
+        let phase = object
+            .status
+            .as_ref()
+            .and_then(|s| s.phase.as_deref())
+            .unwrap_or_default();
+        vec![
+            table::name(&object.metadata),
+            Cell::from(phase),
+            table::age(&object.metadata, now),
+        ]
     }
 
     fn fields(object: &Namespace) -> Vec<(&'static str, String)> {
-        let phase = object.status.as_ref().and_then(|s| s.phase.clone()).unwrap_or_default();
-        vec![("status.phase", phase), ("name", object.metadata.name.clone().unwrap_or_default())]
+        let phase = object
+            .status
+            .as_ref()
+            .and_then(|s| s.phase.clone())
+            .unwrap_or_default();
+        vec![
+            ("status.phase", phase),
+            ("name", object.metadata.name.clone().unwrap_or_default()),
+        ]
     }
 }
 

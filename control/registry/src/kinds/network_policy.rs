@@ -2,7 +2,9 @@
 
 use ipnet::IpNet;
 use jiff::Timestamp;
-use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
+use k8s_openapi::api::networking::v1::{
+    IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort,
+};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::field::{Errors, Path};
@@ -22,14 +24,25 @@ impl Kind for NetworkPolicies {
     type Object = NetworkPolicy;
 
     const SHORT_NAMES: &'static [&'static str] = &["netpol"];
-    const COLUMNS: &'static [Column] =
-        &[table::NAME, table::text("Pod-Selector", "Pods that the policy applies to."), table::AGE];
+    const COLUMNS: &'static [Column] = &[
+        table::NAME,
+        table::text("Pod-Selector", "Pods that the policy applies to."),
+        table::AGE,
+    ];
 
     fn default(object: &mut NetworkPolicy) {
         let spec = object.spec.get_or_insert_default();
         spec.pod_selector.get_or_insert_default();
-        let ingress = spec.ingress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());
-        let egress = spec.egress.iter_mut().flatten().filter_map(|rule| rule.ports.as_mut());
+        let ingress = spec
+            .ingress
+            .iter_mut()
+            .flatten()
+            .filter_map(|rule| rule.ports.as_mut());
+        let egress = spec
+            .egress
+            .iter_mut()
+            .flatten()
+            .filter_map(|rule| rule.ports.as_mut());
         for port in ingress.chain(egress).flatten() {
             port.protocol.get_or_insert_with(|| "TCP".to_owned());
         }
@@ -45,7 +58,11 @@ impl Kind for NetworkPolicies {
     fn validate(errors: &mut Errors, object: &NetworkPolicy) {
         let spec = object.spec.clone().unwrap_or_default();
         let path = Path::root("spec");
-        validate_label_selector(errors, &path.child("podSelector"), &spec.pod_selector.unwrap_or_default());
+        validate_label_selector(
+            errors,
+            &path.child("podSelector"),
+            &spec.pod_selector.unwrap_or_default(),
+        );
         let at = path.child("ingress");
         for (i, rule) in spec.ingress.iter().flatten().enumerate() {
             let at = at.index(i);
@@ -58,7 +75,11 @@ impl Kind for NetworkPolicies {
             validate_ports(errors, &at.child("ports"), rule.ports.as_deref());
             validate_peers(errors, &at.child("to"), rule.to.as_deref());
         }
-        validate_types(errors, &path.child("policyTypes"), spec.policy_types.as_deref().unwrap_or_default());
+        validate_types(
+            errors,
+            &path.child("policyTypes"),
+            spec.policy_types.as_deref().unwrap_or_default(),
+        );
     }
 
     with_generations!(NetworkPolicy);
@@ -68,14 +89,26 @@ impl Kind for NetworkPolicies {
     }
 
     fn row(object: &NetworkPolicy, now: Timestamp) -> Vec<Cell> {
-        let selector = object.spec.as_ref().and_then(|spec| spec.pod_selector.clone()).unwrap_or_default();
-        vec![table::name(&object.metadata), Cell::from(selector_text(&selector)), table::age(&object.metadata, now)]
+        let selector = object
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.pod_selector.clone())
+            .unwrap_or_default();
+        vec![
+            table::name(&object.metadata),
+            Cell::from(selector_text(&selector)),
+            table::age(&object.metadata, now),
+        ]
     }
 }
 
 fn validate_types(errors: &mut Errors, path: &Path<'_>, types: &[String]) {
     if types.len() > TYPES.len() {
-        errors.invalid(path, types.to_vec(), "may not specify more than two policyTypes");
+        errors.invalid(
+            path,
+            types.to_vec(),
+            "may not specify more than two policyTypes",
+        );
         return;
     }
     for (i, one) in types.iter().enumerate() {
@@ -90,7 +123,11 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: Option<&[NetworkP
         errors.one_of(&path.child("protocol"), protocol, &["TCP", "UDP", "SCTP"]);
         let at = path.child("endPort");
         match (&port.port, port.end_port) {
-            (None, Some(end)) => errors.invalid(&at, end, "may not be specified when `port` is not specified"),
+            (None, Some(end)) => errors.invalid(
+                &at,
+                end,
+                "may not be specified when `port` is not specified",
+            ),
             (None, None) => {}
             (Some(IntOrString::String(name)), end) => {
                 if let Some(end) = end {
@@ -113,7 +150,10 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: Option<&[NetworkP
 fn validate_peers(errors: &mut Errors, path: &Path<'_>, peers: Option<&[NetworkPolicyPeer]>) {
     for (i, peer) in peers.into_iter().flatten().enumerate() {
         let path = path.index(i);
-        let selectors = [("podSelector", &peer.pod_selector), ("namespaceSelector", &peer.namespace_selector)];
+        let selectors = [
+            ("podSelector", &peer.pod_selector),
+            ("namespaceSelector", &peer.namespace_selector),
+        ];
         let selects = selectors.iter().any(|(_, selector)| selector.is_some());
         for (field, selector) in selectors {
             if let Some(selector) = selector {
@@ -125,7 +165,9 @@ fn validate_peers(errors: &mut Errors, path: &Path<'_>, peers: Option<&[NetworkP
         }
         match (selects, peer.ip_block.is_some()) {
             (false, false) => errors.required(&path, "must specify a peer"),
-            (true, true) => errors.forbidden(&path, "may not specify both ipBlock and another peer"),
+            (true, true) => {
+                errors.forbidden(&path, "may not specify both ipBlock and another peer")
+            }
             _ => {}
         }
     }
@@ -137,11 +179,15 @@ fn validate_block(errors: &mut Errors, path: &Path<'_>, block: &IPBlock) {
         return;
     }
     let at = path.child("cidr");
-    let Some(cidr) = validate_cidr(errors, &at, &block.cidr) else { return };
+    let Some(cidr) = validate_cidr(errors, &at, &block.cidr) else {
+        return;
+    };
     let at = path.child("except");
     for (i, text) in block.except.iter().flatten().enumerate() {
         let at = at.index(i);
-        let Some(except) = validate_cidr(errors, &at, text) else { continue };
+        let Some(except) = validate_cidr(errors, &at, text) else {
+            continue;
+        };
         if except.prefix_len() <= cidr.prefix_len() || !cidr.contains(&except.network()) {
             errors.invalid(&at, text.as_str(), "must be a strict subset of `cidr`");
         }
@@ -169,7 +215,10 @@ mod tests {
     }
 
     fn problems(spec: &Value) -> Vec<String> {
-        NetworkPolicies::create_errors(&policy(spec)).iter().map(ToString::to_string).collect()
+        NetworkPolicies::create_errors(&policy(spec))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -177,22 +226,41 @@ mod tests {
         for (spec, types) in [
             (json!({"podSelector": {}}), json!(["Ingress"])),
             (json!({"podSelector": {}, "egress": []}), json!(["Ingress"])),
-            (json!({"podSelector": {}, "egress": [{}]}), json!(["Ingress", "Egress"])),
-            (json!({"podSelector": {}, "policyTypes": ["Egress"]}), json!(["Egress"])),
+            (
+                json!({"podSelector": {}, "egress": [{}]}),
+                json!(["Ingress", "Egress"]),
+            ),
+            (
+                json!({"podSelector": {}, "policyTypes": ["Egress"]}),
+                json!(["Egress"]),
+            ),
         ] {
             assert_eq!(problems(&spec), Vec::<String>::new());
             assert_eq!(json!(policy(&spec).spec.unwrap().policy_types), types);
         }
-        let spec = policy(&json!({"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]})).spec.unwrap();
-        assert_eq!(spec.ingress.unwrap()[0].ports.as_ref().unwrap()[0].protocol.as_deref(), Some("TCP"));
+        let spec = policy(&json!({"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]}))
+            .spec
+            .unwrap();
+        assert_eq!(
+            spec.ingress.unwrap()[0].ports.as_ref().unwrap()[0]
+                .protocol
+                .as_deref(),
+            Some("TCP")
+        );
     }
 
     #[test]
     fn errors_match_upstream() {
-        let ports = |ports: Value| problems(&json!({"podSelector": {}, "ingress": [{"ports": ports}]}));
+        let ports =
+            |ports: Value| problems(&json!({"podSelector": {}, "ingress": [{"ports": ports}]}));
         assert_eq!(
-            ports(json!([{"protocol": "tcp", "port": 0}, {"port": 80, "endPort": 79}, {"endPort": 9}, {"port": "a b"},
-                {"port": "web", "endPort": 70_000}])),
+            ports(json!([
+                {"protocol": "tcp", "port": 0},
+                {"port": 80, "endPort": 79},
+                {"endPort": 9},
+                {"port": "a b"},
+                {"port": "web", "endPort": 70_000},
+            ])),
             [
                 "spec.ingress[0].ports[0].protocol: Unsupported value: \"tcp\": supported values: \"TCP\", \"UDP\", \"SCTP\"",
                 "spec.ingress[0].ports[0].port: Invalid value: 0: must be between 1 and 65535, inclusive",
@@ -205,8 +273,17 @@ mod tests {
         );
         let peers = |peers: Value| problems(&json!({"podSelector": {}, "egress": [{"to": peers}]}));
         assert_eq!(
-            peers(json!([{}, {"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8"}}, {"ipBlock": {"cidr": ""}},
-                {"ipBlock": {"cidr": "10.0.0.0/8", "except": ["11.0.0.0/16", "10.0.0.0/8", "10.1.0.0/16"]}}])),
+            peers(json!([
+                {},
+                {"podSelector": {}, "ipBlock": {"cidr": "10.0.0.0/8"}},
+                {"ipBlock": {"cidr": ""}},
+                {
+                    "ipBlock": {
+                        "cidr": "10.0.0.0/8",
+                        "except": ["11.0.0.0/16", "10.0.0.0/8", "10.1.0.0/16"],
+                    },
+                },
+            ])),
             [
                 "spec.egress[0].to[0]: Required value: must specify a peer",
                 "spec.egress[0].to[1]: Forbidden: may not specify both ipBlock and another peer",
@@ -217,15 +294,23 @@ mod tests {
         );
         assert_eq!(
             problems(&json!({"podSelector": {}, "policyTypes": ["Both"]})),
-            ["spec.policyTypes[0]: Unsupported value: \"Both\": supported values: \"Egress\", \"Ingress\""]
+            [
+                "spec.policyTypes[0]: Unsupported value: \"Both\": supported values: \"Egress\", \"Ingress\""
+            ]
         );
-        assert_eq!(problems(&json!({"podSelector": {"matchExpressions": [{"key": "a", "operator": "Is"}]}})).len(), 1);
+        assert_eq!(
+            problems(
+                &json!({"podSelector": {"matchExpressions": [{"key": "a", "operator": "Is"}]}})
+            )
+            .len(),
+            1
+        );
     }
 
     #[test]
     fn generation_increases_with_the_spec() {
-        let (a, b) =
-            (policy(&json!({"podSelector": {}})), policy(&json!({"podSelector": {"matchLabels": {"a": "b"}}})));
+        let a = policy(&json!({"podSelector": {}}));
+        let b = policy(&json!({"podSelector": {"matchLabels": {"a": "b"}}}));
         assert!(NetworkPolicies::spec_changed(&a, &b) && !NetworkPolicies::spec_changed(&a, &a));
         assert_eq!(NetworkPolicies::row(&b, Timestamp::UNIX_EPOCH)[1], "a=b");
     }

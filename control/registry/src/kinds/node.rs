@@ -33,11 +33,15 @@ impl Kind for Nodes {
         table::wide("Kernel-Version", "The kernel's version."),
         table::wide("Container-Runtime", "The container runtime's version."),
     ];
-    const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace", "spec.unschedulable"];
+    const FIELDS: &'static [&'static str] =
+        &["metadata.name", "metadata.namespace", "spec.unschedulable"];
 
     fn default(object: &mut Node) {
         let spec = object.spec.get_or_insert_default();
-        match (&spec.pod_cidr, spec.pod_cidrs.as_deref().unwrap_or_default()) {
+        match (
+            &spec.pod_cidr,
+            spec.pod_cidrs.as_deref().unwrap_or_default(),
+        ) {
             (Some(cidr), all) if !cidr.is_empty() && all.first() != Some(cidr) => {
                 spec.pod_cidrs = Some(vec![cidr.clone()]);
             }
@@ -46,7 +50,11 @@ impl Kind for Nodes {
         }
         let status = object.status.get_or_insert_default();
         status.node_info.get_or_insert_default();
-        status.daemon_endpoints.get_or_insert_default().kubelet_endpoint.get_or_insert_default();
+        status
+            .daemon_endpoints
+            .get_or_insert_default()
+            .kubelet_endpoint
+            .get_or_insert_default();
         if status.allocatable.is_none() {
             status.allocatable.clone_from(&status.capacity);
         }
@@ -66,20 +74,38 @@ impl Kind for Nodes {
         let mut errors = Errors::new();
         for (i, claim) in Self::claims(new).into_iter().enumerate() {
             if !previous.contains(&claim) && pools.is_claimed(&claim) {
-                errors.invalid(&path.index(i), claim.value, "the CIDR is allocated to another node");
+                errors.invalid(
+                    &path.index(i),
+                    claim.value,
+                    "the CIDR is allocated to another node",
+                );
             }
         }
-        if errors.is_empty() { Ok(()) } else { Err(errors.into_vec()) }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(errors.into_vec())
+        }
     }
 
     fn claims(object: &Node) -> Vec<Claim> {
         let cidrs = object.spec.as_ref().map(pod_cidrs).unwrap_or_default();
-        cidrs.iter().map(|cidr| Claim { pool: "podcidrs", value: cidr.clone() }).collect()
+        cidrs
+            .iter()
+            .map(|cidr| Claim {
+                pool: "podcidrs",
+                value: cidr.clone(),
+            })
+            .collect()
     }
 
     fn validate(errors: &mut Errors, object: &Node) {
         let spec = object.spec.clone().unwrap_or_default();
-        validate_taints(errors, &Path::root("spec.taints"), spec.taints.as_deref().unwrap_or_default());
+        validate_taints(
+            errors,
+            &Path::root("spec.taints"),
+            spec.taints.as_deref().unwrap_or_default(),
+        );
         let path = Path::root("spec.podCIDRs");
         let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
         for (i, cidr) in cidrs.iter().enumerate() {
@@ -87,16 +113,25 @@ impl Kind for Nodes {
                 errors.invalid(&path.index(i), cidr.as_str(), detail);
             }
         }
-        let v4 = cidrs.iter().filter_map(|cidr| names::cidr(cidr).ok()).filter(|cidr| cidr.addr().is_ipv4()).count();
+        let v4 = cidrs
+            .iter()
+            .filter_map(|cidr| names::cidr(cidr).ok())
+            .filter(|cidr| cidr.addr().is_ipv4())
+            .count();
         if cidrs.len() > 2 || (cidrs.len() == 2 && v4 != 1) {
-            errors.invalid(&path, cidrs.to_vec(), "may specify no more than one CIDR for each IP family");
+            errors.invalid(
+                &path,
+                cidrs.to_vec(),
+                "may specify no more than one CIDR for each IP family",
+            );
         }
         Self::validate_status_update(errors, object, object);
     }
 
     fn validate_update(errors: &mut Errors, new: &Node, old: &Node) {
         Self::validate(errors, new);
-        let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+        let spec = new.spec.clone().unwrap_or_default();
+        let was = old.spec.clone().unwrap_or_default();
         let had = was.pod_cidrs.unwrap_or_default();
         if !had.is_empty() && spec.pod_cidrs.unwrap_or_default() != had {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
@@ -111,7 +146,10 @@ impl Kind for Nodes {
 
     fn validate_status_update(errors: &mut Errors, new: &Node, _old: &Node) {
         let Some(status) = &new.status else { return };
-        for (field, list) in [("capacity", &status.capacity), ("allocatable", &status.allocatable)] {
+        for (field, list) in [
+            ("capacity", &status.capacity),
+            ("allocatable", &status.allocatable),
+        ] {
             let path = Path::root("status");
             let path = path.child(field);
             for (name, quantity) in list.iter().flatten() {
@@ -120,10 +158,15 @@ impl Kind for Nodes {
         }
         let path = Path::root("status.addresses");
         let addresses = status.addresses.as_deref().unwrap_or_default();
-        let repeated = repeats(addresses.iter(), |address| (&address.type_, &address.address));
+        let repeated = repeats(addresses.iter(), |address| {
+            (&address.type_, &address.address)
+        });
         for (i, address) in addresses.iter().enumerate() {
             if repeated.contains(&i) {
-                errors.duplicate(&path.index(i), serde_json::to_value(address).unwrap_or_default());
+                errors.duplicate(
+                    &path.index(i),
+                    serde_json::to_value(address).unwrap_or_default(),
+                );
             }
         }
     }
@@ -133,8 +176,18 @@ impl Kind for Nodes {
     }
 
     fn row(object: &Node, now: Timestamp) -> Vec<Cell> {
-        let info = object.status.as_ref().and_then(|status| status.node_info.clone()).unwrap_or_default();
-        let or_unknown = |text: String| Cell::from(if text.is_empty() { "<unknown>".to_owned() } else { text });
+        let info = object
+            .status
+            .as_ref()
+            .and_then(|status| status.node_info.clone())
+            .unwrap_or_default();
+        let or_unknown = |text: String| {
+            Cell::from(if text.is_empty() {
+                "<unknown>".to_owned()
+            } else {
+                text
+            })
+        };
         vec![
             table::name(&object.metadata),
             Cell::from(status(object)),
@@ -159,17 +212,26 @@ fn pod_cidrs(spec: &NodeSpec) -> &[String] {
 }
 
 fn is_cordoned(node: &Node) -> bool {
-    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
+    node.spec
+        .as_ref()
+        .is_some_and(|spec| spec.unschedulable == Some(true))
 }
 
 fn status(node: &Node) -> String {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let mut conditions = node
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
     let ready = match conditions.find(|condition| condition.type_ == "Ready") {
         Some(condition) if condition.status == "True" => "Ready",
         Some(_) => "NotReady",
         None => "Unknown",
     };
-    if is_cordoned(node) { format!("{ready},SchedulingDisabled") } else { ready.to_owned() }
+    if is_cordoned(node) {
+        format!("{ready},SchedulingDisabled")
+    } else {
+        ready.to_owned()
+    }
 }
 
 fn roles(node: &Node) -> String {
@@ -183,22 +245,39 @@ fn roles(node: &Node) -> String {
     }
     roles.sort_unstable();
     roles.dedup();
-    if roles.is_empty() { "<none>".to_owned() } else { roles.join(",") }
+    if roles.is_empty() {
+        "<none>".to_owned()
+    } else {
+        roles.join(",")
+    }
 }
 
 fn address<'a>(node: &'a Node, kind: &str) -> Option<&'a str> {
-    let mut addresses = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    addresses.find(|address| address.type_ == kind).map(|address| address.address.as_str())
+    let mut addresses = node
+        .status
+        .iter()
+        .flat_map(|status| status.addresses.iter().flatten());
+    addresses
+        .find(|address| address.type_ == kind)
+        .map(|address| address.address.as_str())
 }
 
 fn validate_taints(errors: &mut Errors, path: &Path<'_>, taints: &[Taint]) {
     let repeated = repeats(taints.iter(), |taint| (&taint.key, &taint.effect));
     for (i, taint) in taints.iter().enumerate() {
         let path = path.index(i);
-        errors.invalid_each(&path.child("key"), &taint.key, names::qualified_name(&taint.key));
+        errors.invalid_each(
+            &path.child("key"),
+            &taint.key,
+            names::qualified_name(&taint.key),
+        );
         let value = taint.value.as_deref().unwrap_or_default();
         errors.invalid_each(&path.child("value"), value, names::label_value(value));
-        errors.required_one_of(&path.child("effect"), &taint.effect, &["NoSchedule", "PreferNoSchedule", "NoExecute"]);
+        errors.required_one_of(
+            &path.child("effect"),
+            &taint.effect,
+            &["NoSchedule", "PreferNoSchedule", "NoExecute"],
+        );
         if repeated.contains(&i) {
             errors.duplicate(&path, serde_json::to_value(taint).unwrap_or_default());
         }
@@ -219,10 +298,16 @@ mod tests {
     #[test]
     fn table_row_matches_kubectl() {
         let object = node(json!({
-            "metadata": {"name": "n", "labels": {"node-role.kubernetes.io/worker": "", "kubernetes.io/role": "edge"}},
+            "metadata": {
+                "name": "n",
+                "labels": {"node-role.kubernetes.io/worker": "", "kubernetes.io/role": "edge"},
+            },
             "spec": {"unschedulable": true},
-            "status": {"conditions": [{"type": "Ready", "status": "True"}],
-                "addresses": [{"type": "InternalIP", "address": "10.0.0.1"}]}}));
+            "status": {
+                "conditions": [{"type": "Ready", "status": "True"}],
+                "addresses": [{"type": "InternalIP", "address": "10.0.0.1"}],
+            },
+        }));
         let row = Nodes::row(&object, Timestamp::UNIX_EPOCH);
         let expected = json!([
             "n",
@@ -242,8 +327,16 @@ mod tests {
 
     #[test]
     fn taints_and_cidrs_are_validated() {
-        let bad = node(json!({"spec": {"podCIDR": "10.42.0/24", "taints": [
-            {"key": "a", "effect": "x"}, {"key": "b", "effect": "NoSchedule"}, {"key": "b", "effect": "NoSchedule"}]}}));
+        let bad = node(json!({
+            "spec": {
+                "podCIDR": "10.42.0/24",
+                "taints": [
+                    {"key": "a", "effect": "x"},
+                    {"key": "b", "effect": "NoSchedule"},
+                    {"key": "b", "effect": "NoSchedule"},
+                ],
+            },
+        }));
         let errors = texts(&Nodes::create_errors(&bad));
         assert_eq!(
             errors[0],
@@ -251,7 +344,9 @@ mod tests {
              \"NoExecute\""
         );
         assert!(errors[1].starts_with("spec.taints[2]: Duplicate value: "));
-        assert!(errors[2].starts_with("spec.podCIDRs[0]: Invalid value: \"10.42.0/24\": must be a valid CIDR value"));
+        assert!(errors[2].starts_with(
+            "spec.podCIDRs[0]: Invalid value: \"10.42.0/24\": must be a valid CIDR value"
+        ));
         let errors = Nodes::update_errors(
             &node(json!({"spec": {"podCIDR": "10.43.0.0/24"}})),
             &node(json!({"spec": {"podCIDR": "10.42.0.0/24"}})),

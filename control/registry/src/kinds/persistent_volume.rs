@@ -43,7 +43,10 @@ impl Kind for PersistentVolumes {
         table::text("Status", "Phase of the volume."),
         table::text("Claim", "Claim that the volume is bound to."),
         table::text("StorageClass", "StorageClass of the volume."),
-        table::text("VolumeAttributesClass", "VolumeAttributesClass of the volume."),
+        table::text(
+            "VolumeAttributesClass",
+            "VolumeAttributesClass of the volume.",
+        ),
         table::text("Reason", "Short reason for the current phase."),
         table::AGE,
         table::wide("VolumeMode", "Filesystem or Block."),
@@ -68,11 +71,16 @@ impl Kind for PersistentVolumes {
 
     fn prepare_for_create(object: &mut PersistentVolume) {
         let phase = Some("Pending".to_owned());
-        object.status = Some(PersistentVolumeStatus { phase, ..Default::default() });
+        object.status = Some(PersistentVolumeStatus {
+            phase,
+            ..Default::default()
+        });
     }
 
     fn record_times(new: &mut PersistentVolume, old: Option<&PersistentVolume>, now: Timestamp) {
-        let Some(status) = &mut new.status else { return };
+        let Some(status) = &mut new.status else {
+            return;
+        };
         let was = old.and_then(|old| old.status.clone()).unwrap_or_default();
         let since = &mut status.last_phase_transition_time;
         if status.phase == was.phase {
@@ -83,29 +91,47 @@ impl Kind for PersistentVolumes {
     }
 
     fn validate(errors: &mut Errors, object: &PersistentVolume) {
-        validate_spec(errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
+        validate_spec(
+            errors,
+            &Path::root("spec"),
+            &object.spec.clone().unwrap_or_default(),
+        );
     }
 
     fn validate_update(errors: &mut Errors, new: &PersistentVolume, old: &PersistentVolume) {
         Self::validate(errors, new);
-        let (spec, mut was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+        let spec = new.spec.clone().unwrap_or_default();
+        let mut was = old.spec.clone().unwrap_or_default();
         // A volume that was created before its class allowed expansion may get the secret for it.
         if let (Some(csi), Some(old)) = (&spec.csi, &mut was.csi)
             && old.controller_expand_secret_ref.is_none()
         {
-            old.controller_expand_secret_ref.clone_from(&csi.controller_expand_secret_ref);
+            old.controller_expand_secret_ref
+                .clone_from(&csi.controller_expand_secret_ref);
         }
-        if was.volume_attributes_class_name.is_some() && spec.volume_attributes_class_name.is_none() {
+        if was.volume_attributes_class_name.is_some() && spec.volume_attributes_class_name.is_none()
+        {
             let path = Path::root("spec.volumeAttributesClassName");
             errors.forbidden(&path, "update from non-nil value to nil is forbidden");
         }
         if sources(&spec) != sources(&was) {
             let path = Path::root("spec.persistentvolumesource");
-            errors.forbidden(&path, "spec.persistentvolumesource is immutable after creation");
+            errors.forbidden(
+                &path,
+                "spec.persistentvolumesource is immutable after creation",
+            );
         }
-        errors.immutable(&Path::root("volumeMode"), &spec.volume_mode, &was.volume_mode);
+        errors.immutable(
+            &Path::root("volumeMode"),
+            &spec.volume_mode,
+            &was.volume_mode,
+        );
         if was.node_affinity.is_some() {
-            errors.immutable(&Path::root("nodeAffinity"), &spec.node_affinity, &was.node_affinity);
+            errors.immutable(
+                &Path::root("nodeAffinity"),
+                &spec.node_affinity,
+                &was.node_affinity,
+            );
         }
     }
 
@@ -114,17 +140,24 @@ impl Kind for PersistentVolumes {
     }
 
     fn row(object: &PersistentVolume, now: Timestamp) -> Vec<Cell> {
-        let (spec, status) = (object.spec.clone().unwrap_or_default(), object.status.clone().unwrap_or_default());
+        let spec = object.spec.clone().unwrap_or_default();
+        let status = object.status.clone().unwrap_or_default();
         let phase = match object.metadata.deletion_timestamp {
             Some(_) => "Terminating".to_owned(),
             None => status.phase.unwrap_or_default(),
         };
         let claim = spec.claim_ref.map_or_else(String::new, |claim| {
-            format!("{}/{}", claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default())
+            format!(
+                "{}/{}",
+                claim.namespace.unwrap_or_default(),
+                claim.name.unwrap_or_default()
+            )
         });
         vec![
             table::name(&object.metadata),
-            Cell::from(volume_claim::storage(spec.capacity.as_ref()).map_or("", |size| size.0.as_str())),
+            Cell::from(
+                volume_claim::storage(spec.capacity.as_ref()).map_or("", |size| size.0.as_str()),
+            ),
             Cell::from(volume_claim::short_modes(spec.access_modes.as_deref())),
             Cell::from(spec.persistent_volume_reclaim_policy.unwrap_or_default()),
             Cell::from(phase),
@@ -140,7 +173,9 @@ impl Kind for PersistentVolumes {
 
 /// The volume sources. There must be exactly one.
 fn sources(spec: &PersistentVolumeSpec) -> Map<String, Value> {
-    let Ok(Value::Object(mut fields)) = serde_json::to_value(spec) else { return Map::new() };
+    let Ok(Value::Object(mut fields)) = serde_json::to_value(spec) else {
+        return Map::new();
+    };
     fields.retain(|field, _| !NOT_SOURCES.contains(&field.as_str()));
     fields
 }
@@ -157,37 +192,75 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolumeSp
     if capacity.is_empty() {
         errors.required(&at, "");
     } else if capacity.len() > 1 || !capacity.contains_key("storage") {
-        errors.not_supported(&at, serde_json::to_value(&capacity).unwrap_or_default(), &["storage"]);
+        errors.not_supported(
+            &at,
+            serde_json::to_value(&capacity).unwrap_or_default(),
+            &["storage"],
+        );
     }
     for (name, quantity) in &capacity {
         volume_claim::validate_positive(errors, &at.key(name), quantity);
     }
-    let reclaim = spec.persistent_volume_reclaim_policy.as_deref().unwrap_or_default();
+    let reclaim = spec
+        .persistent_volume_reclaim_policy
+        .as_deref()
+        .unwrap_or_default();
     let at = path.child("persistentVolumeReclaimPolicy");
     if !matches!(reclaim, "" | "Delete" | "Recycle" | "Retain") {
         errors.not_supported(&at, reclaim, &["Delete", "Recycle", "Retain"]);
     }
-    if reclaim == "Recycle" && spec.host_path.as_ref().is_some_and(|source| source.path == "/") {
+    if reclaim == "Recycle"
+        && spec
+            .host_path
+            .as_ref()
+            .is_some_and(|source| source.path == "/")
+    {
         errors.forbidden(&at, "may not be 'recycle' for a hostPath mount of '/'");
     }
     validate_sources(errors, path, spec);
-    volume_claim::validate_class(errors, &path.child("storageClassName"), spec.storage_class_name.as_deref());
-    volume_claim::validate_mode(errors, &path.child("volumeMode"), spec.volume_mode.as_deref());
+    volume_claim::validate_class(
+        errors,
+        &path.child("storageClassName"),
+        spec.storage_class_name.as_deref(),
+    );
+    volume_claim::validate_mode(
+        errors,
+        &path.child("volumeMode"),
+        spec.volume_mode.as_deref(),
+    );
     let class = spec.volume_attributes_class_name.as_deref();
     volume_claim::validate_class(errors, &path.child("volumeAttributesClassName"), class);
     if class == Some("") {
-        errors.required(&path.child("volumeAttributesClassName"), "an empty string is disallowed");
+        errors.required(
+            &path.child("volumeAttributesClassName"),
+            "an empty string is disallowed",
+        );
     }
     if class.is_some() && spec.csi.is_none() {
-        errors.required(&path.child("csi"), "has to be specified when using volumeAttributesClassName");
+        errors.required(
+            &path.child("csi"),
+            "has to be specified when using volumeAttributesClassName",
+        );
     }
-    match spec.node_affinity.as_ref().map(|affinity| affinity.required.as_ref()) {
-        Some(Some(required)) => validate_node_selector(errors, &path.child("nodeAffinity.required"), required),
+    match spec
+        .node_affinity
+        .as_ref()
+        .map(|affinity| affinity.required.as_ref())
+    {
+        Some(Some(required)) => {
+            validate_node_selector(errors, &path.child("nodeAffinity.required"), required)
+        }
         Some(None) => {
-            errors.required(&path.child("nodeAffinity.required"), "must specify required node constraints");
+            errors.required(
+                &path.child("nodeAffinity.required"),
+                "must specify required node constraints",
+            );
         }
         None if spec.local.is_some() => {
-            errors.required(&path.child("nodeAffinity"), "Local volume requires node affinity");
+            errors.required(
+                &path.child("nodeAffinity"),
+                "Local volume requires node affinity",
+            );
         }
         None => {}
     }
@@ -199,7 +272,10 @@ fn validate_sources(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolum
         errors.required(path, "must specify a volume type");
     }
     for field in sources.keys().skip(1) {
-        errors.forbidden(&path.child(field), "may not specify more than 1 volume type");
+        errors.forbidden(
+            &path.child(field),
+            "may not specify more than 1 volume type",
+        );
     }
     if let Some(source) = &spec.host_path {
         validate_host_path(errors, &path.child("hostPath"), source);
@@ -220,8 +296,14 @@ fn validate_sources(errors: &mut Errors, path: &Path<'_>, spec: &PersistentVolum
         names::validate_csi_driver(errors, &at.child("driver"), &source.driver);
         errors.not_empty(&at.child("volumeHandle"), &source.volume_handle);
         for (field, secret) in [
-            ("controllerPublishSecretRef", &source.controller_publish_secret_ref),
-            ("controllerExpandSecretRef", &source.controller_expand_secret_ref),
+            (
+                "controllerPublishSecretRef",
+                &source.controller_publish_secret_ref,
+            ),
+            (
+                "controllerExpandSecretRef",
+                &source.controller_expand_secret_ref,
+            ),
             ("nodePublishSecretRef", &source.node_publish_secret_ref),
             ("nodeExpandSecretRef", &source.node_expand_secret_ref),
         ] {
@@ -245,13 +327,19 @@ mod tests {
     }
 
     fn problems(spec: &Value) -> Vec<String> {
-        PersistentVolumes::create_errors(&volume(spec)).iter().map(ToString::to_string).collect()
+        PersistentVolumes::create_errors(&volume(spec))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn errors_match_upstream() {
-        let good =
-            json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": "/a"}});
+        let good = json!({
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "1Gi"},
+            "hostPath": {"path": "/a"},
+        });
         assert_eq!(problems(&good), Vec::<String>::new());
         assert_eq!(
             problems(&json!({"accessModes": [], "capacity": {}})),
@@ -270,7 +358,11 @@ mod tests {
                 "spec.nfs.path: Invalid value: \"p\": must be an absolute path",
             ]
         );
-        let local = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "0"}, "local": {"path": "/a"}});
+        let local = json!({
+            "accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "0"},
+            "local": {"path": "/a"},
+        });
         assert_eq!(
             problems(&local),
             [
@@ -283,7 +375,8 @@ mod tests {
     #[test]
     fn server_records_when_the_phase_changes() {
         let time = |second| Timestamp::from_second(second).unwrap();
-        let since = |volume: &PersistentVolume| volume.status.as_ref()?.last_phase_transition_time.clone();
+        let since =
+            |volume: &PersistentVolume| volume.status.as_ref()?.last_phase_transition_time.clone();
         let mut old = volume(&json!({}));
         PersistentVolumes::record_times(&mut old, None, time(1));
         assert_eq!(since(&old), Some(Time(time(1))));
@@ -298,14 +391,29 @@ mod tests {
     #[test]
     fn source_is_immutable_and_table_row_matches_kubectl() {
         let spec = |path: &str| {
-            json!({"accessModes": ["ReadWriteOnce", "ReadOnlyMany"], "capacity": {"storage": "1Gi"}, "hostPath": {"path": path},
-                "claimRef": {"namespace": "n", "name": "c"}})
+            json!({
+                "accessModes": ["ReadWriteOnce", "ReadOnlyMany"],
+                "capacity": {"storage": "1Gi"},
+                "hostPath": {"path": path},
+                "claimRef": {"namespace": "n", "name": "c"},
+            })
         };
         let errors = PersistentVolumes::update_errors(&volume(&spec("/b")), &volume(&spec("/a")));
         assert_eq!(errors[0].field, "spec.persistentvolumesource");
         let row = PersistentVolumes::row(&volume(&spec("/a")), Timestamp::UNIX_EPOCH);
-        let expected =
-            json!(["v", "1Gi", "RWO,ROX", "Retain", "Pending", "n/c", "", "<unset>", "", "<unknown>", "Filesystem"]);
+        let expected = json!([
+            "v",
+            "1Gi",
+            "RWO,ROX",
+            "Retain",
+            "Pending",
+            "n/c",
+            "",
+            "<unset>",
+            "",
+            "<unknown>",
+            "Filesystem"
+        ]);
         assert_eq!(Value::from(row), expected);
     }
 }

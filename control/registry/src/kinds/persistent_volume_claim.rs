@@ -1,7 +1,9 @@
 //! PersistentVolumeClaim.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeClaimStatus};
+use k8s_openapi::api::core::v1::{
+    PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeClaimStatus,
+};
 use skep_kubernetes::Quantity;
 
 use crate::field::{Errors, Path};
@@ -55,7 +57,10 @@ impl Kind for PersistentVolumeClaims {
 
     fn prepare_for_create(object: &mut PersistentVolumeClaim) {
         let phase = Some("Pending".to_owned());
-        object.status = Some(PersistentVolumeClaimStatus { phase, ..Default::default() });
+        object.status = Some(PersistentVolumeClaimStatus {
+            phase,
+            ..Default::default()
+        });
         let spec = object.spec.get_or_insert_default();
         volume_claim::drop_data_sources(spec);
         volume_claim::mirror_data_source(spec);
@@ -64,22 +69,39 @@ impl Kind for PersistentVolumeClaims {
     fn prepare_for_update(new: &mut PersistentVolumeClaim, old: &PersistentVolumeClaim) {
         Self::set_status(new, Some(old));
         let spec = new.spec.get_or_insert_default();
-        if old.spec.as_ref().is_none_or(|was| was.data_source.is_none() && was.data_source_ref.is_none()) {
+        if old
+            .spec
+            .as_ref()
+            .is_none_or(|was| was.data_source.is_none() && was.data_source_ref.is_none())
+        {
             volume_claim::drop_data_sources(spec);
         }
         volume_claim::mirror_data_source(spec);
     }
 
     fn validate(errors: &mut Errors, object: &PersistentVolumeClaim) {
-        volume_claim::validate_spec(errors, &Path::root("spec"), &object.spec.clone().unwrap_or_default());
+        volume_claim::validate_spec(
+            errors,
+            &Path::root("spec"),
+            &object.spec.clone().unwrap_or_default(),
+        );
     }
 
-    fn validate_update(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
+    fn validate_update(
+        errors: &mut Errors,
+        new: &PersistentVolumeClaim,
+        old: &PersistentVolumeClaim,
+    ) {
         Self::validate(errors, new);
-        let (mut spec, mut was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+        let mut spec = new.spec.clone().unwrap_or_default();
+        let mut was = old.spec.clone().unwrap_or_default();
         volume_claim::mirror_data_source(&mut spec);
         volume_claim::mirror_data_source(&mut was);
-        let bound = old.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
+        let bound = old
+            .status
+            .as_ref()
+            .and_then(|status| status.phase.as_deref())
+            == Some("Bound");
         if with_updatable_of(&spec, &was, bound) != was {
             errors.forbidden(&Path::root("spec"), IMMUTABLE);
         }
@@ -87,7 +109,11 @@ impl Kind for PersistentVolumeClaims {
         validate_classes(errors, new, old);
     }
 
-    fn validate_status_update(errors: &mut Errors, new: &PersistentVolumeClaim, _old: &PersistentVolumeClaim) {
+    fn validate_status_update(
+        errors: &mut Errors,
+        new: &PersistentVolumeClaim,
+        _old: &PersistentVolumeClaim,
+    ) {
         let status = new.status.clone().unwrap_or_default();
         let path = Path::root("status");
         let modes = status.access_modes.unwrap_or_default();
@@ -99,10 +125,17 @@ impl Kind for PersistentVolumeClaims {
                 errors.not_supported(&at, name.as_str(), &RESIZE_STATUSES);
             }
         }
-        for name in status.allocated_resources.iter().flat_map(|allocated| allocated.keys()) {
+        for name in status
+            .allocated_resources
+            .iter()
+            .flat_map(|allocated| allocated.keys())
+        {
             validate_resource_name(errors, &path.child("allocatedResources"), name);
         }
-        for (field, list) in [("capacity", status.capacity), ("allocatedResources", status.allocated_resources)] {
+        for (field, list) in [
+            ("capacity", status.capacity),
+            ("allocatedResources", status.allocated_resources),
+        ] {
             let path = path.child(field);
             for (name, quantity) in list.iter().flatten() {
                 validate_quantity(errors, &path.key(name), quantity);
@@ -115,15 +148,18 @@ impl Kind for PersistentVolumeClaims {
     }
 
     fn row(object: &PersistentVolumeClaim, now: Timestamp) -> Vec<Cell> {
-        let (spec, status) = (object.spec.clone().unwrap_or_default(), object.status.clone().unwrap_or_default());
+        let spec = object.spec.clone().unwrap_or_default();
+        let status = object.status.clone().unwrap_or_default();
         let phase = match object.metadata.deletion_timestamp {
             Some(_) => "Terminating".to_owned(),
             None => status.phase.unwrap_or_default(),
         };
         let volume = spec.volume_name.unwrap_or_default();
-        let (mut capacity, mut modes) = (String::new(), String::new());
+        let mut capacity = String::new();
+        let mut modes = String::new();
         if !volume.is_empty() {
-            capacity = volume_claim::storage(status.capacity.as_ref()).map_or_else(String::new, |size| size.0.clone());
+            capacity = volume_claim::storage(status.capacity.as_ref())
+                .map_or_else(String::new, |size| size.0.clone());
             modes = volume_claim::short_modes(status.access_modes.as_deref());
         }
         vec![
@@ -155,8 +191,12 @@ fn with_updatable_of(
         spec.storage_class_name = None;
     }
     if bound {
-        spec.volume_attributes_class_name.clone_from(&was.volume_attributes_class_name);
-        let requests = was.resources.as_ref().and_then(|resources| resources.requests.clone());
+        spec.volume_attributes_class_name
+            .clone_from(&was.volume_attributes_class_name);
+        let requests = was
+            .resources
+            .as_ref()
+            .and_then(|resources| resources.requests.clone());
         spec.resources.get_or_insert_default().requests = requests;
         if was.resources.is_none() {
             spec.resources = None;
@@ -177,12 +217,19 @@ fn validate_growth(
         let resources = spec.resources.as_ref()?;
         Quantity::try_from(volume_claim::storage(resources.requests.as_ref())?).ok()
     };
-    let (Some(wanted), Some(before)) = (size(spec), size(was)) else { return };
+    let (Some(wanted), Some(before)) = (size(spec), size(was)) else {
+        return;
+    };
     if wanted >= before {
         return;
     }
-    let capacity = new.status.as_ref().and_then(|status| volume_claim::storage(status.capacity.as_ref()));
-    let capacity = capacity.and_then(|it| Quantity::try_from(it).ok()).unwrap_or_default();
+    let capacity = new
+        .status
+        .as_ref()
+        .and_then(|status| volume_claim::storage(status.capacity.as_ref()));
+    let capacity = capacity
+        .and_then(|it| Quantity::try_from(it).ok())
+        .unwrap_or_default();
     let at = Path::root("spec.resources.requests.storage");
     if wanted <= capacity {
         errors.forbidden(&at, "field can not be less than status.capacity");
@@ -193,8 +240,10 @@ fn validate_growth(
 /// VolumeAttributesClass can be withdrawn only until one has been applied.
 fn validate_classes(errors: &mut Errors, new: &PersistentVolumeClaim, old: &PersistentVolumeClaim) {
     let key = volume_binding::CLASS;
-    let [annotated, was_annotated] = [new, old].map(|claim| annotation(claim.metadata.annotations.as_ref(), key));
-    let [named, was_named] = [new, old].map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref());
+    let [annotated, was_annotated] =
+        [new, old].map(|claim| annotation(claim.metadata.annotations.as_ref(), key));
+    let [named, was_named] =
+        [new, old].map(|claim| claim.spec.as_ref()?.storage_class_name.as_deref());
     let is_named_now = was_named.is_none() && named.is_some();
     if is_named_now && was_annotated.is_some() && named != was_annotated {
         errors.forbidden(&Path::root("spec"), IMMUTABLE);
@@ -202,13 +251,27 @@ fn validate_classes(errors: &mut Errors, new: &PersistentVolumeClaim, old: &Pers
     let has_moved = is_named_now && annotated.is_none() && named == was_annotated;
     let annotated = annotated.unwrap_or_default();
     if !has_moved && annotated != was_annotated.unwrap_or_default() {
-        errors.invalid(&Path::root("metadata.annotations").child(key), annotated, "field is immutable");
+        errors.invalid(
+            &Path::root("metadata.annotations").child(key),
+            annotated,
+            "field is immutable",
+        );
     }
-    let [class, was] = [new, old].map(|claim| claim.spec.as_ref()?.volume_attributes_class_name.as_deref());
-    let is_applied = old.status.as_ref().is_some_and(|status| status.current_volume_attributes_class_name.is_some());
+    let [class, was] =
+        [new, old].map(|claim| claim.spec.as_ref()?.volume_attributes_class_name.as_deref());
+    let is_applied = old
+        .status
+        .as_ref()
+        .is_some_and(|status| status.current_volume_attributes_class_name.is_some());
     if is_applied && class != was && class.unwrap_or_default().is_empty() {
-        let value = if class.is_none() { "nil" } else { "empty string" };
-        let detail = format!("update to {value} is forbidden when status.currentVolumeAttributesClassName is not nil");
+        let value = if class.is_none() {
+            "nil"
+        } else {
+            "empty string"
+        };
+        let detail = format!(
+            "update to {value} is forbidden when status.currentVolumeAttributesClassName is not nil"
+        );
         errors.forbidden(&Path::root("spec.volumeAttributesClassName"), &detail);
     }
 }
@@ -216,7 +279,10 @@ fn validate_classes(errors: &mut Errors, new: &PersistentVolumeClaim, old: &Pers
 /// The only resource of a claim without a domain of its own is `storage`.
 fn validate_resource_name(errors: &mut Errors, path: &Path<'_>, name: &str) {
     let problems = names::qualified_name(name);
-    if problems.is_empty() && name != "storage" && (!name.contains('/') || name.contains("kubernetes.io/")) {
+    if problems.is_empty()
+        && name != "storage"
+        && (!name.contains('/') || name.contains("kubernetes.io/"))
+    {
         errors.not_supported(path, name, &["storage"]);
     }
     errors.invalid_each(path, name, problems);
@@ -230,16 +296,28 @@ mod tests {
     use crate::field::texts;
 
     fn claim(change: impl FnOnce(&mut Value)) -> PersistentVolumeClaim {
-        let mut value = json!({"metadata": {"name": "c"}, "spec": {"accessModes": ["ReadWriteOnce"],
-            "resources": {"requests": {"storage": "1Gi"}}}, "status": {"phase": "Bound", "capacity": {"storage": "1Gi"},
-            "accessModes": ["ReadWriteOnce"]}});
+        let mut value = json!({
+            "metadata": {"name": "c"},
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "resources": {"requests": {"storage": "1Gi"}},
+            },
+            "status": {
+                "phase": "Bound",
+                "capacity": {"storage": "1Gi"},
+                "accessModes": ["ReadWriteOnce"],
+            },
+        });
         change(&mut value);
         PersistentVolumeClaims::defaulted(value)
     }
 
     #[test]
     fn errors_match_upstream() {
-        assert_eq!(texts(&PersistentVolumeClaims::create_errors(&claim(|_| {}))), Vec::<String>::new());
+        assert_eq!(
+            texts(&PersistentVolumeClaims::create_errors(&claim(|_| {}))),
+            Vec::<String>::new()
+        );
         let bad = claim(|v| {
             v["spec"] = json!({"accessModes": ["x", "ReadWriteOncePod"], "volumeMode": "y",
                 "dataSource": {"kind": "Other", "name": "n"}});
@@ -262,8 +340,13 @@ mod tests {
     fn a_claim_asks_for_storage() {
         for size in ["0", "-1Gi"] {
             let claim = claim(|v| v["spec"]["resources"]["requests"]["storage"] = json!(size));
-            let expected = format!("spec.resources[storage]: Invalid value: \"{size}\": must be greater than zero");
-            assert_eq!(texts(&PersistentVolumeClaims::create_errors(&claim)), [expected]);
+            let expected = format!(
+                "spec.resources[storage]: Invalid value: \"{size}\": must be greater than zero"
+            );
+            assert_eq!(
+                texts(&PersistentVolumeClaims::create_errors(&claim)),
+                [expected]
+            );
         }
     }
 
@@ -271,11 +354,16 @@ mod tests {
     fn a_bound_claim_may_grow() {
         let old = claim(|_| {});
         let grown = claim(|v| v["spec"]["resources"]["requests"]["storage"] = json!("2Gi"));
-        assert_eq!(texts(&PersistentVolumeClaims::update_errors(&grown, &old)), Vec::<String>::new());
+        assert_eq!(
+            texts(&PersistentVolumeClaims::update_errors(&grown, &old)),
+            Vec::<String>::new()
+        );
         let shrunk = claim(|v| v["spec"]["resources"]["requests"]["storage"] = json!("1Mi"));
         assert_eq!(
             texts(&PersistentVolumeClaims::update_errors(&shrunk, &old)),
-            ["spec.resources.requests.storage: Forbidden: field can not be less than status.capacity"]
+            [
+                "spec.resources.requests.storage: Forbidden: field can not be less than status.capacity"
+            ]
         );
         let other = claim(|v| v["spec"]["accessModes"] = json!(["ReadWriteMany"]));
         assert_eq!(
@@ -283,12 +371,16 @@ mod tests {
             [format!("spec: Forbidden: {IMMUTABLE}")]
         );
         let pending = claim(|v| v["status"] = json!({"phase": "Pending"}));
-        assert_eq!(texts(&PersistentVolumeClaims::update_errors(&grown, &pending)).len(), 1);
+        assert_eq!(
+            texts(&PersistentVolumeClaims::update_errors(&grown, &pending)).len(),
+            1
+        );
     }
 
     #[test]
     fn data_sources_are_mirrored_or_dropped() {
-        let snapshot = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "s"});
+        let snapshot =
+            json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "s"});
         let populator = json!({"apiGroup": "example.com", "kind": "Hello", "name": "s"});
         let foreign = json!({"kind": "PersistentVolumeClaim", "name": "s", "namespace": "other"});
         for (field, source, is_kept) in [
@@ -305,30 +397,64 @@ mod tests {
             PersistentVolumeClaims::prepare_for_create(&mut stored);
             let spec = serde_json::to_value(&stored.spec).unwrap();
             let expected = if is_kept { source } else { &Value::Null };
-            assert_eq!((&spec["dataSource"], &spec["dataSourceRef"]), (expected, expected));
+            assert_eq!(
+                (&spec["dataSource"], &spec["dataSourceRef"]),
+                (expected, expected)
+            );
             // The same manifest can be applied again.
             let mut again = sent;
             PersistentVolumeClaims::prepare_for_update(&mut again, &stored);
-            assert_eq!(texts(&PersistentVolumeClaims::update_errors(&again, &stored)), Vec::<String>::new());
+            assert_eq!(
+                texts(&PersistentVolumeClaims::update_errors(&again, &stored)),
+                Vec::<String>::new()
+            );
         }
     }
 
     #[test]
     fn classes_change_as_in_upstream() {
         let fields = |new: &PersistentVolumeClaim, old: &PersistentVolumeClaim| -> Vec<String> {
-            PersistentVolumeClaims::update_errors(new, old).into_iter().map(|error| error.field).collect()
+            PersistentVolumeClaims::update_errors(new, old)
+                .into_iter()
+                .map(|error| error.field)
+                .collect()
         };
-        let (plain, fast) = (claim(|_| {}), claim(|v| v["spec"]["volumeAttributesClassName"] = json!("fast")));
+        let plain = claim(|_| {});
+        let fast = claim(|v| v["spec"]["volumeAttributesClassName"] = json!("fast"));
         assert!(fields(&fast, &plain).is_empty() && fields(&plain, &fast).is_empty());
-        assert_eq!(fields(&fast, &claim(|v| v["status"] = json!({"phase": "Pending"}))), ["spec"]);
+        assert_eq!(
+            fields(&fast, &claim(|v| v["status"] = json!({"phase": "Pending"}))),
+            ["spec"]
+        );
         let mut applied = fast;
-        applied.status.as_mut().unwrap().current_volume_attributes_class_name = Some("fast".to_owned());
+        applied
+            .status
+            .as_mut()
+            .unwrap()
+            .current_volume_attributes_class_name = Some("fast".to_owned());
         assert_eq!(fields(&plain, &applied), ["spec.volumeAttributesClassName"]);
 
-        let annotated = claim(|v| v["metadata"]["annotations"] = json!({volume_binding::CLASS: "a"}));
-        assert_eq!(fields(&annotated, &plain), ["metadata.annotations.volume.beta.kubernetes.io/storage-class"]);
-        assert!(fields(&claim(|v| v["spec"]["storageClassName"] = json!("a")), &annotated).is_empty());
-        assert_eq!(fields(&claim(|v| v["spec"]["storageClassName"] = json!("b")), &annotated).len(), 2);
+        let annotated =
+            claim(|v| v["metadata"]["annotations"] = json!({volume_binding::CLASS: "a"}));
+        assert_eq!(
+            fields(&annotated, &plain),
+            ["metadata.annotations.volume.beta.kubernetes.io/storage-class"]
+        );
+        assert!(
+            fields(
+                &claim(|v| v["spec"]["storageClassName"] = json!("a")),
+                &annotated
+            )
+            .is_empty()
+        );
+        assert_eq!(
+            fields(
+                &claim(|v| v["spec"]["storageClassName"] = json!("b")),
+                &annotated
+            )
+            .len(),
+            2
+        );
     }
 
     #[test]
@@ -337,14 +463,35 @@ mod tests {
             let new = claim(|v| v["status"]["allocatedResourceStatuses"] = states);
             PersistentVolumeClaims::status_update_errors(&new, &claim(|_| {})).len()
         };
-        assert_eq!(count(json!({"storage": "NodeResizePending", "example.com/iops": "NodeResizeInfeasible"})), 0);
-        assert_eq!(count(json!({"storage": "Done", "cpu": "NodeResizePending"})), 2);
+        assert_eq!(
+            count(
+                json!({"storage": "NodeResizePending", "example.com/iops": "NodeResizeInfeasible"})
+            ),
+            0
+        );
+        assert_eq!(
+            count(json!({"storage": "Done", "cpu": "NodeResizePending"})),
+            2
+        );
     }
 
     #[test]
     fn table_row_matches_kubectl() {
-        let row = PersistentVolumeClaims::row(&claim(|v| v["spec"]["volumeName"] = json!("v")), Timestamp::UNIX_EPOCH);
-        let expected = json!(["c", "Bound", "v", "1Gi", "RWO", "", "<unset>", "<unknown>", "Filesystem"]);
+        let row = PersistentVolumeClaims::row(
+            &claim(|v| v["spec"]["volumeName"] = json!("v")),
+            Timestamp::UNIX_EPOCH,
+        );
+        let expected = json!([
+            "c",
+            "Bound",
+            "v",
+            "1Gi",
+            "RWO",
+            "",
+            "<unset>",
+            "<unknown>",
+            "Filesystem"
+        ]);
         assert_eq!(Value::from(row), expected);
     }
 }

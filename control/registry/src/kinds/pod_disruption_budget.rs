@@ -21,9 +21,18 @@ impl Kind for PodDisruptionBudgets {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status];
     const COLUMNS: &'static [Column] = &[
         table::NAME,
-        table::text("Min Available", "The minimum number of pods that must be available."),
-        table::text("Max Unavailable", "The maximum number of pods that may be unavailable."),
-        table::number("Allowed Disruptions", "Calculated number of pods that may be disrupted at this time."),
+        table::text(
+            "Min Available",
+            "The minimum number of pods that must be available.",
+        ),
+        table::text(
+            "Max Unavailable",
+            "The maximum number of pods that may be unavailable.",
+        ),
+        table::number(
+            "Allowed Disruptions",
+            "Calculated number of pods that may be disrupted at this time.",
+        ),
         table::AGE,
     ];
 
@@ -41,7 +50,10 @@ impl Kind for PodDisruptionBudgets {
             expected_pods: Some(0),
             ..Default::default()
         };
-        object.status = Some(from.and_then(|from| from.status.clone()).unwrap_or_else(none));
+        object.status = Some(
+            from.and_then(|from| from.status.clone())
+                .unwrap_or_else(none),
+        );
     }
 
     fn validate(errors: &mut Errors, object: &PodDisruptionBudget) {
@@ -49,20 +61,35 @@ impl Kind for PodDisruptionBudgets {
         let spec = object.spec.clone().unwrap_or_default();
         if spec.min_available.is_some() && spec.max_unavailable.is_some() {
             let value = serde_json::to_value(&spec).unwrap_or_default();
-            errors.invalid(&path, value, "minAvailable and maxUnavailable cannot be both set");
+            errors.invalid(
+                &path,
+                value,
+                "minAvailable and maxUnavailable cannot be both set",
+            );
         }
-        for (field, share) in [("minAvailable", &spec.min_available), ("maxUnavailable", &spec.max_unavailable)] {
+        for (field, share) in [
+            ("minAvailable", &spec.min_available),
+            ("maxUnavailable", &spec.max_unavailable),
+        ] {
             let Some(share) = share else { continue };
             workload::validate_share(errors, &path.child(field), share);
             workload::validate_share_of_whole(errors, &path.child(field), Some(share));
         }
-        validate_label_selector(errors, &path.child("selector"), &spec.selector.unwrap_or_default());
+        validate_label_selector(
+            errors,
+            &path.child("selector"),
+            &spec.selector.unwrap_or_default(),
+        );
         let policies = ["AlwaysAllow", "IfHealthyBudget"];
         let policy = spec.unhealthy_pod_eviction_policy.as_deref();
         errors.one_of(&path.child("unhealthyPodEvictionPolicy"), policy, &policies);
     }
 
-    fn validate_status_update(errors: &mut Errors, new: &PodDisruptionBudget, _old: &PodDisruptionBudget) {
+    fn validate_status_update(
+        errors: &mut Errors,
+        new: &PodDisruptionBudget,
+        _old: &PodDisruptionBudget,
+    ) {
         let status = new.status.clone().unwrap_or_default();
         for (field, count) in [
             ("disruptionsAllowed", status.disruptions_allowed),
@@ -70,7 +97,11 @@ impl Kind for PodDisruptionBudgets {
             ("desiredHealthy", status.desired_healthy),
             ("expectedPods", status.expected_pods),
         ] {
-            not_negative(errors, &Path::root("status").child(field), count.map(i64::from));
+            not_negative(
+                errors,
+                &Path::root("status").child(field),
+                count.map(i64::from),
+            );
         }
     }
 
@@ -81,7 +112,11 @@ impl Kind for PodDisruptionBudgets {
             Some(IntOrString::Int(number)) => Cell::from(number.to_string()),
             Some(IntOrString::String(text)) => Cell::from(text),
         };
-        let allowed = object.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or(0);
+        let allowed = object
+            .status
+            .as_ref()
+            .and_then(|status| status.disruptions_allowed)
+            .unwrap_or(0);
         vec![
             table::name(&object.metadata),
             share(spec.min_available),
@@ -99,16 +134,24 @@ mod tests {
     use super::*;
 
     fn budget(spec: &Value) -> PodDisruptionBudget {
-        crate::decode::decode(json!({"metadata": {"name": "b"}, "spec": spec})).unwrap().0
+        crate::decode::decode(json!({"metadata": {"name": "b"}, "spec": spec}))
+            .unwrap()
+            .0
     }
 
     fn problems(spec: &Value) -> Vec<String> {
-        PodDisruptionBudgets::create_errors(&budget(spec)).iter().map(ToString::to_string).collect()
+        PodDisruptionBudgets::create_errors(&budget(spec))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn errors_match_upstream() {
-        assert_eq!(problems(&json!({"minAvailable": "50%", "selector": {}})), Vec::<String>::new());
+        assert_eq!(
+            problems(&json!({"minAvailable": "50%", "selector": {}})),
+            Vec::<String>::new()
+        );
         assert_eq!(
             problems(&json!({"minAvailable": 1, "maxUnavailable": "101%"})),
             [
@@ -119,8 +162,10 @@ mod tests {
         );
         assert_eq!(
             problems(&json!({"unhealthyPodEvictionPolicy": "x"})),
-            ["spec.unhealthyPodEvictionPolicy: Unsupported value: \"x\": supported values: \"AlwaysAllow\", \
-              \"IfHealthyBudget\""]
+            [
+                "spec.unhealthyPodEvictionPolicy: Unsupported value: \"x\": supported values: \"AlwaysAllow\", \
+              \"IfHealthyBudget\""
+            ]
         );
     }
 

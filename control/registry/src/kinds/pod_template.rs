@@ -20,7 +20,10 @@ impl Kind for PodTemplates {
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::text("Containers", "Names of each container in the template."),
-        table::text("Images", "Images referenced by each container in the template."),
+        table::text(
+            "Images",
+            "Images referenced by each container in the template.",
+        ),
         table::text("Pod Labels", "The labels for the pod template."),
     ];
 
@@ -38,13 +41,22 @@ impl Kind for PodTemplates {
     }
 
     fn warnings(new: &PodTemplate, old: Option<&PodTemplate>) -> Vec<String> {
-        let changed = new.template.iter().filter(|_| old.is_none_or(|old| old.template != new.template));
-        changed.flat_map(|template| warning::template("template", template)).collect()
+        let changed = new
+            .template
+            .iter()
+            .filter(|_| old.is_none_or(|old| old.template != new.template));
+        changed
+            .flat_map(|template| warning::template("template", template))
+            .collect()
     }
 
     fn row(object: &PodTemplate, _now: Timestamp) -> Vec<Cell> {
-        let labels = object.template.as_ref().and_then(|template| template.metadata.as_ref()?.labels.as_ref());
-        let [containers, images, labels] = workload::wide_cells(object.template.as_ref(), table::labels_text(labels));
+        let labels = object
+            .template
+            .as_ref()
+            .and_then(|template| template.metadata.as_ref()?.labels.as_ref());
+        let [containers, images, labels] =
+            workload::wide_cells(object.template.as_ref(), table::labels_text(labels));
         vec![table::name(&object.metadata), containers, images, labels]
     }
 }

@@ -14,7 +14,10 @@ pub(crate) struct PriorityClasses;
 const USER_VALUE_MAX: i32 = 1_000_000_000;
 const SYSTEM: &str = "system-";
 /// The system classes, with their values.
-const KNOWN: [(&str, i32); 2] = [("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
+const KNOWN: [(&str, i32); 2] = [
+    ("system-node-critical", 2_000_001_000),
+    ("system-cluster-critical", 2_000_000_000),
+];
 
 impl Kind for PriorityClasses {
     type Object = PriorityClass;
@@ -23,14 +26,22 @@ impl Kind for PriorityClasses {
     const COLUMNS: &'static [Column] = &[
         table::NAME,
         table::number("Value", "Priority of pods in this class."),
-        table::boolean("Global-Default", "Whether this is the default priority class."),
+        table::boolean(
+            "Global-Default",
+            "Whether this is the default priority class.",
+        ),
         table::AGE,
-        table::text("PreemptionPolicy", "Whether pods in this class may preempt others."),
+        table::text(
+            "PreemptionPolicy",
+            "Whether pods in this class may preempt others.",
+        ),
     ];
 
     fn default(object: &mut PriorityClass) {
         object.value.get_or_insert(0);
-        object.preemption_policy.get_or_insert_with(|| "PreemptLowerPriority".to_owned());
+        object
+            .preemption_policy
+            .get_or_insert_with(|| "PreemptLowerPriority".to_owned());
     }
 
     fn prepare_for_create(object: &mut PriorityClass) {
@@ -47,7 +58,8 @@ impl Kind for PriorityClasses {
                 errors.forbidden(&Path::root("metadata.name"), &why);
             }
         } else if object.value.unwrap_or(0) > USER_VALUE_MAX {
-            let why = format!("maximum allowed value of a user defined priority is {USER_VALUE_MAX}");
+            let why =
+                format!("maximum allowed value of a user defined priority is {USER_VALUE_MAX}");
             errors.forbidden(&Path::root("value"), &why);
         }
         let path = Path::root("preemptionPolicy");
@@ -87,7 +99,9 @@ fn known(name: &str, class: &PriorityClass) -> Result<(), String> {
         return Err(format!("value of {name} PriorityClass must be {value}"));
     }
     if class.global_default == Some(true) {
-        return Err(format!("globalDefault of {name} PriorityClass must be false"));
+        return Err(format!(
+            "globalDefault of {name} PriorityClass must be false"
+        ));
     }
     Ok(())
 }
@@ -109,12 +123,19 @@ mod tests {
     #[test]
     fn high_values_and_system_names_are_reserved() {
         let problems = |class: &PriorityClass| -> Vec<String> {
-            PriorityClasses::create_errors(class).iter().map(ToString::to_string).collect()
+            PriorityClasses::create_errors(class)
+                .iter()
+                .map(ToString::to_string)
+                .collect()
         };
         assert!(problems(&class("a", 1_000_000_000, json!({}))).is_empty());
         assert!(problems(&class("system-node-critical", 2_000_001_000, json!({}))).is_empty());
         assert_eq!(
-            problems(&class("a", 1_000_000_001, json!({"preemptionPolicy": "Always"}))),
+            problems(&class(
+                "a",
+                1_000_000_001,
+                json!({"preemptionPolicy": "Always"})
+            )),
             [
                 "value: Forbidden: maximum allowed value of a user defined priority is 1000000000",
                 "preemptionPolicy: Unsupported value: \"Always\": supported values: \"PreemptLowerPriority\", \"Never\"",
@@ -122,10 +143,16 @@ mod tests {
         );
         assert_eq!(
             problems(&class("system-a", 1, json!({}))),
-            ["metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. \
-              error: system-a is not a known system priority class"]
+            [
+                "metadata.name: Forbidden: priority class names with 'system-' prefix are reserved for system use only. \
+              error: system-a is not a known system priority class"
+            ]
         );
-        let errors = PriorityClasses::update_errors(&class("a", 2, json!({})), &class("a", 1, json!({})));
-        assert_eq!(errors[0].message, "Forbidden: may not be changed in an update.");
+        let errors =
+            PriorityClasses::update_errors(&class("a", 2, json!({})), &class("a", 1, json!({})));
+        assert_eq!(
+            errors[0].message,
+            "Forbidden: may not be changed in an update."
+        );
     }
 }

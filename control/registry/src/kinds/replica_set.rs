@@ -31,31 +31,59 @@ impl Kind for ReplicaSets {
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Scale];
     const COLUMNS: &'static [Column] = COLUMNS;
-    const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace", "status.replicas"];
+    const FIELDS: &'static [&'static str] =
+        &["metadata.name", "metadata.namespace", "status.replicas"];
 
     fn default(object: &mut ReplicaSet) {
         object.spec.replicas.get_or_insert(1);
-        object.spec.template.as_mut().map(workload::default_template);
+        object
+            .spec
+            .template
+            .as_mut()
+            .map(workload::default_template);
     }
 
     with_status!(ReplicaSet);
     with_generations!(ReplicaSet);
 
     fn validate(errors: &mut Errors, object: &ReplicaSet) {
-        let (path, spec) = (Path::root("spec"), &object.spec);
-        not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
-        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
-        workload::validate_selected_template(errors, &path, &spec.selector, spec.template.as_ref(), REPLICAS);
+        let path = Path::root("spec");
+        let spec = &object.spec;
+        not_negative(
+            errors,
+            &path.child("replicas"),
+            spec.replicas.map(i64::from),
+        );
+        not_negative(
+            errors,
+            &path.child("minReadySeconds"),
+            spec.min_ready_seconds.map(i64::from),
+        );
+        workload::validate_selected_template(
+            errors,
+            &path,
+            &spec.selector,
+            spec.template.as_ref(),
+            REPLICAS,
+        );
     }
 
     fn warnings(new: &ReplicaSet, old: Option<&ReplicaSet>) -> Vec<String> {
-        let of_template = workload::template_warnings(&new.spec, old.map(|old| &old.spec), new.spec.template.as_ref());
+        let of_template = workload::template_warnings(
+            &new.spec,
+            old.map(|old| &old.spec),
+            new.spec.template.as_ref(),
+        );
         [warning::workload_name(&new.metadata, old), of_template].concat()
     }
 
     fn validate_update(errors: &mut Errors, new: &ReplicaSet, old: &ReplicaSet) {
         Self::validate(errors, new);
-        errors.immutable(&Path::root("spec.selector"), &new.spec.selector, &old.spec.selector);
+        errors.immutable(
+            &Path::root("spec.selector"),
+            &new.spec.selector,
+            &old.spec.selector,
+        );
     }
 
     fn validate_status_update(errors: &mut Errors, new: &ReplicaSet, _old: &ReplicaSet) {
@@ -91,13 +119,24 @@ impl Kind for ReplicaSets {
     }
 
     fn fields(object: &ReplicaSet) -> Vec<(&'static str, String)> {
-        vec![("status.replicas", object.status.as_ref().map_or(0, |status| status.replicas).to_string())]
+        vec![(
+            "status.replicas",
+            object
+                .status
+                .as_ref()
+                .map_or(0, |status| status.replicas)
+                .to_string(),
+        )]
     }
 }
 
 /// Checks the status of a kind that keeps a number of pods.
 pub(super) fn validate_status(errors: &mut Errors, status: &ReplicaSetStatus) {
-    not_negative(errors, &Path::root("status.observedGeneration"), status.observed_generation);
+    not_negative(
+        errors,
+        &Path::root("status.observedGeneration"),
+        status.observed_generation,
+    );
     let counts = [
         ("replicas", Some(status.replicas)),
         ("fullyLabeledReplicas", status.fully_labeled_replicas),
@@ -105,7 +144,12 @@ pub(super) fn validate_status(errors: &mut Errors, status: &ReplicaSetStatus) {
         ("availableReplicas", status.available_replicas),
         ("terminatingReplicas", status.terminating_replicas),
     ];
-    workload::validate_counts(errors, &counts, status.replicas, status.ready_replicas.unwrap_or(0));
+    workload::validate_counts(
+        errors,
+        &counts,
+        status.replicas,
+        status.ready_replicas.unwrap_or(0),
+    );
 }
 
 #[cfg(test)]
@@ -116,14 +160,24 @@ mod tests {
 
     #[test]
     fn template_is_required_and_status_counts_are_validated() {
-        let mut object: ReplicaSet = crate::decode::decode(json!({"spec": {"selector": {}}})).unwrap().0;
+        let mut object: ReplicaSet = crate::decode::decode(json!({"spec": {"selector": {}}}))
+            .unwrap()
+            .0;
         ReplicaSets::default(&mut object);
-        let errors: Vec<String> = ReplicaSets::create_errors(&object).iter().map(|e| e.field.clone()).collect();
+        let errors: Vec<String> = ReplicaSets::create_errors(&object)
+            .iter()
+            .map(|e| e.field.clone())
+            .collect();
         assert_eq!(errors, ["spec.selector", "spec.template"]);
         assert_eq!(ReplicaSets::scale(&object).unwrap().replicas, 1);
 
-        object.status = crate::decode::decode(json!({"replicas": 1, "readyReplicas": 2})).unwrap().0;
+        object.status = crate::decode::decode(json!({"replicas": 1, "readyReplicas": 2}))
+            .unwrap()
+            .0;
         let errors = ReplicaSets::status_update_errors(&object, &object);
-        assert_eq!(errors[0].message, "Invalid value: 2: cannot be greater than status.replicas");
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: 2: cannot be greater than status.replicas"
+        );
     }
 }

@@ -15,7 +15,10 @@ use crate::table;
 use crate::warning;
 use crate::workload::{self, KindNames, not_negative};
 
-const KIND_NAMES: KindNames = KindNames { selector: "replicationcontroller", template: "ReplicationController" };
+const KIND_NAMES: KindNames = KindNames {
+    selector: "replicationcontroller",
+    template: "ReplicationController",
+};
 
 pub(crate) struct ReplicationControllers;
 
@@ -26,7 +29,8 @@ impl Kind for ReplicationControllers {
     const CATEGORIES: &'static [&'static str] = &["all"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Scale];
     const COLUMNS: &'static [Column] = replica_set::COLUMNS;
-    const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace", "status.replicas"];
+    const FIELDS: &'static [&'static str] =
+        &["metadata.name", "metadata.namespace", "status.replicas"];
     const ORPHANS_BY_DEFAULT: Option<&'static str> = Some("");
 
     with_status!(ReplicationController);
@@ -35,9 +39,15 @@ impl Kind for ReplicationControllers {
     fn default(object: &mut ReplicationController) {
         let spec = object.spec.get_or_insert_default();
         spec.replicas.get_or_insert(1);
-        let Some(template) = &mut spec.template else { return };
+        let Some(template) = &mut spec.template else {
+            return;
+        };
         workload::default_template(template);
-        let labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
+        let labels = template
+            .metadata
+            .as_ref()
+            .and_then(|meta| meta.labels.clone())
+            .unwrap_or_default();
         for empty in [&mut spec.selector, &mut object.metadata.labels] {
             if empty.as_ref().is_none_or(BTreeMap::is_empty) && !labels.is_empty() {
                 *empty = Some(labels.clone());
@@ -46,24 +56,42 @@ impl Kind for ReplicationControllers {
     }
 
     fn validate(errors: &mut Errors, object: &ReplicationController) {
-        let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
+        let path = Path::root("spec");
+        let spec = object.spec.clone().unwrap_or_default();
+        not_negative(
+            errors,
+            &path.child("minReadySeconds"),
+            spec.min_ready_seconds.map(i64::from),
+        );
         let selector = spec.selector.unwrap_or_default();
         if selector.is_empty() {
             errors.required(&path.child("selector"), "");
         }
-        not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
+        not_negative(
+            errors,
+            &path.child("replicas"),
+            spec.replicas.map(i64::from),
+        );
         let path = path.child("template");
         let Some(template) = spec.template else {
             errors.required(&path, "");
             return;
         };
-        workload::validate_selection(errors, &path, Some(&LabelSelector::from_labels(&selector)), &template);
+        workload::validate_selection(
+            errors,
+            &path,
+            Some(&LabelSelector::from_labels(&selector)),
+            &template,
+        );
         workload::validate_template(errors, &path, &template);
         workload::validate_restarts_always(errors, &path.child("spec"), &template, KIND_NAMES);
     }
 
-    fn validate_status_update(errors: &mut Errors, new: &ReplicationController, _old: &ReplicationController) {
+    fn validate_status_update(
+        errors: &mut Errors,
+        new: &ReplicationController,
+        _old: &ReplicationController,
+    ) {
         let status = new.status.clone().unwrap_or_default();
         validate_status(
             errors,
@@ -80,7 +108,11 @@ impl Kind for ReplicationControllers {
 
     fn scale(object: &ReplicationController) -> Option<Scale> {
         Some(Scale {
-            replicas: object.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0),
+            replicas: object
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.replicas)
+                .unwrap_or(0),
             status_replicas: object.status.as_ref().map_or(0, |status| status.replicas),
             selector: selector(object).to_string(),
         })
@@ -92,12 +124,14 @@ impl Kind for ReplicationControllers {
 
     fn warnings(new: &ReplicationController, old: Option<&ReplicationController>) -> Vec<String> {
         let template = new.spec.as_ref().and_then(|spec| spec.template.as_ref());
-        let of_template = workload::template_warnings(&new.spec, old.map(|old| &old.spec), template);
+        let of_template =
+            workload::template_warnings(&new.spec, old.map(|old| &old.spec), template);
         [warning::workload_name(&new.metadata, old), of_template].concat()
     }
 
     fn row(object: &ReplicationController, now: Timestamp) -> Vec<Cell> {
-        let (spec, status) = (object.spec.clone().unwrap_or_default(), object.status.clone().unwrap_or_default());
+        let spec = object.spec.clone().unwrap_or_default();
+        let status = object.status.clone().unwrap_or_default();
         let mut cells = vec![
             table::name(&object.metadata),
             Cell::from(spec.replicas.unwrap_or(0)),
@@ -105,12 +139,22 @@ impl Kind for ReplicationControllers {
             Cell::from(status.ready_replicas.unwrap_or(0)),
             table::age(&object.metadata, now),
         ];
-        cells.extend(workload::wide_cells(spec.template.as_ref(), table::labels_text(spec.selector.as_ref())));
+        cells.extend(workload::wide_cells(
+            spec.template.as_ref(),
+            table::labels_text(spec.selector.as_ref()),
+        ));
         cells
     }
 
     fn fields(object: &ReplicationController) -> Vec<(&'static str, String)> {
-        vec![("status.replicas", object.status.as_ref().map_or(0, |status| status.replicas).to_string())]
+        vec![(
+            "status.replicas",
+            object
+                .status
+                .as_ref()
+                .map_or(0, |status| status.replicas)
+                .to_string(),
+        )]
     }
 }
 
@@ -127,23 +171,41 @@ mod tests {
 
     #[test]
     fn the_selector_is_the_templates_labels_and_counts_must_add_up() {
-        let value = json!({"metadata": {"name": "r"}, "spec": {"template": {"metadata": {"labels": {"app": "r"}},
-            "spec": {"containers": [{"name": "c", "image": "i"}]}}}});
+        let value = json!({
+            "metadata": {"name": "r"},
+            "spec": {
+                "template": {
+                    "metadata": {"labels": {"app": "r"}},
+                    "spec": {"containers": [{"name": "c", "image": "i"}]},
+                },
+            },
+        });
         let mut object: ReplicationController = crate::decode::decode(value).unwrap().0;
         ReplicationControllers::default(&mut object);
         assert!(ReplicationControllers::create_errors(&object).is_empty());
-        assert_eq!(ReplicationControllers::scale(&object).unwrap().selector, "app=r");
+        assert_eq!(
+            ReplicationControllers::scale(&object).unwrap().selector,
+            "app=r"
+        );
         assert_eq!(object.metadata.labels.as_ref().unwrap()["app"], "r");
 
-        object.status = crate::decode::decode(json!({"replicas": 1, "readyReplicas": 2})).unwrap().0;
+        object.status = crate::decode::decode(json!({"replicas": 1, "readyReplicas": 2}))
+            .unwrap()
+            .0;
         let errors = ReplicationControllers::status_update_errors(&object, &object);
-        assert_eq!(errors[0].message, "Invalid value: 2: cannot be greater than status.replicas");
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: 2: cannot be greater than status.replicas"
+        );
     }
 
     #[test]
     fn a_selector_and_a_template_are_required() {
         let object = ReplicationController::default();
-        let fields: Vec<String> = ReplicationControllers::create_errors(&object).into_iter().map(|e| e.field).collect();
+        let fields: Vec<String> = ReplicationControllers::create_errors(&object)
+            .into_iter()
+            .map(|e| e.field)
+            .collect();
         assert_eq!(fields, ["spec.selector", "spec.template"]);
     }
 }

@@ -29,9 +29,12 @@ pub type ResourceUsage = BTreeMap<String, ApiQuantity>;
 pub fn resource_usage(cpu_nanos: u64, memory_bytes: u64) -> ResourceUsage {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let memory = Quantity::from_value(number(memory_bytes)).in_binary();
-    [("cpu", Quantity::from_nanos(number(cpu_nanos)).into()), ("memory", ApiQuantity(memory))]
-        .map(|(name, amount)| (name.to_owned(), amount))
-        .into()
+    [
+        ("cpu", Quantity::from_nanos(number(cpu_nanos)).into()),
+        ("memory", ApiQuantity(memory)),
+    ]
+    .map(|(name, amount)| (name.to_owned(), amount))
+    .into()
 }
 
 /// The resource usage of a container.
@@ -83,7 +86,11 @@ fn schema(generator: &mut SchemaGenerator, description: &str, own: (&str, Schema
         },
         "required": ["timestamp", "window", own.0],
     });
-    if let Some(properties) = schema.ensure_object().get_mut("properties").and_then(|it| it.as_object_mut()) {
+    if let Some(properties) = schema
+        .ensure_object()
+        .get_mut("properties")
+        .and_then(|it| it.as_object_mut())
+    {
         properties.insert(own.0.to_owned(), own.1.to_value());
     }
     schema
@@ -192,11 +199,25 @@ const COLUMNS: &[Column] = &[
     table::text("Window", "Duration of the measurement window."),
 ];
 
-fn row<'a>(metadata: &ObjectMeta, usages: impl Iterator<Item = &'a ResourceUsage> + Clone, window: &str) -> Vec<Cell> {
-    let sum =
-        |name: &str| -> Quantity { usages.clone().filter_map(|usage| Quantity::try_from(usage.get(name)?).ok()).sum() };
-    let (cpu, memory) = (sum("cpu").to_string(), sum("memory").in_binary());
-    vec![table::name(metadata), cpu.into(), memory.into(), window.into()]
+fn row<'a>(
+    metadata: &ObjectMeta,
+    usages: impl Iterator<Item = &'a ResourceUsage> + Clone,
+    window: &str,
+) -> Vec<Cell> {
+    let sum = |name: &str| -> Quantity {
+        usages
+            .clone()
+            .filter_map(|usage| Quantity::try_from(usage.get(name)?).ok())
+            .sum()
+    };
+    let cpu = sum("cpu").to_string();
+    let memory = sum("memory").in_binary();
+    vec![
+        table::name(metadata),
+        cpu.into(),
+        memory.into(),
+        window.into(),
+    ]
 }
 
 pub(crate) struct MeasuredNodes;
@@ -209,7 +230,11 @@ impl Kind for MeasuredNodes {
     const COLUMNS: &'static [Column] = COLUMNS;
 
     fn row(object: &NodeMetrics, _: Timestamp) -> Vec<Cell> {
-        row(&object.metadata, std::iter::once(&object.usage), &object.window)
+        row(
+            &object.metadata,
+            std::iter::once(&object.usage),
+            &object.window,
+        )
     }
 }
 
@@ -223,7 +248,11 @@ impl Kind for MeasuredPods {
     const COLUMNS: &'static [Column] = COLUMNS;
 
     fn row(object: &PodMetrics, _: Timestamp) -> Vec<Cell> {
-        row(&object.metadata, object.containers.iter().map(|container| &container.usage), &object.window)
+        row(
+            &object.metadata,
+            object.containers.iter().map(|container| &container.usage),
+            &object.window,
+        )
     }
 }
 
@@ -237,16 +266,28 @@ mod tests {
     fn amounts_are_written_as_upstream_does() {
         let usage = json!(resource_usage(12_345_678, 3 << 20));
         assert_eq!(usage, json!({"cpu": "12345678n", "memory": "3Mi"}));
-        assert_eq!(json!(resource_usage(2_000_000_000, 1000)), json!({"cpu": "2", "memory": "1k"}));
+        assert_eq!(
+            json!(resource_usage(2_000_000_000, 1000)),
+            json!({"cpu": "2", "memory": "1k"})
+        );
         let pod = PodMetrics::new(
-            ObjectMeta { name: Some("a".to_owned()), ..ObjectMeta::default() },
+            ObjectMeta {
+                name: Some("a".to_owned()),
+                ..ObjectMeta::default()
+            },
             Timestamp::UNIX_EPOCH,
             Duration::from_millis(15_013),
             ["x", "y"]
-                .map(|name| ContainerMetrics { name: name.to_owned(), usage: resource_usage(1_000_000, 4096) })
+                .map(|name| ContainerMetrics {
+                    name: name.to_owned(),
+                    usage: resource_usage(1_000_000, 4096),
+                })
                 .into(),
         );
         assert_eq!(json!(pod)["window"], "15.013s");
-        assert_eq!(MeasuredPods::row(&pod, Timestamp::UNIX_EPOCH), ["a", "2m", "8Ki", "15.013s"]);
+        assert_eq!(
+            MeasuredPods::row(&pod, Timestamp::UNIX_EPOCH),
+            ["a", "2m", "8Ki", "15.013s"]
+        );
     }
 }

@@ -63,13 +63,25 @@ impl Kind for LocalSubjectAccessReviews {
         let mut meta = object.metadata.clone();
         let namespace = meta.namespace.take().unwrap_or_default();
         validate_meta(errors, &meta);
-        let asked = object.spec.resource_attributes.as_ref().map(|asked| asked.namespace.clone().unwrap_or_default());
+        let asked = object
+            .spec
+            .resource_attributes
+            .as_ref()
+            .map(|asked| asked.namespace.clone().unwrap_or_default());
         if let Some(asked) = asked.filter(|asked| *asked != namespace) {
-            errors.invalid(&Path::root("spec.resourceAttributes.namespace"), asked, "must match metadata.namespace");
+            errors.invalid(
+                &Path::root("spec.resourceAttributes.namespace"),
+                asked,
+                "must match metadata.namespace",
+            );
         }
         if let Some(asked) = &object.spec.non_resource_attributes {
             let detail = "disallowed on this kind of request";
-            errors.invalid(&Path::root("spec.nonResourceAttributes"), value(asked), detail);
+            errors.invalid(
+                &Path::root("spec.nonResourceAttributes"),
+                value(asked),
+                detail,
+            );
         }
     }
 }
@@ -81,7 +93,11 @@ impl Kind for SelfSubjectAccessReviews {
 
     fn validate(errors: &mut Errors, object: &SelfSubjectAccessReview) {
         let spec = &object.spec;
-        validate_asked(errors, spec.resource_attributes.as_ref(), spec.non_resource_attributes.as_ref());
+        validate_asked(
+            errors,
+            spec.resource_attributes.as_ref(),
+            spec.non_resource_attributes.as_ref(),
+        );
         validate_meta(errors, &object.metadata);
     }
 }
@@ -91,30 +107,51 @@ fn value<T: serde::Serialize>(object: &T) -> Value {
 }
 
 fn validate_spec(errors: &mut Errors, spec: &SubjectAccessReviewSpec) {
-    validate_asked(errors, spec.resource_attributes.as_ref(), spec.non_resource_attributes.as_ref());
+    validate_asked(
+        errors,
+        spec.resource_attributes.as_ref(),
+        spec.non_resource_attributes.as_ref(),
+    );
     let user = spec.user.as_deref().unwrap_or_default();
     if user.is_empty() && spec.groups.iter().flatten().next().is_none() {
-        errors.invalid(&Path::root("spec.user"), user, "at least one of user or group must be specified");
+        errors.invalid(
+            &Path::root("spec.user"),
+            user,
+            "at least one of user or group must be specified",
+        );
     }
 }
 
-fn validate_asked(errors: &mut Errors, resource: Option<&ResourceAttributes>, path: Option<&NonResourceAttributes>) {
+fn validate_asked(
+    errors: &mut Errors,
+    resource: Option<&ResourceAttributes>,
+    path: Option<&NonResourceAttributes>,
+) {
     match (resource, path) {
         (Some(_), Some(asked)) => {
             let detail = "cannot be specified in combination with resourceAttributes";
-            errors.invalid(&Path::root("spec.nonResourceAttributes"), value(asked), detail);
+            errors.invalid(
+                &Path::root("spec.nonResourceAttributes"),
+                value(asked),
+                detail,
+            );
         }
         (None, None) => {
-            let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+            let detail =
+                "exactly one of nonResourceAttributes or resourceAttributes must be specified";
             errors.invalid(&Path::root("spec.resourceAttributes"), Value::Null, detail);
         }
         _ => {}
     }
     let Some(asked) = resource else { return };
-    let fields =
-        asked.field_selector.as_ref().map(|selector| (&selector.raw_selector, selector.requirements.is_some()));
-    let labels =
-        asked.label_selector.as_ref().map(|selector| (&selector.raw_selector, selector.requirements.is_some()));
+    let fields = asked
+        .field_selector
+        .as_ref()
+        .map(|selector| (&selector.raw_selector, selector.requirements.is_some()));
+    let labels = asked
+        .label_selector
+        .as_ref()
+        .map(|selector| (&selector.raw_selector, selector.requirements.is_some()));
     for (field, selector) in [("fieldSelector", fields), ("labelSelector", labels)] {
         let path = Path::root("spec.resourceAttributes");
         let path = path.child(field);
@@ -129,7 +166,10 @@ fn validate_asked(errors: &mut Errors, resource: Option<&ResourceAttributes>, pa
 }
 
 fn validate_meta(errors: &mut Errors, meta: &ObjectMeta) {
-    let bare = ObjectMeta { managed_fields: meta.managed_fields.clone(), ..ObjectMeta::default() };
+    let bare = ObjectMeta {
+        managed_fields: meta.managed_fields.clone(),
+        ..ObjectMeta::default()
+    };
     if *meta != bare {
         errors.invalid(&Path::root("metadata"), value(meta), "must be empty");
     }
@@ -145,22 +185,38 @@ mod tests {
     fn review_needs_one_kind_of_attributes_and_a_user() {
         let fields = |spec: Value| -> Vec<String> {
             let object = json!({"metadata": {"namespace": "a"}, "spec": spec});
-            let errors = LocalSubjectAccessReviews::create_errors(&crate::decode::decode(object).unwrap().0);
+            let errors =
+                LocalSubjectAccessReviews::create_errors(&crate::decode::decode(object).unwrap().0);
             errors.into_iter().map(|error| error.field).collect()
         };
-        assert!(fields(json!({"user": "jane", "resourceAttributes": {"namespace": "a"}})).is_empty());
+        assert!(
+            fields(json!({"user": "jane", "resourceAttributes": {"namespace": "a"}})).is_empty()
+        );
         assert_eq!(fields(json!({})), ["spec.resourceAttributes", "spec.user"]);
         assert_eq!(
-            fields(json!({"groups": ["a"], "resourceAttributes": {"namespace": "b"}, "nonResourceAttributes": {}})),
-            ["spec.nonResourceAttributes", "spec.resourceAttributes.namespace", "spec.nonResourceAttributes"]
+            fields(json!({
+                "groups": ["a"],
+                "resourceAttributes": {"namespace": "b"},
+                "nonResourceAttributes": {},
+            })),
+            [
+                "spec.nonResourceAttributes",
+                "spec.resourceAttributes.namespace",
+                "spec.nonResourceAttributes"
+            ]
         );
-        let selector = json!({"rawSelector": "a=b", "requirements": [{"key": "a", "operator": "Exists"}]});
+        let selector =
+            json!({"rawSelector": "a=b", "requirements": [{"key": "a", "operator": "Exists"}]});
         assert_eq!(
-            fields(json!({"user": "jane", "resourceAttributes": {"namespace": "a", "labelSelector": selector}})),
+            fields(json!({
+                "user": "jane",
+                "resourceAttributes": {"namespace": "a", "labelSelector": selector},
+            })),
             ["spec.resourceAttributes.labelSelector.rawSelector"]
         );
         let named = json!({"metadata": {"name": "x"}, "spec": {"resourceAttributes": {}}});
-        let errors = SelfSubjectAccessReviews::create_errors(&crate::decode::decode(named).unwrap().0);
+        let errors =
+            SelfSubjectAccessReviews::create_errors(&crate::decode::decode(named).unwrap().0);
         assert_eq!(errors[0].field, "metadata");
     }
 }

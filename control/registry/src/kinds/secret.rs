@@ -29,7 +29,10 @@ impl Kind for Secrets {
 
     fn default(object: &mut Secret) {
         for (key, value) in object.string_data.take().into_iter().flatten() {
-            object.data.get_or_insert_default().insert(key, ByteString(value.into_bytes()));
+            object
+                .data
+                .get_or_insert_default()
+                .insert(key, ByteString(value.into_bytes()));
         }
         if kind(object).is_empty() {
             object.type_ = Some("Opaque".to_owned());
@@ -78,7 +81,12 @@ impl Kind for Secrets {
     fn row(object: &Secret, now: Timestamp) -> Vec<Cell> {
         let entries = object.data.iter().flatten().count();
         let meta = &object.metadata;
-        vec![table::name(meta), Cell::from(kind(object)), Cell::from(entries), table::age(meta, now)]
+        vec![
+            table::name(meta),
+            Cell::from(kind(object)),
+            Cell::from(entries),
+            table::age(meta, now),
+        ]
     }
 
     fn fields(object: &Secret) -> Vec<(&'static str, String)> {
@@ -100,14 +108,22 @@ fn validate_type(errors: &mut Errors, path: &Path<'_>, secret: &Secret) {
     };
     match kind(secret) {
         "kubernetes.io/service-account-token" => {
-            let account = secret.metadata.annotations.as_ref().and_then(|a| a.get(SERVICE_ACCOUNT));
+            let account = secret
+                .metadata
+                .annotations
+                .as_ref()
+                .and_then(|a| a.get(SERVICE_ACCOUNT));
             if account.is_none_or(String::is_empty) {
                 errors.required(&Path::root("metadata.annotations").key(SERVICE_ACCOUNT), "");
             }
         }
         "kubernetes.io/dockercfg" => validate_json(errors, path, secret, ".dockercfg"),
-        "kubernetes.io/dockerconfigjson" => validate_json(errors, path, secret, ".dockerconfigjson"),
-        "kubernetes.io/basic-auth" if entry("username").is_none() && entry("password").is_none() => {
+        "kubernetes.io/dockerconfigjson" => {
+            validate_json(errors, path, secret, ".dockerconfigjson")
+        }
+        "kubernetes.io/basic-auth"
+            if entry("username").is_none() && entry("password").is_none() =>
+        {
             require("username");
             require("password");
         }
@@ -127,7 +143,11 @@ fn validate_json(errors: &mut Errors, path: &Path<'_>, secret: &Secret, key: &st
         None => errors.required(&path.key(key), ""),
         Some(value) => {
             if let Err(error) = skep_json::parse(&value.0) {
-                errors.invalid(&path.key(key), "<secret contents redacted>", &error.to_string());
+                errors.invalid(
+                    &path.key(key),
+                    "<secret contents redacted>",
+                    &error.to_string(),
+                );
             }
         }
     }
@@ -155,14 +175,26 @@ mod tests {
     #[test]
     fn types_require_entries_and_are_immutable() {
         let fields = |value: Value| -> Vec<String> {
-            Secrets::create_errors(&secret(value)).into_iter().map(|error| error.field).collect()
+            Secrets::create_errors(&secret(value))
+                .into_iter()
+                .map(|error| error.field)
+                .collect()
         };
-        assert_eq!(fields(json!({"type": "kubernetes.io/tls"})), ["data[tls.crt]", "data[tls.key]"]);
-        assert_eq!(fields(json!({"type": "kubernetes.io/basic-auth"})), ["data[username]", "data[password]"]);
+        assert_eq!(
+            fields(json!({"type": "kubernetes.io/tls"})),
+            ["data[tls.crt]", "data[tls.key]"]
+        );
+        assert_eq!(
+            fields(json!({"type": "kubernetes.io/basic-auth"})),
+            ["data[username]", "data[password]"]
+        );
         let config = json!({"type": "kubernetes.io/dockercfg", "stringData": {".dockercfg": "{"}});
         assert_eq!(fields(config), ["data[.dockercfg]"]);
         assert!(fields(json!({"type": "mine", "stringData": {"a": "b"}})).is_empty());
         let errors = Secrets::update_errors(&secret(json!({"type": "a"})), &secret(json!({})));
-        assert_eq!(errors[0].message, "Invalid value: \"a\": field is immutable");
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: \"a\": field is immutable"
+        );
     }
 }

@@ -29,13 +29,24 @@ impl Kind for Services {
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Status, Subresource::Proxy];
     const ALLOCATES: bool = true;
     const COLUMNS: &'static [Column] = table::COLUMNS;
-    const FIELDS: &'static [&'static str] = &["metadata.name", "metadata.namespace", "spec.clusterIP", "spec.type"];
+    const FIELDS: &'static [&'static str] = &[
+        "metadata.name",
+        "metadata.namespace",
+        "spec.clusterIP",
+        "spec.type",
+    ];
 
     fn default(object: &mut Service) {
         default_spec(object.spec.get_or_insert_default());
-        let balanced = object.spec.as_ref().is_some_and(|spec| kind(spec) == "LoadBalancer");
+        let balanced = object
+            .spec
+            .as_ref()
+            .is_some_and(|spec| kind(spec) == "LoadBalancer");
         let status = object.status.iter_mut().filter(|_| balanced);
-        for ingress in status.flat_map(|s| &mut s.load_balancer).flat_map(|lb| lb.ingress.iter_mut().flatten()) {
+        for ingress in status
+            .flat_map(|s| &mut s.load_balancer)
+            .flat_map(|lb| lb.ingress.iter_mut().flatten())
+        {
             if ingress.ip.is_some() {
                 ingress.ip_mode.get_or_insert_with(|| "VIP".to_owned());
             }
@@ -44,7 +55,11 @@ impl Kind for Services {
 
     fn set_status(object: &mut Service, from: Option<&Service>) {
         object.status = from.and_then(|from| from.status.clone());
-        object.status.get_or_insert_default().load_balancer.get_or_insert_default();
+        object
+            .status
+            .get_or_insert_default()
+            .load_balancer
+            .get_or_insert_default();
     }
 
     fn prepare_for_update(new: &mut Service, old: &Service) {
@@ -77,7 +92,11 @@ impl Kind for Services {
     }
 
     fn claims(object: &Service) -> Vec<Claim> {
-        object.spec.as_ref().map(allocate::claims).unwrap_or_default()
+        object
+            .spec
+            .as_ref()
+            .map(allocate::claims)
+            .unwrap_or_default()
     }
 
     fn validate(errors: &mut Errors, object: &Service) {
@@ -110,8 +129,15 @@ impl Kind for Services {
     fn fields(object: &Service) -> Vec<(&'static str, String)> {
         let spec = object.spec.as_ref();
         vec![
-            ("spec.clusterIP", spec.and_then(|spec| spec.cluster_ip.clone()).unwrap_or_default()),
-            ("spec.type", spec.map(|spec| kind(spec).to_owned()).unwrap_or_default()),
+            (
+                "spec.clusterIP",
+                spec.and_then(|spec| spec.cluster_ip.clone())
+                    .unwrap_or_default(),
+            ),
+            (
+                "spec.type",
+                spec.map(|spec| kind(spec).to_owned()).unwrap_or_default(),
+            ),
         ]
     }
 }
@@ -128,7 +154,12 @@ fn has_cluster_ips(spec: &ServiceSpec) -> bool {
 
 /// Whether `clusterIP` is `None`.
 fn is_headless(spec: &ServiceSpec) -> bool {
-    spec.cluster_ips.iter().flatten().next().or(spec.cluster_ip.as_ref()).is_some_and(|ip| ip == "None")
+    spec.cluster_ips
+        .iter()
+        .flatten()
+        .next()
+        .or(spec.cluster_ip.as_ref())
+        .is_some_and(|ip| ip == "None")
 }
 
 /// Whether the type may have node ports.
@@ -153,7 +184,11 @@ fn has_health_check_port(spec: &ServiceSpec) -> bool {
 /// Whether the Service can be reached from outside the cluster.
 fn is_external(spec: &ServiceSpec) -> bool {
     may_have_node_ports(spec)
-        || (kind(spec) == "ClusterIP" && spec.external_ips.as_deref().is_some_and(|ips| !ips.is_empty()))
+        || (kind(spec) == "ClusterIP"
+            && spec
+                .external_ips
+                .as_deref()
+                .is_some_and(|ips| !ips.is_empty()))
 }
 
 fn default_spec(spec: &mut ServiceSpec) {
@@ -161,7 +196,9 @@ fn default_spec(spec: &mut ServiceSpec) {
     match spec.session_affinity.as_deref() {
         Some("None") => spec.session_affinity_config = None,
         Some("ClientIP") => {
-            let config = spec.session_affinity_config.get_or_insert_with(SessionAffinityConfig::default);
+            let config = spec
+                .session_affinity_config
+                .get_or_insert_with(SessionAffinityConfig::default);
             let client = config.client_ip.get_or_insert_with(ClientIPConfig::default);
             client.timeout_seconds.get_or_insert(AFFINITY_SECONDS);
         }
@@ -183,7 +220,8 @@ fn default_spec(spec: &mut ServiceSpec) {
         default_text(&mut spec.external_traffic_policy, "Cluster");
     }
     if has_cluster_ips(spec) {
-        spec.internal_traffic_policy.get_or_insert_with(|| "Cluster".to_owned());
+        spec.internal_traffic_policy
+            .get_or_insert_with(|| "Cluster".to_owned());
     }
     if kind(spec) == "LoadBalancer" {
         spec.allocate_load_balancer_node_ports.get_or_insert(true);

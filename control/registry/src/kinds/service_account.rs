@@ -16,13 +16,19 @@ impl Kind for ServiceAccounts {
     const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["sa"];
     const SUBRESOURCES: &'static [Subresource] = &[Subresource::Token];
-    const COLUMNS: &'static [Column] =
-        &[table::NAME, table::number("Secrets", "Number of mountable secrets."), table::AGE];
+    const COLUMNS: &'static [Column] = &[
+        table::NAME,
+        table::number("Secrets", "Number of mountable secrets."),
+        table::AGE,
+    ];
 
     /// Only the names of the Secrets count.
     fn prepare_for_create(object: &mut ServiceAccount) {
         for secret in object.secrets.iter_mut().flatten() {
-            *secret = ObjectReference { name: secret.name.take(), ..ObjectReference::default() };
+            *secret = ObjectReference {
+                name: secret.name.take(),
+                ..ObjectReference::default()
+            };
         }
     }
 
@@ -36,6 +42,10 @@ impl Kind for ServiceAccounts {
 
     fn row(object: &ServiceAccount, now: Timestamp) -> Vec<Cell> {
         let secrets = object.secrets.iter().flatten().count();
-        vec![table::name(&object.metadata), Cell::from(secrets), table::age(&object.metadata, now)]
+        vec![
+            table::name(&object.metadata),
+            Cell::from(secrets),
+            table::age(&object.metadata, now),
+        ]
     }
 }

@@ -13,7 +13,10 @@ use crate::volume_claim;
 use crate::warning;
 use crate::workload::{self, KindNames, not_negative};
 
-const KIND_NAMES: KindNames = KindNames { selector: "statefulset", template: "StatefulSet" };
+const KIND_NAMES: KindNames = KindNames {
+    selector: "statefulset",
+    template: "StatefulSet",
+};
 const UPDATABLE: &str = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
     'updateStrategy', 'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
 
@@ -35,7 +38,11 @@ impl Kind for StatefulSets {
 
     fn set_status(object: &mut StatefulSet, from: Option<&StatefulSet>) {
         object.status = from.and_then(|from| from.status.clone());
-        object.status.get_or_insert_default().available_replicas.get_or_insert(0);
+        object
+            .status
+            .get_or_insert_default()
+            .available_replicas
+            .get_or_insert(0);
     }
 
     with_generations!(StatefulSet);
@@ -51,7 +58,9 @@ impl Kind for StatefulSets {
         if let Some(rolling) = strategy.rolling_update.as_mut() {
             rolling.partition.get_or_insert(0);
         }
-        let retention = spec.persistent_volume_claim_retention_policy.get_or_insert_default();
+        let retention = spec
+            .persistent_volume_claim_retention_policy
+            .get_or_insert_default();
         field::default_text(&mut retention.when_deleted, "Retain");
         field::default_text(&mut retention.when_scaled, "Retain");
         spec.replicas.get_or_insert(1);
@@ -60,26 +69,53 @@ impl Kind for StatefulSets {
             ordinals.start.get_or_insert(0);
         }
         spec.revision_history_limit.get_or_insert(10);
-        spec.volume_claim_templates.iter_mut().flatten().for_each(volume_claim::default_claim);
+        spec.volume_claim_templates
+            .iter_mut()
+            .flatten()
+            .for_each(volume_claim::default_claim);
         workload::default_template(&mut spec.template);
     }
 
     fn validate(errors: &mut Errors, object: &StatefulSet) {
         validate_spec(errors, &Path::root("spec"), &object.spec);
         let path = Path::root("spec.volumeClaimTemplates");
-        for (i, claim) in object.spec.volume_claim_templates.iter().flatten().enumerate() {
-            volume_claim::validate_spec(errors, &path.index(i).child("spec"), &claim.spec.clone().unwrap_or_default());
+        for (i, claim) in object
+            .spec
+            .volume_claim_templates
+            .iter()
+            .flatten()
+            .enumerate()
+        {
+            volume_claim::validate_spec(
+                errors,
+                &path.index(i).child("spec"),
+                &claim.spec.clone().unwrap_or_default(),
+            );
         }
     }
 
     fn warnings(new: &StatefulSet, old: Option<&StatefulSet>) -> Vec<String> {
-        let mut found = workload::template_warnings(&new.spec, old.map(|old| &old.spec), Some(&new.spec.template));
+        let mut found = workload::template_warnings(
+            &new.spec,
+            old.map(|old| &old.spec),
+            Some(&new.spec.template),
+        );
         for (index, claim) in new.spec.volume_claim_templates.iter().flatten().enumerate() {
             let path = format!("spec.volumeClaimTemplates[{index}]");
-            found.extend(claim.spec.iter().flat_map(|spec| warning::claim_spec(&path, spec)));
+            found.extend(
+                claim
+                    .spec
+                    .iter()
+                    .flat_map(|spec| warning::claim_spec(&path, spec)),
+            );
         }
-        if new.spec.revision_history_limit.is_some_and(|limit| limit < 0) {
-            let why = "a negative value retains all historical revisions; a value >= 0 is recommended";
+        if new
+            .spec
+            .revision_history_limit
+            .is_some_and(|limit| limit < 0)
+        {
+            let why =
+                "a negative value retains all historical revisions; a value >= 0 is recommended";
             found.push(format!("spec.revisionHistoryLimit: {why}"));
         }
         found
@@ -87,14 +123,17 @@ impl Kind for StatefulSets {
 
     fn validate_update(errors: &mut Errors, new: &StatefulSet, old: &StatefulSet) {
         validate_spec(errors, &Path::root("spec"), &new.spec);
-        let (spec, was) = (new.spec.clone(), &old.spec);
+        let spec = new.spec.clone();
+        let was = &old.spec;
         let kept = StatefulSetSpec {
             replicas: was.replicas,
             ordinals: was.ordinals.clone(),
             template: was.template.clone(),
             update_strategy: was.update_strategy.clone(),
             revision_history_limit: was.revision_history_limit,
-            persistent_volume_claim_retention_policy: was.persistent_volume_claim_retention_policy.clone(),
+            persistent_volume_claim_retention_policy: was
+                .persistent_volume_claim_retention_policy
+                .clone(),
             min_ready_seconds: was.min_ready_seconds,
             ..spec
         };
@@ -108,7 +147,8 @@ impl Kind for StatefulSets {
     }
 
     fn validate_status_update(errors: &mut Errors, new: &StatefulSet, old: &StatefulSet) {
-        let (status, was) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
+        let status = new.status.clone().unwrap_or_default();
+        let was = old.status.clone().unwrap_or_default();
         let counts = [
             ("replicas", Some(status.replicas)),
             ("readyReplicas", status.ready_replicas),
@@ -116,8 +156,17 @@ impl Kind for StatefulSets {
             ("updatedReplicas", status.updated_replicas),
             ("availableReplicas", status.available_replicas),
         ];
-        workload::validate_counts(errors, &counts, status.replicas, status.ready_replicas.unwrap_or(0));
-        not_negative(errors, &Path::root("status.observedGeneration"), status.observed_generation);
+        workload::validate_counts(
+            errors,
+            &counts,
+            status.replicas,
+            status.ready_replicas.unwrap_or(0),
+        );
+        not_negative(
+            errors,
+            &Path::root("status.observedGeneration"),
+            status.observed_generation,
+        );
         workload::validate_collisions(errors, status.collision_count, was.collision_count);
     }
 
@@ -134,9 +183,14 @@ impl Kind for StatefulSets {
     }
 
     fn row(object: &StatefulSet, now: Timestamp) -> Vec<Cell> {
-        let ready = object.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or(0);
+        let ready = object
+            .status
+            .as_ref()
+            .and_then(|status| status.ready_replicas)
+            .unwrap_or(0);
         let wanted = object.spec.replicas.unwrap_or(0);
-        let [containers, images, _] = workload::wide_cells(Some(&object.spec.template), String::new());
+        let [containers, images, _] =
+            workload::wide_cells(Some(&object.spec.template), String::new());
         vec![
             table::name(&object.metadata),
             Cell::from(format!("{ready}/{wanted}")),
@@ -154,23 +208,54 @@ fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &StatefulSetSpec) {
         "OrderedReady" | "Parallel" => {}
         other => errors.invalid(&at, other, "must be 'OrderedReady' or 'Parallel'"),
     }
-    validate_strategy(errors, &path.child("updateStrategy"), &spec.update_strategy.clone().unwrap_or_default());
-    let retention = spec.persistent_volume_claim_retention_policy.clone().unwrap_or_default();
-    for (field, policy) in [("whenDeleted", retention.when_deleted), ("whenScaled", retention.when_scaled)] {
+    validate_strategy(
+        errors,
+        &path.child("updateStrategy"),
+        &spec.update_strategy.clone().unwrap_or_default(),
+    );
+    let retention = spec
+        .persistent_volume_claim_retention_policy
+        .clone()
+        .unwrap_or_default();
+    for (field, policy) in [
+        ("whenDeleted", retention.when_deleted),
+        ("whenScaled", retention.when_scaled),
+    ] {
         let at = path.child("persistentVolumeClaimRetentionPolicy");
-        errors.one_of(&at.child(field), policy.as_deref().unwrap_or_default(), &["Delete", "Retain"]);
+        errors.one_of(
+            &at.child(field),
+            policy.as_deref().unwrap_or_default(),
+            &["Delete", "Retain"],
+        );
     }
-    not_negative(errors, &path.child("replicas"), spec.replicas.map(i64::from));
-    not_negative(errors, &path.child("minReadySeconds"), spec.min_ready_seconds.map(i64::from));
+    not_negative(
+        errors,
+        &path.child("replicas"),
+        spec.replicas.map(i64::from),
+    );
+    not_negative(
+        errors,
+        &path.child("minReadySeconds"),
+        spec.min_ready_seconds.map(i64::from),
+    );
     let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start);
     not_negative(errors, &path.child("ordinals.start"), start.map(i64::from));
     let service = spec.service_name.as_deref().unwrap_or_default();
     if !service.is_empty() {
-        errors.invalid_each(&path.child("serviceName"), service, super::Services::validate_name(service, false));
+        errors.invalid_each(
+            &path.child("serviceName"),
+            service,
+            super::Services::validate_name(service, false),
+        );
     }
     workload::validate_selector(errors, &path.child("selector"), &spec.selector, KIND_NAMES);
     let at = path.child("template");
-    workload::validate_selection(errors, &at, LabelSelector::from_api(&spec.selector).ok().as_ref(), &spec.template);
+    workload::validate_selection(
+        errors,
+        &at,
+        LabelSelector::from_api(&spec.selector).ok().as_ref(),
+        &spec.template,
+    );
     workload::validate_template(errors, &at, &with_claims(spec));
     workload::validate_restarts_always(errors, &at.child("spec"), &spec.template, KIND_NAMES);
 }
@@ -185,22 +270,40 @@ fn with_claims(spec: &StatefulSetSpec) -> PodTemplateSpec {
     for claim in spec.volume_claim_templates.iter().flatten() {
         let name = claim.metadata.name.clone().unwrap_or_default();
         volumes.retain(|volume| volume.name != name);
-        let source = PersistentVolumeClaimVolumeSource { claim_name: name.clone(), ..Default::default() };
-        volumes.push(Volume { name, persistent_volume_claim: Some(source), ..Default::default() });
+        let source = PersistentVolumeClaimVolumeSource {
+            claim_name: name.clone(),
+            ..Default::default()
+        };
+        volumes.push(Volume {
+            name,
+            persistent_volume_claim: Some(source),
+            ..Default::default()
+        });
     }
     template
 }
 
 fn validate_strategy(errors: &mut Errors, path: &Path<'_>, strategy: &StatefulSetUpdateStrategy) {
     let at = path.child("rollingUpdate");
-    match (strategy.type_.as_deref().unwrap_or_default(), &strategy.rolling_update) {
+    match (
+        strategy.type_.as_deref().unwrap_or_default(),
+        &strategy.rolling_update,
+    ) {
         ("", _) => errors.required(path, ""),
         ("OnDelete", Some(rolling)) => {
             let value = serde_json::to_value(rolling).unwrap_or_default();
-            errors.invalid(&at, value, "only allowed for updateStrategy 'RollingUpdate'");
+            errors.invalid(
+                &at,
+                value,
+                "only allowed for updateStrategy 'RollingUpdate'",
+            );
         }
         ("RollingUpdate", Some(rolling)) => {
-            not_negative(errors, &at.child("partition"), rolling.partition.map(i64::from));
+            not_negative(
+                errors,
+                &at.child("partition"),
+                rolling.partition.map(i64::from),
+            );
             if let Some(share) = &rolling.max_unavailable {
                 let at = at.child("maxUnavailable");
                 workload::validate_share(errors, &at, share);
@@ -226,12 +329,30 @@ mod tests {
     use crate::field::texts;
 
     fn stateful_set(change: impl FnOnce(&mut Value)) -> StatefulSet {
-        let mut value = json!({"metadata": {"name": "s"}, "spec": {
-            "selector": {"matchLabels": {"app": "s"}}, "serviceName": "s",
-            "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"],
-                "resources": {"requests": {"storage": "1Gi"}}}}],
-            "template": {"metadata": {"labels": {"app": "s"}}, "spec": {"containers": [{"name": "c", "image": "i",
-                "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}}}});
+        let mut value = json!({
+            "metadata": {"name": "s"},
+            "spec": {
+                "selector": {"matchLabels": {"app": "s"}},
+                "serviceName": "s",
+                "volumeClaimTemplates": [{
+                    "metadata": {"name": "data"},
+                    "spec": {
+                        "accessModes": ["ReadWriteOnce"],
+                        "resources": {"requests": {"storage": "1Gi"}},
+                    },
+                }],
+                "template": {
+                    "metadata": {"labels": {"app": "s"}},
+                    "spec": {
+                        "containers": [{
+                            "name": "c",
+                            "image": "i",
+                            "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+                        }],
+                    },
+                },
+            },
+        });
         change(&mut value);
         StatefulSets::defaulted(value)
     }
@@ -239,29 +360,51 @@ mod tests {
     #[test]
     fn claim_templates_count_as_volumes_and_defaults_match_upstream() {
         let object = stateful_set(|_| {});
-        assert_eq!(texts(&StatefulSets::create_errors(&object)), Vec::<String>::new());
+        assert_eq!(
+            texts(&StatefulSets::create_errors(&object)),
+            Vec::<String>::new()
+        );
         let spec = serde_json::to_value(&object.spec).unwrap();
-        assert_eq!(spec["updateStrategy"], json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}));
+        assert_eq!(
+            spec["updateStrategy"],
+            json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0}})
+        );
         assert_eq!(
             spec["persistentVolumeClaimRetentionPolicy"],
             json!({"whenDeleted": "Retain", "whenScaled": "Retain"})
         );
-        assert_eq!(spec["volumeClaimTemplates"][0]["spec"]["volumeMode"], "Filesystem");
-        assert_eq!(spec["volumeClaimTemplates"][0]["status"]["phase"], "Pending");
+        assert_eq!(
+            spec["volumeClaimTemplates"][0]["spec"]["volumeMode"],
+            "Filesystem"
+        );
+        assert_eq!(
+            spec["volumeClaimTemplates"][0]["status"]["phase"],
+            "Pending"
+        );
     }
 
     #[test]
     fn most_of_the_spec_is_immutable() {
         let old = stateful_set(|_| {});
         let new = stateful_set(|v| v["spec"]["replicas"] = json!(3));
-        assert_eq!(texts(&StatefulSets::update_errors(&new, &old)), Vec::<String>::new());
+        assert_eq!(
+            texts(&StatefulSets::update_errors(&new, &old)),
+            Vec::<String>::new()
+        );
         let new = stateful_set(|v| v["spec"]["serviceName"] = json!("t"));
-        assert_eq!(texts(&StatefulSets::update_errors(&new, &old)), [format!("spec: Forbidden: {UPDATABLE}")]);
-        let new = stateful_set(|v| v["spec"]["updateStrategy"] = json!({"type": "OnDelete", "rollingUpdate": {}}));
+        assert_eq!(
+            texts(&StatefulSets::update_errors(&new, &old)),
+            [format!("spec: Forbidden: {UPDATABLE}")]
+        );
+        let new = stateful_set(|v| {
+            v["spec"]["updateStrategy"] = json!({"type": "OnDelete", "rollingUpdate": {}})
+        });
         assert_eq!(
             texts(&StatefulSets::create_errors(&new)),
-            ["spec.updateStrategy.rollingUpdate: Invalid value: {\"partition\":0}: only allowed for updateStrategy \
-              'RollingUpdate'"]
+            [
+                "spec.updateStrategy.rollingUpdate: Invalid value: {\"partition\":0}: only allowed for updateStrategy \
+              'RollingUpdate'"
+            ]
         );
     }
 }

@@ -17,8 +17,10 @@ pub(crate) struct StorageClasses;
 
 const PARAMETERS_MAX: usize = 512;
 const PARAMETER_BYTES_MAX: usize = 256 * 1024;
-const DEFAULT_ANNOTATIONS: [&str; 2] =
-    ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
+const DEFAULT_ANNOTATIONS: [&str; 2] = [
+    "storageclass.kubernetes.io/is-default-class",
+    "storageclass.beta.kubernetes.io/is-default-class",
+];
 
 impl Kind for StorageClasses {
     type Object = StorageClass;
@@ -29,14 +31,21 @@ impl Kind for StorageClasses {
         table::NAME,
         table::text("Provisioner", "Provisioner of the volumes."),
         table::text("ReclaimPolicy", "Reclaim policy for released volumes."),
-        table::text("VolumeBindingMode", "When volumes are provisioned and bound."),
+        table::text(
+            "VolumeBindingMode",
+            "When volumes are provisioned and bound.",
+        ),
         table::boolean("AllowVolumeExpansion", "Whether volumes can be expanded."),
         table::AGE,
     ];
 
     fn default(object: &mut StorageClass) {
-        object.reclaim_policy.get_or_insert_with(|| "Delete".to_owned());
-        object.volume_binding_mode.get_or_insert_with(|| "Immediate".to_owned());
+        object
+            .reclaim_policy
+            .get_or_insert_with(|| "Delete".to_owned());
+        object
+            .volume_binding_mode
+            .get_or_insert_with(|| "Immediate".to_owned());
     }
 
     fn validate(errors: &mut Errors, object: &StorageClass) {
@@ -44,30 +53,52 @@ impl Kind for StorageClasses {
         if object.provisioner.is_empty() {
             errors.required(&path, "");
         } else {
-            errors.invalid_each(&path, &object.provisioner, names::qualified_name(&object.provisioner.to_lowercase()));
+            errors.invalid_each(
+                &path,
+                &object.provisioner,
+                names::qualified_name(&object.provisioner.to_lowercase()),
+            );
         }
         validate_parameters(errors, object.parameters.as_ref());
-        let policy = object.reclaim_policy.as_deref().filter(|policy| !policy.is_empty());
+        let policy = object
+            .reclaim_policy
+            .as_deref()
+            .filter(|policy| !policy.is_empty());
         errors.one_of(&Path::root("reclaimPolicy"), policy, &["Delete", "Retain"]);
         let path = Path::root("volumeBindingMode");
         match object.volume_binding_mode.as_deref() {
             Some("Immediate" | "WaitForFirstConsumer") => {}
             None => errors.required(&path, ""),
-            Some(other) => errors.not_supported(&path, other, &["Immediate", "WaitForFirstConsumer"]),
+            Some(other) => {
+                errors.not_supported(&path, other, &["Immediate", "WaitForFirstConsumer"])
+            }
         }
-        validate_topologies(errors, object.allowed_topologies.as_deref().unwrap_or_default());
+        validate_topologies(
+            errors,
+            object.allowed_topologies.as_deref().unwrap_or_default(),
+        );
     }
 
     fn validate_update(errors: &mut Errors, new: &StorageClass, old: &StorageClass) {
         Self::validate(errors, new);
-        if new.parameters.clone().unwrap_or_default() != old.parameters.clone().unwrap_or_default() {
-            errors.forbidden(&Path::root("parameters"), "updates to parameters are forbidden.");
+        if new.parameters.clone().unwrap_or_default() != old.parameters.clone().unwrap_or_default()
+        {
+            errors.forbidden(
+                &Path::root("parameters"),
+                "updates to parameters are forbidden.",
+            );
         }
         if new.provisioner != old.provisioner {
-            errors.forbidden(&Path::root("provisioner"), "updates to provisioner are forbidden.");
+            errors.forbidden(
+                &Path::root("provisioner"),
+                "updates to provisioner are forbidden.",
+            );
         }
         if new.reclaim_policy != old.reclaim_policy {
-            errors.forbidden(&Path::root("reclaimPolicy"), "updates to reclaimPolicy are forbidden.");
+            errors.forbidden(
+                &Path::root("reclaimPolicy"),
+                "updates to reclaimPolicy are forbidden.",
+            );
         }
         if new.volume_binding_mode != old.volume_binding_mode {
             let now = new.volume_binding_mode.as_deref().unwrap_or_default();
@@ -81,12 +112,18 @@ impl Kind for StorageClasses {
 
     fn row(object: &StorageClass, now: Timestamp) -> Vec<Cell> {
         let annotations = object.metadata.annotations.as_ref();
-        let is_default = DEFAULT_ANNOTATIONS
-            .iter()
-            .any(|key| annotations.and_then(|annotations| annotations.get(*key)).is_some_and(|value| value == "true"));
+        let is_default = DEFAULT_ANNOTATIONS.iter().any(|key| {
+            annotations
+                .and_then(|annotations| annotations.get(*key))
+                .is_some_and(|value| value == "true")
+        });
         let name = object.metadata.name.as_deref().unwrap_or_default();
         vec![
-            if is_default { Cell::from(format!("{name} (default)")) } else { Cell::from(name) },
+            if is_default {
+                Cell::from(format!("{name} (default)"))
+            } else {
+                Cell::from(name)
+            },
             Cell::from(object.provisioner.as_str()),
             Cell::from(object.reclaim_policy.as_deref().unwrap_or("Delete")),
             Cell::from(object.volume_binding_mode.as_deref().unwrap_or("Immediate")),
@@ -105,7 +142,12 @@ fn validate_parameters(errors: &mut Errors, parameters: Option<&BTreeMap<String,
     if let Some(key) = parameters.keys().find(|key| key.is_empty()) {
         errors.invalid(&path, key.as_str(), "field can not be empty.");
     }
-    if parameters.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > PARAMETER_BYTES_MAX {
+    if parameters
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum::<usize>()
+        > PARAMETER_BYTES_MAX
+    {
         errors.too_long(&path, PARAMETER_BYTES_MAX);
     }
 }
@@ -127,7 +169,11 @@ fn validate_topologies(errors: &mut Errors, terms: &[TopologySelectorTerm]) {
             }
             if values.len() < expression.values.len() {
                 let mut earlier = BTreeSet::new();
-                for (index, value) in expression.values.iter().enumerate().filter(|(_, value)| !earlier.insert(*value))
+                for (index, value) in expression
+                    .values
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, value)| !earlier.insert(*value))
                 {
                     errors.duplicate(&path.child("values").index(index), value.as_str());
                 }
@@ -158,7 +204,10 @@ mod tests {
         let good = class(json!({"metadata": {"name": "a"}, "provisioner": "example.com/Disk"}));
         assert!(texts(&StorageClasses::create_errors(&good)).is_empty());
         let bad = class(json!({
-            "provisioner": "", "reclaimPolicy": "Recycle", "volumeBindingMode": "Later", "parameters": {"": "a"},
+            "provisioner": "",
+            "reclaimPolicy": "Recycle",
+            "volumeBindingMode": "Later",
+            "parameters": {"": "a"},
             "allowedTopologies": [{"matchLabelExpressions": [{"key": "zone", "values": []}]}],
         }));
         assert_eq!(
@@ -172,7 +221,8 @@ mod tests {
                 "allowedTopologies[0].matchLabelExpressions[0].values: Required value",
             ]
         );
-        let other = class(json!({"provisioner": "b", "parameters": {"a": "b"}, "reclaimPolicy": "Retain"}));
+        let other =
+            class(json!({"provisioner": "b", "parameters": {"a": "b"}, "reclaimPolicy": "Retain"}));
         assert_eq!(
             texts(&StorageClasses::update_errors(&other, &good)),
             [
@@ -186,7 +236,12 @@ mod tests {
     #[test]
     fn default_class_is_marked_in_the_table() {
         let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
-        let class = class(json!({"metadata": {"name": "a", "annotations": annotations}, "provisioner": "b"}));
-        assert_eq!(StorageClasses::row(&class, Timestamp::UNIX_EPOCH)[0], Cell::from("a (default)"));
+        let class = class(
+            json!({"metadata": {"name": "a", "annotations": annotations}, "provisioner": "b"}),
+        );
+        assert_eq!(
+            StorageClasses::row(&class, Timestamp::UNIX_EPOCH)[0],
+            Cell::from("a (default)")
+        );
     }
 }

@@ -28,7 +28,8 @@ impl Kind for StorageVersionMigrations {
     with_status!(StorageVersionMigration);
 
     fn validate(errors: &mut Errors, object: &StorageVersionMigration) {
-        let (path, (resource, group)) = (Path::root("spec.resource"), resource(object));
+        let path = Path::root("spec.resource");
+        let (resource, group) = resource(object);
         match resource {
             "" => errors.required(&path.child("resource"), "resource is required to be set"),
             name => errors.invalid_each(&path.child("resource"), name, names::dns1035_label(name)),
@@ -36,15 +37,28 @@ impl Kind for StorageVersionMigrations {
         errors.optional_name(&path.child("group"), Some(group), names::dns1123_subdomain);
     }
 
-    fn validate_update(errors: &mut Errors, new: &StorageVersionMigration, old: &StorageVersionMigration) {
+    fn validate_update(
+        errors: &mut Errors,
+        new: &StorageVersionMigration,
+        old: &StorageVersionMigration,
+    ) {
         Self::validate(errors, new);
         errors.immutable(&Path::root("spec"), &new.spec, &old.spec);
     }
 
-    fn validate_status_update(errors: &mut Errors, new: &StorageVersionMigration, old: &StorageVersionMigration) {
-        let (path, version) = (Path::root("status.resourceVersion"), checkpoint(new));
+    fn validate_status_update(
+        errors: &mut Errors,
+        new: &StorageVersionMigration,
+        old: &StorageVersionMigration,
+    ) {
+        let path = Path::root("status.resourceVersion");
+        let version = checkpoint(new);
         if version.starts_with('0') || !version.bytes().all(|byte| byte.is_ascii_digit()) {
-            errors.invalid(&path, version, &format!("resource version is not well formed: {version}"));
+            errors.invalid(
+                &path,
+                version,
+                &format!("resource version is not well formed: {version}"),
+            );
         }
         if !checkpoint(old).is_empty() {
             errors.immutable(&path, &version, &checkpoint(old));
@@ -52,11 +66,17 @@ impl Kind for StorageVersionMigrations {
         let path = Path::root("status.conditions");
         validate_conditions(errors, &path, conditions(new));
         if is_true(new, "Succeeded") && is_true(new, "Failed") {
-            errors.inconsistent(&path, "Both success and failed conditions cannot be true at the same time");
+            errors.inconsistent(
+                &path,
+                "Both success and failed conditions cannot be true at the same time",
+            );
         }
         for (type_, name) in [("Succeeded", "Success"), ("Failed", "Failed")] {
             if is_true(old, type_) && !is_true(new, type_) {
-                errors.inconsistent(&path, &format!("{name} condition cannot be set to false once it is true"));
+                errors.inconsistent(
+                    &path,
+                    &format!("{name} condition cannot be set to false once it is true"),
+                );
             }
         }
     }
@@ -66,26 +86,47 @@ impl Kind for StorageVersionMigrations {
             (resource, "") => resource.to_owned(),
             (resource, group) => format!("{resource}.{group}"),
         };
-        let state = ["Succeeded", "Failed", "Running"].into_iter().find(|type_| is_true(object, type_));
-        vec![table::name(&object.metadata), Cell::from(resource), Cell::from(state.unwrap_or("Unknown"))]
+        let state = ["Succeeded", "Failed", "Running"]
+            .into_iter()
+            .find(|type_| is_true(object, type_));
+        vec![
+            table::name(&object.metadata),
+            Cell::from(resource),
+            Cell::from(state.unwrap_or("Unknown")),
+        ]
     }
 }
 
 /// The resource and its group.
 fn resource(migration: &StorageVersionMigration) -> (&str, &str) {
-    migration.spec.as_ref().map_or(("", ""), |spec| (spec.resource.resource.as_str(), spec.resource.group.as_str()))
+    migration.spec.as_ref().map_or(("", ""), |spec| {
+        (
+            spec.resource.resource.as_str(),
+            spec.resource.group.as_str(),
+        )
+    })
 }
 
 fn checkpoint(migration: &StorageVersionMigration) -> &str {
-    migration.status.as_ref().and_then(|status| status.resource_version.as_deref()).unwrap_or_default()
+    migration
+        .status
+        .as_ref()
+        .and_then(|status| status.resource_version.as_deref())
+        .unwrap_or_default()
 }
 
 fn conditions(migration: &StorageVersionMigration) -> &[Condition] {
-    migration.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default()
+    migration
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.as_deref())
+        .unwrap_or_default()
 }
 
 fn is_true(migration: &StorageVersionMigration, type_: &str) -> bool {
-    conditions(migration).iter().any(|condition| condition.type_ == type_ && condition.status == "True")
+    conditions(migration)
+        .iter()
+        .any(|condition| condition.type_ == type_ && condition.status == "True")
 }
 
 #[cfg(test)]
@@ -98,17 +139,35 @@ mod tests {
     #[test]
     fn the_checkpoint_and_the_outcome_are_final() {
         let with = |version: &str, types: &[&str]| {
-            let condition = |type_| json!({"type": type_, "status": "True", "reason": "R", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+            let condition = |type_| {
+                json!({
+                    "type": type_,
+                    "status": "True",
+                    "reason": "R",
+                    "lastTransitionTime": "2026-01-01T00:00:00Z",
+                })
+            };
             let conditions: Value = types.iter().map(condition).collect();
             StorageVersionMigrations::defaulted(
                 json!({"status": {"resourceVersion": version, "conditions": conditions}}),
             )
         };
-        let errors = |new, old| texts(&StorageVersionMigrations::status_update_errors(&new, &old)).join("\n");
-        assert_eq!(errors(with("7", &["Running", "Succeeded"]), with("", &["Running"])), "");
+        let errors = |new, old| {
+            texts(&StorageVersionMigrations::status_update_errors(&new, &old)).join("\n")
+        };
+        assert_eq!(
+            errors(with("7", &["Running", "Succeeded"]), with("", &["Running"])),
+            ""
+        );
         assert!(errors(with("07", &[]), with("", &[])).contains("not well formed"));
         assert!(errors(with("8", &[]), with("7", &[])).contains("field is immutable"));
-        assert!(errors(with("7", &["Succeeded", "Failed"]), with("7", &[])).contains("at the same time"));
-        assert!(errors(with("7", &[]), with("7", &["Failed"])).contains("Failed condition cannot be set to false"));
+        assert!(
+            errors(with("7", &["Succeeded", "Failed"]), with("7", &[]))
+                .contains("at the same time")
+        );
+        assert!(
+            errors(with("7", &[]), with("7", &["Failed"]))
+                .contains("Failed condition cannot be set to false")
+        );
     }
 }

@@ -19,7 +19,11 @@ impl Kind for VolumeAttributesClasses {
 
     const RETURNS_DELETED: bool = true;
     const SHORT_NAMES: &'static [&'static str] = &["vac"];
-    const COLUMNS: &'static [Column] = &[table::NAME, table::text("DriverName", "Name of the CSI driver."), table::AGE];
+    const COLUMNS: &'static [Column] = &[
+        table::NAME,
+        table::text("DriverName", "Name of the CSI driver."),
+        table::AGE,
+    ];
 
     fn validate(errors: &mut Errors, object: &VolumeAttributesClass) {
         names::validate_csi_driver(errors, &Path::root("driverName"), &object.driver_name);
@@ -32,22 +36,41 @@ impl Kind for VolumeAttributesClasses {
         if parameters.contains_key("") {
             errors.invalid(&path, "", "field can not be empty.");
         }
-        if parameters.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > PARAMETER_BYTES_MAX {
+        if parameters
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum::<usize>()
+            > PARAMETER_BYTES_MAX
+        {
             errors.too_long(&path, PARAMETER_BYTES_MAX);
         }
     }
 
-    fn validate_update(errors: &mut Errors, new: &VolumeAttributesClass, old: &VolumeAttributesClass) {
+    fn validate_update(
+        errors: &mut Errors,
+        new: &VolumeAttributesClass,
+        old: &VolumeAttributesClass,
+    ) {
         if new.driver_name != old.driver_name {
-            errors.forbidden(&Path::root("driverName"), "updates to driverName are forbidden.");
+            errors.forbidden(
+                &Path::root("driverName"),
+                "updates to driverName are forbidden.",
+            );
         }
         if new.parameters != old.parameters {
-            errors.forbidden(&Path::root("parameters"), "updates to parameters are forbidden.");
+            errors.forbidden(
+                &Path::root("parameters"),
+                "updates to parameters are forbidden.",
+            );
         }
     }
 
     fn row(object: &VolumeAttributesClass, now: Timestamp) -> Vec<Cell> {
-        vec![table::name(&object.metadata), Cell::from(object.driver_name.as_str()), table::age(&object.metadata, now)]
+        vec![
+            table::name(&object.metadata),
+            Cell::from(object.driver_name.as_str()),
+            table::age(&object.metadata, now),
+        ]
     }
 }
 
@@ -64,8 +87,17 @@ mod tests {
         };
         assert!(VolumeAttributesClasses::create_errors(&class("1")).is_empty());
         let errors = VolumeAttributesClasses::update_errors(&class("2"), &class("1"));
-        assert_eq!(errors[0].message, "Forbidden: updates to parameters are forbidden.");
-        let none = VolumeAttributesClass { parameters: None, ..class("1") };
-        assert_eq!(VolumeAttributesClasses::create_errors(&none)[0].field, "parameters");
+        assert_eq!(
+            errors[0].message,
+            "Forbidden: updates to parameters are forbidden."
+        );
+        let none = VolumeAttributesClass {
+            parameters: None,
+            ..class("1")
+        };
+        assert_eq!(
+            VolumeAttributesClasses::create_errors(&none)[0].field,
+            "parameters"
+        );
     }
 }

@@ -21,7 +21,8 @@ pub(super) fn merge(
     order: Option<&[Value]>,
     field: &PatchMeta<'_>,
 ) -> Result<Vec<Value>, PatchError> {
-    let (strategy, node) = (field.list_strategy, field.node.item());
+    let strategy = field.list_strategy;
+    let node = field.node.item();
     if order.is_some_and(|order| !order.is_empty() && !is_in_order(patch, order, strategy)) {
         return Err(PatchError::OutOfOrder(name.to_owned()));
     }
@@ -43,7 +44,9 @@ fn new_items(patch: &[Value], node: SchemaNode<'_>) -> Result<Vec<Value>, PatchE
         match item {
             Value::Object(item) => match directive(item)? {
                 Some(Directive::Replace | Directive::Delete) => {}
-                Some(Directive::Merge) | None => items.push(Value::Object(merge_map(Map::new(), item, node)?)),
+                Some(Directive::Merge) | None => {
+                    items.push(Value::Object(merge_map(Map::new(), item, node)?))
+                }
             },
             value => items.push(value.clone()),
         }
@@ -55,7 +58,11 @@ fn new_items(patch: &[Value], node: SchemaNode<'_>) -> Result<Vec<Value>, PatchE
 fn merge_set(mut old: Vec<Value>, patch: &[Value]) -> (Vec<Value>, usize) {
     let known = old.len();
     let mut seen: HashSet<&Value> = old.iter().collect();
-    let added: Vec<Value> = patch.iter().filter(|value| seen.insert(value)).cloned().collect();
+    let added: Vec<Value> = patch
+        .iter()
+        .filter(|value| seen.insert(value))
+        .cloned()
+        .collect();
     old.extend(added);
     (old, known)
 }
@@ -69,9 +76,12 @@ fn merge_keyed(
     node: SchemaNode<'_>,
 ) -> Result<(Vec<Value>, usize), PatchError> {
     let mut plain: Vec<&Map<String, Value>> = Vec::with_capacity(patch.len());
-    let (mut replace, mut deleted) = (false, HashSet::new());
+    let mut replace = false;
+    let mut deleted = HashSet::new();
     for item in patch {
-        let item = item.as_object().ok_or_else(|| PatchError::NotAnObject(format!("an element of {name}")))?;
+        let item = item
+            .as_object()
+            .ok_or_else(|| PatchError::NotAnObject(format!("an element of {name}")))?;
         match directive(item)? {
             Some(Directive::Replace) => replace = true,
             Some(Directive::Delete) => {
@@ -85,8 +95,10 @@ fn merge_keyed(
     }
     old.retain(|item| item.get(key).is_none_or(|id| !deleted.contains(id)));
     let known = old.len();
-    let mut places: HashMap<Value, usize> =
-        positions(&old, ListStrategy::ByKey(key)).into_iter().map(|(id, place)| (id.clone(), place)).collect();
+    let mut places: HashMap<Value, usize> = positions(&old, ListStrategy::ByKey(key))
+        .into_iter()
+        .map(|(id, place)| (id.clone(), place))
+        .collect();
     let mut merges: HashMap<&Value, usize> = HashMap::new();
     for item in plain {
         let id = key_of(item, name, key)?;
@@ -110,8 +122,15 @@ fn merge_keyed(
     Ok((old, known))
 }
 
-fn key_of<'a>(item: &'a Map<String, Value>, list: &str, key: &str) -> Result<&'a Value, PatchError> {
-    item.get(key).ok_or_else(|| PatchError::NoMergeKey { list: list.to_owned(), key: key.to_owned() })
+fn key_of<'a>(
+    item: &'a Map<String, Value>,
+    list: &str,
+    key: &str,
+) -> Result<&'a Value, PatchError> {
+    item.get(key).ok_or_else(|| PatchError::NoMergeKey {
+        list: list.to_owned(),
+        key: key.to_owned(),
+    })
 }
 
 /// Removes values from a list.
@@ -132,25 +151,44 @@ fn identity<'a>(item: &'a Value, strategy: ListStrategy<'_>) -> Option<&'a Value
 
 /// The first position of each identity.
 fn positions<'a>(items: &'a [Value], strategy: ListStrategy<'_>) -> HashMap<&'a Value, usize> {
-    items.iter().enumerate().rev().filter_map(|(place, item)| Some((identity(item, strategy)?, place))).collect()
+    items
+        .iter()
+        .enumerate()
+        .rev()
+        .filter_map(|(place, item)| Some((identity(item, strategy)?, place)))
+        .collect()
 }
 
 /// Whether the patch's elements, except directives, are in this order.
 fn is_in_order(patch: &[Value], order: &[Value], strategy: ListStrategy<'_>) -> bool {
     let mut order = order.iter();
-    let mut items = patch.iter().filter(|item| item.get(super::DIRECTIVE).is_none());
-    items
-        .all(|item| identity(item, strategy).is_some_and(|id| order.any(|other| identity(other, strategy) == Some(id))))
+    let mut items = patch
+        .iter()
+        .filter(|item| item.get(super::DIRECTIVE).is_none());
+    items.all(|item| {
+        identity(item, strategy)
+            .is_some_and(|id| order.any(|other| identity(other, strategy) == Some(id)))
+    })
 }
 
 /// Sorts the elements by `order`. Server-only elements keep their position relative to the first
 /// `known` elements, so a new element comes before them.
-pub(super) fn reorder(items: Vec<Value>, order: &[Value], known: usize, strategy: ListStrategy<'_>) -> Vec<Value> {
-    let (ranks, before) = (positions(order, strategy), positions(items.get(..known).unwrap_or_default(), strategy));
-    let place =
-        |item| identity(item, strategy).map_or((None, None), |id| (ranks.get(id).copied(), before.get(id).copied()));
+pub(super) fn reorder(
+    items: Vec<Value>,
+    order: &[Value],
+    known: usize,
+    strategy: ListStrategy<'_>,
+) -> Vec<Value> {
+    let ranks = positions(order, strategy);
+    let before = positions(items.get(..known).unwrap_or_default(), strategy);
+    let place = |item| {
+        identity(item, strategy).map_or((None, None), |id| {
+            (ranks.get(id).copied(), before.get(id).copied())
+        })
+    };
     let places: Vec<_> = items.iter().map(place).collect();
-    let (mut named, mut others) = (Vec::new(), Vec::new());
+    let mut named = Vec::new();
+    let mut others = Vec::new();
     for (item, (rank, was)) in items.into_iter().zip(places) {
         match rank {
             Some(rank) => named.push((rank, was, item)),
@@ -163,7 +201,9 @@ pub(super) fn reorder(items: Vec<Value>, order: &[Value], known: usize, strategy
     let mut sorted = Vec::with_capacity(named.len() + others.len());
     for (_, was, item) in named {
         if let Some(was) = was {
-            while let Some((_, other)) = others.next_if(|(other, _)| other.is_some_and(|other| other < was)) {
+            while let Some((_, other)) =
+                others.next_if(|(other, _)| other.is_some_and(|other| other < was))
+            {
                 sorted.push(other);
             }
         }

@@ -33,7 +33,10 @@ pub(super) struct PatchMeta<'a> {
 
 impl<'a> SchemaNode<'a> {
     pub(super) fn root(shape: &'a ObjectShape) -> Self {
-        Self { shapes: &shape.shapes, id: Some(shape.root) }
+        Self {
+            shapes: &shape.shapes,
+            id: Some(shape.root),
+        }
     }
 
     fn shape(self) -> Option<&'a Shape> {
@@ -41,9 +44,17 @@ impl<'a> SchemaNode<'a> {
     }
 
     pub(super) fn field(self, name: &str) -> PatchMeta<'a> {
-        let plain = |id| PatchMeta { list_strategy: ListStrategy::Atomic, replaced: false, node: Self { id, ..self } };
-        let Some(Shape::Map { fields, rest }) = self.shape() else { return plain(None) };
-        let Some(field) = fields.get(name) else { return plain(*rest) };
+        let plain = |id| PatchMeta {
+            list_strategy: ListStrategy::Atomic,
+            replaced: false,
+            node: Self { id, ..self },
+        };
+        let Some(Shape::Map { fields, rest }) = self.shape() else {
+            return plain(None);
+        };
+        let Some(field) = fields.get(name) else {
+            return plain(*rest);
+        };
         let list_strategy = match (field.patch.strategy, &field.patch.merge_key) {
             (PatchStrategy::Merge, Some(key)) => ListStrategy::ByKey(key),
             (PatchStrategy::Merge, None) => ListStrategy::Set,

@@ -13,35 +13,70 @@ type List = Option<BTreeMap<String, ApiQuantity>>;
 /// actual requests and limits.
 #[must_use]
 pub fn effective_spec(pod: &Pod) -> Cow<'_, PodSpec> {
-    let Some(spec) = &pod.spec else { return Cow::Owned(PodSpec::default()) };
-    let Some(status) = &pod.status else { return Cow::Borrowed(spec) };
-    let infeasible =
-        status.conditions.iter().flatten().any(|condition| {
-            condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
-        });
-    let statuses = || status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    let Some(spec) = &pod.spec else {
+        return Cow::Owned(PodSpec::default());
+    };
+    let Some(status) = &pod.status else {
+        return Cow::Borrowed(spec);
+    };
+    let infeasible = status.conditions.iter().flatten().any(|condition| {
+        condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible")
+    });
+    let statuses = || {
+        status
+            .container_statuses
+            .iter()
+            .chain(&status.init_container_statuses)
+            .flatten()
+    };
     let resized = |container: &Container| {
         let sidecar = container.restart_policy.as_deref() == Some("Always");
-        let current = statuses().find(|status| status.name == container.name && status.resources.is_some())?;
-        let is_init = spec.init_containers.iter().flatten().any(|init| init.name == container.name);
-        (sidecar || !is_init).then(|| largest(container, current, infeasible)).flatten()
+        let current = statuses()
+            .find(|status| status.name == container.name && status.resources.is_some())?;
+        let is_init = spec
+            .init_containers
+            .iter()
+            .flatten()
+            .any(|init| init.name == container.name);
+        (sidecar || !is_init)
+            .then(|| largest(container, current, infeasible))
+            .flatten()
     };
     let mut effective = Cow::Borrowed(spec);
-    for container in spec.containers.iter().chain(spec.init_containers.iter().flatten()) {
-        let Some(changed) = resized(container) else { continue };
+    for container in spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten())
+    {
+        let Some(changed) = resized(container) else {
+            continue;
+        };
         let own = effective.to_mut();
-        let mut all = own.containers.iter_mut().chain(own.init_containers.iter_mut().flatten());
+        let mut all = own
+            .containers
+            .iter_mut()
+            .chain(own.init_containers.iter_mut().flatten());
         if let Some(own) = all.find(|own| own.name == changed.name) {
             *own = changed;
         }
     }
-    if let Some((wanted, current)) = spec.resources.as_ref().zip(status.resources.as_ref()).filter(|(a, b)| a != b) {
+    if let Some((wanted, current)) = spec
+        .resources
+        .as_ref()
+        .zip(status.resources.as_ref())
+        .filter(|(a, b)| a != b)
+    {
         let mut largest = wanted.clone();
         raise(&mut largest.requests, &current.requests);
         raise(&mut largest.limits, &current.limits);
         // Upstream's kubelet also reports resources that only the containers name.
-        for (list, named) in [(&mut largest.requests, &wanted.requests), (&mut largest.limits, &wanted.limits)] {
-            list.iter_mut().for_each(|list| list.retain(|name, _| named.iter().any(|named| named.contains_key(name))));
+        for (list, named) in [
+            (&mut largest.requests, &wanted.requests),
+            (&mut largest.limits, &wanted.limits),
+        ] {
+            list.iter_mut().for_each(|list| {
+                list.retain(|name, _| named.iter().any(|named| named.contains_key(name)))
+            });
         }
         effective.to_mut().resources = Some(largest);
     }
@@ -65,13 +100,19 @@ fn largest(container: &Container, status: &ContainerStatus, infeasible: bool) ->
     raise(&mut largest.requests, &current.requests);
     raise(&mut largest.requests, &status.allocated_resources);
     raise(&mut largest.limits, &current.limits);
-    Some(Container { resources: Some(largest), ..container.clone() })
+    Some(Container {
+        resources: Some(largest),
+        ..container.clone()
+    })
 }
 
 fn raise(list: &mut List, other: &List) {
     let amount = |quantity: &ApiQuantity| Quantity::try_from(quantity).unwrap_or_default();
     for (name, quantity) in other.iter().flatten() {
-        let own = list.get_or_insert_default().entry(name.clone()).or_insert_with(|| quantity.clone());
+        let own = list
+            .get_or_insert_default()
+            .entry(name.clone())
+            .or_insert_with(|| quantity.clone());
         if amount(quantity) > amount(own) {
             own.clone_from(quantity);
         }
@@ -90,14 +131,34 @@ mod tests {
         let pod: Pod = from_value(json!({
             "spec": {"containers": [{"name": "c", "resources": of(wanted)}]},
             "status": {
-                "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}],
-                "containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": 0,
-                    "resources": of("300m"), "allocatedResources": {"cpu": given}}],
+                "conditions": [{
+                    "type": "PodResizePending",
+                    "status": "True",
+                    "reason": reason,
+                }],
+                "containerStatuses": [{
+                    "name": "c",
+                    "image": "",
+                    "imageID": "",
+                    "ready": true,
+                    "restartCount": 0,
+                    "resources": of("300m"),
+                    "allocatedResources": {"cpu": given},
+                }],
             },
         }))
         .unwrap();
         let spec = effective_spec(&pod);
-        serde_json::to_value(spec.containers[0].resources.as_ref().unwrap().requests.as_ref().unwrap()).unwrap()
+        serde_json::to_value(
+            spec.containers[0]
+                .resources
+                .as_ref()
+                .unwrap()
+                .requests
+                .as_ref()
+                .unwrap(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -105,6 +166,10 @@ mod tests {
         assert_eq!(requests("1", "300m", "Deferred"), json!({"cpu": "1"}));
         assert_eq!(requests("100m", "200m", "Deferred"), json!({"cpu": "300m"}));
         assert_eq!(requests("100m", "400m", "Deferred"), json!({"cpu": "400m"}));
-        assert_eq!(requests("1", "300m", "Infeasible"), json!({"cpu": "300m"}), "the node will never give it");
+        assert_eq!(
+            requests("1", "300m", "Infeasible"),
+            json!({"cpu": "300m"}),
+            "the node will never give it"
+        );
     }
 }

@@ -18,37 +18,68 @@ pub(super) fn is_supported(name: &str) -> bool {
 
 /// Whether these pod-level resources have any request or limit.
 pub(super) fn is_set(resources: &ResourceRequirements) -> bool {
-    resources.requests.iter().chain(&resources.limits).any(|list| !list.is_empty())
+    resources
+        .requests
+        .iter()
+        .chain(&resources.limits)
+        .any(|list| !list.is_empty())
 }
 
 /// Completes the pod-level resources of a new pod, after admission has completed its containers'.
 /// A request defaults to the containers' requests, or else to the pod's limit. A limit defaults to
 /// the containers' limits if each has one. Upstream: `DefaultPodLevelResources` in `pkg/api/pod`.
 pub(crate) fn default_pod_level(spec: &mut PodSpec) {
-    let Some(own) = spec.resources.clone().filter(is_set) else { return };
-    let (mut requests, mut limits) = (own.requests.unwrap_or_default(), own.limits.unwrap_or_default());
+    let Some(own) = spec.resources.clone().filter(is_set) else {
+        return;
+    };
+    let mut requests = own.requests.unwrap_or_default();
+    let mut limits = own.limits.unwrap_or_default();
     let limited = |name: &str| aggregate(spec, name, |resources| &resources.limits);
-    let names = containers(spec).filter_map(|it| it.resources.as_ref()?.limits.as_ref()).flat_map(BTreeMap::keys);
-    let pages: BTreeSet<&String> = names.filter(|name| name.starts_with("hugepages-")).collect();
-    for name in pages.into_iter().take(PAGE_SIZES_MAX).filter(|name| !requests.contains_key(*name)) {
-        limits.entry(name.clone()).or_insert_with(|| written(name, limited(name).unwrap_or_default()));
+    let names = containers(spec)
+        .filter_map(|it| it.resources.as_ref()?.limits.as_ref())
+        .flat_map(BTreeMap::keys);
+    let pages: BTreeSet<&String> = names
+        .filter(|name| name.starts_with("hugepages-"))
+        .collect();
+    for name in pages
+        .into_iter()
+        .take(PAGE_SIZES_MAX)
+        .filter(|name| !requests.contains_key(*name))
+    {
+        limits
+            .entry(name.clone())
+            .or_insert_with(|| written(name, limited(name).unwrap_or_default()));
     }
     for name in ["cpu", "memory"] {
         if let Some(sum) = requested(spec, name) {
-            requests.entry(name.to_owned()).or_insert_with(|| written(name, sum));
+            requests
+                .entry(name.to_owned())
+                .or_insert_with(|| written(name, sum));
         }
     }
     for (name, limit) in limits.iter().filter(|(name, _)| is_supported(name)) {
-        requests.entry(name.clone()).or_insert_with(|| limit.clone());
+        requests
+            .entry(name.clone())
+            .or_insert_with(|| limit.clone());
     }
     for (name, request) in requests.iter().filter(|(name, _)| is_supported(name)) {
-        if containers(spec).all(|container| amount(container, name, |resources| &resources.limits).is_some()) {
-            let limit = limited(name).max(Quantity::try_from(request).ok()).unwrap_or_default();
-            limits.entry(name.clone()).or_insert_with(|| written(name, limit));
+        if containers(spec)
+            .all(|container| amount(container, name, |resources| &resources.limits).is_some())
+        {
+            let limit = limited(name)
+                .max(Quantity::try_from(request).ok())
+                .unwrap_or_default();
+            limits
+                .entry(name.clone())
+                .or_insert_with(|| written(name, limit));
         }
     }
     let [requests, limits] = [requests, limits].map(|list| (!list.is_empty()).then_some(list));
-    spec.resources = Some(ResourceRequirements { requests, limits, claims: own.claims });
+    spec.resources = Some(ResourceRequirements {
+        requests,
+        limits,
+        claims: own.claims,
+    });
 }
 
 /// The containers' peak aggregate request. `None` if no container names the resource.
@@ -56,21 +87,38 @@ pub(super) fn requested(spec: &PodSpec, name: &str) -> Option<Quantity> {
     aggregate(spec, name, |resources| &resources.requests)
 }
 
-fn aggregate(spec: &PodSpec, name: &str, list: fn(&ResourceRequirements) -> &List) -> Option<Quantity> {
+fn aggregate(
+    spec: &PodSpec,
+    name: &str,
+    list: fn(&ResourceRequirements) -> &List,
+) -> Option<Quantity> {
     containers(spec).find_map(|container| amount(container, name, list))?;
-    Some(aggregate_containers(spec, |container| amount(container, name, list).unwrap_or_default()))
+    Some(aggregate_containers(spec, |container| {
+        amount(container, name, list).unwrap_or_default()
+    }))
 }
 
-fn amount(container: &Container, name: &str, list: fn(&ResourceRequirements) -> &List) -> Option<Quantity> {
+fn amount(
+    container: &Container,
+    name: &str,
+    list: fn(&ResourceRequirements) -> &List,
+) -> Option<Quantity> {
     Quantity::try_from(list(container.resources.as_ref()?).as_ref()?.get(name)?).ok()
 }
 
 fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
-    spec.init_containers.iter().flatten().chain(&spec.containers)
+    spec.init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers)
 }
 
 fn written(name: &str, amount: Quantity) -> ApiQuantity {
-    ApiQuantity(if name == "cpu" { amount.to_string() } else { amount.in_binary() })
+    ApiQuantity(if name == "cpu" {
+        amount.to_string()
+    } else {
+        amount.in_binary()
+    })
 }
 
 #[cfg(test)]
@@ -83,17 +131,25 @@ mod tests {
     #[test]
     fn defaults_come_from_the_containers() {
         let defaulted = |own: Value| {
-            let first = json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "2", "memory": "1Gi"}});
+            let first = json!({
+                "requests": {"cpu": "1", "memory": "1Gi"},
+                "limits": {"cpu": "2", "memory": "1Gi"},
+            });
             let second = json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1"}});
-            let containers = [first, second].map(|resources| json!({"name": "c", "resources": resources}));
-            let mut spec: PodSpec = from_value(json!({"containers": containers, "resources": own})).unwrap();
+            let containers =
+                [first, second].map(|resources| json!({"name": "c", "resources": resources}));
+            let mut spec: PodSpec =
+                from_value(json!({"containers": containers, "resources": own})).unwrap();
             default_pod_level(&mut spec);
             json!(spec.resources)
         };
         assert_eq!(defaulted(json!({})), json!({}));
         assert_eq!(
             defaulted(json!({"limits": {"memory": "2Gi"}})),
-            json!({"requests": {"cpu": "2", "memory": "1Gi"}, "limits": {"cpu": "3", "memory": "2Gi"}})
+            json!({
+                "requests": {"cpu": "2", "memory": "1Gi"},
+                "limits": {"cpu": "3", "memory": "2Gi"},
+            })
         );
         assert_eq!(
             defaulted(json!({"requests": {"cpu": "4"}})),

@@ -13,12 +13,20 @@ pub fn qos_class(spec: &PodSpec) -> &'static str {
     let mut requests = BTreeMap::new();
     let mut limits = BTreeMap::new();
     let mut guaranteed = true;
-    let of_pod = spec.resources.as_ref().filter(|resources| super::pod_level::is_set(resources));
+    let of_pod = spec
+        .resources
+        .as_ref()
+        .filter(|resources| super::pod_level::is_set(resources));
     let all: Vec<Option<&ResourceRequirements>> = match of_pod {
         Some(resources) => vec![Some(resources)],
         None => {
-            let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-            containers.map(|container| container.resources.as_ref()).collect()
+            let containers = spec
+                .containers
+                .iter()
+                .chain(spec.init_containers.iter().flatten());
+            containers
+                .map(|container| container.resources.as_ref())
+                .collect()
         }
     };
     for resources in all {
@@ -40,8 +48,13 @@ fn sum<'a>(
     limits: &mut BTreeMap<&'a str, Quantity>,
 ) -> BTreeSet<&'a str> {
     let mut limited = BTreeSet::new();
-    let Some(resources) = resources else { return limited };
-    for (list, totals, is_limit) in [(&resources.requests, requests, false), (&resources.limits, limits, true)] {
+    let Some(resources) = resources else {
+        return limited;
+    };
+    for (list, totals, is_limit) in [
+        (&resources.requests, requests, false),
+        (&resources.limits, limits, true),
+    ] {
         for (name, quantity) in list.iter().flatten() {
             let amount = Quantity::try_from(quantity).unwrap_or_default();
             if COMPUTE.contains(&name.as_str()) && amount > Quantity::ZERO {
@@ -71,16 +84,27 @@ mod tests {
         let both = json!({"cpu": "1", "memory": "1Gi"});
         assert_eq!(class(json!({})), "BestEffort");
         assert_eq!(class(json!({"requests": {"cpu": "1"}})), "Burstable");
-        assert_eq!(class(json!({"requests": both, "limits": both})), "Guaranteed");
-        assert_eq!(class(json!({"requests": {"cpu": "500m", "memory": "1Gi"}, "limits": both})), "Burstable");
-        assert_eq!(class(json!({"requests": {"cpu": "1000m", "memory": "1024Mi"}, "limits": both})), "Guaranteed");
+        assert_eq!(
+            class(json!({"requests": both, "limits": both})),
+            "Guaranteed"
+        );
+        assert_eq!(
+            class(json!({"requests": {"cpu": "500m", "memory": "1Gi"}, "limits": both})),
+            "Burstable"
+        );
+        assert_eq!(
+            class(json!({"requests": {"cpu": "1000m", "memory": "1024Mi"}, "limits": both})),
+            "Guaranteed"
+        );
         assert_eq!(class(json!({"limits": {"cpu": "0"}})), "BestEffort");
     }
 
     #[test]
     fn empty_pod_level_resources_do_not_count() {
         let containers = json!([{"name": "a", "resources": {"requests": {"cpu": "1"}}}]);
-        let spec = skep_codec::from_value(json!({"containers": containers, "resources": {"limits": {}}})).unwrap();
+        let spec =
+            skep_codec::from_value(json!({"containers": containers, "resources": {"limits": {}}}))
+                .unwrap();
         assert_eq!(qos_class(&spec), "Burstable");
     }
 }

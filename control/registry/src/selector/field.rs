@@ -32,9 +32,16 @@ impl FieldSelector {
             if term.is_empty() {
                 continue;
             }
-            let (field, equal, value) = split_term(term)
-                .ok_or_else(|| SelectorError(format!("invalid selector: '{text}'; can't understand '{term}'")))?;
-            terms.push(FieldTerm { field: field.to_owned(), equal, value: unescape(value)? });
+            let (field, equal, value) = split_term(term).ok_or_else(|| {
+                SelectorError(format!(
+                    "invalid selector: '{text}'; can't understand '{term}'"
+                ))
+            })?;
+            terms.push(FieldTerm {
+                field: field.to_owned(),
+                equal,
+                value: unescape(value)?,
+            });
         }
         Ok(Self { terms })
     }
@@ -54,25 +61,36 @@ impl FieldSelector {
     /// The value that a field must have, if a term requires one.
     #[must_use]
     pub fn exact(&self, field: &str) -> Option<&str> {
-        self.terms.iter().find(|term| term.equal && term.field == field).map(|term| term.value.as_str())
+        self.terms
+            .iter()
+            .find(|term| term.equal && term.field == field)
+            .map(|term| term.value.as_str())
     }
 
     /// Whether the fields match. [`Strategy::fields`](crate::Strategy::fields) has those of an
     /// object. A missing field is empty.
     #[must_use]
     pub fn matches(&self, fields: &[(Cow<'static, str>, String)]) -> bool {
-        self.matches_by(|field| fields.iter().find(|(name, _)| name == field).map(|(_, value)| value.as_str()))
+        self.matches_by(|field| {
+            fields
+                .iter()
+                .find(|(name, _)| name == field)
+                .map(|(_, value)| value.as_str())
+        })
     }
 
     /// Like [`FieldSelector::matches`], with a function that looks up fields by name.
     pub fn matches_by<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
-        self.terms.iter().all(|term| (value_of(&term.field).unwrap_or_default() == term.value) == term.equal)
+        self.terms
+            .iter()
+            .all(|term| (value_of(&term.field).unwrap_or_default() == term.value) == term.equal)
     }
 }
 
 fn split_terms(text: &str) -> Vec<&str> {
     let mut terms = Vec::new();
-    let (mut start, mut escaped) = (0, false);
+    let mut start = 0;
+    let mut escaped = false;
     for (i, c) in text.char_indices() {
         match c {
             _ if escaped => escaped = false,
@@ -109,11 +127,15 @@ fn unescape(value: &str) -> Result<String, SelectorError> {
                 Some(c @ ('\\' | ',' | '=')) => out.push(c),
                 other => {
                     let sequence: String = std::iter::once('\\').chain(other).collect();
-                    return Err(SelectorError(format!("invalid field selector: invalid escape sequence: {sequence}")));
+                    return Err(SelectorError(format!(
+                        "invalid field selector: invalid escape sequence: {sequence}"
+                    )));
                 }
             },
             ',' | '=' => {
-                return Err(SelectorError(format!("invalid field selector: unescaped character in value: {c}")));
+                return Err(SelectorError(format!(
+                    "invalid field selector: unescaped character in value: {c}"
+                )));
             }
             c => out.push(c),
         }
@@ -128,8 +150,12 @@ mod tests {
     #[test]
     fn parses_and_matches() {
         let selector = FieldSelector::parse(r"status.phase!=Failed,metadata.name==a\,b,").unwrap();
-        let fields =
-            |phase: &str| vec![("status.phase".into(), phase.to_owned()), ("metadata.name".into(), "a,b".to_owned())];
+        let fields = |phase: &str| {
+            vec![
+                ("status.phase".into(), phase.to_owned()),
+                ("metadata.name".into(), "a,b".to_owned()),
+            ]
+        };
         assert!(selector.matches(&fields("Running")));
         assert!(!selector.matches(&fields("Failed")));
         assert_eq!(selector.exact("metadata.name"), Some("a,b"));
@@ -140,9 +166,18 @@ mod tests {
     #[test]
     fn malformed_selectors_are_refused() {
         let text = |s: &str| FieldSelector::parse(s).unwrap_err().to_string();
-        assert_eq!(text("a=b,c"), "invalid selector: 'a=b,c'; can't understand 'c'");
-        assert_eq!(text(r"a=\x"), r"invalid field selector: invalid escape sequence: \x");
-        assert_eq!(text("a=b=c"), "invalid field selector: unescaped character in value: =");
+        assert_eq!(
+            text("a=b,c"),
+            "invalid selector: 'a=b,c'; can't understand 'c'"
+        );
+        assert_eq!(
+            text(r"a=\x"),
+            r"invalid field selector: invalid escape sequence: \x"
+        );
+        assert_eq!(
+            text("a=b=c"),
+            "invalid field selector: unescaped character in value: ="
+        );
     }
 
     proptest::proptest! {

@@ -23,9 +23,15 @@ impl Requirement {
     ///
     /// # Errors
     /// [`SelectorError`] for a malformed key or value, or the wrong number of values.
-    pub fn new(key: &str, operator: Operator, values: BTreeSet<String>) -> Result<Self, SelectorError> {
+    pub fn new(
+        key: &str,
+        operator: Operator,
+        values: BTreeSet<String>,
+    ) -> Result<Self, SelectorError> {
         let invalid = |field: &str, value: &str, detail: &str| {
-            Err(SelectorError(format!("{field}: Invalid value: {value}: {detail}")))
+            Err(SelectorError(format!(
+                "{field}: Invalid value: {value}: {detail}"
+            )))
         };
         let errors = names::qualified_name(key);
         if !errors.is_empty() {
@@ -34,22 +40,42 @@ impl Requirement {
         let listed = || format!("{:?}", values.iter().collect::<Vec<_>>());
         match operator {
             Operator::In | Operator::NotIn if values.is_empty() => {
-                return invalid("values", "[]", "for 'in', 'notin' operators, values set can't be empty");
+                return invalid(
+                    "values",
+                    "[]",
+                    "for 'in', 'notin' operators, values set can't be empty",
+                );
             }
-            Operator::Equals | Operator::DoubleEquals | Operator::NotEquals if values.len() != 1 => {
-                return invalid("values", &listed(), "exact-match compatibility requires one single value");
+            Operator::Equals | Operator::DoubleEquals | Operator::NotEquals
+                if values.len() != 1 =>
+            {
+                return invalid(
+                    "values",
+                    &listed(),
+                    "exact-match compatibility requires one single value",
+                );
             }
             Operator::Exists | Operator::DoesNotExist if !values.is_empty() => {
-                return invalid("values", &listed(), "values set must be empty for exists and does not exist");
+                return invalid(
+                    "values",
+                    &listed(),
+                    "values set must be empty for exists and does not exist",
+                );
             }
             Operator::GreaterThan | Operator::LessThan if values.len() != 1 => {
-                return invalid("values", &listed(), "for 'Gt', 'Lt' operators, exactly one value is required");
+                return invalid(
+                    "values",
+                    &listed(),
+                    "for 'Gt', 'Lt' operators, exactly one value is required",
+                );
             }
             _ => {}
         }
         for (i, value) in values.iter().enumerate() {
             let field = format!("values[{i}]");
-            if matches!(operator, Operator::GreaterThan | Operator::LessThan) && value.parse::<i64>().is_err() {
+            if matches!(operator, Operator::GreaterThan | Operator::LessThan)
+                && value.parse::<i64>().is_err()
+            {
                 return invalid(
                     &field,
                     &format!("{value:?}"),
@@ -58,10 +84,18 @@ impl Requirement {
             }
             let errors = names::label_value(value);
             if !errors.is_empty() {
-                return invalid(&format!("values[{i}][{key}]"), &format!("{value:?}"), &errors.join("; "));
+                return invalid(
+                    &format!("values[{i}][{key}]"),
+                    &format!("{value:?}"),
+                    &errors.join("; "),
+                );
             }
         }
-        Ok(Self { key: key.to_owned(), operator, values })
+        Ok(Self {
+            key: key.to_owned(),
+            operator,
+            values,
+        })
     }
 
     /// Whether a set of labels satisfies the requirement.
@@ -88,7 +122,12 @@ impl fmt::Display for Requirement {
             Operator::In => " in ",
             Operator::NotIn => " notin ",
         };
-        let values = self.values.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+        let values = self
+            .values
+            .iter()
+            .map(String::as_str)
+            .collect::<Vec<_>>()
+            .join(",");
         match self.operator {
             Operator::In | Operator::NotIn => write!(f, "{}{operator}({values})", self.key),
             _ => write!(f, "{}{operator}{values}", self.key),
@@ -109,7 +148,11 @@ impl LabelSelector {
     /// # Errors
     /// [`SelectorError`] with upstream's message: the token found, and those expected.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
-        Parser { tokens: tokens(text), at: 0 }.selector()
+        Parser {
+            tokens: tokens(text),
+            at: 0,
+        }
+        .selector()
     }
 
     /// Converts the API type. An empty selector matches everything.
@@ -119,12 +162,17 @@ impl LabelSelector {
     pub fn from_api(selector: &meta::LabelSelector) -> Result<Self, SelectorError> {
         let mut requirements = Vec::new();
         for (key, value) in selector.match_labels.iter().flatten() {
-            requirements.push(Requirement::new(key, Operator::Equals, BTreeSet::from([value.clone()]))?);
+            requirements.push(Requirement::new(
+                key,
+                Operator::Equals,
+                BTreeSet::from([value.clone()]),
+            )?);
         }
         for expression in selector.match_expressions.iter().flatten() {
             let name = &expression.operator;
-            let operator = Operator::from_api(name)
-                .ok_or_else(|| SelectorError(format!("{name:?} is not a valid label selector operator")))?;
+            let operator = Operator::from_api(name).ok_or_else(|| {
+                SelectorError(format!("{name:?} is not a valid label selector operator"))
+            })?;
             let values = expression.values.iter().flatten().cloned().collect();
             requirements.push(Requirement::new(&expression.key, operator, values)?);
         }
@@ -143,15 +191,28 @@ impl LabelSelector {
                 Operator::Exists => "Exists",
                 Operator::DoesNotExist => "DoesNotExist",
                 Operator::GreaterThan | Operator::LessThan => {
-                    return Err(SelectorError(format!("{requirement}: numeric comparisons are not supported here")));
+                    return Err(SelectorError(format!(
+                        "{requirement}: numeric comparisons are not supported here"
+                    )));
                 }
             };
-            let values =
-                Some(requirement.values.iter().cloned().collect()).filter(|values: &Vec<_>| !values.is_empty());
-            Ok(meta::LabelSelectorRequirement { key: requirement.key.clone(), operator: operator.to_owned(), values })
+            let values = Some(requirement.values.iter().cloned().collect())
+                .filter(|values: &Vec<_>| !values.is_empty());
+            Ok(meta::LabelSelectorRequirement {
+                key: requirement.key.clone(),
+                operator: operator.to_owned(),
+                values,
+            })
         };
-        let all = self.requirements.iter().map(expression).collect::<Result<Vec<_>, _>>()?;
-        Ok(meta::LabelSelector { match_expressions: Some(all).filter(|all| !all.is_empty()), match_labels: None })
+        let all = self
+            .requirements
+            .iter()
+            .map(expression)
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok(meta::LabelSelector {
+            match_expressions: Some(all).filter(|all| !all.is_empty()),
+            match_labels: None,
+        })
     }
 
     /// Requires each label of a map.
@@ -162,7 +223,9 @@ impl LabelSelector {
             operator: Operator::Equals,
             values: BTreeSet::from([value.clone()]),
         };
-        Self { requirements: labels.iter().map(requirement).collect() }
+        Self {
+            requirements: labels.iter().map(requirement).collect(),
+        }
     }
 
     fn from_requirements(mut requirements: Vec<Requirement>) -> Self {
@@ -184,7 +247,9 @@ impl LabelSelector {
 
     /// Like [`LabelSelector::matches`], with a function that looks up labels by key.
     pub fn matches_by<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
-        self.requirements.iter().all(|requirement| requirement.holds(value_of(&requirement.key)))
+        self.requirements
+            .iter()
+            .all(|requirement| requirement.holds(value_of(&requirement.key)))
     }
 }
 
@@ -207,7 +272,10 @@ struct Parser<'a> {
 
 impl<'a> Parser<'a> {
     fn peek(&self) -> (Token, &'a str) {
-        self.tokens.get(self.at).copied().unwrap_or((Token::End, ""))
+        self.tokens
+            .get(self.at)
+            .copied()
+            .unwrap_or((Token::End, ""))
     }
 
     fn next(&mut self) -> (Token, &'a str) {
@@ -224,8 +292,9 @@ impl<'a> Parser<'a> {
                 (Token::Identifier | Token::Not, _) => {}
                 (_, found) => return expected(found, "!, identifier, or 'end of string'"),
             }
-            let requirement =
-                self.requirement().map_err(|e| SelectorError(format!("unable to parse requirement: {e}")))?;
+            let requirement = self
+                .requirement()
+                .map_err(|e| SelectorError(format!("unable to parse requirement: {e}")))?;
             requirements.push(requirement);
             match self.next() {
                 (Token::End, _) => break,
@@ -309,7 +378,9 @@ impl<'a> Parser<'a> {
 }
 
 fn expected<T>(found: &str, expected: &str) -> Result<T, SelectorError> {
-    Err(SelectorError(format!("found '{found}', expected: {expected}")))
+    Err(SelectorError(format!(
+        "found '{found}', expected: {expected}"
+    )))
 }
 
 #[cfg(test)]

@@ -31,7 +31,11 @@ pub(super) fn tokens(text: &str) -> Vec<(Token, &str)> {
             [b',', ..] => (Token::Comma, 1),
             [b'>', ..] => (Token::Greater, 1),
             [b'<', ..] => (Token::Less, 1),
-            _ => (Token::Identifier, rest.find(|c| is_space(c) || "=!(),><".contains(c)).unwrap_or(rest.len())),
+            _ => (
+                Token::Identifier,
+                rest.find(|c| is_space(c) || "=!(),><".contains(c))
+                    .unwrap_or(rest.len()),
+            ),
         };
         let (literal, after) = rest.split_at(length);
         tokens.push((token, literal));

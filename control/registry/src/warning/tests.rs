@@ -4,16 +4,24 @@ use skep_codec::from_value;
 
 use super::*;
 
-fn on_create<T: DeserializeOwned>(warnings: fn(&T, Option<&T>) -> Vec<String>, object: Value) -> Vec<String> {
+fn on_create<T: DeserializeOwned>(
+    warnings: fn(&T, Option<&T>) -> Vec<String>,
+    object: Value,
+) -> Vec<String> {
     warnings(&from_value(object).unwrap(), None)
 }
 
 #[test]
 fn a_template_gets_upstreams_warnings() {
-    let items = json!([{"key": "a", "path": "a"}, {"key": "b", "path": "ab"}, {"key": "c", "path": "a/c"}]);
+    let items =
+        json!([{"key": "a", "path": "a"}, {"key": "b", "path": "ab"}, {"key": "c", "path": "a/c"}]);
     let env = json!([{"name": "A"}, {"name": "A", "value": "$(A):b"}, {"name": "A"}]);
     let object = json!({
-        "metadata": {"annotations": {"container.apparmor.security.beta.kubernetes.io/c": "runtime/default"}},
+        "metadata": {
+            "annotations": {
+                "container.apparmor.security.beta.kubernetes.io/c": "runtime/default",
+            },
+        },
         "spec": {
             "terminationGracePeriodSeconds": -1,
             "nodeSelector": {"beta.kubernetes.io/os": "linux"},
@@ -21,9 +29,14 @@ fn a_template_gets_upstreams_warnings() {
                 {"name": "a", "gitRepo": {"repository": "r"}},
                 {"name": "b", "configMap": {"name": "m", "items": items}},
             ],
-            "initContainers": [{"name": "i", "ports": [{"name": "http", "containerPort": 80}]}],
+            "initContainers": [{
+                "name": "i",
+                "ports": [{"name": "http", "containerPort": 80}],
+            }],
             "containers": [{
-                "name": "c", "env": env, "resources": {"requests": {"memory": "100m", "cpu": "100m"}},
+                "name": "c",
+                "env": env,
+                "resources": {"requests": {"memory": "100m", "cpu": "100m"}},
                 "ports": [{"name": "http", "containerPort": 80, "hostPort": 80}],
             }],
         },
@@ -58,7 +71,10 @@ fn the_warnings_of_a_pod_are_limited() {
 fn warnings_do_not_multiply_a_long_name() {
     let items = vec![json!({"key": "a", "path": "a"}); 12];
     let volume = json!({"name": "v", "configMap": {"name": "m".repeat(100_000), "items": items}});
-    let found = on_create(pod, json!({"spec": {"containers": [], "volumes": [volume]}}));
+    let found = on_create(
+        pod,
+        json!({"spec": {"containers": [], "volumes": [volume]}}),
+    );
     assert_eq!(found.len(), WARNINGS_MAX);
     assert!(found.iter().all(|warning| warning.len() < 400));
 }
@@ -82,29 +98,52 @@ fn addresses_should_be_canonical() {
 
 #[test]
 fn other_kinds_get_upstreams_warnings() {
-    let hard = json!({"cpu": "2", "limits.cpu": "1", "requests.memory": "1Gi", "limits.memory": "1Gi"});
+    let hard =
+        json!({"cpu": "2", "limits.cpu": "1", "requests.memory": "1Gi", "limits.memory": "1Gi"});
     assert_eq!(
         on_create(quota, json!({"spec": {"hard": hard}})),
         ["ResourceQuota cpu (2) should be less than limits.cpu (1)"]
     );
     assert_eq!(
-        on_create(secret, json!({"type": "kubernetes.io/tls", "data": {"tls.crt": "", "tls.key": ""}})),
+        on_create(
+            secret,
+            json!({"type": "kubernetes.io/tls", "data": {"tls.crt": "", "tls.key": ""}})
+        ),
         ["tls: failed to find any PEM data in certificate input"]
     );
     assert_eq!(
-        on_create(claim, json!({"spec": {"resources": {"requests": {"storage": "500m"}}}})),
-        ["spec.resources.requests[storage]: fractional byte value \"500m\" is invalid, must be an integer"]
+        on_create(
+            claim,
+            json!({"spec": {"resources": {"requests": {"storage": "500m"}}}})
+        ),
+        [
+            "spec.resources.requests[storage]: fractional byte value \"500m\" is invalid, must be an integer"
+        ]
     );
 }
 
 #[test]
 fn a_service_is_warned_of_annotations_that_are_not_documented_for_it() {
-    let warnings = |key: &str| on_create(service, json!({"metadata": {"annotations": {key: ""}}, "spec": {}}));
+    let warnings = |key: &str| {
+        on_create(
+            service,
+            json!({"metadata": {"annotations": {key: ""}}, "spec": {}}),
+        )
+    };
     let page = include_str!("../../../../docs/reference/annotations.md");
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    let rows = page
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     for (key, rest) in rows.filter(|(key, _)| key.starts_with(skep_balancing::PREFIX)) {
-        assert_eq!(warnings(key).is_empty(), rest.starts_with("Service"), "{key}");
+        assert_eq!(
+            warnings(key).is_empty(),
+            rest.starts_with("Service"),
+            "{key}"
+        );
     }
     let misspelt = warnings(skep_balancing::sleep::IDLE.trim_end_matches('s')).concat();
-    assert!(misspelt.contains("/idle-second]: ignored") && misspelt.contains(" idle-seconds, "), "{misspelt}");
+    assert!(
+        misspelt.contains("/idle-second]: ignored") && misspelt.contains(" idle-seconds, "),
+        "{misspelt}"
+    );
 }

@@ -11,7 +11,11 @@ use crate::snapshot::Snapshot;
 use crate::testing::{self, choices, choices_of, node, profile_with};
 
 fn pod(name: &str, namespace: &str, labels: &Value, spec: &Value) -> PodInfo {
-    testing::pod(name, "0", &json!({"metadata": {"namespace": namespace, "labels": labels}, "spec": spec}))
+    testing::pod(
+        name,
+        "0",
+        &json!({"metadata": {"namespace": namespace, "labels": labels}, "spec": spec}),
+    )
 }
 
 /// `a` and `b` are in zone 1, `c` in zone 2, and `d` in none. A pod with the label `app: db` is on
@@ -25,9 +29,16 @@ fn snapshot() -> Snapshot {
         ("d", json!({"host": "d"})),
     ] {
         let status = json!({"allocatable": {"memory": "10Ti"}});
-        snapshot.set_node(&node(name, "1000", &json!({"metadata": {"labels": labels}, "status": status})));
+        snapshot.set_node(&node(
+            name,
+            "1000",
+            &json!({"metadata": {"labels": labels}, "status": status}),
+        ));
     }
-    snapshot.assume(&pod("db", "default", &json!({"app": "db"}), &json!({})), "a");
+    snapshot.assume(
+        &pod("db", "default", &json!({"app": "db"}), &json!({})),
+        "a",
+    );
     snapshot
 }
 
@@ -64,11 +75,24 @@ fn pods_run_near_or_apart_from_others() {
         // No existing pod matches its affinity, but it matches itself.
         ("a b c", required("podAffinity", &term("zone", "web"))),
     ] {
-        let pod = pod("web", "default", &json!({"app": "web", "release": "2"}), &spec);
+        let pod = pod(
+            "web",
+            "default",
+            &json!({"app": "web", "release": "2"}),
+            &spec,
+        );
         assert_eq!(choices(&snapshot, &pod), expected, "{spec}");
     }
-    snapshot.set_namespace("default", Some([("team".to_owned(), "x".to_owned())].into()));
-    let near = pod("web", "default", &json!({}), &required("podAffinity", &by_labels));
+    snapshot.set_namespace(
+        "default",
+        Some([("team".to_owned(), "x".to_owned())].into()),
+    );
+    let near = pod(
+        "web",
+        "default",
+        &json!({}),
+        &required("podAffinity", &by_labels),
+    );
     assert_eq!(choices(&snapshot, &near), "a b");
 }
 
@@ -76,17 +100,50 @@ fn pods_run_near_or_apart_from_others() {
 fn terms_of_existing_pods_apply() {
     let mut snapshot = snapshot();
     let web = json!({"app": "web"});
-    snapshot.assume(&pod("alone", "default", &json!({}), &required("podAntiAffinity", &term("zone", "web"))), "b");
-    assert_eq!(choices(&snapshot, &pod("web", "default", &web, &json!({}))), "c d");
-    assert_eq!(choices(&snapshot, &pod("web", "other", &web, &json!({}))), "a b c d");
-    snapshot.assume(&pod("alone-2", "default", &json!({}), &required("podAntiAffinity", &term("host", "web"))), "c");
-    snapshot.assume(&pod("alone-3", "default", &json!({}), &required("podAntiAffinity", &term("host", "web"))), "d");
+    snapshot.assume(
+        &pod(
+            "alone",
+            "default",
+            &json!({}),
+            &required("podAntiAffinity", &term("zone", "web")),
+        ),
+        "b",
+    );
+    assert_eq!(
+        choices(&snapshot, &pod("web", "default", &web, &json!({}))),
+        "c d"
+    );
+    assert_eq!(
+        choices(&snapshot, &pod("web", "other", &web, &json!({}))),
+        "a b c d"
+    );
+    snapshot.assume(
+        &pod(
+            "alone-2",
+            "default",
+            &json!({}),
+            &required("podAntiAffinity", &term("host", "web")),
+        ),
+        "c",
+    );
+    snapshot.assume(
+        &pod(
+            "alone-3",
+            "default",
+            &json!({}),
+            &required("podAntiAffinity", &term("host", "web")),
+        ),
+        "d",
+    );
     assert_eq!(
         choices(&snapshot, &pod("web", "default", &web, &json!({}))),
         "0/4 nodes are available: 4 node(s) didn't satisfy existing pods anti-affinity rules."
     );
     snapshot.remove_pod("alone-3");
-    assert_eq!(choices(&snapshot, &pod("web", "default", &web, &json!({}))), "d");
+    assert_eq!(
+        choices(&snapshot, &pod("web", "default", &web, &json!({}))),
+        "d"
+    );
 }
 
 #[test]
@@ -96,19 +153,42 @@ fn pods_are_spread_over_domains() {
         let mut constraint = term("zone", "db");
         constraint["maxSkew"] = json!(1);
         constraint["whenUnsatisfiable"] = json!(when);
-        constraint.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        constraint
+            .as_object_mut()
+            .unwrap()
+            .extend(more.as_object().unwrap().clone());
         json!({"topologySpreadConstraints": [constraint]})
     };
     let db = |spec: &Value| pod("db-2", "default", &json!({"app": "db"}), spec);
     let strict = spread("DoNotSchedule", json!({}));
     assert_eq!(choices(&snapshot, &db(&strict)), "c");
-    assert_eq!(choices(&snapshot, &db(&spread("ScheduleAnyway", json!({})))), "c");
-    assert_eq!(choices(&snapshot, &db(&spread("DoNotSchedule", json!({"labelSelector": {}})))), "c", "all pods count");
-    assert_eq!(choices(&snapshot, &db(&spread("DoNotSchedule", json!({"labelSelector": null})))), "a b c", "none does");
+    assert_eq!(
+        choices(&snapshot, &db(&spread("ScheduleAnyway", json!({})))),
+        "c"
+    );
+    assert_eq!(
+        choices(
+            &snapshot,
+            &db(&spread("DoNotSchedule", json!({"labelSelector": {}})))
+        ),
+        "c",
+        "all pods count"
+    );
+    assert_eq!(
+        choices(
+            &snapshot,
+            &db(&spread("DoNotSchedule", json!({"labelSelector": null})))
+        ),
+        "a b c",
+        "none does"
+    );
     // With the third zone missing, the global minimum is zero.
     let three_zones = spread("DoNotSchedule", json!({"minDomains": 3}));
     assert_eq!(choices(&snapshot, &db(&three_zones)), "c");
-    snapshot.assume(&pod("db-1", "default", &json!({"app": "db"}), &json!({})), "c");
+    snapshot.assume(
+        &pod("db-1", "default", &json!({"app": "db"}), &json!({})),
+        "c",
+    );
     assert_eq!(choices(&snapshot, &db(&strict)), "a b c");
     assert_eq!(
         choices(&snapshot, &db(&three_zones)),
@@ -123,24 +203,46 @@ fn pods_of_a_service_or_a_workload_are_spread_by_default() {
     for (name, zone) in [("a", "1"), ("b", "1"), ("c", "2")] {
         let labels = json!({"kubernetes.io/hostname": name, "topology.kubernetes.io/zone": zone});
         let status = json!({"allocatable": {"memory": "10Ti"}});
-        snapshot.set_node(&node(name, "1000", &json!({"metadata": {"labels": labels}, "status": status})));
+        snapshot.set_node(&node(
+            name,
+            "1000",
+            &json!({"metadata": {"labels": labels}, "status": status}),
+        ));
     }
     let labels = json!({"app": "db"});
     snapshot.assume(&pod("first", "default", &labels, &json!({})), "a");
-    let owner = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "db", "uid": "", "controller": true}]);
-    let second = testing::pod("second", "0", &json!({"metadata": {"labels": labels, "ownerReferences": owner}}));
+    let owner = json!([{
+        "apiVersion": "apps/v1",
+        "kind": "ReplicaSet",
+        "name": "db",
+        "uid": "",
+        "controller": true,
+    }]);
+    let second = testing::pod(
+        "second",
+        "0",
+        &json!({"metadata": {"labels": labels, "ownerReferences": owner}}),
+    );
     let meta = json!({"namespace": "default", "name": "db", "resourceVersion": "1"});
-    let (with_service, with_set) = (Handle::default(), Handle::default());
+    let with_service = Handle::default();
+    let with_set = Handle::default();
     let service = json!({"metadata": meta, "spec": {"selector": labels}});
-    with_service.informer::<Service>().record(from_value(service).unwrap());
+    with_service
+        .informer::<Service>()
+        .record(from_value(service).unwrap());
     let set = json!({"metadata": meta, "spec": {"selector": {"matchLabels": labels}}});
-    with_set.informer::<ReplicaSet>().record(from_value(set).unwrap());
+    with_set
+        .informer::<ReplicaSet>()
+        .record(from_value(set).unwrap());
     let listed = |constraints: Value| {
         let args = json!({"defaultingType": "List", "defaultConstraints": constraints});
         json!({"pluginConfig": [{"name": "PodTopologySpread", "args": args}]})
     };
-    let by_host =
-        json!([{"topologyKey": "kubernetes.io/hostname", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]);
+    let by_host = json!([{
+        "topologyKey": "kubernetes.io/hostname",
+        "maxSkew": 1,
+        "whenUnsatisfiable": "DoNotSchedule",
+    }]);
     for (expected, config, handle) in [
         ("a b c", json!({}), &Handle::default()),
         ("c", json!({}), &with_service),
@@ -148,6 +250,10 @@ fn pods_of_a_service_or_a_workload_are_spread_by_default() {
         ("a b c", listed(json!([])), &with_set),
         ("b c", listed(by_host), &with_set),
     ] {
-        assert_eq!(choices_of(&profile_with(&config, handle).unwrap(), &snapshot, &second), expected, "{config}");
+        assert_eq!(
+            choices_of(&profile_with(&config, handle).unwrap(), &snapshot, &second),
+            expected,
+            "{config}"
+        );
     }
 }

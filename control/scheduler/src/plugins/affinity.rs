@@ -8,7 +8,9 @@ use serde::Deserialize;
 use skep_kubernetes::nodeaffinity::{required_node_affinity, selects_node};
 use skep_registry::{Errors, Path, validate_node_affinity};
 
-use crate::framework::{ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, scale_to_highest};
+use crate::framework::{
+    ClusterEvent, Cycle, NodeScore, Plugin, PreFilterResult, Refusal, scale_to_highest,
+};
 use crate::handle::Handle;
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
@@ -25,8 +27,13 @@ struct NodeAffinity {
 }
 
 pub(super) fn make(args: &Args, _: &Handle) -> Made {
-    let (plugin, mut errors) = (args.parse::<NodeAffinity>()?, Errors::new());
-    validate_node_affinity(&mut errors, &Path::root("addedAffinity"), &plugin.added_affinity);
+    let plugin = args.parse::<NodeAffinity>()?;
+    let mut errors = Errors::new();
+    validate_node_affinity(
+        &mut errors,
+        &Path::root("addedAffinity"),
+        &plugin.added_affinity,
+    );
     match errors.into_vec().first() {
         Some(error) => Err(format!("{}: {}", error.field, error.message)),
         None => Ok(Arc::new(plugin)),
@@ -35,7 +42,12 @@ pub(super) fn make(args: &Args, _: &Handle) -> Made {
 
 impl Plugin for NodeAffinity {
     fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
-        let ClusterEvent::Node(NodeInfo { node: Some(node), .. }) = event else { return false };
+        let ClusterEvent::Node(NodeInfo {
+            node: Some(node), ..
+        }) = event
+        else {
+            return false;
+        };
         pod.spec().is_none_or(|spec| selects_node(spec, node))
     }
 
@@ -48,9 +60,16 @@ impl Plugin for NodeAffinity {
         if names.as_ref().is_some_and(BTreeSet::is_empty) {
             return Err(Refusal::unresolvable("pod affinity terms conflict"));
         }
-        let added = self.added_affinity.required_during_scheduling_ignored_during_execution.clone();
-        let added =
-            added.map(|added| snapshot.select_nodes(&NodeQuery { affinity: Some(added), ..NodeQuery::default() }));
+        let added = self
+            .added_affinity
+            .required_during_scheduling_ignored_during_execution
+            .clone();
+        let added = added.map(|added| {
+            snapshot.select_nodes(&NodeQuery {
+                affinity: Some(added),
+                ..NodeQuery::default()
+            })
+        });
         let own = pod.spec().map(NodeQuery::of).unwrap_or_default();
         if added.is_none() && own == NodeQuery::default() {
             return Ok(None);
@@ -59,29 +78,57 @@ impl Plugin for NodeAffinity {
         let selected = names.is_none().then(|| snapshot.select_nodes(&own));
         Ok(Some(Box::new(move |node| {
             if added.as_ref().is_some_and(|added| !added.contains(node)) {
-                Err(Refusal::unresolvable("node(s) didn't match scheduler-enforced node affinity"))
-            } else if selected.as_ref().map_or_else(|| own.selects(node), |selected| selected.contains(node)) {
+                Err(Refusal::unresolvable(
+                    "node(s) didn't match scheduler-enforced node affinity",
+                ))
+            } else if selected
+                .as_ref()
+                .map_or_else(|| own.selects(node), |selected| selected.contains(node))
+            {
                 Ok(())
             } else {
-                Err(Refusal::unresolvable("node(s) didn't match Pod's node affinity/selector"))
+                Err(Refusal::unresolvable(
+                    "node(s) didn't match Pod's node affinity/selector",
+                ))
             }
         })))
     }
 
-    fn pre_score<'a>(&'a self, Cycle { pod, snapshot, .. }: Cycle<'a>, _: &[&NodeInfo]) -> Option<NodeScore<'a>> {
-        let own = pod.spec().and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
+    fn pre_score<'a>(
+        &'a self,
+        Cycle { pod, snapshot, .. }: Cycle<'a>,
+        _: &[&NodeInfo],
+    ) -> Option<NodeScore<'a>> {
+        let own = pod
+            .spec()
+            .and_then(|spec| spec.affinity.as_ref()?.node_affinity.as_ref());
         let terms = own.into_iter().chain([&self.added_affinity]);
-        let terms = terms.flat_map(|all| all.preferred_during_scheduling_ignored_during_execution.iter().flatten());
+        let terms = terms.flat_map(|all| {
+            all.preferred_during_scheduling_ignored_during_execution
+                .iter()
+                .flatten()
+        });
         let nodes_of = |term: &NodeSelectorTerm| {
-            let affinity = Some(NodeSelector { node_selector_terms: vec![term.clone()] });
-            snapshot.select_nodes(&NodeQuery { affinity, ..NodeQuery::default() })
+            let affinity = Some(NodeSelector {
+                node_selector_terms: vec![term.clone()],
+            });
+            snapshot.select_nodes(&NodeQuery {
+                affinity,
+                ..NodeQuery::default()
+            })
         };
-        let preferred: Vec<_> = terms.map(|term| (i64::from(term.weight), nodes_of(&term.preference))).collect();
+        let preferred: Vec<_> = terms
+            .map(|term| (i64::from(term.weight), nodes_of(&term.preference)))
+            .collect();
         if preferred.is_empty() {
             return None;
         }
         Some(Box::new(move |node| {
-            preferred.iter().filter(|(_, nodes)| nodes.contains(node)).map(|(weight, _)| weight).sum()
+            preferred
+                .iter()
+                .filter(|(_, nodes)| nodes.contains(node))
+                .map(|(weight, _)| weight)
+                .sum()
         }))
     }
 
@@ -97,7 +144,14 @@ fn named_nodes(pod: &PodInfo) -> Option<BTreeSet<String>> {
     for term in terms {
         let fields = term.match_fields.iter().flatten();
         let fields = fields.filter(|field| field.key == "metadata.name" && field.operator == "In");
-        let names = fields.map(|field| field.values.iter().flatten().cloned().collect::<BTreeSet<_>>());
+        let names = fields.map(|field| {
+            field
+                .values
+                .iter()
+                .flatten()
+                .cloned()
+                .collect::<BTreeSet<_>>()
+        });
         all.extend(names.reduce(|a, b| &a & &b)?);
     }
     (!terms.is_empty()).then_some(all)

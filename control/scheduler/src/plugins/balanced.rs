@@ -40,12 +40,18 @@ impl Plugin for BalancedAllocation {
 /// with the pod, and 0 without it.
 #[inline]
 fn balance(scored: &[Scored<'_>], node: &NodeInfo, pods: i64) -> i64 {
-    let share = |Scored { resource, asked, .. }: &Scored<'_>| {
-        let (taken, capacity) = (node.requested.amount(*resource), node.allocatable.amount(*resource));
-        (capacity > 0).then(|| (taken.saturating_add(asked * pods) as f64 / capacity as f64).min(1.0))
+    let share = |Scored {
+                     resource, asked, ..
+                 }: &Scored<'_>| {
+        let taken = node.requested.amount(*resource);
+        let capacity = node.allocatable.amount(*resource);
+        (capacity > 0)
+            .then(|| (taken.saturating_add(asked * pods) as f64 / capacity as f64).min(1.0))
     };
     let deviation = match scored {
-        [a, b] => share(a).zip(share(b)).map_or(0.0, |(a, b)| (a - b).abs() / 2.0),
+        [a, b] => share(a)
+            .zip(share(b))
+            .map_or(0.0, |(a, b)| (a - b).abs() / 2.0),
         _ => deviation(&scored.iter().filter_map(share).collect::<Vec<_>>()),
     };
     ((1.0 - deviation) * SCORE_MAX as f64) as i64
@@ -54,5 +60,10 @@ fn balance(scored: &[Scored<'_>], node: &NodeInfo, pods: i64) -> i64 {
 fn deviation(shares: &[f64]) -> f64 {
     let count = shares.len().max(1) as f64;
     let mean = shares.iter().sum::<f64>() / count;
-    (shares.iter().map(|share| (share - mean).powi(2)).sum::<f64>() / count).sqrt()
+    (shares
+        .iter()
+        .map(|share| (share - mean).powi(2))
+        .sum::<f64>()
+        / count)
+        .sqrt()
 }

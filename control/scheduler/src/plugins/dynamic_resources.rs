@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use skep_dra::{Allocator, Error};
 use skep_kubernetes::nodeaffinity::selector_matches;
 use skep_kubernetes::resourceclaim::{
-    allocation, check_owner, claim_name, claim_names, consumers, extended_claim, is_reserved_for, pod_claims,
+    allocation, check_owner, claim_name, claim_names, consumers, extended_claim, is_reserved_for,
+    pod_claims,
 };
 
 use crate::framework::{
-    Attempt, ClusterEvent, Cycle, CycleState, EventKind, NodeScore, Plugin, PostFilterResult, PreFilterResult, Refusal,
-    SCORE_MAX, Verdict, scale_to_highest,
+    Attempt, ClusterEvent, Cycle, CycleState, EventKind, NodeScore, Plugin, PostFilterResult,
+    PreFilterResult, Refusal, SCORE_MAX, Verdict, scale_to_highest,
 };
 use crate::handle::Handle;
 use crate::node_info::NodeInfo;
@@ -33,11 +34,20 @@ const CLAIM: &str = "ResourceClaim";
 /// The maximum number of pods that a claim can be reserved for.
 const CONSUMERS_MAX: usize = 256;
 
-pub(super) const POINTS: &[Point] =
-    &[Point::PreEnqueue, Point::Filter, Point::PostFilter, Point::Score, Point::Reserve, Point::PreBind];
+pub(super) const POINTS: &[Point] = &[
+    Point::PreEnqueue,
+    Point::Filter,
+    Point::PostFilter,
+    Point::Score,
+    Point::Reserve,
+    Point::PreBind,
+];
 
 pub(super) fn make(args: &Args, handle: &Handle) -> Made {
-    args.none(DynamicResources(Ledger::of(handle), handle.shared(|| Providers::new(handle))))
+    args.none(DynamicResources(
+        Ledger::of(handle),
+        handle.shared(|| Providers::new(handle)),
+    ))
 }
 
 struct DynamicResources(Arc<Ledger>, Arc<Providers>);
@@ -87,7 +97,10 @@ impl Claims {
     }
 
     fn note_obstacle(&self, claim: &Arc<ResourceClaim>, pod: &PodInfo) {
-        if consumers(claim).iter().all(|consumer| consumer.uid == pod.uid()) {
+        if consumers(claim)
+            .iter()
+            .all(|consumer| consumer.uid == pod.uid())
+        {
             self.obstacle.get_or_init(|| Arc::clone(claim));
         }
     }
@@ -98,14 +111,30 @@ impl DynamicResources {
     fn claims(&self, pod: &PodInfo) -> Result<Vec<Arc<ResourceClaim>>, Refusal> {
         let mut claims: Vec<Arc<ResourceClaim>> = Vec::new();
         for entry in pod_claims(&pod.pod) {
-            let Some(name) = claim_name(&pod.pod, entry).map_err(refusal)? else { continue };
-            let missing = || refusal(format!("could not find ResourceClaim \"{}/{name}\"", pod.namespace()));
-            let claim = self.0.claims.get(pod.namespace(), name).ok_or_else(missing)?;
+            let Some(name) = claim_name(&pod.pod, entry).map_err(refusal)? else {
+                continue;
+            };
+            let missing = || {
+                refusal(format!(
+                    "could not find ResourceClaim \"{}/{name}\"",
+                    pod.namespace()
+                ))
+            };
+            let claim = self
+                .0
+                .claims
+                .get(pod.namespace(), name)
+                .ok_or_else(missing)?;
             if claim.metadata.deletion_timestamp.is_some() {
-                return Err(refusal(format!("resourceclaim \"{name}\" is being deleted")));
+                return Err(refusal(format!(
+                    "resourceclaim \"{name}\" is being deleted"
+                )));
             }
             check_owner(&pod.pod, entry, &claim).map_err(refusal)?;
-            if claims.iter().all(|other| other.metadata.name != claim.metadata.name) {
+            if claims
+                .iter()
+                .all(|other| other.metadata.name != claim.metadata.name)
+            {
                 claims.push(claim);
             }
         }
@@ -115,12 +144,20 @@ impl DynamicResources {
 
     /// The claim that an earlier attempt created for the pod's extended resources.
     fn extended_claim(&self, pod: &PodInfo) -> Option<Arc<ResourceClaim>> {
-        let claim = self.0.claims.get(pod.namespace(), &extended_claim(&pod.pod)?.resource_claim_name)?;
+        let claim = self.0.claims.get(
+            pod.namespace(),
+            &extended_claim(&pod.pod)?.resource_claim_name,
+        )?;
         claim.metadata.deletion_timestamp.is_none().then_some(claim)
     }
 
     /// The allocator for the claims that need devices on a node.
-    fn allocator_on(&self, claims: &Claims, pod: &PodInfo, node: &NodeInfo) -> Result<Arc<Allocator>, Error> {
+    fn allocator_on(
+        &self,
+        claims: &Claims,
+        pod: &PodInfo,
+        node: &NodeInfo,
+    ) -> Result<Arc<Allocator>, Error> {
         let provided = claims.provided_on(node);
         if provided.is_empty() {
             return Ok(Arc::clone(&claims.allocator));
@@ -130,16 +167,24 @@ impl DynamicResources {
             return Ok(Arc::clone(allocator));
         }
         let claim = plan_claim(&pod.pod, &provided).0;
-        let allocator = Arc::new(claims.allocator.with_claim(&self.0.read().inventory, claim)?);
+        let allocator = Arc::new(
+            claims
+                .allocator
+                .with_claim(&self.0.read().inventory, claim)?,
+        );
         known.insert(provided, Arc::clone(&allocator));
         Ok(allocator)
     }
 
     fn observe_claims(&self, pod: &PodInfo, provided: Provided) -> Observed {
         let books = self.0.read();
-        let (allocated, pending): (Vec<_>, Vec<_>) =
-            self.claims(pod)?.into_iter().partition(|claim| allocation(claim).is_some());
-        if allocated.iter().any(|claim| consumers(claim).len() >= CONSUMERS_MAX && !is_reserved_for(claim, &pod.pod)) {
+        let (allocated, pending): (Vec<_>, Vec<_>) = self
+            .claims(pod)?
+            .into_iter()
+            .partition(|claim| allocation(claim).is_some());
+        if allocated.iter().any(|claim| {
+            consumers(claim).len() >= CONSUMERS_MAX && !is_reserved_for(claim, &pod.pod)
+        }) {
             return Err(refusal("resourceclaim in use"));
         }
         if let Some(claim) = pending.iter().find(|claim| books.is_in_flight(claim)) {
@@ -151,33 +196,56 @@ impl DynamicResources {
         }
         let allocator = Arc::new(Allocator::new(&books.inventory, pending).map_err(refusal)?);
         let (extended, obstacle, problem) = Default::default();
-        let provided = if self.extended_claim(pod).is_some() { Provided::new() } else { provided };
-        let claims = Claims { allocated, allocator, provided, extended, obstacle, problem };
-        if let Some(failed) = claims.allocated.iter().find(|claim| bind::readiness(claim).is_err()) {
+        let provided = if self.extended_claim(pod).is_some() {
+            Provided::new()
+        } else {
+            provided
+        };
+        let claims = Claims {
+            allocated,
+            allocator,
+            provided,
+            extended,
+            obstacle,
+            problem,
+        };
+        if let Some(failed) = claims
+            .allocated
+            .iter()
+            .find(|claim| bind::readiness(claim).is_err())
+        {
             claims.note_obstacle(failed, pod);
         }
         Ok(claims)
     }
 
     fn filter(&self, claims: &Claims, pod: &PodInfo, info: &NodeInfo) -> Verdict {
-        let Some(node) = info.node.as_deref() else { return Ok(()) };
+        let Some(node) = info.node.as_deref() else {
+            return Ok(());
+        };
         for claim in &claims.allocated {
-            let selector = allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
+            let selector =
+                allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
             if selector.is_some_and(|selector| !selector_matches(selector, node)) {
                 claims.note_obstacle(claim, pod);
-                return Err(Refusal::unresolvable("resourceclaim not available on the node"));
+                return Err(Refusal::unresolvable(
+                    "resourceclaim not available on the node",
+                ));
             }
         }
         let allocator = self.allocator_on(claims, pod, info).map_err(refusal)?;
         if allocator.claims().is_empty() {
             return Ok(());
         }
-        allocator.allocate(&self.0.read().inventory, node).map(drop).map_err(|error| {
-            if let Error::Selector(why) = &error {
-                claims.problem.get_or_init(|| why.clone());
-            }
-            refusal(error)
-        })
+        allocator
+            .allocate(&self.0.read().inventory, node)
+            .map(drop)
+            .map_err(|error| {
+                if let Error::Selector(why) = &error {
+                    claims.problem.get_or_init(|| why.clone());
+                }
+                refusal(error)
+            })
     }
 }
 
@@ -185,15 +253,32 @@ impl Plugin for DynamicResources {
     fn events_to_register(&self) -> &'static [EventKind] {
         use EventKind::{Node, Object, PodRemoved};
         // Devices that were chosen for a pod are free again if its binding fails.
-        &[Node, PodRemoved, Object(CLAIM), Object("DeviceClass"), Object("DeviceTaintRule"), Object("ResourceSlice")]
+        &[
+            Node,
+            PodRemoved,
+            Object(CLAIM),
+            Object("DeviceClass"),
+            Object("DeviceTaintRule"),
+            Object("ResourceSlice"),
+        ]
     }
 
     fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
         match event {
-            ClusterEvent::Object { kind: CLAIM, namespace, name } => {
-                let is_own = namespace == pod.namespace() && claim_names(&pod.pod).any(|own| own == name);
+            ClusterEvent::Object {
+                kind: CLAIM,
+                namespace,
+                name,
+            } => {
+                let is_own =
+                    namespace == pod.namespace() && claim_names(&pod.pod).any(|own| own == name);
                 let may_be_released = |claim: Arc<ResourceClaim>| allocation(&claim).is_none();
-                is_own || self.0.claims.get(namespace, name).is_none_or(may_be_released)
+                is_own
+                    || self
+                        .0
+                        .claims
+                        .get(namespace, name)
+                        .is_none_or(may_be_released)
             }
             _ => true,
         }
@@ -211,20 +296,32 @@ impl Plugin for DynamicResources {
     }
 
     fn pre_filter<'a>(&'a self, cycle: Cycle<'a>) -> PreFilterResult<'a> {
-        let Some(claims) = cycle.state.read::<Observed>() else { return Ok(None) };
+        let Some(claims) = cycle.state.read::<Observed>() else {
+            return Ok(None);
+        };
         let claims = claims.as_ref().map_err(Refusal::clone)?;
-        claims.allocated.iter().try_for_each(|claim| bind::readiness(claim).map(drop)).map_err(refusal)?;
-        Ok(Some(Box::new(move |node| self.filter(claims, cycle.pod, node))))
+        claims
+            .allocated
+            .iter()
+            .try_for_each(|claim| bind::readiness(claim).map(drop))
+            .map_err(refusal)?;
+        Ok(Some(Box::new(move |node| {
+            self.filter(claims, cycle.pod, node)
+        })))
     }
 
     fn post_filter<'a>(&'a self, attempt: Attempt<'a>) -> BoxFuture<'a, PostFilterResult> {
         Box::pin(async move {
-            let Some(claims) = observed(attempt.state) else { return PostFilterResult::Unchanged(None) };
+            let Some(claims) = observed(attempt.state) else {
+                return PostFilterResult::Unchanged(None);
+            };
             let Some(claim) = claims.obstacle.get() else {
                 return PostFilterResult::Unchanged(Some("still not schedulable".to_owned()));
             };
             match bind::deallocate(&self.0, attempt.client, claim).await {
-                Ok(()) => PostFilterResult::Changed("deallocation of ResourceClaim completed".to_owned()),
+                Ok(()) => {
+                    PostFilterResult::Changed("deallocation of ResourceClaim completed".to_owned())
+                }
                 Err(why) => PostFilterResult::Unchanged(Some(why)),
             }
         })
@@ -232,26 +329,49 @@ impl Plugin for DynamicResources {
 
     /// Prefers nodes where requests get their first alternatives.
     fn pre_score<'a>(&'a self, cycle: Cycle<'a>, _: &[&NodeInfo]) -> Option<NodeScore<'a>> {
-        let allocator = &observed(cycle.state).filter(|claims| claims.allocator.has_alternatives())?.allocator;
+        let allocator = &observed(cycle.state)
+            .filter(|claims| claims.allocator.has_alternatives())?
+            .allocator;
         Some(Box::new(move |node| {
-            let rank = node.node.as_ref().and_then(|node| allocator.rank(&self.0.read().inventory, node).ok());
+            let rank = node
+                .node
+                .as_ref()
+                .and_then(|node| allocator.rank(&self.0.read().inventory, node).ok());
             rank.and_then(|rank| i64::try_from(rank).ok()).unwrap_or(0)
         }))
     }
 
     fn normalize(&self, scores: &mut [i64]) {
         scale_to_highest(scores);
-        scores.iter_mut().for_each(|score| *score = SCORE_MAX - *score);
+        scores
+            .iter_mut()
+            .for_each(|score| *score = SCORE_MAX - *score);
     }
 
-    fn reserve(&self, pod: &PodInfo, state: &mut CycleState, info: &NodeInfo) -> Result<(), String> {
-        let (Some(claims), Some(node)) = (observed(state), &info.node) else { return Ok(()) };
+    fn reserve(
+        &self,
+        pod: &PodInfo,
+        state: &mut CycleState,
+        info: &NodeInfo,
+    ) -> Result<(), String> {
+        let (Some(claims), Some(node)) = (observed(state), &info.node) else {
+            return Ok(());
+        };
         if let Some(problem) = claims.problem.get() {
             return Err(problem.clone());
         }
-        let allocator = self.allocator_on(claims, pod, info).map_err(|error| error.to_string())?;
-        let chosen = self.0.reserve(&allocator, node).map_err(|error| error.to_string())?;
-        let reserved = Reserved { allocator, chosen, provided: claims.provided_on(info) };
+        let allocator = self
+            .allocator_on(claims, pod, info)
+            .map_err(|error| error.to_string())?;
+        let chosen = self
+            .0
+            .reserve(&allocator, node)
+            .map_err(|error| error.to_string())?;
+        let reserved = Reserved {
+            allocator,
+            chosen,
+            provided: claims.provided_on(info),
+        };
         state.write(reserved);
         Ok(())
     }
@@ -260,7 +380,12 @@ impl Plugin for DynamicResources {
     /// deallocates those devices, and the controller deallocates them if the pod is deleted.
     fn unreserve<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            for claim in attempt.state.read::<Reserved>().into_iter().flat_map(|reserved| reserved.allocator.claims()) {
+            for claim in attempt
+                .state
+                .read::<Reserved>()
+                .into_iter()
+                .flat_map(|reserved| reserved.allocator.claims())
+            {
                 // A write without a response may have succeeded.
                 if claim.metadata.name.is_some() {
                     let _unknown = bind::read(&self.0, attempt.client, claim).await;
@@ -270,9 +395,15 @@ impl Plugin for DynamicResources {
         })
     }
 
-    fn pre_bind<'a>(&'a self, attempt: Attempt<'a>, _: &'a str) -> BoxFuture<'a, Result<(), String>> {
+    fn pre_bind<'a>(
+        &'a self,
+        attempt: Attempt<'a>,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let Some((claims, reserved)) = observed(attempt.state).zip(attempt.state.read::<Reserved>()) else {
+            let Some((claims, reserved)) =
+                observed(attempt.state).zip(attempt.state.read::<Reserved>())
+            else {
                 return Ok(());
             };
             let mut new = reserved.allocator.claims().to_vec();
@@ -282,7 +413,12 @@ impl Plugin for DynamicResources {
                 planned = Some(std::mem::replace(last, Arc::new(created)));
             }
             let new = new.iter().zip(reserved.chosen.iter().map(Some));
-            let all: Vec<_> = claims.allocated.iter().map(|claim| (claim, None)).chain(new).collect();
+            let all: Vec<_> = claims
+                .allocated
+                .iter()
+                .map(|claim| (claim, None))
+                .chain(new)
+                .collect();
             for (claim, chosen) in &all {
                 bind::reserve(&self.0, attempt, claim, *chosen).await?;
             }

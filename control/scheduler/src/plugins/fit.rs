@@ -85,29 +85,59 @@ struct Need<'a> {
 }
 
 pub(super) fn make(args: &Args, handle: &Handle) -> Made {
-    let mut fit = Fit { providers: Some(handle.shared(|| Providers::new(handle))), ..args.parse()? };
-    if let Some(group) = fit.ignored_resource_groups.iter().find(|group| group.contains('/')) {
-        return Err(format!("ignoredResourceGroups: {group:?} must not contain \"/\""));
+    let mut fit = Fit {
+        providers: Some(handle.shared(|| Providers::new(handle))),
+        ..args.parse()?
+    };
+    if let Some(group) = fit
+        .ignored_resource_groups
+        .iter()
+        .find(|group| group.contains('/'))
+    {
+        return Err(format!(
+            "ignoredResourceGroups: {group:?} must not contain \"/\""
+        ));
     }
-    let Strategy { r#type, resources, requested_to_capacity_ratio: Ratio { shape } } = &mut fit.scoring_strategy;
+    let Strategy {
+        r#type,
+        resources,
+        requested_to_capacity_ratio: Ratio { shape },
+    } = &mut fit.scoring_strategy;
     complete(resources, "scoringStrategy.resources", 100)?;
     let field = "scoringStrategy.requestedToCapacityRatio.shape";
     if shape.is_empty() == (*r#type == StrategyType::RequestedToCapacityRatio) {
-        return Err(format!("{field}: required for the type RequestedToCapacityRatio, and forbidden for other types"));
+        return Err(format!(
+            "{field}: required for the type RequestedToCapacityRatio, and forbidden for other types"
+        ));
     }
     let mut least = 0;
     for (index, point) in shape.iter().enumerate() {
-        within(&format!("{field}[{index}].utilization"), point.utilization, least..=100)?;
-        within(&format!("{field}[{index}].score"), point.score, 0..=SHAPE_SCORE_MAX)?;
+        within(
+            &format!("{field}[{index}].utilization"),
+            point.utilization,
+            least..=100,
+        )?;
+        within(
+            &format!("{field}[{index}].score"),
+            point.score,
+            0..=SHAPE_SCORE_MAX,
+        )?;
         least = point.utilization + 1;
     }
     Ok(Arc::new(fit))
 }
 
 /// Sets the defaults of a list of resources, and checks their weights.
-pub(super) fn complete(resources: &mut Vec<Weighted>, field: &str, weight_max: i64) -> Result<(), String> {
+pub(super) fn complete(
+    resources: &mut Vec<Weighted>,
+    field: &str,
+    weight_max: i64,
+) -> Result<(), String> {
     if resources.is_empty() {
-        resources.extend(["cpu", "memory"].map(|name| Weighted { name: name.to_owned(), weight: 1 }));
+        resources.extend(["cpu", "memory"].map(|name| Weighted {
+            name: name.to_owned(),
+            weight: 1,
+        }));
     }
     for (index, Weighted { weight, .. }) in resources.iter_mut().enumerate() {
         *weight += i64::from(*weight == 0);
@@ -124,27 +154,46 @@ pub(super) fn scored<'a>(resources: &'a [Weighted], pod: &PodInfo) -> Vec<Scored
         weight: *weight,
     });
     let counts = |one: &Scored<'_>| matches!(one.resource, Resource::Standard(_)) || one.asked > 0;
-    scored.filter(|one| one.resource != Resource::PODS).filter(counts).collect()
+    scored
+        .filter(|one| one.resource != Resource::PODS)
+        .filter(counts)
+        .collect()
 }
 
 impl Plugin for Fit {
     fn events_to_register(&self) -> &'static [EventKind] {
-        &[EventKind::Node, EventKind::PodRemoved, EventKind::Object("DeviceClass")]
+        &[
+            EventKind::Node,
+            EventKind::PodRemoved,
+            EventKind::Object("DeviceClass"),
+        ]
     }
 
     fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
-        let (needs, own) = (self.needs(pod), &pod.resources);
+        let needs = self.needs(pod);
+        let own = &pod.resources;
         match event {
-            ClusterEvent::Node(node) => filter(&needs, node).err().is_none_or(|refusal| refusal.is_resolvable),
+            ClusterEvent::Node(node) => filter(&needs, node)
+                .err()
+                .is_none_or(|refusal| refusal.is_resolvable),
             ClusterEvent::PodRemoved(removed, node) => {
-                let has_room =
-                    needs.iter().filter(|need| need.is_counted_by(node)).all(|Need { resource, amount, .. }| {
-                        let kept = node.nominated_before(own).map(|other| other.requests.amount(*resource));
+                let has_room = needs.iter().filter(|need| need.is_counted_by(node)).all(
+                    |Need {
+                         resource, amount, ..
+                     }| {
+                        let kept = node
+                            .nominated_before(own)
+                            .map(|other| other.requests.amount(*resource));
                         kept.fold(*amount, i64::saturating_add)
                             <= node.allocatable.amount(*resource) - node.requested.amount(*resource)
-                    });
+                    },
+                );
                 // A pod with a lower priority could have been a victim before.
-                let has_victims = || node.pods().iter().any(|other| other.priority < own.priority);
+                let has_victims = || {
+                    node.pods()
+                        .iter()
+                        .any(|other| other.priority < own.priority)
+                };
                 has_room || (removed.priority >= own.priority && has_victims())
             }
             _ => needs.iter().any(|need| need.has_class),
@@ -156,14 +205,27 @@ impl Plugin for Fit {
         Ok(Some(Box::new(move |node| filter(&needs, node))))
     }
 
-    fn pre_score<'a>(&'a self, Cycle { pod, .. }: Cycle<'a>, _: &[&NodeInfo]) -> Option<NodeScore<'a>> {
+    fn pre_score<'a>(
+        &'a self,
+        Cycle { pod, .. }: Cycle<'a>,
+        _: &[&NodeInfo],
+    ) -> Option<NodeScore<'a>> {
         let strategy = &self.scoring_strategy;
-        let (scored, non_zero) = (scored(&strategy.resources, pod), pod.resources.non_zero_requests);
+        let scored = scored(&strategy.resources, pod);
+        let non_zero = pod.resources.non_zero_requests;
         Some(Box::new(move |node| {
-            let (mut sum, mut weights) = (0, 0);
-            for Scored { resource, asked, weight } in &scored {
+            let mut sum = 0;
+            let mut weights = 0;
+            for Scored {
+                resource,
+                asked,
+                weight,
+            } in &scored
+            {
                 let taken = match *resource {
-                    Resource::Standard(index @ 0..2) => node.non_zero_requested[index].saturating_add(non_zero[index]),
+                    Resource::Standard(index @ 0..2) => {
+                        node.non_zero_requested[index].saturating_add(non_zero[index])
+                    }
                     _ => node.requested.amount(*resource).saturating_add(*asked),
                 };
                 if let Some(score) = strategy.score(taken, node.allocatable.amount(*resource)) {
@@ -171,7 +233,11 @@ impl Plugin for Fit {
                     weights += weight;
                 }
             }
-            let rounding = if strategy.r#type == StrategyType::RequestedToCapacityRatio { weights / 2 } else { 0 };
+            let rounding = if strategy.r#type == StrategyType::RequestedToCapacityRatio {
+                weights / 2
+            } else {
+                0
+            };
             (sum + rounding).checked_div(weights).unwrap_or(0)
         }))
     }
@@ -180,9 +246,14 @@ impl Plugin for Fit {
 impl Fit {
     fn needs<'a>(&self, pod: &'a PodInfo) -> Vec<Need<'a>> {
         let is_ignored = |name: &str| {
-            let Some((group, _)) = name.split_once('/') else { return false };
+            let Some((group, _)) = name.split_once('/') else {
+                return false;
+            };
             self.ignored_resources.iter().any(|ignored| ignored == name)
-                || self.ignored_resource_groups.iter().any(|ignored| ignored == group)
+                || self
+                    .ignored_resource_groups
+                    .iter()
+                    .any(|ignored| ignored == group)
         };
         let need = |(name, amount)| {
             let reason = match name {
@@ -190,10 +261,23 @@ impl Fit {
                 "memory" => "Insufficient memory".into(),
                 _ => format!("Insufficient {name}").into(),
             };
-            let has_class = self.providers.as_ref().is_some_and(|providers| providers.class_of(name).is_some());
-            Need { resource: Resource::named(name), amount, reason, has_class }
+            let has_class = self
+                .providers
+                .as_ref()
+                .is_some_and(|providers| providers.class_of(name).is_some());
+            Need {
+                resource: Resource::named(name),
+                amount,
+                reason,
+                has_class,
+            }
         };
-        pod.resources.requests.iter().filter(|(name, _)| !is_ignored(name)).map(need).collect()
+        pod.resources
+            .requests
+            .iter()
+            .filter(|(name, _)| !is_ignored(name))
+            .map(need)
+            .collect()
     }
 }
 
@@ -208,7 +292,13 @@ fn filter(needs: &[Need<'_>], node: &NodeInfo) -> Verdict {
     if node.pods().len() as i64 >= node.allocatable.amount(Resource::PODS) {
         verdict = Err(Refusal::unschedulable("Too many pods"));
     }
-    for Need { resource, amount, reason, .. } in needs.iter().filter(|need| need.is_counted_by(node)) {
+    for Need {
+        resource,
+        amount,
+        reason,
+        ..
+    } in needs.iter().filter(|need| need.is_counted_by(node))
+    {
         let allocatable = node.allocatable.amount(*resource);
         if *amount > allocatable {
             Refusal::unresolvable(reason.clone()).add_to(&mut verdict);
@@ -229,9 +319,10 @@ impl Strategy {
         match self.r#type {
             StrategyType::LeastAllocated => Some(percent((capacity - taken).max(0))),
             StrategyType::MostAllocated => Some(percent(taken.min(capacity))),
-            StrategyType::RequestedToCapacityRatio => {
-                self.requested_to_capacity_ratio.at(percent(taken.min(capacity))).filter(|score| *score > 0)
-            }
+            StrategyType::RequestedToCapacityRatio => self
+                .requested_to_capacity_ratio
+                .at(percent(taken.min(capacity)))
+                .filter(|score| *score > 0),
         }
     }
 }
@@ -240,7 +331,10 @@ impl Ratio {
     /// Interpolates the score linearly between the points.
     fn at(&self, utilization: i64) -> Option<i64> {
         let score = |point: &ShapePoint| point.score * (SCORE_MAX / SHAPE_SCORE_MAX);
-        let (below, above) = self.shape.split_at(self.shape.partition_point(|point| point.utilization < utilization));
+        let (below, above) = self.shape.split_at(
+            self.shape
+                .partition_point(|point| point.utilization < utilization),
+        );
         let Some((from, to)) = below.last().zip(above.first()) else {
             return below.last().or(above.first()).map(score);
         };

@@ -1,6 +1,8 @@
 //! NodePorts: a pod's host ports.
 
-use crate::framework::{ClusterEvent, Cycle, EventKind, Plugin, PreFilterResult, Refusal, filter_by};
+use crate::framework::{
+    ClusterEvent, Cycle, EventKind, Plugin, PreFilterResult, Refusal, filter_by,
+};
 use crate::pod_info::{PodInfo, PodResources};
 use crate::snapshot::Snapshot;
 
@@ -24,12 +26,16 @@ impl Plugin for NodePorts {
         if pod.host_ports.is_empty() {
             return Ok(None);
         }
-        filter_by(Refusal::unschedulable("node(s) didn't have free ports for the requested pod ports"), |node| {
-            !node.pods().iter().any(|other| conflict(pod, other))
-        })
+        filter_by(
+            Refusal::unschedulable("node(s) didn't have free ports for the requested pod ports"),
+            |node| !node.pods().iter().any(|other| conflict(pod, other)),
+        )
     }
 }
 
 fn conflict(pod: &PodResources, other: &PodResources) -> bool {
-    other.host_ports.iter().any(|taken| pod.host_ports.iter().any(|wanted| taken.conflicts(wanted)))
+    other
+        .host_ports
+        .iter()
+        .any(|taken| pod.host_ports.iter().any(|wanted| taken.conflicts(wanted)))
 }

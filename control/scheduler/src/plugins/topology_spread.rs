@@ -11,7 +11,8 @@ use skep_informer::{Index, Informer};
 
 use super::taints::tolerations;
 use crate::framework::{
-    ClusterEvent, Cycle, CycleState, EventKind, NodeScore, Plugin, PreFilterResult, Refusal, SCORE_MAX,
+    ClusterEvent, Cycle, CycleState, EventKind, NodeScore, Plugin, PreFilterResult, Refusal,
+    SCORE_MAX,
 };
 use crate::handle::Handle;
 use crate::node_info::NodeInfo;
@@ -64,36 +65,66 @@ struct Counted<'a> {
 }
 
 pub(super) fn make(args: &Args, handle: &Handle) -> Made {
-    let SpreadArgs { default_constraints: mut defaults, defaulting_type: defaulting } = args.parse()?;
+    let SpreadArgs {
+        default_constraints: mut defaults,
+        defaulting_type: defaulting,
+    } = args.parse()?;
     for (index, constraint) in defaults.iter().enumerate() {
         let field = format!("defaultConstraints[{index}]");
-        within(&format!("{field}.maxSkew"), constraint.max_skew, 1..=i32::MAX)?;
+        within(
+            &format!("{field}.maxSkew"),
+            constraint.max_skew,
+            1..=i32::MAX,
+        )?;
         let problem = match constraint {
             _ if defaulting == Defaulting::System => ": needs defaultingType: List",
             _ if constraint.topology_key.is_empty() => ".topologyKey: must not be empty",
-            _ if constraint.label_selector.is_some() => ".labelSelector: must not be set; each pod has its own",
+            _ if constraint.label_selector.is_some() => {
+                ".labelSelector: must not be set; each pod has its own"
+            }
             _ if [HARD, SOFT].contains(&constraint.when_unsatisfiable.as_str()) => continue,
             _ => ".whenUnsatisfiable: must be DoNotSchedule or ScheduleAnyway",
         };
         return Err(format!("{field}{problem}"));
     }
     if defaulting == Defaulting::System {
-        defaults.extend(SYSTEM_DEFAULTS.map(|(key, max_skew)| TopologySpreadConstraint {
-            topology_key: key.to_owned(),
-            max_skew,
-            when_unsatisfiable: SOFT.to_owned(),
-            ..TopologySpreadConstraint::default()
-        }));
+        defaults.extend(
+            SYSTEM_DEFAULTS.map(|(key, max_skew)| TopologySpreadConstraint {
+                topology_key: key.to_owned(),
+                max_skew,
+                when_unsatisfiable: SOFT.to_owned(),
+                ..TopologySpreadConstraint::default()
+            }),
+        );
     }
-    let services = handle.informer::<Service>().index("first label of the selector", |service| {
-        let first = service.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.first_key_value());
-        first
-            .map(|label| service_key(service.metadata.namespace.as_deref().unwrap_or_default(), label))
-            .into_iter()
-            .collect()
-    });
-    let (controllers, replica_sets, stateful_sets) = (handle.informer(), handle.informer(), handle.informer());
-    Ok(Arc::new(PodTopologySpread { defaults, defaulting, services, controllers, replica_sets, stateful_sets }))
+    let services = handle
+        .informer::<Service>()
+        .index("first label of the selector", |service| {
+            let first = service
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.selector.as_ref()?.first_key_value());
+            first
+                .map(|label| {
+                    service_key(
+                        service.metadata.namespace.as_deref().unwrap_or_default(),
+                        label,
+                    )
+                })
+                .into_iter()
+                .collect()
+        });
+    let controllers = handle.informer();
+    let replica_sets = handle.informer();
+    let stateful_sets = handle.informer();
+    Ok(Arc::new(PodTopologySpread {
+        defaults,
+        defaulting,
+        services,
+        controllers,
+        replica_sets,
+        stateful_sets,
+    }))
 }
 
 fn service_key(namespace: &str, (key, value): (&String, &String)) -> String {
@@ -102,11 +133,18 @@ fn service_key(namespace: &str, (key, value): (&String, &String)) -> String {
 
 impl Plugin for PodTopologySpread {
     fn events_to_register(&self) -> &'static [EventKind] {
-        &[EventKind::Node, EventKind::NodeRemoved, EventKind::PodAdded, EventKind::PodRemoved]
+        &[
+            EventKind::Node,
+            EventKind::NodeRemoved,
+            EventKind::PodAdded,
+            EventKind::PodRemoved,
+        ]
     }
 
     fn is_helped_by(&self, pod: &PodInfo, event: ClusterEvent<'_>, _: &Snapshot) -> bool {
-        let (ClusterEvent::PodAdded(other, _) | ClusterEvent::PodRemoved(other, _)) = event else { return true };
+        let (ClusterEvent::PodAdded(other, _) | ClusterEvent::PodRemoved(other, _)) = event else {
+            return true;
+        };
         let selects = |constraint: &TopologySpreadConstraint| {
             let selector = constraint.label_selector.as_ref().and_then(Selector::new);
             selector.is_some_and(|selector| selector.matches(Some(&other.class.labels)))
@@ -121,10 +159,22 @@ impl Plugin for PodTopologySpread {
         }
         let labels = &pod.resources.class.labels;
         let mut selector = self.selector_of_controller(pod).unwrap_or_default();
-        for service in labels.iter().flat_map(|label| self.services.get(&service_key(pod.namespace(), label))) {
-            let wanted = service.spec.iter().flat_map(|spec| spec.selector.iter().flatten());
-            if wanted.clone().all(|(key, value)| labels.get(key) == Some(value)) {
-                selector.match_labels.get_or_insert_default().extend(wanted.map(|(a, b)| (a.clone(), b.clone())));
+        for service in labels
+            .iter()
+            .flat_map(|label| self.services.get(&service_key(pod.namespace(), label)))
+        {
+            let wanted = service
+                .spec
+                .iter()
+                .flat_map(|spec| spec.selector.iter().flatten());
+            if wanted
+                .clone()
+                .all(|(key, value)| labels.get(key) == Some(value))
+            {
+                selector
+                    .match_labels
+                    .get_or_insert_default()
+                    .extend(wanted.map(|(a, b)| (a.clone(), b.clone())));
             }
         }
         if selector != LabelSelector::default() {
@@ -137,18 +187,35 @@ impl Plugin for PodTopologySpread {
         if counted.is_empty() {
             return Ok(None);
         }
-        let counted: Vec<_> = counted.into_iter().map(|counted| (counted.fewest(), counted)).collect();
+        let counted: Vec<_> = counted
+            .into_iter()
+            .map(|counted| (counted.fewest(), counted))
+            .collect();
         Ok(Some(Box::new(move |node| {
-            for ((fewest, fewest_elsewhere), Counted { constraint, counts, selects_pod }) in &counted {
+            for (
+                (fewest, fewest_elsewhere),
+                Counted {
+                    constraint,
+                    counts,
+                    selects_pod,
+                },
+            ) in &counted
+            {
                 let Some(before) = counts.in_domain_of(node) else {
                     return Err(Refusal::unresolvable(
                         "node(s) didn't match pod topology spread constraints (missing required label)",
                     ));
                 };
                 let pods = before + counts.simulated(node);
-                let fewest = pods.min(if before == *fewest { *fewest_elsewhere } else { *fewest });
+                let fewest = pods.min(if before == *fewest {
+                    *fewest_elsewhere
+                } else {
+                    *fewest
+                });
                 if pods + i32::from(*selects_pod) - fewest > constraint.max_skew {
-                    return Err(Refusal::unschedulable("node(s) didn't match pod topology spread constraints"));
+                    return Err(Refusal::unschedulable(
+                        "node(s) didn't match pod topology spread constraints",
+                    ));
                 }
             }
             Ok(())
@@ -164,15 +231,25 @@ impl Plugin for PodTopologySpread {
         let is_scored = move |counted: &[Counted<'_>], node: &NodeInfo| {
             !needs_all || counted.iter().all(|one| one.counts.domain(node).is_some())
         };
-        let nodes: Vec<&NodeInfo> = nodes.iter().copied().filter(|node| is_scored(&counted, node)).collect();
+        let nodes: Vec<&NodeInfo> = nodes
+            .iter()
+            .copied()
+            .filter(|node| is_scored(&counted, node))
+            .collect();
         // Pods count more where there are many domains, because each has few of them.
-        let weights: Vec<f64> = counted.iter().map(|one| (one.domains_among(&nodes) as f64 + 2.0).ln()).collect();
+        let weights: Vec<f64> = counted
+            .iter()
+            .map(|one| (one.domains_among(&nodes) as f64 + 2.0).ln())
+            .collect();
         Some(Box::new(move |node| {
             if !is_scored(&counted, node) {
                 return WITHOUT_LABEL;
             }
             let part = |(one, weight): (&Counted<'_>, &f64)| {
-                Some(f64::from(one.counts.in_domain_of(node)?) * weight + f64::from(one.constraint.max_skew - 1))
+                Some(
+                    f64::from(one.counts.in_domain_of(node)?) * weight
+                        + f64::from(one.constraint.max_skew - 1),
+                )
             };
             (counted.iter().zip(&weights).filter_map(part).sum::<f64>() + 0.5) as i64
         }))
@@ -180,8 +257,14 @@ impl Plugin for PodTopologySpread {
 
     /// Fewer is better.
     fn normalize(&self, scores: &mut [i64]) {
-        let known = || scores.iter().copied().filter(|score| *score != WITHOUT_LABEL);
-        let (fewest, most) = (known().min().unwrap_or(0), known().max().unwrap_or(0));
+        let known = || {
+            scores
+                .iter()
+                .copied()
+                .filter(|score| *score != WITHOUT_LABEL)
+        };
+        let fewest = known().min().unwrap_or(0);
+        let most = known().max().unwrap_or(0);
         for score in scores {
             *score = match *score {
                 WITHOUT_LABEL => 0,
@@ -194,14 +277,42 @@ impl Plugin for PodTopologySpread {
 
 impl PodTopologySpread {
     fn selector_of_controller(&self, pod: &PodInfo) -> Option<LabelSelector> {
-        let owner = pod.pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))?;
-        let (namespace, name) = (pod.namespace(), &owner.name);
+        let owner = pod
+            .pod
+            .metadata
+            .owner_references
+            .iter()
+            .flatten()
+            .find(|owner| owner.controller == Some(true))?;
+        let namespace = pod.namespace();
+        let name = &owner.name;
         match (owner.api_version.as_str(), owner.kind.as_str()) {
-            ("apps/v1", "ReplicaSet") => Some(self.replica_sets.get(namespace, name)?.spec.selector.clone()),
-            ("apps/v1", "StatefulSet") => Some(self.stateful_sets.get(namespace, name)?.spec.selector.clone()),
+            ("apps/v1", "ReplicaSet") => Some(
+                self.replica_sets
+                    .get(namespace, name)?
+                    .spec
+                    .selector
+                    .clone(),
+            ),
+            ("apps/v1", "StatefulSet") => Some(
+                self.stateful_sets
+                    .get(namespace, name)?
+                    .spec
+                    .selector
+                    .clone(),
+            ),
             ("v1", "ReplicationController") => {
-                let match_labels = self.controllers.get(namespace, name)?.spec.as_ref()?.selector.clone();
-                Some(LabelSelector { match_labels, match_expressions: None })
+                let match_labels = self
+                    .controllers
+                    .get(namespace, name)?
+                    .spec
+                    .as_ref()?
+                    .selector
+                    .clone();
+                Some(LabelSelector {
+                    match_labels,
+                    match_expressions: None,
+                })
             }
             _ => None,
         }
@@ -213,23 +324,50 @@ impl PodTopologySpread {
     }
 
     /// Counts pods for all constraints of a pod that have this `whenUnsatisfiable`.
-    fn count<'a>(&'a self, Cycle { pod, state, snapshot }: Cycle<'a>, when: &str) -> Vec<Counted<'a>> {
+    fn count<'a>(
+        &'a self,
+        Cycle {
+            pod,
+            state,
+            snapshot,
+        }: Cycle<'a>,
+        when: &str,
+    ) -> Vec<Counted<'a>> {
         let default = state.read::<DefaultSelector>().map(|selector| &selector.0);
-        let all = if default.is_some() { &self.defaults } else { own_constraints(pod) };
-        let constraints = all.iter().filter(|constraint| constraint.when_unsatisfiable == when);
+        let all = if default.is_some() {
+            &self.defaults
+        } else {
+            own_constraints(pod)
+        };
+        let constraints = all
+            .iter()
+            .filter(|constraint| constraint.when_unsatisfiable == when);
         let keys = constraints.clone().filter(|_| self.needs_all_labels(pod));
-        let keys: Vec<String> = keys.map(|constraint| constraint.topology_key.clone()).collect();
+        let keys: Vec<String> = keys
+            .map(|constraint| constraint.topology_key.clone())
+            .collect();
         let own_labels = Some(&pod.resources.class.labels);
         let count = |constraint: &'a TopologySpreadConstraint| {
-            let selector = default.or(constraint.label_selector.as_ref()).and_then(Selector::new);
-            let selects_pod = selector.as_ref().is_some_and(|selector| selector.matches(own_labels));
+            let selector = default
+                .or(constraint.label_selector.as_ref())
+                .and_then(Selector::new);
+            let selects_pod = selector
+                .as_ref()
+                .is_some_and(|selector| selector.matches(own_labels));
             let pods = PodQuery::Staying(PodSelector {
                 labels: selector,
                 namespaces: [pod.namespace().to_owned()].into(),
                 namespace_selector: None,
             });
-            let nodes = NodeQuery { keys: keys.clone(), ..included_nodes(constraint, pod) };
-            Counted { constraint, counts: snapshot.count_pods(pods, &constraint.topology_key, nodes), selects_pod }
+            let nodes = NodeQuery {
+                keys: keys.clone(),
+                ..included_nodes(constraint, pod)
+            };
+            Counted {
+                constraint,
+                counts: snapshot.count_pods(pods, &constraint.topology_key, nodes),
+                selects_pod,
+            }
         };
         constraints.map(count).collect()
     }
@@ -242,8 +380,14 @@ impl Counted<'_> {
         if (domains as i64) < self.constraint.min_domains.unwrap_or(1).into() {
             return (0, 0);
         }
-        let mut sorted = self.counts.levels().flat_map(|(pods, domains)| std::iter::repeat_n(pods, domains));
-        (sorted.next().unwrap_or(0), sorted.next().unwrap_or(i32::MAX))
+        let mut sorted = self
+            .counts
+            .levels()
+            .flat_map(|(pods, domains)| std::iter::repeat_n(pods, domains));
+        (
+            sorted.next().unwrap_or(0),
+            sorted.next().unwrap_or(i32::MAX),
+        )
     }
 
     /// The number of domains that these nodes are in. Nodes without the label count as one domain.
@@ -253,13 +397,19 @@ impl Counted<'_> {
         }
         let without_label = self.counts.domain_numbers();
         let mut is_seen = vec![false; without_label + 1];
-        let domains = nodes.iter().map(|node| self.counts.domain(node).unwrap_or(without_label));
-        domains.filter(|domain| !std::mem::replace(&mut is_seen[*domain], true)).count()
+        let domains = nodes
+            .iter()
+            .map(|node| self.counts.domain(node).unwrap_or(without_label));
+        domains
+            .filter(|domain| !std::mem::replace(&mut is_seen[*domain], true))
+            .count()
     }
 }
 
 fn own_constraints(pod: &PodInfo) -> &[TopologySpreadConstraint] {
-    pod.spec().and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default()
+    pod.spec()
+        .and_then(|spec| spec.topology_spread_constraints.as_deref())
+        .unwrap_or_default()
 }
 
 /// The nodes whose pods count: by default those that the pod's node selector and node affinity
@@ -267,6 +417,13 @@ fn own_constraints(pod: &PodInfo) -> &[TopologySpreadConstraint] {
 fn included_nodes(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> NodeQuery {
     let honors_affinity = constraint.node_affinity_policy.as_deref() != Some("Ignore");
     let honors_taints = constraint.node_taints_policy.as_deref() == Some("Honor");
-    let selected = pod.spec().filter(|_| honors_affinity).map(NodeQuery::of).unwrap_or_default();
-    NodeQuery { tolerations: honors_taints.then(|| tolerations(pod).to_vec()), ..selected }
+    let selected = pod
+        .spec()
+        .filter(|_| honors_affinity)
+        .map(NodeQuery::of)
+        .unwrap_or_default();
+    NodeQuery {
+        tolerations: honors_taints.then(|| tolerations(pod).to_vec()),
+        ..selected
+    }
 }

@@ -38,7 +38,12 @@ pub(crate) struct Slot(Rank, Turn);
 
 impl Ready {
     pub(super) fn insert(&mut self, rank: Rank, namespace: &str, arrival: u64, uid: Uid) {
-        let new = || Level { namespaces: FairQueue::new(NAMESPACE_WRITES_MAX), pods: HashMap::new(), len: 0, slots: 0 };
+        let new = || Level {
+            namespaces: FairQueue::new(NAMESPACE_WRITES_MAX),
+            pods: HashMap::new(),
+            len: 0,
+            slots: 0,
+        };
         let level = self.levels.entry(rank).or_insert_with(new);
         let pods = level.pods.entry(namespace.to_owned()).or_insert_with(|| {
             level.namespaces.push(namespace, namespace.to_owned());
@@ -49,7 +54,13 @@ impl Ready {
 
     pub(super) fn remove(&mut self, rank: Rank, namespace: &str, arrival: u64) {
         self.change(rank, |level| {
-            level.len -= usize::from(level.pods.get_mut(namespace).and_then(|pods| pods.remove(&arrival)).is_some());
+            level.len -= usize::from(
+                level
+                    .pods
+                    .get_mut(namespace)
+                    .and_then(|pods| pods.remove(&arrival))
+                    .is_some(),
+            );
         });
     }
 
@@ -59,7 +70,11 @@ impl Ready {
         let (rank, level) = self.levels.iter_mut().find(|(_, level)| level.len > 0)?;
         while self.slots < 2 * NAMESPACE_WRITES_MAX {
             let (turn, namespace) = level.namespaces.pop()?;
-            if let Some((_, uid)) = level.pods.get(&namespace).and_then(BTreeMap::first_key_value) {
+            if let Some((_, uid)) = level
+                .pods
+                .get(&namespace)
+                .and_then(BTreeMap::first_key_value)
+            {
                 level.namespaces.push(&namespace, namespace.clone());
                 (level.slots, self.slots) = (level.slots + 1, self.slots + 1);
                 return Some((uid.clone(), Slot(*rank, turn)));
@@ -79,7 +94,9 @@ impl Ready {
     }
 
     fn change(&mut self, rank: Rank, change: impl FnOnce(&mut Level)) {
-        let Some(level) = self.levels.get_mut(&rank) else { return };
+        let Some(level) = self.levels.get_mut(&rank) else {
+            return;
+        };
         change(level);
         if level.len == 0 && level.slots == 0 {
             self.levels.remove(&rank);

@@ -26,31 +26,51 @@ impl Fixture {
     }
 
     fn add(&mut self, name: &str, cpu: &str, spec: &Value) {
-        self.queue.add_or_update(pod(name, cpu, &json!({"spec": spec})), &self.profile, self.now);
+        self.queue.add_or_update(
+            pod(name, cpu, &json!({"spec": spec})),
+            &self.profile,
+            self.now,
+        );
     }
 
     fn add_slow(&mut self, name: &str) {
-        self.queue.add_or_update(pod(name, "1", &json!({"metadata": {"namespace": "slow"}})), &self.profile, self.now);
+        self.queue.add_or_update(
+            pod(name, "1", &json!({"metadata": {"namespace": "slow"}})),
+            &self.profile,
+            self.now,
+        );
     }
 
     /// Pops all pods that are ready now.
     fn pop_all(&mut self) -> Vec<String> {
         let next = || {
             let (pod, _, slot) = self.queue.pop(self.now)?;
-            self.queue.finish(slot, if pod.namespace() == "slow" { 5 * SECOND } else { 2 * SECOND });
+            self.queue.finish(
+                slot,
+                if pod.namespace() == "slow" {
+                    5 * SECOND
+                } else {
+                    2 * SECOND
+                },
+            );
             Some(pod.name().to_owned())
         };
         std::iter::from_fn(next).collect()
     }
 
     fn refuse(&mut self, name: &str, plugin: &'static str) {
-        self.queue.add_unschedulable(name, &[plugin].into(), self.now);
+        self.queue
+            .add_unschedulable(name, &[plugin].into(), self.now);
         self.queue.release(name);
     }
 
     fn change_node(&mut self, cpu: &str) {
         self.snapshot.set_node(&node("n", cpu, &Value::Null));
-        self.queue.on_event(ClusterEvent::Node(self.snapshot.node("n").unwrap()), &self.snapshot, self.now);
+        self.queue.on_event(
+            ClusterEvent::Node(self.snapshot.node("n").unwrap()),
+            &self.snapshot,
+            self.now,
+        );
     }
 }
 
@@ -70,14 +90,25 @@ fn only_an_event_that_may_help_wakes() {
     it.add("large", "8", &json!({}));
     it.add("lonely", "1", &json!({}));
     it.pop_all();
-    assert!(it.queue.lengths().iter().all(|(_, length)| *length == 0), "in flight");
+    assert!(
+        it.queue.lengths().iter().all(|(_, length)| *length == 0),
+        "in flight"
+    );
     it.refuse("small", "NodeResourcesFit");
     it.refuse("large", "NodeResourcesFit");
     it.refuse("lonely", "NodePorts");
     assert_eq!(it.queue.lengths()[2], ("unschedulable", 3));
     let gone = pod("gone", "1", &Value::Null);
-    it.queue.on_event(ClusterEvent::PodRemoved(&gone.resources, it.snapshot.node("n").unwrap()), &it.snapshot, it.now);
-    assert_eq!(it.pop_all(), [""; 0], "it has freed too little, and no port");
+    it.queue.on_event(
+        ClusterEvent::PodRemoved(&gone.resources, it.snapshot.node("n").unwrap()),
+        &it.snapshot,
+        it.now,
+    );
+    assert_eq!(
+        it.pop_all(),
+        [""; 0],
+        "it has freed too little, and no port"
+    );
     it.change_node("4");
     assert_eq!(it.pop_all(), ["small", "lonely"]);
     it.now += UNSCHEDULABLE_MAX;
@@ -90,11 +121,16 @@ fn an_event_during_the_cycle_is_not_missed_and_the_report_ends_first() {
     it.add("a", "2", &json!({"priority": 9}));
     it.pop_all();
     it.change_node("4");
-    it.queue.add_unschedulable("a", &["NodeResourcesFit"].into(), it.now);
+    it.queue
+        .add_unschedulable("a", &["NodeResourcesFit"].into(), it.now);
     assert_eq!(it.pop_all(), [""; 0]);
     it.queue.release("a");
     it.add("b", "1", &json!({}));
-    assert_eq!(it.pop_all(), ["b", "a"], "a back-off ends early only when no pod is active");
+    assert_eq!(
+        it.pop_all(),
+        ["b", "a"],
+        "a back-off ends early only when no pod is active"
+    );
 }
 
 #[test]
@@ -130,17 +166,32 @@ fn a_removed_pod_is_forgotten() {
     it.pop_all();
     it.refuse("b", "NodePorts");
     it.add("c", "1", &json!({}));
-    ["a", "b", "c"].iter().for_each(|name| it.queue.remove(name));
+    ["a", "b", "c"]
+        .iter()
+        .for_each(|name| it.queue.remove(name));
     it.refuse("a", "NodePorts");
-    let SchedulingQueue { pods, ready, timers, waiting, .. } = &it.queue;
-    assert!(pods.is_empty() && ready.is_empty() && timers.is_empty() && waiting.values().all(HashSet::is_empty));
+    let SchedulingQueue {
+        pods,
+        ready,
+        timers,
+        waiting,
+        ..
+    } = &it.queue;
+    assert!(
+        pods.is_empty()
+            && ready.is_empty()
+            && timers.is_empty()
+            && waiting.values().all(HashSet::is_empty)
+    );
 }
 
 #[test]
 fn namespaces_of_one_priority_get_equal_time() {
     let mut it = Fixture::new();
     ["A", "B", "C"].iter().for_each(|name| it.add_slow(name));
-    ["a", "b", "c", "d"].iter().for_each(|name| it.add(name, "1", &json!({})));
+    ["a", "b", "c", "d"]
+        .iter()
+        .for_each(|name| it.add(name, "1", &json!({})));
     assert_eq!(it.pop_all().concat(), "AabcBdC");
 }
 

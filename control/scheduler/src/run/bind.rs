@@ -26,26 +26,45 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 impl Turn {
     /// Runs the Permit, PreBind, Bind and PostBind plugins. If one fails, everything is unreserved.
     pub(super) async fn bind(mut self, placement: ScheduleResult) {
-        let (node, mut slot) = (placement.node.as_str(), self.slot.take());
+        let node = placement.node.as_str();
+        let mut slot = self.slot.take();
         let mut permit = None;
         let bound = catch_future(async {
             self.prepare(node, &mut slot, &mut permit).await?;
             self.run_binders(node).await
         });
-        let bound = bound.await.unwrap_or_else(|panic| Err(self.recover(&panic)));
+        let bound = bound
+            .await
+            .unwrap_or_else(|panic| Err(self.recover(&panic)));
         if let Err(reason) = bound {
             self.unreserve(node).await;
             self.shared.change(|state| state.forget(self.pod.uid()));
             return self.fail(reason).await;
         }
-        info!(node, evaluated = placement.evaluated, feasible = placement.feasible, "pod bound");
+        info!(
+            node,
+            evaluated = placement.evaluated,
+            feasible = placement.feasible,
+            "pod bound"
+        );
         // The pod stays assumed in the snapshot until the watch confirms the binding.
         self.shared.with(|state| state.queue.remove(self.pod.uid()));
         metrics::observe(&self.profile.scheduler_name, Outcome::Scheduled, self.began);
         metrics::observe_pod(self.attempts);
-        let message = format!("Successfully assigned {} to {node}", self.pod.resources.key());
-        self.recorder().event(EventType::Normal, reference(self.pod.pod.as_ref()), "Scheduled", message);
-        self.profile.at(Point::PostBind).iter().for_each(|enabled| enabled.plugin.post_bind(self.attempt(), node));
+        let message = format!(
+            "Successfully assigned {} to {node}",
+            self.pod.resources.key()
+        );
+        self.recorder().event(
+            EventType::Normal,
+            reference(self.pod.pod.as_ref()),
+            "Scheduled",
+            message,
+        );
+        self.profile
+            .at(Point::PostBind)
+            .iter()
+            .for_each(|enabled| enabled.plugin.post_bind(self.attempt(), node));
     }
 
     pub(super) async fn unreserve(&self, node: &str) {
@@ -63,7 +82,11 @@ impl Turn {
     ) -> Result<(), String> {
         let mut steps = pin!(async {
             for enabled in self.profile.at(Point::Permit) {
-                let permitted = tokio::time::timeout(PERMIT_TIMEOUT, enabled.plugin.permit(self.attempt(), node)).await;
+                let permitted = tokio::time::timeout(
+                    PERMIT_TIMEOUT,
+                    enabled.plugin.permit(self.attempt(), node),
+                )
+                .await;
                 let permitted = permitted.unwrap_or_else(|_| Err("timed out".to_owned()));
                 permitted.map_err(|reason| failed("Permit", enabled, &reason))?;
             }
@@ -76,7 +99,8 @@ impl Turn {
         if let Some(prepared) = steps.as_mut().now_or_never() {
             return prepared;
         }
-        let (uid, deleted) = (&self.pod.resources.uid, CancellationToken::new());
+        let uid = &self.pod.resources.uid;
+        let deleted = CancellationToken::new();
         self.shared.with(|state| match state.queue.contains(uid) {
             true => drop(state.waiting.insert(Arc::clone(uid), deleted.clone())),
             false => deleted.cancel(),
@@ -84,21 +108,36 @@ impl Turn {
         self.announce(node).await;
         *slot = None;
         let prepared = deleted.run_until_cancelled(steps).await;
-        let is_wanted = self.shared.with(|state| state.waiting.remove(uid)).is_some();
+        let is_wanted = self
+            .shared
+            .with(|state| state.waiting.remove(uid))
+            .is_some();
         *permit = self.shared.resumed.acquire(self.pod.namespace()).await.ok();
-        prepared.filter(|_| is_wanted).unwrap_or_else(|| Err("pod was deleted or preempted".to_owned()))
+        prepared
+            .filter(|_| is_wanted)
+            .unwrap_or_else(|| Err("pod was deleted or preempted".to_owned()))
     }
 
     /// Sets `status.nominatedNodeName`, so that a cluster autoscaler keeps the node while the pod
     /// waits, and the next scheduler chooses it again (KEP-5278).
     async fn announce(&self, node: &str) {
-        let (shared, pod) = (&self.shared, &self.pod);
-        if shared.pods.get(pod.namespace(), pod.name()).is_none_or(|current| nominated_to(&current) == Some(node)) {
+        let shared = &self.shared;
+        let pod = &self.pod;
+        if shared
+            .pods
+            .get(pod.namespace(), pod.name())
+            .is_none_or(|current| nominated_to(&current) == Some(node))
+        {
             return;
         }
         let api: Api<Lenient<Pod>> = Api::namespaced(shared.client.clone(), pod.namespace());
-        let patch = Patch::Merge(json!({"metadata": {"uid": pod.uid()}, "status": {"nominatedNodeName": node}}));
-        match api.patch_status(pod.name(), &PatchParams::default(), &patch).await {
+        let patch = Patch::Merge(
+            json!({"metadata": {"uid": pod.uid()}, "status": {"nominatedNodeName": node}}),
+        );
+        match api
+            .patch_status(pod.name(), &PatchParams::default(), &patch)
+            .await
+        {
             Ok(Lenient(written)) => shared.pods.record(written),
             Err(error) => debug!(%error, "failed to write the nominated node"),
         }
@@ -109,7 +148,12 @@ impl Turn {
             return Ok(());
         }
         for enabled in self.profile.at(Point::Bind) {
-            if enabled.plugin.bind(self.attempt(), node).await.map_err(|reason| failed("Bind", enabled, &reason))? {
+            if enabled
+                .plugin
+                .bind(self.attempt(), node)
+                .await
+                .map_err(|reason| failed("Bind", enabled, &reason))?
+            {
                 return Ok(());
             }
         }

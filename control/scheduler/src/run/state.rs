@@ -23,7 +23,12 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(queue: SchedulingQueue) -> Self {
-        Self { snapshot: Snapshot::default(), queue, budgets: Budgets::default(), waiting: HashMap::new() }
+        Self {
+            snapshot: Snapshot::default(),
+            queue,
+            budgets: Budgets::default(),
+            waiting: HashMap::new(),
+        }
     }
 
     pub(super) fn on_event(&mut self, event: ClusterEvent<'_>) {
@@ -39,21 +44,40 @@ impl State {
         if self.snapshot.set_node(node)
             && let Some(info) = self.snapshot.node(name)
         {
-            self.queue.on_event(ClusterEvent::Node(info), &self.snapshot, Instant::now());
+            self.queue
+                .on_event(ClusterEvent::Node(info), &self.snapshot, Instant::now());
         }
     }
 
     /// Adds or updates a pod on a node.
     pub(super) fn set_pod(&mut self, pod: PodResources, node: &str, is_assumed: bool) {
         let uid = Arc::clone(&pod.uid);
-        let (was_there, old) = (self.snapshot.pod(&uid).is_some(), self.snapshot.room_of(&uid).cloned());
+        let was_there = self.snapshot.pod(&uid).is_some();
+        let old = self.snapshot.room_of(&uid).cloned();
         self.snapshot.set_pod(pod, node, is_assumed);
-        let Some(new) = self.snapshot.pod(&uid).cloned() else { return };
-        let is_same = old.as_ref().is_some_and(|old| old.node == new.node && old.pod.class == new.pod.class);
-        let shrinks = |old: &Placed| old.pod.requests.iter().any(|(name, amount)| amount > new.pod.requests.get(name));
+        let Some(new) = self.snapshot.pod(&uid).cloned() else {
+            return;
+        };
+        let is_same = old
+            .as_ref()
+            .is_some_and(|old| old.node == new.node && old.pod.class == new.pod.class);
+        let shrinks = |old: &Placed| {
+            old.pod
+                .requests
+                .iter()
+                .any(|(name, amount)| amount > new.pod.requests.get(name))
+        };
         self.on_removed(old.filter(|old| !is_same || shrinks(old)));
-        if let Some(node) = self.snapshot.node_at(new.node).filter(|_| !(was_there && is_same)) {
-            self.queue.on_event(ClusterEvent::PodAdded(&new.pod, node), &self.snapshot, Instant::now());
+        if let Some(node) = self
+            .snapshot
+            .node_at(new.node)
+            .filter(|_| !(was_there && is_same))
+        {
+            self.queue.on_event(
+                ClusterEvent::PodAdded(&new.pod, node),
+                &self.snapshot,
+                Instant::now(),
+            );
         }
     }
 
@@ -68,7 +92,11 @@ impl State {
 
     /// Releases the resources of a pending pod that is assumed or nominated.
     pub(super) fn forget(&mut self, uid: &str) {
-        if self.snapshot.pod(uid).is_none_or(|placed| placed.is_assumed) {
+        if self
+            .snapshot
+            .pod(uid)
+            .is_none_or(|placed| placed.is_assumed)
+        {
             self.free_room(uid);
         }
     }
@@ -78,7 +106,11 @@ impl State {
         if self.queue.contains(pod.uid()) && self.snapshot.pod(pod.uid()).is_none() {
             let old = self.snapshot.room_of(pod.uid()).cloned();
             self.snapshot.nominate(pod, node);
-            self.on_removed(old.filter(|old| self.snapshot.node(node).is_none_or(|new| new.id != old.node)));
+            self.on_removed(old.filter(|old| {
+                self.snapshot
+                    .node(node)
+                    .is_none_or(|new| new.id != old.node)
+            }));
         }
     }
 
@@ -89,12 +121,21 @@ impl State {
     }
 
     fn on_removed(&mut self, old: Option<Placed>) {
-        let Some((node, old)) = old.and_then(|old| Some((self.snapshot.node_at(old.node)?, old))) else { return };
+        let Some((node, old)) = old.and_then(|old| Some((self.snapshot.node_at(old.node)?, old)))
+        else {
+            return;
+        };
         let now = Instant::now();
-        self.queue.on_event(ClusterEvent::PodRemoved(&old.pod, node), &self.snapshot, now);
+        self.queue.on_event(
+            ClusterEvent::PodRemoved(&old.pod, node),
+            &self.snapshot,
+            now,
+        );
         // After the last victim, the nominated pods fit or may preempt again.
         if old.pod.is_preempted && !node.pods().iter().any(|pod| pod.is_preempted) {
-            node.nominated.iter().for_each(|pod| self.queue.activate(&pod.uid, now));
+            node.nominated
+                .iter()
+                .for_each(|pod| self.queue.activate(&pod.uid, now));
         }
     }
 }

@@ -19,7 +19,9 @@ pub(crate) struct Image {
 
 impl Image {
     pub(crate) fn is_on(&self, node: NodeId) -> bool {
-        self.bits.get(node / 64).is_some_and(|bits| bits & (1 << (node % 64)) != 0)
+        self.bits
+            .get(node / 64)
+            .is_some_and(|bits| bits & (1 << (node % 64)) != 0)
     }
 }
 
@@ -36,7 +38,8 @@ impl Images {
 
     /// Replaces the images of a node.
     pub(super) fn set(&mut self, node: NodeId, images: &[ContainerImage]) {
-        let (word, bit) = (node / 64, 1 << (node % 64));
+        let word = node / 64;
+        let bit = 1 << (node % 64);
         for name in self.by_node.remove(&node).unwrap_or_default() {
             match self.by_name.get_mut(&name) {
                 Some(image) if image.nodes > 1 => {
@@ -48,8 +51,15 @@ impl Images {
         }
         for reported in images {
             for name in reported.names.iter().flatten().map(String::as_str) {
-                let name = self.by_name.get_key_value(name).map_or_else(|| name.into(), |(name, _)| Arc::clone(name));
-                let new = Image { size_bytes: reported.size_bytes.unwrap_or(0), nodes: 0, bits: Vec::new() };
+                let name = self
+                    .by_name
+                    .get_key_value(name)
+                    .map_or_else(|| name.into(), |(name, _)| Arc::clone(name));
+                let new = Image {
+                    size_bytes: reported.size_bytes.unwrap_or(0),
+                    nodes: 0,
+                    bits: Vec::new(),
+                };
                 let image = self.by_name.entry(Arc::clone(&name)).or_insert(new);
                 if !image.is_on(node) {
                     image.bits.resize(image.bits.len().max(word + 1), 0);

@@ -13,7 +13,10 @@ pub(super) struct Journal<T> {
 
 impl<T> Default for Journal<T> {
     fn default() -> Self {
-        Self { latest: VecDeque::new(), end: 0 }
+        Self {
+            latest: VecDeque::new(),
+            end: 0,
+        }
     }
 }
 
@@ -34,7 +37,10 @@ impl<T> Journal<T> {
 
     /// The changes since an earlier `end`. `None` if some of them were dropped.
     pub(super) fn since(&self, seen: u64) -> Option<impl Iterator<Item = &T>> {
-        let first = self.latest.len().checked_sub(usize::try_from(self.end - seen).ok()?)?;
+        let first = self
+            .latest
+            .len()
+            .checked_sub(usize::try_from(self.end - seen).ok()?)?;
         Some(self.latest.range(first..))
     }
 }

@@ -29,8 +29,13 @@ impl PodQuery {
     /// How often a pod counts.
     pub(crate) fn count(&self, pod: &PodClass, snapshot: &Snapshot) -> i32 {
         match self {
-            Self::Selected(all) => all.iter().all(|selector| selector.selects(pod, snapshot)).into(),
-            Self::Staying(selector) => (!pod.is_terminating && selector.selects(pod, snapshot)).into(),
+            Self::Selected(all) => all
+                .iter()
+                .all(|selector| selector.selects(pod, snapshot))
+                .into(),
+            Self::Staying(selector) => {
+                (!pod.is_terminating && selector.selects(pod, snapshot)).into()
+            }
             Self::Having(term) => pod.terms.iter().map(|own| i32::from(own == term)).sum(),
         }
     }
@@ -39,7 +44,11 @@ impl PodQuery {
     fn tokens(&self) -> Vec<u64> {
         let of = |selector: &PodSelector| {
             let is_single = selector.namespace_selector.is_none() && selector.namespaces.len() == 1;
-            let mut tokens = selector.labels.as_ref().map(|labels| labels.anchors.clone()).unwrap_or_default();
+            let mut tokens = selector
+                .labels
+                .as_ref()
+                .map(|labels| labels.anchors.clone())
+                .unwrap_or_default();
             tokens.extend(selector.namespaces.first().filter(|_| is_single).map(token));
             tokens
         };
@@ -72,15 +81,26 @@ pub(super) struct PodIndex {
 impl PodIndex {
     /// Adds a pod. Returns the equal class that all such pods share.
     pub(super) fn add(&mut self, class: &Arc<PodClass>, node: NodeId) -> Arc<PodClass> {
-        let id = self.ids.get(class).copied().unwrap_or_else(|| self.add_class(class));
-        let members = self.classes.entry(id).or_insert(Members { class: Arc::clone(class), nodes: HashMap::new() });
+        let id = self
+            .ids
+            .get(class)
+            .copied()
+            .unwrap_or_else(|| self.add_class(class));
+        let members = self.classes.entry(id).or_insert(Members {
+            class: Arc::clone(class),
+            nodes: HashMap::new(),
+        });
         *members.nodes.entry(node).or_default() += 1;
         Arc::clone(&members.class)
     }
 
     pub(super) fn remove(&mut self, class: &PodClass, node: NodeId) {
-        let Some(id) = self.ids.get(class).copied() else { return };
-        let Some(members) = self.classes.get_mut(&id) else { return };
+        let Some(id) = self.ids.get(class).copied() else {
+            return;
+        };
+        let Some(members) = self.classes.get_mut(&id) else {
+            return;
+        };
         match members.nodes.get_mut(&node) {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(members.nodes.remove(&node)),
@@ -92,17 +112,29 @@ impl PodIndex {
 
     /// The candidate classes for a query: the ones that have its rarest token.
     pub(super) fn candidates(&self, query: &PodQuery) -> Vec<&Members> {
-        let sets = query.tokens().into_iter().map(|token| self.by_token.get(&token));
+        let sets = query
+            .tokens()
+            .into_iter()
+            .map(|token| self.by_token.get(&token));
         match sets.min_by_key(|ids| ids.map_or(0, HashSet::len)) {
-            Some(ids) => ids.into_iter().flatten().filter_map(|id| self.classes.get(id)).collect(),
+            Some(ids) => ids
+                .into_iter()
+                .flatten()
+                .filter_map(|id| self.classes.get(id))
+                .collect(),
             None => self.classes.values().collect(),
         }
     }
 
     /// The terms that may select a pod.
-    pub(super) fn terms_for<'a>(&'a self, pod: &'a PodClass) -> impl Iterator<Item = &'a Arc<AffinityTerm>> {
+    pub(super) fn terms_for<'a>(
+        &'a self,
+        pod: &'a PodClass,
+    ) -> impl Iterator<Item = &'a Arc<AffinityTerm>> {
         let tokens = pod.labels.iter().map(token).chain([ANY_LABEL]);
-        tokens.filter_map(|token| self.terms.get(&token)).flat_map(HashMap::keys)
+        tokens
+            .filter_map(|token| self.terms.get(&token))
+            .flat_map(HashMap::keys)
     }
 
     fn add_class(&mut self, class: &Arc<PodClass>) -> ClassId {
@@ -112,7 +144,12 @@ impl PodIndex {
             self.by_token.entry(token).or_default().insert(self.last_id);
         }
         for term in &class.terms {
-            *self.terms.entry(anchor(term)).or_default().entry(Arc::clone(term)).or_default() += 1;
+            *self
+                .terms
+                .entry(anchor(term))
+                .or_default()
+                .entry(Arc::clone(term))
+                .or_default() += 1;
         }
         self.last_id
     }
@@ -121,12 +158,18 @@ impl PodIndex {
         self.ids.remove(class);
         self.classes.remove(&id);
         for token in tokens(class) {
-            if self.by_token.get_mut(&token).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+            if self
+                .by_token
+                .get_mut(&token)
+                .is_some_and(|ids| ids.remove(&id) && ids.is_empty())
+            {
                 self.by_token.remove(&token);
             }
         }
         for term in &class.terms {
-            let Some(terms) = self.terms.get_mut(&anchor(term)) else { continue };
+            let Some(terms) = self.terms.get_mut(&anchor(term)) else {
+                continue;
+            };
             match terms.get_mut(term) {
                 Some(classes) if *classes > 1 => *classes -= 1,
                 _ => drop(terms.remove(term)),
@@ -139,14 +182,26 @@ impl PodIndex {
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.ids.is_empty() && self.classes.is_empty() && self.by_token.is_empty() && self.terms.is_empty()
+        self.ids.is_empty()
+            && self.classes.is_empty()
+            && self.by_token.is_empty()
+            && self.terms.is_empty()
     }
 }
 
 fn tokens(class: &PodClass) -> impl Iterator<Item = u64> {
-    class.labels.iter().map(token).chain(class.terms.iter().map(token)).chain([token(&class.namespace)])
+    class
+        .labels
+        .iter()
+        .map(token)
+        .chain(class.terms.iter().map(token))
+        .chain([token(&class.namespace)])
 }
 
 fn anchor(term: &AffinityTerm) -> u64 {
-    term.pods.labels.as_ref().and_then(|labels| labels.anchors.first().copied()).unwrap_or(ANY_LABEL)
+    term.pods
+        .labels
+        .as_ref()
+        .and_then(|labels| labels.anchors.first().copied())
+        .unwrap_or(ANY_LABEL)
 }

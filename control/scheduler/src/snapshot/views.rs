@@ -35,7 +35,12 @@ impl<K, V> Default for Memo<K, V> {
 
 impl<K: Clone + Hash + Eq, V: Clone + Default> Memo<K, V> {
     /// The view of a key, after `update` has run on it if it is not current.
-    fn get(&self, key: &K, is_current: impl FnOnce(&V) -> bool, update: impl FnOnce(&mut V)) -> Arc<V> {
+    fn get(
+        &self,
+        key: &K,
+        is_current: impl FnOnce(&V) -> bool,
+        update: impl FnOnce(&mut V),
+    ) -> Arc<V> {
         let mut views = self.0.lock();
         if let Some(view) = views.get_mut(key) {
             if !is_current(view) {
@@ -79,7 +84,10 @@ struct Domains {
 
 impl Domains {
     fn of(&self, node: NodeId) -> Option<usize> {
-        self.of_node.get(node).filter(|domain| **domain != NO_DOMAIN).map(|domain| *domain as usize)
+        self.of_node
+            .get(node)
+            .filter(|domain| **domain != NO_DOMAIN)
+            .map(|domain| *domain as usize)
     }
 
     fn update(&mut self, key: &str, snapshot: &Snapshot) {
@@ -115,10 +123,20 @@ impl Tally {
         std::ptr::eq(self.domains.as_ptr(), Arc::as_ptr(domains))
     }
 
-    fn update(&mut self, query: &PodQuery, domains: &Arc<Domains>, nodes: &NodeSet, snapshot: &Snapshot) {
+    fn update(
+        &mut self,
+        query: &PodQuery,
+        domains: &Arc<Domains>,
+        nodes: &NodeSet,
+        snapshot: &Snapshot,
+    ) {
         let domain_of = |node: NodeId| domains.of(node).filter(|_| nodes.has(node));
         let has_same_nodes = self.seen.0 == snapshot.node_journal.end && self.is_by(domains);
-        match snapshot.pod_journal.since(self.seen.1).filter(|_| has_same_nodes) {
+        match snapshot
+            .pod_journal
+            .since(self.seen.1)
+            .filter(|_| has_same_nodes)
+        {
             Some(changes) => {
                 for (class, node, change) in changes {
                     if let Some(domain) = domain_of(*node) {
@@ -140,9 +158,14 @@ impl Tally {
         snapshot: &Snapshot,
     ) {
         let mut has_nodes = vec![false; len];
-        (0..snapshot.slots.len()).filter_map(&domain_of).for_each(|domain| has_nodes[domain] = true);
+        (0..snapshot.slots.len())
+            .filter_map(&domain_of)
+            .for_each(|domain| has_nodes[domain] = true);
         let domains = has_nodes.iter().filter(|has_nodes| **has_nodes).count();
-        *self = Self { pods: vec![0; len], ..Self::default() };
+        *self = Self {
+            pods: vec![0; len],
+            ..Self::default()
+        };
         self.levels.extend((domains > 0).then_some((0, domains)));
         for members in snapshot.index.candidates(query) {
             let each = query.count(&members.class, snapshot);
@@ -202,13 +225,20 @@ impl Counts<'_> {
     /// How many more pods count on a copy of a node than in the snapshot.
     #[inline]
     pub(crate) fn simulated(&self, node: &NodeInfo) -> i32 {
-        let counted = node.simulated().filter(|_| self.nodes.contains(node) && self.domain(node).is_some());
-        counted.map(|(pod, change)| change * self.query.count(&pod.class, self.snapshot)).sum()
+        let counted = node
+            .simulated()
+            .filter(|_| self.nodes.contains(node) && self.domain(node).is_some());
+        counted
+            .map(|(pod, change)| change * self.query.count(&pod.class, self.snapshot))
+            .sum()
     }
 
     /// For each number of pods, from the smallest: how many domains with selected nodes have it.
     pub(crate) fn levels(&self) -> impl Iterator<Item = (i32, usize)> {
-        self.tally.levels.iter().map(|(pods, domains)| (*pods, *domains))
+        self.tally
+            .levels
+            .iter()
+            .map(|(pods, domains)| (*pods, *domains))
     }
 }
 
@@ -223,24 +253,44 @@ impl Snapshot {
             }
             set.seen = end;
         };
-        self.views.node_sets.get(query, |set| set.seen == end, update)
+        self.views
+            .node_sets
+            .get(query, |set| set.seen == end, update)
     }
 
     /// Counts pods by the domains of the label `topology_key`.
-    pub(crate) fn count_pods(&self, pods: PodQuery, topology_key: &str, nodes: NodeQuery) -> Counts<'_> {
+    pub(crate) fn count_pods(
+        &self,
+        pods: PodQuery,
+        topology_key: &str,
+        nodes: NodeQuery,
+    ) -> Counts<'_> {
         let key = (pods, topology_key.to_owned(), nodes);
         let ends = (self.node_journal.end, self.pod_journal.end);
         let nodes = self.select_nodes(&key.2);
-        let domains = self.views.domains.get(&key.1, |view| view.seen == ends.0, |view| view.update(&key.1, self));
+        let domains = self.views.domains.get(
+            &key.1,
+            |view| view.seen == ends.0,
+            |view| view.update(&key.1, self),
+        );
         let tally = self.views.tallies.get(
             &key,
             |tally| tally.seen == ends && tally.is_by(&domains),
             |tally| tally.update(&key.0, &domains, &nodes, self),
         );
-        Counts { snapshot: self, query: key.0, domains, nodes, tally }
+        Counts {
+            snapshot: self,
+            query: key.0,
+            domains,
+            nodes,
+            tally,
+        }
     }
 
     fn nodes_changed_since(&self, seen: u64) -> Vec<NodeId> {
-        self.node_journal.since(seen).map_or_else(|| (0..self.slots.len()).collect(), |nodes| nodes.copied().collect())
+        self.node_journal.since(seen).map_or_else(
+            || (0..self.slots.len()).collect(),
+            |nodes| nodes.copied().collect(),
+        )
     }
 }

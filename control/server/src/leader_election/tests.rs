@@ -21,10 +21,18 @@ struct Cluster {
 impl Cluster {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(skep_raft::Options::new(dir.path(), 1)).await.unwrap();
+        let store = Store::open(skep_raft::Options::new(dir.path(), 1))
+            .await
+            .unwrap();
         let registry = Arc::new(skep_registry::Registry::builtin());
-        let api = ApiServer::start(skep_apiserver::Options::new(), registry, store.clone()).await.unwrap();
-        Self { api, store, _dir: dir }
+        let api = ApiServer::start(skep_apiserver::Options::new(), registry, store.clone())
+            .await
+            .unwrap();
+        Self {
+            api,
+            store,
+            _dir: dir,
+        }
     }
 
     fn client(&self) -> Client {
@@ -33,7 +41,13 @@ impl Cluster {
 
     async fn holder(&self) -> Option<String> {
         let leases = Api::<Lease>::namespaced(self.client(), NAMESPACE);
-        leases.get(LEASE).await.unwrap().spec.unwrap().holder_identity
+        leases
+            .get(LEASE)
+            .await
+            .unwrap()
+            .spec
+            .unwrap()
+            .holder_identity
     }
 
     async fn end(self) {
@@ -53,7 +67,13 @@ struct Process {
 impl Process {
     fn start(cluster: &Cluster, identity: &str) -> Self {
         let stop = CancellationToken::new();
-        let candidate = Candidate::new(cluster.client(), LEASE, "default-scheduler", identity.to_owned(), &stop);
+        let candidate = Candidate::new(
+            cluster.client(),
+            LEASE,
+            "default-scheduler",
+            identity.to_owned(),
+            &stop,
+        );
         let client = candidate.client(cluster.api.service("system:test", &["system:masters"]));
         let (tell, news) = mpsc::unbounded_channel();
         let token = stop.clone();
@@ -67,17 +87,28 @@ impl Process {
             };
             candidate.lead(&token, work).await
         });
-        Self { stop, news, running, client }
+        Self {
+            stop,
+            news,
+            running,
+            client,
+        }
     }
 
     async fn told(&mut self) -> &'static str {
-        tokio::time::timeout(SOON, self.news.recv()).await.expect("in time").unwrap()
+        tokio::time::timeout(SOON, self.news.recv())
+            .await
+            .expect("in time")
+            .unwrap()
     }
 
     async fn write(&self) -> kube::Result<()> {
         let maps = Api::<ConfigMap>::default_namespaced(self.client.clone());
         let map = ConfigMap {
-            metadata: ObjectMeta { generate_name: Some("a-".to_owned()), ..ObjectMeta::default() },
+            metadata: ObjectMeta {
+                generate_name: Some("a-".to_owned()),
+                ..ObjectMeta::default()
+            },
             ..ConfigMap::default()
         };
         maps.create(&PostParams::default(), &map).await.map(drop)
@@ -97,8 +128,18 @@ async fn the_next_process_leads_as_soon_as_the_first_one_stops() {
     let mut second = Process::start(&cluster, "b");
     // Both can read, but only the leader can write.
     first.write().await.unwrap();
-    assert!(second.write().await.unwrap_err().to_string().contains("no longer holds the Lease"));
-    Api::<ConfigMap>::default_namespaced(second.client.clone()).list(&ListParams::default()).await.unwrap();
+    assert!(
+        second
+            .write()
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("no longer holds the Lease")
+    );
+    Api::<ConfigMap>::default_namespaced(second.client.clone())
+        .list(&ListParams::default())
+        .await
+        .unwrap();
     assert_eq!(cluster.holder().await.unwrap(), "a");
 
     let old = first.client.clone();
@@ -106,14 +147,31 @@ async fn the_next_process_leads_as_soon_as_the_first_one_stops() {
     assert_eq!(second.told().await, "leads");
     assert_eq!(cluster.holder().await.unwrap(), "b");
     second.write().await.unwrap();
-    let late = Api::<ConfigMap>::default_namespaced(old).delete("x", &kube::api::DeleteParams::default()).await;
-    assert!(late.unwrap_err().to_string().contains("no longer holds the Lease"));
+    let late = Api::<ConfigMap>::default_namespaced(old)
+        .delete("x", &kube::api::DeleteParams::default())
+        .await;
+    assert!(
+        late.unwrap_err()
+            .to_string()
+            .contains("no longer holds the Lease")
+    );
     second.end().await;
     assert_eq!(cluster.holder().await, None);
 
-    let events = Api::<Event>::namespaced(cluster.client(), NAMESPACE).list(&ListParams::default()).await.unwrap();
-    let told = |text: &str| events.items.iter().any(|event| event.message.as_deref() == Some(text));
-    assert!(told("a became leader") && told("b became leader"), "{events:?}");
+    let events = Api::<Event>::namespaced(cluster.client(), NAMESPACE)
+        .list(&ListParams::default())
+        .await
+        .unwrap();
+    let told = |text: &str| {
+        events
+            .items
+            .iter()
+            .any(|event| event.message.as_deref() == Some(text))
+    };
+    assert!(
+        told("a became leader") && told("b became leader"),
+        "{events:?}"
+    );
     cluster.end().await;
 }
 
@@ -134,13 +192,22 @@ async fn a_process_that_loses_its_lease_stops_its_work() {
     let cluster = Cluster::start().await;
     let mut process = Process::start(&cluster, "a");
     assert_eq!(process.told().await, "leads");
-    let thief = Patch::Merge(serde_json::json!({"spec": {"holderIdentity": "b", "leaseDurationSeconds": 1}}));
+    let thief = Patch::Merge(
+        serde_json::json!({"spec": {"holderIdentity": "b", "leaseDurationSeconds": 1}}),
+    );
     let leases = Api::<Lease>::namespaced(cluster.client(), NAMESPACE);
-    leases.patch(LEASE, &PatchParams::default(), &thief).await.unwrap();
+    leases
+        .patch(LEASE, &PatchParams::default(), &thief)
+        .await
+        .unwrap();
     assert_eq!(process.told().await, "ends");
     let error = process.write().await.unwrap_err().to_string();
     assert!(error.contains("no longer holds the Lease"), "{error}");
-    assert_eq!(cluster.holder().await.unwrap(), "b", "it gives up only its own Lease");
+    assert_eq!(
+        cluster.holder().await.unwrap(),
+        "b",
+        "it gives up only its own Lease"
+    );
     process.end().await;
 
     // The other one is dead: it does not renew its Lease.

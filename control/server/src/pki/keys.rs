@@ -68,8 +68,13 @@ struct Rotation {
 impl Rotation {
     /// The version of a file that is trusted besides the one on disk.
     fn other(&self, name: &str) -> &str {
-        let is_switched = self.version.is_some_and(|version| version.phase > Phase::Trust);
-        if is_switched { &self.old } else { &self.new }.get(name).map(String::as_str).unwrap_or_default()
+        let is_switched = self
+            .version
+            .is_some_and(|version| version.phase > Phase::Trust);
+        if is_switched { &self.old } else { &self.new }
+            .get(name)
+            .map(String::as_str)
+            .unwrap_or_default()
     }
 }
 
@@ -90,10 +95,18 @@ impl Pki {
         let path = dir.join(ROTATION_FILE);
         let rotation = match read_if_present(&path)?.as_str() {
             "" => Rotation::default(),
-            text => serde_json::from_str(text).with_context(|| format!("parse {}", path.display()))?,
+            text => {
+                serde_json::from_str(text).with_context(|| format!("parse {}", path.display()))?
+            }
         };
         install(&dir, &rotation)?;
-        Ok(Self { dir, state: Mutex::new(State { rotation, opened: BTreeMap::new() }) })
+        Ok(Self {
+            dir,
+            state: Mutex::new(State {
+                rotation,
+                opened: BTreeMap::new(),
+            }),
+        })
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -103,10 +116,15 @@ impl Pki {
     /// A CA. The first use creates its files.
     pub(crate) fn authority(&self, ca: Ca) -> Result<Arc<CertificateAuthority>> {
         // Derived, so that all servers of a cluster that predates this CA create the same one.
-        let cluster = (ca == Ca::Nodes).then(|| self.authority(Ca::Cluster)).transpose()?;
+        let cluster = (ca == Ca::Nodes)
+            .then(|| self.authority(Ca::Cluster))
+            .transpose()?;
         let new_key = || match cluster {
             Some(cluster) => {
-                let seed = Sha256::new().chain_update("node-ca\0").chain_update(cluster.key_der()).finalize();
+                let seed = Sha256::new()
+                    .chain_update("node-ca\0")
+                    .chain_update(cluster.key_der())
+                    .finalize();
                 KeyPair::try_from([ED25519_PREFIX, &seed[..]].concat())
             }
             None => KeyPair::generate(),
@@ -115,26 +133,37 @@ impl Pki {
         if let Some(opened) = state.opened.get(&ca) {
             return Ok(Arc::clone(opened));
         }
-        let opened =
-            Arc::new(CertificateAuthority::open(&self.dir, ca, new_key, state.rotation.other(&ca.certificate_file()))?);
+        let opened = Arc::new(CertificateAuthority::open(
+            &self.dir,
+            ca,
+            new_key,
+            state.rotation.other(&ca.certificate_file()),
+        )?);
         state.opened.insert(ca, Arc::clone(&opened));
         Ok(opened)
     }
 
     /// The CAs that have files.
     pub(crate) fn authorities(&self) -> Result<Vec<(Ca, Arc<CertificateAuthority>)>> {
-        let present = Ca::ALL.into_iter().filter(|ca| self.dir.join(ca.certificate_file()).exists());
+        let present = Ca::ALL
+            .into_iter()
+            .filter(|ca| self.dir.join(ca.certificate_file()).exists());
         present.map(|ca| Ok((ca, self.authority(ca)?))).collect()
     }
 
     /// The keys of service account tokens, PKCS#8 in PEM, the signing one first. The first use
     /// creates `sa.key`.
     pub(crate) fn token_keys(&self) -> Result<String> {
-        let (state, path) = (self.state.lock(), self.dir.join(TOKEN_KEY_FILE));
+        let state = self.state.lock();
+        let path = self.dir.join(TOKEN_KEY_FILE);
         if !path.exists() {
             write_private(&path, &new_token_key()?)?;
         }
-        Ok(format!("{}\n{}", read_if_present(&path)?, state.rotation.other(TOKEN_KEY_FILE)))
+        Ok(format!(
+            "{}\n{}",
+            read_if_present(&path)?,
+            state.rotation.other(TOKEN_KEY_FILE)
+        ))
     }
 
     /// Reads the files that exist, all from the same phase.
@@ -164,12 +193,32 @@ impl Pki {
 
     /// Enters the first phase of a rotation, with the result of [`Pki::successors`].
     pub(crate) fn begin(&self, id: i64, new: Files) -> Result<()> {
-        let known: Vec<String> = Ca::ALL.into_iter().flat_map(Ca::files).chain([TOKEN_KEY_FILE.to_owned()]).collect();
-        ensure!(new.keys().all(|name| known.contains(name)), "the new keys include a file unknown to this version");
+        let known: Vec<String> = Ca::ALL
+            .into_iter()
+            .flat_map(Ca::files)
+            .chain([TOKEN_KEY_FILE.to_owned()])
+            .collect();
+        ensure!(
+            new.keys().all(|name| known.contains(name)),
+            "the new keys include a file unknown to this version"
+        );
         let mut state = self.state.lock();
-        let old = Ca::ALL.into_iter().map(Ca::certificate_file).chain([TOKEN_KEY_FILE.to_owned()]);
+        let old = Ca::ALL
+            .into_iter()
+            .map(Ca::certificate_file)
+            .chain([TOKEN_KEY_FILE.to_owned()]);
         let old = read_files(&self.dir, old.filter(|name| new.contains_key(name)))?;
-        self.commit(&mut state, Rotation { version: Some(Version { id, phase: Phase::Trust }), old, new })
+        self.commit(
+            &mut state,
+            Rotation {
+                version: Some(Version {
+                    id,
+                    phase: Phase::Trust,
+                }),
+                old,
+                new,
+            },
+        )
     }
 
     /// Enters the later phases of the rotation in progress, up to `phase`. It never goes back.
@@ -179,9 +228,25 @@ impl Pki {
         // Repeated in case the last attempt failed halfway.
         let rotation = state.rotation.clone();
         self.commit(&mut state, rotation)?;
-        for next in [Phase::Issue, Phase::Drop].into_iter().filter(|next| current.phase < *next && *next <= phase) {
-            let kept = if next == Phase::Drop { Rotation::default() } else { state.rotation.clone() };
-            self.commit(&mut state, Rotation { version: Some(Version { phase: next, ..current }), ..kept })?;
+        for next in [Phase::Issue, Phase::Drop]
+            .into_iter()
+            .filter(|next| current.phase < *next && *next <= phase)
+        {
+            let kept = if next == Phase::Drop {
+                Rotation::default()
+            } else {
+                state.rotation.clone()
+            };
+            self.commit(
+                &mut state,
+                Rotation {
+                    version: Some(Version {
+                        phase: next,
+                        ..current
+                    }),
+                    ..kept
+                },
+            )?;
         }
         Ok(())
     }
@@ -194,9 +259,17 @@ impl Pki {
     /// The distinguished names of the CAs that signed the nodes' certificates earlier.
     pub(crate) fn retired_issuers(&self) -> Result<Vec<String>> {
         let chains = self.read([Ca::Cluster, Ca::Nodes].into_iter().map(Ca::chain_file))?;
-        let issuer =
-            |block: pem::Pem| Ok(x509_parser::parse_x509_certificate(block.contents())?.1.issuer().to_string());
-        chains.values().flat_map(|chain| certificates(chain)).map(issuer).collect()
+        let issuer = |block: pem::Pem| {
+            Ok(x509_parser::parse_x509_certificate(block.contents())?
+                .1
+                .issuer()
+                .to_string())
+        };
+        chains
+            .values()
+            .flat_map(|chain| certificates(chain))
+            .map(issuer)
+            .collect()
     }
 
     fn commit(&self, state: &mut State, rotation: Rotation) -> Result<()> {
@@ -215,19 +288,28 @@ impl Pki {
 
 /// Replaces the old keys with the new ones, once those sign.
 fn install(dir: &Path, rotation: &Rotation) -> Result<()> {
-    let is_due = rotation.version.is_some_and(|version| version.phase == Phase::Issue);
-    rotation.new.iter().filter(|_| is_due).try_for_each(|(name, text)| write_private(&dir.join(name), text))
+    let is_due = rotation
+        .version
+        .is_some_and(|version| version.phase == Phase::Issue);
+    rotation
+        .new
+        .iter()
+        .filter(|_| is_due)
+        .try_for_each(|(name, text)| write_private(&dir.join(name), text))
 }
 
 fn read_files(dir: &Path, names: impl Iterator<Item = String>) -> Result<Files> {
-    let mut files: Files =
-        names.map(|name| read_if_present(&dir.join(&name)).map(|text| (name, text))).collect::<Result<_>>()?;
+    let mut files: Files = names
+        .map(|name| read_if_present(&dir.join(&name)).map(|text| (name, text)))
+        .collect::<Result<_>>()?;
     files.retain(|_, text| !text.is_empty());
     Ok(files)
 }
 
 fn new_token_key() -> Result<String> {
-    Ok(KeyPair::generate().context("generate the key for service account tokens")?.serialize_pem())
+    Ok(KeyPair::generate()
+        .context("generate the key for service account tokens")?
+        .serialize_pem())
 }
 
 #[cfg(test)]
@@ -244,7 +326,9 @@ mod tests {
 
     fn open(dir: &Path) -> Pki {
         let pki = Pki::open(dir.to_owned()).unwrap();
-        Ca::ALL.into_iter().for_each(|ca| drop(pki.authority(ca).unwrap()));
+        Ca::ALL
+            .into_iter()
+            .for_each(|ca| drop(pki.authority(ca).unwrap()));
         pki.token_keys().unwrap();
         pki
     }
@@ -255,14 +339,18 @@ mod tests {
     }
 
     fn accepts(client: &WebPkiServerVerifier, server: &Identity) -> bool {
-        let (chain, name) = (server.parse().unwrap().0, ServerName::try_from("a").unwrap());
-        client.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
+        let chain = server.parse().unwrap().0;
+        let name = ServerName::try_from("a").unwrap();
+        client
+            .verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now())
+            .is_ok()
     }
 
     #[test]
     fn all_servers_derive_the_same_ca_for_nodes() {
         let [first, second, stranger] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-        let hash = |dir: &Path| ca_hash(&open(dir).authority(Ca::Nodes).unwrap().bundle_pem()).unwrap();
+        let hash =
+            |dir: &Path| ca_hash(&open(dir).authority(Ca::Nodes).unwrap().bundle_pem()).unwrap();
         let expected = hash(first.path());
         for name in ["ca.crt", "ca.key"] {
             fs::copy(first.path().join(name), second.path().join(name)).unwrap();
@@ -276,10 +364,15 @@ mod tests {
         for ca in Ca::ALL {
             let dir = tempfile::tempdir().unwrap();
             let pki = open(dir.path());
-            let (authority, old_keys) = (pki.authority(ca).unwrap(), pki.token_keys().unwrap());
+            let authority = pki.authority(ca).unwrap();
+            let old_keys = pki.token_keys().unwrap();
             let both_sides = || {
                 let server = authority.issue_server("a", &[], &["a"], &[]).unwrap();
-                (server_verifier(&authority.bundle_pem()).unwrap(), server, pki.token_keys().unwrap())
+                (
+                    server_verifier(&authority.bundle_pem()).unwrap(),
+                    server,
+                    pki.token_keys().unwrap(),
+                )
             };
             let mut phases = vec![both_sides()];
             rotate(&pki, 1, Phase::Trust);
@@ -288,11 +381,28 @@ mod tests {
                 phases.push(both_sides());
             }
             for (at, (client, _, keys)) in phases.iter().enumerate() {
-                let accepted: Vec<bool> = phases.iter().map(|(_, server, _)| accepts(client, server)).collect();
-                assert_eq!(accepted, [at < 3, at < 3, true, true], "a client of {ca:?} in phase {at}");
-                assert_eq!((keys.starts_with(old_keys.trim()), keys.contains(old_keys.trim())), (at < 2, at < 3));
+                let accepted: Vec<bool> = phases
+                    .iter()
+                    .map(|(_, server, _)| accepts(client, server))
+                    .collect();
+                assert_eq!(
+                    accepted,
+                    [at < 3, at < 3, true, true],
+                    "a client of {ca:?} in phase {at}"
+                );
+                assert_eq!(
+                    (
+                        keys.starts_with(old_keys.trim()),
+                        keys.contains(old_keys.trim())
+                    ),
+                    (at < 2, at < 3)
+                );
             }
-            assert!(!fs::read_to_string(dir.path().join(ROTATION_FILE)).unwrap().contains("PRIVATE KEY"));
+            assert!(
+                !fs::read_to_string(dir.path().join(ROTATION_FILE))
+                    .unwrap()
+                    .contains("PRIVATE KEY")
+            );
         }
     }
 
@@ -304,13 +414,24 @@ mod tests {
         rotate(&pki, 1, Phase::Issue);
         fs::write(dir.path().join("ca.key"), old_key).unwrap();
         let restarted = open(dir.path());
-        let client = server_verifier(&fs::read_to_string(dir.path().join("ca.crt")).unwrap()).unwrap();
+        let client =
+            server_verifier(&fs::read_to_string(dir.path().join("ca.crt")).unwrap()).unwrap();
         assert!(accepts(
             &client,
-            &restarted.authority(Ca::Cluster).unwrap().issue_server("a", &[], &["a"], &[]).unwrap()
+            &restarted
+                .authority(Ca::Cluster)
+                .unwrap()
+                .issue_server("a", &[], &["a"], &[])
+                .unwrap()
         ));
         restarted.advance(Phase::Trust).unwrap();
-        assert_eq!(restarted.version(), Some(Version { id: 1, phase: Phase::Issue }));
+        assert_eq!(
+            restarted.version(),
+            Some(Version {
+                id: 1,
+                phase: Phase::Issue
+            })
+        );
     }
 
     #[test]
@@ -321,7 +442,14 @@ mod tests {
         let client = server_verifier(&authority.bundle_pem()).unwrap();
         for id in 1..=5 {
             rotate(&pki, id, Phase::Drop);
-            assert_eq!(accepts(&client, &authority.issue_server("a", &[], &["a"], &[]).unwrap()), id <= 4, "{id}");
+            assert_eq!(
+                accepts(
+                    &client,
+                    &authority.issue_server("a", &[], &["a"], &[]).unwrap()
+                ),
+                id <= 4,
+                "{id}"
+            );
         }
     }
 }

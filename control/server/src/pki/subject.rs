@@ -33,33 +33,54 @@ impl Subject<'_> {
         self.replace(der, IN_REQUEST, key, "CERTIFICATE REQUEST")
     }
 
-    fn replace(self, der: &[u8], position: usize, key: &impl SigningKey, label: &str) -> Result<String> {
+    fn replace(
+        self,
+        der: &[u8],
+        position: usize,
+        key: &impl SigningKey,
+        label: &str,
+    ) -> Result<String> {
         let (mut fields, algorithm) = yasna::parse_der(der, |signed| {
             signed.read_sequence(|signed| {
                 let parts = (elements(signed.next())?, signed.next().read_der()?);
                 signed.next().read_der().map(|_signature| parts)
             })
         })?;
-        fields.iter_mut().skip(position).take(1).for_each(|subject| *subject = self.to_der());
+        fields
+            .iter_mut()
+            .skip(position)
+            .take(1)
+            .for_each(|subject| *subject = self.to_der());
         let content = sequence(&fields);
         let signature = key.sign(&content)?;
-        let signature = yasna::construct_der(|writer| writer.write_bitvec_bytes(&signature, 8 * signature.len()));
-        Ok(super::encode(&pem::Pem::new(label, sequence(&[content, algorithm, signature]))))
+        let signature = yasna::construct_der(|writer| {
+            writer.write_bitvec_bytes(&signature, 8 * signature.len())
+        });
+        Ok(super::encode(&pem::Pem::new(
+            label,
+            sequence(&[content, algorithm, signature]),
+        )))
     }
 
     fn to_der(self) -> Vec<u8> {
         let groups = self.groups.iter().map(|group| (&ORGANIZATION[..], *group));
-        let others = [(&COMMON_NAME[..], self.user), (&skep_https::UID_ATTRIBUTE[..], self.uid)];
-        let attributes = groups.chain(others).filter(|(_, text)| !text.is_empty()).map(|(kind, text)| {
-            yasna::construct_der(|writer| {
-                writer.write_set(|set| {
-                    set.next().write_sequence(|pair| {
-                        pair.next().write_oid(&ObjectIdentifier::from_slice(kind));
-                        pair.next().write_utf8_string(text);
+        let others = [
+            (&COMMON_NAME[..], self.user),
+            (&skep_https::UID_ATTRIBUTE[..], self.uid),
+        ];
+        let attributes = groups
+            .chain(others)
+            .filter(|(_, text)| !text.is_empty())
+            .map(|(kind, text)| {
+                yasna::construct_der(|writer| {
+                    writer.write_set(|set| {
+                        set.next().write_sequence(|pair| {
+                            pair.next().write_oid(&ObjectIdentifier::from_slice(kind));
+                            pair.next().write_utf8_string(text);
+                        });
                     });
-                });
-            })
-        });
+                })
+            });
         sequence(&attributes.collect::<Vec<_>>())
     }
 }
@@ -70,6 +91,10 @@ fn elements(sequence: BERReader<'_, '_>) -> ASN1Result<Vec<Vec<u8>>> {
 
 fn sequence(elements: &[Vec<u8>]) -> Vec<u8> {
     yasna::construct_der(|writer| {
-        writer.write_sequence(|sequence| elements.iter().for_each(|element| sequence.next().write_der(element)));
+        writer.write_sequence(|sequence| {
+            elements
+                .iter()
+                .for_each(|element| sequence.next().write_der(element))
+        });
     })
 }

@@ -32,7 +32,11 @@ impl CertificateAuthority {
         issue: impl Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync + 'static,
     ) -> Result<ServerTls> {
         let certificate = RenewableCertificate::new(Arc::clone(self), LEAF_VALID, issue)?;
-        Ok(ServerTls::new(Arc::new(certificate), clients.clients.subscribe(), auth))
+        Ok(ServerTls::new(
+            Arc::new(certificate),
+            clients.clients.subscribe(),
+            auth,
+        ))
     }
 
     /// TLS settings for a client with a certificate of this CA, whose servers have one of
@@ -46,7 +50,11 @@ impl CertificateAuthority {
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::clone(servers) as _)
-            .with_client_cert_resolver(Arc::new(RenewableCertificate::new(Arc::clone(self), LEAF_VALID, issue)?));
+            .with_client_cert_resolver(Arc::new(RenewableCertificate::new(
+                Arc::clone(self),
+                LEAF_VALID,
+                issue,
+            )?));
         // A resumed session would keep the certificates of both sides beyond a rotation.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
@@ -58,12 +66,16 @@ pub(super) fn server_verifier(bundle_pem: &str) -> Result<Arc<WebPkiServerVerifi
     for certificate in CertificateDer::pem_slice_iter(bundle_pem.as_bytes()) {
         roots.add(certificate.context("parse a CA certificate")?)?;
     }
-    Ok(WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider())).build()?)
+    Ok(
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(default_provider()))
+            .build()?,
+    )
 }
 
 impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CertificateAuthority").finish_non_exhaustive()
+        f.debug_struct("CertificateAuthority")
+            .finish_non_exhaustive()
     }
 }
 
@@ -76,7 +88,9 @@ impl ServerCertVerifier for CertificateAuthority {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.keys().servers.verify_server_cert(leaf, intermediates, name, ocsp, now)
+        self.keys()
+            .servers
+            .verify_server_cert(leaf, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -85,7 +99,9 @@ impl ServerCertVerifier for CertificateAuthority {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.keys().servers.verify_tls12_signature(message, certificate, signature)
+        self.keys()
+            .servers
+            .verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -94,7 +110,9 @@ impl ServerCertVerifier for CertificateAuthority {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.keys().servers.verify_tls13_signature(message, certificate, signature)
+        self.keys()
+            .servers
+            .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -125,16 +143,26 @@ impl RenewableCertificate {
         issue: impl Fn(&CertificateAuthority) -> Result<Identity> + Send + Sync + 'static,
     ) -> Result<Self> {
         let current = Mutex::new(renewed(&authority, &issue, lifetime)?);
-        Ok(Self { authority, issue: Box::new(issue), lifetime, current })
+        Ok(Self {
+            authority,
+            issue: Box::new(issue),
+            lifetime,
+            current,
+        })
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
         let mut current = self.current.lock();
-        if OffsetDateTime::now_utc() >= current.renew_at || !Arc::ptr_eq(&current.signer, &self.authority.keys()) {
+        if OffsetDateTime::now_utc() >= current.renew_at
+            || !Arc::ptr_eq(&current.signer, &self.authority.keys())
+        {
             match renewed(&self.authority, &*self.issue, self.lifetime) {
                 Ok(next) => *current = next,
                 Err(error) => {
-                    tracing::error!(error = &*error, "failed to renew server certificate; keeping the current one");
+                    tracing::error!(
+                        error = &*error,
+                        "failed to renew server certificate; keeping the current one"
+                    );
                 }
             }
         }
@@ -143,21 +171,30 @@ impl RenewableCertificate {
 }
 
 fn renewed(authority: &CertificateAuthority, issue: &Issue, lifetime: Duration) -> Result<Current> {
-    let (signer, mut identity) = (authority.keys(), issue(authority)?);
+    let signer = authority.keys();
+    let mut identity = issue(authority)?;
     // This process's clients need the chain too: nodes and extension servers may know only an
     // earlier CA.
     if !identity.certificate_pem.ends_with(&signer.chain_pem) {
         identity.certificate_pem.push_str(&signer.chain_pem);
     }
     let (chain, key) = identity.parse()?;
-    let key = rustls::crypto::ring::sign::any_supported_type(&key).context("load certificate key")?;
-    let renew_at = OffsetDateTime::now_utc().saturating_add(Duration::seconds(lifetime.whole_seconds() / 3 * 2));
-    Ok(Current { certificate: Arc::new(CertifiedKey::new(chain, key)), signer, renew_at })
+    let key =
+        rustls::crypto::ring::sign::any_supported_type(&key).context("load certificate key")?;
+    let renew_at = OffsetDateTime::now_utc()
+        .saturating_add(Duration::seconds(lifetime.whole_seconds() / 3 * 2));
+    Ok(Current {
+        certificate: Arc::new(CertifiedKey::new(chain, key)),
+        signer,
+        renew_at,
+    })
 }
 
 impl fmt::Debug for RenewableCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RenewableCertificate").field("lifetime", &self.lifetime).finish_non_exhaustive()
+        f.debug_struct("RenewableCertificate")
+            .field("lifetime", &self.lifetime)
+            .finish_non_exhaustive()
     }
 }
 
@@ -197,6 +234,10 @@ mod tests {
         assert_eq!(young.current().cert, before.cert);
         pki.begin(1, pki.successors(1).unwrap()).unwrap();
         pki.advance(Phase::Issue).unwrap();
-        assert_eq!((before.cert.len(), young.current().cert.len()), (1, 2), "it carries the chain to the old CA");
+        assert_eq!(
+            (before.cert.len(), young.current().cert.len()),
+            (1, 2),
+            "it carries the chain to the old CA"
+        );
     }
 }

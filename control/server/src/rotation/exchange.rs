@@ -32,30 +32,51 @@ pub(crate) struct TransferKey {
 
 impl TransferKey {
     fn generate() -> Result<Self> {
-        let private = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok().context("generate a key")?;
-        let public = private.compute_public_key().ok().context("compute a public key")?;
-        Ok(Self { public: ByteString(public.as_ref().to_vec()), private })
+        let private = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new())
+            .ok()
+            .context("generate a key")?;
+        let public = private
+            .compute_public_key()
+            .ok()
+            .context("compute a public key")?;
+        Ok(Self {
+            public: ByteString(public.as_ref().to_vec()),
+            private,
+        })
     }
 
     /// The key of the transfer. It encrypts one message, so the nonce is constant. `secret` is the
     /// current CA's key, which other clients of the store do not have.
     fn agree(self, peer: &ByteString, secret: &[u8]) -> Option<(LessSafeKey, Nonce)> {
         let peer = UnparsedPublicKey::new(&X25519, &peer.0);
-        let shared =
-            agree_ephemeral(self.private, &peer, |shared| Salt::new(HKDF_SHA256, secret).extract(shared)).ok()?;
+        let shared = agree_ephemeral(self.private, &peer, |shared| {
+            Salt::new(HKDF_SHA256, secret).extract(shared)
+        })
+        .ok()?;
         let key = UnboundKey::from(shared.expand(&[], &CHACHA20_POLY1305).ok()?);
-        Some((LessSafeKey::new(key), Nonce::assume_unique_for_key([0; NONCE_LEN])))
+        Some((
+            LessSafeKey::new(key),
+            Nonce::assume_unique_for_key([0; NONCE_LEN]),
+        ))
     }
 
-    fn seal(self, recipient: &ByteString, secret: &[u8], files: &Files) -> Option<(ByteString, ByteString)> {
-        let (public, mut text) = (self.public.clone(), serde_json::to_vec(files).ok()?);
+    fn seal(
+        self,
+        recipient: &ByteString,
+        secret: &[u8],
+        files: &Files,
+    ) -> Option<(ByteString, ByteString)> {
+        let public = self.public.clone();
+        let mut text = serde_json::to_vec(files).ok()?;
         let (key, nonce) = self.agree(recipient, secret)?;
-        key.seal_in_place_append_tag(nonce, Aad::empty(), &mut text).ok()?;
+        key.seal_in_place_append_tag(nonce, Aad::empty(), &mut text)
+            .ok()?;
         Some((public, ByteString(text)))
     }
 
     fn open(self, (sender, text): &(ByteString, ByteString), secret: &[u8]) -> Option<Files> {
-        let ((key, nonce), mut text) = (self.agree(sender, secret)?, text.0.clone());
+        let (key, nonce) = self.agree(sender, secret)?;
+        let mut text = text.0.clone();
         serde_json::from_slice(key.open_in_place(nonce, Aad::empty(), &mut text).ok()?).ok()
     }
 }
@@ -74,12 +95,26 @@ impl Rotation {
             // The store was restored from before this rotation, which must still finish.
             return Ok((own.phase != Phase::Drop).then(|| Record::new(own, &self.server)));
         }
-        let Some(mut record) = current.filter(|it| it.version.phase == Phase::Trust).cloned() else { return Ok(None) };
-        let (id, secret) = (record.version.id, self.pki.authority(Ca::Cluster)?.key_der());
+        let Some(mut record) = current
+            .filter(|it| it.version.phase == Phase::Trust)
+            .cloned()
+        else {
+            return Ok(None);
+        };
+        let id = record.version.id;
+        let secret = self.pki.authority(Ca::Cluster)?.key_der();
         if own.is_some_and(|own| own.id == id) {
             let mut is_changed = false;
-            for transfer in record.transfers.values_mut().filter(|transfer| transfer.answer.is_none()) {
-                transfer.answer = TransferKey::generate()?.seal(&transfer.recipient, &secret, &self.pki.new_keys());
+            for transfer in record
+                .transfers
+                .values_mut()
+                .filter(|transfer| transfer.answer.is_none())
+            {
+                transfer.answer = TransferKey::generate()?.seal(
+                    &transfer.recipient,
+                    &secret,
+                    &self.pki.new_keys(),
+                );
                 is_changed |= transfer.answer.is_some();
             }
             return Ok(is_changed.then_some(record));
@@ -87,20 +122,46 @@ impl Rotation {
         if record.initiator == self.server {
             return self.pki.begin(id, self.pki.successors(id)?).map(|()| None);
         }
-        let is_pending = |transfer: &&Transfer| pending.as_ref().is_some_and(|key| key.public == transfer.recipient);
-        match record.transfers.get(&self.server).filter(is_pending).map(|transfer| transfer.answer.clone()) {
+        let is_pending = |transfer: &&Transfer| {
+            pending
+                .as_ref()
+                .is_some_and(|key| key.public == transfer.recipient)
+        };
+        match record
+            .transfers
+            .get(&self.server)
+            .filter(is_pending)
+            .map(|transfer| transfer.answer.clone())
+        {
             Some(Some(answer)) => {
                 let files = pending.take().and_then(|key| key.open(&answer, &secret));
-                self.pki.begin(id, files.context("the new keys were encrypted for another CA")?).map(|()| None)
+                self.pki
+                    .begin(
+                        id,
+                        files.context("the new keys were encrypted for another CA")?,
+                    )
+                    .map(|()| None)
             }
             Some(None) if self.are_keys_lost(&record).await? => {
-                let version = Version { id: id + 1, phase: Phase::Trust };
-                Ok(Some(Record { late_nodes: record.late_nodes, ..Record::new(version, &self.server) }))
+                let version = Version {
+                    id: id + 1,
+                    phase: Phase::Trust,
+                };
+                Ok(Some(Record {
+                    late_nodes: record.late_nodes,
+                    ..Record::new(version, &self.server)
+                }))
             }
             Some(None) => Ok(None),
             None => {
                 let recipient = pending.insert(TransferKey::generate()?).public.clone();
-                record.transfers.insert(self.server.clone(), Transfer { recipient, answer: None });
+                record.transfers.insert(
+                    self.server.clone(),
+                    Transfer {
+                        recipient,
+                        answer: None,
+                    },
+                );
                 Ok(Some(record))
             }
         }
@@ -109,7 +170,9 @@ impl Rotation {
     /// Whether the initiator was removed before it passed the keys on.
     async fn are_keys_lost(&self, record: &Record) -> Result<bool> {
         for server in self.servers().await?.keys() {
-            if *server == record.initiator || record::has_acknowledged(&*self.store, server, record.version).await? {
+            if *server == record.initiator
+                || record::has_acknowledged(&*self.store, server, record.version).await?
+            {
                 return Ok(false);
             }
         }
@@ -130,7 +193,11 @@ mod tests {
             if is_requester { requester } else { other }.open(&answer, secret)
         };
         assert_eq!(
-            [transfer(true, b"ca"), transfer(false, b"ca"), transfer(true, b"other")],
+            [
+                transfer(true, b"ca"),
+                transfer(false, b"ca"),
+                transfer(true, b"other")
+            ],
             [Some(files.clone()), None, None]
         );
     }

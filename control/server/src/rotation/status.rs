@@ -59,7 +59,8 @@ impl RotationStatus {
     /// Whether the next phase may begin. With `force`, only servers count.
     #[must_use]
     pub fn is_ready(&self, force: bool) -> bool {
-        self.waiting_servers.is_empty() && (force || (self.waiting_nodes.is_empty() && self.waiting_secrets.is_empty()))
+        self.waiting_servers.is_empty()
+            && (force || (self.waiting_nodes.is_empty() && self.waiting_secrets.is_empty()))
     }
 }
 
@@ -79,44 +80,76 @@ impl Rotation {
         if !status.is_ready(force) {
             return conflict("the current phase is not complete");
         }
-        let (mut next, mut more) = (current.clone().filter(|it| !it.is_finished), Vec::new());
+        let mut next = current.clone().filter(|it| !it.is_finished);
+        let mut more = Vec::new();
         match &mut next {
             Some(record) if record.version.phase == Phase::Trust => {
                 (record.version.phase, record.transfers) = (Phase::Issue, BTreeMap::new());
             }
             Some(record) if record.version.phase == Phase::Issue => {
-                record.late_nodes = self.fingerprints(status.waiting_nodes.iter().chain(&status.offline_nodes)).await?;
+                record.late_nodes = self
+                    .fingerprints(status.waiting_nodes.iter().chain(&status.offline_nodes))
+                    .await?;
                 record.version.phase = Phase::Drop;
                 if self.members.is_none() {
-                    more.push(owner_update(ca_hash(&self.pki.authority(Ca::Cluster)?.bundle_pem())?));
+                    more.push(owner_update(ca_hash(
+                        &self.pki.authority(Ca::Cluster)?.bundle_pem(),
+                    )?));
                 }
             }
             Some(record) => record.is_finished = true,
             None => {}
         }
         let next = next.unwrap_or_else(|| {
-            let id = Timestamp::now().as_second().max(self.pki.version().map_or(0, |last| last.id + 1));
+            let id = Timestamp::now()
+                .as_second()
+                .max(self.pki.version().map_or(0, |last| last.id + 1));
             let late_nodes = current.map(|it| it.late_nodes).unwrap_or_default();
-            Record { late_nodes, ..Record::new(Version { id, phase: Phase::Trust }, &self.server) }
+            Record {
+                late_nodes,
+                ..Record::new(
+                    Version {
+                        id,
+                        phase: Phase::Trust,
+                    },
+                    &self.server,
+                )
+            }
         });
         if !record::replace(&*self.store, revision, &next, more).await? {
             return conflict("the rotation state changed concurrently");
         }
-        tracing::info!(version = %next.version, finished = next.is_finished, force, "advanced the rotation of the cluster's keys");
+        tracing::info!(
+            version = %next.version,
+            finished = next.is_finished,
+            force,
+            "advanced the rotation of the cluster's keys"
+        );
         Ok(self.status().await?)
     }
 
     async fn status_of(&self, record: Option<&Record>) -> Result<RotationStatus> {
-        let (version, is_finished) =
-            (record.map(|record| record.version), record.is_none_or(|record| record.is_finished));
-        let mut status = RotationStatus { version, is_finished, ..RotationStatus::default() };
+        let version = record.map(|record| record.version);
+        let is_finished = record.is_none_or(|record| record.is_finished);
+        let mut status = RotationStatus {
+            version,
+            is_finished,
+            ..RotationStatus::default()
+        };
         for (ca, authority) in self.pki.authorities()? {
-            status.cas.insert(ca.certificate_file(), authority.expiry()?);
+            status
+                .cas
+                .insert(ca.certificate_file(), authority.expiry()?);
         }
         let version = status.version.map(|version| version.to_string());
         let each_node = |node: Node| {
-            let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-            let is_ready = conditions.into_iter().any(|one| one.type_ == "Ready" && one.status == "True");
+            let conditions = node
+                .status
+                .iter()
+                .flat_map(|status| status.conditions.iter().flatten());
+            let is_ready = conditions
+                .into_iter()
+                .any(|one| one.type_ == "Ready" && one.status == "True");
             match version.as_ref() {
                 Some(version) if node.annotations().get(TRUST_ANNOTATION) == Some(version) => {}
                 _ if !is_ready => status.offline_nodes.push(node.name_any()),
@@ -125,7 +158,9 @@ impl Rotation {
             }
         };
         self.for_each(ListParams::default(), each_node).await?;
-        let Some(version) = status.version.filter(|_| !is_finished) else { return Ok(status) };
+        let Some(version) = status.version.filter(|_| !is_finished) else {
+            return Ok(status);
+        };
         for (id, name) in self.servers().await? {
             if !record::has_acknowledged(&*self.store, &id, version).await? {
                 status.waiting_servers.push(name);
@@ -147,8 +182,11 @@ impl Rotation {
                     ));
                 }
             };
-            self.for_each(ListParams::default().fields("type=kubernetes.io/service-account-token"), each_secret)
-                .await?;
+            self.for_each(
+                ListParams::default().fields("type=kubernetes.io/service-account-token"),
+                each_secret,
+            )
+            .await?;
         }
         Ok(status)
     }
@@ -157,20 +195,33 @@ impl Rotation {
     /// else the running API servers.
     pub(super) async fn servers(&self) -> Result<BTreeMap<String, String>> {
         if let Some(members) = &self.members {
-            let members = members.members().await.context("list the members of the store")?;
-            return Ok(members.into_iter().map(|member| (member.id.to_string(), member.address)).collect());
+            let members = members
+                .members()
+                .await
+                .context("list the members of the store")?;
+            return Ok(members
+                .into_iter()
+                .map(|member| (member.id.to_string(), member.address))
+                .collect());
         }
         let leases = Api::<Lease>::namespaced(self.client.clone(), "kube-system");
-        let leases =
-            leases.list(&ListParams::default().labels("apiserver.kubernetes.io/identity=kube-apiserver")).await;
-        let holders =
-            leases.context("list the API servers")?.into_iter().filter_map(|lease| lease.spec?.holder_identity);
+        let leases = leases
+            .list(&ListParams::default().labels("apiserver.kubernetes.io/identity=kube-apiserver"))
+            .await;
+        let holders = leases
+            .context("list the API servers")?
+            .into_iter()
+            .filter_map(|lease| lease.spec?.holder_identity);
         Ok(holders.map(|holder| (holder.clone(), holder)).collect())
     }
 
     /// The fingerprints of the certificates that were issued to these nodes and are not revoked.
-    async fn fingerprints(&self, nodes: impl Iterator<Item = &String>) -> Result<BTreeMap<String, Vec<String>>> {
-        let (nodes, mut found) = (nodes.collect::<BTreeSet<_>>(), BTreeMap::<_, Vec<_>>::new());
+    async fn fingerprints(
+        &self,
+        nodes: impl Iterator<Item = &String>,
+    ) -> Result<BTreeMap<String, Vec<String>>> {
+        let nodes = nodes.collect::<BTreeSet<_>>();
+        let mut found = BTreeMap::<_, Vec<_>>::new();
         let each = |IssuedCertificate { spec, .. }: IssuedCertificate| {
             let node = spec.user.strip_prefix("system:node:").map(str::to_owned);
             if let Some(node) = node.filter(|node| nodes.contains(node) && !spec.revoked) {
@@ -185,9 +236,13 @@ impl Rotation {
     where
         K: kube::Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned,
     {
-        let (api, mut params) = (Api::<K>::all(self.client.clone()), params.limit(PAGE_LEN));
+        let api = Api::<K>::all(self.client.clone());
+        let mut params = params.limit(PAGE_LEN);
         loop {
-            let page = api.list(&params).await.with_context(|| format!("list the {}", K::plural(&())))?;
+            let page = api
+                .list(&params)
+                .await
+                .with_context(|| format!("list the {}", K::plural(&())))?;
             page.items.into_iter().for_each(&mut each);
             params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if params.continue_token.is_none() {

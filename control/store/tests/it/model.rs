@@ -2,8 +2,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use skep_store::{
-    Compare, CompareOp, CompareTarget, Event, KeyValue, Lease, LeaseOp, Op, OpResult, Range, RangeResult, Refusal,
-    Revision, Txn, TxnResult,
+    Compare, CompareOp, CompareTarget, Event, KeyValue, Lease, LeaseOp, Op, OpResult, Range,
+    RangeResult, Refusal, Revision, Txn, TxnResult,
 };
 
 type Keys = BTreeMap<Bytes, KeyValue>;
@@ -18,7 +18,11 @@ pub(crate) struct Model {
 
 impl Model {
     pub(crate) fn new() -> Model {
-        Model { snapshots: vec![Keys::new()], compacted: 0, leases: BTreeMap::new() }
+        Model {
+            snapshots: vec![Keys::new()],
+            compacted: 0,
+            leases: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn revision(&self) -> Revision {
@@ -34,8 +38,15 @@ impl Model {
             check_duplicates(branch)?;
         }
         let mut keys = self.at(self.revision()).clone();
-        let succeeded = txn.compare.iter().all(|compare| holds(compare, keys.get(&compare.key)));
-        let ops = if succeeded { &txn.success } else { &txn.failure };
+        let succeeded = txn
+            .compare
+            .iter()
+            .all(|compare| holds(compare, keys.get(&compare.key)));
+        let ops = if succeeded {
+            &txn.success
+        } else {
+            &txn.failure
+        };
         for op in ops {
             match op {
                 Op::Range(range) => self.check_readable(range.revision)?,
@@ -51,23 +62,40 @@ impl Model {
                 Op::Put { key, value, lease } => {
                     changed = true;
                     let prev = keys.get(key).cloned();
-                    let (create_revision, version) =
-                        prev.as_ref().map_or((next, 0), |p| (p.create_revision, p.version));
-                    let (key, value) = (key.clone(), value.clone());
+                    let (create_revision, version) = prev
+                        .as_ref()
+                        .map_or((next, 0), |p| (p.create_revision, p.version));
+                    let key = key.clone();
+                    let value = value.clone();
                     let version = version + 1;
-                    let kv = KeyValue { key, value, create_revision, mod_revision: next, version, lease: *lease };
+                    let kv = KeyValue {
+                        key,
+                        value,
+                        create_revision,
+                        mod_revision: next,
+                        version,
+                        lease: *lease,
+                    };
                     keys.insert(kv.key.clone(), kv);
                     OpResult::Put { prev }
                 }
                 Op::Delete { start, end } => {
-                    let prev: Vec<_> = keys.values().filter(|kv| within(&kv.key, start, end)).cloned().collect();
+                    let prev: Vec<_> = keys
+                        .values()
+                        .filter(|kv| within(&kv.key, start, end))
+                        .cloned()
+                        .collect();
                     changed |= !prev.is_empty();
                     keys.retain(|key, _| !within(key, start, end));
                     OpResult::Delete { prev }
                 }
                 Op::Range(range) => {
                     let newest = if changed { next } else { next - 1 };
-                    let seen = if range.revision == 0 { &keys } else { self.at(range.revision) };
+                    let seen = if range.revision == 0 {
+                        &keys
+                    } else {
+                        self.at(range.revision)
+                    };
                     OpResult::Range(read(seen, range, newest))
                 }
                 Op::Update { .. } | Op::Txn(_) => unreachable!("the model has none of these"),
@@ -76,22 +104,34 @@ impl Model {
         if changed {
             self.snapshots.push(keys);
         }
-        Ok(TxnResult { revision: self.revision(), succeeded, results })
+        Ok(TxnResult {
+            revision: self.revision(),
+            succeeded,
+            results,
+        })
     }
 
     fn lease(&self, id: i64) -> Result<Lease, Refusal> {
-        self.leases.get(&id).copied().ok_or(Refusal::LeaseNotFound { id })
+        self.leases
+            .get(&id)
+            .copied()
+            .ok_or(Refusal::LeaseNotFound { id })
     }
 
     pub(crate) fn apply_lease(&mut self, op: LeaseOp) -> Result<Option<Lease>, Refusal> {
         let id = match op {
-            LeaseOp::Grant { id, .. } if self.leases.contains_key(&id) => return Err(Refusal::LeaseExists { id }),
+            LeaseOp::Grant { id, .. } if self.leases.contains_key(&id) => {
+                return Err(Refusal::LeaseExists { id });
+            }
             LeaseOp::Grant { id, ttl_s, renewal } => {
                 self.leases.insert(id, Lease { id, ttl_s, renewal });
                 return Ok(self.leases.get(&id).copied());
             }
             LeaseOp::Renew { id, renewal } => {
-                let lease = Lease { renewal, ..self.lease(id)? };
+                let lease = Lease {
+                    renewal,
+                    ..self.lease(id)?
+                };
                 self.leases.insert(id, lease);
                 return Ok(Some(lease));
             }
@@ -113,10 +153,15 @@ impl Model {
 
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<(), Refusal> {
         if revision <= self.compacted {
-            return Err(Refusal::Compacted { compact_revision: self.compacted });
+            return Err(Refusal::Compacted {
+                compact_revision: self.compacted,
+            });
         }
         if revision > self.revision() {
-            return Err(Refusal::FutureRevision { revision, current: self.revision() });
+            return Err(Refusal::FutureRevision {
+                revision,
+                current: self.revision(),
+            });
         }
         self.compacted = revision;
         Ok(())
@@ -124,17 +169,29 @@ impl Model {
 
     pub(crate) fn range(&self, range: &Range) -> Result<RangeResult, Refusal> {
         self.check_readable(range.revision)?;
-        let revision = if range.revision == 0 { self.revision() } else { range.revision };
+        let revision = if range.revision == 0 {
+            self.revision()
+        } else {
+            range.revision
+        };
         Ok(read(self.at(revision), range, self.revision()))
     }
 
     /// The changes of a revision, sorted by key.
     pub(crate) fn events(&self, revision: Revision) -> Vec<Event> {
-        let (old, new) = (self.at(revision - 1), self.at(revision));
+        let old = self.at(revision - 1);
+        let new = self.at(revision);
         let keys: BTreeSet<_> = old.keys().chain(new.keys()).collect();
         let event = |key: &Bytes| match (old.get(key), new.get(key)) {
-            (prev, Some(kv)) if prev != Some(kv) => Some(Event::Put { kv: kv.clone(), prev: prev.cloned() }),
-            (Some(prev), None) => Some(Event::Delete { key: key.clone(), revision, prev: Some(prev.clone()) }),
+            (prev, Some(kv)) if prev != Some(kv) => Some(Event::Put {
+                kv: kv.clone(),
+                prev: prev.cloned(),
+            }),
+            (Some(prev), None) => Some(Event::Delete {
+                key: key.clone(),
+                revision,
+                prev: Some(prev.clone()),
+            }),
             _ => None,
         };
         keys.into_iter().filter_map(event).collect()
@@ -144,17 +201,29 @@ impl Model {
     /// since the compaction, every later deletion, and the leases.
     pub(crate) fn record_count(&self) -> usize {
         let shown = self.snapshots[usize::try_from(self.compacted).unwrap()..].iter();
-        let versions: BTreeSet<_> = shown.flat_map(|keys| keys.values().map(|kv| (&kv.key, kv.mod_revision))).collect();
-        let removals = (self.compacted + 1..=self.revision()).flat_map(|revision| self.events(revision));
-        versions.len() + removals.filter(|event| matches!(event, Event::Delete { .. })).count() + self.leases.len()
+        let versions: BTreeSet<_> = shown
+            .flat_map(|keys| keys.values().map(|kv| (&kv.key, kv.mod_revision)))
+            .collect();
+        let removals =
+            (self.compacted + 1..=self.revision()).flat_map(|revision| self.events(revision));
+        versions.len()
+            + removals
+                .filter(|event| matches!(event, Event::Delete { .. }))
+                .count()
+            + self.leases.len()
     }
 
     fn check_readable(&self, revision: Revision) -> Result<(), Refusal> {
         if revision > self.revision() {
-            return Err(Refusal::FutureRevision { revision, current: self.revision() });
+            return Err(Refusal::FutureRevision {
+                revision,
+                current: self.revision(),
+            });
         }
         if revision != 0 && revision < self.compacted {
-            return Err(Refusal::Compacted { compact_revision: self.compacted });
+            return Err(Refusal::Compacted {
+                compact_revision: self.compacted,
+            });
         }
         Ok(())
     }
@@ -188,7 +257,11 @@ fn within(key: &Bytes, start: &Bytes, end: &Option<Bytes>) -> bool {
 }
 
 fn read(keys: &Keys, range: &Range, revision: Revision) -> RangeResult {
-    let mut kvs: Vec<_> = keys.values().filter(|kv| within(&kv.key, &range.start, &range.end)).cloned().collect();
+    let mut kvs: Vec<_> = keys
+        .values()
+        .filter(|kv| within(&kv.key, &range.start, &range.end))
+        .cloned()
+        .collect();
     let count = kvs.len();
     let more = !range.count_only && range.limit != 0 && range.limit < count;
     if more {
@@ -200,13 +273,20 @@ fn read(keys: &Keys, range: &Range, revision: Revision) -> RangeResult {
     if range.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
-    RangeResult { kvs, more, count, revision }
+    RangeResult {
+        kvs,
+        more,
+        count,
+        revision,
+    }
 }
 
 fn holds(compare: &Compare, stored: Option<&KeyValue>) -> bool {
     let ordering = match &compare.target {
         CompareTarget::Version(given) => stored.map_or(0, |kv| kv.version).cmp(given),
-        CompareTarget::CreateRevision(given) => stored.map_or(0, |kv| kv.create_revision).cmp(given),
+        CompareTarget::CreateRevision(given) => {
+            stored.map_or(0, |kv| kv.create_revision).cmp(given)
+        }
         CompareTarget::ModRevision(given) => stored.map_or(0, |kv| kv.mod_revision).cmp(given),
         CompareTarget::Lease(given) => stored.map_or(0, |kv| kv.lease).cmp(given),
         CompareTarget::Value(given) => match stored {

@@ -3,14 +3,17 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use skep_store::{
-    Compare, CompareOp, CompareTarget, Error, Event, LeaseOp, Memory, Op, Range, Refusal, StateMachine, Txn,
-    WatchLogLimits,
+    Compare, CompareOp, CompareTarget, Error, Event, LeaseOp, Memory, Op, Range, Refusal,
+    StateMachine, Txn, WatchLogLimits,
 };
 
 use crate::model::Model;
 
 /// Small, so that changes are read both from memory and from the backend.
-const LIMITS: WatchLogLimits = WatchLogLimits { revisions_max: 3, bytes_max: 1000 };
+const LIMITS: WatchLogLimits = WatchLogLimits {
+    revisions_max: 3,
+    bytes_max: 1000,
+};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -31,13 +34,26 @@ fn end() -> impl Strategy<Value = Option<Bytes>> {
 }
 
 fn range() -> impl Strategy<Value = Range> {
-    (key(), end(), 0..12u64, 0..4usize, any::<bool>(), prop::bool::weighted(0.2)).prop_map(
-        |(start, end, revision, limit, keys_only, count_only)| {
+    (
+        key(),
+        end(),
+        0..12u64,
+        0..4usize,
+        any::<bool>(),
+        prop::bool::weighted(0.2),
+    )
+        .prop_map(|(start, end, revision, limit, keys_only, count_only)| {
             // Most reads use the newest revision.
             let revision = revision.saturating_sub(6);
-            Range { start, end, revision, limit, keys_only, count_only }
-        },
-    )
+            Range {
+                start,
+                end,
+                revision,
+                limit,
+                keys_only,
+                count_only,
+            }
+        })
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -58,7 +74,12 @@ fn compare() -> impl Strategy<Value = Compare> {
         value.prop_map(CompareTarget::Value),
         (0..3i64).prop_map(CompareTarget::Lease),
     ];
-    let op = prop::sample::select(vec![CompareOp::Equal, CompareOp::NotEqual, CompareOp::Greater, CompareOp::Less]);
+    let op = prop::sample::select(vec![
+        CompareOp::Equal,
+        CompareOp::NotEqual,
+        CompareOp::Greater,
+        CompareOp::Less,
+    ]);
     (key(), target, op).prop_map(|(key, target, op)| Compare { key, target, op })
 }
 
@@ -74,8 +95,15 @@ fn lease_op() -> impl Strategy<Value = LeaseOp> {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let txn = (vec(compare(), 0..3), vec(op(), 0..4), vec(op(), 0..3))
-        .prop_map(|(compare, success, failure)| Step::Txn(Txn { compare, success, failure }));
+    let txn = (vec(compare(), 0..3), vec(op(), 0..4), vec(op(), 0..3)).prop_map(
+        |(compare, success, failure)| {
+            Step::Txn(Txn {
+                compare,
+                success,
+                failure,
+            })
+        },
+    );
     prop_oneof![12 => txn, 4 => lease_op().prop_map(Step::Lease), 1 => (0..6u64).prop_map(Step::Compact), 1 => Just(Step::Restore)]
 }
 
@@ -102,17 +130,34 @@ fn check(model: &Model, machine: &StateMachine, backend: &Memory) {
     assert_eq!(backend.len(), model.record_count());
     assert!(machine.leases().eq(model.leases.values().copied()));
     for lease in machine.leases() {
-        let attached = model.at(model.revision()).values().filter(|kv| kv.lease == lease.id).map(|kv| kv.key.clone());
-        assert_eq!(machine.lease(lease.id).unwrap().1, attached.collect::<Vec<_>>());
+        let attached = model
+            .at(model.revision())
+            .values()
+            .filter(|kv| kv.lease == lease.id)
+            .map(|kv| kv.key.clone());
+        assert_eq!(
+            machine.lease(lease.id).unwrap().1,
+            attached.collect::<Vec<_>>()
+        );
     }
     for revision in 0..=model.revision() + 1 {
-        let all = Range { start: Bytes::new(), end: Some(Bytes::from("\0")), revision, ..Range::default() };
+        let all = Range {
+            start: Bytes::new(),
+            end: Some(Bytes::from("\0")),
+            revision,
+            ..Range::default()
+        };
         assert_eq!(refusal(machine.range(&all, backend)), model.range(&all));
     }
     for from in 1..=model.revision() + 1 {
         let changes = refusal(machine.changes(from, usize::MAX, backend));
         if from <= model.compacted {
-            assert_eq!(changes, Err(Refusal::Compacted { compact_revision: model.compacted }));
+            assert_eq!(
+                changes,
+                Err(Refusal::Compacted {
+                    compact_revision: model.compacted
+                })
+            );
             continue;
         }
         let changes = changes.unwrap();

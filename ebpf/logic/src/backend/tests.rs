@@ -39,7 +39,11 @@ struct Host {
 
 impl Tables for Host {
     fn service(&self, key: &SvcKey, into: &mut Svc) -> bool {
-        self.services.borrow().get(key).map(|frontend| *into = *frontend).is_some()
+        self.services
+            .borrow()
+            .get(key)
+            .map(|frontend| *into = *frontend)
+            .is_some()
     }
     fn port_range(&self, _: &SvcKey) -> Option<RangeTarget> {
         self.range.get()
@@ -80,7 +84,11 @@ impl Tables for Host {
         self.position.replace(self.position.get() + 1)
     }
     fn connections(&self, backend: &BackendKey) -> u32 {
-        self.connections.borrow().get(&backend.addr).copied().unwrap_or(0)
+        self.connections
+            .borrow()
+            .get(&backend.addr)
+            .copied()
+            .unwrap_or(0)
     }
     fn now_ns(&self) -> u64 {
         self.now_ns.get()
@@ -103,7 +111,12 @@ impl Tables for Host {
 }
 
 fn key(addr: Ip, port: u16) -> SvcKey {
-    SvcKey { addr, port: Be16::new(port), proto: PROTO_TCP, scope: SCOPE_EXTERNAL }
+    SvcKey {
+        addr,
+        port: Be16::new(port),
+        proto: PROTO_TCP,
+        scope: SCOPE_EXTERNAL,
+    }
 }
 
 fn host(service: u32, base: u32, active: u32, terminating: u32) -> Host {
@@ -116,7 +129,16 @@ fn host(service: u32, base: u32, active: u32, terminating: u32) -> Host {
         ..Backend::default()
     });
     host.rows.replace(rows.collect());
-    host.services.borrow_mut().insert(key(VIP, 80), Svc { service, base, active, terminating, ..Svc::default() });
+    host.services.borrow_mut().insert(
+        key(VIP, 80),
+        Svc {
+            service,
+            base,
+            active,
+            terminating,
+            ..Svc::default()
+        },
+    );
     host
 }
 
@@ -151,7 +173,13 @@ impl Selection {
 }
 
 fn lookup<T: Tables>(tables: &T, addr: Ip, port: Be16, proto: u8) -> Option<(SvcKey, Svc)> {
-    let (mut key, mut frontend) = (SvcKey { addr, port, proto, scope: SCOPE_EXTERNAL }, Svc::default());
+    let mut key = SvcKey {
+        addr,
+        port,
+        proto,
+        scope: SCOPE_EXTERNAL,
+    };
+    let mut frontend = Svc::default();
     find(tables, &mut key, &mut frontend).then_some((key, frontend))
 }
 
@@ -159,13 +187,28 @@ fn choose<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc) -> Choice {
     choose_near(tables, key, frontend, &Previous::default())
 }
 
-fn choose_sticky<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: (Ip, Be16), row: u32) -> Choice {
-    let last = Previous { known: true, addr: last.0, port: last.1, row, ..Previous::default() };
+fn choose_sticky<T: Tables>(
+    tables: &T,
+    key: &SvcKey,
+    frontend: Svc,
+    last: (Ip, Be16),
+    row: u32,
+) -> Choice {
+    let last = Previous {
+        known: true,
+        addr: last.0,
+        port: last.1,
+        row,
+        ..Previous::default()
+    };
     choose_near(tables, key, frontend, &last)
 }
 
 fn choose_near<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, last: &Previous) -> Choice {
-    let mut picked = Selected { frontend, ..Selected::default() };
+    let mut picked = Selected {
+        frontend,
+        ..Selected::default()
+    };
     pick_near(tables, key, &mut picked, last, listed(&frontend)).with(picked)
 }
 
@@ -173,8 +216,17 @@ fn choose_affine<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip)
     choose_for(tables, key, frontend, client, Previous::default())
 }
 
-fn choose_for<T: Tables>(tables: &T, key: &SvcKey, frontend: Svc, client: Ip, last: Previous) -> Choice {
-    let mut picked = Selected { frontend, ..Selected::default() };
+fn choose_for<T: Tables>(
+    tables: &T,
+    key: &SvcKey,
+    frontend: Svc,
+    client: Ip,
+    last: Previous,
+) -> Choice {
+    let mut picked = Selected {
+        frontend,
+        ..Selected::default()
+    };
     crate::pick(tables, key, &mut picked, &client, last).with(picked)
 }
 
@@ -190,23 +242,52 @@ fn other_addresses_ports_and_protocols_are_left_alone() {
 fn node_port_answers_at_the_nodes_addresses_only() {
     let host = host(1, 0, 2, 0);
     let frontend = host.services.borrow()[&key(VIP, 80)];
-    host.services.borrow_mut().insert(key(Ip::ANY_V4, 30_080), frontend);
-    assert!(matches!(pick_at(&host, NODE, 30_080, PROTO_TCP), Choice::Backend(..)));
-    assert_eq!(pick_at(&host, v4([192, 168, 0, 3]), 30_080, PROTO_TCP), Choice::NotService);
-    assert_eq!(pick_at(&host, NODE_V6, 30_080, PROTO_TCP), Choice::NotService, "the other family has its own frontend");
-    host.services.borrow_mut().insert(key(Ip::NONE, 30_080), frontend);
-    assert!(matches!(pick_at(&host, NODE_V6, 30_080, PROTO_TCP), Choice::Backend(..)));
+    host.services
+        .borrow_mut()
+        .insert(key(Ip::ANY_V4, 30_080), frontend);
+    assert!(matches!(
+        pick_at(&host, NODE, 30_080, PROTO_TCP),
+        Choice::Backend(..)
+    ));
+    assert_eq!(
+        pick_at(&host, v4([192, 168, 0, 3]), 30_080, PROTO_TCP),
+        Choice::NotService
+    );
+    assert_eq!(
+        pick_at(&host, NODE_V6, 30_080, PROTO_TCP),
+        Choice::NotService,
+        "the other family has its own frontend"
+    );
+    host.services
+        .borrow_mut()
+        .insert(key(Ip::NONE, 30_080), frontend);
+    assert!(matches!(
+        pick_at(&host, NODE_V6, 30_080, PROTO_TCP),
+        Choice::Backend(..)
+    ));
 }
 
 #[test]
 fn loopback_is_a_frontend_in_the_nodes_own_namespace_alone() {
-    for loopback in [v4([127, 0, 0, 1]), Ip([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1])] {
+    for loopback in [
+        v4([127, 0, 0, 1]),
+        Ip([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]),
+    ] {
         let host = host(1, 0, 2, 0);
         let frontend = host.services.borrow()[&key(VIP, 80)];
-        host.services.borrow_mut().insert(key(loopback, 8080), frontend);
-        assert_eq!(pick_at(&host, loopback, 8080, PROTO_TCP), Choice::NotService, "a pod's own");
+        host.services
+            .borrow_mut()
+            .insert(key(loopback, 8080), frontend);
+        assert_eq!(
+            pick_at(&host, loopback, 8080, PROTO_TCP),
+            Choice::NotService,
+            "a pod's own"
+        );
         host.at_node.set(true);
-        assert!(matches!(pick_at(&host, loopback, 8080, PROTO_TCP), Choice::Backend(..)));
+        assert!(matches!(
+            pick_at(&host, loopback, 8080, PROTO_TCP),
+            Choice::Backend(..)
+        ));
     }
 }
 
@@ -215,7 +296,9 @@ fn terminating_backends_serve_only_while_none_is_active() {
     for (active, terminating) in [(2, 3), (0, 3)] {
         let host = host(7, 5, active, terminating);
         for _ in 0..200 {
-            let Choice::Backend(picked) = pick(&host) else { panic!("no backend") };
+            let Choice::Backend(picked) = pick(&host) else {
+                panic!("no backend")
+            };
             let row = picked.backend;
             let offset = u32::from(row.addr.0[15]) - 5;
             assert!(offset < if active > 0 { active } else { terminating });
@@ -227,14 +310,26 @@ fn terminating_backends_serve_only_while_none_is_active() {
 #[test]
 fn a_row_of_another_service_is_looked_up_again() {
     let host = host(7, 0, 3, 0);
-    host.rows.borrow_mut().iter_mut().for_each(|row| row.service = 9);
+    host.rows
+        .borrow_mut()
+        .iter_mut()
+        .for_each(|row| row.service = 9);
     assert!(matches!(pick(&host), Choice::Raced(_)));
     // The writer's new list appears between the first read and the second.
     host.race.set(Some((1, |host| {
-        host.rows.borrow_mut().extend([Backend { service: 7, port: Be16::new(1), ..Backend::default() }]);
-        host.services.borrow_mut().values_mut().for_each(|frontend| (frontend.base, frontend.active) = (3, 1));
+        host.rows.borrow_mut().extend([Backend {
+            service: 7,
+            port: Be16::new(1),
+            ..Backend::default()
+        }]);
+        host.services
+            .borrow_mut()
+            .values_mut()
+            .for_each(|frontend| (frontend.base, frontend.active) = (3, 1));
     })));
-    let Choice::Backend(picked) = pick(&host) else { panic!("no backend") };
+    let Choice::Backend(picked) = pick(&host) else {
+        panic!("no backend")
+    };
     let row = picked.backend;
     assert_eq!(row.port.get(), 1);
 }
@@ -245,46 +340,113 @@ fn a_flow_stays_with_its_backend_while_it_is_listed() {
     let frontend = host.services.borrow()[&key(VIP, 80)];
     let listed = (v4([10, 42, 0, 5]), Be16::new(8080));
     for row in [5, 99] {
-        let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), frontend, listed, row) else { panic!() };
+        let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), frontend, listed, row)
+        else {
+            panic!()
+        };
         let row = picked.backend;
         assert_eq!(row.addr, listed.0);
     }
     let gone = (v4([10, 42, 0, 200]), Be16::new(8080));
-    let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), frontend, gone, 99) else { panic!() };
+    let Choice::Backend(picked) = choose_sticky(&host, &key(VIP, 80), frontend, gone, 99) else {
+        panic!()
+    };
     let row = picked.backend;
     assert_ne!(row.addr, gone.0);
 }
 
 #[test]
 fn only_a_udp_flow_stays_with_a_terminating_backend() {
-    let (host, client, terminating) = (host(7, 0, 50, 1), Ip::of_cookie(1), v4([10, 42, 0, 50]));
-    let frontend = Svc { affinity_timeout_s: 60, ..host.services.borrow()[&key(VIP, 80)] };
-    let choose = |proto, last| match choose_for(&host, &SvcKey { proto, ..key(VIP, 80) }, frontend, client, last) {
+    let host = host(7, 0, 50, 1);
+    let client = Ip::of_cookie(1);
+    let terminating = v4([10, 42, 0, 50]);
+    let frontend = Svc {
+        affinity_timeout_s: 60,
+        ..host.services.borrow()[&key(VIP, 80)]
+    };
+    let choose = |proto, last| match choose_for(
+        &host,
+        &SvcKey {
+            proto,
+            ..key(VIP, 80)
+        },
+        frontend,
+        client,
+        last,
+    ) {
         Choice::Backend(picked) => picked.backend.addr,
         other => panic!("{other:?}"),
     };
-    let flow = |row| Previous { known: true, addr: terminating, port: Be16::new(8080), row, ..Previous::default() };
-    assert_ne!(choose(PROTO_TCP, flow(50)), terminating, "a new connection from the same port");
-    let affinity = Affinity { used_ns: 0, addr: terminating, port: Be16::new(8080), pad: [0; 2], row: 50 };
+    let flow = |row| Previous {
+        known: true,
+        addr: terminating,
+        port: Be16::new(8080),
+        row,
+        ..Previous::default()
+    };
+    assert_ne!(
+        choose(PROTO_TCP, flow(50)),
+        terminating,
+        "a new connection from the same port"
+    );
+    let affinity = Affinity {
+        used_ns: 0,
+        addr: terminating,
+        port: Be16::new(8080),
+        pad: [0; 2],
+        row: 50,
+    };
     host.keep_affinity(&AffinityKey { client, service: 7 }, &affinity);
     let next = choose(PROTO_UDP, Previous::default());
     assert_ne!(next, terminating, "a new flow of the same client");
     for row in [50, 99] {
         assert_eq!(choose(PROTO_UDP, flow(row)), terminating);
         assert_eq!(choose(PROTO_UDP, Previous::default()), next);
-        assert_eq!(choose(PROTO_UDP, Previous { is_of_other_socket: true, ..flow(row) }), next);
+        assert_eq!(
+            choose(
+                PROTO_UDP,
+                Previous {
+                    is_of_other_socket: true,
+                    ..flow(row)
+                }
+            ),
+            next
+        );
     }
 }
 
 #[test]
 fn sockets_that_share_a_flow_keep_an_active_backend_after_the_affinity_has_expired() {
-    let (host, client, active) = (host(7, 0, 50, 0), Ip::of_cookie(1), v4([10, 42, 0, 20]));
-    let frontend = Svc { affinity_timeout_s: 10, ..host.services.borrow()[&key(VIP, 80)] };
-    let flow = Previous { known: true, is_of_other_socket: true, addr: active, port: Be16::new(8080), row: 20 };
+    let host = host(7, 0, 50, 0);
+    let client = Ip::of_cookie(1);
+    let active = v4([10, 42, 0, 20]);
+    let frontend = Svc {
+        affinity_timeout_s: 10,
+        ..host.services.borrow()[&key(VIP, 80)]
+    };
+    let flow = Previous {
+        known: true,
+        is_of_other_socket: true,
+        addr: active,
+        port: Be16::new(8080),
+        row: 20,
+    };
     for _ in 0..10 {
         host.now_ns.set(host.now_ns.get() + 15_000_000_000);
-        let choice = choose_for(&host, &SvcKey { proto: PROTO_UDP, ..key(VIP, 80) }, frontend, client, flow);
-        assert!(matches!(choice, Choice::Backend(picked) if picked.backend.addr == active), "{choice:?}");
+        let choice = choose_for(
+            &host,
+            &SvcKey {
+                proto: PROTO_UDP,
+                ..key(VIP, 80)
+            },
+            frontend,
+            client,
+            flow,
+        );
+        assert!(
+            matches!(choice, Choice::Backend(picked) if picked.backend.addr == active),
+            "{choice:?}"
+        );
     }
 }
 
@@ -307,13 +469,31 @@ proptest! {
 #[test]
 fn callers_inside_have_a_list_of_their_own_where_it_differs() {
     let host = host(7, 0, 1, 0);
-    let outside = Svc { service: 8, base: 1, active: 1, flags: SVC_TWO_SCOPES, ..Svc::default() };
-    let inside = SvcKey { scope: SCOPE_INTERNAL, ..key(VIP, 443) };
+    let outside = Svc {
+        service: 8,
+        base: 1,
+        active: 1,
+        flags: SVC_TWO_SCOPES,
+        ..Svc::default()
+    };
+    let inside = SvcKey {
+        scope: SCOPE_INTERNAL,
+        ..key(VIP, 443)
+    };
     host.services.borrow_mut().insert(key(VIP, 443), outside);
     let found = |host: &Host| lookup(host, VIP, Be16::new(443), PROTO_TCP).unwrap();
     host.inside.set(true);
-    assert_eq!(found(&host), (key(VIP, 443), outside), "the other list is not written yet");
-    let own = Svc { service: 7, base: 0, active: 1, ..Svc::default() };
+    assert_eq!(
+        found(&host),
+        (key(VIP, 443), outside),
+        "the other list is not written yet"
+    );
+    let own = Svc {
+        service: 7,
+        base: 0,
+        active: 1,
+        ..Svc::default()
+    };
     host.services.borrow_mut().insert(inside, own);
     assert_eq!(found(&host), (inside, own));
     host.inside.set(false);
@@ -329,26 +509,42 @@ fn affinity_holds_for_its_time_and_while_the_backend_is_listed() {
         affinity_timeout_s: TIMEOUT_S as u32,
         ..host.services.borrow().get(&key).copied().unwrap()
     };
-    let choose = |host: &Host, client| match choose_affine(host, &key, frontend(host), Ip::of_cookie(client)) {
+    let choose = |host: &Host, client| match choose_affine(
+        host,
+        &key,
+        frontend(host),
+        Ip::of_cookie(client),
+    ) {
         Choice::Backend(picked) => picked.backend.addr,
         other => panic!("{other:?}"),
     };
     let first = choose(&host, 1);
     for _ in 0..20 {
-        host.now_ns.set(host.now_ns.get() + TIMEOUT_S * 1_000_000_000);
-        assert_eq!(choose(&host, 1), first, "each connection restarts the timeout");
+        host.now_ns
+            .set(host.now_ns.get() + TIMEOUT_S * 1_000_000_000);
+        assert_eq!(
+            choose(&host, 1),
+            first,
+            "each connection restarts the timeout"
+        );
     }
-    let others: std::collections::BTreeSet<Ip> = (2..40).map(|client| choose(&host, client)).collect();
+    let others: std::collections::BTreeSet<Ip> =
+        (2..40).map(|client| choose(&host, client)).collect();
     assert!(others.len() > 5, "other clients have backends of their own");
     let later: std::collections::BTreeSet<Ip> = (0..20)
         .map(|_| {
-            host.now_ns.set(host.now_ns.get() + TIMEOUT_S * 1_000_000_000 + 1);
+            host.now_ns
+                .set(host.now_ns.get() + TIMEOUT_S * 1_000_000_000 + 1);
             choose(&host, 1)
         })
         .collect();
     assert!(later.len() > 1, "the affinity has expired");
     let gone = choose(&host, 1);
-    host.rows.borrow_mut().iter_mut().filter(|row| row.addr == gone).for_each(|row| row.addr = v4([9, 9, 9, 9]));
+    host.rows
+        .borrow_mut()
+        .iter_mut()
+        .filter(|row| row.addr == gone)
+        .for_each(|row| row.addr = v4([9, 9, 9, 9]));
     assert_ne!(choose(&host, 1), gone);
 }
 
@@ -359,12 +555,22 @@ fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
     let frontend = host.services.borrow()[&key(VIP, 80)];
     let is_certain = |frontend: &Svc| crate::is_certain(&host, frontend, &client);
     assert!(!is_certain(&frontend));
-    assert!(is_certain(&Svc { active: 1, terminating: 2, ..frontend }));
-    let by_table = Svc { slots: 251, ..frontend };
+    assert!(is_certain(&Svc {
+        active: 1,
+        terminating: 2,
+        ..frontend
+    }));
+    let by_table = Svc {
+        slots: 251,
+        ..frontend
+    };
     assert!(!is_certain(&by_table), "callers inside hash to nothing");
     host.hash.set(Some(5));
     assert!(is_certain(&by_table) && !is_certain(&frontend));
-    let affine = Svc { affinity_timeout_s: 60, ..frontend };
+    let affine = Svc {
+        affinity_timeout_s: 60,
+        ..frontend
+    };
     assert!(!is_certain(&affine), "the client is new");
     choose_affine(&host, &key(VIP, 80), affine, client);
     assert!(is_certain(&affine));
@@ -373,32 +579,80 @@ fn a_backend_is_certain_where_there_is_one_or_something_says_which() {
 #[test]
 fn least_connections_evens_out_the_load_for_each_weight() {
     let host = host(7, 0, 3, 1);
-    host.rows.borrow_mut().iter_mut().zip([100, 100, 200, 100]).for_each(|(row, weight)| row.weight = weight);
-    let frontend = Svc { flags: SVC_LEAST_CONNECTIONS, ..host.services.borrow()[&key(VIP, 80)] };
+    host.rows
+        .borrow_mut()
+        .iter_mut()
+        .zip([100, 100, 200, 100])
+        .for_each(|(row, weight)| row.weight = weight);
+    let frontend = Svc {
+        flags: SVC_LEAST_CONNECTIONS,
+        ..host.services.borrow()[&key(VIP, 80)]
+    };
     for _ in 0..4_000 {
-        let Choice::Backend(picked) = choose(&host, &key(VIP, 80), frontend) else { panic!("no backend") };
-        *host.connections.borrow_mut().entry(picked.backend.addr).or_default() += 1;
+        let Choice::Backend(picked) = choose(&host, &key(VIP, 80), frontend) else {
+            panic!("no backend")
+        };
+        *host
+            .connections
+            .borrow_mut()
+            .entry(picked.backend.addr)
+            .or_default() += 1;
     }
     let open: Vec<u32> = host.connections.borrow().values().copied().collect();
     assert_eq!(open.len(), 3, "the terminating backend gets none");
-    assert!(open.iter().zip([1_000, 1_000, 2_000]).all(|(open, share)| open.abs_diff(share) <= 20), "{open:?}");
-    let alone = choose(&host, &key(VIP, 80), Svc { active: 1, ..frontend });
+    assert!(
+        open.iter()
+            .zip([1_000, 1_000, 2_000])
+            .all(|(open, share)| open.abs_diff(share) <= 20),
+        "{open:?}"
+    );
+    let alone = choose(
+        &host,
+        &key(VIP, 80),
+        Svc {
+            active: 1,
+            ..frontend
+        },
+    );
     assert!(matches!(alone, Choice::Backend(Selected { row: 0, .. })));
 }
 
 #[test]
 fn a_range_leads_to_the_listed_port_of_its_own_service() {
     let host = Host::default();
-    let key = |addr, port| SvcKey { addr, port: Be16::new(port), proto: PROTO_UDP, scope: SCOPE_EXTERNAL };
-    for (addr, port, service) in [(VIP, 80, 1), (NODE, 80, 1), (VIP, 81, 2), (v4([10, 96, 0, 2]), 80, 3)] {
-        host.services.borrow_mut().insert(key(addr, port), Svc { service, ..Svc::default() });
+    let key = |addr, port| SvcKey {
+        addr,
+        port: Be16::new(port),
+        proto: PROTO_UDP,
+        scope: SCOPE_EXTERNAL,
+    };
+    for (addr, port, service) in [
+        (VIP, 80, 1),
+        (NODE, 80, 1),
+        (VIP, 81, 2),
+        (v4([10, 96, 0, 2]), 80, 3),
+    ] {
+        host.services.borrow_mut().insert(
+            key(addr, port),
+            Svc {
+                service,
+                ..Svc::default()
+            },
+        );
     }
-    host.range.set(Some(RangeTarget { service: 1, port: Be16::new(80), pad: [0; 2] }));
+    host.range.set(Some(RangeTarget {
+        service: 1,
+        port: Be16::new(80),
+        pad: [0; 2],
+    }));
     let found = |addr, port| {
         let mut key = key(addr, port);
         find(&host, &mut key, &mut Svc::default()).then_some(key.port.get())
     };
-    assert_eq!([0, 1, 81, 30_000].map(|port| found(VIP, port)), [None, Some(80), Some(81), Some(80)]);
+    assert_eq!(
+        [0, 1, 81, 30_000].map(|port| found(VIP, port)),
+        [None, Some(80), Some(81), Some(80)]
+    );
     assert_eq!([22, 80].map(|port| found(NODE, port)), [None, Some(80)]);
     assert_eq!(found(v4([10, 96, 0, 2]), 22), None);
 }

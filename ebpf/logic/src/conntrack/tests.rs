@@ -5,21 +5,53 @@ use super::*;
 
 /// A packet by letters: `>` from the client or `<` from the server, TCP's flags, and `D` for data.
 fn packet(proto: u8, text: &str) -> (Flow, u8) {
-    let flags = [('S', TCP_SYN), ('A', TCP_ACK), ('F', TCP_FIN), ('R', TCP_RST)].into_iter();
-    let tcp_flags = flags.filter(|(letter, _)| text.contains(*letter)).map(|(_, flag)| flag).sum();
-    let (tuple, opens, has_data) = (Tuple { proto, ..Tuple::default() }, tcp_flags == TCP_SYN, text.contains('D'));
-    (Flow { tuple, tcp_flags, opens, has_data, ..Flow::default() }, if text.starts_with('<') { CT_REPLY } else { 0 })
+    let flags = [
+        ('S', TCP_SYN),
+        ('A', TCP_ACK),
+        ('F', TCP_FIN),
+        ('R', TCP_RST),
+    ]
+    .into_iter();
+    let tcp_flags = flags
+        .filter(|(letter, _)| text.contains(*letter))
+        .map(|(_, flag)| flag)
+        .sum();
+    let tuple = Tuple {
+        proto,
+        ..Tuple::default()
+    };
+    let opens = tcp_flags == TCP_SYN;
+    let has_data = text.contains('D');
+    (
+        Flow {
+            tuple,
+            tcp_flags,
+            opens,
+            has_data,
+            ..Flow::default()
+        },
+        if text.starts_with('<') { CT_REPLY } else { 0 },
+    )
 }
 
 /// The status after packets that are one tick apart.
 fn after(proto: u8, entry_flags: u8, packets: &str) -> CtStatus {
     let mut packets = packets.split(' ').map(|text| packet(proto, text));
-    let first = packets.next().map(|(flow, direction)| first_status(&flow, direction != 0, 0)).unwrap_or_default();
-    packets.zip(1..).fold(first, |status, ((flow, direction), now)| {
-        let once = advance(status, &flow, direction | entry_flags, 0, now);
-        assert_eq!(advance(once, &flow, direction | entry_flags, 0, now), once, "two hooks may see a packet");
-        once
-    })
+    let first = packets
+        .next()
+        .map(|(flow, direction)| first_status(&flow, direction != 0, 0))
+        .unwrap_or_default();
+    packets
+        .zip(1..)
+        .fold(first, |status, ((flow, direction), now)| {
+            let once = advance(status, &flow, direction | entry_flags, 0, now);
+            assert_eq!(
+                advance(once, &flow, direction | entry_flags, 0, now),
+                once,
+                "two hooks may see a packet"
+            );
+            once
+        })
 }
 
 #[test]
@@ -40,16 +72,30 @@ fn tcp_goes_through_the_states_of_netfilter() {
         (">R", CtState::CLOSE),
         ("<A >A", CtState::ESTABLISHED),
     ] {
-        assert_eq!(after(PROTO_TCP, 0, packets).state.name(), state.name(), "{packets}");
+        assert_eq!(
+            after(PROTO_TCP, 0, packets).state.name(),
+            state.name(),
+            "{packets}"
+        );
     }
-    assert_eq!(after(PROTO_TCP, CT_ONE_WAY, ">S >A >DA").state, CtState::ONE_WAY);
-    assert_eq!(after(PROTO_TCP, CT_ONE_WAY, ">S >A >FA").state, CtState::TIME_WAIT);
+    assert_eq!(
+        after(PROTO_TCP, CT_ONE_WAY, ">S >A >DA").state,
+        CtState::ONE_WAY
+    );
+    assert_eq!(
+        after(PROTO_TCP, CT_ONE_WAY, ">S >A >FA").state,
+        CtState::TIME_WAIT
+    );
 }
 
 #[test]
 fn udp_is_a_stream_two_seconds_after_a_reply() {
-    let states = ["> > > > > > > > > > >", "> < > <", "> < > < > < > < > <"].map(|all| after(PROTO_UDP, 0, all).state);
-    assert_eq!(states, [CtState::UNREPLIED, CtState::REPLIED, CtState::STREAM]);
+    let states = ["> > > > > > > > > > >", "> < > <", "> < > < > < > < > <"]
+        .map(|all| after(PROTO_UDP, 0, all).state);
+    assert_eq!(
+        states,
+        [CtState::UNREPLIED, CtState::REPLIED, CtState::STREAM]
+    );
 }
 
 #[test]
@@ -63,30 +109,58 @@ fn only_unanswered_data_shortens_the_timeout() {
 
 #[test]
 fn a_timeout_survives_the_wrap_of_the_clock() {
-    let status = CtStatus { seen: u32::MAX, state: CtState::STREAM, ..CtStatus::default() };
-    assert_eq!([u32::MAX - 1, 9, 10].map(|now| ticks_left(status, &[10; 32], now)), [11, 0, -1]);
+    let status = CtStatus {
+        seen: u32::MAX,
+        state: CtState::STREAM,
+        ..CtStatus::default()
+    };
+    assert_eq!(
+        [u32::MAX - 1, 9, 10].map(|now| ticks_left(status, &[10; 32], now)),
+        [11, 0, -1]
+    );
 }
 
 #[test]
 fn a_rst_or_fin_far_from_the_window_changes_nothing() {
     let open = after(PROTO_TCP, 0, ">S <SA >A");
-    for (text, seq, ends) in
-        [(">R", 0xffff, true), (">R", 1, true), (">R", 9, false), (">FA", 99, true), (">FA", 999, false)]
-    {
-        let status = advance(open, &Flow { seq, ..packet(PROTO_TCP, text).0 }, 0, 0xffff, 3);
+    for (text, seq, ends) in [
+        (">R", 0xffff, true),
+        (">R", 1, true),
+        (">R", 9, false),
+        (">FA", 99, true),
+        (">FA", 999, false),
+    ] {
+        let status = advance(
+            open,
+            &Flow {
+                seq,
+                ..packet(PROTO_TCP, text).0
+            },
+            0,
+            0xffff,
+            3,
+        );
         assert_eq!(status.state != CtState::ESTABLISHED, ends, "{text} {seq}");
     }
 }
 
 #[test]
 fn guessed_numbers_neither_complete_a_handshake_nor_shorten_a_timeout() {
-    let with = |text, seq, ack| Flow { seq, ack, ..packet(PROTO_TCP, text).0 };
+    let with = |text, seq, ack| Flow {
+        seq,
+        ack,
+        ..packet(PROTO_TCP, text).0
+    };
     let mut acks = [0; 2];
     note_ack(&mut acks, CtState::SYN_SENT, &with("<SA", 501, 7), true);
-    let answers = [9, 9, 501].map(|ack| note_ack(&mut acks, CtState::SYN_RECV, &with(">A", 7, ack), false));
+    let answers =
+        [9, 9, 501].map(|ack| note_ack(&mut acks, CtState::SYN_RECV, &with(">A", 7, ack), false));
     assert_eq!(answers, [None, None, Some(7)]);
     let open = after(PROTO_TCP, 0, ">S <SA >A");
-    assert_eq!(advance(open, &with(">DA", 99, 501), 0, 7, 9).flags, open.flags);
+    assert_eq!(
+        advance(open, &with(">DA", 99, 501), 0, 7, 9).flags,
+        open.flags
+    );
 }
 
 #[test]

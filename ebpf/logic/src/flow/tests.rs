@@ -31,8 +31,14 @@ fn only_a_bare_syn_an_init_or_a_datagram_opens() {
         header[at] = value;
         flow(&frame(proto, 0, &header)).opens
     };
-    assert_eq!([TCP_SYN, TCP_SYN | TCP_ACK, TCP_ACK].map(|flags| opens(PROTO_TCP, 13, flags)), [true, false, false]);
-    assert_eq!([1, 2, 0].map(|chunk| opens(PROTO_SCTP, 12, chunk)), [true, false, false]);
+    assert_eq!(
+        [TCP_SYN, TCP_SYN | TCP_ACK, TCP_ACK].map(|flags| opens(PROTO_TCP, 13, flags)),
+        [true, false, false]
+    );
+    assert_eq!(
+        [1, 2, 0].map(|chunk| opens(PROTO_SCTP, 12, chunk)),
+        [true, false, false]
+    );
     assert!(opens(PROTO_UDP, 0, 0));
     assert!(flow(&frame(PROTO_TCP, 0, &[0; 20])).is_midstream());
 }
@@ -41,8 +47,14 @@ fn only_a_bare_syn_an_init_or_a_datagram_opens() {
 fn an_echo_has_its_identifier_at_the_end_that_asked() {
     let echo = |kind| [kind, 0, 0, 0, 0, 7, 0, 1];
     let four = [8, 0].map(|kind| flow(&frame(PROTO_ICMP, 0, &echo(kind))));
-    for [request, reply] in [four, [128, 129].map(|kind| flow(&frame6(PROTO_ICMPV6, &echo(kind))))] {
-        assert_eq!((ports(&request), request.opens, ports(&reply), reply.opens), ((7, 0), true, (0, 7), false));
+    for [request, reply] in [
+        four,
+        [128, 129].map(|kind| flow(&frame6(PROTO_ICMPV6, &echo(kind)))),
+    ] {
+        assert_eq!(
+            (ports(&request), request.opens, ports(&reply), reply.opens),
+            ((7, 0), true, (0, 7), false)
+        );
     }
 }
 
@@ -70,7 +82,10 @@ fn an_error_for_another_host_or_about_a_later_fragment_belongs_to_no_flow() {
     let mut misdirected = error_about(&sent);
     misdirected[33] = 9;
     assert_eq!(flow(&misdirected).transport, Transport::Portless);
-    assert_eq!(flow(&error_about(&sent[..36])).transport, Transport::Truncated);
+    assert_eq!(
+        flow(&error_about(&sent[..36])).transport,
+        Transport::Truncated
+    );
     sent[21] = 1;
     assert_eq!(flow(&error_about(&sent)).transport, Transport::Portless);
 }
@@ -80,9 +95,16 @@ fn fragments_share_an_id_and_only_the_first_has_ports() {
     let fragment = |proto, offset| {
         let mut bytes = frame(proto, 0, &UDP_8080_TO_53);
         bytes[18..22].copy_from_slice(&[0, 5, 0x20, offset]);
-        (IpHeader::parse(&bytes).unwrap().unwrap().id, ports(&flow(&bytes)))
+        (
+            IpHeader::parse(&bytes).unwrap().unwrap().id,
+            ports(&flow(&bytes)),
+        )
     };
-    let [first, later, other] = [fragment(PROTO_UDP, 0), fragment(PROTO_UDP, 1), fragment(PROTO_TCP, 1)];
+    let [first, later, other] = [
+        fragment(PROTO_UDP, 0),
+        fragment(PROTO_UDP, 1),
+        fragment(PROTO_TCP, 1),
+    ];
     assert_eq!((first.1, later), ((8080, 53), (first.0, (0, 0))));
     assert_ne!(other.0, first.0);
 }

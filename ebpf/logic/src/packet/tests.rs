@@ -18,9 +18,22 @@ pub(crate) fn flow(bytes: &[u8]) -> Flow {
 pub(crate) fn frame(proto: u8, options: usize, l4: &[u8]) -> Vec<u8> {
     let mut bytes = std::vec![0u8; 12];
     bytes.extend(ETHERTYPE_IPV4);
-    bytes.extend([0x45 + options as u8, 0, 0, 0, 0, 0, 0x40, 0, 64, proto, 0xab, 0xcd]);
+    bytes.extend([
+        0x45 + options as u8,
+        0,
+        0,
+        0,
+        0,
+        0,
+        0x40,
+        0,
+        64,
+        proto,
+        0xab,
+        0xcd,
+    ]);
     bytes.extend([10, 0, 0, 1, 10, 0, 0, 2]);
-    bytes.extend(std::vec![1u8; options * 4]);
+    bytes.extend(core::iter::repeat_n(1u8, options * 4));
     bytes.extend(l4);
     bytes
 }
@@ -69,7 +82,10 @@ fn extension_headers_are_followed_so_far_and_no_further() {
     for count in 0..=4 {
         let bytes = chain(count);
         let parsed = IpHeader::parse(&bytes[..]).unwrap().unwrap();
-        assert_eq!((parsed.proto, parsed.l4, parsed.v4), (PROTO_UDP, 54 + 16 * count, false));
+        assert_eq!(
+            (parsed.proto, parsed.l4, parsed.v4),
+            (PROTO_UDP, 54 + 16 * count, false)
+        );
         assert_eq!(flow(&bytes).tuple.dst_port.get(), 53);
     }
     assert_eq!(IpHeader::parse(&chain(5)[..]), Err(Malformed));
@@ -84,7 +100,13 @@ fn ipv6_fragments_are_told_from_whole_packets_in_a_fragment_header() {
         rest.extend(UDP_8080_TO_53);
         IpHeader::parse(&frame6(44, &rest)[..]).unwrap().unwrap()
     };
-    let parts = [(1, Part::First), (8, Part::Later), (9, Part::Later), (0, Part::Whole), (6, Part::Whole)];
+    let parts = [
+        (1, Part::First),
+        (8, Part::Later),
+        (9, Part::Later),
+        (0, Part::Whole),
+        (6, Part::Whole),
+    ];
     for (second, part) in parts {
         let ip = with(second);
         assert_eq!((ip.part, ip.id, ip.proto, ip.l4), (part, 9, PROTO_UDP, 62));
@@ -96,7 +118,10 @@ fn a_first_fragment_has_its_transport_header_and_one_fragment_header() {
     let first = |next: u8| [next, 0, 0, 1, 0, 0, 0, 9];
     let mut short = frame6(44, &[&first(PROTO_UDP)[..], &UDP_8080_TO_53].concat());
     short[19] = 15;
-    let twice = frame6(44, &[&first(44)[..], &first(PROTO_UDP), &UDP_8080_TO_53].concat());
+    let twice = frame6(
+        44,
+        &[&first(44)[..], &first(PROTO_UDP), &UDP_8080_TO_53].concat(),
+    );
     assert_eq!(IpHeader::parse(&short[..]), Err(Malformed));
     assert_eq!(IpHeader::parse(&twice[..]), Err(Malformed));
 }

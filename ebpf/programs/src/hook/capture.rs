@@ -35,7 +35,9 @@ pub fn is_captured() -> bool {
 /// Copies a packet before the program runs. Returns whether [`end_capture`] must follow.
 #[global]
 pub fn begin_capture(skb: Skb, program: TcProgram) -> bool {
-    let (Some(capture), Some(snapshot)) = (CAPTURE.get_ptr_mut(0), SNAPSHOT.get_ptr_mut(0)) else { return false };
+    let (Some(capture), Some(snapshot)) = (CAPTURE.get_ptr_mut(0), SNAPSHOT.get_ptr_mut(0)) else {
+        return false;
+    };
     // SAFETY: the pointers are valid for the rows, and the snapshot belongs to this CPU.
     let (capture, snapshot, now_ns) = unsafe { (&mut *capture, &mut *snapshot, now_ns()) };
     if now_ns > capture.until_ns {
@@ -54,15 +56,28 @@ pub fn begin_capture(skb: Skb, program: TcProgram) -> bool {
 #[global]
 pub fn end_capture(skb: Skb, verdict: i32, counted: u64) {
     // SAFETY: the row belongs to this CPU.
-    let Some(snapshot) = SNAPSHOT.get_ptr_mut(0).map(|snapshot| unsafe { &mut *snapshot }) else { return };
+    let Some(snapshot) = SNAPSHOT
+        .get_ptr_mut(0)
+        .map(|snapshot| unsafe { &mut *snapshot })
+    else {
+        return;
+    };
     read_tuple(skb, &mut snapshot.ip, &mut snapshot.flows[1]);
     let [before, after] = [&snapshot.flows[0].tuple, &snapshot.flows[1].tuple];
-    let is_translated = before.src != after.src || before.dst != after.dst || before.ports() != after.ports();
+    let is_translated =
+        before.src != after.src || before.dst != after.dst || before.ports() != after.ports();
     if !(matches_filter(before) || (is_translated && matches_filter(after))) {
         return;
     }
     (snapshot.header.verdict, snapshot.header.counted) = (verdict, counted);
-    report_snapshot(snapshot, if is_translated { Stage::Before } else { Stage::Only } as u32);
+    report_snapshot(
+        snapshot,
+        if is_translated {
+            Stage::Before
+        } else {
+            Stage::Only
+        } as u32,
+    );
     if is_translated && copy_frame(skb, snapshot) {
         report_snapshot(snapshot, Stage::After as u32);
     }
@@ -72,15 +87,29 @@ pub fn end_capture(skb: Skb, verdict: i32, counted: u64) {
 #[inline(always)]
 fn read_tuple(skb: Skb, ip: &mut IpHeader, flow: &mut Flow) {
     if parse_headers(skb, ip, flow).is_err() || flow.transport != Transport::Ports {
-        flow.tuple = Tuple { src: ip.src, dst: ip.dst, proto: ip.proto, ..Tuple::default() };
+        flow.tuple = Tuple {
+            src: ip.src,
+            dst: ip.dst,
+            proto: ip.proto,
+            ..Tuple::default()
+        };
     }
 }
 
 #[global]
 fn matches_filter(tuple: &Tuple) -> bool {
-    let (any, port) = (Be16::new(0), CAPTURE.get(0).map_or(Be16::new(0), |capture| capture.port));
+    let any = Be16::new(0);
+    let port = CAPTURE.get(0).map_or(Be16::new(0), |capture| capture.port);
     // SAFETY: only the presence of the element is used.
-    let has = |addr: Ip, port| unsafe { CAPTURE_FILTER.get(SvcKey { port, ..SvcKey::address(addr) }) }.is_some();
+    let has = |addr: Ip, port| {
+        unsafe {
+            CAPTURE_FILTER.get(SvcKey {
+                port,
+                ..SvcKey::address(addr)
+            })
+        }
+        .is_some()
+    };
     (port == any || port == tuple.src_port || port == tuple.dst_port)
         && (has(tuple.src, any)
             || has(tuple.dst, any)
@@ -91,17 +120,23 @@ fn matches_filter(tuple: &Tuple) -> bool {
 #[global]
 fn copy_frame(skb: Skb, snapshot: &mut Snapshot) -> bool {
     snapshot.header.len = skb.len();
-    bounded::<SNAP_LEN_MAX>(skb.len().min(snapshot.snap_len)).is_ok_and(|len| skb.read(0, &mut snapshot.frame[..len]))
+    bounded::<SNAP_LEN_MAX>(skb.len().min(snapshot.snap_len))
+        .is_ok_and(|len| skb.read(0, &mut snapshot.frame[..len]))
 }
 
 #[global]
 fn report_snapshot(snapshot: &mut Snapshot, stage: u32) {
     snapshot.header.stage = stage as u8;
-    let Ok(used) = bounded::<SNAP_LEN_MAX>(snapshot.header.len.min(snapshot.snap_len)) else { return };
+    let Ok(used) = bounded::<SNAP_LEN_MAX>(snapshot.header.len.min(snapshot.snap_len)) else {
+        return;
+    };
     let len = size_of::<PacketHeader>() + used;
     // SAFETY: `frame` directly follows `header`, and the length is within both.
-    let record = unsafe { core::slice::from_raw_parts((&raw const snapshot.header).cast::<u8>(), len) };
-    if PACKETS.output_untyped::<[u8]>(record, BPF_RB_NO_WAKEUP.into()).is_err()
+    let record =
+        unsafe { core::slice::from_raw_parts((&raw const snapshot.header).cast::<u8>(), len) };
+    if PACKETS
+        .output_untyped::<[u8]>(record, BPF_RB_NO_WAKEUP.into())
+        .is_err()
         && let Some(capture) = CAPTURE.get_ptr_mut(0)
     {
         // SAFETY: the pointer is valid for the row. If two CPUs lose packets at once, one may not

@@ -70,10 +70,17 @@ fn post_bind6(ctx: SockContext) -> i32 {
 /// connection. Pods have their own port space.
 #[inline(always)]
 fn guard_node_port(ctx: &SockContext) -> SockVerdict {
-    let Some(config) = config() else { return SockVerdict::Pass };
+    let Some(config) = config() else {
+        return SockVerdict::Pass;
+    };
     // SAFETY: the context is valid for the whole program.
-    let (port, proto, family) =
-        unsafe { ((*ctx.sock).src_port as u16, (*ctx.sock).protocol as u8, (*ctx.sock).family) };
+    let (port, proto, family) = unsafe {
+        (
+            (*ctx.sock).src_port as u16,
+            (*ctx.sock).protocol as u8,
+            (*ctx.sock).family,
+        )
+    };
     if port < config.node_port_min || port > config.node_port_max {
         return SockVerdict::Pass;
     }
@@ -81,7 +88,14 @@ fn guard_node_port(ctx: &SockContext) -> SockVerdict {
     if unsafe { bpf_get_netns_cookie(ctx.as_ptr()) } != config.netns_cookie {
         return SockVerdict::Pass;
     }
-    let is_taken = |addr| SVC.contains(SvcKey { addr, port: Be16::new(port), proto, scope: SCOPE_EXTERNAL });
+    let is_taken = |addr| {
+        SVC.contains(SvcKey {
+            addr,
+            port: Be16::new(port),
+            proto,
+            scope: SCOPE_EXTERNAL,
+        })
+    };
     // An IPv6 socket binds its port for IPv4 too, by default.
     if !is_taken(Ip::ANY_V4) && (family != AF_INET6 || !is_taken(Ip::NONE)) {
         return SockVerdict::Pass;

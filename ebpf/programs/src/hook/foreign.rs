@@ -16,13 +16,17 @@ use crate::table::address::clear_endpoint;
 /// Packets that the pod sends.
 #[classifier]
 fn foreign_egress(ctx: TcContext) -> i32 {
-    run(Skb::of(&ctx), TcProgram::PodEgress, |skb, cx| in_zone(skb, cx, send))
+    run(Skb::of(&ctx), TcProgram::PodEgress, |skb, cx| {
+        in_zone(skb, cx, send)
+    })
 }
 
 /// Packets for the pod.
 #[classifier]
 fn foreign_ingress(ctx: TcContext) -> i32 {
-    run(Skb::of(&ctx), TcProgram::PodIngress, |skb, cx| in_zone(skb, cx, translate::after_policy))
+    run(Skb::of(&ctx), TcProgram::PodIngress, |skb, cx| {
+        in_zone(skb, cx, translate::after_policy)
+    })
 }
 
 /// Runs a stage with the packet's connection, which the programs of other interfaces do not find.

@@ -3,8 +3,8 @@
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::{
-    CONFIG_FOREIGN, CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP, REASON_UNKNOWN_PORT,
-    TcProgram,
+    CONFIG_FOREIGN, CT_SNAT, CtKind, FLOW_REFUSED, Metric, PROTO_ICMPV6, PROTO_SCTP, PROTO_UDP,
+    REASON_UNKNOWN_PORT, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{Cause, ETH_LEN, IpHeader, Packet as _, Transport, is_service_address};
@@ -67,7 +67,11 @@ fn overlay_ingress(ctx: TcContext) -> i32 {
 fn receive(skb: Skb, cx: &mut Context) -> Step {
     parse::fragment(skb, cx)?;
     let is_direct = cx.is_to_pod();
-    let is_tracked = if is_direct { track::is_needed(cx) } else { !classify::has_tunnel_port(cx) };
+    let is_tracked = if is_direct {
+        track::is_needed(cx)
+    } else {
+        !classify::has_tunnel_port(cx)
+    };
     if is_tracked && cx.flow.transport == Transport::Fragment {
         return hold_fragment(skb, cx);
     }
@@ -97,10 +101,18 @@ fn receive(skb: Skb, cx: &mut Context) -> Step {
     if cx.is_to_pod() {
         route::route_to_pod(skb, cx)
     } else if cx.conn.is_reply() && has_snat {
-        if cx.conn.entry.ifindex == 0 { route::route_packet(skb, cx) } else { route::route_to_client(skb, cx) }
+        if cx.conn.entry.ifindex == 0 {
+            route::route_packet(skb, cx)
+        } else {
+            route::route_to_client(skb, cx)
+        }
     } else if cx.conn.is(CtKind::SERVICE) {
         classify::guard_tunnel(cx)?;
-        if has_snat { route::route_to_backend(skb, cx) } else { Ok(()) }
+        if has_snat {
+            route::route_to_backend(skb, cx)
+        } else {
+            Ok(())
+        }
     } else {
         leave_to_stack(skb, cx)
     }
@@ -137,10 +149,15 @@ fn host_egress(ctx: TcContext) -> i32 {
         firewall::check(skb, cx, Role::Sender)?;
         find_endpoint(&cx.ip.src, &mut cx.src);
         classify::guard_encryption(cx)?;
-        let has_egress =
-            find_egress(&cx.ip.src, &mut cx.egress) && cx.egress.addr != cx.ip.src && !is_secondary(skb.ifindex());
+        let has_egress = find_egress(&cx.ip.src, &mut cx.egress)
+            && cx.egress.addr != cx.ip.src
+            && !is_secondary(skb.ifindex());
         if has_egress || cx.is_from_pod() {
-            return if remote_flags(&cx.ip.dst) == 0 { masquerade::masquerade(skb, cx, has_egress) } else { Ok(()) };
+            return if remote_flags(&cx.ip.dst) == 0 {
+                masquerade::masquerade(skb, cx, has_egress)
+            } else {
+                Ok(())
+            };
         }
         if classify::has_tunnel_port(cx) {
             return Ok(());
@@ -149,10 +166,18 @@ fn host_egress(ctx: TcContext) -> i32 {
         let ifindex = cx.conn.entry.ifindex;
         if cx.conn.is_translated() && cx.conn.is_reply() {
             // The stack has chosen the interface by the untranslated address.
-            let sent = if ifindex == 0 || ifindex == skb.ifindex() { Ok(()) } else { route::route_to_client(skb, cx) };
+            let sent = if ifindex == 0 || ifindex == skb.ifindex() {
+                Ok(())
+            } else {
+                route::route_to_client(skb, cx)
+            };
             return conclude(skb, cx, sent);
         }
-        if cx.ip.proto == PROTO_UDP { refuse_unknown_port(skb, cx) } else { Ok(()) }
+        if cx.ip.proto == PROTO_UDP {
+            refuse_unknown_port(skb, cx)
+        } else {
+            Ok(())
+        }
     })
 }
 
@@ -179,17 +204,25 @@ fn overlay_egress(ctx: TcContext) -> i32 {
 fn split(skb: Skb) -> Step {
     let mut ip = IpHeader::default();
     let may_split = ip.read(&skb)? && !ip.unfragmented;
-    if may_split { split_packet(skb, &ip) } else { Ok(()) }
+    if may_split {
+        split_packet(skb, &ip)
+    } else {
+        Ok(())
+    }
 }
 
 /// Rewrites the replies of backends behind the host stack, and the stack's errors about translated
 /// packets. Keeps the host's own flows off the ports of translated ones.
 #[inline(always)]
 fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
-    let (is_own, is_error) = (skb.is_from_host(), cx.flow.transport == Transport::Error);
+    let is_own = skb.is_from_host();
+    let is_error = cx.flow.transport == Transport::Error;
     // The host's netfilter rules may give its address to the flows of its containers.
-    let has_no_socket = cx.flow.is_generic() || cx.ip.proto == PROTO_SCTP || (!is_own && cx.flow.opens);
-    if !(has_no_socket || is_error || may_be_tracked(&cx.flow.tuple)) || !(is_own || is_of_stack(&cx.ip.src)) {
+    let has_no_socket =
+        cx.flow.is_generic() || cx.ip.proto == PROTO_SCTP || (!is_own && cx.flow.opens);
+    if !(has_no_socket || is_error || may_be_tracked(&cx.flow.tuple))
+        || !(is_own || is_of_stack(&cx.ip.src))
+    {
         return Ok(());
     }
     track::track_packet(cx);
@@ -199,7 +232,9 @@ fn translate_for_host(skb: Skb, cx: &mut Context) -> Step {
     if has_no_socket {
         masquerade::spare_host(skb, cx);
     }
-    if (cx.conn.is(CtKind::REMAPPED) || (is_error && cx.conn.is(CtKind::MASQUERADE))) && !cx.conn.is_reply() {
+    if (cx.conn.is(CtKind::REMAPPED) || (is_error && cx.conn.is(CtKind::MASQUERADE)))
+        && !cx.conn.is_reply()
+    {
         return translate::rewrite_packet(skb, cx);
     }
     translate::after_policy(skb, cx)

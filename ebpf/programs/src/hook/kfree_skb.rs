@@ -4,8 +4,8 @@ use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::{btf_map, raw_tracepoint};
 use aya_ebpf::programs::RawTracePointContext;
 use skep_abi::{
-    Be16, Endpoint, FlowEvent, Ip, KernelLayout, NODE_POD, PROTO_SCTP, PROTO_TCP, PROTO_UDP, PodNetns, REMOTE_NODE,
-    SCOPE_EXTERNAL, Svc, SvcKey,
+    Be16, Endpoint, FlowEvent, Ip, KernelLayout, NODE_POD, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    PodNetns, REMOTE_NODE, SCOPE_EXTERNAL, Svc, SvcKey,
 };
 use skep_global::global;
 use skep_logic::{ETH_LEN, IpHeader, Packet as _, Part, find};
@@ -31,9 +31,12 @@ struct Dropped {
 /// Runs for the drops of all network namespaces, also those of other nodes on this kernel.
 #[raw_tracepoint(tracepoint = "kfree_skb")]
 fn kfree_skb(ctx: RawTracePointContext) -> Option<()> {
-    let (skb, reason, layout) = (ctx.arg::<u64>(0), ctx.arg::<u64>(2), KERNEL_LAYOUT.get(0)?);
+    let skb = ctx.arg::<u64>(0);
+    let reason = ctx.arg::<u64>(2);
+    let layout = KERNEL_LAYOUT.get(0)?;
     let row = *layout.rows.get(reason as usize).filter(|row| **row != 0)?;
-    let (netns, mut pod) = (netns_of(skb, layout), PodNetns::default());
+    let netns = netns_of(skb, layout);
+    let mut pod = PodNetns::default();
     let is_in_node = netns == config()?.netns_cookie;
     // SAFETY: the row belongs to this CPU, and the kernel does not let a program interrupt itself.
     let dropped = unsafe { &mut *DROPPED.get_ptr_mut(0)? };
@@ -47,13 +50,24 @@ fn kfree_skb(ctx: RawTracePointContext) -> Option<()> {
     }
     event.service = frontend_service(event);
     let owner = match is_in_node {
-        true if event.service != 0 || is_of_any_pod(&ip.src) || is_of_any_pod(&ip.dst) || is_tunneled(event) => &ip.src,
+        true if event.service != 0
+            || is_of_any_pod(&ip.src)
+            || is_of_any_pod(&ip.dst)
+            || is_tunneled(event) =>
+        {
+            &ip.src
+        }
         // A pod can forge packets in its own namespace, so they count against its own rates.
         false if is_of_endpoint(&ip.dst, pod.endpoint) => &ip.dst,
         false if is_of_endpoint(&ip.src, pod.endpoint) => &ip.src,
         _ => return None,
     };
-    note_kernel_drop(event, owner, row.into(), (ETH_LEN + ip.l4) as u32 + u32::from(ip.payload_len));
+    note_kernel_drop(
+        event,
+        owner,
+        row.into(),
+        (ETH_LEN + ip.l4) as u32 + u32::from(ip.payload_len),
+    );
     Some(())
 }
 
@@ -63,7 +77,12 @@ fn parse_dropped(skb: u64, layout: &KernelLayout, dropped: &mut Dropped) -> bool
     if !packet.open(skb, layout, ip) {
         return false;
     }
-    *event = FlowEvent { src: ip.src, dst: ip.dst, proto: ip.proto, ..FlowEvent::default() };
+    *event = FlowEvent {
+        src: ip.src,
+        dst: ip.dst,
+        proto: ip.proto,
+        ..FlowEvent::default()
+    };
     if matches!(ip.proto, PROTO_TCP | PROTO_UDP | PROTO_SCTP)
         && ip.part != Part::Later
         && let Some([ports]) = packet.words(ip.l4)
@@ -76,9 +95,18 @@ fn parse_dropped(skb: u64, layout: &KernelLayout, dropped: &mut Dropped) -> bool
 /// The service whose frontend is the destination; 0 is none.
 #[global]
 fn frontend_service(event: &FlowEvent) -> u32 {
-    let mut key = SvcKey { addr: event.dst, port: event.dst_port, proto: event.proto, scope: SCOPE_EXTERNAL };
+    let mut key = SvcKey {
+        addr: event.dst,
+        port: event.dst_port,
+        proto: event.proto,
+        scope: SCOPE_EXTERNAL,
+    };
     let mut frontend = Svc::default();
-    if find(&Services::OUTSIDE, &mut key, &mut frontend) { frontend.service } else { 0 }
+    if find(&Services::OUTSIDE, &mut key, &mut frontend) {
+        frontend.service
+    } else {
+        0
+    }
 }
 
 #[global]
@@ -94,5 +122,7 @@ fn is_of_endpoint(addr: &Ip, id: u32) -> bool {
 
 #[inline(always)]
 fn is_tunneled(event: &FlowEvent) -> bool {
-    event.proto == PROTO_UDP && event.dst_port == tunnel_port() && remote_flags(&event.src) & REMOTE_NODE != 0
+    event.proto == PROTO_UDP
+        && event.dst_port == tunnel_port()
+        && remote_flags(&event.src) & REMOTE_NODE != 0
 }

@@ -48,7 +48,15 @@ fn l3_strip(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn push_header(ctx: &TcContext) -> i32 {
     // SAFETY: the context is valid for the whole program.
-    let (ethertype, pushed) =
-        unsafe { ((*ctx.skb.skb).protocol as u16, bpf_skb_change_head(ctx.skb.skb, ETH_LEN as u32, 0)) };
-    if pushed == 0 && ctx.store(ETH_LEN - 2, &ethertype, 0).is_ok() { TC_NEXT } else { TC_DROP }
+    let (ethertype, pushed) = unsafe {
+        (
+            (*ctx.skb.skb).protocol as u16,
+            bpf_skb_change_head(ctx.skb.skb, ETH_LEN as u32, 0),
+        )
+    };
+    if pushed == 0 && ctx.store(ETH_LEN - 2, &ethertype, 0).is_ok() {
+        TC_NEXT
+    } else {
+        TC_DROP
+    }
 }

@@ -18,7 +18,9 @@ use crate::table::conntrack::{collect_row, find_connection, generation, now, rel
 /// the table also works without this.
 #[classifier]
 fn ct_sweep(ctx: TcContext) -> i32 {
-    let (Ok(sweep), now) = (ctx.load::<CtSweep>(ETH_LEN), now()) else { return -1 };
+    let (Ok(sweep), now) = (ctx.load::<CtSweep>(ETH_LEN), now()) else {
+        return -1;
+    };
     for offset in 0..CT_SWEEP_ROWS {
         sweep_row(&sweep, offset, now);
     }
@@ -41,7 +43,8 @@ fn ct_import(ctx: TcContext) -> i32 {
         if !read_import(Skb::of(&ctx), cx) {
             return -1;
         }
-        (cx.flow.tuple, cx.now, cx.generation) = (cx.new.original, now(), generation().wrapping_sub(1));
+        (cx.flow.tuple, cx.now, cx.generation) =
+            (cx.new.original, now(), generation().wrapping_sub(1));
         // The earlier table is still in use, and may have given the tuple or the port away again.
         let replaces = |cx: &Context| !cx.conn.is(CtKind::PLAIN) || cx.clash.is(CtKind::PLAIN);
         if find_connection(&cx.flow.tuple, &mut cx.clash, cx.now) && replaces(cx) {
@@ -54,7 +57,12 @@ fn ct_import(ctx: TcContext) -> i32 {
         if find_endpoint(&cx.flow.tuple.src, &mut cx.src) || from & REMOTE_PODS != 0 {
             cx.conn.entry.ifindex = 0;
         }
-        track::choose_owners(cx, from, is_node(&cx.flow.tuple.src), cx.flow.tuple.dst_port.to_ne());
+        track::choose_owners(
+            cx,
+            from,
+            is_node(&cx.flow.tuple.src),
+            cx.flow.tuple.dst_port.to_ne(),
+        );
         encode(track::add_as_is(cx)).cast_signed()
     };
     // SAFETY: the daemon runs one import at a time.
@@ -63,5 +71,8 @@ fn ct_import(ctx: TcContext) -> i32 {
 
 #[global]
 fn read_import(skb: Skb, cx: &mut Context) -> bool {
-    skb.ctx().load(ETH_LEN).map(|CtImport { row, entry }| (cx.new, cx.conn.entry) = (row, entry)).is_ok()
+    skb.ctx()
+        .load(ETH_LEN)
+        .map(|CtImport { row, entry }| (cx.new, cx.conn.entry) = (row, entry))
+        .is_ok()
 }

@@ -116,5 +116,8 @@ fn pod_netkit(ctx: TcContext) -> i32 {
 fn log_delivery(cx: &Context) {
     // The logger does not use the context.
     let ctx = &TcContext::new(core::ptr::null_mut());
-    info!(ctx, "pod {:i} to pod {:i} via ifindex {}", cx.ip.src.0, cx.ip.dst.0, cx.dst.ifindex);
+    info!(
+        ctx,
+        "pod {:i} to pod {:i} via ifindex {}", cx.ip.src.0, cx.ip.dst.0, cx.dst.ifindex
+    );
 }

@@ -4,20 +4,24 @@ use aya_ebpf::{
     EbpfContext as _,
     bindings::bpf_sock_addr,
     helpers::{
-        bpf_get_current_ancestor_cgroup_id, bpf_get_current_comm, bpf_get_netns_cookie, bpf_get_socket_cookie,
-        bpf_set_retval,
+        bpf_get_current_ancestor_cgroup_id, bpf_get_current_comm, bpf_get_netns_cookie,
+        bpf_get_socket_cookie, bpf_set_retval,
     },
     programs::SockAddrContext,
 };
 use aya_log_ebpf::info;
 use skep_abi::{
-    Be16, CONFIG_DEBUG, CONFIG_DRAINING, CONFIG_FOLLOWED, CONFIG_INHERITS, CONFIG_WATCHED, FLOW_DECIDED,
-    FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PARKING_PORT, PROTO_TCP, PROTO_UDP,
-    REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED, SOCK_SLEEPS, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_SLEEPS,
-    SockOrigin, SvcKey, Tuple, UdpOriginKey, is_daemon_thread,
+    Be16, CONFIG_DEBUG, CONFIG_DRAINING, CONFIG_FOLLOWED, CONFIG_INHERITS, CONFIG_WATCHED,
+    FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, Metric, Origin, PARKING_PORT,
+    PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_PORT, SCOPE_EXTERNAL, SOCK_COUNTED, SOCK_SLEEPS,
+    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_SLEEPS, SockOrigin, SvcKey, Tuple, UdpOriginKey,
+    is_daemon_thread,
 };
 use skep_global::global;
-use skep_logic::{Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash, target_port};
+use skep_logic::{
+    Previous, Selected, Selection, find, is_hashed, is_service_address, pick, socket_hash,
+    target_port,
+};
 
 use crate::hook::sock_ops::now_us;
 use crate::maps::{POD_NETNS, SOCK_ORIGIN, SealedMap as _, UDP_ORIGIN, config, count, is_on};
@@ -94,7 +98,11 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
             Lookup::OtherPort => self.refuse(&dst, &chosen, Metric::Rejected),
             Lookup::NoBackend => {
                 let refusal = self.refuse(&dst, &chosen, Metric::DropNoBackend);
-                if dst.proto == PROTO_UDP { self.park(&dst, &mut chosen) } else { refusal }
+                if dst.proto == PROTO_UDP {
+                    self.park(&dst, &mut chosen)
+                } else {
+                    refusal
+                }
             }
             Lookup::Raced => self.refuse(&dst, &chosen, Metric::DropBackendRace),
         }
@@ -105,8 +113,16 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     /// can answer.
     #[inline(always)]
     fn park(&self, dst: &Destination, chosen: &mut ChosenBackend) -> SockVerdict {
-        let node = config().map(|config| if dst.addr.is_v4() { &config.node_v4 } else { &config.node_v6 });
-        let Some(node) = node.filter(|node| !node.is_none()) else { return SockVerdict::ConnectionRefused };
+        let node = config().map(|config| {
+            if dst.addr.is_v4() {
+                &config.node_v4
+            } else {
+                &config.node_v6
+            }
+        });
+        let Some(node) = node.filter(|node| !node.is_none()) else {
+            return SockVerdict::ConnectionRefused;
+        };
         (chosen.addr, chosen.port) = (*node, PARKING_PORT);
         self.store(dst, chosen);
         self.write(&chosen.addr, chosen.port);
@@ -117,7 +133,10 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     /// lists it.
     #[inline(always)]
     pub fn send(&self) -> SockVerdict {
-        let dst = Destination { proto: PROTO_UDP, ..self.destination() };
+        let dst = Destination {
+            proto: PROTO_UDP,
+            ..self.destination()
+        };
         let mut chosen = ChosenBackend::default();
         match choose_backend(self.0, &dst, &mut chosen, false) {
             Lookup::Backend => {
@@ -159,15 +178,24 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         // SAFETY: the context is valid for the whole program.
         let (addr, port, protocol) = unsafe {
             let addr = if V6 {
-                let [a, b, c, d] = [0, 1, 2, 3].map(|word| (&raw const (*sock).user_ip6[word]).read_volatile());
+                let [a, b, c, d] =
+                    [0, 1, 2, 3].map(|word| (&raw const (*sock).user_ip6[word]).read_volatile());
                 Ip::from_words([a, b, c, d])
             } else {
                 Ip::from_v4(Ip4::from_ne((*sock).user_ip4))
             };
             (addr, (*sock).user_port, (*sock).protocol)
         };
-        let proto = if protocol == IPPROTO_MPTCP { PROTO_TCP } else { protocol as u8 };
-        Destination { addr, port: Be16::from_ne(port), proto }
+        let proto = if protocol == IPPROTO_MPTCP {
+            PROTO_TCP
+        } else {
+            protocol as u8
+        };
+        Destination {
+            addr,
+            port: Be16::from_ne(port),
+            proto,
+        }
     }
 
     #[inline(always)]
@@ -209,7 +237,11 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
         if why as u32 == Metric::DropNoBackend as u32 {
             add_stat(chosen.service, REFUSED, 0);
         }
-        let reason = if why as u32 == Metric::Rejected as u32 { REASON_UNKNOWN_PORT } else { why as u32 };
+        let reason = if why as u32 == Metric::Rejected as u32 {
+            REASON_UNKNOWN_PORT
+        } else {
+            why as u32
+        };
         report_call(self.0.sock_addr, dst, chosen, reason);
         if is_on(CONFIG_DEBUG) {
             if V6 {
@@ -263,7 +295,8 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
     fn remember(&self, dst: &Destination, chosen: &ChosenBackend) {
         let origin = &self.stored();
         let same_backend = origin.backend == chosen.addr && origin.backend_port == chosen.port;
-        let same = origin.service == chosen.service && origin.addr == dst.addr && origin.port == dst.port;
+        let same =
+            origin.service == chosen.service && origin.addr == dst.addr && origin.port == dst.port;
         if same && same_backend && origin.row == chosen.row {
             return;
         }
@@ -291,10 +324,20 @@ impl<const V6: bool> SockAddrHook<'_, V6> {
 /// others, so only changes are written.
 #[global]
 fn set_aside(ctx: *mut bpf_sock_addr, origin: &SockOrigin, is_frontend: bool) {
-    let (frontend, backend) = ((&origin.addr, origin.port), (&origin.backend, origin.backend_port));
-    let (from, to) = if is_frontend { (frontend, backend) } else { (backend, frontend) };
+    let frontend = (&origin.addr, origin.port);
+    let backend = (&origin.backend, origin.backend_port);
+    let (from, to) = if is_frontend {
+        (frontend, backend)
+    } else {
+        (backend, frontend)
+    };
     let key = udp_key(&SockAddrContext::new(ctx), *from.0, from.1, is_frontend);
-    let other = Origin { addr: *to.0, port: to.1, pad: 0, row: origin.row };
+    let other = Origin {
+        addr: *to.0,
+        port: to.1,
+        pad: 0,
+        row: origin.row,
+    };
     if origin.backend_port.get() != 0 && UDP_ORIGIN.read_or_default(key) != other {
         let _ = UDP_ORIGIN.write(key, other, 0);
     }
@@ -305,7 +348,9 @@ fn set_aside(ctx: *mut bpf_sock_addr, origin: &SockOrigin, is_frontend: bool) {
 fn note_direct(ctx: *mut bpf_sock_addr, dst: &Destination) {
     let socket = SockAddrContext::new(ctx);
     // SAFETY: as for `stored`.
-    let Some(origin) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_mut() }) else { return };
+    let Some(origin) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_mut() }) else {
+        return;
+    };
     // The kernel also calls the hook for `send` on an IPv6 socket that is connected by IPv4.
     // SAFETY: the context and its socket are valid for the whole program.
     if unsafe { (*(*ctx).__bindgen_anon_1.sk).state } == CONNECTED {
@@ -322,7 +367,13 @@ fn note_direct(ctx: *mut bpf_sock_addr, dst: &Destination) {
 fn udp_key(ctx: &SockAddrContext, addr: Ip, port: Be16, is_frontend: bool) -> UdpOriginKey {
     // SAFETY: the helper reads the context that it is given.
     let cookie = unsafe { bpf_get_socket_cookie(ctx.as_ptr()) };
-    UdpOriginKey { cookie, addr, port, is_frontend: is_frontend.into(), pad: 0 }
+    UdpOriginKey {
+        cookie,
+        addr,
+        port,
+        is_frontend: is_frontend.into(),
+        pad: 0,
+    }
 }
 
 /// Reports the outcome of a call: a refusal reason, 0 for a translation, or [`Metric::Connect`] for
@@ -336,9 +387,13 @@ fn report_call(ctx: *mut bpf_sock_addr, dst: &Destination, chosen: &ChosenBacken
         TRANSLATED => FLOW_DECIDED,
         _ => FLOW_REFUSED,
     };
-    let (addr, dst_port, service_port) =
-        if verdict == FLOW_REFUSED { (dst.addr, dst.port, Be16::new(0)) } else { (chosen.addr, chosen.port, dst.port) };
-    let (proto, service) = (dst.proto, chosen.service);
+    let (addr, dst_port, service_port) = if verdict == FLOW_REFUSED {
+        (dst.addr, dst.port, Be16::new(0))
+    } else {
+        (chosen.addr, chosen.port, dst.port)
+    };
+    let proto = dst.proto;
+    let service = chosen.service;
     report_and_keep(&mut FlowEvent {
         netns,
         dst: addr,
@@ -358,28 +413,48 @@ const NO_CONTEXT: SockAddrContext = SockAddrContext::new(core::ptr::null_mut());
 /// Debug line: an IPv4 socket is sent to a backend.
 #[global]
 fn log_redirect4(dst: &Destination, chosen: &ChosenBackend) {
-    let (from, to) = (u32::from_be(dst.addr.v4().to_ne()), u32::from_be(chosen.addr.v4().to_ne()));
-    let (port, to_port) = (dst.port.get(), chosen.port.get());
-    info!(&NO_CONTEXT, "service {} at {:i}:{} goes to {:i}:{}", chosen.service, from, port, to, to_port);
+    let from = u32::from_be(dst.addr.v4().to_ne());
+    let to = u32::from_be(chosen.addr.v4().to_ne());
+    let port = dst.port.get();
+    let to_port = chosen.port.get();
+    info!(
+        &NO_CONTEXT,
+        "service {} at {:i}:{} goes to {:i}:{}", chosen.service, from, port, to, to_port
+    );
 }
 
 /// Debug line: an IPv6 socket is sent to a backend.
 #[global]
 fn log_redirect6(dst: &Destination, chosen: &ChosenBackend) {
     let port = dst.port.get();
-    info!(&NO_CONTEXT, "service {} at {:i} port {} goes to {:i}", chosen.service, dst.addr.0, port, chosen.addr.0);
+    info!(
+        &NO_CONTEXT,
+        "service {} at {:i} port {} goes to {:i}", chosen.service, dst.addr.0, port, chosen.addr.0
+    );
 }
 
 /// Debug line: a call on an IPv4 socket is refused.
 #[global]
 fn log_refusal4(dst: &Destination, why: u32) {
-    info!(&NO_CONTEXT, "refused {:i}:{}, reason {}", u32::from_be(dst.addr.v4().to_ne()), dst.port.get(), why);
+    info!(
+        &NO_CONTEXT,
+        "refused {:i}:{}, reason {}",
+        u32::from_be(dst.addr.v4().to_ne()),
+        dst.port.get(),
+        why
+    );
 }
 
 /// Debug line: a call on an IPv6 socket is refused.
 #[global]
 fn log_refusal6(dst: &Destination, why: u32) {
-    info!(&NO_CONTEXT, "refused {:i} port {}, reason {}", dst.addr.0, dst.port.get(), why);
+    info!(
+        &NO_CONTEXT,
+        "refused {:i} port {}, reason {}",
+        dst.addr.0,
+        dst.port.get(),
+        why
+    );
 }
 
 #[inline(always)]
@@ -390,7 +465,11 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
         port: dst.port,
         backend_port: chosen.port,
         service: chosen.service,
-        row: if dst.proto == PROTO_UDP { chosen.row } else { now_us() | u32::from(chosen.flags) },
+        row: if dst.proto == PROTO_UDP {
+            chosen.row
+        } else {
+            now_us() | u32::from(chosen.flags)
+        },
     }
 }
 
@@ -399,7 +478,9 @@ fn origin(dst: &Destination, chosen: &ChosenBackend) -> SockOrigin {
 fn find_last_backend(ctx: *mut bpf_sock_addr, dst: &Destination, last: &mut ChosenBackend) {
     let socket = SockAddrContext::new(ctx);
     // SAFETY: as for `stored`.
-    let Some(origin) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_ref() }) else { return };
+    let Some(origin) = (unsafe { SOCK_ORIGIN.get_ptr_mut(&socket).as_ref() }) else {
+        return;
+    };
     if origin.addr == dst.addr && origin.port == dst.port {
         (last.addr, last.port, last.row) = (origin.backend, origin.backend_port, origin.row);
     } else {
@@ -462,47 +543,96 @@ struct FoundService {
 
 /// Finds the service of a call.
 #[global]
-fn find_called_service(ctx: *mut bpf_sock_addr, dst: &Destination, found: &mut FoundService) -> Lookup {
-    // SAFETY: the helper reads the context that it is given.
-    let is_host = |config: &skep_abi::Config| unsafe { bpf_get_netns_cookie(ctx.cast()) } == config.netns_cookie;
+fn find_called_service(
+    ctx: *mut bpf_sock_addr,
+    dst: &Destination,
+    found: &mut FoundService,
+) -> Lookup {
+    let is_host = |config: &skep_abi::Config| {
+        // SAFETY: the helper reads the context that it is given.
+        let netns_cookie = unsafe { bpf_get_netns_cookie(ctx.cast()) };
+        netns_cookie == config.netns_cookie
+    };
     let is_on_host = config().is_some_and(is_host);
-    let services = Services { is_inside: true, is_on_host, ..Services::OUTSIDE };
-    found.key = SvcKey { addr: dst.addr, port: dst.port, proto: dst.proto, scope: SCOPE_EXTERNAL };
+    let services = Services {
+        is_inside: true,
+        is_on_host,
+        ..Services::OUTSIDE
+    };
+    found.key = SvcKey {
+        addr: dst.addr,
+        port: dst.port,
+        proto: dst.proto,
+        scope: SCOPE_EXTERNAL,
+    };
     if find(&services, &mut found.key, &mut found.picked.frontend) {
         // The addresses of nodes need a permission of their own, and Ingresses use them.
-        let is_exempt = found.picked.frontend.flags & SVC_EXTERNAL_IP != 0 && is_daemon() && !is_node(&dst.addr);
-        return if is_exempt { Lookup::NotService } else { Lookup::Backend };
+        let is_exempt = found.picked.frontend.flags & SVC_EXTERNAL_IP != 0
+            && is_daemon()
+            && !is_node(&dst.addr);
+        return if is_exempt {
+            Lookup::NotService
+        } else {
+            Lookup::Backend
+        };
     }
-    if is_service_address(&services, dst.addr) { Lookup::OtherPort } else { Lookup::NotService }
+    if is_service_address(&services, dst.addr) {
+        Lookup::OtherPort
+    } else {
+        Lookup::NotService
+    }
 }
 
 /// Whether a daemon makes the call. Another process gains nothing by taking a daemon's name.
 #[global]
 fn is_daemon() -> bool {
-    bpf_get_current_comm().is_ok_and(|name| name.first_chunk().is_some_and(|start| is_daemon_thread(*start)))
+    bpf_get_current_comm().is_ok_and(|name| {
+        name.first_chunk()
+            .is_some_and(|start| is_daemon_thread(*start))
+    })
 }
 
 /// Chooses a backend of the service: the one in `picked` while it is listed, or by the affinity of
 /// the caller's network namespace.
 #[global]
-fn choose_from_service(ctx: *mut bpf_sock_addr, found: &mut FoundService, picked: &mut ChosenBackend) -> Lookup {
+fn choose_from_service(
+    ctx: *mut bpf_sock_addr,
+    found: &mut FoundService,
+    picked: &mut ChosenBackend,
+) -> Lookup {
     // SAFETY: the helper reads the context that it is given.
     let client = Ip::of_cookie(unsafe { bpf_get_netns_cookie(ctx.cast()) });
     let mut services = Services::OUTSIDE;
     if is_hashed(&found.picked.frontend, true) {
-        services.hash = config().map_or(-1, |config| socket_hash(&found.key, &client, config).into());
+        services.hash =
+            config().map_or(-1, |config| socket_hash(&found.key, &client, config).into());
     }
-    let port = if found.key.port == picked.called_port { picked.port } else { Be16::new(0) };
-    let last =
-        Previous { known: picked.port.get() != 0, addr: picked.addr, port, row: picked.row, ..Previous::default() };
+    let port = if found.key.port == picked.called_port {
+        picked.port
+    } else {
+        Be16::new(0)
+    };
+    let last = Previous {
+        known: picked.port.get() != 0,
+        addr: picked.addr,
+        port,
+        row: picked.row,
+        ..Previous::default()
+    };
     match pick(&services, &found.key, &mut found.picked, &client, last) {
         Selection::Backend => {
-            found.picked.backend.port = target_port(&found.key, picked.called_port, &found.picked.backend);
-            let Selected { row, backend, frontend } = &found.picked;
+            found.picked.backend.port =
+                target_port(&found.key, picked.called_port, &found.picked.backend);
+            let Selected {
+                row,
+                backend,
+                frontend,
+            } = &found.picked;
             picked.is_previous = picked.port == backend.port && picked.addr == backend.addr;
             (picked.addr, picked.port, picked.service, picked.row) =
                 (backend.addr, backend.port, backend.service, *row);
-            picked.flags |= u8::from(frontend.flags & SVC_LEAST_CONNECTIONS != 0) * SOCK_COUNTED as u8;
+            picked.flags |=
+                u8::from(frontend.flags & SVC_LEAST_CONNECTIONS != 0) * SOCK_COUNTED as u8;
             Lookup::Backend
         }
         Selection::NotService => Lookup::NotService,
@@ -524,7 +654,9 @@ fn is_per_packet(ctx: *mut bpf_sock_addr, dst: &Destination, connects: bool) -> 
     // SAFETY: the pointer is not used.
     let is_new = || unsafe { SOCK_ORIGIN.get_ptr_mut(&SockAddrContext::new(ctx)) }.is_null();
     if (config.flags & CONFIG_DRAINING != 0 && (connects || is_new()))
-        || (config.flags & CONFIG_INHERITS != 0 && dst.proto == PROTO_UDP && has_inherited_flow(ctx, dst, netns))
+        || (config.flags & CONFIG_INHERITS != 0
+            && dst.proto == PROTO_UDP
+            && has_inherited_flow(ctx, dst, netns))
     {
         return true;
     }
@@ -536,8 +668,9 @@ fn is_per_packet(ctx: *mut bpf_sock_addr, dst: &Destination, connects: bool) -> 
         // A network namespace inside a pod has its own addresses and routes.
         // SAFETY: the helper takes no pointer.
         return config.pods_cgroup != 0
-            && (0..CGROUP_DEPTH_MAX)
-                .any(|level| unsafe { bpf_get_current_ancestor_cgroup_id(level) } == config.pods_cgroup);
+            && (0..CGROUP_DEPTH_MAX).any(
+                |level| unsafe { bpf_get_current_ancestor_cgroup_id(level) } == config.pods_cgroup,
+            );
     }
     // A socket that an earlier version has translated keeps its backends.
     pod.is_per_packet != 0 || (dst.proto == PROTO_UDP && config.pods_cgroup != 0 && is_new())
@@ -547,8 +680,17 @@ fn is_per_packet(ctx: *mut bpf_sock_addr, dst: &Destination, connects: bool) -> 
 fn has_inherited_flow(ctx: *mut bpf_sock_addr, dst: &Destination, netns: u64) -> bool {
     // SAFETY: the context and its socket are valid for the whole program.
     let src_port = Be16::new(unsafe { (*(*ctx).__bindgen_anon_1.sk).src_port } as u16);
-    let (src, proto) = (Ip::of_cookie(netns), dst.proto);
-    is_inherited(&Tuple { src, dst: dst.addr, src_port, dst_port: dst.port, proto, zone: 0, pad: 0 })
+    let src = Ip::of_cookie(netns);
+    let proto = dst.proto;
+    is_inherited(&Tuple {
+        src,
+        dst: dst.addr,
+        src_port,
+        dst_port: dst.port,
+        proto,
+        zone: 0,
+        pad: 0,
+    })
 }
 
 /// Whether a call to a service that scales to zero is translated per packet (ADR 353). Sockets and
@@ -572,23 +714,38 @@ fn is_diverted(found: &FoundService, chosen: &mut ChosenBackend) -> bool {
 #[global]
 fn divert_call(ctx: *mut bpf_sock_addr, dst: &Destination, chosen: &mut ChosenBackend) -> Lookup {
     // SAFETY: the helper reads the context that it is given.
-    if config().is_none_or(|config| unsafe { bpf_get_netns_cookie(ctx.cast()) } != config.netns_cookie) {
+    if config()
+        .is_none_or(|config| unsafe { bpf_get_netns_cookie(ctx.cast()) } != config.netns_cookie)
+    {
         return Lookup::NotService;
     }
     // The port tells the services of one UDP socket apart.
-    let number = chosen.service.wrapping_mul(40_507).wrapping_add(dst.port.get().into());
-    (chosen.addr, chosen.port) = (dst.addr.wait_address(), Be16::new((1 + number % 65_535) as u16));
+    let number = chosen
+        .service
+        .wrapping_mul(40_507)
+        .wrapping_add(dst.port.get().into());
+    (chosen.addr, chosen.port) = (
+        dst.addr.wait_address(),
+        Be16::new((1 + number % 65_535) as u16),
+    );
     Lookup::Backend
 }
 
 /// Chooses a backend for a call.
 #[inline(always)]
-fn choose_backend(ctx: &SockAddrContext, dst: &Destination, chosen: &mut ChosenBackend, connects: bool) -> Lookup {
+fn choose_backend(
+    ctx: &SockAddrContext,
+    dst: &Destination,
+    chosen: &mut ChosenBackend,
+    connects: bool,
+) -> Lookup {
     let mut found = FoundService::default();
     match find_called_service(ctx.sock_addr, dst, &mut found) {
         Lookup::NotService => Lookup::NotService,
         _ if is_per_packet(ctx.sock_addr, dst, connects) => Lookup::NotService,
-        Lookup::Backend if found.picked.frontend.flags & SVC_SLEEPS != 0 && is_diverted(&found, chosen) => {
+        Lookup::Backend
+            if found.picked.frontend.flags & SVC_SLEEPS != 0 && is_diverted(&found, chosen) =>
+        {
             divert_call(ctx.sock_addr, dst, chosen)
         }
         Lookup::Backend => {

@@ -4,17 +4,18 @@
 use aya_ebpf::{
     bindings::{
         BPF_SK_STORAGE_GET_F_CREATE, BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_RETRANS_CB,
-        BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB,
-        BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT, bpf_sock_ops,
+        BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG,
+        BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE, BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT,
+        bpf_sock_ops,
     },
     helpers::{bpf_get_netns_cookie, bpf_sk_storage_get},
     macros::sock_ops,
     programs::SockOpsContext,
 };
 use skep_abi::{
-    BackendKey, Be16, CONFIG_METERED, CONFIG_WATCHED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip, Ip4, PROTO_TCP,
-    REASON_RESET, REASON_UNANSWERED, REMOTE_NODE, REMOTE_PODS, SOCK_COUNTED, SOCK_SLEEPS, SockOrigin, TrafficBytes,
-    TrafficKey,
+    BackendKey, Be16, CONFIG_METERED, CONFIG_WATCHED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, Ip,
+    Ip4, PROTO_TCP, REASON_RESET, REASON_UNANSWERED, REMOTE_NODE, REMOTE_PODS, SOCK_COUNTED,
+    SOCK_SLEEPS, SockOrigin, TrafficBytes, TrafficKey,
 };
 
 use crate::kernel::coarse_ns;
@@ -43,7 +44,11 @@ fn sock_ops(mut ctx: SockOpsContext) -> u32 {
         BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => establish(ctx),
         BPF_SOCK_OPS_RETRANS_CB => retransmit(ctx),
         // A socket that connects again still has the callbacks of its last connection.
-        BPF_SOCK_OPS_STATE_CB if ctx.arg(0) != BPF_TCP_CLOSE && ctx.arg(1) != BPF_TCP_ESTABLISHED => end(ctx),
+        BPF_SOCK_OPS_STATE_CB
+            if ctx.arg(0) != BPF_TCP_CLOSE && ctx.arg(1) != BPF_TCP_ESTABLISHED =>
+        {
+            end(ctx)
+        }
         _ => {}
     }
     1
@@ -53,7 +58,14 @@ fn sock_ops(mut ctx: SockOpsContext) -> u32 {
 /// call; others get it while a watcher is active.
 #[inline(always)]
 fn begin(ctx: &mut SockOpsContext) {
-    if let Some(origin) = stored(ctx, if is_on(CONFIG_WATCHED) { BPF_SK_STORAGE_GET_F_CREATE } else { 0 }) {
+    if let Some(origin) = stored(
+        ctx,
+        if is_on(CONFIG_WATCHED) {
+            BPF_SK_STORAGE_GET_F_CREATE
+        } else {
+            0
+        },
+    ) {
         if origin.service == 0 {
             origin.row = now_us();
         } else {
@@ -68,17 +80,27 @@ fn begin(ctx: &mut SockOpsContext) {
 
 #[inline(always)]
 fn set_callbacks(ctx: &SockOpsContext, follows_state: bool) {
-    let state = if follows_state { BPF_SOCK_OPS_STATE_CB_FLAG } else { 0 };
+    let state = if follows_state {
+        BPF_SOCK_OPS_STATE_CB_FLAG
+    } else {
+        0
+    };
     let _ = ctx.set_cb_flags((BPF_SOCK_OPS_RETRANS_CB_FLAG | state) as i32);
 }
 
 #[inline(always)]
 fn establish(ctx: &mut SockOpsContext) {
-    let (mut service, mut service_port, mut latency_us, mut follows_state) = (0, Be16::new(0), 0, false);
+    let mut service = 0;
+    let mut service_port = Be16::new(0);
+    let mut latency_us = 0;
+    let mut follows_state = false;
     if let Some(origin) = &stored(ctx, 0).copied() {
         latency_us = latency(ctx, origin);
-        (service, service_port, follows_state) =
-            (origin.service, origin.port, origin.row & (SOCK_COUNTED | SOCK_SLEEPS) != 0);
+        (service, service_port, follows_state) = (
+            origin.service,
+            origin.port,
+            origin.row & (SOCK_COUNTED | SOCK_SLEEPS) != 0,
+        );
         answered(&backend(origin));
         if origin.row & SOCK_SLEEPS != 0 {
             note_use(service);
@@ -86,7 +108,13 @@ fn establish(ctx: &mut SockOpsContext) {
         add_stat(service, ESTABLISHED, latency_us);
     }
     if is_on(CONFIG_WATCHED) {
-        let event = FlowEvent { service, latency_us, service_port, verdict: FLOW_FORWARDED, ..FlowEvent::default() };
+        let event = FlowEvent {
+            service,
+            latency_us,
+            service_port,
+            verdict: FLOW_FORWARDED,
+            ..FlowEvent::default()
+        };
         report(&mut with_ends(ctx, event));
     }
     set_callbacks(ctx, follows_state || is_on(CONFIG_METERED));
@@ -94,7 +122,9 @@ fn establish(ctx: &mut SockOpsContext) {
 
 #[inline(always)]
 fn retransmit(ctx: &mut SockOpsContext) {
-    let Some(origin) = &stored(ctx, 0).copied() else { return };
+    let Some(origin) = &stored(ctx, 0).copied() else {
+        return;
+    };
     add_stat(origin.service, RETRANSMITS, ctx.arg(1));
     // SAFETY: the context is valid for the whole program.
     if origin.service != 0 && unsafe { (*ctx.ops).state } == BPF_TCP_SYN_SENT {
@@ -134,14 +164,24 @@ fn settle_socket(ctx: &mut SockOpsContext) {
     // SAFETY: as above.
     let (bytes, port, netns) = unsafe {
         let bytes = TrafficBytes::of_socket((*ops).bytes_acked, (*ops).bytes_received);
-        (bytes, (*ops).remote_port >> 16, bpf_get_netns_cookie(ops.cast()))
+        (
+            bytes,
+            (*ops).remote_port >> 16,
+            bpf_get_netns_cookie(ops.cast()),
+        )
     };
     let service = stored(ctx, 0).map_or(0, |origin| origin.service);
-    let mut key = TrafficKey { client: Ip::of_cookie(netns), server: ends(ops).1, service };
+    let mut key = TrafficKey {
+        client: Ip::of_cookie(netns),
+        server: ends(ops).1,
+        service,
+    };
     if service == 0 {
         let place = remote_flags(&key.server);
         // A connection whose packets are translated is counted in the connection table.
-        if place & REMOTE_PODS == 0 && (key.server.is_loopback() || is_frontend_for_pods(&key.server, port)) {
+        if place & REMOTE_PODS == 0
+            && (key.server.is_loopback() || is_frontend_for_pods(&key.server, port))
+        {
             return;
         }
         if place & (REMOTE_PODS | REMOTE_NODE) == 0 {
@@ -168,7 +208,11 @@ const fn is_counted(origin: &SockOrigin) -> bool {
 fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
     // SAFETY: the context is valid for the whole program.
     let (repeated, srtt_us) = unsafe { ((*ctx.ops).total_retrans != 0, (*ctx.ops).srtt_us) };
-    let latency_us = if repeated || srtt_us == 0 { now_us().wrapping_sub(origin.row) } else { srtt_us >> SRTT_SHIFT };
+    let latency_us = if repeated || srtt_us == 0 {
+        now_us().wrapping_sub(origin.row)
+    } else {
+        srtt_us >> SRTT_SHIFT
+    };
     if latency_us == 0 { 1 } else { latency_us }
 }
 
@@ -177,12 +221,23 @@ fn latency(ctx: &SockOpsContext, origin: &SockOrigin) -> u32 {
 fn fail(ctx: &mut SockOpsContext) {
     // SAFETY: the context is valid for the whole program.
     let is_answered = unsafe { (*ctx.ops).segs_in } != 0;
-    let reason = if is_answered { REASON_RESET } else { REASON_UNANSWERED };
-    let (mut service, mut service_port) = (0, Be16::new(0));
+    let reason = if is_answered {
+        REASON_RESET
+    } else {
+        REASON_UNANSWERED
+    };
+    let mut service = 0;
+    let mut service_port = Be16::new(0);
     if let Some(origin) = stored(ctx, 0) {
         (service, service_port) = (origin.service, origin.port);
     }
-    let event = FlowEvent { service, service_port, reason, verdict: FLOW_REFUSED, ..FlowEvent::default() };
+    let event = FlowEvent {
+        service,
+        service_port,
+        reason,
+        verdict: FLOW_REFUSED,
+        ..FlowEvent::default()
+    };
     let event = &mut with_ends(ctx, event);
     if service != 0 || (is_answered && is_pods(&event.dst)) {
         keep_event(event, &event.src, coarse_ns());
@@ -199,7 +254,14 @@ fn with_ends(ctx: &SockOpsContext, event: FlowEvent) -> FlowEvent {
     // SAFETY: the context is valid for the whole program. The kernel has the remote port in network
     // order in the high half of the word, and the local one in host order.
     let (local, remote) = unsafe { ((*ctx.ops).local_port as u16, (*ctx.ops).remote_port >> 16) };
-    FlowEvent { src, dst, src_port: Be16::new(local), dst_port: Be16::from_ne(remote), proto: PROTO_TCP, ..event }
+    FlowEvent {
+        src,
+        dst,
+        src_port: Be16::new(local),
+        dst_port: Be16::from_ne(remote),
+        proto: PROTO_TCP,
+        ..event
+    }
 }
 
 /// The local and the remote address.
@@ -209,7 +271,10 @@ fn ends(ops: *mut bpf_sock_ops) -> (Ip, Ip) {
     // the verifier allows no other access.
     unsafe {
         if (*ops).family == AF_INET {
-            return (Ip::from_v4(Ip4::from_ne((*ops).local_ip4)), Ip::from_v4(Ip4::from_ne((*ops).remote_ip4)));
+            return (
+                Ip::from_v4(Ip4::from_ne((*ops).local_ip4)),
+                Ip::from_v4(Ip4::from_ne((*ops).remote_ip4)),
+            );
         }
         let local = [0, 1, 2, 3].map(|word| (&raw const (*ops).local_ip6[word]).read_volatile());
         let remote = [0, 1, 2, 3].map(|word| (&raw const (*ops).remote_ip6[word]).read_volatile());
@@ -229,7 +294,9 @@ fn stored(ctx: &mut SockOpsContext, flags: u32) -> Option<&mut SockOrigin> {
         if socket.is_null() {
             return None;
         }
-        bpf_sk_storage_get(storage, socket.cast(), core::ptr::null_mut(), flags.into()).cast::<SockOrigin>().as_mut()
+        bpf_sk_storage_get(storage, socket.cast(), core::ptr::null_mut(), flags.into())
+            .cast::<SockOrigin>()
+            .as_mut()
     }
 }
 

@@ -42,7 +42,10 @@ pub fn conclude(skb: Skb, cx: &mut Context, forwarded: Step) -> Step {
         Err(Stop::PASS | Stop::EXPIRED) => return Ok(()),
         _ => return forwarded,
     };
-    if matches!(cause, Cause::NO_ROUTE | Cause::UNREACHABLE | Cause::PROHIBITED) {
+    if matches!(
+        cause,
+        Cause::NO_ROUTE | Cause::UNREACHABLE | Cause::PROHIBITED
+    ) {
         drop_packet(skb, cx, Metric::DropNoRoute as u32);
     }
     restore(skb, cx)?;

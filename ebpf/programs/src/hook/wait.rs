@@ -65,6 +65,15 @@ fn wait_resend(ctx: TcContext) -> i32 {
         skb.set_wait_expired();
     }
     // The outer headers were checked when the frame first arrived.
-    skb.set_mark(if config().is_some_and(|config| config.overlay == skb.ifindex()) { mark::RELEASE } else { 0 });
-    i32::from(ctx.clone_redirect(skb.ifindex(), BPF_F_INGRESS.into()).is_err())
+    skb.set_mark(
+        if config().is_some_and(|config| config.overlay == skb.ifindex()) {
+            mark::RELEASE
+        } else {
+            0
+        },
+    );
+    i32::from(
+        ctx.clone_redirect(skb.ifindex(), BPF_F_INGRESS.into())
+            .is_err(),
+    )
 }

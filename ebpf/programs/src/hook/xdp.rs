@@ -7,10 +7,13 @@ use aya_ebpf::bindings::{xdp_action, xdp_md};
 use aya_ebpf::helpers::{bpf_xdp_get_buff_len, bpf_xdp_load_bytes, bpf_xdp_store_bytes};
 use aya_ebpf::macros::xdp;
 use aya_ebpf::programs::XdpContext;
-use skep_abi::{CONFIG_NODE_POLICY, CT_ENDED, CT_METERED, CT_SNAT, CtKind, Metric, PROTO_TCP, TcProgram};
+use skep_abi::{
+    CONFIG_NODE_POLICY, CT_ENDED, CT_METERED, CT_SNAT, CtKind, Metric, PROTO_TCP, TcProgram,
+};
 use skep_global::global;
 use skep_logic::{
-    ETH_LEN, Malformed, Packet, PacketMut, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum, rewrite, set_hops,
+    ETH_LEN, Malformed, Packet, PacketMut, Part, TCP_FIN, TCP_RST, TCP_SYN, has_partial_checksum,
+    rewrite, set_hops,
 };
 
 use crate::context::Context;
@@ -28,7 +31,11 @@ const REFRESH_BITS: u32 = 3;
 fn host_xdp(ctx: XdpContext) -> u32 {
     let forward = |cx: &mut Context| {
         let is_ours = is_plain(ctx.ctx, cx) && is_forwarded(cx, ctx.ingress_ifindex() as u32);
-        if is_ours { transmit(ctx.ctx, cx) } else { xdp_action::XDP_PASS }
+        if is_ours {
+            transmit(ctx.ctx, cx)
+        } else {
+            xdp_action::XDP_PASS
+        }
     };
     // SAFETY: this program sends no clone.
     unsafe { Context::with(0, TcProgram::HostIngress, forward) }.unwrap_or(xdp_action::XDP_PASS)
@@ -37,7 +44,8 @@ fn host_xdp(ctx: XdpContext) -> u32 {
 /// Whether it is a whole TCP or UDP packet without IP options, which changes no connection's state.
 #[global]
 fn is_plain(ctx: *mut xdp_md, cx: &mut Context) -> bool {
-    let (frame, ip) = (Frame(ctx), &mut cx.ip);
+    let frame = Frame(ctx);
+    let ip = &mut cx.ip;
     ip.read(&frame) == Ok(true)
         && ip.part == Part::Whole
         && ip.options_len() == 0
@@ -69,8 +77,10 @@ fn is_admitted(cx: &mut Context) -> bool {
 #[global]
 fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
     // SAFETY: the context is valid for the whole program.
-    let (mut frame, len) = (Frame(ctx), unsafe { bpf_xdp_get_buff_len(ctx) } as u32);
-    let (to, ifindex) = (&cx.conn.entry.to, cx.conn.entry.ifindex);
+    let len = unsafe { bpf_xdp_get_buff_len(ctx) } as u32;
+    let mut frame = Frame(ctx);
+    let to = &cx.conn.entry.to;
+    let ifindex = cx.conn.entry.ifindex;
     let route = cx.route.ask_for(
         ifindex,
         &cx.ip,
@@ -92,9 +102,27 @@ fn transmit(ctx: *mut xdp_md, cx: &mut Context) -> u32 {
     let written = rewrite(&mut frame, &mut cx.ip, &mut cx.flow, &cx.conn.entry.to)
         .and_then(|()| set_hops(&mut frame, &mut cx.ip, hops))
         .and_then(|()| frame.store(0, &[cx.route.fib.dmac, cx.route.fib.smac]));
-    count_bytes(if cx.conn.is_reply() { Metric::NodePortReverse } else { Metric::NodePortForward } as u32, len);
-    count_bytes(if written.is_ok() { Metric::XdpForward } else { Metric::DropMalformed } as u32, len);
-    if written.is_ok() { xdp_action::XDP_TX } else { xdp_action::XDP_DROP }
+    count_bytes(
+        if cx.conn.is_reply() {
+            Metric::NodePortReverse
+        } else {
+            Metric::NodePortForward
+        } as u32,
+        len,
+    );
+    count_bytes(
+        if written.is_ok() {
+            Metric::XdpForward
+        } else {
+            Metric::DropMalformed
+        } as u32,
+        len,
+    );
+    if written.is_ok() {
+        xdp_action::XDP_TX
+    } else {
+        xdp_action::XDP_DROP
+    }
 }
 
 #[global]
@@ -110,7 +138,9 @@ impl Frame {
     fn store<T>(&self, offset: usize, bytes: &T) -> Result<(), Malformed> {
         let from = (&raw const *bytes).cast_mut().cast();
         // SAFETY: the helper only reads the bytes.
-        succeeded(unsafe { bpf_xdp_store_bytes(self.0, offset as u32, from, size_of::<T>() as u32) })
+        succeeded(unsafe {
+            bpf_xdp_store_bytes(self.0, offset as u32, from, size_of::<T>() as u32)
+        })
     }
 }
 
@@ -118,13 +148,25 @@ impl Packet for Frame {
     #[inline(always)]
     fn read(&self, offset: usize, into: &mut [u8]) -> bool {
         // SAFETY: the helper writes `into`.
-        unsafe { bpf_xdp_load_bytes(self.0, offset as u32, into.as_mut_ptr().cast(), into.len() as u32) == 0 }
+        unsafe {
+            bpf_xdp_load_bytes(
+                self.0,
+                offset as u32,
+                into.as_mut_ptr().cast(),
+                into.len() as u32,
+            ) == 0
+        }
     }
 }
 
 impl PacketMut for Frame {
     #[inline(always)]
-    fn write<const N: usize>(&mut self, offset: usize, words: &[u32; N], _: bool) -> Result<(), Malformed> {
+    fn write<const N: usize>(
+        &mut self,
+        offset: usize,
+        words: &[u32; N],
+        _: bool,
+    ) -> Result<(), Malformed> {
         self.store(offset, words)
     }
 }

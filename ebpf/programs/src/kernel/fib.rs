@@ -1,9 +1,9 @@
 //! The host's routes (ADR 84).
 
 use aya_ebpf::bindings::{
-    BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_NOT_FWDED,
-    BPF_FIB_LKUP_RET_PROHIBIT, BPF_FIB_LKUP_RET_UNREACHABLE, BPF_FIB_LKUP_RET_UNSUPP_LWT, BPF_FIB_LOOKUP_SKIP_NEIGH,
-    bpf_fib_lookup, bpf_redir_neigh,
+    BPF_FIB_LKUP_RET_FRAG_NEEDED, BPF_FIB_LKUP_RET_FWD_DISABLED, BPF_FIB_LKUP_RET_NO_NEIGH,
+    BPF_FIB_LKUP_RET_NOT_FWDED, BPF_FIB_LKUP_RET_PROHIBIT, BPF_FIB_LKUP_RET_UNREACHABLE,
+    BPF_FIB_LKUP_RET_UNSUPP_LWT, BPF_FIB_LOOKUP_SKIP_NEIGH, bpf_fib_lookup, bpf_redir_neigh,
 };
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::cty::c_void;
@@ -37,11 +37,16 @@ impl Route {
     #[inline(always)]
     pub fn ask(&mut self, ifindex: u32, src: &Ip, dst: &Ip, len: u16) -> &mut Self {
         let fib = &mut self.fib;
-        (fib.ifindex, fib.__bindgen_anon_1.tot_len, fib.__bindgen_anon_2.flowinfo) = (ifindex, len, 0);
+        (
+            fib.ifindex,
+            fib.__bindgen_anon_1.tot_len,
+            fib.__bindgen_anon_2.flowinfo,
+        ) = (ifindex, len, 0);
         (fib.l4_protocol, fib.sport, fib.dport) = (0, 0, 0);
         if dst.is_v4() {
             fib.family = AF_INET;
-            (fib.__bindgen_anon_3.ipv4_src, fib.__bindgen_anon_4.ipv4_dst) = (src.v4().to_ne(), dst.v4().to_ne());
+            (fib.__bindgen_anon_3.ipv4_src, fib.__bindgen_anon_4.ipv4_dst) =
+                (src.v4().to_ne(), dst.v4().to_ne());
         } else {
             fib.family = AF_INET6;
             fib.__bindgen_anon_3.ipv6_src = src.words();
@@ -53,7 +58,14 @@ impl Route {
     /// As [`Route::ask`], with all that `ip rule` and multipath routes select by. Linux routes
     /// between DNAT and SNAT, so the source is that of `from`, and the destination that of `to`.
     #[inline(always)]
-    pub fn ask_for(&mut self, ifindex: u32, ip: &IpHeader, from: &Tuple, to: &Tuple, len: u16) -> &mut Self {
+    pub fn ask_for(
+        &mut self,
+        ifindex: u32,
+        ip: &IpHeader,
+        from: &Tuple,
+        to: &Tuple,
+        len: u16,
+    ) -> &mut Self {
         let fib = &mut self.ask(ifindex, &from.src, &to.dst, len).fib;
         (fib.l4_protocol, fib.__bindgen_anon_2.flowinfo) = (ip.proto, ip.flow_info());
         if !matches!(ip.proto, PROTO_ICMP | PROTO_ICMPV6) {
@@ -68,8 +80,12 @@ impl Route {
         // SAFETY: all members of the union are integers, and the length is that of the struct.
         let len = unsafe {
             let len = self.fib.__bindgen_anon_1.tot_len;
-            self.result =
-                helpers::bpf_fib_lookup(ctx, &raw mut self.fib, size_of::<bpf_fib_lookup>() as i32, flags) as i32;
+            self.result = helpers::bpf_fib_lookup(
+                ctx,
+                &raw mut self.fib,
+                size_of::<bpf_fib_lookup>() as i32,
+                flags,
+            ) as i32;
             len
         };
         if len > IPV6_MTU_MIN && self.fib.family == AF_INET6 && self.is_found() {
@@ -92,7 +108,11 @@ impl Route {
     /// Whether the host would keep the packet.
     #[inline(always)]
     pub fn is_local(&self) -> bool {
-        self.result < 0 || matches!(self.result as u32, BPF_FIB_LKUP_RET_NOT_FWDED | BPF_FIB_LKUP_RET_FWD_DISABLED)
+        self.result < 0
+            || matches!(
+                self.result as u32,
+                BPF_FIB_LKUP_RET_NOT_FWDED | BPF_FIB_LKUP_RET_FWD_DISABLED
+            )
     }
 
     /// Whether the route has an encapsulation, as those through the tunnel do.
@@ -116,7 +136,8 @@ impl Route {
     /// Fails the lookup, because the packet exceeds an MTU.
     #[inline(always)]
     pub const fn exceed(&mut self, mtu: u16) {
-        (self.fib.__bindgen_anon_1.mtu_result, self.result) = (mtu, BPF_FIB_LKUP_RET_FRAG_NEEDED as i32);
+        (self.fib.__bindgen_anon_1.mtu_result, self.result) =
+            (mtu, BPF_FIB_LKUP_RET_FRAG_NEEDED as i32);
     }
 
     /// The route's MTU if the packet exceeds it; otherwise 0.
@@ -134,7 +155,10 @@ impl Route {
     #[inline(always)]
     pub fn next_hop(&self) -> Ip {
         // SAFETY: all members are integers.
-        address(unsafe { self.fib.__bindgen_anon_4.ipv6_dst }, self.fib.family == AF_INET)
+        address(
+            unsafe { self.fib.__bindgen_anon_4.ipv6_dst },
+            self.fib.family == AF_INET,
+        )
     }
 
     /// The host's address for the route, after a lookup with `BPF_FIB_LOOKUP_SRC`. An IPv4 route
@@ -153,7 +177,12 @@ impl Route {
             let mut next: bpf_redir_neigh = core::mem::zeroed();
             (next.nh_family, next.__bindgen_anon_1.ipv6_nh) =
                 (self.fib.family.into(), self.fib.__bindgen_anon_4.ipv6_dst);
-            bpf_redirect_neigh(self.fib.ifindex, &raw mut next, size_of::<bpf_redir_neigh>() as i32, 0);
+            bpf_redirect_neigh(
+                self.fib.ifindex,
+                &raw mut next,
+                size_of::<bpf_redir_neigh>() as i32,
+                0,
+            );
         }
         Err(Stop::REDIRECT)
     }
@@ -161,7 +190,11 @@ impl Route {
 
 #[inline(always)]
 const fn address(words: [u32; 4], v4: bool) -> Ip {
-    if v4 { Ip::from_v4(Ip4::from_ne(words[0])) } else { Ip::from_words(words) }
+    if v4 {
+        Ip::from_v4(Ip4::from_ne(words[0]))
+    } else {
+        Ip::from_words(words)
+    }
 }
 
 /// Sends the packet out of an interface, and lets the kernel find the next hop.
@@ -185,13 +218,24 @@ fn find_route(skb: Skb, route: &mut Route, dst: &Ip, flags: u32) -> bool {
 /// The kernel checks the MTU of an IPv6 route only if it is locked.
 #[global]
 fn check_ipv6_mtu(route: &mut Route, dst: &Ip, len: u32) {
-    if config().is_none_or(|config| config.route_mtu_min == 0 || len <= u32::from(config.route_mtu_min)) {
+    if config()
+        .is_none_or(|config| config.route_mtu_min == 0 || len <= u32::from(config.route_mtu_min))
+    {
         return;
     }
     // SAFETY: all members are integers.
-    let (metric, next) = (unsafe { route.fib.__bindgen_anon_2.rt_metric }, route.next_hop());
+    let metric = unsafe { route.fib.__bindgen_anon_2.rt_metric };
+    let next = route.next_hop();
     let gateway = if next == *dst { Ip::NONE } else { next };
-    let key = Key::new(RouteKey::BITS, RouteKey { ifindex: route.fib.ifindex, metric, gateway, dst: *dst });
+    let key = Key::new(
+        RouteKey::BITS,
+        RouteKey {
+            ifindex: route.fib.ifindex,
+            metric,
+            gateway,
+            dst: *dst,
+        },
+    );
     if let Some(&mtu) = ROUTE_MTU.get(&key).filter(|&&mtu| mtu != 0 && len > mtu) {
         route.exceed(mtu as u16);
     }

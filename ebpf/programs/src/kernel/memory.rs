@@ -20,7 +20,9 @@ pub fn is_readable() -> bool {
 #[inline(always)]
 pub fn field<T: Default + Into<u64>>(address: u64, offset: u32) -> u64 {
     // SAFETY: the helper checks the address, and any bytes are a valid integer.
-    unsafe { bpf_probe_read_kernel(address.wrapping_add(offset.into()) as *const T) }.unwrap_or_default().into()
+    unsafe { bpf_probe_read_kernel(address.wrapping_add(offset.into()) as *const T) }
+        .unwrap_or_default()
+        .into()
 }
 
 /// The cookie of the network namespace that an `sk_buff` is in; 0 if it is unknown.
@@ -61,6 +63,7 @@ impl Packet for Linear {
     fn read(&self, offset: usize, into: &mut [u8]) -> bool {
         let from = self.start.wrapping_add(offset as u64) as *const u8;
         // SAFETY: the helper checks the address.
-        (offset + into.len()) as u64 <= self.len && unsafe { bpf_probe_read_kernel_buf(from, into) }.is_ok()
+        (offset + into.len()) as u64 <= self.len
+            && unsafe { bpf_probe_read_kernel_buf(from, into) }.is_ok()
     }
 }

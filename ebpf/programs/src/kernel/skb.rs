@@ -1,9 +1,11 @@
 //! Socket buffers at tc hooks.
 
-use aya_ebpf::bindings::{__sk_buff, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
+use aya_ebpf::bindings::{
+    __sk_buff, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM,
+};
 use aya_ebpf::helpers::{
-    bpf_check_mtu, bpf_get_socket_cookie, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail, bpf_skb_load_bytes,
-    bpf_skb_store_bytes,
+    bpf_check_mtu, bpf_get_socket_cookie, bpf_redirect, bpf_redirect_peer, bpf_skb_change_tail,
+    bpf_skb_load_bytes, bpf_skb_store_bytes,
 };
 use aya_ebpf::programs::TcContext;
 use skep_abi::{Be16, PROTO_TCP};
@@ -107,9 +109,13 @@ impl Skb {
         // SAFETY: the context, and its socket if there is one, are valid for the whole program.
         unsafe {
             let socket = (&raw const (*self.0).__bindgen_anon_2.sk).read_volatile();
-            let is_bound =
-                !socket.is_null() && (&raw const (*socket).src_port).read_volatile() == src_port.get().into();
-            if is_bound { bpf_get_socket_cookie(self.0.cast()) } else { 0 }
+            let is_bound = !socket.is_null()
+                && (&raw const (*socket).src_port).read_volatile() == src_port.get().into();
+            if is_bound {
+                bpf_get_socket_cookie(self.0.cast())
+            } else {
+                0
+            }
         }
     }
 
@@ -123,7 +129,9 @@ impl Skb {
     #[inline(always)]
     pub fn set_for_host(self, is_for_host: bool) {
         // SAFETY: the context is valid for the whole program.
-        unsafe { (&raw mut (*self.0).tc_index).write_volatile(if is_for_host { FOR_HOST } else { 0 }) };
+        unsafe {
+            (&raw mut (*self.0).tc_index).write_volatile(if is_for_host { FOR_HOST } else { 0 })
+        };
     }
 
     /// Whether a pod's packet leaves the node only because netfilter has changed its destination.
@@ -166,10 +174,24 @@ impl Skb {
 
     /// Writes bytes. See [`PacketMut::write`] for `changes_sum`.
     #[inline(always)]
-    pub fn store<T: ?Sized>(self, offset: usize, bytes: &T, changes_sum: bool) -> Result<(), Malformed> {
-        let (flags, len) = (if changes_sum { BPF_F_RECOMPUTE_CSUM } else { 0 }, size_of_val(bytes) as u32);
+    pub fn store<T: ?Sized>(
+        self,
+        offset: usize,
+        bytes: &T,
+        changes_sum: bool,
+    ) -> Result<(), Malformed> {
+        let flags = if changes_sum { BPF_F_RECOMPUTE_CSUM } else { 0 };
+        let len = size_of_val(bytes) as u32;
         // SAFETY: the helper reads `len` bytes.
-        succeeded(unsafe { bpf_skb_store_bytes(self.0, offset as u32, (&raw const *bytes).cast(), len, flags.into()) })
+        succeeded(unsafe {
+            bpf_skb_store_bytes(
+                self.0,
+                offset as u32,
+                (&raw const *bytes).cast(),
+                len,
+                flags.into(),
+            )
+        })
     }
 
     /// Cuts the frame, or pads it with zeros.
@@ -186,12 +208,17 @@ impl Skb {
         if self.gso_size() == 0 {
             return self.len().wrapping_sub(ETH_LEN as u32).min(u16::MAX.into()) as u16;
         }
-        let offset = if ip.proto == PROTO_TCP { self.words(ip.l4 + 12) } else { None };
+        let offset = if ip.proto == PROTO_TCP {
+            self.words(ip.l4 + 12)
+        } else {
+            None
+        };
         let transport = offset.map_or(8, |[word]| (word as usize & 0xf0) >> 2);
         // Older kernels give an IPv6 packet of BIG TCP a jumbo payload option (RFC 2675), which its
         // segments do not have.
         let is_jumbo = self.len() > u16::MAX.into() && !ip.v4 && ip.options_len() == JUMBO_LEN;
-        (ip.l4 - ETH_LEN + transport - if is_jumbo { JUMBO_LEN } else { 0 }) as u16 + self.gso_size() as u16
+        (ip.l4 - ETH_LEN + transport - if is_jumbo { JUMBO_LEN } else { 0 }) as u16
+            + self.gso_size() as u16
     }
 
     /// The MTU of an interface if the packet or one of its segments exceeds it; otherwise 0.
@@ -212,7 +239,14 @@ impl Packet for Skb {
     #[inline(always)]
     fn read(&self, offset: usize, into: &mut [u8]) -> bool {
         // SAFETY: the helper writes `into`.
-        unsafe { bpf_skb_load_bytes(self.0.cast(), offset as u32, into.as_mut_ptr().cast(), into.len() as u32) == 0 }
+        unsafe {
+            bpf_skb_load_bytes(
+                self.0.cast(),
+                offset as u32,
+                into.as_mut_ptr().cast(),
+                into.len() as u32,
+            ) == 0
+        }
     }
 
     #[inline(always)]
@@ -222,25 +256,45 @@ impl Packet for Skb {
         if at.wrapping_add(N) as usize <= self.ctx().data_end() {
             // SAFETY: the words are within the packet. The verifier allows unaligned loads on amd64
             // and arm64, where `read_unaligned` would load single bytes.
-            return Some(core::array::from_fn(|index| unsafe { at.add(index).read_volatile() }));
+            return Some(core::array::from_fn(|index| unsafe {
+                at.add(index).read_volatile()
+            }));
         }
         let mut words = [0; N];
         // SAFETY: the slice covers the words, and any bytes are valid.
-        self.read(offset, unsafe { core::slice::from_raw_parts_mut(words.as_mut_ptr().cast(), 4 * N) }).then_some(words)
+        self.read(offset, unsafe {
+            core::slice::from_raw_parts_mut(words.as_mut_ptr().cast(), 4 * N)
+        })
+        .then_some(words)
     }
 }
 
 impl PacketMut for Skb {
     #[inline(always)]
-    fn write<const N: usize>(&mut self, offset: usize, words: &[u32; N], changes_sum: bool) -> Result<(), Malformed> {
+    fn write<const N: usize>(
+        &mut self,
+        offset: usize,
+        words: &[u32; N],
+        changes_sum: bool,
+    ) -> Result<(), Malformed> {
         self.store(offset, words, changes_sum)
     }
 
     /// Only the helper knows whether the checksum is partial.
     #[inline(always)]
-    fn update_checksum(&mut self, offset: usize, by: u16, is_pseudo: bool, is_udp: bool) -> Result<(), Malformed> {
-        let flags = (u32::from(is_pseudo) * BPF_F_PSEUDO_HDR) | (u32::from(is_udp) * BPF_F_MARK_MANGLED_0) | 4;
-        self.ctx().l4_csum_replace(offset, 0, by.into(), flags.into()).map_err(|_| Malformed)
+    fn update_checksum(
+        &mut self,
+        offset: usize,
+        by: u16,
+        is_pseudo: bool,
+        is_udp: bool,
+    ) -> Result<(), Malformed> {
+        let flags = (u32::from(is_pseudo) * BPF_F_PSEUDO_HDR)
+            | (u32::from(is_udp) * BPF_F_MARK_MANGLED_0)
+            | 4;
+        self.ctx()
+            .l4_csum_replace(offset, 0, by.into(), flags.into())
+            .map_err(|_| Malformed)
     }
 }
 
@@ -278,5 +332,9 @@ pub fn succeeded(result: i64) -> Result<(), Malformed> {
 #[inline(always)]
 pub fn bounded<const MAX: usize>(len: u32) -> Result<usize, Malformed> {
     let last = core::hint::black_box((len as usize).wrapping_sub(1));
-    if last < MAX { Ok(last + 1) } else { Err(Malformed) }
+    if last < MAX {
+        Ok(last + 1)
+    } else {
+        Err(Malformed)
+    }
 }

@@ -1,7 +1,9 @@
 //! Lookups of the sockets of the host and of pods.
 
 use aya_ebpf::bindings::bpf_sock;
-use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_sk_storage_get, bpf_skc_lookup_tcp};
+use aya_ebpf::helpers::{
+    bpf_sk_lookup_udp, bpf_sk_release, bpf_sk_storage_get, bpf_skc_lookup_tcp,
+};
 use skep_abi::{Be16, PROTO_TCP, PROTO_UDP, SockOrigin, Tuple};
 use skep_global::global;
 
@@ -24,7 +26,9 @@ pub fn socket_state(skb: Skb, netns: u32, tuple: &Tuple) -> u32 {
 /// Whether the listener for this tuple has a full accept queue. `scratch` must not be on the stack.
 #[global]
 pub fn is_accept_queue_full(skb: Skb, netns: u32, tuple: &Tuple, scratch: &mut u64) -> bool {
-    let Some(layout) = KERNEL_LAYOUT.get(0).filter(|_| is_readable()) else { return false };
+    let Some(layout) = KERNEL_LAYOUT.get(0).filter(|_| is_readable()) else {
+        return false;
+    };
     with_socket(skb, netns, tuple, |socket, state| {
         // SAFETY: the reference is valid. The verifier allows no arithmetic on the pointer, but
         // takes what is read from a map for a number.
@@ -34,7 +38,8 @@ pub fn is_accept_queue_full(skb: Skb, netns: u32, tuple: &Tuple, scratch: &mut u
         };
         *scratch = 0;
         state == TCP_LISTEN
-            && field::<u32>(address, layout.sock_backlog) > field::<u32>(address, layout.sock_backlog_max)
+            && field::<u32>(address, layout.sock_backlog)
+                > field::<u32>(address, layout.sock_backlog_max)
     })
 }
 
@@ -43,27 +48,55 @@ pub fn is_accept_queue_full(skb: Skb, netns: u32, tuple: &Tuple, scratch: &mut u
 #[global]
 pub fn find_called_address(skb: Skb, reply: &Tuple, call: &mut Tuple) -> bool {
     with_socket(skb, NODE_NETNS, reply, |socket, _| {
-        let (storage, none) = ((&raw const SOCK_ORIGIN).cast_mut().cast(), core::ptr::null_mut());
+        let storage = (&raw const SOCK_ORIGIN).cast_mut().cast();
+        let none = core::ptr::null_mut();
         // SAFETY: the socket is referenced, and its storage is freed only after this program.
-        let origin = unsafe { bpf_sk_storage_get(storage, socket.cast(), none, 0).cast::<SockOrigin>().as_ref() };
-        let origin = origin.filter(|origin| origin.backend_port == reply.src_port && origin.backend == reply.src);
-        origin.map(|origin| (call.dst, call.dst_port) = (origin.addr, origin.port)).is_some()
+        let origin = unsafe {
+            bpf_sk_storage_get(storage, socket.cast(), none, 0)
+                .cast::<SockOrigin>()
+                .as_ref()
+        };
+        let origin = origin
+            .filter(|origin| origin.backend_port == reply.src_port && origin.backend == reply.src);
+        origin
+            .map(|origin| (call.dst, call.dst_port) = (origin.addr, origin.port))
+            .is_some()
     })
 }
 
 /// Calls `read` with the socket for a tuple and its state, if there is one.
 #[inline(always)]
-fn with_socket<T: Default>(skb: Skb, netns: u32, tuple: &Tuple, read: impl FnOnce(*mut bpf_sock, u32) -> T) -> T {
-    let v4 = [tuple.src.v4().to_ne(), tuple.dst.v4().to_ne(), tuple.ports()];
+fn with_socket<T: Default>(
+    skb: Skb,
+    netns: u32,
+    tuple: &Tuple,
+    read: impl FnOnce(*mut bpf_sock, u32) -> T,
+) -> T {
+    let v4 = [
+        tuple.src.v4().to_ne(),
+        tuple.dst.v4().to_ne(),
+        tuple.ports(),
+    ];
     // For IPv6, a `Tuple` begins like a `bpf_sock_tuple`.
-    let (key, len) = if tuple.src.is_v4() { (v4.as_ptr(), 12) } else { ((&raw const *tuple).cast(), 36) };
-    let (ctx, key, netns) = (skb.raw().cast(), key.cast_mut().cast(), netns.wrapping_sub(1).into());
+    let (key, len) = if tuple.src.is_v4() {
+        (v4.as_ptr(), 12)
+    } else {
+        ((&raw const *tuple).cast(), 36)
+    };
+    let ctx = skb.raw().cast();
+    let key = key.cast_mut().cast();
+    let netns = netns.wrapping_sub(1).into();
     // SAFETY: the helpers only read the key. The socket is released after it was read.
     unsafe {
         let (socket, state) = match tuple.proto {
             PROTO_TCP => {
                 let socket = bpf_skc_lookup_tcp(ctx, key, len, netns, 0);
-                (socket, socket.as_ref().map_or(0, |socket| (&raw const socket.state).read_volatile()))
+                (
+                    socket,
+                    socket
+                        .as_ref()
+                        .map_or(0, |socket| (&raw const socket.state).read_volatile()),
+                )
             }
             PROTO_UDP => (bpf_sk_lookup_udp(ctx, key, len, netns, 0), TCP_LISTEN),
             _ => return T::default(),

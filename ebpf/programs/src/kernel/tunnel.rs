@@ -16,7 +16,12 @@ const KEY_LEN: u32 = size_of::<bpf_tunnel_key>() as u32;
 /// The tunnel's UDP port.
 #[inline(always)]
 pub fn tunnel_port() -> Be16 {
-    Be16::new(config().map(|config| config.tunnel_port).filter(|port| *port != 0).unwrap_or(TUNNEL_PORT))
+    Be16::new(
+        config()
+            .map(|config| config.tunnel_port)
+            .filter(|port| *port != 0)
+            .unwrap_or(TUNNEL_PORT),
+    )
 }
 
 /// Sends the packet through the tunnel to a node.
@@ -50,11 +55,17 @@ pub fn tunnel_peer(skb: Skb, node: &mut Ip) -> u32 {
     // SAFETY: the struct is made of integers, so zeros are valid.
     let mut key: bpf_tunnel_key = unsafe { core::mem::zeroed() };
     // SAFETY: buffer and key are valid for the call. After a failure, the key is zero.
-    let mut get = |flags: u32| unsafe { bpf_skb_get_tunnel_key(skb.raw(), &raw mut key, KEY_LEN, flags.into()) == 0 };
+    let mut get = |flags: u32| unsafe {
+        bpf_skb_get_tunnel_key(skb.raw(), &raw mut key, KEY_LEN, flags.into()) == 0
+    };
     // The kernel requires the family that the key has.
     let is_v4 = get(0) || !get(BPF_F_TUNINFO_IPV6);
     // SAFETY: both members are integers. The IPv4 address is the first word, in host order.
     let words = unsafe { key.__bindgen_anon_1.remote_ipv6 };
-    *node = if is_v4 { Ip::from_v4(Ip4(words[0].to_be_bytes())) } else { Ip::from_words(words) };
+    *node = if is_v4 {
+        Ip::from_v4(Ip4(words[0].to_be_bytes()))
+    } else {
+        Ip::from_words(words)
+    };
     key.tunnel_id
 }

@@ -5,7 +5,8 @@ use aya_ebpf::bindings::BPF_RB_NO_WAKEUP;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
 use skep_abi::{
-    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_FORWARDED, FlowEvent, Metric, PROTO_TCP, WATCHES_MAX,
+    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_FORWARDED, FlowEvent, Metric, PROTO_TCP,
+    WATCHES_MAX,
 };
 use skep_global::global;
 use skep_logic::{TCP_SYN, Transport, is_wanted};
@@ -32,7 +33,9 @@ pub fn note_decision(skb: Skb, cx: &mut Context, decision: Metric) {
 /// Reports what happened to a packet. A forwarded one opens a connection to a Service.
 #[global]
 pub fn report_packet(cx: &mut Context, verdict: u8, reason: u32) {
-    let (event, tuple, entry) = (&mut cx.event, &cx.flow.tuple, &cx.conn.entry);
+    let event = &mut cx.event;
+    let tuple = &cx.flow.tuple;
+    let entry = &cx.conn.entry;
     *event = FlowEvent {
         src: cx.ip.src,
         dst: cx.ip.dst,
@@ -76,14 +79,24 @@ pub fn report(event: &mut FlowEvent) {
     let mut search = Search { event, watches: 0 };
     // SAFETY: the callback matches the helper's signature, and the context lives on this stack
     // until the call returns.
-    unsafe { bpf_loop(WATCHES_MAX as u32, visit as *mut c_void, (&raw mut search).cast(), 0) };
+    unsafe {
+        bpf_loop(
+            WATCHES_MAX as u32,
+            visit as *mut c_void,
+            (&raw mut search).cast(),
+            0,
+        )
+    };
     if search.watches == 0 {
         return;
     }
     event.watches = search.watches as u8;
     event.time_ns = now_ns();
     // The reader polls: a wakeup per event would slow connections down.
-    if FLOW_EVENTS.output(&*event, BPF_RB_NO_WAKEUP.into()).is_err() {
+    if FLOW_EVENTS
+        .output(&*event, BPF_RB_NO_WAKEUP.into())
+        .is_err()
+    {
         count(Metric::FlowEventLost);
     }
 }

@@ -3,8 +3,9 @@
 use aya_ebpf::btf_maps::PerCpuArray;
 use aya_ebpf::macros::btf_map;
 use skep_abi::{
-    Be16, CONFIG_WATCHED, CtKind, FLOW_DROPPED, FLOW_REFUSED, FlowEvent, Ip, KERNEL_EVENTS_PER_SECOND_MAX,
-    KERNEL_LISTEN_OVERFLOW, Metric, PROTO_TCP, REASON_KERNEL, REASON_PORT_UNREACHABLE, REASON_RESET, Tuple,
+    Be16, CONFIG_WATCHED, CtKind, FLOW_DROPPED, FLOW_REFUSED, FlowEvent, Ip,
+    KERNEL_EVENTS_PER_SECOND_MAX, KERNEL_LISTEN_OVERFLOW, Metric, PROTO_TCP, REASON_KERNEL,
+    REASON_PORT_UNREACHABLE, REASON_RESET, Tuple,
 };
 use skep_global::global;
 use skep_logic::{Packet as _, TCP_ACK, TCP_RST, Transport};
@@ -32,23 +33,31 @@ static DROP_RATES: PerCpuArray<[u32; 2], RATE_ROWS> = PerCpuArray::new();
 /// Reports the reply of a Service's backend, before its translation, if it is a refusal.
 #[inline(always)]
 pub fn note_reply(skb: Skb, cx: &mut Context) {
-    if (cx.flow.tcp_flags & TCP_RST != 0 || cx.flow.transport == Transport::Error) && cx.conn.is(CtKind::SERVICE) {
+    if (cx.flow.tcp_flags & TCP_RST != 0 || cx.flow.transport == Transport::Error)
+        && cx.conn.is(CtKind::SERVICE)
+    {
         report_refusal(skb, cx);
     }
 }
 
 #[global]
 fn report_refusal(skb: Skb, cx: &mut Context) {
-    let Some([kind, code, _, _, seq @ ..]) = skb.load::<8>(cx.ip.l4) else { return };
+    let Some([kind, code, _, _, seq @ ..]) = skb.load::<8>(cx.ip.l4) else {
+        return;
+    };
     let reason = match (cx.flow.transport, cx.ip.v4, kind, code) {
         (Transport::Error, true, 3, 3) | (Transport::Error, false, 1, 4) => REASON_PORT_UNREACHABLE,
         // The answer to a SYN has the sequence number 0 (RFC 9293, 3.10.7.1).
-        _ if cx.ip.proto == PROTO_TCP && cx.flow.tcp_flags & TCP_ACK != 0 && u32::from_ne_bytes(seq) == 0 => {
+        _ if cx.ip.proto == PROTO_TCP
+            && cx.flow.tcp_flags & TCP_ACK != 0
+            && u32::from_ne_bytes(seq) == 0 =>
+        {
             REASON_RESET
         }
         _ => return,
     };
-    let (reply, entry) = (&cx.flow.tuple, &cx.conn.entry);
+    let reply = &cx.flow.tuple;
+    let entry = &cx.conn.entry;
     cx.event = FlowEvent {
         src: entry.to.dst,
         src_port: entry.to.dst_port,
@@ -70,7 +79,11 @@ fn report_refusal(skb: Skb, cx: &mut Context) {
 pub fn note_delivery(skb: Skb, cx: &mut Context) {
     if cx.flow.is_syn() {
         let row = &mut cx.listeners[hash(&cx.flow.tuple.dst, cx.flow.tuple.dst_port)];
-        if *row == 0 { *row = UNANSWERED } else { check_listener(skb, cx) }
+        if *row == 0 {
+            *row = UNANSWERED
+        } else {
+            check_listener(skb, cx)
+        }
     }
 }
 
@@ -83,15 +96,44 @@ pub fn note_accepted(cx: &mut Context) {
 #[global]
 fn check_listener(skb: Skb, cx: &mut Context) {
     let row = &mut cx.listeners[hash(&cx.flow.tuple.dst, cx.flow.tuple.dst_port)];
-    *row = UNANSWERED | if *row & UNANSWERED != 0 { SYNS_CHECKED } else { row.saturating_sub(1) };
+    *row = UNANSWERED
+        | if *row & UNANSWERED != 0 {
+            SYNS_CHECKED
+        } else {
+            row.saturating_sub(1)
+        };
     if cx.ip.proto == PROTO_TCP
         && cx.dst.netns != 0
         && is_accept_queue_full(skb, cx.dst.netns, &cx.flow.tuple, &mut cx.socket)
     {
-        let Tuple { src, dst, src_port, dst_port, proto, .. } = cx.flow.tuple;
-        let service = if cx.conn.is(CtKind::SERVICE) { cx.conn.entry.service } else { 0 };
-        cx.event = FlowEvent { src, dst, src_port, dst_port, proto, service, ..FlowEvent::default() };
-        note_kernel_drop(&mut cx.event, &cx.ip.dst, KERNEL_LISTEN_OVERFLOW.into(), skb.len());
+        let Tuple {
+            src,
+            dst,
+            src_port,
+            dst_port,
+            proto,
+            ..
+        } = cx.flow.tuple;
+        let service = if cx.conn.is(CtKind::SERVICE) {
+            cx.conn.entry.service
+        } else {
+            0
+        };
+        cx.event = FlowEvent {
+            src,
+            dst,
+            src_port,
+            dst_port,
+            proto,
+            service,
+            ..FlowEvent::default()
+        };
+        note_kernel_drop(
+            &mut cx.event,
+            &cx.ip.dst,
+            KERNEL_LISTEN_OVERFLOW.into(),
+            skb.len(),
+        );
     }
 }
 
@@ -117,11 +159,21 @@ pub fn note_kernel_drop(event: &mut FlowEvent, owner: &Ip, row: u32, bytes: u32)
 #[global]
 fn may_report_drop(owner: &Ip, now_s: u32) -> bool {
     // All hosts outside the cluster count as one.
-    let row = if remote_flags(owner) == 0 { 0 } else { hash(owner, Be16::new(0)) % RATE_ROWS };
-    let Some(rate) = DROP_RATES.get_ptr_mut(row as u32) else { return false };
+    let row = if remote_flags(owner) == 0 {
+        0
+    } else {
+        hash(owner, Be16::new(0)) % RATE_ROWS
+    };
+    let Some(rate) = DROP_RATES.get_ptr_mut(row as u32) else {
+        return false;
+    };
     // SAFETY: the row belongs to this CPU.
     let [second, events] = unsafe { &mut *rate };
-    *events = if core::mem::replace(second, now_s) == now_s { *events + 1 } else { 1 };
+    *events = if core::mem::replace(second, now_s) == now_s {
+        *events + 1
+    } else {
+        1
+    };
     if *events > KERNEL_EVENTS_PER_SECOND_MAX {
         count(Metric::KernelDropNotReported);
         return false;
@@ -132,5 +184,7 @@ fn may_report_drop(owner: &Ip, now_s: u32) -> bool {
 /// A number below 4,096.
 #[inline(always)]
 fn hash(addr: &Ip, port: Be16) -> usize {
-    ((u64::from(addr.words()[3]) << 16 | u64::from(port.to_ne())).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 52) as usize
+    ((u64::from(addr.words()[3]) << 16 | u64::from(port.to_ne()))
+        .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        >> 52) as usize
 }

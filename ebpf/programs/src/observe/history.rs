@@ -4,8 +4,8 @@
 
 use aya_ebpf::helpers::bpf_jiffies64;
 use skep_abi::{
-    FLOW_FORWARDED, FlowEvent, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX,
-    REMOTE_NODE, REMOTE_PODS, Recent, RecentKey, Tuple,
+    FLOW_FORWARDED, FlowEvent, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, RECENT_GAP_ROW,
+    RECENT_PER_MINUTE_MAX, REMOTE_NODE, REMOTE_PODS, Recent, RecentKey, Tuple,
 };
 use skep_global::global;
 use skep_logic::{TCP_ACK, TCP_SYN, Transport};
@@ -39,7 +39,8 @@ pub fn note_passed(cx: &mut Context) {
 #[inline(always)]
 fn is_sample(cx: &mut Context) -> bool {
     let tuple = &cx.flow.tuple;
-    let words = u64::from(tuple.src.words()[3] ^ tuple.dst.words()[3].rotate_left(16)) << 32 | u64::from(tuple.ports());
+    let words = u64::from(tuple.src.words()[3] ^ tuple.dst.words()[3].rotate_left(16)) << 32
+        | u64::from(tuple.ports());
     let hash = words.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     // SAFETY: the helper takes nothing.
     let stamp = (hash ^ unsafe { bpf_jiffies64() } >> 5) as u32;
@@ -49,10 +50,19 @@ fn is_sample(cx: &mut Context) -> bool {
 /// A datagram is a reply if the opposite direction has an entry.
 #[global]
 fn keep_flow(tuple: &Tuple) {
-    let (proto, verdict) = (tuple.proto, FLOW_FORWARDED);
-    let mut key =
-        RecentKey { src: tuple.dst, dst: tuple.src, port: tuple.src_port, proto, verdict, netns: 0, reason: 0 };
-    let (is_tcp, now_ns) = (proto == PROTO_TCP, coarse_ns());
+    let proto = tuple.proto;
+    let verdict = FLOW_FORWARDED;
+    let mut key = RecentKey {
+        src: tuple.dst,
+        dst: tuple.src,
+        port: tuple.src_port,
+        proto,
+        verdict,
+        netns: 0,
+        reason: 0,
+    };
+    let is_tcp = proto == PROTO_TCP;
+    let now_ns = coarse_ns();
     if refresh(&key, is_tcp.into(), now_ns) {
         return;
     }
@@ -68,8 +78,25 @@ fn keep_flow(tuple: &Tuple) {
 /// Keeps a refusal or a drop, within the rate of `sender`.
 #[global]
 pub fn keep_event(event: &FlowEvent, sender: &Ip, now_ns: u64) {
-    let FlowEvent { src, dst, netns, reason, dst_port: port, proto, verdict, .. } = *event;
-    let key = RecentKey { src, dst, netns, reason, port, proto, verdict };
+    let FlowEvent {
+        src,
+        dst,
+        netns,
+        reason,
+        dst_port: port,
+        proto,
+        verdict,
+        ..
+    } = *event;
+    let key = RecentKey {
+        src,
+        dst,
+        netns,
+        reason,
+        port,
+        proto,
+        verdict,
+    };
     if !refresh(&key, 1, now_ns) {
         add(&key, sender, 1, event.service, now_ns);
     }
@@ -78,7 +105,9 @@ pub fn keep_event(event: &FlowEvent, sender: &Ip, now_ns: u64) {
 /// Updates an entry. False if there is none.
 #[inline(always)]
 fn refresh(key: &RecentKey, more: u32, now_ns: u64) -> bool {
-    let Some(recent) = RECENT.get_ptr_mut(key) else { return false };
+    let Some(recent) = RECENT.get_ptr_mut(key) else {
+        return false;
+    };
     // SAFETY: the pointer is valid for the element. If another CPU
     // writes at the same time, the count is too low.
     let recent = unsafe { &mut *recent };
@@ -94,22 +123,40 @@ fn refresh(key: &RecentKey, more: u32, now_ns: u64) -> bool {
 fn add(key: &RecentKey, sender: &Ip, first: u32, service: u32, time_ns: u64) {
     let is_known = remote_flags(sender) & (REMOTE_PODS | REMOTE_NODE) != 0;
     let [_, b, _, d] = if is_known { sender.words() } else { [0; 4] };
-    let hash = (u64::from(b) << 32 | u64::from(d) ^ key.netns).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
+    let hash =
+        (u64::from(b) << 32 | u64::from(d) ^ key.netns).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
     let row = (hash as u32 & !1 | u32::from(key.verdict == FLOW_FORWARDED)) % (RECENT_GAP_ROW - 1);
-    let Some(rate) = RECENT_RATES.get_ptr_mut(row) else { return };
+    let Some(rate) = RECENT_RATES.get_ptr_mut(row) else {
+        return;
+    };
     // SAFETY: as in `refresh`.
     let rate = unsafe { &mut *rate };
     let minutes = (time_ns / NS_PER_MINUTE) as u32;
     let minute = minutes << 16;
-    let added = if *rate & !0xffff == minute { *rate & 0xffff } else { 0 };
+    let added = if *rate & !0xffff == minute {
+        *rate & 0xffff
+    } else {
+        0
+    };
     if added >= RECENT_PER_MINUTE_MAX {
         count(Metric::FlowNotKept);
-        if let Some(gap) = RECENT_RATES.get_ptr_mut(RECENT_GAP_ROW).filter(|_| key.verdict == FLOW_FORWARDED) {
+        if let Some(gap) = RECENT_RATES
+            .get_ptr_mut(RECENT_GAP_ROW)
+            .filter(|_| key.verdict == FLOW_FORWARDED)
+        {
             // SAFETY: the pointer is valid for the row.
             unsafe { *gap = minutes + 1 };
         }
         return;
     }
     *rate = minute | (added + 1);
-    let _ = RECENT.insert(key, Recent { time_ns, count: first, service }, 0);
+    let _ = RECENT.insert(
+        key,
+        Recent {
+            time_ns,
+            count: first,
+            service,
+        },
+        0,
+    );
 }

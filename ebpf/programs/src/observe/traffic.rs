@@ -3,7 +3,8 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
-    CONFIG_METERED, CT_CHAINED, CT_METERED, CtEntry, CtKind, Metric, OWNER_OUTSIDE, PROTO_TCP, TrafficBytes, TrafficKey,
+    CONFIG_METERED, CT_CHAINED, CT_METERED, CtEntry, CtKind, Metric, OWNER_OUTSIDE, PROTO_TCP,
+    TrafficBytes, TrafficKey,
 };
 use skep_global::global;
 use skep_logic::{Packet, Part, Transport};
@@ -20,7 +21,9 @@ const DATAGRAM_HEADER_LEN: u32 = 8;
 pub fn choose_metering(cx: &mut Context) {
     let is_ours = match cx.conn.entry.kind {
         CtKind::SERVICE => cx.is_from_pod() || cx.new.owners[0] == OWNER_OUTSIDE,
-        CtKind::MASQUERADE => cx.new.original.proto != PROTO_TCP && cx.conn.entry.flags & CT_CHAINED == 0,
+        CtKind::MASQUERADE => {
+            cx.new.original.proto != PROTO_TCP && cx.conn.entry.flags & CT_CHAINED == 0
+        }
         _ => false,
     };
     if is_ours && cx.is_on(CONFIG_METERED) {
@@ -32,7 +35,9 @@ pub fn choose_metering(cx: &mut Context) {
 #[inline(always)]
 pub fn meter_packet(packet: &impl Packet, frame_len: u32, cx: &Context) {
     let header_len = if cx.flow.has_data {
-        packet.words(cx.ip.l4 + 12).map_or(0, |[word]| (word & 0xf0) >> 2)
+        packet
+            .words(cx.ip.l4 + 12)
+            .map_or(0, |[word]| (word & 0xf0) >> 2)
     } else if cx.ip.part == Part::Later {
         0
     } else if cx.ip.proto != PROTO_TCP && cx.flow.transport != Transport::Error {
@@ -40,13 +45,23 @@ pub fn meter_packet(packet: &impl Packet, frame_len: u32, cx: &Context) {
     } else {
         return;
     };
-    let Some(bytes) = CT_BYTES.get_ptr_mut(cx.conn.entry.row) else { return };
+    let Some(bytes) = CT_BYTES.get_ptr_mut(cx.conn.entry.row) else {
+        return;
+    };
     // Short frames are padded, and the IP header of BIG TCP has no length.
     let len = frame_len.saturating_sub(cx.ip.l4 as u32);
-    let len = if frame_len > u16::MAX.into() { len } else { len.min(cx.ip.payload_len.into()) };
+    let len = if frame_len > u16::MAX.into() {
+        len
+    } else {
+        len.min(cx.ip.payload_len.into())
+    };
     // SAFETY: the pointer is valid for the row.
     unsafe {
-        let counter = if cx.conn.is_reply() { &raw mut (*bytes).received } else { &raw mut (*bytes).sent };
+        let counter = if cx.conn.is_reply() {
+            &raw mut (*bytes).received
+        } else {
+            &raw mut (*bytes).sent
+        };
         atomic_add_u64(counter, len.saturating_sub(header_len).into());
     }
 }
@@ -54,7 +69,10 @@ pub fn meter_packet(packet: &impl Packet, frame_len: u32, cx: &Context) {
 /// Moves the bytes of a connection whose row this CPU owns.
 #[global]
 pub fn settle_connection(entry: &CtEntry) {
-    let (Some(row), Some(bytes)) = (CONNTRACK.get(entry.row), CT_BYTES.get_ptr_mut(entry.row)) else { return };
+    let (Some(row), Some(bytes)) = (CONNTRACK.get(entry.row), CT_BYTES.get_ptr_mut(entry.row))
+    else {
+        return;
+    };
     // SAFETY: the pointer is valid for the row, whose connection no packet finds any more.
     let bytes = unsafe { &mut *bytes };
     if bytes.sent | bytes.received != 0 {
@@ -74,7 +92,9 @@ pub fn add_traffic(key: &TrafficKey, bytes: &TrafficBytes) {
         // Another CPU may have added it meanwhile.
         total = TRAFFIC.get_ptr_mut(key);
     }
-    let Some(total) = total else { return count(Metric::TrafficNotKept) };
+    let Some(total) = total else {
+        return count(Metric::TrafficNotKept);
+    };
     // SAFETY: the pointer is valid for the element.
     unsafe {
         atomic_add_u64(&raw mut (*total).sent, bytes.sent);

@@ -2,8 +2,8 @@
 //! by that address.
 
 use skep_abi::{
-    CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, Metric, PROTO_ICMPV6, PROTO_UDP, REMOTE_NODE,
-    REMOTE_PODS, REMOTE_TUNNEL,
+    CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CONFIG_MIXED_ROUTING, Metric, PROTO_ICMPV6, PROTO_UDP,
+    REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL,
 };
 use skep_global::global;
 use skep_logic::{Malformed, Packet as _, Transport};
@@ -14,7 +14,9 @@ use crate::kernel::tunnel::{tunnel_peer, tunnel_port};
 use crate::maps::config;
 use crate::rare::fragment::is_release;
 use crate::step::{Step, drop_if};
-use crate::table::address::{IN_CLUSTER, find_egress, find_endpoint, is_pods, remote, remote_flags};
+use crate::table::address::{
+    IN_CLUSTER, find_egress, find_endpoint, is_pods, remote, remote_flags,
+};
 
 /// A packet from a pod must have that pod's addresses.
 #[inline(always)]
@@ -23,11 +25,18 @@ pub fn from_pod(skb: Skb, cx: &mut Context) -> Step {
     // A redirect keeps the tag, so the pod would choose the VLAN on the external interface.
     drop_if(skb.is_of_vlan(), Metric::DropMalformed)?;
     find_endpoint(&cx.ip.src, &mut cx.src);
-    let ([start, end], own) = (skb.words(6).ok_or(Malformed)?, cx.src.macs());
+    let [start, end] = skb.words(6).ok_or(Malformed)?;
+    let own = cx.src.macs();
     let has_own_mac = start == own[0] && end as u16 == own[1] as u16;
-    drop_if(cx.src.ifindex != skb.ifindex() || !has_own_mac, Metric::DropSpoofed)?;
+    drop_if(
+        cx.src.ifindex != skb.ifindex() || !has_own_mac,
+        Metric::DropSpoofed,
+    )?;
     // A pod is no router, so its errors are only about packets that it has received itself.
-    drop_if(cx.flow.transport == Transport::Error && cx.flow.tuple.src != cx.ip.src, Metric::DropMalformed)?;
+    drop_if(
+        cx.flow.transport == Transport::Error && cx.flow.tuple.src != cx.ip.src,
+        Metric::DropMalformed,
+    )?;
     destination(cx, false);
     Ok(())
 }
@@ -40,7 +49,11 @@ pub fn from_interface(skb: Skb, cx: &mut Context) -> Step {
     let is_spoofed = if cx.overlay == 0 || cx.is_on(CONFIG_MIXED_ROUTING) {
         is_of_local_pods(cx)
     } else {
-        let nodes = if cx.is_on(CONFIG_ENCRYPTED) && cx.is_to_pod() { REMOTE_NODE } else { 0 };
+        let nodes = if cx.is_on(CONFIG_ENCRYPTED) && cx.is_to_pod() {
+            REMOTE_NODE
+        } else {
+            0
+        };
         // `skep net explain` cannot make outer headers, so it runs this for the tunnel too.
         skb.ifindex() != cx.overlay && remote_flags(&cx.ip.src) & (REMOTE_PODS | nodes) != 0
     };
@@ -67,7 +80,10 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
         }
         // Other protocols have no use in the tunnel, and no source address to check.
         drop_if(!is_ip, Metric::DropTunnelSource)?;
-        drop_if(tunnel_peer(skb, &mut cx.node) != config().ok_or(Malformed)?.vni, Metric::DropTunnelId)?;
+        drop_if(
+            tunnel_peer(skb, &mut cx.node) != config().ok_or(Malformed)?.vni,
+            Metric::DropTunnelId,
+        )?;
         drop_if(!may_tunnel(cx), Metric::DropTunnelSource)?;
     }
     find_endpoint(&cx.ip.dst, &mut cx.dst);
@@ -79,8 +95,9 @@ pub fn from_tunnel(skb: Skb, cx: &mut Context, is_ip: bool) -> Step {
 fn may_tunnel(cx: &Context) -> bool {
     match remote(&cx.ip.src).filter(|source| source.flags & (REMOTE_PODS | REMOTE_NODE) != 0) {
         Some(source) if source.node == cx.node => true,
-        source => remote(&cx.node)
-            .is_some_and(|node| node.flags & REMOTE_NODE != 0 && source.is_none_or(|source| source.id == node.id)),
+        source => remote(&cx.node).is_some_and(|node| {
+            node.flags & REMOTE_NODE != 0 && source.is_none_or(|source| source.id == node.id)
+        }),
     }
 }
 
@@ -88,14 +105,23 @@ fn may_tunnel(cx: &Context) -> bool {
 /// connection translates it to.
 #[global]
 pub fn destination(cx: &mut Context, is_translated: bool) {
-    let addr = if is_translated { &cx.conn.entry.to.dst } else { &cx.ip.dst };
+    let addr = if is_translated {
+        &cx.conn.entry.to.dst
+    } else {
+        &cx.ip.dst
+    };
     cx.remote = 0;
     if find_endpoint(addr, &mut cx.dst) {
         cx.remote = IN_CLUSTER | REMOTE_PODS;
     } else if (cx.overlay != 0 || cx.is_from_pod())
         && let Some(prefix) = remote(addr)
     {
-        cx.remote = IN_CLUSTER | if cx.overlay == 0 { prefix.flags & !REMOTE_TUNNEL } else { prefix.flags };
+        cx.remote = IN_CLUSTER
+            | if cx.overlay == 0 {
+                prefix.flags & !REMOTE_TUNNEL
+            } else {
+                prefix.flags
+            };
         cx.node = prefix.node;
     }
 }
@@ -110,7 +136,10 @@ pub fn has_tunnel_port(cx: &Context) -> bool {
 /// the receiver would trust its content.
 #[inline(always)]
 pub fn guard_tunnel(cx: &Context) -> Step {
-    drop_if(has_tunnel_port(cx) && cx.remote & REMOTE_PODS == 0, Metric::DropTunnelPort)
+    drop_if(
+        has_tunnel_port(cx) && cx.remote & REMOTE_PODS == 0,
+        Metric::DropTunnelPort,
+    )
 }
 
 /// Drops a packet on its way out of an external interface that should have been encrypted. Until
@@ -121,7 +150,11 @@ pub fn guard_encryption(cx: &Context) -> Step {
         return Ok(());
     }
     let to = remote_flags(&cx.ip.dst);
-    let is_exposed = if cx.is_from_pod() { to & REMOTE_NODE != 0 || !is_pods(&cx.ip.src) } else { has_tunnel_port(cx) };
+    let is_exposed = if cx.is_from_pod() {
+        to & REMOTE_NODE != 0 || !is_pods(&cx.ip.src)
+    } else {
+        has_tunnel_port(cx)
+    };
     drop_if(to & REMOTE_PODS != 0 || is_exposed, Metric::DropUnencrypted)
 }
 
@@ -134,6 +167,10 @@ pub fn guard_transit(cx: &mut Context) -> Step {
         return drop_if(cx.ip.proto != PROTO_ICMPV6, Metric::DropNoRoute);
     }
     // A pod's packet that leaves through a node other than its gateway would keep its address.
-    let leaves = cx.is_on(CONFIG_MASQUERADE) && is_pods(&cx.ip.src) && remote_flags(&cx.ip.dst) == 0;
-    drop_if(leaves && !find_egress(&cx.ip.src, &mut cx.egress), Metric::DropNoGateway)
+    let leaves =
+        cx.is_on(CONFIG_MASQUERADE) && is_pods(&cx.ip.src) && remote_flags(&cx.ip.dst) == 0;
+    drop_if(
+        leaves && !find_egress(&cx.ip.src, &mut cx.egress),
+        Metric::DropNoGateway,
+    )
 }

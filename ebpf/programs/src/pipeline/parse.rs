@@ -37,7 +37,11 @@ pub fn parse_headers(skb: Skb, ip: &mut IpHeader, flow: &mut Flow) -> Step {
     let is_ip = ip.read(&skb);
     if is_ip != Ok(true) {
         (*ip, flow.transport) = (IpHeader::default(), Transport::Truncated);
-        return Err(if is_ip.is_ok() { Stop::PASS } else { Metric::DropMalformed.into() });
+        return Err(if is_ip.is_ok() {
+            Stop::PASS
+        } else {
+            Metric::DropMalformed.into()
+        });
     }
     if !flow.read(&skb, ip) {
         parse_rare(skb, ip, flow);

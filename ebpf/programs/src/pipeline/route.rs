@@ -2,7 +2,8 @@
 
 use aya_ebpf::bindings::{BPF_FIB_LOOKUP_DIRECT, BPF_FIB_LOOKUP_OUTPUT, BPF_FIB_LOOKUP_SRC};
 use skep_abi::{
-    CONFIG_CUSTOM_ROUTING, CONFIG_EGRESS, CONFIG_FOREIGN, Ip, Ip4, Metric, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL,
+    CONFIG_CUSTOM_ROUTING, CONFIG_EGRESS, CONFIG_FOREIGN, Ip, Ip4, Metric, REMOTE_NODE,
+    REMOTE_PODS, REMOTE_TUNNEL,
 };
 use skep_global::global;
 use skep_logic::{Transport, set_hops};
@@ -25,19 +26,29 @@ const DSR_HOPS: u8 = 255;
 /// answers it, if it is too large, or has no route through an external interface.
 #[global]
 pub fn route_packet(skb: Skb, cx: &mut Context) -> Step {
-    if cx.remote & REMOTE_TUNNEL != 0 && (cx.remote & REMOTE_PODS == 0 || leads_to(skb, cx, cx.overlay)) {
+    if cx.remote & REMOTE_TUNNEL != 0
+        && (cx.remote & REMOTE_PODS == 0 || leads_to(skb, cx, cx.overlay))
+    {
         tunnel(skb, cx)?;
     } else if find(skb, cx) {
-        let (is_uplink, leaves) = (INTERFACES.contains(cx.route.fib.ifindex), cx.is_from_pod() && cx.remote == 0);
+        let is_uplink = INTERFACES.contains(cx.route.fib.ifindex);
+        let leaves = cx.is_from_pod() && cx.remote == 0;
         // The host's netfilter rules for a secondary interface must see the packets of pods.
-        if (is_uplink && !(cx.is_from_pod() && is_secondary(cx.route.fib.ifindex))) || cx.is_on(CONFIG_FOREIGN) {
+        if (is_uplink && !(cx.is_from_pod() && is_secondary(cx.route.fib.ifindex)))
+            || cx.is_on(CONFIG_FOREIGN)
+        {
             note_decision(skb, cx, Metric::PodToLink);
             if leaves && cx.is_on(CONFIG_EGRESS) && !cx.conn.is_reply() {
                 route_to_gateway(skb, cx)?;
             }
             // The kernel reports a dead neighbour only if it has routed the packet itself.
-            if leaves && cx.flow.opens && !cx.is_on(CONFIG_CUSTOM_ROUTING) && cx.route.next_hop() == cx.ip.dst {
-                return deliver::hop(skb, cx).and_then(|()| redirect_unrouted(cx.route.fib.ifindex));
+            if leaves
+                && cx.flow.opens
+                && !cx.is_on(CONFIG_CUSTOM_ROUTING)
+                && cx.route.next_hop() == cx.ip.dst
+            {
+                return deliver::hop(skb, cx)
+                    .and_then(|()| redirect_unrouted(cx.route.fib.ifindex));
             }
             return deliver::to_next_hop(skb, cx, is_uplink && !leaves);
         }
@@ -55,14 +66,24 @@ pub fn find(skb: Skb, cx: &mut Context) -> bool {
 
 #[global]
 fn find_as_linux(skb: Skb, cx: &mut Context, len: u16) -> bool {
-    let from = if cx.is_rewritten { &cx.arrived } else { &cx.flow.tuple };
-    cx.route.ask_for(skb.ifindex(), &cx.ip, from, &cx.flow.tuple, len).find(skb, &cx.ip.dst, 0)
+    let from = if cx.is_rewritten {
+        &cx.arrived
+    } else {
+        &cx.flow.tuple
+    };
+    cx.route
+        .ask_for(skb.ifindex(), &cx.ip, from, &cx.flow.tuple, len)
+        .find(skb, &cx.ip.dst, 0)
 }
 
 /// Delivers the packet to its local pod. If the routes lead elsewhere, the host stack gets it.
 #[inline(always)]
 pub fn route_to_pod(skb: Skb, cx: &mut Context) -> Step {
-    if leads_to(skb, cx, cx.dst.ifindex) { deliver::to_pod(skb, cx) } else { Ok(()) }
+    if leads_to(skb, cx, cx.dst.ifindex) {
+        deliver::to_pod(skb, cx)
+    } else {
+        Ok(())
+    }
 }
 
 /// Whether the route to a pod leads through the interface of Skep's own route.
@@ -73,17 +94,33 @@ fn leads_to(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
 
 #[global]
 fn is_route_unchanged(skb: Skb, cx: &mut Context, ifindex: u32) -> bool {
-    let len = if cx.is_rewritten || !cx.ip.unfragmented { ANY_LEN } else { skb.packet_len(&cx.ip) };
-    if find_as_linux(skb, cx, len) { cx.route.fib.ifindex == ifindex } else { cx.route.is_encapsulated() }
+    let len = if cx.is_rewritten || !cx.ip.unfragmented {
+        ANY_LEN
+    } else {
+        skb.packet_len(&cx.ip)
+    };
+    if find_as_linux(skb, cx, len) {
+        cx.route.fib.ifindex == ifindex
+    } else {
+        cx.route.is_encapsulated()
+    }
 }
 
 /// Finds the address from which the host would send to `cx.conn.entry.to`, by the route of the
 /// packet, and puts it into `cx.egress`. `out` is the outgoing interface, or 0 if that is unknown.
 #[global]
 pub fn find_source(skb: Skb, cx: &mut Context, out: u32) -> bool {
-    let (to, route, v4) = (&cx.conn.entry.to, &mut cx.route, cx.ip.v4);
-    let from = if cx.src.ifindex == 0 { skb.ifindex() } else { cx.src.ifindex };
-    if route.ask_for(from, &cx.ip, &cx.flow.tuple, to, ANY_LEN).find(skb, &to.dst, BPF_FIB_LOOKUP_SRC)
+    let to = &cx.conn.entry.to;
+    let route = &mut cx.route;
+    let v4 = cx.ip.v4;
+    let from = if cx.src.ifindex == 0 {
+        skb.ifindex()
+    } else {
+        cx.src.ifindex
+    };
+    if route
+        .ask_for(from, &cx.ip, &cx.flow.tuple, to, ANY_LEN)
+        .find(skb, &to.dst, BPF_FIB_LOOKUP_SRC)
         && (out == 0 || out == route.fib.ifindex)
     {
         cx.egress.addr = route.source(v4);
@@ -93,8 +130,14 @@ pub fn find_source(skb: Skb, cx: &mut Context, out: u32) -> bool {
         }
     }
     // The kernel lacks the flag, or the host stack has taken another route.
-    let is_routed = out == 0 && route.ask(from, &cx.ip.src, &to.dst, ANY_LEN).find(skb, &to.dst, 0);
-    let is_found = find_interface(if is_routed { route.fib.ifindex } else { out }, &mut cx.interface);
+    let is_routed = out == 0
+        && route
+            .ask(from, &cx.ip.src, &to.dst, ANY_LEN)
+            .find(skb, &to.dst, 0);
+    let is_found = find_interface(
+        if is_routed { route.fib.ifindex } else { out },
+        &mut cx.interface,
+    );
     cx.egress.addr = cx.interface.addr(v4);
     is_found && !cx.egress.addr.is_none()
 }
@@ -109,17 +152,27 @@ pub fn route_to_backend(skb: Skb, cx: &mut Context) -> Step {
 /// takes a route of its client's interface.
 #[global]
 pub fn route_to_client(skb: Skb, cx: &mut Context) -> Step {
-    let (ifindex, len) = (cx.conn.entry.ifindex, if cx.ip.unfragmented { skb.packet_len(&cx.ip) } else { ANY_LEN });
+    let ifindex = cx.conn.entry.ifindex;
+    let len = if cx.ip.unfragmented {
+        skb.packet_len(&cx.ip)
+    } else {
+        ANY_LEN
+    };
     let is_direct = find_as_linux(skb, cx, len) && cx.route.fib.ifindex == ifindex;
     let is_own = !is_direct && has_own_route(skb, cx);
     let is_routed = is_direct
         || if is_own {
             find_as_linux(skb, cx, len)
         } else {
-            find_by_interface(skb, cx, len) || (cx.route.exceeded_mtu() == 0 && find_as_linux(skb, cx, len))
+            find_by_interface(skb, cx, len)
+                || (cx.route.exceeded_mtu() == 0 && find_as_linux(skb, cx, len))
         };
     if is_routed {
-        deliver::to_next_hop(skb, cx, cx.route.fib.ifindex == ifindex && ifindex != cx.overlay)
+        deliver::to_next_hop(
+            skb,
+            cx,
+            cx.route.fib.ifindex == ifindex && ifindex != cx.overlay,
+        )
     } else if (!is_own && cx.route.is_local()) || cx.route.is_encapsulated() {
         deliver::hop(skb, cx).and_then(|()| redirect_unrouted(ifindex))
     } else {
@@ -133,19 +186,24 @@ pub fn has_own_route(skb: Skb, cx: &mut Context) -> bool {
     if !find_as_linux(skb, cx, ANY_LEN) {
         // The kernel reports some rules that reject as a missing route.
         return !cx.route.is_local()
-            || cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find(
-                skb,
-                &cx.ip.dst,
-                BPF_FIB_LOOKUP_DIRECT,
-            );
+            || cx
+                .route
+                .ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN)
+                .find(skb, &cx.ip.dst, BPF_FIB_LOOKUP_DIRECT);
     }
     let ifindex = cx.route.fib.ifindex;
     // Only a default route leads to these reserved addresses (RFC 1112, RFC 4291).
-    cx.key.dst = if cx.ip.v4 { Ip::from_v4(Ip4([240, 255, 0, 1])) } else { Ip::from_words([0x40, 0, 0, 1]) };
+    cx.key.dst = if cx.ip.v4 {
+        Ip::from_v4(Ip4([240, 255, 0, 1]))
+    } else {
+        Ip::from_words([0x40, 0, 0, 1])
+    };
     cx.key.src = cx.route.next_hop();
     // Of several next hops, this finds the one on the interface.
     let flags = BPF_FIB_LOOKUP_DIRECT | BPF_FIB_LOOKUP_OUTPUT;
-    !(cx.route.ask(ifindex, &cx.ip.src, &cx.key.dst, ANY_LEN).find(skb, &cx.key.dst, flags)
+    !(cx.route
+        .ask(ifindex, &cx.ip.src, &cx.key.dst, ANY_LEN)
+        .find(skb, &cx.key.dst, flags)
         && cx.route.fib.ifindex == ifindex
         && cx.route.next_hop() == cx.key.src)
 }
@@ -153,10 +211,16 @@ pub fn has_own_route(skb: Skb, cx: &mut Context) -> bool {
 /// Looks up the route of a reply as for a socket that is bound to its address and interface.
 #[global]
 fn find_by_interface(skb: Skb, cx: &mut Context, len: u16) -> bool {
-    let (ip, route, ifindex) = (&cx.ip, &mut cx.route, cx.conn.entry.ifindex);
+    let ip = &cx.ip;
+    let route = &mut cx.route;
+    let ifindex = cx.conn.entry.ifindex;
     // For IPv6, the flag ignores rules by source address. Without it, the lookup still prefers the
     // interface among routes of one metric.
-    if !route.ask(ifindex, &ip.src, &ip.dst, len).find(skb, &ip.dst, if ip.v4 { BPF_FIB_LOOKUP_OUTPUT } else { 0 }) {
+    if !route.ask(ifindex, &ip.src, &ip.dst, len).find(
+        skb,
+        &ip.dst,
+        if ip.v4 { BPF_FIB_LOOKUP_OUTPUT } else { 0 },
+    ) {
         return false;
     }
     // An IPv6 route through another interface's router yields to this interface's own router.
@@ -166,7 +230,8 @@ fn find_by_interface(skb: Skb, cx: &mut Context, len: u16) -> bool {
         && find_interface(ifindex, &mut cx.interface)
         && !cx.interface.gateway_v6.is_none()
     {
-        (route.fib.ifindex, route.fib.__bindgen_anon_4.ipv6_dst) = (ifindex, cx.interface.gateway_v6.words());
+        (route.fib.ifindex, route.fib.__bindgen_anon_4.ipv6_dst) =
+            (ifindex, cx.interface.gateway_v6.words());
     }
     true
 }
@@ -212,18 +277,28 @@ fn send_via(skb: Skb, cx: &mut Context) -> Step {
     if !find_via(skb, cx) {
         return Ok(());
     }
-    if cx.remote & REMOTE_TUNNEL == 0 { deliver::to_next_hop(skb, cx, true) } else { tunnel(skb, cx) }
+    if cx.remote & REMOTE_TUNNEL == 0 {
+        deliver::to_next_hop(skb, cx, true)
+    } else {
+        tunnel(skb, cx)
+    }
 }
 
 /// Whether that node is behind the tunnel, or the route leads straight to it.
 #[global]
 fn find_via(skb: Skb, cx: &mut Context) -> bool {
     let via = &cx.egress.via;
-    let Some(prefix) = remote(via) else { return false };
+    let Some(prefix) = remote(via) else {
+        return false;
+    };
     (cx.remote, cx.node) = (prefix.flags, prefix.node);
     cx.remote & REMOTE_TUNNEL != 0
-        || (cx.route.ask(skb.ifindex(), &via.any(), via, ANY_LEN).find(skb, via, 0)
-            && remote(&cx.route.next_hop()).is_some_and(|next| next.flags & REMOTE_NODE != 0 && next.id == prefix.id))
+        || (cx
+            .route
+            .ask(skb.ifindex(), &via.any(), via, ANY_LEN)
+            .find(skb, via, 0)
+            && remote(&cx.route.next_hop())
+                .is_some_and(|next| next.flags & REMOTE_NODE != 0 && next.id == prefix.id))
 }
 
 /// Sends the packet through the tunnel, if it fits.
@@ -242,6 +317,11 @@ fn tunnel(skb: Skb, cx: &mut Context) -> Step {
 /// `overlay_egress` can fragment the packet itself.
 #[inline(always)]
 pub fn exceeded_tunnel_mtu(skb: Skb, cx: &Context) -> u16 {
-    let fits = cx.remote & REMOTE_TUNNEL == 0 || (!cx.ip.unfragmented && (cx.node.is_v4() || is_splittable(skb)));
-    if fits { 0 } else { skb.exceeded_mtu(cx.overlay) }
+    let fits = cx.remote & REMOTE_TUNNEL == 0
+        || (!cx.ip.unfragmented && (cx.node.is_v4() || is_splittable(skb)));
+    if fits {
+        0
+    } else {
+        skb.exceeded_mtu(cx.overlay)
+    }
 }

@@ -1,13 +1,13 @@
 //! Stage 3: finds and updates the packet's connection. Later stages add connections through it.
 
 use skep_abi::{
-    Be16, CONFIG_INHERITS, CT_CHAINED, CT_COUNTERS, CT_PICKED_UP, CT_SNAT, CtKind, Metric, PROTO_TCP, PROTO_UDP,
-    REMOTE_PODS, TcProgram, Tuple,
+    Be16, CONFIG_INHERITS, CT_CHAINED, CT_COUNTERS, CT_PICKED_UP, CT_SNAT, CtKind, Metric,
+    PROTO_TCP, PROTO_UDP, REMOTE_PODS, TcProgram, Tuple,
 };
 use skep_global::global;
 use skep_logic::{
-    PORT_TRIES, TCP_ACK, TCP_SYN, Transport, UNPRIVILEGED, first_status, is_closed, is_reopenable, is_tentative,
-    may_keep_port, snat_port,
+    PORT_TRIES, TCP_ACK, TCP_SYN, Transport, UNPRIVILEGED, first_status, is_closed, is_reopenable,
+    is_tentative, may_keep_port, snat_port,
 };
 
 use crate::context::Context;
@@ -20,7 +20,8 @@ use crate::step::{Step, drop_if};
 use crate::table::address::{is_node, remote_flags};
 use crate::table::backend::{answered, attempted, seed};
 use crate::table::conntrack::{
-    Added, abandon, claim, commit, connections_of, find_connection, may_be_tracked, now, reserve, update_connection,
+    Added, abandon, claim, commit, connections_of, find_connection, may_be_tracked, now, reserve,
+    update_connection,
 };
 use crate::table::datagram::{is_traced, trace_datagram};
 use crate::table::inherited::is_inherited;
@@ -99,16 +100,42 @@ pub fn note_handshake(cx: &Context) {
 /// `is_reply` is set if the packet's destination has opened it.
 #[global]
 pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
-    cx.new.original = if is_reply { cx.flow.tuple.reversed() } else { cx.flow.tuple };
-    (cx.new.status, cx.new.verdict, cx.new.acks) = (first_status(&cx.flow, is_reply, cx.now), 0, [0; 2]);
-    let from = if cx.is_from_pod() { REMOTE_PODS } else { remote_flags(&cx.ip.src) };
+    cx.new.original = if is_reply {
+        cx.flow.tuple.reversed()
+    } else {
+        cx.flow.tuple
+    };
+    (cx.new.status, cx.new.verdict, cx.new.acks) =
+        (first_status(&cx.flow, is_reply, cx.now), 0, [0; 2]);
+    let from = if cx.is_from_pod() {
+        REMOTE_PODS
+    } else {
+        remote_flags(&cx.ip.src)
+    };
     // All ports of a range have one share.
-    let port = if kind == CtKind::SERVICE.0 { cx.frontend.port } else { cx.flow.tuple.dst_port };
-    choose_owners(cx, from, !cx.is_inbound() && skb.is_from_host(), port.to_ne());
-    let ifindex = if cx.is_inbound() && from & REMOTE_PODS == 0 { skb.ifindex() } else { 0 };
+    let port = if kind == CtKind::SERVICE.0 {
+        cx.frontend.port
+    } else {
+        cx.flow.tuple.dst_port
+    };
+    choose_owners(
+        cx,
+        from,
+        !cx.is_inbound() && skb.is_from_host(),
+        port.to_ne(),
+    );
+    let ifindex = if cx.is_inbound() && from & REMOTE_PODS == 0 {
+        skb.ifindex()
+    } else {
+        0
+    };
     let entry = &mut cx.conn.entry;
     entry.to.set(&cx.new.original);
-    let flags = if kind == CtKind::PLAIN.0 && cx.flow.is_midstream() { CT_PICKED_UP } else { 0 };
+    let flags = if kind == CtKind::PLAIN.0 && cx.flow.is_midstream() {
+        CT_PICKED_UP
+    } else {
+        0
+    };
     (entry.kind, entry.flags, entry.service, entry.ifindex) = (CtKind(kind), flags, 0, ifindex);
 }
 
@@ -116,19 +143,27 @@ pub fn prepare(skb: Skb, cx: &mut Context, kind: u8, is_reply: bool) {
 /// their destinations has a share. `from` has the sender's [`remote_flags`].
 #[global]
 pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool, dst_port: u32) {
-    let (tuple, seed) = (&cx.flow.tuple, seed());
-    let hash =
-        |word: u32, len: u32| ((u64::from(word ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32 * len) >> 16;
+    let tuple = &cx.flow.tuple;
+    let seed = seed();
+    let hash = |word: u32, len: u32| {
+        ((u64::from(word ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32 * len) >> 16
+    };
     let namespace = |id| OTHER_NODES + 1 + hash(id, GROUPS - OTHER_NODES - 1);
     let target = tuple.dst.words()[3] ^ dst_port;
     let (group, member) = match from {
         _ if cx.is_from_pod() => (namespace(cx.src.namespace), cx.src.ifindex),
-        _ if from & REMOTE_PODS != 0 => (namespace(peer(&tuple.src, u64::MAX).namespace), tuple.src.words()[3]),
+        _ if from & REMOTE_PODS != 0 => (
+            namespace(peer(&tuple.src, u64::MAX).namespace),
+            tuple.src.words()[3],
+        ),
         _ if is_from_host => (HOST, target),
         0 => (OUTSIDE, target),
         _ => (OTHER_NODES, target),
     };
-    cx.new.owners = [group as u16, (GROUPS + hash(member.wrapping_add(group << 8), GROUPS)) as u16];
+    cx.new.owners = [
+        group as u16,
+        (GROUPS + hash(member.wrapping_add(group << 8), GROUPS)) as u16,
+    ];
 }
 
 /// Adds the prepared connection. A translated one gets a source port that nothing else uses. If
@@ -136,13 +171,25 @@ pub fn choose_owners(cx: &mut Context, from: u32, is_from_host: bool, dst_port: 
 #[inline(always)]
 pub fn add(skb: Skb, cx: &mut Context) -> Step {
     choose_metering(cx);
-    add_with(cx, |cx| if cx.conn.is(CtKind::DSR) { Added::Yes } else { allocate_port(skb, cx) })
+    add_with(cx, |cx| {
+        if cx.conn.is(CtKind::DSR) {
+            Added::Yes
+        } else {
+            allocate_port(skb, cx)
+        }
+    })
 }
 
 /// As [`add`], with the source port that the connection has.
 #[inline(always)]
 pub fn add_as_is(cx: &mut Context) -> Step {
-    add_with(cx, |cx| if cx.conn.is(CtKind::DSR) { Added::Yes } else { reserve(&cx.new.original, &cx.conn) })
+    add_with(cx, |cx| {
+        if cx.conn.is(CtKind::DSR) {
+            Added::Yes
+        } else {
+            reserve(&cx.new.original, &cx.conn)
+        }
+    })
 }
 
 #[inline(always)]
@@ -158,7 +205,10 @@ fn add_with(cx: &mut Context, reserve: impl FnOnce(&mut Context) -> Added) -> St
         abandon(&mut cx.conn);
     }
     drop_if(added == Added::NoRoom, Metric::DropTableFull)?;
-    drop_if(added == Added::Taken && !find_connection(&cx.flow.tuple, &mut cx.conn, cx.now), Metric::DropNatPorts)
+    drop_if(
+        added == Added::Taken && !find_connection(&cx.flow.tuple, &mut cx.conn, cx.now),
+        Metric::DropNatPorts,
+    )
 }
 
 /// Whether a connection has the replies to `cx.conn`'s translated tuple. It is then in `cx.clash`.
@@ -184,11 +234,17 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
     if cx.conn.is(CtKind::PLAIN) {
         return reserve(&cx.new.original, &cx.conn);
     }
-    if config().is_none_or(|config| config.nat_port_min > config.nat_port_max) || cx.conn.entry.to.src.is_none() {
+    if config().is_none_or(|config| config.nat_port_min > config.nat_port_max)
+        || cx.conn.entry.to.src.is_none()
+    {
         return Added::Taken;
     }
     if cx.flow.is_generic() {
-        return if has_clash(cx, false, false) { Added::Taken } else { reserve(&cx.new.original, &cx.conn) };
+        return if has_clash(cx, false, false) {
+            Added::Taken
+        } else {
+            reserve(&cx.new.original, &cx.conn)
+        };
     }
     let may_keep = cx.conn.entry.flags & CT_SNAT == 0 && cx.conn.is(CtKind::SERVICE);
     for attempt in 0..=PORT_TRIES {
@@ -199,8 +255,11 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
         }
         // A SYN flood must not hold all ports towards a backend.
         let insists = attempt == PORT_TRIES && cx.is_inbound() && cx.flow.is_syn();
-        if !has_clash(cx, (attempt == 0 && may_keep) || attempt > TRIES_FREE, insists)
-            && !is_masqueraded(cx)
+        if !has_clash(
+            cx,
+            (attempt == 0 && may_keep) || attempt > TRIES_FREE,
+            insists,
+        ) && !is_masqueraded(cx)
             && !has_other_owner(skb, cx)
         {
             match reserve(&cx.new.original, &cx.conn) {
@@ -210,15 +269,24 @@ fn allocate_port(skb: Skb, cx: &mut Context) -> Added {
         }
     }
     cx.conn.entry.to.src_port = cx.new.original.src_port;
-    if may_keep { reserve(&cx.new.original, &cx.conn) } else { Added::Taken }
+    if may_keep {
+        reserve(&cx.new.original, &cx.conn)
+    } else {
+        Added::Taken
+    }
 }
 
 #[global]
 fn prefers_own_port(cx: &Context) -> bool {
     let port = cx.new.original.src_port.get();
     match cx.conn.entry.kind {
-        CtKind::MASQUERADE => config()
-            .is_some_and(|config| may_keep_port(config, port, connections_of(cx.new.owners[1]) >= BUSY_CONNECTIONS)),
+        CtKind::MASQUERADE => config().is_some_and(|config| {
+            may_keep_port(
+                config,
+                port,
+                connections_of(cx.new.owners[1]) >= BUSY_CONNECTIONS,
+            )
+        }),
         // A local pod's direct connections to the backend leave no trace, and would break.
         CtKind::SERVICE if cx.conn.entry.flags & CT_SNAT == 0 => {
             cx.is_inbound() || port < UNPRIVILEGED || (cx.ip.proto == PROTO_UDP && cx.remote != 0)
@@ -229,7 +297,15 @@ fn prefers_own_port(cx: &Context) -> bool {
 
 #[global]
 fn choose_port(cx: &mut Context, attempt: u32) {
-    let port = config().map(|config| snat_port(config, &cx.new.original, cx.conn.entry.kind, attempt, random()));
+    let port = config().map(|config| {
+        snat_port(
+            config,
+            &cx.new.original,
+            cx.conn.entry.kind,
+            attempt,
+            random(),
+        )
+    });
     cx.conn.entry.to.src_port = port.unwrap_or(Be16::new(0));
 }
 
@@ -254,7 +330,9 @@ fn has_other_owner(skb: Skb, cx: &Context) -> bool {
         return to.proto == PROTO_UDP && cx.is_from_pod() && is_traced(to, cx.now);
     }
     if !cx.is_inbound() {
-        return to.src_port.get() < UNPRIVILEGED && cx.src.netns != 0 && is_connected(skb, cx.src.netns, &cx.key);
+        return to.src_port.get() < UNPRIVILEGED
+            && cx.src.netns != 0
+            && is_connected(skb, cx.src.netns, &cx.key);
     }
     let netns = match cx.dst.netns {
         0 if is_node(&to.dst) => NODE_NETNS,
@@ -269,5 +347,6 @@ fn has_other_owner(skb: Skb, cx: &Context) -> bool {
 /// Whether a frontend or a socket of the host would get packets with this tuple.
 #[inline(always)]
 pub fn is_of_host(skb: Skb, tuple: &Tuple) -> bool {
-    is_frontend(&tuple.dst, tuple.dst_port.to_ne(), tuple.proto.into()) || socket_state(skb, NODE_NETNS, tuple) != 0
+    is_frontend(&tuple.dst, tuple.dst_port.to_ne(), tuple.proto.into())
+        || socket_state(skb, NODE_NETNS, tuple) != 0
 }

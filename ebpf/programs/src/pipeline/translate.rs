@@ -59,7 +59,14 @@ fn to_backend(skb: Skb, cx: &mut Context) -> Step {
             mtu => reject(skb, cx, Cause(mtu)),
         };
     }
-    cx.count(skb, if cx.is_inbound() { Metric::NodePortForward } else { Metric::ServiceForward });
+    cx.count(
+        skb,
+        if cx.is_inbound() {
+            Metric::NodePortForward
+        } else {
+            Metric::ServiceForward
+        },
+    );
     rewrite_packet(skb, cx)
 }
 
@@ -74,15 +81,30 @@ fn reverse(skb: Skb, cx: &mut Context) -> Step {
         classify::destination(cx, true);
     }
     note_reply(skb, cx);
-    cx.count(skb, if cx.conn.is(CtKind::SERVICE) { Metric::NodePortReverse } else { Metric::MasqueradeReverse });
+    cx.count(
+        skb,
+        if cx.conn.is(CtKind::SERVICE) {
+            Metric::NodePortReverse
+        } else {
+            Metric::MasqueradeReverse
+        },
+    );
     rewrite_packet(skb, cx)?;
-    if cx.conn.entry.flags & CT_SLEEPS == 0 { Ok(()) } else { note_sleeper_reply(skb, cx) }
+    if cx.conn.entry.flags & CT_SLEEPS == 0 {
+        Ok(())
+    } else {
+        note_sleeper_reply(skb, cx)
+    }
 }
 
 /// Gives a new flow another source port if a translated connection would get its replies.
 #[inline(always)]
 pub fn avoid_collision(skb: Skb, cx: &mut Context) -> Step {
-    if cx.flow.opens && cx.conn.is(CtKind::NONE) && may_be_tracked(&cx.flow.tuple) { remap(skb, cx) } else { Ok(()) }
+    if cx.flow.opens && cx.conn.is(CtKind::NONE) && may_be_tracked(&cx.flow.tuple) {
+        remap(skb, cx)
+    } else {
+        Ok(())
+    }
 }
 
 #[global]
@@ -99,7 +121,11 @@ fn remap(skb: Skb, cx: &mut Context) -> Step {
     track::prepare(skb, cx, CtKind::REMAPPED.0, false);
     match track::add(skb, cx) {
         // Pods must not lock the host out by holding all ports, such as the privileged ones.
-        Err(_) if cx.saved.is(CtKind::MASQUERADE) && cx.hook == TcProgram::HostEgress && skb.is_from_host() => {
+        Err(_)
+            if cx.saved.is(CtKind::MASQUERADE)
+                && cx.hook == TcProgram::HostEgress
+                && skb.is_from_host() =>
+        {
             cx.saved.release();
             Ok(())
         }

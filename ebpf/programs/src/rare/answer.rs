@@ -3,7 +3,9 @@
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET;
 use skep_abi::{AnnouncedKey, Metric, TcProgram};
 use skep_global::global;
-use skep_logic::{Cause, ETH_LEN, Malformed, Packet as _, PacketMut as _, REPLY_MAX, Reply, Solicitation, refusal};
+use skep_logic::{
+    Cause, ETH_LEN, Malformed, Packet as _, PacketMut as _, REPLY_MAX, Reply, Solicitation, refusal,
+};
 
 use crate::context::Context;
 use crate::kernel::coarse_ns;
@@ -29,7 +31,9 @@ fn send_rejection(skb: Skb, cx: &mut Context, cause: u16) -> Step {
     // The kernel cannot cut a packet before the checksum field that a device fills in, so IP
     // options are removed first.
     if cx.ip.options_len() > 0 && (cx.reply.len as usize) < cx.ip.l4 + TCP_LEN {
-        skb.ctx().adjust_room(-(cx.ip.options_len() as i32), BPF_ADJ_ROOM_NET, 0).map_err(|_| Malformed)?;
+        skb.ctx()
+            .adjust_room(-(cx.ip.options_len() as i32), BPF_ADJ_ROOM_NET, 0)
+            .map_err(|_| Malformed)?;
     }
     replace_frame(skb, &cx.reply)?;
     cx.count(skb, Metric::Rejected);
@@ -63,7 +67,10 @@ pub fn answer_neighbour(skb: Skb, cx: &mut Context) -> Step {
     if skb.vlan_present() != 0 || !asked.read(&skb) {
         return Ok(());
     }
-    let announced = ANNOUNCED.read_or_default(AnnouncedKey { addr: asked.target, ifindex: skb.ifindex() });
+    let announced = ANNOUNCED.read_or_default(AnnouncedKey {
+        addr: asked.target,
+        ifindex: skb.ifindex(),
+    });
     if coarse_ns() >= announced.until_ns {
         return Ok(());
     }
@@ -84,7 +91,9 @@ fn send_back(skb: Skb, cx: &mut Context) -> Step {
     match cx.hook {
         TcProgram::PodEgress => redirect_peer(skb.ifindex()),
         TcProgram::HostEgress => redirect_ingress(skb.ifindex()),
-        TcProgram::OverlayIngress if tunnel_peer(skb, &mut cx.node) != 0 => encapsulate(skb, &cx.node),
+        TcProgram::OverlayIngress if tunnel_peer(skb, &mut cx.node) != 0 => {
+            encapsulate(skb, &cx.node)
+        }
         _ => redirect(skb.ifindex()),
     }
 }

@@ -61,35 +61,55 @@ pub fn is_release(skb: Skb) -> bool {
 /// Stores the ports of a first fragment, or gives them to a later one.
 #[global]
 pub fn share_ports(skb: Skb, cx: &mut Context) {
-    let (flow, mut ports) = (&mut cx.flow, FragmentPorts::default());
+    let flow = &mut cx.flow;
+    let mut ports = FragmentPorts::default();
     let tuple = &mut flow.tuple;
     if cx.ip.part == Part::First {
         let has_ports = (flow.transport == Transport::Ports).into();
-        ports = FragmentPorts { src: tuple.src_port, dst: tuple.dst_port, proto: tuple.proto.into(), has_ports };
+        ports = FragmentPorts {
+            src: tuple.src_port,
+            dst: tuple.dst_port,
+            proto: tuple.proto.into(),
+            has_ports,
+        };
         let _ = FRAGMENTS.write(datagram(&cx.ip), ports, 0);
         if cx.is_inbound() {
             request_release(skb, &cx.ip, 0);
         }
     } else if FRAGMENTS.read(datagram(&cx.ip), &mut ports) {
         (tuple.src_port, tuple.dst_port, tuple.proto) = (ports.src, ports.dst, ports.proto as u8);
-        flow.transport = if ports.has_ports == 0 { Transport::Portless } else { Transport::Ports };
+        flow.transport = if ports.has_ports == 0 {
+            Transport::Portless
+        } else {
+            Transport::Ports
+        };
     }
 }
 
 /// Stores the packet under the first free number.
 #[global]
 pub fn hold_fragment(skb: Skb, cx: &mut Context) -> Step {
-    let mut key = FragmentQueueKey { datagram: datagram(&cx.ip), number: 0 };
+    let mut key = FragmentQueueKey {
+        datagram: datagram(&cx.ip),
+        number: 0,
+    };
     // The counter must stay in a register: Linux 6.12 loses track of a `u32` within the key.
     let free = (0..QUEUED_PER_DATAGRAM_MAX).find(|number| {
         key.number = *number;
         FRAGMENT_QUEUE.get_ptr(&key).is_none()
     });
     // SAFETY: the row belongs to this CPU, and no other program runs on it meanwhile.
-    let copy = unsafe { &mut *free.and(FRAGMENT_COPY.get_ptr_mut(0)).ok_or(Metric::DropFragment)? };
+    let copy = unsafe {
+        &mut *free
+            .and(FRAGMENT_COPY.get_ptr_mut(0))
+            .ok_or(Metric::DropFragment)?
+    };
     (copy.arrived_ns, copy.len) = (coarse_ns(), skb.len().wrapping_sub(ETH_LEN as u32));
-    let is_queued = bounded::<FRAGMENT_LEN_MAX>(copy.len).is_ok_and(|len| skb.read(ETH_LEN, &mut copy.bytes[..len]))
-        && FRAGMENT_QUEUE.insert(&key, &*copy, BPF_NOEXIST.into()).is_ok();
+    let is_queued = bounded::<FRAGMENT_LEN_MAX>(copy.len)
+        .is_ok_and(|len| skb.read(ETH_LEN, &mut copy.bytes[..len]))
+        && FRAGMENT_QUEUE
+            .insert(&key, &*copy, BPF_NOEXIST.into())
+            .is_ok();
     drop_if(!is_queued, Metric::DropFragment)?;
     cx.count(skb, Metric::FragmentHeld);
     Err(Stop::CONSUMED)
@@ -98,7 +118,10 @@ pub fn hold_fragment(skb: Skb, cx: &mut Context) -> Step {
 /// Overwrites a clone with its queued fragment. The packet must then be parsed again.
 #[global]
 pub fn release_fragment(skb: Skb, ip: &IpHeader) -> Step {
-    let key = FragmentQueueKey { datagram: datagram(ip), number: skb.mark() & NUMBER };
+    let key = FragmentQueueKey {
+        datagram: datagram(ip),
+        number: skb.mark() & NUMBER,
+    };
     request_release(skb, ip, key.number + 1);
     skb.set_mark(0);
     // SAFETY: the element may be evicted and reused while it is read. Its removal fails then, and
@@ -107,25 +130,44 @@ pub fn release_fragment(skb: Skb, ip: &IpHeader) -> Step {
     let is_expired = coarse_ns().saturating_sub(queued.arrived_ns) > QUEUE_TIMEOUT_NS;
     let write = || -> Result<(), Malformed> {
         skb.resize(ETH_LEN as u32 + queued.len)?;
-        skb.store(ETH_LEN, &queued.bytes[..bounded::<FRAGMENT_LEN_MAX>(queued.len)?], true)
+        skb.store(
+            ETH_LEN,
+            &queued.bytes[..bounded::<FRAGMENT_LEN_MAX>(queued.len)?],
+            true,
+        )
     };
     let is_written = write().is_ok();
-    drop_if(FRAGMENT_QUEUE.remove(&key).is_err() || is_expired || !is_written, Metric::DropFragment)
+    drop_if(
+        FRAGMENT_QUEUE.remove(&key).is_err() || is_expired || !is_written,
+        Metric::DropFragment,
+    )
 }
 
 /// Sends a clone that releases a fragment, if that is queued.
 #[global]
 fn request_release(skb: Skb, ip: &IpHeader, number: u32) {
-    if FRAGMENT_QUEUE.get_ptr(FragmentQueueKey { datagram: datagram(ip), number }).is_some() {
+    if FRAGMENT_QUEUE
+        .get_ptr(FragmentQueueKey {
+            datagram: datagram(ip),
+            number,
+        })
+        .is_some()
+    {
         let own = skb.mark();
         skb.set_mark(mark::RELEASE | number);
         // Without memory for a clone, the datagram is lost.
-        let _ = skb.ctx().clone_redirect(skb.ifindex(), BPF_F_INGRESS.into());
+        let _ = skb
+            .ctx()
+            .clone_redirect(skb.ifindex(), BPF_F_INGRESS.into());
         skb.set_mark(own);
     }
 }
 
 #[inline(always)]
 const fn datagram(ip: &IpHeader) -> FragmentKey {
-    FragmentKey { src: ip.src, dst: ip.dst, id: ip.id }
+    FragmentKey {
+        src: ip.src,
+        dst: ip.dst,
+        id: ip.id,
+    }
 }

@@ -54,9 +54,13 @@ pub fn needs_split(skb: Skb) -> bool {
 #[global]
 pub fn split_packet(skb: Skb, ip: &IpHeader) -> Step {
     let l4 = ip.l4 as u32;
-    let (end, fragment) = (ETH_LEN as u32 + u32::from(field(skb, TOTAL_LEN)?), field(skb, FRAGMENT)?);
+    let end = ETH_LEN as u32 + u32::from(field(skb, TOTAL_LEN)?);
+    let fragment = field(skb, FRAGMENT)?;
     let len = end.wrapping_sub(l4);
-    if end > skb.len() || end <= l4 || u32::from(fragment & FRAGMENT_OFFSET) * 8 + len > u32::from(u16::MAX) {
+    if end > skb.len()
+        || end <= l4
+        || u32::from(fragment & FRAGMENT_OFFSET) * 8 + len > u32::from(u16::MAX)
+    {
         return Err(Malformed.into());
     }
     copy_payload(skb, l4, len)?;
@@ -84,7 +88,10 @@ fn copy_payload(skb: Skb, l4: u32, len: u32) -> Step {
     let copy = unsafe { &mut *FRAGMENT_COPY.get_ptr_mut(0).ok_or(Malformed)? };
     let padded = len.next_multiple_of(CHUNK_LEN as u32);
     skb.resize(l4 + padded)?;
-    if skb.read(l4 as usize, &mut copy.bytes[..bounded::<FRAGMENT_LEN_MAX>(padded)?]) {
+    if skb.read(
+        l4 as usize,
+        &mut copy.bytes[..bounded::<FRAGMENT_LEN_MAX>(padded)?],
+    ) {
         Ok(())
     } else {
         Err(Malformed.into())
@@ -98,7 +105,9 @@ fn finish_checksum(skb: Skb, l4: usize, len: usize, proto: u8) -> Step {
     let at = if proto == PROTO_TCP { 16 } else { 6 };
     // The helper leaves a partial checksum unchanged, unless the pseudo-header has changed.
     let before = field(skb, l4 + at)?;
-    skb.ctx().l4_csum_replace(l4 + at, 0, 1, 2).map_err(|_| Malformed)?;
+    skb.ctx()
+        .l4_csum_replace(l4 + at, 0, 1, 2)
+        .map_err(|_| Malformed)?;
     if field(skb, l4 + at)? != before {
         return Ok(());
     }
@@ -108,18 +117,36 @@ fn finish_checksum(skb: Skb, l4: usize, len: usize, proto: u8) -> Step {
     // The kernel forgets a partial checksum when the bytes at which it starts are removed. IP
     // options would be removed with them, so they are saved.
     let options = skb.load::<40>(ETH_LEN + 20).ok_or(Malformed)?;
-    skb.ctx().adjust_room(-HEADERS_LEN_MAX, BPF_ADJ_ROOM_NET, 0).map_err(|_| Malformed)?;
-    skb.ctx().adjust_room(HEADERS_LEN_MAX, BPF_ADJ_ROOM_NET, 0).map_err(|_| Malformed)?;
-    skb.ctx().store(ETH_LEN + 20, &options, 0).map_err(|_| Malformed)?;
+    skb.ctx()
+        .adjust_room(-HEADERS_LEN_MAX, BPF_ADJ_ROOM_NET, 0)
+        .map_err(|_| Malformed)?;
+    skb.ctx()
+        .adjust_room(HEADERS_LEN_MAX, BPF_ADJ_ROOM_NET, 0)
+        .map_err(|_| Malformed)?;
+    skb.ctx()
+        .store(ETH_LEN + 20, &options, 0)
+        .map_err(|_| Malformed)?;
 
     // SAFETY: the row belongs to this CPU and this program.
     let bytes = unsafe { &mut (*FRAGMENT_COPY.get_ptr_mut(0).ok_or(Malformed)?).bytes };
     // The checksum field holds the sum of the pseudo-header.
     let mut sum = 0;
-    for chunk in bytes.as_chunks_mut::<CHUNK_LEN>().0.iter_mut().take(len.div_ceil(CHUNK_LEN)) {
+    for chunk in bytes
+        .as_chunks_mut::<CHUNK_LEN>()
+        .0
+        .iter_mut()
+        .take(len.div_ceil(CHUNK_LEN))
+    {
         // SAFETY: the helper reads the chunk, and nothing from the null pointer.
-        sum =
-            unsafe { bpf_csum_diff(core::ptr::null_mut(), 0, chunk.as_mut_ptr().cast(), CHUNK_LEN as u32, sum) } as u32;
+        sum = unsafe {
+            bpf_csum_diff(
+                core::ptr::null_mut(),
+                0,
+                chunk.as_mut_ptr().cast(),
+                CHUNK_LEN as u32,
+                sum,
+            )
+        } as u32;
     }
     let sum = (sum & 0xffff) + (sum >> 16);
     let checksum = !((sum + (sum >> 16)) as u16);
@@ -137,8 +164,15 @@ fn finish_checksum(skb: Skb, l4: usize, len: usize, proto: u8) -> Step {
 #[global]
 fn become_fragment(skb: Skb, l4: u32, at: u32, len: u32, fragment: u32) -> Step {
     const PIECE: usize = PIECE_LEN as usize;
-    let pieces = FRAGMENT_COPY.get(0).ok_or(Malformed)?.bytes.as_chunks::<PIECE>().0;
-    let piece = pieces.get(core::hint::black_box(at as usize / PIECE)).ok_or(Malformed)?;
+    let pieces = FRAGMENT_COPY
+        .get(0)
+        .ok_or(Malformed)?
+        .bytes
+        .as_chunks::<PIECE>()
+        .0;
+    let piece = pieces
+        .get(core::hint::black_box(at as usize / PIECE))
+        .ok_or(Malformed)?;
     skb.store(l4 as usize, &piece[..bounded::<PIECE>(len)?], false)?;
     // The kernel does not cut a packet before its transport header, which may have moved. The
     // receiver ignores the padding.
@@ -155,7 +189,10 @@ fn field(skb: Skb, at: usize) -> Result<u16, Malformed> {
 /// Writes a field of the IPv4 header, and updates its checksum.
 #[inline(always)]
 fn set_field(skb: Skb, at: usize, value: u16) -> Result<(), Malformed> {
-    let (old, new) = (field(skb, at)?.to_be(), value.to_be());
-    skb.ctx().l3_csum_replace(CHECKSUM, old.into(), new.into(), 2).map_err(|_| Malformed)?;
+    let old = field(skb, at)?.to_be();
+    let new = value.to_be();
+    skb.ctx()
+        .l3_csum_replace(CHECKSUM, old.into(), new.into(), 2)
+        .map_err(|_| Malformed)?;
     skb.ctx().store(at, &new, 0).map_err(|_| Malformed)
 }

@@ -2,7 +2,9 @@
 
 use aya_ebpf::btf_maps::{Array, PerCpuArray};
 use aya_ebpf::macros::btf_map;
-use skep_abi::{Metric, PROTO_SCTP, TUNNEL_MAC, WAITING_FRAME_LEN_MAX, WAITING_PER_TICK_MAX, WaitingHeader};
+use skep_abi::{
+    Metric, PROTO_SCTP, TUNNEL_MAC, WAITING_FRAME_LEN_MAX, WAITING_PER_TICK_MAX, WaitingHeader,
+};
 use skep_global::global;
 use skep_logic::{Malformed, Packet as _, Part};
 
@@ -37,12 +39,16 @@ pub fn hand_over(skb: Skb, cx: &mut Context) -> Step {
 
 #[global]
 fn copy_waiting(skb: Skb, cx: &Context) -> Step {
-    drop_if(!is_within_rate(cx, skb.ifindex(), skb.len()), Metric::DropWaitFull)?;
+    drop_if(
+        !is_within_rate(cx, skb.ifindex(), skb.len()),
+        Metric::DropWaitFull,
+    )?;
     // SAFETY: the row belongs to this CPU, and no other program runs on it meanwhile.
     let copy = unsafe { &mut *WAITING_COPY.get_ptr_mut(0).ok_or(Malformed)? };
     let header = &mut copy.header;
     header.tuple.set(&cx.flow.tuple);
-    (header.frontend, header.service, header.ifindex) = (cx.frontend, cx.picked.frontend.service, skb.ifindex());
+    (header.frontend, header.service, header.ifindex) =
+        (cx.frontend, cx.picked.frontend.service, skb.ifindex());
     (header.program, header.namespace, header.tick) = (cx.hook as u32, cx.src.namespace, cx.now);
     // A copy would lose what a device has yet to do: segmentation, and the checksum of SCTP.
     let is_plain = cx.ip.part == Part::Whole && skb.gso_size() == 0 && cx.ip.proto != PROTO_SCTP;
@@ -51,17 +57,31 @@ fn copy_waiting(skb: Skb, cx: &Context) -> Step {
         _ => 0,
     };
     // SAFETY: `frame` directly follows `header`, and the length is within both.
-    let record = unsafe { core::slice::from_raw_parts((&raw const *copy).cast(), size_of::<WaitingHeader>() + len) };
-    drop_if(WAITING.output_untyped::<[u8]>(record, 0).is_err(), Metric::DropWaitFull)
+    let record = unsafe {
+        core::slice::from_raw_parts((&raw const *copy).cast(), size_of::<WaitingHeader>() + len)
+    };
+    drop_if(
+        WAITING.output_untyped::<[u8]>(record, 0).is_err(),
+        Metric::DropWaitFull,
+    )
 }
 
 /// Keeps one sender from filling `WAITING`.
 #[global]
 fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
-    let sender = if cx.is_from_pod() { cx.src.namespace } else { ifindex << 4 | cx.picked.frontend.service & 15 };
+    let sender = if cx.is_from_pod() {
+        cx.src.namespace
+    } else {
+        ifindex << 4 | cx.picked.frontend.service & 15
+    };
     let hash = (sender ^ seed()).wrapping_mul(0x9e37_79b9) >> (32 - RATE_BITS);
     // SAFETY: the pointer is valid for the row. If two CPUs write it, one packet is not counted.
-    let Some([tick, sent]) = WAITING_RATES.get_ptr_mut(hash).map(|row| unsafe { &mut *row }) else { return false };
+    let Some([tick, sent]) = WAITING_RATES
+        .get_ptr_mut(hash)
+        .map(|row| unsafe { &mut *row })
+    else {
+        return false;
+    };
     let before = if *tick == cx.now { *sent } else { 0 };
     (*tick, *sent) = (cx.now, before.saturating_add(1 + len / 256));
     before < WAITING_PER_TICK_MAX
@@ -72,7 +92,11 @@ fn is_within_rate(cx: &Context, ifindex: u32, len: u32) -> bool {
 pub fn note_sleeper_reply(skb: Skb, cx: &Context) -> Step {
     let entry = &cx.conn.entry;
     note_use(entry.service);
-    if entry.to.src == entry.to.src.wait_address() { return_to_host(skb, entry.ifindex) } else { Ok(()) }
+    if entry.to.src == entry.to.src.wait_address() {
+        return_to_host(skb, entry.ifindex)
+    } else {
+        Ok(())
+    }
 }
 
 /// Sends a packet from the wait address to the host stack, through the interface of `host_wait`.

@@ -4,7 +4,9 @@ use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{CONFIG_EGRESS, Egress, Endpoint, Interface, Ip, NODE_OWN, REMOTE_PODS, Remote};
 use skep_global::global;
 
-use crate::maps::{EGRESS, ENDPOINTS, INTERFACES, IPCACHE, NODE_ADDRS, SealedMap as _, config, is_on};
+use crate::maps::{
+    EGRESS, ENDPOINTS, INTERFACES, IPCACHE, NODE_ADDRS, SealedMap as _, config, is_on,
+};
 
 /// Finds the local pod that has an address. Without one, `pod` has no interface and no flags.
 #[global]

@@ -18,7 +18,9 @@ pub fn seed() -> u32 {
 #[inline(always)]
 pub fn attempted(backend: &BackendKey) {
     let (row, tag) = attempt_slot(backend, seed());
-    let Some(row) = ATTEMPTS.get_ptr_mut(row) else { return };
+    let Some(row) = ATTEMPTS.get_ptr_mut(row) else {
+        return;
+    };
     // SAFETY: the pointer is valid for the row. If another CPU writes
     // it at the same time, a report is lost or needless.
     if unsafe { note_attempt(&mut *row, tag, (coarse_ns() / 1_000_000) as u32) } {
@@ -40,7 +42,9 @@ pub fn answered(backend: &BackendKey) {
 /// Records that a service that scales to zero is in use.
 #[global]
 pub fn note_use(service: u32) {
-    let (Some(last), now) = (LAST_USED.get_ptr_mut(last_used_row(service)), coarse_ns()) else { return };
+    let (Some(last), now) = (LAST_USED.get_ptr_mut(last_used_row(service)), coarse_ns()) else {
+        return;
+    };
     // SAFETY: the pointer is valid for the row, which is one aligned word.
     unsafe {
         if *last < now {

@@ -5,11 +5,13 @@
 
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{
-    BackendKey, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_METERED, CT_REPLY, CT_TICK_BITS, CtEntry, CtKind, CtRow,
-    CtState, CtStatus, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
+    BackendKey, CT_CHARGED, CT_COUNTED, CT_COUNTERS, CT_METERED, CT_REPLY, CT_TICK_BITS, CtEntry,
+    CtKind, CtRow, CtState, CtStatus, Ip, Metric, PROTO_TCP, Tuple, ZONE_NODE,
 };
 use skep_global::global;
-use skep_logic::{Flow, advance, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left, verdict_stamp};
+use skep_logic::{
+    Flow, advance, exhausted_owner, is_closed, is_tentative, note_ack, ticks_left, verdict_stamp,
+};
 
 use crate::kernel::{atomic_add, coarse_ns, compare_and_swap, random};
 use crate::maps::{CONNTRACK, CT_COUNTS, CT_INDEX, POLICY_STATE, SealedMap as _, config, count};
@@ -98,14 +100,20 @@ impl Connection {
     #[inline(always)]
     pub const fn backend(&self, key: &Tuple) -> BackendKey {
         let to = &self.entry.to;
-        let (addr, port) = if self.is_reply() { (&key.src, key.src_port) } else { (&to.dst, to.dst_port) };
+        let (addr, port) = if self.is_reply() {
+            (&key.src, key.src_port)
+        } else {
+            (&to.dst, to.dst_port)
+        };
         BackendKey::new(self.entry.service, *addr, port)
     }
 
     /// Accesses [`CtRow::backend`] or [`CtRow::verdict`].
     #[inline(always)]
     pub fn with_row<T: Default>(&self, access: impl FnOnce(&mut CtRow) -> T) -> T {
-        Row::at(self.entry.row).map(|row| row.with(access)).unwrap_or_default()
+        Row::at(self.entry.row)
+            .map(|row| row.with(access))
+            .unwrap_or_default()
     }
 
     /// [`CtRow::verdict`] without its stamp, if that is of this generation. Otherwise, other high
@@ -138,10 +146,13 @@ pub fn generation() -> u32 {
 /// The counter of a tuple's two addresses, in either order.
 #[inline(always)]
 fn pair(tuple: &Tuple) -> Option<*mut i32> {
-    let both = tuple.src.words()[3].wrapping_add(tuple.dst.words()[3]) ^ u32::from(tuple.proto == PROTO_TCP);
+    let both = tuple.src.words()[3].wrapping_add(tuple.dst.words()[3])
+        ^ u32::from(tuple.proto == PROTO_TCP);
     let index = (u64::from(both).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 51) as usize % CT_COUNTERS;
     // SAFETY: the pointer is valid for the row.
-    CT_COUNTS.get_ptr_mut(0).map(|counts| unsafe { &raw mut (*counts).pairs[index] })
+    CT_COUNTS
+        .get_ptr_mut(0)
+        .map(|counts| unsafe { &raw mut (*counts).pairs[index] })
 }
 
 /// Whether the replies of any connection may have the addresses of this tuple, in either order.
@@ -154,7 +165,9 @@ pub fn may_be_tracked(tuple: &Tuple) -> bool {
 /// The open connections of one of [`CtRow::owners`].
 #[inline(always)]
 pub fn connections_of(owner: u16) -> i32 {
-    CT_COUNTS.get(0).map_or(0, |counts| counts.owners[usize::from(owner) % CT_COUNTERS])
+    CT_COUNTS
+        .get(0)
+        .map_or(0, |counts| counts.owners[usize::from(owner) % CT_COUNTERS])
 }
 
 /// Finds the connection of a tuple. One that has expired is removed instead.
@@ -189,12 +202,17 @@ pub fn update_connection(conn: &mut Connection, flow: &Flow, now: u32) {
 /// `false` if another CPU has changed the status meanwhile.
 #[global]
 fn try_update(conn: &mut Connection, flow: &Flow, now: u32) -> bool {
-    let Some(row) = Row::at(conn.entry.row) else { return true };
+    let Some(row) = Row::at(conn.entry.row) else {
+        return true;
+    };
     let old = row.status();
     if old.serial != conn.entry.serial || old.state.0 <= CtState::DELETED.0 {
         return true;
     }
-    let Some(peer_ack) = row.with(|row| note_ack(&mut row.acks, old.state, flow, conn.is_reply())) else { return true };
+    let Some(peer_ack) = row.with(|row| note_ack(&mut row.acks, old.state, flow, conn.is_reply()))
+    else {
+        return true;
+    };
     let owners = row.with(|row| row.owners);
     let new = advance(old, flow, conn.entry.flags, peer_ack, now);
     if new.to_bits() != old.to_bits() && !row.swap(old, new) {
@@ -219,7 +237,13 @@ pub fn demote_connection(conn: &Connection) {
         && conn.status.state == CtState::ESTABLISHED
         && let Some(row) = Row::at(conn.entry.row)
     {
-        row.swap(conn.status, CtStatus { state: CtState::UNACKNOWLEDGED, ..conn.status });
+        row.swap(
+            conn.status,
+            CtStatus {
+                state: CtState::UNACKNOWLEDGED,
+                ..conn.status
+            },
+        );
     }
 }
 
@@ -232,10 +256,22 @@ pub fn claim(new: &CtRow, conn: &mut Connection, cursor: &mut u32, generation: u
 }
 
 #[global]
-fn probe_row(new: &CtRow, conn: &mut Connection, cursor: &mut u32, generation: u32, probe: u32) -> Added {
+fn probe_row(
+    new: &CtRow,
+    conn: &mut Connection,
+    cursor: &mut u32,
+    generation: u32,
+    probe: u32,
+) -> Added {
     // Free rows lie in long runs, and so do rows in use.
-    let next = if probe == 0 { cursor.wrapping_add(1) } else { random() };
-    *cursor = config().and_then(|config| next.checked_rem(config.ct_rows)).unwrap_or(0);
+    let next = if probe == 0 {
+        cursor.wrapping_add(1)
+    } else {
+        random()
+    };
+    *cursor = config()
+        .and_then(|config| next.checked_rem(config.ct_rows))
+        .unwrap_or(0);
     match make_room(*cursor, new, probe) {
         true if take_row(*cursor, new, conn, generation) => Added::Yes,
         false if probe >= PROBES_EXHAUSTED => Added::NoRoom,
@@ -247,10 +283,19 @@ fn probe_row(new: &CtRow, conn: &mut Connection, cursor: &mut u32, generation: u
 /// tentative ones. Returns whether the owners of `new` are within their shares.
 #[global]
 fn make_room(number: u32, new: &CtRow, probe: u32) -> bool {
-    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config()) else { return false };
-    let owned = new.owners.map(|owner| counts.owners[usize::from(owner) % CT_COUNTERS]);
-    let (status, exhausted) = (row.status(), exhausted_owner(owned, counts.charged, config.ct_rows));
-    if status.state != CtState::FREE && !collect_row(number, new.status.seen) && is_tentative(status.state) {
+    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config())
+    else {
+        return false;
+    };
+    let owned = new
+        .owners
+        .map(|owner| counts.owners[usize::from(owner) % CT_COUNTERS]);
+    let status = row.status();
+    let exhausted = exhausted_owner(owned, counts.charged, config.ct_rows);
+    if status.state != CtState::FREE
+        && !collect_row(number, new.status.seen)
+        && is_tentative(status.state)
+    {
         let yields = match exhausted {
             Some(0) => row.with(|row| row.owners[0]) == new.owners[0],
             Some(_) => row.with(|row| row.owners[1]) == new.owners[1],
@@ -265,9 +310,15 @@ fn make_room(number: u32, new: &CtRow, probe: u32) -> bool {
 
 #[global]
 fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) -> bool {
-    let Some(row) = Row::at(number) else { return false };
+    let Some(row) = Row::at(number) else {
+        return false;
+    };
     let free = row.status();
-    conn.status = CtStatus { serial: free.serial, state: CtState::BUSY, ..new.status };
+    conn.status = CtStatus {
+        serial: free.serial,
+        state: CtState::BUSY,
+        ..new.status
+    };
     if free.state != CtState::FREE || !row.swap(free, conn.status) {
         return false;
     }
@@ -275,7 +326,8 @@ fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) ->
     let verdict = new.verdict ^ verdict_stamp(generation, free.serial);
     row.with(|row| {
         row.original.set(&new.original);
-        (row.verdict, row.backend, row.acks, row.owners) = (verdict, new.backend, new.acks, new.owners);
+        (row.verdict, row.backend, row.acks, row.owners) =
+            (verdict, new.backend, new.acks, new.owners);
     });
     account(&conn.entry, new.status.flags.into(), 1);
     true
@@ -284,7 +336,11 @@ fn take_row(number: u32, new: &CtRow, conn: &mut Connection, generation: u32) ->
 /// Adds the key for replies, which reserves the source port of `conn`.
 #[global]
 pub fn reserve(original: &Tuple, conn: &Connection) -> Added {
-    let reply = CtEntry { to: original.reversed(), flags: conn.entry.flags | CT_REPLY, ..conn.entry };
+    let reply = CtEntry {
+        to: original.reversed(),
+        flags: conn.entry.flags | CT_REPLY,
+        ..conn.entry
+    };
     added(CT_INDEX.write(conn.entry.to.reversed(), reply, BPF_NOEXIST))
 }
 
@@ -327,7 +383,10 @@ fn added(result: Result<(), i32>) -> Added {
 /// or if it belongs to a host firewall that is off.
 #[inline(always)]
 pub fn collect_row(number: u32, now: u32) -> bool {
-    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config()) else { return false };
+    let (Some(row), Some(counts), Some(config)) = (Row::at(number), CT_COUNTS.get(0), config())
+    else {
+        return false;
+    };
     let status = row.status();
     let is_garbage = status.state != CtState::FREE
         && (ticks_left(status, &config.ct_timeouts, now) < 0
@@ -340,11 +399,16 @@ pub fn collect_row(number: u32, now: u32) -> bool {
 /// the connection has changed meanwhile.
 #[global]
 pub fn release_by_address(number: u32, addr: &Ip) -> bool {
-    let Some(row) = Row::at(number) else { return true };
-    let (status, mut entry) = (row.status(), CtEntry::default());
+    let Some(row) = Row::at(number) else {
+        return true;
+    };
+    let status = row.status();
+    let mut entry = CtEntry::default();
     let has_address = |row: &mut CtRow| {
         let original = &row.original;
-        original.src == *addr || original.dst == *addr || (read_entry(original, &mut entry) && entry.to.dst == *addr)
+        original.src == *addr
+            || original.dst == *addr
+            || (read_entry(original, &mut entry) && entry.to.dst == *addr)
     };
     status.state == CtState::FREE || !row.with(has_address) || release_row(number, status.to_bits())
 }
@@ -352,8 +416,14 @@ pub fn release_by_address(number: u32, addr: &Ip) -> bool {
 /// Removes the connection in a row, if that still has this status.
 #[global]
 fn release_row(number: u32, status: u64) -> bool {
-    let (Some(row), status) = (Row::at(number), CtStatus::from_bits(status)) else { return false };
-    let busy = CtStatus { serial: status.serial.wrapping_add(1), state: CtState::BUSY, ..status };
+    let (Some(row), status) = (Row::at(number), CtStatus::from_bits(status)) else {
+        return false;
+    };
+    let busy = CtStatus {
+        serial: status.serial.wrapping_add(1),
+        state: CtState::BUSY,
+        ..status
+    };
     if status.state.0 <= CtState::BUSY.0 || !row.swap(status, busy) {
         return false;
     }
@@ -361,7 +431,12 @@ fn release_row(number: u32, status: u64) -> bool {
     // SAFETY: this CPU owns the row, so nothing else changes the tuple, or deletes its element.
     let (original, entry) = unsafe { (&*original, CT_INDEX.get(&*original)) };
     // Only `bpftool` can have deleted the key. The row is then lost, but harms nothing.
-    let Some(entry) = entry.map(|entry| entry.value).filter(|entry| entry.row == number) else { return false };
+    let Some(entry) = entry
+        .map(|entry| entry.value)
+        .filter(|entry| entry.row == number)
+    else {
+        return false;
+    };
     let _ = CT_INDEX.remove(original);
     delete_reply(&entry);
     if entry.flags & CT_METERED != 0 {
@@ -385,16 +460,28 @@ fn delete_reply(entry: &CtEntry) {
 
 #[inline(always)]
 fn free_row(entry: &CtEntry) {
-    let Some(row) = Row::at(entry.row) else { return };
+    let Some(row) = Row::at(entry.row) else {
+        return;
+    };
     let busy = row.status();
     account(entry, busy.flags.into(), -1);
-    row.swap(busy, CtStatus { serial: busy.serial.wrapping_add(1), ..CtStatus::default() });
+    row.swap(
+        busy,
+        CtStatus {
+            serial: busy.serial.wrapping_add(1),
+            ..CtStatus::default()
+        },
+    );
 }
 
 /// Adds a connection to all counters, or subtracts it. `flags` are those of its status.
 #[global]
 fn account(entry: &CtEntry, flags: u32, change: i32) {
-    let (Some(row), Some(counts), Some(pair)) = (Row::at(entry.row), CT_COUNTS.get_ptr_mut(0), pair(&entry.to)) else {
+    let (Some(row), Some(counts), Some(pair)) = (
+        Row::at(entry.row),
+        CT_COUNTS.get_ptr_mut(0),
+        pair(&entry.to),
+    ) else {
         return;
     };
     // SAFETY: both pointers are valid.
@@ -406,13 +493,18 @@ fn account(entry: &CtEntry, flags: u32, change: i32) {
         row.with(|row| charge(row.owners[0].into(), row.owners[1].into(), change));
     }
     if flags as u8 & CT_COUNTED != 0 {
-        count_connection(&BackendKey::new(entry.service, entry.to.dst, entry.to.dst_port), change);
+        count_connection(
+            &BackendKey::new(entry.service, entry.to.dst, entry.to.dst_port),
+            change,
+        );
     }
 }
 
 #[inline(always)]
 fn charge(group: usize, member: usize, change: i32) {
-    let Some(counts) = CT_COUNTS.get_ptr_mut(0) else { return };
+    let Some(counts) = CT_COUNTS.get_ptr_mut(0) else {
+        return;
+    };
     // SAFETY: the pointer is valid for the row.
     unsafe {
         atomic_add(&raw mut (*counts).charged, change);

@@ -20,8 +20,11 @@ static UDP_TRACES: Array<[u32; 2], { 1 << ROW_BITS }> = Array::new();
 /// Records a datagram.
 #[global]
 pub fn trace_datagram(tuple: &Tuple) {
-    let (hash, now) = (hash(tuple), now());
-    let Some(row) = UDP_TRACES.get_ptr_mut(hash >> (32 - ROW_BITS)) else { return };
+    let hash = hash(tuple);
+    let now = now();
+    let Some(row) = UDP_TRACES.get_ptr_mut(hash >> (32 - ROW_BITS)) else {
+        return;
+    };
     // SAFETY: the pointer is valid for the row, which is only a hint.
     unsafe {
         if (*row)[0] != hash || now.wrapping_sub((*row)[1]) >= RENEW_TICKS {
@@ -33,13 +36,23 @@ pub fn trace_datagram(tuple: &Tuple) {
 /// Whether netfilter might still track a flow.
 #[inline(always)]
 pub fn is_traced(tuple: &Tuple, now: u32) -> bool {
-    let (hash, timeout) = (hash(tuple), config().map_or(0, |config| config.ct_timeouts[CtState::STREAM.0 as usize]));
-    UDP_TRACES.get(hash >> (32 - ROW_BITS)).is_some_and(|[it, seen]| *it == hash && now.wrapping_sub(*seen) <= timeout)
+    let hash = hash(tuple);
+    let timeout = config().map_or(0, |config| config.ct_timeouts[CtState::STREAM.0 as usize]);
+    UDP_TRACES
+        .get(hash >> (32 - ROW_BITS))
+        .is_some_and(|[it, seen]| *it == hash && now.wrapping_sub(*seen) <= timeout)
 }
 
 #[inline(always)]
 fn hash(tuple: &Tuple) -> u32 {
-    let mix = |sum: u64, word: u32| (sum ^ u64::from(word)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(32);
+    let mix = |sum: u64, word: u32| {
+        (sum ^ u64::from(word))
+            .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            .rotate_left(32)
+    };
     let [_, high, middle, low] = tuple.dst.words();
-    mix(mix(mix(mix(0, tuple.src.words()[3]), high ^ middle), low), tuple.ports()) as u32
+    mix(
+        mix(mix(mix(0, tuple.src.words()[3]), high ^ middle), low),
+        tuple.ports(),
+    ) as u32
 }

@@ -3,13 +3,16 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
-    Ip, PEER_OTHER_NODES, PEER_UNKNOWN_POD, Peer, PolicyRule, REMOTE_NODE, REMOTE_PODS, ResolvedKey, RuleKey, Tuple,
+    Ip, PEER_OTHER_NODES, PEER_UNKNOWN_POD, Peer, PolicyRule, REMOTE_NODE, REMOTE_PODS,
+    ResolvedKey, RuleKey, Tuple,
 };
 use skep_global::global;
 use skep_logic::{Policies, Search, Verdict, allows, evaluate_direction};
 
 use crate::kernel::coarse_ns;
-use crate::maps::{BLOCKS, IDENTITIES, POLICY, POLICY_HITS, POLICY_VERSION, RESOLVED, SealedMap as _};
+use crate::maps::{
+    BLOCKS, IDENTITIES, POLICY, POLICY_HITS, POLICY_VERSION, RESOLVED, SealedMap as _,
+};
 use crate::table::address::{is_node, remote_flags};
 
 /// The node's policy tables.
@@ -19,7 +22,9 @@ impl Policies for Rules {
     #[inline(always)]
     fn version(&self) -> u64 {
         // SAFETY: the pointer is valid for the row, which the daemon may write at any time.
-        POLICY_VERSION.get_ptr(0).map_or(0, |version| unsafe { version.read_volatile() })
+        POLICY_VERSION
+            .get_ptr(0)
+            .map_or(0, |version| unsafe { version.read_volatile() })
     }
 
     #[inline(always)]
@@ -76,7 +81,10 @@ impl Policies for Rules {
 #[inline(always)]
 pub fn peer(addr: &Ip, version: u64) -> Peer {
     let both = find_identity(addr, version);
-    Peer { identity: both as u32, namespace: (both >> 32) as u32 }
+    Peer {
+        identity: both as u32,
+        namespace: (both >> 32) as u32,
+    }
 }
 
 #[global]
@@ -97,7 +105,9 @@ fn policy_allows(search: &mut Search, own: &Ip, other: &Ip) -> bool {
 
 #[global]
 fn find_block(search: &Search) -> u32 {
-    BLOCKS.get(&Key::new(search.block.bits, search.block.key)).map_or(0, |id| id.at(search.version))
+    BLOCKS
+        .get(&Key::new(search.block.bits, search.block.key))
+        .map_or(0, |id| id.at(search.version))
 }
 
 #[global]
@@ -113,7 +123,11 @@ fn add_policy_row(search: &mut Search, peer: u32) {
 #[global]
 fn find_resolved(search: &mut Search, other: &Ip) {
     const READS_MAX: u32 = 4;
-    let (key, now_s) = (ResolvedKey { ifindex: search.opener, addr: *other }, (coarse_ns() / 1_000_000_000) as u32);
+    let key = ResolvedKey {
+        ifindex: search.opener,
+        addr: *other,
+    };
+    let now_s = (coarse_ns() / 1_000_000_000) as u32;
     for attempt in 0..READS_MAX {
         if !reread_resolved(search, &key, now_s) && attempt > 0 {
             return;
@@ -126,18 +140,31 @@ fn find_resolved(search: &mut Search, other: &Ip) {
 #[global]
 fn reread_resolved(search: &mut Search, key: &ResolvedKey, now_s: u32) -> bool {
     // SAFETY: the element's memory stays valid. If it is reused, another address counts as used.
-    let resolved = RESOLVED.get_ptr_mut(*key).map(|resolved| unsafe { &mut *resolved });
+    let resolved = RESOLVED
+        .get_ptr_mut(*key)
+        .map(|resolved| unsafe { &mut *resolved });
     let domains = resolved.map_or_else(Default::default, |resolved| {
         resolved.used_s = now_s;
         resolved.patterns_at(if search.is_open { 0 } else { now_s })
     });
-    search.domains.iter_mut().zip(domains).fold(0, |changed, (old, new)| changed | (core::mem::replace(old, new) ^ new))
+    search
+        .domains
+        .iter_mut()
+        .zip(domains)
+        .fold(0, |changed, (old, new)| {
+            changed | (core::mem::replace(old, new) ^ new)
+        })
         != 0
 }
 
 #[global]
 fn count_rule_hit(policy: u32, index: u32, direction: u32) {
-    let key = RuleKey { policy, index: index as u16, direction: direction as u8, pad: 0 };
+    let key = RuleKey {
+        policy,
+        index: index as u16,
+        direction: direction as u8,
+        pad: 0,
+    };
     match POLICY_HITS.get_ptr_mut(&key) {
         // SAFETY: the element belongs to this CPU.
         Some(hits) => unsafe { *hits += 1 },

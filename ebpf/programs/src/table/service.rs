@@ -4,14 +4,18 @@ use aya_ebpf::btf_maps::lpm_trie::Key;
 use aya_ebpf::cty::c_void;
 use aya_ebpf::helpers::bpf_loop;
 use skep_abi::{
-    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, PortPrefix, REMOTE_NODE, RangeTarget,
-    SCOPE_EXTERNAL, Svc, SvcKey,
+    Affinity, AffinityKey, Backend, BackendKey, Be16, Ip, MaglevRow, PortPrefix, REMOTE_NODE,
+    RangeTarget, SCOPE_EXTERNAL, Svc, SvcKey,
 };
 use skep_global::global;
-use skep_logic::{Previous, Selected, Selection, Tables, find, find_previous, is_same, less_loaded, place, select};
+use skep_logic::{
+    Previous, Selected, Selection, Tables, find, find_previous, is_same, less_loaded, place, select,
+};
 
 use crate::kernel::{now_ns, random};
-use crate::maps::{AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, PORT_RANGES, SVC, SealedMap as _, config};
+use crate::maps::{
+    AFFINITY, BACKENDS, CONNECTIONS, MAGLEV, PORT_RANGES, SVC, SealedMap as _, config,
+};
 use crate::table::address::{is_node, is_of_stack, remote_flags};
 use crate::table::backend::next_round_robin;
 
@@ -28,7 +32,11 @@ pub struct Services {
 
 impl Services {
     /// For a packet from another host.
-    pub const OUTSIDE: Self = Self { is_inside: false, is_on_host: false, hash: -1 };
+    pub const OUTSIDE: Self = Self {
+        is_inside: false,
+        is_on_host: false,
+        hash: -1,
+    };
 }
 
 impl Tables for Services {
@@ -64,7 +72,11 @@ impl Tables for Services {
 
     #[inline(always)]
     fn find(&self, base: u32, count: u32, wanted: &Backend) -> Option<u32> {
-        let mut search = Search { wanted: *wanted, base, found: 0 };
+        let mut search = Search {
+            wanted: *wanted,
+            base,
+            found: 0,
+        };
         // SAFETY: the callback matches the helper's signature, and the context lives on this stack
         // until the call returns.
         unsafe { bpf_loop(count, visit as *mut c_void, (&raw mut search).cast(), 0) };
@@ -77,12 +89,15 @@ impl Tables for Services {
             return self.is_on_host;
         }
         // A pod's own node translates all node ports, so that policies see both pods (ADR 333).
-        is_node(addr) || (self.is_inside && !self.is_on_host && remote_flags(addr) & REMOTE_NODE != 0)
+        is_node(addr)
+            || (self.is_inside && !self.is_on_host && remote_flags(addr) & REMOTE_NODE != 0)
     }
 
     #[inline(always)]
     fn node_ports(&self) -> (u16, u16) {
-        config().map_or((u16::MAX, 0), |config| (config.node_port_min, config.node_port_max))
+        config().map_or((u16::MAX, 0), |config| {
+            (config.node_port_min, config.node_port_max)
+        })
     }
 
     #[inline(always)]
@@ -156,15 +171,32 @@ impl Tables for Services {
 /// Whether an address and a port, as from [`Be16::to_ne`], are a frontend for other hosts.
 #[global]
 pub fn is_frontend(addr: &Ip, port: u32, proto: u32) -> bool {
-    let mut key = SvcKey { addr: *addr, port: Be16::from_ne(port), proto: proto as u8, scope: SCOPE_EXTERNAL };
+    let mut key = SvcKey {
+        addr: *addr,
+        port: Be16::from_ne(port),
+        proto: proto as u8,
+        scope: SCOPE_EXTERNAL,
+    };
     find(&Services::OUTSIDE, &mut key, &mut Svc::default())
 }
 
 /// Whether `pod_egress` translates TCP to an address and a port, as from [`Be16::to_ne`].
 #[global]
 pub fn is_frontend_for_pods(addr: &Ip, port: u32) -> bool {
-    let mut key = SvcKey { addr: *addr, port: Be16::from_ne(port), proto: skep_abi::PROTO_TCP, scope: SCOPE_EXTERNAL };
-    find(&Services { is_inside: true, ..Services::OUTSIDE }, &mut key, &mut Svc::default())
+    let mut key = SvcKey {
+        addr: *addr,
+        port: Be16::from_ne(port),
+        proto: skep_abi::PROTO_TCP,
+        scope: SCOPE_EXTERNAL,
+    };
+    find(
+        &Services {
+            is_inside: true,
+            ..Services::OUTSIDE
+        },
+        &mut key,
+        &mut Svc::default(),
+    )
 }
 
 #[global]
@@ -176,7 +208,9 @@ fn read_frontend(key: &SvcKey, into: &mut Svc) -> bool {
 #[global]
 fn read_port_range(key: &SvcKey) -> i64 {
     let target = PORT_RANGES.get(&Key::new(PortPrefix::BITS, PortPrefix::of(key).key));
-    target.map_or(0, |target| i64::from(target.service) << 16 | i64::from(target.port.to_ne()))
+    target.map_or(0, |target| {
+        i64::from(target.service) << 16 | i64::from(target.port.to_ne())
+    })
 }
 
 #[global]
@@ -196,12 +230,25 @@ fn previous_row(frontend: &Svc, last: &Previous) -> i64 {
 
 #[global]
 fn select_backend(key: &SvcKey, picked: &mut Selected, hash: i64) -> Selection {
-    select(&Services { hash, ..Services::OUTSIDE }, key, picked)
+    select(
+        &Services {
+            hash,
+            ..Services::OUTSIDE
+        },
+        key,
+        picked,
+    )
 }
 
 #[global]
 fn place_backend(frontend: &Svc, hash: i64) -> u32 {
-    place(&Services { hash, ..Services::OUTSIDE }, frontend)
+    place(
+        &Services {
+            hash,
+            ..Services::OUTSIDE
+        },
+        frontend,
+    )
 }
 
 #[global]

@@ -31,40 +31,81 @@ impl Rule {
 }
 
 /// Reports a Service whose pods no pod can reach on any of its ports.
-pub(crate) fn blocks_service(index: &Index<'_>, service: &Service, pods: &[&Pod]) -> Option<Problem> {
+pub(crate) fn blocks_service(
+    index: &Index<'_>,
+    service: &Service,
+    pods: &[&Pod],
+) -> Option<Problem> {
     let mut found = None;
     for pod in pods.iter().filter(|_| !service.is_headless()) {
         let policies = index.policies_of(pod);
         for port in service.ports() {
-            let (number, protocol) = (pod.target(port)?, protocol(&port.protocol));
+            let number = pod.target(port)?;
+            let protocol = protocol(&port.protocol);
             let overlap = |_: &Policy, rule: &Rule| rule.overlap(pod, number, protocol);
             let policy = denier(index, &policies, Direction::Ingress, pod, &overlap)?;
             found.get_or_insert((policy, pod));
         }
     }
     let (policy, pod) = found?;
-    let ports = service.ports().iter().filter_map(|it| Some(format!("{}/{}", pod.target(it)?, protocol(&it.protocol))));
+    let ports = service
+        .ports()
+        .iter()
+        .filter_map(|it| Some(format!("{}/{}", pod.target(it)?, protocol(&it.protocol))));
     let ports = some_of(ports);
-    let cause = format!("{:?} {} isolates {pod}, and no rule admits {ports}", policy.kind, policy.metadata.name);
+    let cause = format!(
+        "{:?} {} isolates {pod}, and no rule admits {ports}",
+        policy.kind, policy.metadata.name
+    );
     // A policy that allows nothing is meant to deny.
-    let allows = policy.tier == Tier::NetworkPolicy && policy.rules.iter().any(|it| it.direction == Direction::Ingress);
-    Some(Warning.unless(!allows).of("BlockedByPolicy", &cause, &format!("allow ingress to {ports} from the clients")))
+    let allows = policy.tier == Tier::NetworkPolicy
+        && policy
+            .rules
+            .iter()
+            .any(|it| it.direction == Direction::Ingress);
+    Some(Warning.unless(!allows).of(
+        "BlockedByPolicy",
+        &cause,
+        &format!("allow ingress to {ports} from the clients"),
+    ))
 }
 
 /// Reports a port range whose first or last port no pod admits.
 pub(crate) fn blocks_range(index: &Index<'_>, service: &Service, pods: &[&Pod]) -> Option<Problem> {
     // With all ports, policies are meant to choose.
-    let mut ranges = service.port_ranges()?.ok()?.into_iter().filter(|it| it.range != PortRange::ALL);
-    ranges.find_map(|RangedPort { range, protocol, .. }| {
-        let denies = |pod: &Pod, number: u16| {
-            let overlap = |_: &Policy, rule: &Rule| rule.overlap(pod, number.into(), protocol);
-            denier(index, &index.policies_of(pod), Direction::Ingress, pod, &overlap).is_some()
-        };
-        let number = [range.first, range.last].into_iter().find(|it| pods.iter().all(|pod| denies(pod, *it)))?;
-        let cause = format!("the pods' policies do not admit port {number} of the range {range}/{protocol}");
-        let remedy = format!("allow ingress with port {} and endPort {}", range.first, range.last);
-        Some(Warning.of("BlockedByPolicy", &cause, &remedy))
-    })
+    let mut ranges = service
+        .port_ranges()?
+        .ok()?
+        .into_iter()
+        .filter(|it| it.range != PortRange::ALL);
+    ranges.find_map(
+        |RangedPort {
+             range, protocol, ..
+         }| {
+            let denies = |pod: &Pod, number: u16| {
+                let overlap = |_: &Policy, rule: &Rule| rule.overlap(pod, number.into(), protocol);
+                denier(
+                    index,
+                    &index.policies_of(pod),
+                    Direction::Ingress,
+                    pod,
+                    &overlap,
+                )
+                .is_some()
+            };
+            let number = [range.first, range.last]
+                .into_iter()
+                .find(|it| pods.iter().all(|pod| denies(pod, *it)))?;
+            let cause = format!(
+                "the pods' policies do not admit port {number} of the range {range}/{protocol}"
+            );
+            let remedy = format!(
+                "allow ingress with port {} and endPort {}",
+                range.first, range.last
+            );
+            Some(Warning.of("BlockedByPolicy", &cause, &remedy))
+        },
+    )
 }
 
 /// Reports a policy that allows destinations with names, but whose pods cannot resolve them.
@@ -75,25 +116,45 @@ pub(super) fn blocks_dns(index: &Index<'_>, policy: &Policy) -> Option<Problem> 
         Peer::Networks(networks) => networks.iter().any(|net| net.prefix_len() == 0),
         _ => true,
     };
-    let mut rules = policy.rules.iter().filter(|it| it.direction == Direction::Egress && policy.enforces(it));
-    rules.find(|rule| !policy.is_audit && (rule.peers.is_empty() || rule.peers.iter().any(has_name)))?;
-    let (dns, service) = (&index.cluster.dns, index.services.get(&("kube-system", "kube-dns")));
+    let mut rules = policy
+        .rules
+        .iter()
+        .filter(|it| it.direction == Direction::Egress && policy.enforces(it));
+    rules.find(|rule| {
+        !policy.is_audit && (rule.peers.is_empty() || rule.peers.iter().any(has_name))
+    })?;
+    let dns = &index.cluster.dns;
+    let service = index.services.get(&("kube-system", "kube-dns"));
     let address = service.and_then(|it| it.spec.cluster_ip.as_ref()?.parse::<IpAddr>().ok());
     let overlap = |policy: &Policy, rule: &Rule| {
         let includes = |peer: &Peer| match peer {
-            Peer::Networks(all) => {
-                address.map_or(rule.action != Action::Deny, |it| all.iter().any(|net| net.contains(&it)))
-            }
+            Peer::Networks(all) => address.map_or(rule.action != Action::Deny, |it| {
+                all.iter().any(|net| net.contains(&it))
+            }),
             _ => policy.may_include(index, peer, dns),
         };
-        let matches = rule.has_port(dns, 53, "UDP") && (rule.peers.is_empty() || rule.peers.iter().any(includes));
+        let matches = rule.has_port(dns, 53, "UDP")
+            && (rule.peers.is_empty() || rule.peers.iter().any(includes));
         if matches { Overlap::All } else { Overlap::None }
     };
-    let mut pods = super::pods(index, policy, &policy.subject)?.filter(|it| it.is_active() && !std::ptr::eq(*it, dns));
-    let (pod, denier) =
-        pods.find_map(|pod| Some((pod, denier(index, &index.policies_of(pod), Direction::Egress, dns, &overlap)?)))?;
-    let (kind, name) = (denier.kind, &denier.metadata.name);
-    let cause = format!("{pod} cannot resolve the names of its destinations: {kind:?} {name} denies DNS");
+    let mut pods = super::pods(index, policy, &policy.subject)?
+        .filter(|it| it.is_active() && !std::ptr::eq(*it, dns));
+    let (pod, denier) = pods.find_map(|pod| {
+        Some((
+            pod,
+            denier(
+                index,
+                &index.policies_of(pod),
+                Direction::Egress,
+                dns,
+                &overlap,
+            )?,
+        ))
+    })?;
+    let kind = denier.kind;
+    let name = &denier.metadata.name;
+    let cause =
+        format!("{pod} cannot resolve the names of its destinations: {kind:?} {name} denies DNS");
     let remedy = "allow egress to 53/UDP and 53/TCP of the pods k8s-app=kube-dns in kube-system";
     Some(Warning.of("DNSBlocked", &cause, remedy))
 }
@@ -106,16 +167,34 @@ fn denier<'a>(
     destination: &Pod,
     overlap: &dyn Fn(&Policy, &Rule) -> Overlap,
 ) -> Option<&'a Policy> {
-    let cost = policies.iter().flat_map(|policy| &policy.rules).map(|rule| rule.cost).sum::<usize>() + policies.len();
-    let is_known = index.cluster.knows(Kind::NetworkPolicy, index.cluster.scope.as_deref().unwrap_or_default());
+    let cost = policies
+        .iter()
+        .flat_map(|policy| &policy.rules)
+        .map(|rule| rule.cost)
+        .sum::<usize>()
+        + policies.len();
+    let is_known = index.cluster.knows(
+        Kind::NetworkPolicy,
+        index.cluster.scope.as_deref().unwrap_or_default(),
+    );
     if policies.is_empty() || !is_known || !index.charge(cost * destination.cost()) {
         return None;
     }
-    let rules_of =
-        |policy: &'a Policy| policy.rules.iter().filter(move |it| it.direction == direction && policy.enforces(it));
+    let rules_of = |policy: &'a Policy| {
+        policy
+            .rules
+            .iter()
+            .filter(move |it| it.direction == direction && policy.enforces(it))
+    };
     for tier in [Tier::Admin, Tier::NetworkPolicy, Tier::Baseline] {
-        let own = policies.iter().copied().filter(|policy| policy.tier == tier);
-        let mut rules = Vec::from_iter(own.clone().flat_map(|policy| rules_of(policy).map(move |rule| (policy, rule))));
+        let own = policies
+            .iter()
+            .copied()
+            .filter(|policy| policy.tier == tier);
+        let mut rules = Vec::from_iter(
+            own.clone()
+                .flat_map(|policy| rules_of(policy).map(move |rule| (policy, rule))),
+        );
         rules.sort_by_key(|(policy, rule)| (policy.priority, rule.number));
         let mut has_passed = false;
         for (policy, rule) in rules {

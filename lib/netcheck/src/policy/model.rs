@@ -13,7 +13,10 @@ use crate::Kind;
 use crate::index::{Index, cost};
 use crate::object::{Meta, Named, Pod};
 
-static EVERYTHING: LabelSelector = LabelSelector { match_expressions: None, match_labels: None };
+static EVERYTHING: LabelSelector = LabelSelector {
+    match_expressions: None,
+    match_labels: None,
+};
 
 pub(crate) struct Policy {
     pub(crate) kind: Kind,
@@ -60,20 +63,48 @@ pub(super) enum Port {
 
 impl Policy {
     pub(crate) fn decode(kind: Kind, json: &str) -> Result<Self> {
-        let (object, Named { metadata }): (Value, Named) = (serde_json::from_str(json)?, serde_json::from_str(json)?);
-        let (spec, mut rules, mut isolates) = (&object["spec"], Vec::new(), Vec::new());
-        for (direction, name, peers) in [(Direction::Ingress, "Ingress", "from"), (Direction::Egress, "Egress", "to")] {
-            isolates.extend(items(&spec["policyTypes"]).any(|it| it == name).then_some(direction));
+        let object: Value = serde_json::from_str(json)?;
+        let Named { metadata }: Named = serde_json::from_str(json)?;
+        let spec = &object["spec"];
+        let mut rules = Vec::new();
+        let mut isolates = Vec::new();
+        for (direction, name, peers) in [
+            (Direction::Ingress, "Ingress", "from"),
+            (Direction::Egress, "Egress", "to"),
+        ] {
+            isolates.extend(
+                items(&spec["policyTypes"])
+                    .any(|it| it == name)
+                    .then_some(direction),
+            );
             for (number, rule) in items(&spec[name.to_lowercase()]).enumerate() {
                 let action = match rule["action"].as_str() {
                     None | Some("Accept") => Action::Accept,
                     Some("Pass") => Action::Pass,
                     Some(_) => Action::Deny,
                 };
-                let peers: Vec<Peer> = items(&rule[peers]).map(Peer::decode).collect::<Result<_>>()?;
-                let ports = Vec::from_iter(items(&rule["ports"]).chain(items(&rule["protocols"])).map(Port::decode));
-                let cost = 1 + ports.len() + peers.iter().map(|peer| cost(peer.pod_selector())).sum::<usize>();
-                rules.push(Rule { direction, number, action, peers, ports, cost });
+                let peers: Vec<Peer> = items(&rule[peers])
+                    .map(Peer::decode)
+                    .collect::<Result<_>>()?;
+                let ports = Vec::from_iter(
+                    items(&rule["ports"])
+                        .chain(items(&rule["protocols"]))
+                        .map(Port::decode),
+                );
+                let cost = 1
+                    + ports.len()
+                    + peers
+                        .iter()
+                        .map(|peer| cost(peer.pod_selector()))
+                        .sum::<usize>();
+                rules.push(Rule {
+                    direction,
+                    number,
+                    action,
+                    peers,
+                    ports,
+                    cost,
+                });
             }
         }
         let (tier, subject) = match spec["tier"].as_str() {
@@ -81,9 +112,20 @@ impl Policy {
             Some("Admin") => (Tier::Admin, &spec["subject"]),
             Some(_) => (Tier::Baseline, &spec["subject"]),
         };
-        let (subject, priority) = (Peer::decode(subject)?, spec["priority"].as_i64().unwrap_or(0));
+        let subject = Peer::decode(subject)?;
+        let priority = spec["priority"].as_i64().unwrap_or(0);
         let is_audit = object["metadata"]["annotations"][AUDIT] == "true";
-        Ok(Self { kind, metadata, is_audit, subject, tier, priority, isolates, rules, invalid: invalid(kind, json)? })
+        Ok(Self {
+            kind,
+            metadata,
+            is_audit,
+            subject,
+            tier,
+            priority,
+            isolates,
+            rules,
+            invalid: invalid(kind, json)?,
+        })
     }
 
     pub(super) fn enforces(&self, rule: &Rule) -> bool {
@@ -92,10 +134,20 @@ impl Policy {
 
     /// Whether a peer selects a pod. A namespace whose labels are unknown counts as selected.
     pub(crate) fn may_include(&self, index: &Index<'_>, peer: &Peer, pod: &Pod) -> bool {
-        let (Peer::Pods(namespaces, pods), namespace) = (peer, pod.metadata.namespace.as_str()) else { return false };
-        let is_selected = |selector| index.namespaces.get(namespace).is_none_or(|meta| index.matches(selector, meta));
+        let (Peer::Pods(namespaces, pods), namespace) = (peer, pod.metadata.namespace.as_str())
+        else {
+            return false;
+        };
+        let is_selected = |selector| {
+            index
+                .namespaces
+                .get(namespace)
+                .is_none_or(|meta| index.matches(selector, meta))
+        };
         index.matches(pods, &pod.metadata)
-            && namespaces.as_ref().map_or(self.metadata.namespace == namespace, is_selected)
+            && namespaces
+                .as_ref()
+                .map_or(self.metadata.namespace == namespace, is_selected)
     }
 }
 
@@ -105,8 +157,13 @@ fn invalid(kind: Kind, json: &str) -> Result<Vec<skep_netmodel::Problem>> {
     if kind == Kind::NetworkPolicy {
         model.upsert_policy(&serde_json::from_str(json)?);
     } else {
-        let policy = serde_json::from_str::<ClusterNetworkPolicy>(json)?.with_nodes(std::iter::empty());
-        model.upsert_cluster_policy(&if kind == Kind::NodeNetworkPolicy { policy.for_nodes(&[]) } else { policy });
+        let policy =
+            serde_json::from_str::<ClusterNetworkPolicy>(json)?.with_nodes(std::iter::empty());
+        model.upsert_cluster_policy(&if kind == Kind::NodeNetworkPolicy {
+            policy.for_nodes(&[])
+        } else {
+            policy
+        });
     }
     Ok(model.take_delta().problems)
 }
@@ -121,7 +178,8 @@ impl Rule {
         let matches = |port: &Port| match port {
             Port::Range(own, range) => own == protocol && range.contains(&i64::from(number)),
             Port::Named(own, name) => {
-                own.as_ref().is_none_or(|own| own == protocol) && pod.port_named(name, protocol) == Some(number)
+                own.as_ref().is_none_or(|own| own == protocol)
+                    && pod.port_named(name, protocol) == Some(number)
             }
         };
         self.ports.is_empty() || self.ports.iter().any(matches)
@@ -131,8 +189,12 @@ impl Rule {
     pub(super) fn covers(&self, other: &Self) -> bool {
         let has_port = |port| self.ports.iter().any(|own| own.covers(port));
         self.direction == other.direction
-            && (self.ports.is_empty() || (!other.ports.is_empty() && other.ports.iter().all(has_port)))
-            && other.peers.iter().all(|peer| self.peers.iter().any(|own| own.covers(peer)))
+            && (self.ports.is_empty()
+                || (!other.ports.is_empty() && other.ports.iter().all(has_port)))
+            && other
+                .peers
+                .iter()
+                .all(|peer| self.peers.iter().any(|own| own.covers(peer)))
     }
 }
 
@@ -141,21 +203,37 @@ impl Peer {
         let selector = |value: &Value| from_value::<Option<LabelSelector>>(value.clone());
         let networks = Vec::from_iter(items(&peer["networks"]).chain(peer["ipBlock"].get("cidr")));
         Ok(if !networks.is_empty() {
-            Self::Networks(networks.iter().filter_map(|text| text.as_str()?.parse().ok()).collect())
+            Self::Networks(
+                networks
+                    .iter()
+                    .filter_map(|text| text.as_str()?.parse().ok())
+                    .collect(),
+            )
         } else if let Some(names) = peer.get("domainNames") {
             Self::Domains(from_value(names.clone())?)
         } else if let Some(nodes) = selector(&peer["nodes"])? {
             Self::Nodes(nodes)
         } else {
             let inner = peer.get("pods").unwrap_or(peer);
-            let namespaces = selector(peer.get("namespaces").unwrap_or(&inner["namespaceSelector"]))?;
-            let namespaces = namespaces.or_else(|| peer.get("pods").map(|_| LabelSelector::default()));
-            Self::Pods(namespaces, selector(&inner["podSelector"])?.unwrap_or_default())
+            let namespaces = selector(
+                peer.get("namespaces")
+                    .unwrap_or(&inner["namespaceSelector"]),
+            )?;
+            let namespaces =
+                namespaces.or_else(|| peer.get("pods").map(|_| LabelSelector::default()));
+            Self::Pods(
+                namespaces,
+                selector(&inner["podSelector"])?.unwrap_or_default(),
+            )
         })
     }
 
     pub(crate) fn pod_selector(&self) -> &LabelSelector {
-        if let Self::Pods(_, pods) = self { pods } else { &EVERYTHING }
+        if let Self::Pods(_, pods) = self {
+            pods
+        } else {
+            &EVERYTHING
+        }
     }
 
     pub(super) fn is_all_pods(&self) -> bool {
@@ -164,13 +242,14 @@ impl Peer {
 
     /// Whether it includes another peer, whatever objects exist.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        let covers = |own: &LabelSelector, other: &LabelSelector| selector::is_empty(own) || own == other;
+        let covers =
+            |own: &LabelSelector, other: &LabelSelector| selector::is_empty(own) || own == other;
         match (self, other) {
             (Self::Pods(Some(a), b), Self::Pods(Some(c), d)) => covers(a, c) && covers(b, d),
             (Self::Nodes(own), Self::Nodes(other)) => covers(own, other),
-            (Self::Networks(own), Self::Networks(other)) => {
-                other.iter().all(|net| own.iter().any(|it| it.contains(net)))
-            }
+            (Self::Networks(own), Self::Networks(other)) => other
+                .iter()
+                .all(|net| own.iter().any(|it| it.contains(net))),
             _ => self == other,
         }
     }
@@ -182,7 +261,10 @@ impl Port {
             Some(first) => first..=last.as_i64().unwrap_or(first),
             None => 0..=i64::from(u16::MAX),
         };
-        if let Some(protocol) = ["tcp", "udp", "sctp"].into_iter().find(|name| port.get(name).is_some()) {
+        if let Some(protocol) = ["tcp", "udp", "sctp"]
+            .into_iter()
+            .find(|name| port.get(name).is_some())
+        {
             let port = &port[protocol]["destinationPort"];
             let first = port.get("number").unwrap_or(&port["range"]["start"]);
             return Self::Range(protocol.to_uppercase(), range(first, &port["range"]["end"]));

@@ -11,23 +11,54 @@ use crate::object::{Service, protocol};
 pub(super) fn check(index: &Index<'_>, service: &Service) -> Option<Problem> {
     let name = service.metadata.annotations.as_ref()?.backup.as_deref()?;
     let unusable = |cause: &str, remedy: &str| {
-        Some(Warning.of("BackupUnusable", &format!("the backup Service {name} {cause}"), remedy))
+        Some(Warning.of(
+            "BackupUnusable",
+            &format!("the backup Service {name} {cause}"),
+            remedy,
+        ))
     };
-    let backup = index.services.get(&(service.metadata.namespace.as_str(), name));
+    let backup = index
+        .services
+        .get(&(service.metadata.namespace.as_str(), name));
     let Some(backup) = backup.filter(|_| name != service.metadata.name) else {
-        return unusable("is not another Service of this namespace", &format!("create it, or correct {BACKUP}"));
+        return unusable(
+            "is not another Service of this namespace",
+            &format!("create it, or correct {BACKUP}"),
+        );
     };
-    if [service, *backup].iter().any(|it| it.is_headless() || it.spec.type_.as_deref() == Some("ExternalName")) {
+    if [service, *backup]
+        .iter()
+        .any(|it| it.is_headless() || it.spec.type_.as_deref() == Some("ExternalName"))
+    {
         return unusable("is not used", "give both Services a cluster IP");
     }
-    if backup.metadata.annotations.as_ref().is_some_and(|all| all.idle.is_some()) {
-        return unusable("scales to zero, and this Service does not wake it", "remove the backup's idle time");
+    if backup
+        .metadata
+        .annotations
+        .as_ref()
+        .is_some_and(|all| all.idle.is_some())
+    {
+        return unusable(
+            "scales to zero, and this Service does not wake it",
+            "remove the backup's idle time",
+        );
     }
-    let ports = service.ports().iter().take_while(|_| index.charge(backup.ports().len()));
-    let (port, protocol) = ports.map(key).find(|wanted| !backup.ports().iter().any(|it| key(it) == *wanted))?;
-    unusable(&format!("has no port {port:?} ({protocol})"), "give the port the same name and protocol in both")
+    let ports = service
+        .ports()
+        .iter()
+        .take_while(|_| index.charge(backup.ports().len()));
+    let (port, protocol) = ports
+        .map(key)
+        .find(|wanted| !backup.ports().iter().any(|it| key(it) == *wanted))?;
+    unusable(
+        &format!("has no port {port:?} ({protocol})"),
+        "give the port the same name and protocol in both",
+    )
 }
 
 fn key(port: &ServicePort) -> (&str, &str) {
-    (port.name.as_deref().unwrap_or_default(), protocol(&port.protocol))
+    (
+        port.name.as_deref().unwrap_or_default(),
+        protocol(&port.protocol),
+    )
 }

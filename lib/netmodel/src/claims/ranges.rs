@@ -27,17 +27,32 @@ pub(super) struct RangeClaims {
 impl RangeClaims {
     /// Whether the range of another Service has a port.
     pub(super) fn covers(&self, owner: &ObjectName, (ip, port, protocol): Key) -> bool {
-        self.at((ip, protocol)).any(|(_, other, range)| range.contains(port) && other != owner)
+        self.at((ip, protocol))
+            .any(|(_, other, range)| range.contains(port) && other != owner)
     }
 
     fn at(&self, place: Place) -> impl Iterator<Item = &Claim> {
-        self.claims.get(&place).into_iter().flatten().take(ADDRESS_PORT_RANGES_MAX)
+        self.claims
+            .get(&place)
+            .into_iter()
+            .flatten()
+            .take(ADDRESS_PORT_RANGES_MAX)
     }
 
-    fn refusal(&self, owner: &ObjectName, (ip, protocol): Place, range: PortRange) -> Option<Cause> {
-        match self.at((ip, protocol)).find(|(.., other)| other.overlaps(range)) {
+    fn refusal(
+        &self,
+        owner: &ObjectName,
+        (ip, protocol): Place,
+        range: PortRange,
+    ) -> Option<Cause> {
+        match self
+            .at((ip, protocol))
+            .find(|(.., other)| other.overlaps(range))
+        {
             Some((_, first, _)) if first == owner => None,
-            Some(_) => Some(Cause::Taken(format!("a part of {range}/{protocol} at {ip}"))),
+            Some(_) => Some(Cause::Taken(format!(
+                "a part of {range}/{protocol} at {ip}"
+            ))),
             None => Some(Cause::Limit(format!(
                 "{ip} has more than {ADDRESS_PORT_RANGES_MAX} port ranges; {range} applies only at the cluster IP"
             ))),
@@ -56,8 +71,10 @@ impl Claims {
         problems: &mut Vec<Problem>,
     ) -> BTreeSet<ObjectName> {
         let claim = |(place, range)| (place, (created_s, owner.clone(), range));
-        let wanted: BTreeSet<(Place, Claim)> = specs.values().flat_map(claimed).map(claim).collect();
-        let (former, mut others) = (self.ranges.by_owner.remove(owner).unwrap_or_default(), BTreeSet::new());
+        let wanted: BTreeSet<(Place, Claim)> =
+            specs.values().flat_map(claimed).map(claim).collect();
+        let former = self.ranges.by_owner.remove(owner).unwrap_or_default();
+        let mut others = BTreeSet::new();
         for change @ (place, claim) in wanted.symmetric_difference(&former) {
             let all = self.ranges.claims.entry(*place).or_default();
             all.insert(claim.clone());
@@ -70,7 +87,12 @@ impl Claims {
                 self.ranges.claims.remove(place);
             }
             for (_, name, range) in displaced.iter().chain([claim]) {
-                others.extend(self.rivals(*place, *range).chain([name]).filter(|other| *other != owner).cloned());
+                others.extend(
+                    self.rivals(*place, *range)
+                        .chain([name])
+                        .filter(|other| *other != owner)
+                        .cloned(),
+                );
             }
         }
         if !wanted.is_empty() {
@@ -78,13 +100,26 @@ impl Claims {
         }
         for spec in specs.values_mut() {
             // Such a load balancer also has the other nodes' addresses, which may be unknown here.
-            let at_node = claimed(spec).find(|((ip, _), _)| node.contains(ip)).map(|((ip, _), range)| {
-                Cause::LocalLimit(format!("{ip} belongs to a node; {range} applies only at the cluster IP"))
+            let at_node =
+                claimed(spec)
+                    .find(|((ip, _), _)| node.contains(ip))
+                    .map(|((ip, _), range)| {
+                        Cause::LocalLimit(format!(
+                            "{ip} belongs to a node; {range} applies only at the cluster IP"
+                        ))
+                    });
+            let cause = at_node.or_else(|| {
+                claimed(spec).find_map(|(at, range)| self.ranges.refusal(owner, at, range))
             });
-            let cause = at_node.or_else(|| claimed(spec).find_map(|(at, range)| self.ranges.refusal(owner, at, range)));
             spec.options.is_range_internal = cause.is_some();
-            let problem =
-                |cause| Problem::limit("Service", owner, &format!("metadata.annotations[{PORT_RANGES}]"), cause);
+            let problem = |cause| {
+                Problem::limit(
+                    "Service",
+                    owner,
+                    &format!("metadata.annotations[{PORT_RANGES}]"),
+                    cause,
+                )
+            };
             problems.extend(cause.map(problem));
         }
         others
@@ -96,15 +131,31 @@ impl Claims {
     }
 
     /// The owners of ranges and single ports that a range may affect.
-    fn rivals(&self, place @ (ip, _): Place, range: PortRange) -> impl Iterator<Item = &ObjectName> {
-        let ranges = self.ranges.at(place).filter(move |(.., other)| other.overlaps(range)).map(|(_, name, _)| name);
-        let ports = self.claimants.range((ip, range.first, Protocol::Tcp)..=(ip, range.last, Protocol::Sctp));
-        ranges.chain(ports.filter_map(|(_, claimants)| claimants.first()).map(|(_, name)| name))
+    fn rivals(
+        &self,
+        place @ (ip, _): Place,
+        range: PortRange,
+    ) -> impl Iterator<Item = &ObjectName> {
+        let ranges = self
+            .ranges
+            .at(place)
+            .filter(move |(.., other)| other.overlaps(range))
+            .map(|(_, name, _)| name);
+        let ports = self
+            .claimants
+            .range((ip, range.first, Protocol::Tcp)..=(ip, range.last, Protocol::Sctp));
+        ranges.chain(
+            ports
+                .filter_map(|(_, claimants)| claimants.first())
+                .map(|(_, name)| name),
+        )
     }
 }
 
 fn claimed(spec: &ServiceSpec) -> impl Iterator<Item = (Place, PortRange)> {
-    let external = spec.ranges().filter(|(frontend, ..)| !frontend.address.is_internal());
+    let external = spec
+        .ranges()
+        .filter(|(frontend, ..)| !frontend.address.is_internal());
     external.map(|(_, ip, range)| ((ip.to_canonical(), spec.protocol), range))
 }
 
@@ -121,11 +172,18 @@ mod tests {
 
     /// A load balancer with a range, or an external IP. A lower port counts as older.
     fn service(port: u16, range: Option<(u16, u16)>) -> Service {
-        let mut service = json!({"metadata": {"namespace": "a", "name": format!("{port:03}")},
-            "spec": {"type": "LoadBalancer", "clusterIP": format!("10.96.{}.{}", port / 256, port % 256),
-                "externalIPs": [SHARED], "ports": [{"port": port}]}});
+        let mut service = json!({
+            "metadata": {"namespace": "a", "name": format!("{port:03}")},
+            "spec": {
+                "type": "LoadBalancer",
+                "clusterIP": format!("10.96.{}.{}", port / 256, port % 256),
+                "externalIPs": [SHARED],
+                "ports": [{"port": port}],
+            },
+        });
         if let Some((first, last)) = range {
-            service["metadata"]["annotations"] = json!({PORT_RANGES: format!("{port}={first}-{last}")});
+            service["metadata"]["annotations"] =
+                json!({PORT_RANGES: format!("{port}={first}-{last}")});
             service["spec"]["externalIPs"] = json!([]);
             service["status"] = json!({"loadBalancer": {"ingress": [{"ip": SHARED}]}});
         }
@@ -134,7 +192,10 @@ mod tests {
 
     /// The frontends and ranges of each Service.
     fn counts(model: &Model) -> Vec<(usize, usize)> {
-        model.specs().map(|spec| (spec.frontends.len(), spec.ranges().count())).collect()
+        model
+            .specs()
+            .map(|spec| (spec.frontends.len(), spec.ranges().count()))
+            .collect()
     }
 
     #[test]
@@ -143,7 +204,10 @@ mod tests {
         model.upsert_service(&service(15, None));
         model.upsert_service(&service(2, Some((20, 29))));
         let problems = model.upsert_service(&service(1, Some((10, 20)))).problems;
-        assert_eq!(problems[0].cause, Cause::Taken("a part of 20-29/TCP at 192.0.2.9".to_owned()));
+        assert_eq!(
+            problems[0].cause,
+            Cause::Taken("a part of 20-29/TCP at 192.0.2.9".to_owned())
+        );
         assert_eq!(counts(&model), [(2, 2), (2, 1), (1, 0)]);
         model.remove_service("a", "001");
         assert_eq!(counts(&model), [(2, 2), (2, 0)]);
@@ -167,7 +231,8 @@ mod tests {
         fn the_result_does_not_depend_on_the_history(
             changes in prop::collection::vec((1..7_u16, prop::option::of((1..9_u16, 0..3_u16))), 1..20),
         ) {
-            let ([mut model, mut fresh], mut last) = ([(); 2].map(|()| Model::new(NodeIdentity::default())), BTreeMap::new());
+            let [mut model, mut fresh] = [(); 2].map(|()| Model::new(NodeIdentity::default()));
+            let mut last = BTreeMap::new();
             for (port, range) in changes {
                 last.insert(port, service(port, range.map(|(first, more)| (first, first + more))));
                 model.upsert_service(&last[&port]);

@@ -40,15 +40,25 @@ impl Model {
         let former = Arc::new(former);
         for user in self.tiering.backups.users(service).chain([service]) {
             if let Some(summary) = self.summaries.get_mut(user) {
-                let changed = if user == service { &mut summary.own } else { &mut summary.backup };
-                changed.entry(name.to_owned()).or_insert_with(|| Arc::clone(&former));
+                let changed = if user == service {
+                    &mut summary.own
+                } else {
+                    &mut summary.backup
+                };
+                changed
+                    .entry(name.to_owned())
+                    .or_insert_with(|| Arc::clone(&former));
             }
         }
     }
 
     /// The summary of a Service that has just been computed, if its specs can be edited.
     pub(super) fn summarize(&self, service: &ObjectName) -> Option<Summary> {
-        let own = self.slices.get(service).map(Vec::as_slice).unwrap_or_default();
+        let own = self
+            .slices
+            .get(service)
+            .map(Vec::as_slice)
+            .unwrap_or_default();
         let backup = self.tier_context(service).backup;
         let slices = own.iter().chain(backup).map(|(_, slice)| slice);
         let len: usize = slices.clone().map(|slice| slice.addresses().len()).sum();
@@ -57,22 +67,38 @@ impl Model {
             return None;
         }
         let ports = &self.services.get(service)?.ports;
-        if !self.specs.contains_key(service) || ports.iter().any(|port| port.options.algorithm.is_hashed()) {
+        if !self.specs.contains_key(service)
+            || ports.iter().any(|port| port.options.algorithm.is_hashed())
+        {
             return None;
         }
         let hints = ports.iter().map(|port| {
-            let backups: usize = backup.iter().map(|(_, slice)| slice.backends_len(port)).sum();
-            (Hints::of(own.iter().flat_map(|(_, slice)| slice.backends(port))), backups)
+            let backups: usize = backup
+                .iter()
+                .map(|(_, slice)| slice.backends_len(port))
+                .sum();
+            (
+                Hints::of(own.iter().flat_map(|(_, slice)| slice.backends(port))),
+                backups,
+            )
         });
         let mut addresses = HashSet::with_capacity(len);
-        let is_distinct = slices.flat_map(Slice::addresses).all(|address| addresses.insert(address));
-        is_distinct.then(|| Summary { addresses, hints: hints.collect(), own: Changed::new(), backup: Changed::new() })
+        let is_distinct = slices
+            .flat_map(Slice::addresses)
+            .all(|address| addresses.insert(address));
+        is_distinct.then(|| Summary {
+            addresses,
+            hints: hints.collect(),
+            own: Changed::new(),
+            backup: Changed::new(),
+        })
     }
 
     /// Applies the changed slices to the specs. `None` if that needs the full computation.
     pub(super) fn edit(&mut self, service: &ObjectName, mut summary: Summary) -> Option<Outcome> {
         let (edits, local) = self.plan_edits(service, &mut summary)?;
-        let (mut outcome, specs) = (Outcome::default(), self.specs.get_mut(service)?);
+        let mut outcome = Outcome::default();
+        let specs = self.specs.get_mut(service)?;
         for (at, edit) in edits {
             specs[at] = Arc::clone(&edit.next);
             outcome.changes.push(Change::Set(Arc::clone(&edit.next)));
@@ -87,47 +113,89 @@ impl Model {
     }
 
     /// The edits by the index of their spec, and the change in the number of active local backends.
-    fn plan_edits(&self, service: &ObjectName, summary: &mut Summary) -> Option<(BTreeMap<usize, Edit>, isize)> {
-        let (decoded, specs, around) =
-            (self.services.get(service)?, self.specs.get(service)?, self.tier_context(service));
+    fn plan_edits(
+        &self,
+        service: &ObjectName,
+        summary: &mut Summary,
+    ) -> Option<(BTreeMap<usize, Edit>, isize)> {
+        let decoded = self.services.get(service)?;
+        let specs = self.specs.get(service)?;
+        let around = self.tier_context(service);
         let changed = [&mut summary.own, &mut summary.backup].map(std::mem::take);
-        let own = versions(&changed[0], self.slices.get(service).map(Vec::as_slice).unwrap_or_default());
+        let own = versions(
+            &changed[0],
+            self.slices
+                .get(service)
+                .map(Vec::as_slice)
+                .unwrap_or_default(),
+        );
         let backup = versions(&changed[1], around.backup);
         let is_refused = self.oversized.contains(service) || self.quota.refusal(service).is_some();
-        if is_refused || !summary.replace_addresses(&[0, 1].map(|at: usize| [&own[at][..], &backup[at][..]].concat())) {
+        if is_refused
+            || !summary.replace_addresses(
+                &[0, 1].map(|at: usize| [&own[at][..], &backup[at][..]].concat()),
+            )
+        {
             return None;
         }
-        let (mut edits, mut local) = (BTreeMap::new(), [BTreeSet::new(), BTreeSet::new()]);
+        let mut edits = BTreeMap::new();
+        let mut local = [BTreeSet::new(), BTreeSet::new()];
         for (port, (hints, backups)) in decoded.ports.iter().zip(&mut summary.hints) {
-            let (own, backup, before) = (candidates(&own, port), candidates(&backup, port), (*hints, *backups));
+            let own = candidates(&own, port);
+            let backup = candidates(&backup, port);
+            let before = (*hints, *backups);
             *backups = *backups + backup[1].len() - backup[0].len();
             if !hints.replace(own.each_ref().map(|all| Hints::of(all.iter().copied()))) {
                 return None;
             }
-            for (local, all) in local.iter_mut().zip(if hints.has_active() { &own } else { &backup }) {
-                let here = all.iter().filter(|(one, place)| one.state == BackendState::Active && place.is_local());
+            for (local, all) in
+                local
+                    .iter_mut()
+                    .zip(if hints.has_active() { &own } else { &backup })
+            {
+                let here = all
+                    .iter()
+                    .filter(|(one, place)| one.state == BackendState::Active && place.is_local());
                 local.extend(here.map(|(one, _)| one.address));
             }
             let is_split = is_split(decoded, port);
-            for policy in [Policy::Cluster, Policy::Local].into_iter().filter(|it| is_split || *it == port.internal) {
-                let name = PortName { external: is_split && policy == port.external, ..port.name.clone() };
+            for policy in [Policy::Cluster, Policy::Local]
+                .into_iter()
+                .filter(|it| is_split || *it == port.internal)
+            {
+                let name = PortName {
+                    external: is_split && policy == port.external,
+                    ..port.name.clone()
+                };
                 // Other Services may have taken all its frontends.
-                let Ok(at) = specs.binary_search_by(|spec| spec.name.cmp(&name)) else { continue };
+                let Ok(at) = specs.binary_search_by(|spec| spec.name.cmp(&name)) else {
+                    continue;
+                };
                 let edit = if let Some(tiers) = &specs[at].tiers {
                     let ranking = around.ranking(port, policy, hints, *backups);
                     if ranking != around.ranking(port, policy, &before.0, before.1) {
                         return None;
                     }
-                    let members = [0, 1].map(|at: usize| around.members(ranking, hints, &own[at], &backup[at]));
-                    edit_tiers(&specs[at], tiers, &differences(&members.map(BTreeSet::from_iter)))
+                    let members = [0, 1]
+                        .map(|at: usize| around.members(ranking, hints, &own[at], &backup[at]));
+                    edit_tiers(
+                        &specs[at],
+                        tiers,
+                        &differences(&members.map(BTreeSet::from_iter)),
+                    )
                 } else {
-                    let parts = own.each_ref().map(|it| BTreeSet::from_iter(hints.select(policy, it.iter().copied())));
+                    let parts = own
+                        .each_ref()
+                        .map(|it| BTreeSet::from_iter(hints.select(policy, it.iter().copied())));
                     (parts[0] != parts[1]).then(|| Edit::new(&specs[at], differences(&parts), None))
                 };
                 edits.extend(edit.map(|edit| (at, edit)));
             }
         }
-        Some((edits, local[1].len().cast_signed() - local[0].len().cast_signed()))
+        Some((
+            edits,
+            local[1].len().cast_signed() - local[0].len().cast_signed(),
+        ))
     }
 }
 
@@ -138,30 +206,51 @@ impl Summary {
             self.addresses.remove(&address);
         }
         self.addresses.shrink_to(4 * self.addresses.len());
-        after.iter().flat_map(|slice| slice.addresses()).all(|address| self.addresses.insert(address))
+        after
+            .iter()
+            .flat_map(|slice| slice.addresses())
+            .all(|address| self.addresses.insert(address))
             && self.addresses.len() >= EDITED_BACKENDS_MIN
     }
 }
 
 fn versions<'a>(changed: &'a Changed, slices: &'a [(String, Slice)]) -> Versions<'a> {
-    let current = |name: &String| Some(&slices[slices.binary_search_by(|(other, _)| other.cmp(name)).ok()?].1);
-    [changed.values().map(|slice| &**slice).collect(), changed.keys().filter_map(current).collect()]
+    let current = |name: &String| {
+        Some(&slices[slices.binary_search_by(|(other, _)| other.cmp(name)).ok()?].1)
+    };
+    [
+        changed.values().map(|slice| &**slice).collect(),
+        changed.keys().filter_map(current).collect(),
+    ]
 }
 
 fn candidates(versions: &Versions<'_>, port: &Port) -> [Vec<(Backend, Locality)>; 2] {
-    versions.each_ref().map(|slices| slices.iter().flat_map(|slice| slice.backends(port)).collect())
+    versions.each_ref().map(|slices| {
+        slices
+            .iter()
+            .flat_map(|slice| slice.backends(port))
+            .collect()
+    })
 }
 
 /// Removes and adds members. `None` if there are none.
-fn edit_tiers(former: &Arc<ServiceSpec>, tiers: &Tiers, members: &[Vec<Member>; 2]) -> Option<Edit> {
+fn edit_tiers(
+    former: &Arc<ServiceSpec>,
+    tiers: &Tiers,
+    members: &[Vec<Member>; 2],
+) -> Option<Edit> {
     let ends = BTreeSet::from_iter(members.iter().flatten().map(|member| member.backend.end()));
     if ends.is_empty() {
         return None;
     }
-    let (next, none) = (tiers.edited(members), Overlay::default());
+    let next = tiers.edited(members);
+    let none = Overlay::default();
     let [before, after] = Tiers::compare([(tiers, &none), (&next, &none)], ends.clone());
     let changed = [(&before, &after), (&after, &before)].map(|(own, other)| {
-        own.iter().filter(|it| ends.contains(&it.end()) || !other.contains(*it)).copied().collect()
+        own.iter()
+            .filter(|it| ends.contains(&it.end()) || !other.contains(*it))
+            .copied()
+            .collect()
     });
     Some(Edit::new(former, changed, Some(Arc::new(next))))
 }

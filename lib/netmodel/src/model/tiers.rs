@@ -50,36 +50,69 @@ impl Model {
 
     /// Records the annotations of a Service that has been decoded, or with `None` removed.
     pub(super) fn link_tiers(&mut self, name: &ObjectName, service: Option<&Service>) -> Outcome {
-        let prefers = self.services.get(name).and_then(|decoded| decoded.ports.first()?.options.prefer).is_some();
-        let Tiering { preferring, backups, .. } = &mut self.tiering;
-        let _changed = if prefers { preferring.insert(name.clone()) } else { preferring.remove(name) };
+        let prefers = self
+            .services
+            .get(name)
+            .and_then(|decoded| decoded.ports.first()?.options.prefer)
+            .is_some();
+        let Tiering {
+            preferring,
+            backups,
+            ..
+        } = &mut self.tiering;
+        let _changed = if prefers {
+            preferring.insert(name.clone())
+        } else {
+            preferring.remove(name)
+        };
         let changed = backups.set(name, service);
         self.refresh_each(changed)
     }
 
     /// Refreshes the Services that have this backup, after a change of its slices.
     pub(super) fn refresh_backed(&mut self, backup: &ObjectName) -> Outcome {
-        let (mut all, users) = (Outcome::default(), Vec::from_iter(self.tiering.backups.users(backup).cloned()));
-        users.iter().for_each(|service| all.extend(self.invalidate(service)));
+        let mut all = Outcome::default();
+        let users = Vec::from_iter(self.tiering.backups.users(backup).cloned());
+        users
+            .iter()
+            .for_each(|service| all.extend(self.invalidate(service)));
         all
     }
 
     pub(super) fn tier_context(&self, service: &ObjectName) -> TierContext<'_> {
-        let backup = self.tiering.backups.of(service).and_then(|backup| self.slices.get(backup));
+        let backup = self
+            .tiering
+            .backups
+            .of(service)
+            .and_then(|backup| self.slices.get(backup));
         let backup = backup.map(Vec::as_slice).unwrap_or_default();
-        TierContext { census: &self.tiering.census, node: &self.node.name, backup }
+        TierContext {
+            census: &self.tiering.census,
+            node: &self.node.name,
+            backup,
+        }
     }
 
     pub(super) fn backup_problem(&self, service: &ObjectName) -> Option<Problem> {
         self.tiering.backups.is_refused(service).then(|| {
-            let text = format!("more than {BACKUP_USERS_MAX} Services name this backup; it is not used for this one");
-            Problem::limit("Service", service, &format!("metadata.annotations[{BACKUP}]"), Cause::Limit(text))
+            let text = format!(
+                "more than {BACKUP_USERS_MAX} Services name this backup; it is not used for this \
+                 one"
+            );
+            Problem::limit(
+                "Service",
+                service,
+                &format!("metadata.annotations[{BACKUP}]"),
+                Cause::Limit(text),
+            )
         })
     }
 
     fn refresh_each(&mut self, services: Vec<ObjectName>) -> Outcome {
         let mut all = Outcome::default();
-        services.iter().for_each(|service| all.extend(self.refresh(service)));
+        services
+            .iter()
+            .for_each(|service| all.extend(self.refresh(service)));
         all
     }
 }
@@ -92,56 +125,107 @@ impl TierContext<'_> {
     }
 
     /// Adds tiers to a spec, whose backends its traffic policy and hints have selected from `all`.
-    pub(super) fn add_tiers(self, spec: &mut ServiceSpec, port: &Port, policy: Policy, all: &[(Backend, Locality)]) {
+    pub(super) fn add_tiers(
+        self,
+        spec: &mut ServiceSpec,
+        port: &Port,
+        policy: Policy,
+        all: &[(Backend, Locality)],
+    ) {
         if !spec.options.has_tiers() {
             return;
         }
-        let (hints, mut backup) = (Hints::of(all.iter().copied()), backends_of(port, self.backup));
+        let hints = Hints::of(all.iter().copied());
+        let mut backup = backends_of(port, self.backup);
         let ends: BTreeSet<_> = all.iter().map(|(backend, _)| backend.end()).collect();
         backup.retain(|(backend, _)| !ends.contains(&backend.end()));
-        let ranking @ Ranking { prefer, has_backup, .. } = self.ranking(port, policy, &hints, backup.len());
-        let (own, nodes) = if prefer.is_some() { (self.own(), self.census.nodes()) } else { (Areas::default(), 0) };
-        let tiers = Tiers::new(self.members(ranking, &hints, all, &backup), own, nodes, prefer);
+        let ranking @ Ranking {
+            prefer, has_backup, ..
+        } = self.ranking(port, policy, &hints, backup.len());
+        let (own, nodes) = if prefer.is_some() {
+            (self.own(), self.census.nodes())
+        } else {
+            (Areas::default(), 0)
+        };
+        let tiers = Tiers::new(
+            self.members(ranking, &hints, all, &backup),
+            own,
+            nodes,
+            prefer,
+        );
         spec.backends = tiers.backends(&Overlay::default());
         spec.remote_only = spec.backends.is_empty() && (has_backup || !all.is_empty());
         spec.tiers = Some(Arc::new(tiers));
     }
 
     /// `hints` count the Service's own backends, and `backups` those of its backup.
-    pub(super) fn ranking(self, port: &Port, policy: Policy, hints: &Hints, backups: usize) -> Ranking {
+    pub(super) fn ranking(
+        self,
+        port: &Port,
+        policy: Policy,
+        hints: &Hints,
+        backups: usize,
+    ) -> Ranking {
         // A UDP flow keeps any listed backend, so it would never leave a backup that stands by.
-        let can_fail_over = port.protocol != Protocol::Udp && (policy == Policy::Cluster || !hints.has_remote());
-        let has_choice = policy == Policy::Cluster && hints.allow_all() && self.own().node.is_some();
+        let can_fail_over =
+            port.protocol != Protocol::Udp && (policy == Policy::Cluster || !hints.has_remote());
+        let has_choice =
+            policy == Policy::Cluster && hints.allow_all() && self.own().node.is_some();
         let has_backup = backups > 0 && (can_fail_over || !hints.has_active());
-        Ranking { policy, has_backup, prefer: port.options.prefer.filter(|_| has_choice) }
+        Ranking {
+            policy,
+            has_backup,
+            prefer: port.options.prefer.filter(|_| has_choice),
+        }
     }
 
     /// The members for some backends of the Service and of its backup.
     pub(super) fn members(
         self,
-        Ranking { policy, has_backup, prefer }: Ranking,
+        Ranking {
+            policy,
+            has_backup,
+            prefer,
+        }: Ranking,
         hints: &Hints,
         backends: &[(Backend, Locality)],
         backup: &[(Backend, Locality)],
     ) -> Vec<Member> {
-        let is_allowed = |(_, place): &&(Backend, Locality)| policy == Policy::Cluster || place.is_local();
+        let is_allowed =
+            |(_, place): &&(Backend, Locality)| policy == Policy::Cluster || place.is_local();
         let own = self.own();
         let member = |(backend, place): &(Backend, Locality), rank| {
-            let areas = prefer.map(|_| self.census.areas(place.id)).unwrap_or_default();
+            let areas = prefer
+                .map(|_| self.census.areas(place.id))
+                .unwrap_or_default();
             let tier = match prefer {
                 _ if rank == Rank::Backup => BackendTier::Backup,
                 Some(Prefer::Node) if place.is_local() => BackendTier::Node,
                 Some(_) if own.zone.is_some() && areas.zone == own.zone => BackendTier::Zone,
                 _ => BackendTier::Cluster,
             };
-            Member { backend: Backend { tier: Some(tier), ..*backend }, rank, node: place.id, areas }
+            Member {
+                backend: Backend {
+                    tier: Some(tier),
+                    ..*backend
+                },
+                rank,
+                node: place.id,
+                areas,
+            }
         };
-        let ranked = backends.iter().filter(is_allowed).filter_map(|one| match hints.selects(policy, one) {
-            true => Some(member(one, Rank::Selected)),
-            false => has_backup.then(|| member(one, Rank::HintedAway)),
-        });
+        let ranked =
+            backends
+                .iter()
+                .filter(is_allowed)
+                .filter_map(|one| match hints.selects(policy, one) {
+                    true => Some(member(one, Rank::Selected)),
+                    false => has_backup.then(|| member(one, Rank::HintedAway)),
+                });
         let backup = backup.iter().filter(|one| has_backup && is_allowed(one));
-        ranked.chain(backup.map(|one| member(one, Rank::Backup))).collect()
+        ranked
+            .chain(backup.map(|one| member(one, Rank::Backup)))
+            .collect()
     }
 
     fn own(self) -> Areas {

@@ -116,19 +116,31 @@ impl ClusterNetworkPolicy {
     /// API server and the store.
     #[must_use]
     pub fn for_nodes(mut self, failsafe: &[u16]) -> Self {
-        self.metadata.name = self.metadata.name.map(|name| format!("{NODE_POLICY_PREFIX}{name}"));
+        self.metadata.name = self
+            .metadata
+            .name
+            .map(|name| format!("{NODE_POLICY_PREFIX}{name}"));
         self.spec.failsafe = failsafe.to_vec();
         self
     }
 
     /// Whether it stands for a NodeNetworkPolicy.
     pub fn is_for_nodes(&self) -> bool {
-        self.metadata.name.as_ref().is_some_and(|name| name.starts_with(NODE_POLICY_PREFIX))
+        self.metadata
+            .name
+            .as_ref()
+            .is_some_and(|name| name.starts_with(NODE_POLICY_PREFIX))
     }
 
     /// Whether a node with these labels is its subject.
     pub fn has_subject_node(&self, labels: &Labels) -> bool {
-        let selector = self.spec.subject.nodes.as_ref().filter(|_| self.is_for_nodes()).and_then(Selector::parse);
+        let selector = self
+            .spec
+            .subject
+            .nodes
+            .as_ref()
+            .filter(|_| self.is_for_nodes())
+            .and_then(Selector::parse);
         selector.is_some_and(|selector| selector.matches(labels))
     }
 
@@ -148,7 +160,11 @@ impl ClusterNetworkPolicy {
     }
 
     fn peers(&self) -> impl Iterator<Item = &ClusterPeer> {
-        self.spec.ingress.iter().chain(&self.spec.egress).flat_map(|rule| &rule.peers)
+        self.spec
+            .ingress
+            .iter()
+            .chain(&self.spec.egress)
+            .flat_map(|rule| &rule.peers)
     }
 
     /// The same policy with `networks` in place of domain names. `resolved` has the known names of
@@ -156,11 +172,23 @@ impl ClusterNetworkPolicy {
     #[must_use]
     pub fn with_domains(mut self, resolved: &BTreeMap<IpAddr, String>) -> Self {
         for peer in self.spec.egress.iter_mut().flat_map(|rule| &mut rule.peers) {
-            let Some(patterns) = peer.domain_names.take() else { continue };
-            let patterns: Vec<String> = patterns.iter().map(|it| it.trim_end_matches('.').to_lowercase()).collect();
-            let has =
-                |name: &str| patterns.iter().any(|it| it.strip_prefix('*').map_or(it == name, |it| name.ends_with(it)));
-            let addresses = resolved.iter().filter(|(_, name)| has(name)).map(|(address, _)| IpNet::from(*address));
+            let Some(patterns) = peer.domain_names.take() else {
+                continue;
+            };
+            let patterns: Vec<String> = patterns
+                .iter()
+                .map(|it| it.trim_end_matches('.').to_lowercase())
+                .collect();
+            let has = |name: &str| {
+                patterns.iter().any(|it| {
+                    it.strip_prefix('*')
+                        .map_or(it == name, |it| name.ends_with(it))
+                })
+            };
+            let addresses = resolved
+                .iter()
+                .filter(|(_, name)| has(name))
+                .map(|(address, _)| IpNet::from(*address));
             peer.networks = Some(addresses.map(|net| net.to_string()).collect());
         }
         self
@@ -169,13 +197,29 @@ impl ClusterNetworkPolicy {
     /// The same policy with the addresses of the selected nodes as `networks`, because nodes do not
     /// know each other's labels. `nodes` has the labels and addresses of each.
     #[must_use]
-    pub fn with_nodes<'a>(&self, nodes: impl Iterator<Item = &'a (Labels, Vec<IpAddr>)> + Clone) -> Self {
+    pub fn with_nodes<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a (Labels, Vec<IpAddr>)> + Clone,
+    ) -> Self {
         let mut policy = self.clone();
-        for peer in policy.spec.ingress.iter_mut().chain(&mut policy.spec.egress).flat_map(|rule| &mut rule.peers) {
-            let Some(selector) = peer.nodes.as_ref().and_then(Selector::parse) else { continue };
+        for peer in policy
+            .spec
+            .ingress
+            .iter_mut()
+            .chain(&mut policy.spec.egress)
+            .flat_map(|rule| &mut rule.peers)
+        {
+            let Some(selector) = peer.nodes.as_ref().and_then(Selector::parse) else {
+                continue;
+            };
             let selected = nodes.clone().filter(|(labels, _)| selector.matches(labels));
-            let networks = selected.flat_map(|(_, addresses)| addresses).map(|it| IpNet::from(it.to_canonical()));
-            *peer = ClusterPeer { networks: Some(networks.map(|net| net.to_string()).collect()), ..Default::default() };
+            let networks = selected
+                .flat_map(|(_, addresses)| addresses)
+                .map(|it| IpNet::from(it.to_canonical()));
+            *peer = ClusterPeer {
+                networks: Some(networks.map(|net| net.to_string()).collect()),
+                ..Default::default()
+            };
         }
         policy
     }
@@ -184,7 +228,12 @@ impl ClusterNetworkPolicy {
     #[must_use]
     pub fn closed(&self) -> Self {
         let mut policy = self.clone();
-        for rule in policy.spec.ingress.iter_mut().chain(&mut policy.spec.egress) {
+        for rule in policy
+            .spec
+            .ingress
+            .iter_mut()
+            .chain(&mut policy.spec.egress)
+        {
             (rule.peers, rule.protocols) = (vec![ClusterPeer::default()], Vec::new());
         }
         policy

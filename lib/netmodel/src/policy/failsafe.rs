@@ -7,7 +7,14 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 
 /// In both directions: BGP, BFD, the store, the API server and the kubelet.
-const BOTH: [(u8, u16); 6] = [(TCP, 179), (UDP, 3784), (TCP, 2379), (TCP, 2380), (TCP, 6443), (TCP, 10250)];
+const BOTH: [(u8, u16); 6] = [
+    (TCP, 179),
+    (UDP, 3784),
+    (TCP, 2379),
+    (TCP, 2380),
+    (TCP, 6443),
+    (TCP, 10250),
+];
 /// SSH, and the clients of DHCP and DHCPv6.
 const INGRESS: [(u8, u16); 3] = [(TCP, 22), (UDP, 68), (UDP, 546)];
 /// DNS, and the servers of DHCP and DHCPv6.
@@ -24,7 +31,10 @@ pub struct Failsafe {
 
 impl Default for Failsafe {
     fn default() -> Self {
-        Self { tcp: Vec::new(), tunnel: 8472 }
+        Self {
+            tcp: Vec::new(),
+            tunnel: 8472,
+        }
     }
 }
 
@@ -34,11 +44,20 @@ pub(crate) fn failsafe(
     node: &Failsafe,
     more: impl Iterator<Item = u16>,
 ) -> impl Iterator<Item = Ports> {
-    let own: &[(u8, u16)] = if direction == Direction::Ingress { &INGRESS } else { &EGRESS };
-    let all = BOTH.iter().chain(own).copied().chain(wireguard_ports().chain([node.tunnel]).map(|port| (UDP, port)));
-    all.chain(more.chain(node.tcp.iter().copied()).map(|port| (TCP, port))).map(|(proto, port)| Ports {
-        proto,
-        port,
-        bits: 16,
-    })
+    let own: &[(u8, u16)] = if direction == Direction::Ingress {
+        &INGRESS
+    } else {
+        &EGRESS
+    };
+    let all = BOTH.iter().chain(own).copied().chain(
+        wireguard_ports()
+            .chain([node.tunnel])
+            .map(|port| (UDP, port)),
+    );
+    all.chain(more.chain(node.tcp.iter().copied()).map(|port| (TCP, port)))
+        .map(|(proto, port)| Ports {
+            proto,
+            port,
+            bits: 16,
+        })
 }

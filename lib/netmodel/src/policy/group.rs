@@ -29,7 +29,11 @@ pub(crate) enum GroupKey {
     Pods { scope: Scope, pods: Selector },
     /// The address blocks inside `cidr` and outside the exceptions, which are sorted and disjoint.
     /// The namespace is that of the policy, and may be empty.
-    Block { namespace: String, cidr: IpNet, except: Vec<IpNet> },
+    Block {
+        namespace: String,
+        cidr: IpNet,
+        except: Vec<IpNet>,
+    },
     /// A domain name or a wildcard, in lower case. It has an id of its own.
     Domain(String),
 }
@@ -56,9 +60,18 @@ impl Group {
     /// Adds or removes an identity. Returns whether that changed the group.
     pub(crate) fn set_identity(&mut self, namespace: &str, id: u32, is_member: bool) -> bool {
         if is_member {
-            return self.members.insert(id) && self.identities.entry(namespace.to_owned()).or_default().insert(id);
+            return self.members.insert(id)
+                && self
+                    .identities
+                    .entry(namespace.to_owned())
+                    .or_default()
+                    .insert(id);
         }
-        if self.identities.get_mut(namespace).is_some_and(|all| all.remove(&id) && all.is_empty()) {
+        if self
+            .identities
+            .get_mut(namespace)
+            .is_some_and(|all| all.remove(&id) && all.is_empty())
+        {
             self.identities.remove(namespace);
         }
         self.members.remove(&id)
@@ -82,13 +95,21 @@ impl Peer {
         match (namespaces.is_empty(), pods.is_empty()) {
             (true, true) => Self::AnyPod,
             (false, true) => Self::Group(GroupKey::Namespaces(namespaces)),
-            (_, false) => Self::Group(GroupKey::Pods { scope: Scope::Selected(namespaces), pods }),
+            (_, false) => Self::Group(GroupKey::Pods {
+                scope: Scope::Selected(namespaces),
+                pods,
+            }),
         }
     }
 
     /// The same pods, by their identities; `None` if the peer has no pods.
     pub(crate) fn by_identity(&self) -> Option<Self> {
-        let pods = |scope| Some(Self::Group(GroupKey::Pods { scope, pods: Selector::default() }));
+        let pods = |scope| {
+            Some(Self::Group(GroupKey::Pods {
+                scope,
+                pods: Selector::default(),
+            }))
+        };
         match self {
             Self::Anyone | Self::AnyPod => pods(Scope::Selected(Selector::default())),
             Self::Group(GroupKey::Namespace(name)) => pods(Scope::Own(name.clone())),
@@ -111,14 +132,18 @@ impl GroupKey {
 
     /// Whether an identity is a member; `labels` are its namespace's.
     pub(crate) fn has_identity(&self, identity: &Identity, labels: &Labels) -> bool {
-        let Self::Pods { scope, pods } = self else { return false };
+        let Self::Pods { scope, pods } = self else {
+            return false;
+        };
         scope.has(&identity.namespace, labels) && pods.matches(&identity.labels)
     }
 
     /// Whether an address block of the same owner is a member. A block covers the addresses that
     /// are in no smaller block.
     pub(crate) fn has_block(&self, net: &IpNet) -> bool {
-        let Self::Block { cidr, except, .. } = self else { return false };
+        let Self::Block { cidr, except, .. } = self else {
+            return false;
+        };
         let nearest = except[..except.partition_point(|one| one <= net)].last();
         cidr.contains(net) && !nearest.is_some_and(|one| one.contains(net))
     }
@@ -126,9 +151,17 @@ impl GroupKey {
     /// The address blocks that it needs. The kernel has IPv4 addresses as mapped ones, so an IPv6
     /// network that contains those needs a block for them too, which is no member.
     pub(crate) fn blocks(&self) -> Vec<IpNet> {
-        let Self::Block { cidr, except, .. } = self else { return Vec::new() };
+        let Self::Block { cidr, except, .. } = self else {
+            return Vec::new();
+        };
         let mapped = IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped());
-        let ipv4 = cidr.contains(&mapped).then(|| IpNet::V4(Ipv4Net::default()));
-        [*cidr].into_iter().chain(except.iter().copied()).chain(ipv4).collect()
+        let ipv4 = cidr
+            .contains(&mapped)
+            .then(|| IpNet::V4(Ipv4Net::default()));
+        [*cidr]
+            .into_iter()
+            .chain(except.iter().copied())
+            .chain(ipv4)
+            .collect()
     }
 }

@@ -20,7 +20,9 @@ use crate::policy::failsafe::Failsafe;
 use crate::policy::group::{Group, GroupKey};
 use crate::policy::parse::{Policy, parse, parse_cluster};
 use crate::policy::state::Tables;
-use crate::policy::{Block, ClusterNetworkPolicy, Direction, Enforcement, PolicyDelta, PolicyState, Tier};
+use crate::policy::{
+    Block, ClusterNetworkPolicy, Direction, Enforcement, PolicyDelta, PolicyState, Tier,
+};
 use crate::{ObjectName, Problem};
 
 /// The label that every namespace has.
@@ -193,23 +195,37 @@ impl PolicyModel {
     /// The addresses of a pod of the cluster.
     pub fn pod_addresses(&self, namespace: &str, name: &str) -> Vec<IpAddr> {
         let name = ObjectName::new(namespace, name);
-        self.pods.get(&name).map(|entry| entry.addresses.clone()).unwrap_or_default()
+        self.pods
+            .get(&name)
+            .map(|entry| entry.addresses.clone())
+            .unwrap_or_default()
     }
 
     /// The NetworkPolicies that isolate a pod of this node in a direction, as `namespace/name`.
     pub fn policies_of(&self, pod: IpAddr, direction: Direction) -> Vec<String> {
-        let identity = self.attached.get(&pod).and_then(|name| self.local_identity(name));
-        let Some(subject) = identity.and_then(|id| self.subjects.get(&id)) else { return Vec::new() };
-        let isolates =
-            |policy: &Policy| policy.tier == Tier::NetworkPolicy && policy.enforced.is(direction) && !policy.is_audit;
-        let names =
-            subject.policies.iter().filter(|name| self.policies.get(*name).is_some_and(|it| isolates(&it.policy)));
+        let identity = self
+            .attached
+            .get(&pod)
+            .and_then(|name| self.local_identity(name));
+        let Some(subject) = identity.and_then(|id| self.subjects.get(&id)) else {
+            return Vec::new();
+        };
+        let isolates = |policy: &Policy| {
+            policy.tier == Tier::NetworkPolicy && policy.enforced.is(direction) && !policy.is_audit
+        };
+        let names = subject.policies.iter().filter(|name| {
+            self.policies
+                .get(*name)
+                .is_some_and(|it| isolates(&it.policy))
+        });
         names.map(ToString::to_string).collect()
     }
 
     /// The pod that has an address, on any node.
     pub fn pod_at(&self, address: IpAddr) -> Option<&ObjectName> {
-        self.attached.get(&address).or_else(|| self.owners.get(&address)?.last())
+        self.attached
+            .get(&address)
+            .or_else(|| self.owners.get(&address)?.last())
     }
 
     /// Marks the initial sync as complete. From here on, no policy selects an unknown pod.
@@ -220,13 +236,23 @@ impl PolicyModel {
 
     /// Adds or updates a Namespace.
     pub fn upsert_namespace(&mut self, namespace: &Namespace) {
-        let Some(name) = namespace.metadata.name.clone() else { return };
+        let Some(name) = namespace.metadata.name.clone() else {
+            return;
+        };
         let mut labels = namespace.metadata.labels.clone().unwrap_or_default();
         labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
         self.set_namespace(&name, labels, true);
         self.compile();
-        let has_policies = namespace.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(HAS_POLICIES));
-        if let Some(entry) = self.namespaces.get_mut(&name).filter(|entry| entry.has_policies != has_policies) {
+        let has_policies = namespace
+            .metadata
+            .annotations
+            .as_ref()
+            .is_some_and(|all| all.contains_key(HAS_POLICIES));
+        if let Some(entry) = self
+            .namespaces
+            .get_mut(&name)
+            .filter(|entry| entry.has_policies != has_policies)
+        {
             entry.has_policies = has_policies;
             self.refresh_endpoints(|pod| pod.namespace == name);
         }
@@ -244,7 +270,9 @@ impl PolicyModel {
     /// Adds or updates a NetworkPolicy.
     pub fn upsert_policy(&mut self, policy: &NetworkPolicy) {
         let meta = &policy.metadata;
-        let (Some(namespace), Some(name)) = (&meta.namespace, &meta.name) else { return };
+        let (Some(namespace), Some(name)) = (&meta.namespace, &meta.name) else {
+            return;
+        };
         let name = ObjectName::new(namespace, name);
         let mut problems = Vec::new();
         let parsed = parse(policy, &name, &mut problems);
@@ -260,7 +288,9 @@ impl PolicyModel {
     /// Adds or updates a ClusterNetworkPolicy, whose peers have [no
     /// nodes](ClusterNetworkPolicy::with_nodes).
     pub fn upsert_cluster_policy(&mut self, policy: &ClusterNetworkPolicy) {
-        let Some(name) = &policy.metadata.name else { return };
+        let Some(name) = &policy.metadata.name else {
+            return;
+        };
         let name = ObjectName::new("", name);
         let parsed = parse_cluster(policy, &name, &mut self.tables.delta.problems);
         self.admit(&name, parsed);
@@ -275,15 +305,25 @@ impl PolicyModel {
         if identity == NODE {
             return policy.is_for_node();
         }
-        self.identities.get(&identity).is_some_and(|IdentityEntry { key, .. }| {
-            let has = |namespace: &NamespaceEntry| policy.subjects.has_namespace(&key.namespace, &namespace.labels);
-            self.namespaces.get(&key.namespace).is_some_and(has) && policy.subjects.has_pod(&key.labels)
-        })
+        self.identities
+            .get(&identity)
+            .is_some_and(|IdentityEntry { key, .. }| {
+                let has = |namespace: &NamespaceEntry| {
+                    policy
+                        .subjects
+                        .has_namespace(&key.namespace, &namespace.labels)
+                };
+                self.namespaces.get(&key.namespace).is_some_and(has)
+                    && policy.subjects.has_pod(&key.labels)
+            })
     }
 
     /// The namespace that a subject's rows are charged to. The node's is empty.
     fn namespace_of(&self, subject: u32) -> Option<&str> {
-        self.identities.get(&subject).map(|entry| entry.key.namespace.as_str()).or((subject == NODE).then_some(""))
+        self.identities
+            .get(&subject)
+            .map(|entry| entry.key.namespace.as_str())
+            .or((subject == NODE).then_some(""))
     }
 
     fn set_policy(&mut self, name: &ObjectName, policy: Option<Policy>) {
@@ -302,7 +342,9 @@ impl PolicyModel {
             }
             (_, policy) => {
                 self.unlink_policy(name, policy.is_none());
-                policy.into_iter().for_each(|policy| self.link_policy(name, policy));
+                policy
+                    .into_iter()
+                    .for_each(|policy| self.link_policy(name, policy));
             }
         }
         self.uncounted.insert(name.clone());
@@ -336,9 +378,17 @@ impl PolicyModel {
     fn set_namespace(&mut self, name: &str, labels: Labels, exists: bool) {
         if !self.namespaces.contains_key(name) {
             let id = self.allocate_id(&namespace_text(name));
-            self.namespaces.insert(name.to_owned(), NamespaceEntry { id, ..NamespaceEntry::default() });
+            self.namespaces.insert(
+                name.to_owned(),
+                NamespaceEntry {
+                    id,
+                    ..NamespaceEntry::default()
+                },
+            );
         }
-        let Some(entry) = self.namespaces.get_mut(name) else { return };
+        let Some(entry) = self.namespaces.get_mut(name) else {
+            return;
+        };
         entry.exists = exists;
         if entry.labels != labels {
             entry.labels = labels;
@@ -349,12 +399,24 @@ impl PolicyModel {
 
     /// Selects the local pods of a namespace again, because ClusterNetworkPolicies use its labels.
     fn update_namespace_subjects(&mut self, name: &str) {
-        let identities = self.namespaces.get(name).into_iter().flat_map(|entry| &entry.identities);
-        let subjects: Vec<u32> = identities.copied().filter(|id| self.subjects.contains_key(id)).collect();
+        let identities = self
+            .namespaces
+            .get(name)
+            .into_iter()
+            .flat_map(|entry| &entry.identities);
+        let subjects: Vec<u32> = identities
+            .copied()
+            .filter(|id| self.subjects.contains_key(id))
+            .collect();
         for id in subjects {
             let policies = self.policies_for(id);
-            if let Some(subject) = self.subjects.get_mut(&id).filter(|subject| subject.policies != policies) {
-                self.uncounted.extend(subject.policies.symmetric_difference(&policies).cloned());
+            if let Some(subject) = self
+                .subjects
+                .get_mut(&id)
+                .filter(|subject| subject.policies != policies)
+            {
+                self.uncounted
+                    .extend(subject.policies.symmetric_difference(&policies).cloned());
                 subject.policies = policies;
                 self.dirty.insert(id, Dirty::All);
             }
@@ -362,8 +424,11 @@ impl PolicyModel {
     }
 
     fn drop_namespace_if_unused(&mut self, name: &str) {
-        let Some(entry) = self.namespaces.get(name) else { return };
-        if entry.exists || !entry.identities.is_empty() || self.block_groups(name).next().is_some() {
+        let Some(entry) = self.namespaces.get(name) else {
+            return;
+        };
+        if entry.exists || !entry.identities.is_empty() || self.block_groups(name).next().is_some()
+        {
             return;
         }
         let id = entry.id;
@@ -374,12 +439,17 @@ impl PolicyModel {
 
     /// Compiles only the peers of the changed rules again, however many other rules its pods have.
     fn replace_rules(&mut self, name: &ObjectName, policy: Policy) {
-        let Some(entry) = self.policies.remove(name) else { return };
+        let Some(entry) = self.policies.remove(name) else {
+            return;
+        };
         for peer in self.changed_peers(&entry.policy, &policy) {
             self.mark_users(vec![name.clone()], peer);
         }
-        groups_of(&entry.policy).iter().for_each(|key| self.release_group(key, name));
-        self.policies.insert(name.clone(), PolicyEntry { policy, ..entry });
+        groups_of(&entry.policy)
+            .iter()
+            .for_each(|key| self.release_group(key, name));
+        self.policies
+            .insert(name.clone(), PolicyEntry { policy, ..entry });
     }
 
     fn link_policy(&mut self, name: &ObjectName, policy: Policy) {
@@ -387,16 +457,34 @@ impl PolicyModel {
         if policy.is_for_node() {
             self.subjects.entry(NODE).or_default();
         }
-        let selected: Vec<u32> = self.subjects.keys().copied().filter(|id| self.selects(&policy, *id)).collect();
+        let selected: Vec<u32> = self
+            .subjects
+            .keys()
+            .copied()
+            .filter(|id| self.selects(&policy, *id))
+            .collect();
         for subject in selected {
-            self.subjects.entry(subject).or_default().policies.insert(name.clone());
+            self.subjects
+                .entry(subject)
+                .or_default()
+                .policies
+                .insert(name.clone());
             self.dirty.insert(subject, Dirty::All);
         }
-        self.policies.insert(name.clone(), PolicyEntry { id, policy, closed_in: BTreeSet::new() });
+        self.policies.insert(
+            name.clone(),
+            PolicyEntry {
+                id,
+                policy,
+                closed_in: BTreeSet::new(),
+            },
+        );
     }
 
     fn unlink_policy(&mut self, name: &ObjectName, for_good: bool) {
-        let Some(entry) = self.policies.remove(name) else { return };
+        let Some(entry) = self.policies.remove(name) else {
+            return;
+        };
         for (&subject, entry) in &mut self.subjects {
             if entry.policies.remove(name) {
                 self.dirty.insert(subject, Dirty::All);
@@ -432,5 +520,8 @@ fn namespace_text(name: &str) -> String {
 }
 
 fn policy_text(name: &ObjectName) -> String {
-    shorten(format!("policy {}", name.to_string().trim_start_matches('/')))
+    shorten(format!(
+        "policy {}",
+        name.to_string().trim_start_matches('/')
+    ))
 }

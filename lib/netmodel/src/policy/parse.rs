@@ -57,17 +57,29 @@ impl Policy {
 
     pub(crate) fn differs_only_in_rules(&self, other: &Self) -> bool {
         let head = |it: &Self| (it.tier, it.priority, it.is_audit, it.enforced);
-        head(self) == head(other) && self.subjects == other.subjects && self.failsafe == other.failsafe
+        head(self) == head(other)
+            && self.subjects == other.subjects
+            && self.failsafe == other.failsafe
     }
 
     /// The same policy with rules that have all failed closed.
     pub(crate) fn closed(&self) -> Self {
         let closed = |rules: &[PolicyRule]| match self.tier {
             Tier::NetworkPolicy => Vec::new(),
-            _ => rules.iter().map(|rule| PolicyRule::closed(rule.action)).collect(),
+            _ => rules
+                .iter()
+                .map(|rule| PolicyRule::closed(rule.action))
+                .collect(),
         };
-        let (subjects, failsafe) = (self.subjects.clone(), self.failsafe.clone());
-        Self { subjects, failsafe, ingress: closed(&self.ingress), egress: closed(&self.egress), ..*self }
+        let subjects = self.subjects.clone();
+        let failsafe = self.failsafe.clone();
+        Self {
+            subjects,
+            failsafe,
+            ingress: closed(&self.ingress),
+            egress: closed(&self.egress),
+            ..*self
+        }
     }
 }
 
@@ -77,9 +89,12 @@ impl PolicyRule {
     fn closed(action: Action) -> Self {
         match action {
             Action::Accept => Self::default(),
-            Action::Pass | Action::Deny => {
-                Self { action: Action::Deny, peers: vec![Peer::Anyone], blocks: vec![Ports::ANY], ..Self::default() }
-            }
+            Action::Pass | Action::Deny => Self {
+                action: Action::Deny,
+                peers: vec![Peer::Anyone],
+                blocks: vec![Ports::ANY],
+                ..Self::default()
+            },
         }
     }
 
@@ -89,7 +104,10 @@ impl PolicyRule {
             Direction::Ingress => self.peers.clone(),
             Direction::Egress => self.peers.iter().filter_map(Peer::by_identity).collect(),
         };
-        Self { named_peers, ..self }
+        Self {
+            named_peers,
+            ..self
+        }
     }
 }
 
@@ -101,25 +119,45 @@ struct Reporter<'a> {
 
 impl Reporter<'_> {
     fn add(&mut self, field: String, value: &str) {
-        self.problems.push(Problem::new("NetworkPolicy", self.name, field, value));
+        self.problems
+            .push(Problem::new("NetworkPolicy", self.name, field, value));
     }
 }
 
 /// Decodes a policy. Invalid parts allow nothing. `None` if its pod selector is invalid.
-pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Vec<Problem>) -> Option<Policy> {
+pub(crate) fn parse(
+    policy: &NetworkPolicy,
+    name: &ObjectName,
+    problems: &mut Vec<Problem>,
+) -> Option<Policy> {
     let is_audit = is_audit("NetworkPolicy", &policy.metadata, name, problems);
     let mut reporter = Reporter { name, problems };
     let spec = policy.spec.as_ref()?;
-    let pods = selector(spec.pod_selector.as_ref(), "spec.podSelector", &mut reporter)?.unwrap_or_default();
-    let (ingress, egress) = (spec.ingress.as_deref().unwrap_or_default(), spec.egress.as_deref().unwrap_or_default());
+    let pods = selector(
+        spec.pod_selector.as_ref(),
+        "spec.podSelector",
+        &mut reporter,
+    )?
+    .unwrap_or_default();
+    let ingress = spec.ingress.as_deref().unwrap_or_default();
+    let egress = spec.egress.as_deref().unwrap_or_default();
     let enforced = match spec.policy_types.as_deref() {
-        None | Some([]) => Enforcement { ingress: true, egress: !egress.is_empty() },
+        None | Some([]) => Enforcement {
+            ingress: true,
+            egress: !egress.is_empty(),
+        },
         Some(types) => {
             let has = |wanted: &str| types.iter().any(|one| one == wanted);
-            Enforcement { ingress: has("Ingress"), egress: has("Egress") }
+            Enforcement {
+                ingress: has("Ingress"),
+                egress: has("Egress"),
+            }
         }
     };
-    let subjects = PodGroup { scope: Scope::Own(name.namespace.clone()), pods };
+    let subjects = PodGroup {
+        scope: Scope::Own(name.namespace.clone()),
+        pods,
+    };
     let tier = Tier::NetworkPolicy;
     let mut parsed = Policy {
         subjects,
@@ -136,30 +174,63 @@ pub(crate) fn parse(policy: &NetworkPolicy, name: &ObjectName, problems: &mut Ve
             "exceeds the limit of {SUBJECT_REQUIREMENTS_MAX} requirements; the policy isolates all pods of its \
              namespace and allows nothing"
         );
-        reporter.problems.push(Problem::limit("NetworkPolicy", name, "spec.podSelector", Cause::Limit(text)));
-        return Some(Policy { subjects: PodGroup::of_namespace(&name.namespace), ..parsed });
+        reporter.problems.push(Problem::limit(
+            "NetworkPolicy",
+            name,
+            "spec.podSelector",
+            Cause::Limit(text),
+        ));
+        return Some(Policy {
+            subjects: PodGroup::of_namespace(&name.namespace),
+            ..parsed
+        });
     }
     for (index, rule) in ingress.iter().enumerate().filter(|_| enforced.ingress) {
         let at = format!("spec.ingress[{index}]");
         let peers = peers(rule.from.as_deref(), &format!("{at}.from"), &mut reporter);
-        let rule = PolicyRule { peers, ..ports(rule.ports.as_deref(), &at, &mut reporter) };
-        parsed.ingress.push(rule.with_named_peers(Direction::Ingress));
+        let rule = PolicyRule {
+            peers,
+            ..ports(rule.ports.as_deref(), &at, &mut reporter)
+        };
+        parsed
+            .ingress
+            .push(rule.with_named_peers(Direction::Ingress));
     }
     for (index, rule) in egress.iter().enumerate().filter(|_| enforced.egress) {
         let at = format!("spec.egress[{index}]");
         let peers = peers(rule.to.as_deref(), &format!("{at}.to"), &mut reporter);
-        let rule = PolicyRule { peers, ..ports(rule.ports.as_deref(), &at, &mut reporter) };
+        let rule = PolicyRule {
+            peers,
+            ..ports(rule.ports.as_deref(), &at, &mut reporter)
+        };
         parsed.egress.push(rule.with_named_peers(Direction::Egress));
     }
     Some(parsed)
 }
 
 /// Any other value than `true` leaves the policy enforced.
-fn is_audit(kind: &'static str, meta: &ObjectMeta, name: &ObjectName, problems: &mut Vec<Problem>) -> bool {
-    let value = meta.annotations.as_ref().and_then(|all| all.get(AUDIT)).map_or("false", String::as_str);
+fn is_audit(
+    kind: &'static str,
+    meta: &ObjectMeta,
+    name: &ObjectName,
+    problems: &mut Vec<Problem>,
+) -> bool {
+    let value = meta
+        .annotations
+        .as_ref()
+        .and_then(|all| all.get(AUDIT))
+        .map_or("false", String::as_str);
     if !["true", "false"].contains(&value) {
-        let cause = Cause::Unsupported(value.to_owned(), "must be true or false; the policy is enforced".to_owned());
-        problems.push(Problem::limit(kind, name, &format!("metadata.annotations[{AUDIT}]"), cause));
+        let cause = Cause::Unsupported(
+            value.to_owned(),
+            "must be true or false; the policy is enforced".to_owned(),
+        );
+        problems.push(Problem::limit(
+            kind,
+            name,
+            &format!("metadata.annotations[{AUDIT}]"),
+            cause,
+        ));
     }
     value == "true"
 }
@@ -170,7 +241,9 @@ fn selector(
     field: &str,
     reporter: &mut Reporter<'_>,
 ) -> Option<Option<Selector>> {
-    let Some(selector) = selector else { return Some(None) };
+    let Some(selector) = selector else {
+        return Some(None);
+    };
     let parsed = Selector::parse(selector);
     if parsed.is_none() {
         reporter.add(format!("{field}.matchExpressions"), "operator");
@@ -179,7 +252,11 @@ fn selector(
 }
 
 /// A missing or empty list means all peers.
-fn peers(list: Option<&[NetworkPolicyPeer]>, field: &str, reporter: &mut Reporter<'_>) -> Vec<Peer> {
+fn peers(
+    list: Option<&[NetworkPolicyPeer]>,
+    field: &str,
+    reporter: &mut Reporter<'_>,
+) -> Vec<Peer> {
     match list {
         None | Some([]) => vec![Peer::Anyone],
         Some(list) => {
@@ -195,14 +272,30 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
         let mut except = Vec::new();
         for (index, text) in block.except.iter().flatten().enumerate() {
             // An invalid exception drops the whole peer, to fail closed.
-            except.push(net(text, || format!("{field}.ipBlock.except[{index}]"), reporter)?);
+            except.push(net(
+                text,
+                || format!("{field}.ipBlock.except[{index}]"),
+                reporter,
+            )?);
         }
         except.sort_unstable();
         except.dedup_by(|later, earlier| earlier.contains(&*later));
-        return Some(Peer::Group(GroupKey::Block { namespace: reporter.name.namespace.clone(), cidr, except }));
+        return Some(Peer::Group(GroupKey::Block {
+            namespace: reporter.name.namespace.clone(),
+            cidr,
+            except,
+        }));
     }
-    let namespaces = selector(peer.namespace_selector.as_ref(), &format!("{field}.namespaceSelector"), reporter)?;
-    let pods = selector(peer.pod_selector.as_ref(), &format!("{field}.podSelector"), reporter)?;
+    let namespaces = selector(
+        peer.namespace_selector.as_ref(),
+        &format!("{field}.namespaceSelector"),
+        reporter,
+    )?;
+    let pods = selector(
+        peer.pod_selector.as_ref(),
+        &format!("{field}.podSelector"),
+        reporter,
+    )?;
     if namespaces.is_none() && pods.is_none() {
         reporter.add(field.to_owned(), "");
         return None;
@@ -211,14 +304,20 @@ fn peer(peer: &NetworkPolicyPeer, field: &str, reporter: &mut Reporter<'_>) -> O
     Some(match (namespaces, pods.is_empty()) {
         (Some(namespaces), _) => Peer::of_pods(namespaces, pods),
         (None, true) => Peer::Group(GroupKey::Namespace(reporter.name.namespace.clone())),
-        (None, false) => Peer::Group(GroupKey::Pods { scope: Scope::Own(reporter.name.namespace.clone()), pods }),
+        (None, false) => Peer::Group(GroupKey::Pods {
+            scope: Scope::Own(reporter.name.namespace.clone()),
+            pods,
+        }),
     })
 }
 
 /// The network, without bits after its prefix. IPv4-mapped IPv6 networks are invalid, as in
 /// Kubernetes' strict validation: in the kernel, they would have the key of an IPv4 network.
 fn parse_net(text: &str) -> Option<IpNet> {
-    text.parse::<IpNet>().ok().map(|net| net.trunc()).filter(|net| net.addr().to_canonical() == net.addr())
+    text.parse::<IpNet>()
+        .ok()
+        .map(|net| net.trunc())
+        .filter(|net| net.addr().to_canonical() == net.addr())
 }
 
 fn net(text: &str, field: impl FnOnce() -> String, reporter: &mut Reporter<'_>) -> Option<IpNet> {
@@ -239,7 +338,10 @@ fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, reporter: &mut Reporter<'
     for (index, port) in list.iter().enumerate() {
         let field = |name: &str| format!("{at}.ports[{index}].{name}");
         let Some(proto) = proto_number(port.protocol.as_deref()) else {
-            reporter.add(field("protocol"), port.protocol.as_deref().unwrap_or_default());
+            reporter.add(
+                field("protocol"),
+                port.protocol.as_deref().unwrap_or_default(),
+            );
             continue;
         };
         match &port.port {
@@ -248,7 +350,9 @@ fn ports(list: Option<&[NetworkPolicyPort]>, at: &str, reporter: &mut Reporter<'
             Some(IntOrString::Int(number)) => {
                 let last = port.end_port.unwrap_or(*number);
                 match (u16::try_from(*number), u16::try_from(last)) {
-                    (Ok(first), Ok(last)) if first > 0 => rule.blocks.extend(Ports::range(proto, first, last)),
+                    (Ok(first), Ok(last)) if first > 0 => {
+                        rule.blocks.extend(Ports::range(proto, first, last))
+                    }
                     _ => reporter.add(field("port"), &format!("{number}-{last}")),
                 }
             }

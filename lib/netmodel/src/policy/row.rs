@@ -114,10 +114,20 @@ pub struct Block {
 
 impl Rule {
     /// For a pod that no NetworkPolicy isolates.
-    pub const DEFAULT: Self = Self { policy: 0, tier: Tier::Default, priority: 0, index: 0, action: Action::Accept };
+    pub const DEFAULT: Self = Self {
+        policy: 0,
+        tier: Tier::Default,
+        priority: 0,
+        index: 0,
+        action: Action::Accept,
+    };
 
     /// In the rows for audits, for a pod that a NetworkPolicy isolates. It needs that policy's id.
-    pub(crate) const ISOLATED: Self = Self { index: u16::MAX, action: Action::Deny, ..Self::DEFAULT };
+    pub(crate) const ISOLATED: Self = Self {
+        index: u16::MAX,
+        action: Action::Deny,
+        ..Self::DEFAULT
+    };
 
     /// The higher one wins. Policies of one priority take turns rule by rule, and Deny wins a tie.
     fn precedence(self) -> impl Ord {
@@ -128,7 +138,11 @@ impl Rule {
 impl Row {
     /// Adds a rule that matches too.
     pub(crate) fn add(&mut self, rule: Rule) {
-        let current = if rule.tier == Tier::Admin { &mut self.admin } else { &mut self.other };
+        let current = if rule.tier == Tier::Admin {
+            &mut self.admin
+        } else {
+            &mut self.other
+        };
         if current.is_none_or(|it| rule.precedence() > it.precedence()) {
             *current = Some(rule);
         }
@@ -142,11 +156,19 @@ impl Row {
 
 impl Ports {
     /// All protocols, including those without ports.
-    pub const ANY: Self = Self { proto: 0, port: 0, bits: 0 };
+    pub const ANY: Self = Self {
+        proto: 0,
+        port: 0,
+        bits: 0,
+    };
 
     /// All ports of a protocol.
     pub const fn all_of(proto: u8) -> Self {
-        Self { proto, port: 0, bits: 0 }
+        Self {
+            proto,
+            port: 0,
+            bits: 0,
+        }
     }
 
     /// The smallest number of blocks that cover `first..=last`: at most 30.
@@ -159,7 +181,11 @@ impl Ports {
             while port + (1 << size_bits) - 1 > u32::from(last) {
                 size_bits -= 1;
             }
-            blocks.push(Self { proto, port: port as u16, bits: 16 - size_bits as u8 });
+            blocks.push(Self {
+                proto,
+                port: port as u16,
+                bits: 16 - size_bits as u8,
+            });
             port += 1 << size_bits;
         }
         blocks
@@ -180,12 +206,18 @@ impl Ports {
 
 impl Enforcement {
     /// Both directions.
-    pub const BOTH: Self = Self { ingress: true, egress: true };
+    pub const BOTH: Self = Self {
+        ingress: true,
+        egress: true,
+    };
 
     /// The directions of either.
     #[must_use]
     pub const fn or(self, other: Self) -> Self {
-        Self { ingress: self.ingress || other.ingress, egress: self.egress || other.egress }
+        Self {
+            ingress: self.ingress || other.ingress,
+            egress: self.egress || other.egress,
+        }
     }
 
     /// Whether a policy selects any direction.
@@ -248,7 +280,8 @@ mod tests {
     proptest! {
         #[test]
         fn blocks_cover_the_range_once(a: u16, b: u16, probe: u16) {
-            let (first, last) = (a.min(b), a.max(b));
+            let first = a.min(b);
+            let last = a.max(b);
             let blocks = Ports::range(6, first, last);
             prop_assert!(blocks.len() <= 30);
             let hits = blocks.iter().filter(|block| block.contains(6, probe)).count();
@@ -259,8 +292,21 @@ mod tests {
     #[test]
     fn whole_and_single() {
         assert_eq!(Ports::range(6, 0, u16::MAX), [Ports::all_of(6)]);
-        assert_eq!(Ports::range(17, 53, 53), [Ports { proto: 17, port: 53, bits: 16 }]);
-        assert_eq!(Ports::range(6, 32_768, 32_799).iter().map(Ports::to_string).collect::<String>(), "32768-32799/TCP");
+        assert_eq!(
+            Ports::range(17, 53, 53),
+            [Ports {
+                proto: 17,
+                port: 53,
+                bits: 16
+            }]
+        );
+        assert_eq!(
+            Ports::range(6, 32_768, 32_799)
+                .iter()
+                .map(Ports::to_string)
+                .collect::<String>(),
+            "32768-32799/TCP"
+        );
         assert!(Ports::ANY.contains(1, 0));
     }
 }

@@ -49,20 +49,32 @@ impl PolicyScope {
             Peer::UnknownPod => Some(PodGroup::all()),
             _ => None,
         };
-        let peers = peers.filter(|peer| **peer != Peer::Anyone).filter_map(group).collect();
-        Self { subjects: policy.subjects, peers }
+        let peers = peers
+            .filter(|peer| **peer != Peer::Anyone)
+            .filter_map(group)
+            .collect();
+        Self {
+            subjects: policy.subjects,
+            peers,
+        }
     }
 }
 
 impl PodGroup {
     /// All pods of a namespace.
     pub fn of_namespace(name: &str) -> Self {
-        Self { scope: Scope::Own(name.to_owned()), pods: Selector::default() }
+        Self {
+            scope: Scope::Own(name.to_owned()),
+            pods: Selector::default(),
+        }
     }
 
     /// All pods of the cluster.
     pub fn all() -> Self {
-        Self { scope: Scope::Selected(Selector::default()), pods: Selector::default() }
+        Self {
+            scope: Scope::Selected(Selector::default()),
+            pods: Selector::default(),
+        }
     }
 
     /// The group's only namespace. `None` if it selects namespaces by labels.
@@ -81,7 +93,12 @@ impl PodGroup {
 
     /// The cost of its selectors, which is about their number of requirements.
     pub fn cost(&self) -> usize {
-        self.pods.cost() + if let Scope::Selected(selector) = &self.scope { selector.cost() } else { 0 }
+        self.pods.cost()
+            + if let Scope::Selected(selector) = &self.scope {
+                selector.cost()
+            } else {
+                0
+            }
     }
 
     /// Whether pods of this namespace can be members.

@@ -100,7 +100,12 @@ impl Tables {
     }
 
     pub(crate) fn set_domain(&mut self, pattern: &str, id: Option<u32>) {
-        set(&mut self.state.domains, &mut self.delta.domains, pattern.to_owned(), id);
+        set(
+            &mut self.state.domains,
+            &mut self.delta.domains,
+            pattern.to_owned(),
+            id,
+        );
     }
 
     pub(crate) fn set_node(&mut self, enforced: Enforcement) {
@@ -110,7 +115,12 @@ impl Tables {
     }
 
     pub(crate) fn set_endpoint(&mut self, address: IpAddr, enforced: Option<Enforcement>) {
-        set(&mut self.state.endpoints, &mut self.delta.endpoints, address, enforced);
+        set(
+            &mut self.state.endpoints,
+            &mut self.delta.endpoints,
+            address,
+            enforced,
+        );
     }
 }
 

@@ -22,9 +22,17 @@ fn verdict(state: &PolicyState, from: IpAddr, to: IpAddr, proto: u8, port: u16) 
 }
 
 /// With `audits`, the rows for audits are read where a pod has them.
-fn verdict_in(state: &PolicyState, audits: bool, (from, to, proto, port): (IpAddr, IpAddr, u8, u16)) -> bool {
+fn verdict_in(
+    state: &PolicyState,
+    audits: bool,
+    (from, to, proto, port): (IpAddr, IpAddr, u8, u16),
+) -> bool {
     let one = |own: IpAddr, other: IpAddr, direction: Direction| {
-        if !state.endpoints.get(&own).is_some_and(|enforced| enforced.is(direction)) {
+        if !state
+            .endpoints
+            .get(&own)
+            .is_some_and(|enforced| enforced.is(direction))
+        {
             return true;
         }
         let subject = state.peers.get(&own).map_or(0, |ids| ids.identity);
@@ -33,18 +41,43 @@ fn verdict_in(state: &PolicyState, audits: bool, (from, to, proto, port): (IpAdd
             peers.extend([ANY_POD, ids.namespace, ids.identity]);
         }
         for namespace in [state.peers.get(&own).map(|ids| ids.namespace), None] {
-            let holds = state.blocks.iter().filter(|(it, _)| it.namespace == namespace && it.net.contains(&other));
-            peers.extend(holds.max_by_key(|(block, _)| block.net.prefix_len()).map(|(_, id)| *id));
+            let holds = state
+                .blocks
+                .iter()
+                .filter(|(it, _)| it.namespace == namespace && it.net.contains(&other));
+            peers.extend(
+                holds
+                    .max_by_key(|(block, _)| block.net.prefix_len())
+                    .map(|(_, id)| *id),
+            );
         }
-        let has = |key: &RowKey| (key.subject, key.direction, key.is_audit) == (subject, direction, true);
-        let (mut first, is_audit) = (Row::default(), audits && state.rows.keys().any(has));
+        let has =
+            |key: &RowKey| (key.subject, key.direction, key.is_audit) == (subject, direction, true);
+        let mut first = Row::default();
+        let is_audit = audits && state.rows.keys().any(has);
         for peer in peers {
-            let own =
-                state.rows.iter().filter(|(key, _)| **key == RowKey { subject, direction, is_audit, peer, ..**key });
-            let narrowest = own.filter(|(key, _)| key.ports.contains(proto, port)).max_by_key(|(key, _)| key.ports);
-            narrowest.into_iter().flat_map(|(_, row)| row.rules()).for_each(|rule| first.add(rule));
+            let own = state.rows.iter().filter(|(key, _)| {
+                **key
+                    == RowKey {
+                        subject,
+                        direction,
+                        is_audit,
+                        peer,
+                        ..**key
+                    }
+            });
+            let narrowest = own
+                .filter(|(key, _)| key.ports.contains(proto, port))
+                .max_by_key(|(key, _)| key.ports);
+            narrowest
+                .into_iter()
+                .flat_map(|(_, row)| row.rules())
+                .for_each(|rule| first.add(rule));
         }
-        let decider = first.admin.filter(|rule| rule.action != Action::Pass).or(first.other);
+        let decider = first
+            .admin
+            .filter(|rule| rule.action != Action::Pass)
+            .or(first.other);
         decider.is_some_and(|rule| rule.action != Action::Deny)
     };
     from == to || (one(from, to, Direction::Egress) && one(to, from, Direction::Ingress))
@@ -61,8 +94,14 @@ fn namespace(name: &str, label: &str) -> Namespace {
 
 fn pod(number: u8, namespace: &str, label: &str, port: u16) -> Pod {
     skep_codec::from_value(json!({
-        "metadata": {"namespace": namespace, "name": format!("p{number}"), "labels": {"app": label}},
-        "spec": {"containers": [{"name": "c", "ports": [{"name": "web", "containerPort": port}]}]},
+        "metadata": {
+            "namespace": namespace,
+            "name": format!("p{number}"),
+            "labels": {"app": label},
+        },
+        "spec": {
+            "containers": [{"name": "c", "ports": [{"name": "web", "containerPort": port}]}],
+        },
         "status": {"phase": "Running", "podIPs": [{"ip": address(number).to_string()}]},
     }))
     .unwrap()
@@ -72,10 +111,12 @@ fn selector(key: &'static str) -> impl Strategy<Value = Value> {
     let value = prop::sample::select(vec!["a", "b", "c"]);
     prop_oneof![
         Just(json!({})),
-        value.clone().prop_map(move |value| json!({"matchLabels": {key: value}})),
-        (prop::sample::select(vec!["In", "NotIn"]), value).prop_map(
-            move |(op, value)| json!({"matchExpressions": [{"key": key, "operator": op, "values": [value, "z"]}]})
-        ),
+        value
+            .clone()
+            .prop_map(move |value| json!({"matchLabels": {key: value}})),
+        (prop::sample::select(vec!["In", "NotIn"]), value).prop_map(move |(op, value)| json!({
+            "matchExpressions": [{"key": key, "operator": op, "values": [value, "z"]}],
+        })),
         prop::sample::select(vec!["Exists", "DoesNotExist"])
             .prop_map(move |op| json!({"matchExpressions": [{"key": key, "operator": op}]})),
     ]
@@ -84,14 +125,19 @@ fn selector(key: &'static str) -> impl Strategy<Value = Value> {
 fn peer() -> impl Strategy<Value = Value> {
     let block = (0u8..8, 24u8..=32, prop::option::of(27u8..=32)).prop_map(|(low, bits, hole)| {
         let net = |bits: u8| IpNet::new(address(low), bits).unwrap().trunc().to_string();
-        let except: Vec<String> = hole.filter(|hole| *hole > bits).into_iter().map(net).collect();
+        let except: Vec<String> = hole
+            .filter(|hole| *hole > bits)
+            .into_iter()
+            .map(net)
+            .collect();
         json!({"ipBlock": {"cidr": net(bits), "except": except}})
     });
     prop_oneof![
         selector("app").prop_map(|pods| json!({"podSelector": pods})),
         selector("team").prop_map(|namespaces| json!({"namespaceSelector": namespaces})),
-        (selector("app"), selector("team"))
-            .prop_map(|(pods, namespaces)| json!({"podSelector": pods, "namespaceSelector": namespaces})),
+        (selector("app"), selector("team")).prop_map(
+            |(pods, namespaces)| json!({"podSelector": pods, "namespaceSelector": namespaces})
+        ),
         block,
     ]
 }
@@ -99,16 +145,23 @@ fn peer() -> impl Strategy<Value = Value> {
 fn port() -> impl Strategy<Value = Value> {
     let protocol = prop::sample::select(vec!["TCP", "UDP", "SCTP"]);
     prop_oneof![
-        protocol.clone().prop_map(|protocol| json!({"protocol": protocol})),
-        (protocol.clone(), 79u16..83).prop_map(|(protocol, port)| json!({"protocol": protocol, "port": port})),
-        (protocol.clone(), 70u16..81, 80u16..90)
-            .prop_map(|(protocol, port, end)| json!({"protocol": protocol, "port": port, "endPort": end})),
+        protocol
+            .clone()
+            .prop_map(|protocol| json!({"protocol": protocol})),
+        (protocol.clone(), 79u16..83)
+            .prop_map(|(protocol, port)| json!({"protocol": protocol, "port": port})),
+        (protocol.clone(), 70u16..81, 80u16..90).prop_map(
+            |(protocol, port, end)| json!({"protocol": protocol, "port": port, "endPort": end})
+        ),
         protocol.prop_map(|protocol| json!({"protocol": protocol, "port": "web"})),
     ]
 }
 
 fn rules(peers: &'static str) -> impl Strategy<Value = Value> {
-    let rule = (prop::collection::vec(peer(), 0..3), prop::collection::vec(port(), 0..3))
+    let rule = (
+        prop::collection::vec(peer(), 0..3),
+        prop::collection::vec(port(), 0..3),
+    )
         .prop_map(move |(list, ports)| json!({peers: list, "ports": ports}));
     prop::collection::vec(rule, 0..3).prop_map(Value::from)
 }
@@ -119,12 +172,32 @@ fn audit(number: u8) -> Value {
 }
 
 fn policy() -> impl Strategy<Value = NetworkPolicy> {
-    let types =
-        prop::sample::select(vec![json!(null), json!(["Ingress"]), json!(["Egress"]), json!(["Ingress", "Egress"])]);
-    let parts = (0u8..5, prop::sample::select(vec!["x", "y"]), selector("app"), types, rules("from"), rules("to"));
+    let types = prop::sample::select(vec![
+        json!(null),
+        json!(["Ingress"]),
+        json!(["Egress"]),
+        json!(["Ingress", "Egress"]),
+    ]);
+    let parts = (
+        0u8..5,
+        prop::sample::select(vec!["x", "y"]),
+        selector("app"),
+        types,
+        rules("from"),
+        rules("to"),
+    );
     parts.prop_map(|(number, namespace, pods, types, ingress, egress)| {
-        let spec = json!({"podSelector": pods, "policyTypes": types, "ingress": ingress, "egress": egress});
-        let meta = json!({"namespace": namespace, "name": format!("n{number}"), "annotations": audit(number)});
+        let spec = json!({
+            "podSelector": pods,
+            "policyTypes": types,
+            "ingress": ingress,
+            "egress": egress,
+        });
+        let meta = json!({
+            "namespace": namespace,
+            "name": format!("n{number}"),
+            "annotations": audit(number),
+        });
         skep_codec::from_value(json!({"metadata": meta, "spec": spec})).unwrap()
     })
 }
@@ -181,7 +254,9 @@ impl Both {
             followed: PolicyState::default(),
         };
         both.model.set_complete();
-        ["x", "y", "w"].into_iter().for_each(|name| both.take(Event::Namespace(name, "a")));
+        ["x", "y", "w"]
+            .into_iter()
+            .for_each(|name| both.take(Event::Namespace(name, "a")));
         both
     }
 
@@ -196,21 +271,29 @@ impl Both {
                 let object = pod(number, namespace, label, port);
                 // The events may come in any order.
                 if number % 2 == 0 {
-                    self.model.attach(address(number), namespace, &format!("p{number}"));
+                    self.model
+                        .attach(address(number), namespace, &format!("p{number}"));
                 }
                 self.model.upsert_pod(&object);
-                self.model.attach(address(number), namespace, &format!("p{number}"));
+                self.model
+                    .attach(address(number), namespace, &format!("p{number}"));
                 self.pods.insert(number, object);
             }
             Event::NoPod(number) => {
                 if let Some(pod) = self.pods.remove(&number) {
-                    self.model.remove_pod(&pod.metadata.namespace.unwrap(), &pod.metadata.name.unwrap());
+                    self.model.remove_pod(
+                        &pod.metadata.namespace.unwrap(),
+                        &pod.metadata.name.unwrap(),
+                    );
                     self.model.detach(address(number));
                 }
             }
             Event::Policy(policy) => {
                 self.model.upsert_policy(&policy);
-                let key = (policy.metadata.namespace.clone().unwrap(), policy.metadata.name.clone().unwrap());
+                let key = (
+                    policy.metadata.namespace.clone().unwrap(),
+                    policy.metadata.name.clone().unwrap(),
+                );
                 self.policies.insert(key, *policy);
             }
             Event::NoPolicy(namespace, number) => {
@@ -220,7 +303,8 @@ impl Both {
             }
             Event::ClusterPolicy(policy) => {
                 self.model.upsert_cluster_policy(&policy);
-                self.cluster_policies.insert(policy.metadata.name.clone().unwrap(), *policy);
+                self.cluster_policies
+                    .insert(policy.metadata.name.clone().unwrap(), *policy);
             }
             Event::Rules(own, cluster) => {
                 if let Some((policy, rules)) = self.policies.values_mut().next().zip(own.spec) {
@@ -257,19 +341,44 @@ impl Both {
 
     fn check(&self, audits: bool) {
         let mut cluster = self.cluster();
-        cluster.policies.retain(|policy| audits || policy.metadata.name.as_deref() != Some("n0"));
-        cluster.cluster_policies.retain(|policy| audits || policy.metadata.name.as_deref() != Some("c0"));
+        cluster
+            .policies
+            .retain(|policy| audits || policy.metadata.name.as_deref() != Some("n0"));
+        cluster
+            .cluster_policies
+            .retain(|policy| audits || policy.metadata.name.as_deref() != Some("c0"));
         let outside = address(15);
-        let mut parties: Vec<Party<'_>> =
-            self.pods.iter().map(|(number, pod)| Party { address: address(*number), pod: Some(pod) }).collect();
-        parties.push(Party { address: outside, pod: None });
+        let mut parties: Vec<Party<'_>> = self
+            .pods
+            .iter()
+            .map(|(number, pod)| Party {
+                address: address(*number),
+                pod: Some(pod),
+            })
+            .collect();
+        parties.push(Party {
+            address: outside,
+            pod: None,
+        });
         for from in &parties {
             for to in &parties {
                 for (protocol, proto) in [("TCP", 6), ("UDP", 17), ("SCTP", 132), ("ICMP", 1)] {
-                    for port in if proto == 1 { vec![0] } else { vec![79, 80, 81] } {
+                    for port in if proto == 1 {
+                        vec![0]
+                    } else {
+                        vec![79, 80, 81]
+                    } {
                         let wanted = allowed(&cluster, *from, *to, Target { protocol, port });
-                        let found = verdict_in(self.model.state(), audits, (from.address, to.address, proto, port));
-                        assert_eq!(found, wanted, "{} to {}:{port}/{protocol}", from.address, to.address);
+                        let found = verdict_in(
+                            self.model.state(),
+                            audits,
+                            (from.address, to.address, proto, port),
+                        );
+                        assert_eq!(
+                            found, wanted,
+                            "{} to {}:{port}/{protocol}",
+                            from.address, to.address
+                        );
                     }
                 }
             }
@@ -326,7 +435,13 @@ fn a_pod_that_is_not_known_yet_is_shut_off_where_a_policy_may_select_it() {
     model.upsert_policy(&skep_codec::from_value(deny).unwrap());
     assert_eq!(model.state().endpoints[&address(1)], Enforcement::BOTH);
     model.upsert_pod(&pod(1, "x", "a", 80));
-    assert_eq!(model.state().endpoints[&address(1)], Enforcement { ingress: true, egress: false });
+    assert_eq!(
+        model.state().endpoints[&address(1)],
+        Enforcement {
+            ingress: true,
+            egress: false
+        }
+    );
     model.remove_policy("x", "deny");
     assert_eq!(model.state().endpoints[&address(1)], Enforcement::default());
 }
@@ -339,17 +454,26 @@ fn a_local_address_belongs_to_the_pod_it_was_assigned_to() {
     let mut second = pod(1, "y", "b", 80);
     second.metadata.name = Some("other".to_owned());
     model.attach(address(1), "y", "other");
-    assert!(!model.state().peers.contains_key(&address(1)), "nobody's, while its pod is unknown");
+    assert!(
+        !model.state().peers.contains_key(&address(1)),
+        "nobody's, while its pod is unknown"
+    );
     model.upsert_pod(&second);
     assert_ne!(model.state().peers[&address(1)], first);
     // The object of the former pod may still exist.
     model.upsert_pod(&pod(1, "x", "c", 80));
-    assert_eq!(model.state().names[&model.state().peers[&address(1)].identity], "pods y{app=b} web=80/6");
+    assert_eq!(
+        model.state().names[&model.state().peers[&address(1)].identity],
+        "pods y{app=b} web=80/6"
+    );
 }
 
 #[test]
 fn ids_of_a_former_daemon_are_kept() {
-    let mut model = PolicyModel::new([(40, "pods x{app=a} web=80/6".to_owned()), (41, "policy x/gone".to_owned())]);
+    let mut model = PolicyModel::new([
+        (40, "pods x{app=a} web=80/6".to_owned()),
+        (41, "policy x/gone".to_owned()),
+    ]);
     model.upsert_pod(&pod(1, "x", "a", 80));
     model.upsert_pod(&pod(2, "x", "b", 80));
     assert_eq!(model.state().peers[&address(1)].identity, 40);
@@ -359,9 +483,11 @@ fn ids_of_a_former_daemon_are_kept() {
 #[test]
 fn a_change_of_a_policy_keeps_what_both_versions_name() {
     let deny = |port: u16| {
-        let rule = json!([{"from": [{"ipBlock": {"cidr": "10.42.0.0/30"}}], "ports": [{"port": port}]}]);
+        let rule =
+            json!([{"from": [{"ipBlock": {"cidr": "10.42.0.0/30"}}], "ports": [{"port": port}]}]);
         let spec = json!({"podSelector": {}, "ingress": rule});
-        skep_codec::from_value(json!({"metadata": {"namespace": "x", "name": "n"}, "spec": spec})).unwrap()
+        skep_codec::from_value(json!({"metadata": {"namespace": "x", "name": "n"}, "spec": spec}))
+            .unwrap()
     };
     let mut model = PolicyModel::new([]);
     model.upsert_pod(&pod(1, "x", "a", 80));
@@ -370,14 +496,20 @@ fn a_change_of_a_policy_keeps_what_both_versions_name() {
     model.take_delta();
     model.upsert_policy(&deny(81));
     let delta = model.take_delta();
-    assert_eq!((delta.names.len(), delta.blocks.len(), delta.rows.len()), (0, 0, 2), "{delta:?}");
+    assert_eq!(
+        (delta.names.len(), delta.blocks.len(), delta.rows.len()),
+        (0, 0, 2),
+        "{delta:?}"
+    );
 }
 
 /// A policy of the namespace `x` that lets these peers connect to these ports of all pods.
 fn allowing(name: &str, peers: impl IntoIterator<Item = Value>, ports: u64) -> NetworkPolicy {
     let ports: Vec<Value> = (1..=ports).map(|port| json!({"port": port})).collect();
-    let spec = json!({"podSelector": {}, "ingress": [{"from": Value::from_iter(peers), "ports": ports}]});
-    skep_codec::from_value(json!({"metadata": {"namespace": "x", "name": name}, "spec": spec})).unwrap()
+    let spec =
+        json!({"podSelector": {}, "ingress": [{"from": Value::from_iter(peers), "ports": ports}]});
+    skep_codec::from_value(json!({"metadata": {"namespace": "x", "name": name}, "spec": spec}))
+        .unwrap()
 }
 
 fn host(number: u64) -> Ipv4Addr {
@@ -399,20 +531,37 @@ fn with_pod() -> PolicyModel {
 
 /// The number of rows that come from policies.
 fn rules_len(model: &PolicyModel) -> usize {
-    model.state().rows.values().filter(|row| row.rules().any(|rule| rule != Rule::DEFAULT)).count()
+    model
+        .state()
+        .rows
+        .values()
+        .filter(|row| row.rules().any(|rule| rule != Rule::DEFAULT))
+        .count()
 }
 
 fn refused(model: &mut PolicyModel) -> Vec<String> {
-    model.take_delta().problems.into_iter().map(|problem| problem.object.name).collect()
+    model
+        .take_delta()
+        .problems
+        .into_iter()
+        .map(|problem| problem.object.name)
+        .collect()
 }
 
 #[test]
 fn a_policy_with_too_many_peers_isolates_and_allows_nothing_until_there_is_room() {
-    let (mut model, most) = (with_pod(), model::admit::NAMESPACE_POLICY_PEERS_MAX);
-    let allows = |model: &PolicyModel, from| verdict(model.state(), host(from).into(), address(1), 6, 1);
-    let except: Vec<String> =
-        (1..most - model::admit::EXCEPT_PEERS as u64).map(|number| format!("{}/32", host(number))).collect();
-    model.upsert_policy(&allowing("large", [json!({"ipBlock": {"cidr": "198.18.0.0/16", "except": except}})], 1));
+    let most = model::admit::NAMESPACE_POLICY_PEERS_MAX;
+    let mut model = with_pod();
+    let allows =
+        |model: &PolicyModel, from| verdict(model.state(), host(from).into(), address(1), 6, 1);
+    let except: Vec<String> = (1..most - model::admit::EXCEPT_PEERS as u64)
+        .map(|number| format!("{}/32", host(number)))
+        .collect();
+    model.upsert_policy(&allowing(
+        "large",
+        [json!({"ipBlock": {"cidr": "198.18.0.0/16", "except": except}})],
+        1,
+    ));
     assert!(refused(&mut model).is_empty() && allows(&model, most));
     model.upsert_policy(&allowing("small", hosts(1), 1));
     assert_eq!(refused(&mut model), ["large"]);
@@ -424,13 +573,18 @@ fn a_policy_with_too_many_peers_isolates_and_allows_nothing_until_there_is_room(
 
 #[test]
 fn a_policy_with_too_many_rows_isolates_and_allows_nothing_until_there_is_room() {
-    let (mut model, most) = (with_pod(), model::admit::NAMESPACE_POLICY_ROWS_MAX);
+    let most = model::admit::NAMESPACE_POLICY_ROWS_MAX;
+    let mut model = with_pod();
     let allows = |model: &PolicyModel| verdict(model.state(), host(0).into(), address(1), 6, 1);
     model.upsert_policy(&allowing("large", hosts(512), most / 512 + 1));
     assert_eq!(refused(&mut model), ["large"]);
     assert!(!allows(&model) && rules_len(&model) == 0);
     // Equal peers count like different ones, and keep this test fast.
-    model.upsert_policy(&allowing("large", hosts(1).flat_map(|peer| vec![peer; 512]), most / 512));
+    model.upsert_policy(&allowing(
+        "large",
+        hosts(1).flat_map(|peer| vec![peer; 512]),
+        most / 512,
+    ));
     assert!(refused(&mut model).is_empty() && allows(&model));
     // Another identity on the node doubles the rows.
     model.upsert_pod(&pod(2, "x", "b", 80));

@@ -11,20 +11,36 @@ fn node(name: &str, addresses: &[&str], pod_cidrs: &[&str]) -> NodeSpec {
 
 fn three() -> Vec<NodeSpec> {
     vec![
-        node("a", &["192.168.0.1", "fd00::1"], &["10.42.1.0/24", "fd00:42:1::/64"]),
-        node("b", &["192.168.0.2", "fd00::2"], &["10.42.2.0/24", "fd00:42:2::/64"]),
+        node(
+            "a",
+            &["192.168.0.1", "fd00::1"],
+            &["10.42.1.0/24", "fd00:42:1::/64"],
+        ),
+        node(
+            "b",
+            &["192.168.0.2", "fd00::2"],
+            &["10.42.2.0/24", "fd00:42:2::/64"],
+        ),
         node("c", &["192.168.0.3"], &["10.42.3.0/24", "fd00:42:3::/64"]),
     ]
 }
 
 fn routes(spec: &RoutingSpec) -> Vec<String> {
-    spec.routes.iter().map(|route| format!("{} {}", route.prefix, route.hop)).collect()
+    spec.routes
+        .iter()
+        .map(|route| format!("{} {}", route.prefix, route.hop))
+        .collect()
 }
 
 fn remotes(spec: &RoutingSpec) -> Vec<String> {
     let line = |one: &RemoteSpec| {
         let tunnel = if one.tunnel { " tunnel" } else { "" };
-        format!("{} {:?} {}{tunnel}", one.prefix, one.kind, one.node.map_or("-".to_owned(), |node| node.to_string()))
+        format!(
+            "{} {:?} {}{tunnel}",
+            one.prefix,
+            one.kind,
+            one.node.map_or("-".to_owned(), |node| node.to_string())
+        )
     };
     spec.remotes.iter().map(line).collect()
 }
@@ -42,7 +58,10 @@ fn native_routes_go_by_an_address_of_their_family() {
             "fd00:42:2::/64 unreachable",
         ]
     );
-    assert_eq!(spec.problems, ["node c has no address of the family of fd00:42:3::/64"]);
+    assert_eq!(
+        spec.problems,
+        ["node c has no address of the family of fd00:42:3::/64"]
+    );
     assert!(spec.remotes.iter().all(|one| !one.tunnel));
     // A prefix without a route still belongs to the cluster, and is not masqueraded.
     assert!(remotes(&spec).contains(&"fd00:42:3::/64 Pods 192.168.0.3".to_owned()));
@@ -82,15 +101,29 @@ fn no_node_takes_a_prefix_that_another_has() {
 
 #[test]
 fn listed_prefixes_are_known_and_routed_by_nobody() {
-    let listed = ["192.0.2.7/24".parse().unwrap(), "10.42.1.0/24".parse().unwrap()];
+    let listed = [
+        "192.0.2.7/24".parse().unwrap(),
+        "10.42.1.0/24".parse().unwrap(),
+    ];
     let spec = plan_routing(&three(), "b", RoutingMode::Native, &listed);
     assert!(remotes(&spec).contains(&"192.0.2.0/24 Listed -".to_owned()));
-    assert!(remotes(&spec).contains(&"10.42.1.0/24 Pods 192.168.0.1".to_owned()), "a node's own stays its own");
+    assert!(
+        remotes(&spec).contains(&"10.42.1.0/24 Pods 192.168.0.1".to_owned()),
+        "a node's own stays its own"
+    );
     assert_eq!(spec.routes.len(), 5);
 }
 
 #[test]
 fn a_node_without_an_address_is_left_out() {
-    let spec = plan_routing(&[node("x", &[], &["10.42.9.0/24"])], "b", RoutingMode::Vxlan, &[]);
-    assert_eq!((spec.routes.len(), spec.remotes.len(), spec.problems.len()), (0, 0, 1));
+    let spec = plan_routing(
+        &[node("x", &[], &["10.42.9.0/24"])],
+        "b",
+        RoutingMode::Vxlan,
+        &[],
+    );
+    assert_eq!(
+        (spec.routes.len(), spec.remotes.len(), spec.problems.len()),
+        (0, 0, 1)
+    );
 }

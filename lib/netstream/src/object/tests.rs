@@ -7,83 +7,185 @@ use super::*;
 const NODE: &str = "here";
 
 fn restored<K: Streamed>(object: &K) -> K {
-    K::from_entry(&Entry::decode(&*object.entry().encode_to_vec()).unwrap(), NODE).unwrap()
+    K::from_entry(
+        &Entry::decode(&*object.entry().encode_to_vec()).unwrap(),
+        NODE,
+    )
+    .unwrap()
 }
 
 fn service(annotations: serde_json::Value, spec: serde_json::Value) -> Service {
     let ingress = json!([{"ip": "192.0.2.9"}, {"ip": "192.0.2.10", "ipMode": "Proxy"}]);
-    let metadata = json!({"namespace": "n", "name": "web", "annotations": annotations, "creationTimestamp": "2026-01-01T00:00:00Z"});
-    from_value(json!({"metadata": metadata, "spec": spec, "status": {"loadBalancer": {"ingress": ingress}}})).unwrap()
+    let metadata = json!({
+        "namespace": "n",
+        "name": "web",
+        "annotations": annotations,
+        "creationTimestamp": "2026-01-01T00:00:00Z",
+    });
+    from_value(json!({
+        "metadata": metadata,
+        "spec": spec,
+        "status": {"loadBalancer": {"ingress": ingress}},
+    }))
+    .unwrap()
 }
 
 fn slice(family: &str, endpoints: serde_json::Value) -> EndpointSlice {
-    let ports =
-        json!([{"name": "http", "port": 8080, "protocol": "TCP"}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
+    let ports = json!([
+        {"name": "http", "port": 8080, "protocol": "TCP"},
+        {"name": "dns", "port": 53, "protocol": "UDP"},
+    ]);
     let metadata = json!({"namespace": "n", "name": family, "labels": {SERVICE_NAME: "web"}});
-    from_value(json!({"metadata": metadata, "addressType": family, "ports": ports, "endpoints": endpoints})).unwrap()
+    from_value(json!({
+        "metadata": metadata,
+        "addressType": family,
+        "ports": ports,
+        "endpoints": endpoints,
+    }))
+    .unwrap()
 }
 
 #[test]
 fn restored_services_and_slices_give_the_same_tables() {
     let ports = json!([
-        {"name": "http", "port": 80, "protocol": "TCP", "nodePort": 30_080}, {"name": "dns", "port": 53, "protocol": "UDP"},
+        {"name": "http", "port": 80, "protocol": "TCP", "nodePort": 30_080},
+        {"name": "dns", "port": 53, "protocol": "UDP"},
     ]);
-    let plain = json!({"type": "ClusterIP", "clusterIP": "10.96.0.5", "clusterIPs": ["10.96.0.5"], "ports": ports,
-        "sessionAffinity": "None", "internalTrafficPolicy": "Cluster", "selector": {"app": "web"}});
-    let balanced = json!({"type": "LoadBalancer", "clusterIP": "10.96.0.5", "clusterIPs": ["10.96.0.5", "fd00::5"],
-        "ports": ports, "externalIPs": ["192.0.2.1"], "loadBalancerSourceRanges": ["198.51.100.0/24"],
-        "sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 7}},
-        "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local", "healthCheckNodePort": 30_999});
-    let hints = |zone: &str, node: &str| json!({"forZones": [{"name": zone}], "forNodes": [{"name": node}]});
+    let plain = json!({
+        "type": "ClusterIP",
+        "clusterIP": "10.96.0.5",
+        "clusterIPs": ["10.96.0.5"],
+        "ports": ports,
+        "sessionAffinity": "None",
+        "internalTrafficPolicy": "Cluster",
+        "selector": {"app": "web"},
+    });
+    let balanced = json!({
+        "type": "LoadBalancer",
+        "clusterIP": "10.96.0.5",
+        "clusterIPs": ["10.96.0.5", "fd00::5"],
+        "ports": ports,
+        "externalIPs": ["192.0.2.1"],
+        "loadBalancerSourceRanges": ["198.51.100.0/24"],
+        "sessionAffinity": "ClientIP",
+        "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 7}},
+        "externalTrafficPolicy": "Local",
+        "internalTrafficPolicy": "Local",
+        "healthCheckNodePort": 30_999,
+    });
+    let hints = |zone: &str, node: &str| {
+        json!({
+            "forZones": [{"name": zone}],
+            "forNodes": [{"name": node}],
+        })
+    };
     let slices = [
         slice(
             "IPv4",
             json!([
-                {"addresses": ["10.42.0.1"], "nodeName": NODE, "conditions": {"ready": true}, "hints": hints("a", NODE)},
-                {"addresses": ["10.42.1.1", "10.42.1.9"], "nodeName": "there", "hints": hints("b", "there")},
-                {"addresses": ["10.42.0.2"], "nodeName": NODE, "conditions": {"ready": false, "terminating": true}},
-                {"addresses": ["10.42.0.3"], "conditions": {"ready": false, "serving": false, "terminating": true}},
+                {
+                    "addresses": ["10.42.0.1"],
+                    "nodeName": NODE,
+                    "conditions": {"ready": true},
+                    "hints": hints("a", NODE),
+                },
+                {
+                    "addresses": ["10.42.1.1", "10.42.1.9"],
+                    "nodeName": "there",
+                    "hints": hints("b", "there"),
+                },
+                {
+                    "addresses": ["10.42.0.2"],
+                    "nodeName": NODE,
+                    "conditions": {"ready": false, "terminating": true},
+                },
+                {
+                    "addresses": ["10.42.0.3"],
+                    "conditions": {"ready": false, "serving": false, "terminating": true},
+                },
                 {"addresses": ["10.42.0.4"], "conditions": {"ready": false, "serving": true}},
             ]),
         ),
-        slice("IPv6", json!([{"addresses": ["fd00::1"], "nodeName": NODE}, {"addresses": ["fd00::2"]}])),
+        slice(
+            "IPv6",
+            json!([{"addresses": ["fd00::1"], "nodeName": NODE}, {"addresses": ["fd00::2"]}]),
+        ),
     ];
-    let annotations = json!({"service.skep.io/forwarding-mode": "dsr", "service.skep.io/removed-backends": "reset"});
+    let annotations = json!({
+        "service.skep.io/forwarding-mode": "dsr",
+        "service.skep.io/removed-backends": "reset",
+    });
     for service in [service(json!({}), plain), service(annotations, balanced)] {
         let tables = |service: &Service, slices: &[EndpointSlice]| {
-            let mut model =
-                Model::new(NodeIdentity { name: NODE.into(), zone: Some("a".into()), ..Default::default() });
+            let mut model = Model::new(NodeIdentity {
+                name: NODE.into(),
+                zone: Some("a".into()),
+                ..Default::default()
+            });
             model.upsert_service(service);
-            let health: Vec<_> = slices.iter().flat_map(|slice| model.upsert_slice(slice).health).collect();
-            (model.specs().cloned().collect::<Vec<_>>(), model.local().collect::<Vec<_>>(), health)
+            let health: Vec<_> = slices
+                .iter()
+                .flat_map(|slice| model.upsert_slice(slice).health)
+                .collect();
+            (
+                model.specs().cloned().collect::<Vec<_>>(),
+                model.local().collect::<Vec<_>>(),
+                health,
+            )
         };
         let expected = tables(&service, &slices);
         assert!(expected.0.iter().all(|spec| !spec.backends.is_empty()) && expected.0.len() >= 2);
-        assert_eq!(tables(&restored(&service), &slices.each_ref().map(restored)), expected);
+        assert_eq!(
+            tables(&restored(&service), &slices.each_ref().map(restored)),
+            expected
+        );
     }
 }
 
 #[test]
 fn a_write_that_changes_no_traffic_changes_no_entry() {
     let ready = json!({"addresses": ["10.42.0.1"], "conditions": {"ready": true, "serving": true}});
-    let starting = json!({"addresses": ["10.42.0.2"], "conditions": {"ready": false, "serving": false}});
+    let starting =
+        json!({"addresses": ["10.42.0.2"], "conditions": {"ready": false, "serving": false}});
     let mut later = slice("IPv4", json!([ready, starting]));
-    later.annotations_mut().insert(TRIGGER_TIME.to_owned(), "2026-01-01T00:00:00.000001Z".to_owned());
-    assert_eq!(later.entry().hash, slice("IPv4", json!([ready])).entry().hash);
+    later.annotations_mut().insert(
+        TRIGGER_TIME.to_owned(),
+        "2026-01-01T00:00:00.000001Z".to_owned(),
+    );
+    assert_eq!(
+        later.entry().hash,
+        slice("IPv4", json!([ready])).entry().hash
+    );
     assert_eq!(restored(&later).annotations(), later.annotations());
 }
 
 #[test]
 fn a_restored_pod_has_its_identity_and_nothing_of_its_spec() {
     let container = |name: &str, port: u16| {
-        json!({"name": name, "image": "private", "env": [{"name": "PASSWORD", "value": "private"}],
-            "ports": [{"name": name, "containerPort": port, "protocol": "UDP"}, {"containerPort": 1}]})
+        json!({
+            "name": name,
+            "image": "private",
+            "env": [{"name": "PASSWORD", "value": "private"}],
+            "ports": [
+                {"name": name, "containerPort": port, "protocol": "UDP"},
+                {"containerPort": 1},
+            ],
+        })
     };
     let mut sidecar = container("proxy", 81);
     sidecar["restartPolicy"] = json!("Always");
     let pod: Pod = from_value(json!({
-        "metadata": {"namespace": "n", "name": "p", "labels": {"app": "web"}, "annotations": {"note": "private"}},
-        "spec": {"nodeName": NODE, "containers": [container("main", 80)], "initContainers": [container("init", 82), sidecar]},
+        "metadata": {
+            "namespace": "n",
+            "name": "p",
+            "labels": {"app": "web"},
+            "annotations": {"note": "private"},
+        },
+        "spec": {
+            "nodeName": NODE,
+            "containers": [container("main", 80)],
+            "initContainers": [container("init", 82), sidecar],
+        },
         "status": {"podIPs": [{"ip": "10.42.0.1"}, {"ip": "fd00::1"}]},
     }))
     .unwrap();
@@ -99,10 +201,17 @@ fn a_restored_pod_has_its_identity_and_nothing_of_its_spec() {
 
 #[test]
 fn a_restored_node_has_the_same_routes() {
-    let addresses = json!([{"type": "Hostname", "address": "a"}, {"type": "InternalIP", "address": "192.0.2.1"}]);
-    let node =
-        json!({"metadata": {"name": "a"}, "spec": {"podCIDR": "10.42.1.0/24"}, "status": {"addresses": addresses}});
-    let (node, mut nodes) = (from_value::<Node>(node).unwrap(), Nodes::new());
+    let addresses = json!([
+        {"type": "Hostname", "address": "a"},
+        {"type": "InternalIP", "address": "192.0.2.1"},
+    ]);
+    let node = json!({
+        "metadata": {"name": "a"},
+        "spec": {"podCIDR": "10.42.1.0/24"},
+        "status": {"addresses": addresses},
+    });
+    let node = from_value::<Node>(node).unwrap();
+    let mut nodes = Nodes::new();
     assert!(nodes.upsert(&node).0);
     assert!(!nodes.upsert(&restored(&node)).0);
 }
@@ -110,14 +219,27 @@ fn a_restored_node_has_the_same_routes() {
 #[test]
 fn fields_that_admission_did_not_check_are_bounded() {
     let long = "x".repeat(TEXT_LEN_MAX + 1);
-    let texts = [long.clone()].into_iter().chain((0..=LIST_LEN_MAX).map(|host| format!("fd00::{host}")));
-    let addresses: Vec<_> = texts.map(|text| json!({"type": INTERNAL_IP, "address": text})).collect();
-    let node: Node = from_value(json!({"metadata": {}, "status": {"addresses": addresses}})).unwrap();
+    let texts = [long.clone()]
+        .into_iter()
+        .chain((0..=LIST_LEN_MAX).map(|host| format!("fd00::{host}")));
+    let addresses: Vec<_> = texts
+        .map(|text| json!({"type": INTERNAL_IP, "address": text}))
+        .collect();
+    let node: Node =
+        from_value(json!({"metadata": {}, "status": {"addresses": addresses}})).unwrap();
     let sent = restored(&node).status.unwrap().addresses.unwrap();
-    assert_eq!((sent.len(), sent[0].address.as_str()), (LIST_LEN_MAX, "fd00::0"));
-    let service = service(json!({"service.skep.io/x": long}), json!({"loadBalancerIP": long, "externalName": long}));
-    let slice =
-        slice("FQDN", json!([{"addresses": [long], "hostname": long, "hints": {"forZones": [{"name": long}]}}]));
+    assert_eq!(
+        (sent.len(), sent[0].address.as_str()),
+        (LIST_LEN_MAX, "fd00::0")
+    );
+    let service = service(
+        json!({"service.skep.io/x": long}),
+        json!({"loadBalancerIP": long, "externalName": long}),
+    );
+    let slice = slice(
+        "FQDN",
+        json!([{"addresses": [long], "hostname": long, "hints": {"forZones": [{"name": long}]}}]),
+    );
     for value in [service.value(), slice.value()] {
         assert!(!String::from_utf8_lossy(&value.unwrap()).contains(&long));
     }
@@ -126,11 +248,21 @@ fn fields_that_admission_did_not_check_are_bounded() {
 #[test]
 fn a_restored_pod_has_its_host_ports_and_says_if_it_is_remote() {
     for node in [NODE, "there"] {
-        let init = json!([{"name": "c", "ports": [{"name": "a", "containerPort": 80, "hostPort": 8_080}]}]);
-        let pod = json!({"metadata": {}, "spec": {"nodeName": node, "containers": [], "initContainers": init}});
+        let init = json!([{
+            "name": "c",
+            "ports": [{"name": "a", "containerPort": 80, "hostPort": 8_080}],
+        }]);
+        let pod = json!({
+            "metadata": {},
+            "spec": {"nodeName": node, "containers": [], "initContainers": init},
+        });
         let pod = restored(&from_value::<Pod>(pod).unwrap());
         assert_eq!(pod.annotations().contains_key(ON_OTHER_NODE), node != NODE);
-        let expected = ContainerPort { container_port: 80, host_port: Some(8_080), ..ContainerPort::default() };
+        let expected = ContainerPort {
+            container_port: 80,
+            host_port: Some(8_080),
+            ..ContainerPort::default()
+        };
         assert_eq!(pod.spec.unwrap().containers[0].ports, Some(vec![expected]));
     }
 }

@@ -13,8 +13,18 @@ fn entry(kind: Kind, name: &str, exists: bool) -> Entry {
 }
 
 fn apply(replica: &Replica, entries: &[Entry], revision: u64, digest: u64) -> Result<(), Diverged> {
-    let entries = entries.iter().map(|entry| entry.encode_to_vec().into()).collect();
-    replica.apply(entries, &Commit { revision, digest, ..Commit::default() })
+    let entries = entries
+        .iter()
+        .map(|entry| entry.encode_to_vec().into())
+        .collect();
+    replica.apply(
+        entries,
+        &Commit {
+            revision,
+            digest,
+            ..Commit::default()
+        },
+    )
 }
 
 /// The next update as text, and its mark.
@@ -42,9 +52,13 @@ fn read(items: &mut BoxStream<'static, Item>) -> (String, Mark) {
 #[test]
 fn a_revision_is_acknowledged_when_the_readers_that_it_affects_have_marked_it() {
     let replica = Replica::new("a");
-    let (readers, marked) = ([Kind::Pod, Kind::Policy].map(|kind| replica.reader(&[kind])), replica.marked());
+    let readers = [Kind::Pod, Kind::Policy].map(|kind| replica.reader(&[kind]));
+    let marked = replica.marked();
     let [mut pods, mut policies] = readers.each_ref().map(crate::Reader::items);
-    assert!(pods.next().now_or_never().is_none(), "an empty replica is not an empty list");
+    assert!(
+        pods.next().now_or_never().is_none(),
+        "an empty replica is not an empty list"
+    );
     apply(&replica, &[], 5, 0).unwrap();
     read(&mut pods).1.done();
     assert_eq!(*marked.borrow(), 0);
@@ -71,25 +85,66 @@ fn a_revision_is_acknowledged_when_the_readers_that_it_affects_have_marked_it() 
 fn a_slow_reader_gets_the_last_state_with_peers_around_their_policies() {
     let replica = Replica::new("a");
     let mut items = replica.reader(&[Kind::Policy, Kind::Pod]).items();
-    apply(&replica, &[entry(Kind::Pod, "peer", true), entry(Kind::Policy, "old", true)], 1, 0).unwrap();
+    apply(
+        &replica,
+        &[
+            entry(Kind::Pod, "peer", true),
+            entry(Kind::Policy, "old", true),
+        ],
+        1,
+        0,
+    )
+    .unwrap();
     assert_eq!(read(&mut items).0, "[[+peer+old]]");
-    apply(&replica, &[entry(Kind::Pod, "peer", false), entry(Kind::Policy, "new", true)], 2, 0).unwrap();
-    apply(&replica, &[entry(Kind::Policy, "old", false), entry(Kind::Pod, "z", true)], 3, 0).unwrap();
+    apply(
+        &replica,
+        &[
+            entry(Kind::Pod, "peer", false),
+            entry(Kind::Policy, "new", true),
+        ],
+        2,
+        0,
+    )
+    .unwrap();
+    apply(
+        &replica,
+        &[
+            entry(Kind::Policy, "old", false),
+            entry(Kind::Pod, "z", true),
+        ],
+        3,
+        0,
+    )
+    .unwrap();
     assert_eq!(read(&mut items).0, "+z+new-old-peer");
     for round in 0..2 * PENDING_EXCESS_MAX {
         for exists in [true, false] {
-            apply(&replica, &[entry(Kind::Pod, &round.to_string(), exists)], 4, 0).unwrap();
+            apply(
+                &replica,
+                &[entry(Kind::Pod, &round.to_string(), exists)],
+                4,
+                0,
+            )
+            .unwrap();
         }
     }
-    assert_eq!(read(&mut items).0, "[[+z+new]]", "the pending keys are bounded");
+    assert_eq!(
+        read(&mut items).0,
+        "[[+z+new]]",
+        "the pending keys are bounded"
+    );
 }
 
 #[test]
 fn an_update_with_another_digest_changes_nothing_and_asks_for_a_snapshot() {
-    let (replica, [a, b]) = (Replica::new("a"), ["a", "b"].map(|name| entry(Kind::Node, name, true)));
+    let replica = Replica::new("a");
+    let [a, b] = ["a", "b"].map(|name| entry(Kind::Node, name, true));
     apply(&replica, std::slice::from_ref(&a), 5, a.hash).unwrap();
     assert_eq!(replica.position(), (5, a.hash));
-    assert_eq!(apply(&replica, std::slice::from_ref(&b), 6, b.hash), Err(Diverged));
+    assert_eq!(
+        apply(&replica, std::slice::from_ref(&b), 6, b.hash),
+        Err(Diverged)
+    );
     assert_eq!(replica.position(), (0, 0));
     assert_eq!(read(&mut replica.reader(&[Kind::Node]).items()).0, "[+a]");
 }

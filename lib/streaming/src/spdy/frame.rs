@@ -94,7 +94,9 @@ pub struct Encoder {
 
 impl Default for Encoder {
     fn default() -> Self {
-        Self { compressor: HeaderCompressor::new() }
+        Self {
+            compressor: HeaderCompressor::new(),
+        }
     }
 }
 
@@ -103,7 +105,11 @@ impl Encoder {
     /// nothing.
     pub fn encode(&mut self, frame: &Frame, out: &mut BytesMut) {
         match frame {
-            Frame::SynStream { stream, headers, fin } => {
+            Frame::SynStream {
+                stream,
+                headers,
+                fin,
+            } => {
                 let mut body = Vec::new();
                 body.put_u32(stream & STREAM_ID_MAX);
                 // No associated stream, the highest priority, no credentials.
@@ -112,17 +118,36 @@ impl Encoder {
                 self.compressor.compress(headers, &mut body);
                 control(out, SYN_STREAM, *fin, &body);
             }
-            Frame::SynReply { stream, headers, fin } => self.headers(out, SYN_REPLY, *stream, headers, *fin),
-            Frame::Headers { stream, headers, fin } => self.headers(out, HEADERS, *stream, headers, *fin),
-            Frame::Reset { stream, status } => numbers(out, RST_STREAM, &[stream & STREAM_ID_MAX, *status]),
+            Frame::SynReply {
+                stream,
+                headers,
+                fin,
+            } => self.headers(out, SYN_REPLY, *stream, headers, *fin),
+            Frame::Headers {
+                stream,
+                headers,
+                fin,
+            } => self.headers(out, HEADERS, *stream, headers, *fin),
+            Frame::Reset { stream, status } => {
+                numbers(out, RST_STREAM, &[stream & STREAM_ID_MAX, *status])
+            }
             Frame::Ping { id } => numbers(out, PING, &[*id]),
-            Frame::GoAway { last, status } => numbers(out, GOAWAY, &[last & STREAM_ID_MAX, *status]),
+            Frame::GoAway { last, status } => {
+                numbers(out, GOAWAY, &[last & STREAM_ID_MAX, *status])
+            }
             Frame::Data { stream, bytes, fin } => data(out, *stream, bytes, *fin),
             Frame::Other { .. } => {}
         }
     }
 
-    fn headers(&mut self, out: &mut BytesMut, kind: u16, stream: u32, headers: &Headers, fin: bool) {
+    fn headers(
+        &mut self,
+        out: &mut BytesMut,
+        kind: u16,
+        stream: u32,
+        headers: &Headers,
+        fin: bool,
+    ) {
         let mut body = Vec::new();
         body.put_u32(stream & STREAM_ID_MAX);
         self.compressor.compress(headers, &mut body);
@@ -138,7 +163,10 @@ fn control(out: &mut BytesMut, kind: u16, fin: bool, body: &[u8]) {
 }
 
 fn numbers(out: &mut BytesMut, kind: u16, numbers: &[u32]) {
-    let body: Vec<u8> = numbers.iter().flat_map(|number| number.to_be_bytes()).collect();
+    let body: Vec<u8> = numbers
+        .iter()
+        .flat_map(|number| number.to_be_bytes())
+        .collect();
     control(out, kind, false, &body);
 }
 
@@ -168,7 +196,9 @@ pub struct Decoder {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { decompressor: HeaderDecompressor::new() }
+        Self {
+            decompressor: HeaderDecompressor::new(),
+        }
     }
 }
 
@@ -178,7 +208,9 @@ impl Decoder {
     /// # Errors
     /// The bytes are not SPDY/3.1. The connection cannot be used any more.
     pub fn decode(&mut self, from: &mut BytesMut) -> Result<Option<Frame>, Error> {
-        let Some(head) = from.first_chunk::<HEAD_LEN>().copied() else { return Ok(None) };
+        let Some(head) = from.first_chunk::<HEAD_LEN>().copied() else {
+            return Ok(None);
+        };
         let is_control = head[0] & CONTROL != 0;
         let len = u32::from_be_bytes([0, head[5], head[6], head[7]]) as usize;
         let kind = u16::from_be_bytes([head[2], head[3]]);
@@ -202,7 +234,11 @@ impl Decoder {
             return self.control(kind, fin, body).map(Some);
         }
         let stream = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
-        Ok(Some(Frame::Data { stream, bytes: body, fin }))
+        Ok(Some(Frame::Data {
+            stream,
+            bytes: body,
+            fin,
+        }))
     }
 
     fn control(&mut self, kind: u16, fin: bool, mut body: Bytes) -> Result<Frame, Error> {
@@ -213,24 +249,44 @@ impl Decoder {
                 let stream = body.try_get_u32().map_err(short)? & STREAM_ID_MAX;
                 body.try_get_u32().map_err(short)?;
                 body.try_get_u16().map_err(short)?;
-                Frame::SynStream { stream, headers: self.decompressor.decompress(&body)?, fin }
+                Frame::SynStream {
+                    stream,
+                    headers: self.decompressor.decompress(&body)?,
+                    fin,
+                }
             }
             SYN_REPLY => {
                 let stream = body.try_get_u32().map_err(short)? & STREAM_ID_MAX;
-                Frame::SynReply { stream, headers: self.decompressor.decompress(&body)?, fin }
+                Frame::SynReply {
+                    stream,
+                    headers: self.decompressor.decompress(&body)?,
+                    fin,
+                }
             }
             HEADERS => {
                 let stream = body.try_get_u32().map_err(short)? & STREAM_ID_MAX;
-                Frame::Headers { stream, headers: self.decompressor.decompress(&body)?, fin }
+                Frame::Headers {
+                    stream,
+                    headers: self.decompressor.decompress(&body)?,
+                    fin,
+                }
             }
             RST_STREAM => {
                 let stream = body.try_get_u32().map_err(short)? & STREAM_ID_MAX;
-                Frame::Reset { stream, status: body.try_get_u32().map_err(short)? }
+                Frame::Reset {
+                    stream,
+                    status: body.try_get_u32().map_err(short)?,
+                }
             }
-            PING => Frame::Ping { id: body.try_get_u32().map_err(short)? },
+            PING => Frame::Ping {
+                id: body.try_get_u32().map_err(short)?,
+            },
             GOAWAY => {
                 let last = body.try_get_u32().map_err(short)? & STREAM_ID_MAX;
-                Frame::GoAway { last, status: body.try_get_u32().map_err(short)? }
+                Frame::GoAway {
+                    last,
+                    status: body.try_get_u32().map_err(short)?,
+                }
             }
             kind => Frame::Other { kind },
         })
@@ -250,26 +306,42 @@ mod tests {
     fn frame() -> impl Strategy<Value = Frame> {
         let stream = 0..=STREAM_ID_MAX;
         prop_oneof![
-            (stream.clone(), headers(), any::<bool>()).prop_map(|(stream, headers, fin)| Frame::SynStream {
-                stream,
-                headers,
-                fin
+            (stream.clone(), headers(), any::<bool>()).prop_map(|(stream, headers, fin)| {
+                Frame::SynStream {
+                    stream,
+                    headers,
+                    fin,
+                }
             }),
-            (stream.clone(), headers(), any::<bool>()).prop_map(|(stream, headers, fin)| Frame::SynReply {
-                stream,
-                headers,
-                fin
+            (stream.clone(), headers(), any::<bool>()).prop_map(|(stream, headers, fin)| {
+                Frame::SynReply {
+                    stream,
+                    headers,
+                    fin,
+                }
             }),
-            (stream.clone(), headers(), any::<bool>()).prop_map(|(stream, headers, fin)| Frame::Headers {
-                stream,
-                headers,
-                fin
+            (stream.clone(), headers(), any::<bool>()).prop_map(|(stream, headers, fin)| {
+                Frame::Headers {
+                    stream,
+                    headers,
+                    fin,
+                }
             }),
-            (stream.clone(), any::<u32>()).prop_map(|(stream, status)| Frame::Reset { stream, status }),
+            (stream.clone(), any::<u32>())
+                .prop_map(|(stream, status)| Frame::Reset { stream, status }),
             any::<u32>().prop_map(|id| Frame::Ping { id }),
-            (stream.clone(), any::<u32>()).prop_map(|(last, status)| Frame::GoAway { last, status }),
-            (stream, proptest::collection::vec(any::<u8>(), 0..100), any::<bool>())
-                .prop_map(|(stream, bytes, fin)| Frame::Data { stream, bytes: bytes.into(), fin }),
+            (stream.clone(), any::<u32>())
+                .prop_map(|(last, status)| Frame::GoAway { last, status }),
+            (
+                stream,
+                proptest::collection::vec(any::<u8>(), 0..100),
+                any::<bool>()
+            )
+                .prop_map(|(stream, bytes, fin)| Frame::Data {
+                    stream,
+                    bytes: bytes.into(),
+                    fin
+                }),
         ]
     }
 
@@ -280,7 +352,14 @@ mod tests {
         encoder.encode(&Frame::Ping { id: 1 }, &mut out);
         assert_eq!(out[..], [0x80, 3, 0, 6, 0, 0, 0, 4, 0, 0, 0, 1]);
         out.clear();
-        encoder.encode(&Frame::Data { stream: 3, bytes: Bytes::from_static(b"ab"), fin: true }, &mut out);
+        encoder.encode(
+            &Frame::Data {
+                stream: 3,
+                bytes: Bytes::from_static(b"ab"),
+                fin: true,
+            },
+            &mut out,
+        );
         assert_eq!(out[..], [0, 0, 0, 3, 1, 0, 0, 2, b'a', b'b']);
     }
 
@@ -288,7 +367,14 @@ mod tests {
     fn data_too_long_for_a_frame_goes_in_several() {
         let mut out = BytesMut::new();
         let bytes = Bytes::from(vec![1; LEN_MAX + 1]);
-        Encoder::default().encode(&Frame::Data { stream: 1, bytes, fin: true }, &mut out);
+        Encoder::default().encode(
+            &Frame::Data {
+                stream: 1,
+                bytes,
+                fin: true,
+            },
+            &mut out,
+        );
         let mut decoder = Decoder::default();
         let mut lens = Vec::new();
         while let Some(Frame::Data { bytes, fin, .. }) = decoder.decode(&mut out).unwrap() {
@@ -301,9 +387,21 @@ mod tests {
     fn other_versions_and_short_frames_are_refused() {
         let decode = |bytes: &[u8]| Decoder::default().decode(&mut BytesMut::from(bytes));
         assert_eq!(decode(&[0x80, 2, 0, 6, 0, 0, 0, 0]), Err(Error::Version(2)));
-        assert_eq!(decode(&[0x80, 3, 0, 6, 0, 0, 0, 1, 0]), Err(Error::Length { kind: 6, len: 1 }));
-        assert_eq!(decode(&[0x80, 3, 0, 1, 0, 0xff, 0xff, 0xff]), Err(Error::Length { kind: 1, len: 0xff_ffff }));
-        assert_eq!(decode(&[0x80, 3, 0, 9, 0, 0, 0, 0]), Ok(Some(Frame::Other { kind: 9 })));
+        assert_eq!(
+            decode(&[0x80, 3, 0, 6, 0, 0, 0, 1, 0]),
+            Err(Error::Length { kind: 6, len: 1 })
+        );
+        assert_eq!(
+            decode(&[0x80, 3, 0, 1, 0, 0xff, 0xff, 0xff]),
+            Err(Error::Length {
+                kind: 1,
+                len: 0xff_ffff
+            })
+        );
+        assert_eq!(
+            decode(&[0x80, 3, 0, 9, 0, 0, 0, 0]),
+            Ok(Some(Frame::Other { kind: 9 }))
+        );
         assert_eq!(decode(&[0x80, 3, 0, 6, 0, 0, 0, 4, 0]), Ok(None));
     }
 
@@ -315,7 +413,9 @@ mod tests {
             for frame in &frames {
                 encoder.encode(frame, &mut out);
             }
-            let (mut decoder, mut came, mut read) = (Decoder::default(), BytesMut::new(), Vec::new());
+            let mut decoder = Decoder::default();
+            let mut came = BytesMut::new();
+            let mut read = Vec::new();
             for chunk in out.chunks(step) {
                 came.extend_from_slice(chunk);
                 while let Some(frame) = decoder.decode(&mut came).unwrap() {
@@ -328,7 +428,8 @@ mod tests {
 
         #[test]
         fn nothing_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let (mut decoder, mut came) = (Decoder::default(), BytesMut::from(&bytes[..]));
+            let mut decoder = Decoder::default();
+            let mut came = BytesMut::from(&bytes[..]);
             while let Ok(Some(_)) = decoder.decode(&mut came) {}
         }
     }

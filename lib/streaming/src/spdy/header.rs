@@ -26,7 +26,10 @@ pub(crate) struct HeaderCompressor {
 
 impl HeaderCompressor {
     pub(crate) fn new() -> Self {
-        let mut compressor = Self { deflate: Compress::new(Compression::default(), false), begun: false };
+        let mut compressor = Self {
+            deflate: Compress::new(Compression::default(), false),
+            begun: false,
+        };
         compressor.deflate(&dictionary::bytes(), &mut Vec::new());
         compressor
     }
@@ -51,11 +54,17 @@ impl HeaderCompressor {
     fn deflate(&mut self, input: &[u8], out: &mut Vec<u8>) {
         let before = self.deflate.total_in();
         loop {
-            let taken = usize::try_from(self.deflate.total_in() - before).unwrap_or(usize::MAX).min(input.len());
+            let taken = usize::try_from(self.deflate.total_in() - before)
+                .unwrap_or(usize::MAX)
+                .min(input.len());
             out.reserve(input.len() + 64);
             let room = out.capacity();
             // Compression in memory cannot fail. An error would leave the block incomplete.
-            let _ = self.deflate.compress_vec(input.get(taken..).unwrap_or_default(), out, FlushCompress::Sync);
+            let _ = self.deflate.compress_vec(
+                input.get(taken..).unwrap_or_default(),
+                out,
+                FlushCompress::Sync,
+            );
             if out.len() < room {
                 return;
             }
@@ -75,12 +84,21 @@ pub(crate) struct HeaderDecompressor {
 
 impl HeaderDecompressor {
     pub(crate) fn new() -> Self {
-        let mut decompressor = Self { inflate: Decompress::new(false), head: Some(Vec::new()) };
+        let mut decompressor = Self {
+            inflate: Decompress::new(false),
+            head: Some(Vec::new()),
+        };
         let dictionary = dictionary::bytes();
         // A stored block that is not the last one: its length, the complement of the length, and
         // the bytes.
         let len = u16::try_from(dictionary.len()).unwrap_or(u16::MAX);
-        let stored = [&[0], &len.to_le_bytes()[..], &(!len).to_le_bytes(), &dictionary].concat();
+        let stored = [
+            &[0],
+            &len.to_le_bytes()[..],
+            &(!len).to_le_bytes(),
+            &dictionary,
+        ]
+        .concat();
         // The block is valid and contains the dictionary unchanged.
         let _ = decompressor.inflate(&stored);
         decompressor
@@ -88,7 +106,9 @@ impl HeaderDecompressor {
 
     pub(crate) fn decompress(&mut self, mut block: &[u8]) -> Result<Headers, Error> {
         if let Some(mut head) = self.head.take() {
-            let (missing, rest) = block.split_at_checked(HEAD_LEN.saturating_sub(head.len())).unwrap_or((block, &[]));
+            let (missing, rest) = block
+                .split_at_checked(HEAD_LEN.saturating_sub(head.len()))
+                .unwrap_or((block, &[]));
             head.extend_from_slice(missing);
             block = rest;
             if head.len() < HEAD_LEN {
@@ -113,15 +133,20 @@ impl HeaderDecompressor {
         let mut all = Vec::new();
         let mut chunk = [0; 4096];
         loop {
-            let (in_before, out_before) = (self.inflate.total_in(), self.inflate.total_out());
-            let status = self.inflate.decompress(input, &mut chunk, FlushDecompress::Sync);
+            let in_before = self.inflate.total_in();
+            let out_before = self.inflate.total_out();
+            let status = self
+                .inflate
+                .decompress(input, &mut chunk, FlushDecompress::Sync);
             let taken = usize::try_from(self.inflate.total_in() - in_before).unwrap_or(0);
             let made = usize::try_from(self.inflate.total_out() - out_before).unwrap_or(0);
             input = input.get(taken..).unwrap_or_default();
             all.extend_from_slice(chunk.get(..made).unwrap_or(&chunk));
             match status {
                 Err(_) => return Err(Error::Headers("decompression failed")),
-                Ok(Status::StreamEnd) => return Err(Error::Headers("unexpected end of the zlib stream")),
+                Ok(Status::StreamEnd) => {
+                    return Err(Error::Headers("unexpected end of the zlib stream"));
+                }
                 Ok(_) if all.len() > BLOCK_LEN_MAX => {
                     return Err(Error::Headers("larger than 64 KiB when decompressed"));
                 }
@@ -134,7 +159,9 @@ impl HeaderDecompressor {
 }
 
 fn check(head: &[u8]) -> Result<(), Error> {
-    let [method, flags, checksum @ ..] = head else { return Err(Error::Headers("truncated zlib header")) };
+    let [method, flags, checksum @ ..] = head else {
+        return Err(Error::Headers("truncated zlib header"));
+    };
     let whole = u16::from_be_bytes([*method, *flags]);
     if method & METHOD_MASK != METHOD_DEFLATE || !whole.is_multiple_of(31) {
         return Err(Error::Headers("not a zlib stream"));
@@ -146,14 +173,18 @@ fn check(head: &[u8]) -> Result<(), Error> {
 }
 
 fn take_len(rest: &mut &[u8]) -> Result<usize, Error> {
-    let (len, after) = rest.split_first_chunk::<4>().ok_or(Error::Headers("truncated length"))?;
+    let (len, after) = rest
+        .split_first_chunk::<4>()
+        .ok_or(Error::Headers("truncated length"))?;
     *rest = after;
     Ok(u32::from_be_bytes(*len) as usize)
 }
 
 fn take_text(rest: &mut &[u8]) -> Result<String, Error> {
     let len = take_len(rest)?;
-    let (text, after) = rest.split_at_checked(len).ok_or(Error::Headers("truncated string"))?;
+    let (text, after) = rest
+        .split_at_checked(len)
+        .ok_or(Error::Headers("truncated string"))?;
     *rest = after;
     String::from_utf8(text.to_vec()).map_err(|_| Error::Headers("string is not UTF-8"))
 }
@@ -165,31 +196,45 @@ mod tests {
     use super::*;
 
     fn headers(pairs: &[(&str, &str)]) -> Headers {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
     fn reads_what_zlib_itself_packed() {
         // Written by zlib 1.2.13: the block of `streamtype: error` with the dictionary, up to a
         // sync flush, then that of `streamtype: stdin`.
-        let first = b"\x78\xf9\xe3\xc6\xa7\xc2\x02\xa6\x23\x46\x70\x3a\x2b\x29\x4a\x4d\xcc\x85\x16\x25\xac\xa9\xa0\x80\x06\x00\x00\x00\xff\xff";
+        let first = b"\x78\xf9\xe3\xc6\xa7\xc2\x02\xa6\x23\x46\x70\x3a\x2b\x29\x4a\x4d\
+                      \xcc\x85\x16\x25\xac\xa9\xa0\x80\x06\x00\x00\x00\xff\xff";
         let second = b"\xc2\x2e\x55\x5c\x02\xcc\x2e\x00\x00\x00\x00\xff\xff";
         let mut decompressor = HeaderDecompressor::new();
-        assert_eq!(decompressor.decompress(first).unwrap(), headers(&[("streamtype", "error")]));
-        assert_eq!(decompressor.decompress(second).unwrap(), headers(&[("streamtype", "stdin")]));
+        assert_eq!(
+            decompressor.decompress(first).unwrap(),
+            headers(&[("streamtype", "error")])
+        );
+        assert_eq!(
+            decompressor.decompress(second).unwrap(),
+            headers(&[("streamtype", "stdin")])
+        );
     }
 
     #[test]
     fn other_compression_is_refused() {
         let plain = [0x78, 0x9c, 0, 0, 0, 0, 0];
         let refused = HeaderDecompressor::new().decompress(&plain);
-        assert_eq!(refused, Err(Error::Headers("not compressed with the SPDY dictionary")));
+        assert_eq!(
+            refused,
+            Err(Error::Headers("not compressed with the SPDY dictionary"))
+        );
     }
 
     #[test]
     fn a_block_that_unpacks_to_too_much_is_refused() {
         let mut block = Vec::new();
-        HeaderCompressor::new().compress(&headers(&[("a", &"x".repeat(BLOCK_LEN_MAX))]), &mut block);
+        HeaderCompressor::new()
+            .compress(&headers(&[("a", &"x".repeat(BLOCK_LEN_MAX))]), &mut block);
         assert!(block.len() < 1_000);
         assert_eq!(
             HeaderDecompressor::new().decompress(&block),
@@ -202,7 +247,8 @@ mod tests {
         fn header_blocks_round_trip(blocks in proptest::collection::vec(
             proptest::collection::vec(("[a-z0-9:-]{0,20}", ".{0,300}"), 0..5), 0..20)
         ) {
-            let (mut compressor, mut decompressor) = (HeaderCompressor::new(), HeaderDecompressor::new());
+            let mut compressor = HeaderCompressor::new();
+            let mut decompressor = HeaderDecompressor::new();
             for block in blocks {
                 let mut bytes = Vec::new();
                 compressor.compress(&block, &mut bytes);

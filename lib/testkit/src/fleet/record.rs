@@ -36,7 +36,10 @@ impl Family {
 
     /// The given addresses that belong to the cluster's families, separated by a comma.
     fn join(self, v4: impl ToString, v6: impl ToString) -> String {
-        let own = [self.has_v4().then(|| v4.to_string()), self.has_v6().then(|| v6.to_string())];
+        let own = [
+            self.has_v4().then(|| v4.to_string()),
+            self.has_v6().then(|| v6.to_string()),
+        ];
         own.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
 }
@@ -71,7 +74,10 @@ pub struct Options {
 
 impl Options {
     pub(super) fn cluster_cidr(&self) -> String {
-        self.family.join("10.42.0.0/16", format!("fd00:42::/{}", self.pod_prefix_len_v6))
+        self.family.join(
+            "10.42.0.0/16",
+            format!("fd00:42::/{}", self.pod_prefix_len_v6),
+        )
     }
 
     pub(super) fn service_cidr(&self) -> String {
@@ -115,7 +121,8 @@ impl Record {
 
     pub(super) fn load(name: &str) -> Result<Self> {
         let path = Self::path(name);
-        let text = fs::read(&path).with_context(|| format!("there is no cluster {name}: read {}", path.display()))?;
+        let text = fs::read(&path)
+            .with_context(|| format!("there is no cluster {name}: read {}", path.display()))?;
         serde_json::from_slice(&text).with_context(|| format!("parse {}", path.display()))
     }
 
@@ -123,17 +130,26 @@ impl Record {
         let path = Self::path(&self.name);
         fs::create_dir_all(state_dir(&self.name))?;
         let new = path.with_extension("new");
-        fs::write(&new, serde_json::to_vec_pretty(self)?).with_context(|| format!("write {}", new.display()))?;
+        fs::write(&new, serde_json::to_vec_pretty(self)?)
+            .with_context(|| format!("write {}", new.display()))?;
         fs::rename(&new, &path).with_context(|| format!("write {}", path.display()))
     }
 
     pub(super) fn nodes(&self) -> Vec<String> {
-        (1..=self.options.nodes).map(|number| self.host(number)).collect()
+        (1..=self.options.nodes)
+            .map(|number| self.host(number))
+            .collect()
     }
 
     /// Control planes are named `server`, `server2`, … Each runs on the host with its number.
     pub(super) fn servers(&self) -> Vec<String> {
-        let name = |number| if number == 1 { SERVER.to_owned() } else { format!("{SERVER}{number}") };
+        let name = |number| {
+            if number == 1 {
+                SERVER.to_owned()
+            } else {
+                format!("{SERVER}{number}")
+            }
+        };
         (1..=self.options.servers).map(name).collect()
     }
 
@@ -144,7 +160,9 @@ impl Record {
 
     /// The hosts of nodes and control planes.
     pub(super) fn hosts(&self) -> Vec<String> {
-        (1..=self.options.nodes.max(self.options.servers)).map(|number| self.host(number)).collect()
+        (1..=self.options.nodes.max(self.options.servers))
+            .map(|number| self.host(number))
+            .collect()
     }
 
     /// A host's name, which is also that of its node.
@@ -161,7 +179,9 @@ impl Record {
     /// A control plane's number. The first is 1.
     pub(super) fn server_number(&self, server: &str) -> Result<u8> {
         let found = (1..).zip(self.servers()).find(|(_, name)| name == server);
-        found.map(|(number, _)| number).with_context(|| format!("there is no control plane {server}"))
+        found
+            .map(|(number, _)| number)
+            .with_context(|| format!("there is no control plane {server}"))
     }
 
     /// A node's addresses, separated by a comma.
@@ -173,17 +193,28 @@ impl Record {
     /// A node's primary address.
     pub(super) fn address(&self, number: u8) -> IpAddr {
         let (v4, v6) = self.host_addresses(number);
-        if self.options.family.has_v4() { v4.into() } else { v6.into() }
+        if self.options.family.has_v4() {
+            v4.into()
+        } else {
+            v6.into()
+        }
     }
 
     fn host_addresses(&self, number: u8) -> (Ipv4Addr, Ipv6Addr) {
-        if self.options.racks { subnet_addresses(number, 1) } else { subnet_addresses(0, number) }
+        if self.options.racks {
+            subnet_addresses(number, 1)
+        } else {
+            subnet_addresses(0, number)
+        }
     }
 }
 
 /// The addresses of a host in a subnet. Subnet 0 is the bridge.
 pub(super) fn subnet_addresses(subnet: u8, host: u8) -> (Ipv4Addr, Ipv6Addr) {
-    (Ipv4Addr::new(198, 18, subnet, host), Ipv6Addr::new(0xfd00, 0x18, subnet.into(), 0, 0, 0, 0, host.into()))
+    (
+        Ipv4Addr::new(198, 18, subnet, host),
+        Ipv6Addr::new(0xfd00, 0x18, subnet.into(), 0, 0, 0, 0, host.into()),
+    )
 }
 
 /// The network namespace of the router of a host's rack.

@@ -15,9 +15,13 @@ const RACK_INTERFACE: &str = "rack0";
 /// The host number of each subnet's default gateway. On the bridge, that is the host outside the
 /// cluster.
 const GATEWAY: u8 = 254;
-const FORWARDING: [&str; 2] = ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"];
+const FORWARDING: [&str; 2] = [
+    "/proc/sys/net/ipv4/ip_forward",
+    "/proc/sys/net/ipv6/conf/all/forwarding",
+];
 /// The nftables table on the bridge that blocks traffic between nodes.
-const TABLE: &str = "add table bridge skep; add chain bridge skep cuts { type filter hook forward priority 0; }";
+const TABLE: &str =
+    "add table bridge skep; add chain bridge skep cuts { type filter hook forward priority 0; }";
 
 pub(super) struct Switch {
     netns: Netns,
@@ -27,7 +31,10 @@ pub(super) struct Switch {
 impl Switch {
     pub(super) fn new(cluster: &str) -> Self {
         let netns = |suffix: &str| Netns::existing(&format!("skep-{cluster}-{suffix}"));
-        Self { netns: netns("sw"), outside: netns("out") }
+        Self {
+            netns: netns("sw"),
+            outside: netns("out"),
+        }
     }
 
     pub(super) fn into_outside(self) -> Netns {
@@ -40,7 +47,8 @@ impl Switch {
         Netns::make(self.outside.name())?;
         self.netns.ip(&["link", "add", BRIDGE, "type", "bridge"])?;
         self.netns.ip(&["link", "set", BRIDGE, "up"])?;
-        let (family, hosts) = (record.options.family, record.hosts());
+        let family = record.options.family;
+        let hosts = record.hosts();
         self.plug(&self.outside, OUTSIDE_PORT)?;
         configure(&self.outside, INTERFACE, (0, GATEWAY), family)?;
         for (name, number) in hosts.iter().zip(1..) {
@@ -54,7 +62,11 @@ impl Switch {
             }
             Netns::make(&rack_netns_name(name))?;
             let router = Netns::existing(&rack_netns_name(name));
-            router.enter(|| FORWARDING.iter().try_for_each(|path| std::fs::write(path, "1")))??;
+            router.enter(|| {
+                FORWARDING
+                    .iter()
+                    .try_for_each(|path| std::fs::write(path, "1"))
+            })??;
             self.plug(&router, &port(number))?;
             configure(&router, INTERFACE, (0, number), family)?;
             let mut others = (1..).take(hosts.len()).filter(|other| *other != number);
@@ -79,20 +91,40 @@ impl Switch {
     }
 
     fn plug(&self, host: &Netns, port: &str) -> Result<()> {
-        host.ip(&["link", "add", INTERFACE, "type", "veth", "peer", "name", port, "netns", self.netns.name()])?;
-        self.netns.ip(&["link", "set", port, "master", BRIDGE, "up"])
+        host.ip(&[
+            "link",
+            "add",
+            INTERFACE,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            port,
+            "netns",
+            self.netns.name(),
+        ])?;
+        self.netns
+            .ip(&["link", "set", port, "master", BRIDGE, "up"])
     }
 
     pub(super) fn cut(&self, a: u8, b: u8) -> Result<()> {
         for (from, to) in [(a, b), (b, a)] {
-            let (from, to) = (port(from), port(to));
-            self.nft(&format!("add rule bridge skep cuts iifname {from} oifname {to} drop"))?;
+            let from = port(from);
+            let to = port(to);
+            self.nft(&format!(
+                "add rule bridge skep cuts iifname {from} oifname {to} drop"
+            ))?;
         }
         Ok(())
     }
 
     pub(super) fn isolate(&self, number: u8) -> Result<()> {
-        let rule = |side| self.nft(&format!("add rule bridge skep cuts {side} {} drop", port(number)));
+        let rule = |side| {
+            self.nft(&format!(
+                "add rule bridge skep cuts {side} {} drop",
+                port(number)
+            ))
+        };
         ["iifname", "oifname"].into_iter().try_for_each(rule)
     }
 
@@ -101,8 +133,17 @@ impl Switch {
     }
 
     fn nft(&self, rules: &str) -> Result<()> {
-        let output = self.netns.command("nft")?.arg(rules).output().context("run nft (install nftables)")?;
-        ensure!(output.status.success(), "nft {rules}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        let output = self
+            .netns
+            .command("nft")?
+            .arg(rules)
+            .output()
+            .context("run nft (install nftables)")?;
+        ensure!(
+            output.status.success(),
+            "nft {rules}: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
         Ok(())
     }
 
@@ -117,26 +158,54 @@ fn port(number: u8) -> String {
 }
 
 /// Gives an interface its addresses, and sets it up.
-fn configure(netns: &Netns, interface: &str, (subnet, host): (u8, u8), family: Family) -> Result<()> {
+fn configure(
+    netns: &Netns,
+    interface: &str,
+    (subnet, host): (u8, u8),
+    family: Family,
+) -> Result<()> {
     let (v4, v6) = subnet_addresses(subnet, host);
     if family.has_v4() {
         netns.ip(&["addr", "add", &format!("{v4}/24"), "dev", interface])?;
     }
     if family.has_v6() {
-        netns.ip(&["addr", "add", &format!("{v6}/64"), "dev", interface, "nodad"])?;
+        netns.ip(&[
+            "addr",
+            "add",
+            &format!("{v6}/64"),
+            "dev",
+            interface,
+            "nodad",
+        ])?;
     }
     netns.ip(&["link", "set", interface, "up"])
 }
 
 /// Adds the routes to a subnet, or the default routes.
 fn route(netns: &Netns, to: Option<u8>, (subnet, gateway): (u8, u8), family: Family) -> Result<()> {
-    let (to, via) = (to.map(|to| subnet_addresses(to, 0)), subnet_addresses(subnet, gateway));
-    let (v4, v6) = to.map(|(v4, v6)| (format!("{v4}/24"), format!("{v6}/64"))).unzip();
+    let to = to.map(|to| subnet_addresses(to, 0));
+    let via = subnet_addresses(subnet, gateway);
+    let (v4, v6) = to
+        .map(|(v4, v6)| (format!("{v4}/24"), format!("{v6}/64")))
+        .unzip();
     if family.has_v4() {
-        netns.ip(&["route", "add", v4.as_deref().unwrap_or("default"), "via", &via.0.to_string()])?;
+        netns.ip(&[
+            "route",
+            "add",
+            v4.as_deref().unwrap_or("default"),
+            "via",
+            &via.0.to_string(),
+        ])?;
     }
     if family.has_v6() {
-        netns.ip(&["-6", "route", "add", v6.as_deref().unwrap_or("default"), "via", &via.1.to_string()])?;
+        netns.ip(&[
+            "-6",
+            "route",
+            "add",
+            v6.as_deref().unwrap_or("default"),
+            "via",
+            &via.1.to_string(),
+        ])?;
     }
     Ok(())
 }

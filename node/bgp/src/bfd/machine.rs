@@ -66,7 +66,9 @@ impl Machine {
             is_new: true,
             owes_final: false,
             sent: None,
-            listens_until: now.plus(LISTEN).plus(Duration::from_millis(timers.receive_ms.into())),
+            listens_until: now
+                .plus(LISTEN)
+                .plus(Duration::from_millis(timers.receive_ms.into())),
         }
     }
 
@@ -81,8 +83,13 @@ impl Machine {
 
     /// Asks the router to wait at least this long for our next packet.
     pub(super) fn pause(&mut self, silence: Duration) {
-        let interval_ms = silence.as_millis().div_ceil(self.timers.multiplier.max(1).into());
-        self.timers.transmit_ms = self.timers.transmit_ms.max(interval_ms.try_into().unwrap_or(u32::MAX));
+        let interval_ms = silence
+            .as_millis()
+            .div_ceil(self.timers.multiplier.max(1).into());
+        self.timers.transmit_ms = self
+            .timers
+            .transmit_ms
+            .max(interval_ms.try_into().unwrap_or(u32::MAX));
     }
 
     pub(super) fn disable(&mut self) {
@@ -116,9 +123,13 @@ impl Machine {
             self.confirmed = None;
         }
         match (self.state, packet.state) {
-            (Init | Up, AdminDown) | (Up, Down) => (self.state, self.diagnostic) = (Down, Diagnostic::NeighborDown),
+            (Init | Up, AdminDown) | (Up, Down) => {
+                (self.state, self.diagnostic) = (Down, Diagnostic::NeighborDown)
+            }
             (Down, Down) => self.state = Init,
-            (Down, Init) | (Init, Init | Up) => (self.state, self.diagnostic) = (Up, Diagnostic::None),
+            (Down, Init) | (Init, Init | Up) => {
+                (self.state, self.diagnostic) = (Up, Diagnostic::None)
+            }
             _ => {}
         }
     }
@@ -150,14 +161,20 @@ impl Machine {
             intervals: self.advertised,
         };
         if std::mem::take(&mut self.owes_final) {
-            return Some(Packet { is_final: true, ..packet });
+            return Some(Packet {
+                is_final: true,
+                ..packet
+            });
         }
         let is_news = self.sent.map_or(!self.is_new, |(last, ..)| last != packet);
         if !is_news && self.next_packet().is_none_or(|at| at > now) {
             return None;
         }
         self.sent = Some((packet, now, 75 + random % 26));
-        Some(Packet { is_poll: self.confirmed.is_some(), ..packet })
+        Some(Packet {
+            is_poll: self.confirmed.is_some(),
+            ..packet
+        })
     }
 
     /// When the next timer expires.
@@ -168,7 +185,10 @@ impl Machine {
     /// The end of the detection time (6.8.4). A shorter interval counts once it is confirmed.
     fn expiry(&self) -> Option<Instant> {
         let (packet, at) = self.heard?;
-        let own_us = self.advertised.receive_us.max(self.confirmed.map_or(0, |old| old.receive_us));
+        let own_us = self
+            .advertised
+            .receive_us
+            .max(self.confirmed.map_or(0, |old| old.receive_us));
         let interval = Duration::from_micros(own_us.max(packet.intervals.transmit_us).into());
         Some(at.plus(interval.saturating_mul(packet.multiplier.into())))
     }
@@ -176,22 +196,41 @@ impl Machine {
     /// `None` if the router wants no periodic packets. A longer interval counts once it is
     /// confirmed.
     fn next_packet(&self) -> Option<Instant> {
-        let Some((_, at, percent)) = self.sent else { return Some(self.listens_until) };
-        let mut interval_us = self.advertised.transmit_us.min(self.confirmed.map_or(u32::MAX, |old| old.transmit_us));
+        let Some((_, at, percent)) = self.sent else {
+            return Some(self.listens_until);
+        };
+        let mut interval_us = self
+            .advertised
+            .transmit_us
+            .min(self.confirmed.map_or(u32::MAX, |old| old.transmit_us));
         if let Some((packet, _)) = self.heard {
-            let is_on_demand = packet.is_demand && (self.state, packet.state) == (Up, Up) && self.confirmed.is_none();
+            let is_on_demand = packet.is_demand
+                && (self.state, packet.state) == (Up, Up)
+                && self.confirmed.is_none();
             if is_on_demand || packet.intervals.receive_us == 0 {
                 return None;
             }
             interval_us = interval_us.max(packet.intervals.receive_us);
         }
-        Some(at.plus(fraction(Duration::from_micros(interval_us.into()), percent, 100)))
+        Some(at.plus(fraction(
+            Duration::from_micros(interval_us.into()),
+            percent,
+            100,
+        )))
     }
 }
 
 fn desired(timers: BfdTimers, state: BfdState) -> Intervals {
-    let [transmit_us, receive_us] = [timers.transmit_ms, timers.receive_ms].map(|ms| ms.saturating_mul(1000));
-    Intervals { transmit_us: if state == Up { transmit_us } else { transmit_us.max(SLOW_US) }, receive_us }
+    let [transmit_us, receive_us] =
+        [timers.transmit_ms, timers.receive_ms].map(|ms| ms.saturating_mul(1000));
+    Intervals {
+        transmit_us: if state == Up {
+            transmit_us
+        } else {
+            transmit_us.max(SLOW_US)
+        },
+        receive_us,
+    }
 }
 
 #[cfg(test)]
@@ -200,7 +239,11 @@ mod tests {
 
     use super::*;
 
-    const TIMERS: BfdTimers = BfdTimers { transmit_ms: 300, receive_ms: 300, multiplier: 3 };
+    const TIMERS: BfdTimers = BfdTimers {
+        transmit_ms: 300,
+        receive_ms: 300,
+        multiplier: 3,
+    };
 
     /// Two machines on a simulated link.
     struct Link {
@@ -212,10 +255,14 @@ mod tests {
     impl Link {
         fn up() -> Self {
             let now = Instant::now();
-            let [node, router] = [1, 2].map(|number| Machine::new(TIMERS, number.try_into().unwrap(), now));
+            let [node, router] =
+                [1, 2].map(|number| Machine::new(TIMERS, number.try_into().unwrap(), now));
             let mut link = Self { node, router, now };
             link.run(7_000, true);
-            assert_eq!((link.node.state, link.router.state, link.node.is_settled()), (Up, Up, true));
+            assert_eq!(
+                (link.node.state, link.router.state, link.node.is_settled()),
+                (Up, Up, true)
+            );
             link
         }
 
@@ -227,11 +274,13 @@ mod tests {
                 self.now = self.now.plus(Duration::from_millis(1));
                 while let Some(packet) = self.node.transmit(self.now, ms) {
                     if heard {
-                        self.router.receive(Packet::decode(&packet.encode()).unwrap(), self.now);
+                        self.router
+                            .receive(Packet::decode(&packet.encode()).unwrap(), self.now);
                     }
                 }
                 while let Some(packet) = self.router.transmit(self.now, ms) {
-                    self.node.receive(Packet::decode(&packet.encode()).unwrap(), self.now);
+                    self.node
+                        .receive(Packet::decode(&packet.encode()).unwrap(), self.now);
                 }
                 stays_up &= self.router.state == Up;
             }
@@ -244,7 +293,10 @@ mod tests {
         let mut link = Link::up();
         assert!(link.run(10_000, true) && link.run(590, false));
         assert!(!link.run(310, false));
-        assert_eq!((link.router.diagnostic, link.node.diagnostic), (Diagnostic::Expired, Diagnostic::NeighborDown));
+        assert_eq!(
+            (link.router.diagnostic, link.node.diagnostic),
+            (Diagnostic::Expired, Diagnostic::NeighborDown)
+        );
         link.run(2_000, true);
         assert!(link.run(10_000, true));
     }
@@ -266,7 +318,11 @@ mod tests {
     fn changed_timers_keep_the_session_up() {
         let mut link = Link::up();
         for (transmit_ms, receive_ms) in [(5_000, 10), (10, 5_000), (10, 10)] {
-            link.node.timers = BfdTimers { transmit_ms, receive_ms, multiplier: 2 };
+            link.node.timers = BfdTimers {
+                transmit_ms,
+                receive_ms,
+                multiplier: 2,
+            };
             assert!(link.run(20_000, true) && link.node.is_settled());
         }
         link.node.disable();
@@ -278,7 +334,14 @@ mod tests {
     fn a_packet_of_another_session_is_ignored() {
         let mut link = Link::up();
         let (packet, _) = link.node.heard.unwrap();
-        link.node.receive(Packet { state: Down, your_discriminator: 9, ..packet }, link.now);
+        link.node.receive(
+            Packet {
+                state: Down,
+                your_discriminator: 9,
+                ..packet
+            },
+            link.now,
+        );
         assert!(link.run(1_000, true));
     }
 

@@ -64,24 +64,44 @@ impl Packet {
             multiplier,
             my_discriminator: word()?,
             your_discriminator: word()?,
-            intervals: Intervals { transmit_us: word()?, receive_us: word()? },
+            intervals: Intervals {
+                transmit_us: word()?,
+                receive_us: word()?,
+            },
         };
         let is_valid = first >> 5 == VERSION
             && (usize::from(LEN)..=bytes.len()).contains(&len.into())
             && flags & (AUTHENTICATED | MULTIPOINT) == 0
             && multiplier != 0
             && packet.my_discriminator != 0
-            && (packet.your_discriminator != 0 || matches!(packet.state, BfdState::AdminDown | BfdState::Down));
+            && (packet.your_discriminator != 0
+                || matches!(packet.state, BfdState::AdminDown | BfdState::Down));
         is_valid.then_some(packet)
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let flags = [(self.is_poll, POLL), (self.is_final, FINAL), (self.is_demand, DEMAND)];
-        let flags = flags.iter().filter(|(is_set, _)| *is_set).fold((self.state as u8) << 6, |all, (_, bit)| all | bit);
+        let flags = [
+            (self.is_poll, POLL),
+            (self.is_final, FINAL),
+            (self.is_demand, DEMAND),
+        ];
+        let flags = flags
+            .iter()
+            .filter(|(is_set, _)| *is_set)
+            .fold((self.state as u8) << 6, |all, (_, bit)| all | bit);
         let mut bytes = vec![VERSION << 5 | self.diagnostic, flags, self.multiplier, LEN];
-        let Intervals { transmit_us, receive_us } = self.intervals;
+        let Intervals {
+            transmit_us,
+            receive_us,
+        } = self.intervals;
         // The last word declines echo packets.
-        for word in [self.my_discriminator, self.your_discriminator, transmit_us, receive_us, 0] {
+        for word in [
+            self.my_discriminator,
+            self.your_discriminator,
+            transmit_us,
+            receive_us,
+            0,
+        ] {
             bytes.put_u32(word);
         }
         bytes
@@ -93,12 +113,16 @@ mod tests {
     use super::*;
 
     /// Up with Poll, three times 300 ms.
-    const VALID: &[u8; 24] = b"\x20\xe0\x03\x18\0\0\0\x01\0\0\0\x02\0\x04\x93\xe0\0\x04\x93\xe0\0\0\0\0";
+    const VALID: &[u8; 24] =
+        b"\x20\xe0\x03\x18\0\0\0\x01\0\0\0\x02\0\x04\x93\xe0\0\x04\x93\xe0\0\0\0\0";
 
     #[test]
     fn invalid_packets_are_discarded() {
         let packet = Packet::decode(VALID).unwrap();
-        assert_eq!((packet.state, packet.is_poll, packet.intervals.transmit_us), (BfdState::Up, true, 300_000));
+        assert_eq!(
+            (packet.state, packet.is_poll, packet.intervals.transmit_us),
+            (BfdState::Up, true, 300_000)
+        );
         assert_eq!(packet.encode(), VALID);
         for len in 0..VALID.len() {
             assert_eq!(Packet::decode(&VALID[..len]), None, "{len} bytes");

@@ -23,7 +23,11 @@ pub(super) struct Sockets {
 
 impl Sockets {
     pub(super) fn open(peer: IpAddr) -> io::Result<Self> {
-        Ok(Self { peer, receiver: receiver(peer)?, sender: sender(peer)? })
+        Ok(Self {
+            peer,
+            receiver: receiver(peer)?,
+            sender: sender(peer)?,
+        })
     }
 
     /// Follows a change of the node's address, to which the receiver is bound.
@@ -33,7 +37,8 @@ impl Sockets {
     }
 
     pub(super) fn send(&self, packet: &Packet) -> io::Result<()> {
-        socket2::SockRef::from(&self.sender).send_to(&packet.encode(), &SocketAddr::new(self.peer, PORT).into())?;
+        socket2::SockRef::from(&self.sender)
+            .send_to(&packet.encode(), &SocketAddr::new(self.peer, PORT).into())?;
         Ok(())
     }
 
@@ -52,7 +57,12 @@ fn receiver(peer: IpAddr) -> io::Result<UdpSocket> {
     let socket = new(peer)?;
     let ttl_offset = libc::SKF_NET_OFF + if peer.is_ipv4() { 8 } else { 7 };
     socket.attach_filter(&[
-        SockFilter::new((libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16, 0, 0, ttl_offset.cast_unsigned()),
+        SockFilter::new(
+            (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16,
+            0,
+            0,
+            ttl_offset.cast_unsigned(),
+        ),
         SockFilter::new((libc::BPF_JMP | libc::BPF_JEQ) as u16, 0, 1, TTL),
         SockFilter::new(libc::BPF_RET as u16, 0, 0, u32::MAX),
         SockFilter::new(libc::BPF_RET as u16, 0, 0, 0),
@@ -68,21 +78,41 @@ fn receiver(peer: IpAddr) -> io::Result<UdpSocket> {
 fn sender(peer: IpAddr) -> io::Result<UdpSocket> {
     let socket = new(peer)?;
     if peer.is_ipv4() {
-        socket.set_ttl_v4(TTL).and_then(|()| socket.set_tos_v4(CLASS))?;
+        socket
+            .set_ttl_v4(TTL)
+            .and_then(|()| socket.set_tos_v4(CLASS))?;
     } else {
-        socket.set_unicast_hops_v6(TTL).and_then(|()| socket.set_tclass_v6(CLASS))?;
+        socket
+            .set_unicast_hops_v6(TTL)
+            .and_then(|()| socket.set_tclass_v6(CLASS))?;
     }
-    let port = (SOURCE_PORT_MIN..=u16::MAX).find(|port| socket.bind(&wildcard(peer, *port).into()).is_ok());
+    let port = (SOURCE_PORT_MIN..=u16::MAX)
+        .find(|port| socket.bind(&wildcard(peer, *port).into()).is_ok());
     port.ok_or_else(|| io::Error::other("no free source port"))?;
     UdpSocket::from_std(socket.into())
 }
 
 fn new(peer: IpAddr) -> io::Result<Socket> {
-    Socket::new(if peer.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 }, Type::DGRAM.nonblocking(), None)
+    Socket::new(
+        if peer.is_ipv4() {
+            Domain::IPV4
+        } else {
+            Domain::IPV6
+        },
+        Type::DGRAM.nonblocking(),
+        None,
+    )
 }
 
 fn wildcard(peer: IpAddr, port: u16) -> SocketAddr {
-    SocketAddr::new(if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, port)
+    SocketAddr::new(
+        if peer.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        },
+        port,
+    )
 }
 
 #[cfg(test)]
@@ -99,13 +129,18 @@ mod tests {
     #[tokio::test]
     async fn only_packets_of_the_peer_with_the_full_ttl_are_queued() {
         let [peer, other] = [2, 3].map(|host| IpAddr::from([127, 37, 84, host]));
-        let (sockets, _second_session) = (Sockets::open(peer).unwrap(), Sockets::open(other).unwrap());
+        let sockets = Sockets::open(peer).unwrap();
+        let _second_session = Sockets::open(other).unwrap();
         for (number, from, ttl) in [(1, peer, 254), (2, other, 255), (3, peer, 255)] {
             let socket = std::net::UdpSocket::bind((from, 0)).unwrap();
             socket.set_ttl(ttl).unwrap();
-            socket.send_to(&down(number), sockets.receiver.local_addr().unwrap()).unwrap();
+            socket
+                .send_to(&down(number), sockets.receiver.local_addr().unwrap())
+                .unwrap();
         }
-        let first = tokio::time::timeout(Duration::from_secs(60), sockets.receive()).await.unwrap();
+        let first = tokio::time::timeout(Duration::from_secs(60), sockets.receive())
+            .await
+            .unwrap();
         assert_eq!(first.unwrap().multiplier, 3);
     }
 }

@@ -21,7 +21,11 @@ impl Datapath {
         let mut state = self.state();
         let inspector = self.inspect();
         let table = &inspector.maps.interfaces;
-        let is_served = |ifindex: u32| interfaces.iter().any(|interface| interface.ifindex == ifindex);
+        let is_served = |ifindex: u32| {
+            interfaces
+                .iter()
+                .any(|interface| interface.ifindex == ifindex)
+        };
         attach::retain_uplinks(&self.pins, is_served)?;
         for (ifindex, _) in table.dump()? {
             if !is_served(ifindex) {
@@ -29,19 +33,25 @@ impl Datapath {
             }
         }
         let secondary = || interfaces.iter().filter(|interface| interface.is_secondary);
-        state.config.secondary_interfaces =
-            secondary().fold(0, |bits, interface| bits | 1 << (interface.ifindex % u64::BITS));
+        state.config.secondary_interfaces = secondary().fold(0, |bits, interface| {
+            bits | 1 << (interface.ifindex % u64::BITS)
+        });
         inspector.maps.config.put(&0, &state.config)?;
         let mut outcome = Ok(());
         state.interfaces.clear();
         for interface in interfaces {
             // The programs need the interface's row from the first packet on.
             let written = table.put(&interface.ifindex, &uplink::row(&state.config, interface));
-            state.interfaces.extend(written.is_ok().then(|| interface.clone()));
+            state
+                .interfaces
+                .extend(written.is_ok().then(|| interface.clone()));
             outcome = outcome.and(uplink::tolerate(interface, written));
         }
-        let addresses: Vec<_> =
-            secondary().flat_map(|interface| &interface.addresses).copied().take(SECONDARY_MAX).collect();
+        let addresses: Vec<_> = secondary()
+            .flat_map(|interface| &interface.addresses)
+            .copied()
+            .take(SECONDARY_MAX)
+            .collect();
         outcome = outcome.and(self.replace_addresses(NODE_SECONDARY, &addresses));
         // During a migration, interfaces keep the programs of the earlier version.
         if state.migration.is_none() {
@@ -70,7 +80,9 @@ impl Datapath {
                 table.delete(&address)?;
             }
         }
-        missing.iter().try_for_each(|address| table.put(address, &kind))
+        missing
+            .iter()
+            .try_for_each(|address| table.put(address, &kind))
     }
 
     /// Adds (`true`) or removes addresses of pods on this node managed by another CNI.

@@ -43,25 +43,64 @@ impl Datapath {
         valid: Duration,
         memberships: &mut Memberships,
     ) -> Result<(), Error> {
-        let served: Vec<usize> = self.state().interfaces.iter().map(|interface| interface.ifindex as usize).collect();
-        let all = nix::ifaddrs::getifaddrs().map_err(io::Error::from).context(|| "list interfaces".to_owned())?;
+        let served: Vec<usize> = self
+            .state()
+            .interfaces
+            .iter()
+            .map(|interface| interface.ifindex as usize)
+            .collect();
+        let all = nix::ifaddrs::getifaddrs()
+            .map_err(io::Error::from)
+            .context(|| "list interfaces".to_owned())?;
         let interfaces = all.filter_map(|interface| interface.address?.as_link_addr().copied());
-        let interfaces: Vec<LinkAddr> = interfaces.filter(|interface| served.contains(&interface.ifindex())).collect();
-        let until_ns = Duration::from_secs(now_s().into()).saturating_add(valid).as_nanos() as u64;
+        let interfaces: Vec<LinkAddr> = interfaces
+            .filter(|interface| served.contains(&interface.ifindex()))
+            .collect();
+        let until_ns = Duration::from_secs(now_s().into())
+            .saturating_add(valid)
+            .as_nanos() as u64;
         let mut wanted = BTreeMap::new();
         for interface in &interfaces {
-            let (ifindex, mac) = (interface.ifindex() as u32, interface.addr().unwrap_or_default());
-            let key = |address: &IpAddr| AnnouncedKey { addr: (*address).into(), ifindex };
-            wanted.extend(addresses.iter().map(|address| (key(address), Announced { until_ns, mac, pad: [0; 2] })));
+            let ifindex = interface.ifindex() as u32;
+            let mac = interface.addr().unwrap_or_default();
+            let key = |address: &IpAddr| AnnouncedKey {
+                addr: (*address).into(),
+                ifindex,
+            };
+            wanted.extend(addresses.iter().map(|address| {
+                (
+                    key(address),
+                    Announced {
+                        until_ns,
+                        mac,
+                        pad: [0; 2],
+                    },
+                )
+            }));
         }
         let inspector = self.inspect();
         let table = &inspector.maps.announced;
         let current = table.dump()?.into_iter().map(|(key, _)| key);
-        table.delete_all(&current.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>())?;
-        table.put_all(&wanted.iter().map(|(key, value)| (*key, *value)).collect::<Vec<_>>())?;
+        table.delete_all(
+            &current
+                .filter(|key| !wanted.contains_key(key))
+                .collect::<Vec<_>>(),
+        )?;
+        table.put_all(
+            &wanted
+                .iter()
+                .map(|(key, value)| (*key, *value))
+                .collect::<Vec<_>>(),
+        )?;
         // An interface that is down must not block announcements on the others.
-        let sent = interfaces.iter().map(|interface| send_gratuitous(interface, fresh)).fold(Ok(()), Result::and);
-        memberships.sync(wanted.keys()).and(sent).context(|| "announce addresses".to_owned())
+        let sent = interfaces
+            .iter()
+            .map(|interface| send_gratuitous(interface, fresh))
+            .fold(Ok(()), Result::and);
+        memberships
+            .sync(wanted.keys())
+            .and(sent)
+            .context(|| "announce addresses".to_owned())
     }
 
     /// Whether a node has this address, for itself or for its pods.
@@ -69,7 +108,10 @@ impl Datapath {
     /// # Errors
     /// The map cannot be read.
     pub fn is_of_a_node(&self, address: IpAddr) -> Result<bool, Error> {
-        let current = self.inspect().maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
+        let current = self.inspect().maps.ipcache.get(&PrefixKey {
+            bits: 128,
+            addr: address.into(),
+        })?;
         Ok(current.is_some_and(|remote| !remote.node.is_none()))
     }
 
@@ -78,18 +120,38 @@ impl Datapath {
     ///
     /// # Errors
     /// The map is full, or cannot be written.
-    pub fn set_gateways(&self, changes: &BTreeMap<IpAddr, Option<Gateway>>, is_all: bool) -> Result<(), Error> {
+    pub fn set_gateways(
+        &self,
+        changes: &BTreeMap<IpAddr, Option<Gateway>>,
+        is_all: bool,
+    ) -> Result<(), Error> {
         let mut state = self.state();
         let inspector = self.inspect();
         let table = &inspector.maps.egress;
         if is_all {
             let current = table.dump()?.into_iter().map(|(key, _)| key);
-            table.delete_all(&current.filter(|key| !changes.contains_key(&(*key).into())).collect::<Vec<_>>())?;
+            table.delete_all(
+                &current
+                    .filter(|key| !changes.contains_key(&(*key).into()))
+                    .collect::<Vec<_>>(),
+            )?;
         }
         for (&pod, gateway) in changes {
             match *gateway {
-                Some(Gateway::Here(addr)) => table.put(&pod.into(), &Egress { addr: addr.into(), via: Ip::NONE })?,
-                Some(Gateway::Via(via)) => table.put(&pod.into(), &Egress { addr: Ip::NONE, via: via.into() })?,
+                Some(Gateway::Here(addr)) => table.put(
+                    &pod.into(),
+                    &Egress {
+                        addr: addr.into(),
+                        via: Ip::NONE,
+                    },
+                )?,
+                Some(Gateway::Via(via)) => table.put(
+                    &pod.into(),
+                    &Egress {
+                        addr: Ip::NONE,
+                        via: via.into(),
+                    },
+                )?,
                 Some(Gateway::Missing) => table.put(&pod.into(), &Egress::default())?,
                 None => drop(table.delete(&pod.into())?),
             }
@@ -106,14 +168,25 @@ impl Datapath {
 impl Memberships {
     /// Joins the solicited-node groups of these addresses (RFC 4291, 2.7.1), and leaves all others.
     fn sync<'a>(&mut self, keys: impl Iterator<Item = &'a AnnouncedKey>) -> io::Result<()> {
-        let group = |addr: Ip| Ipv6Addr::from(0xff02 << 112 | 0x1_ff00_0000 | u128::from_be_bytes(addr.0) & 0xff_ffff);
-        let wanted: BTreeSet<_> =
-            keys.filter(|key| !key.addr.is_v4()).map(|key| (key.ifindex, group(key.addr))).collect();
+        let group = |addr: Ip| {
+            Ipv6Addr::from(0xff02 << 112 | 0x1_ff00_0000 | u128::from_be_bytes(addr.0) & 0xff_ffff)
+        };
+        let wanted: BTreeSet<_> = keys
+            .filter(|key| !key.addr.is_v4())
+            .map(|key| (key.ifindex, group(key.addr)))
+            .collect();
         self.0.retain(|it, _| wanted.contains(it));
         for (ifindex, group) in wanted {
-            if let std::collections::btree_map::Entry::Vacant(place) = self.0.entry((ifindex, group)) {
+            if let std::collections::btree_map::Entry::Vacant(place) =
+                self.0.entry((ifindex, group))
+            {
                 // The socket is not bound, so it takes no port.
-                let socket = socket::socket(AddressFamily::Inet6, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+                let socket = socket::socket(
+                    AddressFamily::Inet6,
+                    SockType::Datagram,
+                    SockFlag::SOCK_CLOEXEC,
+                    None,
+                )?;
                 let socket = UdpSocket::from(socket);
                 socket.join_multicast_v6(&group, ifindex)?;
                 place.insert(socket);
@@ -127,11 +200,25 @@ fn send_gratuitous(interface: &LinkAddr, addresses: &BTreeSet<IpAddr>) -> io::Re
     if addresses.is_empty() {
         return Ok(());
     }
-    let raw = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
-    let mut reply = Reply { bytes: [0; REPLY_MAX], len: 0 };
+    let raw = socket::socket(
+        AddressFamily::Packet,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC,
+        None,
+    )?;
+    let mut reply = Reply {
+        bytes: [0; REPLY_MAX],
+        len: 0,
+    };
     for &address in addresses {
-        Solicitation::gratuitous(address.into()).answer(&interface.addr().unwrap_or_default(), &mut reply);
-        socket::sendto(raw.as_raw_fd(), &reply.bytes[..reply.len as usize], interface, MsgFlags::MSG_DONTWAIT)?;
+        Solicitation::gratuitous(address.into())
+            .answer(&interface.addr().unwrap_or_default(), &mut reply);
+        socket::sendto(
+            raw.as_raw_fd(),
+            &reply.bytes[..reply.len as usize],
+            interface,
+            MsgFlags::MSG_DONTWAIT,
+        )?;
     }
     Ok(())
 }

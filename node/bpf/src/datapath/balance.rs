@@ -33,9 +33,15 @@ impl Suspects {
     /// The buffer cannot be polled.
     pub async fn next(&mut self) -> Result<BTreeSet<BackendKey>, Error> {
         loop {
-            let mut ready = self.0.readable_mut().await.context(|| "wait for suspect backends".to_owned())?;
+            let mut ready = self
+                .0
+                .readable_mut()
+                .await
+                .context(|| "wait for suspect backends".to_owned())?;
             let reports = std::iter::from_fn(|| next_item(ready.get_inner_mut()));
-            let reports: BTreeSet<_> = reports.take(SUSPECTS.entries as usize / size_of::<BackendKey>()).collect();
+            let reports: BTreeSet<_> = reports
+                .take(SUSPECTS.entries as usize / size_of::<BackendKey>())
+                .collect();
             if !reports.is_empty() {
                 return Ok(reports);
             }
@@ -53,7 +59,9 @@ impl Datapath {
         let ring = open_ring(&self.pins, &SUSPECTS)?;
         // SAFETY: the ring owns its descriptor and keeps it until the registration is dropped.
         let ring = unsafe { AsyncFd::register_with_interest(ring, Interest::READABLE) };
-        ring.map(Suspects).map_err(|error| error.into_parts().1).context(|| "watch for suspect backends".to_owned())
+        ring.map(Suspects)
+            .map_err(|error| error.into_parts().1)
+            .context(|| "watch for suspect backends".to_owned())
     }
 
     /// Corrects `CONNECTIONS`, which is off after an upgrade or while it was full, and
@@ -69,7 +77,8 @@ impl Datapath {
         drift: &mut Drift,
         count: impl FnOnce() -> Result<OpenConnections, Error>,
     ) -> Result<(), Error> {
-        let (kernel, former) = (self.inspect(), std::mem::take(&mut drift.0));
+        let kernel = self.inspect();
+        let former = std::mem::take(&mut drift.0);
         let table = &kernel.maps.connections;
         if table.next_batch(&mut None)?.0.is_empty() {
             return Ok(());
@@ -77,16 +86,25 @@ impl Datapath {
         let open = count()?;
         for (backend, entry) in table.dump()? {
             let end = SocketAddr::new(backend.addr.into(), backend.port.get());
-            let actual =
-                open.get(&backend.service).and_then(|open| open.get(&end)).map_or(0, |open| open.counted.cast_signed());
-            let (error, before) = (entry.saturating_sub(actual), former.get(&backend).copied());
+            let actual = open
+                .get(&backend.service)
+                .and_then(|open| open.get(&end))
+                .map_or(0, |open| open.counted.cast_signed());
+            let error = entry.saturating_sub(actual);
+            let before = former.get(&backend).copied();
             let lasting = before.map_or(0, |before| error.clamp(before.min(0), before.max(0)));
             if (entry, actual, before) == (0, 0, Some(0)) {
                 table.delete(&backend)?;
                 continue;
             }
             if lasting != 0 {
-                table.put(&backend, &table.get(&backend)?.unwrap_or(entry).saturating_sub(lasting))?;
+                table.put(
+                    &backend,
+                    &table
+                        .get(&backend)?
+                        .unwrap_or(entry)
+                        .saturating_sub(lasting),
+                )?;
             }
             drift.0.insert(backend, error - lasting);
         }

@@ -43,7 +43,11 @@ impl DebugLines {
         let logger = unsafe { AsyncFd::register_with_interest(logger, Interest::READABLE) }
             .map_err(|error| error.into_parts().1)
             .context(|| "watch the eBPF debug log".to_owned())?;
-        Ok(Self { logger, sink, _exclusive: exclusive })
+        Ok(Self {
+            logger,
+            sink,
+            _exclusive: exclusive,
+        })
     }
 
     /// The next line.
@@ -55,7 +59,11 @@ impl DebugLines {
             if let Some(line) = self.sink.pop() {
                 return Ok(line);
             }
-            let mut ready = self.logger.readable_mut().await.context(|| "wait for the eBPF debug log".to_owned())?;
+            let mut ready = self
+                .logger
+                .readable_mut()
+                .await
+                .context(|| "wait for the eBPF debug log".to_owned())?;
             ready.get_inner_mut().flush();
             ready.clear_ready();
         }

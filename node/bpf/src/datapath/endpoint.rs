@@ -36,17 +36,38 @@ pub struct EndpointSpec {
 /// Writes a row for each address of an endpoint, with its `EP_*` flags. Addresses keep their id.
 /// The name is written first, so that every id in the table has one.
 pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32, Error> {
-    let keys: Vec<Ip> = spec.addresses.iter().map(|&address| address.into()).collect();
+    let keys: Vec<Ip> = spec
+        .addresses
+        .iter()
+        .map(|&address| address.into())
+        .collect();
     let existing = read_entries(maps, &keys)?;
     let id = match existing.first() {
         Some((_, existing)) => existing.id,
         None => free_id(maps)?,
     };
-    maps.names.put(&NameKey { kind: NAME_ENDPOINT, id }, &Name::new(&spec.pod))?;
-    let netns = netlink::peer_netns(spec.ifindex).context(|| format!("inspect interface {}", spec.ifindex))?;
-    let namespace = BuildHasherDefault::<DefaultHasher>::new().hash_one(spec.pod.split('/').next()) as u32;
-    let (host_mac, pod_mac) = (spec.host_mac, spec.pod_mac);
-    let endpoint = Endpoint { ifindex: spec.ifindex, id, host_mac, pod_mac, flags, netns, namespace };
+    maps.names.put(
+        &NameKey {
+            kind: NAME_ENDPOINT,
+            id,
+        },
+        &Name::new(&spec.pod),
+    )?;
+    let netns = netlink::peer_netns(spec.ifindex)
+        .context(|| format!("inspect interface {}", spec.ifindex))?;
+    let namespace =
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(spec.pod.split('/').next()) as u32;
+    let host_mac = spec.host_mac;
+    let pod_mac = spec.pod_mac;
+    let endpoint = Endpoint {
+        ifindex: spec.ifindex,
+        id,
+        host_mac,
+        pod_mac,
+        flags,
+        netns,
+        namespace,
+    };
     for key in &keys {
         maps.endpoints.put(key, &endpoint)?;
     }
@@ -55,7 +76,13 @@ pub(crate) fn upsert(maps: &Maps, spec: &EndpointSpec, flags: u32) -> Result<u32
     forget_netns(maps, id, cookie)?;
     if let Some(cookie) = cookie {
         let is_per_packet = u32::from(spec.translation == ServiceTranslation::Packet);
-        maps.pod_netns.put(&cookie, &PodNetns { endpoint: id, is_per_packet })?;
+        maps.pod_netns.put(
+            &cookie,
+            &PodNetns {
+                endpoint: id,
+                is_per_packet,
+            },
+        )?;
     }
     Ok(id)
 }
@@ -69,7 +96,10 @@ pub(crate) fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
         maps.endpoints.delete(key)?;
     }
     for (_, endpoint) in &existing {
-        maps.names.delete(&NameKey { kind: NAME_ENDPOINT, id: endpoint.id })?;
+        maps.names.delete(&NameKey {
+            kind: NAME_ENDPOINT,
+            id: endpoint.id,
+        })?;
     }
     Ok(!existing.is_empty())
 }
@@ -77,7 +107,10 @@ pub(crate) fn remove(maps: &Maps, addresses: &[IpAddr]) -> Result<bool, Error> {
 /// Ids of the endpoints with [`ServiceTranslation::Packet`].
 pub(crate) fn per_packet(maps: &Maps) -> Result<BTreeSet<u32>, Error> {
     let pods = maps.pod_netns.dump()?.into_iter();
-    Ok(pods.filter(|(_, pod)| pod.is_per_packet != 0).map(|(_, pod)| pod.endpoint).collect())
+    Ok(pods
+        .filter(|(_, pod)| pod.is_per_packet != 0)
+        .map(|(_, pod)| pod.endpoint)
+        .collect())
 }
 
 /// Removes the network namespaces of an endpoint, except the one with the cookie `kept`.
@@ -100,7 +133,12 @@ fn read_entries(maps: &Maps, keys: &[Ip]) -> Result<Vec<(Ip, Endpoint)>, Error> 
 
 /// The lowest free id.
 fn free_id(maps: &Maps) -> Result<u32, Error> {
-    let taken: BTreeSet<u32> = maps.endpoints.dump()?.into_iter().map(|(_, endpoint)| endpoint.id).collect();
+    let taken: BTreeSet<u32> = maps
+        .endpoints
+        .dump()?
+        .into_iter()
+        .map(|(_, endpoint)| endpoint.id)
+        .collect();
     let free = (1..).zip(&taken).find(|(id, taken)| id != *taken);
     Ok(free.map_or(taken.len() as u32 + 1, |(id, _)| id))
 }

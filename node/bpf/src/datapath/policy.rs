@@ -27,7 +27,12 @@ impl Datapath {
         let plan = PolicyPlan::of_delta(delta);
         let _writer = self.policy_writer.lock();
         while !self.write_policy(&plan, state)? {}
-        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
+        Ok(Applied {
+            ops: plan.ops(),
+            rows: plan.rows.len(),
+            frontends: 0,
+            took: start.elapsed(),
+        })
     }
 
     /// Replaces the policy in the kernel with this one.
@@ -50,7 +55,12 @@ impl Datapath {
             set_flags(&inspector.maps, &all, !ENFORCED)
         })?;
         self.complete(TableSet::Policy)?;
-        Ok(Applied { ops: plan.ops(), rows: plan.rows.len(), frontends: 0, took: start.elapsed() })
+        Ok(Applied {
+            ops: plan.ops(),
+            rows: plan.rows.len(),
+            frontends: 0,
+            took: start.elapsed(),
+        })
     }
 
     /// Applies a plan. `false` if a map had to grow, and nothing is committed. Services do not wait
@@ -60,18 +70,27 @@ impl Datapath {
             check_fit(&inspector.maps, state)?;
             before_commit(locked, &inspector.maps, plan)
         })?;
-        match if plan.versioned_changes() > 0 { self.inspect().maps.commit(plan) } else { Ok(()) } {
+        match if plan.versioned_changes() > 0 {
+            self.inspect().maps.commit(plan)
+        } else {
+            Ok(())
+        } {
             Err(Error::Full(full)) => return self.grow(&mut self.state(), full).map(|()| false),
             committed => committed?,
         }
-        self.with_growth(|locked, inspector| after_commit(locked, &inspector.maps, plan, is_unsettled))?;
+        self.with_growth(|locked, inspector| {
+            after_commit(locked, &inspector.maps, plan, is_unsettled)
+        })?;
         self.inspect().maps.clean_up(plan)?;
-        self.with_growth(|_, inspector| remove_names(&inspector.maps, plan)).map(|()| true)
+        self.with_growth(|_, inspector| remove_names(&inspector.maps, plan))
+            .map(|()| true)
     }
 }
 
 fn check_fit(maps: &Maps, state: &PolicyState) -> Result<(), Error> {
-    let (policy, identities, blocks) = (maps.policy.info()?, maps.identities.info()?, maps.blocks.info()?);
+    let policy = maps.policy.info()?;
+    let identities = maps.identities.info()?;
+    let blocks = maps.blocks.info()?;
     let capacity = |map| match map {
         "POLICY" => policy.max_entries,
         "IDENTITIES" => identities.max_entries,
@@ -83,25 +102,48 @@ fn check_fit(maps: &Maps, state: &PolicyState) -> Result<(), Error> {
 /// Around the commit, endpoints are enforced in the directions of both states. Returns whether the
 /// last transaction was incomplete.
 fn before_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan) -> Result<bool, Error> {
-    let key = |id| NameKey { kind: NAME_POLICY, id };
-    let names: Vec<_> = plan.names.iter().map(|(id, name)| (key(*id), Name::new(name))).collect();
+    let key = |id| NameKey {
+        kind: NAME_POLICY,
+        id,
+    };
+    let names: Vec<_> = plan
+        .names
+        .iter()
+        .map(|(id, name)| (key(*id), Name::new(name)))
+        .collect();
     maps.names.put_all(&names)?;
-    maps.domains.put_all(&plan.domains.iter().map(|(pattern, id)| (Name::new(pattern), *id)).collect::<Vec<_>>())?;
+    maps.domains.put_all(
+        &plan
+            .domains
+            .iter()
+            .map(|(pattern, id)| (Name::new(pattern), *id))
+            .collect::<Vec<_>>(),
+    )?;
     // An earlier daemon, or a write that failed, may also have ended before the generation.
     let is_unsettled = !std::mem::take(&mut state.is_policy_settled);
     if is_unsettled {
         maps.roll_back()?;
     }
     set_flags(maps, plan, !0)?;
-    plan.endpoints.iter().for_each(|&(address, flags)| *state.enforced.entry(address).or_default() |= flags);
+    plan.endpoints
+        .iter()
+        .for_each(|&(address, flags)| *state.enforced.entry(address).or_default() |= flags);
     // The node has no rows unless a policy selects it, and would be isolated without them.
-    plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags & state.config.node_policy()))?;
+    plan.node.map_or(Ok(()), |flags| {
+        set_node_flags(state, maps, flags & state.config.node_policy())
+    })?;
     Ok(is_unsettled)
 }
 
 /// The generation follows the commit, so that flows are evaluated again by the new tables.
-fn after_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan, is_unsettled: bool) -> Result<(), Error> {
-    plan.node.map_or(Ok(()), |flags| set_node_flags(state, maps, flags))?;
+fn after_commit(
+    state: &mut State,
+    maps: &Maps,
+    plan: &PolicyPlan,
+    is_unsettled: bool,
+) -> Result<(), Error> {
+    plan.node
+        .map_or(Ok(()), |flags| set_node_flags(state, maps, flags))?;
     set_flags(maps, plan, !ENFORCED)?;
     state.enforced.extend(plan.endpoints.iter().copied());
     for address in &plan.removed_endpoints {
@@ -110,8 +152,18 @@ fn after_commit(state: &mut State, maps: &Maps, plan: &PolicyPlan, is_unsettled:
     if plan.changes() > 0 || is_unsettled {
         let epoch = maps.policy_state.get(&0)?.unwrap_or_default();
         // The seed never changes, because counters are found by it.
-        let seed = if epoch.seed == 0 { RandomState::new().hash_one(()) as u32 | 1 } else { epoch.seed };
-        maps.policy_state.put(&0, &PolicyEpoch { generation: epoch.generation.wrapping_add(1), seed })?;
+        let seed = if epoch.seed == 0 {
+            RandomState::new().hash_one(()) as u32 | 1
+        } else {
+            epoch.seed
+        };
+        maps.policy_state.put(
+            &0,
+            &PolicyEpoch {
+                generation: epoch.generation.wrapping_add(1),
+                seed,
+            },
+        )?;
     }
     state.is_policy_settled = true;
     Ok(())
@@ -122,7 +174,10 @@ fn remove_names(maps: &Maps, plan: &PolicyPlan) -> Result<(), Error> {
         maps.domains.delete(&Name::new(pattern))?;
     }
     for &id in &plan.removed_names {
-        maps.names.delete(&NameKey { kind: NAME_POLICY, id })?;
+        maps.names.delete(&NameKey {
+            kind: NAME_POLICY,
+            id,
+        })?;
     }
     if !plan.removed_names.is_empty() {
         let gone: BTreeSet<u32> = plan.removed_names.iter().copied().collect();
@@ -144,10 +199,18 @@ fn set_node_flags(state: &mut State, maps: &Maps, flags: u32) -> Result<(), Erro
 fn set_flags(maps: &Maps, plan: &PolicyPlan, kept: u32) -> Result<(), Error> {
     for &(address, flags) in &plan.endpoints {
         let slot = Ip::from(address);
-        if let Some(current) =
-            maps.endpoints.get(&slot)?.filter(|endpoint| endpoint.flags != flags | endpoint.flags & kept)
+        if let Some(current) = maps
+            .endpoints
+            .get(&slot)?
+            .filter(|endpoint| endpoint.flags != flags | endpoint.flags & kept)
         {
-            maps.endpoints.put(&slot, &Endpoint { flags: flags | current.flags & kept, ..current })?;
+            maps.endpoints.put(
+                &slot,
+                &Endpoint {
+                    flags: flags | current.flags & kept,
+                    ..current
+                },
+            )?;
         }
     }
     Ok(())

@@ -42,13 +42,17 @@ impl Datapath {
         }
         let pins = Pins::new(&options.pin_dir);
         drop(pins.ensure()?);
-        if let Some(set) = take(pool, &pins).context(|| format!("take programs from {}", pool.display()))? {
+        if let Some(set) =
+            take(pool, &pins).context(|| format!("take programs from {}", pool.display()))?
+        {
             let dir = set.dir().join(PROGRAMS);
-            clear_maps(&pins, &dir).context(|| format!("clear the maps of {}", set.dir().display()))?;
+            clear_maps(&pins, &dir)
+                .context(|| format!("clear the maps of {}", set.dir().display()))?;
             return Self::start(options, |_| Programs::from_pins(&dir));
         }
         let datapath = Self::open(options)?;
-        add(pool, &pins, &datapath.state().programs).context(|| format!("add programs to {}", pool.display()))?;
+        add(pool, &pins, &datapath.state().programs)
+            .context(|| format!("add programs to {}", pool.display()))?;
         Ok(datapath)
     }
 }
@@ -57,7 +61,10 @@ fn take(pool: &Path, node: &Pins) -> io::Result<Option<Pins>> {
     let _lock = lock(pool)?;
     for entry in fs::read_dir(pool)? {
         let set = Pins::new(&entry?.path());
-        if MAPS.iter().all(|spec| set.map(spec).metadata().is_ok_and(|pin| pin.nlink() == 1)) {
+        if MAPS
+            .iter()
+            .all(|spec| set.map(spec).metadata().is_ok_and(|pin| pin.nlink() == 1))
+        {
             link_maps(&set, node)?;
             return Ok(Some(set));
         }
@@ -80,32 +87,41 @@ fn lock(pool: &Path) -> io::Result<Flock<File>> {
 
 fn link_maps(from: &Pins, to: &Pins) -> io::Result<()> {
     fs::create_dir_all(to.dir().join(crate::loader::pin::MAPS))?;
-    MAPS.iter().try_for_each(|spec| fs::hard_link(from.map(spec), to.map(spec)))
+    MAPS.iter()
+        .try_for_each(|spec| fs::hard_link(from.map(spec), to.map(spec)))
 }
 
 /// Clears the pinned maps, and those that only the programs have, such as their caches.
 fn clear_maps(pins: &Pins, programs: &Path) -> io::Result<()> {
     let mut ids = BTreeSet::new();
     for spec in &MAPS {
-        ids.insert(MapInfo::from_pin(pins.map(spec)).map_err(io::Error::other)?.id());
+        ids.insert(
+            MapInfo::from_pin(pins.map(spec))
+                .map_err(io::Error::other)?
+                .id(),
+        );
     }
     for program in fs::read_dir(programs)? {
         let used = ProgramInfo::from_pin(program?.path()).and_then(|info| info.map_ids());
         ids.extend(used.map_err(io::Error::other)?.into_iter().flatten());
     }
-    ids.into_iter().try_for_each(|id| clear(MapData::from_id(id).map_err(io::Error::other)?))
+    ids.into_iter()
+        .try_for_each(|id| clear(MapData::from_id(id).map_err(io::Error::other)?))
 }
 
 fn clear(map: MapData) -> io::Result<()> {
     /// `BPF_F_RDONLY_PROG`: the programs' constants.
     const CONSTANT: u32 = 1 << 7;
-    let (fd, info) = (map.fd().as_fd(), map.info().map_err(io::Error::other)?);
+    let fd = map.fd().as_fd();
+    let info = map.info().map_err(io::Error::other)?;
     match info.map_type().map_err(io::Error::other)? {
         _ if info.map_flags() & CONSTANT != 0 => Ok(()),
         // Its entries go with their sockets.
         MapType::SkStorage => Ok(()),
         MapType::Array => sys::zero_all(fd, 1),
-        MapType::PerCpuArray => sys::zero_all(fd, aya::util::nr_cpus().map_err(|(_, error)| error)?),
+        MapType::PerCpuArray => {
+            sys::zero_all(fd, aya::util::nr_cpus().map_err(|(_, error)| error)?)
+        }
         MapType::RingBuf => {
             let mut ring = RingBuf::try_from(Map::RingBuf(map)).map_err(io::Error::other)?;
             while ring.next().is_some() {}

@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use skep_abi::{
-    Config, IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey, REMOTE_NODE, REMOTE_PODS, REMOTE_TUNNEL, Remote,
+    Config, IPCACHE, Ip, NAME_NODE, Name, NameKey, PrefixKey, REMOTE_NODE, REMOTE_PODS,
+    REMOTE_TUNNEL, Remote,
 };
 use skep_netmodel::{RemoteKind, RemoteSpec};
 use skep_tables::{Difference, RemoteDump, Show as _, plan_remotes};
@@ -47,23 +48,39 @@ fn dump(maps: &Maps) -> Result<RemoteDump, Error> {
 pub(crate) fn verify(maps: &Maps, specs: &[RemoteSpec]) -> Result<Vec<Difference>, Error> {
     let current = dump(maps)?;
     let plan = plan_remotes(specs, &current)?;
-    let holds =
-        |key: &PrefixKey| current.remotes.iter().find(|(other, _)| other == key).map(|(_, remote)| remote.show());
+    let holds = |key: &PrefixKey| {
+        current
+            .remotes
+            .iter()
+            .find(|(other, _)| other == key)
+            .map(|(_, remote)| remote.show())
+    };
     let one = |key: &PrefixKey, desired: String| Difference {
         table: IPCACHE.name,
         key: key.show(),
         desired,
         actual: holds(key).unwrap_or_default(),
     };
-    let wanted = plan.remotes.iter().map(|(key, remote)| one(key, remote.show()));
-    Ok(wanted.chain(plan.removed.iter().map(|key| one(key, String::new()))).collect())
+    let wanted = plan
+        .remotes
+        .iter()
+        .map(|(key, remote)| one(key, remote.show()));
+    Ok(wanted
+        .chain(plan.removed.iter().map(|key| one(key, String::new())))
+        .collect())
 }
 
 /// Writes names, then prefixes, and removes stale ones last.
 pub(crate) fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
     let plan = plan_remotes(specs, &dump(maps)?)?;
     for (id, name) in &plan.names {
-        maps.names.put(&NameKey { kind: NAME_NODE, id: *id }, &Name::new(name))?;
+        maps.names.put(
+            &NameKey {
+                kind: NAME_NODE,
+                id: *id,
+            },
+            &Name::new(name),
+        )?;
     }
     for (key, remote) in &plan.remotes {
         maps.ipcache.put(key, remote)?;
@@ -72,7 +89,10 @@ pub(crate) fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
         maps.ipcache.delete(key)?;
     }
     for &id in &plan.removed_names {
-        maps.names.delete(&NameKey { kind: NAME_NODE, id })?;
+        maps.names.delete(&NameKey {
+            kind: NAME_NODE,
+            id,
+        })?;
     }
     Ok(plan.remotes.len() + plan.removed.len())
 }
@@ -80,9 +100,15 @@ pub(crate) fn sync(maps: &Maps, specs: &[RemoteSpec]) -> Result<usize, Error> {
 /// The value of [`Config::pod_cidrs`].
 pub(crate) fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 2] {
     let is_own = |node: IpAddr| [config.node_v4, config.node_v6].contains(&node.into());
-    let name = specs.iter().find(|spec| spec.kind == RemoteKind::Node && is_own(spec.prefix.addr())).map(|it| &it.name);
+    let name = specs
+        .iter()
+        .find(|spec| spec.kind == RemoteKind::Node && is_own(spec.prefix.addr()))
+        .map(|it| &it.name);
     let mut cidrs = [[Ip::NONE; 2]; 2];
-    for spec in specs.iter().filter(|spec| spec.kind == RemoteKind::Pods && Some(&spec.name) == name) {
+    for spec in specs
+        .iter()
+        .filter(|spec| spec.kind == RemoteKind::Pods && Some(&spec.name) == name)
+    {
         let host_bits = spec.prefix.max_prefix_len() - spec.prefix.prefix_len();
         let mask = Ip(u128::MAX.unbounded_shl(host_bits.into()).to_be_bytes());
         cidrs[usize::from(spec.prefix.addr().is_ipv6())] = [spec.prefix.network().into(), mask];
@@ -93,7 +119,10 @@ pub(crate) fn own_pod_cidrs(config: &Config, specs: &[RemoteSpec]) -> [[Ip; 2]; 
 impl Maps {
     /// The `REMOTE_*` flags of an address.
     pub(crate) fn remote_flags(&self, addr: Ip) -> Result<u32, Error> {
-        Ok(self.ipcache.get(&PrefixKey { bits: 128, addr })?.map_or(0, |remote| remote.flags))
+        Ok(self
+            .ipcache
+            .get(&PrefixKey { bits: 128, addr })?
+            .map_or(0, |remote| remote.flags))
     }
 }
 
@@ -124,7 +153,10 @@ impl Inspector {
     /// A map cannot be read.
     pub fn remote(&self, address: IpAddr) -> Result<Option<RemoteRow>, Error> {
         let rows = self.remotes()?;
-        Ok(rows.into_iter().filter(|row| row.prefix.contains(&address)).max_by_key(|row| row.prefix.prefix_len()))
+        Ok(rows
+            .into_iter()
+            .filter(|row| row.prefix.contains(&address))
+            .max_by_key(|row| row.prefix.prefix_len()))
     }
 }
 
@@ -141,6 +173,10 @@ fn row(prefix: IpNet, remote: &Remote, name: String) -> RemoteRow {
 
 fn prefix(key: &PrefixKey) -> Option<IpNet> {
     let address = IpAddr::from(key.addr);
-    let bits = if address.is_ipv4() { key.bits.checked_sub(Ip::MAPPED_BITS)? } else { key.bits };
+    let bits = if address.is_ipv4() {
+        key.bits.checked_sub(Ip::MAPPED_BITS)?
+    } else {
+        key.bits
+    };
     IpNet::new(address, u8::try_from(bits).ok()?).ok()
 }

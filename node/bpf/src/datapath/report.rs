@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use skep_abi::{
-    Be16, FLOW_DROPPED, FlowEvent, FlowWatch, Metric, RECENT, RECENT_PER_MINUTE_MAX, Recent, RecentKey, WATCHES_MAX,
+    Be16, FLOW_DROPPED, FlowEvent, FlowWatch, Metric, RECENT, RECENT_PER_MINUTE_MAX, Recent,
+    RecentKey, WATCHES_MAX,
 };
 
 use crate::kernel::clock::now_ns;
@@ -62,13 +63,37 @@ impl Datapath {
     pub fn report_waiting(&self, packets: &[(WaitingPacket, WaitEvent)]) -> Result<(), Error> {
         let history = Table::<RecentKey, Recent>::new(self.pins.require_map(&RECENT)?, RECENT);
         for (packet, what) in packets {
-            let event @ FlowEvent { time_ns, netns, src, dst, service, reason, proto, verdict, .. } =
-                event(packet, *what);
+            let event @ FlowEvent {
+                time_ns,
+                netns,
+                src,
+                dst,
+                service,
+                reason,
+                proto,
+                verdict,
+                ..
+            } = event(packet, *what);
             self.reports.lock().push(event);
-            let key = RecentKey { src, dst, netns, reason, port: event.dst_port, proto, verdict };
+            let key = RecentKey {
+                src,
+                dst,
+                netns,
+                reason,
+                port: event.dst_port,
+                proto,
+                verdict,
+            };
             let count = history.get(&key)?.map(|it| it.count.saturating_add(1));
             if count.is_some() || self.reports.lock().may_add(packet.sender, time_ns) {
-                history.put(&key, &Recent { time_ns, count: count.unwrap_or(1), service })?;
+                history.put(
+                    &key,
+                    &Recent {
+                        time_ns,
+                        count: count.unwrap_or(1),
+                        service,
+                    },
+                )?;
             }
         }
         Ok(())
@@ -77,10 +102,16 @@ impl Datapath {
 
 impl Reported {
     fn push(&mut self, event: FlowEvent) {
-        let matching = self.watches.iter().enumerate().filter(|(_, watch)| skep_logic::is_wanted(watch, &event));
+        let matching = self
+            .watches
+            .iter()
+            .enumerate()
+            .filter(|(_, watch)| skep_logic::is_wanted(watch, &event));
         match matching.fold(0_u8, |all, (row, _)| all | (1_u8 << row)) {
             0 => {}
-            watches if self.events.len() < WAITING_EVENTS_MAX => self.events.push_back(FlowEvent { watches, ..event }),
+            watches if self.events.len() < WAITING_EVENTS_MAX => {
+                self.events.push_back(FlowEvent { watches, ..event })
+            }
             _ => self.lost += 1,
         }
     }
@@ -123,13 +154,29 @@ mod tests {
 
     #[test]
     fn a_flood_is_bounded_for_watchers_and_in_the_history() {
-        let (mut reported, event) = (Reported::default(), FlowEvent { verdict: FLOW_WAITING, ..FlowEvent::default() });
+        let mut reported = Reported::default();
+        let event = FlowEvent {
+            verdict: FLOW_WAITING,
+            ..FlowEvent::default()
+        };
         reported.push(event);
         reported.watches[2].verdicts = FLOW_WAITING.into();
         (0..=WAITING_EVENTS_MAX).for_each(|_| reported.push(event));
-        assert_eq!((reported.events.len(), reported.events[0].watches, reported.lost), (WAITING_EVENTS_MAX, 4, 1));
-        assert_eq!((0..5_000).find(|_| !reported.may_add(Sender::Outside, 0)), Some(RECENT_PER_MINUTE_MAX));
-        assert!(reported.may_add(Sender::Host, 0) && reported.may_add(Sender::Outside, 60_000_000_000));
+        assert_eq!(
+            (
+                reported.events.len(),
+                reported.events[0].watches,
+                reported.lost
+            ),
+            (WAITING_EVENTS_MAX, 4, 1)
+        );
+        assert_eq!(
+            (0..5_000).find(|_| !reported.may_add(Sender::Outside, 0)),
+            Some(RECENT_PER_MINUTE_MAX)
+        );
+        assert!(
+            reported.may_add(Sender::Host, 0) && reported.may_add(Sender::Outside, 60_000_000_000)
+        );
     }
 
     #[test]

@@ -16,8 +16,11 @@ impl Datapath {
         let mut state = self.state();
         let inspector = self.inspect();
         let table = &inspector.maps.route_mtus;
-        state.config.route_mtu_min =
-            routes.iter().filter_map(|route| route.mtu).min().map_or(0, |mtu| mtu.try_into().unwrap_or(u16::MAX));
+        state.config.route_mtu_min = routes
+            .iter()
+            .filter_map(|route| route.mtu)
+            .min()
+            .map_or(0, |mtu| mtu.try_into().unwrap_or(u16::MAX));
         inspector.maps.config.put(&0, &state.config)?;
         let mut missing: HashMap<RoutePrefix, u32> = routes.iter().map(row).collect();
         for (key, mtu) in table.dump()? {
@@ -30,14 +33,24 @@ impl Datapath {
         // Longer prefixes come first, so that a new MTU never applies to a route that overrides it.
         let mut missing: Vec<_> = missing.into_iter().collect();
         missing.sort_unstable_by_key(|(key, _)| std::cmp::Reverse(key.bits));
-        missing.iter().try_for_each(|(key, mtu)| table.put(key, mtu))
+        missing
+            .iter()
+            .try_for_each(|(key, mtu)| table.put(key, mtu))
     }
 }
 
 fn row(route: &RouteMtu) -> (RoutePrefix, u32) {
-    let NextHop { ifindex, metric, gateway } = route.hop;
-    let key =
-        RouteKey { ifindex, metric, gateway: gateway.map_or(Ip::NONE, Ip::from), dst: route.prefix.network().into() };
+    let NextHop {
+        ifindex,
+        metric,
+        gateway,
+    } = route.hop;
+    let key = RouteKey {
+        ifindex,
+        metric,
+        gateway: gateway.map_or(Ip::NONE, Ip::from),
+        dst: route.prefix.network().into(),
+    };
     let bits = RouteKey::NEXT_HOP_BITS + u32::from(route.prefix.prefix_len());
     (RoutePrefix { bits, key }, route.mtu.unwrap_or(0))
 }

@@ -15,9 +15,21 @@ impl Datapath {
     /// # Errors
     /// The program cannot be run.
     pub fn sweep_connections(&self, address: Option<IpAddr>) -> Result<(), Error> {
-        let (counts, programs) = (self.inspect().connection_counts()?, Arc::clone(&self.state().programs));
+        let counts = self.inspect().connection_counts()?;
+        let programs = Arc::clone(&self.state().programs);
         let rows = if counts.used == 0 { 0 } else { counts.rows };
-        let sweep = |first| run(&programs, "ct_sweep", &CtSweep { first, addr: address.map_or(Ip::NONE, Ip::from) });
-        (0..rows).step_by(CT_SWEEP_ROWS as usize).try_for_each(|first| sweep(first).map(drop))
+        let sweep = |first| {
+            run(
+                &programs,
+                "ct_sweep",
+                &CtSweep {
+                    first,
+                    addr: address.map_or(Ip::NONE, Ip::from),
+                },
+            )
+        };
+        (0..rows)
+            .step_by(CT_SWEEP_ROWS as usize)
+            .try_for_each(|first| sweep(first).map(drop))
     }
 }

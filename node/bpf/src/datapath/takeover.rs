@@ -9,8 +9,9 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 
 use skep_abi::{
-    BACKENDS, Backend, CONFIG_DETACHED, CONFIG_DRAINING, CONFIG_INHERITS, CONFIG_JOINING, CtKind, INHERITED, Ip,
-    PARKING_PORT, PROTO_UDP, PodNetns, SCOPE_EXTERNAL, SCOPE_INTERNAL, Svc, SvcKey, Tuple,
+    BACKENDS, Backend, CONFIG_DETACHED, CONFIG_DRAINING, CONFIG_INHERITS, CONFIG_JOINING, CtKind,
+    INHERITED, Ip, PARKING_PORT, PROTO_UDP, PodNetns, SCOPE_EXTERNAL, SCOPE_INTERNAL, Svc, SvcKey,
+    Tuple,
 };
 use skep_logic::{is_closed, is_hashed, snat_range};
 
@@ -71,7 +72,8 @@ impl Datapath {
         self.set_detached(false)?;
         self.repair_programs()?;
         self.sync_per_packet_pods(pods, per_packet)?;
-        let (kernel, cookies) = (self.inspect(), cookies(pods)?);
+        let kernel = self.inspect();
+        let cookies = cookies(pods)?;
         kernel.inherit(&cookies)?;
         self.set_flag(CONFIG_DRAINING, false)?;
         // Flows have begun since they were listed.
@@ -86,7 +88,10 @@ impl Datapath {
     /// Flows cannot be listed.
     pub fn excess_inherited(&self, pods: &[PathBuf]) -> Result<usize, Error> {
         let entries = self.inspect().to_inherit(&cookies(pods)?)?;
-        let needed = entries.iter().filter(|(key, _)| key.proto != PROTO_UDP || key.dst_port.get() != 53).count();
+        let needed = entries
+            .iter()
+            .filter(|(key, _)| key.proto != PROTO_UDP || key.dst_port.get() != 53)
+            .count();
         Ok(needed.saturating_sub(self.inspect().inherited()?.info()?.max_entries as usize))
     }
 
@@ -124,7 +129,10 @@ impl Datapath {
             reconnect_udp_sockets(&kernel.translated_udp(pods)?)?;
         }
         self.set_detached(true)?;
-        self.pins.links()?.iter().try_for_each(|name| attach::detach(&self.pins, name))?;
+        self.pins
+            .links()?
+            .iter()
+            .try_for_each(|name| attach::detach(&self.pins, name))?;
         kernel.delete_connections(&kernel.connections()?).map(drop)
     }
 
@@ -143,11 +151,23 @@ impl Datapath {
         if current.is_empty() {
             return self.set_flag(CONFIG_INHERITS, false);
         }
-        let live = if self.phase() == Phase::Serving { kernel.netfilter_tuples()? } else { HashSet::new() };
+        let live = if self.phase() == Phase::Serving {
+            kernel.netfilter_tuples()?
+        } else {
+            HashSet::new()
+        };
         let is_gone = |(key, src): &(Tuple, Ip)| !live.contains(&Tuple { src: *src, ..*key });
-        let gone: Vec<_> = current.into_iter().filter(is_gone).map(|(key, _)| key).collect();
+        let gone: Vec<_> = current
+            .into_iter()
+            .filter(is_gone)
+            .map(|(key, _)| key)
+            .collect();
         table.delete_all(&gone)?;
-        if gone.iter().any(|key| key.proto == PROTO_UDP) { kernel.reconnect_to_services(pods) } else { Ok(()) }
+        if gone.iter().any(|key| key.proto == PROTO_UDP) {
+            kernel.reconnect_to_services(pods)
+        } else {
+            Ok(())
+        }
     }
 
     /// Translates the packets of the pods with these addresses at their veths, instead of their
@@ -155,27 +175,59 @@ impl Datapath {
     ///
     /// # Errors
     /// A program cannot be attached, or a map cannot be written.
-    pub fn sync_per_packet_pods(&self, pods: &[PathBuf], wanted: &HashSet<IpAddr>) -> Result<Vec<IpAddr>, Error> {
+    pub fn sync_per_packet_pods(
+        &self,
+        pods: &[PathBuf],
+        wanted: &HashSet<IpAddr>,
+    ) -> Result<Vec<IpAddr>, Error> {
         if self.phase() == Phase::Observing {
             return Ok(Vec::new());
         }
-        let (mut veths, mut missing, own) = (HashMap::new(), wanted.clone(), probe::netns_cookie()?);
+        let mut veths = HashMap::new();
+        let mut missing = wanted.clone();
+        let own = probe::netns_cookie()?;
         let pods = if wanted.is_empty() { &[] } else { pods };
-        for Address { ip, cookie, ifindex, peer } in everywhere(pods, addresses)? {
+        for Address {
+            ip,
+            cookie,
+            ifindex,
+            peer,
+        } in everywhere(pods, addresses)?
+        {
             // A pod with NET_ADMIN can have a veth that does not end on the node.
             let is_here = |peer: &u32| netlink::veth_peer(*peer) == Some(ifindex);
-            if let Some(ifindex) = peer.filter(|_| cookie != own && wanted.contains(&ip)).filter(is_here) {
+            if let Some(ifindex) = peer
+                .filter(|_| cookie != own && wanted.contains(&ip))
+                .filter(is_here)
+            {
                 veths.insert(cookie, ifindex);
                 missing.remove(&ip);
             }
         }
         let table = &self.inspect().maps.pod_netns;
-        let current: HashSet<u64> = table.dump()?.into_iter().map(|(cookie, _)| cookie).collect();
-        table.delete_all(&current.into_iter().filter(|cookie| !veths.contains_key(cookie)).collect::<Vec<_>>())?;
-        attach::retain_foreign_pods(&self.pins, |ifindex| veths.values().any(|veth| *veth == ifindex))?;
+        let current: HashSet<u64> = table
+            .dump()?
+            .into_iter()
+            .map(|(cookie, _)| cookie)
+            .collect();
+        table.delete_all(
+            &current
+                .into_iter()
+                .filter(|cookie| !veths.contains_key(cookie))
+                .collect::<Vec<_>>(),
+        )?;
+        attach::retain_foreign_pods(&self.pins, |ifindex| {
+            veths.values().any(|veth| *veth == ifindex)
+        })?;
         for (cookie, ifindex) in veths {
             attach::ensure_foreign_pod(&self.pins, &self.state().programs, ifindex)?;
-            table.put(&cookie, &PodNetns { endpoint: ifindex, is_per_packet: 1 })?;
+            table.put(
+                &cookie,
+                &PodNetns {
+                    endpoint: ifindex,
+                    is_per_packet: 1,
+                },
+            )?;
         }
         Ok(missing.into_iter().collect())
     }
@@ -195,7 +247,15 @@ impl Inspector {
         let mut entries = Vec::new();
         for tuple in self.netfilter_tuples()? {
             let netns = cookies.get(&tuple.src).filter(|_| tuple.proto == PROTO_UDP);
-            entries.extend(netns.map(|cookie| (Tuple { src: Ip::of_cookie(*cookie), ..tuple }, tuple.src)));
+            entries.extend(netns.map(|cookie| {
+                (
+                    Tuple {
+                        src: Ip::of_cookie(*cookie),
+                        ..tuple
+                    },
+                    tuple.src,
+                )
+            }));
             entries.push((tuple, tuple.src));
         }
         Ok(entries)
@@ -207,7 +267,10 @@ impl Inspector {
         entries.sort_by_key(|(key, _)| (key.proto == PROTO_UDP, key.dst_port.get() == 53));
         match self.inherited()?.put_all(&entries) {
             Err(Error::Full(full)) => {
-                tracing::warn!(full.capacity, "map INHERITED is full; some of kube-proxy's flows may break");
+                tracing::warn!(
+                    full.capacity,
+                    "map INHERITED is full; some of kube-proxy's flows may break"
+                );
                 Ok(())
             }
             written => written,
@@ -218,54 +281,95 @@ impl Inspector {
     fn netfilter_tuples(&self) -> Result<HashSet<Tuple>, Error> {
         let (first, last) = snat_range(&self.config()?, CtKind::SERVICE);
         let rows = MappedRows::<Backend>::open(&self.pins, &BACKENDS, false)?;
-        let (mut tuples, mut frontends) = (HashSet::new(), HashMap::new());
-        let visited = netfilter::visit_translated(|Flow { original, reply, expires_s }| {
-            let key = SvcKey { addr: original.dst, port: original.dst_port, proto: original.proto, scope: 0 };
-            let mut frontends = frontends.entry(key).or_insert_with(|| self.frontends_at(key)).iter();
-            let is_backend = |row| rows.get(row).is_some_and(|it| (it.addr, it.port) == (reply.src, reply.src_port));
-            let is_needed = if original.proto == PROTO_UDP {
-                expires_s > EXPIRY_MARGIN_S
-                    && frontends.any(|it| (it.base..it.base + it.active + it.terminating).any(is_backend))
-            } else {
-                frontends.any(|it| is_hashed(it, false))
-            };
-            tuples.extend(is_needed.then_some(original));
-            if reply.dst != original.src && (first..=last).contains(&reply.dst_port.get()) {
-                tuples.insert(reply);
-            }
-        });
+        let mut tuples = HashSet::new();
+        let mut frontends = HashMap::new();
+        let visited = netfilter::visit_translated(
+            |Flow {
+                 original,
+                 reply,
+                 expires_s,
+             }| {
+                let key = SvcKey {
+                    addr: original.dst,
+                    port: original.dst_port,
+                    proto: original.proto,
+                    scope: 0,
+                };
+                let mut frontends = frontends
+                    .entry(key)
+                    .or_insert_with(|| self.frontends_at(key))
+                    .iter();
+                let is_backend = |row| {
+                    rows.get(row)
+                        .is_some_and(|it| (it.addr, it.port) == (reply.src, reply.src_port))
+                };
+                let is_needed = if original.proto == PROTO_UDP {
+                    expires_s > EXPIRY_MARGIN_S
+                        && frontends.any(|it| {
+                            (it.base..it.base + it.active + it.terminating).any(is_backend)
+                        })
+                } else {
+                    frontends.any(|it| is_hashed(it, false))
+                };
+                tuples.extend(is_needed.then_some(original));
+                if reply.dst != original.src && (first..=last).contains(&reply.dst_port.get()) {
+                    tuples.insert(reply);
+                }
+            },
+        );
         match visited {
             Err(error) if netfilter::is_unsupported(&error) => Ok(tuples),
-            visited => visited.map(|()| tuples).context(|| "list netfilter's connections".to_owned()),
+            visited => visited
+                .map(|()| tuples)
+                .context(|| "list netfilter's connections".to_owned()),
         }
     }
 
     /// The frontends of both scopes at an address, or at its port of the node.
     fn frontends_at(&self, key: SvcKey) -> Vec<Svc> {
-        let scopes = |addr| [SCOPE_EXTERNAL, SCOPE_INTERNAL].map(|scope| SvcKey { addr, scope, ..key });
+        let scopes =
+            |addr| [SCOPE_EXTERNAL, SCOPE_INTERNAL].map(|scope| SvcKey { addr, scope, ..key });
         let keys = [key.addr, key.addr.any()].into_iter().flat_map(scopes);
-        keys.filter_map(|key| self.maps.services.get(&key).ok()?).collect()
+        keys.filter_map(|key| self.maps.services.get(&key).ok()?)
+            .collect()
     }
 
     /// Gives a backend to the connected UDP sockets that have no flow in netfilter.
     fn reconnect_to_services(&self, pods: &[PathBuf]) -> Result<(), Error> {
-        reconnect_udp_sockets(&everywhere(pods, || self.stale_udp_sockets(&HashSet::new()))?).map(drop)
+        reconnect_udp_sockets(&everywhere(pods, || {
+            self.stale_udp_sockets(&HashSet::new())
+        })?)
+        .map(drop)
     }
 
     /// The UDP sockets that are parked or connected to a backend. `sock_diag` shows no storage for
     /// UDP, so this includes those that have chosen the backend themselves.
     fn translated_udp(&self, pods: &[PathBuf]) -> Result<Vec<UdpSocketId>, Error> {
-        let rows = MappedRows::<Backend>::open(&self.pins, &BACKENDS, false)?.load(u32::MAX).into_iter();
-        let mut peers: HashSet<_> = rows.filter(|it| it.proto == PROTO_UDP).map(|it| (it.addr, it.port)).collect();
+        let rows = MappedRows::<Backend>::open(&self.pins, &BACKENDS, false)?
+            .load(u32::MAX)
+            .into_iter();
+        let mut peers: HashSet<_> = rows
+            .filter(|it| it.proto == PROTO_UDP)
+            .map(|it| (it.addr, it.port))
+            .collect();
         let config = self.config()?;
         peers.extend([config.node_v4, config.node_v6].map(|node| (node, PARKING_PORT)));
-        let sockets = everywhere(pods, || connected_udp().context(|| "list UDP sockets".to_owned()))?;
-        Ok(sockets.into_iter().filter(|(_, peer)| peers.contains(peer)).map(|(socket, _)| socket).collect())
+        let sockets = everywhere(pods, || {
+            connected_udp().context(|| "list UDP sockets".to_owned())
+        })?;
+        Ok(sockets
+            .into_iter()
+            .filter(|(_, peer)| peers.contains(peer))
+            .map(|(socket, _)| socket)
+            .collect())
     }
 }
 
 /// Lists something in the calling thread's network namespace, and in the pods' that still exist.
-fn everywhere<T: Send>(pods: &[PathBuf], list: impl Fn() -> Result<Vec<T>, Error> + Sync) -> Result<Vec<T>, Error> {
+fn everywhere<T: Send>(
+    pods: &[PathBuf],
+    list: impl Fn() -> Result<Vec<T>, Error> + Sync,
+) -> Result<Vec<T>, Error> {
     let mut all = list()?;
     for listed in pods.iter().filter_map(|netns| in_netns(netns, &list)) {
         all.extend(listed?);
@@ -274,16 +378,29 @@ fn everywhere<T: Send>(pods: &[PathBuf], list: impl Fn() -> Result<Vec<T>, Error
 }
 
 fn cookies(pods: &[PathBuf]) -> Result<HashMap<Ip, u64>, Error> {
-    Ok(everywhere(pods, addresses)?.into_iter().rev().map(|it| (it.ip.into(), it.cookie)).collect())
+    Ok(everywhere(pods, addresses)?
+        .into_iter()
+        .rev()
+        .map(|it| (it.ip.into(), it.cookie))
+        .collect())
 }
 
 fn addresses() -> Result<Vec<Address>, Error> {
     let cookie = probe::netns_cookie()?;
     let decode = |it: nix::ifaddrs::InterfaceAddress| {
-        let (address, ifindex) = (it.address?, attach::interface_index(&it.interface_name).ok()?);
+        let address = it.address?;
+        let ifindex = attach::interface_index(&it.interface_name).ok()?;
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
         let ip = v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))?;
-        Some(Address { ip, cookie, ifindex, peer: netlink::veth_peer(ifindex) })
+        Some(Address {
+            ip,
+            cookie,
+            ifindex,
+            peer: netlink::veth_peer(ifindex),
+        })
     };
-    Ok(nix::ifaddrs::getifaddrs().context(|| "list addresses".to_owned())?.filter_map(decode).collect())
+    Ok(nix::ifaddrs::getifaddrs()
+        .context(|| "list addresses".to_owned())?
+        .filter_map(decode)
+        .collect())
 }

@@ -11,7 +11,9 @@ use etherparse::checksum::Sum16BitWords;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage::{DelLink, NewLink, NewRoute, SetLink};
 use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder};
-use skep_abi::{CT_TICK_BITS, Ip, PROTO_TCP, SvcKey, TUNNEL_MAC, TcProgram, WAITING, WaitingHeader};
+use skep_abi::{
+    CT_TICK_BITS, Ip, PROTO_TCP, SvcKey, TUNNEL_MAC, TcProgram, WAITING, WaitingHeader,
+};
 use skep_logic::{IpHeader, has_partial_checksum};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -77,7 +79,11 @@ impl WaitingPackets {
     /// The buffer cannot be polled.
     pub async fn next(&mut self) -> Result<Vec<WaitingPacket>, Error> {
         loop {
-            let mut ready = self.0.readable_mut().await.context(|| "poll for waiting packets".to_owned())?;
+            let mut ready = self
+                .0
+                .readable_mut()
+                .await
+                .context(|| "poll for waiting packets".to_owned())?;
             let packets = std::iter::from_fn(|| decode(&ready.get_inner_mut().next()?));
             let packets: Vec<_> = packets.take(BATCH_MAX).collect();
             if !packets.is_empty() {
@@ -108,13 +114,20 @@ impl Datapath {
     /// # Errors
     /// The packet has no frame, or its interface is gone.
     pub fn resend(&self, packet: WaitingPacket, is_last: bool) -> Result<(), Error> {
-        let (mut frame, mut context) = (packet.frame, sys::RunContext::default());
+        let mut frame = packet.frame;
+        let mut context = sys::RunContext::default();
         complete_checksum(&mut frame);
         // `mark` and `ifindex`.
         (context[2], context[10]) = (is_last.into(), packet.ifindex);
         let programs = Arc::clone(&self.state().programs);
         sys::test_run(programs.get("wait_resend").as_fd(), &mut frame, &context, 1)
-            .and_then(|(code, _)| if code == 0 { Ok(()) } else { Err(io::ErrorKind::NetworkDown.into()) })
+            .and_then(|(code, _)| {
+                if code == 0 {
+                    Ok(())
+                } else {
+                    Err(io::ErrorKind::NetworkDown.into())
+                }
+            })
             .context(|| format!("resend a packet from {}", packet.client))
     }
 
@@ -126,11 +139,15 @@ impl Datapath {
     pub fn ensure_wait_device(&self) -> Result<(), Error> {
         let [near, far] = WAIT_DEVICES;
         ensure_pair().context(|| format!("set up interface {near}"))?;
-        let (state, ifindex) = (self.state(), interface_index(near)?);
+        let state = self.state();
+        let ifindex = interface_index(near)?;
         ensure_wait_link(&self.pins, &state.programs, interface_index(far)?)?;
-        let mut own = [state.config.node_v4, state.config.node_v6].into_iter().filter(|own| !own.is_none());
+        let mut own = [state.config.node_v4, state.config.node_v6]
+            .into_iter()
+            .filter(|own| !own.is_none());
         drop(state);
-        own.try_for_each(|own| ensure_route(own, ifindex)).context(|| format!("add a route to interface {near}"))
+        own.try_for_each(|own| ensure_route(own, ifindex))
+            .context(|| format!("add a route to interface {near}"))
     }
 
     /// Repairs the wait device, if the node has one.
@@ -152,18 +169,30 @@ pub(crate) fn wait_interface() -> Option<u32> {
 /// # Errors
 /// A netlink request fails.
 pub fn remove_wait_device() -> Result<(), Error> {
-    let Ok(ifindex) = interface_index(WAIT_DEVICES[0]) else { return Ok(()) };
-    let removed = Netlink::route().and_then(|mut it| it.call(DelLink(LinkUnspec::new_with_index(ifindex).build()), 0));
-    removed.map(drop).context(|| format!("remove interface {}", WAIT_DEVICES[0]))
+    let Ok(ifindex) = interface_index(WAIT_DEVICES[0]) else {
+        return Ok(());
+    };
+    let removed = Netlink::route()
+        .and_then(|mut it| it.call(DelLink(LinkUnspec::new_with_index(ifindex).build()), 0));
+    removed
+        .map(drop)
+        .context(|| format!("remove interface {}", WAIT_DEVICES[0]))
 }
 
 fn ensure_pair() -> io::Result<()> {
-    let (mut netlink, [near, far]) = (Netlink::route()?, WAIT_DEVICES);
-    created(netlink.call(NewLink(LinkVeth::new(near, far).build()), NLM_F_CREATE | NLM_F_EXCL))?;
+    let mut netlink = Netlink::route()?;
+    let [near, far] = WAIT_DEVICES;
+    created(netlink.call(
+        NewLink(LinkVeth::new(near, far).build()),
+        NLM_F_CREATE | NLM_F_EXCL,
+    ))?;
     for name in WAIT_DEVICES {
         // Without ARP, frames are addressed to the sender's own MAC address. The route to the
         // backend has the MTU that counts.
-        let interface = LinkUnspec::new_with_name(name).address(TUNNEL_MAC.to_vec()).mtu(u16::MAX.into()).arp(false);
+        let interface = LinkUnspec::new_with_name(name)
+            .address(TUNNEL_MAC.to_vec())
+            .mtu(u16::MAX.into())
+            .arp(false);
         netlink.call(SetLink(interface.up().build()), 0)?;
     }
     Ok(())
@@ -171,21 +200,41 @@ fn ensure_pair() -> io::Result<()> {
 
 fn ensure_route(own: Ip, ifindex: u32) -> io::Result<()> {
     let route = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(own.wait_address().into(), if own.is_v4() { 32 } else { 128 })
+        .destination_prefix(
+            own.wait_address().into(),
+            if own.is_v4() { 32 } else { 128 },
+        )
         .and_then(|route| route.pref_source(own.into()))
         .map_err(io::Error::other)?;
-    created(Netlink::route()?.call(NewRoute(route.output_interface(ifindex).build()), NLM_F_CREATE | NLM_F_EXCL))
+    created(Netlink::route()?.call(
+        NewRoute(route.output_interface(ifindex).build()),
+        NLM_F_CREATE | NLM_F_EXCL,
+    ))
 }
 
 fn created<T>(reply: io::Result<T>) -> io::Result<()> {
-    reply.map(drop).or_else(|error| if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
+    reply.map(drop).or_else(|error| {
+        if error.kind() == io::ErrorKind::AlreadyExists {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }
 
 fn decode(record: &[u8]) -> Option<WaitingPacket> {
     let (header, frame) = record.split_at_checked(size_of::<WaitingHeader>())?;
     // SAFETY: the length was checked, and any bytes are a valid value.
     let header = unsafe { header.as_ptr().cast::<WaitingHeader>().read_unaligned() };
-    let WaitingHeader { tuple, frontend, service, ifindex, program, namespace, tick } = header;
+    let WaitingHeader {
+        tuple,
+        frontend,
+        service,
+        ifindex,
+        program,
+        namespace,
+        tick,
+    } = header;
     Some(WaitingPacket {
         client: SocketAddr::new(tuple.src.into(), tuple.src_port.get()),
         called: SocketAddr::new(tuple.dst.into(), tuple.dst_port.get()),
@@ -197,7 +246,9 @@ fn decode(record: &[u8]) -> Option<WaitingPacket> {
             _ => Sender::Outside,
         },
         // Only whole ticks have certainly passed.
-        age: Duration::from_nanos(u64::from(ticks(now_ns()).saturating_sub(tick).saturating_sub(1)) << CT_TICK_BITS),
+        age: Duration::from_nanos(
+            u64::from(ticks(now_ns()).saturating_sub(tick).saturating_sub(1)) << CT_TICK_BITS,
+        ),
         ifindex,
         frame: frame.to_vec(),
     })
@@ -205,10 +256,18 @@ fn decode(record: &[u8]) -> Option<WaitingPacket> {
 
 /// Does what the sender has left to a device. Any other checksum stays, also a wrong one.
 fn complete_checksum(frame: &mut [u8]) -> Option<()> {
-    let ip = IpHeader::parse(frame).ok()?.filter(|ip| has_partial_checksum(&*frame, ip))?;
-    let segment = frame.get_mut(ip.l4..)?.get_mut(..usize::from(ip.payload_len))?;
-    let sum = Sum16BitWords::new().add_slice(segment).to_ones_complement_with_no_zero();
+    let ip = IpHeader::parse(frame)
+        .ok()?
+        .filter(|ip| has_partial_checksum(&*frame, ip))?;
+    let segment = frame
+        .get_mut(ip.l4..)?
+        .get_mut(..usize::from(ip.payload_len))?;
+    let sum = Sum16BitWords::new()
+        .add_slice(segment)
+        .to_ones_complement_with_no_zero();
     let at = if ip.proto == PROTO_TCP { 16 } else { 6 };
-    segment.get_mut(at..at + 2)?.copy_from_slice(&sum.to_ne_bytes());
+    segment
+        .get_mut(at..at + 2)?
+        .copy_from_slice(&sum.to_ne_bytes());
     Some(())
 }

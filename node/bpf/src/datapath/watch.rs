@@ -1,6 +1,8 @@
 //! Sets which flow events programs report.
 
-use skep_abi::{CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_EVENTS, FlowWatch, WATCHES_MAX};
+use skep_abi::{
+    CONFIG_FOLLOWED, CONFIG_WATCHED, FLOW_DECIDED, FLOW_EVENTS, FlowWatch, WATCHES_MAX,
+};
 
 use crate::inspect::events::{FlowEvents, open_ring};
 use crate::{Datapath, Error};
@@ -38,7 +40,10 @@ impl Datapath {
     /// # Errors
     /// The buffer cannot be mapped.
     pub fn flow_events(&self) -> Result<FlowEvents, Error> {
-        let mut events = FlowEvents { ring: open_ring(&self.pins, &FLOW_EVENTS)?, reports: self.reports.clone() };
+        let mut events = FlowEvents {
+            ring: open_ring(&self.pins, &FLOW_EVENTS)?,
+            reports: self.reports.clone(),
+        };
         while events.next_event().is_some() {}
         events.take_lost();
         Ok(events)

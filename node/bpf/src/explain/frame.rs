@@ -20,14 +20,21 @@ pub(super) struct Ends {
 }
 
 /// A SYN, a datagram or an echo request. `macs` are destination and source.
-pub(super) fn make(macs: [Mac; 2], source: SocketAddr, destination: SocketAddr, proto: u8) -> Vec<u8> {
+pub(super) fn make(
+    macs: [Mac; 2],
+    source: SocketAddr,
+    destination: SocketAddr,
+    proto: u8,
+) -> Vec<u8> {
     let ether = PacketBuilder::ethernet2(macs[1], macs[0]);
     let ip = match (source.ip().to_canonical(), destination.ip().to_canonical()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => ether.ipv4(from.octets(), to.octets(), HOPS),
         (from, to) => ether.ipv6(six(from), six(to), HOPS),
     };
-    let (from, to) = (source.port(), destination.port());
-    let (mut packet, payload) = (Vec::new(), b"skep");
+    let from = source.port();
+    let to = destination.port();
+    let mut packet = Vec::new();
+    let payload = b"skep";
     // Writing to a vector does not fail.
     let _ = match proto {
         PROTO_TCP => ip.tcp(from, to, 1, WINDOW).syn().write(&mut packet, &[]),
@@ -54,7 +61,8 @@ pub(super) fn set_macs(packet: &mut [u8], macs: [Mac; 2]) {
 /// The ends of a synthetic packet. Programs never turn it into anything but IP.
 pub(super) fn ends(packet: &[u8]) -> Ends {
     let ip = IpHeader::parse(packet).ok().flatten().unwrap_or_default();
-    let tuple = matches!(ip.proto, PROTO_TCP | PROTO_UDP | PROTO_SCTP).then(|| Flow::parse(packet, &ip).tuple);
+    let tuple = matches!(ip.proto, PROTO_TCP | PROTO_UDP | PROTO_SCTP)
+        .then(|| Flow::parse(packet, &ip).tuple);
     let [from, to] = tuple.map_or([0; 2], |tuple| [tuple.src_port.get(), tuple.dst_port.get()]);
     Ends {
         source: SocketAddr::new(ip.src.into(), from),
@@ -70,11 +78,23 @@ mod tests {
 
     #[test]
     fn packets_have_the_ends_that_they_were_made_with() {
-        for (source, destination) in [("10.42.0.2:40000", "10.96.0.10:80"), ("[fd00::2]:40000", "[fd00::9]:53")] {
-            let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());
+        for (source, destination) in [
+            ("10.42.0.2:40000", "10.96.0.10:80"),
+            ("[fd00::2]:40000", "[fd00::9]:53"),
+        ] {
+            let source = source.parse().unwrap();
+            let destination = destination.parse().unwrap();
             for proto in [PROTO_TCP, PROTO_UDP] {
                 let packet = make([[1; 6], [2; 6]], source, destination, proto);
-                assert_eq!(ends(&packet), Ends { source, destination, proto, mac: [1; 6] });
+                assert_eq!(
+                    ends(&packet),
+                    Ends {
+                        source,
+                        destination,
+                        proto,
+                        mac: [1; 6]
+                    }
+                );
             }
         }
     }

@@ -4,13 +4,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
 
 use skep_abi::{
-    AffinityKey, BACKENDS, Be16, CONFIG_FOREIGN, CT_INDEX, Endpoint, IPCACHE, Ip, Metric, NAME_NODE, NODE_OWN,
-    PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
+    AffinityKey, BACKENDS, Be16, CONFIG_FOREIGN, CT_INDEX, Endpoint, IPCACHE, Ip, Metric,
+    NAME_NODE, NODE_OWN, PROTO_UDP, PrefixKey, Remote, Svc, Tuple,
 };
 use skep_tables::MapEntry;
 
 use super::frame::{Ends, ends};
-use super::{Explainer, FIRST_PORT, Origin, Outcome, Question, Step, Verdict, entry, forwarded, step, stopped};
+use super::{
+    Explainer, FIRST_PORT, Origin, Outcome, Question, Step, Verdict, entry, forwarded, step,
+    stopped,
+};
 use crate::Error;
 use crate::explain::trial::Ran;
 use crate::inspect::hook::place;
@@ -56,7 +59,11 @@ impl Explainer<'_> {
                 After::End(outcome) => return Ok(outcome),
             };
         }
-        let Ends { source, destination, .. } = ends(packet);
+        let Ends {
+            source,
+            destination,
+            ..
+        } = ends(packet);
         Ok(stopped(source, destination, "loop"))
     }
 
@@ -72,7 +79,8 @@ impl Explainer<'_> {
             return self.pass(program, ifindex, &before, steps);
         }
         let ran = self.trial.run(program, packet, ifindex)?;
-        let is_answered = ran.counted.contains(&Metric::Rejected) || ran.counted.contains(&Metric::Echo);
+        let is_answered =
+            ran.counted.contains(&Metric::Rejected) || ran.counted.contains(&Metric::Echo);
         // The program turned the packet into its reply.
         let seen = if is_answered { before } else { ends(packet) };
         let at = format!("{program} at {}", interface_name(ifindex));
@@ -83,12 +91,23 @@ impl Explainer<'_> {
             return Ok(After::End(self.stop(&at, program, &seen, &ran, steps)?));
         }
         if is_answered {
-            steps.push(step(&at, "answers the echo request to a Service's address", Vec::new()));
-            return Ok(After::End(forwarded(before.source, before.destination, "node")));
+            steps.push(step(
+                &at,
+                "answers the echo request to a Service's address",
+                Vec::new(),
+            ));
+            return Ok(After::End(forwarded(
+                before.source,
+                before.destination,
+                "node",
+            )));
         }
-        let (own, peer) = (self.endpoint(before.source.ip())?, self.endpoint(seen.destination.ip())?);
+        let own = self.endpoint(before.source.ip())?;
+        let peer = self.endpoint(seen.destination.ip())?;
         // Packets of a pod to itself by a Service are not subject to policy.
-        let is_itself = own.zip(peer).is_some_and(|(own, peer)| own.ifindex == peer.ifindex);
+        let is_itself = own
+            .zip(peer)
+            .is_some_and(|(own, peer)| own.ifindex == peer.ifindex);
         if program != "host_egress" && !is_itself {
             self.evaluate_policy(&seen, program == "pod_ingress", steps)?;
         }
@@ -101,37 +120,87 @@ impl Explainer<'_> {
 
     /// The program has put the packet into a pod.
     fn deliver(&self, at: &str, peer: &Endpoint, seen: &Ends, steps: &mut Vec<Step>) -> Outcome {
-        let entries = self.owner_entry(seen.destination.ip()).into_iter().collect();
-        steps.push(step(at, &format!("delivers it to the pod behind {}", interface_name(peer.ifindex)), entries));
-        self.arrive_at_pod(seen.source, seen.destination, seen.proto, seen.destination.ip(), steps)
+        let entries = self
+            .owner_entry(seen.destination.ip())
+            .into_iter()
+            .collect();
+        steps.push(step(
+            at,
+            &format!(
+                "delivers it to the pod behind {}",
+                interface_name(peer.ifindex)
+            ),
+            entries,
+        ));
+        self.arrive_at_pod(
+            seen.source,
+            seen.destination,
+            seen.proto,
+            seen.destination.ip(),
+            steps,
+        )
     }
 
     /// The program has sent the packet out of an interface.
-    fn redirect(&self, at: &str, ifindex: u32, seen: &Ends, ran: &Ran, steps: &mut Vec<Step>) -> Result<After, Error> {
+    fn redirect(
+        &self,
+        at: &str,
+        ifindex: u32,
+        seen: &Ends,
+        ran: &Ran,
+        steps: &mut Vec<Step>,
+    ) -> Result<After, Error> {
         if let Some((why, via)) = self.via(seen, ran)?
             && let Some((entry, node)) = self.remote(via)?
         {
-            steps.push(step(at, &format!("sends it unchanged to node {node}, {why}"), vec![entry]));
+            steps.push(step(
+                at,
+                &format!("sends it unchanged to node {node}, {why}"),
+                vec![entry],
+            ));
             return Ok(After::End(Outcome {
                 next: Some(node.clone()),
                 ..forwarded(seen.source, seen.destination, &node)
             }));
         }
         if ran.counted.contains(&Metric::PodToTunnel) {
-            return Ok(After::End(self.leave(at, "through the tunnel", seen, steps)?));
+            return Ok(After::End(self.leave(
+                at,
+                "through the tunnel",
+                seen,
+                steps,
+            )?));
         }
-        let is_own = self.kernel.maps.node_addresses.get(&seen.source.ip().into())? == Some(NODE_OWN);
+        let is_own = self
+            .kernel
+            .maps
+            .node_addresses
+            .get(&seen.source.ip().into())?
+            == Some(NODE_OWN);
         let from = (!is_own).then_some((seen.source, ifindex));
         let out = route(seen.destination, seen.proto, from)?.map_or(ifindex, |route| route.ifindex);
-        if self.config.flags & CONFIG_FOREIGN != 0 && self.kernel.maps.interfaces.get(&out)?.is_none() {
+        if self.config.flags & CONFIG_FOREIGN != 0
+            && self.kernel.maps.interfaces.get(&out)?.is_none()
+        {
             steps.push(step(
                 at,
-                &format!("sends it via {}, which is not the node's own", interface_name(out)),
+                &format!(
+                    "sends it via {}, which is not the node's own",
+                    interface_name(out)
+                ),
                 Vec::new(),
             ));
-            return Ok(After::End(forwarded(seen.source, seen.destination, "pod network")));
+            return Ok(After::End(forwarded(
+                seen.source,
+                seen.destination,
+                "pod network",
+            )));
         }
-        steps.push(step(at, &format!("sends it via {}", interface_name(out)), Vec::new()));
+        steps.push(step(
+            at,
+            &format!("sends it via {}", interface_name(out)),
+            Vec::new(),
+        ));
         Ok(After::Program("host_egress", out))
     }
 
@@ -140,90 +209,203 @@ impl Explainer<'_> {
     fn via(&self, seen: &Ends, ran: &Ran) -> Result<Option<(&'static str, IpAddr)>, Error> {
         let source = Ip::from(seen.source.ip());
         if ran.counted.contains(&Metric::DsrForward) {
-            let flow = self.trial.ct_index.get(&tuple(seen.source, seen.destination, seen.proto))?;
-            return Ok(flow.map(|flow| ("whose backend answers the client directly", flow.to.dst.into())));
+            let flow =
+                self.trial
+                    .ct_index
+                    .get(&tuple(seen.source, seen.destination, seen.proto))?;
+            return Ok(flow.map(|flow| {
+                (
+                    "whose backend answers the client directly",
+                    flow.to.dst.into(),
+                )
+            }));
         }
         let leaves = self.remote(seen.destination.ip())?.is_none();
-        let egress = self.kernel.maps.egress.get(&source)?.filter(|egress| leaves && !egress.via.is_none());
+        let egress = self
+            .kernel
+            .maps
+            .egress
+            .get(&source)?
+            .filter(|egress| leaves && !egress.via.is_none());
         Ok(egress.map(|egress| ("which has its egress address", egress.via.into())))
     }
 
     /// The next stage after a program passes the packet.
-    fn pass(&self, program: &str, ifindex: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
+    fn pass(
+        &self,
+        program: &str,
+        ifindex: u32,
+        seen: &Ends,
+        steps: &mut Vec<Step>,
+    ) -> Result<After, Error> {
         match program {
             "pod_ingress" => {
-                let Ends { source, destination, proto, .. } = *seen;
-                Ok(After::End(self.arrive_at_pod(source, destination, proto, destination.ip(), steps)))
+                let Ends {
+                    source,
+                    destination,
+                    proto,
+                    ..
+                } = *seen;
+                Ok(After::End(self.arrive_at_pod(
+                    source,
+                    destination,
+                    proto,
+                    destination.ip(),
+                    steps,
+                )))
             }
-            "host_egress" => Ok(After::End(self.leave(&interface_name(ifindex), "via this interface", seen, steps)?)),
+            "host_egress" => Ok(After::End(self.leave(
+                &interface_name(ifindex),
+                "via this interface",
+                seen,
+                steps,
+            )?)),
             _ => Ok(After::Stack(ifindex)),
         }
     }
 
     /// The host stack gets a packet from an interface, and decides by its routes.
-    fn route_by_stack(&self, ifindex: u32, seen: &Ends, steps: &mut Vec<Step>) -> Result<After, Error> {
-        let Ends { source, destination, proto, .. } = *seen;
+    fn route_by_stack(
+        &self,
+        ifindex: u32,
+        seen: &Ends,
+        steps: &mut Vec<Step>,
+    ) -> Result<After, Error> {
+        let Ends {
+            source,
+            destination,
+            proto,
+            ..
+        } = *seen;
         let route = match route(destination, proto, Some((source, ifindex)))? {
             Ok(route) => route,
             Err(why) => {
-                let decision = format!("the host stack has no route from {} to {}", source.ip(), destination.ip());
+                let decision = format!(
+                    "the host stack has no route from {} to {}",
+                    source.ip(),
+                    destination.ip()
+                );
                 steps.push(step("route", &decision, Vec::new()));
                 // Sockets for datagrams ignore this error.
                 let is_told = why == NoRoute::Unreachable && proto != PROTO_UDP;
-                let verdict = if is_told { Verdict::Refused } else { Verdict::Dropped };
-                return Ok(After::End(Outcome { verdict, ..stopped(source, destination, "no_route") }));
+                let verdict = if is_told {
+                    Verdict::Refused
+                } else {
+                    Verdict::Dropped
+                };
+                return Ok(After::End(Outcome {
+                    verdict,
+                    ..stopped(source, destination, "no_route")
+                }));
             }
         };
         if route.is_local {
-            return Ok(After::End(self.arrive_at_node(source, destination, proto, steps)));
+            return Ok(After::End(self.arrive_at_node(
+                source,
+                destination,
+                proto,
+                steps,
+            )));
         }
         steps.push(step(
             "route",
-            &format!("the host stack sends it via {}", interface_name(route.ifindex)),
+            &format!(
+                "the host stack sends it via {}",
+                interface_name(route.ifindex)
+            ),
             Vec::new(),
         ));
-        Ok(match self.endpoint(destination.ip())?.filter(|endpoint| endpoint.ifindex == route.ifindex) {
-            Some(endpoint) => After::Program("pod_ingress", endpoint.ifindex),
-            None => After::Program("host_egress", route.ifindex),
-        })
+        Ok(
+            match self
+                .endpoint(destination.ip())?
+                .filter(|endpoint| endpoint.ifindex == route.ifindex)
+            {
+                Some(endpoint) => After::Program("pod_ingress", endpoint.ifindex),
+                None => After::Program("host_egress", route.ifindex),
+            },
+        )
     }
 
     /// The packet leaves the node.
-    fn leave(&self, at: &str, how: &str, seen: &Ends, steps: &mut Vec<Step>) -> Result<Outcome, Error> {
+    fn leave(
+        &self,
+        at: &str,
+        how: &str,
+        seen: &Ends,
+        steps: &mut Vec<Step>,
+    ) -> Result<Outcome, Error> {
         // A rule may route a local pod's address elsewhere.
         let is_diverted = self.endpoint(seen.destination.ip())?.is_some();
-        let Some((entry, node)) = self.remote(seen.destination.ip())?.filter(|_| !is_diverted) else {
-            steps.push(step(at, &format!("leaves the cluster {how}, from {}", text(seen.source)), Vec::new()));
+        let Some((entry, node)) = self.remote(seen.destination.ip())?.filter(|_| !is_diverted)
+        else {
+            steps.push(step(
+                at,
+                &format!("leaves the cluster {how}, from {}", text(seen.source)),
+                Vec::new(),
+            ));
             return Ok(forwarded(seen.source, seen.destination, "outside"));
         };
-        steps.push(step(at, &format!("goes to node {node} {how}, from {}", text(seen.source)), vec![entry]));
-        Ok(Outcome { next: Some(node.clone()), ..forwarded(seen.source, seen.destination, &node) })
+        steps.push(step(
+            at,
+            &format!("goes to node {node} {how}, from {}", text(seen.source)),
+            vec![entry],
+        ));
+        Ok(Outcome {
+            next: Some(node.clone()),
+            ..forwarded(seen.source, seen.destination, &node)
+        })
     }
 
     /// The node that has an address, with the entry that says so.
     pub(super) fn remote(&self, address: IpAddr) -> Result<Option<(MapEntry, String)>, Error> {
-        let key = PrefixKey { bits: 128, addr: address.into() };
-        let Some(remote) = self.kernel.maps.ipcache.get(&key)? else { return Ok(None) };
+        let key = PrefixKey {
+            bits: 128,
+            addr: address.into(),
+        };
+        let Some(remote) = self.kernel.maps.ipcache.get(&key)? else {
+            return Ok(None);
+        };
         let name = self.name(NAME_NODE, remote.id);
-        let entry = MapEntry { key: address.to_string(), ..entry(IPCACHE.name, &key, &remote) };
+        let entry = MapEntry {
+            key: address.to_string(),
+            ..entry(IPCACHE.name, &key, &remote)
+        };
         Ok((!name.is_empty()).then_some((entry, name)))
     }
 
     /// Whether packets of this prefix come through the tunnel.
     pub(super) fn is_tunnelled(&self, address: IpAddr) -> Result<bool, Error> {
-        let remote: Option<Remote> = self.kernel.maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
+        let remote: Option<Remote> = self.kernel.maps.ipcache.get(&PrefixKey {
+            bits: 128,
+            addr: address.into(),
+        })?;
         Ok(remote.is_some_and(|remote| remote.flags & skep_abi::REMOTE_TUNNEL != 0))
     }
 
     /// The program has dropped or refused the packet.
-    fn stop(&self, at: &str, program: &str, seen: &Ends, ran: &Ran, steps: &mut Vec<Step>) -> Result<Outcome, Error> {
+    fn stop(
+        &self,
+        at: &str,
+        program: &str,
+        seen: &Ends,
+        ran: &Ran,
+        steps: &mut Vec<Step>,
+    ) -> Result<Outcome, Error> {
         if ran.counted.contains(&Metric::Waiting) {
             let found = self.service_entry(seen.destination, seen.proto, program == "pod_egress");
             steps.extend(found.map(|(frontend, entry)| self.wait_step(at, &frontend, entry)));
             let outcome = stopped(seen.source, seen.destination, Metric::Waiting.name());
-            return Ok(Outcome { verdict: Verdict::Waits, ..outcome });
+            return Ok(Outcome {
+                verdict: Verdict::Waits,
+                ..outcome
+            });
         }
-        let reason = ran.counted.iter().find(|metric| metric.is_drop()).copied().unwrap_or(Metric::Rejected);
+        let reason = ran
+            .counted
+            .iter()
+            .find(|metric| metric.is_drop())
+            .copied()
+            .unwrap_or(Metric::Rejected);
         let mut outcome = stopped(seen.source, seen.destination, reason.name());
         let is_refused = ran.counted.contains(&Metric::Rejected);
         let verb = if is_refused { "refuses" } else { "drops" };
@@ -237,16 +419,30 @@ impl Explainer<'_> {
                 outcome.policies = self.denying(seen, reason)?;
             }
             _ => {
-                let frontend = self.service_entry(seen.destination, seen.proto, program == "pod_egress");
+                let frontend =
+                    self.service_entry(seen.destination, seen.proto, program == "pod_egress");
                 entries.extend(frontend.map(|(_, entry)| entry));
             }
         }
         steps.push(step(at, &format!("{verb} it: {}", reason.name()), entries));
-        Ok(Outcome { verdict: if is_refused { Verdict::Refused } else { Verdict::Dropped }, ..outcome })
+        Ok(Outcome {
+            verdict: if is_refused {
+                Verdict::Refused
+            } else {
+                Verdict::Dropped
+            },
+            ..outcome
+        })
     }
 
     /// Adds a step for the program's translation of the packet.
-    fn note_translation(&self, at: &str, before: &Ends, seen: &Ends, steps: &mut Vec<Step>) -> Result<(), Error> {
+    fn note_translation(
+        &self,
+        at: &str,
+        before: &Ends,
+        seen: &Ends,
+        steps: &mut Vec<Step>,
+    ) -> Result<(), Error> {
         if (before.source, before.destination) == (seen.source, seen.destination) {
             return Ok(());
         }
@@ -258,8 +454,15 @@ impl Explainer<'_> {
             steps.push(step(at, &decision, translation.into_iter().collect()));
             return Ok(());
         }
-        let current = self.service_entry(before.destination, before.proto, at.starts_with("pod_egress"));
-        let name = current.as_ref().map_or_else(|| "?".to_owned(), |(frontend, _)| self.service_name(frontend));
+        let current = self.service_entry(
+            before.destination,
+            before.proto,
+            at.starts_with("pod_egress"),
+        );
+        let name = current.as_ref().map_or_else(
+            || "?".to_owned(),
+            |(frontend, _)| self.service_name(frontend),
+        );
         let mut decision = format!("Service {name}, backend {}", seen.destination);
         if before.source.ip() != seen.source.ip() {
             decision += &format!(", which sees {} as the client", seen.source.ip());
@@ -267,25 +470,48 @@ impl Explainer<'_> {
         let row = flow.and_then(|flow| self.trial.ct_rows.get(flow.row));
         let row = row.and_then(|row| Some((row.backend, self.rows.get(row.backend)?)));
         let backend = row.map(|(row, backend)| entry(BACKENDS.name, &row, &backend));
-        let entries = current.map(|(_, entry)| entry).into_iter().chain(backend).chain(translation);
+        let entries = current
+            .map(|(_, entry)| entry)
+            .into_iter()
+            .chain(backend)
+            .chain(translation);
         steps.push(step(at, &decision, entries.collect()));
         Ok(())
     }
 
     /// Whether our program is at its hook. Adds steps if it is not, and for third-party programs.
-    fn is_attached(&self, program: &'static str, ifindex: u32, steps: &mut Vec<Step>) -> Result<bool, Error> {
+    fn is_attached(
+        &self,
+        program: &'static str,
+        ifindex: u32,
+        steps: &mut Vec<Step>,
+    ) -> Result<bool, Error> {
         let (pin, attach_type) = place(program, ifindex, self.config.overlay);
         let hook = self.kernel.hook(&pin, ifindex, attach_type)?;
         let at = interface_name(ifindex);
         let foreign = |others: &[String], when: &str, steps: &mut Vec<Step>| {
-            let say = |other| format!("program {other} is not Skep's and runs {when} {program}: it may drop anything");
-            steps.extend(others.iter().map(|other| step(&at, &say(other), Vec::new())));
+            let say = |other| {
+                format!(
+                    "program {other} is not Skep's and runs {when} {program}: it may drop anything"
+                )
+            };
+            steps.extend(
+                others
+                    .iter()
+                    .map(|other| step(&at, &say(other), Vec::new())),
+            );
         };
         foreign(&hook.before, "before", steps);
         match hook.own {
-            None => steps.push(step(&at, &format!("{program} is not attached: see skep net verify"), Vec::new())),
+            None => steps.push(step(
+                &at,
+                &format!("{program} is not attached: see skep net verify"),
+                Vec::new(),
+            )),
             Some(tag) if ifindex != self.config.overlay && tag != self.trial.tag(program)? => {
-                let decision = format!("another version of {program} is attached, which may decide differently");
+                let decision = format!(
+                    "another version of {program} is attached, which may decide differently"
+                );
                 steps.push(step(&at, &decision, Vec::new()));
             }
             Some(_) => {}
@@ -296,10 +522,21 @@ impl Explainer<'_> {
 
     /// Copies the backend that the client had last to the copy's own table. Returns whether there
     /// is one.
-    pub(super) fn renew_affinity(&self, question: &Question, frontend: &Svc) -> Result<bool, Error> {
+    pub(super) fn renew_affinity(
+        &self,
+        question: &Question,
+        frontend: &Svc,
+    ) -> Result<bool, Error> {
         let client = question.source.map_or(Ip::NONE, Ip::from);
-        let key = AffinityKey { client, service: frontend.service };
-        let affinity = if frontend.affinity_timeout_s == 0 { None } else { self.kernel.maps.affinity.get(&key)? };
+        let key = AffinityKey {
+            client,
+            service: frontend.service,
+        };
+        let affinity = if frontend.affinity_timeout_s == 0 {
+            None
+        } else {
+            self.kernel.maps.affinity.get(&key)?
+        };
         match affinity {
             Some(last) => self.trial.affinity.put(&key, &last)?,
             None => drop(self.trial.affinity.delete(&key)?),
@@ -316,8 +553,14 @@ impl Explainer<'_> {
         first: &Outcome,
     ) -> Result<Vec<Outcome>, Error> {
         let inside = !matches!(origin, Origin::Outside(..));
-        let Some((frontend, _)) = self.service_entry(asked, question.proto, inside) else { return Ok(Vec::new()) };
-        let count = if frontend.active > 0 { frontend.active } else { frontend.terminating };
+        let Some((frontend, _)) = self.service_entry(asked, question.proto, inside) else {
+            return Ok(Vec::new());
+        };
+        let count = if frontend.active > 0 {
+            frontend.active
+        } else {
+            frontend.terminating
+        };
         let mut others: Vec<Outcome> = Vec::new();
         if count < 2 || first.destination == asked || self.renew_affinity(question, &frontend)? {
             return Ok(others);
@@ -338,11 +581,21 @@ impl Explainer<'_> {
     }
 
     /// A source port from which the client has no connection to this destination.
-    pub(super) fn free_port(&self, source: IpAddr, to: SocketAddr, proto: u8) -> Result<u16, Error> {
+    pub(super) fn free_port(
+        &self,
+        source: IpAddr,
+        to: SocketAddr,
+        proto: u8,
+    ) -> Result<u16, Error> {
         loop {
             // The first port is half of the range, so that an overflow starts again there.
             let port = self.port.fetch_add(1, Ordering::Relaxed) | FIRST_PORT;
-            if self.trial.ct_index.get(&tuple(SocketAddr::new(source, port), to, proto))?.is_none() {
+            if self
+                .trial
+                .ct_index
+                .get(&tuple(SocketAddr::new(source, port), to, proto))?
+                .is_none()
+            {
                 return Ok(port);
             }
         }
@@ -351,7 +604,11 @@ impl Explainer<'_> {
 
 /// An end, without a port for an echo.
 fn text(end: SocketAddr) -> String {
-    if end.port() == 0 { end.ip().to_string() } else { end.to_string() }
+    if end.port() == 0 {
+        end.ip().to_string()
+    } else {
+        end.to_string()
+    }
 }
 
 fn tuple(source: SocketAddr, destination: SocketAddr, proto: u8) -> Tuple {

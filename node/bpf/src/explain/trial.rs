@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use skep_abi::{
-    AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG, CONFIG_FOLLOWED,
-    CONFIG_WATCHED, CONNTRACK, CT_COUNTS, CT_INDEX, Counter, CtCounts, CtEntry, CtRow, DOMAINS, EGRESS, ENDPOINTS,
-    IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, METRICS, MapKind, MapSpec, Metric, NODE_ADDRS, POLICY, POLICY_STATE,
-    POLICY_VERSION, PORT_RANGES, RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
+    AFFINITY, ANNOUNCED, Affinity, AffinityKey, BACKENDS, BLOCKS, CONFIG, CONFIG_DEBUG,
+    CONFIG_FOLLOWED, CONFIG_WATCHED, CONNTRACK, CT_COUNTS, CT_INDEX, Counter, CtCounts, CtEntry,
+    CtRow, DOMAINS, EGRESS, ENDPOINTS, IDENTITIES, INTERFACES, IPCACHE, MAGLEV, MAPS, METRICS,
+    MapKind, MapSpec, Metric, NODE_ADDRS, POLICY, POLICY_STATE, POLICY_VERSION, PORT_RANGES,
+    RESOLVED, ROUTE_MTU, SOURCES, SVC, Tuple, WRITES,
 };
 
 use crate::error::Context as _;
@@ -86,12 +87,19 @@ impl Trial {
         let dir = Dir::create(kernel.pins.dir())?;
         let pins = Pins::new(&dir.0);
         for spec in MAPS.iter().filter(|spec| spec.kind != MapKind::SkStorage) {
-            let map = if READ.contains(spec) { kernel.pins.require_map(spec)? } else { copy(kernel, spec)? };
-            sys::pin(map.as_fd(), &pins.map(spec)).context(|| format!("pin a copy of map {}", spec.name))?;
+            let map = if READ.contains(spec) {
+                kernel.pins.require_map(spec)?
+            } else {
+                copy(kernel, spec)?
+            };
+            sys::pin(map.as_fd(), &pins.map(spec))
+                .context(|| format!("pin a copy of map {}", spec.name))?;
         }
         let programs = Programs::load_some(&pins, |name| PROGRAMS.contains(&name))?;
-        let cpus =
-            aya::util::nr_cpus().map_err(|(path, source)| Error::Sys { what: format!("read {path}"), source })?;
+        let cpus = aya::util::nr_cpus().map_err(|(path, source)| Error::Sys {
+            what: format!("read {path}"),
+            source,
+        })?;
         Ok(Self {
             programs,
             cpus,
@@ -104,23 +112,34 @@ impl Trial {
 
     /// Runs a program on a frame of the interface `ifindex`, which is in the calling thread's
     /// network namespace. `packet` is the result.
-    pub(crate) fn run(&self, program: &str, packet: &mut Vec<u8>, ifindex: u32) -> Result<Ran, Error> {
+    pub(crate) fn run(
+        &self,
+        program: &str,
+        packet: &mut Vec<u8>,
+        ifindex: u32,
+    ) -> Result<Ran, Error> {
         let before = self.counts()?;
         let mut context = sys::RunContext::default();
         // `ingress_ifindex` and `ifindex`. Without the first, `host_egress` would take a translated
         // packet for one of the host's own.
         (context[9], context[10]) = (ifindex, ifindex);
         let program = self.programs.get(program).as_fd();
-        let (verdict, _) = sys::test_run(program, packet, &context, 1).context(|| "run a program".to_owned())?;
-        let rose = Metric::ALL.into_iter().zip(before.iter().zip(self.counts()?));
-        let counted = rose.filter(|(_, (before, after))| *before < after).map(|(metric, _)| metric).collect();
+        let (verdict, _) =
+            sys::test_run(program, packet, &context, 1).context(|| "run a program".to_owned())?;
+        let rose = Metric::ALL
+            .into_iter()
+            .zip(before.iter().zip(self.counts()?));
+        let counted = rose
+            .filter(|(_, (before, after))| *before < after)
+            .map(|(metric, _)| metric)
+            .collect();
         Ok(Ran { verdict, counted })
     }
 
     /// The hash of a program's code, which does not depend on its maps.
     pub(crate) fn tag(&self, program: &str) -> Result<[u8; 8], Error> {
-        let info: sys::ProgInfo =
-            sys::info(self.programs.get(program).as_fd()).context(|| format!("inspect program {program}"))?;
+        let info: sys::ProgInfo = sys::info(self.programs.get(program).as_fd())
+            .context(|| format!("inspect program {program}"))?;
         Ok(info.tag)
     }
 
@@ -158,7 +177,11 @@ struct Dir(PathBuf);
 
 impl Dir {
     fn create(pin_dir: &Path) -> Result<Self, Error> {
-        let name = format!("{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
+        let name = format!(
+            "{}-{}",
+            std::process::id(),
+            NUMBER.fetch_add(1, Ordering::Relaxed)
+        );
         let dir = Self(pin_dir.join(TRIALS).join(name));
         fs::create_dir_all(dir.0.join("maps")).context(|| format!("create {}", dir.0.display()))?;
         Ok(dir)
@@ -168,7 +191,11 @@ impl Dir {
 impl Drop for Dir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            tracing::warn!(%error, dir = %self.0.display(), "failed to remove the pins of a test run");
+            tracing::warn!(
+                %error,
+                dir = %self.0.display(),
+                "failed to remove the pins of a test run"
+            );
         }
         // Another test run may still need the common directory.
         let _ = self.0.parent().map(fs::remove_dir);

@@ -11,8 +11,9 @@ use std::time::Duration;
 use netlink_packet_sock_diag::constants::TCP_SYN_SENT;
 use netlink_packet_sock_diag::inet::StateFlags;
 use skep_abi::{
-    CT_ENDED, CT_TICK_BITS, CtKind, CtRow, CtState, FLOW_FORWARDED, LAST_USED, PROTO_TCP, PROTO_UDP, RECENT,
-    RECENT_GAP_ROW, RECENT_RATES, REMOTE_PODS, Recent, RecentKey, SOCK_ORIGIN, SockOrigin, last_used_row,
+    CT_ENDED, CT_TICK_BITS, CtKind, CtRow, CtState, FLOW_FORWARDED, LAST_USED, PROTO_TCP,
+    PROTO_UDP, RECENT, RECENT_GAP_ROW, RECENT_RATES, REMOTE_PODS, Recent, RecentKey, SOCK_ORIGIN,
+    SockOrigin, last_used_row,
 };
 use skep_netmodel::ServiceSpec;
 use skep_netmodel::sleep::Phase;
@@ -28,8 +29,10 @@ use crate::loader::attach::interface_index;
 use crate::{Error, Inspector, WaitingPacket};
 
 /// The states in which a client may still get data. Connected UDP sockets are established too.
-const OPEN: StateFlags =
-    StateFlags::SYN_SENT.union(StateFlags::ESTABLISHED).union(StateFlags::FIN_WAIT1).union(StateFlags::FIN_WAIT2);
+const OPEN: StateFlags = StateFlags::SYN_SENT
+    .union(StateFlags::ESTABLISHED)
+    .union(StateFlags::FIN_WAIT1)
+    .union(StateFlags::FIN_WAIT2);
 /// A SYN that has no answer after one retransmission is taken for one that a policy drops.
 const HANDSHAKE_US: u64 = 2_000_000;
 const DNS_PORT: u16 = 53;
@@ -71,12 +74,16 @@ pub struct LastUsed(MappedRows<u64>);
 impl LastUsed {
     /// The time since a connection was last opened, closed or answered, or else since the boot.
     pub fn idle(&self, service: u32) -> Duration {
-        Duration::from_nanos(now_ns().saturating_sub(self.0.word(last_used_row(service), 0).load(Relaxed)))
+        Duration::from_nanos(
+            now_ns().saturating_sub(self.0.word(last_used_row(service), 0).load(Relaxed)),
+        )
     }
 
     /// Records a use.
     pub fn touch(&self, service: u32) {
-        self.0.word(last_used_row(service), 0).store(now_ns(), Relaxed);
+        self.0
+            .word(last_used_row(service), 0)
+            .store(now_ns(), Relaxed);
     }
 }
 
@@ -96,8 +103,18 @@ impl Inspector {
     pub fn id_in_phase(&self, spec: &ServiceSpec, phase: Phase) -> Result<Option<u32>, Error> {
         // Frontends are written in order, so a failed write has missed the last. During an
         // upgrade, programs use other maps.
-        let Some((key, _)) = frontend_keys(spec).max().filter(|_| !self.pins.has_former()) else { return Ok(None) };
-        Ok(self.maps.services.get(&key)?.filter(|it| decode_phase(it) == Some(phase)).map(|it| it.service))
+        let Some((key, _)) = frontend_keys(spec)
+            .max()
+            .filter(|_| !self.pins.has_former())
+        else {
+            return Ok(None);
+        };
+        Ok(self
+            .maps
+            .services
+            .get(&key)?
+            .filter(|it| decode_phase(it) == Some(phase))
+            .map(|it| it.service))
     }
 
     /// Whether a packet would wait again.
@@ -105,7 +122,11 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn still_waits(&self, packet: &WaitingPacket) -> Result<bool, Error> {
-        Ok(self.maps.services.get(&packet.frontend)?.is_some_and(|it| it.service == packet.service && it.makes_wait()))
+        Ok(self
+            .maps
+            .services
+            .get(&packet.frontend)?
+            .is_some_and(|it| it.service == packet.service && it.makes_wait()))
     }
 
     /// Reads the flow history. Both ends of a flow count, because its entry has the direction of
@@ -115,18 +136,30 @@ impl Inspector {
     /// A map cannot be read.
     pub fn deliveries(&self) -> Result<Deliveries, Error> {
         let history = Table::<RecentKey, Recent>::new(self.pins.require_map(&RECENT)?, RECENT);
-        let (mut entries, mut last_ns) = (history.dump()?, HashMap::new());
+        let mut entries = history.dump()?;
+        let mut last_ns = HashMap::new();
         entries.sort_unstable_by_key(|(_, recent)| recent.time_ns);
-        for (key, recent) in entries.iter().filter(|(key, _)| key.verdict == FLOW_FORWARDED && key.proto == PROTO_UDP) {
+        for (key, recent) in entries
+            .iter()
+            .filter(|(key, _)| key.verdict == FLOW_FORWARDED && key.proto == PROTO_UDP)
+        {
             last_ns.insert(IpAddr::from(key.dst), recent.time_ns);
-            last_ns.extend((key.port.get() != DNS_PORT).then(|| (IpAddr::from(key.src), recent.time_ns)));
+            last_ns.extend(
+                (key.port.get() != DNS_PORT).then(|| (IpAddr::from(key.src), recent.time_ns)),
+            );
         }
         // The kernel evicts entries before the map is full, and only roughly by their age.
-        let evicted_ns =
-            entries.iter().nth_back(history.info()?.max_entries as usize / 2).map_or(0, |(_, it)| it.time_ns);
-        let gap = Table::<u32, u32>::new(self.pins.require_map(&RECENT_RATES)?, RECENT_RATES).get(&RECENT_GAP_ROW)?;
+        let evicted_ns = entries
+            .iter()
+            .nth_back(history.info()?.max_entries as usize / 2)
+            .map_or(0, |(_, it)| it.time_ns);
+        let gap = Table::<u32, u32>::new(self.pins.require_map(&RECENT_RATES)?, RECENT_RATES)
+            .get(&RECENT_GAP_ROW)?;
         let gap_ns = u64::from(gap.unwrap_or(0)).saturating_mul(60_000_000_000);
-        Ok(Deliveries { last_ns, complete_since_ns: evicted_ns.max(gap_ns) })
+        Ok(Deliveries {
+            last_ns,
+            complete_since_ns: evicted_ns.max(gap_ns),
+        })
     }
 
     /// For how long this node has certainly delivered no datagram to a backend. Zero unless the
@@ -136,10 +169,21 @@ impl Inspector {
     /// A map cannot be read.
     pub fn undelivered(&self, deliveries: &Deliveries, backend: IpAddr) -> Result<Duration, Error> {
         if self.maps.endpoints.get(&backend.into())?.is_some() {
-            let last_ns = deliveries.last_ns.get(&backend).copied().unwrap_or(0).max(deliveries.complete_since_ns);
+            let last_ns = deliveries
+                .last_ns
+                .get(&backend)
+                .copied()
+                .unwrap_or(0)
+                .max(deliveries.complete_since_ns);
             return Ok(Duration::from_nanos(now_ns().saturating_sub(last_ns)));
         }
-        Ok(if self.maps.remote_flags(backend.into())? & REMOTE_PODS == 0 { Duration::ZERO } else { Duration::MAX })
+        Ok(
+            if self.maps.remote_flags(backend.into())? & REMOTE_PODS == 0 {
+                Duration::ZERO
+            } else {
+                Duration::MAX
+            },
+        )
     }
 
     /// The services that have a connection through this node, from the calling thread's
@@ -151,22 +195,36 @@ impl Inspector {
     pub fn services_in_use(&self, pods: &[(PathBuf, String)]) -> Result<InUse, Error> {
         let mut used = InUse::default();
         self.visit_connections(|CtRow { status, .. }, entry, _| {
-            let is_open =
-                (CtState::SYN_SENT..=CtState::CLOSE_WAIT).contains(&status.state) && status.flags & CT_ENDED == 0;
+            let is_open = (CtState::SYN_SENT..=CtState::CLOSE_WAIT).contains(&status.state)
+                && status.flags & CT_ENDED == 0;
             if entry.kind == CtKind::SERVICE && entry.to.proto != PROTO_UDP && is_open {
-                let age_us = || now_ns().saturating_sub(u64::from(status.seen) << CT_TICK_BITS) / 1_000;
-                used.add(entry.service, (status.state == CtState::SYN_SENT).then(age_us));
+                let age_us =
+                    || now_ns().saturating_sub(u64::from(status.seen) << CT_TICK_BITS) / 1_000;
+                used.add(
+                    entry.service,
+                    (status.state == CtState::SYN_SENT).then(age_us),
+                );
             }
         })?;
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
         let mut add = |proto| {
-            let listed = Query { storage: Some(storage.as_fd()), ..Query::new(proto, OPEN) }.visit(|socket| {
-                let Some(origin) = socket.storage::<SockOrigin>() else { return };
+            let listed = Query {
+                storage: Some(storage.as_fd()),
+                ..Query::new(proto, OPEN)
+            }
+            .visit(|socket| {
+                let Some(origin) = socket.storage::<SockOrigin>() else {
+                    return;
+                };
                 if origin.backend == origin.backend.wait_address() {
-                    used.diverted.extend((proto == PROTO_UDP).then_some(origin.service));
+                    used.diverted
+                        .extend((proto == PROTO_UDP).then_some(origin.service));
                 } else {
                     let age_us = || u64::from(((now_ns() / 1_000) as u32).wrapping_sub(origin.row));
-                    used.add(origin.service, (socket.0.header.state == TCP_SYN_SENT).then(age_us));
+                    used.add(
+                        origin.service,
+                        (socket.0.header.state == TCP_SYN_SENT).then(age_us),
+                    );
                 }
             });
             listed.context(|| "list sockets".to_owned())
@@ -175,7 +233,9 @@ impl Inspector {
         add(PROTO_UDP)?;
         for (netns, interface) in pods {
             // A namespace that has ended takes its interface with it.
-            if in_netns(netns, || add(PROTO_TCP)).transpose()?.is_none() && interface_index(interface).is_ok() {
+            if in_netns(netns, || add(PROTO_TCP)).transpose()?.is_none()
+                && interface_index(interface).is_ok()
+            {
                 let error = io::Error::other("cannot enter the network namespace");
                 return Err(error).context(|| format!("list the sockets in {}", netns.display()));
             }

@@ -34,20 +34,26 @@ impl Inspector {
     pub fn affinity(&self) -> Result<Vec<AffinityRow>, Error> {
         let names = self.names(NAME_SERVICE)?;
         let frontends = self.maps.services.dump()?.into_iter();
-        let timeouts: HashMap<u32, u32> =
-            frontends.map(|(_, frontend)| (frontend.service, frontend.affinity_timeout_s)).collect();
+        let timeouts: HashMap<u32, u32> = frontends
+            .map(|(_, frontend)| (frontend.service, frontend.affinity_timeout_s))
+            .collect();
         let now = now_ns();
-        let rows = self.maps.affinity.dump()?.into_iter().map(|(key, affinity)| {
-            let timeout = u64::from(timeouts.get(&key.service).copied().unwrap_or(0));
-            let silent = now.saturating_sub(affinity.used_ns) / NS_PER_S;
-            AffinityRow {
-                client: client(&key.client),
-                service: names.get(&key.service).cloned().unwrap_or_default(),
-                service_id: key.service,
-                backend: SocketAddr::new(affinity.addr.into(), affinity.port.get()),
-                expires_s: timeout.saturating_sub(silent) as u32,
-            }
-        });
+        let rows = self
+            .maps
+            .affinity
+            .dump()?
+            .into_iter()
+            .map(|(key, affinity)| {
+                let timeout = u64::from(timeouts.get(&key.service).copied().unwrap_or(0));
+                let silent = now.saturating_sub(affinity.used_ns) / NS_PER_S;
+                AffinityRow {
+                    client: client(&key.client),
+                    service: names.get(&key.service).cloned().unwrap_or_default(),
+                    service_id: key.service,
+                    backend: SocketAddr::new(affinity.addr.into(), affinity.port.get()),
+                    expires_s: timeout.saturating_sub(silent) as u32,
+                }
+            });
         let mut rows: Vec<AffinityRow> = rows.collect();
         rows.sort_unstable_by(|a, b| (&a.service, &a.client).cmp(&(&b.service, &b.client)));
         Ok(rows)

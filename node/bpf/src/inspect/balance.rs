@@ -39,11 +39,23 @@ impl Inspector {
     /// A map cannot be read.
     pub fn locate(&self, address: IpAddr) -> Result<Location, Error> {
         let addr = address.into();
-        let node = self.maps.ipcache.get(&PrefixKey { bits: 128, addr })?.map(|remote| remote.node);
+        let node = self
+            .maps
+            .ipcache
+            .get(&PrefixKey { bits: 128, addr })?
+            .map(|remote| remote.node);
         let node = node.filter(|node| !node.is_none());
-        let is_local =
-            self.maps.endpoints.get(&addr)?.is_some() || self.maps.node_addresses.get(&node.unwrap_or(addr))?.is_some();
-        Ok(if is_local { Location::Local } else { node.map_or(Location::Unknown, |node| Location::Node(node.into())) })
+        let is_local = self.maps.endpoints.get(&addr)?.is_some()
+            || self
+                .maps
+                .node_addresses
+                .get(&node.unwrap_or(addr))?
+                .is_some();
+        Ok(if is_local {
+            Location::Local
+        } else {
+            node.map_or(Location::Unknown, |node| Location::Node(node.into()))
+        })
     }
 
     /// Counts the translated flows, and the sockets in the calling thread's network namespace and
@@ -54,19 +66,35 @@ impl Inspector {
     pub fn open_connections(&self, pods: &[PathBuf]) -> Result<OpenConnections, Error> {
         let mut open = OpenConnections::new();
         let mut add = |service, addr: Ip, port: Be16, is_counted: bool| {
-            let open = open.entry(service).or_default().entry(SocketAddr::new(addr.into(), port.get())).or_default();
+            let open = open
+                .entry(service)
+                .or_default()
+                .entry(SocketAddr::new(addr.into(), port.get()))
+                .or_default();
             (open.all, open.counted) = (open.all + 1, open.counted + u32::from(is_counted));
         };
         self.visit_connections(|row, entry, _| {
             let is_open = (CtState::SYN_SENT..=CtState::ESTABLISHED).contains(&row.status.state);
             if entry.kind == CtKind::SERVICE && entry.to.proto == PROTO_TCP && is_open {
-                add(entry.service, entry.to.dst, entry.to.dst_port, row.status.flags & CT_COUNTED != 0);
+                add(
+                    entry.service,
+                    entry.to.dst,
+                    entry.to.dst_port,
+                    row.status.flags & CT_COUNTED != 0,
+                );
             }
         })?;
-        let of_pods = pods.iter().filter_map(|netns| in_netns(netns, || self.translated_sockets()));
+        let of_pods = pods
+            .iter()
+            .filter_map(|netns| in_netns(netns, || self.translated_sockets()));
         for sockets in std::iter::once(self.translated_sockets()).chain(of_pods) {
             for origin in sockets? {
-                add(origin.service, origin.backend, origin.backend_port, origin.row & SOCK_COUNTED != 0);
+                add(
+                    origin.service,
+                    origin.backend,
+                    origin.backend_port,
+                    origin.row & SOCK_COUNTED != 0,
+                );
             }
         }
         Ok(open)

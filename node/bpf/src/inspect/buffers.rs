@@ -22,18 +22,32 @@ impl Inspector {
     /// A map cannot be read.
     pub fn buffer_pressure(&self) -> Result<Vec<(&'static str, f64)>, Error> {
         let rings = MAPS.iter().filter(|spec| spec.kind == MapKind::RingBuf);
-        let program = self.programs()?.into_iter().find(|row| row.name == "host_ingress");
-        let fragments = program.and_then(|row| find_map(row.id, FRAGMENT_QUEUE)).map(|map| {
-            hash_pressure(&map).map(|used| (FRAGMENT_QUEUE, used)).context(|| format!("list map {FRAGMENT_QUEUE}"))
-        });
-        rings.map(|spec| Ok((spec.name, self.ring_pressure(spec)?))).chain(fragments).collect()
+        let program = self
+            .programs()?
+            .into_iter()
+            .find(|row| row.name == "host_ingress");
+        let fragments = program
+            .and_then(|row| find_map(row.id, FRAGMENT_QUEUE))
+            .map(|map| {
+                hash_pressure(&map)
+                    .map(|used| (FRAGMENT_QUEUE, used))
+                    .context(|| format!("list map {FRAGMENT_QUEUE}"))
+            });
+        rings
+            .map(|spec| Ok((spec.name, self.ring_pressure(spec)?)))
+            .chain(fragments)
+            .collect()
     }
 
     /// A ring's first page has the consumer's position, and its second page the producer's.
     fn ring_pressure(&self, spec: &MapSpec) -> Result<f64, Error> {
         // SAFETY: the call takes no pointer.
         let words_per_page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u32 / 8;
-        let (map, as_words) = (self.pins.require_map(spec)?, MapSpec { value_size: 8, ..*spec });
+        let map = self.pins.require_map(spec)?;
+        let as_words = MapSpec {
+            value_size: 8,
+            ..*spec
+        };
         let words = MappedRows::<u64>::new(map.as_fd(), &as_words, words_per_page + 1, false)?;
         let [produced, consumed] = [words_per_page, 0].map(|at| words.get(at).unwrap_or(0));
         Ok(produced.saturating_sub(consumed) as f64 / f64::from(spec.entries))
@@ -42,7 +56,11 @@ impl Inspector {
 
 /// `None` if the program has just been replaced.
 fn find_map(program_id: u32, name: &str) -> Option<MapData> {
-    let ids = loaded_programs().flatten().find(|program| program.id() == program_id)?.map_ids().ok()??;
+    let ids = loaded_programs()
+        .flatten()
+        .find(|program| program.id() == program_id)?
+        .map_ids()
+        .ok()??;
     let mut maps = ids.into_iter().filter_map(|id| MapData::from_id(id).ok());
     maps.find(|map| map.info().is_ok_and(|info| info.name() == name.as_bytes()))
 }

@@ -11,7 +11,8 @@ use aya::maps::{MapData, RingBuf};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use skep_abi::{
-    Be16, CAPTURE, CAPTURE_FILTER, Capture, Metric, PACKETS, PacketHeader, SNAP_LEN_MAX, Stage, SvcKey, TcProgram,
+    Be16, CAPTURE, CAPTURE_FILTER, Capture, Metric, PACKETS, PacketHeader, SNAP_LEN_MAX, Stage,
+    SvcKey, TcProgram,
 };
 
 use crate::error::Context as _;
@@ -58,17 +59,35 @@ impl Inspector {
         // The daemon locks the directory above.
         let dir = self.pins.dir().join("maps");
         let what = || format!("lock {}", dir.display());
-        let lock = match Flock::lock(File::open(&dir).context(what)?, FlockArg::LockExclusiveNonblock) {
+        let lock = match Flock::lock(
+            File::open(&dir).context(what)?,
+            FlockArg::LockExclusiveNonblock,
+        ) {
             Err((_, Errno::EWOULDBLOCK)) => return Err(Error::CaptureBusy),
-            locked => locked.map_err(|(_, errno)| std::io::Error::from(errno)).context(what)?,
+            locked => locked
+                .map_err(|(_, errno)| std::io::Error::from(errno))
+                .context(what)?,
         };
         let mut settings = MappedRows::open(&self.pins, &CAPTURE, true)?;
-        let (snap_len, port) = (snap_len.clamp(1, SNAP_LEN_MAX as u32), Be16::new(port.unwrap_or(0)));
-        settings.store(0, &[Capture { snap_len, port, ..Capture::default() }]);
+        let snap_len = snap_len.clamp(1, SNAP_LEN_MAX as u32);
+        let port = Be16::new(port.unwrap_or(0));
+        settings.store(
+            0,
+            &[Capture {
+                snap_len,
+                port,
+                ..Capture::default()
+            }],
+        );
         let mut ring = open_ring(&self.pins, &PACKETS)?;
         while ring.next().is_some() {}
         let filter = Table::new(self.pins.require_map(&CAPTURE_FILTER)?, CAPTURE_FILTER);
-        Ok(PacketCapture { settings, filter, ring, _lock: lock })
+        Ok(PacketCapture {
+            settings,
+            filter,
+            ring,
+            _lock: lock,
+        })
     }
 }
 
@@ -78,12 +97,21 @@ impl PacketCapture {
     /// # Errors
     /// There are more ends than the map holds.
     pub fn renew(&self, ends: &[SocketAddr]) -> Result<(), Error> {
-        let key = |end: &SocketAddr| SvcKey { port: Be16::new(end.port()), ..SvcKey::address(end.ip().into()) };
+        let key = |end: &SocketAddr| SvcKey {
+            port: Be16::new(end.port()),
+            ..SvcKey::address(end.ip().into())
+        };
         let wanted: HashSet<SvcKey> = ends.iter().map(key).collect();
-        let stale: Vec<_> =
-            self.filter.dump()?.into_iter().map(|(key, _)| key).filter(|key| !wanted.contains(key)).collect();
+        let stale: Vec<_> = self
+            .filter
+            .dump()?
+            .into_iter()
+            .map(|(key, _)| key)
+            .filter(|key| !wanted.contains(key))
+            .collect();
         self.filter.delete_all(&stale)?;
-        self.filter.put_all(&wanted.into_iter().map(|key| (key, 0)).collect::<Vec<_>>())?;
+        self.filter
+            .put_all(&wanted.into_iter().map(|key| (key, 0)).collect::<Vec<_>>())?;
         self.set_end(now_ns().saturating_add(LEASE_NS));
         Ok(())
     }
@@ -94,17 +122,32 @@ impl PacketCapture {
         let frame = item.get(size_of::<PacketHeader>()..)?.to_vec();
         // SAFETY: the length was checked, and any bytes are a valid header.
         let header = unsafe { item.as_ptr().cast::<PacketHeader>().read_unaligned() };
-        let PacketHeader { time_ns, ifindex, len, .. } = header;
-        Some(CapturedPacket { time: event_time(time_ns), ifindex, len, frame, comment: comment(&header) })
+        let PacketHeader {
+            time_ns,
+            ifindex,
+            len,
+            ..
+        } = header;
+        Some(CapturedPacket {
+            time: event_time(time_ns),
+            ifindex,
+            len,
+            frame,
+            comment: comment(&header),
+        })
     }
 
     /// The number of packets that did not fit into the kernel's buffer.
     pub fn lost(&self) -> u64 {
-        self.settings.word(0, offset_of!(Capture, lost)).load(Ordering::Relaxed)
+        self.settings
+            .word(0, offset_of!(Capture, lost))
+            .load(Ordering::Relaxed)
     }
 
     fn set_end(&self, until_ns: u64) {
-        self.settings.word(0, offset_of!(Capture, until_ns)).store(until_ns, Ordering::Release);
+        self.settings
+            .word(0, offset_of!(Capture, until_ns))
+            .store(until_ns, Ordering::Release);
     }
 }
 
@@ -124,14 +167,25 @@ impl std::fmt::Debug for PacketCapture {
 }
 
 fn comment(header: &PacketHeader) -> String {
-    let program = TcProgram::NAMES.get(usize::from(header.program)).unwrap_or(&"unknown program");
+    let program = TcProgram::NAMES
+        .get(usize::from(header.program))
+        .unwrap_or(&"unknown program");
     let stage = match header.stage {
         stage if stage == Stage::Before as u8 => ", before translation",
         stage if stage == Stage::After as u8 => ", after translation",
         _ => "",
     };
-    let name = |number: u8| Metric::ALL.into_iter().find(|metric| *metric as u32 == u32::from(number));
-    let counted: Vec<Metric> = header.counted.to_be_bytes().into_iter().filter_map(name).collect();
+    let name = |number: u8| {
+        Metric::ALL
+            .into_iter()
+            .find(|metric| *metric as u32 == u32::from(number))
+    };
+    let counted: Vec<Metric> = header
+        .counted
+        .to_be_bytes()
+        .into_iter()
+        .filter_map(name)
+        .collect();
     // The values of `tcx_action_base`.
     let verdict = match header.verdict {
         _ if counted.contains(&Metric::Rejected) => "rejected",
@@ -140,6 +194,10 @@ fn comment(header: &PacketHeader) -> String {
         _ => "passed",
     };
     let names: Vec<_> = counted.iter().map(|metric| metric.name()).collect();
-    let reasons = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
+    let reasons = if names.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", names.join(", "))
+    };
     format!("{program}{stage}: {verdict}{reasons}")
 }

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    Be16, CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_TICK_BITS, CtCounts, CtEntry, CtRow,
-    CtState, CtStatus, NAME_SERVICE, Tuple, ZONE_NODE,
+    Be16, CONNTRACK, CT_ALLOWED, CT_COUNTS, CT_DENIED, CT_ENDED, CT_REPLY, CT_TICK_BITS, CtCounts,
+    CtEntry, CtRow, CtState, CtStatus, NAME_SERVICE, Tuple, ZONE_NODE,
 };
 use skep_logic::{snat_range, ticks_left};
 
@@ -74,10 +74,9 @@ impl ConnectionRow {
         match (target.parse::<IpAddr>(), target.parse::<SocketAddr>()) {
             (Ok(address), _) => ends.any(|end| end.ip() == address),
             (_, Ok(wanted)) => ends.any(|end| *end == wanted),
-            _ => self
-                .service
-                .strip_prefix(target)
-                .is_some_and(|rest| !target.is_empty() && (rest.is_empty() || rest.starts_with([':', ' ']))),
+            _ => self.service.strip_prefix(target).is_some_and(|rest| {
+                !target.is_empty() && (rest.is_empty() || rest.starts_with([':', ' ']))
+            }),
         }
     }
 }
@@ -95,9 +94,14 @@ impl Inspector {
     ///
     /// # Errors
     /// A map cannot be read.
-    pub fn find_connections(&self, is_wanted: impl Fn(&ConnectionRow) -> bool) -> Result<Vec<ConnectionRow>, Error> {
+    pub fn find_connections(
+        &self,
+        is_wanted: impl Fn(&ConnectionRow) -> bool,
+    ) -> Result<Vec<ConnectionRow>, Error> {
         let mut rows = Vec::new();
-        self.scan_connections(0, usize::MAX, |row| rows.extend(Some(row).filter(&is_wanted)))?;
+        self.scan_connections(0, usize::MAX, |row| {
+            rows.extend(Some(row).filter(&is_wanted))
+        })?;
         rows.sort_unstable_by_key(|row| (row.before[1], row.before[0]));
         Ok(rows)
     }
@@ -115,19 +119,31 @@ impl Inspector {
     ) -> Result<Option<u32>, Error> {
         let names = self.names(NAME_SERVICE)?;
         let ends = |it: &Tuple| {
-            [(it.src, it.src_port), (it.dst, it.dst_port)].map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
+            [(it.src, it.src_port), (it.dst, it.dst_port)]
+                .map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
         };
         self.visit_buckets(bucket, count, |row, entry, left| {
             visit(ConnectionRow {
                 proto: row.original.proto,
                 before: ends(&row.original),
                 after: ends(&entry.to),
-                kind: if row.original.zone == ZONE_NODE { "node-policy" } else { entry.kind.name() },
+                kind: if row.original.zone == ZONE_NODE {
+                    "node-policy"
+                } else {
+                    entry.kind.name()
+                },
                 service: match entry.service {
                     0 => String::new(),
-                    id => names.get(&id).cloned().unwrap_or_else(|| format!("id {id}")),
+                    id => names
+                        .get(&id)
+                        .cloned()
+                        .unwrap_or_else(|| format!("id {id}")),
                 },
-                state: if row.status.flags & CT_ENDED == 0 { row.status.state.name() } else { "ended" },
+                state: if row.status.flags & CT_ENDED == 0 {
+                    row.status.state.name()
+                } else {
+                    "ended"
+                },
                 verdict: match row.verdict & (CT_ALLOWED | CT_DENIED) {
                     CT_ALLOWED => "allowed",
                     CT_DENIED => "denied",
@@ -144,9 +160,17 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn connection_counts(&self) -> Result<ConnectionCounts, Error> {
-        let both = MappedRows::<CtCounts>::open(&self.pins, &CT_COUNTS, false)?.get(0).map(|it| [it.charged, it.used]);
-        let [open, used] = both.unwrap_or_default().map(|count| count.max(0).cast_unsigned());
-        Ok(ConnectionCounts { open, used, rows: self.config()?.ct_rows })
+        let both = MappedRows::<CtCounts>::open(&self.pins, &CT_COUNTS, false)?
+            .get(0)
+            .map(|it| [it.charged, it.used]);
+        let [open, used] = both
+            .unwrap_or_default()
+            .map(|count| count.max(0).cast_unsigned());
+        Ok(ConnectionCounts {
+            open,
+            used,
+            rows: self.config()?.ct_rows,
+        })
     }
 
     /// The SNAT ports in use towards each destination, the fullest first.
@@ -154,12 +178,21 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn snat_ports(&self) -> Result<Vec<SnatPorts>, Error> {
-        let (config, mut used) = (self.config()?, HashMap::<_, u32>::new());
+        let config = self.config()?;
+        let mut used = HashMap::<_, u32>::new();
         self.visit_connections(|row, CtEntry { to, kind, .. }, _| {
             let (first, last) = snat_range(&config, *kind);
             // A flow that keeps its client's address shares no ports with others.
             if to.src != row.original.src && (first..=last).contains(&to.src_port.get()) {
-                *used.entry((Tuple { src_port: Be16::new(0), ..*to }, u32::from(last - first) + 1)).or_default() += 1;
+                *used
+                    .entry((
+                        Tuple {
+                            src_port: Be16::new(0),
+                            ..*to
+                        },
+                        u32::from(last - first) + 1,
+                    ))
+                    .or_default() += 1;
             }
         })?;
         let row = |((to, max), used): ((Tuple, _), _)| SnatPorts {
@@ -169,12 +202,19 @@ impl Inspector {
             max,
         };
         let mut all: Vec<_> = used.into_iter().map(row).collect();
-        all.sort_by(|a, b| b.pressure().total_cmp(&a.pressure()).then(a.destination.cmp(&b.destination)));
+        all.sort_by(|a, b| {
+            b.pressure()
+                .total_cmp(&a.pressure())
+                .then(a.destination.cmp(&b.destination))
+        });
         Ok(all)
     }
 
     /// Calls `visit` with each connection's row, the entry of its client, and its remaining ticks.
-    pub(crate) fn visit_connections(&self, visit: impl FnMut(&CtRow, &CtEntry, u32)) -> Result<(), Error> {
+    pub(crate) fn visit_connections(
+        &self,
+        visit: impl FnMut(&CtRow, &CtEntry, u32),
+    ) -> Result<(), Error> {
         self.visit_buckets(0, usize::MAX, visit).map(drop)
     }
 
@@ -192,8 +232,11 @@ impl Inspector {
         if used > rows.len() / 4 {
             rows.populate();
         }
-        let (timeouts, now) = (self.config()?.ct_timeouts, ticks(now_ns()));
-        let mut cursor = Some(std::array::from_fn(|at| first.to_ne_bytes().get(at).copied().unwrap_or(0)));
+        let timeouts = self.config()?.ct_timeouts;
+        let now = ticks(now_ns());
+        let mut cursor = Some(std::array::from_fn(|at| {
+            first.to_ne_bytes().get(at).copied().unwrap_or(0)
+        }));
         while count > 0 {
             let (mut batch, is_last) = self.maps.ct_index.next_batch(&mut cursor)?;
             batch.retain(|(_, entry)| entry.flags & CT_REPLY == 0);
@@ -211,7 +254,9 @@ impl Inspector {
             }
             count = count.saturating_sub(batch.len());
         }
-        Ok(cursor.and_then(|cursor| cursor.first_chunk().copied()).map(u32::from_ne_bytes))
+        Ok(cursor
+            .and_then(|cursor| cursor.first_chunk().copied())
+            .map(u32::from_ne_bytes))
     }
 }
 

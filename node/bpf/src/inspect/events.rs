@@ -31,7 +31,11 @@ impl std::fmt::Debug for FlowEvents {
 impl FlowEvents {
     /// The next event, if there is one. Programs do not wake the reader.
     pub fn next_event(&mut self) -> Option<FlowEvent> {
-        self.reports.lock().events.pop_front().or_else(|| next_item(&mut self.ring))
+        self.reports
+            .lock()
+            .events
+            .pop_front()
+            .or_else(|| next_item(&mut self.ring))
     }
 
     /// The daemon's own events that were lost since the last call.
@@ -42,8 +46,12 @@ impl FlowEvents {
 
 pub(crate) fn open_ring(pins: &Pins, spec: &MapSpec) -> Result<RingBuf<MapData>, Error> {
     let what = || format!("open ring buffer {}", spec.name);
-    let data = MapData::from_fd(pins.require_map(spec)?).map_err(std::io::Error::other).context(what)?;
-    RingBuf::try_from(Map::RingBuf(data)).map_err(std::io::Error::other).context(what)
+    let data = MapData::from_fd(pins.require_map(spec)?)
+        .map_err(std::io::Error::other)
+        .context(what)?;
+    RingBuf::try_from(Map::RingBuf(data))
+        .map_err(std::io::Error::other)
+        .context(what)
 }
 
 pub(crate) fn next_item<T: Pod>(ring: &mut RingBuf<MapData>) -> Option<T> {
@@ -58,7 +66,10 @@ impl Inspector {
     /// # Errors
     /// The map cannot be read.
     pub fn service_name(&self, id: u32) -> Result<Option<String>, Error> {
-        let name = self.maps.names.get(&NameKey { kind: NAME_SERVICE, id })?;
+        let name = self.maps.names.get(&NameKey {
+            kind: NAME_SERVICE,
+            id,
+        })?;
         Ok(name.map(|name| port_name(name.as_str()).to_owned()))
     }
 
@@ -69,9 +80,15 @@ impl Inspector {
     pub fn service_ids(&self, service: &str) -> Result<Vec<u32>, Error> {
         let is_named = |name: &str| {
             let name = port_name(name);
-            name == service || name.rsplit_once(':').is_some_and(|(name, _)| name == service)
+            name == service
+                || name
+                    .rsplit_once(':')
+                    .is_some_and(|(name, _)| name == service)
         };
-        let names = self.names(NAME_SERVICE)?.into_iter().filter(|(_, name)| is_named(name));
+        let names = self
+            .names(NAME_SERVICE)?
+            .into_iter()
+            .filter(|(_, name)| is_named(name));
         let mut ids: Vec<u32> = names.map(|(id, _)| id).collect();
         ids.sort_unstable();
         Ok(ids)
@@ -82,8 +99,13 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn pod_name(&self, address: IpAddr) -> Result<Option<String>, Error> {
-        let Some(endpoint) = self.maps.endpoints.get(&Ip::from(address))? else { return Ok(None) };
-        let name = self.maps.names.get(&NameKey { kind: NAME_ENDPOINT, id: endpoint.id })?;
+        let Some(endpoint) = self.maps.endpoints.get(&Ip::from(address))? else {
+            return Ok(None);
+        };
+        let name = self.maps.names.get(&NameKey {
+            kind: NAME_ENDPOINT,
+            id: endpoint.id,
+        })?;
         Ok(name.map(|name| name.as_str().to_owned()))
     }
 
@@ -94,7 +116,10 @@ impl Inspector {
     pub fn own_netns(&self, v4: bool) -> Result<(u64, Option<IpAddr>), Error> {
         let config = self.maps.config.get(&0)?.unwrap_or_default();
         let address = if v4 { config.node_v4 } else { config.node_v6 };
-        Ok((config.netns_cookie, (!address.is_none()).then(|| address.into())))
+        Ok((
+            config.netns_cookie,
+            (!address.is_none()).then(|| address.into()),
+        ))
     }
 }
 

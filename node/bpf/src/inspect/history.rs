@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skep_abi::{
-    FLOW_FORWARDED, FlowEvent, FlowWatch, Ip, NODE_OWN, PROTO_SCTP, PROTO_TCP, PROTO_UDP, PrefixKey, RECENT,
-    RECENT_GAP_ROW, RECENT_RATES, REMOTE_PODS, Recent, RecentKey, SvcKey,
+    FLOW_FORWARDED, FlowEvent, FlowWatch, Ip, NODE_OWN, PROTO_SCTP, PROTO_TCP, PROTO_UDP,
+    PrefixKey, RECENT, RECENT_GAP_ROW, RECENT_RATES, REMOTE_PODS, Recent, RecentKey, SvcKey,
 };
 use skep_netmodel::{Connection, Observed, Owner};
 
@@ -33,11 +33,34 @@ impl Inspector {
     ///
     /// # Errors
     /// The map cannot be read.
-    pub fn recent_flows(&self, since: Duration, watch: &FlowWatch) -> Result<Vec<(FlowEvent, u32)>, Error> {
+    pub fn recent_flows(
+        &self,
+        since: Duration,
+        watch: &FlowWatch,
+    ) -> Result<Vec<(FlowEvent, u32)>, Error> {
         let table = Table::<RecentKey, Recent>::new(self.pins.require_map(&RECENT)?, RECENT);
-        let (now, of_any_service) = (now_ns(), FlowWatch { services: Default::default(), ..*watch });
-        let event = |(key, Recent { time_ns, count, service }): (RecentKey, Recent)| {
-            let RecentKey { src, dst, netns, reason, port: dst_port, proto, verdict } = key;
+        let now = now_ns();
+        let of_any_service = FlowWatch {
+            services: Default::default(),
+            ..*watch
+        };
+        let event = |(
+            key,
+            Recent {
+                time_ns,
+                count,
+                service,
+            },
+        ): (RecentKey, Recent)| {
+            let RecentKey {
+                src,
+                dst,
+                netns,
+                reason,
+                port: dst_port,
+                proto,
+                verdict,
+            } = key;
             (
                 FlowEvent {
                     time_ns,
@@ -56,9 +79,21 @@ impl Inspector {
         };
         let is_wanted = |(event, _): &(FlowEvent, u32)| {
             Duration::from_nanos(now.saturating_sub(event.time_ns)) <= since
-                && skep_logic::is_wanted(if event.service == 0 { &of_any_service } else { watch }, event)
+                && skep_logic::is_wanted(
+                    if event.service == 0 {
+                        &of_any_service
+                    } else {
+                        watch
+                    },
+                    event,
+                )
         };
-        let mut events: Vec<_> = table.dump()?.into_iter().map(event).filter(is_wanted).collect();
+        let mut events: Vec<_> = table
+            .dump()?
+            .into_iter()
+            .map(event)
+            .filter(is_wanted)
+            .collect();
         events.sort_by_key(|(event, _)| event.time_ns);
         Ok(events)
     }
@@ -70,28 +105,64 @@ impl Inspector {
     ///
     /// # Errors
     /// A map or the sockets cannot be read.
-    pub fn observed(&self, since: Duration, pods: &[PathBuf], has_node: bool) -> Result<Observed, Error> {
-        let (now, forwarded) = (now_ns(), FlowWatch { verdicts: FLOW_FORWARDED.into(), ..FlowWatch::default() });
+    pub fn observed(
+        &self,
+        since: Duration,
+        pods: &[PathBuf],
+        has_node: bool,
+    ) -> Result<Observed, Error> {
+        let now = now_ns();
+        let forwarded = FlowWatch {
+            verdicts: FLOW_FORWARDED.into(),
+            ..FlowWatch::default()
+        };
         let mut ages = BTreeMap::<Tuple, Option<u32>>::new();
         for (event, _) in self.recent_flows(since, &forwarded)? {
-            let (to, age) = ((IpAddr::from(event.dst), event.dst_port.get()), now.saturating_sub(event.time_ns));
-            ages.insert((event.src.into(), to.into(), event.proto), Some(Duration::from_nanos(age).as_secs() as u32));
+            let to = (IpAddr::from(event.dst), event.dst_port.get());
+            let age = now.saturating_sub(event.time_ns);
+            ages.insert(
+                (event.src.into(), to.into(), event.proto),
+                Some(Duration::from_nanos(age).as_secs() as u32),
+            );
         }
         let (open, frontends) = self.open_tuples(pods, has_node)?;
         let room = OBSERVED_MAX.saturating_sub(ages.len());
-        let gap = Table::<u32, u32>::new(self.pins.require_map(&RECENT_RATES)?, RECENT_RATES).get(&RECENT_GAP_ROW)?;
+        let gap = Table::<u32, u32>::new(self.pins.require_map(&RECENT_RATES)?, RECENT_RATES)
+            .get(&RECENT_GAP_ROW)?;
         let begin = Duration::from_nanos(now).saturating_sub(since);
         let has_gaps = Duration::from_mins(gap.unwrap_or(0).into()) > begin;
         // The kernel begins to evict entries before the map is full.
-        let kept = self.recent_flows(since, &FlowWatch { verdicts: !0, ..forwarded })?.len();
-        let is_partial = has_gaps || kept > RECENT.entries as usize / 8 * 7 || open.len() + frontends.len() > room;
-        ages.extend(open.into_iter().chain(frontends.iter().copied()).take(room).map(|tuple| (tuple, None)));
+        let kept = self
+            .recent_flows(
+                since,
+                &FlowWatch {
+                    verdicts: !0,
+                    ..forwarded
+                },
+            )?
+            .len();
+        let is_partial = has_gaps
+            || kept > RECENT.entries as usize / 8 * 7
+            || open.len() + frontends.len() > room;
+        ages.extend(
+            open.into_iter()
+                .chain(frontends.iter().copied())
+                .take(room)
+                .map(|tuple| (tuple, None)),
+        );
         let mut connections = Vec::new();
         for (tuple @ (from, to, proto), age_s) in ages {
-            let (source, is_frontend) = (self.owner(from)?, frontends.binary_search(&tuple).is_ok());
-            let destination = if is_frontend { Owner::Node } else { self.owner(to.ip())? };
+            let source = self.owner(from)?;
+            let is_frontend = frontends.binary_search(&tuple).is_ok();
+            let destination = if is_frontend {
+                Owner::Node
+            } else {
+                self.owner(to.ip())?
+            };
             let is_internal = destination != Owner::Pod && destination != Owner::Other;
-            if from == to.ip() || source == Owner::Node && (is_internal || self.is_local_pod(to.ip().into())?) {
+            if from == to.ip()
+                || source == Owner::Node && (is_internal || self.is_local_pod(to.ip().into())?)
+            {
                 continue;
             }
             let protocol = match proto {
@@ -100,34 +171,77 @@ impl Inspector {
                 PROTO_SCTP => "SCTP",
                 _ => continue,
             };
-            let (port, protocol, domain) = (to.port(), protocol.to_owned(), self.resolved_name(from, to.ip())?);
-            let (source, destination) = ((source, from), (destination, to.ip()));
-            connections.push(Connection { source, destination, port, protocol, age_s, domain });
+            let port = to.port();
+            let protocol = protocol.to_owned();
+            let domain = self.resolved_name(from, to.ip())?;
+            let source = (source, from);
+            let destination = (destination, to.ip());
+            connections.push(Connection {
+                source,
+                destination,
+                port,
+                protocol,
+                age_s,
+                domain,
+            });
         }
-        Ok(Observed { connections, is_partial })
+        Ok(Observed {
+            connections,
+            is_partial,
+        })
     }
 
     /// The open TCP connections of sockets, and those from other hosts to frontends. Both sorted.
-    fn open_tuples(&self, pods: &[PathBuf], has_node: bool) -> Result<(Vec<Tuple>, Vec<Tuple>), Error> {
+    fn open_tuples(
+        &self,
+        pods: &[PathBuf],
+        has_node: bool,
+    ) -> Result<(Vec<Tuple>, Vec<Tuple>), Error> {
         let what = || "list sockets".to_owned();
-        let mut sockets = if has_node { tcp_connections().context(what)? } else { Vec::new() };
+        let mut sockets = if has_node {
+            tcp_connections().context(what)?
+        } else {
+            Vec::new()
+        };
         for netns in pods {
-            sockets.extend(in_netns(netns, tcp_connections).transpose().context(what)?.unwrap_or_default());
+            sockets.extend(
+                in_netns(netns, tcp_connections)
+                    .transpose()
+                    .context(what)?
+                    .unwrap_or_default(),
+            );
         }
-        let (mut backends, mut frontends) = (HashMap::new(), Vec::new());
-        for row in self.connections()?.into_iter().filter(|row| !row.service.is_empty()) {
+        let mut backends = HashMap::new();
+        let mut frontends = Vec::new();
+        for row in self
+            .connections()?
+            .into_iter()
+            .filter(|row| !row.service.is_empty())
+        {
             let [from, to] = row.before;
             if self.maps.endpoints.get(&from.ip().into())?.is_some() {
                 backends.insert(row.before, row.after[1]);
-            } else if has_node && matches!(row.state, "established" | "one-way" | "replied" | "stream" | "unreplied") {
+            } else if has_node
+                && matches!(
+                    row.state,
+                    "established" | "one-way" | "replied" | "stream" | "unreplied"
+                )
+            {
                 frontends.push((from.ip(), to, row.proto));
             }
         }
         let mut open = Vec::new();
         // A socket whose packets are translated has the Service as its peer.
-        for ends @ [from, to] in sockets.into_iter().filter(|[from, _]| !from.ip().is_loopback()) {
+        for ends @ [from, to] in sockets
+            .into_iter()
+            .filter(|[from, _]| !from.ip().is_loopback())
+        {
             let to = backends.get(&ends).copied().unwrap_or(to);
-            if self.maps.services.get(&SvcKey::address(to.ip().into()))?.is_none()
+            if self
+                .maps
+                .services
+                .get(&SvcKey::address(to.ip().into()))?
+                .is_none()
                 || self.owner(to.ip())? != Owner::Other
             {
                 open.push((from.ip(), to, PROTO_TCP));
@@ -145,13 +259,16 @@ impl Inspector {
         let maps = &self.maps;
         Ok(match maps.ipcache.get(&PrefixKey { bits: 128, addr })? {
             _ if maps.endpoints.get(&addr)?.is_some() => true,
-            Some(remote) if remote.flags & REMOTE_PODS != 0 => maps.node_addresses.get(&remote.node)? == Some(NODE_OWN),
+            Some(remote) if remote.flags & REMOTE_PODS != 0 => {
+                maps.node_addresses.get(&remote.node)? == Some(NODE_OWN)
+            }
             _ => false,
         })
     }
 
     fn owner(&self, address: IpAddr) -> Result<Owner, Error> {
-        let (maps, addr) = (&self.maps, Ip::from(address));
+        let maps = &self.maps;
+        let addr = Ip::from(address);
         Ok(match maps.ipcache.get(&PrefixKey { bits: 128, addr })? {
             Some(remote) if remote.flags & REMOTE_PODS != 0 => Owner::Pod,
             _ if maps.node_addresses.get(&addr)? == Some(NODE_OWN) => Owner::Node,

@@ -15,8 +15,8 @@ use crate::kernel::clsact::Clsact;
 use crate::kernel::probe::has_tcx;
 use crate::kernel::sys;
 use crate::loader::attach::{
-    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WAIT, AT_WIREGUARD, TCX_EGRESS, TCX_INGRESS,
-    interface_name, l3_interfaces, link_info, wireguard_interfaces,
+    AT_CGROUP, AT_L3_UPLINK, AT_OVERLAY, AT_POD, AT_UPLINK, AT_WAIT, AT_WIREGUARD, TCX_EGRESS,
+    TCX_INGRESS, interface_name, l3_interfaces, link_info, wireguard_interfaces,
 };
 use crate::{Error, Inspector};
 
@@ -39,7 +39,9 @@ impl Inspector {
     pub(crate) fn hook(&self, pin: &str, ifindex: u32, attach_type: u32) -> Result<Hook, Error> {
         let what = || format!("inspect the programs of interface {ifindex}");
         let pinned = self.pinned_program(pin).context(what)?;
-        let chain = AT_L3_UPLINK.iter().map(|(prefix, ..)| self.pinned_program(&format!("{prefix}{ifindex}")));
+        let chain = AT_L3_UPLINK
+            .iter()
+            .map(|(prefix, ..)| self.pinned_program(&format!("{prefix}{ifindex}")));
         let chain: Vec<u32> = chain.collect::<io::Result<_>>().context(what)?;
         let mut hook = Hook::default();
         let ids = if self.pins.link(pin).is_symlink() || !has_tcx() {
@@ -48,7 +50,9 @@ impl Inspector {
             sys::programs_at(ifindex, attach_type)
         };
         for id in ids.context(what)? {
-            let Some(info) = program_info(id).context(what)? else { continue };
+            let Some(info) = program_info(id).context(what)? else {
+                continue;
+            };
             if id == pinned {
                 hook.own = Some(info.tag);
             }
@@ -56,7 +60,11 @@ impl Inspector {
                 continue;
             }
             let text = program_text(id, &info);
-            if hook.own.is_none() { hook.before.push(text) } else { hook.after.push(text) }
+            if hook.own.is_none() {
+                hook.before.push(text)
+            } else {
+                hook.after.push(text)
+            }
         }
         Ok(hook)
     }
@@ -70,9 +78,14 @@ impl Inspector {
     pub(crate) fn is_at_sockets(&self, program: &str) -> Result<bool, Error> {
         let path = self.pins.link(&format!("cgroup_{program}"));
         let what = || format!("inspect {}", path.display());
-        let Some(link) = sys::open_pin(&path).context(what)? else { return Ok(false) };
+        let Some(link) = sys::open_pin(&path).context(what)? else {
+            return Ok(false);
+        };
         // A detached link has no target.
-        Ok(sys::info::<sys::LinkInfo>(link.as_fd()).context(what)?.target != 0)
+        Ok(sys::info::<sys::LinkInfo>(link.as_fd())
+            .context(what)?
+            .target
+            != 0)
     }
 
     /// Third-party programs at our socket hooks for `cgroup`, including those attached to its
@@ -86,17 +99,34 @@ impl Inspector {
 
     /// Third-party programs at the socket hooks and external interfaces, as `NAME at HOOK`.
     pub(crate) fn other_programs(&self, cgroup: &Path) -> Result<Vec<String>, Error> {
-        let mut found: Vec<_> = self.others_at_sockets(cgroup)?.into_iter().map(|it| (it.actual, it.key)).collect();
+        let mut found: Vec<_> = self
+            .others_at_sockets(cgroup)?
+            .into_iter()
+            .map(|it| (it.actual, it.key))
+            .collect();
         for (ifindex, (interface, hooks)) in self.interfaces_with_programs(0)? {
             for &(prefix, _, attach_type) in hooks {
                 // The interface may be gone, or have no qdisc for programs yet.
-                let hook = self.hook(&format!("{prefix}{ifindex}"), ifindex, attach_type).unwrap_or_default();
-                found.extend(hook.before.into_iter().chain(hook.after).map(|other| (other, interface.clone())));
+                let hook = self
+                    .hook(&format!("{prefix}{ifindex}"), ifindex, attach_type)
+                    .unwrap_or_default();
+                found.extend(
+                    hook.before
+                        .into_iter()
+                        .chain(hook.after)
+                        .map(|other| (other, interface.clone())),
+                );
             }
         }
-        let text =
-            |(program, hook): &(String, String)| format!("{} at {hook}", program.split(' ').next().unwrap_or(""));
-        Ok(found.iter().map(text).collect::<std::collections::BTreeSet<_>>().into_iter().collect())
+        let text = |(program, hook): &(String, String)| {
+            format!("{} at {hook}", program.split(' ').next().unwrap_or(""))
+        };
+        Ok(found
+            .iter()
+            .map(text)
+            .collect::<std::collections::BTreeSet<_>>()
+            .into_iter()
+            .collect())
     }
 
     fn others_at_sockets(&self, cgroup: &Path) -> Result<Vec<Difference>, Error> {
@@ -104,12 +134,18 @@ impl Inspector {
         let dir = File::open(cgroup).context(what)?;
         let mut found = Vec::new();
         for (program, attach_type) in AT_CGROUP {
-            let own = self.pinned_program(&format!("cgroup_{program}")).context(what)?;
+            let own = self
+                .pinned_program(&format!("cgroup_{program}"))
+                .context(what)?;
             for id in sys::programs_of_sockets(dir.as_fd(), attach_type).context(what)? {
                 if id != own
                     && let Some(info) = program_info(id).context(what)?
                 {
-                    found.push(difference(format!("cgroup {program}"), "", &program_text(id, &info)));
+                    found.push(difference(
+                        format!("cgroup {program}"),
+                        "",
+                        &program_text(id, &info),
+                    ));
                 }
             }
         }
@@ -136,14 +172,30 @@ impl Inspector {
         let config = self.config()?;
         for (ifindex, (place, hooks)) in self.interfaces_with_programs(config.overlay)? {
             let is_shared = config.flags & CONFIG_FOREIGN != 0
-                || self.maps.interfaces.get(&ifindex)?.is_some_and(|interface| interface.is_secondary != 0);
+                || self
+                    .maps
+                    .interfaces
+                    .get(&ifindex)?
+                    .is_some_and(|interface| interface.is_secondary != 0);
             for &(prefix, program, attach_type) in hooks {
-                let pin = if ifindex == config.overlay { prefix.to_owned() } else { format!("{prefix}{ifindex}") };
+                let pin = if ifindex == config.overlay {
+                    prefix.to_owned()
+                } else {
+                    format!("{prefix}{ifindex}")
+                };
                 let hook = match self.hook(&pin, ifindex, attach_type) {
-                    Err(Error::Sys { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => Hook::default(),
+                    Err(Error::Sys { source, .. })
+                        if source.raw_os_error() == Some(libc::ENODEV) =>
+                    {
+                        Hook::default()
+                    }
                     hook => hook?,
                 };
-                let direction = if attach_type == TCX_INGRESS { "ingress" } else { "egress" };
+                let direction = if attach_type == TCX_INGRESS {
+                    "ingress"
+                } else {
+                    "egress"
+                };
                 let key = format!("tc {direction} {place}");
                 if hook.own.is_none() {
                     found.push(difference(key.clone(), program, ""));
@@ -157,16 +209,38 @@ impl Inspector {
     }
 
     /// The interfaces that should have programs, with their names and those programs.
-    fn interfaces_with_programs(&self, overlay: u32) -> Result<BTreeMap<u32, (String, Expected)>, Error> {
-        let pods = self.endpoints()?.into_iter().map(|row| (row.ifindex, (row.pod, &AT_POD[..])));
+    fn interfaces_with_programs(
+        &self,
+        overlay: u32,
+    ) -> Result<BTreeMap<u32, (String, Expected)>, Error> {
+        let pods = self
+            .endpoints()?
+            .into_iter()
+            .map(|row| (row.ifindex, (row.pod, &AT_POD[..])));
         let l3_interfaces = l3_interfaces()?;
-        let expected = |ifindex| if l3_interfaces.contains(&ifindex) { &AT_L3_UPLINK[..] } else { &AT_UPLINK[..] };
-        let uplinks = self.maps.interfaces.dump()?.into_iter().map(|(ifindex, _)| (ifindex, expected(ifindex)));
+        let expected = |ifindex| {
+            if l3_interfaces.contains(&ifindex) {
+                &AT_L3_UPLINK[..]
+            } else {
+                &AT_UPLINK[..]
+            }
+        };
+        let uplinks = self
+            .maps
+            .interfaces
+            .dump()?
+            .into_iter()
+            .map(|(ifindex, _)| (ifindex, expected(ifindex)));
         let interfaces = uplinks.chain((overlay != 0).then_some((overlay, &AT_OVERLAY[..])));
-        let interfaces =
-            interfaces.chain(wireguard_interfaces().into_iter().map(|ifindex| (ifindex, &AT_WIREGUARD[..])));
+        let interfaces = interfaces.chain(
+            wireguard_interfaces()
+                .into_iter()
+                .map(|ifindex| (ifindex, &AT_WIREGUARD[..])),
+        );
         let interfaces = interfaces.chain(wait_interface().map(|ifindex| (ifindex, &AT_WAIT[..])));
-        Ok(pods.chain(interfaces.map(|(ifindex, hooks)| (ifindex, (interface_name(ifindex), hooks)))).collect())
+        Ok(pods
+            .chain(interfaces.map(|(ifindex, hooks)| (ifindex, (interface_name(ifindex), hooks))))
+            .collect())
     }
 }
 
@@ -180,7 +254,11 @@ pub(crate) fn program_info(id: u32) -> io::Result<Option<sys::ProgInfo>> {
 
 /// `NAME (id ID)`
 fn program_text(id: u32, info: &sys::ProgInfo) -> String {
-    let name = info.name.split(|&byte| byte == 0).next().unwrap_or_default();
+    let name = info
+        .name
+        .split(|&byte| byte == 0)
+        .next()
+        .unwrap_or_default();
     format!("{} (id {id})", String::from_utf8_lossy(name))
 }
 
@@ -189,10 +267,21 @@ pub(crate) fn place(program: &str, ifindex: u32, overlay: u32) -> (String, u32) 
     if ifindex == overlay {
         return ("overlay_ingress".to_owned(), TCX_INGRESS);
     }
-    let found = AT_POD.iter().chain(&AT_UPLINK).find(|(_, name, _)| *name == program);
-    found.map_or_else(|| (String::new(), TCX_EGRESS), |(prefix, _, kind)| (format!("{prefix}{ifindex}"), *kind))
+    let found = AT_POD
+        .iter()
+        .chain(&AT_UPLINK)
+        .find(|(_, name, _)| *name == program);
+    found.map_or_else(
+        || (String::new(), TCX_EGRESS),
+        |(prefix, _, kind)| (format!("{prefix}{ifindex}"), *kind),
+    )
 }
 
 fn difference(key: String, desired: &str, actual: &str) -> Difference {
-    Difference { table: "PROGRAMS", key, desired: desired.to_owned(), actual: actual.to_owned() }
+    Difference {
+        table: "PROGRAMS",
+        key,
+        desired: desired.to_owned(),
+        actual: actual.to_owned(),
+    }
 }

@@ -26,18 +26,31 @@ impl Inspector {
             Err(cause) => return Ok(KernelDrops::Untraced(cause)),
         };
         let Some(layout) = self.pins.open_map(&KERNEL_LAYOUT)? else {
-            return Ok(KernelDrops::Untraced("the node runs an older version of Skep"));
+            return Ok(KernelDrops::Untraced(
+                "the node runs an older version of Skep",
+            ));
         };
-        if Table::<u32, KernelLayout>::new(layout, KERNEL_LAYOUT).get(&0)? == Some(KernelLayout::default()) {
-            return Ok(KernelDrops::Untraced("the kernel does not allow tracing; see the node's log"));
+        if Table::<u32, KernelLayout>::new(layout, KERNEL_LAYOUT).get(&0)?
+            == Some(KernelLayout::default())
+        {
+            return Ok(KernelDrops::Untraced(
+                "the kernel does not allow tracing; see the node's log",
+            ));
         }
         let table = Table::<u32, Counter>::new(self.pins.require_map(&KERNEL_DROPS)?, KERNEL_DROPS);
-        let (cpus, mut rows) = (possible_cpus()?, Vec::new());
+        let cpus = possible_cpus()?;
+        let mut rows = Vec::new();
         for (row, name) in names {
             let per_cpu = table.per_cpu(*row, cpus)?;
             let packets = per_cpu.iter().map(|counter| counter.packets).sum();
             if packets != 0 {
-                rows.push((name.as_str(), Counter { packets, bytes: per_cpu.iter().map(|it| it.bytes).sum() }));
+                rows.push((
+                    name.as_str(),
+                    Counter {
+                        packets,
+                        bytes: per_cpu.iter().map(|it| it.bytes).sum(),
+                    },
+                ));
             }
         }
         Ok(KernelDrops::Traced(rows))

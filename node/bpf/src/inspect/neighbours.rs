@@ -21,6 +21,10 @@ impl Inspector {
     pub(crate) fn require_node_netns(&self) -> Result<(), Error> {
         let own = probe::netns_cookie()?;
         let config = self.maps.config.get(&0)?.unwrap_or_default();
-        if config.netns_cookie == own { Ok(()) } else { Err(Error::OtherNetns) }
+        if config.netns_cookie == own {
+            Ok(())
+        } else {
+            Err(Error::OtherNetns)
+        }
     }
 }

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use skep_abi::{
-    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, Be16, BlockKey, BlockPrefix, EP_EGRESS, EP_INGRESS, Ip, Metric,
-    NAME_POLICY, NODE_OWN, NameKey, PEER_ANY_POD, PEER_ANYONE, PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT,
-    POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS, PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, REMOTE_NODE,
-    REMOTE_PODS, SUBJECT_NODE,
+    ACTION_DENY, BLOCK_BITS_OWNER, BLOCK_OF_CLUSTER, Be16, BlockKey, BlockPrefix, EP_EGRESS,
+    EP_INGRESS, Ip, Metric, NAME_POLICY, NODE_OWN, NameKey, PEER_ANY_POD, PEER_ANYONE,
+    PEER_OTHER_NODES, PEER_UNKNOWN_POD, POLICY_AUDIT, POLICY_BITS, POLICY_EGRESS, POLICY_INGRESS,
+    PolicyKey, PolicyPrefix, PolicyRow, PolicyRule, REMOTE_NODE, REMOTE_PODS, SUBJECT_NODE,
 };
 use skep_netmodel::{PolicyState, ServiceSpec};
 use skep_tables::{
-    Difference, IdentityEntry, PolicyDump, PolicyEntry, decode_identities, decode_policy, rule_text,
-    verify_node_addresses, verify_policy, verify_services,
+    Difference, IdentityEntry, PolicyDump, PolicyEntry, decode_identities, decode_policy,
+    rule_text, verify_node_addresses, verify_policy, verify_services,
 };
 
 use crate::kernel::clock::now_s;
@@ -29,10 +29,18 @@ impl Inspector {
     pub fn policy_ids(&self) -> Result<Vec<(u32, String)>, Error> {
         let names = self.names(NAME_POLICY)?;
         // `RESOLVED` outlives the patterns, whose ids must not come to mean something else.
-        let used: BTreeSet<u32> =
-            self.maps.resolved.dump()?.into_iter().flat_map(|(_, value)| value.patterns).collect();
-        let retired: Vec<_> =
-            used.into_iter().filter(|id| *id != 0 && !names.contains_key(id)).map(|id| (id, String::new())).collect();
+        let used: BTreeSet<u32> = self
+            .maps
+            .resolved
+            .dump()?
+            .into_iter()
+            .flat_map(|(_, value)| value.patterns)
+            .collect();
+        let retired: Vec<_> = used
+            .into_iter()
+            .filter(|id| *id != 0 && !names.contains_key(id))
+            .map(|id| (id, String::new()))
+            .collect();
         Ok(names.into_iter().chain(retired).collect())
     }
 
@@ -42,7 +50,9 @@ impl Inspector {
     /// A map cannot be read.
     pub fn policy(&self) -> Result<Vec<PolicyEntry>, Error> {
         let hits = self.maps.policy_hits.dump_per_cpu()?.into_iter();
-        let hits = hits.map(|(rule, per_cpu)| (rule, per_cpu.iter().sum())).collect();
+        let hits = hits
+            .map(|(rule, per_cpu)| (rule, per_cpu.iter().sum()))
+            .collect();
         Ok(decode_policy(&self.policy_dump()?, &hits))
     }
 
@@ -100,13 +110,25 @@ impl Inspector {
             _ => return Ok(None),
         };
         let direction = direction | if is_audit { POLICY_AUDIT } else { 0 };
-        let rows = self.matching_rows((from, to, proto), direction, is_node)?.into_iter().map(|(_, row)| row);
+        let rows = self
+            .matching_rows((from, to, proto), direction, is_node)?
+            .into_iter()
+            .map(|(_, row)| row);
         let rule = rows.fold(PolicyRow::default(), PolicyRow::merge).decider();
-        (rule.action() == ACTION_DENY).then(|| self.rule_text(rule, direction)).transpose()
+        (rule.action() == ACTION_DENY)
+            .then(|| self.rule_text(rule, direction))
+            .transpose()
     }
 
     pub(crate) fn rule_text(&self, rule: PolicyRule, direction: u8) -> Result<String, Error> {
-        let name = self.maps.names.get(&NameKey { kind: NAME_POLICY, id: rule.policy })?.unwrap_or_default();
+        let name = self
+            .maps
+            .names
+            .get(&NameKey {
+                kind: NAME_POLICY,
+                id: rule.policy,
+            })?
+            .unwrap_or_default();
         Ok(rule_text(rule, name.as_str(), direction))
     }
 
@@ -117,42 +139,92 @@ impl Inspector {
         direction: u8,
         is_node: bool,
     ) -> Result<Vec<(PolicyPrefix, PolicyRow)>, Error> {
-        let (maps, version, port) = (&self.maps, self.maps.version()?, Be16::new(to.port()));
-        let [own, addr] = if direction & POLICY_EGRESS == 0 { [to.ip(), from] } else { [from, to.ip()] }.map(Ip::from);
+        let maps = &self.maps;
+        let version = self.maps.version()?;
+        let port = Be16::new(to.port());
+        let [own, addr] = if direction & POLICY_EGRESS == 0 {
+            [to.ip(), from]
+        } else {
+            [from, to.ip()]
+        }
+        .map(Ip::from);
         let pod = maps.identities.get_at(&own, version)?;
-        let (subject, namespace) = if is_node { (SUBJECT_NODE, 0) } else { (pod.identity, pod.namespace) };
+        let (subject, namespace) = if is_node {
+            (SUBJECT_NODE, 0)
+        } else {
+            (pod.identity, pod.namespace)
+        };
         let block = |owner| {
-            maps.blocks.get_at(&BlockPrefix { bits: BLOCK_BITS_OWNER + 128, key: BlockKey { owner, addr } }, version)
+            maps.blocks.get_at(
+                &BlockPrefix {
+                    bits: BLOCK_BITS_OWNER + 128,
+                    key: BlockKey { owner, addr },
+                },
+                version,
+            )
         };
         let peer = maps.identities.get_at(&addr, version)?;
-        let mut peers = BTreeSet::from([PEER_ANYONE, peer.namespace, peer.identity, block(namespace)?]);
-        peers.insert(match maps.remote_flags(addr)? & (REMOTE_PODS | REMOTE_NODE) {
-            _ if peer.identity != 0 => PEER_ANY_POD,
-            REMOTE_PODS => PEER_UNKNOWN_POD,
-            REMOTE_NODE if maps.node_addresses.get(&addr)? != Some(NODE_OWN) => PEER_OTHER_NODES,
-            _ => PEER_ANYONE,
-        });
+        let mut peers = BTreeSet::from([
+            PEER_ANYONE,
+            peer.namespace,
+            peer.identity,
+            block(namespace)?,
+        ]);
+        peers.insert(
+            match maps.remote_flags(addr)? & (REMOTE_PODS | REMOTE_NODE) {
+                _ if peer.identity != 0 => PEER_ANY_POD,
+                REMOTE_PODS => PEER_UNKNOWN_POD,
+                REMOTE_NODE if maps.node_addresses.get(&addr)? != Some(NODE_OWN) => {
+                    PEER_OTHER_NODES
+                }
+                _ => PEER_ANYONE,
+            },
+        );
         if is_node || direction & POLICY_EGRESS != 0 {
             peers.insert(block(BLOCK_OF_CLUSTER)?);
-            peers.extend(self.resolved_by(own, addr)?.into_iter().flat_map(|value| value.patterns_at(now_s())));
+            peers.extend(
+                self.resolved_by(own, addr)?
+                    .into_iter()
+                    .flat_map(|value| value.patterns_at(now_s())),
+            );
         }
         let mut rows = Vec::new();
         for peer in peers {
-            let key = PolicyPrefix { bits: POLICY_BITS, key: PolicyKey { subject, peer, direction, proto, port } };
+            let key = PolicyPrefix {
+                bits: POLICY_BITS,
+                key: PolicyKey {
+                    subject,
+                    peer,
+                    direction,
+                    proto,
+                    port,
+                },
+            };
             rows.extend(maps.policy.get(&key)?.map(|row| (key, row.at(version))));
         }
         Ok(rows)
     }
 
     pub(crate) fn policy_dump(&self) -> Result<PolicyDump, Error> {
-        let (maps, version) = (&self.maps, self.maps.version()?);
+        let maps = &self.maps;
+        let version = self.maps.version()?;
         let peers = maps.identities.dump_at(version)?;
         let endpoints = maps.endpoints.dump()?.into_iter();
         Ok(PolicyDump {
-            names: self.names(NAME_POLICY)?.into_iter().collect::<BTreeMap<_, _>>(),
+            names: self
+                .names(NAME_POLICY)?
+                .into_iter()
+                .collect::<BTreeMap<_, _>>(),
             rows: maps.policy.dump_at(version)?.collect(),
-            peers: peers.map(|(address, peer)| (address, (peer.identity, peer.namespace))).collect(),
-            domains: maps.domains.dump()?.into_iter().map(|(name, id)| (name.as_str().to_owned(), id)).collect(),
+            peers: peers
+                .map(|(address, peer)| (address, (peer.identity, peer.namespace)))
+                .collect(),
+            domains: maps
+                .domains
+                .dump()?
+                .into_iter()
+                .map(|(name, id)| (name.as_str().to_owned(), id))
+                .collect(),
             blocks: maps.blocks.dump_at(version)?.collect(),
             node: self.config()?.node_policy(),
             endpoints: endpoints

@@ -17,28 +17,42 @@ use crate::{Error, Inspector};
 impl RawMaps for Inspector {
     fn fields(&self, map: &str) -> Result<Vec<Field>, NotListed> {
         let (spec, fields) = find(map)?;
-        let cpu = is_per_cpu(&spec).then(|| Field::word("cpu", true, spec.key_size + spec.value_size));
+        let cpu =
+            is_per_cpu(&spec).then(|| Field::word("cpu", true, spec.key_size + spec.value_size));
         Ok(fields.iter().cloned().chain(cpu).collect())
     }
 
     fn visit(&self, map: &str, each: &mut dyn FnMut(&[u8])) -> Result<usize, NotListed> {
         let (spec, fields) = find(map)?;
-        self.visit_raw(&spec, fields, each).map(|()| 0).map_err(|error| match error {
-            Error::Sys { source, .. } => NotListed::new(map, &source.to_string()),
-            other => NotListed::new(map, &other.to_string()),
-        })
+        self.visit_raw(&spec, fields, each)
+            .map(|()| 0)
+            .map_err(|error| match error {
+                Error::Sys { source, .. } => NotListed::new(map, &source.to_string()),
+                other => NotListed::new(map, &other.to_string()),
+            })
     }
 }
 
 impl Inspector {
-    fn visit_raw(&self, spec: &MapSpec, fields: &[Field], each: &mut dyn FnMut(&[u8])) -> Result<(), Error> {
-        let (map, size) = (self.pins.require_map(spec)?, spec.value_size as usize);
-        let (cpus, stride) = if is_per_cpu(spec) { (possible_cpus()?, size.next_multiple_of(8)) } else { (1, size) };
+    fn visit_raw(
+        &self,
+        spec: &MapSpec,
+        fields: &[Field],
+        each: &mut dyn FnMut(&[u8]),
+    ) -> Result<(), Error> {
+        let map = self.pins.require_map(spec)?;
+        let size = spec.value_size as usize;
+        let (cpus, stride) = if is_per_cpu(spec) {
+            (possible_cpus()?, size.next_multiple_of(8))
+        } else {
+            (1, size)
+        };
         let is_sparse = is_per_cpu(spec) || (layout::is_array(spec) && spec.entries > 1);
         let secrets: Vec<_> = fields.iter().filter(|field| field.is_secret()).collect();
         // A row of the connection table keeps its bytes when it is freed.
         let state = fields.iter().find(|field| field.kind == FieldKind::CtState);
-        let (zeros, mut entry) = (vec![0; size], Vec::new());
+        let zeros = vec![0; size];
+        let mut entry = Vec::new();
         let visit = |key: &[u8], values: &[u8]| {
             for (cpu, value) in (0_u32..).zip(values.chunks(stride)) {
                 if is_sparse && value.starts_with(&zeros) {
@@ -50,13 +64,18 @@ impl Inspector {
                 if is_per_cpu(spec) {
                     entry.extend(cpu.to_le_bytes());
                 }
-                secrets.iter().for_each(|secret| entry[secret.range()].fill(0));
-                if state.is_none_or(|state| entry[state.offset as usize] != skep_abi::CtState::FREE.0) {
+                secrets
+                    .iter()
+                    .for_each(|secret| entry[secret.range()].fill(0));
+                if state
+                    .is_none_or(|state| entry[state.offset as usize] != skep_abi::CtState::FREE.0)
+                {
                     each(&entry);
                 }
             }
         };
-        sys::visit_bytes(map.as_fd(), cpus * stride, visit).context(|| format!("list map {}", spec.name))
+        sys::visit_bytes(map.as_fd(), cpus * stride, visit)
+            .context(|| format!("list map {}", spec.name))
     }
 }
 
@@ -64,7 +83,12 @@ fn find(map: &str) -> Result<(MapSpec, &'static [Field]), NotListed> {
     let spec = MAPS.into_iter().find(|spec| spec.name == map);
     let spec = spec.ok_or_else(|| NotListed::new(map, "not found; see `skep net map list`"))?;
     let fields = layout::fields(&spec).filter(|_| spec.kind != MapKind::SkStorage);
-    let unlisted = || NotListed::new(map, &format!("the kernel does not list maps of type {}", spec.kind.name()));
+    let unlisted = || {
+        NotListed::new(
+            map,
+            &format!("the kernel does not list maps of type {}", spec.kind.name()),
+        )
+    };
     Ok((spec, fields.ok_or_else(unlisted)?))
 }
 

@@ -34,7 +34,11 @@ pub struct RemovedBackend {
 
 impl RemovedBackend {
     pub(crate) fn is_in(self, gone: &HashSet<Self>) -> bool {
-        gone.contains(&self) || gone.contains(&Self { port: Be16::new(0), ..self })
+        gone.contains(&self)
+            || gone.contains(&Self {
+                port: Be16::new(0),
+                ..self
+            })
     }
 }
 
@@ -56,13 +60,33 @@ impl Inspector {
             return Ok(0);
         }
         let mut stale = Vec::new();
-        self.visit_translated(|socket, SockOrigin { backend: addr, backend_port: port, service, .. }| {
-            if peer(&socket) == (addr, port) && (RemovedBackend { service, addr, port, proto: PROTO_TCP }).is_in(gone) {
-                stale.push(socket);
-            }
-        })?;
+        self.visit_translated(
+            |socket,
+             SockOrigin {
+                 backend: addr,
+                 backend_port: port,
+                 service,
+                 ..
+             }| {
+                if peer(&socket) == (addr, port)
+                    && (RemovedBackend {
+                        service,
+                        addr,
+                        port,
+                        proto: PROTO_TCP,
+                    })
+                    .is_in(gone)
+                {
+                    stale.push(socket);
+                }
+            },
+        )?;
         let destroy = |socket: &Socket| socket.destroy(PROTO_TCP).map(usize::from);
-        stale.iter().map(destroy).sum::<io::Result<_>>().context(|| "destroy a socket".to_owned())
+        stale
+            .iter()
+            .map(destroy)
+            .sum::<io::Result<_>>()
+            .context(|| "destroy a socket".to_owned())
     }
 
     /// The translations of the connected TCP sockets in the calling thread's network namespace.
@@ -74,9 +98,15 @@ impl Inspector {
 
     fn visit_translated(&self, mut visit: impl FnMut(Socket, SockOrigin)) -> Result<(), Error> {
         let storage = self.pins.require_map(&SOCK_ORIGIN)?;
-        let query = Query { storage: Some(storage.as_fd()), ..Query::new(PROTO_TCP, CONNECTED) };
+        let query = Query {
+            storage: Some(storage.as_fd()),
+            ..Query::new(PROTO_TCP, CONNECTED)
+        };
         let listed = query.visit(|socket| {
-            if let Some(origin) = socket.storage::<SockOrigin>().filter(|origin| origin.service != 0) {
+            if let Some(origin) = socket
+                .storage::<SockOrigin>()
+                .filter(|origin| origin.service != 0)
+            {
                 visit(socket, origin);
             }
         });
@@ -88,7 +118,13 @@ impl Inspector {
 pub(crate) fn connected_udp() -> io::Result<Vec<(UdpSocketId, (Ip, Be16))>> {
     let mut found = Vec::new();
     Query::new(PROTO_UDP, CONNECTED).visit(|socket| {
-        found.push((UdpSocketId { inode: socket.0.header.inode, cookie: socket.cookie() }, peer(&socket)));
+        found.push((
+            UdpSocketId {
+                inode: socket.0.header.inode,
+                cookie: socket.cookie(),
+            },
+            peer(&socket),
+        ));
     })?;
     Ok(found)
 }
@@ -96,11 +132,18 @@ pub(crate) fn connected_udp() -> io::Result<Vec<(UdpSocketId, (Ip, Be16))>> {
 /// The client and the server of each established TCP connection in the calling thread's network
 /// namespace. The local end is the server if a socket listens at its port.
 pub(crate) fn tcp_connections() -> io::Result<Vec<[SocketAddr; 2]>> {
-    let (mut listening, mut found) = (HashSet::new(), Vec::new());
-    Query::new(PROTO_TCP, StateFlags::LISTEN).visit(|socket| listening.extend([socket.local().port()]))?;
+    let mut listening = HashSet::new();
+    let mut found = Vec::new();
+    Query::new(PROTO_TCP, StateFlags::LISTEN)
+        .visit(|socket| listening.extend([socket.local().port()]))?;
     Query::new(PROTO_TCP, StateFlags::ESTABLISHED).visit(|socket| {
-        let (own, peer) = (socket.local(), socket.peer());
-        found.push(if listening.contains(&own.port()) { [peer, own] } else { [own, peer] });
+        let own = socket.local();
+        let peer = socket.peer();
+        found.push(if listening.contains(&own.port()) {
+            [peer, own]
+        } else {
+            [own, peer]
+        });
     })?;
     Ok(found)
 }

@@ -30,7 +30,11 @@ impl ServiceStatsRow {
     /// Its open TCP connections.
     pub fn open(&self, all: &OpenConnections) -> u64 {
         let of = |id: &u32| all.get(id).into_iter().flat_map(BTreeMap::values);
-        self.ids.iter().flat_map(of).map(|open| u64::from(open.all)).sum()
+        self.ids
+            .iter()
+            .flat_map(of)
+            .map(|open| u64::from(open.all))
+            .sum()
     }
 }
 
@@ -41,9 +45,16 @@ impl Inspector {
     /// A map cannot be read.
     pub fn service_stats(&self) -> Result<Vec<ServiceStatsRow>, Error> {
         let dump = self.dump()?;
-        let names: BTreeMap<u32, &str> = dump.names.iter().map(|(id, name)| (*id, name.as_str())).collect();
-        let ejected: BTreeMap<u32, u32> =
-            dump.frontends.iter().map(|(_, frontend)| (frontend.service, dump.ejected(frontend))).collect();
+        let names: BTreeMap<u32, &str> = dump
+            .names
+            .iter()
+            .map(|(id, name)| (*id, name.as_str()))
+            .collect();
+        let ejected: BTreeMap<u32, u32> = dump
+            .frontends
+            .iter()
+            .map(|(_, frontend)| (frontend.service, dump.ejected(frontend)))
+            .collect();
         let mut rows: BTreeMap<&str, ServiceStatsRow> = BTreeMap::new();
         let mut counted: BTreeMap<u32, _> = self.maps.stats.dump_per_cpu()?.into_iter().collect();
         for (id, _) in ejected.iter().filter(|(_, count)| **count > 0) {
@@ -59,7 +70,9 @@ impl Inspector {
                 refused: 0,
                 retransmits: 0,
                 ejected: 0,
-                latency: (0..LATENCY_BUCKETS).map(|bucket| (latency_floor_us(bucket), 0)).collect(),
+                latency: (0..LATENCY_BUCKETS)
+                    .map(|bucket| (latency_floor_us(bucket), 0))
+                    .collect(),
             });
             row.ids.push(id);
             row.ejected = row.ejected.max(ejected.get(&id).copied().unwrap_or(0));

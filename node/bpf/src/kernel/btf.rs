@@ -36,11 +36,20 @@ impl<'a> Btf<'a> {
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         bytes.strip_prefix(&MAGIC.to_ne_bytes())?;
         let header = |index| word(bytes, index).map(|value| value as usize);
-        let section = |index| bytes.get(header(1)? + header(index)?..)?.get(..header(index + 1)?);
-        let (mut rest, mut btf) = (section(2)?, Self { types: Vec::new(), strings: section(4)? });
+        let section = |index| {
+            bytes
+                .get(header(1)? + header(index)?..)?
+                .get(..header(index + 1)?)
+        };
+        let mut rest = section(2)?;
+        let mut btf = Self {
+            types: Vec::new(),
+            strings: section(4)?,
+        };
         while !rest.is_empty() {
             let info = word(rest, 1)?;
-            let (kind, count) = (info >> 24 & 0x1f, (info & 0xffff) as usize);
+            let kind = info >> 24 & 0x1f;
+            let count = (info & 0xffff) as usize;
             let words = match kind {
                 INT | VAR | DECL_TAG => 1,
                 ARRAY => 3,
@@ -51,7 +60,12 @@ impl<'a> Btf<'a> {
             };
             let (data, next) = rest.get(12..)?.split_at_checked(4 * words)?;
             let name = btf.name(word(rest, 0)?)?;
-            btf.types.push(Type { kind, name, size_or_type: word(rest, 2)?, data });
+            btf.types.push(Type {
+                kind,
+                name,
+                size_or_type: word(rest, 2)?,
+                data,
+            });
             rest = next;
         }
         Some(btf)
@@ -62,17 +76,28 @@ impl<'a> Btf<'a> {
     }
 
     pub(crate) fn find(&self, kind: u32, name: &str) -> Option<&Type<'a>> {
-        self.types.iter().find(|it| it.kind == kind && it.name == name)
+        self.types
+            .iter()
+            .find(|it| it.kind == kind && it.name == name)
     }
 
     /// The name, type id and bit offset of each member of a struct or union.
     pub(crate) fn members(&self, of: &Type<'a>) -> Vec<(&'a str, u32, u32)> {
-        let member = |it| Some((self.name(word(it, 0)?)?, word(it, 1)?, word(it, 2)? & 0xff_ffff));
+        let member = |it| {
+            Some((
+                self.name(word(it, 0)?)?,
+                word(it, 1)?,
+                word(it, 2)? & 0xff_ffff,
+            ))
+        };
         of.data.chunks(12).filter_map(member).collect()
     }
 
     pub(crate) fn name(&self, offset: u32) -> Option<&'a str> {
-        CStr::from_bytes_until_nul(self.strings.get(offset as usize..)?).ok()?.to_str().ok()
+        CStr::from_bytes_until_nul(self.strings.get(offset as usize..)?)
+            .ok()?
+            .to_str()
+            .ok()
     }
 }
 

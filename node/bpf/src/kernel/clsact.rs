@@ -12,7 +12,9 @@ use rtnetlink::packet_core::NLM_F_CREATE;
 use rtnetlink::packet_route::RouteNetlinkMessage::{
     DelTrafficFilter, GetTrafficFilter, NewQueueDiscipline, NewTrafficFilter,
 };
-use rtnetlink::packet_route::tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption};
+use rtnetlink::packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+};
 
 use super::netlink::Netlink;
 
@@ -37,16 +39,37 @@ impl Filter {
     /// The filter that a pin describes; `None` for the pin of a bpf link.
     pub(crate) fn read(path: &Path) -> Option<Self> {
         let text = fs::read_link(path).ok()?;
-        let numbers = text.to_str()?.strip_prefix("clsact:")?.split(':').map(|number| number.parse().ok());
-        let [ifindex, is_ingress, priority, prog_id] = numbers.collect::<Option<Vec<u32>>>()?.try_into().ok()?;
-        Some(Self { ifindex, is_ingress: is_ingress == 1, priority, prog_id })
+        let numbers = text
+            .to_str()?
+            .strip_prefix("clsact:")?
+            .split(':')
+            .map(|number| number.parse().ok());
+        let [ifindex, is_ingress, priority, prog_id] =
+            numbers.collect::<Option<Vec<u32>>>()?.try_into().ok()?;
+        Some(Self {
+            ifindex,
+            is_ingress: is_ingress == 1,
+            priority,
+            prog_id,
+        })
     }
 
     pub(crate) fn write(self, path: &Path) -> io::Result<()> {
-        let Self { ifindex, is_ingress, priority, prog_id } = self;
+        let Self {
+            ifindex,
+            is_ingress,
+            priority,
+            prog_id,
+        } = self;
         // If this fails for another reason than that there is none, so does the next call.
         let _ = fs::remove_file(path);
-        std::os::unix::fs::symlink(format!("clsact:{ifindex}:{}:{priority}:{prog_id}", u8::from(is_ingress)), path)
+        std::os::unix::fs::symlink(
+            format!(
+                "clsact:{ifindex}:{}:{priority}:{prog_id}",
+                u8::from(is_ingress)
+            ),
+            path,
+        )
     }
 
     fn request(self) -> TcMessage {
@@ -67,47 +90,73 @@ impl Clsact {
     /// older `ingress` qdisc, which would accept an egress filter and run it on incoming packets.
     pub(crate) fn ensure_qdisc(&self, ifindex: u32) -> io::Result<()> {
         let mut request = message(ifindex, TcHandle::CLSACT);
-        request.header.handle = TcHandle { minor: 0, ..TcHandle::CLSACT };
-        request.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-        self.0.lock().call(NewQueueDiscipline(request), NLM_F_CREATE).map(drop)
+        request.header.handle = TcHandle {
+            minor: 0,
+            ..TcHandle::CLSACT
+        };
+        request
+            .attributes
+            .push(TcAttribute::Kind("clsact".to_owned()));
+        self.0
+            .lock()
+            .call(NewQueueDiscipline(request), NLM_F_CREATE)
+            .map(drop)
     }
 
     /// Adds a filter, or replaces its program atomically.
     pub(crate) fn attach(&self, filter: Filter, program: BorrowedFd<'_>) -> io::Result<()> {
         let program = TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned());
-        let options = [program, TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)].map(TcOption::Bpf);
+        let options =
+            [program, TcFilterBpfOption::Flags(TcBpfFlags::DirectAction)].map(TcOption::Bpf);
         let mut request = filter.request();
-        request.attributes.push(TcAttribute::Options(options.into()));
-        self.0.lock().call(NewTrafficFilter(request), NLM_F_CREATE).map(drop)
+        request
+            .attributes
+            .push(TcAttribute::Options(options.into()));
+        self.0
+            .lock()
+            .call(NewTrafficFilter(request), NLM_F_CREATE)
+            .map(drop)
     }
 
     /// Removes a filter, if it still exists. The qdisc stays, because others may use it.
     pub(crate) fn detach(&self, filter: Filter) -> io::Result<()> {
         let delete = || self.0.lock().call(DelTrafficFilter(filter.request()), 0);
-        match self.has(filter).and_then(|has| has.then(delete).transpose()) {
-            Err(error) if !matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => Err(error),
+        match self
+            .has(filter)
+            .and_then(|has| has.then(delete).transpose())
+        {
+            Err(error) if !matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOENT)) => {
+                Err(error)
+            }
             _ => Ok(()),
         }
     }
 
     pub(crate) fn has(&self, filter: Filter) -> io::Result<bool> {
-        Ok(self.programs(filter.ifindex, filter.is_ingress)?.contains(&filter.prog_id))
+        Ok(self
+            .programs(filter.ifindex, filter.is_ingress)?
+            .contains(&filter.prog_id))
     }
 
     /// Ids of the programs of an interface's filters, in execution order.
     pub(crate) fn programs(&self, ifindex: u32, is_ingress: bool) -> io::Result<Vec<u32>> {
         let mut ids = Vec::new();
-        self.0.lock().dump(GetTrafficFilter(message(ifindex, parent(is_ingress))), |reply| {
-            if let NewTrafficFilter(filter) = reply {
-                ids.extend(filter.attributes.iter().find_map(program_id));
-            }
-        })?;
+        self.0.lock().dump(
+            GetTrafficFilter(message(ifindex, parent(is_ingress))),
+            |reply| {
+                if let NewTrafficFilter(filter) = reply {
+                    ids.extend(filter.attributes.iter().find_map(program_id));
+                }
+            },
+        )?;
         Ok(ids)
     }
 }
 
 fn program_id(attribute: &TcAttribute) -> Option<u32> {
-    let TcAttribute::Options(options) = attribute else { return None };
+    let TcAttribute::Options(options) = attribute else {
+        return None;
+    };
     options.iter().find_map(|option| match option {
         TcOption::Bpf(TcFilterBpfOption::ProgId(id)) => Some(*id),
         _ => None,
@@ -115,7 +164,14 @@ fn program_id(attribute: &TcAttribute) -> Option<u32> {
 }
 
 const fn parent(is_ingress: bool) -> TcHandle {
-    TcHandle { minor: if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS }, ..TcHandle::CLSACT }
+    TcHandle {
+        minor: if is_ingress {
+            TcHandle::MIN_INGRESS
+        } else {
+            TcHandle::MIN_EGRESS
+        },
+        ..TcHandle::CLSACT
+    }
 }
 
 fn message(ifindex: u32, parent: TcHandle) -> TcMessage {

@@ -46,7 +46,8 @@ pub(crate) struct DropReasons {
 /// The running kernel's reasons, or why they are unknown.
 pub(crate) static DROP_REASONS: LazyLock<Result<DropReasons, String>> = LazyLock::new(|| {
     const PATH: &str = "/sys/kernel/btf/vmlinux";
-    let bytes = std::fs::read(PATH).map_err(|error| format!("cannot read the kernel's BTF in {PATH}: {error}"))?;
+    let bytes = std::fs::read(PATH)
+        .map_err(|error| format!("cannot read the kernel's BTF in {PATH}: {error}"))?;
     decode(&Btf::parse(&bytes).ok_or("the kernel's BTF has an unknown format")?)
 });
 
@@ -55,20 +56,40 @@ pub fn reason_name(reason: u32) -> &'static str {
     if reason == crate::datapath::report::REASON_WAKE_DENIED {
         return "wake_denied";
     }
-    let Some(row) = reason.checked_sub(REASON_KERNEL) else { return skep_abi::reason_name(reason) };
-    DROP_REASONS.as_ref().ok().and_then(|reasons| reasons.names.get(&row)).map_or("", String::as_str)
+    let Some(row) = reason.checked_sub(REASON_KERNEL) else {
+        return skep_abi::reason_name(reason);
+    };
+    DROP_REASONS
+        .as_ref()
+        .ok()
+        .and_then(|reasons| reasons.names.get(&row))
+        .map_or("", String::as_str)
 }
 
 fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
     let lacks = |what: &str| format!("the kernel's BTF has no {what}");
-    let reasons = btf.find(ENUM, "skb_drop_reason").ok_or_else(|| lacks("enum skb_drop_reason"))?;
-    let values = (0..).step_by(2).map_while(|at| Some((btf.name(reasons.word(at)?)?, reasons.word(at + 1)?)));
-    let (mut rows, mut no_socket) = ([0; KERNEL_REASONS], 0);
+    let reasons = btf
+        .find(ENUM, "skb_drop_reason")
+        .ok_or_else(|| lacks("enum skb_drop_reason"))?;
+    let values = (0..)
+        .step_by(2)
+        .map_while(|at| Some((btf.name(reasons.word(at)?)?, reasons.word(at + 1)?)));
+    let mut rows = [0; KERNEL_REASONS];
+    let mut no_socket = 0;
     let shown = |name: &str| format!("kernel_{}", name.to_ascii_lowercase());
     let mut names = BTreeMap::from([(u32::from(KERNEL_LISTEN_OVERFLOW), shown(LISTEN_OVERFLOW))]);
     for (name, value) in values.filter(|(_, value)| *value < u32::from(KERNEL_LISTEN_OVERFLOW)) {
-        let Some(name) = name.strip_prefix("SKB_DROP_REASON_").filter(|name| !IGNORED.contains(name)) else { continue };
-        let row = if name == LISTEN_OVERFLOW { KERNEL_LISTEN_OVERFLOW } else { value as u8 };
+        let Some(name) = name
+            .strip_prefix("SKB_DROP_REASON_")
+            .filter(|name| !IGNORED.contains(name))
+        else {
+            continue;
+        };
+        let row = if name == LISTEN_OVERFLOW {
+            KERNEL_LISTEN_OVERFLOW
+        } else {
+            value as u8
+        };
         rows[value as usize] = row;
         names.insert(row.into(), shown(name));
         if name == "NO_SOCKET" {
@@ -76,7 +97,9 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
         }
     }
     let offset = |of: &str, member: &str| {
-        btf.find(STRUCT, of).and_then(|it| offset_of(btf, it, member)).ok_or_else(|| lacks(&format!("{of}.{member}")))
+        btf.find(STRUCT, of)
+            .and_then(|it| offset_of(btf, it, member))
+            .ok_or_else(|| lacks(&format!("{of}.{member}")))
     };
     let layout = KernelLayout {
         skb_head: offset("sk_buff", "head")?,
@@ -98,8 +121,10 @@ fn decode(btf: &Btf<'_>) -> Result<DropReasons, String> {
 
 /// The offset of a member in bytes, also inside anonymous structs and unions.
 fn offset_of<'a>(btf: &Btf<'a>, of: &Type<'a>, member: &str) -> Option<u32> {
-    btf.members(of).into_iter().find_map(|(name, id, bits)| match name {
-        "" => Some(bits / 8 + offset_of(btf, btf.get(id)?, member)?),
-        _ => (name == member).then_some(bits / 8),
-    })
+    btf.members(of)
+        .into_iter()
+        .find_map(|(name, id, bits)| match name {
+            "" => Some(bits / 8 + offset_of(btf, btf.get(id)?, member)?),
+            _ => (name == member).then_some(bits / 8),
+        })
 }

@@ -31,7 +31,9 @@ impl GracePeriods {
 
     /// After a failure, writes do not settle until the next one. Their rows are then not reused.
     fn spawn(&self) -> Option<SyncSender<()>> {
-        let (written, settled, (wake, woken)) = (Arc::clone(&self.written), Arc::clone(&self.settled), sync_channel(1));
+        let written = Arc::clone(&self.written);
+        let settled = Arc::clone(&self.settled);
+        let (wake, woken) = sync_channel(1);
         let run = move || {
             for () in woken {
                 let number = written.load(SeqCst);
@@ -40,6 +42,10 @@ impl GracePeriods {
                 }
             }
         };
-        std::thread::Builder::new().name("grace-periods".to_owned()).spawn(run).ok().map(|_| wake)
+        std::thread::Builder::new()
+            .name("grace-periods".to_owned())
+            .spawn(run)
+            .ok()
+            .map(|_| wake)
     }
 }

@@ -36,22 +36,45 @@ impl<T: Pod> MappedRows<T> {
     /// Maps a pinned array, after a check of its layout.
     pub(crate) fn open(pins: &Pins, spec: &MapSpec, writable: bool) -> Result<Self, Error> {
         let map = pins.require_map(spec)?;
-        let info: sys::MapInfo = sys::info(map.as_fd()).context(|| format!("inspect map {}", spec.name))?;
+        let info: sys::MapInfo =
+            sys::info(map.as_fd()).context(|| format!("inspect map {}", spec.name))?;
         Self::new(map.as_fd(), spec, info.max_entries, writable)
     }
 
     /// Maps an array of `len` rows whose layout was checked.
-    pub(crate) fn new(map: BorrowedFd<'_>, spec: &MapSpec, len: u32, writable: bool) -> Result<Self, Error> {
+    pub(crate) fn new(
+        map: BorrowedFd<'_>,
+        spec: &MapSpec,
+        len: u32,
+        writable: bool,
+    ) -> Result<Self, Error> {
         // The kernel pads elements of arrays to 8 bytes, so the size of a row must be a multiple of
         // that.
         const { assert!(size_of::<T>().is_multiple_of(8)) };
-        assert!(size_of::<T>() == spec.value_size as usize, "the row type matches the spec");
+        assert!(
+            size_of::<T>() == spec.value_size as usize,
+            "the row type matches the spec"
+        );
         let bytes = len as usize * size_of::<T>();
-        let protection = if writable { libc::PROT_READ | libc::PROT_WRITE } else { libc::PROT_READ };
+        let protection = if writable {
+            libc::PROT_READ | libc::PROT_WRITE
+        } else {
+            libc::PROT_READ
+        };
         // SAFETY: this is a new shared mapping of an array map, and the kernel checks the length.
-        let at = unsafe { libc::mmap(std::ptr::null_mut(), bytes, protection, libc::MAP_SHARED, map.as_raw_fd(), 0) };
+        let at = unsafe {
+            libc::mmap(
+                std::ptr::null_mut(),
+                bytes,
+                protection,
+                libc::MAP_SHARED,
+                map.as_raw_fd(),
+                0,
+            )
+        };
         if at == libc::MAP_FAILED {
-            return Err(std::io::Error::last_os_error()).context(|| format!("map {} into memory", spec.name));
+            return Err(std::io::Error::last_os_error())
+                .context(|| format!("map {} into memory", spec.name));
         }
         let rows = NonNull::new(at.cast()).expect("mmap without MAP_FIXED never maps at address 0");
         Ok(Self { rows, len })
@@ -64,8 +87,12 @@ impl<T: Pod> MappedRows<T> {
 
     /// Writes a list that no service uses yet.
     pub(crate) fn store(&mut self, base: u32, list: &[T]) {
-        assert!(base as usize + list.len() <= self.len as usize, "the allocator hands out rows of the table");
-        let (from, to) = (list.as_ptr().cast::<Word>(), self.words(base));
+        assert!(
+            base as usize + list.len() <= self.len as usize,
+            "the allocator hands out rows of the table"
+        );
+        let from = list.as_ptr().cast::<Word>();
+        let to = self.words(base);
         for word in 0..list.len() * Self::ROW_WORDS {
             // SAFETY: the assertion above checks the bounds, and a mapping is aligned to a page.
             // The write is volatile because programs read it.
@@ -96,7 +123,8 @@ impl<T: Pod> MappedRows<T> {
     fn read(&self, row: u32) -> T {
         assert!(row < self.len, "callers check the bounds");
         let mut copy = MaybeUninit::<T>::uninit();
-        let (from, to) = (self.words(row), copy.as_mut_ptr().cast::<Word>());
+        let from = self.words(row);
+        let to = copy.as_mut_ptr().cast::<Word>();
         for word in 0..Self::ROW_WORDS {
             // SAFETY: the word is within the row and the copy, and a mapping is aligned to a page.
             unsafe { to.add(word).write_unaligned(from.add(word).read_volatile()) };
@@ -115,7 +143,10 @@ impl<T: Pod> MappedRows<T> {
 impl<T> MappedRows<T> {
     /// A 64-bit word of a row, by its offset in bytes. Programs may write it too.
     pub(crate) fn word(&self, row: u32, offset: usize) -> &AtomicU64 {
-        assert!(row < self.len && offset.is_multiple_of(8) && offset < size_of::<T>(), "the offset is that of a field");
+        assert!(
+            row < self.len && offset.is_multiple_of(8) && offset < size_of::<T>(),
+            "the offset is that of a field"
+        );
         // SAFETY: the word is within the mapping, which is aligned to a page and outlives the
         // reference.
         unsafe { AtomicU64::from_ptr(self.rows.as_ptr().add(row as usize).byte_add(offset).cast()) }

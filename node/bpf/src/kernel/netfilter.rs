@@ -2,10 +2,14 @@
 
 use std::io;
 
-use netlink_packet_netfilter::conntrack::{self, ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple};
+use netlink_packet_netfilter::conntrack::{
+    self, ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple,
+};
 use netlink_packet_netfilter::nftables::{NfTablesMessage, RuleAttribute, RuleMessage};
 use netlink_packet_netfilter::none::ControlMessage;
-use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+};
 use rtnetlink::packet_core::NLM_F_ACK;
 use skep_abi::{Be16, Tuple};
 
@@ -39,7 +43,10 @@ pub(crate) fn visit_translated(mut visit: impl FnMut(Flow)) -> io::Result<()> {
     let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, 0);
     let request = NetfilterMessage::new(header, ConntrackMessage::Get(Vec::new()));
     Netlink::netfilter()?.dump(request, |reply: NetfilterMessage| {
-        let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = reply.inner else { return };
+        let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = reply.inner
+        else {
+            return;
+        };
         let mut flow = Flow::default();
         for attribute in attributes {
             match attribute {
@@ -61,7 +68,9 @@ pub(crate) fn visit_translated(mut visit: impl FnMut(Flow)) -> io::Result<()> {
 /// # Errors
 /// The rules cannot be listed.
 pub fn has_kube_proxy_rules(v4: bool) -> Result<bool, Error> {
-    TRANSLATING.into_iter().try_fold(false, |any, chain| Ok(any || has_rules(v4, chain)?))
+    TRANSLATING
+        .into_iter()
+        .try_fold(false, |any, chain| Ok(any || has_rules(v4, chain)?))
 }
 
 /// Empties the chains through which a stopped kube-proxy would translate or reject new flows. Its
@@ -70,13 +79,30 @@ pub fn has_kube_proxy_rules(v4: bool) -> Result<bool, Error> {
 /// # Errors
 /// The rules cannot be listed or deleted.
 pub fn disable_kube_proxy_rules() -> Result<(), Error> {
-    let header = || NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, libc::NFNL_SUBSYS_NFTABLES as u16);
+    let header = || {
+        NetfilterHeader::new(
+            NetfilterProtoFamily::Unspec,
+            0,
+            libc::NFNL_SUBSYS_NFTABLES as u16,
+        )
+    };
     let control = |message: ControlMessage| (NetfilterMessage::new(header(), message), 0);
     // Without the translations, the filters would reject all cluster IPs.
-    for (chain, v4) in FILTERING.into_iter().chain(TRANSLATING).flat_map(|it| [(it, true), (it, false)]) {
+    for (chain, v4) in FILTERING
+        .into_iter()
+        .chain(TRANSLATING)
+        .flat_map(|it| [(it, true), (it, false)])
+    {
         if has_rules(v4, chain)? {
-            let flush = (about_rules(NfTablesMessage::DeleteRule, v4, chain), NLM_F_ACK);
-            let batch = [control(ControlMessage::BatchBegin), flush, control(ControlMessage::BatchEnd)];
+            let flush = (
+                about_rules(NfTablesMessage::DeleteRule, v4, chain),
+                NLM_F_ACK,
+            );
+            let batch = [
+                control(ControlMessage::BatchBegin),
+                flush,
+                control(ControlMessage::BatchEnd),
+            ];
             let flushed = Netlink::netfilter().and_then(|mut netlink| netlink.batch(batch));
             flushed.context(|| format!("flush chain {} of table {}", chain.1, chain.0))?;
         }
@@ -85,21 +111,42 @@ pub fn disable_kube_proxy_rules() -> Result<(), Error> {
 }
 
 fn has_rules(v4: bool, chain: (&str, &str)) -> Result<bool, Error> {
-    match Netlink::netfilter().and_then(|mut netlink| netlink.count(about_rules(NfTablesMessage::GetRule, v4, chain))) {
+    match Netlink::netfilter()
+        .and_then(|mut netlink| netlink.count(about_rules(NfTablesMessage::GetRule, v4, chain)))
+    {
         Err(error) if is_unsupported(&error) => Ok(false),
-        counted => Ok(counted.context(|| format!("list chain {} of table {}", chain.1, chain.0))? > 0),
+        counted => {
+            Ok(counted.context(|| format!("list chain {} of table {}", chain.1, chain.0))? > 0)
+        }
     }
 }
 
 /// Whether the kernel lacks this part of netfilter.
 pub(crate) fn is_unsupported(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EPROTONOSUPPORT))
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EINVAL | libc::EPROTONOSUPPORT)
+    )
 }
 
-fn about_rules(verb: fn(RuleMessage) -> NfTablesMessage, v4: bool, (table, chain): (&str, &str)) -> NetfilterMessage {
-    let family = if v4 { NetfilterProtoFamily::IPv4 } else { NetfilterProtoFamily::IPv6 };
-    let attributes = vec![RuleAttribute::Table(table.to_owned()), RuleAttribute::Chain(chain.to_owned())];
-    NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), verb(RuleMessage { attributes }))
+fn about_rules(
+    verb: fn(RuleMessage) -> NfTablesMessage,
+    v4: bool,
+    (table, chain): (&str, &str),
+) -> NetfilterMessage {
+    let family = if v4 {
+        NetfilterProtoFamily::IPv4
+    } else {
+        NetfilterProtoFamily::IPv6
+    };
+    let attributes = vec![
+        RuleAttribute::Table(table.to_owned()),
+        RuleAttribute::Chain(chain.to_owned()),
+    ];
+    NetfilterMessage::new(
+        NetfilterHeader::new(family, 0, 0),
+        verb(RuleMessage { attributes }),
+    )
 }
 
 fn decode_tuple(parts: Vec<conntrack::Tuple>) -> Tuple {

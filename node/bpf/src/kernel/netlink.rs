@@ -6,8 +6,8 @@
 use std::io;
 
 use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload, NetlinkSerializable,
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader,
+    NetlinkMessage, NetlinkPayload, NetlinkSerializable,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
@@ -33,7 +33,10 @@ impl Netlink {
     }
 
     /// Sends requests with their flags in one datagram. One of them must ask for an answer.
-    pub(crate) fn batch<T>(&mut self, requests: impl IntoIterator<Item = (T, u16)>) -> io::Result<()>
+    pub(crate) fn batch<T>(
+        &mut self,
+        requests: impl IntoIterator<Item = (T, u16)>,
+    ) -> io::Result<()>
     where
         T: NetlinkSerializable + NetlinkDeserializable,
     {
@@ -41,7 +44,10 @@ impl Netlink {
     }
 
     /// The number of objects in a dump.
-    pub(crate) fn count<T: NetlinkSerializable + NetlinkDeserializable>(&mut self, request: T) -> io::Result<usize> {
+    pub(crate) fn count<T: NetlinkSerializable + NetlinkDeserializable>(
+        &mut self,
+        request: T,
+    ) -> io::Result<usize> {
         let mut count = 0;
         self.exchange::<T>([(request, NLM_F_DUMP)], |_| count += 1)?;
         Ok(count)
@@ -66,7 +72,9 @@ impl Netlink {
     ) -> io::Result<()> {
         self.exchange([(request, NLM_F_DUMP)], |reply| match reply {
             Ok(object) => visit(object),
-            Err(error) => tracing::debug!(%error, "failed to decode a netlink message; skipping it"),
+            Err(error) => {
+                tracing::debug!(%error, "failed to decode a netlink message; skipping it")
+            }
         })
     }
 
@@ -77,7 +85,10 @@ impl Netlink {
     ) -> io::Result<()> {
         let mut buffer = Vec::with_capacity(DATAGRAM_LEN_MAX);
         for (request, flags) in requests {
-            let mut message = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(request));
+            let mut message = NetlinkMessage::new(
+                NetlinkHeader::default(),
+                NetlinkPayload::InnerMessage(request),
+            );
             message.header.flags = NLM_F_REQUEST | flags;
             message.finalize();
             let start = buffer.len();
@@ -90,10 +101,14 @@ impl Netlink {
             self.0.recv(&mut buffer, 0)?;
             let mut rest = buffer.as_slice();
             while !rest.is_empty() {
-                let len = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?.length() as usize;
+                let len = NetlinkBuffer::new_checked(rest)
+                    .map_err(io::Error::other)?
+                    .length() as usize;
                 match NetlinkMessage::deserialize(rest).map(|reply| reply.payload) {
                     Ok(NetlinkPayload::InnerMessage(reply)) => visit(Ok(reply)),
-                    Ok(NetlinkPayload::Error(error)) if error.code.is_some() => return Err(error.to_io()),
+                    Ok(NetlinkPayload::Error(error)) if error.code.is_some() => {
+                        return Err(error.to_io());
+                    }
                     Ok(NetlinkPayload::Error(_) | NetlinkPayload::Done(_)) => return Ok(()),
                     Ok(_) => {}
                     Err(error) => visit(Err(io::Error::other(error))),
@@ -106,20 +121,26 @@ impl Netlink {
 
 /// Id of the network namespace of a veth's other end, plus 1; 0 if it is the calling thread's own.
 pub(crate) fn peer_netns(ifindex: u32) -> io::Result<u32> {
-    let id = link_attributes(ifindex)?.into_iter().find_map(|attribute| match attribute {
-        LinkAttribute::LinkNetNsId(id) => Some(id.cast_unsigned().wrapping_add(1)),
-        _ => None,
-    });
+    let id = link_attributes(ifindex)?
+        .into_iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::LinkNetNsId(id) => Some(id.cast_unsigned().wrapping_add(1)),
+            _ => None,
+        });
     Ok(id.unwrap_or(0))
 }
 
 /// The index of a veth's other end, if that is in another network namespace.
 pub(crate) fn veth_peer(ifindex: u32) -> Option<u32> {
-    let (mut peer, mut is_veth, mut is_elsewhere) = (None, false, false);
+    let mut peer = None;
+    let mut is_veth = false;
+    let mut is_elsewhere = false;
     for attribute in link_attributes(ifindex).ok()? {
         match attribute {
             LinkAttribute::Link(index) => peer = Some(index),
-            LinkAttribute::LinkInfo(info) => is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth)),
+            LinkAttribute::LinkInfo(info) => {
+                is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth))
+            }
             LinkAttribute::LinkNetNsId(_) => is_elsewhere = true,
             _ => {}
         }
@@ -131,7 +152,9 @@ fn link_attributes(ifindex: u32) -> io::Result<Vec<LinkAttribute>> {
     let mut request = LinkMessage::default();
     request.header.index = ifindex;
     let reply = Netlink::route()?.call(RouteNetlinkMessage::GetLink(request), 0)?;
-    let Some(RouteNetlinkMessage::NewLink(link)) = reply else { return Err(io::ErrorKind::InvalidData.into()) };
+    let Some(RouteNetlinkMessage::NewLink(link)) = reply else {
+        return Err(io::ErrorKind::InvalidData.into());
+    };
     Ok(link.attributes)
 }
 
@@ -142,6 +165,9 @@ mod tests {
     #[test]
     fn the_kernels_replies_and_errors_are_returned() {
         assert_eq!(peer_netns(1).unwrap(), 0);
-        assert_eq!(peer_netns(0x7fff_ffff).unwrap_err().raw_os_error(), Some(libc::ENODEV));
+        assert_eq!(
+            peer_netns(0x7fff_ffff).unwrap_err().raw_os_error(),
+            Some(libc::ENODEV)
+        );
     }
 }

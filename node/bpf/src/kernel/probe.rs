@@ -20,9 +20,21 @@ const LOOPBACK_IFINDEX: u32 = 1;
 
 /// The newest helper that the programs of each type call.
 const HELPERS: [(&str, ProgramType, BpfHelper); 3] = [
-    ("bpf_loop in tc programs", ProgramType::SchedClassifier, BpfHelper::BPF_FUNC_loop),
-    ("bpf_xdp_load_bytes in XDP programs", ProgramType::Xdp, BpfHelper::BPF_FUNC_xdp_load_bytes),
-    ("bpf_set_retval in socket programs", ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval),
+    (
+        "bpf_loop in tc programs",
+        ProgramType::SchedClassifier,
+        BpfHelper::BPF_FUNC_loop,
+    ),
+    (
+        "bpf_xdp_load_bytes in XDP programs",
+        ProgramType::Xdp,
+        BpfHelper::BPF_FUNC_xdp_load_bytes,
+    ),
+    (
+        "bpf_set_retval in socket programs",
+        ProgramType::CgroupSockAddr,
+        BpfHelper::BPF_FUNC_set_retval,
+    ),
 ];
 
 /// Asks the kernel for the features that the programs need. Its version says nothing, because
@@ -32,14 +44,22 @@ const HELPERS: [(&str, ProgramType, BpfHelper); 3] = [
 /// [`Error::KernelLacks`] with the first missing feature.
 pub fn probe_kernel() -> Result<(), Error> {
     let lacks = |feature| {
-        let uname = nix::sys::utsname::uname().context(|| "read the kernel's release".to_owned())?;
-        Err(Error::KernelLacks { release: uname.release().to_string_lossy().into_owned(), feature })
+        let uname =
+            nix::sys::utsname::uname().context(|| "read the kernel's release".to_owned())?;
+        Err(Error::KernelLacks {
+            release: uname.release().to_string_lossy().into_owned(),
+            feature,
+        })
     };
-    if sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS).is_err_and(|error| error.raw_os_error() == Some(libc::ENOSYS)) {
+    if sys::programs_at(LOOPBACK_IFINDEX, TCX_INGRESS)
+        .is_err_and(|error| error.raw_os_error() == Some(libc::ENOSYS))
+    {
         return lacks("bpf(2)");
     }
     // If a probe itself fails, loading the programs gives the better error.
-    let missing = HELPERS.iter().find(|(_, kind, helper)| matches!(is_helper_supported(*kind, *helper), Ok(false)));
+    let missing = HELPERS
+        .iter()
+        .find(|(_, kind, helper)| matches!(is_helper_supported(*kind, *helper), Ok(false)));
     missing.map_or(Ok(()), |(feature, ..)| lacks(feature))
 }
 
@@ -56,7 +76,9 @@ pub(crate) fn probe_host(cgroup: &Path) -> Result<(), Error> {
     probe_kernel()?;
     match statfs(cgroup) {
         Ok(stat) if stat.filesystem_type() == CGROUP2_SUPER_MAGIC => Ok(()),
-        _ => Err(Error::NoCgroup2 { path: cgroup.to_owned() }),
+        _ => Err(Error::NoCgroup2 {
+            path: cgroup.to_owned(),
+        }),
     }
 }
 
@@ -75,7 +97,10 @@ pub(crate) fn netns_cookie() -> Result<u64, Error> {
 
 /// The id by which programs know a cgroup2 directory.
 pub(crate) fn cgroup_id(cgroup: &Path) -> Result<u64, Error> {
-    Ok(cgroup.metadata().context(|| format!("inspect {}", cgroup.display()))?.ino())
+    Ok(cgroup
+        .metadata()
+        .context(|| format!("inspect {}", cgroup.display()))?
+        .ino())
 }
 
 /// The first and last port that the kernel gives to sockets of the calling thread.
@@ -91,7 +116,18 @@ pub(crate) fn socket_option(socket: &UdpSocket, name: i32) -> io::Result<u64> {
     let mut value = 0u64;
     let mut len = size_of::<u64>() as libc::socklen_t;
     // SAFETY: the buffer has 8 bytes and lives until the call returns.
-    let ret =
-        unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, name, (&raw mut value).cast(), &raw mut len) };
-    if ret == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
+    let ret = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            name,
+            (&raw mut value).cast(),
+            &raw mut len,
+        )
+    };
+    if ret == 0 {
+        Ok(value)
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }

@@ -6,9 +6,15 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 
 use aya::Pod;
 use netlink_packet_sock_diag::inet::nlas::Nla;
-use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
-use netlink_packet_sock_diag::{AF_INET, AF_INET6, SOCK_DIAG_BY_FAMILY, SockDiagDestroy, SockDiagMessage};
-use rtnetlink::packet_core::{DefaultNla, Emitable, NetlinkSerializable, Nla as _, NlaBuffer, NlasIterator};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags,
+};
+use netlink_packet_sock_diag::{
+    AF_INET, AF_INET6, SOCK_DIAG_BY_FAMILY, SockDiagDestroy, SockDiagMessage,
+};
+use rtnetlink::packet_core::{
+    DefaultNla, Emitable, NetlinkSerializable, Nla as _, NlaBuffer, NlasIterator,
+};
 
 use super::netlink::Netlink;
 
@@ -37,29 +43,47 @@ struct Request<'a>(InetRequest, &'a [DefaultNla]);
 
 impl Query<'_> {
     pub(crate) fn new(proto: u8, states: StateFlags) -> Self {
-        Self { proto, states, extensions: ExtensionFlags::empty(), storage: None }
+        Self {
+            proto,
+            states,
+            extensions: ExtensionFlags::empty(),
+            storage: None,
+        }
     }
 
     /// Calls `visit` with each such socket of the calling thread's network namespace.
     pub(crate) fn visit(&self, mut visit: impl FnMut(Socket)) -> io::Result<()> {
         let storage = self.storage.map(|map| {
-            let map = DefaultNla::new(SK_DIAG_BPF_STORAGE_REQ_MAP_FD, map.as_raw_fd().to_ne_bytes().to_vec());
+            let map = DefaultNla::new(
+                SK_DIAG_BPF_STORAGE_REQ_MAP_FD,
+                map.as_raw_fd().to_ne_bytes().to_vec(),
+            );
             DefaultNla::new(INET_DIAG_REQ_SK_BPF_STORAGES, encode(&map))
         });
         let mut netlink = Netlink::sock_diag()?;
         for family in [AF_INET, AF_INET6] {
-            netlink.dump(Request(self.request(family, SocketId::new_v4()), storage.as_slice()), |reply| {
-                if let SockDiagMessage::InetResponse(socket) = reply {
-                    visit(Socket(socket));
-                }
-            })?;
+            netlink.dump(
+                Request(self.request(family, SocketId::new_v4()), storage.as_slice()),
+                |reply| {
+                    if let SockDiagMessage::InetResponse(socket) = reply {
+                        visit(Socket(socket));
+                    }
+                },
+            )?;
         }
         Ok(())
     }
 
     fn request(&self, family: u8, socket_id: SocketId) -> InetRequest {
-        let (extensions, states) = (self.extensions.clone(), self.states.clone());
-        InetRequest { family, protocol: self.proto, extensions, states, socket_id }
+        let extensions = self.extensions.clone();
+        let states = self.states.clone();
+        InetRequest {
+            family,
+            protocol: self.proto,
+            extensions,
+            states,
+            socket_id,
+        }
     }
 }
 
@@ -94,8 +118,12 @@ impl Socket {
     /// Destroys the socket; `false` if it no longer exists.
     pub(crate) fn destroy(&self, proto: u8) -> io::Result<bool> {
         let header = &self.0.header;
-        let request = Query::new(proto, StateFlags::all()).request(header.family, header.socket_id.clone());
-        match Netlink::sock_diag()?.call(SockDiagDestroy::new(SockDiagMessage::InetRequest(request)), 0) {
+        let request =
+            Query::new(proto, StateFlags::all()).request(header.family, header.socket_id.clone());
+        match Netlink::sock_diag()?.call(
+            SockDiagDestroy::new(SockDiagMessage::InetRequest(request)),
+            0,
+        ) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             destroyed => destroyed.map(|_| true),
         }
@@ -129,7 +157,9 @@ fn encode(attribute: &impl Emitable) -> Vec<u8> {
 }
 
 fn find(attributes: &[u8], kind: u16) -> Option<NlaBuffer<&[u8]>> {
-    NlasIterator::new(attributes).map_while(Result::ok).find(|attribute| attribute.kind() == kind)
+    NlasIterator::new(attributes)
+        .map_while(Result::ok)
+        .find(|attribute| attribute.kind() == kind)
 }
 
 #[cfg(test)]
@@ -142,9 +172,12 @@ mod tests {
     fn a_socket_is_listed_with_its_ends() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = listener.local_addr().unwrap();
-        let (client, mut found) = (TcpStream::connect(server).unwrap(), Vec::new());
+        let client = TcpStream::connect(server).unwrap();
+        let mut found = Vec::new();
         let query = Query::new(skep_abi::PROTO_TCP, StateFlags::ESTABLISHED);
-        query.visit(|socket| found.extend((socket.peer() == server).then(|| socket.local()))).unwrap();
+        query
+            .visit(|socket| found.extend((socket.peer() == server).then(|| socket.local())))
+            .unwrap();
         assert_eq!(found, [client.local_addr().unwrap()]);
     }
 }

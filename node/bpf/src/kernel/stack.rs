@@ -6,7 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use nix::sched::{CloneFlags, setns};
-use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use skep_abi::{Ip, Ip4, Mac, PROTO_TCP, PROTO_UDP};
@@ -45,25 +47,47 @@ pub(crate) fn route(
     find_route(to, proto, from).context(|| format!("look up the route to {to}"))
 }
 
-fn find_route(to: SocketAddr, proto: u8, from: Option<(SocketAddr, u32)>) -> io::Result<Result<Route, NoRoute>> {
-    let (family, bits) = if to.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
+fn find_route(
+    to: SocketAddr,
+    proto: u8,
+    from: Option<(SocketAddr, u32)>,
+) -> io::Result<Result<Route, NoRoute>> {
+    let (family, bits) = if to.is_ipv4() {
+        (AddressFamily::Inet, 32)
+    } else {
+        (AddressFamily::Inet6, 128)
+    };
     let mut request = RouteMessage::default();
-    (request.header.address_family, request.header.destination_prefix_length) = (family, bits);
-    request.attributes.push(RouteAttribute::Destination(to.ip().into()));
+    (
+        request.header.address_family,
+        request.header.destination_prefix_length,
+    ) = (family, bits);
+    request
+        .attributes
+        .push(RouteAttribute::Destination(to.ip().into()));
     // The kernel takes the ports of no other protocols.
     if matches!(proto, PROTO_TCP | PROTO_UDP) {
         let source = RouteAttribute::Sport(from.map_or(0, |(source, _)| source.port()));
-        request.attributes.extend([RouteAttribute::IpProto(proto), source, RouteAttribute::Dport(to.port())]);
+        request.attributes.extend([
+            RouteAttribute::IpProto(proto),
+            source,
+            RouteAttribute::Dport(to.port()),
+        ]);
     }
     if let Some((source, ifindex)) = from {
         request.header.source_prefix_length = bits;
-        request.attributes.extend([RouteAttribute::Source(source.ip().into()), RouteAttribute::Iif(ifindex)]);
+        request.attributes.extend([
+            RouteAttribute::Source(source.ip().into()),
+            RouteAttribute::Iif(ifindex),
+        ]);
     }
     match Netlink::route()?.call(RouteNetlinkMessage::GetRoute(request), 0) {
         Ok(Some(RouteNetlinkMessage::NewRoute(found))) => Ok(decode_route(found)),
         Ok(_) => Err(io::ErrorKind::InvalidData.into()),
         Err(error) => match error.raw_os_error() {
-            Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES) => Ok(Err(NoRoute::Unreachable)),
+            Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES) => {
+                Ok(Err(NoRoute::Unreachable))
+            }
             Some(libc::EINVAL | libc::EXDEV) => Ok(Err(NoRoute::Martian)),
             _ => Err(error),
         },
@@ -71,16 +95,28 @@ fn find_route(to: SocketAddr, proto: u8, from: Option<(SocketAddr, u32)>) -> io:
 }
 
 fn decode_route(message: RouteMessage) -> Result<Route, NoRoute> {
-    let mut route = Route { is_local: message.header.kind == RouteType::Local, ifindex: 0, source: None };
+    let mut route = Route {
+        is_local: message.header.kind == RouteType::Local,
+        ifindex: 0,
+        source: None,
+    };
     for attribute in message.attributes {
         match attribute {
             RouteAttribute::Oif(ifindex) => route.ifindex = ifindex,
-            RouteAttribute::PrefSource(RouteAddress::Inet(source)) => route.source = Some(source.into()),
-            RouteAttribute::PrefSource(RouteAddress::Inet6(source)) => route.source = Some(source.into()),
+            RouteAttribute::PrefSource(RouteAddress::Inet(source)) => {
+                route.source = Some(source.into())
+            }
+            RouteAttribute::PrefSource(RouteAddress::Inet6(source)) => {
+                route.source = Some(source.into())
+            }
             _ => {}
         }
     }
-    if route.is_local || message.header.kind == RouteType::Unicast { Ok(route) } else { Err(NoRoute::Unreachable) }
+    if route.is_local || message.header.kind == RouteType::Unicast {
+        Ok(route)
+    } else {
+        Err(NoRoute::Unreachable)
+    }
 }
 
 /// A neighbour of the node.
@@ -98,11 +134,14 @@ pub struct NeighbourRow {
 
 pub(crate) fn neighbours() -> io::Result<Vec<NeighbourRow>> {
     let mut rows = Vec::new();
-    Netlink::route()?.dump(RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()), |reply| {
-        if let RouteNetlinkMessage::NewNeighbour(message) = reply {
-            rows.extend(decode_neighbour(message));
-        }
-    })?;
+    Netlink::route()?.dump(
+        RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default()),
+        |reply| {
+            if let RouteNetlinkMessage::NewNeighbour(message) = reply {
+                rows.extend(decode_neighbour(message));
+            }
+        },
+    )?;
     Ok(rows)
 }
 
@@ -118,23 +157,35 @@ fn decode_neighbour(message: NeighbourMessage) -> Option<NeighbourRow> {
         NeighbourState::Permanent => "PERMANENT",
         _ => return None,
     };
-    let (mut address, mut mac) = (None, None);
+    let mut address = None;
+    let mut mac = None;
     for attribute in message.attributes {
         match attribute {
-            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(ip.into()),
-            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => address = Some(ip.into()),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => {
+                address = Some(ip.into())
+            }
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
+                address = Some(ip.into())
+            }
             NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes.first_chunk().copied(),
             _ => {}
         }
     }
-    Some(NeighbourRow { address: address?, ifindex: message.header.ifindex, mac, state })
+    Some(NeighbourRow {
+        address: address?,
+        ifindex: message.header.ifindex,
+        mac,
+        state,
+    })
 }
 
 /// Runs `f` in a network namespace, on a thread of its own; `None` if the namespace is gone.
 pub(crate) fn in_netns<T: Send>(netns: &Path, f: impl FnOnce() -> T + Send) -> Option<T> {
     let file = File::open(netns).ok()?;
     let run = move || setns(&file, CloneFlags::CLONE_NEWNET).ok().map(|()| f());
-    std::thread::scope(|scope| scope.spawn(run).join()).ok().flatten()
+    std::thread::scope(|scope| scope.spawn(run).join())
+        .ok()
+        .flatten()
 }
 
 /// Whether a socket in the calling thread's network namespace accepts packets to an address and
@@ -142,14 +193,25 @@ pub(crate) fn in_netns<T: Send>(netns: &Path, f: impl FnOnce() -> T + Send) -> O
 pub(crate) fn is_listening(address: IpAddr, port: u16, proto: u8) -> bool {
     const LISTENING: &str = "0A";
     const UNCONNECTED: &str = "07";
-    let (name, state) = if proto == PROTO_TCP { ("tcp", LISTENING) } else { ("udp", UNCONNECTED) };
+    let (name, state) = if proto == PROTO_TCP {
+        ("tcp", LISTENING)
+    } else {
+        ("udp", UNCONNECTED)
+    };
     // IPv6 sockets also serve IPv4, by default.
-    let tables = if address.is_ipv4() { vec![name.to_owned(), format!("{name}6")] } else { vec![format!("{name}6")] };
+    let tables = if address.is_ipv4() {
+        vec![name.to_owned(), format!("{name}6")]
+    } else {
+        vec![format!("{name}6")]
+    };
     tables.iter().any(|table| {
         let text = fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
         text.lines()
             .filter_map(|line| bound(line, state))
-            .any(|(local, at)| at == port && (local.to_canonical() == address || local.to_canonical().is_unspecified()))
+            .any(|(local, at)| {
+                at == port
+                    && (local.to_canonical() == address || local.to_canonical().is_unspecified())
+            })
     })
 }
 
@@ -182,6 +244,9 @@ mod tests {
         assert_eq!(bound(line, "07"), None);
         let six = "  1: 00000000000000000000000001000000:0035 00000000000000000000000000000000:0000 07 0:0";
         assert_eq!(bound(six, "07"), Some((Ipv6Addr::LOCALHOST.into(), 53)));
-        assert_eq!(bound("  sl  local_address rem_address   st tx_queue", "0A"), None);
+        assert_eq!(
+            bound("  sl  local_address rem_address   st tx_queue", "0A"),
+            None
+        );
     }
 }

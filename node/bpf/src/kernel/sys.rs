@@ -121,8 +121,19 @@ const _: () = assert!(size_of::<ProgInfo>() == 224);
 fn bpf<A>(command: i32, attr: &mut A) -> io::Result<i32> {
     // SAFETY: `attr` is a valid prefix of `bpf_attr` with the given size, borrowed exclusively.
     // Pointers in it are from slices and structs that outlive the call.
-    let ret = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attr), size_of::<A>()) };
-    if ret < 0 { Err(io::Error::last_os_error()) } else { Ok(ret as i32) }
+    let ret = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            std::ptr::from_mut(attr),
+            size_of::<A>(),
+        )
+    };
+    if ret < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(ret as i32)
+    }
 }
 
 fn owned(fd: i32) -> OwnedFd {
@@ -143,11 +154,24 @@ pub(crate) fn btf_load(btf: &[u8]) -> io::Result<OwnedFd> {
         btf_size: u32,
         log_size: u32,
     }
-    bpf(BTF_LOAD, &mut Load { btf: btf.as_ptr() as u64, log: 0, btf_size: btf.len() as u32, log_size: 0 }).map(owned)
+    bpf(
+        BTF_LOAD,
+        &mut Load {
+            btf: btf.as_ptr() as u64,
+            log: 0,
+            btf_size: btf.len() as u32,
+            log_size: 0,
+        },
+    )
+    .map(owned)
 }
 
 /// Creates a map. `btf` comes with the type ids of the key and the value.
-pub(crate) fn map_create(spec: &MapSpec, entries: u32, btf: Option<(BorrowedFd<'_>, [u32; 2])>) -> io::Result<OwnedFd> {
+pub(crate) fn map_create(
+    spec: &MapSpec,
+    entries: u32,
+    btf: Option<(BorrowedFd<'_>, [u32; 2])>,
+) -> io::Result<OwnedFd> {
     #[repr(C)]
     struct Create {
         kind: u32,
@@ -164,7 +188,9 @@ pub(crate) fn map_create(spec: &MapSpec, entries: u32, btf: Option<(BorrowedFd<'
     }
     let (btf_fd, btf_ids) = btf.map(|(fd, ids)| (raw(fd), ids)).unwrap_or_default();
     let mut name = [0; 16];
-    name.iter_mut().zip(spec.name.bytes().take(15)).for_each(|(to, from)| *to = from);
+    name.iter_mut()
+        .zip(spec.name.bytes().take(15))
+        .for_each(|(to, from)| *to = from);
     let mut attr = Create {
         kind: spec.kind as u32,
         key_size: spec.key_size,
@@ -196,8 +222,18 @@ pub(crate) fn update<K, V: ?Sized>(map: BorrowedFd<'_>, key: &K, value: &V) -> i
 /// Adds one element, as bytes, if its key does not exist.
 pub(crate) fn add(map: BorrowedFd<'_>, key: &[u8], value: &[u8]) -> io::Result<()> {
     const NO_EXIST: u64 = 1;
-    let (key, value) = (key.as_ptr() as u64, value.as_ptr() as u64);
-    match bpf(MAP_UPDATE_ELEM, &mut Element { map_fd: raw(map), pad: 0, key, value, flags: NO_EXIST }) {
+    let key = key.as_ptr() as u64;
+    let value = value.as_ptr() as u64;
+    match bpf(
+        MAP_UPDATE_ELEM,
+        &mut Element {
+            map_fd: raw(map),
+            pad: 0,
+            key,
+            value,
+            flags: NO_EXIST,
+        },
+    ) {
         Err(error) if error.raw_os_error() != Some(libc::EEXIST) => Err(error),
         _ => Ok(()),
     }
@@ -210,7 +246,13 @@ pub(crate) fn delete<K>(map: BorrowedFd<'_>, key: &K) -> io::Result<bool> {
 }
 
 fn element<K>(map: BorrowedFd<'_>, key: &K, value: u64) -> Element {
-    Element { map_fd: raw(map), pad: 0, key: std::ptr::from_ref(key) as u64, value, flags: 0 }
+    Element {
+        map_fd: raw(map),
+        pad: 0,
+        key: std::ptr::from_ref(key) as u64,
+        value,
+        flags: 0,
+    }
 }
 
 fn absent_is_false(result: io::Result<i32>) -> io::Result<bool> {
@@ -233,7 +275,12 @@ pub(crate) fn lookup_batch<K, V>(
     values: &mut [V],
 ) -> io::Result<(usize, bool)> {
     assert_eq!(keys.len(), values.len(), "one value per key");
-    next_batch(map, cursor, keys.len() as u32, [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64])
+    next_batch(
+        map,
+        cursor,
+        keys.len() as u32,
+        [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64],
+    )
 }
 
 /// As [`lookup_batch`] for a per-CPU hash, with a value for each possible CPU and key.
@@ -245,7 +292,12 @@ pub(crate) fn lookup_batch_per_cpu<K, V>(
     cpus: usize,
 ) -> io::Result<(usize, bool)> {
     assert_eq!(keys.len() * cpus, values.len(), "one value per key and CPU");
-    next_batch(map, cursor, keys.len() as u32, [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64])
+    next_batch(
+        map,
+        cursor,
+        keys.len() as u32,
+        [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64],
+    )
 }
 
 /// Reads a whole hash of any layout: all keys, and all values.
@@ -262,17 +314,29 @@ pub(crate) fn dump(map: BorrowedFd<'_>, info: &MapInfo) -> io::Result<(Vec<u8>, 
 
 /// Passes each key and value of a map of any layout to `each`, in constant memory. `value_len` must
 /// be what the kernel writes for a key: for a per-CPU map, the padded values of all possible CPUs.
-pub(crate) fn visit_bytes(map: BorrowedFd<'_>, value_len: usize, mut each: impl FnMut(&[u8], &[u8])) -> io::Result<()> {
+pub(crate) fn visit_bytes(
+    map: BorrowedFd<'_>,
+    value_len: usize,
+    mut each: impl FnMut(&[u8], &[u8]),
+) -> io::Result<()> {
     const BATCH: u32 = 1024;
     let info: MapInfo = info(map)?;
-    let (key_len, count) = (info.key_size as usize, info.max_entries.min(BATCH));
+    let key_len = info.key_size as usize;
+    let count = info.max_entries.min(BATCH);
     let [mut keys, mut values] = [key_len, value_len].map(|len| vec![0_u8; len * count as usize]);
     let mut cursor = None;
     // The walk of a trie starts again if its last key is deleted.
     for _ in 0..=2 * info.max_entries.div_ceil(BATCH) {
-        let (len, is_last) =
-            next_batch(map, &mut cursor, count, [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64])?;
-        keys.chunks(key_len).zip(values.chunks(value_len)).take(len).for_each(|(key, value)| each(key, value));
+        let (len, is_last) = next_batch(
+            map,
+            &mut cursor,
+            count,
+            [keys.as_mut_ptr() as u64, values.as_mut_ptr() as u64],
+        )?;
+        keys.chunks(key_len)
+            .zip(values.chunks(value_len))
+            .take(len)
+            .for_each(|(key, value)| each(key, value));
         if is_last {
             break;
         }
@@ -315,16 +379,32 @@ pub(crate) fn delete_batch<K>(map: BorrowedFd<'_>, keys: &[K]) -> io::Result<()>
 
 /// Deletes all elements of a hash or trie that nothing else changes.
 pub(crate) fn delete_all(map: BorrowedFd<'_>) -> io::Result<()> {
-    let element = |key: &[u8]| Element { map_fd: raw(map), pad: 0, key: key.as_ptr() as u64, value: 0, flags: 0 };
-    keys(map)?.iter().try_for_each(|key| bpf(MAP_DELETE_ELEM, &mut element(key)).map(drop))
+    let element = |key: &[u8]| Element {
+        map_fd: raw(map),
+        pad: 0,
+        key: key.as_ptr() as u64,
+        value: 0,
+        flags: 0,
+    };
+    keys(map)?
+        .iter()
+        .try_for_each(|key| bpf(MAP_DELETE_ELEM, &mut element(key)).map(drop))
 }
 
 /// The keys of a hash or trie. Some may be missing if others are deleted meanwhile.
 pub(crate) fn keys(map: BorrowedFd<'_>) -> io::Result<BTreeSet<Vec<u8>>> {
-    let (info, mut keys) = (info::<MapInfo>(map)?, Vec::<Vec<u8>>::new());
+    let info = info::<MapInfo>(map)?;
+    let mut keys = Vec::<Vec<u8>>::new();
     for _ in 0..info.max_entries {
-        let (key, mut next) = (keys.last().map_or(0, |key| key.as_ptr() as u64), vec![0; info.key_size as usize]);
-        let mut attr = Element { map_fd: raw(map), pad: 0, key, value: next.as_mut_ptr() as u64, flags: 0 };
+        let key = keys.last().map_or(0, |key| key.as_ptr() as u64);
+        let mut next = vec![0; info.key_size as usize];
+        let mut attr = Element {
+            map_fd: raw(map),
+            pad: 0,
+            key,
+            value: next.as_mut_ptr() as u64,
+            flags: 0,
+        };
         if !absent_is_false(bpf(MAP_GET_NEXT_KEY, &mut attr))? {
             break;
         }
@@ -340,7 +420,14 @@ pub(crate) fn zero_all(map: BorrowedFd<'_>, copies: usize) -> io::Result<()> {
     if info.flags & F_MMAPABLE != 0 {
         // SAFETY: the kernel checks the length of this new mapping, which nothing else uses.
         unsafe {
-            let at = libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_WRITE, libc::MAP_SHARED, map.as_raw_fd(), 0);
+            let at = libc::mmap(
+                std::ptr::null_mut(),
+                bytes,
+                libc::PROT_WRITE,
+                libc::MAP_SHARED,
+                map.as_raw_fd(),
+                0,
+            );
             if at == libc::MAP_FAILED {
                 return Err(io::Error::last_os_error());
             }
@@ -349,7 +436,8 @@ pub(crate) fn zero_all(map: BorrowedFd<'_>, copies: usize) -> io::Result<()> {
         }
         return Ok(());
     }
-    let (keys, values) = ((0..info.max_entries).collect::<Vec<_>>(), vec![0u8; bytes]);
+    let keys = (0..info.max_entries).collect::<Vec<_>>();
+    let values = vec![0u8; bytes];
     batch(MAP_UPDATE_BATCH, map, &keys, values.as_ptr() as u64)
 }
 
@@ -373,13 +461,28 @@ fn batch<K>(command: i32, map: BorrowedFd<'_>, keys: &[K], values: u64) -> io::R
 /// Pins an object.
 pub(crate) fn pin(fd: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    bpf(OBJ_PIN, &mut Object { path: path.as_ptr() as u64, fd: raw(fd), flags: 0 }).map(drop)
+    bpf(
+        OBJ_PIN,
+        &mut Object {
+            path: path.as_ptr() as u64,
+            fd: raw(fd),
+            flags: 0,
+        },
+    )
+    .map(drop)
 }
 
 /// Opens a pinned object; `None` if there is no such pin.
 pub(crate) fn open_pin(path: &Path) -> io::Result<Option<OwnedFd>> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    match bpf(OBJ_GET, &mut Object { path: path.as_ptr() as u64, fd: 0, flags: 0 }) {
+    match bpf(
+        OBJ_GET,
+        &mut Object {
+            path: path.as_ptr() as u64,
+            fd: 0,
+            flags: 0,
+        },
+    ) {
         Ok(fd) => Ok(Some(owned(fd))),
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
         Err(error) => Err(error),
@@ -403,7 +506,10 @@ pub(crate) fn programs_at(ifindex: u32, attach_type: u32) -> io::Result<Vec<u32>
 }
 
 /// Ids of a cgroup's effective socket programs, including those attached to its ancestors.
-pub(crate) fn programs_of_sockets(cgroup: BorrowedFd<'_>, attach_type: u32) -> io::Result<Vec<u32>> {
+pub(crate) fn programs_of_sockets(
+    cgroup: BorrowedFd<'_>,
+    attach_type: u32,
+) -> io::Result<Vec<u32>> {
     /// `BPF_F_QUERY_EFFECTIVE`
     const EFFECTIVE: u32 = 1;
     query(cgroup.as_raw_fd() as u32, attach_type, EFFECTIVE)
@@ -502,20 +608,32 @@ pub(crate) fn test_run(
     bpf(PROG_TEST_RUN, &mut attr)?;
     out.truncate(attr.size_out as usize);
     *packet = out;
-    Ok((attr.verdict as i32, Duration::from_nanos(attr.duration_ns.into())))
+    Ok((
+        attr.verdict as i32,
+        Duration::from_nanos(attr.duration_ns.into()),
+    ))
 }
 
 /// Information about a descriptor. `I` is the info struct for its kind, or the first fields of it.
 pub(crate) fn info<I: Default>(fd: BorrowedFd<'_>) -> io::Result<I> {
     let mut info = I::default();
-    let mut attr = Info { fd: raw(fd), len: size_of::<I>() as u32, info: std::ptr::from_mut(&mut info) as u64 };
+    let mut attr = Info {
+        fd: raw(fd),
+        len: size_of::<I>() as u32,
+        info: std::ptr::from_mut(&mut info) as u64,
+    };
     bpf(OBJ_GET_INFO_BY_FD, &mut attr)?;
     Ok(info)
 }
 
 /// Attaches a program to a cgroup (by descriptor) or an interface (by index). It stays attached as
 /// long as the descriptor or its pin exists.
-pub(crate) fn link_create(program: BorrowedFd<'_>, target: u32, attach_type: u32, flags: u32) -> io::Result<OwnedFd> {
+pub(crate) fn link_create(
+    program: BorrowedFd<'_>,
+    target: u32,
+    attach_type: u32,
+    flags: u32,
+) -> io::Result<OwnedFd> {
     // Twelve words: the last ones are for options of tcx and must be zero.
     let mut attr = [0u32; 12];
     attr[..4].copy_from_slice(&[raw(program), target, attach_type, flags]);
@@ -524,7 +642,11 @@ pub(crate) fn link_create(program: BorrowedFd<'_>, target: u32, attach_type: u32
 
 /// Attaches a program to a tracepoint, until the link is closed.
 pub(crate) fn raw_tracepoint_open(program: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
-    bpf(RAW_TRACEPOINT_OPEN, &mut [name.as_ptr() as u64, u64::from(raw(program))]).map(owned)
+    bpf(
+        RAW_TRACEPOINT_OPEN,
+        &mut [name.as_ptr() as u64, u64::from(raw(program))],
+    )
+    .map(owned)
 }
 
 /// Replaces an attached program atomically.
@@ -543,6 +665,10 @@ pub(crate) fn grace_period() -> io::Result<()> {
     const ARRAY: u32 = 2;
     const ARRAY_OF_MAPS: u32 = 12;
     let inner = bpf(MAP_CREATE, &mut [ARRAY, 4, 4, 1]).map(owned)?;
-    let outer = bpf(MAP_CREATE, &mut [ARRAY_OF_MAPS, 4, 4, 1, 0, raw(inner.as_fd())]).map(owned)?;
+    let outer = bpf(
+        MAP_CREATE,
+        &mut [ARRAY_OF_MAPS, 4, 4, 1, 0, raw(inner.as_fd())],
+    )
+    .map(owned)?;
     update(outer.as_fd(), &0_u32, &raw(inner.as_fd()))
 }

@@ -50,15 +50,22 @@ pub(crate) const LINK_CLSACT: u32 = u32::MAX;
 pub(crate) type AtInterface<const N: usize = 2> = [(&'static str, &'static str, u32); N];
 
 /// At the host side of a pod's veth. Packets to the pod are checked before the pod can send any.
-pub(crate) static AT_POD: AtInterface = [("podin_", "pod_ingress", TCX_EGRESS), ("pod_", "pod_egress", TCX_INGRESS)];
+pub(crate) static AT_POD: AtInterface = [
+    ("podin_", "pod_ingress", TCX_EGRESS),
+    ("pod_", "pod_egress", TCX_INGRESS),
+];
 /// Also at the pod's side of a netkit pair. It is only a shortcut.
 pub(crate) static AT_NETKIT: AtInterface<1> = [("netkit_", "pod_netkit", NETKIT_PEER)];
 /// At the host side of the veth of another CNI's pod. Only a service proxy loads them.
-pub(crate) static AT_FOREIGN_POD: AtInterface =
-    [("foreign_ingress_", "foreign_ingress", TCX_EGRESS), ("foreign_egress_", "foreign_egress", TCX_INGRESS)];
+pub(crate) static AT_FOREIGN_POD: AtInterface = [
+    ("foreign_ingress_", "foreign_ingress", TCX_EGRESS),
+    ("foreign_egress_", "foreign_egress", TCX_INGRESS),
+];
 /// At external interfaces. Replies must be translated before the first request comes in.
-pub(crate) static AT_UPLINK: AtInterface =
-    [("host_egress_", "host_egress", TCX_EGRESS), ("host_ingress_", "host_ingress", TCX_INGRESS)];
+pub(crate) static AT_UPLINK: AtInterface = [
+    ("host_egress_", "host_egress", TCX_EGRESS),
+    ("host_ingress_", "host_ingress", TCX_INGRESS),
+];
 /// At external interfaces without a link-layer header. At each hook they run in this order. They
 /// add a temporary header, since a variable header length would slow down all interfaces.
 pub(crate) static AT_L3_UPLINK: AtInterface<5> = [
@@ -69,8 +76,10 @@ pub(crate) static AT_L3_UPLINK: AtInterface<5> = [
     AT_UPLINK[1],
 ];
 /// At the tunnel's device. There is only one, so the pin names have no ifindex.
-pub(crate) static AT_OVERLAY: AtInterface =
-    [("overlay_egress", "overlay_egress", TCX_EGRESS), ("overlay_ingress", "overlay_ingress", TCX_INGRESS)];
+pub(crate) static AT_OVERLAY: AtInterface = [
+    ("overlay_egress", "overlay_egress", TCX_EGRESS),
+    ("overlay_ingress", "overlay_ingress", TCX_INGRESS),
+];
 /// At the device for the host's connections to sleeping Services.
 pub(crate) static AT_WAIT: AtInterface<1> = [("host_wait_", "host_wait", TCX_INGRESS)];
 /// At Skep's WireGuard devices.
@@ -85,10 +94,23 @@ const NATIVE: u32 = 1 << 2;
 /// sees a backend's address.
 pub(crate) fn attach_cgroup(pins: &Pins, programs: &Programs, cgroup: &Path) -> Result<(), Error> {
     let dir = File::open(cgroup).context(|| format!("open {}", cgroup.display()))?;
-    let id = dir.metadata().context(|| format!("inspect {}", cgroup.display()))?.ino();
+    let id = dir
+        .metadata()
+        .context(|| format!("inspect {}", cgroup.display()))?
+        .ino();
     for (program, attach_type) in AT_CGROUP.into_iter().rev() {
-        let target = Target { fd_or_ifindex: dir.as_raw_fd() as u32, id, attach_type, flags: 0 };
-        attach(pins, &format!("cgroup_{program}"), programs.get(program).as_fd(), &target)?;
+        let target = Target {
+            fd_or_ifindex: dir.as_raw_fd() as u32,
+            id,
+            attach_type,
+            flags: 0,
+        };
+        attach(
+            pins,
+            &format!("cgroup_{program}"),
+            programs.get(program).as_fd(),
+            &target,
+        )?;
     }
     Ok(())
 }
@@ -100,19 +122,28 @@ pub(crate) fn attach_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> R
 
 /// Attaches the programs of an external interface without a link-layer header: all of them or none,
 /// because a part of them would corrupt its packets.
-pub(crate) fn attach_l3_uplink(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+pub(crate) fn attach_l3_uplink(
+    pins: &Pins,
+    programs: &Programs,
+    ifindex: u32,
+) -> Result<(), Error> {
     let detach_all = || retain_uplinks(pins, |other| other != ifindex);
     // A missing program would be appended, out of order.
     if !has_link(pins, &AT_L3_UPLINK, ifindex)? {
         detach_all()?;
     }
-    attach_interface(pins, programs, &AT_L3_UPLINK, ifindex).or_else(|error| detach_all().and(Err(error)))
+    attach_interface(pins, programs, &AT_L3_UPLINK, ifindex)
+        .or_else(|error| detach_all().and(Err(error)))
 }
 
 /// The interfaces of the calling thread's network namespace that have no Ethernet header.
 pub(crate) fn l3_interfaces() -> Result<Vec<u32>, Error> {
     let all = nix::ifaddrs::getifaddrs().context(|| "list interfaces".to_owned())?;
-    let is_l3 = |address: SockaddrStorage| address.as_link_addr().is_some_and(|own| own.hatype() != libc::ARPHRD_ETHER);
+    let is_l3 = |address: SockaddrStorage| {
+        address
+            .as_link_addr()
+            .is_some_and(|own| own.hatype() != libc::ARPHRD_ETHER)
+    };
     Ok(all
         .filter(|it| it.address.is_none_or(is_l3))
         .filter_map(|it| interface_index(&it.interface_name).ok())
@@ -139,30 +170,58 @@ pub(crate) fn attach_driver(pins: &Pins, programs: &Programs, ifindex: u32) -> R
 
 /// Detaches the XDP program from an interface.
 pub(crate) fn detach_driver(pins: &Pins, ifindex: u32) -> Result<(), Error> {
-    IN_DRIVER.iter().try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
+    IN_DRIVER
+        .iter()
+        .try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
 }
 
 /// Attaches the programs of the tunnel's device, or detaches them if `ifindex` is `None`.
-pub(crate) fn attach_overlay(pins: &Pins, programs: &Programs, ifindex: Option<u32>) -> Result<(), Error> {
-    AT_OVERLAY.into_iter().try_for_each(|(pin, program, kind)| match ifindex {
-        Some(ifindex) => attach(pins, pin, programs.get(program).as_fd(), &Target::interface(ifindex, kind)),
-        None => detach(pins, pin),
-    })
+pub(crate) fn attach_overlay(
+    pins: &Pins,
+    programs: &Programs,
+    ifindex: Option<u32>,
+) -> Result<(), Error> {
+    AT_OVERLAY
+        .into_iter()
+        .try_for_each(|(pin, program, kind)| match ifindex {
+            Some(ifindex) => attach(
+                pins,
+                pin,
+                programs.get(program).as_fd(),
+                &Target::interface(ifindex, kind),
+            ),
+            None => detach(pins, pin),
+        })
 }
 
 /// Skep's WireGuard devices in the calling thread's network namespace.
 pub(crate) fn wireguard_interfaces() -> Vec<u32> {
-    WIREGUARD_DEVICES.iter().filter_map(|name| interface_index(name).ok()).collect()
+    WIREGUARD_DEVICES
+        .iter()
+        .filter_map(|name| interface_index(name).ok())
+        .collect()
 }
 
 /// Attaches the program of a WireGuard device.
-pub(crate) fn attach_wireguard(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+pub(crate) fn attach_wireguard(
+    pins: &Pins,
+    programs: &Programs,
+    ifindex: u32,
+) -> Result<(), Error> {
     attach_interface(pins, programs, &AT_WIREGUARD, ifindex)
 }
 
 /// Attaches the program of the wait device, unless it has that of any version.
-pub(crate) fn ensure_wait_link(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
-    if has_link(pins, &AT_WAIT, ifindex)? { Ok(()) } else { attach_interface(pins, programs, &AT_WAIT, ifindex) }
+pub(crate) fn ensure_wait_link(
+    pins: &Pins,
+    programs: &Programs,
+    ifindex: u32,
+) -> Result<(), Error> {
+    if has_link(pins, &AT_WAIT, ifindex)? {
+        Ok(())
+    } else {
+        attach_interface(pins, programs, &AT_WAIT, ifindex)
+    }
 }
 
 /// Attaches the programs of a pod's veth or netkit pair, by its host side.
@@ -170,13 +229,21 @@ pub(crate) fn attach_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Resu
     attach_interface(pins, programs, &AT_POD, ifindex)?;
     match attach_interface(pins, programs, &AT_NETKIT, ifindex) {
         // The interface is a veth, or the kernel has no netkit.
-        Err(Error::Sys { source, .. }) if matches!(source.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) => Ok(()),
+        Err(Error::Sys { source, .. })
+            if matches!(source.raw_os_error(), Some(libc::ENXIO | libc::EINVAL)) =>
+        {
+            Ok(())
+        }
         attached => attached,
     }
 }
 
 /// Attaches the programs of another CNI's pod, unless it has those of any version.
-pub(crate) fn ensure_foreign_pod(pins: &Pins, programs: &Programs, ifindex: u32) -> Result<(), Error> {
+pub(crate) fn ensure_foreign_pod(
+    pins: &Pins,
+    programs: &Programs,
+    ifindex: u32,
+) -> Result<(), Error> {
     if has_link(pins, &AT_FOREIGN_POD, ifindex)? {
         Ok(())
     } else {
@@ -186,14 +253,28 @@ pub(crate) fn ensure_foreign_pod(pins: &Pins, programs: &Programs, ifindex: u32)
 
 /// Detaches the programs of another CNI's pods for which `is_kept` is false.
 pub(crate) fn retain_foreign_pods(pins: &Pins, is_kept: impl Fn(u32) -> bool) -> Result<(), Error> {
-    let is_stale = |name: &&String| find(&AT_FOREIGN_POD, name).is_some_and(|(ifindex, ..)| !is_kept(ifindex));
-    pins.links()?.iter().filter(is_stale).try_for_each(|name| detach(pins, name))
+    let is_stale =
+        |name: &&String| find(&AT_FOREIGN_POD, name).is_some_and(|(ifindex, ..)| !is_kept(ifindex));
+    pins.links()?
+        .iter()
+        .filter(is_stale)
+        .try_for_each(|name| detach(pins, name))
 }
 
-fn attach_interface(pins: &Pins, programs: &Programs, all: &[(&str, &str, u32)], ifindex: u32) -> Result<(), Error> {
+fn attach_interface(
+    pins: &Pins,
+    programs: &Programs,
+    all: &[(&str, &str, u32)],
+    ifindex: u32,
+) -> Result<(), Error> {
     for (prefix, program, attach_type) in all {
         let target = Target::interface(ifindex, *attach_type);
-        attach(pins, &format!("{prefix}{ifindex}"), programs.get(program).as_fd(), &target)?;
+        attach(
+            pins,
+            &format!("{prefix}{ifindex}"),
+            programs.get(program).as_fd(),
+            &target,
+        )?;
     }
     Ok(())
 }
@@ -205,7 +286,11 @@ pub(crate) fn has_pod(pins: &Pins, ifindex: u32) -> Result<bool, Error> {
 
 fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool, Error> {
     for (prefix, _, attach_type) in all {
-        if !is_attached(pins, &format!("{prefix}{ifindex}"), &Target::interface(ifindex, *attach_type))? {
+        if !is_attached(
+            pins,
+            &format!("{prefix}{ifindex}"),
+            &Target::interface(ifindex, *attach_type),
+        )? {
             return Ok(false);
         }
     }
@@ -214,13 +299,23 @@ fn has_link(pins: &Pins, all: &[(&str, &str, u32)], ifindex: u32) -> Result<bool
 
 /// Detaches the programs of a pod's veth.
 pub(crate) fn detach_pod(pins: &Pins, ifindex: u32) -> Result<(), Error> {
-    AT_NETKIT.iter().chain(&AT_POD).try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
+    AT_NETKIT
+        .iter()
+        .chain(&AT_POD)
+        .try_for_each(|(prefix, _, _)| detach(pins, &format!("{prefix}{ifindex}")))
 }
 
 /// Interface index, program and attach type of a pin, by its name.
-pub(crate) fn find(all: &[(&str, &'static str, u32)], name: &str) -> Option<(u32, &'static str, u32)> {
+pub(crate) fn find(
+    all: &[(&str, &'static str, u32)],
+    name: &str,
+) -> Option<(u32, &'static str, u32)> {
     all.iter().find_map(|&(prefix, program, attach_type)| {
-        Some((name.strip_prefix(prefix)?.parse().ok()?, program, attach_type))
+        Some((
+            name.strip_prefix(prefix)?.parse().ok()?,
+            program,
+            attach_type,
+        ))
     })
 }
 
@@ -233,13 +328,23 @@ fn find_uplink(name: &str) -> Option<(u32, &'static str, u32)> {
 /// interfaces that no longer exist.
 pub(crate) fn adopt_links(pins: &Pins, programs: &Programs) -> Result<(), Error> {
     for name in pins.links()? {
-        let known = [&AT_POD[..], &AT_NETKIT, &AT_WIREGUARD, &AT_WAIT, &AT_FOREIGN_POD]
-            .iter()
-            .find_map(|all| find(all, &name))
-            .or_else(|| find_uplink(&name));
-        let Some((ifindex, program, attach_type)) = known else { continue };
+        let known = [
+            &AT_POD[..],
+            &AT_NETKIT,
+            &AT_WIREGUARD,
+            &AT_WAIT,
+            &AT_FOREIGN_POD,
+        ]
+        .iter()
+        .find_map(|all| find(all, &name))
+        .or_else(|| find_uplink(&name));
+        let Some((ifindex, program, attach_type)) = known else {
+            continue;
+        };
         let target = Target::interface(ifindex, attach_type);
-        if !programs.find(program).map_or(Ok(false), |program| replace(pins, &name, program.as_fd(), &target))? {
+        if !programs.find(program).map_or(Ok(false), |program| {
+            replace(pins, &name, program.as_fd(), &target)
+        })? {
             detach(pins, &name)?;
         }
     }
@@ -252,7 +357,10 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
     for name in pins.links()? {
         let path = pins.link(&name);
         let what = || format!("inspect {}", path.display());
-        if link_info(&path).context(what)?.is_some_and(|info| !own.contains(&info.prog_id)) {
+        if link_info(&path)
+            .context(what)?
+            .is_some_and(|info| !own.contains(&info.prog_id))
+        {
             detach(pins, &name)?;
         }
     }
@@ -261,12 +369,16 @@ pub(crate) fn forget_others(pins: &Pins, programs: &Programs) -> Result<(), Erro
 
 /// The index of an interface in the calling thread's network namespace.
 pub(crate) fn interface_index(name: &str) -> Result<u32, Error> {
-    nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoInterface { name: name.to_owned() })
+    nix::net::if_::if_nametoindex(name).map_err(|_| Error::NoInterface {
+        name: name.to_owned(),
+    })
 }
 
 /// Name of an interface in the calling thread's network namespace, or else its index.
 pub(crate) fn interface_name(ifindex: u32) -> String {
-    let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
+    let name = nix::net::if_::if_indextoname(ifindex)
+        .ok()
+        .and_then(|name| name.into_string().ok());
     name.unwrap_or_else(|| format!("interface {ifindex}"))
 }
 
@@ -281,8 +393,17 @@ struct Target {
 impl Target {
     fn interface(ifindex: u32, attach_type: u32) -> Self {
         // A driver has room for one program, and its link shows no attach type.
-        let (shown, flags) = if attach_type == XDP { (0, NATIVE) } else { (attach_type, 0) };
-        Self { fd_or_ifindex: ifindex, id: u64::from(ifindex) | u64::from(shown) << 32, attach_type, flags }
+        let (shown, flags) = if attach_type == XDP {
+            (0, NATIVE)
+        } else {
+            (attach_type, 0)
+        };
+        Self {
+            fd_or_ifindex: ifindex,
+            id: u64::from(ifindex) | u64::from(shown) << 32,
+            attach_type,
+            flags,
+        }
     }
 }
 
@@ -291,10 +412,19 @@ fn attach(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> 
         return Ok(());
     }
     detach(pins, name)?;
-    if let Some(clsact) = pins.clsact.as_ref().filter(|_| matches!(target.attach_type, TCX_INGRESS | TCX_EGRESS)) {
+    if let Some(clsact) = pins
+        .clsact
+        .as_ref()
+        .filter(|_| matches!(target.attach_type, TCX_INGRESS | TCX_EGRESS))
+    {
         return attach_filter(clsact, pins, name, program, target);
     }
-    let link = sys::link_create(program, target.fd_or_ifindex, target.attach_type, target.flags);
+    let link = sys::link_create(
+        program,
+        target.fd_or_ifindex,
+        target.attach_type,
+        target.flags,
+    );
     let link = link.context(|| format!("attach {name}"))?;
     sys::pin(link.as_fd(), &pins.link(name)).context(|| format!("pin link {name}"))
 }
@@ -308,55 +438,103 @@ fn attach_filter(
 ) -> Result<(), Error> {
     /// Early, as tcx would be, but not the 1 that other software hard-codes.
     const PRIORITY: usize = 20;
-    let (ifindex, what) = (target.fd_or_ifindex, || format!("attach {name} as a tc filter"));
+    let ifindex = target.fd_or_ifindex;
+    let what = || format!("attach {name} as a tc filter");
     match clsact.ensure_qdisc(ifindex) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            return Err(Error::IngressQdisc { name: interface_name(ifindex) });
+            return Err(Error::IngressQdisc {
+                name: interface_name(ifindex),
+            });
         }
         ensured => ensured.context(what)?,
     }
-    let priority = PRIORITY + AT_L3_UPLINK.iter().position(|(prefix, ..)| name.starts_with(prefix)).unwrap_or(0);
+    let priority = PRIORITY
+        + AT_L3_UPLINK
+            .iter()
+            .position(|(prefix, ..)| name.starts_with(prefix))
+            .unwrap_or(0);
     let prog_id = sys::info::<sys::ProgInfo>(program).context(what)?.id;
-    let filter = Filter { ifindex, is_ingress: target.attach_type == TCX_INGRESS, priority: priority as u32, prog_id };
-    clsact.attach(filter, program).and_then(|()| filter.write(&pins.link(name))).context(what)
+    let filter = Filter {
+        ifindex,
+        is_ingress: target.attach_type == TCX_INGRESS,
+        priority: priority as u32,
+        prog_id,
+    };
+    clsact
+        .attach(filter, program)
+        .and_then(|()| filter.write(&pins.link(name)))
+        .context(what)
 }
 
 /// What a pin of a link or a filter says; `None` if there is no such pin.
 pub(crate) fn link_info(path: &Path) -> io::Result<Option<sys::LinkInfo>> {
-    let Some(Filter { ifindex, is_ingress, prog_id, .. }) = Filter::read(path) else {
-        return sys::open_pin(path)?.map(|link| sys::info(link.as_fd())).transpose();
+    let Some(Filter {
+        ifindex,
+        is_ingress,
+        prog_id,
+        ..
+    }) = Filter::read(path)
+    else {
+        return sys::open_pin(path)?
+            .map(|link| sys::info(link.as_fd()))
+            .transpose();
     };
     let target = Target::interface(ifindex, if is_ingress { TCX_INGRESS } else { TCX_EGRESS }).id;
-    Ok(Some(sys::LinkInfo { kind: LINK_CLSACT, prog_id, target, ..sys::LinkInfo::default() }))
+    Ok(Some(sys::LinkInfo {
+        kind: LINK_CLSACT,
+        prog_id,
+        target,
+        ..sys::LinkInfo::default()
+    }))
 }
 
 /// Whether a pin's program is still attached to this target.
 fn is_attached(pins: &Pins, name: &str, target: &Target) -> Result<bool, Error> {
-    let (path, what) = (pins.link(name), || format!("inspect link {name}"));
-    Ok(match (link_info(&path).context(what)?, Filter::read(&path), &pins.clsact) {
-        // A netkit link shows the index of the pod's side, which is 0 once that is gone.
-        (Some(info), ..) if info.kind == LINK_NETKIT => info.target as u32 != 0,
-        (Some(info), None, _) => info.target == target.id,
-        (Some(info), Some(filter), Some(clsact)) => info.target == target.id && clsact.has(filter).context(what)?,
-        _ => false,
-    })
+    let path = pins.link(name);
+    let what = || format!("inspect link {name}");
+    Ok(
+        match (
+            link_info(&path).context(what)?,
+            Filter::read(&path),
+            &pins.clsact,
+        ) {
+            // A netkit link shows the index of the pod's side, which is 0 once that is gone.
+            (Some(info), ..) if info.kind == LINK_NETKIT => info.target as u32 != 0,
+            (Some(info), None, _) => info.target == target.id,
+            (Some(info), Some(filter), Some(clsact)) => {
+                info.target == target.id && clsact.has(filter).context(what)?
+            }
+            _ => false,
+        },
+    )
 }
 
 /// Replaces a pin's program; `false` if it is not attached to this target.
-fn replace(pins: &Pins, name: &str, program: BorrowedFd<'_>, target: &Target) -> Result<bool, Error> {
-    let (path, what) = (pins.link(name), || format!("replace the program of link {name}"));
+fn replace(
+    pins: &Pins,
+    name: &str,
+    program: BorrowedFd<'_>,
+    target: &Target,
+) -> Result<bool, Error> {
+    let path = pins.link(name);
+    let what = || format!("replace the program of link {name}");
     if !is_attached(pins, name, target)? {
         return Ok(false);
     }
     let replaced = match pins.clsact.as_ref().filter(|_| path.is_symlink()) {
         Some(clsact) => attach_filter(clsact, pins, name, program, target),
         None => sys::open_pin(&path)
-            .and_then(|link| sys::link_update(link.ok_or(io::ErrorKind::NotFound)?.as_fd(), program))
+            .and_then(|link| {
+                sys::link_update(link.ok_or(io::ErrorKind::NotFound)?.as_fd(), program)
+            })
             .context(what),
     };
     match replaced {
         Err(Error::Sys { source, .. })
-            if matches!(source.raw_os_error(), Some(libc::ENOLINK | libc::ENODEV) | None) =>
+            if matches!(
+                source.raw_os_error(),
+                Some(libc::ENOLINK | libc::ENODEV) | None
+            ) =>
         {
             Ok(false)
         }
@@ -371,7 +549,8 @@ pub(crate) fn detach(pins: &Pins, name: &str) -> Result<(), Error> {
     let detached = match (Filter::read(&path), &pins.clsact) {
         (Some(filter), Some(clsact)) => clsact.detach(filter),
         (Some(filter), None) => Clsact::open().and_then(|clsact| clsact.detach(filter)),
-        (None, _) => sys::open_pin(&path).and_then(|link| link.map_or(Ok(()), |link| sys::link_detach(link.as_fd()))),
+        (None, _) => sys::open_pin(&path)
+            .and_then(|link| link.map_or(Ok(()), |link| sys::link_detach(link.as_fd()))),
     };
     match detached.and_then(|()| fs::remove_file(&path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

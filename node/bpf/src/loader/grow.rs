@@ -6,7 +6,8 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 
 use aya::Pod;
 use skep_abi::{
-    BACKENDS, BLOCKS, Backend, IDENTITIES, IPCACHE, MAGLEV, MAPS, MaglevRow, MapSpec, NAMES, POLICY, SOURCES, SVC,
+    BACKENDS, BLOCKS, Backend, IDENTITIES, IPCACHE, MAGLEV, MAPS, MaglevRow, MapSpec, NAMES,
+    POLICY, SOURCES, SVC,
 };
 use skep_tables::Full;
 
@@ -31,9 +32,18 @@ const MAP_BYTES_MAX: u32 = 1 << 30;
 /// The map cannot grow, or the kernel has no memory. The old map stays.
 pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<u32, Error> {
     let maps = &inspector.maps;
-    let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else { return Err(full.into()) };
-    let Some(entries) = next_size(spec, &full) else { return Err(full.into()) };
-    let what = || format!("resize map {} from {} to {entries} entries", spec.name, full.capacity);
+    let Some(spec) = MAPS.iter().find(|spec| spec.name == full.map) else {
+        return Err(full.into());
+    };
+    let Some(entries) = next_size(spec, &full) else {
+        return Err(full.into());
+    };
+    let what = || {
+        format!(
+            "resize map {} from {} to {entries} entries",
+            spec.name, full.capacity
+        )
+    };
     let map = create_map(spec, entries).context(what)?;
     let copy = map.try_clone().context(what)?;
     match *spec {
@@ -55,11 +65,20 @@ pub(crate) fn replace(pins: &Pins, inspector: &Inspector, full: Full) -> Result<
 /// Leaves headroom, or the next change would reload all programs again. `None` at the limit.
 fn next_size(spec: &MapSpec, full: &Full) -> Option<u32> {
     let most = MAP_BYTES_MAX / (spec.key_size + spec.value_size).max(1);
-    let entries = full.capacity.saturating_mul(2).max(full.needed.saturating_add(full.needed / 2)).min(most);
+    let entries = full
+        .capacity
+        .saturating_mul(2)
+        .max(full.needed.saturating_add(full.needed / 2))
+        .min(most);
     (entries > full.capacity && entries >= full.needed).then_some(entries)
 }
 
-pub(crate) fn copy_rows<T: Pod>(pins: &Pins, spec: &MapSpec, into: BorrowedFd<'_>, entries: u32) -> Result<(), Error> {
+pub(crate) fn copy_rows<T: Pod>(
+    pins: &Pins,
+    spec: &MapSpec,
+    into: BorrowedFd<'_>,
+    entries: u32,
+) -> Result<(), Error> {
     let rows = MappedRows::<T>::open(pins, spec, false)?.load(u32::MAX);
     MappedRows::new(into, spec, entries, true)?.store(0, &rows);
     Ok(())
@@ -72,8 +91,20 @@ mod tests {
     #[test]
     fn maps_double_up_to_the_limit() {
         let most = MAP_BYTES_MAX / (SVC.key_size + SVC.value_size);
-        let next = |capacity, needed| next_size(&SVC, &Full { map: SVC.name, capacity, needed });
-        assert_eq!([next(100, 101), next(100, 1_000), next(100, most)], [Some(200), Some(1_500), Some(most)]);
+        let next = |capacity, needed| {
+            next_size(
+                &SVC,
+                &Full {
+                    map: SVC.name,
+                    capacity,
+                    needed,
+                },
+            )
+        };
+        assert_eq!(
+            [next(100, 101), next(100, 1_000), next(100, most)],
+            [Some(200), Some(1_500), Some(most)]
+        );
         assert_eq!([next(100, most + 1), next(most, most)], [None, None]);
     }
 }

@@ -31,20 +31,32 @@ pub(crate) fn fields(spec: &MapSpec) -> Option<&'static [Field]> {
         let elf = object_bytes().ok()?;
         let file = object::File::parse(elf.as_slice()).ok()?;
         let btf = Btf::parse(file.section_by_name(".BTF")?.data().ok()?)?;
-        Some(MAPS.iter().filter_map(|spec| Some((spec.name, describe(&btf, spec)?))).collect())
+        Some(
+            MAPS.iter()
+                .filter_map(|spec| Some((spec.name, describe(&btf, spec)?)))
+                .collect(),
+        )
     });
     LAYOUTS.as_ref()?.get(spec.name).map(Vec::as_slice)
 }
 
 /// Creates a map with BTF, or without it if the kernel refuses that.
 pub(crate) fn create_map(spec: &MapSpec, entries: u32) -> io::Result<OwnedFd> {
-    let Some(fields) = fields(spec) else { return sys::map_create(spec, entries, None) };
+    let Some(fields) = fields(spec) else {
+        return sys::map_create(spec, entries, None);
+    };
     let (bytes, ids) = Encoder::encode(spec, fields);
-    sys::btf_load(&bytes).and_then(|btf| sys::map_create(spec, entries, Some((btf.as_fd(), ids)))).or_else(|error| {
-        let map = sys::map_create(spec, entries, None)?;
-        tracing::warn!(%error, map = spec.name, "kernel refused the map's BTF; bpftool shows no field names");
-        Ok(map)
-    })
+    sys::btf_load(&bytes)
+        .and_then(|btf| sys::map_create(spec, entries, Some((btf.as_fd(), ids))))
+        .or_else(|error| {
+            let map = sys::map_create(spec, entries, None)?;
+            tracing::warn!(
+                %error,
+                map = spec.name,
+                "kernel refused the map's BTF; bpftool shows no field names"
+            );
+            Ok(map)
+        })
 }
 
 pub(crate) fn is_array(spec: &MapSpec) -> bool {
@@ -56,13 +68,19 @@ fn describe(btf: &Btf<'_>, spec: &MapSpec) -> Option<Vec<Field>> {
     let name = |is_key| flatten(btf, btf.find(btf::STRUCT, "Name")?, part(is_key));
     let declared = |member, is_key| {
         let definition = btf.get(btf.find(btf::VAR, spec.name)?.size_or_type)?;
-        let (_, pointer, _) = btf.members(definition).into_iter().find(|(name, ..)| *name == member)?;
+        let (_, pointer, _) = btf
+            .members(definition)
+            .into_iter()
+            .find(|(name, ..)| *name == member)?;
         flatten(btf, btf.get(btf.get(pointer)?.size_or_type)?, part(is_key))
     };
     let parts = match *spec {
         _ if spec.kind == MapKind::RingBuf => return None,
         // No program uses these two, so the object does not declare them.
-        NAMES => [vec![Field::word("kind", true, 0), Field::word("id", true, 4)], name(false)?],
+        NAMES => [
+            vec![Field::word("kind", true, 0), Field::word("id", true, 4)],
+            name(false)?,
+        ],
         DOMAINS => [name(true)?, vec![Field::word("peer", false, spec.key_size)]],
         _ => [declared("key", true)?, declared("value", false)?],
     };
@@ -98,8 +116,14 @@ fn plain_name(spec: &MapSpec, field: &Field) -> &'static str {
 /// The fields of a type that has the name and the offset of `at`.
 fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
     let below = |name: &str, offset: u32| {
-        let path = [at.name.as_str(), name].into_iter().filter(|it| !it.is_empty() && !TRANSPARENT.contains(it));
-        Field::word(&path.collect::<Vec<_>>().join("_"), at.is_key, at.offset + offset)
+        let path = [at.name.as_str(), name]
+            .into_iter()
+            .filter(|it| !it.is_empty() && !TRANSPARENT.contains(it));
+        Field::word(
+            &path.collect::<Vec<_>>().join("_"),
+            at.is_key,
+            at.offset + offset,
+        )
     };
     let kind = match (of.kind, of.name) {
         (btf::INT, _) if of.word(0)? & SIGNED != 0 => FieldKind::Signed,
@@ -109,26 +133,51 @@ fn flatten<'a>(btf: &Btf<'a>, of: &Type<'a>, at: Field) -> Option<Vec<Field>> {
         (btf::STRUCT, "CtState") => FieldKind::CtState,
         (btf::STRUCT, "CtKind") => FieldKind::CtKind,
         (btf::STRUCT, "Name") => {
-            let text = Field { kind: FieldKind::Text, width: 1, count: of.size_or_type - 2, ..below("text", 2) };
-            return Some(vec![Field { width: 2, ..below("len", 0) }, text]);
+            let text = Field {
+                kind: FieldKind::Text,
+                width: 1,
+                count: of.size_or_type - 2,
+                ..below("text", 2)
+            };
+            return Some(vec![
+                Field {
+                    width: 2,
+                    ..below("len", 0)
+                },
+                text,
+            ]);
         }
         (btf::STRUCT, _) => {
             let members = btf.members(of).into_iter();
-            let members = members.map(|(name, id, bit)| flatten(btf, btf.get(id)?, below(name, bit / 8)));
+            let members =
+                members.map(|(name, id, bit)| flatten(btf, btf.get(id)?, below(name, bit / 8)));
             return Some(members.collect::<Option<Vec<_>>>()?.concat());
         }
         (btf::ARRAY, _) => {
-            let (element, len) = (btf.get(of.word(0)?)?, of.word(2)?);
+            let element = btf.get(of.word(0)?)?;
+            let len = of.word(2)?;
             if let [only] = flatten(btf, element, at.clone())?.as_slice() {
-                return Some(vec![Field { count: only.count * len, ..only.clone() }]);
+                return Some(vec![Field {
+                    count: only.count * len,
+                    ..only.clone()
+                }]);
             }
-            let elements =
-                (0..len).map(|at| flatten(btf, element, below(&format!("n{at}"), at * element.size_or_type)));
+            let elements = (0..len).map(|at| {
+                flatten(
+                    btf,
+                    element,
+                    below(&format!("n{at}"), at * element.size_or_type),
+                )
+            });
             return Some(elements.collect::<Option<Vec<_>>>()?.concat());
         }
         _ => return None,
     };
-    Some(vec![Field { kind, width: of.size_or_type as u8, ..at }])
+    Some(vec![Field {
+        kind,
+        width: of.size_or_type as u8,
+        ..at
+    }])
 }
 
 impl Encoder {
@@ -139,28 +188,52 @@ impl Encoder {
     fn encode(spec: &MapSpec, fields: &[Field]) -> (Vec<u8>, [u32; 2]) {
         const VERSION: u8 = 1;
         const HEADER_LEN: u32 = 24;
-        let mut to = Self { words: Vec::new(), strings: vec![0], types: 0 };
+        let mut to = Self {
+            words: Vec::new(),
+            strings: vec![0],
+            types: 0,
+        };
         to.add("u32", btf::INT, 4, &[32]);
         let (key, value) = fields.split_at(fields.partition_point(|field| field.is_key));
-        let key = if is_array(spec) { Self::INDEX } else { to.add_struct("key", key, 0, spec.key_size) };
+        let key = if is_array(spec) {
+            Self::INDEX
+        } else {
+            to.add_struct("key", key, 0, spec.key_size)
+        };
         let value = to.add_struct("value", value, spec.key_size, spec.value_size);
         let types_len = 4 * to.words.len() as u32;
         let header = [HEADER_LEN, 0, types_len, types_len, to.strings.len() as u32];
-        let words = header.into_iter().chain(to.words).flat_map(u32::to_ne_bytes);
+        let words = header
+            .into_iter()
+            .chain(to.words)
+            .flat_map(u32::to_ne_bytes);
         (
-            btf::MAGIC.to_ne_bytes().into_iter().chain([VERSION, 0]).chain(words).chain(to.strings).collect(),
+            btf::MAGIC
+                .to_ne_bytes()
+                .into_iter()
+                .chain([VERSION, 0])
+                .chain(words)
+                .chain(to.strings)
+                .collect(),
             [key, value],
         )
     }
 
     fn add_struct(&mut self, name: &str, fields: &[Field], start: u32, size: u32) -> u32 {
-        let member = |it: &Field| [self.add_name(&it.name), self.add_field(it), 8 * (it.offset - start)];
+        let member = |it: &Field| {
+            [
+                self.add_name(&it.name),
+                self.add_field(it),
+                8 * (it.offset - start),
+            ]
+        };
         let members: Vec<u32> = fields.iter().flat_map(member).collect();
         self.add(name, btf::STRUCT, size, &members)
     }
 
     fn add_field(&mut self, field: &Field) -> u32 {
-        let (width, bytes) = (u32::from(field.width), field.range().len() as u32);
+        let width = u32::from(field.width);
+        let bytes = field.range().len() as u32;
         let (name, width, sign) = match field.kind {
             // BTF has no byte order, so a port would show as another number.
             FieldKind::Address | FieldKind::Port => ("u8".to_owned(), 1, 0),
@@ -170,14 +243,27 @@ impl Encoder {
             _ => (format!("u{}", 8 * width), width, 0),
         };
         let element = self.add(&name, btf::INT, width, &[sign | (8 * width)]);
-        if bytes == width { element } else { self.add("", btf::ARRAY, 0, &[element, Self::INDEX, bytes / width]) }
+        if bytes == width {
+            element
+        } else {
+            self.add("", btf::ARRAY, 0, &[element, Self::INDEX, bytes / width])
+        }
     }
 
     /// Returns the type's id.
     fn add(&mut self, name: &str, kind: u32, size: u32, data: &[u32]) -> u32 {
-        let name = if name.is_empty() { 0 } else { self.add_name(name) };
-        let members = if kind == btf::STRUCT { data.len() as u32 / 3 } else { 0 };
-        self.words.extend([name, kind << 24 | members, size].iter().chain(data));
+        let name = if name.is_empty() {
+            0
+        } else {
+            self.add_name(name)
+        };
+        let members = if kind == btf::STRUCT {
+            data.len() as u32 / 3
+        } else {
+            0
+        };
+        self.words
+            .extend([name, kind << 24 | members, size].iter().chain(data));
         self.types += 1;
         self.types
     }
@@ -198,7 +284,12 @@ mod tests {
         for spec in MAPS.iter().filter(|spec| spec.kind != MapKind::RingBuf) {
             let mut ranges = fields(spec).expect(spec.name).iter().map(Field::range);
             let end = ranges.try_fold(0, |end, range| (range.start == end).then_some(range.end));
-            assert_eq!(end, Some((spec.key_size + spec.value_size) as usize), "{}", spec.name);
+            assert_eq!(
+                end,
+                Some((spec.key_size + spec.value_size) as usize),
+                "{}",
+                spec.name
+            );
         }
     }
 }

@@ -36,8 +36,10 @@ impl Programs {
         for spec in &MAPS {
             // The loader creates the map of socket storage, with the object's own BTF.
             if pins.open_map(spec)?.is_none() && spec.kind != MapKind::SkStorage {
-                let map = create_map(spec, sizes.of(spec)).context(|| format!("create map {}", spec.name))?;
-                sys::pin(map.as_fd(), &pins.map(spec)).context(|| format!("pin map {}", spec.name))?;
+                let map = create_map(spec, sizes.of(spec))
+                    .context(|| format!("create map {}", spec.name))?;
+                sys::pin(map.as_fd(), &pins.map(spec))
+                    .context(|| format!("pin map {}", spec.name))?;
             }
         }
         let programs = Self::load_some(pins, |name| foreign_pods || !name.starts_with("foreign_"))?;
@@ -54,35 +56,64 @@ impl Programs {
         match Self::load_with(pins, &is_wanted, true) {
             // A kernel in lockdown or without tracing refuses programs that read its memory.
             Err(Error::Program { program, source }) => {
-                tracing::debug!(program, error = %source, "kernel refused the program; retrying without tracing");
-                Self::load_with(pins, &|name| is_wanted(name) && name != tracepoint::PROGRAM, false)
+                tracing::debug!(
+                    program,
+                    error = %source,
+                    "kernel refused the program; retrying without tracing"
+                );
+                Self::load_with(
+                    pins,
+                    &|name| is_wanted(name) && name != tracepoint::PROGRAM,
+                    false,
+                )
             }
             loaded => loaded,
         }
     }
 
-    fn load_with(pins: &Pins, is_wanted: &dyn Fn(&str) -> bool, reads_kernel: bool) -> Result<Self, Error> {
+    fn load_with(
+        pins: &Pins,
+        is_wanted: &dyn Fn(&str) -> bool,
+        reads_kernel: bool,
+    ) -> Result<Self, Error> {
         let elf = object_bytes().context(|| "decompress the eBPF object".to_owned())?;
-        let mut object = open_object(&elf, pins, reads_kernel).map_err(|source| Error::Object(Box::new(source)))?;
-        let queue = Mutex::new(object.programs_mut().filter(|(name, _)| is_wanted(name)).collect::<Vec<_>>());
+        let mut object = open_object(&elf, pins, reads_kernel)
+            .map_err(|source| Error::Object(Box::new(source)))?;
+        let queue = Mutex::new(
+            object
+                .programs_mut()
+                .filter(|(name, _)| is_wanted(name))
+                .collect::<Vec<_>>(),
+        );
         let load = |(name, program): (&str, &mut Program)| match load_program(program) {
             Ok(fd) => Ok((name.to_owned(), fd)),
-            Err(source) => Err(Error::Program { program: name.to_owned(), source: Box::new(source) }),
+            Err(source) => Err(Error::Program {
+                program: name.to_owned(),
+                source: Box::new(source),
+            }),
         };
         let next = || queue.lock().pop();
-        let work = || std::iter::from_fn(next).map(load).collect::<Result<Vec<_>, _>>();
+        let work = || {
+            std::iter::from_fn(next)
+                .map(load)
+                .collect::<Result<Vec<_>, _>>()
+        };
         // The verifier takes most of the time, and runs in parallel.
         let (own, others) = std::thread::scope(|scope| {
             let other = scope.spawn(work);
             (work(), other.join().expect("loading does not panic"))
         });
-        Ok(Self { by_name: own?.into_iter().chain(others?).collect() })
+        Ok(Self {
+            by_name: own?.into_iter().chain(others?).collect(),
+        })
     }
 
     /// Pins the programs in a new directory.
     pub(crate) fn pin(&self, dir: &Path) -> io::Result<()> {
         std::fs::create_dir_all(dir)?;
-        self.by_name.iter().try_for_each(|(name, fd)| sys::pin(fd.as_fd(), &dir.join(name)))
+        self.by_name
+            .iter()
+            .try_for_each(|(name, fd)| sys::pin(fd.as_fd(), &dir.join(name)))
     }
 
     /// Opens the programs that [`Programs::pin`] has pinned.
@@ -93,13 +124,16 @@ impl Programs {
             Ok((entry.file_name().to_string_lossy().into_owned(), fd))
         };
         let by_name = std::fs::read_dir(dir).and_then(|entries| entries.map(open).collect());
-        Ok(Self { by_name: by_name.context(|| format!("open the programs in {}", dir.display()))? })
+        Ok(Self {
+            by_name: by_name.context(|| format!("open the programs in {}", dir.display()))?,
+        })
     }
 
     /// Ids of the programs in the kernel.
     pub(crate) fn ids(&self) -> Result<BTreeSet<u32>, Error> {
         let id = |(name, fd): (&String, &OwnedFd)| {
-            let info: sys::ProgInfo = sys::info(fd.as_fd()).context(|| format!("inspect program {name}"))?;
+            let info: sys::ProgInfo =
+                sys::info(fd.as_fd()).context(|| format!("inspect program {name}"))?;
             Ok(info.id)
         };
         self.by_name.iter().map(id).collect()
@@ -112,7 +146,9 @@ impl Programs {
 
     /// A program by its name.
     pub(crate) fn get(&self, name: &str) -> &OwnedFd {
-        self.by_name.get(name).expect("every program is loaded at the start")
+        self.by_name
+            .get(name)
+            .expect("every program is loaded at the start")
     }
 }
 
@@ -136,7 +172,9 @@ fn open_object(elf: &[u8], pins: &Pins, reads_kernel: bool) -> Result<Ebpf, Ebpf
     for spec in &MAPS {
         loader.map_pin_path(spec.name, pins.map(spec));
     }
-    loader.override_global("READS_KERNEL", if reads_kernel { &1_u32 } else { &0 }, true).load(elf)
+    loader
+        .override_global("READS_KERNEL", if reads_kernel { &1_u32 } else { &0 }, true)
+        .load(elf)
 }
 
 fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
@@ -156,8 +194,14 @@ fn load_program(program: &mut Program) -> Result<OwnedFd, ProgramError> {
 /// Runs a maintenance program, and returns its result.
 pub(crate) fn run<T: aya::Pod>(programs: &Programs, name: &str, input: &T) -> Result<i32, Error> {
     // SAFETY: plain old data has no padding.
-    let input = unsafe { std::slice::from_raw_parts(std::ptr::from_ref(input).cast(), size_of::<T>()) };
+    let input =
+        unsafe { std::slice::from_raw_parts(std::ptr::from_ref(input).cast(), size_of::<T>()) };
     let mut packet = [&[0; skep_logic::ETH_LEN], input].concat();
-    let ran = sys::test_run(programs.get(name).as_fd(), &mut packet, &sys::RunContext::default(), 1);
+    let ran = sys::test_run(
+        programs.get(name).as_fd(),
+        &mut packet,
+        &sys::RunContext::default(),
+        1,
+    );
     Ok(ran.context(|| format!("run program {name}"))?.0)
 }

@@ -9,9 +9,9 @@ mod connections;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use skep_abi::{
-    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS, EGRESS, INHERITED,
-    LAST_USED, LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, POLICY_HITS, POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN,
-    SVC_STATS, UDP_ORIGIN,
+    ABI_VERSION, AFFINITY, ANNOUNCED, CONFIG, CONNECTIONS, CONNTRACK, CT_COUNTS, CT_INDEX, DOMAINS,
+    EGRESS, INHERITED, LAST_USED, LOGS, MAPS, METRICS, MapKind, MapSpec, NAMES, POLICY_HITS,
+    POLICY_STATE, RECENT, RESOLVED, SOCK_ORIGIN, SVC_STATS, UDP_ORIGIN,
 };
 
 use self::connections::FormerTable;
@@ -31,16 +31,37 @@ const KEPT: [(MapSpec, &str); 17] = [
     (RECENT, "the flow history is lost"),
     (INHERITED, "flows from before the takeover may break"),
     (NAMES, "services and pods get new ids"),
-    (POLICY_STATE, "open connections are evaluated again at the next change of policy"),
+    (
+        POLICY_STATE,
+        "open connections are evaluated again at the next change of policy",
+    ),
     (DOMAINS, "answers briefly allow no address"),
-    (RESOLVED, "pods must resolve the domain names of their policies again"),
-    (CONNECTIONS, "least connections misses open connections for a while"),
-    (LAST_USED, "Services without an open connection may scale to zero early"),
+    (
+        RESOLVED,
+        "pods must resolve the domain names of their policies again",
+    ),
+    (
+        CONNECTIONS,
+        "least connections misses open connections for a while",
+    ),
+    (
+        LAST_USED,
+        "Services without an open connection may scale to zero early",
+    ),
     (AFFINITY, "clients may get another backend"),
-    (SOCK_ORIGIN, "open sockets show the address of their backend"),
-    (UDP_ORIGIN, "open sockets may show the address of their backend"),
+    (
+        SOCK_ORIGIN,
+        "open sockets show the address of their backend",
+    ),
+    (
+        UDP_ORIGIN,
+        "open sockets may show the address of their backend",
+    ),
     (ANNOUNCED, "ARP and NDP requests briefly go unanswered"),
-    (EGRESS, "pods briefly use their node's address instead of their egress IP"),
+    (
+        EGRESS,
+        "pods briefly use their node's address instead of their egress IP",
+    ),
     (METRICS, "counters start at 0"),
     (SVC_STATS, "service stats start at 0"),
     (POLICY_HITS, "policy hit counters start at 0"),
@@ -72,7 +93,11 @@ pub(crate) struct Migration {
 impl Migration {
     /// Moves maps of another layout to `former/`. `None` if there are none, and the pinned maps can
     /// be adopted.
-    pub(crate) fn begin(pins: &Pins, sizes: &Sizes, awaited: &[TableSet]) -> Result<Option<Self>, Error> {
+    pub(crate) fn begin(
+        pins: &Pins,
+        sizes: &Sizes,
+        awaited: &[TableSet],
+    ) -> Result<Option<Self>, Error> {
         // An earlier daemon ended before its new maps were complete, so programs still use the old
         // ones.
         pins.restore_former()?;
@@ -84,12 +109,25 @@ impl Migration {
             return Ok(None);
         }
         pins.set_aside()?;
-        let connections = if keeps_table { None } else { Some(FormerTable::open(pins)?) };
-        let mut migration = Self { awaited: awaited.to_vec(), former: Vec::new(), connections };
-        for spec in MAPS.iter().filter(|spec| keeps_table || !TABLE.contains(spec)) {
+        let connections = if keeps_table {
+            None
+        } else {
+            Some(FormerTable::open(pins)?)
+        };
+        let mut migration = Self {
+            awaited: awaited.to_vec(),
+            former: Vec::new(),
+            connections,
+        };
+        for spec in MAPS
+            .iter()
+            .filter(|spec| keeps_table || !TABLE.contains(spec))
+        {
             let path = pins.former(spec);
             let what = || format!("keep map {}", path.display());
-            let Some(map) = sys::open_pin(&path).context(what)? else { continue };
+            let Some(map) = sys::open_pin(&path).context(what)? else {
+                continue;
+            };
             let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
             let kept = KEPT.iter().find(|(kept, _)| kept.name == spec.name);
             if (kept.is_some() || TABLE.contains(spec)) && difference(&info, spec).is_none() {
@@ -101,7 +139,10 @@ impl Migration {
                 if is_extended(&info, spec) {
                     migration.former.push((*spec, map));
                 } else {
-                    tracing::warn!(map = spec.name, "cannot migrate map with another layout; it starts empty: {loss}");
+                    tracing::warn!(
+                        map = spec.name,
+                        "cannot migrate map with another layout; it starts empty: {loss}"
+                    );
                 }
             }
             // A map that has grown keeps its size.
@@ -144,7 +185,10 @@ impl Migration {
             let info: sys::MapInfo = sys::info(former.as_fd()).context(what)?;
             let (keys, values) = sys::dump(former.as_fd(), &info).context(what)?;
             let map = pins.require_map(spec)?;
-            for (key, value) in keys.chunks(info.key_size as usize).zip(values.chunks(info.value_size as usize)) {
+            for (key, value) in keys
+                .chunks(info.key_size as usize)
+                .zip(values.chunks(info.value_size as usize))
+            {
                 let mut value = value.to_vec();
                 value.resize(spec.value_size as usize, 0);
                 sys::add(map.as_fd(), key, &value).context(what)?;
@@ -157,7 +201,10 @@ impl Migration {
 /// Whether the pinned connection table has this version's layout, and the wanted size.
 fn has_table(pins: &Pins, sizes: &Sizes) -> bool {
     TABLE.iter().all(|spec| {
-        let info = pins.require_map(spec).ok().and_then(|map| sys::info::<sys::MapInfo>(map.as_fd()).ok());
+        let info = pins
+            .require_map(spec)
+            .ok()
+            .and_then(|map| sys::info::<sys::MapInfo>(map.as_fd()).ok());
         info.is_some_and(|info| info.max_entries == sizes.of(spec))
     })
 }
@@ -172,7 +219,10 @@ fn is_outdated(pins: &Pins) -> Result<bool, Error> {
         let path = pins.map(spec);
         let what = || format!("inspect {}", path.display());
         let map = sys::open_pin(&path).context(what)?;
-        let info = map.map(|map| sys::info::<sys::MapInfo>(map.as_fd())).transpose().context(what)?;
+        let info = map
+            .map(|map| sys::info::<sys::MapInfo>(map.as_fd()))
+            .transpose()
+            .context(what)?;
         if info.is_none_or(|info| difference(&info, spec).is_some()) {
             return Ok(true);
         }
@@ -184,11 +234,16 @@ fn is_outdated(pins: &Pins) -> Result<bool, Error> {
 fn pinned_version(pins: &Pins) -> Result<Option<u32>, Error> {
     const AT: usize = std::mem::offset_of!(skep_abi::Config, abi);
     let what = || "read the version of the tables".to_owned();
-    let Some(map) = sys::open_pin(&pins.map(&CONFIG)).context(what)? else { return Ok(None) };
+    let Some(map) = sys::open_pin(&pins.map(&CONFIG)).context(what)? else {
+        return Ok(None);
+    };
     let info: sys::MapInfo = sys::info(map.as_fd()).context(what)?;
     let mut value = vec![0; info.value_size as usize];
     sys::lookup(map.as_fd(), &0u32, &mut value).context(what)?;
-    let version = value.get(AT..).and_then(|rest| rest.first_chunk()).map(|bytes| u32::from_ne_bytes(*bytes));
+    let version = value
+        .get(AT..)
+        .and_then(|rest| rest.first_chunk())
+        .map(|bytes| u32::from_ne_bytes(*bytes));
     Ok(version.filter(|version| *version != 0))
 }
 

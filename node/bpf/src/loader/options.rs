@@ -7,8 +7,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use skep_abi::{
-    AFFINITY, BACKENDS, CONNTRACK, CT_BYTES, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS, IPCACHE, MAGLEV,
-    MAPS, MapKind, MapSpec, NAMES, SVC, UDP_ORIGIN,
+    AFFINITY, BACKENDS, CONNTRACK, CT_BYTES, CT_INDEX, CT_TICK_BITS, CtState, CtTimeouts, DOMAINS,
+    IPCACHE, MAGLEV, MAPS, MapKind, MapSpec, NAMES, SVC, UDP_ORIGIN,
 };
 
 use crate::Xdp;
@@ -62,7 +62,11 @@ pub struct Options {
 const TIMEOUTS: [(&str, &[CtState], u64); 13] = [
     ("tcp-syn-sent", &[CtState::SYN_SENT], 120),
     ("tcp-syn-recv", &[CtState::SYN_RECV], 60),
-    ("tcp-established", &[CtState::ESTABLISHED, CtState::ONE_WAY], 432_000),
+    (
+        "tcp-established",
+        &[CtState::ESTABLISHED, CtState::ONE_WAY],
+        432_000,
+    ),
     ("tcp-unacknowledged", &[CtState::UNACKNOWLEDGED], 300),
     ("tcp-fin-wait", &[CtState::FIN_WAIT], 120),
     ("tcp-close-wait", &[CtState::CLOSE_WAIT], 3_600),
@@ -104,7 +108,10 @@ impl Timeouts {
 impl Default for Timeouts {
     fn default() -> Self {
         let set = |all: Self, (name, _, seconds)| all.with(name, Duration::from_secs(seconds));
-        TIMEOUTS.into_iter().try_fold(Self(CtTimeouts::default()), set).expect("the defaults are valid")
+        TIMEOUTS
+            .into_iter()
+            .try_fold(Self(CtTimeouts::default()), set)
+            .expect("the defaults are valid")
     }
 }
 
@@ -139,13 +146,30 @@ impl FromStr for MapSizes {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut sizes = Self::default();
         for pair in text.split(',') {
-            let (name, size) = pair.trim().split_once('=').ok_or("expected MAP=ENTRIES, such as AFFINITY=100000")?;
-            let Some(index) = MAPS.iter().position(|spec| spec.name == name && is_resizable(spec)) else {
-                let names: Vec<_> = MAPS.iter().filter(|spec| is_resizable(spec)).map(|spec| spec.name).collect();
-                return Err(format!("cannot set the size of {name:?}: expected one of {}", names.join(", ")));
+            let (name, size) = pair
+                .trim()
+                .split_once('=')
+                .ok_or("expected MAP=ENTRIES, such as AFFINITY=100000")?;
+            let Some(index) = MAPS
+                .iter()
+                .position(|spec| spec.name == name && is_resizable(spec))
+            else {
+                let names: Vec<_> = MAPS
+                    .iter()
+                    .filter(|spec| is_resizable(spec))
+                    .map(|spec| spec.name)
+                    .collect();
+                return Err(format!(
+                    "cannot set the size of {name:?}: expected one of {}",
+                    names.join(", ")
+                ));
             };
-            let size = size.parse().ok().filter(|size| (1..=1 << 24).contains(size));
-            sizes.0[index] = size.ok_or_else(|| format!("invalid size of {name}: expected 1 to 16777216"))?;
+            let size = size
+                .parse()
+                .ok()
+                .filter(|size| (1..=1 << 24).contains(size));
+            sizes.0[index] =
+                size.ok_or_else(|| format!("invalid size of {name}: expected 1 to 16777216"))?;
         }
         Ok(sizes)
     }
@@ -155,7 +179,9 @@ impl FromStr for MapSizes {
 /// the limit on policies.
 fn is_resizable(spec: &MapSpec) -> bool {
     match spec.kind {
-        MapKind::Array | MapKind::PerCpuArray | MapKind::RingBuf => [BACKENDS, MAGLEV].contains(spec),
+        MapKind::Array | MapKind::PerCpuArray | MapKind::RingBuf => {
+            [BACKENDS, MAGLEV].contains(spec)
+        }
         _ => !is_fixed(spec) && ![CT_INDEX, DOMAINS].contains(spec),
     }
 }
@@ -189,7 +215,8 @@ impl Options {
 
 impl Default for Sizes {
     fn default() -> Self {
-        let connections = connections_for(nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total()));
+        let connections =
+            connections_for(nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total()));
         Self {
             services: SVC.entries,
             backends: BACKENDS.entries,
@@ -210,13 +237,23 @@ impl Sizes {
     pub fn for_services(ports: usize, backends: usize) -> Self {
         // A port usually has a frontend, and a wildcard entry for its address.
         let services = SVC.entries.max(ports.min(EXPECTED_PORTS_MAX) as u32 * 3);
-        let backends = BACKENDS.entries.max(backends.min(8 * EXPECTED_PORTS_MAX) as u32 * 3 / 2);
-        Self { services, backends, ..Self::default() }
+        let backends = BACKENDS
+            .entries
+            .max(backends.min(8 * EXPECTED_PORTS_MAX) as u32 * 3 / 2);
+        Self {
+            services,
+            backends,
+            ..Self::default()
+        }
     }
 
     /// Size for a new map.
     pub(crate) fn of(&self, spec: &MapSpec) -> u32 {
-        if let Some((_, size)) = MAPS.iter().zip(self.by_name.0).find(|(map, size)| *map == spec && *size > 0) {
+        if let Some((_, size)) = MAPS
+            .iter()
+            .zip(self.by_name.0)
+            .find(|(map, size)| *map == spec && *size > 0)
+        {
             return size;
         }
         match spec.name {
@@ -251,15 +288,23 @@ mod tests {
     #[test]
     fn maps_start_larger_only_for_many_services() {
         assert_eq!(Sizes::for_services(5_000, 20_000), Sizes::default());
-        let sizes = |ports, backends| [SVC, NAMES, BACKENDS].map(|spec| Sizes::for_services(ports, backends).of(&spec));
+        let sizes = |ports, backends| {
+            [SVC, NAMES, BACKENDS].map(|spec| Sizes::for_services(ports, backends).of(&spec))
+        };
         assert_eq!(sizes(100_000, 400_000), [300_000, 150_000, 600_000]);
         assert_eq!(sizes(usize::MAX, usize::MAX), [3 << 19, 3 << 18, 3 << 21]);
     }
 
     #[test]
     fn sizes_by_name_are_checked_and_take_precedence() {
-        let sizes = Sizes { by_name: "SVC=7, MAGLEV=9".parse().unwrap(), ..Sizes::default() };
-        assert_eq!([SVC, MAGLEV, BACKENDS].map(|spec| sizes.of(&spec)), [7, 9, BACKENDS.entries]);
+        let sizes = Sizes {
+            by_name: "SVC=7, MAGLEV=9".parse().unwrap(),
+            ..Sizes::default()
+        };
+        assert_eq!(
+            [SVC, MAGLEV, BACKENDS].map(|spec| sizes.of(&spec)),
+            [7, 9, BACKENDS.entries]
+        );
         for (bad, expected) in [
             ("SVC", "expected MAP=ENTRIES"),
             ("SVC=0", "invalid size of SVC"),

@@ -42,7 +42,10 @@ pub(crate) struct Pins {
 
 impl Pins {
     pub(crate) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), clsact: None }
+        Self {
+            dir: dir.to_owned(),
+            clsact: None,
+        }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -51,10 +54,13 @@ impl Pins {
 
     /// Replaces a pinned map atomically.
     pub(crate) fn replace_map(&self, spec: &MapSpec, map: BorrowedFd<'_>) -> Result<(), Error> {
-        let (path, beside) = (self.map(spec), self.dir.join(MAPS).join(format!("{}_NEW", spec.name)));
+        let path = self.map(spec);
+        let beside = self.dir.join(MAPS).join(format!("{}_NEW", spec.name));
         let what = || format!("pin map {}", spec.name);
         match fs::remove_file(&beside) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error).context(what),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(error).context(what);
+            }
             _ => {}
         }
         sys::pin(map, &beside).context(what)?;
@@ -72,13 +78,17 @@ impl Pins {
 
     /// Moves all maps to `former/`, so that new ones can be pinned.
     pub(crate) fn set_aside(&self) -> Result<(), Error> {
-        let (maps, former) = (self.dir.join(MAPS), self.dir.join(FORMER));
-        fs::rename(&maps, &former).and_then(|()| fs::create_dir(&maps)).context(|| format!("move {}", maps.display()))
+        let maps = self.dir.join(MAPS);
+        let former = self.dir.join(FORMER);
+        fs::rename(&maps, &former)
+            .and_then(|()| fs::create_dir(&maps))
+            .context(|| format!("move {}", maps.display()))
     }
 
     /// Moves the maps of `former/` back, if there are any.
     pub(crate) fn restore_former(&self) -> Result<(), Error> {
-        let (maps, former) = (self.dir.join(MAPS), self.dir.join(FORMER));
+        let maps = self.dir.join(MAPS);
+        let former = self.dir.join(FORMER);
         if !former.exists() {
             return Ok(());
         }
@@ -103,7 +113,8 @@ impl Pins {
     /// Creates the directories and locks them for this process. Mounts a bpffs if there is none.
     pub(crate) fn ensure(&self) -> Result<Flock<File>, Error> {
         if self.dir.starts_with(BPFFS) {
-            ensure_bpffs(Path::new(BPFFS)).context(|| format!("mount a bpf file system at {BPFFS}"))?;
+            ensure_bpffs(Path::new(BPFFS))
+                .context(|| format!("mount a bpf file system at {BPFFS}"))?;
         }
         for sub in [MAPS, "links"] {
             let dir = self.dir.join(sub);
@@ -114,19 +125,28 @@ impl Pins {
                 .context(|| format!("create {}", dir.display()))?;
         }
         if !is_bpffs(&self.dir) {
-            return Err(Error::NoBpffs { path: self.dir.clone() });
+            return Err(Error::NoBpffs {
+                path: self.dir.clone(),
+            });
         }
         let file = File::open(&self.dir).context(|| format!("open {}", self.dir.display()))?;
         Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
-            nix::errno::Errno::EWOULDBLOCK => Error::Busy { path: self.dir.clone() },
-            other => Error::Sys { what: format!("lock {}", self.dir.display()), source: other.into() },
+            nix::errno::Errno::EWOULDBLOCK => Error::Busy {
+                path: self.dir.clone(),
+            },
+            other => Error::Sys {
+                what: format!("lock {}", self.dir.display()),
+                source: other.into(),
+            },
         })
     }
 
     /// Opens a pinned map after a check of its layout; `None` if it is not pinned.
     pub(crate) fn open_map(&self, spec: &MapSpec) -> Result<Option<OwnedFd>, Error> {
         let path = self.map(spec);
-        let Some(fd) = sys::open_pin(&path).context(|| format!("open {}", path.display()))? else { return Ok(None) };
+        let Some(fd) = sys::open_pin(&path).context(|| format!("open {}", path.display()))? else {
+            return Ok(None);
+        };
         check(&fd, spec, &path)?;
         Ok(Some(fd))
     }
@@ -134,7 +154,9 @@ impl Pins {
     /// As [`Pins::open_map`], for a map that must exist.
     pub(crate) fn require_map(&self, spec: &MapSpec) -> Result<OwnedFd, Error> {
         let missing = || io::Error::from(io::ErrorKind::NotFound);
-        self.open_map(spec)?.ok_or_else(missing).context(|| format!("open {}", self.map(spec).display()))
+        self.open_map(spec)?
+            .ok_or_else(missing)
+            .context(|| format!("open {}", self.map(spec).display()))
     }
 
     /// Names of the pinned links.
@@ -149,10 +171,16 @@ impl Pins {
 }
 
 fn check(fd: &OwnedFd, spec: &MapSpec, path: &Path) -> Result<(), Error> {
-    let info: sys::MapInfo = sys::info(fd.as_fd()).context(|| format!("inspect {}", path.display()))?;
+    let info: sys::MapInfo =
+        sys::info(fd.as_fd()).context(|| format!("inspect {}", path.display()))?;
     match difference(&info, spec) {
         None => Ok(()),
-        Some((what, found, expected)) => Err(Error::Incompatible { path: path.to_owned(), what, found, expected }),
+        Some((what, found, expected)) => Err(Error::Incompatible {
+            path: path.to_owned(),
+            what,
+            found,
+            expected,
+        }),
     }
 }
 
@@ -169,9 +197,19 @@ pub(crate) fn difference(info: &sys::MapInfo, spec: &MapSpec) -> Option<(&'stati
         ("key size", info.key_size, spec.key_size),
         ("value size", info.value_size, spec.value_size),
         ("flags", info.flags, spec.flags),
-        ("size", if is_fixed(spec) { info.max_entries } else { spec.entries }, spec.entries),
+        (
+            "size",
+            if is_fixed(spec) {
+                info.max_entries
+            } else {
+                spec.entries
+            },
+            spec.entries,
+        ),
     ];
-    facts.into_iter().find(|(_, found, expected)| found != expected)
+    facts
+        .into_iter()
+        .find(|(_, found, expected)| found != expected)
 }
 
 /// Removes a directory if it exists.
@@ -194,17 +232,25 @@ pub fn detach_all(pin_dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let file = File::open(pin_dir).context(|| format!("open {}", pin_dir.display()))?;
-    let _lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
-        .map_err(|(_, _)| Error::Busy { path: pin_dir.to_owned() })?;
+    let _lock =
+        Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, _)| Error::Busy {
+            path: pin_dir.to_owned(),
+        })?;
     let pins = Pins::new(pin_dir);
     // A daemon that was killed at its start may have no such directory.
-    pins.links().unwrap_or_default().iter().try_for_each(|name| attach::detach(&pins, name))?;
+    pins.links()
+        .unwrap_or_default()
+        .iter()
+        .try_for_each(|name| attach::detach(&pins, name))?;
     for sub in ["links", MAPS, FORMER, TRIALS] {
         remove_dir(&pin_dir.join(sub))?;
     }
     fs::remove_dir(pin_dir).context(|| format!("remove {}", pin_dir.display()))?;
     // The last node removes the common directory. It is not empty while there are others.
-    if let Some(common) = pin_dir.parent().filter(|common| *common == Path::new(BPFFS).join(COMMON)) {
+    if let Some(common) = pin_dir
+        .parent()
+        .filter(|common| *common == Path::new(BPFFS).join(COMMON))
+    {
         let _ = fs::remove_dir(common);
     }
     Ok(())
@@ -219,7 +265,13 @@ fn ensure_bpffs(path: &Path) -> io::Result<()> {
     let parent = File::open(path.parent().unwrap_or(path))?;
     let _turn = Flock::lock(parent, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
     if !is_bpffs(path) {
-        mount(Some("bpf"), path, Some("bpf"), MsFlags::empty(), Some("mode=0700"))?;
+        mount(
+            Some("bpf"),
+            path,
+            Some("bpf"),
+            MsFlags::empty(),
+            Some("mode=0700"),
+        )?;
     }
     Ok(())
 }
@@ -233,7 +285,8 @@ mod tests {
     #[test]
     fn nodes_that_start_together_mount_one_bpffs() {
         let parent = tempfile::tempdir().unwrap();
-        let (path, start) = (parent.path().join("bpf"), Barrier::new(8));
+        let path = parent.path().join("bpf");
+        let start = Barrier::new(8);
         fs::create_dir(&path).unwrap();
         for _ in 0..50 {
             std::thread::scope(|scope| {

@@ -16,16 +16,26 @@ pub(crate) const PROGRAM: &str = "kfree_skb";
 
 /// Traces the kernel's drops until the link is closed. `None` if this kernel cannot.
 pub(crate) fn trace_drops(pins: &Pins, programs: &Programs) -> Result<Option<OwnedFd>, Error> {
-    let traced = attach(programs)
-        .inspect_err(|error| tracing::warn!(%error, "failed to trace the kernel's drops; only Skep's are reported"));
+    let traced = attach(programs).inspect_err(|error| {
+        tracing::warn!(
+            %error,
+            "failed to trace the kernel's drops; only Skep's are reported"
+        )
+    });
     let (link, layout) = traced.ok().unzip();
-    Table::new(pins.require_map(&KERNEL_LAYOUT)?, KERNEL_LAYOUT).put(&0_u32, &layout.unwrap_or_default())?;
+    Table::new(pins.require_map(&KERNEL_LAYOUT)?, KERNEL_LAYOUT)
+        .put(&0_u32, &layout.unwrap_or_default())?;
     Ok(link)
 }
 
 fn attach(programs: &Programs) -> Result<(OwnedFd, KernelLayout), String> {
     let layout = DROP_REASONS.as_ref()?.layout;
-    let program = programs.find(PROGRAM).ok_or("the kernel refused the program")?;
+    let program = programs
+        .find(PROGRAM)
+        .ok_or("the kernel refused the program")?;
     let link = sys::raw_tracepoint_open(program.as_fd(), c"kfree_skb");
-    Ok((link.map_err(|error| format!("cannot attach to tracepoint kfree_skb: {error}"))?, layout))
+    Ok((
+        link.map_err(|error| format!("cannot attach to tracepoint kfree_skb: {error}"))?,
+        layout,
+    ))
 }

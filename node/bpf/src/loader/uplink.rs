@@ -45,15 +45,23 @@ pub(crate) fn attach(
         // The XDP program leaves some packets to the tc programs, so these come first.
         sync_driver(pins, programs, interface, xdp, tunnel)
     };
-    interfaces.iter().map(|interface| tolerate(interface, attach(interface))).fold(Ok(()), Result::and)
+    interfaces
+        .iter()
+        .map(|interface| tolerate(interface, attach(interface)))
+        .fold(Ok(()), Result::and)
 }
 
 /// Turns an error at a secondary interface into a warning, because nobody has asked for that one.
 pub(crate) fn tolerate(interface: &InterfaceSpec, outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if interface.is_secondary => {
-            let (interface, error) = (attach::interface_name(interface.ifindex), &error as &dyn std::error::Error);
-            tracing::warn!(interface, error, "failed to set up interface; pod traffic is not masqueraded there");
+            let interface = attach::interface_name(interface.ifindex);
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(
+                interface,
+                error,
+                "failed to set up interface; pod traffic is not masqueraded there"
+            );
             Ok(())
         }
         outcome => outcome,
@@ -78,7 +86,11 @@ fn sync_driver(
     }
     match attach::attach_driver(pins, programs, interface.ifindex) {
         Err(error) if xdp == Xdp::Auto => {
-            tracing::info!(ifindex = interface.ifindex, %error, "driver does not support XDP; falling back to tc");
+            tracing::info!(
+                ifindex = interface.ifindex,
+                %error,
+                "driver does not support XDP; falling back to tc"
+            );
             Ok(())
         }
         outcome => outcome,
@@ -90,10 +102,17 @@ fn sync_driver(
 /// object.
 pub(crate) fn row(config: &Config, interface: &InterfaceSpec) -> Interface {
     let name = |own: Ip, v4: bool| {
-        let mut there =
-            interface.addresses.iter().filter(|address| address.is_ipv4() == v4).map(|&address| Ip::from(address));
+        let mut there = interface
+            .addresses
+            .iter()
+            .filter(|address| address.is_ipv4() == v4)
+            .map(|&address| Ip::from(address));
         let first = there.clone().next();
-        if there.any(|ip| ip == own) { own } else { first.unwrap_or(own) }
+        if there.any(|ip| ip == own) {
+            own
+        } else {
+            first.unwrap_or(own)
+        }
     };
     let gateway_v6 = interface.gateway_v6.map_or(Ip::NONE, Ip::from);
     Interface {

@@ -19,11 +19,18 @@ pub enum Xdp {
     Off,
 }
 
-const NAMES: [(Xdp, &str); 3] = [(Xdp::Auto, "auto"), (Xdp::Native, "native"), (Xdp::Off, "off")];
+const NAMES: [(Xdp, &str); 3] = [
+    (Xdp::Auto, "auto"),
+    (Xdp::Native, "native"),
+    (Xdp::Off, "off"),
+];
 
 impl fmt::Display for Xdp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        NAMES.iter().filter(|(xdp, _)| xdp == self).try_for_each(|(_, name)| f.write_str(name))
+        NAMES
+            .iter()
+            .filter(|(xdp, _)| xdp == self)
+            .try_for_each(|(_, name)| f.write_str(name))
     }
 }
 
@@ -32,7 +39,9 @@ impl FromStr for Xdp {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = NAMES.iter().find(|(_, name)| *name == text);
-        found.map(|(xdp, _)| *xdp).ok_or_else(|| format!("invalid XDP mode {text:?}: expected auto, native or off"))
+        found
+            .map(|(xdp, _)| *xdp)
+            .ok_or_else(|| format!("invalid XDP mode {text:?}: expected auto, native or off"))
     }
 }
 
@@ -45,6 +54,10 @@ mod tests {
         for (xdp, name) in NAMES {
             assert_eq!((xdp.to_string().as_str(), name.parse()), (name, Ok(xdp)));
         }
-        assert!("drv".parse::<Xdp>().is_err_and(|error| error.contains("native")));
+        assert!(
+            "drv"
+                .parse::<Xdp>()
+                .is_err_and(|error| error.contains("native"))
+        );
     }
 }

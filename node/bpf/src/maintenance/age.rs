@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use aya::Pod;
 use skep_abi::{
-    ATTEMPTS, Attempt, CONNTRACK, CtRow, CtState, CtStatus, MapSpec, NAME_POLICY, Name, NameKey, PolicyEpoch,
-    RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, SVC_STATS, WRITES,
+    ATTEMPTS, Attempt, CONNTRACK, CtRow, CtState, CtStatus, MapSpec, NAME_POLICY, Name, NameKey,
+    PolicyEpoch, RECENT_GAP_ROW, RECENT_PER_MINUTE_MAX, RECENT_RATES, SVC_STATS, WRITES,
 };
 
 use crate::error::Context as _;
@@ -52,17 +52,38 @@ impl Inspector {
         let maps = &self.maps;
         Ok(match counter {
             Wrapping::PolicyIds => {
-                maps.names.put(&NameKey { kind: NAME_POLICY, id: u32::MAX - 4 }, &Name::new("aged"))?;
+                maps.names.put(
+                    &NameKey {
+                        kind: NAME_POLICY,
+                        id: u32::MAX - 4,
+                    },
+                    &Name::new("aged"),
+                )?;
                 let before = self.names(NAME_POLICY)?;
                 Box::new(move |now| {
-                    let new = now.names(NAME_POLICY)?.into_keys().filter(|id| !before.contains_key(id));
+                    let new = now
+                        .names(NAME_POLICY)?
+                        .into_keys()
+                        .filter(|id| !before.contains_key(id));
                     Ok(new.map(|id| id < HALF).collect::<BTreeSet<_>>().len() == 2)
                 })
             }
             Wrapping::PolicyGeneration => {
                 let epoch = maps.policy_state.get(&0)?.unwrap_or_default();
-                maps.policy_state.put(&0, &PolicyEpoch { generation: u32::MAX, ..epoch })?;
-                Box::new(|now| Ok(now.maps.policy_state.get(&0)?.is_some_and(|state| state.generation < HALF)))
+                maps.policy_state.put(
+                    &0,
+                    &PolicyEpoch {
+                        generation: u32::MAX,
+                        ..epoch
+                    },
+                )?;
+                Box::new(|now| {
+                    Ok(now
+                        .maps
+                        .policy_state
+                        .get(&0)?
+                        .is_some_and(|state| state.generation < HALF))
+                })
             }
             Wrapping::Writes => {
                 let writes = MappedRows::<u64>::open(&self.pins, &WRITES, true)?;
@@ -73,47 +94,99 @@ impl Inspector {
             Wrapping::RowSerials => {
                 let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, true)?;
                 let last = |bits| {
-                    let status = CtStatus { serial: u16::MAX - 1, ..CtStatus::from_bits(bits) };
+                    let status = CtStatus {
+                        serial: u16::MAX - 1,
+                        ..CtStatus::from_bits(bits)
+                    };
                     (status.state == CtState::FREE).then_some(status.to_bits())
                 };
-                let is_aged = |row: &u32| rows.word(*row, 0).fetch_update(SeqCst, SeqCst, last).is_ok();
+                let is_aged = |row: &u32| {
+                    rows.word(*row, 0)
+                        .fetch_update(SeqCst, SeqCst, last)
+                        .is_ok()
+                };
                 let aged: Vec<u32> = (0..rows.len()).filter(is_aged).collect();
-                Box::new(move |_| Ok(aged.iter().filter_map(|row| rows.get(*row)).any(|it| it.status.serial < 1 << 15)))
+                Box::new(move |_| {
+                    Ok(aged
+                        .iter()
+                        .filter_map(|row| rows.get(*row))
+                        .any(|it| it.status.serial < 1 << 15))
+                })
             }
             Wrapping::RoundRobin => {
-                let aged: Vec<u32> = maps.round_robin.dump()?.into_iter().map(|(id, _)| id).collect();
-                aged.iter().try_for_each(|id| maps.round_robin.put(id, &u32::MAX))?;
+                let aged: Vec<u32> = maps
+                    .round_robin
+                    .dump()?
+                    .into_iter()
+                    .map(|(id, _)| id)
+                    .collect();
+                aged.iter()
+                    .try_for_each(|id| maps.round_robin.put(id, &u32::MAX))?;
                 Box::new(move |now| {
-                    Ok(now.maps.round_robin.dump()?.iter().any(|(id, at)| aged.contains(id) && *at < HALF))
+                    Ok(now
+                        .maps
+                        .round_robin
+                        .dump()?
+                        .iter()
+                        .any(|(id, at)| aged.contains(id) && *at < HALF))
                 })
             }
             Wrapping::LatencyBuckets => {
-                let (map, mut aged) = (self.pins.require_map(&SVC_STATS)?, Vec::new());
+                let map = self.pins.require_map(&SVC_STATS)?;
+                let mut aged = Vec::new();
                 for (id, mut per_cpu) in maps.stats.dump_per_cpu()? {
-                    per_cpu.iter_mut().for_each(|stats| stats.latency.fill(u32::MAX));
-                    sys::update(map.as_fd(), &id, per_cpu.as_slice()).context(|| "write map SVC_STATS".to_owned())?;
+                    per_cpu
+                        .iter_mut()
+                        .for_each(|stats| stats.latency.fill(u32::MAX));
+                    sys::update(map.as_fd(), &id, per_cpu.as_slice())
+                        .context(|| "write map SVC_STATS".to_owned())?;
                     aged.push(id);
                 }
                 Box::new(move |now| {
-                    let all = now.maps.stats.dump_per_cpu()?.into_iter().filter(|(id, _)| aged.contains(id));
-                    Ok(all.flat_map(|(_, per_cpu)| per_cpu).flat_map(|stats| stats.latency).any(|count| count < HALF))
+                    let all = now
+                        .maps
+                        .stats
+                        .dump_per_cpu()?
+                        .into_iter()
+                        .filter(|(id, _)| aged.contains(id));
+                    Ok(all
+                        .flat_map(|(_, per_cpu)| per_cpu)
+                        .flat_map(|stats| stats.latency)
+                        .any(|count| count < HALF))
                 })
             }
             // No backend has an even tag.
-            Wrapping::OutlierClock => {
-                self.backdate(ATTEMPTS, ATTEMPTS.entries, Attempt { tag: 2, since_ms: u32::MAX })?
-            }
-            Wrapping::HistoryClock => {
-                self.backdate(RECENT_RATES, RECENT_GAP_ROW, u32::MAX << 16 | RECENT_PER_MINUTE_MAX)?
-            }
+            Wrapping::OutlierClock => self.backdate(
+                ATTEMPTS,
+                ATTEMPTS.entries,
+                Attempt {
+                    tag: 2,
+                    since_ms: u32::MAX,
+                },
+            )?,
+            Wrapping::HistoryClock => self.backdate(
+                RECENT_RATES,
+                RECENT_GAP_ROW,
+                u32::MAX << 16 | RECENT_PER_MINUTE_MAX,
+            )?,
         })
     }
 
     /// The kernel's clock cannot be set, so this dates rows to its previous period. Programs only
     /// replace such a row if they see it as old.
-    fn backdate<V: Pod + Default + PartialEq>(&self, spec: MapSpec, len: u32, old: V) -> Result<HasWrapped, Error> {
+    fn backdate<V: Pod + Default + PartialEq>(
+        &self,
+        spec: MapSpec,
+        len: u32,
+        old: V,
+    ) -> Result<HasWrapped, Error> {
         let table = Table::<u32, V>::new(self.pins.require_map(&spec)?, spec);
         table.put_all(&(0..len).map(|row| (row, old)).collect::<Vec<_>>())?;
-        Ok(Box::new(move |_| Ok(table.dump()?.iter().any(|(row, value)| *row < len && *value != old))))
+        Ok(Box::new(move |_| {
+            Ok(table
+                .dump()?
+                .iter()
+                .any(|(row, value)| *row < len && *value != old))
+        }))
     }
 }

@@ -18,7 +18,10 @@ impl Inspector {
     /// # Errors
     /// The table cannot be written.
     pub fn delete_connections(&self, connections: &[ConnectionRow]) -> Result<usize, Error> {
-        self.change(connections.iter().map(|one| one.entry), |status| CtStatus { state: CtState::DELETED, ..status })
+        self.change(connections.iter().map(|one| one.entry), |status| CtStatus {
+            state: CtState::DELETED,
+            ..status
+        })
     }
 
     /// Ends TCP connections to removed backends, for clients whose sockets the hooks do not see.
@@ -33,19 +36,37 @@ impl Inspector {
         }
         let mut stale = Vec::new();
         self.visit_connections(|_, entry @ CtEntry { to, service, .. }, _| {
-            let backend = RemovedBackend { service: *service, addr: to.dst, port: to.dst_port, proto: to.proto };
+            let backend = RemovedBackend {
+                service: *service,
+                addr: to.dst,
+                port: to.dst_port,
+                proto: to.proto,
+            };
             stale.extend((to.proto == PROTO_TCP && backend.is_in(gone)).then_some(*entry));
         })?;
-        self.change(stale.into_iter(), |status| CtStatus { flags: status.flags | CT_ENDED, ..status })
+        self.change(stale.into_iter(), |status| CtStatus {
+            flags: status.flags | CT_ENDED,
+            ..status
+        })
     }
 
-    fn change(&self, entries: impl Iterator<Item = CtEntry>, change: fn(CtStatus) -> CtStatus) -> Result<usize, Error> {
+    fn change(
+        &self,
+        entries: impl Iterator<Item = CtEntry>,
+        change: fn(CtStatus) -> CtStatus,
+    ) -> Result<usize, Error> {
         let rows = MappedRows::<CtRow>::open(&self.pins, &CONNTRACK, true)?;
         let is_changed = |entry: &CtEntry| {
             let next = |bits| {
-                Some(CtStatus::from_bits(bits)).filter(|old| is_of(*old, entry)).map(|old| change(old).to_bits())
+                Some(CtStatus::from_bits(bits))
+                    .filter(|old| is_of(*old, entry))
+                    .map(|old| change(old).to_bits())
             };
-            entry.row < rows.len() && rows.word(entry.row, 0).fetch_update(SeqCst, SeqCst, next).is_ok()
+            entry.row < rows.len()
+                && rows
+                    .word(entry.row, 0)
+                    .fetch_update(SeqCst, SeqCst, next)
+                    .is_ok()
         };
         Ok(entries.filter(is_changed).count())
     }

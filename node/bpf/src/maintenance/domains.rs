@@ -9,7 +9,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::path::Path;
 
-use skep_abi::{DOMAINS, ENDPOINTS, Endpoint, Ip, NAME_POLICY, Name, RESOLVED, Resolved, ResolvedKey};
+use skep_abi::{
+    DOMAINS, ENDPOINTS, Endpoint, Ip, NAME_POLICY, Name, RESOLVED, Resolved, ResolvedKey,
+};
 
 use crate::kernel::clock::now_s;
 use crate::kernel::table::Table;
@@ -54,12 +56,14 @@ impl DomainRecorder {
     /// A map is not pinned, or cannot be read.
     pub fn open(pin_dir: &Path) -> Result<Self, Error> {
         let pins = Pins::new(pin_dir);
-        let resolved: Table<ResolvedKey, Resolved> = Table::new(pins.require_map(&RESOLVED)?, RESOLVED);
+        let resolved: Table<ResolvedKey, Resolved> =
+            Table::new(pins.require_map(&RESOLVED)?, RESOLVED);
         let mut by_pod = HashMap::<u32, BTreeSet<Ip>>::new();
         for (key, _) in resolved.dump()? {
             by_pod.entry(key.ifindex).or_default().insert(key.addr);
         }
-        let (endpoints, domains) = (pins.require_map(&ENDPOINTS)?, pins.require_map(&DOMAINS)?);
+        let endpoints = pins.require_map(&ENDPOINTS)?;
+        let domains = pins.require_map(&DOMAINS)?;
         Ok(Self {
             endpoints: Table::new(endpoints, ENDPOINTS),
             domains: Table::new(domains, DOMAINS),
@@ -73,21 +77,41 @@ impl DomainRecorder {
     ///
     /// # Errors
     /// A map cannot be read or written.
-    pub fn record(&mut self, client: IpAddr, name: &str, addresses: &[(IpAddr, u32)]) -> Result<(), Error> {
-        let wildcards = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
+    pub fn record(
+        &mut self,
+        client: IpAddr,
+        name: &str,
+        addresses: &[(IpAddr, u32)],
+    ) -> Result<(), Error> {
+        let wildcards = name
+            .match_indices('.')
+            .map(|(at, _)| format!("*{}", &name[at..]));
         let mut patterns = Vec::new();
         for pattern in [name.to_owned()].into_iter().chain(wildcards) {
             patterns.extend(self.domains.get(&Name::new(&pattern))?);
         }
-        let pod = if patterns.is_empty() { None } else { self.endpoints.get(&client.into())? };
-        let Some(Endpoint { ifindex, .. }) = pod else { return Ok(()) };
+        let pod = if patterns.is_empty() {
+            None
+        } else {
+            self.endpoints.get(&client.into())?
+        };
+        let Some(Endpoint { ifindex, .. }) = pod else {
+            return Ok(());
+        };
         for &(address, ttl_s) in addresses {
-            let key = ResolvedKey { ifindex, addr: address.into() };
+            let key = ResolvedKey {
+                ifindex,
+                addr: address.into(),
+            };
             let mut value = match self.resolved.get(&key)? {
                 Some(value) => value,
-                None => self.make_room(ifindex, POD_ADDRESSES_MAX).map(|()| Resolved::default())?,
+                None => self
+                    .make_room(ifindex, POD_ADDRESSES_MAX)
+                    .map(|()| Resolved::default())?,
             };
-            patterns.iter().for_each(|&id| add(&mut value, id, now_s().saturating_add(ttl_s)));
+            patterns
+                .iter()
+                .for_each(|&id| add(&mut value, id, now_s().saturating_add(ttl_s)));
             value.name = Name::new(name);
             match self.resolved.put(&key, &value) {
                 // Expired entries stay, so the map would be full for as long as their pods run.
@@ -115,24 +139,41 @@ impl DomainRecorder {
         if self.by_pod.is_empty() {
             return Ok(());
         }
-        let pods: HashSet<u32> = self.endpoints.dump()?.into_iter().map(|(_, endpoint)| endpoint.ifindex).collect();
+        let pods: HashSet<u32> = self
+            .endpoints
+            .dump()?
+            .into_iter()
+            .map(|(_, endpoint)| endpoint.ifindex)
+            .collect();
         for (ifindex, addresses) in self.by_pod.extract_if(|ifindex, _| !pods.contains(ifindex)) {
-            addresses
-                .into_iter()
-                .try_for_each(|addr| self.resolved.delete(&ResolvedKey { ifindex, addr }).map(drop))?;
+            addresses.into_iter().try_for_each(|addr| {
+                self.resolved
+                    .delete(&ResolvedKey { ifindex, addr })
+                    .map(drop)
+            })?;
         }
         Ok(())
     }
 
     /// Forgets an eighth of the addresses of a pod that has at least `limit`.
     fn make_room(&mut self, ifindex: u32, limit: usize) -> Result<(), Error> {
-        let Some(by_pod) = self.by_pod.get_mut(&ifindex).filter(|addresses| addresses.len() >= limit) else {
+        let Some(by_pod) = self
+            .by_pod
+            .get_mut(&ifindex)
+            .filter(|addresses| addresses.len() >= limit)
+        else {
             return Ok(());
         };
         let mut by_age = Vec::new();
         for &addr in by_pod.iter() {
-            let value = self.resolved.get(&ResolvedKey { ifindex, addr })?.unwrap_or_default();
-            by_age.push((value.expires_s.into_iter().fold(value.used_s, u32::max), addr));
+            let value = self
+                .resolved
+                .get(&ResolvedKey { ifindex, addr })?
+                .unwrap_or_default();
+            by_age.push((
+                value.expires_s.into_iter().fold(value.used_s, u32::max),
+                addr,
+            ));
         }
         by_age.sort_unstable();
         for (_, addr) in by_age.into_iter().take(by_pod.len().div_ceil(8)) {
@@ -146,8 +187,14 @@ impl DomainRecorder {
 /// Extends a pattern's TTL. A new pattern replaces the one that expires first.
 fn add(value: &mut Resolved, id: u32, expires_s: u32) {
     let slots = value.patterns.iter_mut().zip(&mut value.expires_s);
-    if let Some((pattern, until_s)) = slots.min_by_key(|(pattern, until_s)| (**pattern != id, **until_s)) {
-        *until_s = if std::mem::replace(pattern, id) == id { expires_s.max(*until_s) } else { expires_s };
+    if let Some((pattern, until_s)) =
+        slots.min_by_key(|(pattern, until_s)| (**pattern != id, **until_s))
+    {
+        *until_s = if std::mem::replace(pattern, id) == id {
+            expires_s.max(*until_s)
+        } else {
+            expires_s
+        };
     }
 }
 
@@ -157,20 +204,36 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn resolved(&self) -> Result<Vec<ResolvedRow>, Error> {
-        let pods: HashMap<u32, String> = self.endpoints()?.into_iter().map(|row| (row.ifindex, row.pod)).collect();
-        let (names, now_s) = (self.names(NAME_POLICY)?, now_s());
+        let pods: HashMap<u32, String> = self
+            .endpoints()?
+            .into_iter()
+            .map(|row| (row.ifindex, row.pod))
+            .collect();
+        let names = self.names(NAME_POLICY)?;
+        let now_s = now_s();
         let row = |(key, value): (ResolvedKey, Resolved)| {
             let slots = value.patterns.iter().zip(value.expires_s);
-            let known = slots.filter_map(|(id, expires_s)| Some((names.get(id)?.strip_prefix("domain ")?, expires_s)));
+            let known = slots.filter_map(|(id, expires_s)| {
+                Some((names.get(id)?.strip_prefix("domain ")?, expires_s))
+            });
             Some(ResolvedRow {
                 pod: pods.get(&key.ifindex)?.clone(),
                 name: value.name.as_str().to_owned(),
                 address: key.addr.into(),
-                ttl_s: known.clone().map(|(_, expires_s)| expires_s.saturating_sub(now_s)).max()?,
+                ttl_s: known
+                    .clone()
+                    .map(|(_, expires_s)| expires_s.saturating_sub(now_s))
+                    .max()?,
                 patterns: known.map(|(pattern, _)| pattern.to_owned()).collect(),
             })
         };
-        let mut rows: Vec<ResolvedRow> = self.maps.resolved.dump()?.into_iter().filter_map(row).collect();
+        let mut rows: Vec<ResolvedRow> = self
+            .maps
+            .resolved
+            .dump()?
+            .into_iter()
+            .filter_map(row)
+            .collect();
         rows.sort_by(|a, b| (&a.pod, &a.name, a.address).cmp(&(&b.pod, &b.name, b.address)));
         Ok(rows)
     }
@@ -180,11 +243,15 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn resolved_name(&self, pod: IpAddr, address: IpAddr) -> Result<Option<String>, Error> {
-        Ok(self.resolved_by(pod.into(), address.into())?.map(|value| value.name.as_str().to_owned()))
+        Ok(self
+            .resolved_by(pod.into(), address.into())?
+            .map(|value| value.name.as_str().to_owned()))
     }
 
     pub(crate) fn resolved_by(&self, pod: Ip, addr: Ip) -> Result<Option<Resolved>, Error> {
-        let Some(Endpoint { ifindex, .. }) = self.maps.endpoints.get(&pod)? else { return Ok(None) };
+        let Some(Endpoint { ifindex, .. }) = self.maps.endpoints.get(&pod)? else {
+            return Ok(None);
+        };
         self.maps.resolved.get(&ResolvedKey { ifindex, addr })
     }
 }

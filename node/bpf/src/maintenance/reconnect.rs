@@ -11,7 +11,8 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::{fs, io};
 
 use skep_abi::{
-    Be16, CONFIG_DETACHED, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, PortPrefix, SCOPE_EXTERNAL, SvcKey, is_daemon_thread,
+    Be16, CONFIG_DETACHED, Ip, NODE_OWN, PARKING_PORT, PROTO_UDP, PortPrefix, SCOPE_EXTERNAL,
+    SvcKey, is_daemon_thread,
 };
 
 use crate::error::Context as _;
@@ -25,17 +26,28 @@ impl Inspector {
     ///
     /// # Errors
     /// The kernel does not list its sockets, or a map cannot be read.
-    pub fn stale_udp_sockets(&self, gone: &HashSet<RemovedBackend>) -> Result<Vec<UdpSocketId>, Error> {
+    pub fn stale_udp_sockets(
+        &self,
+        gone: &HashSet<RemovedBackend>,
+    ) -> Result<Vec<UdpSocketId>, Error> {
         let config = self.maps.config.get(&0)?.unwrap_or_default();
-        if config.flags & CONFIG_DETACHED != 0 || self.maps.pod_netns.get(&probe::netns_cookie()?)?.is_some() {
+        if config.flags & CONFIG_DETACHED != 0
+            || self.maps.pod_netns.get(&probe::netns_cookie()?)?.is_some()
+        {
             return Ok(Vec::new());
         }
-        let removed = gone.iter().filter(|one| one.proto == PROTO_UDP).map(|one| (one.addr, one.port));
+        let removed = gone
+            .iter()
+            .filter(|one| one.proto == PROTO_UDP)
+            .map(|one| (one.addr, one.port));
         let parking = [config.node_v4, config.node_v6].map(|node| (node, PARKING_PORT));
         let dead: HashSet<(Ip, Be16)> = removed.chain(parking).collect();
         let mut stale = Vec::new();
         for (socket, peer) in connected_udp().context(|| "list UDP sockets".to_owned())? {
-            if dead.contains(&peer) || dead.contains(&(peer.0, Be16::new(0))) || self.is_udp_frontend(peer)? {
+            if dead.contains(&peer)
+                || dead.contains(&(peer.0, Be16::new(0)))
+                || self.is_udp_frontend(peer)?
+            {
                 stale.push(socket);
             }
         }
@@ -43,7 +55,12 @@ impl Inspector {
     }
 
     fn is_udp_frontend(&self, (addr, port): (Ip, Be16)) -> Result<bool, Error> {
-        let key = SvcKey { addr, port, proto: PROTO_UDP, scope: SCOPE_EXTERNAL };
+        let key = SvcKey {
+            addr,
+            port,
+            proto: PROTO_UDP,
+            scope: SCOPE_EXTERNAL,
+        };
         let service = |addr| self.maps.services.get(&SvcKey { addr, ..key });
         let is_node = self.maps.node_addresses.get(&addr)? == Some(NODE_OWN);
         Ok(service(addr)?.is_some()
@@ -58,7 +75,10 @@ impl Inspector {
 /// # Errors
 /// Processes cannot be listed.
 pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
-    let mut cookies: HashMap<u32, u64> = sockets.iter().map(|socket| (socket.inode, socket.cookie)).collect();
+    let mut cookies: HashMap<u32, u64> = sockets
+        .iter()
+        .map(|socket| (socket.inode, socket.cookie))
+        .collect();
     let mut reconnected = 0;
     for pid in numbered_entries("/proc").context(|| "list processes".to_owned())? {
         if cookies.is_empty() {
@@ -69,8 +89,12 @@ pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
             continue;
         }
         // The process may have ended.
-        for fd in numbered_entries(&format!("/proc/{pid}/fd")).into_iter().flatten() {
-            let Some((inode, &cookie)) = socket_inode(pid, fd).and_then(|inode| Some((inode, cookies.get(&inode)?)))
+        for fd in numbered_entries(&format!("/proc/{pid}/fd"))
+            .into_iter()
+            .flatten()
+        {
+            let Some((inode, &cookie)) =
+                socket_inode(pid, fd).and_then(|inode| Some((inode, cookies.get(&inode)?)))
             else {
                 continue;
             };
@@ -78,7 +102,14 @@ pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
                 Ok(()) => reconnected += 1,
                 // Another process may still hold the socket.
                 Err(error) if is_closed(&error) => continue,
-                Err(error) => tracing::warn!(pid, fd, %error, "failed to reconnect a UDP socket; it keeps its peer"),
+                Err(error) => {
+                    tracing::warn!(
+                        pid,
+                        fd,
+                        %error,
+                        "failed to reconnect a UDP socket; it keeps its peer"
+                    )
+                }
             }
             cookies.remove(&inode);
         }
@@ -88,17 +119,26 @@ pub fn reconnect_udp_sockets(sockets: &[UdpSocketId]) -> Result<usize, Error> {
 
 fn is_daemon(pid: i32) -> bool {
     let name = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
-    is_daemon_thread(std::array::from_fn(|at| name.trim_ascii_end().get(at).copied().unwrap_or(0)))
+    is_daemon_thread(std::array::from_fn(|at| {
+        name.trim_ascii_end().get(at).copied().unwrap_or(0)
+    }))
 }
 
 /// The names in a directory that are numbers.
 fn numbered_entries(dir: &str) -> io::Result<impl Iterator<Item = i32> + use<>> {
-    Ok(fs::read_dir(dir)?.map_while(Result::ok).filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+    Ok(fs::read_dir(dir)?
+        .map_while(Result::ok)
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
 }
 
 fn socket_inode(pid: i32, fd: RawFd) -> Option<u32> {
     let target = fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok()?;
-    target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    target
+        .to_str()?
+        .strip_prefix("socket:[")?
+        .strip_suffix(']')?
+        .parse()
+        .ok()
 }
 
 fn reconnect(pid: i32, fd: RawFd, cookie: u64) -> io::Result<()> {
@@ -112,7 +152,10 @@ fn reconnect(pid: i32, fd: RawFd, cookie: u64) -> io::Result<()> {
 
 /// Whether the process has ended, or has closed or disconnected the socket.
 fn is_closed(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ESRCH | libc::EBADF | libc::ENOTSOCK | libc::ENOTCONN))
+    matches!(
+        error.raw_os_error(),
+        Some(libc::ESRCH | libc::EBADF | libc::ENOTSOCK | libc::ENOTCONN)
+    )
 }
 
 /// Duplicates a descriptor of another process.

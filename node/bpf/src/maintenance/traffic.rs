@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, StateFlags};
 use skep_abi::{
-    CT_BYTES, CT_METERED, CtKind, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NameKey, PROTO_TCP, PrefixKey,
-    REMOTE_NODE, REMOTE_PODS, SOCK_ORIGIN, SockOrigin, TRAFFIC, TrafficBytes, TrafficKey, Tuple,
+    CT_BYTES, CT_METERED, CtKind, Ip, NAME_ENDPOINT, NAME_NODE, NAME_SERVICE, NameKey, PROTO_TCP,
+    PrefixKey, REMOTE_NODE, REMOTE_PODS, SOCK_ORIGIN, SockOrigin, TRAFFIC, TrafficBytes,
+    TrafficKey, Tuple,
 };
 
 use crate::error::Context as _;
@@ -84,18 +85,32 @@ impl TrafficMeter {
     ///
     /// # Errors
     /// A map or the sockets cannot be read. The next reading then includes these bytes.
-    pub fn read(&mut self, kernel: &Inspector, pods: &[PathBuf], now: Instant) -> Result<TrafficReading, Error> {
-        let table = Table::<TrafficKey, TrafficBytes>::new(kernel.pins.require_map(&TRAFFIC)?, TRAFFIC);
+    pub fn read(
+        &mut self,
+        kernel: &Inspector,
+        pods: &[PathBuf],
+        now: Instant,
+    ) -> Result<TrafficReading, Error> {
+        let table =
+            Table::<TrafficKey, TrafficBytes>::new(kernel.pins.require_map(&TRAFFIC)?, TRAFFIC);
         self.remove_idle(&table, now)?;
         // A connection that ends after this is missing from one reading, but never there twice.
-        let mut ended: HashMap<_, _> =
-            table.dump()?.into_iter().map(|(key, it)| (key, [it.sent, it.received])).collect();
+        let mut ended: HashMap<_, _> = table
+            .dump()?
+            .into_iter()
+            .map(|(key, it)| (key, [it.sent, it.received]))
+            .collect();
         for key in ended.keys() {
             self.accounts.entry(*key).or_default();
         }
         for (key, account) in &mut self.accounts {
             let current = ended.remove(key);
-            account.ended = current.map(|it| account.ended.filter(|(old, _)| *old == it).unwrap_or((it, now)));
+            account.ended = current.map(|it| {
+                account
+                    .ended
+                    .filter(|(old, _)| *old == it)
+                    .unwrap_or((it, now))
+            });
             account.level = current.unwrap_or_default();
         }
         let mut sockets = self.observe_sockets(kernel, pods)?;
@@ -110,20 +125,31 @@ impl TrafficMeter {
             open.push(socket);
         }
         let has_baseline = std::mem::replace(&mut self.has_baseline, true);
-        let added = self.accounts.iter_mut().map(|(key, account)| (*key, account.settle(now)));
-        let added = added.filter(|(_, bytes)| has_baseline && *bytes != TrafficBytes::default()).collect();
-        self.accounts.retain(|_, account| account.ended.is_some() || account.reported != [0; 2]);
+        let added = self
+            .accounts
+            .iter_mut()
+            .map(|(key, account)| (*key, account.settle(now)));
+        let added = added
+            .filter(|(_, bytes)| has_baseline && *bytes != TrafficBytes::default())
+            .collect();
+        self.accounts
+            .retain(|_, account| account.ended.is_some() || account.reported != [0; 2]);
         Ok(TrafficReading { added, open })
     }
 
-    fn remove_idle(&mut self, table: &Table<TrafficKey, TrafficBytes>, now: Instant) -> Result<(), Error> {
+    fn remove_idle(
+        &mut self,
+        table: &Table<TrafficKey, TrafficBytes>,
+        now: Instant,
+    ) -> Result<(), Error> {
         for (key, account) in &mut self.accounts {
             if let Some(([sent, received], changed)) = account.ended
                 && now.duration_since(changed) >= GRACE
                 && table.get(key)? == Some(TrafficBytes { sent, received })
             {
                 table.delete(key)?;
-                (account.ended, account.reported) = (None, minus(account.reported, [sent, received]));
+                (account.ended, account.reported) =
+                    (None, minus(account.reported, [sent, received]));
             }
         }
         Ok(())
@@ -136,10 +162,14 @@ impl TrafficMeter {
     }
 
     fn observe_sockets(&mut self, kernel: &Inspector, pods: &[PathBuf]) -> Result<Sockets, Error> {
-        let (mut sockets, mut ports) = (Sockets::new(), HashMap::new());
+        let mut sockets = Sockets::new();
+        let mut ports = HashMap::new();
         let mut observe = || {
             let netns = netns_cookie()?;
-            ports.insert(netns, observe_netns(kernel, netns, self.server_ports.get(&netns), &mut sockets)?);
+            ports.insert(
+                netns,
+                observe_netns(kernel, netns, self.server_ports.get(&netns), &mut sockets)?,
+            );
             Ok::<_, Error>(())
         };
         for pod in pods {
@@ -151,15 +181,27 @@ impl TrafficMeter {
     }
 
     /// Adds the tracked connections, returns the open ones, and removes their sockets.
-    fn observe_tracked(&mut self, kernel: &Inspector, sockets: &mut Sockets) -> Result<Vec<MeteredConnection>, Error> {
-        let (counters, mut open) = (MappedRows::<TrafficBytes>::open(&kernel.pins, &CT_BYTES, false)?, Vec::new());
+    fn observe_tracked(
+        &mut self,
+        kernel: &Inspector,
+        sockets: &mut Sockets,
+    ) -> Result<Vec<MeteredConnection>, Error> {
+        let counters = MappedRows::<TrafficBytes>::open(&kernel.pins, &CT_BYTES, false)?;
+        let mut open = Vec::new();
         let ends = |it: &Tuple| {
-            [(it.src, it.src_port), (it.dst, it.dst_port)].map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
+            [(it.src, it.src_port), (it.dst, it.dst_port)]
+                .map(|(ip, port)| SocketAddr::new(ip.into(), port.get()))
         };
         kernel.visit_connections(|row, entry, _| {
-            let (proto, original, [client, server]) = (entry.to.proto, ends(&row.original), ends(&entry.to));
+            let proto = entry.to.proto;
+            let original = ends(&row.original);
+            let [client, server] = ends(&entry.to);
             let has_socket = proto == PROTO_TCP && entry.kind == CtKind::SERVICE;
-            let socket = has_socket.then(|| sockets.remove(&original).or_else(|| sockets.remove(&[server, client])));
+            let socket = has_socket.then(|| {
+                sockets
+                    .remove(&original)
+                    .or_else(|| sockets.remove(&[server, client]))
+            });
             if entry.flags & CT_METERED != 0 {
                 let connection = MeteredConnection {
                     key: TrafficKey::of_connection(row, entry),
@@ -181,8 +223,10 @@ impl Account {
     fn settle(&mut self, now: Instant) -> TrafficBytes {
         let [sent, received] = minus(self.level, self.reported);
         let is_behind = minus(self.reported, self.level) != [0; 2];
-        self.behind_since =
-            self.behind_since.or(Some(now)).filter(|since| is_behind && now.duration_since(*since) < GRACE);
+        self.behind_since = self
+            .behind_since
+            .or(Some(now))
+            .filter(|since| is_behind && now.duration_since(*since) < GRACE);
         // Bytes that never arrive must not hide later ones.
         self.reported = match self.behind_since {
             Some(_) => [self.reported[0] + sent, self.reported[1] + received],
@@ -198,9 +242,22 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn local_clients(&self) -> Result<Vec<(Ip, String)>, Error> {
-        let addresses = self.maps.endpoints.dump()?.into_iter().map(|(address, pod)| (address, pod.id));
-        let netns = self.maps.pod_netns.dump()?.into_iter().map(|(cookie, pod)| (Ip::of_cookie(cookie), pod.endpoint));
-        addresses.chain(netns).map(|(client, id)| Ok((client, self.name_by_id(NAME_ENDPOINT, id)?))).collect()
+        let addresses = self
+            .maps
+            .endpoints
+            .dump()?
+            .into_iter()
+            .map(|(address, pod)| (address, pod.id));
+        let netns = self
+            .maps
+            .pod_netns
+            .dump()?
+            .into_iter()
+            .map(|(cookie, pod)| (Ip::of_cookie(cookie), pod.endpoint));
+        addresses
+            .chain(netns)
+            .map(|(client, id)| Ok((client, self.name_by_id(NAME_ENDPOINT, id)?)))
+            .collect()
     }
 
     /// The name of the node that has an address, and whether it is the address of a pod.
@@ -208,9 +265,19 @@ impl Inspector {
     /// # Errors
     /// A map cannot be read.
     pub fn node_at(&self, address: IpAddr) -> Result<Option<(String, bool)>, Error> {
-        let remote = self.maps.ipcache.get(&PrefixKey { bits: 128, addr: address.into() })?;
+        let remote = self.maps.ipcache.get(&PrefixKey {
+            bits: 128,
+            addr: address.into(),
+        })?;
         let remote = remote.filter(|remote| remote.flags & (REMOTE_PODS | REMOTE_NODE) != 0);
-        remote.map(|it| Ok((self.name_by_id(NAME_NODE, it.id)?, it.flags & REMOTE_PODS != 0))).transpose()
+        remote
+            .map(|it| {
+                Ok((
+                    self.name_by_id(NAME_NODE, it.id)?,
+                    it.flags & REMOTE_PODS != 0,
+                ))
+            })
+            .transpose()
     }
 
     /// `namespace/name:port`; empty if no service has the id.
@@ -222,7 +289,12 @@ impl Inspector {
     }
 
     fn name_by_id(&self, kind: u32, id: u32) -> Result<String, Error> {
-        Ok(self.maps.names.get(&NameKey { kind, id })?.map(|name| name.as_str().to_owned()).unwrap_or_default())
+        Ok(self
+            .maps
+            .names
+            .get(&NameKey { kind, id })?
+            .map(|name| name.as_str().to_owned())
+            .unwrap_or_default())
     }
 }
 
@@ -236,10 +308,17 @@ fn observe_netns(
     known: Option<&HashSet<u16>>,
     into: &mut Sockets,
 ) -> Result<HashSet<u16>, Error> {
-    let (storage, [first, last]) = (kernel.pins.require_map(&SOCK_ORIGIN)?, ephemeral_ports()?);
-    let states = StateFlags::all()
-        .difference(StateFlags::SYN_SENT | StateFlags::SYN_RECV | StateFlags::TIME_WAIT | StateFlags::CLOSE);
-    let query = Query { proto: PROTO_TCP, states, extensions: ExtensionFlags::INFO, storage: Some(storage.as_fd()) };
+    let storage = kernel.pins.require_map(&SOCK_ORIGIN)?;
+    let [first, last] = ephemeral_ports()?;
+    let states = StateFlags::all().difference(
+        StateFlags::SYN_SENT | StateFlags::SYN_RECV | StateFlags::TIME_WAIT | StateFlags::CLOSE,
+    );
+    let query = Query {
+        proto: PROTO_TCP,
+        states,
+        extensions: ExtensionFlags::INFO,
+        storage: Some(storage.as_fd()),
+    };
     let mut servers = HashSet::new();
     // The kernel lists the listeners of a family first.
     let listed = query.visit(|socket| {
@@ -248,25 +327,40 @@ fn observe_netns(
             servers.insert(port);
         }
         if let Some(found) = decode_socket(&socket, netns) {
-            let is_client =
-                found.key.service != 0 || ((first..=last).contains(&port.into()) && !servers.contains(&port));
+            let is_client = found.key.service != 0
+                || ((first..=last).contains(&port.into()) && !servers.contains(&port));
             into.insert(found.ends, (found, is_client));
         }
     });
-    listed.map(|()| servers).context(|| "list sockets".to_owned())
+    listed
+        .map(|()| servers)
+        .context(|| "list sockets".to_owned())
 }
 
 fn decode_socket(socket: &Socket, netns: u64) -> Option<MeteredConnection> {
     let peer = Some(socket.peer()).filter(|peer| peer.port() != 0 && !peer.ip().is_loopback())?;
-    let info = socket.0.nlas.iter().find_map(|nla| if let Nla::TcpInfo(info) = nla { Some(info) } else { None })?;
+    let info = socket.0.nlas.iter().find_map(|nla| {
+        if let Nla::TcpInfo(info) = nla {
+            Some(info)
+        } else {
+            None
+        }
+    })?;
     let counter = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
-    let service = socket.storage::<SockOrigin>().map_or(0, |origin| origin.service);
+    let service = socket
+        .storage::<SockOrigin>()
+        .map_or(0, |origin| origin.service);
     Some(MeteredConnection {
-        key: TrafficKey { client: Ip::of_cookie(netns), server: peer.ip().into(), service },
+        key: TrafficKey {
+            client: Ip::of_cookie(netns),
+            server: peer.ip().into(),
+            service,
+        },
         proto: PROTO_TCP,
         ends: [socket.local(), peer],
         bytes: TrafficBytes::of_socket(counter(TCPI_BYTES_ACKED)?, counter(TCPI_BYTES_RECEIVED)?),
-        rtt_us: Some(u32::from_ne_bytes(*info.get(TCPI_RTT..)?.first_chunk()?)).filter(|rtt_us| *rtt_us > 0),
+        rtt_us: Some(u32::from_ne_bytes(*info.get(TCPI_RTT..)?.first_chunk()?))
+            .filter(|rtt_us| *rtt_us > 0),
     })
 }
 
@@ -279,20 +373,29 @@ mod tests {
     use super::*;
 
     fn increments(levels: [(u64, u64); 4]) -> [u64; 4] {
-        let (mut account, start) = (Account::default(), Instant::now());
+        let mut account = Account::default();
+        let start = Instant::now();
         levels.map(|(second, level)| {
             account.level = [level, 0];
-            account.settle(start.checked_add(Duration::from_secs(second)).unwrap()).sent
+            account
+                .settle(start.checked_add(Duration::from_secs(second)).unwrap())
+                .sent
         })
     }
 
     #[test]
     fn a_connection_that_one_reading_misses_is_counted_once() {
-        assert_eq!(increments([(0, 100), (60, 0), (120, 130), (180, 130)]), [100, 0, 30, 0]);
+        assert_eq!(
+            increments([(0, 100), (60, 0), (120, 130), (180, 130)]),
+            [100, 0, 30, 0]
+        );
     }
 
     #[test]
     fn bytes_that_never_arrive_hide_no_others_for_long() {
-        assert_eq!(increments([(0, 100), (1, 0), (31, 0), (32, 7)]), [100, 0, 0, 7]);
+        assert_eq!(
+            increments([(0, 100), (1, 0), (31, 0), (32, 7)]),
+            [100, 0, 0, 7]
+        );
     }
 }

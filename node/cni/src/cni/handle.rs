@@ -21,7 +21,10 @@ use crate::network::{Network, Pod, gateway};
 pub async fn handle(network: &Network, request: &Request) -> Result<String, Error> {
     let config = Config::decode(&request.config)?;
     let answer = dispatch(network, request, &config).await;
-    answer.map_err(|error| Error { cni_version: config.cni_version.clone(), ..error })
+    answer.map_err(|error| Error {
+        cni_version: config.cni_version.clone(),
+        ..error
+    })
 }
 
 async fn dispatch(network: &Network, request: &Request, config: &Config) -> Result<String, Error> {
@@ -33,9 +36,15 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
         "GC" => {
             let Some(valid) = &config.valid_attachments else {
                 let details = "cni.dev/valid-attachments is missing".to_owned();
-                return Err(Error::new(Error::INVALID_CONFIG, "GC without a list of attachments", details));
+                return Err(Error::new(
+                    Error::INVALID_CONFIG,
+                    "GC without a list of attachments",
+                    details,
+                ));
             };
-            network.garbage_collect(&valid.iter().cloned().collect::<BTreeSet<AttachmentKey>>()).await?;
+            network
+                .garbage_collect(&valid.iter().cloned().collect::<BTreeSet<AttachmentKey>>())
+                .await?;
             Ok(String::new())
         }
         "ADD" => {
@@ -48,13 +57,26 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
                 name: request.arg("K8S_POD_NAME").to_owned(),
                 uid: request.arg("K8S_POD_UID").to_owned(),
                 // Runtimes also list container ports without a host port.
-                port_mappings: mappings.iter().filter(|mapping| mapping.host_port != 0).cloned().collect(),
+                port_mappings: mappings
+                    .iter()
+                    .filter(|mapping| mapping.host_port != 0)
+                    .cloned()
+                    .collect(),
                 search: config.runtime_config.dns.searches.clone(),
-                translation: config.runtime_config.annotations.as_ref().and_then(ServiceTranslation::of_pod),
-                bandwidth: Bandwidth::chained(&config.conf_file, config.runtime_config.bandwidth.unwrap_or_default()),
+                translation: config
+                    .runtime_config
+                    .annotations
+                    .as_ref()
+                    .and_then(ServiceTranslation::of_pod),
+                bandwidth: Bandwidth::chained(
+                    &config.conf_file,
+                    config.runtime_config.bandwidth.unwrap_or_default(),
+                ),
             };
             let attachment = network.add(pod).await?;
-            Ok(add_result(&attachment).to_json(&config.cni_version).to_string())
+            Ok(add_result(&attachment)
+                .to_json(&config.cni_version)
+                .to_string())
         }
         "DEL" => {
             request.validate()?;
@@ -72,22 +94,42 @@ async fn dispatch(network: &Network, request: &Request, config: &Config) -> Resu
 }
 
 fn key(request: &Request) -> AttachmentKey {
-    AttachmentKey { container_id: request.container_id.clone(), ifname: request.ifname.clone() }
+    AttachmentKey {
+        container_id: request.container_id.clone(),
+        ifname: request.ifname.clone(),
+    }
 }
 
 fn add_result(attachment: &Attachment) -> AddResult {
     let sandbox = Some(attachment.netns.to_string_lossy().into_owned());
-    let (name, mac) = (attachment.ifname.clone(), attachment.pod_mac.to_string());
-    let pod = Interface { name, mac, mtu: attachment.mtu, sandbox };
-    let (name, mac) = (attachment.host_ifname.clone(), attachment.host_mac.to_string());
-    let host = Interface { name, mac, mtu: attachment.mtu, sandbox: None };
+    let name = attachment.ifname.clone();
+    let mac = attachment.pod_mac.to_string();
+    let pod = Interface {
+        name,
+        mac,
+        mtu: attachment.mtu,
+        sandbox,
+    };
+    let name = attachment.host_ifname.clone();
+    let mac = attachment.host_mac.to_string();
+    let host = Interface {
+        name,
+        mac,
+        mtu: attachment.mtu,
+        sandbox: None,
+    };
     let ip = |&address: &IpAddr| Address {
         address: format!("{address}/{}", host_prefix_len(address)),
         gateway: Some(gateway(address).to_string()),
         interface: 1,
     };
     let route = |&address: &IpAddr| Route {
-        dst: if address.is_ipv4() { "0.0.0.0/0" } else { "::/0" }.to_owned(),
+        dst: if address.is_ipv4() {
+            "0.0.0.0/0"
+        } else {
+            "::/0"
+        }
+        .to_owned(),
         gw: gateway(address).to_string(),
     };
     AddResult {
@@ -100,13 +142,22 @@ fn add_result(attachment: &Attachment) -> AddResult {
 /// Compares the runtime's earlier result with our lease. A runtime that sends no earlier result has
 /// nothing to compare.
 fn check_prev_result(prev_result: Option<&Value>, attachment: &Attachment) -> Result<(), Error> {
-    let Some(ips) = prev_result.and_then(|prev| prev.get("ips")).and_then(Value::as_array) else { return Ok(()) };
+    let Some(ips) = prev_result
+        .and_then(|prev| prev.get("ips"))
+        .and_then(Value::as_array)
+    else {
+        return Ok(());
+    };
     for &address in &attachment.addresses {
         let ours = format!("{address}/{}", host_prefix_len(address));
         let known = |ip: &Value| ip.get("address").and_then(Value::as_str) == Some(ours.as_str());
         if !ips.iter().any(known) {
             let details = format!("prevResult does not contain {ours}");
-            return Err(Error::new(Error::CHECK_FAILED, format!("attachment of {}", attachment.container_id), details));
+            return Err(Error::new(
+                Error::CHECK_FAILED,
+                format!("attachment of {}", attachment.container_id),
+                details,
+            ));
         }
     }
     Ok(())

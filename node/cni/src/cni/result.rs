@@ -35,9 +35,13 @@ impl AddResult {
     pub(crate) fn to_json(&self, cni_version: &str) -> Value {
         json!({
             "cniVersion": cni_version,
-            "interfaces": self.interfaces.iter().map(|one| one.to_json(cni_version)).collect::<Vec<_>>(),
+            "interfaces": self.interfaces.iter().map(
+                |one| one.to_json(cni_version)
+            ).collect::<Vec<_>>(),
             "ips": self.ips.iter().map(|one| one.to_json(cni_version)).collect::<Vec<_>>(),
-            "routes": self.routes.iter().map(|one| json!({ "dst": one.dst, "gw": one.gw })).collect::<Vec<_>>(),
+            "routes": self.routes.iter().map(
+                |one| json!({ "dst": one.dst, "gw": one.gw })
+            ).collect::<Vec<_>>(),
             "dns": {},
         })
     }
@@ -93,7 +97,10 @@ mod tests {
                 gateway: Some("169.254.1.1".to_owned()),
                 interface: 0,
             }],
-            routes: vec![Route { dst: "0.0.0.0/0".to_owned(), gw: "169.254.1.1".to_owned() }],
+            routes: vec![Route {
+                dst: "0.0.0.0/0".to_owned(),
+                gw: "169.254.1.1".to_owned(),
+            }],
         };
         let old = add_result.to_json("0.4.0");
         assert_eq!(old["ips"][0]["version"], "4");

@@ -10,7 +10,9 @@ pub(super) async fn answer(request: &Request, config: &Config) -> Result<String,
     match request.command.as_str() {
         "ADD" | "CHECK" => {
             request.validate()?;
-            set_up(request).await.map_err(|error| Error::io("loopback", &error))?;
+            set_up(request)
+                .await
+                .map_err(|error| Error::io("loopback", &error))?;
             Ok(if request.command == "ADD" {
                 add_result(request).to_json(&config.cni_version).to_string()
             } else {
@@ -26,7 +28,10 @@ pub(super) async fn answer(request: &Request, config: &Config) -> Result<String,
 async fn set_up(request: &Request) -> std::io::Result<()> {
     let netns = Netns::open(&request.netns)?;
     let interfaces = Interfaces::connect(&netns).await?;
-    let interface = interfaces.get(&request.ifname).await?.ok_or(std::io::ErrorKind::NotFound)?;
+    let interface = interfaces
+        .get(&request.ifname)
+        .await?
+        .ok_or(std::io::ErrorKind::NotFound)?;
     interfaces.set_up(interface.index).await
 }
 
@@ -35,8 +40,17 @@ fn add_result(request: &Request) -> AddResult {
     let mac = "00:00:00:00:00:00".to_owned();
     let address = format!("{}/8", Ipv4Addr::LOCALHOST);
     AddResult {
-        interfaces: vec![Interface { name: request.ifname.clone(), mac, mtu: 65536, sandbox }],
-        ips: vec![Address { address, gateway: None, interface: 0 }],
+        interfaces: vec![Interface {
+            name: request.ifname.clone(),
+            mac,
+            mtu: 65536,
+            sandbox,
+        }],
+        ips: vec![Address {
+            address,
+            gateway: None,
+            interface: 0,
+        }],
         routes: Vec::new(),
     }
 }

@@ -30,21 +30,37 @@ pub(crate) fn write(path: &Path) {
     });
     let manifest = manifest.to_string().into_bytes();
     let mut entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
-    entry["annotations"] = json!({ "io.containerd.image.name": IMAGE, "org.opencontainers.image.ref.name": "1" });
-    let index = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string().into_bytes();
+    entry["annotations"] =
+        json!({ "io.containerd.image.name": IMAGE, "org.opencontainers.image.ref.name": "1" });
+    let index = json!({ "schemaVersion": 2, "manifests": [entry] })
+        .to_string()
+        .into_bytes();
 
     let mut archive = tar::Builder::new(File::create(path).unwrap());
-    put(&mut archive, "oci-layout", 0o644, br#"{"imageLayoutVersion":"1.0.0"}"#);
+    put(
+        &mut archive,
+        "oci-layout",
+        0o644,
+        br#"{"imageLayoutVersion":"1.0.0"}"#,
+    );
     put(&mut archive, "index.json", 0o644, &index);
     for blob in [&layer, &config, &manifest] {
-        put(&mut archive, &format!("blobs/{}", digest(blob).replace(':', "/")), 0o644, blob);
+        put(
+            &mut archive,
+            &format!("blobs/{}", digest(blob).replace(':', "/")),
+            0o644,
+            blob,
+        );
     }
     archive.finish().unwrap();
 }
 
 fn layer() -> Vec<u8> {
     let mut busybox = Vec::new();
-    File::open(BUSYBOX).expect("apt-get install busybox-static").read_to_end(&mut busybox).unwrap();
+    File::open(BUSYBOX)
+        .expect("apt-get install busybox-static")
+        .read_to_end(&mut busybox)
+        .unwrap();
     let mut archive = tar::Builder::new(Vec::new());
     put(&mut archive, "bin/busybox", 0o755, &busybox);
     for applet in APPLETS {
@@ -52,7 +68,9 @@ fn layer() -> Vec<u8> {
         header.set_entry_type(tar::EntryType::Symlink);
         header.set_size(0);
         header.set_mode(0o777);
-        archive.append_link(&mut header, format!("bin/{applet}"), "busybox").unwrap();
+        archive
+            .append_link(&mut header, format!("bin/{applet}"), "busybox")
+            .unwrap();
     }
     archive.into_inner().unwrap()
 }
@@ -61,7 +79,9 @@ fn put<W: std::io::Write>(archive: &mut tar::Builder<W>, name: &str, mode: u32, 
     let mut header = tar::Header::new_gnu();
     header.set_size(content.len() as u64);
     header.set_mode(mode);
-    archive.append_data(&mut header, name, Cursor::new(content)).unwrap();
+    archive
+        .append_data(&mut header, name, Cursor::new(content))
+        .unwrap();
 }
 
 fn descriptor(media_type: &str, content: &[u8]) -> Value {
@@ -69,6 +89,9 @@ fn descriptor(media_type: &str, content: &[u8]) -> Value {
 }
 
 fn digest(content: &[u8]) -> String {
-    let hex: String = Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex: String = Sha256::digest(content)
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     format!("sha256:{hex}")
 }

@@ -18,7 +18,8 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) fn observe() -> Self {
-        let apparmor = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
+        let apparmor =
+            std::fs::read_to_string("/sys/module/apparmor/parameters/enabled").unwrap_or_default();
         Host {
             sys_resource: has_sys_resource(),
             apparmor: apparmor.trim() == "Y" && Path::new("/sbin/apparmor_parser").exists(),
@@ -34,16 +35,24 @@ pub(super) fn render(options: &Options, host: Host) -> String {
     put(&mut out, "state", &path(&base.join("state")));
     // These plugins do not work in our directory or are not needed, and would only write errors to
     // the log.
-    let unused =
-        ["aufs", "btrfs", "devmapper", "zfs"].map(|name| text(&format!("io.containerd.snapshotter.v1.{name}")));
-    put(&mut out, "disabled_plugins", &format!("[{}]", unused.join(", ")));
+    let unused = ["aufs", "btrfs", "devmapper", "zfs"]
+        .map(|name| text(&format!("io.containerd.snapshotter.v1.{name}")));
+    put(
+        &mut out,
+        "disabled_plugins",
+        &format!("[{}]", unused.join(", ")),
+    );
     section(&mut out, "grpc");
     put(&mut out, "address", &path(&options.socket()));
     section(&mut out, "plugins.\"io.containerd.internal.v1.opt\"");
     put(&mut out, "path", &path(&base.join("opt")));
     section(&mut out, cri);
     put(&mut out, "sandbox_image", &text(&options.sandbox_image));
-    put(&mut out, "netns_mounts_under_state_dir", flag(!options.has_host_netns_dir));
+    put(
+        &mut out,
+        "netns_mounts_under_state_dir",
+        flag(!options.has_host_netns_dir),
+    );
     put(&mut out, "disable_apparmor", flag(!host.apparmor));
     put(&mut out, "restrict_oom_score_adj", flag(!host.sys_resource));
     put(&mut out, "tolerate_missing_hugetlb_controller", "true");
@@ -64,7 +73,11 @@ pub(super) fn render(options: &Options, host: Host) -> String {
         section(&mut out, &handler);
         put(&mut out, "runtime_type", "\"io.containerd.runc.v2\"");
         section(&mut out, &format!("{handler}.options"));
-        put(&mut out, "SystemdCgroup", flag(CgroupDriver::of(&options.cgroup) == CgroupDriver::Systemd));
+        put(
+            &mut out,
+            "SystemdCgroup",
+            flag(CgroupDriver::of(&options.cgroup) == CgroupDriver::Systemd),
+        );
         if name == "runc" {
             put(&mut out, "Root", &path(&base.join("runc")));
         } else {
@@ -105,11 +118,23 @@ mod tests {
     #[test]
     fn settings_follow_the_host() {
         let options = Options::new(Path::new("/var/lib/a \"b\""), "/skep-a", "pause:1");
-        let all = render(&options, Host { sys_resource: true, apparmor: true });
+        let all = render(
+            &options,
+            Host {
+                sys_resource: true,
+                apparmor: true,
+            },
+        );
         assert!(all.contains("restrict_oom_score_adj = false\n"));
         assert!(all.contains("disable_apparmor = false\n"));
         assert!(all.contains("address = \"/var/lib/a \\\"b\\\"/run/containerd.sock\"\n"));
-        let little = render(&options, Host { sys_resource: false, apparmor: false });
+        let little = render(
+            &options,
+            Host {
+                sys_resource: false,
+                apparmor: false,
+            },
+        );
         assert!(little.contains("restrict_oom_score_adj = true\n"));
         assert!(little.contains("disable_apparmor = true\n"));
     }

@@ -60,14 +60,32 @@ impl Launch {
             return Err(ContainerdError::SocketPath { path: socket });
         }
         let dir = options.state_dir.join("containerd");
-        for dir in [&dir, &options.state_dir.join("run"), &options.cni_bin_dir, &options.cni_conf_dir] {
-            fs::DirBuilder::new().recursive(true).mode(0o711).create(dir).map_err(|source| file(dir, source))?;
+        for dir in [
+            &dir,
+            &options.state_dir.join("run"),
+            &options.cni_bin_dir,
+            &options.cni_conf_dir,
+        ] {
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o711)
+                .create(dir)
+                .map_err(|source| file(dir, source))?;
         }
         let hosts = dir.join("certs.d");
         mirrors::write(&hosts, &options.mirrors).map_err(|source| file(&hosts, source))?;
         let cgroups = Cgroups::detect()?;
         let settings = config::render(&options, Host::observe());
-        Ok(Launch { settings, binary, path, socket, log: dir.join("containerd.log"), dir, cgroups, options })
+        Ok(Launch {
+            settings,
+            binary,
+            path,
+            socket,
+            log: dir.join("containerd.log"),
+            dir,
+            cgroups,
+            options,
+        })
     }
 
     pub(super) fn socket(&self) -> &Path {
@@ -84,17 +102,23 @@ impl Launch {
 
     pub(super) fn config_is_current(&self) -> bool {
         fs::read_to_string(self.dir.join("config.toml")).is_ok_and(|it| it == self.settings)
-            && fs::read_to_string(self.dir.join(ENVIRONMENT_FILE)).unwrap_or_default() == self.environment()
+            && fs::read_to_string(self.dir.join(ENVIRONMENT_FILE)).unwrap_or_default()
+                == self.environment()
     }
 
     pub(super) fn write_config(&self) -> Result<(), ContainerdError> {
         let path = self.dir.join(ENVIRONMENT_FILE);
-        skep_durable::write(&path, self.environment().as_bytes(), 0o600).map_err(|source| file(&path, source))?;
+        skep_durable::write(&path, self.environment().as_bytes(), 0o600)
+            .map_err(|source| file(&path, source))?;
         replace(&self.dir.join("config.toml"), self.settings.as_bytes())
     }
 
     fn environment(&self) -> String {
-        self.options.environment.iter().flat_map(|(name, value)| [name, "=", value, "\n"]).collect()
+        self.options
+            .environment
+            .iter()
+            .flat_map(|(name, value)| [name, "=", value, "\n"])
+            .collect()
     }
 
     /// Starts containerd in its own session and in the node's cgroup, and records its process.
@@ -103,7 +127,10 @@ impl Launch {
         self.cgroups.ensure(&self.options.cgroup)?;
         self.cgroups.ensure_unified(&cgroup)?;
         let procs_path = self.cgroups.unified().dir(&cgroup).join("cgroup.procs");
-        let procs = OpenOptions::new().write(true).open(&procs_path).map_err(|source| file(&procs_path, source))?;
+        let procs = OpenOptions::new()
+            .write(true)
+            .open(&procs_path)
+            .map_err(|source| file(&procs_path, source))?;
         let log = self.open_log()?;
         let mut command = Command::new(&self.binary);
         command
@@ -130,10 +157,13 @@ impl Launch {
         }
         let child = command.spawn().map_err(ContainerdError::Process)?;
         drop(procs);
-        let pid = i32::try_from(child.id()).map_err(|error| ContainerdError::Process(io::Error::other(error)))?;
+        let pid = i32::try_from(child.id())
+            .map_err(|error| ContainerdError::Process(io::Error::other(error)))?;
         let identity = Identity::of(pid).map_err(ContainerdError::Process)?;
-        let process =
-            identity.map(|identity| Process::open(&identity)).transpose().map_err(ContainerdError::Process)?;
+        let process = identity
+            .map(|identity| Process::open(&identity))
+            .transpose()
+            .map_err(ContainerdError::Process)?;
         let Some(process) = process.flatten() else {
             return Err(ContainerdError::NotReady {
                 reason: "it exited immediately".to_owned(),
@@ -141,15 +171,18 @@ impl Launch {
                 tail: self.log_tail(),
             });
         };
-        let record = serde_json::to_vec(process.identity()).expect("a struct of numbers and strings always encodes");
+        let record = serde_json::to_vec(process.identity())
+            .expect("a struct of numbers and strings always encodes");
         // No later daemon could adopt or stop a process that is not recorded.
-        replace(&self.dir.join("process.json"), &record).inspect_err(|_| drop(process.terminate(Duration::ZERO)))?;
+        replace(&self.dir.join("process.json"), &record)
+            .inspect_err(|_| drop(process.terminate(Duration::ZERO)))?;
         Ok(process)
     }
 
     /// The processes in containerd's cgroup: itself, its shims, and the commands that they run.
     pub(super) fn processes(&self) -> Vec<i32> {
-        self.cgroups.processes(&format!("{}/containerd", self.options.cgroup))
+        self.cgroups
+            .processes(&format!("{}/containerd", self.options.cgroup))
     }
 
     /// Whether containerd has a task with this ID, or is creating one. True if that is unknown.
@@ -159,16 +192,27 @@ impl Launch {
 
     /// Kills every process in the cgroups of containerd and of the pods.
     pub(super) fn end_containers(&self) -> Result<(), ContainerdError> {
-        let parts = [crate::child_cgroup(&self.options.cgroup, "pods"), format!("{}/containerd", self.options.cgroup)];
-        parts.iter().try_for_each(|cgroup| self.cgroups.kill(cgroup))?;
+        let parts = [
+            crate::child_cgroup(&self.options.cgroup, "pods"),
+            format!("{}/containerd", self.options.cgroup),
+        ];
+        parts
+            .iter()
+            .try_for_each(|cgroup| self.cgroups.kill(cgroup))?;
         unmount_and_remove_sockets(&self.options.state_dir)?;
-        parts.iter().try_for_each(|cgroup| self.cgroups.remove(cgroup))?;
+        parts
+            .iter()
+            .try_for_each(|cgroup| self.cgroups.remove(cgroup))?;
         let record = self.dir.join("process.json");
         fs::remove_file(&record).map_err(|source| file(&record, source))
     }
 
     fn open_log(&self) -> Result<File, ContainerdError> {
-        let open = OpenOptions::new().create(true).append(true).mode(0o640).open(&self.log);
+        let open = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .mode(0o640)
+            .open(&self.log);
         open.map_err(|source| file(&self.log, source))
     }
 
@@ -183,8 +227,9 @@ impl Launch {
             Ok(String::from_utf8_lossy(&bytes).into_owned())
         };
         let text = read().unwrap_or_default();
-        let complaints =
-            |line: &&str| line.contains("level=error") || line.contains("level=fatal") || !line.contains("level=");
+        let complaints = |line: &&str| {
+            line.contains("level=error") || line.contains("level=fatal") || !line.contains("level=")
+        };
         let mut lines: Vec<&str> = text.lines().filter(complaints).collect();
         if lines.is_empty() {
             lines = text.lines().collect();
@@ -210,7 +255,10 @@ pub(super) fn rotate_log(log: &Path) -> io::Result<()> {
 }
 
 fn file(path: &Path, source: io::Error) -> ContainerdError {
-    ContainerdError::File { path: path.to_owned(), source }
+    ContainerdError::File {
+        path: path.to_owned(),
+        source,
+    }
 }
 
 pub(super) fn search_path() -> OsString {
@@ -243,7 +291,10 @@ pub(super) fn recorded(state_dir: &Path) -> Result<Option<Process>, ContainerdEr
         Err(source) => return Err(file(&path, source)),
     };
     let Ok(identity) = serde_json::from_slice::<Identity>(&record) else {
-        tracing::warn!(?path, "ignoring the unreadable record of containerd's process");
+        tracing::warn!(
+            ?path,
+            "ignoring the unreadable record of containerd's process"
+        );
         return Ok(None);
     };
     Process::open(&identity).map_err(ContainerdError::Process)
@@ -265,8 +316,14 @@ pub(super) fn remove_dir(state_dir: &Path) -> Result<(), ContainerdError> {
 /// A shim's socket is outside our directory. The file `address` in its bundle holds the socket's
 /// path.
 fn remove_shim_sockets(dir: &Path) {
-    for bundle in fs::read_dir(dir.join(BUNDLES)).into_iter().flatten().flatten() {
-        let Ok(address) = fs::read_to_string(bundle.path().join("address")) else { continue };
+    for bundle in fs::read_dir(dir.join(BUNDLES))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let Ok(address) = fs::read_to_string(bundle.path().join("address")) else {
+            continue;
+        };
         if let Some(socket) = address.trim().strip_prefix("unix://") {
             let _ = fs::remove_file(socket);
         }
@@ -276,10 +333,18 @@ fn remove_shim_sockets(dir: &Path) {
 /// A sandbox's network namespace may be mounted outside our directory. The OCI spec in its bundle
 /// holds the path.
 fn remove_host_netns(dir: &Path) {
-    for bundle in fs::read_dir(dir.join(BUNDLES)).into_iter().flatten().flatten() {
+    for bundle in fs::read_dir(dir.join(BUNDLES))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
         let spec = fs::read(bundle.path().join("config.json")).unwrap_or_default();
         let spec: serde_json::Value = serde_json::from_slice(&spec).unwrap_or_default();
-        let paths = spec["linux"]["namespaces"].as_array().into_iter().flatten().filter_map(|one| one["path"].as_str());
+        let paths = spec["linux"]["namespaces"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|one| one["path"].as_str());
         for path in paths.filter(|path| path.starts_with(HOST_NETNS_PREFIX)) {
             let _ = umount2(path, MntFlags::MNT_DETACH);
             let _ = fs::remove_file(path);
@@ -306,20 +371,30 @@ mod tests {
     fn the_log_is_rotated_while_it_is_open() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("containerd.log");
-        let mut log = OpenOptions::new().create(true).append(true).open(&path).unwrap();
+        let mut log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&path)
+            .unwrap();
         log.set_len(LOG_BYTES_MAX).unwrap();
         for _ in 0..2 {
             rotate_log(&path).unwrap();
             log.write_all(b"x").unwrap();
         }
         assert_eq!(fs::read(&path).unwrap(), b"x");
-        assert_eq!(fs::metadata(path.with_extension("log.1")).unwrap().len(), LOG_BYTES_MAX + 1);
+        assert_eq!(
+            fs::metadata(path.with_extension("log.1")).unwrap().len(),
+            LOG_BYTES_MAX + 1
+        );
     }
 
     #[test]
     fn a_long_path_is_refused_by_name() {
         let state_dir = Path::new("/tmp").join("d".repeat(100));
         let error = Launch::prepare(Options::new(&state_dir, "/skep-x", "pause")).unwrap_err();
-        assert!(matches!(error, ContainerdError::SocketPath { .. }), "{error}");
+        assert!(
+            matches!(error, ContainerdError::SocketPath { .. }),
+            "{error}"
+        );
     }
 }

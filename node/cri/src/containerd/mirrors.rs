@@ -16,13 +16,20 @@ pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> 
     let mut files = BTreeMap::<&str, String>::new();
     for (registry, url) in mirrors {
         let file = files.entry(registry).or_insert_with(|| MARK.to_owned());
-        let _ = writeln!(file, "[host.{}]\ncapabilities = [\"pull\", \"resolve\"]", text(url));
+        let _ = writeln!(
+            file,
+            "[host.{}]\ncapabilities = [\"pull\", \"resolve\"]",
+            text(url)
+        );
     }
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let entry = entry?;
-        let (registry, file) = (entry.file_name().to_string_lossy().into_owned(), entry.path().join("hosts.toml"));
+        let registry = entry.file_name().to_string_lossy().into_owned();
+        let file = entry.path().join("hosts.toml");
         match fs::read_to_string(&file) {
-            Ok(current) if files.get(&*registry) == Some(&current) => drop(files.remove(&*registry)),
+            Ok(current) if files.get(&*registry) == Some(&current) => {
+                drop(files.remove(&*registry))
+            }
             Ok(current) if current.starts_with(MARK) => fs::remove_file(file)?,
             _ => {}
         }
@@ -30,7 +37,9 @@ pub(super) fn write(dir: &Path, mirrors: &[(String, String)]) -> io::Result<()> 
     for (registry, content) in files {
         let file = dir.join(registry).join("hosts.toml");
         if file.exists() {
-            return Err(io::Error::other(format!("{registry}/hosts.toml exists: name the mirror there, or remove it")));
+            return Err(io::Error::other(format!(
+                "{registry}/hosts.toml exists: name the mirror there, or remove it"
+            )));
         }
         fs::create_dir_all(dir.join(registry))?;
         // An empty file would count as an administrator's at the next start.
@@ -52,7 +61,9 @@ mod tests {
         write(dir.path(), &mirror("b.example")).unwrap();
         assert!(!file("a.example").exists() && file("b.example").exists());
         fs::write(file("a.example"), "own").unwrap();
-        let error = write(dir.path(), &mirror("a.example")).unwrap_err().to_string();
+        let error = write(dir.path(), &mirror("a.example"))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("a.example/hosts.toml exists"), "{error}");
         assert_eq!(fs::read_to_string(file("a.example")).unwrap(), "own");
     }

@@ -27,10 +27,16 @@ struct Shim {
 }
 
 /// Checks now, and then at each [`CHECK_INTERVAL`].
-pub(super) async fn remove_orphans_forever(launch: &Launch, client: &Client) -> std::convert::Infallible {
+pub(super) async fn remove_orphans_forever(
+    launch: &Launch,
+    client: &Client,
+) -> std::convert::Infallible {
     loop {
         if let Err(error) = remove_orphans(launch, client).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove orphaned shims");
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to remove orphaned shims"
+            );
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -40,13 +46,26 @@ pub(super) async fn remove_orphans_forever(launch: &Launch, client: &Client) -> 
 /// removed. A shim with neither has nothing to do.
 async fn remove_orphans(launch: &Launch, client: &Client) -> Result<(), ContainerdError> {
     let shims = launch.processes().into_iter().filter_map(Shim::open);
-    let unbundled: Vec<Shim> = shims.filter(|shim| !launch.has_bundle(&shim.sandbox_id)).collect();
+    let unbundled: Vec<Shim> = shims
+        .filter(|shim| !launch.has_bundle(&shim.sandbox_id))
+        .collect();
     if unbundled.is_empty() {
         return Ok(());
     }
-    let sandboxes = client.list_pod_sandbox(v1::ListPodSandboxRequest::default()).await?.items;
-    for shim in unbundled.iter().filter(|shim| sandboxes.iter().all(|sandbox| sandbox.id != shim.sandbox_id)) {
-        tracing::info!(pid = shim.process.pid(), sandbox = shim.sandbox_id, "removing a shim that has no sandbox");
+    let sandboxes = client
+        .list_pod_sandbox(v1::ListPodSandboxRequest::default())
+        .await?
+        .items;
+    for shim in unbundled.iter().filter(|shim| {
+        sandboxes
+            .iter()
+            .all(|sandbox| sandbox.id != shim.sandbox_id)
+    }) {
+        tracing::info!(
+            pid = shim.process.pid(),
+            sandbox = shim.sandbox_id,
+            "removing a shim that has no sandbox"
+        );
         shim.kill().map_err(ContainerdError::Process)?;
     }
     Ok(())
@@ -57,7 +76,10 @@ impl Shim {
     fn open(pid: i32) -> Option<Self> {
         let process = Process::open(&Identity::of(pid).ok()??).ok()??;
         let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
-        Some(Self { process, sandbox_id: decode_sandbox_id(&command_line)?.to_owned() })
+        Some(Self {
+            process,
+            sandbox_id: decode_sandbox_id(&command_line)?.to_owned(),
+        })
     }
 
     fn kill(&self) -> io::Result<()> {
@@ -74,9 +96,14 @@ impl Shim {
         let sockets = fs::read_to_string(format!("/proc/{pid}/net/unix")).ok()?;
         let mut paths = sockets.lines().filter_map(|line| {
             let mut columns = line.split_ascii_whitespace().skip(6);
-            columns.next().filter(|column| *column == inode).and(columns.next())
+            columns
+                .next()
+                .filter(|column| *column == inode)
+                .and(columns.next())
         });
-        paths.find(|path| path.starts_with(SOCKET_DIRECTORY)).map(PathBuf::from)
+        paths
+            .find(|path| path.starts_with(SOCKET_DIRECTORY))
+            .map(PathBuf::from)
     }
 }
 
@@ -84,8 +111,18 @@ impl Shim {
 /// commands of the same binary are not shims.
 fn decode_sandbox_id(command_line: &str) -> Option<&str> {
     let words: Vec<&str> = command_line.split_terminator('\0').collect();
-    let flag = |name| words.iter().skip_while(|word| **word != name).nth(1).copied();
-    let is_shim = words.first()?.rsplit('/').next()?.starts_with("containerd-shim-");
+    let flag = |name| {
+        words
+            .iter()
+            .skip_while(|word| **word != name)
+            .nth(1)
+            .copied()
+    };
+    let is_shim = words
+        .first()?
+        .rsplit('/')
+        .next()?
+        .starts_with("containerd-shim-");
     let is_command = matches!(*words.last()?, "start" | "delete");
     flag("-id").filter(|_| is_shim && !is_command && flag("-namespace") == Some("k8s.io"))
 }
@@ -97,13 +134,26 @@ mod tests {
     #[test]
     fn only_running_shims_of_cri_have_a_sandbox() {
         for (command_line, id) in [
-            ("/usr/bin/containerd-shim-runc-v2 -namespace k8s.io -id a1 -address /s", Some("a1")),
-            ("/usr/bin/containerd-shim-runc-v2 -namespace k8s.io -id a1 -address /s delete", None),
-            ("/usr/bin/containerd-shim-runc-v2 -namespace default -id a1 -address /s", None),
+            (
+                "/usr/bin/containerd-shim-runc-v2 -namespace k8s.io -id a1 -address /s",
+                Some("a1"),
+            ),
+            (
+                "/usr/bin/containerd-shim-runc-v2 -namespace k8s.io -id a1 -address /s delete",
+                None,
+            ),
+            (
+                "/usr/bin/containerd-shim-runc-v2 -namespace default -id a1 -address /s",
+                None,
+            ),
             ("runc -namespace k8s.io -id a1", None),
             ("", None),
         ] {
-            assert_eq!(decode_sandbox_id(&command_line.replace(' ', "\0")), id, "{command_line}");
+            assert_eq!(
+                decode_sandbox_id(&command_line.replace(' ', "\0")),
+                id,
+                "{command_line}"
+            );
         }
     }
 }

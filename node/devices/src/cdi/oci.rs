@@ -12,7 +12,11 @@ use super::{DeviceNode, Edits};
 impl DeviceNode {
     /// Fills in omitted fields from the node's device file.
     pub(super) fn complete(&mut self, path: &Path) -> io::Result<()> {
-        if self.r#type.as_deref().is_some_and(|kind| kind == "p" || self.major.is_some()) {
+        if self
+            .r#type
+            .as_deref()
+            .is_some_and(|kind| kind == "p" || self.major.is_some())
+        {
             return Ok(());
         }
         let found = path.metadata()?;
@@ -46,22 +50,46 @@ pub(super) fn apply(edits: &Edits, spec: &mut Value) {
     for mount in edits.mounts.iter().flatten() {
         let destination = &mount.container_path;
         let entry = json!({
-            "destination": destination, "source": mount.host_path, "type": mount.r#type, "options": mount.options,
+            "destination": destination,
+            "source": mount.host_path,
+            "type": mount.r#type,
+            "options": mount.options,
         });
-        replace(&mut spec["mounts"], |other| other["destination"] == *destination, entry);
+        replace(
+            &mut spec["mounts"],
+            |other| other["destination"] == *destination,
+            entry,
+        );
     }
     if let (Some(_), Some(mounts)) = (&edits.mounts, spec["mounts"].as_array_mut()) {
         // A mount must not hide one below it.
-        mounts.sort_by_key(|mount| Path::new(mount["destination"].as_str().unwrap_or_default()).components().count());
+        mounts.sort_by_key(|mount| {
+            Path::new(mount["destination"].as_str().unwrap_or_default())
+                .components()
+                .count()
+        });
     }
     for hook in edits.hooks.iter().flatten() {
-        let entry = json!({"path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout});
+        let entry =
+            json!({"path": hook.path, "args": hook.args, "env": hook.env, "timeout": hook.timeout});
         let stage = json!(hook.hook_name);
-        push(&mut spec["hooks"][stage.as_str().unwrap_or_default()], entry);
+        push(
+            &mut spec["hooks"][stage.as_str().unwrap_or_default()],
+            entry,
+        );
     }
     // The specification says to ignore root's group.
-    for gid in edits.additional_gids.iter().flatten().filter(|gid| **gid != 0) {
-        replace(&mut spec["process"]["user"]["additionalGids"], |other| other == gid, json!(gid));
+    for gid in edits
+        .additional_gids
+        .iter()
+        .flatten()
+        .filter(|gid| **gid != 0)
+    {
+        replace(
+            &mut spec["process"]["user"]["additionalGids"],
+            |other| other == gid,
+            json!(gid),
+        );
     }
     if let Some(settings) = &edits.intel_rdt {
         spec["linux"]["intelRdt"] = settings.clone();
@@ -69,16 +97,29 @@ pub(super) fn apply(edits: &Edits, spec: &mut Value) {
 }
 
 fn add_device(node: &DeviceNode, spec: &mut Value) {
-    let owner = |own: Option<u32>, id: &str| own.map_or_else(|| spec["process"]["user"][id].clone(), Value::from);
-    let (kind, major, minor) = (node.r#type.as_deref(), node.major.unwrap_or(0), node.minor.unwrap_or(0));
+    let owner = |own: Option<u32>, id: &str| {
+        own.map_or_else(|| spec["process"]["user"][id].clone(), Value::from)
+    };
+    let kind = node.r#type.as_deref();
+    let major = node.major.unwrap_or(0);
+    let minor = node.minor.unwrap_or(0);
     let entry = json!({
         "path": node.path, "type": kind, "major": major, "minor": minor, "fileMode": node.file_mode,
         "uid": owner(node.uid, "uid"), "gid": owner(node.gid, "gid"),
     });
-    replace(&mut spec["linux"]["devices"], |other| other["path"].as_str() == node.path.to_str(), entry);
-    let access = node.permissions.as_deref().filter(|access| !access.is_empty()).unwrap_or("rwm");
+    replace(
+        &mut spec["linux"]["devices"],
+        |other| other["path"].as_str() == node.path.to_str(),
+        entry,
+    );
+    let access = node
+        .permissions
+        .as_deref()
+        .filter(|access| !access.is_empty())
+        .unwrap_or("rwm");
     if matches!(kind, Some("b" | "c")) && access != "none" {
-        let rule = json!({"allow": true, "type": kind, "major": major, "minor": minor, "access": access});
+        let rule =
+            json!({"allow": true, "type": kind, "major": major, "minor": minor, "access": access});
         push(&mut spec["linux"]["resources"]["devices"], rule);
     }
 }

@@ -19,13 +19,22 @@ fn question(name: &str, kind: RecordType, payload: Option<u16>) -> Message {
 fn addresses(count: u8) -> Reply {
     let name: Name = "db.shop.svc.cluster.local.".parse().unwrap();
     let record = |last| Record::from_rdata(name.clone(), 5, RData::A(A::new(10, 42, 0, last)));
-    Reply { authoritative: true, answers: (0..count).map(record).collect(), ..Reply::default() }
+    Reply {
+        authoritative: true,
+        answers: (0..count).map(record).collect(),
+        ..Reply::default()
+    }
 }
 
 fn answer(question: &Message, transport: Transport, reply: Reply) -> Message {
-    let Decoded::Request(request) = decode(&question.to_vec().unwrap(), transport) else { panic!("it is a question") };
+    let Decoded::Request(request) = decode(&question.to_vec().unwrap(), transport) else {
+        panic!("it is a question")
+    };
     let bytes = encode(&request, reply).unwrap();
-    assert!(transport == Transport::Tcp || bytes.len() <= usize::from(question.max_payload().min(PAYLOAD_MAX)));
+    assert!(
+        transport == Transport::Tcp
+            || bytes.len() <= usize::from(question.max_payload().min(PAYLOAD_MAX))
+    );
     Message::from_vec(&bytes).unwrap()
 }
 
@@ -33,9 +42,20 @@ fn answer(question: &Message, transport: Transport, reply: Reply) -> Message {
 fn an_answer_repeats_the_question_and_fits_the_client() {
     let plain = question("Db.Shop.svc.cluster.local.", RecordType::A, None);
     let short = answer(&plain, Transport::Udp, addresses(2));
-    assert_eq!((short.id, short.answers.len(), short.truncation, short.edns.is_none()), (plain.id, 2, false, true));
+    assert_eq!(
+        (
+            short.id,
+            short.answers.len(),
+            short.truncation,
+            short.edns.is_none()
+        ),
+        (plain.id, 2, false, true)
+    );
     assert!(short.authoritative && short.recursion_desired && short.recursion_available);
-    assert!(short.queries[0].name().eq_case(plain.queries[0].name()), "clients compare the case of letters");
+    assert!(
+        short.queries[0].name().eq_case(plain.queries[0].name()),
+        "clients compare the case of letters"
+    );
 
     // A hundred addresses fit into a packet only with EDNS, and more only into TCP.
     for (payload, transport, count, is_whole) in [
@@ -46,7 +66,13 @@ fn an_answer_repeats_the_question_and_fits_the_client() {
     ] {
         let question = question("db.shop.svc.cluster.local.", RecordType::A, payload);
         let answer = answer(&question, transport, addresses(count));
-        assert_eq!((answer.truncation, answer.answers.len() == usize::from(count)), (!is_whole, is_whole));
+        assert_eq!(
+            (
+                answer.truncation,
+                answer.answers.len() == usize::from(count)
+            ),
+            (!is_whole, is_whole)
+        );
         assert_eq!(answer.edns.is_some(), payload.is_some());
     }
 }
@@ -56,7 +82,14 @@ fn additional_records_are_left_out_before_others() {
     let mut reply = addresses(20);
     reply.additionals = addresses(100).answers;
     let answer = answer(&question("a.", RecordType::A, None), Transport::Udp, reply);
-    assert_eq!((answer.truncation, answer.answers.len(), answer.additionals.len()), (false, 20, 0));
+    assert_eq!(
+        (
+            answer.truncation,
+            answer.answers.len(),
+            answer.additionals.len()
+        ),
+        (false, 20, 0)
+    );
 }
 
 #[test]
@@ -65,7 +98,10 @@ fn unsupported_queries_get_an_error_code() {
         Decoded::Refusal(bytes) => u16::from(Message::from_vec(&bytes).unwrap().response_code),
         _ => panic!("it is refused"),
     };
-    assert_eq!(code(&question("a.", RecordType::AXFR, None)), u16::from(ResponseCode::Refused));
+    assert_eq!(
+        code(&question("a.", RecordType::AXFR, None)),
+        u16::from(ResponseCode::Refused)
+    );
     let mut odd = question("a.", RecordType::A, None);
     odd.metadata.op_code = OpCode::Update;
     assert_eq!(code(&odd), u16::from(ResponseCode::NotImp));
@@ -76,7 +112,13 @@ fn unsupported_queries_get_an_error_code() {
     odd.queries.clear();
     assert_eq!(code(&odd), u16::from(ResponseCode::FormErr));
     let answered = question("a.", RecordType::A, None).into_response();
-    assert!(matches!(decode(&answered.to_vec().unwrap(), Transport::Udp), Decoded::Nothing), "answers get none");
+    assert!(
+        matches!(
+            decode(&answered.to_vec().unwrap(), Transport::Udp),
+            Decoded::Nothing
+        ),
+        "answers get none"
+    );
 }
 
 proptest! {

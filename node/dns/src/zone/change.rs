@@ -33,7 +33,10 @@ impl Change {
     /// Adds or updates a Service.
     #[must_use]
     pub fn service(service: &Service) -> Self {
-        Self(Kind::Service(name_of(&service.metadata), Arc::new(Records::of(service))))
+        Self(Kind::Service(
+            name_of(&service.metadata),
+            Arc::new(Records::of(service)),
+        ))
     }
 
     /// Adds or updates an EndpointSlice.
@@ -78,5 +81,8 @@ impl Change {
 }
 
 fn name_of(metadata: &ObjectMeta) -> ObjectName {
-    ObjectName::new(metadata.namespace.as_deref().unwrap_or_default(), metadata.name.as_deref().unwrap_or_default())
+    ObjectName::new(
+        metadata.namespace.as_deref().unwrap_or_default(),
+        metadata.name.as_deref().unwrap_or_default(),
+    )
 }

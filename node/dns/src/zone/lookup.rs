@@ -75,7 +75,9 @@ impl Zone {
             return self.find_reverse(name, kind);
         }
         let lower = name.to_lowercase();
-        let found = self.own_labels(&lower).map_or(Found::NoName, |labels| self.find_labels(name, &labels, kind));
+        let found = self.own_labels(&lower).map_or(Found::NoName, |labels| {
+            self.find_labels(name, &labels, kind)
+        });
         Some(match found {
             Found::NoName if !self.complete => Found::Unknown,
             found => found,
@@ -85,25 +87,41 @@ impl Zone {
     /// Whether a name could be a Service's, or is below a Service that exists.
     pub(crate) fn is_of_service(&self, name: &Name) -> bool {
         let lower = name.to_lowercase();
-        match self.own_labels(&lower).filter(|_| self.domain.zone_of(name)).as_deref() {
+        match self
+            .own_labels(&lower)
+            .filter(|_| self.domain.zone_of(name))
+            .as_deref()
+        {
             Some([_, _, "svc"]) => true,
-            Some([.., service, namespace, "svc"]) => {
-                self.namespaces.get(*namespace).is_some_and(|namespace| namespace.services.contains_key(*service))
-            }
+            Some([.., service, namespace, "svc"]) => self
+                .namespaces
+                .get(*namespace)
+                .is_some_and(|namespace| namespace.services.contains_key(*service)),
             _ => false,
         }
     }
 
     /// The SOA record, which holds the TTL of negative answers (RFC 2308).
     pub(crate) fn soa(&self) -> Option<Record> {
-        let (server, admin) = (self.below_domain(&["ns", "dns"])?, self.below_domain(&["hostmaster"])?);
-        let soa = SOA::new(server, admin, self.serial, REFRESH_S, RETRY_S, EXPIRE_S, TTL_S);
+        let server = self.below_domain(&["ns", "dns"])?;
+        let admin = self.below_domain(&["hostmaster"])?;
+        let soa = SOA::new(
+            server,
+            admin,
+            self.serial,
+            REFRESH_S,
+            RETRY_S,
+            EXPIRE_S,
+            TTL_S,
+        );
         Some(record(&self.domain, RData::SOA(soa)))
     }
 
     /// The labels before the domain. `None` if one is not text.
     fn own_labels<'a>(&self, name: &'a Name) -> Option<Vec<&'a str>> {
-        let own = name.iter().take(name.iter().len().checked_sub(self.domain.iter().len())?);
+        let own = name
+            .iter()
+            .take(name.iter().len().checked_sub(self.domain.iter().len())?);
         own.map(|label| std::str::from_utf8(label).ok()).collect()
     }
 
@@ -112,16 +130,26 @@ impl Zone {
         match labels {
             [] => self.apex(name, kind),
             ["dns-version"] => answer(kind, RecordType::TXT, || {
-                let version = TXT::try_from(SCHEMA_VERSION.to_owned()).ok().map(RData::TXT);
-                version.map(|version| Record::from_rdata(name.clone(), SCHEMA_TTL_S, version)).into_iter().collect()
+                let version = TXT::try_from(SCHEMA_VERSION.to_owned())
+                    .ok()
+                    .map(RData::TXT);
+                version
+                    .map(|version| Record::from_rdata(name.clone(), SCHEMA_TTL_S, version))
+                    .into_iter()
+                    .collect()
             }),
             ["ns", "dns"] => addresses(name, self.servers.iter().copied(), kind),
             // Empty non-terminals. `dns` is not among them: it would end musl's search for a host
             // of that name.
             ["svc" | "pod"] | [_, "pod"] => Found::Answer(Answer::default()),
             [below @ .., label, namespace, "pod"] if below.len() <= 2 => {
-                let Some(address) = undashed(label) else { return Found::NoName };
-                match self.below_domain(&[label, namespace, "pod"]).filter(|_| kind == RecordType::SRV) {
+                let Some(address) = undashed(label) else {
+                    return Found::NoName;
+                };
+                match self
+                    .below_domain(&[label, namespace, "pod"])
+                    .filter(|_| kind == RecordType::SRV)
+                {
                     Some(target) => Found::Answer(Answer {
                         additionals: vec![record(&target, address_data(address))],
                         records: vec![service_record(name, 1, 0, target)],
@@ -139,9 +167,16 @@ impl Zone {
 
     fn apex(&self, name: &Name, kind: RecordType) -> Found {
         Found::Answer(match (kind, self.below_domain(&["ns", "dns"])) {
-            (RecordType::SOA, _) => Answer { records: self.soa().into_iter().collect(), additionals: Vec::new() },
+            (RecordType::SOA, _) => Answer {
+                records: self.soa().into_iter().collect(),
+                additionals: Vec::new(),
+            },
             (RecordType::NS, Some(server)) => Answer {
-                additionals: self.servers.iter().map(|ip| record(&server, address_data(*ip))).collect(),
+                additionals: self
+                    .servers
+                    .iter()
+                    .map(|ip| record(&server, address_data(*ip)))
+                    .collect(),
                 records: vec![record(name, RData::NS(NS(server)))],
             },
             _ => Answer::default(),
@@ -158,12 +193,24 @@ impl Zone {
         kind: RecordType,
     ) -> Found {
         let Some((service, below)) = labels.split_last() else {
-            return if objects.services.is_empty() { Found::NoName } else { Found::Answer(Answer::default()) };
+            return if objects.services.is_empty() {
+                Found::NoName
+            } else {
+                Found::Answer(Answer::default())
+            };
         };
-        let (Some(records), Some(selector)) = (objects.services.get(*service), Selector::of(below)) else {
+        let (Some(records), Some(selector)) = (objects.services.get(*service), Selector::of(below))
+        else {
             return Found::NoName;
         };
-        let slices = || objects.slices.get(*service).into_iter().flatten().map(|(_, slice)| &**slice);
+        let slices = || {
+            objects
+                .slices
+                .get(*service)
+                .into_iter()
+                .flatten()
+                .map(|(_, slice)| &**slice)
+        };
         let (selected, of_endpoints) = match &**records {
             Records::ExternalName(target) if below.is_empty() => return alias(name, target, kind),
             Records::ExternalName(_) => return Found::NoName,
@@ -171,7 +218,9 @@ impl Zone {
             Records::ClusterIp(_) | Records::Headless => (selector.select(slices()), true),
         };
         if selected.is_empty() {
-            let target = slices().find_map(|slice| slice.alias.as_deref()).filter(|_| below.is_empty());
+            let target = slices()
+                .find_map(|slice| slice.alias.as_deref())
+                .filter(|_| below.is_empty());
             return target.map_or(Found::NoName, |target| alias(name, target, kind));
         }
         // The name between a Service and its ports is an empty non-terminal.
@@ -184,43 +233,77 @@ impl Zone {
         }
         Found::Answer(service_records(name, &selected, selector, |endpoint| {
             let host = of_endpoints.then(|| endpoint.label());
-            let labels: Vec<&str> = host.as_deref().into_iter().chain([*service, namespace, "svc"]).collect();
+            let labels: Vec<&str> = host
+                .as_deref()
+                .into_iter()
+                .chain([*service, namespace, "svc"])
+                .collect();
             self.below_domain(&labels)
         }))
     }
 
     /// The names of an address in `in-addr.arpa` or `ip6.arpa`.
     fn find_reverse(&self, name: &Name, kind: RecordType) -> Option<Found> {
-        let address = name.parse_arpa_name().ok().filter(|net| net.prefix_len() == net.max_prefix_len())?.addr();
+        let address = name
+            .parse_arpa_name()
+            .ok()
+            .filter(|net| net.prefix_len() == net.max_prefix_len())?
+            .addr();
         let targets = match self.cluster_ips.get(&address) {
-            Some(owner) => self.below_domain(&[&owner.name, &owner.namespace, "svc"]).into_iter().collect(),
+            Some(owner) => self
+                .below_domain(&[&owner.name, &owner.namespace, "svc"])
+                .into_iter()
+                .collect(),
             None => self.endpoint_names(address)?,
         };
         Some(answer(kind, RecordType::PTR, || {
-            targets.into_iter().map(|target| record(name, RData::PTR(PTR(target)))).collect()
+            targets
+                .into_iter()
+                .map(|target| record(name, RData::PTR(PTR(target))))
+                .collect()
         }))
     }
 
     /// The names of the endpoints with an address. `None` if no endpoint has it.
     fn endpoint_names(&self, address: IpAddr) -> Option<Vec<Name>> {
         // Several slices of a Service may have the address.
-        let owners: BTreeSet<_> = self.owners.get(&address)?.iter().take(DNS_RECORDS_MAX).collect();
+        let owners: BTreeSet<_> = self
+            .owners
+            .get(&address)?
+            .iter()
+            .take(DNS_RECORDS_MAX)
+            .collect();
         let mut unsearched = DNS_ENDPOINTS_MAX;
         let names = owners.into_iter().flat_map(|owner| {
             let objects = self.namespaces.get(owner.namespace.as_str());
-            let slices = objects.and_then(|it| it.slices.get(owner.name.as_str())).into_iter().flatten();
-            let endpoints =
-                slices.flat_map(|(_, slice)| &slice.endpoints).take(unsearched).inspect(|_| unsearched -= 1);
-            let own = endpoints.filter(|endpoint| endpoint.address == address).take(DNS_RECORDS_MAX);
+            let slices = objects
+                .and_then(|it| it.slices.get(owner.name.as_str()))
+                .into_iter()
+                .flatten();
+            let endpoints = slices
+                .flat_map(|(_, slice)| &slice.endpoints)
+                .take(unsearched)
+                .inspect(|_| unsearched -= 1);
+            let own = endpoints
+                .filter(|endpoint| endpoint.address == address)
+                .take(DNS_RECORDS_MAX);
             let labels: BTreeSet<String> = own.map(Endpoint::label).collect();
-            labels.into_iter().filter_map(|label| self.below_domain(&[&label, &owner.name, &owner.namespace, "svc"]))
+            labels.into_iter().filter_map(|label| {
+                self.below_domain(&[&label, &owner.name, &owner.namespace, "svc"])
+            })
         });
         Some(names.take(DNS_RECORDS_MAX).collect())
     }
 
     /// A name below the domain. `None` if it would be too long.
     fn below_domain(&self, labels: &[&str]) -> Option<Name> {
-        Name::from_labels(labels.iter().map(|label| label.as_bytes()).chain(self.domain.iter())).ok()
+        Name::from_labels(
+            labels
+                .iter()
+                .map(|label| label.as_bytes())
+                .chain(self.domain.iter()),
+        )
+        .ok()
     }
 }
 
@@ -229,9 +312,19 @@ impl<'a> Selector<'a> {
         let bare = |label: &'a str| label.strip_prefix('_').unwrap_or(label);
         match *labels {
             [] => Some(Self::default()),
-            [protocol] if protocol.starts_with('_') => Some(Self { protocol: bare(protocol), ..Self::default() }),
-            [host] => Some(Self { host, ..Self::default() }),
-            [port, protocol] => Some(Self { host: "", port: bare(port), protocol: bare(protocol) }),
+            [protocol] if protocol.starts_with('_') => Some(Self {
+                protocol: bare(protocol),
+                ..Self::default()
+            }),
+            [host] => Some(Self {
+                host,
+                ..Self::default()
+            }),
+            [port, protocol] => Some(Self {
+                host: "",
+                port: bare(port),
+                protocol: bare(protocol),
+            }),
             _ => None,
         }
     }
@@ -243,16 +336,25 @@ impl<'a> Selector<'a> {
 
     /// Leaves out the slices without a selected endpoint.
     fn select<'s>(&self, slices: impl IntoIterator<Item = &'s Slice>) -> Vec<Selected<'s>> {
-        let (address, mut unsearched) = (undashed(self.host), DNS_ENDPOINTS_MAX);
+        let address = undashed(self.host);
+        let mut unsearched = DNS_ENDPOINTS_MAX;
         let needs_port = !self.port.is_empty() || !self.protocol.is_empty();
-        let slices = slices.into_iter().filter(|slice| !needs_port || slice.ports.iter().any(|port| self.has(port)));
+        let slices = slices
+            .into_iter()
+            .filter(|slice| !needs_port || slice.ports.iter().any(|port| self.has(port)));
         let selected = slices.map(|slice| {
             let searched = slice.endpoints.iter().take(unsearched);
             unsearched -= searched.len();
-            let named = searched.filter(|endpoint| self.host.is_empty() || endpoint.has_label(self.host, address));
-            Selected { slice, endpoints: named.collect() }
+            let named = searched
+                .filter(|endpoint| self.host.is_empty() || endpoint.has_label(self.host, address));
+            Selected {
+                slice,
+                endpoints: named.collect(),
+            }
         });
-        selected.filter(|selected| !selected.endpoints.is_empty()).collect()
+        selected
+            .filter(|selected| !selected.endpoints.is_empty())
+            .collect()
     }
 }
 
@@ -264,18 +366,35 @@ fn service_records(
     target: impl Fn(&Endpoint) -> Option<Name>,
 ) -> Answer {
     let pairs = selected.iter().flat_map(|selected| {
-        let ports = selected.slice.ports.iter().filter(|port| selector.has(port));
-        ports.flat_map(|port| selected.endpoints.iter().map(|endpoint| (port.number, *endpoint)))
+        let ports = selected
+            .slice
+            .ports
+            .iter()
+            .filter(|port| selector.has(port));
+        ports.flat_map(|port| {
+            selected
+                .endpoints
+                .iter()
+                .map(|endpoint| (port.number, *endpoint))
+        })
     });
     let pairs: Vec<(u16, &Endpoint)> = pairs.take(DNS_RECORDS_MAX).collect();
-    let (mut found, mut seen_ports, mut seen_addresses) = (Answer::default(), HashSet::new(), HashSet::new());
+    let mut found = Answer::default();
+    let mut seen_ports = HashSet::new();
+    let mut seen_addresses = HashSet::new();
     for &(port, endpoint) in &pairs {
-        let Some(target) = target(endpoint) else { continue };
+        let Some(target) = target(endpoint) else {
+            continue;
+        };
         if seen_addresses.insert((endpoint.address, target.clone())) {
-            found.additionals.push(record(&target, address_data(endpoint.address)));
+            found
+                .additionals
+                .push(record(&target, address_data(endpoint.address)));
         }
         if seen_ports.insert((port, target.clone())) {
-            found.records.push(service_record(name, pairs.len(), port, target));
+            found
+                .records
+                .push(service_record(name, pairs.len(), port, target));
         }
     }
     found
@@ -289,12 +408,19 @@ fn service_record(name: &Name, count: usize, port: u16, target: Name) -> Record 
 
 /// The alias of `name` for `target`. An IP address cannot be the target of an alias.
 fn alias(name: &Name, target: &str, kind: RecordType) -> Found {
-    let parsed = Name::from_ascii(target).ok().filter(|_| target.parse::<IpAddr>().is_err());
-    let Some(mut target) = parsed else { return Found::NoName };
+    let parsed = Name::from_ascii(target)
+        .ok()
+        .filter(|_| target.parse::<IpAddr>().is_err());
+    let Some(mut target) = parsed else {
+        return Found::NoName;
+    };
     target.set_fqdn(true);
     let alias = record(name, RData::CNAME(CNAME(target.clone())));
     match kind {
-        RecordType::CNAME => Found::Answer(Answer { records: vec![alias], additionals: Vec::new() }),
+        RecordType::CNAME => Found::Answer(Answer {
+            records: vec![alias],
+            additionals: Vec::new(),
+        }),
         _ => Found::Alias(alias, target),
     }
 }
@@ -305,16 +431,30 @@ fn record(name: &Name, data: RData) -> Record {
 
 fn answer(asked: RecordType, has: RecordType, records: impl FnOnce() -> Vec<Record>) -> Found {
     let records = if asked == has { records() } else { Vec::new() };
-    Found::Answer(Answer { records, additionals: Vec::new() })
+    Found::Answer(Answer {
+        records,
+        additionals: Vec::new(),
+    })
 }
 
 /// The addresses of the family that was asked for, each once.
 fn addresses(name: &Name, all: impl IntoIterator<Item = IpAddr>, kind: RecordType) -> Found {
     let mut seen = BTreeSet::new();
-    let fits = |ip: &IpAddr| matches!((kind, ip), (RecordType::A, IpAddr::V4(_)) | (RecordType::AAAA, IpAddr::V6(_)));
-    let asked = all.into_iter().filter(|ip| fits(ip) && seen.insert(*ip)).take(DNS_RECORDS_MAX);
+    let fits = |ip: &IpAddr| {
+        matches!(
+            (kind, ip),
+            (RecordType::A, IpAddr::V4(_)) | (RecordType::AAAA, IpAddr::V6(_))
+        )
+    };
+    let asked = all
+        .into_iter()
+        .filter(|ip| fits(ip) && seen.insert(*ip))
+        .take(DNS_RECORDS_MAX);
     let records = asked.map(|ip| record(name, address_data(ip))).collect();
-    Found::Answer(Answer { records, additionals: Vec::new() })
+    Found::Answer(Answer {
+        records,
+        additionals: Vec::new(),
+    })
 }
 
 fn address_data(ip: IpAddr) -> RData {

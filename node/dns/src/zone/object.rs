@@ -48,20 +48,33 @@ pub(super) struct Endpoint {
 
 impl Records {
     pub(super) fn of(service: &Service) -> Self {
-        let Some(spec) = &service.spec else { return Self::Headless };
+        let Some(spec) = &service.spec else {
+            return Self::Headless;
+        };
         if spec.type_.as_deref() == Some("ExternalName") {
             return Self::ExternalName(spec.external_name.as_deref().unwrap_or_default().into());
         }
         let listed = spec.cluster_ips.as_deref().filter(|ips| !ips.is_empty());
         let texts = listed.unwrap_or(spec.cluster_ip.as_slice());
         let addresses = texts.iter().filter_map(|text| text.parse().ok());
-        let endpoints: Vec<Endpoint> = addresses.map(|address| Endpoint { address, hostname: None }).collect();
+        let endpoints: Vec<Endpoint> = addresses
+            .map(|address| Endpoint {
+                address,
+                hostname: None,
+            })
+            .collect();
         if endpoints.is_empty() {
             return Self::Headless;
         }
         let ports = spec.ports.iter().flatten();
-        let ports = ports.filter_map(|port| Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port));
-        Self::ClusterIp(Slice { endpoints, ports: ports.collect(), alias: None })
+        let ports = ports.filter_map(|port| {
+            Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port)
+        });
+        Self::ClusterIp(Slice {
+            endpoints,
+            ports: ports.collect(),
+            alias: None,
+        })
     }
 
     pub(super) fn cluster_ips(&self) -> Vec<IpAddr> {
@@ -84,7 +97,13 @@ impl Port {
 
 /// The Service that a slice belongs to.
 pub(super) fn service_of(slice: &EndpointSlice) -> Option<&str> {
-    slice.metadata.labels.as_ref()?.get(SERVICE_NAME).map(String::as_str).filter(|name| !name.is_empty())
+    slice
+        .metadata
+        .labels
+        .as_ref()?
+        .get(SERVICE_NAME)
+        .map(String::as_str)
+        .filter(|name| !name.is_empty())
 }
 
 impl Slice {
@@ -92,25 +111,50 @@ impl Slice {
         let ready = slice.endpoints.iter().flatten().filter(|endpoint| {
             // A missing condition counts as true. Services can publish endpoints that are not
             // ready: then they have this condition too.
-            endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
+            endpoint
+                .conditions
+                .as_ref()
+                .and_then(|conditions| conditions.ready)
+                .unwrap_or(true)
         });
-        let mut listed = ready.flat_map(|endpoint| endpoint.addresses.iter().map(move |text| (text, endpoint)));
+        let mut listed =
+            ready.flat_map(|endpoint| endpoint.addresses.iter().map(move |text| (text, endpoint)));
         if slice.address_type == "FQDN" {
             let alias = listed.next().map(|(text, _)| text.as_str().into());
-            return Self { endpoints: Vec::new(), ports: Vec::new(), alias };
+            return Self {
+                endpoints: Vec::new(),
+                ports: Vec::new(),
+                alias,
+            };
         }
         let endpoints = listed.filter_map(|(text, endpoint)| {
-            let hostname = endpoint.hostname.as_deref().filter(|hostname| !hostname.is_empty());
+            let hostname = endpoint
+                .hostname
+                .as_deref()
+                .filter(|hostname| !hostname.is_empty());
             let hostname = hostname.map(|hostname| hostname.to_ascii_lowercase().into());
-            Some(Endpoint { address: text.parse().ok()?, hostname })
+            Some(Endpoint {
+                address: text.parse().ok()?,
+                hostname,
+            })
         });
         let ports = slice.ports.iter().flatten();
-        let ports = ports.filter_map(|port| Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port?));
-        Self { endpoints: endpoints.collect(), ports: ports.collect(), alias: None }
+        let ports = ports.filter_map(|port| {
+            Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port?)
+        });
+        Self {
+            endpoints: endpoints.collect(),
+            ports: ports.collect(),
+            alias: None,
+        }
     }
 
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
-        let distinct: BTreeSet<IpAddr> = self.endpoints.iter().map(|endpoint| endpoint.address).collect();
+        let distinct: BTreeSet<IpAddr> = self
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.address)
+            .collect();
         distinct.into_iter().collect()
     }
 }
@@ -148,5 +192,6 @@ fn dashed(address: IpAddr) -> String {
 /// The address in a label that [`dashed`] has made.
 pub(super) fn undashed(label: &str) -> Option<IpAddr> {
     let v4 = label.replace('-', ".").parse().map(IpAddr::V4);
-    v4.or_else(|_| label.replace('-', ":").parse().map(IpAddr::V6)).ok()
+    v4.or_else(|_| label.replace('-', ":").parse().map(IpAddr::V6))
+        .ok()
 }

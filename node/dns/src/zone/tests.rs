@@ -8,21 +8,47 @@ use serde_json::{Value, json};
 use super::*;
 
 fn service(namespace: &str, name: &str, spec: &Value) -> Service {
-    skep_codec::from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec})).unwrap()
+    skep_codec::from_value(
+        json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}),
+    )
+    .unwrap()
 }
 
-fn slice(service: &str, number: u8, family: &str, endpoints: &Value, ports: &Value) -> EndpointSlice {
+fn slice(
+    service: &str,
+    number: u8,
+    family: &str,
+    endpoints: &Value,
+    ports: &Value,
+) -> EndpointSlice {
     let labels = json!({"kubernetes.io/service-name": service});
-    let metadata = json!({"namespace": "shop", "name": format!("{service}-{number}"), "labels": labels});
-    let slice = json!({"metadata": metadata, "addressType": family, "endpoints": endpoints, "ports": ports});
+    let metadata =
+        json!({"namespace": "shop", "name": format!("{service}-{number}"), "labels": labels});
+    let slice = json!({
+        "metadata": metadata,
+        "addressType": family,
+        "endpoints": endpoints,
+        "ports": ports,
+    });
     skep_codec::from_value(slice).unwrap()
 }
 
 fn zone() -> Zone {
-    let mut zone = Zone::new("Cluster.Local.".parse().unwrap(), vec![[10, 96, 0, 10].into()]);
+    let mut zone = Zone::new(
+        "Cluster.Local.".parse().unwrap(),
+        vec![[10, 96, 0, 10].into()],
+    );
     let ports = json!([{"name": "https", "port": 443, "targetPort": 6443}]);
-    zone.apply(Change::service(&service("default", "kubernetes", &json!({"clusterIP": "10.96.0.1", "ports": ports}))));
-    let ports = json!([{"name": "http", "port": 80}, {"port": 81}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
+    zone.apply(Change::service(&service(
+        "default",
+        "kubernetes",
+        &json!({"clusterIP": "10.96.0.1", "ports": ports}),
+    )));
+    let ports = json!([
+        {"name": "http", "port": 80},
+        {"port": 81},
+        {"name": "dns", "port": 53, "protocol": "UDP"},
+    ]);
     let ips = json!(["10.96.0.7", "fd00:96::7"]);
     zone.apply(Change::service(&service(
         "shop",
@@ -30,9 +56,19 @@ fn zone() -> Zone {
         &json!({"clusterIP": ips[0], "clusterIPs": ips, "ports": ports}),
     )));
     let ports = json!([{"name": "http", "port": 8080, "protocol": "TCP"}]);
-    zone.apply(Change::slice(&slice("web", 1, "IPv4", &json!([{"addresses": ["10.42.0.1"]}]), &ports)));
+    zone.apply(Change::slice(&slice(
+        "web",
+        1,
+        "IPv4",
+        &json!([{"addresses": ["10.42.0.1"]}]),
+        &ports,
+    )));
 
-    zone.apply(Change::service(&service("shop", "db", &json!({"clusterIP": "None", "ports": [{"port": 5432}]}))));
+    zone.apply(Change::service(&service(
+        "shop",
+        "db",
+        &json!({"clusterIP": "None", "ports": [{"port": 5432}]}),
+    )));
     let ports = json!([{"name": "sql", "port": 5432, "protocol": "TCP"}]);
     let endpoints = json!([
         {"addresses": ["10.42.0.5"], "hostname": "db-0", "conditions": {"ready": true}},
@@ -48,10 +84,22 @@ fn zone() -> Zone {
         &ports,
     )));
 
-    zone.apply(Change::service(&service("shop", "empty", &json!({"clusterIP": "None"}))));
+    zone.apply(Change::service(&service(
+        "shop",
+        "empty",
+        &json!({"clusterIP": "None"}),
+    )));
     let external = |name: &str| json!({"type": "ExternalName", "externalName": name});
-    zone.apply(Change::service(&service("shop", "pay", &external("www.example.com"))));
-    zone.apply(Change::service(&service("shop", "odd", &external("192.0.2.1"))));
+    zone.apply(Change::service(&service(
+        "shop",
+        "pay",
+        &external("www.example.com"),
+    )));
+    zone.apply(Change::service(&service(
+        "shop",
+        "odd",
+        &external("192.0.2.1"),
+    )));
     zone.apply(Change::complete());
     zone
 }
@@ -60,9 +108,16 @@ fn zone() -> Zone {
 /// it ends with a dot.
 fn ask(zone: &Zone, question: &str) -> String {
     let (name, kind) = question.split_once(' ').unwrap();
-    let name = if name.ends_with('.') { name.to_owned() } else { format!("{name}.cluster.local.") };
+    let name = if name.ends_with('.') {
+        name.to_owned()
+    } else {
+        format!("{name}.cluster.local.")
+    };
     let texts = |records: &[hickory_proto::rr::Record]| {
-        let texts: Vec<String> = records.iter().map(|record| record.data.to_string()).collect();
+        let texts: Vec<String> = records
+            .iter()
+            .map(|record| record.data.to_string())
+            .collect();
         texts.join(", ")
     };
     match zone.find(&name.parse().unwrap(), kind.parse::<RecordType>().unwrap()) {
@@ -71,7 +126,11 @@ fn ask(zone: &Zone, question: &str) -> String {
         Some(Found::Unknown) => "unknown".to_owned(),
         Some(Found::Alias(_, target)) => format!("see {target}"),
         Some(Found::Answer(answer)) if answer.additionals.is_empty() => texts(&answer.records),
-        Some(Found::Answer(answer)) => format!("{} + {}", texts(&answer.records), texts(&answer.additionals)),
+        Some(Found::Answer(answer)) => format!(
+            "{} + {}",
+            texts(&answer.records),
+            texts(&answer.additionals)
+        ),
     }
 }
 
@@ -85,10 +144,19 @@ fn the_tables_of_the_specification() {
         ("kubernetes.default.svc A", "10.96.0.1"),
         ("web.shop.svc A", "10.96.0.7"),
         ("web.shop.svc AAAA", "fd00:96::7"),
-        ("_https._tcp.kubernetes.default.svc SRV", "0 100 443 kubernetes.default.svc.cluster.local. + 10.96.0.1"),
-        ("_dns._udp.web.shop.svc SRV", "0 50 53 web.shop.svc.cluster.local. + 10.96.0.7, fd00:96::7"),
+        (
+            "_https._tcp.kubernetes.default.svc SRV",
+            "0 100 443 kubernetes.default.svc.cluster.local. + 10.96.0.1",
+        ),
+        (
+            "_dns._udp.web.shop.svc SRV",
+            "0 50 53 web.shop.svc.cluster.local. + 10.96.0.7, fd00:96::7",
+        ),
         ("_dns._tcp.web.shop.svc SRV", "no name"),
-        ("1.0.96.10.in-addr.arpa. PTR", "kubernetes.default.svc.cluster.local."),
+        (
+            "1.0.96.10.in-addr.arpa. PTR",
+            "kubernetes.default.svc.cluster.local.",
+        ),
         (
             "7.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa. PTR",
             "web.shop.svc.cluster.local.",
@@ -105,8 +173,14 @@ fn the_tables_of_the_specification() {
             "0 33 5432 db-0.db.shop.svc.cluster.local., 0 33 5432 10-42-0-7.db.shop.svc.cluster.local. \
              + 10.42.0.5, 10.42.0.7, fd00:42::5",
         ),
-        ("5.0.42.10.in-addr.arpa. PTR", "db-0.db.shop.svc.cluster.local."),
-        ("7.0.42.10.in-addr.arpa. PTR", "10-42-0-7.db.shop.svc.cluster.local."),
+        (
+            "5.0.42.10.in-addr.arpa. PTR",
+            "db-0.db.shop.svc.cluster.local.",
+        ),
+        (
+            "7.0.42.10.in-addr.arpa. PTR",
+            "10-42-0-7.db.shop.svc.cluster.local.",
+        ),
         ("empty.shop.svc A", "no name"),
         // 2.5: external names.
         ("pay.shop.svc A", "see www.example.com."),
@@ -125,29 +199,70 @@ fn the_tables_of_the_specification() {
 #[test]
 fn a_name_exists_if_there_is_one_below_it() {
     let zone = zone();
-    for name in ["svc", "pod", "shop.svc", "shop.pod", "_tcp.db.shop.svc", "_udp.web.shop.svc"] {
+    for name in [
+        "svc",
+        "pod",
+        "shop.svc",
+        "shop.pod",
+        "_tcp.db.shop.svc",
+        "_udp.web.shop.svc",
+    ] {
         assert_eq!(ask(&zone, &format!("{name} A")), "", "{name}");
         assert_eq!(ask(&zone, &format!("{name} TXT")), "", "{name}");
     }
     // Resolvers go on with the next domain only from here.
-    for name in ["none.svc", "none.shop.svc", "web.none.svc", "_udp.db.shop.svc", "a.b.c.web.shop.svc", "shop", "dns"] {
+    for name in [
+        "none.svc",
+        "none.shop.svc",
+        "web.none.svc",
+        "_udp.db.shop.svc",
+        "a.b.c.web.shop.svc",
+        "shop",
+        "dns",
+    ] {
         assert_eq!(ask(&zone, &format!("{name} A")), "no name", "{name}");
     }
-    assert_eq!(ask(&zone, "kubernetes.default.svc AAAA"), "", "it has an address of the other family");
-    assert_eq!(ask(&zone, "KUBERNETES.default.SVC.cluster.LOCAL. A"), "10.96.0.1");
-    for name in ["example.com.", "local.", "mycluster.local.", "9.9.96.10.in-addr.arpa.", "96.10.in-addr.arpa."] {
+    assert_eq!(
+        ask(&zone, "kubernetes.default.svc AAAA"),
+        "",
+        "it has an address of the other family"
+    );
+    assert_eq!(
+        ask(&zone, "KUBERNETES.default.SVC.cluster.LOCAL. A"),
+        "10.96.0.1"
+    );
+    for name in [
+        "example.com.",
+        "local.",
+        "mycluster.local.",
+        "9.9.96.10.in-addr.arpa.",
+        "96.10.in-addr.arpa.",
+    ] {
         assert_eq!(ask(&zone, &format!("{name} PTR")), "elsewhere", "{name}");
     }
-    assert!(ask(&zone, "cluster.local. SOA").starts_with("ns.dns.cluster.local. hostmaster.cluster.local. "));
-    assert_eq!(ask(&zone, "cluster.local. NS"), "ns.dns.cluster.local. + 10.96.0.10");
+    assert!(
+        ask(&zone, "cluster.local. SOA")
+            .starts_with("ns.dns.cluster.local. hostmaster.cluster.local. ")
+    );
+    assert_eq!(
+        ask(&zone, "cluster.local. NS"),
+        "ns.dns.cluster.local. + 10.96.0.10"
+    );
     assert_eq!(ask(&zone, "ns.dns A"), "10.96.0.10");
 }
 
 #[test]
 fn no_name_is_denied_before_all_are_known() {
     let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
-    zone.apply(Change::service(&service("shop", "web", &json!({"clusterIP": "10.96.0.7"}))));
-    assert_eq!([ask(&zone, "web.shop.svc A"), ask(&zone, "other.shop.svc A")], ["10.96.0.7", "unknown"]);
+    zone.apply(Change::service(&service(
+        "shop",
+        "web",
+        &json!({"clusterIP": "10.96.0.7"}),
+    )));
+    assert_eq!(
+        [ask(&zone, "web.shop.svc A"), ask(&zone, "other.shop.svc A")],
+        ["10.96.0.7", "unknown"]
+    );
     zone.apply(Change::complete());
     assert_eq!(ask(&zone, "other.shop.svc A"), "no name");
 }
@@ -155,19 +270,40 @@ fn no_name_is_denied_before_all_are_known() {
 #[test]
 fn changes_and_removals_leave_nothing_behind() {
     let mut zone = zone();
-    zone.apply(Change::service(&service("shop", "web", &json!({"clusterIP": "10.96.0.8", "ports": []}))));
+    zone.apply(Change::service(&service(
+        "shop",
+        "web",
+        &json!({"clusterIP": "10.96.0.8", "ports": []}),
+    )));
     assert_eq!(ask(&zone, "web.shop.svc A"), "10.96.0.8");
     assert_eq!(ask(&zone, "7.0.96.10.in-addr.arpa. PTR"), "elsewhere");
-    zone.apply(Change::slice(&slice("db", 1, "IPv4", &json!([{"addresses": ["10.42.0.8"]}]), &json!([]))));
+    zone.apply(Change::slice(&slice(
+        "db",
+        1,
+        "IPv4",
+        &json!([{"addresses": ["10.42.0.8"]}]),
+        &json!([]),
+    )));
     assert_eq!(ask(&zone, "db.shop.svc A"), "10.42.0.8");
     assert_eq!(ask(&zone, "5.0.42.10.in-addr.arpa. PTR"), "elsewhere");
 
     let kept = ObjectName::new("default", "kubernetes");
     zone.apply(Change::retain_services([kept].into()));
     zone.apply(Change::retain_slices(BTreeSet::new()));
-    assert_eq!([ask(&zone, "shop.svc A"), ask(&zone, "kubernetes.default.svc A")], ["no name", "10.96.0.1"]);
     assert_eq!(
-        (zone.namespaces.len(), zone.cluster_ips.len(), zone.owners.len(), zone.slice_service.len()),
+        [
+            ask(&zone, "shop.svc A"),
+            ask(&zone, "kubernetes.default.svc A")
+        ],
+        ["no name", "10.96.0.1"]
+    );
+    assert_eq!(
+        (
+            zone.namespaces.len(),
+            zone.cluster_ips.len(),
+            zone.owners.len(),
+            zone.slice_service.len()
+        ),
         (1, 1, 0, 0)
     );
 }
@@ -175,9 +311,16 @@ fn changes_and_removals_leave_nothing_behind() {
 #[test]
 fn a_cluster_ip_has_the_name_of_its_latest_service() {
     let mut zone = zone();
-    zone.apply(Change::service(&service("shop", "next", &json!({"clusterIP": "10.96.0.7"}))));
+    zone.apply(Change::service(&service(
+        "shop",
+        "next",
+        &json!({"clusterIP": "10.96.0.7"}),
+    )));
     zone.apply(Change::remove_service(ObjectName::new("shop", "web")));
-    assert_eq!(ask(&zone, "7.0.96.10.in-addr.arpa. PTR"), "next.shop.svc.cluster.local.");
+    assert_eq!(
+        ask(&zone, "7.0.96.10.in-addr.arpa. PTR"),
+        "next.shop.svc.cluster.local."
+    );
 }
 
 /// Servers of other versions read and write this encoding.
@@ -187,18 +330,37 @@ fn the_encoding_of_a_snapshot_stays_the_same() {
     let ports = json!([{"name": "http", "protocol": "tcp", "number": 80}]);
     let endpoints = json!([{"address": "10.42.0.5", "hostname": "db-0"}]);
     let saved = [
-        json!({"Service": [name("web"), {"ClusterIp": {"endpoints": [{"address": "10.96.0.7"}], "ports": ports}}]}),
+        json!({
+            "Service": [
+                name("web"),
+                {"ClusterIp": {"endpoints": [{"address": "10.96.0.7"}], "ports": ports}},
+            ],
+        }),
         json!({"Service": [name("pay"), {"ExternalName": "example.com"}]}),
         json!({"Service": [name("db"), "Headless"]}),
         json!({"Slice": [name("db-1"), "db", {"endpoints": endpoints, "ports": ports}]}),
-        json!({"Slice": [name("far-1"), "far", {"endpoints": [], "ports": [], "alias": "example.org"}]}),
+        json!({
+            "Slice": [
+                name("far-1"),
+                "far",
+                {"endpoints": [], "ports": [], "alias": "example.org"},
+            ],
+        }),
         json!("Complete"),
     ];
     let mut zone = Zone::new("cluster.local.".parse().unwrap(), Vec::new());
-    saved.iter().for_each(|change| zone.apply(skep_codec::from_value(change.clone()).unwrap()));
-    assert_eq!(ask(&zone, "db.shop.svc SRV"), "0 100 80 db-0.db.shop.svc.cluster.local. + 10.42.0.5");
+    saved
+        .iter()
+        .for_each(|change| zone.apply(skep_codec::from_value(change.clone()).unwrap()));
+    assert_eq!(
+        ask(&zone, "db.shop.svc SRV"),
+        "0 100 80 db-0.db.shop.svc.cluster.local. + 10.42.0.5"
+    );
     let snapshot: Vec<Value> = zone.snapshot().iter().map(|change| json!(change)).collect();
-    assert!(snapshot.len() == saved.len() && saved.iter().all(|change| snapshot.contains(change)), "{snapshot:?}");
+    assert!(
+        snapshot.len() == saved.len() && saved.iter().all(|change| snapshot.contains(change)),
+        "{snapshot:?}"
+    );
 }
 
 #[test]
@@ -206,16 +368,36 @@ fn a_huge_headless_service_is_answered_in_part() {
     use super::lookup::{DNS_ENDPOINTS_MAX, DNS_RECORDS_MAX};
     let address = |number: usize| std::net::Ipv4Addr::from(0x0a64_0000 + number as u32).to_string();
     let with = |len: usize| {
-        let (mut zone, endpoints) = (zone(), (0..len).map(|number| json!({"addresses": [address(number)]})));
-        zone.apply(Change::slice(&slice("empty", 1, "IPv4", &endpoints.collect(), &json!([{"name": "a", "port": 1}]))));
+        let mut zone = zone();
+        let endpoints = (0..len).map(|number| json!({"addresses": [address(number)]}));
+        zone.apply(Change::slice(&slice(
+            "empty",
+            1,
+            "IPv4",
+            &endpoints.collect(),
+            &json!([{"name": "a", "port": 1}]),
+        )));
         zone
     };
     for zone in [DNS_RECORDS_MAX, DNS_RECORDS_MAX + 1].map(with) {
-        assert_eq!(ask(&zone, "empty.shop.svc A").split(", ").count(), DNS_RECORDS_MAX);
-        assert_eq!(ask(&zone, "_a._tcp.empty.shop.svc SRV").matches("empty").count(), DNS_RECORDS_MAX);
+        assert_eq!(
+            ask(&zone, "empty.shop.svc A").split(", ").count(),
+            DNS_RECORDS_MAX
+        );
+        assert_eq!(
+            ask(&zone, "_a._tcp.empty.shop.svc SRV")
+                .matches("empty")
+                .count(),
+            DNS_RECORDS_MAX
+        );
     }
     let zone = with(DNS_ENDPOINTS_MAX + 1);
-    let named = |number| ask(&zone, &format!("{}.empty.shop.svc A", address(number).replace('.', "-")));
+    let named = |number| {
+        ask(
+            &zone,
+            &format!("{}.empty.shop.svc A", address(number).replace('.', "-")),
+        )
+    };
     assert_eq!(named(DNS_ENDPOINTS_MAX - 1), address(DNS_ENDPOINTS_MAX - 1));
     assert_eq!(named(DNS_ENDPOINTS_MAX), "no name");
 }

@@ -30,10 +30,16 @@ pub(super) async fn run(cache: Cache, key: Key) {
         let followed = list_and_watch(&cache, &key).await;
         let had_failed = std::mem::replace(&mut has_failed, followed.is_err());
         if let Err(error) = followed {
-            tracing::debug!(?key, error = crate::chain(error), "failed to watch an object; retrying");
+            tracing::debug!(
+                ?key,
+                error = crate::chain(error),
+                "failed to watch an object; retrying"
+            );
             cache.store.lock().set_stale(&key);
             // During an outage, the node's Lease is retried often, and hundreds of watches rarely.
-            let is_back = async { while had_failed && online.changed().await.is_ok() && !cache.is_online() {} };
+            let is_back = async {
+                while had_failed && online.changed().await.is_ok() && !cache.is_online() {}
+            };
             let _either = timeout(POLL_INTERVAL, is_back).await;
         }
         sleep(Duration::from_millis(rand::random_range(DELAY_MS))).await;
@@ -42,7 +48,10 @@ pub(super) async fn run(cache: Cache, key: Key) {
 
 /// Reads an object from the API, in the form in which it is cached.
 pub(super) async fn get(client: &Client, key: &Key) -> Result<Vec<u8>> {
-    match client.request(Request::get(format!("{}/{}", key.collection(), key.name)).body(Vec::new())?).await {
+    match client
+        .request(Request::get(format!("{}/{}", key.collection(), key.name)).body(Vec::new())?)
+        .await
+    {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(encode(Value::Null)),
         object => Ok(encode(object?)),
     }
@@ -50,7 +59,11 @@ pub(super) async fn get(client: &Client, key: &Key) -> Result<Vec<u8>> {
 
 /// Lists the object, and follows one watch to its end.
 async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
-    let uri = format!("{}?fieldSelector=metadata.name%3D{}", key.collection(), key.name);
+    let uri = format!(
+        "{}?fieldSelector=metadata.name%3D{}",
+        key.collection(),
+        key.name
+    );
     let seconds = rand::random_range(WATCH_S);
     let mut turn = Box::pin(OBJECT_WATCHES.acquire(&key.namespace));
     let (version, _permit) = loop {
@@ -68,9 +81,16 @@ async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
         }
     };
     cache.store.lock().set_polled(key, false);
-    let request = Request::get(format!("{uri}&watch=true&resourceVersion={version}&timeoutSeconds={seconds}"));
+    let request = Request::get(format!(
+        "{uri}&watch=true&resourceVersion={version}&timeoutSeconds={seconds}"
+    ));
     let watch = async {
-        let mut events = pin!(cache.client.request_events(request.body(Vec::new())?).await?);
+        let mut events = pin!(
+            cache
+                .client
+                .request_events(request.body(Vec::new())?)
+                .await?
+        );
         while let Some(event) = events.try_next().await? {
             let json = encode(match event {
                 WatchEvent::Added(object) | WatchEvent::Modified(object) => object,
@@ -82,17 +102,35 @@ async fn list_and_watch(cache: &Cache, key: &Key) -> Result<()> {
         }
         Ok(())
     };
-    timeout(Duration::from_secs(seconds).saturating_add(LIST_TIMEOUT), watch).await?
+    timeout(
+        Duration::from_secs(seconds).saturating_add(LIST_TIMEOUT),
+        watch,
+    )
+    .await?
 }
 
 /// Stores the object. Returns the list's resource version, and whether the object is immutable.
 async fn list(cache: &Cache, key: &Key, uri: &str) -> Result<(String, bool)> {
     let _permit = OBJECT_LISTS.acquire(&key.namespace).await;
-    let mut list: Value = timeout(LIST_TIMEOUT, cache.client.request(Request::get(uri).body(Vec::new())?)).await??;
+    let mut list: Value = timeout(
+        LIST_TIMEOUT,
+        cache.client.request(Request::get(uri).body(Vec::new())?),
+    )
+    .await??;
     let is_immutable = list["items"][0]["immutable"] == true;
-    let json = encode(list.pointer_mut("/items/0").map(Value::take).unwrap_or_default());
+    let json = encode(
+        list.pointer_mut("/items/0")
+            .map(Value::take)
+            .unwrap_or_default(),
+    );
     cache.store.lock().put(key, &json);
-    Ok((list["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned(), is_immutable))
+    Ok((
+        list["metadata"]["resourceVersion"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned(),
+        is_immutable,
+    ))
 }
 
 /// Encodes an object without most of its metadata, which can be as large as its data.

@@ -38,14 +38,25 @@ impl Key {
     pub(super) fn new(pod: &Pod, kind: Kind, name: &str) -> Option<Self> {
         let is_valid = name.len() <= NAME_LEN_MAX
             && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-        is_valid.then(|| Self { kind, namespace: pod.namespace().unwrap_or_default(), name: name.to_owned() })
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+        is_valid.then(|| Self {
+            kind,
+            namespace: pod.namespace().unwrap_or_default(),
+            name: name.to_owned(),
+        })
     }
 
     pub(super) fn service_links(pod: &Pod) -> Self {
-        let is_enabled = pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
+        let is_enabled =
+            pod.spec.as_ref().and_then(|spec| spec.enable_service_links) != Some(false);
         let name = if is_enabled { ENABLED } else { "disabled" }.to_owned();
-        Self { kind: Kind::ServiceLinks, namespace: pod.namespace().unwrap_or_default(), name }
+        Self {
+            kind: Kind::ServiceLinks,
+            namespace: pod.namespace().unwrap_or_default(),
+            name,
+        }
     }
 
     pub(super) fn has_namespace_links(&self) -> bool {
@@ -65,7 +76,12 @@ impl Key {
 
     /// A hash, because a key can be longer than a file name.
     pub(super) fn file_name(&self) -> String {
-        let digest = Sha256::digest(format!("{}{}/{}", self.namespace, self.collection(), self.name));
+        let digest = Sha256::digest(format!(
+            "{}{}/{}",
+            self.namespace,
+            self.collection(),
+            self.name
+        ));
         digest.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }
@@ -75,13 +91,29 @@ pub(super) fn references(pod: &Pod) -> BTreeSet<Key> {
     let mut keys = BTreeSet::from([Key::service_links(pod)]);
     let Some(spec) = &pod.spec else { return keys };
     let mut add = |kind, name: &String| keys.extend(Key::new(pod, kind, name));
-    spec.runtime_class_name.iter().for_each(|name| add(Kind::RuntimeClass, name));
-    spec.image_pull_secrets.iter().flatten().for_each(|secret| add(Kind::Secret, &secret.name));
+    spec.runtime_class_name
+        .iter()
+        .for_each(|name| add(Kind::RuntimeClass, name));
+    spec.image_pull_secrets
+        .iter()
+        .flatten()
+        .for_each(|secret| add(Kind::Secret, &secret.name));
     let added = ephemeral(spec);
     let used = used_volumes(pod);
-    let of_volumes = spec.volumes.iter().flatten().filter(|volume| used.contains(&*volume.name)).map(sources_of);
-    for (config_maps, secrets) in containers(pod).chain(&added).map(Sources::of).chain(of_volumes) {
-        config_maps.iter().for_each(|name| add(Kind::ConfigMap, name));
+    let of_volumes = spec
+        .volumes
+        .iter()
+        .flatten()
+        .filter(|volume| used.contains(&*volume.name))
+        .map(sources_of);
+    for (config_maps, secrets) in containers(pod)
+        .chain(&added)
+        .map(Sources::of)
+        .chain(of_volumes)
+    {
+        config_maps
+            .iter()
+            .for_each(|name| add(Kind::ConfigMap, name));
         secrets.iter().for_each(|name| add(Kind::Secret, name));
     }
     keys

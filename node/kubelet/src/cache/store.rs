@@ -98,7 +98,11 @@ impl Usage {
     fn release(&mut self, namespace: &str, bytes: usize) {
         self.total -= bytes;
         let current = self.by_namespace.remove_entry(namespace);
-        self.by_namespace.extend(current.map(|(name, used)| (name, used - bytes)).filter(|(_, used)| *used > 0));
+        self.by_namespace.extend(
+            current
+                .map(|(name, used)| (name, used - bytes))
+                .filter(|(_, used)| *used > 0),
+        );
     }
 }
 
@@ -110,19 +114,42 @@ impl Store {
         stop: CancellationToken,
     ) -> io::Result<(Self, NewWatches)> {
         fs::create_dir_all(&dir)?;
-        let names = fs::read_dir(&dir)?.flatten().filter_map(|file| file.file_name().into_string().ok());
+        let names = fs::read_dir(&dir)?
+            .flatten()
+            .filter_map(|file| file.file_name().into_string().ok());
         let mut unused: BTreeSet<String> = names.filter(|name| name != summary::FILE).collect();
         let (pods, entries, usage) = Default::default();
-        let (mut store, mut watches) = (Self { dir, stop, contacted_at, pods, entries, usage }, Vec::new());
+        let mut store = Self {
+            dir,
+            stop,
+            contacted_at,
+            pods,
+            entries,
+            usage,
+        };
+        let mut watches = Vec::new();
         unused.retain(|name| {
-            let Some((uid, pod)) = read_pod(&store.dir, name) else { return true };
-            store.pods.insert(uid.to_owned(), Tracked { is_prepared: true, ..Tracked::default() });
+            let Some((uid, pod)) = read_pod(&store.dir, name) else {
+                return true;
+            };
+            store.pods.insert(
+                uid.to_owned(),
+                Tracked {
+                    is_prepared: true,
+                    ..Tracked::default()
+                },
+            );
             watches.extend(store.track(&Arc::new(pod), false));
             false
         });
-        store.pods.values_mut().flat_map(|tracked| tracked.keys.values_mut()).for_each(|is_first| *is_first = false);
+        store
+            .pods
+            .values_mut()
+            .flat_map(|tracked| tracked.keys.values_mut())
+            .for_each(|is_first| *is_first = false);
         for (key, entry) in &mut store.entries {
-            let bytes = fs::metadata(store.dir.join(key.file_name())).map_or(0, |file| file.len() as usize);
+            let bytes =
+                fs::metadata(store.dir.join(key.file_name())).map_or(0, |file| file.len() as usize);
             if store.usage.take(&key.namespace, bytes) {
                 entry.bytes = bytes;
                 unused.remove(&key.file_name());
@@ -134,9 +161,11 @@ impl Store {
 
     /// A pod's references can only grow, with its ephemeral containers.
     pub(super) fn track(&mut self, pod: &Arc<Pod>, is_static: bool) -> NewWatches {
-        let (uid, mut watches) = (pod.uid().unwrap_or_default(), Vec::new());
+        let uid = pod.uid().unwrap_or_default();
+        let mut watches = Vec::new();
         let tracked = self.pods.entry(uid.clone()).or_default();
-        (tracked.pod, tracked.is_static, tracked.is_incomplete) = (Arc::clone(pod), is_static, false);
+        (tracked.pod, tracked.is_static, tracked.is_incomplete) =
+            (Arc::clone(pod), is_static, false);
         for key in references(pod) {
             if tracked.keys.contains_key(&key) {
                 continue;
@@ -144,8 +173,10 @@ impl Store {
             if let Some(entry) = self.entries.get_mut(&key) {
                 entry.users += 1;
             } else if self.usage.take(&key.namespace, ENTRY_BYTES) {
-                let (stop, stale_since) = (self.stop.child_token(), Some(self.contacted_at));
-                watches.extend((key.kind != Kind::ServiceLinks).then(|| (key.clone(), stop.clone())));
+                let stop = self.stop.child_token();
+                let stale_since = Some(self.contacted_at);
+                watches
+                    .extend((key.kind != Kind::ServiceLinks).then(|| (key.clone(), stop.clone())));
                 let entry = Entry {
                     users: 1,
                     bytes: 0,
@@ -166,13 +197,18 @@ impl Store {
     }
 
     pub(super) fn forget(&mut self, uid: &str) {
-        let Some(tracked) = self.pods.remove(uid) else { return };
+        let Some(tracked) = self.pods.remove(uid) else {
+            return;
+        };
         self.save_pod(uid);
         for key in tracked.keys.keys() {
-            let Some(entry) = self.entries.get_mut(key) else { continue };
+            let Some(entry) = self.entries.get_mut(key) else {
+                continue;
+            };
             entry.users -= 1;
             if entry.users == 0 {
-                self.usage.release(&key.namespace, ENTRY_BYTES + entry.bytes);
+                self.usage
+                    .release(&key.namespace, ENTRY_BYTES + entry.bytes);
                 self.entries.remove(key);
                 remove(&self.dir.join(key.file_name()));
             }
@@ -180,30 +216,55 @@ impl Store {
     }
 
     pub(super) fn set_prepared(&mut self, uid: &str, is_prepared: bool) {
-        if let Some(tracked) = self.pods.get_mut(uid).filter(|tracked| tracked.is_prepared != is_prepared) {
+        if let Some(tracked) = self
+            .pods
+            .get_mut(uid)
+            .filter(|tracked| tracked.is_prepared != is_prepared)
+        {
             tracked.is_prepared = is_prepared;
             self.save_pod(uid);
         }
     }
 
     pub(super) fn is_prepared(&self, uid: &str) -> bool {
-        self.pods.get(uid).is_some_and(|tracked| tracked.is_prepared)
+        self.pods
+            .get(uid)
+            .is_some_and(|tracked| tracked.is_prepared)
     }
 
     pub(super) fn pods(&self) -> Vec<Arc<Pod>> {
-        self.pods.values().filter(|tracked| !tracked.is_static).map(|tracked| Arc::clone(&tracked.pod)).collect()
+        self.pods
+            .values()
+            .filter(|tracked| !tracked.is_static)
+            .map(|tracked| Arc::clone(&tracked.pod))
+            .collect()
     }
 
     pub(super) fn keys(&self, kind: Kind) -> Vec<Key> {
-        self.entries.keys().filter(|key| key.kind == kind).cloned().collect()
+        self.entries
+            .keys()
+            .filter(|key| key.kind == kind)
+            .cloned()
+            .collect()
     }
 
     /// Finds an object, if the pod refers to it.
     pub(super) fn look_up(&mut self, uid: &str, key: &Key) -> Found {
-        let is_first = self.pods.get_mut(uid).and_then(|tracked| tracked.keys.get_mut(key)).map(std::mem::take);
-        let Some((is_first, entry)) = is_first.zip(self.entries.get(key)) else { return Found::default() };
+        let is_first = self
+            .pods
+            .get_mut(uid)
+            .and_then(|tracked| tracked.keys.get_mut(key))
+            .map(std::mem::take);
+        let Some((is_first, entry)) = is_first.zip(self.entries.get(key)) else {
+            return Found::default();
+        };
         let is_current = entry.stale_since.is_none() && !entry.is_polled;
-        Found { json: self.read(key), generation: entry.generation, is_current, is_first }
+        Found {
+            json: self.read(key),
+            generation: entry.generation,
+            is_current,
+            is_first,
+        }
     }
 
     pub(super) fn read(&self, key: &Key) -> Option<Vec<u8>> {
@@ -212,7 +273,9 @@ impl Store {
 
     /// Stores the current version of an object.
     pub(super) fn put(&mut self, key: &Key, json: &[u8]) {
-        let Some(entry) = self.entries.get_mut(key) else { return };
+        let Some(entry) = self.entries.get_mut(key) else {
+            return;
+        };
         entry.stale_since = None;
         let generation = entry.generation;
         self.put_unless_changed(key, json, generation);
@@ -221,9 +284,16 @@ impl Store {
     /// Stores an object, unless another version has arrived since `generation`. If it does not fit,
     /// the outdated version is dropped too.
     pub(super) fn put_unless_changed(&mut self, key: &Key, json: &[u8], generation: u64) {
-        let Some(entry) = self.entries.get_mut(key).filter(|entry| entry.generation == generation) else { return };
+        let Some(entry) = self
+            .entries
+            .get_mut(key)
+            .filter(|entry| entry.generation == generation)
+        else {
+            return;
+        };
         entry.generation += 1;
-        self.usage.release(&key.namespace, std::mem::take(&mut entry.bytes));
+        self.usage
+            .release(&key.namespace, std::mem::take(&mut entry.bytes));
         let file = self.dir.join(key.file_name());
         if !self.usage.take(&key.namespace, json.len()) {
             remove(&file);
@@ -250,27 +320,50 @@ impl Store {
     pub(super) fn save_summary(&self, is_online: bool) {
         let current = || self.entries.iter().filter(|(_, entry)| entry.bytes > 0);
         let count = |kind| current().filter(|(key, _)| key.kind == kind).count();
-        let is_refused = |key| self.entries.get(key).is_some_and(|entry| entry.generation > 0 && entry.bytes == 0);
-        let incomplete = self.pods.values().filter(|it| it.is_incomplete || it.keys.keys().any(is_refused));
-        let incomplete: BTreeSet<String> = incomplete.map(|it| PodKey::of(&it.pod).to_string()).collect();
+        let is_refused = |key| {
+            self.entries
+                .get(key)
+                .is_some_and(|entry| entry.generation > 0 && entry.bytes == 0)
+        };
+        let incomplete = self
+            .pods
+            .values()
+            .filter(|it| it.is_incomplete || it.keys.keys().any(is_refused));
+        let incomplete: BTreeSet<String> = incomplete
+            .map(|it| PodKey::of(&it.pod).to_string())
+            .collect();
         let summary = CacheSummary {
             is_online,
-            confirmed_at: current().filter_map(|(_, entry)| entry.stale_since).fold(self.contacted_at, Ord::min),
-            pods: self.pods.values().filter(|tracked| tracked.is_prepared).count(),
+            confirmed_at: current()
+                .filter_map(|(_, entry)| entry.stale_since)
+                .fold(self.contacted_at, Ord::min),
+            pods: self
+                .pods
+                .values()
+                .filter(|tracked| tracked.is_prepared)
+                .count(),
             secrets: count(Kind::Secret),
             config_maps: count(Kind::ConfigMap),
             runtime_classes: count(Kind::RuntimeClass),
             incomplete_pods: incomplete.into_iter().collect(),
         };
-        write(&self.dir.join(summary::FILE), &serde_json::to_vec(&summary).unwrap_or_default());
+        write(
+            &self.dir.join(summary::FILE),
+            &serde_json::to_vec(&summary).unwrap_or_default(),
+        );
     }
 
     /// Writes or removes a pod's file. Static pods have their manifests instead.
     fn save_pod(&mut self, uid: &str) {
         let file = self.dir.join(format!("{POD_PREFIX}{uid}"));
-        match self.pods.get_mut(uid).filter(|tracked| tracked.is_prepared && !tracked.is_static) {
+        match self
+            .pods
+            .get_mut(uid)
+            .filter(|tracked| tracked.is_prepared && !tracked.is_static)
+        {
             Some(tracked) => {
-                tracked.is_incomplete |= !serde_json::to_vec(&*tracked.pod).is_ok_and(|json| write(&file, &json));
+                tracked.is_incomplete |=
+                    !serde_json::to_vec(&*tracked.pod).is_ok_and(|json| write(&file, &json));
             }
             None => remove(&file),
         }
@@ -286,8 +379,14 @@ fn read_pod<'a>(dir: &Path, name: &'a str) -> Option<(&'a str, Pod)> {
 
 /// Replaces a file, or else removes it. Returns whether it was replaced.
 fn write(file: &Path, json: &[u8]) -> bool {
-    let Err(error) = skep_durable::write(file, json, 0o600) else { return true };
-    tracing::warn!(file = %file.display(), %error, "failed to write to the cache; pods may need the API to restart");
+    let Err(error) = skep_durable::write(file, json, 0o600) else {
+        return true;
+    };
+    tracing::warn!(
+        file = %file.display(),
+        %error,
+        "failed to write to the cache; pods may need the API to restart"
+    );
     remove(file);
     false
 }

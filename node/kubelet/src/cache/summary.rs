@@ -36,6 +36,8 @@ impl CacheSummary {
     /// # Errors
     /// No kubelet with a cache has run there since the machine booted, or the caller is not root.
     pub fn read(root_dir: &Path) -> io::Result<Self> {
-        Ok(serde_json::from_slice(&std::fs::read(root_dir.join(CACHE_DIR).join(FILES_DIR).join(FILE))?)?)
+        Ok(serde_json::from_slice(&std::fs::read(
+            root_dir.join(CACHE_DIR).join(FILES_DIR).join(FILE),
+        )?)?)
     }
 }

@@ -57,25 +57,45 @@ pub(crate) fn container_config(
     ]);
     let annotations = HashMap::from([
         (ANNOTATION.hash.to_owned(), spec_hash(container)),
-        (ANNOTATION.restart_count.to_owned(), input.attempt.to_string()),
-        (ANNOTATION.message_path.to_owned(), message_path(container).chars().take(ANNOTATION_CHARS).collect()),
+        (
+            ANNOTATION.restart_count.to_owned(),
+            input.attempt.to_string(),
+        ),
+        (
+            ANNOTATION.message_path.to_owned(),
+            message_path(container)
+                .chars()
+                .take(ANNOTATION_CHARS)
+                .collect(),
+        ),
         (
             ANNOTATION.message_policy.to_owned(),
-            container.termination_message_policy.clone().unwrap_or_else(|| "File".to_owned()),
+            container
+                .termination_message_policy
+                .clone()
+                .unwrap_or_else(|| "File".to_owned()),
         ),
         (ANNOTATION.grace.to_owned(), grace_s(pod).to_string()),
         (ANNOTATION.round.to_owned(), input.round.to_string()),
     ]);
     let mut security =
-        security::container_security(spec, container, input.image_user, input.options).map_err(|error| {
-            format!("{error} (pod: \"{}_{}({})\", container: {})", key.name, key.namespace, key.uid, container.name)
-        })?;
+        security::container_security(spec, container, input.image_user, input.options).map_err(
+            |error| {
+                format!(
+                    "{error} (pod: \"{}_{}({})\", container: {})",
+                    key.name, key.namespace, key.uid, container.name
+                )
+            },
+        )?;
     if let (Some(target), Some(namespaces)) = (input.target, &mut security.namespace_options) {
         namespaces.pid = v1::NamespaceMode::Target as i32;
         namespaces.target_id = target;
     }
     Ok(v1::ContainerConfig {
-        metadata: Some(v1::ContainerMetadata { name: container.name.clone(), attempt: input.attempt }),
+        metadata: Some(v1::ContainerMetadata {
+            name: container.name.clone(),
+            attempt: input.attempt,
+        }),
         image: Some(v1::ImageSpec {
             image: input.image_ref.to_owned(),
             user_specified_image: image,
@@ -84,7 +104,11 @@ pub(crate) fn container_config(
         command,
         args,
         working_dir: container.working_dir.clone().unwrap_or_default(),
-        envs: input.env.into_iter().map(|(key, value)| v1::KeyValue { key, value }).collect(),
+        envs: input
+            .env
+            .into_iter()
+            .map(|(key, value)| v1::KeyValue { key, value })
+            .collect(),
         mounts: input.mounts,
         devices: input.devices,
         labels,
@@ -102,8 +126,12 @@ pub(crate) fn container_config(
 }
 
 /// `command` and `args`, with the variables of `env`.
-fn arguments(container: &Container, env: &[(String, String)]) -> Result<(Vec<String>, Vec<String>), String> {
-    let (env, mut budget) = (by_name(env), Budget::new(ARGUMENTS_BYTES_MAX, "a container's command and args"));
+fn arguments(
+    container: &Container,
+    env: &[(String, String)],
+) -> Result<(Vec<String>, Vec<String>), String> {
+    let env = by_name(env);
+    let mut budget = Budget::new(ARGUMENTS_BYTES_MAX, "a container's command and args");
     let mut expanded = |field: &str, words: &Option<Vec<String>>| {
         let words = words.iter().flatten().enumerate().map(|(index, word)| {
             let word = expand(word, |name| env.get(name).copied(), &mut budget);
@@ -111,12 +139,19 @@ fn arguments(container: &Container, env: &[(String, String)]) -> Result<(Vec<Str
         });
         words.collect::<Result<Vec<_>, _>>()
     };
-    Ok((expanded("command", &container.command)?, expanded("args", &container.args)?))
+    Ok((
+        expanded("command", &container.command)?,
+        expanded("args", &container.args)?,
+    ))
 }
 
 /// The path in the container of its termination message.
 pub(crate) fn message_path(container: &Container) -> &str {
-    container.termination_message_path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/dev/termination-log")
+    container
+        .termination_message_path
+        .as_deref()
+        .filter(|path| !path.is_empty())
+        .unwrap_or("/dev/termination-log")
 }
 
 #[cfg(test)]
@@ -127,10 +162,22 @@ mod tests {
     fn command_and_args_share_one_limit() {
         let env = [("A".to_owned(), "x".repeat(ARGUMENTS_BYTES_MAX / 2))];
         let with = |arg: &str| {
-            let (command, args) = (Some(vec!["$(A)".to_owned()]), Some(vec![arg.to_owned()]));
-            arguments(&Container { command, args, ..Container::default() }, &env).map(drop)
+            let command = Some(vec!["$(A)".to_owned()]);
+            let args = Some(vec![arg.to_owned()]);
+            arguments(
+                &Container {
+                    command,
+                    args,
+                    ..Container::default()
+                },
+                &env,
+            )
+            .map(drop)
         };
         assert_eq!(with("$(A)"), Ok(()));
-        assert!(with("$(A)x").is_err_and(|text| text.starts_with("args[0]: exceeds the limit of 2097152 bytes")));
+        assert!(
+            with("$(A)x")
+                .is_err_and(|text| text.starts_with("args[0]: exceeds the limit of 2097152 bytes"))
+        );
     }
 }

@@ -9,16 +9,33 @@ use crate::Options;
 
 /// The resolver settings for a pod by its `dnsPolicy` and `dnsConfig`.
 pub(crate) fn pod_dns(pod: &Pod, options: &Options, host: &ResolvConf) -> PodDns {
-    let (cluster_dns, cluster_domain) = (options.cluster_dns.clone(), options.cluster_domain.clone());
-    NodeDns { cluster_dns, cluster_domain, host: host.clone() }.for_pod(pod)
+    let cluster_dns = options.cluster_dns.clone();
+    let cluster_domain = options.cluster_domain.clone();
+    NodeDns {
+        cluster_dns,
+        cluster_domain,
+        host: host.clone(),
+    }
+    .for_pod(pod)
 }
 
 /// The text of the managed `/etc/hosts`. `base` is the node's own file, for host-network pods.
-pub(crate) fn hosts_file(pod: &Pod, ips: &[IpAddr], host: &str, full: Option<&str>, base: Option<&str>) -> String {
+pub(crate) fn hosts_file(
+    pod: &Pod,
+    ips: &[IpAddr],
+    host: &str,
+    full: Option<&str>,
+    base: Option<&str>,
+) -> String {
     let mut text = match base {
         Some(base) => format!("# Kubernetes-managed hosts file (host network).\n{base}"),
-        None => "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
-                 fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n"
+        None => "# Kubernetes-managed hosts file.\n\
+                 127.0.0.1\tlocalhost\n\
+                 ::1\tlocalhost ip6-localhost ip6-loopback\n\
+                 fe00::0\tip6-localnet\n\
+                 fe00::0\tip6-mcastprefix\n\
+                 fe00::1\tip6-allnodes\n\
+                 fe00::2\tip6-allrouters\n"
             .to_owned(),
     };
     if base.is_none() {
@@ -29,7 +46,11 @@ pub(crate) fn hosts_file(pod: &Pod, ips: &[IpAddr], host: &str, full: Option<&st
             }
         }
     }
-    let aliases = pod.spec.as_ref().and_then(|spec| spec.host_aliases.as_deref()).unwrap_or_default();
+    let aliases = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.host_aliases.as_deref())
+        .unwrap_or_default();
     if !aliases.is_empty() {
         text.push_str("\n# Entries added by HostAliases.\n");
     }

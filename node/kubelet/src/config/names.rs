@@ -43,15 +43,24 @@ const HOSTNAME_LEN_MAX: usize = 63;
 /// override its host name (KEP-4762).
 pub(crate) fn hostname(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
     let name = pod.metadata.name.clone().unwrap_or_default();
-    let Some(spec) = &pod.spec else { return (name, None) };
+    let Some(spec) = &pod.spec else {
+        return (name, None);
+    };
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let overridden = spec.hostname_override.as_ref().filter(|name| !name.is_empty());
+    let overridden = spec
+        .hostname_override
+        .as_ref()
+        .filter(|name| !name.is_empty());
     let chosen = overridden.or(spec.hostname.as_ref().filter(|name| !name.is_empty()));
     let mut host = chosen.cloned().unwrap_or(name);
     host.truncate(host.floor_char_boundary(HOSTNAME_LEN_MAX));
     let host = host.trim_end_matches(['-', '.']).to_owned();
-    let subdomain = spec.subdomain.as_deref().filter(|subdomain| !subdomain.is_empty() && overridden.is_none());
-    let full = subdomain.map(|subdomain| format!("{host}.{subdomain}.{namespace}.svc.{cluster_domain}"));
+    let subdomain = spec
+        .subdomain
+        .as_deref()
+        .filter(|subdomain| !subdomain.is_empty() && overridden.is_none());
+    let full =
+        subdomain.map(|subdomain| format!("{host}.{subdomain}.{namespace}.svc.{cluster_domain}"));
     (host, full)
 }
 
@@ -64,14 +73,25 @@ mod tests {
     #[test]
     fn an_overridden_host_name_has_no_domain() {
         let names = |more: serde_json::Value| {
-            let mut pod =
-                json!({"metadata": {"name": "p", "namespace": "ns"}, "spec": {"containers": [], "subdomain": "db"}});
-            pod["spec"].as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            let mut pod = json!({
+                "metadata": {"name": "p", "namespace": "ns"},
+                "spec": {"containers": [], "subdomain": "db"},
+            });
+            pod["spec"]
+                .as_object_mut()
+                .unwrap()
+                .extend(more.as_object().unwrap().clone());
             hostname(&skep_codec::from_value(pod).unwrap(), "c.local")
         };
         let full = |host: &str| Some(format!("{host}.db.ns.svc.c.local"));
         assert_eq!(names(json!({})), ("p".to_owned(), full("p")));
-        assert_eq!(names(json!({"hostname": "h", "setHostnameAsFQDN": true})), ("h".to_owned(), full("h")));
-        assert_eq!(names(json!({"hostname": "h", "hostnameOverride": "o"})), ("o".to_owned(), None));
+        assert_eq!(
+            names(json!({"hostname": "h", "setHostnameAsFQDN": true})),
+            ("h".to_owned(), full("h"))
+        );
+        assert_eq!(
+            names(json!({"hostname": "h", "hostnameOverride": "o"})),
+            ("o".to_owned(), None)
+        );
     }
 }

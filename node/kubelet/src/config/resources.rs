@@ -31,7 +31,9 @@ pub(crate) struct Host {
 
 impl Host {
     fn page_sizes(self) -> impl Iterator<Item = u64> {
-        (0..u64::BITS).map(|bit| 1 << bit).filter(move |size| self.huge_page_sizes & size != 0)
+        (0..u64::BITS)
+            .map(|bit| 1 << bit)
+            .filter(move |size| self.huge_page_sizes & size != 0)
     }
 }
 
@@ -48,20 +50,37 @@ pub(crate) type ContainerResources = BTreeMap<String, ResourceRequirements>;
 
 /// The requests and limits of all containers except the ephemeral ones, which have none.
 pub(crate) fn resources_of(spec: &PodSpec) -> ContainerResources {
-    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let own = spec.resources.clone().map(|own| (POD_LEVEL.to_owned(), own));
+    let containers = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers);
+    let own = spec
+        .resources
+        .clone()
+        .map(|own| (POD_LEVEL.to_owned(), own));
     containers
-        .map(|container| (container.name.clone(), container.resources.clone().unwrap_or_default()))
+        .map(|container| {
+            (
+                container.name.clone(),
+                container.resources.clone().unwrap_or_default(),
+            )
+        })
         .chain(own)
         .collect()
 }
 
 /// A container's effective resources: a missing limit is inherited from the pod.
-pub(crate) fn inherit(pod: Option<&ResourceRequirements>, own: Option<&ResourceRequirements>) -> ResourceRequirements {
+pub(crate) fn inherit(
+    pod: Option<&ResourceRequirements>,
+    own: Option<&ResourceRequirements>,
+) -> ResourceRequirements {
     let mut own = own.cloned().unwrap_or_default();
     for (name, limit) in pod.iter().flat_map(|pod| pod.limits.iter().flatten()) {
         if amount(&own.limits, name).unwrap_or(0) == 0 {
-            own.limits.get_or_insert_default().insert(name.clone(), limit.clone());
+            own.limits
+                .get_or_insert_default()
+                .insert(name.clone(), limit.clone());
         }
     }
     own
@@ -77,7 +96,12 @@ pub(crate) fn set_resources(spec: &mut PodSpec, resources: &ContainerResources) 
     if !resources.is_empty() {
         spec.resources = resources.get(POD_LEVEL).cloned();
     }
-    for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
+    for container in spec
+        .init_containers
+        .iter_mut()
+        .flatten()
+        .chain(&mut spec.containers)
+    {
         if let Some(own) = resources.get(&container.name) {
             container.resources = Some(own.clone());
         }
@@ -96,7 +120,11 @@ type List = Option<BTreeMap<String, Quantity>>;
 
 fn amount(list: &List, name: &str) -> Option<i64> {
     let quantity = list.as_ref()?.get(name)?;
-    if name == "cpu" { quantity::milli(quantity) } else { quantity::whole(quantity) }
+    if name == "cpu" {
+        quantity::milli(quantity)
+    } else {
+        quantity::whole(quantity)
+    }
 }
 
 fn limit(resources: &ResourceRequirements, name: &str) -> Option<i64> {
@@ -115,15 +143,26 @@ fn request(resources: &ResourceRequirements, name: &str) -> Option<i64> {
 
 /// The pod's own requests and limits, if it has any.
 fn pod_level(spec: &PodSpec) -> Option<&ResourceRequirements> {
-    spec.resources.as_ref().filter(|own| RESIZABLE.iter().any(|name| request(own, name).is_some()))
+    spec.resources
+        .as_ref()
+        .filter(|own| RESIZABLE.iter().any(|name| request(own, name).is_some()))
 }
 
 /// The pod's quality of service class.
 pub(crate) fn qos_class(spec: &PodSpec) -> &'static str {
-    let all = pod_level(spec).map_or_else(|| resources_of(spec).into_values().collect(), |own| vec![own.clone()]);
-    let asks = |resources: &ResourceRequirements| RESIZABLE.iter().any(|name| request(resources, name) > Some(0));
+    let all = pod_level(spec).map_or_else(
+        || resources_of(spec).into_values().collect(),
+        |own| vec![own.clone()],
+    );
+    let asks = |resources: &ResourceRequirements| {
+        RESIZABLE
+            .iter()
+            .any(|name| request(resources, name) > Some(0))
+    };
     let exact = |resources: &ResourceRequirements| {
-        RESIZABLE.iter().all(|name| limit(resources, name).is_some_and(|limit| Some(limit) == request(resources, name)))
+        RESIZABLE.iter().all(|name| {
+            limit(resources, name).is_some_and(|limit| Some(limit) == request(resources, name))
+        })
     };
     if !all.iter().any(asks) {
         "BestEffort"
@@ -139,10 +178,14 @@ pub(crate) fn exclusive_cpus(spec: &PodSpec) -> Vec<(&str, usize)> {
     if pod_level(spec).is_some() || qos_class(spec) != "Guaranteed" {
         return Vec::new();
     }
-    let sidecars =
-        spec.init_containers.iter().flatten().filter(|init| init.restart_policy.as_deref() == Some("Always"));
+    let sidecars = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .filter(|init| init.restart_policy.as_deref() == Some("Always"));
     let whole = sidecars.chain(&spec.containers).filter_map(|container| {
-        let milli = limit(container.resources.as_ref()?, "cpu").filter(|milli| milli % 1000 == 0)?;
+        let milli =
+            limit(container.resources.as_ref()?, "cpu").filter(|milli| milli % 1000 == 0)?;
         Some((container.name.as_str(), usize::try_from(milli / 1000).ok()?))
     });
     whole.collect()
@@ -157,19 +200,32 @@ fn quota(milli: i64) -> i64 {
 }
 
 /// The resource settings of one container.
-pub(crate) fn container_resources(spec: &PodSpec, container: &Container, host: Host) -> v1::LinuxContainerResources {
+pub(crate) fn container_resources(
+    spec: &PodSpec,
+    container: &Container,
+    host: Host,
+) -> v1::LinuxContainerResources {
     let own = effective(spec, container);
     let memory_limit = limit(&own, "memory").unwrap_or(0);
-    let memory_request = container.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
+    let memory_request = container
+        .resources
+        .as_ref()
+        .and_then(|own| request(own, "memory"))
+        .unwrap_or(0);
     let may_swap = spec.priority.unwrap_or(0) < CRITICAL && qos_class(spec) == "Burstable";
     v1::LinuxContainerResources {
         cpu_period: CPU_PERIOD_US,
         cpu_quota: limit(&own, "cpu").map_or(0, quota),
         cpu_shares: shares(request(&own, "cpu").unwrap_or(0)),
         memory_limit_in_bytes: memory_limit,
-        unified: host.memory.files(host.memory_bytes, memory_request, memory_limit, may_swap),
+        unified: host
+            .memory
+            .files(host.memory_bytes, memory_request, memory_limit, may_swap),
         oom_score_adj: oom_score_adj(spec, container, host),
-        hugepage_limits: host.page_sizes().map(|size| huge_page_limit(&own, size)).collect(),
+        hugepage_limits: host
+            .page_sizes()
+            .map(|size| huge_page_limit(&own, size))
+            .collect(),
         ..v1::LinuxContainerResources::default()
     }
 }
@@ -177,9 +233,14 @@ pub(crate) fn container_resources(spec: &PodSpec, container: &Container, host: H
 /// The limit for huge pages of a size in bytes. Zero unless requested.
 fn huge_page_limit(own: &ResourceRequirements, size: u64) -> v1::HugepageLimit {
     let name = quantity::binary(size);
-    let limit = limit(own, &format!("{HUGE_PAGES}{name}")).unwrap_or(0).unsigned_abs();
+    let limit = limit(own, &format!("{HUGE_PAGES}{name}"))
+        .unwrap_or(0)
+        .unsigned_abs();
     // The kernel's files have `2MB` for `2Mi`.
-    v1::HugepageLimit { page_size: name.replace('i', "B"), limit }
+    v1::HugepageLimit {
+        page_size: name.replace('i', "B"),
+        limit,
+    }
 }
 
 /// The container's `oom_score_adj`. When memory runs out, the kernel kills the highest first.
@@ -190,16 +251,31 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
         "BestEffort" => 1000,
         _ => {
             // Pod-level requests beyond those of the containers are shared equally.
-            let shared = total_request(spec, "memory").saturating_sub(containers_request(spec, "memory"));
+            let shared =
+                total_request(spec, "memory").saturating_sub(containers_request(spec, "memory"));
             let inits = spec.init_containers.as_deref().unwrap_or_default();
-            let of = |one: &Container| one.resources.as_ref().and_then(|own| request(own, "memory")).unwrap_or(0);
+            let of = |one: &Container| {
+                one.resources
+                    .as_ref()
+                    .and_then(|own| request(own, "memory"))
+                    .unwrap_or(0)
+            };
             // A sidecar is not killed before the containers that it serves.
             let is_sidecar = container.restart_policy.as_deref() == Some("Always")
                 && inits.iter().any(|init| init.name == container.name);
-            let least = spec.containers.iter().map(of).min().filter(|_| is_sidecar).unwrap_or(0);
+            let least = spec
+                .containers
+                .iter()
+                .map(of)
+                .min()
+                .filter(|_| is_sidecar)
+                .unwrap_or(0);
             let count = i64::try_from((spec.containers.len() + inits.len()).max(1)).unwrap_or(1);
             let asked = of(container).max(least).saturating_add(shared / count);
-            let share = asked.saturating_mul(1000).checked_div(host.memory_bytes).unwrap_or(0);
+            let share = asked
+                .saturating_mul(1000)
+                .checked_div(host.memory_bytes)
+                .unwrap_or(0);
             (1000 - share).clamp(3, 999)
         }
     };
@@ -211,7 +287,10 @@ fn oom_score_adj(spec: &PodSpec, container: &Container, host: Host) -> i64 {
 pub(crate) fn pod_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
     let most = |name: &str| {
         let own = spec.resources.as_ref().and_then(|own| limit(own, name));
-        Some(own.or_else(|| containers_limit(spec, name))?.saturating_add(amount(&spec.overhead, name).unwrap_or(0)))
+        Some(
+            own.or_else(|| containers_limit(spec, name))?
+                .saturating_add(amount(&spec.overhead, name).unwrap_or(0)),
+        )
     };
     v1::LinuxContainerResources {
         cpu_period: CPU_PERIOD_US,
@@ -226,10 +305,25 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
 /// [`pod_resources`], containers without a limit count as zero, and the overhead is separate.
 pub(super) fn sandbox_resources(spec: &PodSpec) -> v1::LinuxContainerResources {
     let most = |name: &str| {
-        let of = |container: &Container| container.resources.as_ref().and_then(|own| limit(own, name)).unwrap_or(0);
-        spec.resources.as_ref().and_then(|own| limit(own, name)).unwrap_or_else(|| aggregate_containers(spec, of))
+        let of = |container: &Container| {
+            container
+                .resources
+                .as_ref()
+                .and_then(|own| limit(own, name))
+                .unwrap_or(0)
+        };
+        spec.resources
+            .as_ref()
+            .and_then(|own| limit(own, name))
+            .unwrap_or_else(|| aggregate_containers(spec, of))
     };
-    sandbox_settings(total_request(spec, "cpu"), Requests { cpu: most("cpu"), memory: most("memory") })
+    sandbox_settings(
+        total_request(spec, "cpu"),
+        Requests {
+            cpu: most("cpu"),
+            memory: most("memory"),
+        },
+    )
 }
 
 /// The overhead of the pod's RuntimeClass, as both request and limit.
@@ -272,8 +366,13 @@ pub(crate) struct Requests {
 impl Requests {
     /// The amounts in a list of resources.
     pub(crate) fn of(list: &BTreeMap<String, Quantity>) -> Self {
-        let get = |name: &str, read: fn(&Quantity) -> Option<i64>| list.get(name).and_then(read).unwrap_or(0);
-        Self { cpu: get("cpu", quantity::milli), memory: get("memory", quantity::whole) }
+        let get = |name: &str, read: fn(&Quantity) -> Option<i64>| {
+            list.get(name).and_then(read).unwrap_or(0)
+        };
+        Self {
+            cpu: get("cpu", quantity::milli),
+            memory: get("memory", quantity::whole),
+        }
     }
 }
 
@@ -287,17 +386,31 @@ pub(crate) fn pod_requests(spec: &PodSpec) -> Requests {
 }
 
 fn total_request(spec: &PodSpec, name: &str) -> i64 {
-    spec.resources.as_ref().and_then(|own| request(own, name)).unwrap_or_else(|| containers_request(spec, name))
+    spec.resources
+        .as_ref()
+        .and_then(|own| request(own, name))
+        .unwrap_or_else(|| containers_request(spec, name))
 }
 
 fn containers_request(spec: &PodSpec, name: &str) -> i64 {
-    aggregate_containers(spec, |container| container.resources.as_ref().and_then(|own| request(own, name)).unwrap_or(0))
+    aggregate_containers(spec, |container| {
+        container
+            .resources
+            .as_ref()
+            .and_then(|own| request(own, name))
+            .unwrap_or(0)
+    })
 }
 
 /// `None` if a container has no limit.
 fn containers_limit(spec: &PodSpec, name: &str) -> Option<i64> {
     let of = |container: &Container| limit(container.resources.as_ref()?, name);
-    let all_limited = spec.init_containers.iter().flatten().chain(&spec.containers).all(|one| of(one).is_some());
+    let all_limited = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers)
+        .all(|one| of(one).is_some());
     all_limited.then(|| aggregate_containers(spec, |container| of(container).unwrap_or(0)))
 }
 
@@ -311,12 +424,20 @@ mod tests {
         memory_bytes: 1000,
         oom_score_adj_min: -1000,
         huge_page_sizes: 2 << 20 | 1 << 30,
-        memory: MemoryPolicy { swap_bytes: None, throttled_below: None, has_oom_group: false, page_bytes: 4096 },
+        memory: MemoryPolicy {
+            swap_bytes: None,
+            throttled_below: None,
+            has_oom_group: false,
+            page_bytes: 4096,
+        },
     };
 
     fn spec(resources: &[serde_json::Value]) -> PodSpec {
-        let containers: Vec<_> =
-            resources.iter().enumerate().map(|(n, own)| json!({"name": format!("c{n}"), "resources": own})).collect();
+        let containers: Vec<_> = resources
+            .iter()
+            .enumerate()
+            .map(|(n, own)| json!({"name": format!("c{n}"), "resources": own}))
+            .collect();
         skep_codec::from_value(json!({"containers": containers})).unwrap()
     }
 
@@ -325,7 +446,10 @@ mod tests {
         let mut spec = spec(&[json!({"limits": {"memory": "1Ki"}}), json!({})]);
         spec.overhead = skep_codec::from_value(json!({"cpu": "250m", "memory": "100"})).unwrap();
         let limits = |it: v1::LinuxContainerResources| (it.cpu_quota, it.memory_limit_in_bytes);
-        assert_eq!([sandbox_resources(&spec), sandbox_overhead(&spec)].map(limits), [(0, 1024), (25_000, 100)]);
+        assert_eq!(
+            [sandbox_resources(&spec), sandbox_overhead(&spec)].map(limits),
+            [(0, 1024), (25_000, 100)]
+        );
     }
 
     #[test]
@@ -343,23 +467,50 @@ mod tests {
 
     #[test]
     fn translates_cpu_and_memory() {
-        let spec = spec(&[json!({"requests": {"cpu": "250m"}, "limits": {"cpu": "500m", "memory": "64Mi"}})]);
+        let spec = spec(&[
+            json!({"requests": {"cpu": "250m"}, "limits": {"cpu": "500m", "memory": "64Mi"}}),
+        ]);
         let made = container_resources(&spec, &spec.containers[0], HOST);
-        assert_eq!((made.cpu_shares, made.cpu_quota, made.memory_limit_in_bytes), (256, 50_000, 64 << 20));
+        assert_eq!(
+            (made.cpu_shares, made.cpu_quota, made.memory_limit_in_bytes),
+            (256, 50_000, 64 << 20)
+        );
         let pod = pod_resources(&spec);
-        assert_eq!((pod.cpu_shares, pod.cpu_quota, pod.memory_limit_in_bytes), (256, 50_000, 64 << 20));
+        assert_eq!(
+            (pod.cpu_shares, pod.cpu_quota, pod.memory_limit_in_bytes),
+            (256, 50_000, 64 << 20)
+        );
     }
 
     #[test]
     fn containers_share_the_limits_of_their_pod() {
-        let mut spec = spec(&[json!({"limits": {"cpu": "100m", "hugepages-2Mi": "4Mi"}}), json!({})]);
-        spec.resources = skep_codec::from_value(json!({"limits": {"cpu": "1", "memory": "500"}})).unwrap();
+        let mut spec = spec(&[
+            json!({"limits": {"cpu": "100m", "hugepages-2Mi": "4Mi"}}),
+            json!({}),
+        ]);
+        spec.resources =
+            skep_codec::from_value(json!({"limits": {"cpu": "1", "memory": "500"}})).unwrap();
         spec.overhead = skep_codec::from_value(json!({"memory": "10"})).unwrap();
-        assert_eq!((qos_class(&spec), pod_requests(&spec)), ("Guaranteed", Requests { cpu: 1000, memory: 510 }));
-        let [first, second] = [0, 1].map(|index| container_resources(&spec, &spec.containers[index], HOST));
-        let limits = [&first, &second, &pod_resources(&spec)].map(|made| (made.cpu_quota, made.memory_limit_in_bytes));
+        assert_eq!(
+            (qos_class(&spec), pod_requests(&spec)),
+            (
+                "Guaranteed",
+                Requests {
+                    cpu: 1000,
+                    memory: 510
+                }
+            )
+        );
+        let [first, second] =
+            [0, 1].map(|index| container_resources(&spec, &spec.containers[index], HOST));
+        let limits = [&first, &second, &pod_resources(&spec)]
+            .map(|made| (made.cpu_quota, made.memory_limit_in_bytes));
         assert_eq!(limits, [(10_000, 500), (100_000, 500), (100_000, 510)]);
-        let pages: Vec<_> = first.hugepage_limits.iter().map(|limit| (limit.page_size.as_str(), limit.limit)).collect();
+        let pages: Vec<_> = first
+            .hugepage_limits
+            .iter()
+            .map(|limit| (limit.page_size.as_str(), limit.limit))
+            .collect();
         assert_eq!(pages, [("2MB", 4 << 20), ("1GB", 0)]);
     }
 
@@ -369,18 +520,26 @@ mod tests {
         let spec: PodSpec = skep_codec::from_value(json!({
             "overhead": {"cpu": "1m", "memory": "1Ki"},
             "initContainers": [
-                {"name": "s", "restartPolicy": "Always", "resources": of("20m")}, {"name": "i", "resources": of("50m")}
+                {"name": "s", "restartPolicy": "Always", "resources": of("20m")},
+                {"name": "i", "resources": of("50m")},
             ],
             "containers": [{"name": "c", "resources": of("30m")}],
         }))
         .unwrap();
-        assert_eq!(pod_requests(&spec), Requests { cpu: 71, memory: 1024 });
+        assert_eq!(
+            pod_requests(&spec),
+            Requests {
+                cpu: 71,
+                memory: 1024
+            }
+        );
     }
 
     #[test]
     fn resources_differ_by_their_amounts() {
-        let of =
-            |cpu: &str| -> ResourceRequirements { skep_codec::from_value(json!({"limits": {"cpu": cpu}})).unwrap() };
+        let of = |cpu: &str| -> ResourceRequirements {
+            skep_codec::from_value(json!({"limits": {"cpu": cpu}})).unwrap()
+        };
         assert!(!differs(&of("1"), &of("1000m"), "cpu"));
         assert!(differs(&of("1"), &of("999m"), "cpu"));
         assert!(!differs(&of("1"), &of("2"), "memory"));
@@ -389,29 +548,61 @@ mod tests {
     #[test]
     fn oom_score_is_never_below_what_the_host_allows() {
         let spec = spec(&[json!({"limits": {"cpu": "1", "memory": "100"}})]);
-        assert_eq!(container_resources(&spec, &spec.containers[0], HOST).oom_score_adj, -997);
-        let host = Host { oom_score_adj_min: 0, ..HOST };
-        assert_eq!(container_resources(&spec, &spec.containers[0], host).oom_score_adj, 0);
+        assert_eq!(
+            container_resources(&spec, &spec.containers[0], HOST).oom_score_adj,
+            -997
+        );
+        let host = Host {
+            oom_score_adj_min: 0,
+            ..HOST
+        };
+        assert_eq!(
+            container_resources(&spec, &spec.containers[0], host).oom_score_adj,
+            0
+        );
     }
 
     #[test]
     fn sums_and_products_of_huge_amounts_saturate() {
         let amounts = serde_json::json!({"cpu": "9P", "memory": "7Ei"});
-        let container = serde_json::json!({"name": "c", "restartPolicy": "Always", "resources": {"limits": amounts}});
-        let spec = serde_json::json!({"initContainers": [container, container], "containers": [container]});
+        let container = serde_json::json!({
+            "name": "c",
+            "restartPolicy": "Always",
+            "resources": {"limits": amounts},
+        });
+        let spec = serde_json::json!({
+            "initContainers": [container, container],
+            "containers": [container],
+        });
         let spec: PodSpec = skep_codec::from_value(spec).unwrap();
-        assert_eq!(pod_requests(&spec), Requests { cpu: i64::MAX, memory: i64::MAX });
+        assert_eq!(
+            pod_requests(&spec),
+            Requests {
+                cpu: i64::MAX,
+                memory: i64::MAX
+            }
+        );
         let settings = pod_resources(&spec);
-        assert_eq!((settings.cpu_shares, settings.cpu_quota), (CPU_SHARES_MAX, i64::MAX / 1000));
+        assert_eq!(
+            (settings.cpu_shares, settings.cpu_quota),
+            (CPU_SHARES_MAX, i64::MAX / 1000)
+        );
     }
 
     #[test]
     fn sidecars_and_node_critical_pods_are_killed_late() {
-        let mut spec = spec(&[json!({"requests": {"memory": "100"}}), json!({"requests": {"memory": "300"}})]);
+        let mut spec = spec(&[
+            json!({"requests": {"memory": "100"}}),
+            json!({"requests": {"memory": "300"}}),
+        ]);
         let inits = json!([{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}]);
         spec.init_containers = skep_codec::from_value(inits).unwrap();
         let scores = |spec: &PodSpec| -> Vec<i64> {
-            spec.init_containers.iter().flatten().map(|init| oom_score_adj(spec, init, HOST)).collect()
+            spec.init_containers
+                .iter()
+                .flatten()
+                .map(|init| oom_score_adj(spec, init, HOST))
+                .collect()
         };
         assert_eq!(scores(&spec), [999, 900]);
         spec.priority_class_name = Some("system-node-critical".to_owned());

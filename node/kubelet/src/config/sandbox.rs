@@ -34,15 +34,25 @@ pub(crate) fn sandbox_config(
     labels.insert(LABEL.pod_namespace.to_owned(), key.namespace.clone());
     labels.insert(LABEL.pod_uid.to_owned(), key.uid.clone());
     let context = spec.security_context.clone().unwrap_or_default();
-    let privileged =
-        spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(|container| {
-            container.security_context.as_ref().is_some_and(|context| context.privileged == Some(true))
+    let privileged = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten())
+        .any(|container| {
+            container
+                .security_context
+                .as_ref()
+                .is_some_and(|context| context.privileged == Some(true))
         });
     let sysctls = context.sysctls.iter().flatten();
-    let sysctls = sysctls.map(|sysctl| (security::sysctl_name(&sysctl.name), sysctl.value.clone())).collect();
+    let sysctls = sysctls
+        .map(|sysctl| (security::sysctl_name(&sysctl.name), sysctl.value.clone()))
+        .collect();
     let dns = pod_dns(pod, options, host).config;
     let (short, full) = hostname(pod, &options.cluster_domain);
-    let hostname = full.filter(|_| spec.set_hostname_as_fqdn == Some(true)).unwrap_or(short);
+    let hostname = full
+        .filter(|_| spec.set_hostname_as_fqdn == Some(true))
+        .unwrap_or(short);
     v1::PodSandboxConfig {
         metadata: Some(v1::PodSandboxMetadata {
             name: key.name.clone(),
@@ -50,10 +60,25 @@ pub(crate) fn sandbox_config(
             namespace: key.namespace.clone(),
             attempt,
         }),
-        hostname: if host_network { String::new() } else { hostname },
-        log_directory: options.log_dir(&key.namespace, &key.name, &key.uid).display().to_string(),
-        dns_config: Some(v1::DnsConfig { servers: dns.servers, searches: dns.searches, options: dns.options }),
-        port_mappings: if host_network { Vec::new() } else { port_mappings(pod) },
+        hostname: if host_network {
+            String::new()
+        } else {
+            hostname
+        },
+        log_directory: options
+            .log_dir(&key.namespace, &key.name, &key.uid)
+            .display()
+            .to_string(),
+        dns_config: Some(v1::DnsConfig {
+            servers: dns.servers,
+            searches: dns.searches,
+            options: dns.options,
+        }),
+        port_mappings: if host_network {
+            Vec::new()
+        } else {
+            port_mappings(pod)
+        },
         labels,
         annotations: for_runtime(&pod.metadata.annotations),
         linux: Some(v1::LinuxPodSandboxConfig {
@@ -78,13 +103,18 @@ pub(crate) fn sandbox_config(
 
 /// Event messages about the labels and annotations that are not passed to the runtime.
 pub(crate) fn omitted_metadata(pod: &Pod) -> impl Iterator<Item = String> {
-    let maps = [("labels", &pod.metadata.labels), ("annotations", &pod.metadata.annotations)];
-    maps.into_iter().filter(|(_, map)| for_runtime(map).len() < map.iter().flatten().count()).map(|(field, _)| {
-        format!(
-            "metadata.{field}: exceeds the limit of {RUNTIME_METADATA_BYTES_MAX} bytes for the container runtime, \
-             which does not get the largest ones"
-        )
-    })
+    let maps = [
+        ("labels", &pod.metadata.labels),
+        ("annotations", &pod.metadata.annotations),
+    ];
+    maps.into_iter()
+        .filter(|(_, map)| for_runtime(map).len() < map.iter().flatten().count())
+        .map(|(field, _)| {
+            format!(
+                "metadata.{field}: exceeds the limit of {RUNTIME_METADATA_BYTES_MAX} bytes for \
+                 the container runtime, which does not get the largest ones"
+            )
+        })
 }
 
 /// The smallest entries that fit.
@@ -93,13 +123,20 @@ fn for_runtime(map: &Option<BTreeMap<String, String>>) -> HashMap<String, String
     let mut entries: Vec<_> = map.iter().flatten().collect();
     entries.sort_by_key(bytes);
     let mut budget = Budget::new(RUNTIME_METADATA_BYTES_MAX, "the container runtime");
-    let fitting = entries.into_iter().take_while(|entry| budget.take(bytes(entry)).is_ok());
-    fitting.map(|(key, value)| (key.clone(), value.clone())).collect()
+    let fitting = entries
+        .into_iter()
+        .take_while(|entry| budget.take(bytes(entry)).is_ok());
+    fitting
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect()
 }
 
 fn port_mappings(pod: &Pod) -> Vec<v1::PortMapping> {
-    let containers =
-        pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    let containers = pod.spec.iter().flat_map(|spec| {
+        spec.containers
+            .iter()
+            .chain(spec.init_containers.iter().flatten())
+    });
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     ports
         .map(|port| v1::PortMapping {
@@ -124,11 +161,19 @@ mod tests {
         let most = RUNTIME_METADATA_BYTES_MAX - 2 * (1 + ENTRY_BYTES);
         for (len, passed, events) in [(most, 2, 0), (most + 1, 1, 1)] {
             let mut pod = Pod::default();
-            pod.metadata.annotations =
-                Some([("a".to_owned(), "x".repeat(len)), ("b".to_owned(), String::new())].into());
+            pod.metadata.annotations = Some(
+                [
+                    ("a".to_owned(), "x".repeat(len)),
+                    ("b".to_owned(), String::new()),
+                ]
+                .into(),
+            );
             let annotations = for_runtime(&pod.metadata.annotations);
             assert!(annotations.contains_key("b"));
-            assert_eq!((annotations.len(), omitted_metadata(&pod).count()), (passed, events));
+            assert_eq!(
+                (annotations.len(), omitted_metadata(&pod).count()),
+                (passed, events)
+            );
         }
     }
 }

@@ -19,9 +19,14 @@ pub(crate) async fn write(context: &SharedContext, node_uid: &str) -> Result<(),
     let labels: BTreeMap<&String, &String> = registered.values().flat_map(segments).collect();
     if !labels.is_empty() {
         let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
-        Api::<Node>::all(context.client.clone()).patch(name, &PatchParams::default(), &patch).await?;
+        Api::<Node>::all(context.client.clone())
+            .patch(name, &PatchParams::default(), &patch)
+            .await?;
     }
-    let drivers = registered.iter().map(|(name, driver)| entry(name, driver)).collect();
+    let drivers = registered
+        .iter()
+        .map(|(name, driver)| entry(name, driver))
+        .collect();
     let api = Api::<CSINode>::all(context.client.clone());
     let Some(mut csi_node) = api.get_opt(name).await? else {
         let owner = OwnerReference {
@@ -31,26 +36,41 @@ pub(crate) async fn write(context: &SharedContext, node_uid: &str) -> Result<(),
             uid: node_uid.to_owned(),
             ..OwnerReference::default()
         };
-        let metadata =
-            ObjectMeta { name: Some(name.clone()), owner_references: Some(vec![owner]), ..ObjectMeta::default() };
-        let node = CSINode { metadata, spec: CSINodeSpec { drivers }, status: None };
+        let metadata = ObjectMeta {
+            name: Some(name.clone()),
+            owner_references: Some(vec![owner]),
+            ..ObjectMeta::default()
+        };
+        let node = CSINode {
+            metadata,
+            spec: CSINodeSpec { drivers },
+            status: None,
+        };
         return api.create(&PostParams::default(), &node).await.map(drop);
     };
     if csi_node.spec.drivers == drivers {
         return Ok(());
     }
     csi_node.spec.drivers = drivers;
-    api.replace(name, &PostParams::default(), &csi_node).await.map(drop)
+    api.replace(name, &PostParams::default(), &csi_node)
+        .await
+        .map(drop)
 }
 
 fn segments(driver: &Registered) -> impl Iterator<Item = (&String, &String)> {
-    driver.info.accessible_topology.iter().flat_map(|topology| &topology.segments)
+    driver
+        .info
+        .accessible_topology
+        .iter()
+        .flat_map(|topology| &topology.segments)
 }
 
 fn entry(name: &str, driver: &Registered) -> CSINodeDriver {
     let mut keys: Vec<String> = segments(driver).map(|(key, _)| key.clone()).collect();
     keys.sort();
-    let count = i32::try_from(driver.info.max_volumes_per_node).ok().filter(|count| *count > 0);
+    let count = i32::try_from(driver.info.max_volumes_per_node)
+        .ok()
+        .filter(|count| *count > 0);
     CSINodeDriver {
         name: name.to_owned(),
         node_id: driver.info.node_id.clone(),

@@ -27,10 +27,16 @@ pub(super) async fn follow(driver: &str, channel: Channel, reports: &watch::Send
     let mut client = DraResourceHealthClient::new(channel);
     loop {
         if let Ok(stream) = client.node_watch_resources(WatchRequest {}).await {
-            let (mut stream, mut valid) = (stream.into_inner(), BTreeMap::<DeviceId, Instant>::new());
+            let mut stream = stream.into_inner();
+            let mut valid = BTreeMap::<DeviceId, Instant>::new();
             loop {
                 let until = valid.values().min().copied();
-                match timeout_at(until.unwrap_or_else(|| Instant::now().plus(RETRY)), stream.message()).await {
+                match timeout_at(
+                    until.unwrap_or_else(|| Instant::now().plus(RETRY)),
+                    stream.message(),
+                )
+                .await
+                {
                     Ok(Ok(Some(report))) => enter(driver, report, &mut valid, reports),
                     Ok(_) => break,
                     Err(_) => {}
@@ -44,7 +50,12 @@ pub(super) async fn follow(driver: &str, channel: Channel, reports: &watch::Send
     }
 }
 
-fn enter(driver: &str, report: Report, valid: &mut BTreeMap<DeviceId, Instant>, reports: &watch::Sender<Reports>) {
+fn enter(
+    driver: &str,
+    report: Report,
+    valid: &mut BTreeMap<DeviceId, Instant>,
+    reports: &watch::Sender<Reports>,
+) {
     for mut one in report.devices {
         let health = match one.health() {
             Health::Healthy => "Healthy",
@@ -53,9 +64,17 @@ fn enter(driver: &str, report: Report, valid: &mut BTreeMap<DeviceId, Instant>, 
         };
         let Some(device) = one.device else { continue };
         let id = [driver.to_owned(), device.pool_name, device.device_name];
-        let seconds = u64::try_from(one.health_check_timeout_seconds).ok().filter(|seconds| *seconds > 0);
-        valid.insert(id.clone(), Instant::now().plus(Duration::from_secs(seconds.unwrap_or(VALID_S).min(VALID_MAX_S))));
-        one.message.truncate(one.message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        let seconds = u64::try_from(one.health_check_timeout_seconds)
+            .ok()
+            .filter(|seconds| *seconds > 0);
+        valid.insert(
+            id.clone(),
+            Instant::now().plus(Duration::from_secs(
+                seconds.unwrap_or(VALID_S).min(VALID_MAX_S),
+            )),
+        );
+        one.message
+            .truncate(one.message.floor_char_boundary(MESSAGE_BYTES_MAX));
         let new = (health, one.message);
         reports.send_if_modified(|all| all.insert(id, new.clone()) != Some(new));
     }

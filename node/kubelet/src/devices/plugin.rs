@@ -67,7 +67,10 @@ struct Plugin {
 
 impl Resource {
     fn healthy(&self) -> impl Iterator<Item = &String> {
-        self.devices.iter().filter(|(_, is_healthy)| **is_healthy && self.plugin.is_ok()).map(|(id, _)| id)
+        self.devices
+            .iter()
+            .filter(|(_, is_healthy)| **is_healthy && self.plugin.is_ok())
+            .map(|(id, _)| id)
     }
 }
 
@@ -76,7 +79,14 @@ impl Plugins {
         let file = root_dir.join("device-plugins.json");
         let known: BTreeMap<String, BTreeMap<String, bool>> = state_file::read(&file)?;
         let resources = known.into_iter().map(|(name, devices)| {
-            (name, Resource { devices, topology: BTreeMap::new(), plugin: Err(Instant::now()) })
+            (
+                name,
+                Resource {
+                    devices,
+                    topology: BTreeMap::new(),
+                    plugin: Err(Instant::now()),
+                },
+            )
         });
         Ok(Self {
             file,
@@ -94,10 +104,16 @@ impl Plugins {
     fn change(&self, change: impl FnOnce(&mut BTreeMap<String, Resource>)) {
         let mut resources = self.resources.lock();
         change(&mut resources);
-        let known = resources.iter().filter(|(_, it)| it.plugin.is_ok() || !it.devices.is_empty());
+        let known = resources
+            .iter()
+            .filter(|(_, it)| it.plugin.is_ok() || !it.devices.is_empty());
         let known: BTreeMap<_, _> = known.map(|(name, it)| (name, &it.devices)).collect();
         if let Err(error) = state_file::write(&self.file, &known) {
-            tracing::warn!(%error, file = %self.file.display(), "failed to checkpoint the device list");
+            tracing::warn!(
+                %error,
+                file = %self.file.display(),
+                "failed to checkpoint the device list"
+            );
         }
         self.changed.notify_one();
         self.versions.send_replace(());
@@ -105,20 +121,42 @@ impl Plugins {
 
     /// The node's capacity and allocatable amounts: all devices, and the healthy ones.
     pub(crate) fn amounts(&self) -> [BTreeMap<String, Quantity>; 2] {
-        let is_over = |it: &Resource| it.plugin.as_ref().is_err_and(|since| since.elapsed() >= CAPACITY_KEPT);
-        if self.resources.lock().values().any(|it| is_over(it) && !it.devices.is_empty()) {
-            self.change(|all| all.values_mut().filter(|it| is_over(it)).for_each(|it| it.devices.clear()));
+        let is_over = |it: &Resource| {
+            it.plugin
+                .as_ref()
+                .is_err_and(|since| since.elapsed() >= CAPACITY_KEPT)
+        };
+        if self
+            .resources
+            .lock()
+            .values()
+            .any(|it| is_over(it) && !it.devices.is_empty())
+        {
+            self.change(|all| {
+                all.values_mut()
+                    .filter(|it| is_over(it))
+                    .for_each(|it| it.devices.clear())
+            });
         }
         let resources = self.resources.lock();
-        let counts: [fn(&Resource) -> usize; 2] = [|resource| resource.devices.len(), |it| it.healthy().count()];
-        counts.map(|count| resources.iter().map(|(name, it)| (name.clone(), Quantity(count(it).to_string()))).collect())
+        let counts: [fn(&Resource) -> usize; 2] =
+            [|resource| resource.devices.len(), |it| it.healthy().count()];
+        counts.map(|count| {
+            resources
+                .iter()
+                .map(|(name, it)| (name.clone(), Quantity(count(it).to_string())))
+                .collect()
+        })
     }
 
     /// All healthy devices, for the pod resources API.
     pub(super) fn allocatable_devices(&self) -> Vec<ContainerDevices> {
         let resources = self.resources.lock();
-        let all = resources.iter().flat_map(|(name, it)| it.healthy().map(move |id| (name, it, id)));
-        all.flat_map(|(name, it, id)| describe(name, Some(it), id)).collect()
+        let all = resources
+            .iter()
+            .flat_map(|(name, it)| it.healthy().map(move |id| (name, it, id)));
+        all.flat_map(|(name, it, id)| describe(name, Some(it), id))
+            .collect()
     }
 
     /// Admits a pod if there are enough healthy devices for it and the other pods. A running pod is
@@ -131,11 +169,19 @@ impl Plugins {
         if admitted.contains_key(uid) {
             return Ok(());
         }
-        let (resources, needs) = (self.resources.lock(), allocate::needs(pod));
+        let resources = self.resources.lock();
+        let needs = allocate::needs(pod);
         for (name, requested) in needs.iter().filter(|_| !is_running) {
-            let Some(resource) = resources.get(name).filter(|resource| resource.plugin.is_ok()) else { continue };
-            let used: usize =
-                admitted.values().filter_map(|other| other.get(name).copied()).fold(0, usize::saturating_add);
+            let Some(resource) = resources
+                .get(name)
+                .filter(|resource| resource.plugin.is_ok())
+            else {
+                continue;
+            };
+            let used: usize = admitted
+                .values()
+                .filter_map(|other| other.get(name).copied())
+                .fold(0, usize::saturating_add);
             let available = resource.healthy().count().saturating_sub(used);
             if available < *requested {
                 return Err(format!(
@@ -161,14 +207,26 @@ impl Plugins {
 
 /// A device in the pod resources API: one entry for each of its NUMA nodes, as upstream.
 fn describe(name: &str, resource: Option<&Resource>, id: &str) -> Vec<ContainerDevices> {
-    let entry =
-        |topology| ContainerDevices { resource_name: name.to_owned(), device_ids: vec![id.to_owned()], topology };
-    match resource.and_then(|it| it.topology.get(id)).filter(|topology| !topology.nodes.is_empty()) {
-        Some(topology) => topology.nodes.iter().map(|node| entry(Some(TopologyInfo { nodes: vec![*node] }))).collect(),
+    let entry = |topology| ContainerDevices {
+        resource_name: name.to_owned(),
+        device_ids: vec![id.to_owned()],
+        topology,
+    };
+    match resource
+        .and_then(|it| it.topology.get(id))
+        .filter(|topology| !topology.nodes.is_empty())
+    {
+        Some(topology) => topology
+            .nodes
+            .iter()
+            .map(|node| entry(Some(TopologyInfo { nodes: vec![*node] })))
+            .collect(),
         None => vec![entry(None)],
     }
 }
 
 fn shortage(resource: &str, requested: usize, available: usize) -> String {
-    format!("requested number of devices unavailable for {resource}. Requested: {requested}, Available: {available}")
+    format!(
+        "requested number of devices unavailable for {resource}. Requested: {requested}, Available: {available}"
+    )
 }

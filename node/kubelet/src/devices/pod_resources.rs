@@ -6,10 +6,13 @@ use std::path::Path;
 use std::{fs, io};
 
 use k8s_openapi::api::core::v1::{Container, Pod};
-use skep_devices::pod_resources::pod_resources_lister_server::{PodResourcesLister, PodResourcesListerServer};
+use skep_devices::pod_resources::pod_resources_lister_server::{
+    PodResourcesLister, PodResourcesListerServer,
+};
 use skep_devices::pod_resources::{
-    AllocatableResourcesRequest, AllocatableResourcesResponse, ContainerResources, GetPodResourcesRequest,
-    GetPodResourcesResponse, ListPodResourcesRequest, ListPodResourcesResponse, PodResources,
+    AllocatableResourcesRequest, AllocatableResourcesResponse, ContainerResources,
+    GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesRequest,
+    ListPodResourcesResponse, PodResources,
 };
 use skep_devices::pod_resources_v1alpha1 as alpha;
 use tokio::net::UnixListener;
@@ -23,17 +26,26 @@ use crate::pod::{PodKey, PodWorkers, terminal};
 
 /// Serves the API until `stop`.
 pub(crate) async fn serve(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
-    let socket = context.sockets.path(&context.options.root_dir.join("pod-resources/kubelet.sock"));
+    let socket = context
+        .sockets
+        .path(&context.options.root_dir.join("pod-resources/kubelet.sock"));
     let serving = async {
         let incoming = skep_devices::incoming(listen(&socket)?);
-        let lister = Lister { context: context.clone(), pods };
+        let lister = Lister {
+            context: context.clone(),
+            pods,
+        };
         let server = Server::builder()
             .add_service(alpha::PodResourcesListerServer::new(lister.clone()))
             .add_service(PodResourcesListerServer::new(lister));
         anyhow::Ok(server.serve_with_incoming(incoming).await?)
     };
     if let Some(Err(error)) = stop.run_until_cancelled(serving).await {
-        tracing::error!(error = crate::chain(error), ?socket, "failed to serve the pod resources API");
+        tracing::error!(
+            error = crate::chain(error),
+            ?socket,
+            "failed to serve the pod resources API"
+        );
     }
     stop.cancelled().await;
 }
@@ -53,10 +65,15 @@ struct Lister {
 
 #[tonic::async_trait]
 impl PodResourcesLister for Lister {
-    async fn list(&self, _: Request<ListPodResourcesRequest>) -> Result<Response<ListPodResourcesResponse>, Status> {
+    async fn list(
+        &self,
+        _: Request<ListPodResourcesRequest>,
+    ) -> Result<Response<ListPodResourcesResponse>, Status> {
         let pods = self.pods.pods();
         let active = pods.iter().filter(|pod| !terminal(pod));
-        let pod_resources = active.map(|pod| resources_of(&self.context.devices, pod)).collect();
+        let pod_resources = active
+            .map(|pod| resources_of(&self.context.devices, pod))
+            .collect();
         Ok(Response::new(ListPodResourcesResponse { pod_resources }))
     }
 
@@ -66,15 +83,33 @@ impl PodResourcesLister for Lister {
     ) -> Result<Response<AllocatableResourcesResponse>, Status> {
         let Devices { plugins, cpus, .. } = &self.context.devices;
         let cpu_ids = cpus.allocatable().into_iter().map(i64::from).collect();
-        Ok(Response::new(AllocatableResourcesResponse { devices: plugins.allocatable_devices(), cpu_ids }))
+        Ok(Response::new(AllocatableResourcesResponse {
+            devices: plugins.allocatable_devices(),
+            cpu_ids,
+        }))
     }
 
-    async fn get(&self, request: Request<GetPodResourcesRequest>) -> Result<Response<GetPodResourcesResponse>, Status> {
-        let GetPodResourcesRequest { pod_name, pod_namespace } = request.into_inner();
+    async fn get(
+        &self,
+        request: Request<GetPodResourcesRequest>,
+    ) -> Result<Response<GetPodResourcesResponse>, Status> {
+        let GetPodResourcesRequest {
+            pod_name,
+            pod_namespace,
+        } = request.into_inner();
         // Clients compare this code and text with upstream's.
-        let missing = || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
-        let pod = self.pods.find(&pod_namespace, &pod_name).ok_or_else(missing)?;
-        Ok(Response::new(GetPodResourcesResponse { pod_resources: Some(resources_of(&self.context.devices, &pod)) }))
+        let missing = || {
+            Status::unknown(format!(
+                "pod {pod_name} in namespace {pod_namespace} not found"
+            ))
+        };
+        let pod = self
+            .pods
+            .find(&pod_namespace, &pod_name)
+            .ok_or_else(missing)?;
+        Ok(Response::new(GetPodResourcesResponse {
+            pod_resources: Some(resources_of(&self.context.devices, &pod)),
+        }))
     }
 }
 
@@ -90,16 +125,32 @@ impl alpha::PodResourcesLister for Lister {
 
 /// Covers sidecars and regular containers. Other init containers pass their devices on.
 fn resources_of(devices: &Devices, pod: &Pod) -> PodResources {
-    let PodKey { namespace, name, uid } = PodKey::of(pod);
+    let PodKey {
+        namespace,
+        name,
+        uid,
+    } = PodKey::of(pod);
     let lasting = pod.spec.iter().flat_map(|spec| {
         let inits = spec.init_containers.iter().flatten();
-        inits.filter(|init| init.restart_policy.as_deref() == Some("Always")).chain(&spec.containers)
+        inits
+            .filter(|init| init.restart_policy.as_deref() == Some("Always"))
+            .chain(&spec.containers)
     });
     let resources = |container: &Container| ContainerResources {
         name: container.name.clone(),
         devices: devices.plugins.container_devices(&uid, &container.name),
-        cpu_ids: devices.cpus.own(&uid, &container.name).into_iter().flatten().map(i64::from).collect(),
+        cpu_ids: devices
+            .cpus
+            .own(&uid, &container.name)
+            .into_iter()
+            .flatten()
+            .map(i64::from)
+            .collect(),
         dynamic_resources: devices.claims.dynamic_resources(pod, &uid, container),
     };
-    PodResources { name, namespace, containers: lasting.map(resources).collect() }
+    PodResources {
+        name,
+        namespace,
+        containers: lasting.map(resources).collect(),
+    }
 }

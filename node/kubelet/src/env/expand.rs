@@ -18,7 +18,9 @@ pub(crate) fn expand<'a>(
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         push(before)?;
-        let reference = after.strip_prefix('(').filter(|inner| inner.len() > tail_len);
+        let reference = after
+            .strip_prefix('(')
+            .filter(|inner| inner.len() > tail_len);
         rest = match reference.and_then(|inner| inner.split_once(')')) {
             Some((name, after)) => {
                 match lookup(name) {
@@ -39,7 +41,9 @@ pub(crate) fn expand<'a>(
 
 /// A container's environment by name, for [`expand`].
 pub(crate) fn by_name(env: &[(String, String)]) -> HashMap<&str, &str> {
-    env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    env.iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -64,7 +68,11 @@ mod tests {
             assert_eq!(within(expected.len()).as_deref(), Ok(expected), "{text}");
             if let Some(limit) = expected.len().checked_sub(1) {
                 let error = within(limit).unwrap_err().to_string();
-                assert_eq!(error, format!("exceeds the limit of {limit} bytes for a test"), "{text}");
+                assert_eq!(
+                    error,
+                    format!("exceeds the limit of {limit} bytes for a test"),
+                    "{text}"
+                );
             }
         }
     }

@@ -25,16 +25,28 @@ pub(crate) fn field(pod: &Pod, node: &NodeInfo, path: &str) -> Result<String, Er
     let spec = pod.spec.as_ref();
     let status = pod.status.as_ref();
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
-    if let Some((map, key)) = path.strip_suffix("']").and_then(|path| path.split_once("['")) {
+    if let Some((map, key)) = path
+        .strip_suffix("']")
+        .and_then(|path| path.split_once("['"))
+    {
         let map = match map {
             "metadata.labels" => &meta.labels,
             "metadata.annotations" => &meta.annotations,
             _ => return Err(Error::Field(path.to_owned())),
         };
-        return Ok(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default());
+        return Ok(map
+            .as_ref()
+            .and_then(|map| map.get(key))
+            .cloned()
+            .unwrap_or_default());
     }
     let ips = || -> Vec<String> {
-        status.and_then(|status| status.pod_ips.as_ref()).into_iter().flatten().map(|ip| ip.ip.clone()).collect()
+        status
+            .and_then(|status| status.pod_ips.as_ref())
+            .into_iter()
+            .flatten()
+            .map(|ip| ip.ip.clone())
+            .collect()
     };
     Ok(match path {
         "metadata.name" => text(&meta.name),
@@ -42,10 +54,23 @@ pub(crate) fn field(pod: &Pod, node: &NodeInfo, path: &str) -> Result<String, Er
         "metadata.uid" => text(&meta.uid),
         "metadata.labels" => format_map(meta.labels.as_ref()),
         "metadata.annotations" => format_map(meta.annotations.as_ref()),
-        "spec.nodeName" => spec.and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
-        "spec.serviceAccountName" => spec.and_then(|spec| spec.service_account_name.clone()).unwrap_or_default(),
-        "status.hostIP" => node.ips.first().map(ToString::to_string).unwrap_or_default(),
-        "status.hostIPs" => node.ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
+        "spec.nodeName" => spec
+            .and_then(|spec| spec.node_name.clone())
+            .unwrap_or_default(),
+        "spec.serviceAccountName" => spec
+            .and_then(|spec| spec.service_account_name.clone())
+            .unwrap_or_default(),
+        "status.hostIP" => node
+            .ips
+            .first()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        "status.hostIPs" => node
+            .ips
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(","),
         "status.podIP" => ips().into_iter().next().unwrap_or_default(),
         "status.podIPs" => ips().join(","),
         _ => return Err(Error::Field(path.to_owned())),
@@ -54,7 +79,11 @@ pub(crate) fn field(pod: &Pod, node: &NodeInfo, path: &str) -> Result<String, Er
 
 /// Formats labels or annotations as lines of `key="value"`.
 fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
-    let lines: Vec<String> = map.into_iter().flatten().map(|(key, value)| format!("{key}={}", quote(value))).collect();
+    let lines: Vec<String> = map
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| format!("{key}={}", quote(value)))
+        .collect();
     lines.join("\n")
 }
 
@@ -88,8 +117,16 @@ pub(crate) fn resource(
     reference: &ResourceFieldSelector,
 ) -> Result<String, Error> {
     let spec = pod.spec.as_ref();
-    let all = spec.map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
-    let container = match reference.container_name.as_deref().filter(|name| !name.is_empty()) {
+    let all = spec.map(|spec| {
+        spec.containers
+            .iter()
+            .chain(spec.init_containers.iter().flatten())
+    });
+    let container = match reference
+        .container_name
+        .as_deref()
+        .filter(|name| !name.is_empty())
+    {
         None => own,
         Some(name) => all
             .into_iter()
@@ -104,23 +141,36 @@ pub(crate) fn resource(
         let only = |list: &Option<BTreeMap<String, Quantity>>| {
             Some([(name.to_owned(), list.as_ref()?.get(name)?.clone())].into())
         };
-        ResourceRequirements { limits: only(&all.limits), requests: only(&all.requests), claims: None }
+        ResourceRequirements {
+            limits: only(&all.limits),
+            requests: only(&all.requests),
+            claims: None,
+        }
     };
-    let (of_pod, own) =
-        (spec.and_then(|spec| spec.resources.as_ref()).map(only), container.resources.as_ref().map(only));
+    let of_pod = spec.and_then(|spec| spec.resources.as_ref()).map(only);
+    let own = container.resources.as_ref().map(only);
     let resources = crate::config::inherit(of_pod.as_ref(), own.as_ref());
     let value = match kind {
         "limits" => {
             let own = resources.limits.and_then(|map| map.get(name).cloned());
             // Without a limit, a container gets no huge pages.
-            let of_node = || node.allocatable.get(name).filter(|_| !name.starts_with(HUGE_PAGES)).cloned();
-            own.filter(|limit| quantity::milli(limit) != Some(0)).or_else(of_node)
+            let of_node = || {
+                node.allocatable
+                    .get(name)
+                    .filter(|_| !name.starts_with(HUGE_PAGES))
+                    .cloned()
+            };
+            own.filter(|limit| quantity::milli(limit) != Some(0))
+                .or_else(of_node)
         }
         "requests" => resources.requests.and_then(|map| map.get(name).cloned()),
         _ => return Err(unsupported()),
     };
     let value = value.unwrap_or_else(|| Quantity("0".to_owned()));
-    let divisor = reference.divisor.clone().filter(|divisor| quantity::milli(divisor) != Some(0));
+    let divisor = reference
+        .divisor
+        .clone()
+        .filter(|divisor| quantity::milli(divisor) != Some(0));
     let divisor = divisor.unwrap_or_else(|| Quantity("1".to_owned()));
     let (value, divisor) = if name == "cpu" {
         (quantity::milli(&value), quantity::milli(&divisor))

@@ -18,7 +18,8 @@ pub(crate) struct EnvFile {
 
 impl EnvFile {
     pub(crate) fn parse(text: &str) -> Self {
-        let (mut file, mut lines) = (Self::default(), text.lines().zip(1_usize..));
+        let mut file = Self::default();
+        let mut lines = text.lines().zip(1_usize..);
         while let Some((line, number)) = lines.next() {
             let line = line.trim_start_matches(BLANKS);
             if line.is_empty() || line.starts_with('#') {
@@ -50,7 +51,10 @@ impl EnvFile {
 }
 
 /// Parses the assignment that begins with `line`. Its value may continue in `more`.
-fn assignment<'a>(line: &'a str, mut more: impl Iterator<Item = &'a str>) -> Result<(&'a str, String), &'static str> {
+fn assignment<'a>(
+    line: &'a str,
+    mut more: impl Iterator<Item = &'a str>,
+) -> Result<(&'a str, String), &'static str> {
     let (name, rest) = line.split_once('=').ok_or("missing '='")?;
     if name.is_empty() || name.ends_with(BLANKS) {
         return Err("'=' must directly follow a name");
@@ -59,7 +63,10 @@ fn assignment<'a>(line: &'a str, mut more: impl Iterator<Item = &'a str>) -> Res
     if rest.starts_with(BLANKS) {
         return Ok((name, String::new()));
     }
-    let (mut value, mut rest) = (String::new(), rest.strip_prefix('\'').ok_or("the value must be in single quotes")?);
+    let mut value = String::new();
+    let mut rest = rest
+        .strip_prefix('\'')
+        .ok_or("the value must be in single quotes")?;
     loop {
         if let Some((last, after)) = rest.split_once('\'') {
             let after = after.trim_start_matches(BLANKS);
@@ -81,7 +88,10 @@ mod tests {
     #[test]
     fn follows_the_rules() {
         for (text, expected) in [
-            ("# K='no'\n\n  K='a $b \\n' # why\nK='second'", Ok(Some("a $b \\n"))),
+            (
+                "# K='no'\n\n  K='a $b \\n' # why\nK='second'",
+                Ok(Some("a $b \\n")),
+            ),
             ("A='x\nK=y'\r\nK='one\n\n two'", Ok(Some("one\n\n two"))),
             ("K='v'\nnonsense", Ok(Some("v"))),
             ("K=''", Ok(None)),
@@ -89,7 +99,10 @@ mod tests {
             ("A='\n'\nnonsense\nK='v'", Err("line 3: missing '='")),
             ("K=v", Err("line 1: the value must be in single quotes")),
             ("K ='v'", Err("line 1: '=' must directly follow a name")),
-            ("K='v'w", Err("line 1: only a comment may follow the closing quote")),
+            (
+                "K='v'w",
+                Err("line 1: only a comment may follow the closing quote"),
+            ),
             ("K='v\n", Err("line 1: the quote is not closed")),
         ] {
             assert_eq!(EnvFile::parse(text).get("K"), expected, "{text}");

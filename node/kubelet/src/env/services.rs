@@ -41,8 +41,17 @@ pub(crate) struct ServiceLinks {
 
 impl Services {
     pub(crate) fn new(all: Informer<Service>) -> Self {
-        let keys = |service: &Service| frontend(service).and(service.metadata.namespace.clone()).into_iter().collect();
-        Self { by_namespace: all.index("service-links", keys), all, listed: watch::Sender::new(false) }
+        let keys = |service: &Service| {
+            frontend(service)
+                .and(service.metadata.namespace.clone())
+                .into_iter()
+                .collect()
+        };
+        Self {
+            by_namespace: all.index("service-links", keys),
+            all,
+            listed: watch::Sender::new(false),
+        }
     }
 
     /// Keeps the Services up to date until the watch ends.
@@ -58,7 +67,10 @@ impl Services {
                 Event::Delete(service) => self.all.forget(&service),
                 Event::InitDone => {
                     for (namespace, name) in std::mem::take(&mut missing) {
-                        self.all.get(&namespace, &name).iter().for_each(|service| self.all.forget(service));
+                        self.all
+                            .get(&namespace, &name)
+                            .iter()
+                            .for_each(|service| self.all.forget(service));
                     }
                     self.listed.send_replace(true);
                 }
@@ -80,59 +92,109 @@ impl Services {
     pub(crate) fn links(&self, namespace: &str, enabled: bool) -> ServiceLinks {
         // The number of Services alone rules out most large namespaces, without reading any of
         // them.
-        if enabled && self.by_namespace.len(namespace) * VARIABLES_PER_SERVICE_MIN <= VARIABLES_MAX {
+        if enabled && self.by_namespace.len(namespace) * VARIABLES_PER_SERVICE_MIN <= VARIABLES_MAX
+        {
             let services = self.by_namespace.get(namespace);
-            let ports: usize = services.iter().filter_map(|service| Some(frontend(service)?.1.len())).sum();
+            let ports: usize = services
+                .iter()
+                .filter_map(|service| Some(frontend(service)?.1.len()))
+                .sum();
             let variables = (ports <= VARIABLES_MAX).then(|| self.variables(services));
-            if let Some(variables) = variables.filter(|variables| variables.len() <= VARIABLES_MAX) {
-                return ServiceLinks { variables, omitted: false };
+            if let Some(variables) = variables.filter(|variables| variables.len() <= VARIABLES_MAX)
+            {
+                return ServiceLinks {
+                    variables,
+                    omitted: false,
+                };
             }
         }
-        ServiceLinks { variables: self.variables(Vec::new()), omitted: enabled }
+        ServiceLinks {
+            variables: self.variables(Vec::new()),
+            omitted: enabled,
+        }
     }
 
     /// The variables of `services`, and those of the API server's Service unless `services` has one
     /// of that name.
     fn variables(&self, mut services: Vec<Arc<Service>>) -> BTreeMap<String, String> {
-        if services.iter().all(|service| service.metadata.name.as_deref() != Some(KUBERNETES)) {
+        if services
+            .iter()
+            .all(|service| service.metadata.name.as_deref() != Some(KUBERNETES))
+        {
             services.extend(self.all.get("default", KUBERNETES));
         }
         let mut variables = BTreeMap::new();
-        services.iter().for_each(|service| add(&mut variables, service));
+        services
+            .iter()
+            .for_each(|service| add(&mut variables, service));
         variables
     }
 }
 
 /// The fields that set variables.
 fn trim(service: &Service) -> Service {
-    let ObjectMeta { namespace, name, uid, resource_version, .. } = service.metadata.clone();
+    let ObjectMeta {
+        namespace,
+        name,
+        uid,
+        resource_version,
+        ..
+    } = service.metadata.clone();
     let spec = service.spec.as_ref().map(|spec| ServiceSpec {
         cluster_ip: spec.cluster_ip.clone(),
         ports: spec.ports.clone(),
         ..ServiceSpec::default()
     });
-    let metadata = ObjectMeta { namespace, name, uid, resource_version, ..ObjectMeta::default() };
-    Service { metadata, spec, status: None }
+    let metadata = ObjectMeta {
+        namespace,
+        name,
+        uid,
+        resource_version,
+        ..ObjectMeta::default()
+    };
+    Service {
+        metadata,
+        spec,
+        status: None,
+    }
 }
 
 /// A Service's address and ports. `None` if it sets no variables.
 fn frontend(service: &Service) -> Option<(&str, &[ServicePort])> {
     let spec = service.spec.as_ref()?;
-    let ip = spec.cluster_ip.as_deref().filter(|ip| !ip.is_empty() && *ip != "None")?;
+    let ip = spec
+        .cluster_ip
+        .as_deref()
+        .filter(|ip| !ip.is_empty() && *ip != "None")?;
     let ports = spec.ports.as_deref().filter(|ports| !ports.is_empty())?;
     Some((ip, ports))
 }
 
 fn add(vars: &mut BTreeMap<String, String>, service: &Service) {
-    let Some((ip, ports)) = frontend(service) else { return };
-    let prefix = service.metadata.name.as_deref().unwrap_or_default().replace('-', "_").to_uppercase();
+    let Some((ip, ports)) = frontend(service) else {
+        return;
+    };
+    let prefix = service
+        .metadata
+        .name
+        .as_deref()
+        .unwrap_or_default()
+        .replace('-', "_")
+        .to_uppercase();
     vars.insert(format!("{prefix}_SERVICE_HOST"), ip.to_owned());
     vars.insert(format!("{prefix}_SERVICE_PORT"), ports[0].port.to_string());
-    let host = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
+    let host = if ip.contains(':') {
+        format!("[{ip}]")
+    } else {
+        ip.to_owned()
+    };
     for (index, port) in ports.iter().enumerate() {
         if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
             let port_name = port_name.replace('-', "_").to_uppercase();
-            vars.insert(format!("{prefix}_SERVICE_PORT_{port_name}"), port.port.to_string());
+            vars.insert(
+                format!("{prefix}_SERVICE_PORT_{port_name}"),
+                port.port.to_string(),
+            );
         }
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
         let url = format!("{}://{host}:{}", protocol.to_lowercase(), port.port);

@@ -30,42 +30,76 @@ pub(super) fn excess(pod: &Pod, usage: &OnDisk) -> Option<(&'static str, String)
         let limit = quantity::whole(limit).and_then(|limit| u64::try_from(limit).ok());
         used.zip(limit).is_some_and(|(used, limit)| *used > limit)
     };
-    if let Some((name, limit)) = empty_dirs(pod).find(|(name, limit)| is_over(usage.volumes.get(*name), limit)) {
+    if let Some((name, limit)) =
+        empty_dirs(pod).find(|(name, limit)| is_over(usage.volumes.get(*name), limit))
+    {
         return Some((
             "emptydirfs.limit",
-            format!("Usage of EmptyDir volume {name:?} exceeds the limit \"{}\". ", limit.0),
+            format!(
+                "Usage of EmptyDir volume {name:?} exceeds the limit \"{}\". ",
+                limit.0
+            ),
         ));
     }
     let limits: Vec<(&str, &Quantity)> = container_limits(pod).collect();
     // A pod is limited if all its containers are.
     if limits.len() == pod.spec.as_ref().map_or(0, |spec| spec.containers.len()) {
-        let sum: i64 = limits.iter().filter_map(|(_, limit)| quantity::whole(limit)).fold(0, i64::saturating_add);
+        let sum: i64 = limits
+            .iter()
+            .filter_map(|(_, limit)| quantity::whole(limit))
+            .fold(0, i64::saturating_add);
         let sum = u64::try_from(sum).unwrap_or(0);
         if sum > 0 && usage.pod > sum {
             let sum = quantity::binary(sum);
-            let message = format!("Pod ephemeral local storage usage exceeds the total limit of containers {sum}. ");
+            let message = format!(
+                "Pod ephemeral local storage usage exceeds the total limit of containers {sum}. "
+            );
             return Some(("ephemeralpodfs.limit", message));
         }
     }
-    let (name, limit) = limits.into_iter().find(|(name, limit)| is_over(usage.containers.get(*name), limit))?;
-    let message = format!("Container {name} exceeded its local ephemeral storage limit \"{}\". ", limit.0);
+    let (name, limit) = limits
+        .into_iter()
+        .find(|(name, limit)| is_over(usage.containers.get(*name), limit))?;
+    let message = format!(
+        "Container {name} exceeded its local ephemeral storage limit \"{}\". ",
+        limit.0
+    );
     Some(("ephemeralcontainerfs.limit", message))
 }
 
 /// The limits of `emptyDir` volumes on disk. Those in memory cannot grow beyond theirs.
 fn empty_dirs(pod: &Pod) -> impl Iterator<Item = (&str, &Quantity)> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(|volume| {
         let source = volume.empty_dir.as_ref()?;
-        let limit = source.size_limit.as_ref().filter(|limit| quantity::whole(limit) != Some(0))?;
-        source.medium.as_deref().unwrap_or_default().is_empty().then_some((volume.name.as_str(), limit))
+        let limit = source
+            .size_limit
+            .as_ref()
+            .filter(|limit| quantity::whole(limit) != Some(0))?;
+        source
+            .medium
+            .as_deref()
+            .unwrap_or_default()
+            .is_empty()
+            .then_some((volume.name.as_str(), limit))
     })
 }
 
 fn container_limits(pod: &Pod) -> impl Iterator<Item = (&str, &Quantity)> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     containers.filter_map(|container| {
-        Some((container.name.as_str(), container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?))
+        Some((
+            container.name.as_str(),
+            container
+                .resources
+                .as_ref()?
+                .limits
+                .as_ref()?
+                .get(STORAGE)?,
+        ))
     })
 }
 
@@ -78,7 +112,8 @@ mod tests {
 
     #[test]
     fn each_limit_is_kept() {
-        let container = |name: &str, limit: Value| json!({"name": name, "resources": {"limits": limit}});
+        let container =
+            |name: &str, limit: Value| json!({"name": name, "resources": {"limits": limit}});
         let limit = |size: &str| json!({"ephemeral-storage": size});
         let pod = |second: Value| -> Pod {
             let volumes = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Ki"}},
@@ -95,12 +130,25 @@ mod tests {
         assert!(has_limits(&both));
         assert_eq!(excess(&both, &usage(3072, 2048, 1024)), None);
         let text = "Usage of EmptyDir volume \"v\" exceeds the limit \"1Ki\". ";
-        assert_eq!(excess(&both, &usage(0, 0, 1025)).unwrap(), ("emptydirfs.limit", text.to_owned()));
+        assert_eq!(
+            excess(&both, &usage(0, 0, 1025)).unwrap(),
+            ("emptydirfs.limit", text.to_owned())
+        );
         let text = "Pod ephemeral local storage usage exceeds the total limit of containers 3Ki. ";
-        assert_eq!(excess(&both, &usage(3073, 0, 0)).unwrap(), ("ephemeralpodfs.limit", text.to_owned()));
+        assert_eq!(
+            excess(&both, &usage(3073, 0, 0)).unwrap(),
+            ("ephemeralpodfs.limit", text.to_owned())
+        );
         let one = pod(json!({}));
-        assert_eq!(excess(&one, &usage(9999, 0, 0)), None, "the other container may have as much as there is");
+        assert_eq!(
+            excess(&one, &usage(9999, 0, 0)),
+            None,
+            "the other container may have as much as there is"
+        );
         let text = "Container a exceeded its local ephemeral storage limit \"2Ki\". ";
-        assert_eq!(excess(&one, &usage(9999, 2049, 0)).unwrap(), ("ephemeralcontainerfs.limit", text.to_owned()));
+        assert_eq!(
+            excess(&one, &usage(9999, 2049, 0)).unwrap(),
+            ("ephemeralcontainerfs.limit", text.to_owned())
+        );
     }
 }

@@ -29,11 +29,20 @@ pub(super) struct Candidate {
 /// The pod that is evicted first: one that uses more than it has requested, of the lowest priority,
 /// with the greatest excess. `None` if there are only critical pods.
 pub(super) fn first(candidates: Vec<Candidate>) -> Option<Candidate> {
-    let priority = |it: &Candidate| it.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-    candidates.into_iter().filter(|candidate| priority(candidate) < CRITICAL).min_by_key(|candidate| {
-        let excess = i128::from(candidate.share.used) - i128::from(candidate.share.requested);
-        (excess <= 0, priority(candidate), Reverse(excess))
-    })
+    let priority = |it: &Candidate| {
+        it.pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.priority)
+            .unwrap_or(0)
+    };
+    candidates
+        .into_iter()
+        .filter(|candidate| priority(candidate) < CRITICAL)
+        .min_by_key(|candidate| {
+            let excess = i128::from(candidate.share.used) - i128::from(candidate.share.requested);
+            (excess <= 0, priority(candidate), Reverse(excess))
+        })
 }
 
 /// The eviction message, worded as upstream.
@@ -48,10 +57,16 @@ pub(super) fn message(threshold: &Threshold, available: u64, evicted: &Candidate
         threshold.below,
         amount(available)
     );
-    for (name, share) in evicted.containers.iter().filter(|(_, share)| share.used > share.requested) {
-        let (used, requested) = (amount(share.used), amount(share.requested));
+    for (name, share) in evicted
+        .containers
+        .iter()
+        .filter(|(_, share)| share.used > share.requested)
+    {
+        let used = amount(share.used);
+        let requested = amount(share.requested);
         text.push_str(&format!(
-            "Container {name} was using {used}, request is {requested}, has larger consumption of {resource}. "
+            "Container {name} was using {used}, request is {requested}, has larger consumption of \
+             {resource}. "
         ));
     }
     text
@@ -65,9 +80,14 @@ mod tests {
     use super::*;
 
     fn candidate(name: &str, priority: i32, used: u64, requested: u64) -> Candidate {
-        let pod = json!({"metadata": {"name": name}, "spec": {"priority": priority, "containers": []}});
+        let pod =
+            json!({"metadata": {"name": name}, "spec": {"priority": priority, "containers": []}});
         let share = Share { used, requested };
-        Candidate { pod: Arc::new(from_value(pod).unwrap()), share, containers: vec![("c".to_owned(), share)] }
+        Candidate {
+            pod: Arc::new(from_value(pod).unwrap()),
+            share,
+            containers: vec![("c".to_owned(), share)],
+        }
     }
 
     #[test]
@@ -80,18 +100,30 @@ mod tests {
             ("important", 9, 900, 10),
         ];
         let mut order = Vec::new();
-        while let Some(next) = first(pods.iter().map(|(name, p, u, r)| candidate(name, *p, *u, *r)).collect()) {
+        while let Some(next) = first(
+            pods.iter()
+                .map(|(name, p, u, r)| candidate(name, *p, *u, *r))
+                .collect(),
+        ) {
             let name = next.pod.metadata.name.clone().unwrap();
             pods.retain(|(it, ..)| *it != name);
             order.push(name);
         }
-        assert_eq!(order, ["large", "small", "important", "within"], "a critical pod stays");
+        assert_eq!(
+            order,
+            ["large", "small", "important", "within"],
+            "a critical pod stays"
+        );
     }
 
     #[test]
     fn the_message_matches_upstream() {
         let threshold: Threshold = "memory.available<100Mi".parse().unwrap();
-        let text = message(&threshold, 50 << 20, &candidate("a", 0, 200 << 20, 100 << 20));
+        let text = message(
+            &threshold,
+            50 << 20,
+            &candidate("a", 0, 200 << 20, 100 << 20),
+        );
         let expected = "The node was low on resource: memory. Threshold quantity: 100Mi, available: 50Mi. Container c \
                         was using 200Mi, request is 100Mi, has larger consumption of memory. ";
         assert_eq!(text, expected);

@@ -25,16 +25,36 @@ const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 const END_MAX: Duration = Duration::from_secs(30);
 /// The event reasons for the start and the end of each pressure.
 const EVENTS: [(Resource, &str, &str); 3] = [
-    (Resource::Memory, "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
-    (Resource::Disk, "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
-    (Resource::Pids, "NodeHasInsufficientPID", "NodeHasSufficientPID"),
+    (
+        Resource::Memory,
+        "NodeHasInsufficientMemory",
+        "NodeHasSufficientMemory",
+    ),
+    (
+        Resource::Disk,
+        "NodeHasDiskPressure",
+        "NodeHasNoDiskPressure",
+    ),
+    (
+        Resource::Pids,
+        "NodeHasInsufficientPID",
+        "NodeHasSufficientPID",
+    ),
 ];
 
 /// Runs until `stop`.
 pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: CancellationToken) {
     let mut thresholds = context.options.eviction.thresholds.clone();
-    let of_memory = context.options.eviction.thresholds.iter().filter(|it| it.signal == Signal::MemoryAvailable);
-    thresholds.extend(of_memory.map(|it| Threshold { signal: Signal::AllocatableMemoryAvailable, ..*it }));
+    let of_memory = context
+        .options
+        .eviction
+        .thresholds
+        .iter()
+        .filter(|it| it.signal == Signal::MemoryAvailable);
+    thresholds.extend(of_memory.map(|it| Threshold {
+        signal: Signal::AllocatableMemoryAvailable,
+        ..*it
+    }));
     let mut manager = Manager {
         thresholds,
         context,
@@ -85,8 +105,12 @@ impl Manager {
         self.watch(&current, now);
         self.collect_images(&current, now).await?;
         self.check_limits().await?;
-        let Some((threshold, available)) = self.due(&current, now) else { return Ok(()) };
-        if threshold.signal.resource() == Resource::Disk && self.images.free(&self.context, u64::MAX).await? > 0 {
+        let Some((threshold, available)) = self.due(&current, now) else {
+            return Ok(());
+        };
+        if threshold.signal.resource() == Resource::Disk
+            && self.images.free(&self.context, u64::MAX).await? > 0
+        {
             // The next check shows whether that was enough.
             return Ok(());
         }
@@ -105,14 +129,23 @@ impl Manager {
                 self.met_since.remove(&index);
             }
         }
-        let met = self.met_since.keys().filter_map(|index| self.thresholds.get(*index));
+        let met = self
+            .met_since
+            .keys()
+            .filter_map(|index| self.thresholds.get(*index));
         let met = met.map(|threshold| threshold.signal.resource());
-        let Context { pressures, recorder, options, .. } = &*self.context;
+        let Context {
+            pressures,
+            recorder,
+            options,
+            ..
+        } = &*self.context;
         let before = EVENTS.map(|(resource, ..)| pressures.has(resource));
         pressures.update(met, now, self.options().pressure_transition);
         for ((resource, began, ended), had) in EVENTS.into_iter().zip(before) {
             if pressures.has(resource) != had {
-                let (name, reason) = (&options.node_name, if had { ended } else { began });
+                let name = &options.node_name;
+                let reason = if had { ended } else { began };
                 recorder.node(name, reason, format!("Node {name} status is now: {reason}"));
             }
         }
@@ -129,24 +162,40 @@ impl Manager {
     }
 
     fn is_evicting(&self, now: Instant) -> bool {
-        let Some((uid, until)) = &self.evicted else { return false };
+        let Some((uid, until)) = &self.evicted else {
+            return false;
+        };
         let runs = |pod: &Arc<Pod>| {
-            let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+            let phase = pod
+                .status
+                .as_ref()
+                .and_then(|status| status.phase.as_deref());
             pod.metadata.uid.as_ref() == Some(uid) && !matches!(phase, Some("Failed" | "Succeeded"))
         };
         now < *until && self.pods.pods().iter().any(runs)
     }
 
     /// Removes unused images when they fill the disk, long before it is full.
-    async fn collect_images(&mut self, readings: &Readings, now: Instant) -> Result<(), skep_cri::Error> {
-        if self.images_at.is_some_and(|at| now.duration_since(at) < IMAGE_PERIOD) {
+    async fn collect_images(
+        &mut self,
+        readings: &Readings,
+        now: Instant,
+    ) -> Result<(), skep_cri::Error> {
+        if self
+            .images_at
+            .is_some_and(|at| now.duration_since(at) < IMAGE_PERIOD)
+        {
             return Ok(());
         }
         self.images_at = Some(now);
-        let Some(disk) = readings.get(&Signal::DiskAvailable) else { return Ok(()) };
+        let Some(disk) = readings.get(&Signal::DiskAvailable) else {
+            return Ok(());
+        };
         let above = |percent: u8| {
             let free = u128::from(disk.total) * u128::from(100 - percent.min(100)) / 100;
-            u64::try_from(free).unwrap_or(u64::MAX).saturating_sub(disk.available)
+            u64::try_from(free)
+                .unwrap_or(u64::MAX)
+                .saturating_sub(disk.available)
         };
         if above(self.options().image_gc_high_percent) == 0 {
             // Records which images are in use, and removes those that are too old.
@@ -160,7 +209,9 @@ impl Manager {
                 "Failed to garbage collect required amount of images. Attempted to free {wanted} bytes, but only found \
                  {freed} bytes eligible to free."
             );
-            self.context.recorder.node_warning(name, "FreeDiskSpaceFailed", text);
+            self.context
+                .recorder
+                .node_warning(name, "FreeDiskSpaceFailed", text);
         }
         Ok(())
     }
@@ -175,34 +226,80 @@ impl Manager {
         for usage in stats::usages(&self.context, limited, true).await? {
             let on_disk = limits::OnDisk {
                 pod: usage.disk,
-                containers: usage.containers.iter().map(|container| (container.name.clone(), container.disk)).collect(),
+                containers: usage
+                    .containers
+                    .iter()
+                    .map(|container| (container.name.clone(), container.disk))
+                    .collect(),
                 volumes: usage.volumes.iter().cloned().collect(),
             };
             if let Some((signal, message)) = limits::excess(&usage.pod, &on_disk) {
                 stats::count_eviction(signal);
-                self.pods.evict(&usage.pod, Eviction { reason: "Evicted", message, grace_s: 0 });
+                self.pods.evict(
+                    &usage.pod,
+                    Eviction {
+                        reason: "Evicted",
+                        message,
+                        grace_s: 0,
+                    },
+                );
             }
         }
         Ok(())
     }
 
-    async fn evict_for(&mut self, threshold: &Threshold, available: u64) -> Result<(), skep_cri::Error> {
+    async fn evict_for(
+        &mut self,
+        threshold: &Threshold,
+        available: u64,
+    ) -> Result<(), skep_cri::Error> {
         let resource = threshold.signal.resource();
         let text = format!("Attempting to reclaim {}", threshold.signal.resource_name());
-        self.context.recorder.node_warning(&self.context.options.node_name, "EvictionThresholdMet", text);
-        let usages = stats::usages(&self.context, self.pods.unevicted_pods(), resource == Resource::Disk).await?;
-        let candidates = usages.into_iter().map(|usage| candidate(usage, threshold.signal)).collect();
+        self.context.recorder.node_warning(
+            &self.context.options.node_name,
+            "EvictionThresholdMet",
+            text,
+        );
+        let usages = stats::usages(
+            &self.context,
+            self.pods.unevicted_pods(),
+            resource == Resource::Disk,
+        )
+        .await?;
+        let candidates = usages
+            .into_iter()
+            .map(|usage| candidate(usage, threshold.signal))
+            .collect();
         let Some(evicted) = first(candidates) else {
-            tracing::warn!(signal = %threshold.signal, "eviction threshold met, but no pod can be evicted");
+            tracing::warn!(
+                signal = %threshold.signal,
+                "eviction threshold met, but no pod can be evicted"
+            );
             return Ok(());
         };
         let message = message(threshold, available, &evicted);
         let uid = evicted.pod.metadata.uid.clone().unwrap_or_default();
         // A hard threshold gives no grace period.
-        let grace_s = if threshold.grace.is_zero() { 0 } else { self.options().pod_grace_max_s };
+        let grace_s = if threshold.grace.is_zero() {
+            0
+        } else {
+            self.options().pod_grace_max_s
+        };
         stats::count_eviction(&threshold.signal.to_string());
-        self.pods.evict(&evicted.pod, Eviction { reason: "Evicted", message, grace_s: grace_s.into() });
-        self.evicted = Some((uid, Instant::now().plus(skep_clock::seconds(grace_s)).plus(END_MAX)));
+        self.pods.evict(
+            &evicted.pod,
+            Eviction {
+                reason: "Evicted",
+                message,
+                grace_s: grace_s.into(),
+            },
+        );
+        self.evicted = Some((
+            uid,
+            Instant::now()
+                .plus(skep_clock::seconds(grace_s))
+                .plus(END_MAX),
+        ));
         Ok(())
     }
 }
@@ -210,18 +307,27 @@ impl Manager {
 fn candidate(usage: PodUsage, signal: Signal) -> Candidate {
     let spec = usage.pod.spec.clone().unwrap_or_default();
     let requested = |name: &str, resource: &str| {
-        let container = spec.containers.iter().find(|container| container.name == name);
-        let request = container.and_then(|it| it.resources.as_ref()?.requests.as_ref()?.get(resource));
-        request.and_then(quantity::whole).and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(0)
+        let container = spec
+            .containers
+            .iter()
+            .find(|container| container.name == name);
+        let request =
+            container.and_then(|it| it.resources.as_ref()?.requests.as_ref()?.get(resource));
+        request
+            .and_then(quantity::whole)
+            .and_then(|bytes| u64::try_from(bytes).ok())
+            .unwrap_or(0)
     };
     let containers = usage.containers.iter().map(|container| {
         let share = match signal {
-            Signal::MemoryAvailable | Signal::AllocatableMemoryAvailable => {
-                Share { used: container.memory, requested: requested(&container.name, "memory") }
-            }
-            Signal::DiskAvailable => {
-                Share { used: container.disk, requested: requested(&container.name, "ephemeral-storage") }
-            }
+            Signal::MemoryAvailable | Signal::AllocatableMemoryAvailable => Share {
+                used: container.memory,
+                requested: requested(&container.name, "memory"),
+            },
+            Signal::DiskAvailable => Share {
+                used: container.disk,
+                requested: requested(&container.name, "ephemeral-storage"),
+            },
             Signal::InodesFree | Signal::PidAvailable => Share::default(),
         };
         (container.name.clone(), share)
@@ -230,14 +336,30 @@ fn candidate(usage: PodUsage, signal: Signal) -> Candidate {
     let share = match signal {
         Signal::MemoryAvailable | Signal::AllocatableMemoryAvailable => {
             let requested = u64::try_from(pod_requests(&spec).memory).unwrap_or(0);
-            Share { used: usage.memory, requested }
+            Share {
+                used: usage.memory,
+                requested,
+            }
         }
         Signal::DiskAvailable => Share {
             used: usage.disk,
-            requested: containers.iter().map(|(_, share)| share.requested).fold(0, u64::saturating_add),
+            requested: containers
+                .iter()
+                .map(|(_, share)| share.requested)
+                .fold(0, u64::saturating_add),
         },
-        Signal::InodesFree => Share { used: usage.inodes, requested: 0 },
-        Signal::PidAvailable => Share { used: usage.processes, requested: 0 },
+        Signal::InodesFree => Share {
+            used: usage.inodes,
+            requested: 0,
+        },
+        Signal::PidAvailable => Share {
+            used: usage.processes,
+            requested: 0,
+        },
     };
-    Candidate { pod: usage.pod, share, containers }
+    Candidate {
+        pod: usage.pod,
+        share,
+        containers,
+    }
 }

@@ -76,8 +76,12 @@ impl FromStr for Signal {
     fn from_str(name: &str) -> Result<Self, ThresholdError> {
         match name {
             "memory.available" => Ok(Self::MemoryAvailable),
-            "nodefs.available" | "imagefs.available" | "containerfs.available" => Ok(Self::DiskAvailable),
-            "nodefs.inodesFree" | "imagefs.inodesFree" | "containerfs.inodesFree" => Ok(Self::InodesFree),
+            "nodefs.available" | "imagefs.available" | "containerfs.available" => {
+                Ok(Self::DiskAvailable)
+            }
+            "nodefs.inodesFree" | "imagefs.inodesFree" | "containerfs.inodesFree" => {
+                Ok(Self::InodesFree)
+            }
             "pid.available" => Ok(Self::PidAvailable),
             _ => Err(ThresholdError::Signal(name.to_owned())),
         }
@@ -145,13 +149,23 @@ impl FromStr for Threshold {
         let form = || ThresholdError::Form(text.to_owned());
         let (signal, amount) = text.split_once('<').ok_or_else(form)?;
         let below = match amount.strip_suffix('%') {
-            Some(percent) => percent.parse().ok().filter(|share| (0.0..100.0).contains(share)).map(Amount::Percent),
+            Some(percent) => percent
+                .parse()
+                .ok()
+                .filter(|share| (0.0..100.0).contains(share))
+                .map(Amount::Percent),
             None => {
                 let units = quantity::whole(&Quantity(amount.to_owned()));
-                units.and_then(|units| u64::try_from(units).ok()).map(Amount::Units)
+                units
+                    .and_then(|units| u64::try_from(units).ok())
+                    .map(Amount::Units)
             }
         };
-        Ok(Self { signal: signal.parse()?, below: below.ok_or_else(form)?, grace: Duration::ZERO })
+        Ok(Self {
+            signal: signal.parse()?,
+            below: below.ok_or_else(form)?,
+            grace: Duration::ZERO,
+        })
     }
 }
 
@@ -178,15 +192,25 @@ pub(super) fn cgroup_memory(cgroups: &Cgroups, cgroup: &str) -> Option<Reading> 
         let [limit, usage, inactive] = if hierarchy.unified {
             ["memory.max", "memory.current", "inactive_file "]
         } else {
-            ["memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file "]
+            [
+                "memory.limit_in_bytes",
+                "memory.usage_in_bytes",
+                "total_inactive_file ",
+            ]
         };
         let number = |file: &str, key: &str| -> Option<u64> {
             let text = fs::read_to_string(hierarchy.dir(cgroup).join(file)).ok()?;
-            text.lines().find_map(|line| line.strip_prefix(key))?.parse().ok()
+            text.lines()
+                .find_map(|line| line.strip_prefix(key))?
+                .parse()
+                .ok()
         };
         let total = number(limit, "")?;
         let working_set = number(usage, "")?.saturating_sub(number("memory.stat", inactive)?);
-        Some(Reading { available: total.saturating_sub(working_set), total })
+        Some(Reading {
+            available: total.saturating_sub(working_set),
+            total,
+        })
     })
 }
 
@@ -199,18 +223,41 @@ pub(super) fn readings(root_dir: &Path) -> Readings {
     }
     if let Ok(stat) = statvfs(root_dir) {
         let unit = stat.fragment_size();
-        let disk = Reading { available: stat.blocks_available() * unit, total: stat.blocks() * unit };
+        let disk = Reading {
+            available: stat.blocks_available() * unit,
+            total: stat.blocks() * unit,
+        };
         readings.insert(Signal::DiskAvailable, disk);
         // File systems without a fixed number of inodes report none.
         if stat.files() > 0 {
-            readings.insert(Signal::InodesFree, Reading { available: stat.files_available(), total: stat.files() });
+            readings.insert(
+                Signal::InodesFree,
+                Reading {
+                    available: stat.files_available(),
+                    total: stat.files(),
+                },
+            );
         }
     }
     let number = |path: &str, at: usize| -> Option<u64> {
-        fs::read_to_string(path).ok()?.split(['/', ' ', '\n']).nth(at)?.parse().ok()
+        fs::read_to_string(path)
+            .ok()?
+            .split(['/', ' ', '\n'])
+            .nth(at)?
+            .parse()
+            .ok()
     };
-    if let (Some(total), Some(tasks)) = (number("/proc/sys/kernel/pid_max", 0), number("/proc/loadavg", 4)) {
-        readings.insert(Signal::PidAvailable, Reading { available: total.saturating_sub(tasks), total });
+    if let (Some(total), Some(tasks)) = (
+        number("/proc/sys/kernel/pid_max", 0),
+        number("/proc/loadavg", 4),
+    ) {
+        readings.insert(
+            Signal::PidAvailable,
+            Reading {
+                available: total.saturating_sub(tasks),
+                total,
+            },
+        );
     }
     readings
 }
@@ -221,7 +268,12 @@ pub(crate) struct Pressures(Mutex<BTreeMap<Resource, Instant>>);
 
 impl Pressures {
     /// Records the thresholds met now, and forgets those last met before `transition`.
-    pub(super) fn update(&self, met: impl Iterator<Item = Resource>, now: Instant, transition: Duration) {
+    pub(super) fn update(
+        &self,
+        met: impl Iterator<Item = Resource>,
+        now: Instant,
+        transition: Duration,
+    ) {
         let mut guard = self.0.lock();
         guard.extend(met.map(|resource| (resource, now)));
         guard.retain(|_, at| now.duration_since(*at) < transition || *at == now);
@@ -239,31 +291,70 @@ mod tests {
 
     #[test]
     fn thresholds_parse_as_upstream() {
-        let hard = |signal, below| Ok(Threshold { signal, below, grace: Duration::ZERO });
-        assert_eq!("memory.available<100Mi".parse(), hard(Signal::MemoryAvailable, Amount::Units(100 << 20)));
-        assert_eq!("imagefs.available<12.5%".parse(), hard(Signal::DiskAvailable, Amount::Percent(12.5)));
-        for wrong in ["memory.available", "memory.available>1Gi", "nodefs.available<x", "pid.available<100%", ""] {
+        let hard = |signal, below| {
+            Ok(Threshold {
+                signal,
+                below,
+                grace: Duration::ZERO,
+            })
+        };
+        assert_eq!(
+            "memory.available<100Mi".parse(),
+            hard(Signal::MemoryAvailable, Amount::Units(100 << 20))
+        );
+        assert_eq!(
+            "imagefs.available<12.5%".parse(),
+            hard(Signal::DiskAvailable, Amount::Percent(12.5))
+        );
+        for wrong in [
+            "memory.available",
+            "memory.available>1Gi",
+            "nodefs.available<x",
+            "pid.available<100%",
+            "",
+        ] {
             let error = wrong.parse::<Threshold>().unwrap_err();
-            assert!(error.to_string().contains("expected SIGNAL<AMOUNT"), "{error}");
+            assert!(
+                error.to_string().contains("expected SIGNAL<AMOUNT"),
+                "{error}"
+            );
         }
-        assert!("cpu<1".parse::<Threshold>().unwrap_err().to_string().starts_with("unknown signal \"cpu\": expected"));
+        assert!(
+            "cpu<1"
+                .parse::<Threshold>()
+                .unwrap_err()
+                .to_string()
+                .starts_with("unknown signal \"cpu\": expected")
+        );
     }
 
     #[test]
     fn a_threshold_is_met_below_its_amount() {
-        let readings = Readings::from([(Signal::DiskAvailable, Reading { available: 99, total: 1000 })]);
+        let readings = Readings::from([(
+            Signal::DiskAvailable,
+            Reading {
+                available: 99,
+                total: 1000,
+            },
+        )]);
         let is_met = |text: &str| text.parse::<Threshold>().unwrap().is_met(&readings);
         assert_eq!(is_met("nodefs.available<10%"), Some(99));
         assert_eq!(is_met("nodefs.available<99"), None);
         assert_eq!(is_met("memory.available<1Gi"), None, "not known");
         let here = super::readings(Path::new("/"));
-        assert!(here.values().all(|reading| reading.available <= reading.total), "{here:?}");
+        assert!(
+            here.values()
+                .all(|reading| reading.available <= reading.total),
+            "{here:?}"
+        );
         assert!(here.len() >= 3, "{here:?}");
     }
 
     #[test]
     fn pressure_lasts_a_while() {
-        let (pressures, transition, start) = (Pressures::default(), Duration::from_secs(300), Instant::now());
+        let pressures = Pressures::default();
+        let transition = Duration::from_secs(300);
+        let start = Instant::now();
         pressures.update([Resource::Disk].into_iter(), start, transition);
         pressures.update([].into_iter(), start + Duration::from_secs(299), transition);
         assert!(pressures.has(Resource::Disk) && !pressures.has(Resource::Memory));

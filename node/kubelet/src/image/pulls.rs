@@ -51,16 +51,29 @@ impl Pulls {
     /// The file cannot be read.
     pub(crate) fn open(options: &Options) -> io::Result<Self> {
         let file = options.root_dir.join("image-pulls.json");
-        let File { pulled, records, .. } = state_file::read(&file)?;
+        let File {
+            pulled, records, ..
+        } = state_file::read(&file)?;
         let records = records.unwrap_or_else(|| Records::from_legacy(pulled));
-        let writer = Writer { saved: records.clone(), imported: options.eviction.kept_images.clone() }.into();
-        Ok(Self { file, verification: options.pulls.verification.clone(), records: records.into(), writer })
+        let writer = Writer {
+            saved: records.clone(),
+            imported: options.eviction.kept_images.clone(),
+        }
+        .into();
+        Ok(Self {
+            file,
+            verification: options.pulls.verification.clone(),
+            records: records.into(),
+            writer,
+        })
     }
 
     /// Updates the records from the runtime's images, and writes what has changed.
     pub(crate) async fn sync(&self, cri: &skep_cri::Client) -> anyhow::Result<()> {
         // A pull that holds the lock writes the file, and eviction must not wait for it.
-        let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
+        let Ok(mut writer) = self.writer.try_lock() else {
+            return Ok(());
+        };
         self.observe(cri, &mut writer).await?;
         Ok(self.save(&mut writer)?)
     }
@@ -68,27 +81,51 @@ impl Pulls {
     /// Whether a pod with these logins may use an image that is on the node.
     pub(super) fn allows(&self, repository: &str, image: &v1::Image, logins: &[Login]) -> bool {
         let mut records = self.records.lock();
-        self.verification.exempts(repository, records.is_preloaded_in(repository, image))
+        self.verification
+            .exempts(repository, records.is_preloaded_in(repository, image))
             || records.verify(&image.id, repository, logins)
     }
 
     /// Records on disk that a pull begins.
-    pub(super) async fn begin(&self, cri: &skep_cri::Client, repository: &str) -> anyhow::Result<Pull<'_>> {
+    pub(super) async fn begin(
+        &self,
+        cri: &skep_cri::Client,
+        repository: &str,
+    ) -> anyhow::Result<Pull<'_>> {
         let mut writer = self.writer.lock().await;
         let present = self.observe(cri, &mut writer).await?;
-        let pull = Pull { pulls: self, id: format!("{:x}", rand::random::<u64>()), present };
-        self.records.lock().begin(&pull.id, repository, &pull.present);
+        let pull = Pull {
+            pulls: self,
+            id: format!("{:x}", rand::random::<u64>()),
+            present,
+        };
+        self.records
+            .lock()
+            .begin(&pull.id, repository, &pull.present);
         self.save(&mut writer)?;
         Ok(pull)
     }
 
     /// Returns the IDs of the runtime's images.
-    async fn observe(&self, cri: &skep_cri::Client, writer: &mut Writer) -> Result<BTreeSet<String>, skep_cri::Error> {
-        let images = cri.list_images(v1::ListImagesRequest::default()).await?.images;
-        let (mut records, imported) = (self.records.lock(), std::mem::take(&mut writer.imported));
+    async fn observe(
+        &self,
+        cri: &skep_cri::Client,
+        writer: &mut Writer,
+    ) -> Result<BTreeSet<String>, skep_cri::Error> {
+        let images = cri
+            .list_images(v1::ListImagesRequest::default())
+            .await?
+            .images;
+        let mut records = self.records.lock();
+        let imported = std::mem::take(&mut writer.imported);
         records.sync(&images);
         for image in &images {
-            for name in image.repo_tags.iter().chain(&image.repo_digests).filter(|name| imported.contains(*name)) {
+            for name in image
+                .repo_tags
+                .iter()
+                .chain(&image.repo_digests)
+                .filter(|name| imported.contains(*name))
+            {
                 records.set_preloaded(&image.id, name);
             }
         }
@@ -98,7 +135,11 @@ impl Pulls {
     fn save(&self, writer: &mut Writer) -> io::Result<()> {
         let records = self.records.lock().clone();
         if records != writer.saved {
-            let file = File { started: Vec::new(), pulled: records.to_legacy(), records: Some(records.clone()) };
+            let file = File {
+                started: Vec::new(),
+                pulled: records.to_legacy(),
+                records: Some(records.clone()),
+            };
             state_file::write(&self.file, &file)?;
             writer.saved = records;
         }

@@ -65,23 +65,34 @@ pub(super) type Legacy = BTreeMap<String, BTreeSet<String>>;
 impl Records {
     /// False for a repository that a pull added to a preloaded image.
     pub(super) fn is_preloaded_in(&self, repository: &str, image: &v1::Image) -> bool {
-        let was_pulled =
-            |it: &Record| it.repositories.contains_key(repository) && !it.preloaded_in.contains(repository);
+        let was_pulled = |it: &Record| {
+            it.repositories.contains_key(repository) && !it.preloaded_in.contains(repository)
+        };
         self.is_preloaded(image) && !self.images.get(&image.id).is_some_and(was_pulled)
     }
 
     fn is_preloaded(&self, image: &v1::Image) -> bool {
         match self.images.get(&image.id) {
             Some(record) => record.is_preloaded,
-            None => !self.intents.values().any(|intent| intent.may_have_pulled(image)),
+            None => !self
+                .intents
+                .values()
+                .any(|intent| intent.may_have_pulled(image)),
         }
     }
 
     /// Whether an earlier pull shows that a pod with these logins could pull the image. Records a
     /// known Secret's new credential, and another Secret with a known credential.
     pub(super) fn verify(&mut self, id: &str, repository: &str, logins: &[Login]) -> bool {
-        let Some(record) = self.images.get_mut(id) else { return false };
-        let verify = |name| record.repositories.get_mut(name).is_some_and(|access| access.verify(logins));
+        let Some(record) = self.images.get_mut(id) else {
+            return false;
+        };
+        let verify = |name| {
+            record
+                .repositories
+                .get_mut(name)
+                .is_some_and(|access| access.verify(logins))
+        };
         [repository, ANY_REPOSITORY].into_iter().any(verify)
     }
 
@@ -92,16 +103,30 @@ impl Records {
         self.images.retain(|id, _| present.contains(id));
         for image in images {
             let is_preloaded = self.is_preloaded(image);
-            if is_preloaded || self.intents.values().any(|intent| !intent.is_running && intent.may_have_pulled(image)) {
-                self.images.entry(image.id.clone()).or_insert(Record { is_preloaded, ..Record::default() });
+            if is_preloaded
+                || self
+                    .intents
+                    .values()
+                    .any(|intent| !intent.is_running && intent.may_have_pulled(image))
+            {
+                self.images.entry(image.id.clone()).or_insert(Record {
+                    is_preloaded,
+                    ..Record::default()
+                });
             }
             if let Some(record) = self.images.get_mut(&image.id).filter(|_| is_preloaded) {
-                let names = image.repo_tags.iter().chain(&image.repo_digests).map(|name| repository(name));
+                let names = image
+                    .repo_tags
+                    .iter()
+                    .chain(&image.repo_digests)
+                    .map(|name| repository(name));
                 let is_pulled = |name: &String| {
-                    record.repositories.contains_key(name) || self.intents.values().any(|it| it.repository == *name)
+                    record.repositories.contains_key(name)
+                        || self.intents.values().any(|it| it.repository == *name)
                 };
-                record.preloaded_in =
-                    names.filter(|name| record.preloaded_in.contains(name) || !is_pulled(name)).collect();
+                record.preloaded_in = names
+                    .filter(|name| record.preloaded_in.contains(name) || !is_pulled(name))
+                    .collect();
             }
         }
         self.intents.retain(|_, intent| intent.is_running);
@@ -118,18 +143,36 @@ impl Records {
     }
 
     pub(super) fn begin(&mut self, pull: &str, repository: &str, present: &BTreeSet<String>) {
-        let earlier = present.iter().filter(|id| !self.images.contains_key(*id)).cloned().collect();
-        self.intents.insert(pull.to_owned(), Intent { repository: repository.to_owned(), earlier, is_running: true });
+        let earlier = present
+            .iter()
+            .filter(|id| !self.images.contains_key(*id))
+            .cloned()
+            .collect();
+        self.intents.insert(
+            pull.to_owned(),
+            Intent {
+                repository: repository.to_owned(),
+                earlier,
+                is_running: true,
+            },
+        );
     }
 
     /// Without a login, all pods may use the image.
     pub(super) fn succeed(&mut self, pull: &str, id: &str, login: Option<Login>) {
-        let Some(Intent { repository, .. }) = self.intents.remove(pull) else { return };
+        let Some(Intent { repository, .. }) = self.intents.remove(pull) else {
+            return;
+        };
         let repositories = &mut self.images.entry(id.to_owned()).or_default().repositories;
         if repositories.len() >= IMAGE_REPOSITORIES_MAX && !repositories.contains_key(&repository) {
             return;
         }
-        match (repositories.entry(repository).or_insert(Access::Secrets(Vec::new())), login) {
+        match (
+            repositories
+                .entry(repository)
+                .or_insert(Access::Secrets(Vec::new())),
+            login,
+        ) {
             (access, None) => *access = Access::AllPods,
             (Access::AllPods, _) => {}
             (Access::Secrets(known), Some(login)) => {
@@ -152,11 +195,27 @@ impl Records {
 
     pub(super) fn from_legacy(legacy: Legacy) -> Self {
         let record = |fingerprints: BTreeSet<String>| {
-            let logins = fingerprints.into_iter().map(|fingerprint| Login { secret_uid: None, fingerprint });
-            let access = if logins.len() == 0 { Access::AllPods } else { Access::Secrets(logins.collect()) };
-            Record { repositories: [(ANY_REPOSITORY.to_owned(), access)].into(), ..Record::default() }
+            let logins = fingerprints.into_iter().map(|fingerprint| Login {
+                secret_uid: None,
+                fingerprint,
+            });
+            let access = if logins.len() == 0 {
+                Access::AllPods
+            } else {
+                Access::Secrets(logins.collect())
+            };
+            Record {
+                repositories: [(ANY_REPOSITORY.to_owned(), access)].into(),
+                ..Record::default()
+            }
         };
-        Self { images: legacy.into_iter().map(|(id, known)| (id, record(known))).collect(), ..Self::default() }
+        Self {
+            images: legacy
+                .into_iter()
+                .map(|(id, known)| (id, record(known)))
+                .collect(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn to_legacy(&self) -> Legacy {
@@ -164,13 +223,20 @@ impl Records {
             // The set of a private image must not be empty.
             let mut all = BTreeSet::from([String::new()]);
             for access in record.repositories.values() {
-                let Access::Secrets(logins) = access else { return BTreeSet::new() };
+                let Access::Secrets(logins) = access else {
+                    return BTreeSet::new();
+                };
                 all.extend(logins.iter().map(|login| login.fingerprint.clone()));
             }
             all
         };
-        let pulled = self.images.iter().filter(|(_, record)| !record.is_preloaded);
-        pulled.map(|(id, record)| (id.clone(), fingerprints(record))).collect()
+        let pulled = self
+            .images
+            .iter()
+            .filter(|(_, record)| !record.is_preloaded);
+        pulled
+            .map(|(id, record)| (id.clone(), fingerprints(record)))
+            .collect()
     }
 }
 
@@ -179,20 +245,29 @@ impl Intent {
     /// and the import of a tag does not.
     fn may_have_pulled(&self, image: &v1::Image) -> bool {
         let has = |names: &[String]| names.iter().any(|name| repository(name) == self.repository);
-        let may_be_incomplete = || image.repo_tags.is_empty() && image.repo_digests.is_empty() || has(&image.repo_tags);
-        !self.earlier.contains(&image.id) && (has(&image.repo_digests) || self.is_running && may_be_incomplete())
+        let may_be_incomplete =
+            || image.repo_tags.is_empty() && image.repo_digests.is_empty() || has(&image.repo_tags);
+        !self.earlier.contains(&image.id)
+            && (has(&image.repo_digests) || self.is_running && may_be_incomplete())
     }
 }
 
 impl Access {
     fn verify(&mut self, logins: &[Login]) -> bool {
-        let Self::Secrets(known) = self else { return true };
+        let Self::Secrets(known) = self else {
+            return true;
+        };
         if logins.iter().any(|login| known.contains(login)) {
             return true;
         }
-        let is_related =
-            |login: &&Login| known.iter().any(|old| old.fingerprint == login.fingerprint || old.has_secret_of(login));
-        let Some(login) = logins.iter().find(is_related) else { return false };
+        let is_related = |login: &&Login| {
+            known
+                .iter()
+                .any(|old| old.fingerprint == login.fingerprint || old.has_secret_of(login))
+        };
+        let Some(login) = logins.iter().find(is_related) else {
+            return false;
+        };
         login.clone().add_to(known);
         // Only a pull displaces another Secret.
         if known.len() > IMAGE_SECRETS_MAX {
@@ -220,15 +295,25 @@ mod tests {
     const REPOSITORY: &str = "r.example/app";
 
     fn imported() -> v1::Image {
-        v1::Image { id: "id".to_owned(), repo_tags: vec![format!("{REPOSITORY}:1")], ..v1::Image::default() }
+        v1::Image {
+            id: "id".to_owned(),
+            repo_tags: vec![format!("{REPOSITORY}:1")],
+            ..v1::Image::default()
+        }
     }
 
     fn pulled() -> v1::Image {
-        v1::Image { repo_digests: vec![format!("{REPOSITORY}@sha256:00")], ..imported() }
+        v1::Image {
+            repo_digests: vec![format!("{REPOSITORY}@sha256:00")],
+            ..imported()
+        }
     }
 
     fn login(secret: &str, password: &str) -> Login {
-        Login { secret_uid: Some(secret.to_owned()), fingerprint: password.to_owned() }
+        Login {
+            secret_uid: Some(secret.to_owned()),
+            fingerprint: password.to_owned(),
+        }
     }
 
     fn pull(records: &mut Records, repository: &str, login: Option<Login>) {
@@ -242,11 +327,15 @@ mod tests {
         pull(&mut records, REPOSITORY, Some(login("a", "old")));
         pull(&mut records, "r.example/public", None);
         assert!(records.verify("id", "r.example/public", &[]) && !records.is_preloaded(&pulled()));
-        let mut verify = |secret, password| records.verify("id", REPOSITORY, &[login(secret, password)]);
+        let mut verify =
+            |secret, password| records.verify("id", REPOSITORY, &[login(secret, password)]);
         assert!(!verify("b", "new"));
         assert!(verify("a", "new"), "the Secret was rotated");
         assert!(!verify("c", "old"));
-        assert!(verify("b", "new") && verify("b", "newer"), "a copy was rotated");
+        assert!(
+            verify("b", "new") && verify("b", "newer"),
+            "a copy was rotated"
+        );
         records.sync(&[]);
         assert_eq!(records, Records::default());
     }
@@ -261,7 +350,10 @@ mod tests {
         let mut image = pulled();
         image.repo_tags.push("r.example/copy:1".to_owned());
         records.sync(std::slice::from_ref(&image));
-        assert_eq!([REPOSITORY, "r.example/copy"].map(|name| records.is_preloaded_in(name, &image)), [true, false]);
+        assert_eq!(
+            [REPOSITORY, "r.example/copy"].map(|name| records.is_preloaded_in(name, &image)),
+            [true, false]
+        );
     }
 
     #[test]
@@ -280,7 +372,8 @@ mod tests {
         for (image, is_preloaded) in [(imported(), true), (pulled(), false)] {
             let mut canceled = Records::default();
             canceled.begin("pull", REPOSITORY, &BTreeSet::new());
-            let restarted: Records = serde_json::from_str(&serde_json::to_string(&canceled).unwrap()).unwrap();
+            let restarted: Records =
+                serde_json::from_str(&serde_json::to_string(&canceled).unwrap()).unwrap();
             canceled.interrupt("pull");
             for mut records in [canceled, restarted] {
                 records.sync(std::slice::from_ref(&image));
@@ -294,11 +387,24 @@ mod tests {
     fn records_are_bounded() {
         let mut records = Records::default();
         let numbered = |number: usize| login(&number.to_string(), &number.to_string());
-        (0..=IMAGE_SECRETS_MAX).for_each(|number| pull(&mut records, REPOSITORY, Some(numbered(number))));
-        let logins = [login("copy", "5"), login("copy", "rotated"), numbered(0), numbered(1)];
-        assert_eq!(logins.map(|login| records.verify("id", REPOSITORY, &[login])), [true, false, false, true]);
-        (0..IMAGE_REPOSITORIES_MAX).for_each(|number| pull(&mut records, &number.to_string(), None));
-        assert_eq!(records.images["id"].repositories.len(), IMAGE_REPOSITORIES_MAX);
+        (0..=IMAGE_SECRETS_MAX)
+            .for_each(|number| pull(&mut records, REPOSITORY, Some(numbered(number))));
+        let logins = [
+            login("copy", "5"),
+            login("copy", "rotated"),
+            numbered(0),
+            numbered(1),
+        ];
+        assert_eq!(
+            logins.map(|login| records.verify("id", REPOSITORY, &[login])),
+            [true, false, false, true]
+        );
+        (0..IMAGE_REPOSITORIES_MAX)
+            .for_each(|number| pull(&mut records, &number.to_string(), None));
+        assert_eq!(
+            records.images["id"].repositories.len(),
+            IMAGE_REPOSITORIES_MAX
+        );
     }
 
     #[test]
@@ -307,7 +413,10 @@ mod tests {
         pull(&mut records, REPOSITORY, Some(login("a", "right")));
         records.set_pulled("interrupted");
         let mut records = Records::from_legacy(records.to_legacy());
-        assert_eq!(["wrong", "right"].map(|word| records.verify("id", REPOSITORY, &[login("b", word)])), [false, true]);
+        assert_eq!(
+            ["wrong", "right"].map(|word| records.verify("id", REPOSITORY, &[login("b", word)])),
+            [false, true]
+        );
         assert!(!records.verify("interrupted", REPOSITORY, &[]));
     }
 }

@@ -40,11 +40,14 @@ pub(crate) struct Follow {
 
 impl Follow {
     async fn ended(&self) -> bool {
-        let request = v1::ContainerStatusRequest { container_id: self.container_id.clone(), verbose: false };
+        let request = v1::ContainerStatusRequest {
+            container_id: self.container_id.clone(),
+            verbose: false,
+        };
         match self.cri.container_status(request).await {
-            Ok(answer) => {
-                answer.status.is_none_or(|status| status.state != v1::ContainerState::ContainerRunning as i32)
-            }
+            Ok(answer) => answer
+                .status
+                .is_none_or(|status| status.state != v1::ContainerState::ContainerRunning as i32),
             Err(error) => error.is_not_found(),
         }
     }
@@ -61,11 +64,17 @@ pub(crate) async fn stream(
         reader.seek_tail(lines).await?;
     }
     let left = request.limit_bytes.unwrap_or(usize::MAX);
-    let state = State { reader, request, follow, left, partial: false, ended: false };
-    Ok(futures::stream::try_unfold(
-        state,
-        |mut state| async move { Ok(state.next().await?.map(|bytes| (bytes, state))) },
-    ))
+    let state = State {
+        reader,
+        request,
+        follow,
+        left,
+        partial: false,
+        ended: false,
+    };
+    Ok(futures::stream::try_unfold(state, |mut state| async move {
+        Ok(state.next().await?.map(|bytes| (bytes, state)))
+    }))
 }
 
 struct State {
@@ -106,9 +115,14 @@ impl State {
     }
 
     fn append(&mut self, line: &[u8], out: &mut Vec<u8>) {
-        let Some(record) = Record::parse(line) else { return };
+        let Some(record) = Record::parse(line) else {
+            return;
+        };
         let wanted = self.request.since.is_none_or(|since| record.time >= since)
-            && self.request.stderr.is_none_or(|stderr| record.stderr == stderr);
+            && self
+                .request
+                .stderr
+                .is_none_or(|stderr| record.stderr == stderr);
         if wanted {
             record.append(out, self.request.timestamps && !self.partial);
             self.partial = record.partial;
@@ -134,7 +148,12 @@ impl Reader {
     async fn open(path: PathBuf) -> std::io::Result<Self> {
         let file = File::open(&path).await?;
         let inode = file.metadata().await?.ino();
-        Ok(Self { path, file: BufReader::new(file), inode, begun: Vec::new() })
+        Ok(Self {
+            path,
+            file: BufReader::new(file),
+            inode,
+            begun: Vec::new(),
+        })
     }
 
     async fn seek_tail(&mut self, lines: usize) -> std::io::Result<()> {
@@ -146,8 +165,13 @@ impl Reader {
 
     /// The next complete record. `None` at the current end of the file.
     async fn record(&mut self) -> std::io::Result<Option<Vec<u8>>> {
-        let room = RECORD_LEN_MAX.saturating_sub(self.begun.len() as u64).max(1);
-        (&mut self.file).take(room).read_until(b'\n', &mut self.begun).await?;
+        let room = RECORD_LEN_MAX
+            .saturating_sub(self.begun.len() as u64)
+            .max(1);
+        (&mut self.file)
+            .take(room)
+            .read_until(b'\n', &mut self.begun)
+            .await?;
         let whole = self.begun.last() == Some(&b'\n') || self.begun.len() as u64 >= RECORD_LEN_MAX;
         Ok(whole.then(|| std::mem::take(&mut self.begun)))
     }

@@ -27,12 +27,23 @@ impl GonePod {
 
 /// Marks the logs of a deleted pod, then removes the oldest logs beyond the budget in bytes. A
 /// budget of 0 keeps nothing.
-pub(crate) fn keep(log_dir: &Path, labels: &BTreeMap<String, String>, budget_bytes: u64) -> io::Result<()> {
+pub(crate) fn keep(
+    log_dir: &Path,
+    labels: &BTreeMap<String, String>,
+    budget_bytes: u64,
+) -> io::Result<()> {
     if budget_bytes == 0 || !log_dir.exists() {
         return remove_tree(log_dir);
     }
-    fs::write(log_dir.join(MARK), serde_json::to_vec(&GonePod { labels: labels.clone() })?)?;
-    log_dir.parent().map_or(Ok(()), |all| enforce(all, budget_bytes))
+    fs::write(
+        log_dir.join(MARK),
+        serde_json::to_vec(&GonePod {
+            labels: labels.clone(),
+        })?,
+    )?;
+    log_dir
+        .parent()
+        .map_or(Ok(()), |all| enforce(all, budget_bytes))
 }
 
 fn enforce(all: &Path, budget_bytes: u64) -> io::Result<()> {
@@ -58,7 +69,11 @@ fn size_bytes(dir: &Path) -> u64 {
     let mut bytes = 0_u64;
     // Another pod's worker may remove the directory meanwhile.
     let _gone = walk_tree(dir, |entry| {
-        bytes = bytes.saturating_add(if entry.metadata.is_dir() { 0 } else { entry.metadata.len() });
+        bytes = bytes.saturating_add(if entry.metadata.is_dir() {
+            0
+        } else {
+            entry.metadata.len()
+        });
         Ok(())
     });
     bytes
@@ -80,12 +95,22 @@ mod tests {
                 keep(&pod(name), &labels, 2500).unwrap();
                 // Files written in quick succession may have the same mtime.
                 let at = SystemTime::now() - std::time::Duration::from_secs(100 - age as u64);
-                fs::File::options().write(true).open(pod(name).join(MARK)).unwrap().set_modified(at).unwrap();
+                fs::File::options()
+                    .write(true)
+                    .open(pod(name).join(MARK))
+                    .unwrap()
+                    .set_modified(at)
+                    .unwrap();
             }
         }
         keep(&pod("new"), &labels, 2500).unwrap();
         assert!(!pod("old").exists() && pod("middle").exists() && pod("alive").exists());
-        assert_eq!(GonePod::read(&pod("new")), Some(GonePod { labels: labels.clone() }));
+        assert_eq!(
+            GonePod::read(&pod("new")),
+            Some(GonePod {
+                labels: labels.clone()
+            })
+        );
         assert_eq!(GonePod::read(&pod("alive")), None);
         keep(&pod("new"), &labels, 0).unwrap();
         assert!(!pod("new").exists());

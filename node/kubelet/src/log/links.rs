@@ -27,22 +27,42 @@ impl LogLinks {
     /// is logged, and retried at the next call.
     pub(crate) async fn sync(&mut self, options: &Options, key: &PodKey, runtime: &Runtime) {
         // The newest comes last, and wins if truncated names are equal.
-        let started = runtime.containers.iter().rev().filter(|container| container.state != State::Created);
-        let pod_dir = Path::new(LOGS_DIR).join("pods").join(format!("{}_{}_{}", key.namespace, key.name, key.uid));
+        let started = runtime
+            .containers
+            .iter()
+            .rev()
+            .filter(|container| container.state != State::Created);
+        let pod_dir = Path::new(LOGS_DIR)
+            .join("pods")
+            .join(format!("{}_{}_{}", key.namespace, key.name, key.uid));
         let wanted: BTreeMap<String, PathBuf> = started
             .map(|it| {
                 let name = link_name(&key.name, &key.namespace, &it.name, &it.id);
-                (name, pod_dir.join(&it.name).join(format!("{}{SUFFIX}", it.attempt)))
+                (
+                    name,
+                    pod_dir
+                        .join(&it.name)
+                        .join(format!("{}{SUFFIX}", it.attempt)),
+                )
             })
             .collect();
         if wanted == self.0 {
             return;
         }
-        let (dir, current) = (options.log_links_dir(), self.0.clone());
-        let applied = tokio::task::spawn_blocking(move || apply(&dir, &current, &wanted).map(|()| wanted)).await;
+        let dir = options.log_links_dir();
+        let current = self.0.clone();
+        let applied =
+            tokio::task::spawn_blocking(move || apply(&dir, &current, &wanted).map(|()| wanted))
+                .await;
         match applied.unwrap_or_else(|error| Err(error.into())) {
             Ok(wanted) => self.0 = wanted,
-            Err(error) => tracing::warn!(pod = %key, %error, "failed to link container logs; log shippers miss them"),
+            Err(error) => {
+                tracing::warn!(
+                    pod = %key,
+                    %error,
+                    "failed to link container logs; log shippers miss them"
+                )
+            }
         }
     }
 }
@@ -50,14 +70,30 @@ impl LogLinks {
 /// Removes the links of containers that were removed while no kubelet ran.
 pub(super) async fn remove_orphans(context: &Context) -> Result<(), skep_cri::Error> {
     // Listed before the containers, so that no link is newer than that list.
-    let links: Vec<_> = fs::read_dir(context.options.log_links_dir()).into_iter().flatten().flatten().collect();
-    let containers = context.cri.list_containers(v1::ListContainersRequest::default()).await?.containers;
+    let links: Vec<_> = fs::read_dir(context.options.log_links_dir())
+        .into_iter()
+        .flatten()
+        .flatten()
+        .collect();
+    let containers = context
+        .cri
+        .list_containers(v1::ListContainersRequest::default())
+        .await?
+        .containers;
     let name = |it: &v1::Container| {
         let label = |name: &str| it.labels.get(name);
-        Some(link_name(label(LABEL.pod_name)?, label(LABEL.pod_namespace)?, label(LABEL.container)?, &it.id))
+        Some(link_name(
+            label(LABEL.pod_name)?,
+            label(LABEL.pod_namespace)?,
+            label(LABEL.container)?,
+            &it.id,
+        ))
     };
     let names: BTreeSet<String> = containers.iter().filter_map(name).collect();
-    for link in links.iter().filter(|link| link.file_type().is_ok_and(|kind| kind.is_symlink())) {
+    for link in links
+        .iter()
+        .filter(|link| link.file_type().is_ok_and(|kind| kind.is_symlink()))
+    {
         if !names.contains(&*link.file_name().to_string_lossy()) {
             // A pod worker may remove it at the same moment.
             let _gone = fs::remove_file(link.path());
@@ -73,8 +109,15 @@ fn link_name(pod: &str, namespace: &str, container: &str, id: &str) -> String {
 }
 
 /// Leaves correct links untouched, because a shipper would read their logs again.
-fn apply(dir: &Path, current: &BTreeMap<String, PathBuf>, wanted: &BTreeMap<String, PathBuf>) -> io::Result<()> {
-    for (name, target) in current.iter().filter(|(name, _)| !wanted.contains_key(*name)) {
+fn apply(
+    dir: &Path,
+    current: &BTreeMap<String, PathBuf>,
+    wanted: &BTreeMap<String, PathBuf>,
+) -> io::Result<()> {
+    for (name, target) in current
+        .iter()
+        .filter(|(name, _)| !wanted.contains_key(*name))
+    {
         // Another pod may have the same truncated name.
         if fs::read_link(dir.join(name)).is_ok_and(|found| found == *target) {
             fs::remove_file(dir.join(name))?;
@@ -98,22 +141,38 @@ mod tests {
 
     #[test]
     fn names_are_upstreams() {
-        assert_eq!(link_name("web-0", "shop", "main", "0a1b"), "web-0_shop_main-0a1b.log");
-        assert_eq!(link_name(&"p".repeat(253), "shop", "main", "0a1b"), format!("{}.log", "p".repeat(251)));
+        assert_eq!(
+            link_name("web-0", "shop", "main", "0a1b"),
+            "web-0_shop_main-0a1b.log"
+        );
+        assert_eq!(
+            link_name(&"p".repeat(253), "shop", "main", "0a1b"),
+            format!("{}.log", "p".repeat(251))
+        );
     }
 
     #[test]
     fn links_follow_the_containers_and_spare_those_of_other_pods() {
         let dir = tempfile::tempdir().unwrap();
         let links = |all: &[(&str, &str)]| -> BTreeMap<String, PathBuf> {
-            all.iter().map(|&(name, target)| (name.to_owned(), target.into())).collect()
+            all.iter()
+                .map(|&(name, target)| (name.to_owned(), target.into()))
+                .collect()
         };
         let first = links(&[("gone", "/0"), ("restarted", "/0"), ("shared", "/own")]);
         apply(dir.path(), &links(&[]), &first).unwrap();
         apply(dir.path(), &links(&[]), &links(&[("shared", "/other")])).unwrap();
         apply(dir.path(), &first, &links(&[("restarted", "/1")])).unwrap();
         let found = fs::read_dir(dir.path()).unwrap().flatten();
-        let found = found.map(|link| (link.file_name().into_string().unwrap(), fs::read_link(link.path()).unwrap()));
-        assert_eq!(BTreeMap::from_iter(found), links(&[("restarted", "/1"), ("shared", "/other")]));
+        let found = found.map(|link| {
+            (
+                link.file_name().into_string().unwrap(),
+                fs::read_link(link.path()).unwrap(),
+            )
+        });
+        assert_eq!(
+            BTreeMap::from_iter(found),
+            links(&[("restarted", "/1"), ("shared", "/other")])
+        );
     }
 }

@@ -48,12 +48,21 @@ pub(crate) struct Filter {
 
 /// Compiles the pattern of a log query.
 pub(crate) fn pattern(text: &str) -> Result<Regex, skep_regex::Error> {
-    Regex::new(text, Options::new(GREP_COMPILE_STEPS_MAX), &mut Budget::new(GREP_COMPILE_STEPS_MAX))
+    Regex::new(
+        text,
+        Options::new(GREP_COMPILE_STEPS_MAX),
+        &mut Budget::new(GREP_COMPILE_STEPS_MAX),
+    )
 }
 
 /// Sends the lines of all logs below `root`, until the reader is gone. `pods` returns the labels of
 /// the pods that exist. Blocks, and so needs a thread of its own.
-pub(crate) fn send(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, out: &mpsc::Sender<io::Result<Bytes>>) {
+pub(crate) fn send(
+    root: &Path,
+    filter: &Filter,
+    pods: &dyn Fn() -> Labels,
+    out: &mpsc::Sender<io::Result<Bytes>>,
+) {
     let mut sources = BTreeMap::new();
     let mut chunk = Vec::with_capacity(CHUNK * 2);
     loop {
@@ -68,7 +77,11 @@ pub(crate) fn send(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, out:
         }
         while let Some(((_, index), (source, line))) = heads.pop_first() {
             source.write(&line, &mut chunk);
-            if chunk.len() >= CHUNK && out.blocking_send(Ok(std::mem::take(&mut chunk).into())).is_err() {
+            if chunk.len() >= CHUNK
+                && out
+                    .blocking_send(Ok(std::mem::take(&mut chunk).into()))
+                    .is_err()
+            {
                 return;
             }
             if let Some(next) = source.next(filter) {
@@ -79,7 +92,11 @@ pub(crate) fn send(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, out:
             chunk.extend_from_slice(json!({"time": complete_until}).to_string().as_bytes());
             chunk.push(b'\n');
         }
-        if !chunk.is_empty() && out.blocking_send(Ok(std::mem::take(&mut chunk).into())).is_err() {
+        if !chunk.is_empty()
+            && out
+                .blocking_send(Ok(std::mem::take(&mut chunk).into()))
+                .is_err()
+        {
             return;
         }
         if !filter.follow {
@@ -90,21 +107,43 @@ pub(crate) fn send(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, out:
 }
 
 /// Adds new containers that match the filter.
-fn find(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, sources: &mut BTreeMap<PathBuf, Source>) {
+fn find(
+    root: &Path,
+    filter: &Filter,
+    pods: &dyn Fn() -> Labels,
+    sources: &mut BTreeMap<PathBuf, Source>,
+) {
     let mut alive = None;
     for dir in dirs(root) {
-        let Some([namespace, pod, uid]) = dir.file_name().and_then(|name| name.to_str()).and_then(names) else {
+        let Some([namespace, pod, uid]) = dir
+            .file_name()
+            .and_then(|name| name.to_str())
+            .and_then(names)
+        else {
             continue;
         };
-        if filter.namespace.as_ref().is_some_and(|wanted| *wanted != namespace) {
+        if filter
+            .namespace
+            .as_ref()
+            .is_some_and(|wanted| *wanted != namespace)
+        {
             continue;
         }
-        for container in dirs(&dir).into_iter().filter(|container| !sources.contains_key(container)).collect::<Vec<_>>()
+        for container in dirs(&dir)
+            .into_iter()
+            .filter(|container| !sources.contains_key(container))
+            .collect::<Vec<_>>()
         {
             let labels = GonePod::read(&dir).map(|pod| pod.labels);
-            let labels = labels.or_else(|| alive.get_or_insert_with(pods).get(&uid).cloned()).unwrap_or_default();
+            let labels = labels
+                .or_else(|| alive.get_or_insert_with(pods).get(&uid).cloned())
+                .unwrap_or_default();
             if (filter.labels)(&labels) {
-                let name = container.file_name().unwrap_or_default().to_string_lossy().into_owned();
+                let name = container
+                    .file_name()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned();
                 let source = Source::new(container.clone(), [namespace.clone(), pod.clone(), name]);
                 sources.insert(container, source);
             }
@@ -115,7 +154,10 @@ fn find(root: &Path, filter: &Filter, pods: &dyn Fn() -> Labels, sources: &mut B
 
 fn dirs(root: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(root).into_iter().flatten().flatten();
-    entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
+    entries
+        .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()))
+        .map(|entry| entry.path())
+        .collect()
 }
 
 /// Namespace, pod and uid, from the name of the directory.
@@ -147,17 +189,29 @@ struct Source {
 
 impl Source {
     fn new(dir: PathBuf, names: [String; 3]) -> Self {
-        Self { dir, names, file: None, done: HashSet::new(), begun: Vec::new(), partial: None }
+        Self {
+            dir,
+            names,
+            file: None,
+            done: HashSet::new(),
+            begun: Vec::new(),
+            partial: None,
+        }
     }
 
     /// The next wanted line. `None` at the current end of the newest file.
     fn next(&mut self, filter: &Filter) -> Option<Line> {
         loop {
             // A container may end without a line break. For a follower, the rest may yet come.
-            let line = self.line(filter.since).or_else(|| self.partial.take_if(|_| !filter.follow))?;
+            let line = self
+                .line(filter.since)
+                .or_else(|| self.partial.take_if(|_| !filter.follow))?;
             let mut budget = Budget::new((line.text.len() + 1) * GREP_BYTE_STEPS_MAX);
             let wanted = filter.since.is_none_or(|since| line.time >= since)
-                && filter.pattern.as_ref().is_none_or(|pattern| pattern.is_match(&line.text, &mut budget) != Ok(false));
+                && filter
+                    .pattern
+                    .as_ref()
+                    .is_none_or(|pattern| pattern.is_match(&line.text, &mut budget) != Ok(false));
             if wanted {
                 return Some(line);
             }
@@ -167,7 +221,9 @@ impl Source {
     fn line(&mut self, since: Option<Timestamp>) -> Option<Line> {
         loop {
             let record = self.record(since)?;
-            let Some(record) = Record::parse(&record) else { continue };
+            let Some(record) = Record::parse(&record) else {
+                continue;
+            };
             let mut line = self.partial.take().unwrap_or_else(|| Line {
                 time: record.time,
                 stderr: record.stderr,
@@ -186,7 +242,9 @@ impl Source {
             if let Some((file, _)) = &mut self.file {
                 let room = LINE_LEN_MAX.saturating_sub(self.begun.len()).max(1) as u64;
                 // An error counts as end of file: the next round retries.
-                let _ = Read::by_ref(file).take(room).read_until(b'\n', &mut self.begun);
+                let _ = Read::by_ref(file)
+                    .take(room)
+                    .read_until(b'\n', &mut self.begun);
                 if self.begun.last() == Some(&b'\n') || self.begun.len() >= LINE_LEN_MAX {
                     return Some(std::mem::take(&mut self.begun));
                 }
@@ -214,7 +272,9 @@ impl Source {
         let current = self.file.as_ref().map(|(_, inode)| *inode);
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.dir).ok()?.flatten() {
-            let Ok(found) = entry.metadata() else { continue };
+            let Ok(found) = entry.metadata() else {
+                continue;
+            };
             if self.done.contains(&found.ino()) || Some(found.ino()) == current {
                 continue;
             }
@@ -225,7 +285,10 @@ impl Source {
             let name = entry.file_name().to_string_lossy().into_owned();
             files.extend(age(&name).map(|age| (age, entry.path(), found.ino())));
         }
-        files.into_iter().min().map(|(_, path, inode)| (path, inode))
+        files
+            .into_iter()
+            .min()
+            .map(|(_, path, inode)| (path, inode))
     }
 
     fn write(&self, line: &Line, out: &mut Vec<u8>) {
@@ -253,12 +316,14 @@ fn age(name: &str) -> Option<(u32, bool, String)> {
 /// Seeks to shortly before the first record with a given timestamp.
 fn seek(file: &mut File, since: Timestamp) -> io::Result<()> {
     const NEAR: u64 = 64 * 1024;
-    let (mut before, mut after) = (0, file.metadata()?.len());
+    let mut before = 0;
+    let mut after = file.metadata()?.len();
     while after - before > NEAR {
         let middle = before + (after - before) / 2;
         file.seek(SeekFrom::Start(middle))?;
         let mut reader = BufReader::new(&mut *file).take(LINE_LEN_MAX as u64);
-        let (mut rest, mut record) = (Vec::new(), Vec::new());
+        let mut rest = Vec::new();
+        let mut record = Vec::new();
         let skipped = reader.read_until(b'\n', &mut rest)? as u64;
         reader.read_until(b'\n', &mut record)?;
         match Record::parse(&record) {
@@ -278,13 +343,23 @@ mod tests {
     use super::*;
 
     fn filter() -> Filter {
-        Filter { namespace: None, labels: Box::new(|_| true), since: None, pattern: None, follow: false }
+        Filter {
+            namespace: None,
+            labels: Box::new(|_| true),
+            since: None,
+            pattern: None,
+            follow: false,
+        }
     }
 
     fn add(root: &Path, path: &str, seconds: impl IntoIterator<Item = i64>) {
         let path = root.join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        let mut file = File::options().create(true).append(true).open(path).unwrap();
+        let mut file = File::options()
+            .create(true)
+            .append(true)
+            .open(path)
+            .unwrap();
         for second in seconds {
             let time = Timestamp::from_second(second).unwrap();
             writeln!(file, "{time} stdout P line \n{time} stdout F {second}").unwrap();
@@ -294,16 +369,31 @@ mod tests {
     async fn texts(root: &Path, filter: Filter) -> Vec<String> {
         let (out, mut lines) = mpsc::channel(1);
         let root = root.to_owned();
-        let pods = || Labels::from([("u".to_owned(), BTreeMap::from([("app".to_owned(), "a".to_owned())]))]);
+        let pods = || {
+            Labels::from([(
+                "u".to_owned(),
+                BTreeMap::from([("app".to_owned(), "a".to_owned())]),
+            )])
+        };
         let sent = tokio::task::spawn_blocking(move || send(&root, &filter, &pods, &out));
         let mut all = Vec::new();
         while let Some(chunk) = lines.recv().await {
             all.extend_from_slice(&chunk.unwrap());
         }
         sent.await.unwrap();
-        let lines = all.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let lines = all
+            .split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty());
         let values = lines.map(|line| serde_json::from_slice::<Value>(line).unwrap());
-        values.map(|line| format!("{} {}", line["pod"].as_str().unwrap(), line["text"].as_str().unwrap())).collect()
+        values
+            .map(|line| {
+                format!(
+                    "{} {}",
+                    line["pod"].as_str().unwrap(),
+                    line["text"].as_str().unwrap()
+                )
+            })
+            .collect()
     }
 
     #[tokio::test]
@@ -314,12 +404,25 @@ mod tests {
         add(root.path(), "n_a_u/main/1.log", [7]);
         add(root.path(), "m_b_v/main/0.log", [2, 4, 6]);
         let all = texts(root.path(), filter()).await;
-        assert_eq!(all, ["a line 1", "b line 2", "a line 3", "b line 4", "a line 5", "b line 6", "a line 7"]);
+        assert_eq!(
+            all,
+            [
+                "a line 1", "b line 2", "a line 3", "b line 4", "a line 5", "b line 6", "a line 7"
+            ]
+        );
         let since = Some(Timestamp::from_second(4).unwrap());
-        let one = Filter { namespace: Some("n".to_owned()), since, ..filter() };
+        let one = Filter {
+            namespace: Some("n".to_owned()),
+            since,
+            ..filter()
+        };
         assert_eq!(texts(root.path(), one).await, ["a line 5", "a line 7"]);
         let labels = |labels: &BTreeMap<String, String>| labels.contains_key("app");
-        let one = Filter { labels: Box::new(labels), pattern: Some(pattern("[37]$").unwrap()), ..filter() };
+        let one = Filter {
+            labels: Box::new(labels),
+            pattern: Some(pattern("[37]$").unwrap()),
+            ..filter()
+        };
         assert_eq!(texts(root.path(), one).await, ["a line 3", "a line 7"]);
     }
 
@@ -327,7 +430,11 @@ mod tests {
     async fn the_last_line_needs_no_line_break() {
         let root = tempfile::tempdir().unwrap();
         add(root.path(), "n_a_u/main/0.log", []);
-        fs::write(root.path().join("n_a_u/main/0.log"), "1970-01-01T00:00:01Z stdout P fatal\n").unwrap();
+        fs::write(
+            root.path().join("n_a_u/main/0.log"),
+            "1970-01-01T00:00:01Z stdout P fatal\n",
+        )
+        .unwrap();
         assert_eq!(texts(root.path(), filter()).await, ["a fatal"]);
     }
 
@@ -336,7 +443,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         add(root.path(), "n_a_u/main/0.log", 0..10_000);
         let since = Some(Timestamp::from_second(9_998).unwrap());
-        assert_eq!(texts(root.path(), Filter { since, ..filter() }).await, ["a line 9998", "a line 9999"]);
+        assert_eq!(
+            texts(root.path(), Filter { since, ..filter() }).await,
+            ["a line 9998", "a line 9999"]
+        );
     }
 
     #[tokio::test]
@@ -346,12 +456,25 @@ mod tests {
         let (out, mut lines) = mpsc::channel(1);
         let dir = root.path().to_owned();
         let sent = tokio::task::spawn_blocking(move || {
-            send(&dir, &Filter { follow: true, ..filter() }, &Labels::new, &out);
+            send(
+                &dir,
+                &Filter {
+                    follow: true,
+                    ..filter()
+                },
+                &Labels::new,
+                &out,
+            );
         });
         let mut until = async |text: &str| {
-            let found =
-                async { while !String::from_utf8_lossy(&lines.recv().await.unwrap().unwrap()).contains(text) {} };
-            tokio::time::timeout(Duration::from_secs(10), found).await.unwrap();
+            let found = async {
+                while !String::from_utf8_lossy(&lines.recv().await.unwrap().unwrap()).contains(text)
+                {
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(10), found)
+                .await
+                .unwrap();
         };
         until("line 1").await;
         add(root.path(), "n_a_u/main/0.log", [2]);

@@ -26,7 +26,13 @@ impl<'a> Record<'a> {
         let tags = parts.next()?;
         let text = parts.next().unwrap_or_default();
         let partial = tags.split(|byte| *byte == b':').next() == Some(b"P");
-        Some(Self { time: time_text.parse().ok()?, time_text, stderr, partial, text })
+        Some(Self {
+            time: time_text.parse().ok()?,
+            time_text,
+            stderr,
+            partial,
+            text,
+        })
     }
 
     /// Appends the record's text to `out`, as users see it.
@@ -59,8 +65,12 @@ mod tests {
             Record::parse(line).unwrap().append(&mut out, false);
         }
         assert_eq!(out, b"one two\n\n");
-        for line in [&b""[..], b"x stdout F a\n", b"2026-01-02T03:04:05Z nope F a\n", b"2026-01-02T03:04:05Z stdout\n"]
-        {
+        for line in [
+            &b""[..],
+            b"x stdout F a\n",
+            b"2026-01-02T03:04:05Z nope F a\n",
+            b"2026-01-02T03:04:05Z stdout\n",
+        ] {
             assert_eq!(Record::parse(line), None);
         }
     }

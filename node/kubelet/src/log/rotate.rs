@@ -33,7 +33,10 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
         let dirs: Vec<PathBuf> = pods.pods().iter().map(|pod| dir(pod)).collect();
         let bytes_max = context.options.eviction.log_bytes_max;
         // Looking at the files costs less than a list from the runtime.
-        let is_due = tokio::task::spawn_blocking(move || dirs.iter().any(|dir| has_large_log(dir, bytes_max))).await;
+        let is_due = tokio::task::spawn_blocking(move || {
+            dirs.iter().any(|dir| has_large_log(dir, bytes_max))
+        })
+        .await;
         if is_due.unwrap_or(true)
             && let Err(error) = rotate_all(&context).await
         {
@@ -45,20 +48,40 @@ pub(crate) async fn run(context: SharedContext, pods: PodWorkers, stop: Cancella
 fn has_large_log(pod_dir: &Path, bytes_max: u64) -> bool {
     let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
     let logs = entries(pod_dir).flat_map(|container| entries(&container.path()));
-    logs.filter(|log| log.path().extension().is_some_and(|extension| extension == "log"))
-        .any(|log| log.metadata().is_ok_and(|meta| meta.len() > bytes_max))
+    logs.filter(|log| {
+        log.path()
+            .extension()
+            .is_some_and(|extension| extension == "log")
+    })
+    .any(|log| log.metadata().is_ok_and(|meta| meta.len() > bytes_max))
 }
 
 async fn rotate_all(context: &SharedContext) -> Result<(), skep_cri::Error> {
-    let state = Some(v1::ContainerStateValue { state: v1::ContainerState::ContainerRunning as i32 });
-    let filter = Some(v1::ContainerFilter { state, ..v1::ContainerFilter::default() });
-    let running = context.cri.list_containers(v1::ListContainersRequest { filter }).await?.containers;
+    let state = Some(v1::ContainerStateValue {
+        state: v1::ContainerState::ContainerRunning as i32,
+    });
+    let filter = Some(v1::ContainerFilter {
+        state,
+        ..v1::ContainerFilter::default()
+    });
+    let running = context
+        .cri
+        .list_containers(v1::ListContainersRequest { filter })
+        .await?
+        .containers;
     for container in running {
-        let Some(path) = log_path(context, &container) else { continue };
-        if tokio::fs::metadata(&path).await.is_ok_and(|meta| meta.len() > context.options.eviction.log_bytes_max) {
+        let Some(path) = log_path(context, &container) else {
+            continue;
+        };
+        if tokio::fs::metadata(&path)
+            .await
+            .is_ok_and(|meta| meta.len() > context.options.eviction.log_bytes_max)
+        {
             // One container must not keep the logs of the others from being rotated.
             let rotated = rotate(context, &container.id, &path).await;
-            rotated.unwrap_or_else(|error| tracing::debug!(%error, container = container.id, "failed to rotate log"));
+            rotated.unwrap_or_else(
+                |error| tracing::debug!(%error, container = container.id, "failed to rotate log"),
+            );
         }
     }
     Ok(())
@@ -68,19 +91,30 @@ async fn rotate_all(context: &SharedContext) -> Result<(), skep_cri::Error> {
 fn log_path(context: &SharedContext, container: &v1::Container) -> Option<PathBuf> {
     let label = |name: &str| container.labels.get(name);
     let names = crate::config::LABEL;
-    let dir = context.options.log_dir(label(names.pod_namespace)?, label(names.pod_name)?, label(names.pod_uid)?);
+    let dir = context.options.log_dir(
+        label(names.pod_namespace)?,
+        label(names.pod_name)?,
+        label(names.pod_uid)?,
+    );
     let attempt = container.metadata.as_ref()?.attempt;
-    Some(dir.join(label(names.container)?).join(format!("{attempt}.log")))
+    Some(
+        dir.join(label(names.container)?)
+            .join(format!("{attempt}.log")),
+    )
 }
 
 async fn rotate(context: &SharedContext, id: &str, path: &Path) -> Result<(), skep_cri::Error> {
-    let stamp = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S%.3f").to_string();
+    let stamp = jiff::Timestamp::now()
+        .strftime("%Y%m%d-%H%M%S%.3f")
+        .to_string();
     let rotated = PathBuf::from(format!("{}.{stamp}", path.display()));
     if let Err(error) = tokio::fs::rename(path, &rotated).await {
         tracing::debug!(%error, ?path, "failed to rotate log");
         return Ok(());
     }
-    let request = v1::ReopenContainerLogRequest { container_id: id.to_owned() };
+    let request = v1::ReopenContainerLogRequest {
+        container_id: id.to_owned(),
+    };
     if let Err(error) = context.cri.reopen_container_log(request).await {
         // The runtime still writes to the renamed file.
         let _ = tokio::fs::rename(&rotated, path).await;
@@ -91,12 +125,23 @@ async fn rotate(context: &SharedContext, id: &str, path: &Path) -> Result<(), sk
 }
 
 async fn remove_oldest(path: &Path, files_max: u32) {
-    let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else { return };
+    let (Some(dir), Some(name)) = (
+        path.parent(),
+        path.file_name().and_then(|name| name.to_str()),
+    ) else {
+        return;
+    };
     let mut rotated = Vec::new();
-    let Ok(mut entries) = tokio::fs::read_dir(dir).await else { return };
+    let Ok(mut entries) = tokio::fs::read_dir(dir).await else {
+        return;
+    };
     while let Ok(Some(entry)) = entries.next_entry().await {
         let file = entry.file_name();
-        if file.to_str().and_then(|file| file.strip_prefix(name)).is_some_and(|rest| rest.starts_with('.')) {
+        if file
+            .to_str()
+            .and_then(|file| file.strip_prefix(name))
+            .is_some_and(|rest| rest.starts_with('.'))
+        {
             rotated.push(entry.path());
         }
     }

@@ -18,7 +18,11 @@ const RETRY_MIN: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(7);
 
 /// Renews the Lease until `stop`. The Node with `node_uid` owns it.
-pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String>, stop: CancellationToken) {
+pub(crate) async fn run(
+    context: SharedContext,
+    node_uid: watch::Receiver<String>,
+    stop: CancellationToken,
+) {
     let api = Api::<Lease>::namespaced(context.client.clone(), NAMESPACE);
     let mut current: Option<Lease> = None;
     let mut retry = RETRY_MIN;
@@ -51,11 +55,20 @@ pub(crate) async fn run(context: SharedContext, node_uid: watch::Receiver<String
 /// # Errors
 /// The request fails, or the node has no Lease.
 pub async fn touch_lease(client: &kube::Client, node: &str) -> Result<(), kube::Error> {
-    let patch = Patch::Merge(serde_json::json!({"spec": {"renewTime": MicroTime(Timestamp::now())}}));
-    Api::<Lease>::namespaced(client.clone(), NAMESPACE).patch(node, &PatchParams::default(), &patch).await.map(drop)
+    let patch =
+        Patch::Merge(serde_json::json!({"spec": {"renewTime": MicroTime(Timestamp::now())}}));
+    Api::<Lease>::namespaced(client.clone(), NAMESPACE)
+        .patch(node, &PatchParams::default(), &patch)
+        .await
+        .map(drop)
 }
 
-async fn renew(api: &Api<Lease>, node: &str, node_uid: &str, current: Option<Lease>) -> Result<Lease, kube::Error> {
+async fn renew(
+    api: &Api<Lease>,
+    node: &str,
+    node_uid: &str,
+    current: Option<Lease>,
+) -> Result<Lease, kube::Error> {
     let current = match current {
         Some(lease) => Some(lease),
         None => api.get_opt(node).await?,

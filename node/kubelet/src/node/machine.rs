@@ -42,7 +42,10 @@ pub(crate) struct MachineUsage {
 }
 
 fn line(path: &str) -> String {
-    fs::read_to_string(path).unwrap_or_default().trim().to_owned()
+    fs::read_to_string(path)
+        .unwrap_or_default()
+        .trim()
+        .to_owned()
 }
 
 impl MachineInfo {
@@ -51,18 +54,27 @@ impl MachineInfo {
         let machine_id = line("/etc/machine-id");
         let system_uuid = line("/sys/class/dmi/id/product_uuid");
         let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
-        let pretty = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+        let pretty = release
+            .lines()
+            .find_map(|line| line.strip_prefix("PRETTY_NAME="));
         Self {
             cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
             memory_bytes: meminfo("MemTotal:").unwrap_or(0),
             swap_bytes: meminfo("SwapTotal:").unwrap_or(0),
             storage_bytes: statvfs(root_dir).map_or(0, |stat| stat.blocks() * stat.fragment_size()),
             huge_pages: huge_pages(),
-            system_uuid: if system_uuid.is_empty() { machine_id.clone() } else { system_uuid },
+            system_uuid: if system_uuid.is_empty() {
+                machine_id.clone()
+            } else {
+                system_uuid
+            },
             machine_id,
             boot_id: line("/proc/sys/kernel/random/boot_id"),
             kernel: line("/proc/sys/kernel/osrelease"),
-            os_image: pretty.map_or_else(|| "Linux".to_owned(), |name| name.trim_matches('"').to_owned()),
+            os_image: pretty.map_or_else(
+                || "Linux".to_owned(),
+                |name| name.trim_matches('"').to_owned(),
+            ),
             arch: match std::env::consts::ARCH {
                 "x86_64" => "amd64",
                 "aarch64" => "arm64",
@@ -74,16 +86,33 @@ impl MachineInfo {
     /// The properties that resource settings depend on.
     pub(crate) fn host(&self, memory: MemoryPolicy) -> Host {
         let huge_page_sizes = self.huge_pages.keys().sum();
-        Host { memory_bytes: self.memory_bytes, oom_score_adj_min: oom_score_adj_min(), huge_page_sizes, memory }
+        Host {
+            memory_bytes: self.memory_bytes,
+            oom_score_adj_min: oom_score_adj_min(),
+            huge_page_sizes,
+            memory,
+        }
     }
 }
 
 fn huge_pages() -> BTreeMap<u64, u64> {
-    let sizes = fs::read_dir("/sys/kernel/mm/hugepages").into_iter().flatten().flatten().filter_map(|entry| {
-        let kib: u64 = entry.file_name().to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
-        let pages: u64 = line(entry.path().join("nr_hugepages").to_str()?).parse().ok()?;
-        Some((kib << 10, pages * (kib << 10)))
-    });
+    let sizes = fs::read_dir("/sys/kernel/mm/hugepages")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|entry| {
+            let kib: u64 = entry
+                .file_name()
+                .to_str()?
+                .strip_prefix("hugepages-")?
+                .strip_suffix("kB")?
+                .parse()
+                .ok()?;
+            let pages: u64 = line(entry.path().join("nr_hugepages").to_str()?)
+                .parse()
+                .ok()?;
+            Some((kib << 10, pages * (kib << 10)))
+        });
     sizes.collect()
 }
 
@@ -92,12 +121,21 @@ pub(crate) fn machine_usage() -> MachineUsage {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let values = |key: &str| -> Vec<u64> {
         let line = stat.lines().find_map(|line| line.strip_prefix(key));
-        line.into_iter().flat_map(str::split_whitespace).filter_map(|value| value.parse().ok()).collect()
+        line.into_iter()
+            .flat_map(str::split_whitespace)
+            .filter_map(|value| value.parse().ok())
+            .collect()
     };
-    let memory = |key: &str| meminfo(key).and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(0);
+    let memory = |key: &str| {
+        meminfo(key)
+            .and_then(|bytes| u64::try_from(bytes).ok())
+            .unwrap_or(0)
+    };
     let memory_bytes = memory("MemTotal:");
     let used_bytes = memory_bytes.saturating_sub(memory("MemFree:"));
-    let started = values("btime ").first().and_then(|at| i64::try_from(*at).ok());
+    let started = values("btime ")
+        .first()
+        .and_then(|at| i64::try_from(*at).ok());
     MachineUsage {
         cpu_ns: busy_ticks(&values("cpu ")) * TICK_NS,
         used_bytes,
@@ -110,7 +148,13 @@ pub(crate) fn machine_usage() -> MachineUsage {
 /// The columns of `/proc/stat` are user, nice, system, idle, iowait, irq, softirq, steal, and two
 /// guest times that user and nice already include.
 fn busy_ticks(times: &[u64]) -> u64 {
-    times.iter().take(8).enumerate().filter(|(index, _)| !matches!(index, 3 | 4)).map(|(_, ticks)| ticks).sum()
+    times
+        .iter()
+        .take(8)
+        .enumerate()
+        .filter(|(index, _)| !matches!(index, 3 | 4))
+        .map(|(_, ticks)| ticks)
+        .sum()
 }
 
 /// The lowest `oom_score_adj` that this process may set. Without `CAP_SYS_RESOURCE`, it is the
@@ -119,12 +163,19 @@ fn oom_score_adj_min() -> i64 {
     if skep_cri::has_sys_resource() {
         return -1000;
     }
-    line("/proc/self/oom_score_adj").parse::<i64>().unwrap_or(0).max(0)
+    line("/proc/self/oom_score_adj")
+        .parse::<i64>()
+        .unwrap_or(0)
+        .max(0)
 }
 
 /// A line of `/proc/meminfo`, in bytes.
 pub(crate) fn meminfo(key: &str) -> Option<i64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(key))?;
-    line.split_whitespace().next()?.parse::<i64>().ok().map(|kib| kib * 1024)
+    line.split_whitespace()
+        .next()?
+        .parse::<i64>()
+        .ok()
+        .map(|kib| kib * 1024)
 }

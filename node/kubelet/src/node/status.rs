@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures,
-    NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo,
+    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
+    NodeFeatures, NodeRuntimeHandler, NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -61,33 +61,72 @@ pub(crate) fn unreserved(options: &Options, machine: &MachineInfo) -> Requests {
     let less = |all: i64, reserved: u64| all.saturating_sub_unsigned(reserved).max(0);
     Requests {
         cpu: less(capacity(machine).cpu, reserved.cpu_millis),
-        memory: less(machine.memory_bytes, reserved.memory_bytes.saturating_add(machine.huge_pages.values().sum())),
+        memory: less(
+            machine.memory_bytes,
+            reserved
+                .memory_bytes
+                .saturating_add(machine.huge_pages.values().sum()),
+        ),
     }
 }
 
 fn capacity(machine: &MachineInfo) -> Requests {
-    Requests { cpu: i64::try_from(machine.cpus).unwrap_or(1) * 1000, memory: machine.memory_bytes }
+    Requests {
+        cpu: i64::try_from(machine.cpus).unwrap_or(1) * 1000,
+        memory: machine.memory_bytes,
+    }
 }
 
 /// The Node's `allocatable` resources. Pods are evicted before they use all that is not reserved.
 pub(crate) fn allocatable(options: &Options, machine: &MachineInfo) -> BTreeMap<String, Quantity> {
-    let (Requests { cpu, memory }, eviction) = (unreserved(options, machine), &options.eviction);
-    let memory =
-        memory.saturating_sub_unsigned(eviction.margin(Signal::MemoryAvailable, machine.memory_bytes.cast_unsigned()));
-    let storage = machine.storage_bytes.saturating_sub(eviction.margin(Signal::DiskAvailable, machine.storage_bytes));
+    let Requests { cpu, memory } = unreserved(options, machine);
+    let eviction = &options.eviction;
+    let memory = memory.saturating_sub_unsigned(eviction.margin(
+        Signal::MemoryAvailable,
+        machine.memory_bytes.cast_unsigned(),
+    ));
+    let storage = machine
+        .storage_bytes
+        .saturating_sub(eviction.margin(Signal::DiskAvailable, machine.storage_bytes));
     let storage = storage.saturating_sub(options.resources.reserved.storage_bytes);
-    resources(options, machine, Requests { cpu, memory: memory.max(0) }, storage)
+    resources(
+        options,
+        machine,
+        Requests {
+            cpu,
+            memory: memory.max(0),
+        },
+        storage,
+    )
 }
 
-fn resources(options: &Options, machine: &MachineInfo, has: Requests, storage: u64) -> BTreeMap<String, Quantity> {
+fn resources(
+    options: &Options,
+    machine: &MachineInfo,
+    has: Requests,
+    storage: u64,
+) -> BTreeMap<String, Quantity> {
     let usual = [
-        ("cpu", if has.cpu % 1000 == 0 { (has.cpu / 1000).to_string() } else { format!("{}m", has.cpu) }),
+        (
+            "cpu",
+            if has.cpu % 1000 == 0 {
+                (has.cpu / 1000).to_string()
+            } else {
+                format!("{}m", has.cpu)
+            },
+        ),
         ("memory", format!("{}Ki", has.memory / 1024)),
         ("ephemeral-storage", format!("{}Ki", storage / 1024)),
         ("pods", options.pods_max.to_string()),
     ];
-    let pages = machine.huge_pages.iter().map(|(size, all)| (format!("{HUGE_PAGES}{}", binary(*size)), binary(*all)));
-    let all = usual.into_iter().map(|(name, value)| (name.to_owned(), value)).chain(pages);
+    let pages = machine
+        .huge_pages
+        .iter()
+        .map(|(size, all)| (format!("{HUGE_PAGES}{}", binary(*size)), binary(*all)));
+    let all = usual
+        .into_iter()
+        .map(|(name, value)| (name.to_owned(), value))
+        .chain(pages);
     all.map(|(name, value)| (name, Quantity(value))).collect()
 }
 
@@ -110,7 +149,8 @@ impl StatusReporter {
     /// The Node was deleted, and its pod CIDR now belongs to another node.
     pub(crate) async fn run(&mut self, stop: CancellationToken) -> Result<(), PodCidrTaken> {
         let mut written = Timestamp::UNIX_EPOCH;
-        let (mut sent, mut was_ready) = (None, false);
+        let mut sent = None;
+        let mut was_ready = false;
         let context = self.context.clone();
         let shutdown = &context.options.shutdown.begin;
         loop {
@@ -151,7 +191,8 @@ impl StatusReporter {
     /// Whether another client has changed the status that this node last wrote.
     fn is_overwritten(&mut self) -> bool {
         let seen = self.seen.borrow_and_update();
-        let is_other = seen.has_changed() && seen.as_ref().map(own_part) != self.node.status.as_ref().map(own_part);
+        let is_other = seen.has_changed()
+            && seen.as_ref().map(own_part) != self.node.status.as_ref().map(own_part);
         if is_other {
             self.node.status.clone_from(&seen);
         }
@@ -165,7 +206,10 @@ impl StatusReporter {
         let uid = self.node.metadata.uid.clone().unwrap_or_default();
         let is_new = *self.uid.borrow() != uid;
         if is_new {
-            tracing::info!(node = options.node_name, "Node object was deleted; registered it again");
+            tracing::info!(
+                node = options.node_name,
+                "Node object was deleted; registered it again"
+            );
             self.uid.send_replace(uid);
         }
         Ok(is_new)
@@ -175,33 +219,44 @@ impl StatusReporter {
         if before != now {
             let name = &self.context.options.node_name;
             let reason = if now { "NodeReady" } else { "NodeNotReady" };
-            self.context.recorder.node(name, reason, format!("Node {name} status is now: {reason}"));
+            self.context.recorder.node(
+                name,
+                reason,
+                format!("Node {name} status is now: {reason}"),
+            );
             tracing::info!(node = name, ready = now, "node readiness changed");
         }
     }
 
     async fn observe(&self) -> RuntimeHealth {
         let cri = &self.context.cri;
-        let mut health = RuntimeHealth { reason: "KubeletNotReady".to_owned(), ..RuntimeHealth::default() };
+        let mut health = RuntimeHealth {
+            reason: "KubeletNotReady".to_owned(),
+            ..RuntimeHealth::default()
+        };
         match cri.status(v1::StatusRequest::default()).await {
             Ok(answer) => {
                 health.handlers = answer.runtime_handlers.into_iter().map(handler).collect();
                 health.handlers.sort_by(|a, b| a.name.cmp(&b.name));
-                health.features = answer
-                    .features
-                    .map(|it| NodeFeatures { supplemental_groups_policy: Some(it.supplemental_groups_policy) });
+                health.features = answer.features.map(|it| NodeFeatures {
+                    supplemental_groups_policy: Some(it.supplemental_groups_policy),
+                });
                 let conditions = answer.status.unwrap_or_default().conditions;
                 let bad: Vec<String> = conditions
                     .iter()
                     .filter(|condition| !condition.status)
                     .map(|condition| {
-                        let (reason, message) = (&condition.reason, &condition.message);
+                        let reason = &condition.reason;
+                        let message = &condition.message;
                         let what = if condition.r#type == "NetworkReady" {
                             "container runtime network not ready"
                         } else {
                             "container runtime not ready"
                         };
-                        format!("{what}: {}=false reason:{reason} message:{message}", condition.r#type)
+                        format!(
+                            "{what}: {}=false reason:{reason} message:{message}",
+                            condition.r#type
+                        )
                     })
                     .collect();
                 health.ready = bad.is_empty() && !conditions.is_empty();
@@ -216,8 +271,17 @@ impl StatusReporter {
             health.reason = "KubeletReady".to_owned();
             health.message = "kubelet is posting ready status".to_owned();
         }
-        if let Ok(version) = cri.version(v1::VersionRequest { version: "v1".to_owned() }).await {
-            health.version = format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v'));
+        if let Ok(version) = cri
+            .version(v1::VersionRequest {
+                version: "v1".to_owned(),
+            })
+            .await
+        {
+            health.version = format!(
+                "{}://{}",
+                version.runtime_name,
+                version.runtime_version.trim_start_matches('v')
+            );
         }
         if let Ok(listed) = cri.list_images(v1::ListImagesRequest::default()).await {
             let mut images: Vec<_> = listed.images.into_iter().map(image).collect();
@@ -232,10 +296,17 @@ impl StatusReporter {
         let options = &self.context.options;
         let machine = &self.machine;
         let pressures = &self.context.pressures;
-        let current = self.node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+        let current = self
+            .node
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.clone())
+            .unwrap_or_default();
         let condition = |type_: &str, status: bool, reason: &str, message: &str| {
             let status = if status { "True" } else { "False" };
-            let before = current.iter().find(|condition| condition.type_ == type_ && condition.status == status);
+            let before = current
+                .iter()
+                .find(|condition| condition.type_ == type_ && condition.status == status);
             NodeCondition {
                 type_: type_.to_owned(),
                 status: status.to_owned(),
@@ -249,26 +320,54 @@ impl StatusReporter {
         };
         let pressed = |type_: &str, low: bool, what: [&str; 2], text: [&str; 2]| {
             let index = usize::from(low);
-            condition(type_, low, what[index], &format!("kubelet has {}", text[index]))
+            condition(
+                type_,
+                low,
+                what[index],
+                &format!("kubelet has {}", text[index]),
+            )
         };
         let [all, healthy] = self.context.devices.plugins.amounts();
-        let advertised = extended(self.node.status.as_ref().and_then(|it| it.capacity.as_ref()));
+        let advertised = extended(
+            self.node
+                .status
+                .as_ref()
+                .and_then(|it| it.capacity.as_ref()),
+        );
         let capacity = resources(options, machine, capacity(machine), machine.storage_bytes);
-        let network =
-            options.network.as_ref().filter(|stream| stream.is_supported()).map(|_| skep_netstream::NODE_FEATURE);
+        let network = options
+            .network
+            .as_ref()
+            .filter(|stream| stream.is_supported())
+            .map(|_| skep_netstream::NODE_FEATURE);
         NodeStatus {
-            declared_features: Some(FEATURES.into_iter().chain(network).map(str::to_owned).collect()),
+            declared_features: Some(
+                FEATURES
+                    .into_iter()
+                    .chain(network)
+                    .map(str::to_owned)
+                    .collect(),
+            ),
             runtime_handlers: Some(health.handlers.clone()).filter(|handlers| !handlers.is_empty()),
             features: health.features.clone(),
             addresses: options.cloud.is_none().then(|| addresses(options)),
             capacity: Some(capacity.into_iter().chain(all).collect()),
-            allocatable: Some(allocatable(options, machine).into_iter().chain(advertised).chain(healthy).collect()),
+            allocatable: Some(
+                allocatable(options, machine)
+                    .into_iter()
+                    .chain(advertised)
+                    .chain(healthy)
+                    .collect(),
+            ),
             conditions: Some(vec![
                 pressed(
                     "MemoryPressure",
                     pressures.has(Resource::Memory),
                     ["KubeletHasSufficientMemory", "KubeletHasInsufficientMemory"],
-                    ["sufficient memory available", "insufficient memory available"],
+                    [
+                        "sufficient memory available",
+                        "insufficient memory available",
+                    ],
                 ),
                 pressed(
                     "DiskPressure",
@@ -301,7 +400,8 @@ impl StatusReporter {
                 architecture: machine.arch.to_owned(),
                 ..NodeSystemInfo::default()
             }),
-            volumes_in_use: Some(volumes_in_use(&options.root_dir)).filter(|volumes| !volumes.is_empty()),
+            volumes_in_use: Some(volumes_in_use(&options.root_dir))
+                .filter(|volumes| !volumes.is_empty()),
             ..NodeStatus::default()
         }
     }
@@ -312,17 +412,34 @@ impl StatusReporter {
         if status.volumes_in_use.is_none() {
             patch["status"]["volumesInUse"] = serde_json::Value::Null;
         }
-        for (name, _) in extended(self.node.status.as_ref().and_then(|it| it.allocatable.as_ref())) {
-            if status.allocatable.as_ref().is_some_and(|offered| !offered.contains_key(&name)) {
+        for (name, _) in extended(
+            self.node
+                .status
+                .as_ref()
+                .and_then(|it| it.allocatable.as_ref()),
+        ) {
+            if status
+                .allocatable
+                .as_ref()
+                .is_some_and(|offered| !offered.contains_key(&name))
+            {
                 patch["status"]["allocatable"][name] = serde_json::Value::Null;
             }
         }
         // Addresses merge by type, but a dual-stack node has two of one type.
-        if let Some(addresses) = patch.pointer_mut("/status/addresses").and_then(|list| list.as_array_mut()) {
+        if let Some(addresses) = patch
+            .pointer_mut("/status/addresses")
+            .and_then(|list| list.as_array_mut())
+        {
             addresses.push(json!({"$patch": "replace"}));
         }
         let patch = Patch::Strategic(patch);
-        api.patch_status(&self.context.options.node_name, &PatchParams::default(), &patch).await
+        api.patch_status(
+            &self.context.options.node_name,
+            &PatchParams::default(),
+            &patch,
+        )
+        .await
     }
 }
 
@@ -337,11 +454,15 @@ fn extended(all: Option<&BTreeMap<String, Quantity>>) -> BTreeMap<String, Quanti
 pub(crate) fn addresses(options: &Options) -> Vec<NodeAddress> {
     let own = options.node_ips();
     let own = own.iter().map(|ip| address("InternalIP", ip.to_string()));
-    own.chain([address("Hostname", options.node_name.clone())]).collect()
+    own.chain([address("Hostname", options.node_name.clone())])
+        .collect()
 }
 
 fn address(type_: &str, address: String) -> NodeAddress {
-    NodeAddress { type_: type_.to_owned(), address }
+    NodeAddress {
+        type_: type_.to_owned(),
+        address,
+    }
 }
 
 fn handler(handler: v1::RuntimeHandler) -> NodeRuntimeHandler {
@@ -349,12 +470,21 @@ fn handler(handler: v1::RuntimeHandler) -> NodeRuntimeHandler {
         recursive_read_only_mounts: Some(it.recursive_read_only_mounts),
         user_namespaces: Some(it.user_namespaces),
     });
-    NodeRuntimeHandler { name: Some(handler.name), features }
+    NodeRuntimeHandler {
+        name: Some(handler.name),
+        features,
+    }
 }
 
 fn image(image: v1::Image) -> ContainerImage {
     ContainerImage {
-        names: Some(image.repo_digests.into_iter().chain(image.repo_tags).collect()),
+        names: Some(
+            image
+                .repo_digests
+                .into_iter()
+                .chain(image.repo_tags)
+                .collect(),
+        ),
         size_bytes: i64::try_from(image.size).ok(),
     }
 }
@@ -365,9 +495,16 @@ fn own_part(status: &NodeStatus) -> NodeStatus {
     conditions.retain(|condition| OWNED.contains(&condition.type_.as_str()));
     conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
     for condition in &mut conditions {
-        (condition.last_heartbeat_time, condition.last_transition_time) = (None, None);
+        (
+            condition.last_heartbeat_time,
+            condition.last_transition_time,
+        ) = (None, None);
     }
-    NodeStatus { conditions: Some(conditions), volumes_attached: None, ..status.clone() }
+    NodeStatus {
+        conditions: Some(conditions),
+        volumes_attached: None,
+        ..status.clone()
+    }
 }
 
 const OWNED: [&str; 4] = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];

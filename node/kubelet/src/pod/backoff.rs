@@ -31,9 +31,15 @@ impl Entry {
 
 impl Backoffs {
     /// The current delay and its end, if `now` is within the delay that began at `event`.
-    pub(crate) fn waiting(&self, key: &str, event: Timestamp, now: Timestamp) -> Option<(Duration, Timestamp)> {
+    pub(crate) fn waiting(
+        &self,
+        key: &str,
+        event: Timestamp,
+        now: Timestamp,
+    ) -> Option<(Duration, Timestamp)> {
         let entry = self.0.get(key)?;
-        (!entry.expired(event) && is_within(event, entry.delay, now)).then_some((entry.delay, event.plus(entry.delay)))
+        (!entry.expired(event) && is_within(event, entry.delay, now))
+            .then_some((entry.delay, event.plus(entry.delay)))
     }
 
     /// Records another attempt at `now` after `event`, and returns the delay after the next
@@ -43,7 +49,13 @@ impl Backoffs {
             Some(entry) if !entry.expired(event) => entry.delay.saturating_mul(2).min(MAX),
             _ => INITIAL,
         };
-        self.0.insert(key.to_owned(), Entry { delay, updated: now });
+        self.0.insert(
+            key.to_owned(),
+            Entry {
+                delay,
+                updated: now,
+            },
+        );
         delay
     }
 
@@ -69,14 +81,20 @@ mod tests {
     #[test]
     fn doubles_to_the_ceiling_and_starts_over() {
         let mut backoffs = Backoffs::default();
-        assert!(backoffs.waiting("a", at(0), at(0)).is_none(), "the first crash restarts at once");
+        assert!(
+            backoffs.waiting("a", at(0), at(0)).is_none(),
+            "the first crash restarts at once"
+        );
         let mut now = 0;
         let mut seen = Vec::new();
         for _ in 0..7 {
             let delay = backoffs.step("a", at(now), at(now)).as_secs().cast_signed();
             seen.push(delay);
             let (current, end) = backoffs.waiting("a", at(now + 1), at(now + 2)).unwrap();
-            assert_eq!((current.as_secs().cast_signed(), end), (delay, at(now + 1 + delay)));
+            assert_eq!(
+                (current.as_secs().cast_signed(), end),
+                (delay, at(now + 1 + delay))
+            );
             now += 1 + delay;
         }
         assert_eq!(seen, [10, 20, 40, 80, 160, 300, 300]);

@@ -21,7 +21,11 @@ pub(crate) fn ensure(
     // systemd starts a slice a little later, and only in the hierarchies that it manages.
     cgroups.ensure(cgroup).map_err(crate::chain)?;
     write(cgroups, cgroup, |is_unified| {
-        let mut files = if is_unified { files_v2(limits) } else { files_v1(limits) };
+        let mut files = if is_unified {
+            files_v2(limits)
+        } else {
+            files_v1(limits)
+        };
         files.extend(pids_max.map(|most| ("pids.max", most.to_string())));
         files
     })
@@ -33,7 +37,11 @@ pub(crate) fn of_container(pod: &str, id: &str) -> String {
 }
 
 /// Writes the files that `files` names for a hierarchy of version 2, or of version 1.
-fn write(cgroups: &Cgroups, cgroup: &str, files: impl Fn(bool) -> Vec<(&'static str, String)>) -> Result<(), String> {
+fn write(
+    cgroups: &Cgroups,
+    cgroup: &str,
+    files: impl Fn(bool) -> Vec<(&'static str, String)>,
+) -> Result<(), String> {
     for hierarchy in cgroups.hierarchies() {
         for (name, value) in files(hierarchy.unified) {
             let path = hierarchy.dir(cgroup).join(name);
@@ -41,7 +49,10 @@ fn write(cgroups: &Cgroups, cgroup: &str, files: impl Fn(bool) -> Vec<(&'static 
             if path.exists()
                 && let Err(error) = fs::write(&path, &value)
             {
-                return Err(format!("cannot write {value} to {}: {error}", path.display()));
+                return Err(format!(
+                    "cannot write {value} to {}: {error}",
+                    path.display()
+                ));
             }
         }
     }
@@ -49,7 +60,10 @@ fn write(cgroups: &Cgroups, cgroup: &str, files: impl Fn(bool) -> Vec<(&'static 
 }
 
 /// The larger one of each limit. Amounts that are not positive mean no limit.
-pub(crate) fn larger(a: &v1::LinuxContainerResources, b: &v1::LinuxContainerResources) -> v1::LinuxContainerResources {
+pub(crate) fn larger(
+    a: &v1::LinuxContainerResources,
+    b: &v1::LinuxContainerResources,
+) -> v1::LinuxContainerResources {
     let most = |a: i64, b: i64| if a > 0 && b > 0 { a.max(b) } else { -1 };
     v1::LinuxContainerResources {
         cpu_shares: a.cpu_shares.max(b.cpu_shares),
@@ -62,8 +76,16 @@ pub(crate) fn larger(a: &v1::LinuxContainerResources, b: &v1::LinuxContainerReso
 /// The memory that a cgroup uses, in bytes. `None` if it has no memory controller.
 pub(crate) fn memory_usage(cgroups: &Cgroups, cgroup: &str) -> Option<i64> {
     cgroups.hierarchies().iter().find_map(|hierarchy| {
-        let file = if hierarchy.unified { "memory.current" } else { "memory.usage_in_bytes" };
-        fs::read_to_string(hierarchy.dir(cgroup).join(file)).ok()?.trim().parse().ok()
+        let file = if hierarchy.unified {
+            "memory.current"
+        } else {
+            "memory.usage_in_bytes"
+        };
+        fs::read_to_string(hierarchy.dir(cgroup).join(file))
+            .ok()?
+            .trim()
+            .parse()
+            .ok()
     })
 }
 
@@ -72,30 +94,55 @@ fn files_v1(limits: &v1::LinuxContainerResources) -> Vec<(&'static str, String)>
         ("cpu.shares", limits.cpu_shares.to_string()),
         ("cpu.cfs_period_us", limits.cpu_period.to_string()),
         ("cpu.cfs_quota_us", limits.cpu_quota.to_string()),
-        ("memory.limit_in_bytes", limits.memory_limit_in_bytes.to_string()),
+        (
+            "memory.limit_in_bytes",
+            limits.memory_limit_in_bytes.to_string(),
+        ),
     ]
 }
 
 fn files_v2(limits: &v1::LinuxContainerResources) -> Vec<(&'static str, String)> {
-    let or_max = |value: i64| if value > 0 { value.to_string() } else { "max".to_owned() };
+    let or_max = |value: i64| {
+        if value > 0 {
+            value.to_string()
+        } else {
+            "max".to_owned()
+        }
+    };
     vec![
         ("cpu.weight", weight(limits).to_string()),
-        ("cpu.max", format!("{} {}", or_max(limits.cpu_quota), limits.cpu_period)),
+        (
+            "cpu.max",
+            format!("{} {}", or_max(limits.cpu_quota), limits.cpu_period),
+        ),
         ("memory.max", or_max(limits.memory_limit_in_bytes)),
     ]
 }
 
-fn slice_properties(limits: &v1::LinuxContainerResources, is_unified: bool) -> Vec<(&'static str, u64)> {
+fn slice_properties(
+    limits: &v1::LinuxContainerResources,
+    is_unified: bool,
+) -> Vec<(&'static str, u64)> {
     let positive = |value: i64| u64::try_from(value).ok().filter(|value| *value > 0);
     let period_us = positive(limits.cpu_period).unwrap_or(100_000);
     // systemd keeps only whole percentages across a reload, and would round down.
-    let quota = positive(limits.cpu_quota).map(|quota| (quota.saturating_mul(100).div_ceil(period_us)) * 10_000);
+    let quota = positive(limits.cpu_quota)
+        .map(|quota| (quota.saturating_mul(100).div_ceil(period_us)) * 10_000);
     let memory = positive(limits.memory_limit_in_bytes).unwrap_or(u64::MAX);
-    let mut properties = vec![("CPUQuotaPerSecUSec", quota.unwrap_or(u64::MAX)), ("CPUQuotaPeriodUSec", period_us)];
+    let mut properties = vec![
+        ("CPUQuotaPerSecUSec", quota.unwrap_or(u64::MAX)),
+        ("CPUQuotaPeriodUSec", period_us),
+    ];
     properties.extend(if is_unified {
-        [("CPUWeight", weight(limits).cast_unsigned()), ("MemoryMax", memory)]
+        [
+            ("CPUWeight", weight(limits).cast_unsigned()),
+            ("MemoryMax", memory),
+        ]
     } else {
-        [("CPUShares", limits.cpu_shares.max(2).cast_unsigned()), ("MemoryLimit", memory)]
+        [
+            ("CPUShares", limits.cpu_shares.max(2).cast_unsigned()),
+            ("MemoryLimit", memory),
+        ]
     });
     properties
 }

@@ -15,8 +15,11 @@ pub(crate) async fn release_resources(context: &SharedContext, key: &PodKey) -> 
     devices::release(context, &key.uid).await?;
     context.id_ranges.release(&key.uid)?;
     context.pod_certificates.release(&key.uid);
-    volume::unmount_all(context, &context.options.pod_dir(&key.uid)).await.map_err(crate::chain)?;
-    let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
+    volume::unmount_all(context, &context.options.pod_dir(&key.uid))
+        .await
+        .map_err(crate::chain)?;
+    let cgroups = context.cgroups.clone();
+    let cgroup = context.options.pod_cgroup(&key.uid);
     blocking(move || {
         cgroups.kill(&cgroup).map_err(crate::chain)?;
         crate::stats::time_cgroup("destroy", || cgroups.remove(&cgroup)).map_err(crate::chain)
@@ -40,7 +43,8 @@ pub(crate) async fn remove_pod(
     release_resources(context, key).await?;
     let dir = context.options.pod_dir(&key.uid);
     let logs = context.options.log_dir(&key.namespace, &key.name, &key.uid);
-    let (labels, budget_bytes) = (labels.cloned().unwrap_or_default(), context.options.kept_logs_bytes);
+    let labels = labels.cloned().unwrap_or_default();
+    let budget_bytes = context.options.kept_logs_bytes;
     blocking(move || {
         remove(dir)?;
         let kept = log::keep(&logs, &labels, budget_bytes);
@@ -54,12 +58,22 @@ pub(crate) async fn remove_container(context: &SharedContext, id: &str) -> Resul
 }
 
 pub(crate) async fn remove_sandbox(context: &SharedContext, id: &str) -> Result<(), String> {
-    let removed = context.cri.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() }).await;
+    let removed = context
+        .cri
+        .remove_pod_sandbox(v1::RemovePodSandboxRequest {
+            pod_sandbox_id: id.to_owned(),
+        })
+        .await;
     ignore_missing(removed.map(drop))
 }
 
 pub(crate) async fn stop_sandbox(context: &SharedContext, id: &str) -> Result<(), String> {
-    let stopped = context.cri.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() }).await;
+    let stopped = context
+        .cri
+        .stop_pod_sandbox(v1::StopPodSandboxRequest {
+            pod_sandbox_id: id.to_owned(),
+        })
+        .await;
     ignore_missing(stopped.map(drop))
 }
 
@@ -87,6 +101,10 @@ fn remove(dir: PathBuf) -> Result<(), String> {
     skep_cri::remove_tree(&dir).map_err(|error| format!("cannot remove {}: {error}", dir.display()))
 }
 
-async fn blocking(work: impl FnOnce() -> Result<(), String> + Send + 'static) -> Result<(), String> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+async fn blocking(
+    work: impl FnOnce() -> Result<(), String> + Send + 'static,
+) -> Result<(), String> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| error.to_string())?
 }

@@ -35,11 +35,19 @@ struct Verdict {
 
 impl Verdict {
     fn yes() -> Self {
-        Self { status: true, reason: None, message: None }
+        Self {
+            status: true,
+            reason: None,
+            message: None,
+        }
     }
 
     fn no(reason: &str, message: Option<String>) -> Self {
-        Self { status: false, reason: Some(reason.to_owned()), message }
+        Self {
+            status: false,
+            reason: Some(reason.to_owned()),
+            message,
+        }
     }
 }
 
@@ -60,24 +68,48 @@ pub(crate) fn build(
         ("Ready", ready),
         ("ContainersReady", containers_ready),
     ];
-    let mut conditions: Vec<PodCondition> =
-        verdicts.into_iter().map(|(type_, verdict)| condition(input, previous, type_, verdict)).collect();
+    let mut conditions: Vec<PodCondition> = verdicts
+        .into_iter()
+        .map(|(type_, verdict)| condition(input, previous, type_, verdict))
+        .collect();
     let round = round(spec, input.runtime);
     if round > 0 {
-        let status = !input.stop && input.runtime.containers.iter().all(|instance| instance.round < round);
+        let status = !input.stop
+            && input
+                .runtime
+                .containers
+                .iter()
+                .all(|instance| instance.round < round);
         let reason = status.then(|| "RestartAllContainersStarted".to_owned());
-        conditions.push(condition(input, previous, RESTARTING, Verdict { status, reason, message: None }));
+        conditions.push(condition(
+            input,
+            previous,
+            RESTARTING,
+            Verdict {
+                status,
+                reason,
+                message: None,
+            },
+        ));
     }
     conditions.extend(resize_conditions(input, previous));
     if let Some(is_reachable) = input.is_reachable {
-        let verdict = if is_reachable { Verdict::yes() } else { Verdict::no("WaitingForNodes", None) };
+        let verdict = if is_reachable {
+            Verdict::yes()
+        } else {
+            Verdict::no("WaitingForNodes", None)
+        };
         conditions.push(condition(input, previous, REACHABLE, verdict));
     }
     conditions.push(condition(input, previous, SCHEDULED, Verdict::yes()));
     conditions.extend(of_others(old).into_iter().flatten());
     if input.is_evicted && !previous.iter().any(|other| other.type_ == DISRUPTED) {
         let message = input.failed.map(|(_, message)| message.clone());
-        let verdict = Verdict { status: true, reason: Some(TERMINATED.to_owned()), message };
+        let verdict = Verdict {
+            status: true,
+            reason: Some(TERMINATED.to_owned()),
+            message,
+        };
         conditions.push(condition(input, previous, DISRUPTED, verdict));
     }
     conditions
@@ -85,14 +117,28 @@ pub(crate) fn build(
 
 /// The conditions that the kubelet does not write.
 pub(super) fn of_others(old: &PodStatus) -> Option<Vec<PodCondition>> {
-    let is_other = |it: &&PodCondition| it.type_ != SCHEDULED && !OWNED.contains(&it.type_.as_str());
-    let others: Vec<_> = old.conditions.iter().flatten().filter(is_other).cloned().collect();
+    let is_other =
+        |it: &&PodCondition| it.type_ != SCHEDULED && !OWNED.contains(&it.type_.as_str());
+    let others: Vec<_> = old
+        .conditions
+        .iter()
+        .flatten()
+        .filter(is_other)
+        .cloned()
+        .collect();
     (!others.is_empty()).then_some(others)
 }
 
-fn condition(input: &StatusInput<'_>, previous: &[PodCondition], type_: &str, verdict: Verdict) -> PodCondition {
+fn condition(
+    input: &StatusInput<'_>,
+    previous: &[PodCondition],
+    type_: &str,
+    verdict: Verdict,
+) -> PodCondition {
     let status = if verdict.status { "True" } else { "False" };
-    let before = previous.iter().find(|condition| condition.type_ == type_ && condition.status == status);
+    let before = previous
+        .iter()
+        .find(|condition| condition.type_ == type_ && condition.status == status);
     PodCondition {
         type_: type_.to_owned(),
         status: status.to_owned(),
@@ -108,61 +154,124 @@ fn condition(input: &StatusInput<'_>, previous: &[PodCondition], type_: &str, ve
 
 /// The conditions that exist only during a resize. Their generation is that of the resize.
 fn resize_conditions(input: &StatusInput<'_>, previous: &[PodCondition]) -> Vec<PodCondition> {
-    let failure = input.failures.get(RESIZE).map(|failure| failure.message.as_str());
-    let deferred = input.deferred.map(|it| ("PodResizePending", Some(it.reason), Some(&*it.message), it.generation));
-    let resizing =
-        input.resizing.map(|generation| ("PodResizeInProgress", failure.map(|_| "Error"), failure, generation));
-    let condition = |(type_, reason, message, generation): (&str, Option<&str>, Option<&str>, i64)| {
-        let before = previous.iter().find(|it| it.type_ == type_ && it.reason.as_deref() == reason);
-        let since = before.and_then(|it| it.last_transition_time.clone()).unwrap_or(Time(input.now));
-        PodCondition {
-            type_: type_.to_owned(),
-            status: "True".to_owned(),
-            reason: reason.map(str::to_owned),
-            message: message.map(str::to_owned),
-            last_probe_time: Some(since.clone()),
-            last_transition_time: Some(since),
-            observed_generation: Some(generation),
-        }
-    };
-    deferred.into_iter().chain(resizing).map(condition).collect()
+    let failure = input
+        .failures
+        .get(RESIZE)
+        .map(|failure| failure.message.as_str());
+    let deferred = input.deferred.map(|it| {
+        (
+            "PodResizePending",
+            Some(it.reason),
+            Some(&*it.message),
+            it.generation,
+        )
+    });
+    let resizing = input.resizing.map(|generation| {
+        (
+            "PodResizeInProgress",
+            failure.map(|_| "Error"),
+            failure,
+            generation,
+        )
+    });
+    let condition =
+        |(type_, reason, message, generation): (&str, Option<&str>, Option<&str>, i64)| {
+            let before = previous
+                .iter()
+                .find(|it| it.type_ == type_ && it.reason.as_deref() == reason);
+            let since = before
+                .and_then(|it| it.last_transition_time.clone())
+                .unwrap_or(Time(input.now));
+            PodCondition {
+                type_: type_.to_owned(),
+                status: "True".to_owned(),
+                reason: reason.map(str::to_owned),
+                message: message.map(str::to_owned),
+                last_probe_time: Some(since.clone()),
+                last_transition_time: Some(since),
+                observed_generation: Some(generation),
+            }
+        };
+    deferred
+        .into_iter()
+        .chain(resizing)
+        .map(condition)
+        .collect()
 }
 
 fn sandbox_ready(input: &StatusInput<'_>) -> Verdict {
-    let ready = input.runtime.ready_sandbox().is_some_and(|sandbox| input.host_network || !sandbox.ips.is_empty());
-    Verdict { status: ready, reason: None, message: None }
+    let ready = input
+        .runtime
+        .ready_sandbox()
+        .is_some_and(|sandbox| input.host_network || !sandbox.ips.is_empty());
+    Verdict {
+        status: ready,
+        reason: None,
+        message: None,
+    }
 }
 
-fn initialized(spec: &PodSpec, phase: &str, inits: &[ContainerStatus], mains: &[ContainerStatus]) -> Verdict {
+fn initialized(
+    spec: &PodSpec,
+    phase: &str,
+    inits: &[ContainerStatus],
+    mains: &[ContainerStatus],
+) -> Verdict {
     if phase == "Succeeded" {
-        return Verdict { reason: Some("PodCompleted".to_owned()), ..Verdict::yes() };
+        return Verdict {
+            reason: Some("PodCompleted".to_owned()),
+            ..Verdict::yes()
+        };
     }
     let main_ran = mains.iter().any(|status| status.container_id.is_some());
     let incomplete: Vec<&str> = inits
         .iter()
-        .filter(|status| if sidecar(spec, &status.name) { status.started != Some(true) } else { !status.ready })
+        .filter(|status| {
+            if sidecar(spec, &status.name) {
+                status.started != Some(true)
+            } else {
+                !status.ready
+            }
+        })
         .map(|status| status.name.as_str())
         .collect();
     if incomplete.is_empty() || main_ran {
         return Verdict::yes();
     }
-    let message = format!("containers with incomplete status: [{}]", incomplete.join(" "));
+    let message = format!(
+        "containers with incomplete status: [{}]",
+        incomplete.join(" ")
+    );
     Verdict::no("ContainersNotInitialized", Some(message))
 }
 
-fn containers_ready(spec: &PodSpec, phase: &str, inits: &[ContainerStatus], mains: &[ContainerStatus]) -> Verdict {
+fn containers_ready(
+    spec: &PodSpec,
+    phase: &str,
+    inits: &[ContainerStatus],
+    mains: &[ContainerStatus],
+) -> Verdict {
     match phase {
         "Succeeded" => return Verdict::no("PodCompleted", None),
         "Failed" => return Verdict::no("PodFailed", None),
         _ => {}
     }
     let sidecars = inits.iter().filter(|status| sidecar(spec, &status.name));
-    let unready: Vec<&str> =
-        sidecars.chain(mains).filter(|status| !status.ready).map(|status| status.name.as_str()).collect();
+    let unready: Vec<&str> = sidecars
+        .chain(mains)
+        .filter(|status| !status.ready)
+        .map(|status| status.name.as_str())
+        .collect();
     if unready.is_empty() {
         return Verdict::yes();
     }
-    Verdict::no("ContainersNotReady", Some(format!("containers with unready status: [{}]", unready.join(" "))))
+    Verdict::no(
+        "ContainersNotReady",
+        Some(format!(
+            "containers with unready status: [{}]",
+            unready.join(" ")
+        )),
+    )
 }
 
 fn ready(spec: &PodSpec, previous: &[PodCondition], phase: &str, containers: &Verdict) -> Verdict {
@@ -176,7 +285,10 @@ fn ready(spec: &PodSpec, previous: &[PodCondition], phase: &str, containers: &Ve
     }
     let mut open = Vec::new();
     for gate in spec.readiness_gates.iter().flatten() {
-        match previous.iter().find(|condition| condition.type_ == gate.condition_type) {
+        match previous
+            .iter()
+            .find(|condition| condition.type_ == gate.condition_type)
+        {
             None => open.push(format!(
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
                 gate.condition_type
@@ -190,9 +302,16 @@ fn ready(spec: &PodSpec, previous: &[PodCondition], phase: &str, containers: &Ve
             Some(_) => {}
         }
     }
-    if open.is_empty() { Verdict::yes() } else { Verdict::no("ReadinessGatesNotReady", Some(open.join(", "))) }
+    if open.is_empty() {
+        Verdict::yes()
+    } else {
+        Verdict::no("ReadinessGatesNotReady", Some(open.join(", ")))
+    }
 }
 
 fn sidecar(spec: &PodSpec, name: &str) -> bool {
-    spec.init_containers.iter().flatten().any(|init| init.name == name && is_sidecar(init))
+    spec.init_containers
+        .iter()
+        .flatten()
+        .any(|init| init.name == name && is_sidecar(init))
 }

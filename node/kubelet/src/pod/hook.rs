@@ -18,8 +18,16 @@ pub(crate) async fn run(
     if let Some(exec) = &hook.exec {
         let cmd = exec.command.clone().unwrap_or_default();
         let shown = cmd.join(" ");
-        let request = v1::ExecSyncRequest { container_id: container_id.to_owned(), cmd, timeout: 0 };
-        let answer = context.cri.exec_sync(request).await.map_err(|error| error.to_string())?;
+        let request = v1::ExecSyncRequest {
+            container_id: container_id.to_owned(),
+            cmd,
+            timeout: 0,
+        };
+        let answer = context
+            .cri
+            .exec_sync(request)
+            .await
+            .map_err(|error| error.to_string())?;
         return match answer.exit_code {
             0 => Ok(()),
             code => {
@@ -29,9 +37,18 @@ pub(crate) async fn run(
         };
     }
     if let Some(get) = &hook.http_get {
-        let ip = if super::host_network(pod) { Some(context.options.node_ip) } else { pod_ip };
-        if let Some(warning) = probe::HttpTarget::of(get, container, ip)?.call_hook().await? {
-            context.recorder.warning(pod, None, "LifecycleHTTPFallback", warning);
+        let ip = if super::host_network(pod) {
+            Some(context.options.node_ip)
+        } else {
+            pod_ip
+        };
+        if let Some(warning) = probe::HttpTarget::of(get, container, ip)?
+            .call_hook()
+            .await?
+        {
+            context
+                .recorder
+                .warning(pod, None, "LifecycleHTTPFallback", warning);
         }
         return Ok(());
     }

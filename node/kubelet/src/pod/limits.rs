@@ -21,21 +21,53 @@ const POD_HOST_PORTS_MAX: usize = 1_024;
 
 /// The first list that is too long, as the message of an event.
 pub(super) fn excess(spec: &PodSpec) -> Option<String> {
-    let containers = || spec.init_containers.iter().flatten().chain(&spec.containers);
+    let containers = || {
+        spec.init_containers
+            .iter()
+            .flatten()
+            .chain(&spec.containers)
+    };
     let mounts = || containers().flat_map(|container| container.volume_mounts.iter().flatten());
-    let has_sub_path =
-        |mount: &&VolumeMount| mount.sub_path.iter().chain(&mount.sub_path_expr).any(|path| !path.is_empty());
+    let has_sub_path = |mount: &&VolumeMount| {
+        mount
+            .sub_path
+            .iter()
+            .chain(&mount.sub_path_expr)
+            .any(|path| !path.is_empty())
+    };
     let ports = containers().flat_map(|container| container.ports.iter().flatten());
     let has_host_port = |port: &&ContainerPort| port.host_port.is_some_and(|port| port > 0);
     let lists = [
-        ("spec.containers and spec.initContainers", containers().count(), POD_CONTAINERS_MAX),
-        ("spec.volumes", spec.volumes.as_ref().map_or(0, Vec::len), POD_VOLUMES_MAX),
-        ("spec.containers[*].volumeMounts", mounts().count(), POD_MOUNTS_MAX),
-        ("spec.containers[*].volumeMounts[*].subPath", mounts().filter(has_sub_path).count(), POD_SUB_PATHS_MAX),
-        ("spec.containers[*].ports[*].hostPort", ports.filter(has_host_port).count(), POD_HOST_PORTS_MAX),
+        (
+            "spec.containers and spec.initContainers",
+            containers().count(),
+            POD_CONTAINERS_MAX,
+        ),
+        (
+            "spec.volumes",
+            spec.volumes.as_ref().map_or(0, Vec::len),
+            POD_VOLUMES_MAX,
+        ),
+        (
+            "spec.containers[*].volumeMounts",
+            mounts().count(),
+            POD_MOUNTS_MAX,
+        ),
+        (
+            "spec.containers[*].volumeMounts[*].subPath",
+            mounts().filter(has_sub_path).count(),
+            POD_SUB_PATHS_MAX,
+        ),
+        (
+            "spec.containers[*].ports[*].hostPort",
+            ports.filter(has_host_port).count(),
+            POD_HOST_PORTS_MAX,
+        ),
     ];
     let (field, len, limit) = lists.into_iter().find(|(_, len, limit)| len > limit)?;
-    Some(format!("{field}: {len} entries exceed the limit of {limit} for a pod"))
+    Some(format!(
+        "{field}: {len} entries exceed the limit of {limit} for a pod"
+    ))
 }
 
 #[cfg(test)]
@@ -47,11 +79,25 @@ mod tests {
     #[test]
     fn each_list_is_accepted_at_its_limit_and_refused_beyond() {
         let cases: [(&str, usize, fn(usize) -> Value); 5] = [
-            ("spec.containers and", POD_CONTAINERS_MAX, |len| json!({"containers": vec![json!({"name": "c"}); len]})),
-            ("spec.volumes:", POD_VOLUMES_MAX, |len| json!({"volumes": vec![json!({"name": "v"}); len]})),
-            ("volumeMounts:", POD_MOUNTS_MAX, |len| with("volumeMounts", json!({"name": "v"}), len)),
-            ("subPath:", POD_SUB_PATHS_MAX, |len| with("volumeMounts", json!({"subPathExpr": "a"}), len)),
-            ("hostPort:", POD_HOST_PORTS_MAX, |len| with("ports", json!({"hostPort": 80}), len)),
+            (
+                "spec.containers and",
+                POD_CONTAINERS_MAX,
+                |len| json!({"containers": vec![json!({"name": "c"}); len]}),
+            ),
+            (
+                "spec.volumes:",
+                POD_VOLUMES_MAX,
+                |len| json!({"volumes": vec![json!({"name": "v"}); len]}),
+            ),
+            ("volumeMounts:", POD_MOUNTS_MAX, |len| {
+                with("volumeMounts", json!({"name": "v"}), len)
+            }),
+            ("subPath:", POD_SUB_PATHS_MAX, |len| {
+                with("volumeMounts", json!({"subPathExpr": "a"}), len)
+            }),
+            ("hostPort:", POD_HOST_PORTS_MAX, |len| {
+                with("ports", json!({"hostPort": 80}), len)
+            }),
         ];
         for (field, limit, spec) in cases {
             let excess = |len| excess(&skep_codec::from_value(spec(len)).unwrap());

@@ -66,14 +66,24 @@ impl File {
         Ok(match previous {
             _ if !metadata.is_file() => None,
             Some(previous) if previous.stamp == stamp => Some(previous.clone()),
-            _ => Some(Self { stamp, bytes: fs::read(path)?.into() }),
+            _ => Some(Self {
+                stamp,
+                bytes: fs::read(path)?.into(),
+            }),
         })
     }
 }
 
 impl Manifests {
     pub(super) fn new(dir: PathBuf, node: &str, check: CheckPod) -> Self {
-        Self { dir, node: node.to_owned(), check, files: BTreeMap::new(), pods: Vec::new(), error: None }
+        Self {
+            dir,
+            node: node.to_owned(),
+            check,
+            files: BTreeMap::new(),
+            pods: Vec::new(),
+            error: None,
+        }
     }
 
     /// The pods of all valid manifests. Reads the files only if one has changed. A pod stays as it
@@ -81,30 +91,43 @@ impl Manifests {
     pub(super) fn pods(&mut self) -> &[Arc<Pod>] {
         let error = self.refresh().err().map(crate::chain);
         if error.is_some() && error != self.error {
-            tracing::error!(error, "failed to read a static pod manifest; its pod is not updated");
+            tracing::error!(
+                error,
+                "failed to read a static pod manifest; its pod is not updated"
+            );
         }
         self.error = error;
         &self.pods
     }
 
     fn refresh(&mut self) -> anyhow::Result<()> {
-        let (mut files, mut result) = (BTreeMap::new(), Ok(()));
-        let entries = if_found(fs::read_dir(&self.dir)).with_context(|| self.dir.display().to_string())?;
+        let mut files = BTreeMap::new();
+        let mut result = Ok(());
+        let entries =
+            if_found(fs::read_dir(&self.dir)).with_context(|| self.dir.display().to_string())?;
         for entry in entries.into_iter().flatten() {
             let path = entry?.path();
-            if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".")) {
+            if path
+                .file_name()
+                .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+            {
                 continue;
             }
             let previous = self.files.get(&path);
-            let file = if_found(File::read(&path, previous)).map(Option::flatten).unwrap_or_else(|error| {
-                result = Err(error).with_context(|| path.display().to_string());
-                previous.cloned()
-            });
+            let file = if_found(File::read(&path, previous))
+                .map(Option::flatten)
+                .unwrap_or_else(|error| {
+                    result = Err(error).with_context(|| path.display().to_string());
+                    previous.cloned()
+                });
             files.extend(file.map(|file| (path, file)));
         }
         if self.files != files {
             let mut names = BTreeSet::new();
-            self.pods = files.iter().filter_map(|(path, file)| self.decode(path, &file.bytes, &mut names)).collect();
+            self.pods = files
+                .iter()
+                .filter_map(|(path, file)| self.decode(path, &file.bytes, &mut names))
+                .collect();
             self.files = files;
         }
         result
@@ -112,14 +135,23 @@ impl Manifests {
 
     /// `names` are those of the pods in earlier files.
     fn decode(&self, path: &Path, bytes: &[u8], names: &mut BTreeSet<Name>) -> Option<Arc<Pod>> {
-        let parsed = std::str::from_utf8(bytes).map_err(crate::chain).and_then(|text| {
-            let pod = parse(text, path, &self.node, self.check)?;
-            names.insert(name_of(&pod)).then_some(pod).ok_or_else(|| "another file has a pod of this name".to_owned())
-        });
+        let parsed = std::str::from_utf8(bytes)
+            .map_err(crate::chain)
+            .and_then(|text| {
+                let pod = parse(text, path, &self.node, self.check)?;
+                names
+                    .insert(name_of(&pod))
+                    .then_some(pod)
+                    .ok_or_else(|| "another file has a pod of this name".to_owned())
+            });
         match parsed {
             Ok(pod) => Some(Arc::new(pod)),
             Err(error) => {
-                tracing::error!(file = %path.display(), error, "invalid static pod manifest; ignoring it");
+                tracing::error!(
+                    file = %path.display(),
+                    error,
+                    "invalid static pod manifest; ignoring it"
+                );
                 None
             }
         }
@@ -140,11 +172,17 @@ fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, St
         return Err("apiVersion, kind: must be v1 and Pod".to_owned());
     }
     if let Some(field) = reference(&value["spec"]) {
-        return Err(format!("{field}: static pods may not refer to objects of the API"));
+        return Err(format!(
+            "{field}: static pods may not refer to objects of the API"
+        ));
     }
     texts(&mut value["spec"], false);
     let digest = Sha256::digest(format!("{node}\n{}\n{value}", path.display()));
-    let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+    let hash: String = digest
+        .iter()
+        .take(16)
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
     let mut pod: Pod = skep_codec::from_value(value.clone()).map_err(|error| error.to_string())?;
 
     let spec = pod.spec.as_mut().ok_or("spec: required")?;
@@ -159,7 +197,11 @@ fn parse(text: &str, path: &Path, node: &str, check: CheckPod) -> Result<Pod, St
         ..Toleration::default()
     };
     spec.tolerations.get_or_insert_default().push(any);
-    let name = pod.metadata.name.filter(|name| !name.is_empty()).ok_or("metadata.name: required")?;
+    let name = pod
+        .metadata
+        .name
+        .filter(|name| !name.is_empty())
+        .ok_or("metadata.name: required")?;
     pod.metadata.name = Some(format!("{name}-{node}"));
     skep_kubernetes::poddefaults::default_text(&mut pod.metadata.namespace, "default");
     value["metadata"]["name"] = pod.metadata.name.clone().into();
@@ -180,8 +222,12 @@ fn reference(value: &Value) -> Option<&str> {
     match value {
         Value::Array(items) => items.iter().find_map(reference),
         Value::Object(fields) => {
-            let named = fields.iter().find(|(field, value)| REFERENCES.contains(&field.as_str()) && !value.is_null());
-            named.map(|(field, _)| field.as_str()).or_else(|| fields.values().find_map(reference))
+            let named = fields
+                .iter()
+                .find(|(field, value)| REFERENCES.contains(&field.as_str()) && !value.is_null());
+            named
+                .map(|(field, _)| field.as_str())
+                .or_else(|| fields.values().find_map(reference))
         }
         _ => None,
     }
@@ -194,7 +240,14 @@ fn texts(value: &mut Value, is_quantity: bool) {
         Value::Array(items) => items.iter_mut().for_each(|item| texts(item, false)),
         Value::Object(fields) => {
             for (name, value) in fields {
-                texts(value, is_quantity || matches!(name.as_str(), "limits" | "requests" | "sizeLimit" | "divisor"));
+                texts(
+                    value,
+                    is_quantity
+                        || matches!(
+                            name.as_str(),
+                            "limits" | "requests" | "sizeLimit" | "divisor"
+                        ),
+                );
             }
         }
         _ => {}
@@ -223,17 +276,35 @@ spec:
     fn a_manifest_becomes_a_pod_of_this_node() {
         let pod = parse(MANIFEST, Path::new("/m/web.yaml"), "node-1", CHECK).unwrap();
         assert_eq!(
-            (pod.metadata.name.as_deref(), pod.metadata.namespace.as_deref()),
+            (
+                pod.metadata.name.as_deref(),
+                pod.metadata.namespace.as_deref()
+            ),
             (Some("web-node-1"), Some("default"))
         );
         let spec = pod.spec.unwrap();
-        assert_eq!((spec.node_name.as_deref(), spec.restart_policy.as_deref()), (Some("node-1"), Some("Always")));
+        assert_eq!(
+            (spec.node_name.as_deref(), spec.restart_policy.as_deref()),
+            (Some("node-1"), Some("Always"))
+        );
         let resources = spec.containers[0].resources.clone().unwrap();
         assert_eq!(resources.requests.unwrap()["cpu"].0, "1");
-        let other = |text: &str, path: &str| parse(text, Path::new(path), "node-1", CHECK).unwrap().metadata.uid;
-        assert_eq!(other(MANIFEST, "/m/web.yaml"), pod.metadata.uid, "a restarted kubelet finds its containers");
+        let other = |text: &str, path: &str| {
+            parse(text, Path::new(path), "node-1", CHECK)
+                .unwrap()
+                .metadata
+                .uid
+        };
+        assert_eq!(
+            other(MANIFEST, "/m/web.yaml"),
+            pod.metadata.uid,
+            "a restarted kubelet finds its containers"
+        );
         assert_ne!(other(MANIFEST, "/m/b.yaml"), pod.metadata.uid);
-        assert_ne!(other(&MANIFEST.replace("web:1", "web:2"), "/m/web.yaml"), pod.metadata.uid);
+        assert_ne!(
+            other(&MANIFEST.replace("web:1", "web:2"), "/m/web.yaml"),
+            pod.metadata.uid
+        );
     }
 
     #[test]
@@ -242,10 +313,24 @@ spec:
             ("kind: Pod", "kind: Deployment", "kind"),
             ("name: web, labels", "labels", "metadata.name"),
             ("image: web:1, ", "", "image"),
-            ("image: web:1, ", "image: web:1, envFrom: [{secretRef: {name: a}}], ", "secretRef"),
-            ("spec:", "spec:\n  serviceAccountName: a", "serviceAccountName"),
+            (
+                "image: web:1, ",
+                "image: web:1, envFrom: [{secretRef: {name: a}}], ",
+                "secretRef",
+            ),
+            (
+                "spec:",
+                "spec:\n  serviceAccountName: a",
+                "serviceAccountName",
+            ),
         ] {
-            let error = parse(&MANIFEST.replace(from, to), Path::new("/m/web.yaml"), "n", CHECK).unwrap_err();
+            let error = parse(
+                &MANIFEST.replace(from, to),
+                Path::new("/m/web.yaml"),
+                "n",
+                CHECK,
+            )
+            .unwrap_err();
             assert!(error.contains(field), "{error}");
         }
     }
@@ -264,13 +349,21 @@ spec:
         std::os::unix::fs::symlink("loop.yaml", file("loop.yaml")).unwrap();
         let first = manifests.pods().to_vec();
         assert_eq!(first.len(), 1);
-        assert!(Arc::ptr_eq(&manifests.pods()[0], &first[0]), "nothing has changed");
+        assert!(
+            Arc::ptr_eq(&manifests.pods()[0], &first[0]),
+            "nothing has changed"
+        );
         fs::write(file("web.yaml"), MANIFEST.replace("web:1", "web:1.1")).unwrap();
         assert_ne!(manifests.pods()[0].metadata.uid, first[0].metadata.uid);
-        let (manifests_dir, moved) = (dir.path().join("manifests"), dir.path().join("moved"));
+        let manifests_dir = dir.path().join("manifests");
+        let moved = dir.path().join("moved");
         fs::rename(&manifests_dir, &moved).unwrap();
         fs::write(&manifests_dir, "").unwrap();
-        assert_eq!(manifests.pods().len(), 1, "an unreadable directory is not an empty one");
+        assert_eq!(
+            manifests.pods().len(),
+            1,
+            "an unreadable directory is not an empty one"
+        );
         fs::remove_file(&manifests_dir).unwrap();
         fs::rename(&moved, &manifests_dir).unwrap();
         fs::remove_file(file("web.yaml")).unwrap();

@@ -25,7 +25,10 @@ pub(super) type Name = (String, String);
 pub(crate) struct Mirrors(Mutex<BTreeMap<Name, Arc<Pod>>>);
 
 pub(super) fn name_of(pod: &Pod) -> Name {
-    (pod.metadata.namespace.clone().unwrap_or_default(), pod.metadata.name.clone().unwrap_or_default())
+    (
+        pod.metadata.namespace.clone().unwrap_or_default(),
+        pod.metadata.name.clone().unwrap_or_default(),
+    )
 }
 
 /// The hash of the manifest that a pod mirrors.
@@ -44,7 +47,10 @@ impl Mirrors {
 
     pub(super) fn remove(&self, pod: &Pod) {
         let mut guard = self.0.lock();
-        if guard.get(&name_of(pod)).is_some_and(|mirror| mirror.metadata.uid == pod.metadata.uid) {
+        if guard
+            .get(&name_of(pod))
+            .is_some_and(|mirror| mirror.metadata.uid == pod.metadata.uid)
+        {
             guard.remove(&name_of(pod));
         }
     }
@@ -55,14 +61,19 @@ impl Mirrors {
 
     /// Takes the mirror pods whose static pods no longer exist.
     pub(super) fn take_orphans(&self, is_there: impl Fn(&Name) -> bool) -> Vec<Arc<Pod>> {
-        self.0.lock().extract_if(.., |name, _| !is_there(name)).map(|(_, pod)| pod).collect()
+        self.0
+            .lock()
+            .extract_if(.., |name, _| !is_there(name))
+            .map(|(_, pod)| pod)
+            .collect()
     }
 
     /// The mirror of a static pod, if it matches the manifest and is not being deleted.
     pub(super) fn of(&self, pod: &Pod) -> Option<Arc<Pod>> {
         let current = self.0.lock().get(&name_of(pod)).cloned();
         current.filter(|mirror| {
-            mirrored(mirror) == pod.metadata.uid.as_ref() && mirror.metadata.deletion_timestamp.is_none()
+            mirrored(mirror) == pod.metadata.uid.as_ref()
+                && mirror.metadata.deletion_timestamp.is_none()
         })
     }
 
@@ -78,7 +89,10 @@ impl Mirrors {
         pod: &Pod,
         status: &PodStatus,
     ) -> Result<(), kube::Error> {
-        let api = Api::<Pod>::namespaced(client.clone(), pod.metadata.namespace.as_deref().unwrap_or_default());
+        let api = Api::<Pod>::namespaced(
+            client.clone(),
+            pod.metadata.namespace.as_deref().unwrap_or_default(),
+        );
         let mirror = match self.of(pod) {
             Some(mirror) => mirror,
             None => {
@@ -86,7 +100,10 @@ impl Mirrors {
                 if let Some(old) = old {
                     delete(client, &old).await?;
                 }
-                Arc::new(api.create(&PostParams::default(), &mirror(pod, node_uid)).await?)
+                Arc::new(
+                    api.create(&PostParams::default(), &mirror(pod, node_uid))
+                        .await?,
+                )
             }
         };
         let reported = report::report(client, &mirror, status).await?;
@@ -98,9 +115,18 @@ impl Mirrors {
 /// Deletes a mirror pod at once.
 pub(super) async fn delete(client: &kube::Client, mirror: &Pod) -> Result<(), kube::Error> {
     let (namespace, name) = name_of(mirror);
-    let uid = Preconditions { uid: mirror.metadata.uid.clone(), resource_version: None };
-    let params = DeleteParams { preconditions: Some(uid), ..DeleteParams::default().grace_period(0) };
-    match Api::<Pod>::namespaced(client.clone(), &namespace).delete(&name, &params).await {
+    let uid = Preconditions {
+        uid: mirror.metadata.uid.clone(),
+        resource_version: None,
+    };
+    let params = DeleteParams {
+        preconditions: Some(uid),
+        ..DeleteParams::default().grace_period(0)
+    };
+    match Api::<Pod>::namespaced(client.clone(), &namespace)
+        .delete(&name, &params)
+        .await
+    {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         done => done.map(drop),
     }
@@ -113,13 +139,20 @@ fn mirror(pod: &Pod, node_uid: &str) -> Pod {
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Node".to_owned(),
-        name: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default(),
+        name: pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.node_name.clone())
+            .unwrap_or_default(),
         uid: node_uid.to_owned(),
         controller: Some(true),
         ..OwnerReference::default()
     };
     // The API server computes the priority from the class.
-    let spec = pod.spec.clone().map(|spec| PodSpec { priority: None, ..spec });
+    let spec = pod.spec.clone().map(|spec| PodSpec {
+        priority: None,
+        ..spec
+    });
     Pod {
         metadata: ObjectMeta {
             name: meta.name.clone(),

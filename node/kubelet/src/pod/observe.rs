@@ -43,23 +43,46 @@ impl Observer {
         pod: &Pod,
     ) -> Result<Runtime, skep_cri::Error> {
         if self.is_current {
-            let (sandboxes, containers) = (self.sandboxes.values().cloned(), self.containers.values().cloned());
-            let mut runtime = Runtime { sandboxes: sandboxes.collect(), containers: containers.collect() };
+            let sandboxes = self.sandboxes.values().cloned();
+            let containers = self.containers.values().cloned();
+            let mut runtime = Runtime {
+                sandboxes: sandboxes.collect(),
+                containers: containers.collect(),
+            };
             runtime.sort();
             return Ok(runtime);
         }
         let selector = HashMap::from([(LABEL.pod_uid.to_owned(), key.uid.clone())]);
-        let filter = v1::PodSandboxFilter { label_selector: selector.clone(), ..v1::PodSandboxFilter::default() };
-        let listed = context.cri.list_pod_sandbox(v1::ListPodSandboxRequest { filter: Some(filter) }).await?.items;
+        let filter = v1::PodSandboxFilter {
+            label_selector: selector.clone(),
+            ..v1::PodSandboxFilter::default()
+        };
+        let listed = context
+            .cri
+            .list_pod_sandbox(v1::ListPodSandboxRequest {
+                filter: Some(filter),
+            })
+            .await?
+            .items;
         let mut runtime = Runtime::default();
         for item in listed {
             if let Some(sandbox) = self.sandbox(context, &item).await? {
                 runtime.sandboxes.push(sandbox);
             }
         }
-        let filter = v1::ContainerFilter { label_selector: selector, ..v1::ContainerFilter::default() };
-        let listed = context.cri.list_containers(v1::ListContainersRequest { filter: Some(filter) }).await?.containers;
-        let message_bytes = POD_TERMINATION_MESSAGES_BYTES_MAX / super::containers(pod).count().max(1);
+        let filter = v1::ContainerFilter {
+            label_selector: selector,
+            ..v1::ContainerFilter::default()
+        };
+        let listed = context
+            .cri
+            .list_containers(v1::ListContainersRequest {
+                filter: Some(filter),
+            })
+            .await?
+            .containers;
+        let message_bytes =
+            POD_TERMINATION_MESSAGES_BYTES_MAX / super::containers(pod).count().max(1);
         for item in listed {
             if let Some(mut container) = self.container(context, key, &item).await? {
                 if let State::Exited(Exit { message, .. }) = &mut container.state {
@@ -70,23 +93,44 @@ impl Observer {
         }
         runtime.sort();
         self.count_terminations(&runtime, pod);
-        self.sandboxes = runtime.sandboxes.iter().map(|sandbox| (sandbox.id.clone(), sandbox.clone())).collect();
-        self.containers =
-            runtime.containers.iter().map(|container| (container.id.clone(), container.clone())).collect();
+        self.sandboxes = runtime
+            .sandboxes
+            .iter()
+            .map(|sandbox| (sandbox.id.clone(), sandbox.clone()))
+            .collect();
+        self.containers = runtime
+            .containers
+            .iter()
+            .map(|container| (container.id.clone(), container.clone()))
+            .collect();
         self.is_current = true;
         Ok(runtime)
     }
 
     /// Counts terminations, except those from before this process first saw the pod.
     fn count_terminations(&self, runtime: &Runtime, pod: &Pod) {
-        let Some(spec) = pod.spec.as_ref().filter(|_| !self.sandboxes.is_empty()) else { return };
-        let is_new = |it: &&Container| self.containers.get(&it.id).is_none_or(|known| known.exit().is_none());
-        for (name, exit) in
-            runtime.containers.iter().filter(is_new).filter_map(|container| Some((&container.name, container.exit()?)))
+        let Some(spec) = pod.spec.as_ref().filter(|_| !self.sandboxes.is_empty()) else {
+            return;
+        };
+        let is_new = |it: &&Container| {
+            self.containers
+                .get(&it.id)
+                .is_none_or(|known| known.exit().is_none())
+        };
+        for (name, exit) in runtime
+            .containers
+            .iter()
+            .filter(is_new)
+            .filter_map(|container| Some((&container.name, container.exit()?)))
         {
             let kind = if spec.containers.iter().any(|own| own.name == *name) {
                 "container"
-            } else if spec.init_containers.iter().flatten().any(|own| own.name == *name) {
+            } else if spec
+                .init_containers
+                .iter()
+                .flatten()
+                .any(|own| own.name == *name)
+            {
                 "init_container"
             } else {
                 "ephemeral_container"
@@ -95,14 +139,23 @@ impl Observer {
         }
     }
 
-    async fn sandbox(&self, context: &Context, item: &v1::PodSandbox) -> Result<Option<Sandbox>, skep_cri::Error> {
+    async fn sandbox(
+        &self,
+        context: &Context,
+        item: &v1::PodSandbox,
+    ) -> Result<Option<Sandbox>, skep_cri::Error> {
         let ready = item.state == PodSandboxState::SandboxReady as i32;
-        let known =
-            self.sandboxes.get(&item.id).filter(|known| known.ready == ready && !(ready && known.ips.is_empty()));
+        let known = self
+            .sandboxes
+            .get(&item.id)
+            .filter(|known| known.ready == ready && !(ready && known.ips.is_empty()));
         if let Some(known) = known {
             return Ok(Some(known.clone()));
         }
-        let request = v1::PodSandboxStatusRequest { pod_sandbox_id: item.id.clone(), verbose: false };
+        let request = v1::PodSandboxStatusRequest {
+            pod_sandbox_id: item.id.clone(),
+            verbose: false,
+        };
         let status = match context.cri.pod_sandbox_status(request).await {
             Ok(answer) => answer.status,
             Err(error) if error.is_not_found() => return Ok(None),
@@ -110,7 +163,10 @@ impl Observer {
         };
         Ok(Some(Sandbox {
             id: item.id.clone(),
-            attempt: item.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
+            attempt: item
+                .metadata
+                .as_ref()
+                .map_or(0, |metadata| metadata.attempt),
             ready,
             created: timestamp(item.created_at),
             ips: sandbox_ips(context, status),
@@ -134,17 +190,29 @@ impl Observer {
         if let Some(known) = self.containers.get(&item.id).filter(same) {
             return Ok(Some(known.clone()));
         }
-        let request = v1::ContainerStatusRequest { container_id: item.id.clone(), verbose: false };
+        let request = v1::ContainerStatusRequest {
+            container_id: item.id.clone(),
+            verbose: false,
+        };
         let status = match context.cri.container_status(request).await {
             Ok(answer) => answer.status.unwrap_or_default(),
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error),
         };
-        let name = item.labels.get(LABEL.container).cloned().unwrap_or_default();
-        let attempt = item.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
+        let name = item
+            .labels
+            .get(LABEL.container)
+            .cloned()
+            .unwrap_or_default();
+        let attempt = item
+            .metadata
+            .as_ref()
+            .map_or(0, |metadata| metadata.attempt);
         let state = match ContainerState::try_from(status.state) {
             Ok(ContainerState::ContainerCreated) => State::Created,
-            Ok(ContainerState::ContainerRunning) => State::Running { started: timestamp(status.started_at) },
+            Ok(ContainerState::ContainerRunning) => State::Running {
+                started: timestamp(status.started_at),
+            },
             Ok(ContainerState::ContainerExited) => State::Exited(Exit {
                 code: status.exit_code,
                 reason: reason(&status),
@@ -154,20 +222,34 @@ impl Observer {
             }),
             _ => State::Unknown,
         };
-        let recursive = status.mounts.into_iter().filter(|mount| mount.recursive_read_only);
+        let recursive = status
+            .mounts
+            .into_iter()
+            .filter(|mount| mount.recursive_read_only);
         Ok(Some(Container {
             id: item.id.clone(),
             sandbox: item.pod_sandbox_id.clone(),
             name,
             attempt,
-            round: item.annotations.get(ANNOTATION.round).and_then(|round| round.parse().ok()).unwrap_or(0),
-            user: status.user.and_then(|user| user.linux).map(|user| LinuxContainerUser {
-                uid: user.uid,
-                gid: user.gid,
-                supplemental_groups: Some(user.supplemental_groups),
-            }),
+            round: item
+                .annotations
+                .get(ANNOTATION.round)
+                .and_then(|round| round.parse().ok())
+                .unwrap_or(0),
+            user: status
+                .user
+                .and_then(|user| user.linux)
+                .map(|user| LinuxContainerUser {
+                    uid: user.uid,
+                    gid: user.gid,
+                    supplemental_groups: Some(user.supplemental_groups),
+                }),
             recursive_mounts: recursive.map(|mount| mount.container_path).collect(),
-            hash: item.annotations.get(ANNOTATION.hash).cloned().unwrap_or_default(),
+            hash: item
+                .annotations
+                .get(ANNOTATION.hash)
+                .cloned()
+                .unwrap_or_default(),
             image: status.image.map(|image| image.image).unwrap_or_default(),
             image_id: status.image_ref,
             created: timestamp(item.created_at),
@@ -203,11 +285,16 @@ async fn termination_message(
     status: &v1::ContainerStatus,
 ) -> String {
     let path = message_file(&context.options.pod_dir(&key.uid), name, attempt);
-    let written = tokio::task::spawn_blocking(move || read_end(&path)).await.unwrap_or_default();
+    let written = tokio::task::spawn_blocking(move || read_end(&path))
+        .await
+        .unwrap_or_default();
     if !written.is_empty() {
         return written;
     }
-    let policy = status.annotations.get(ANNOTATION.message_policy).map(String::as_str);
+    let policy = status
+        .annotations
+        .get(ANNOTATION.message_policy)
+        .map(String::as_str);
     if policy == Some("FallbackToLogsOnError") && status.exit_code != 0 {
         let log = std::path::PathBuf::from(&status.log_path);
         let end = crate::log::last_lines(log, LOG_MESSAGE_LINES_MAX, LOG_MESSAGE_BYTES_MAX).await;
@@ -239,15 +326,29 @@ fn timestamp(nanoseconds: i64) -> Timestamp {
 }
 
 /// All pods in the runtime, with a fingerprint of their sandboxes and containers.
-pub(crate) async fn relist(cri: &skep_cri::Client) -> Result<BTreeMap<PodKey, u64>, skep_cri::Error> {
-    let sandboxes = cri.list_pod_sandbox(v1::ListPodSandboxRequest::default()).await?.items;
-    let containers = cri.list_containers(v1::ListContainersRequest::default()).await?.containers;
+pub(crate) async fn relist(
+    cri: &skep_cri::Client,
+) -> Result<BTreeMap<PodKey, u64>, skep_cri::Error> {
+    let sandboxes = cri
+        .list_pod_sandbox(v1::ListPodSandboxRequest::default())
+        .await?
+        .items;
+    let containers = cri
+        .list_containers(v1::ListContainersRequest::default())
+        .await?
+        .containers;
     let mut parts: BTreeMap<PodKey, Vec<(String, i32)>> = BTreeMap::new();
     for item in sandboxes {
-        parts.entry(labelled(&item.labels)).or_default().push((item.id, item.state));
+        parts
+            .entry(labelled(&item.labels))
+            .or_default()
+            .push((item.id, item.state));
     }
     for item in containers {
-        parts.entry(labelled(&item.labels)).or_default().push((item.id, item.state));
+        parts
+            .entry(labelled(&item.labels))
+            .or_default()
+            .push((item.id, item.state));
     }
     let fingerprint = |mut parts: Vec<(String, i32)>| {
         parts.sort_unstable();
@@ -261,5 +362,9 @@ pub(crate) async fn relist(cri: &skep_cri::Client) -> Result<BTreeMap<PodKey, u6
 
 fn labelled(labels: &HashMap<String, String>) -> PodKey {
     let text = |label: &str| labels.get(label).cloned().unwrap_or_default();
-    PodKey { namespace: text(LABEL.pod_namespace), name: text(LABEL.pod_name), uid: text(LABEL.pod_uid) }
+    PodKey {
+        namespace: text(LABEL.pod_namespace),
+        name: text(LABEL.pod_name),
+        uid: text(LABEL.pod_uid),
+    }
 }

@@ -29,15 +29,28 @@ pub(crate) fn phase(
     if ended && input.failed.is_some() {
         return "Failed".to_owned();
     }
-    let init_failed =
-        inits.iter().any(|status| !sidecar(spec, status) && exit_code(status).is_some_and(|code| code != 0));
+    let init_failed = inits
+        .iter()
+        .any(|status| !sidecar(spec, status) && exit_code(status).is_some_and(|code| code != 0));
     let init_pending = inits.iter().any(|status| pending_init(spec, status));
     if (init_pending || init_failed) && !main_ran(mains) {
-        let is_final = spec.restart_policy.as_deref() == Some("Never") && finished(input.pod, input.runtime);
-        return if ended || (is_final && input.runtime.stopped()) { "Failed" } else { "Pending" }.to_owned();
+        let is_final =
+            spec.restart_policy.as_deref() == Some("Never") && finished(input.pod, input.runtime);
+        return if ended || (is_final && input.runtime.stopped()) {
+            "Failed"
+        } else {
+            "Pending"
+        }
+        .to_owned();
     }
     let tally = tally(mains);
-    let verdict = || if tally.stopped == tally.succeeded { "Succeeded" } else { "Failed" };
+    let verdict = || {
+        if tally.stopped == tally.succeeded {
+            "Succeeded"
+        } else {
+            "Failed"
+        }
+    };
     let all_stopped = tally.running == 0 && tally.waiting == 0 && tally.stopped > 0;
     let phase = if ended {
         if all_stopped { verdict() } else { "Failed" }
@@ -45,9 +58,22 @@ pub(crate) fn phase(
         "Pending"
     } else if tally.running > 0 {
         "Running"
-    } else if all_stopped && input.stop && input.pod.metadata.deletion_timestamp.is_none() && input.failed.is_none() {
+    } else if all_stopped
+        && input.stop
+        && input.pod.metadata.deletion_timestamp.is_none()
+        && input.failed.is_none()
+    {
         // The containers have finished; a sidecar or the sandbox may still run.
-        if input.runtime.containers.iter().any(|container| container.alive()) { "Running" } else { verdict() }
+        if input
+            .runtime
+            .containers
+            .iter()
+            .any(|container| container.alive())
+        {
+            "Running"
+        } else {
+            verdict()
+        }
     } else if all_stopped {
         "Running"
     } else {
@@ -57,15 +83,27 @@ pub(crate) fn phase(
 }
 
 fn sidecar(spec: &PodSpec, status: &ContainerStatus) -> bool {
-    spec.init_containers.iter().flatten().any(|init| init.name == status.name && is_sidecar(init))
+    spec.init_containers
+        .iter()
+        .flatten()
+        .any(|init| init.name == status.name && is_sidecar(init))
 }
 
 fn exit_code(status: &ContainerStatus) -> Option<i32> {
-    status.state.as_ref()?.terminated.as_ref().map(|ended| ended.exit_code)
+    status
+        .state
+        .as_ref()?
+        .terminated
+        .as_ref()
+        .map(|ended| ended.exit_code)
 }
 
 fn pending_init(spec: &PodSpec, status: &ContainerStatus) -> bool {
-    if sidecar(spec, status) { status.started != Some(true) } else { exit_code(status) != Some(0) }
+    if sidecar(spec, status) {
+        status.started != Some(true)
+    } else {
+        exit_code(status) != Some(0)
+    }
 }
 
 fn main_ran(mains: &[ContainerStatus]) -> bool {

@@ -121,7 +121,9 @@ pub(crate) fn spec_hash(container: &v1::Container) -> String {
     let hash = [container.name.as_bytes(), b"\0", image.as_bytes()]
         .concat()
         .iter()
-        .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+        .fold(0x811c_9dc5_u32, |hash, byte| {
+            (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+        });
     format!("{hash:x}")
 }
 
@@ -135,18 +137,33 @@ pub(crate) fn finished(pod: &Pod, runtime: &Runtime) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let round = round(spec, runtime);
     let last_code = |container: &v1::Container| {
-        let code = runtime.latest(&container.name).filter(|it| it.round == round)?.exit()?.code;
+        let code = runtime
+            .latest(&container.name)
+            .filter(|it| it.round == round)?
+            .exit()?
+            .code;
         (at_exit(spec, container, code) == AtExit::Nothing).then_some(code)
     };
-    let init_failed = spec.init_containers.iter().flatten().filter_map(last_code).any(|code| code != 0);
+    let init_failed = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .filter_map(last_code)
+        .any(|code| code != 0);
     init_failed
-        || (!spec.containers.is_empty() && spec.containers.iter().all(|container| last_code(container).is_some()))
+        || (!spec.containers.is_empty()
+            && spec
+                .containers
+                .iter()
+                .all(|container| last_code(container).is_some()))
 }
 
 /// Plans the next step for a pod.
 pub(crate) fn plan(input: &PlanInput<'_>) -> Plan {
     let mut plan = Plan::default();
-    let Some(spec) = &input.pod.spec else { return plan };
+    let Some(spec) = &input.pod.spec else {
+        return plan;
+    };
     plan_garbage(input, &mut plan);
     if input.stop {
         plan_stop(input, spec, &StopReason::PodEnds, &mut plan);
@@ -156,7 +173,12 @@ pub(crate) fn plan(input: &PlanInput<'_>) -> Plan {
         plan_sandbox(input, spec, &mut plan);
         return plan;
     };
-    let planner = Planner { input, spec, sandbox: &sandbox.id, round: round(spec, input.runtime) };
+    let planner = Planner {
+        input,
+        spec,
+        sandbox: &sandbox.id,
+        round: round(spec, input.runtime),
+    };
     if planner.plan_restart_all(&mut plan) || planner.plan_resize(&mut plan) {
         return plan;
     }
@@ -175,13 +197,16 @@ pub(crate) fn plan(input: &PlanInput<'_>) -> Plan {
 /// Containers start one at a time, in the order of the spec: pods count on an earlier container
 /// and its `postStart` hook. Those that failed to start come last, so that they starve no other.
 fn keep_next_start(input: &PlanInput<'_>, plan: &mut Plan) {
-    let is_free = !super::containers(input.pod).any(|container| input.starting.contains(&container.name));
+    let is_free =
+        !super::containers(input.pod).any(|container| input.starting.contains(&container.name));
     let names = plan.actions.iter().filter_map(|action| match action {
         Action::Start { name, .. } if is_free => Some(name),
         _ => None,
     });
     let next = names.min_by_key(|name| input.retry_at.get(*name)).cloned();
-    plan.actions.retain(|action| !matches!(action, Action::Start { name, .. } if Some(name) != next.as_ref()));
+    plan.actions.retain(
+        |action| !matches!(action, Action::Start { name, .. } if Some(name) != next.as_ref()),
+    );
 }
 
 /// Stops the running containers: first the main ones, then the sidecars in reverse order, and the
@@ -201,7 +226,8 @@ fn plan_stop(input: &PlanInput<'_>, spec: &PodSpec, why: &StopReason, plan: &mut
         .filter(|container| container.alive())
         .partition(|container| sidecars.contains(&container.name.as_str()));
     let next = if early.is_empty() {
-        let rank = |container: &&&Container| sidecars.iter().position(|name| *name == container.name);
+        let rank =
+            |container: &&&Container| sidecars.iter().position(|name| *name == container.name);
         late.iter().max_by_key(rank).into_iter().copied().collect()
     } else {
         early
@@ -217,8 +243,15 @@ fn plan_stop(input: &PlanInput<'_>, spec: &PodSpec, why: &StopReason, plan: &mut
         }
     }
     if next.is_empty() && input.busy.is_empty() {
-        let ready = input.runtime.sandboxes.iter().filter(|sandbox| sandbox.ready);
-        plan.actions.extend(ready.map(|sandbox| Action::StopSandbox { id: sandbox.id.clone() }));
+        let ready = input
+            .runtime
+            .sandboxes
+            .iter()
+            .filter(|sandbox| sandbox.ready);
+        plan.actions
+            .extend(ready.map(|sandbox| Action::StopSandbox {
+                id: sandbox.id.clone(),
+            }));
     }
 }
 
@@ -232,8 +265,17 @@ fn plan_sandbox(input: &PlanInput<'_>, spec: &PodSpec, plan: &mut Plan) {
     if input.busy.contains(SANDBOX) {
         return;
     }
-    let never_ran = input.runtime.containers.iter().all(|container| container.exit().is_none());
-    let mut all = spec.init_containers.iter().flatten().filter(|init| !is_sidecar(init)).chain(&spec.containers);
+    let never_ran = input
+        .runtime
+        .containers
+        .iter()
+        .all(|container| container.exit().is_none());
+    let mut all = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .filter(|init| !is_sidecar(init))
+        .chain(&spec.containers);
     let may_restart = all.any(|container| container.restart_policy.is_some());
     if spec.restart_policy.as_deref() == Some("Never") && !never_ran && !may_restart {
         return;
@@ -242,7 +284,11 @@ fn plan_sandbox(input: &PlanInput<'_>, spec: &PodSpec, plan: &mut Plan) {
         plan.wake(*at);
         return;
     }
-    let attempt = input.runtime.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
+    let attempt = input
+        .runtime
+        .sandboxes
+        .first()
+        .map_or(0, |sandbox| sandbox.attempt + 1);
     plan.actions.push(Action::CreateSandbox { attempt });
 }
 
@@ -253,17 +299,39 @@ fn plan_garbage(input: &PlanInput<'_>, plan: &mut Plan) {
     for container in &input.runtime.containers {
         let newer = seen.entry(&container.name).or_default();
         *newer += 1;
-        let kept = if matches!(container.state, super::runtime::State::Created) { 1 } else { 2 };
+        let kept = if matches!(container.state, super::runtime::State::Created) {
+            1
+        } else {
+            2
+        };
         if *newer > kept && !container.alive() && !input.busy.contains(&container.name) {
-            plan.actions.push(Action::Remove { id: container.id.clone() });
+            plan.actions.push(Action::Remove {
+                id: container.id.clone(),
+            });
         }
     }
-    let used = |id: &str| input.runtime.containers.iter().any(|container| container.sandbox == id);
-    for sandbox in input.runtime.sandboxes.iter().skip(1).filter(|_| !input.busy.contains(SANDBOX)) {
+    let used = |id: &str| {
+        input
+            .runtime
+            .containers
+            .iter()
+            .any(|container| container.sandbox == id)
+    };
+    for sandbox in input
+        .runtime
+        .sandboxes
+        .iter()
+        .skip(1)
+        .filter(|_| !input.busy.contains(SANDBOX))
+    {
         if sandbox.ready {
-            plan.actions.push(Action::StopSandbox { id: sandbox.id.clone() });
+            plan.actions.push(Action::StopSandbox {
+                id: sandbox.id.clone(),
+            });
         } else if !used(&sandbox.id) {
-            plan.actions.push(Action::RemoveSandbox { id: sandbox.id.clone() });
+            plan.actions.push(Action::RemoveSandbox {
+                id: sandbox.id.clone(),
+            });
         }
     }
 }
@@ -278,24 +346,39 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// The newest instance of a container in this sandbox and round.
     fn latest(&self, name: &'a str) -> Option<&'a Container> {
-        self.input.runtime.latest_in(self.sandbox, name).filter(|it| it.round == self.round)
+        self.input
+            .runtime
+            .latest_in(self.sandbox, name)
+            .filter(|it| it.round == self.round)
     }
 
     /// Kills the containers of the last round, and waits for the back-off of the one that triggered
     /// the restart. Returns whether the next round has to wait.
     fn plan_restart_all(&self, plan: &mut Plan) -> bool {
-        let (input, mut waits) = (self.input, false);
+        let input = self.input;
+        let mut waits = false;
         let all = &input.runtime.containers;
         let has_begun = all.iter().any(|it| it.round == self.round);
         for instance in all.iter().filter(|it| it.round < self.round) {
             if instance.alive() && !input.busy.contains(&instance.name) {
-                let (id, name) = (instance.id.clone(), instance.name.clone());
-                plan.actions.push(Action::Stop { id, name, why: StopReason::RestartAll, grace_s: Some(0) });
+                let id = instance.id.clone();
+                let name = instance.name.clone();
+                plan.actions.push(Action::Stop {
+                    id,
+                    name,
+                    why: StopReason::RestartAll,
+                    grace_s: Some(0),
+                });
             }
             waits |= instance.alive();
-            let cause = restart::ends_round(self.spec, instance).zip(instance.exit()).filter(|_| !has_begun);
-            let backoff =
-                cause.and_then(|(own, exit)| input.backoffs.waiting(&backoff_key(own), exit.finished, input.now));
+            let cause = restart::ends_round(self.spec, instance)
+                .zip(instance.exit())
+                .filter(|_| !has_begun);
+            let backoff = cause.and_then(|(own, exit)| {
+                input
+                    .backoffs
+                    .waiting(&backoff_key(own), exit.finished, input.now)
+            });
             if let Some((_, end)) = backoff {
                 plan.wake(end);
                 waits = true;
@@ -307,11 +390,17 @@ impl<'a> Planner<'a> {
     /// Starts the init containers in order. Returns whether the main containers may run.
     fn plan_init(&self, plan: &mut Plan) -> bool {
         let inits = self.spec.init_containers.as_deref().unwrap_or_default();
-        let initialized = self.spec.containers.iter().any(|container| self.latest(&container.name).is_some());
+        let initialized = self
+            .spec
+            .containers
+            .iter()
+            .any(|container| self.latest(&container.name).is_some());
         for container in inits {
             let instance = self.latest(&container.name);
             let done = match instance {
-                Some(current) if is_sidecar(container) => current.running() && self.input.started.contains(&current.id),
+                Some(current) if is_sidecar(container) => {
+                    current.running() && self.input.started.contains(&current.id)
+                }
                 Some(current) => current.exit().is_some_and(|exit| exit.code == 0),
                 None => false,
             };
@@ -327,8 +416,16 @@ impl<'a> Planner<'a> {
 
     /// Starts an ephemeral container once, without waiting for the init containers.
     fn plan_ephemeral(&self, container: &v1::Container, plan: &mut Plan) {
-        let status = self.input.pod.status.as_ref().and_then(|status| status.ephemeral_container_statuses.as_ref());
-        let ran = status.into_iter().flatten().any(|it| it.name == container.name && it.container_id.is_some());
+        let status = self
+            .input
+            .pod
+            .status
+            .as_ref()
+            .and_then(|status| status.ephemeral_container_statuses.as_ref());
+        let ran = status
+            .into_iter()
+            .flatten()
+            .any(|it| it.name == container.name && it.container_id.is_some());
         let known = ran || self.input.runtime.latest(&container.name).is_some();
         if !known && !self.input.busy.contains(&container.name) {
             self.plan_start(container, plan);
@@ -359,14 +456,23 @@ impl<'a> Planner<'a> {
                 None => StopReason::PodEnds,
             };
             let grace_s = unhealthy.and_then(|unhealthy| unhealthy.grace_s);
-            plan.actions.push(Action::Stop { id: instance.id.clone(), name: instance.name.clone(), why, grace_s });
+            plan.actions.push(Action::Stop {
+                id: instance.id.clone(),
+                name: instance.name.clone(),
+                why,
+                grace_s,
+            });
             return;
         }
         let changed = changed || input.restarting.contains(&instance.id);
         match instance.exit() {
-            Some(exit) if !changed && at_exit(self.spec, container, exit.code) == AtExit::Nothing => {}
+            Some(exit)
+                if !changed && at_exit(self.spec, container, exit.code) == AtExit::Nothing => {}
             Some(exit) => {
-                let waiting = input.backoffs.waiting(&backoff_key(container), exit.finished, input.now);
+                let waiting =
+                    input
+                        .backoffs
+                        .waiting(&backoff_key(container), exit.finished, input.now);
                 match waiting.filter(|_| !changed) {
                     Some((_, end)) => plan.wake(end),
                     None => self.plan_start(container, plan),
@@ -377,12 +483,20 @@ impl<'a> Planner<'a> {
     }
 
     fn plan_start(&self, container: &v1::Container, plan: &mut Plan) {
-        if let Some(at) = self.input.retry_at.get(&container.name).filter(|at| **at > self.input.now) {
+        if let Some(at) = self
+            .input
+            .retry_at
+            .get(&container.name)
+            .filter(|at| **at > self.input.now)
+        {
             plan.wake(*at);
             return;
         }
         let attempt = next_attempt(self.input.pod, self.input.runtime, &container.name);
-        plan.actions.push(Action::Start { name: container.name.clone(), attempt });
+        plan.actions.push(Action::Start {
+            name: container.name.clone(),
+            attempt,
+        });
     }
 }
 
@@ -392,12 +506,20 @@ pub(crate) fn next_attempt(pod: &Pod, runtime: &Runtime, name: &str) -> u32 {
         return instance.attempt + 1;
     }
     let status = pod.status.as_ref();
-    let statuses = status.and_then(|status| status.container_statuses.as_ref()).into_iter().flatten();
-    let inits = status.and_then(|status| status.init_container_statuses.as_ref()).into_iter().flatten();
+    let statuses = status
+        .and_then(|status| status.container_statuses.as_ref())
+        .into_iter()
+        .flatten();
+    let inits = status
+        .and_then(|status| status.init_container_statuses.as_ref())
+        .into_iter()
+        .flatten();
     statuses
         .chain(inits)
         .find(|status| status.name == name && status.container_id.is_some())
-        .map_or(0, |status| u32::try_from(status.restart_count).unwrap_or(0) + 1)
+        .map_or(0, |status| {
+            u32::try_from(status.restart_count).unwrap_or(0) + 1
+        })
 }
 
 #[cfg(test)]

@@ -29,7 +29,10 @@ pub(super) async fn pace(cri: skep_cri::Client, due: Arc<Notify>) {
             }
         };
         tokio::select! {
-            closed = cri.follow_ends(|| ended.notify_one()) => tracing::trace!(?closed, "the runtime sends no events"),
+            closed = cri.follow_ends(|| ended.notify_one()) => tracing::trace!(
+                ?closed,
+                "the runtime sends no events"
+            ),
             () = after_ends => {}
         }
         due.notify_one();

@@ -35,24 +35,41 @@ const BRIEF_TEXT_BYTES_MAX: usize = 256;
 ///
 /// # Errors
 /// The API request fails. 404 and 409 mean that this pod no longer exists.
-pub(crate) async fn report(client: &kube::Client, pod: &Pod, status: &PodStatus) -> Result<Option<Pod>, kube::Error> {
+pub(crate) async fn report(
+    client: &kube::Client,
+    pod: &Pod,
+    status: &PodStatus,
+) -> Result<Option<Pod>, kube::Error> {
     let error = match patch(client, pod, status).await {
         Err(error) if is_refused(&error) => error,
         result => return result,
     };
-    let (namespace, name) = (&pod.metadata.namespace, &pod.metadata.name);
-    tracing::warn!(namespace, name, %error, "API server rejected the pod's status; writing a shorter one");
-    let is_too_large =
-        matches!(&error, kube::Error::Api(it) if it.code == 413 || it.message.contains("too many items"));
+    let namespace = &pod.metadata.namespace;
+    let name = &pod.metadata.name;
+    tracing::warn!(
+        namespace,
+        name,
+        %error,
+        "API server rejected the pod's status; writing a shorter one"
+    );
+    let is_too_large = matches!(&error, kube::Error::Api(it) if it.code == 413 || it.message.contains("too many items"));
     let with_containers_of = |from: PodStatus| PodStatus {
         container_statuses: from.container_statuses,
         init_container_statuses: from.init_container_statuses,
         ephemeral_container_statuses: from.ephemeral_container_statuses,
-        ..if is_too_large { brief(status.clone()) } else { status.clone() }
+        ..if is_too_large {
+            brief(status.clone())
+        } else {
+            status.clone()
+        }
     };
     // A restarted kubelet reads the stored container statuses, so they are removed last.
     let stored = pod.status.clone().unwrap_or_default();
-    let choices = if is_too_large { vec![brief(status.clone()), stored, PodStatus::default()] } else { vec![stored] };
+    let choices = if is_too_large {
+        vec![brief(status.clone()), stored, PodStatus::default()]
+    } else {
+        vec![stored]
+    };
     for containers in choices {
         match patch(client, pod, &with_containers_of(containers)).await {
             Err(error) if is_refused(&error) => {}
@@ -81,28 +98,53 @@ fn brief(mut status: PodStatus) -> PodStatus {
     let cut = |text: &mut String| text.truncate(text.floor_char_boundary(BRIEF_TEXT_BYTES_MAX));
     (status.resources, status.allocated_resources) = (None, None);
     let conditions = status.conditions.iter_mut().flatten();
-    conditions.flat_map(|condition| &mut condition.message).chain(&mut status.message).for_each(cut);
-    let lists =
-        [&mut status.container_statuses, &mut status.init_container_statuses, &mut status.ephemeral_container_statuses];
+    conditions
+        .flat_map(|condition| &mut condition.message)
+        .chain(&mut status.message)
+        .for_each(cut);
+    let lists = [
+        &mut status.container_statuses,
+        &mut status.init_container_statuses,
+        &mut status.ephemeral_container_statuses,
+    ];
     for container in lists.into_iter().flatten().flatten() {
         (container.volume_mounts, container.user, container.resources) = (None, None, None);
-        (container.allocated_resources, container.allocated_resources_status) = (None, None);
+        (
+            container.allocated_resources,
+            container.allocated_resources_status,
+        ) = (None, None);
         cut(&mut container.image);
         for state in container.state.iter_mut().chain(&mut container.last_state) {
-            state.waiting.iter_mut().flat_map(|waiting| &mut waiting.message).for_each(cut);
-            state.terminated.iter_mut().flat_map(|terminated| &mut terminated.message).for_each(cut);
+            state
+                .waiting
+                .iter_mut()
+                .flat_map(|waiting| &mut waiting.message)
+                .for_each(cut);
+            state
+                .terminated
+                .iter_mut()
+                .flat_map(|terminated| &mut terminated.message)
+                .for_each(cut);
         }
     }
     status
 }
 
-async fn patch(client: &kube::Client, pod: &Pod, status: &PodStatus) -> Result<Option<Pod>, kube::Error> {
-    let Some(changes) = changes(pod.status.as_ref(), status) else { return Ok(None) };
+async fn patch(
+    client: &kube::Client,
+    pod: &Pod,
+    status: &PodStatus,
+) -> Result<Option<Pod>, kube::Error> {
+    let Some(changes) = changes(pod.status.as_ref(), status) else {
+        return Ok(None);
+    };
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": changes});
     let api = Api::<Pod>::namespaced(client.clone(), namespace);
-    api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await.map(Some)
+    api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch))
+        .await
+        .map(Some)
 }
 
 /// The strategic merge patch from one status to another. `None` if they are equal.
@@ -111,10 +153,12 @@ pub(super) fn changes(old: Option<&PodStatus>, new: &PodStatus) -> Option<Value>
         Ok(Value::Object(map)) => map,
         _ => Map::new(),
     };
-    let (old, new) = (object(old), object(Some(new)));
+    let old = object(old);
+    let new = object(Some(new));
     let mut patch = Map::new();
     for field in FIELDS {
-        let (before, after) = (old.get(field), new.get(field));
+        let before = old.get(field);
+        let after = new.get(field);
         if before == after {
             continue;
         }
@@ -143,24 +187,43 @@ pub(super) fn changes(old: Option<&PodStatus>, new: &PodStatus) -> Option<Value>
 /// value, and own conditions that no longer hold.
 fn changed_conditions(before: Option<&Value>, after: &Value) -> Vec<Value> {
     let own = |condition: &&Value| {
-        condition["type"].as_str().is_some_and(|type_| OWNED.contains(&type_) || type_ == SCHEDULED)
+        condition["type"]
+            .as_str()
+            .is_some_and(|type_| OWNED.contains(&type_) || type_ == SCHEDULED)
             || condition["reason"] == TERMINATED
     };
     let list = |value: Option<&Value>| -> Vec<Value> {
-        value.and_then(Value::as_array).into_iter().flatten().filter(own).cloned().collect()
+        value
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .filter(own)
+            .cloned()
+            .collect()
     };
-    let (before, after) = (list(before), list(Some(after)));
-    let gone = before.iter().filter(|old| !after.iter().any(|new| new["type"] == old["type"]));
-    let gone: Vec<Value> = gone.map(|old| json!({"$patch": "delete", "type": old["type"]})).collect();
-    let changed = after.into_iter().filter(|new| !before.contains(new)).map(|mut new| {
-        let old = before.iter().find(|old| old["type"] == new["type"]).and_then(Value::as_object);
-        for field in old.into_iter().flat_map(Map::keys) {
-            if new.get(field).is_none() {
-                new[field] = Value::Null;
+    let before = list(before);
+    let after = list(Some(after));
+    let gone = before
+        .iter()
+        .filter(|old| !after.iter().any(|new| new["type"] == old["type"]));
+    let gone: Vec<Value> = gone
+        .map(|old| json!({"$patch": "delete", "type": old["type"]}))
+        .collect();
+    let changed = after
+        .into_iter()
+        .filter(|new| !before.contains(new))
+        .map(|mut new| {
+            let old = before
+                .iter()
+                .find(|old| old["type"] == new["type"])
+                .and_then(Value::as_object);
+            for field in old.into_iter().flat_map(Map::keys) {
+                if new.get(field).is_none() {
+                    new[field] = Value::Null;
+                }
             }
-        }
-        new
-    });
+            new
+        });
     changed.chain(gone).collect()
 }
 
@@ -185,10 +248,19 @@ mod tests {
 
     #[test]
     fn a_disruption_is_written_if_it_is_the_nodes() {
-        let disrupted =
-            |reason: &str| json!({"conditions": [{"type": "DisruptionTarget", "status": "True", "reason": reason}]});
-        assert_eq!(changes(None, &status(disrupted(TERMINATED))), Some(disrupted(TERMINATED)));
-        assert_eq!(changes(None, &status(disrupted("EvictionByEvictionAPI"))), None);
+        let disrupted = |reason: &str| {
+            json!({
+                "conditions": [{"type": "DisruptionTarget", "status": "True", "reason": reason}],
+            })
+        };
+        assert_eq!(
+            changes(None, &status(disrupted(TERMINATED))),
+            Some(disrupted(TERMINATED))
+        );
+        assert_eq!(
+            changes(None, &status(disrupted("EvictionByEvictionAPI"))),
+            None
+        );
     }
 
     #[test]
@@ -202,8 +274,12 @@ mod tests {
             ]
         }));
         let new = status(json!({
-            "phase": "Running", "podIPs": [{"ip": "10.0.0.2"}],
-            "conditions": [{"type": "Ready", "status": "True"}, {"type": "PodScheduled", "status": "True"}]
+            "phase": "Running",
+            "podIPs": [{"ip": "10.0.0.2"}],
+            "conditions": [
+                {"type": "Ready", "status": "True"},
+                {"type": "PodScheduled", "status": "True"},
+            ],
         }));
         let patch = changes(Some(&old), &new).unwrap();
         assert_eq!(
@@ -223,18 +299,39 @@ mod tests {
 
     #[tokio::test]
     async fn the_address_is_written_if_the_status_is_too_large() {
-        let pod: Pod = skep_codec::from_value(json!({"metadata": {"namespace": "n", "name": "p"}})).unwrap();
-        let whole = status(json!({"podIP": "10.42.0.2", "containerStatuses": [{"image": "i".repeat(1024)}]}));
-        for (room, image_len) in [(2048, Some(1024)), (1024, Some(BRIEF_TEXT_BYTES_MAX)), (128, None)] {
+        let pod: Pod =
+            skep_codec::from_value(json!({"metadata": {"namespace": "n", "name": "p"}})).unwrap();
+        let whole = status(
+            json!({"podIP": "10.42.0.2", "containerStatuses": [{"image": "i".repeat(1024)}]}),
+        );
+        for (room, image_len) in [
+            (2048, Some(1024)),
+            (1024, Some(BRIEF_TEXT_BYTES_MAX)),
+            (128, None),
+        ] {
             let echo = move |request: http::Request<kube::client::Body>| async move {
                 let patch = request.into_body().collect_bytes().await.unwrap();
-                let (code, body) = if patch.len() > room { (413, r#"{"code": 413}"#.into()) } else { (200, patch) };
-                http::Response::builder().status(code).body(kube::client::Body::from(body))
+                let (code, body) = if patch.len() > room {
+                    (413, r#"{"code": 413}"#.into())
+                } else {
+                    (200, patch)
+                };
+                http::Response::builder()
+                    .status(code)
+                    .body(kube::client::Body::from(body))
             };
             let client = kube::Client::new(tower::service_fn(echo), "n");
-            let written = report(&client, &pod, &whole).await.unwrap().unwrap().status.unwrap();
+            let written = report(&client, &pod, &whole)
+                .await
+                .unwrap()
+                .unwrap()
+                .status
+                .unwrap();
             assert_eq!(written.pod_ip, whole.pod_ip);
-            assert_eq!(written.container_statuses.map(|all| all[0].image.len()), image_len);
+            assert_eq!(
+                written.container_statuses.map(|all| all[0].image.len()),
+                image_len
+            );
         }
     }
 }

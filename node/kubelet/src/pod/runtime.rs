@@ -90,7 +90,9 @@ impl Runtime {
 
     /// Every instance of a container, newest first.
     pub(crate) fn instances<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Container> {
-        self.containers.iter().filter(move |container| container.name == name)
+        self.containers
+            .iter()
+            .filter(move |container| container.name == name)
     }
 
     /// The newest instance in any sandbox.
@@ -99,18 +101,26 @@ impl Runtime {
     }
 
     /// The newest instance in one sandbox.
-    pub(crate) fn latest_in<'a>(&'a self, sandbox: &'a str, name: &'a str) -> Option<&'a Container> {
-        self.instances(name).find(|container| container.sandbox == sandbox)
+    pub(crate) fn latest_in<'a>(
+        &'a self,
+        sandbox: &'a str,
+        name: &'a str,
+    ) -> Option<&'a Container> {
+        self.instances(name)
+            .find(|container| container.sandbox == sandbox)
     }
 
     /// Whether nothing of the pod runs.
     pub(crate) fn stopped(&self) -> bool {
-        !self.containers.iter().any(Container::alive) && !self.sandboxes.iter().any(|sandbox| sandbox.ready)
+        !self.containers.iter().any(Container::alive)
+            && !self.sandboxes.iter().any(|sandbox| sandbox.ready)
     }
 
     /// Sorts both lists, newest first. Sorts by attempt, because the clock may have been set back.
     pub(crate) fn sort(&mut self) {
-        self.sandboxes.sort_by_key(|sandbox| Reverse((sandbox.attempt, sandbox.created)));
-        self.containers.sort_by_key(|container| Reverse((container.attempt, container.created)));
+        self.sandboxes
+            .sort_by_key(|sandbox| Reverse((sandbox.attempt, sandbox.created)));
+        self.containers
+            .sort_by_key(|container| Reverse((container.attempt, container.created)));
     }
 }

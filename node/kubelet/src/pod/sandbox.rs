@@ -24,7 +24,12 @@ pub(super) const FAILED: &str = "FailedCreatePodSandBox";
 
 /// Gets the volumes and devices, and creates the log directory, the cgroup and then the sandbox.
 /// Reports failures as events.
-pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -> Result<(), Failure> {
+pub(crate) async fn create(
+    context: SharedContext,
+    pod: Arc<Pod>,
+    key: PodKey,
+    attempt: u32,
+) -> Result<(), Failure> {
     let failure = |reason: &str, message, retry_at: Option<Timestamp>| {
         let since = Timestamp::now();
         Failure {
@@ -38,7 +43,9 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     // Volumes and devices outlive a sandbox, and setting them up again would need the API.
     if !context.cache.is_prepared(&key.uid) {
         match ensure_volumes(context.clone(), pod.clone(), key.clone(), Trigger::Start).await {
-            Ok(()) => devices::prepare(&context, &pod, &key).await.map_err(failed)?,
+            Ok(()) => devices::prepare(&context, &pod, &key)
+                .await
+                .map_err(failed)?,
             // A pull has its own back-off.
             Err(volume::Error::Image { error, .. }) => {
                 return Err(failure(error.reason, error.message, Some(error.retry_at)));
@@ -49,9 +56,19 @@ pub(crate) async fn create(context: SharedContext, pod: Arc<Pod>, key: PodKey, a
     run(context, pod, key, attempt).await.map_err(failed)
 }
 
-async fn run(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -> Result<(), String> {
+async fn run(
+    context: SharedContext,
+    pod: Arc<Pod>,
+    key: PodKey,
+    attempt: u32,
+) -> Result<(), String> {
     let failed = |error: String| {
-        context.recorder.warning(&pod, None, FAILED, format!("Failed to create pod sandbox: {error}"));
+        context.recorder.warning(
+            &pod,
+            None,
+            FAILED,
+            format!("Failed to create pod sandbox: {error}"),
+        );
         error
     };
     let spec = pod.spec.clone().unwrap_or_default();
@@ -61,49 +78,99 @@ async fn run(context: SharedContext, pod: Arc<Pod>, key: PodKey, attempt: u32) -
     }
     let runtime_handler = handler(&context, &pod).await.map_err(failed)?;
     let log_dir = context.options.log_dir(&key.namespace, &key.name, &key.uid);
-    fs::create_dir_all(&log_dir).map_err(|error| failed(format!("log directory {}: {error}", log_dir.display())))?;
-    let (cgroups, cgroup) = (context.cgroups.clone(), context.options.pod_cgroup(&key.uid));
+    fs::create_dir_all(&log_dir)
+        .map_err(|error| failed(format!("log directory {}: {error}", log_dir.display())))?;
+    let cgroups = context.cgroups.clone();
+    let cgroup = context.options.pod_cgroup(&key.uid);
     let pids_max = context.options.resources.pod_pids_max;
     let made = tokio::task::spawn_blocking(move || {
-        crate::stats::time_cgroup("create", || cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec), pids_max))
+        crate::stats::time_cgroup("create", || {
+            cgroup::ensure(&cgroups, &cgroup, &pod_resources(&spec), pids_max)
+        })
     });
-    made.await.map_err(|error| failed(error.to_string()))?.map_err(failed)?;
+    made.await
+        .map_err(|error| failed(error.to_string()))?
+        .map_err(failed)?;
     let mut config = config(&context, &pod, &key, attempt);
-    if let Some(Err(error)) =
-        config.annotations.get(ServiceTranslation::ANNOTATION).map(|value| value.parse::<ServiceTranslation>())
+    if let Some(Err(error)) = config
+        .annotations
+        .get(ServiceTranslation::ANNOTATION)
+        .map(|value| value.parse::<ServiceTranslation>())
     {
-        let message = format!("ignoring annotation {}: {error}", ServiceTranslation::ANNOTATION);
-        context.recorder.warning(&pod, None, "InvalidAnnotation", message);
+        let message = format!(
+            "ignoring annotation {}: {error}",
+            ServiceTranslation::ANNOTATION
+        );
+        context
+            .recorder
+            .warning(&pod, None, "InvalidAnnotation", message);
     }
     // The runtime passes annotations to the CNI plugin, but not the handler.
     if let Some(translation) = ServiceTranslation::of_handler(&runtime_handler) {
-        config.annotations.insert(ServiceTranslation::ANNOTATION.to_owned(), translation.to_string());
+        config.annotations.insert(
+            ServiceTranslation::ANNOTATION.to_owned(),
+            translation.to_string(),
+        );
     }
     for (reason, message) in pod_dns(&pod, &context.options, &context.host_dns).warnings {
         context.recorder.warning(&pod, None, reason, message);
     }
-    omitted_metadata(&pod).for_each(|message| context.recorder.warning(&pod, None, "LimitExceeded", message));
-    let request = v1::RunPodSandboxRequest { config: Some(config), runtime_handler };
-    context.cri.run_pod_sandbox(request).await.map(drop).map_err(|error| failed(error.to_string()))
+    omitted_metadata(&pod).for_each(|message| {
+        context
+            .recorder
+            .warning(&pod, None, "LimitExceeded", message)
+    });
+    let request = v1::RunPodSandboxRequest {
+        config: Some(config),
+        runtime_handler,
+    };
+    context
+        .cri
+        .run_pod_sandbox(request)
+        .await
+        .map(drop)
+        .map_err(|error| failed(error.to_string()))
 }
 
 /// The sandbox configuration, which is also sent with each container.
-pub(super) fn config(context: &Context, pod: &Pod, key: &PodKey, attempt: u32) -> v1::PodSandboxConfig {
+pub(super) fn config(
+    context: &Context,
+    pod: &Pod,
+    key: &PodKey,
+    attempt: u32,
+) -> v1::PodSandboxConfig {
     let mut config = sandbox_config(pod, key, attempt, &context.options, &context.host_dns);
-    let security = config.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
-    context.id_ranges.map(&key.uid, security.and_then(|it| it.namespace_options.as_mut()), &mut []);
+    let security = config
+        .linux
+        .as_mut()
+        .and_then(|linux| linux.security_context.as_mut());
+    context.id_ranges.map(
+        &key.uid,
+        security.and_then(|it| it.namespace_options.as_mut()),
+        &mut [],
+    );
     config
 }
 
 /// The runtime handler of the pod's RuntimeClass. Empty for the default one.
 pub(super) async fn handler(context: &Context, pod: &Pod) -> Result<String, String> {
-    let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref()).unwrap_or_default();
+    let class = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.runtime_class_name.as_deref())
+        .unwrap_or_default();
     if class.is_empty() {
         return Ok(String::new());
     }
-    let found = context.cache.get::<RuntimeClass>(pod, Kind::RuntimeClass, class).await;
-    let found = found.map_err(|error| format!("RuntimeClass {class:?}: {}", crate::chain(error)))?;
-    Ok(found.ok_or_else(|| format!("RuntimeClass {class:?} not found"))?.handler)
+    let found = context
+        .cache
+        .get::<RuntimeClass>(pod, Kind::RuntimeClass, class)
+        .await;
+    let found =
+        found.map_err(|error| format!("RuntimeClass {class:?}: {}", crate::chain(error)))?;
+    Ok(found
+        .ok_or_else(|| format!("RuntimeClass {class:?} not found"))?
+        .handler)
 }
 
 /// Mounts or updates the pod's volumes. Reports a failure as an event.
@@ -114,5 +181,9 @@ pub(crate) async fn ensure_volumes(
     trigger: Trigger,
 ) -> Result<(), volume::Error> {
     let mounted = volume::mount_all(&context, &pod, &key, trigger).await;
-    mounted.inspect_err(|error| context.recorder.warning(&pod, None, "FailedMount", skep_informer::describe(error)))
+    mounted.inspect_err(|error| {
+        context
+            .recorder
+            .warning(&pod, None, "FailedMount", skep_informer::describe(error))
+    })
 }

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    self, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus,
-    HostIP, Pod, PodIP, PodSpec, PodStatus,
+    self, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
+    ContainerStatus, HostIP, Pod, PodIP, PodSpec, PodStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -66,47 +66,93 @@ pub(super) const REJECTED: &str = "Pod was rejected: ";
 
 /// Builds the status.
 pub(crate) fn build(input: &StatusInput<'_>) -> PodStatus {
-    let Some(spec) = &input.pod.spec else { return PodStatus::default() };
+    let Some(spec) = &input.pod.spec else {
+        return PodStatus::default();
+    };
     let old = input.pod.status.clone().unwrap_or_default();
     let outline = PodStatus {
         start_time: old.start_time.clone().or(Some(Time(input.now))),
-        qos_class: old.qos_class.clone().or_else(|| Some(crate::config::qos_class(spec).to_owned())),
+        qos_class: old
+            .qos_class
+            .clone()
+            .or_else(|| Some(crate::config::qos_class(spec).to_owned())),
         observed_generation: input.pod.metadata.generation,
-        reason: input.failed.map(|(reason, _)| reason.clone()).or_else(|| old.reason.clone()),
-        message: input.failed.map(|(_, message)| message.clone()).or_else(|| old.message.clone()),
+        reason: input
+            .failed
+            .map(|(reason, _)| reason.clone())
+            .or_else(|| old.reason.clone()),
+        message: input
+            .failed
+            .map(|(_, message)| message.clone())
+            .or_else(|| old.message.clone()),
         ..PodStatus::default()
     };
-    let is_rejected = outline.message.as_deref().is_some_and(|message| message.starts_with(REJECTED));
+    let is_rejected = outline
+        .message
+        .as_deref()
+        .is_some_and(|message| message.starts_with(REJECTED));
     if is_rejected && input.runtime.sandboxes.is_empty() {
         // Without container statuses, kubectl shows the pod's reason.
-        return PodStatus { phase: Some("Failed".to_owned()), conditions: conditions::of_others(&old), ..outline };
+        return PodStatus {
+            phase: Some("Failed".to_owned()),
+            conditions: conditions::of_others(&old),
+            ..outline
+        };
     }
     let inits = spec.init_containers.as_deref().unwrap_or_default();
-    let mut init_statuses: Vec<_> =
-        inits.iter().map(|container| container_status(input, spec, &old, container)).collect();
-    let mut statuses: Vec<_> =
-        spec.containers.iter().map(|container| container_status(input, spec, &old, container)).collect();
+    let mut init_statuses: Vec<_> = inits
+        .iter()
+        .map(|container| container_status(input, spec, &old, container))
+        .collect();
+    let mut statuses: Vec<_> = spec
+        .containers
+        .iter()
+        .map(|container| container_status(input, spec, &old, container))
+        .collect();
     statuses.sort_by(|a, b| a.name.cmp(&b.name));
-    let added: Vec<_> =
-        super::ephemeral(spec).iter().map(|container| container_status(input, spec, &old, container)).collect();
+    let added: Vec<_> = super::ephemeral(spec)
+        .iter()
+        .map(|container| container_status(input, spec, &old, container))
+        .collect();
     let phase = phase::phase(input, spec, &old, &init_statuses, &statuses);
     let conditions = conditions::build(input, spec, &old, &phase, &init_statuses, &statuses);
     if phase == "Failed" && input.runtime.stopped() {
         end_waiting(&mut init_statuses, &mut statuses);
     }
     let pod_ips = pod_ips(input, &old);
-    let applied = input.applied.pod.as_ref().map_or(old.resources.as_ref(), |applied| applied.get(POD_LEVEL));
+    let applied = input
+        .applied
+        .pod
+        .as_ref()
+        .map_or(old.resources.as_ref(), |applied| applied.get(POD_LEVEL));
     PodStatus {
-        resources: spec.resources.as_ref().map(|allocated| applied.unwrap_or(allocated).clone()),
-        allocated_resources: spec.resources.as_ref().and_then(|allocated| allocated.requests.clone()),
+        resources: spec
+            .resources
+            .as_ref()
+            .map(|allocated| applied.unwrap_or(allocated).clone()),
+        allocated_resources: spec
+            .resources
+            .as_ref()
+            .and_then(|allocated| allocated.requests.clone()),
         conditions: Some(conditions),
         container_statuses: Some(statuses),
         init_container_statuses: (!init_statuses.is_empty()).then_some(init_statuses),
         ephemeral_container_statuses: (!added.is_empty()).then_some(added),
         host_ip: input.node_ips.first().map(ToString::to_string),
-        host_ips: Some(input.node_ips.iter().map(|ip| HostIP { ip: ip.to_string() }).collect()),
+        host_ips: Some(
+            input
+                .node_ips
+                .iter()
+                .map(|ip| HostIP { ip: ip.to_string() })
+                .collect(),
+        ),
         pod_ip: pod_ips.first().map(ToString::to_string),
-        pod_ips: (!pod_ips.is_empty()).then(|| pod_ips.iter().map(|ip| PodIP { ip: ip.to_string() }).collect()),
+        pod_ips: (!pod_ips.is_empty()).then(|| {
+            pod_ips
+                .iter()
+                .map(|ip| PodIP { ip: ip.to_string() })
+                .collect()
+        }),
         phase: Some(phase),
         ..outline
     }
@@ -117,9 +163,20 @@ fn end_waiting(inits: &mut [ContainerStatus], mains: &mut [ContainerStatus]) {
     let has_run = |status: &ContainerStatus| status.container_id.is_some();
     let is_initialized = mains.iter().any(has_run) || inits.last().is_none_or(|last| last.ready);
     let reached = inits.iter().rposition(has_run).unwrap_or(0) + 1;
-    for status in inits.iter_mut().take(reached).chain(mains.iter_mut().filter(|_| is_initialized)) {
-        if status.state.as_ref().is_none_or(|state| state.terminated.is_none()) {
-            status.state = Some(ContainerState { terminated: Some(lost(None)), ..ContainerState::default() });
+    for status in inits
+        .iter_mut()
+        .take(reached)
+        .chain(mains.iter_mut().filter(|_| is_initialized))
+    {
+        if status
+            .state
+            .as_ref()
+            .is_none_or(|state| state.terminated.is_none())
+        {
+            status.state = Some(ContainerState {
+                terminated: Some(lost(None)),
+                ..ContainerState::default()
+            });
         }
     }
 }
@@ -140,9 +197,16 @@ fn pod_ips(input: &StatusInput<'_>, old: &PodStatus) -> Vec<String> {
         return input.node_ips.iter().map(ToString::to_string).collect();
     }
     match input.runtime.ready_sandbox() {
-        Some(sandbox) if !sandbox.ips.is_empty() => sandbox.ips.iter().map(ToString::to_string).collect(),
+        Some(sandbox) if !sandbox.ips.is_empty() => {
+            sandbox.ips.iter().map(ToString::to_string).collect()
+        }
         // An ended pod keeps its last address.
-        _ => old.pod_ips.iter().flatten().map(|ip| ip.ip.clone()).collect(),
+        _ => old
+            .pod_ips
+            .iter()
+            .flatten()
+            .map(|ip| ip.ip.clone())
+            .collect(),
     }
 }
 
@@ -153,8 +217,16 @@ fn container_status(
     container: &v1::Container,
 ) -> ContainerStatus {
     let name = &container.name;
-    let is_init = spec.init_containers.iter().flatten().any(|init| init.name == *name);
-    let is_added = spec.ephemeral_containers.iter().flatten().any(|added| added.name == *name);
+    let is_init = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .any(|init| init.name == *name);
+    let is_added = spec
+        .ephemeral_containers
+        .iter()
+        .flatten()
+        .any(|added| added.name == *name);
     let known = match (is_init, is_added) {
         (true, _) => &old.init_container_statuses,
         (_, true) => &old.ephemeral_container_statuses,
@@ -171,7 +243,9 @@ fn container_status(
     };
     let instances: Vec<&Container> = input.runtime.instances(name).collect();
     // An instance that never ran says nothing about the container.
-    let ran = instances.iter().position(|instance| !matches!(instance.state, State::Created));
+    let ran = instances
+        .iter()
+        .position(|instance| !matches!(instance.state, State::Created));
     let recursive = ran.map_or(&[][..], |index| &instances[index].recursive_mounts);
     let mounts = container.volume_mounts.as_ref();
     status.volume_mounts = mounts.map(|all| all.iter().map(|one| mount(one, recursive)).collect());
@@ -179,32 +253,52 @@ fn container_status(
         keep_known_status(input, known, &mut status);
         return status;
     };
-    let previous =
-        instances.iter().skip_while(|other| other.id != instance.id).skip(1).find_map(|other| terminated(other));
+    let previous = instances
+        .iter()
+        .skip_while(|other| other.id != instance.id)
+        .skip(1)
+        .find_map(|other| terminated(other));
     let previous = previous.or_else(|| known_last_state(known, instance));
     status.restart_count = i32::try_from(instance.attempt).unwrap_or(i32::MAX);
     status.container_id = Some(container_id(&instance.id));
     status.image.clone_from(&instance.image);
     status.image_id.clone_from(&instance.image_id);
-    status.user = instance.user.clone().map(|user| v1::ContainerUser { linux: Some(user) });
+    status.user = instance
+        .user
+        .clone()
+        .map(|user| v1::ContainerUser { linux: Some(user) });
     let allocated = container.resources.clone().unwrap_or_default();
     status.allocated_resources.clone_from(&allocated.requests);
     let other = instance.running() && input.applied.resize_of(spec, container).is_some();
-    status.resources = input.applied.containers.get(name).filter(|_| other).cloned().or(Some(allocated));
+    status.resources = input
+        .applied
+        .containers
+        .get(name)
+        .filter(|_| other)
+        .cloned()
+        .or(Some(allocated));
     match &instance.state {
         State::Running { started } => {
             status.started = Some(input.started.contains(&instance.id));
             let counts = !is_added && (!is_init || is_sidecar(container));
             status.ready = counts && input.ready.contains(&instance.id);
-            let running = ContainerStateRunning { started_at: Some(Time(*started)) };
-            status.state = Some(ContainerState { running: Some(running), ..ContainerState::default() });
+            let running = ContainerStateRunning {
+                started_at: Some(Time(*started)),
+            };
+            status.state = Some(ContainerState {
+                running: Some(running),
+                ..ContainerState::default()
+            });
             status.last_state = Some(previous.unwrap_or_default());
         }
         State::Exited(exit) => {
             let terminated = terminated(instance).unwrap_or_default();
             match restart_reason(input, spec, container, instance.round, exit) {
                 Some(reason) => {
-                    status.state = Some(ContainerState { waiting: Some(reason), ..ContainerState::default() });
+                    status.state = Some(ContainerState {
+                        waiting: Some(reason),
+                        ..ContainerState::default()
+                    });
                     status.last_state = Some(terminated);
                 }
                 None => {
@@ -220,7 +314,11 @@ fn container_status(
 }
 
 fn mount(mount: &v1::VolumeMount, recursive_mounts: &[String]) -> v1::VolumeMountStatus {
-    let recursive = if recursive_mounts.contains(&mount.mount_path) { "Enabled" } else { "Disabled" };
+    let recursive = if recursive_mounts.contains(&mount.mount_path) {
+        "Enabled"
+    } else {
+        "Disabled"
+    };
     let read_only = mount.read_only.filter(|is| *is);
     v1::VolumeMountStatus {
         name: mount.name.clone(),
@@ -232,16 +330,29 @@ fn mount(mount: &v1::VolumeMount, recursive_mounts: &[String]) -> v1::VolumeMoun
 }
 
 /// Keeps the API's status of a container that the runtime does not know.
-fn keep_known_status(input: &StatusInput<'_>, known: Option<&ContainerStatus>, status: &mut ContainerStatus) {
+fn keep_known_status(
+    input: &StatusInput<'_>,
+    known: Option<&ContainerStatus>,
+    status: &mut ContainerStatus,
+) {
     let Some(known) = known else { return };
     status.restart_count = known.restart_count;
     status.last_state = Some(known.last_state.clone().unwrap_or_default());
-    let ended = known.state.as_ref().is_some_and(|state| state.terminated.is_some());
+    let ended = known
+        .state
+        .as_ref()
+        .is_some_and(|state| state.terminated.is_some());
     if known.container_id.is_some() && (ended || input.stop) {
-        let terminated = known.state.as_ref().and_then(|state| state.terminated.clone());
+        let terminated = known
+            .state
+            .as_ref()
+            .and_then(|state| state.terminated.clone());
         let terminated = terminated.unwrap_or_else(|| lost(known.container_id.clone()));
         *status = ContainerStatus {
-            state: Some(ContainerState { terminated: Some(terminated), ..ContainerState::default() }),
+            state: Some(ContainerState {
+                terminated: Some(terminated),
+                ..ContainerState::default()
+            }),
             ready: ended && known.ready,
             started: Some(false),
             ..known.clone()
@@ -250,12 +361,20 @@ fn keep_known_status(input: &StatusInput<'_>, known: Option<&ContainerStatus>, s
 }
 
 /// The last state from the API, if the runtime has already removed the previous instance.
-fn known_last_state(known: Option<&ContainerStatus>, instance: &Container) -> Option<ContainerState> {
+fn known_last_state(
+    known: Option<&ContainerStatus>,
+    instance: &Container,
+) -> Option<ContainerState> {
     let known = known?;
     if known.container_id.as_deref() == Some(&container_id(&instance.id)) {
         return known.last_state.clone();
     }
-    known.state.as_ref().filter(|state| state.terminated.is_some()).or(known.last_state.as_ref()).cloned()
+    known
+        .state
+        .as_ref()
+        .filter(|state| state.terminated.is_some())
+        .or(known.last_state.as_ref())
+        .cloned()
 }
 
 fn terminated(instance: &Container) -> Option<ContainerState> {
@@ -269,7 +388,10 @@ fn terminated(instance: &Container) -> Option<ContainerState> {
         finished_at: Some(Time(exit.finished)),
         signal: None,
     };
-    Some(ContainerState { terminated: Some(terminated), ..ContainerState::default() })
+    Some(ContainerState {
+        terminated: Some(terminated),
+        ..ContainerState::default()
+    })
 }
 
 /// The reason why an ended container waits for its restart. `None` if it is not restarted, or is
@@ -281,9 +403,16 @@ fn restart_reason(
     own_round: u32,
     exit: &Exit,
 ) -> Option<ContainerStateWaiting> {
-    let is_added = spec.ephemeral_containers.iter().flatten().any(|added| added.name == container.name);
+    let is_added = spec
+        .ephemeral_containers
+        .iter()
+        .flatten()
+        .any(|added| added.name == container.name);
     let restarts_all = own_round < round(spec, input.runtime);
-    if input.stop || is_added || (!restarts_all && at_exit(spec, container, exit.code) == AtExit::Nothing) {
+    if input.stop
+        || is_added
+        || (!restarts_all && at_exit(spec, container, exit.code) == AtExit::Nothing)
+    {
         return None;
     }
     if let Some(failure) = input.failures.get(&container.name) {
@@ -295,7 +424,9 @@ fn restart_reason(
     if restarts_all {
         return Some(waiting_state("RestartingAllContainers", ""));
     }
-    let (delay, _) = input.backoffs.waiting(&backoff_key(container), exit.finished, input.now)?;
+    let (delay, _) = input
+        .backoffs
+        .waiting(&backoff_key(container), exit.finished, input.now)?;
     let pod = &input.pod.metadata;
     let text = format!(
         "back-off {} restarting failed container={} pod={}_{}({})",
@@ -310,15 +441,23 @@ fn restart_reason(
 
 /// The state of a container without an instance.
 fn waiting(input: &StatusInput<'_>, spec: &PodSpec, container: &v1::Container) -> ContainerState {
-    let has_inits = spec.init_containers.as_ref().is_some_and(|inits| !inits.is_empty());
-    let of_image_volume =
-        input.failures.get(super::plan::SANDBOX).filter(|failure| failure.reason != super::sandbox::FAILED);
+    let has_inits = spec
+        .init_containers
+        .as_ref()
+        .is_some_and(|inits| !inits.is_empty());
+    let of_image_volume = input
+        .failures
+        .get(super::plan::SANDBOX)
+        .filter(|failure| failure.reason != super::sandbox::FAILED);
     let waiting = match input.failures.get(&container.name).or(of_image_volume) {
         Some(failure) => waiting_state(&failure.reason, &failure.message),
         None if has_inits => waiting_state("PodInitializing", ""),
         None => waiting_state("ContainerCreating", ""),
     };
-    ContainerState { waiting: Some(waiting), ..ContainerState::default() }
+    ContainerState {
+        waiting: Some(waiting),
+        ..ContainerState::default()
+    }
 }
 
 fn waiting_state(reason: &str, message: &str) -> ContainerStateWaiting {
@@ -342,7 +481,11 @@ pub(super) fn runtime_name() -> &'static str {
 
 /// Formats seconds as Go does: `10s`, `2m40s`, `5m0s`.
 pub(crate) fn go_duration(seconds: i64) -> String {
-    if seconds < 60 { format!("{seconds}s") } else { format!("{}m{}s", seconds / 60, seconds % 60) }
+    if seconds < 60 {
+        format!("{seconds}s")
+    } else {
+        format!("{}m{}s", seconds / 60, seconds % 60)
+    }
 }
 
 #[cfg(test)]

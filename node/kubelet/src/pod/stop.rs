@@ -39,11 +39,17 @@ pub(crate) async fn stop(
     let name = &target.name;
     let text = match &target.why {
         StopReason::PodEnds | StopReason::SandboxGone => format!("Stopping container {name}"),
-        StopReason::SpecChanged => format!("Container {name} definition changed, will be restarted"),
+        StopReason::SpecChanged => {
+            format!("Container {name} definition changed, will be restarted")
+        }
         StopReason::RestartAll => format!("Stopping container {name} to restart all containers"),
         StopReason::Resized => format!("Container {name} resize requires restart"),
-        StopReason::Probe("Startup") => format!("Container {name} failed startup probe, will be restarted"),
-        StopReason::Probe(_) => format!("Container {name} failed liveness probe, will be restarted"),
+        StopReason::Probe("Startup") => {
+            format!("Container {name} failed startup probe, will be restarted")
+        }
+        StopReason::Probe(_) => {
+            format!("Container {name} failed liveness probe, will be restarted")
+        }
     };
     context.recorder.normal(&pod, Some(name), "Killing", text);
     let began = Instant::now();
@@ -55,19 +61,35 @@ pub(crate) async fn stop(
         )
         .await;
     }
-    let pre_stop = container.as_ref().and_then(|container| container.lifecycle.as_ref()?.pre_stop.clone());
+    let pre_stop = container
+        .as_ref()
+        .and_then(|container| container.lifecycle.as_ref()?.pre_stop.clone());
     if let (Some(container), Some(hook)) = (&container, pre_stop.filter(|_| target.grace_s > 0)) {
         let bound = skep_clock::seconds(target.grace_s).saturating_sub(began.elapsed());
         let run = hook::run(&context, &pod, container, &target.id, target.ip, &hook);
         if let Ok(Err(error)) = tokio::time::timeout(bound, run).await {
             // The hook's output may hold secrets, and Events have more readers than the pod.
-            tracing::info!(pod = %super::PodKey::of(&pod), container = name, error, "preStop hook failed");
-            context.recorder.warning(&pod, Some(name), "FailedPreStopHook", "PreStopHook failed");
+            tracing::info!(
+                pod = %super::PodKey::of(&pod),
+                container = name,
+                error,
+                "preStop hook failed"
+            );
+            context
+                .recorder
+                .warning(&pod, Some(name), "FailedPreStopHook", "PreStopHook failed");
         }
     }
     let spent_s = i64::try_from(began.elapsed().as_secs()).unwrap_or(i64::MAX);
-    let timeout = if target.grace_s == 0 { 0 } else { (target.grace_s - spent_s).max(GRACE_MIN_S) };
-    let request = v1::StopContainerRequest { container_id: target.id.clone(), timeout };
+    let timeout = if target.grace_s == 0 {
+        0
+    } else {
+        (target.grace_s - spent_s).max(GRACE_MIN_S)
+    };
+    let request = v1::StopContainerRequest {
+        container_id: target.id.clone(),
+        timeout,
+    };
     match context.cri.stop_container(request).await {
         Err(error) if !error.is_not_found() => Err(error.to_string()),
         _ => Ok(()),

@@ -116,7 +116,10 @@ struct Worker {
 
 /// Whether the node has not reported the pod as running yet.
 pub(crate) fn is_new(pod: &Pod) -> bool {
-    pod.status.as_ref().and_then(|status| status.phase.as_deref()).is_none_or(|phase| phase == "Pending")
+    pod.status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref())
+        .is_none_or(|phase| phase == "Pending")
 }
 
 /// When to sync the pod again.
@@ -135,7 +138,11 @@ impl Worker {
         ignores_spec: bool,
     ) -> Self {
         let latest = Arc::clone(desired.borrow().pod());
-        let pod = if ignores_spec { Arc::new(restart::without_spec(&latest)) } else { latest };
+        let pod = if ignores_spec {
+            Arc::new(restart::without_spec(&latest))
+        } else {
+            latest
+        };
         Self {
             key: PodKey::of(&pod),
             resources: Resources::of(&pod),
@@ -171,13 +178,21 @@ impl Worker {
     async fn run(mut self) {
         let mut devices = self.context.devices.changes();
         // A sync lasts until the tasks that it has started are done.
-        let (mut operation, mut began) = ("create", None);
+        let mut operation = "create";
+        let mut began = None;
         loop {
             let since = *began.get_or_insert_with(Instant::now);
             self.update_desired();
             let next = self.sync_pod().await;
             if self.tasks.is_idle() {
-                stats::observe_pod_sync(if self.ending.is_cancelled() { "kill" } else { operation }, since.elapsed());
+                stats::observe_pod_sync(
+                    if self.ending.is_cancelled() {
+                        "kill"
+                    } else {
+                        operation
+                    },
+                    since.elapsed(),
+                );
                 (operation, began) = ("sync", None);
             }
             let wait = match next {
@@ -207,7 +222,8 @@ impl Worker {
 
     /// Whether the watch has only brought a version that a status update has already returned.
     fn is_echo(&self) -> bool {
-        let is_known = matches!(&*self.desired.borrow(), Desired::Present(pod) if newer(&self.pod, pod));
+        let is_known =
+            matches!(&*self.desired.borrow(), Desired::Present(pod) if newer(&self.pod, pod));
         is_known && !self.ending.is_cancelled()
     }
 
@@ -235,10 +251,18 @@ impl Worker {
     }
 
     async fn sync_pod(&mut self) -> Next {
-        let runtime = match self.observer.observe(&self.context, &self.key, &self.pod).await {
+        let runtime = match self
+            .observer
+            .observe(&self.context, &self.key, &self.pod)
+            .await
+        {
             Ok(runtime) => runtime,
             Err(error) => {
-                tracing::warn!(pod = %self.key, %error, "failed to get the pod's state from the runtime");
+                tracing::warn!(
+                    pod = %self.key,
+                    %error,
+                    "failed to get the pod's state from the runtime"
+                );
                 return Next::Wait(RETRY);
             }
         };
@@ -263,9 +287,14 @@ impl Worker {
         self.probes.sync(&self.pod, &runtime, &starting, stop);
         let started = self.probes.started();
         // An evicted pod is not deleted, so only this removes it from its Services.
-        let ready = if self.eviction.get().is_some() { BTreeSet::new() } else { self.probes.ready() };
+        let ready = if self.eviction.get().is_some() {
+            BTreeSet::new()
+        } else {
+            self.probes.ready()
+        };
         let unhealthy = self.probes.unhealthy();
-        let (busy, retry_at) = (self.tasks.keys(), self.tasks.retry_times(now));
+        let busy = self.tasks.keys();
+        let retry_at = self.tasks.retry_times(now);
         let input = PlanInput {
             pod: &self.pod,
             runtime: &runtime,
@@ -290,8 +319,13 @@ impl Worker {
         self.apply(plan.actions, &runtime, now);
         self.refresh_volumes(&runtime, stop, now);
         self.report_backoffs(&runtime, stop, now);
-        self.log_links.sync(&self.context.options, &self.key, &runtime).await;
-        if let Err(retry) = self.report(&runtime, &applied, (&started, &ready), stop, now).await {
+        self.log_links
+            .sync(&self.context.options, &self.key, &runtime)
+            .await;
+        if let Err(retry) = self
+            .report(&runtime, &applied, (&started, &ready), stop, now)
+            .await
+        {
             return retry;
         }
         if stop && runtime.stopped() && self.tasks.is_idle() {
@@ -317,7 +351,11 @@ impl Worker {
         }
         if self.is_static && self.pod.status.is_none() {
             // A restarted kubelet keeps the timestamps that it has reported.
-            let status = self.context.mirrors.of(&self.pod).and_then(|mirror| mirror.status.clone());
+            let status = self
+                .context
+                .mirrors
+                .of(&self.pod)
+                .and_then(|mirror| mirror.status.clone());
             Arc::make_mut(&mut self.pod).status = status;
         }
         let is_reachable = self.waits.reachable(&self.context, &self.pod, &self.wake);
@@ -341,7 +379,9 @@ impl Worker {
             now,
         };
         let mut status = status::build(&input);
-        self.context.devices.add_health(&self.pod, &self.key.uid, &mut status);
+        self.context
+            .devices
+            .add_health(&self.pod, &self.key.uid, &mut status);
         if matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")) {
             // Once the status is terminal, the scheduler gives the pod's resources to another pod.
             self.context.allocations.remove(&self.key.uid);
@@ -372,8 +412,10 @@ impl Worker {
         if self.late_status.take() == sent {
             return Ok(());
         }
-        let (client, pod) = (self.context.client.clone(), self.pod.clone());
-        self.status_update.spawn(async move { report::report(&client, &pod, &status).await });
+        let client = self.context.client.clone();
+        let pod = self.pod.clone();
+        self.status_update
+            .spawn(async move { report::report(&client, &pod, &status).await });
         match tokio::time::timeout(STATUS_WAIT, self.status_update.join_next()).await {
             Ok(Some(done)) => self.finish_status_update(done),
             Ok(None) | Err(_) => {
@@ -383,7 +425,10 @@ impl Worker {
         }
     }
 
-    fn finish_status_update(&mut self, done: Result<kube::Result<Option<Pod>>, JoinError>) -> Result<(), Next> {
+    fn finish_status_update(
+        &mut self,
+        done: Result<kube::Result<Option<Pod>>, JoinError>,
+    ) -> Result<(), Next> {
         let written = done.map_err(|error| match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
             Err(_) => Next::Wait(RETRY),
@@ -391,7 +436,9 @@ impl Worker {
         match written {
             Ok(Some(pod)) if newer(&pod, &self.pod) => self.set_pod(pod),
             Ok(_) => {}
-            Err(error) if gone(&error) => tracing::debug!(pod = %self.key, "pod was deleted; skipping status update"),
+            Err(error) if gone(&error) => {
+                tracing::debug!(pod = %self.key, "pod was deleted; skipping status update")
+            }
             // A policy may refuse any status. That must not keep the pod from being deleted.
             Err(error) if report::is_refused(&error) => {
                 tracing::warn!(pod = %self.key, %error, "API server rejected the pod's status");
@@ -408,12 +455,18 @@ impl Worker {
     fn mirror(&mut self, status: PodStatus) {
         let node_uid = self.context.node_uid.borrow().clone();
         let mirror = self.context.mirrors.of(&self.pod);
-        let is_new = mirror.is_none_or(|mirror| report::changes(mirror.status.as_ref(), &status).is_some());
+        let is_new =
+            mirror.is_none_or(|mirror| report::changes(mirror.status.as_ref(), &status).is_some());
         if is_new && !node_uid.is_empty() && !self.tasks.is_busy(MIRROR) {
-            let (context, pod, key, status) =
-                (self.context.clone(), self.pod.clone(), self.key.clone(), status.clone());
+            let context = self.context.clone();
+            let pod = self.pod.clone();
+            let key = self.key.clone();
+            let status = status.clone();
             self.spawn(MIRROR, async move {
-                let done = context.mirrors.report(&context.client, &node_uid, &pod, &status).await;
+                let done = context
+                    .mirrors
+                    .report(&context.client, &node_uid, &pod, &status)
+                    .await;
                 log_failure(&key, done.map_err(crate::chain)).await
             });
         }
@@ -435,7 +488,9 @@ impl Worker {
     fn apply(&mut self, actions: Vec<Action>, runtime: &Runtime, now: Timestamp) {
         let mut with_ips = self.pod.clone();
         for action in actions {
-            let (context, pod, key) = (self.context.clone(), self.pod.clone(), self.key.clone());
+            let context = self.context.clone();
+            let pod = self.pod.clone();
+            let key = self.key.clone();
             match action {
                 Action::CreateSandbox { attempt } => {
                     self.resources.applied().pod = pod.spec.as_ref().map(resources_of);
@@ -450,10 +505,9 @@ impl Worker {
                     });
                 }
                 Action::StopSandbox { id } => {
-                    self.spawn(
-                        SANDBOX,
-                        async move { log_failure(&key, cleanup::stop_sandbox(&context, &id).await).await },
-                    );
+                    self.spawn(SANDBOX, async move {
+                        log_failure(&key, cleanup::stop_sandbox(&context, &id).await).await
+                    });
                 }
                 Action::RemoveSandbox { id } => {
                     self.spawn(SANDBOX, async move {
@@ -466,10 +520,14 @@ impl Worker {
                         .iter()
                         .find(|container| container.id == id)
                         .map(|container| container.name.clone());
-                    let log = runtime.containers.iter().find(|container| container.id == id).map(|container| {
-                        let dir = context.options.log_dir(&key.namespace, &key.name, &key.uid);
-                        (dir.join(&container.name), container.attempt)
-                    });
+                    let log = runtime
+                        .containers
+                        .iter()
+                        .find(|container| container.id == id)
+                        .map(|container| {
+                            let dir = context.options.log_dir(&key.namespace, &key.name, &key.uid);
+                            (dir.join(&container.name), container.attempt)
+                        });
                     self.spawn(&format!("/remove/{id}"), async move {
                         let removed = cleanup::remove_container(&context, &id).await;
                         if let (Ok(()), Some((dir, attempt))) = (&removed, log) {
@@ -479,20 +537,43 @@ impl Worker {
                     });
                     tracing::debug!(container = name, "removed an old container");
                 }
-                Action::Start { name, attempt } => self.start(&mut with_ips, &name, attempt, runtime, now),
-                Action::Stop { id, name, why, grace_s } => self.stop(id, name, why, grace_s, runtime),
+                Action::Start { name, attempt } => {
+                    self.start(&mut with_ips, &name, attempt, runtime, now)
+                }
+                Action::Stop {
+                    id,
+                    name,
+                    why,
+                    grace_s,
+                } => self.stop(id, name, why, grace_s, runtime),
                 Action::Resize { names } => self.resize(&names, runtime),
             }
         }
     }
 
-    fn start(&mut self, pod: &mut Arc<Pod>, name: &str, attempt: u32, runtime: &Runtime, now: Timestamp) {
-        let Some(container) = container(&self.pod, name) else { return };
-        let Some(sandbox) = runtime.ready_sandbox() else { return };
-        if let Some(exit) = runtime.latest_in(&sandbox.id, name).and_then(|it| it.exit()) {
-            self.backoffs.step(&plan::backoff_key(&container), exit.finished, now);
+    fn start(
+        &mut self,
+        pod: &mut Arc<Pod>,
+        name: &str,
+        attempt: u32,
+        runtime: &Runtime,
+        now: Timestamp,
+    ) {
+        let Some(container) = container(&self.pod, name) else {
+            return;
+        };
+        let Some(sandbox) = runtime.ready_sandbox() else {
+            return;
+        };
+        if let Some(exit) = runtime
+            .latest_in(&sandbox.id, name)
+            .and_then(|it| it.exit())
+        {
+            self.backoffs
+                .step(&plan::backoff_key(&container), exit.finished, now);
         }
-        let target = target_of(&self.pod, name).and_then(|target| runtime.latest_in(&sandbox.id, target));
+        let target =
+            target_of(&self.pod, name).and_then(|target| runtime.latest_in(&sandbox.id, target));
         let Some(spec) = &self.pod.spec else { return };
         let placement = Placement {
             round: plan::round(spec, runtime),
@@ -502,11 +583,23 @@ impl Worker {
             attempt,
             target: target.map(|it| it.id.clone()),
         };
-        self.resources.applied().containers.insert(name.to_owned(), effective(spec, &container));
+        self.resources
+            .applied()
+            .containers
+            .insert(name.to_owned(), effective(spec, &container));
         start::set_pod_ips(pod, &placement, &self.context);
         // A static pod must start without the API.
-        let is_first = !self.is_static && runtime.containers.iter().all(|container| container.sandbox != sandbox.id);
-        let network = self.waits.start(&self.context, &self.pod, (&sandbox.id, &sandbox.ips), is_first);
+        let is_first = !self.is_static
+            && runtime
+                .containers
+                .iter()
+                .all(|container| container.sandbox != sandbox.id);
+        let network = self.waits.start(
+            &self.context,
+            &self.pod,
+            (&sandbox.id, &sandbox.ips),
+            is_first,
+        );
         let work = start::start(
             self.context.clone(),
             pod.clone(),
@@ -522,19 +615,53 @@ impl Worker {
         });
     }
 
-    fn stop(&mut self, id: String, name: String, why: StopReason, grace: Option<i64>, runtime: &Runtime) {
+    fn stop(
+        &mut self,
+        id: String,
+        name: String,
+        why: StopReason,
+        grace: Option<i64>,
+        runtime: &Runtime,
+    ) {
         let container = container(&self.pod, &name);
         if why == StopReason::Resized {
             self.resources.restarting.insert(id.clone());
         }
-        let most = self.eviction.get().map_or(i64::MAX, |eviction| eviction.grace_s);
-        let least = if why == StopReason::RestartAll { 0 } else { GRACE_MIN_S };
-        let grace_s = grace.unwrap_or_else(|| grace_s(&self.pod)).min(most).max(least);
-        let ip = runtime.sandboxes.first().and_then(|sandbox| sandbox.ips.first().copied());
+        let most = self
+            .eviction
+            .get()
+            .map_or(i64::MAX, |eviction| eviction.grace_s);
+        let least = if why == StopReason::RestartAll {
+            0
+        } else {
+            GRACE_MIN_S
+        };
+        let grace_s = grace
+            .unwrap_or_else(|| grace_s(&self.pod))
+            .min(most)
+            .max(least);
+        let ip = runtime
+            .sandboxes
+            .first()
+            .and_then(|sandbox| sandbox.ips.first().copied());
         let is_deleted = why == StopReason::PodEnds && !self.gone && !self.is_static;
-        let network = is_deleted.then(|| self.waits.stop(&self.context, &self.pod)).flatten();
-        let target = StopTarget { id, name: name.clone(), why, grace_s, ip };
-        let work = stop::stop(self.context.clone(), self.pod.clone(), container, target, network);
+        let network = is_deleted
+            .then(|| self.waits.stop(&self.context, &self.pod))
+            .flatten();
+        let target = StopTarget {
+            id,
+            name: name.clone(),
+            why,
+            grace_s,
+            ip,
+        };
+        let work = stop::stop(
+            self.context.clone(),
+            self.pod.clone(),
+            container,
+            target,
+            network,
+        );
         let key = self.key.clone();
         self.spawn(&name, async move { log_failure(&key, work.await).await });
         self.tasks.stopping.insert(name);
@@ -546,8 +673,16 @@ impl Worker {
         self.context.allocations.remove(&self.key.uid);
         self.context.host_ports.release(&self.key.uid);
         let done = if deleting {
-            self.log_links.sync(&self.context.options, &self.key, &Runtime::default()).await;
-            cleanup::remove_pod(&self.context, &self.key, self.pod.metadata.labels.as_ref(), runtime).await
+            self.log_links
+                .sync(&self.context.options, &self.key, &Runtime::default())
+                .await;
+            cleanup::remove_pod(
+                &self.context,
+                &self.key,
+                self.pod.metadata.labels.as_ref(),
+                runtime,
+            )
+            .await
         } else if !self.released {
             cleanup::disconnect(&self.context, &runtime.sandboxes).await;
             cleanup::release_resources(&self.context, &self.key).await
@@ -566,8 +701,14 @@ impl Worker {
             return Next::Wait(RESYNC);
         }
         let api = Api::<Pod>::namespaced(self.context.client.clone(), &self.key.namespace);
-        let uid = Preconditions { uid: Some(self.key.uid.clone()), resource_version: None };
-        let params = DeleteParams { preconditions: Some(uid), ..DeleteParams::default().grace_period(0) };
+        let uid = Preconditions {
+            uid: Some(self.key.uid.clone()),
+            resource_version: None,
+        };
+        let params = DeleteParams {
+            preconditions: Some(uid),
+            ..DeleteParams::default().grace_period(0)
+        };
         match api.delete(&self.key.name, &params).await {
             Ok(_) => Next::Wait(RESYNC),
             Err(error) if gone(&error) => Next::Wait(RESYNC),
@@ -580,7 +721,12 @@ impl Worker {
 }
 
 fn failure(reason: &str, message: String, retry_at: Timestamp) -> Failure {
-    Failure { reason: reason.to_owned(), message, since: Timestamp::now(), retry_at }
+    Failure {
+        reason: reason.to_owned(),
+        message,
+        since: Timestamp::now(),
+        retry_at,
+    }
 }
 
 /// Logs a failure and waits before the task may be planned again.
@@ -593,7 +739,10 @@ async fn log_failure(key: &PodKey, done: Result<(), String>) -> Option<Failure> 
 }
 
 pub(crate) fn terminal(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    let phase = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Failed" | "Succeeded"))
 }
 
@@ -601,10 +750,19 @@ pub(crate) fn terminal(pod: &Pod) -> bool {
 fn expects_end(pod: &Pod, runtime: &Runtime, stop: bool) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let runs = |container: &k8s_openapi::api::core::v1::Container| {
-        runtime.latest(&container.name).is_some_and(super::Container::running)
+        runtime
+            .latest(&container.name)
+            .is_some_and(super::Container::running)
     };
-    let init_runs = spec.init_containers.iter().flatten().any(|init| !plan::is_sidecar(init) && runs(init));
-    let bounded = spec.restart_policy.as_deref().is_some_and(|policy| policy != "Always");
+    let init_runs = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .any(|init| !plan::is_sidecar(init) && runs(init));
+    let bounded = spec
+        .restart_policy
+        .as_deref()
+        .is_some_and(|policy| policy != "Always");
     init_runs || ((bounded || stop) && spec.containers.iter().any(runs))
 }
 
@@ -614,7 +772,12 @@ fn until(at: Timestamp, now: Timestamp) -> Duration {
 
 /// Whether `pod` is at least as new as `current`.
 fn newer(pod: &Pod, current: &Pod) -> bool {
-    let version = |pod: &Pod| pod.metadata.resource_version.as_deref().and_then(|version| version.parse::<u64>().ok());
+    let version = |pod: &Pod| {
+        pod.metadata
+            .resource_version
+            .as_deref()
+            .and_then(|version| version.parse::<u64>().ok())
+    };
     match (version(pod), version(current)) {
         (Some(new), Some(old)) => new >= old,
         _ => true,

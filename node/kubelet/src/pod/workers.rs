@@ -66,7 +66,12 @@ pub(crate) struct Eviction {
 impl PodWorkers {
     pub(crate) fn new(context: SharedContext) -> Self {
         let iterated = Arc::new(Mutex::new(Instant::now()));
-        Self { context, handles: Arc::default(), listed: CancellationToken::new(), iterated }
+        Self {
+            context,
+            handles: Arc::default(),
+            listed: CancellationToken::new(),
+            iterated,
+        }
     }
 
     /// Whether the loop makes progress: upstream's health check `syncloop`.
@@ -94,12 +99,20 @@ impl PodWorkers {
             Desired::Present(pod) => Some(pod.clone()),
             Desired::Gone(_) => None,
         };
-        self.handles.lock().values().filter(is_wanted).filter_map(present).collect()
+        self.handles
+            .lock()
+            .values()
+            .filter(is_wanted)
+            .filter_map(present)
+            .collect()
     }
 
     /// Evicts a pod. The first reason wins.
     pub(crate) fn evict(&self, pod: &Pod, eviction: Eviction) {
-        if let Some(handle) = self.handles.lock().get(pod.metadata.uid.as_deref().unwrap_or_default())
+        if let Some(handle) = self
+            .handles
+            .lock()
+            .get(pod.metadata.uid.as_deref().unwrap_or_default())
             && handle.eviction.set(eviction).is_ok()
         {
             handle.wake.notify_one();
@@ -109,28 +122,41 @@ impl PodWorkers {
     /// Finds a pod by its name.
     pub(crate) fn find(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {
         let fits = |pod: &Arc<Pod>| {
-            pod.metadata.namespace.as_deref() == Some(namespace) && pod.metadata.name.as_deref() == Some(name)
+            pod.metadata.namespace.as_deref() == Some(namespace)
+                && pod.metadata.name.as_deref() == Some(name)
         };
         self.pods().into_iter().find(fits)
     }
 
     /// Runs all workers until `stop`. Containers keep running. Pods of the API wait until `ready`;
     /// static and cached ones need nothing but the node.
-    pub(crate) async fn run(self, mut events: Events<Pod>, ready: impl Future<Output = ()>, stop: CancellationToken) {
+    pub(crate) async fn run(
+        self,
+        mut events: Events<Pod>,
+        ready: impl Future<Output = ()>,
+        stop: CancellationToken,
+    ) {
         // After a panic of this loop, its workers are gone and its list is stale.
         self.handles.lock().clear();
         let options = &self.context.options;
-        let mut manifests = Manifests::new(options.manifests_dir.clone(), &options.node_name, options.check_pod);
-        let (mut ready, mut is_ready) = (pin!(ready), false);
+        let mut manifests = Manifests::new(
+            options.manifests_dir.clone(),
+            &options.node_name,
+            options.check_pod,
+        );
+        let mut ready = pin!(ready);
+        let mut is_ready = false;
         let mut overdue = pin!(tokio::time::sleep(LIST_TIMEOUT).fuse());
         let mut workers: JoinSet<String> = JoinSet::new();
         let mut tick = tokio::time::interval(READ_MANIFESTS);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (relist_due, mut pacer) = (Arc::new(Notify::new()), JoinSet::new());
+        let relist_due = Arc::new(Notify::new());
+        let mut pacer = JoinSet::new();
         pacer.spawn(pace(self.context.cri.clone(), Arc::clone(&relist_due)));
         let mut fingerprints: BTreeMap<PodKey, u64> = BTreeMap::new();
         let mut listing: Option<Vec<Arc<Pod>>> = None;
-        let (mut is_listed, mut relisted) = (false, None);
+        let mut is_listed = false;
+        let mut relisted = None;
         loop {
             *self.iterated.lock() = Instant::now();
             tokio::select! {
@@ -193,10 +219,14 @@ impl PodWorkers {
         // After a rollback, a daemon without the cache may have removed pods.
         pods.retain(|pod| self.context.options.pod_dir(&PodKey::of(pod).uid).exists());
         if !pods.is_empty() {
-            tracing::warn!(pods = pods.len(), "no list of pods from the API server yet; running the cached ones");
+            tracing::warn!(
+                pods = pods.len(),
+                "no list of pods from the API server yet; running the cached ones"
+            );
             self.context.cache.set_online(false);
         }
-        pods.into_iter().for_each(|pod| self.update(workers, Desired::Present(pod), false));
+        pods.into_iter()
+            .for_each(|pod| self.update(workers, Desired::Present(pod), false));
     }
 
     /// Applies a pod as the API has it.
@@ -211,8 +241,9 @@ impl PodWorkers {
 
     fn wake_static(&self, name: &Name) {
         let handles = self.handles.lock();
-        let fitting =
-            handles.values().filter(|handle| handle.is_static && name_of(handle.desired.borrow().pod()) == *name);
+        let fitting = handles
+            .values()
+            .filter(|handle| handle.is_static && name_of(handle.desired.borrow().pod()) == *name);
         fitting.for_each(|handle| handle.wake.notify_one());
     }
 
@@ -222,21 +253,35 @@ impl PodWorkers {
         let current: Vec<Arc<Pod>> = {
             let handles = self.handles.lock();
             let current = handles.values().filter(|handle| handle.is_static);
-            current.map(|handle| handle.desired.borrow().pod().clone()).collect()
+            current
+                .map(|handle| handle.desired.borrow().pod().clone())
+                .collect()
         };
-        let is_in = |list: &[Arc<Pod>], pod: &Pod| list.iter().any(|other| other.metadata.uid == pod.metadata.uid);
+        let is_in = |list: &[Arc<Pod>], pod: &Pod| {
+            list.iter()
+                .any(|other| other.metadata.uid == pod.metadata.uid)
+        };
         for pod in current.iter().filter(|pod| !is_in(pods, pod)) {
             self.update(workers, Desired::Gone(pod.clone()), true);
         }
-        let is_named = |list: &[Arc<Pod>], name: &Name| list.iter().any(|pod| name_of(pod) == *name);
+        let is_named =
+            |list: &[Arc<Pod>], name: &Name| list.iter().any(|pod| name_of(pod) == *name);
         for pod in pods.iter().filter(|pod| !is_named(&current, &name_of(pod))) {
             self.update(workers, Desired::Present(pod.clone()), true);
         }
-        for orphan in self.context.mirrors.take_orphans(|name| is_named(pods, name) || is_named(&current, name)) {
+        for orphan in self
+            .context
+            .mirrors
+            .take_orphans(|name| is_named(pods, name) || is_named(&current, name))
+        {
             let client = self.context.client.clone();
             tokio::spawn(async move {
                 if let Err(error) = mirror::delete(&client, &orphan).await {
-                    tracing::warn!(pod = orphan.metadata.name, %error, "failed to delete an orphaned mirror pod");
+                    tracing::warn!(
+                        pod = orphan.metadata.name,
+                        %error,
+                        "failed to delete an orphaned mirror pod"
+                    );
                 }
             });
         }
@@ -247,7 +292,9 @@ impl PodWorkers {
         let mut missing: BTreeMap<String, Arc<Pod>> = {
             let handles = self.handles.lock();
             let current = handles.iter().filter(|(_, handle)| !handle.is_static);
-            current.map(|(uid, handle)| (uid.clone(), handle.desired.borrow().pod().clone())).collect()
+            current
+                .map(|(uid, handle)| (uid.clone(), handle.desired.borrow().pod().clone()))
+                .collect()
         };
         self.context.mirrors.clear();
         for pod in pods {
@@ -257,24 +304,49 @@ impl PodWorkers {
         for pod in missing.into_values() {
             self.update(workers, Desired::Gone(pod), false);
         }
-        let cached = self.context.cache.pods().into_iter().map(|pod| PodKey::of(&pod).uid);
-        cached.filter(|uid| !self.handles.lock().contains_key(uid)).for_each(|uid| self.context.cache.forget(&uid));
-        self.handles.lock().values().filter(|handle| handle.is_static).for_each(|handle| handle.wake.notify_one());
+        let cached = self
+            .context
+            .cache
+            .pods()
+            .into_iter()
+            .map(|pod| PodKey::of(&pod).uid);
+        cached
+            .filter(|uid| !self.handles.lock().contains_key(uid))
+            .for_each(|uid| self.context.cache.forget(&uid));
+        self.handles
+            .lock()
+            .values()
+            .filter(|handle| handle.is_static)
+            .for_each(|handle| handle.wake.notify_one());
     }
 
     /// Starts workers for pods that have only directories left, to remove these.
     fn remove_orphaned_dirs(&self, workers: &mut JoinSet<String>) {
-        let (pods_dir, logs_dir) = (self.context.options.root_dir.join("pods"), self.context.options.pod_logs_dir());
+        let pods_dir = self.context.options.root_dir.join("pods");
+        let logs_dir = self.context.options.pod_logs_dir();
         let names = |dir: &Path| -> Vec<String> {
             let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+            entries
+                .filter_map(|entry| entry.file_name().into_string().ok())
+                .collect()
         };
         let kept = |name: &String| GonePod::read(&logs_dir.join(name)).is_some();
-        let logs = names(&logs_dir).into_iter().filter(|name| !kept(name)).filter_map(|name| {
-            let mut parts = name.splitn(3, '_').map(str::to_owned);
-            Some(PodKey { namespace: parts.next()?, name: parts.next()?, uid: parts.next()? })
-        });
-        let nameless = |uid| PodKey { namespace: String::new(), name: String::new(), uid };
+        let logs = names(&logs_dir)
+            .into_iter()
+            .filter(|name| !kept(name))
+            .filter_map(|name| {
+                let mut parts = name.splitn(3, '_').map(str::to_owned);
+                Some(PodKey {
+                    namespace: parts.next()?,
+                    name: parts.next()?,
+                    uid: parts.next()?,
+                })
+            });
+        let nameless = |uid| PodKey {
+            namespace: String::new(),
+            name: String::new(),
+            uid,
+        };
         for key in logs.chain(names(&pods_dir).into_iter().map(nameless)) {
             if !self.handles.lock().contains_key(&key.uid) {
                 self.update(workers, Desired::Gone(Arc::new(orphan(&key))), false);
@@ -296,7 +368,12 @@ impl PodWorkers {
         let wake = Arc::new(Notify::new());
         let (sender, receiver) = watch::channel(desired);
         let eviction = Arc::new(OnceLock::new());
-        let handle = Handle { desired: sender, wake: wake.clone(), eviction: Arc::clone(&eviction), is_static };
+        let handle = Handle {
+            desired: sender,
+            wake: wake.clone(),
+            eviction: Arc::clone(&eviction),
+            is_static,
+        };
         handles.insert(uid.clone(), handle);
         let worker = worker::supervise(self.context.clone(), receiver, wake, eviction, is_static);
         workers.spawn(async move {
@@ -314,7 +391,11 @@ impl PodWorkers {
         now: &BTreeMap<PodKey, u64>,
         is_listed: bool,
     ) {
-        for key in before.keys().chain(now.keys()).filter(|key| before.get(key) != now.get(key)) {
+        for key in before
+            .keys()
+            .chain(now.keys())
+            .filter(|key| before.get(key) != now.get(key))
+        {
             if let Some(handle) = self.handles.lock().get(&key.uid) {
                 handle.wake.notify_one();
                 continue;
@@ -336,7 +417,10 @@ fn orphan(key: &PodKey) -> Pod {
             uid: Some(key.uid.clone()),
             ..ObjectMeta::default()
         },
-        spec: Some(PodSpec { termination_grace_period_seconds: Some(ORPHAN_GRACE_S), ..PodSpec::default() }),
+        spec: Some(PodSpec {
+            termination_grace_period_seconds: Some(ORPHAN_GRACE_S),
+            ..PodSpec::default()
+        }),
         status: None,
     }
 }

@@ -15,22 +15,37 @@ use super::run::PROBE_OUTPUT_BYTES_MAX;
 const SERVING: u8 = 1;
 
 /// Checks the health of a service. The empty name stands for the whole server.
-pub(super) async fn check(ip: IpAddr, port: u16, service: &str, timeout: Duration) -> Result<(), String> {
+pub(super) async fn check(
+    ip: IpAddr,
+    port: u16,
+    service: &str,
+    timeout: Duration,
+) -> Result<(), String> {
     let fail = |error: String| format!("error: health rpc probe failed: {error}");
     match tokio::time::timeout(timeout, exchange(ip, port, service)).await {
         Ok(Ok(SERVING)) => Ok(()),
-        Ok(Ok(status)) => Err(format!("service unhealthy (responded with status {status})")),
+        Ok(Ok(status)) => Err(format!(
+            "service unhealthy (responded with status {status})"
+        )),
         Ok(Err(error)) => Err(fail(error)),
-        Err(_) => Err(fail(format!("timeout: failed to answer within {timeout:?}"))),
+        Err(_) => Err(fail(format!(
+            "timeout: failed to answer within {timeout:?}"
+        ))),
     }
 }
 
 async fn exchange(ip: IpAddr, port: u16, service: &str) -> Result<u8, String> {
-    let stream = TcpStream::connect((ip, port)).await.map_err(|error| error.to_string())?;
-    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
+    let stream = TcpStream::connect((ip, port))
+        .await
+        .map_err(|error| error.to_string())?;
+    let handshake =
+        hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
     let (mut sender, connection) = handshake.map_err(crate::chain)?;
     let ask = async {
-        let uri = format!("http://{}/grpc.health.v1.Health/Check", std::net::SocketAddr::new(ip, port));
+        let uri = format!(
+            "http://{}/grpc.health.v1.Health/Check",
+            std::net::SocketAddr::new(ip, port)
+        );
         let request = http::Request::post(uri)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -54,7 +69,10 @@ async fn exchange(ip: IpAddr, port: u16, service: &str) -> Result<u8, String> {
 
 /// One uncompressed gRPC message with field 1, a string.
 fn encode(service: &str) -> Result<Bytes, String> {
-    let len = u8::try_from(service.len()).ok().filter(|len| *len < 0x80).ok_or("grpc.service is too long")?;
+    let len = u8::try_from(service.len())
+        .ok()
+        .filter(|len| *len < 0x80)
+        .ok_or("grpc.service is too long")?;
     let mut message = BytesMut::new();
     message.put_u8(0);
     if len == 0 {

@@ -40,7 +40,9 @@ enum Error {
 impl Error {
     fn of_handshake(error: io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => Self::NotTls,
+            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+                Self::NotTls
+            }
             _ => Self::Other(crate::chain(error)),
         }
     }
@@ -68,16 +70,33 @@ pub(crate) struct HttpTarget {
 
 impl HttpTarget {
     /// The request of an `httpGet`. `ip` is the pod's address.
-    pub(crate) fn of(get: &HTTPGetAction, container: &Container, ip: Option<IpAddr>) -> Result<Self, String> {
+    pub(crate) fn of(
+        get: &HTTPGetAction,
+        container: &Container,
+        ip: Option<IpAddr>,
+    ) -> Result<Self, String> {
         let own = get.host.clone().filter(|host| !host.is_empty());
-        let host = own.or_else(|| ip.map(|ip| ip.to_string())).ok_or("the pod has no address")?;
+        let host = own
+            .or_else(|| ip.map(|ip| ip.to_string()))
+            .ok_or("the pod has no address")?;
         let path = get.path.as_deref().unwrap_or_default();
-        let headers = get.http_headers.iter().flatten().map(|header| (header.name.clone(), header.value.clone()));
+        let headers = get
+            .http_headers
+            .iter()
+            .flatten()
+            .map(|header| (header.name.clone(), header.value.clone()));
         Ok(Self {
-            https: get.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
+            https: get
+                .scheme
+                .as_deref()
+                .is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
             host,
             port: port_of(&get.port, container)?,
-            path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
+            path: if path.starts_with('/') {
+                path.to_owned()
+            } else {
+                format!("/{path}")
+            },
             headers: headers.collect(),
             agent: "kube-probe",
         })
@@ -87,7 +106,9 @@ impl HttpTarget {
     pub(crate) async fn get(&self, timeout: Duration) -> Result<Answer, String> {
         match tokio::time::timeout(timeout, self.follow()).await {
             Ok(answer) => answer.map_err(|error| self.failure(&error)),
-            Err(_) => Err(self.failure(&"context deadline exceeded (Client.Timeout exceeded while awaiting headers)")),
+            Err(_) => Err(self.failure(
+                &"context deadline exceeded (Client.Timeout exceeded while awaiting headers)",
+            )),
         }
     }
 
@@ -96,21 +117,29 @@ impl HttpTarget {
     /// about that.
     pub(crate) async fn call_hook(mut self) -> Result<Option<String>, String> {
         self.agent = "kube-lifecycle";
-        let Err(error) = self.follow().await else { return Ok(None) };
+        let Err(error) = self.follow().await else {
+            return Ok(None);
+        };
         let failure = self.failure(&error);
         if !matches!(error, Error::NotTls) {
             return Err(failure);
         }
         self.https = false;
-        self.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
+        self.headers
+            .retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
         self.follow().await.map_err(|_| failure)?;
         let Self { host, port, .. } = self;
-        Ok(Some(format!("request to HTTPS lifecycle hook {host}:{port} got HTTP response, retry with HTTP succeeded")))
+        Ok(Some(format!(
+            "request to HTTPS lifecycle hook {host}:{port} got HTTP response, retry with HTTP succeeded"
+        )))
     }
 
     fn failure(&self, error: &dyn std::fmt::Display) -> String {
         let scheme = if self.https { "https" } else { "http" };
-        format!("Get \"{scheme}://{}:{}{}\": {error}", self.host, self.port, self.path)
+        format!(
+            "Get \"{scheme}://{}:{}{}\": {error}",
+            self.host, self.port, self.path
+        )
     }
 
     async fn follow(&self) -> Result<Answer, Error> {
@@ -122,7 +151,9 @@ impl HttpTarget {
                 None => return Ok(answer),
             }
         }
-        Err(Error::Other(format!("stopped after {REDIRECTS_MAX} redirects")))
+        Err(Error::Other(format!(
+            "stopped after {REDIRECTS_MAX} redirects"
+        )))
     }
 
     /// The request after a redirect. `None` if it would go to another host.
@@ -135,7 +166,9 @@ impl HttpTarget {
             }
             next.https = uri.scheme_str() == Some("https");
             next.port = uri.port_u16().unwrap_or(if next.https { 443 } else { 80 });
-            next.path = uri.path_and_query().map_or_else(|| "/".to_owned(), ToString::to_string);
+            next.path = uri
+                .path_and_query()
+                .map_or_else(|| "/".to_owned(), ToString::to_string);
         } else if location.starts_with("//") {
             return None;
         } else if location.starts_with('/') {
@@ -151,13 +184,22 @@ impl HttpTarget {
     /// Sends this request only. Also returns the redirect location.
     async fn exchange(&self) -> Result<(Answer, Option<String>), Error> {
         let stream = TcpStream::connect((self.host.as_str(), self.port)).await;
-        let stream = stream.map_err(|error| Error::Other(dial_error(&self.host, self.port, &error)))?;
+        let stream =
+            stream.map_err(|error| Error::Other(dial_error(&self.host, self.port, &error)))?;
         if !self.https {
             return self.send(stream).await.map_err(Error::Other);
         }
         let connector = tokio_rustls::TlsConnector::from(skep_https::insecure_client());
-        let name = ServerName::try_from(self.host.clone()).map_err(|error| Error::Other(error.to_string()))?;
-        self.send(connector.connect(name, stream).await.map_err(Error::of_handshake)?).await.map_err(Error::Other)
+        let name = ServerName::try_from(self.host.clone())
+            .map_err(|error| Error::Other(error.to_string()))?;
+        self.send(
+            connector
+                .connect(name, stream)
+                .await
+                .map_err(Error::of_handshake)?,
+        )
+        .await
+        .map_err(Error::Other)
     }
 
     async fn send(
@@ -171,19 +213,40 @@ impl HttpTarget {
             let answer = sender.send_request(request).await.map_err(crate::chain)?;
             let code = answer.status().as_u16();
             if !answer.status().is_redirection() {
-                return Ok((Answer { code, redirect: None }, None));
+                return Ok((
+                    Answer {
+                        code,
+                        redirect: None,
+                    },
+                    None,
+                ));
             }
-            let location = answer.headers().get(LOCATION).and_then(|location| location.to_str().ok());
+            let location = answer
+                .headers()
+                .get(LOCATION)
+                .and_then(|location| location.to_str().ok());
             let location = location.map(str::to_owned);
-            let body = Limited::new(answer.into_body(), PROBE_OUTPUT_BYTES_MAX).collect().await;
+            let body = Limited::new(answer.into_body(), PROBE_OUTPUT_BYTES_MAX)
+                .collect()
+                .await;
             let body = body.map(Collected::to_bytes).unwrap_or_default();
-            Ok((Answer { code, redirect: Some(String::from_utf8_lossy(&body).into_owned()) }, location))
+            Ok((
+                Answer {
+                    code,
+                    redirect: Some(String::from_utf8_lossy(&body).into_owned()),
+                },
+                location,
+            ))
         };
         drive(connection, answer).await
     }
 
     fn request(&self) -> Result<http::Request<Empty<Bytes>>, String> {
-        let named = |name: &str| self.headers.iter().any(|(it, _)| it.eq_ignore_ascii_case(name));
+        let named = |name: &str| {
+            self.headers
+                .iter()
+                .any(|(it, _)| it.eq_ignore_ascii_case(name))
+        };
         let mut request = http::Request::get(&self.path);
         if !named("host") {
             request = request.header("Host", format!("{}:{}", self.host, self.port));
@@ -195,18 +258,23 @@ impl HttpTarget {
             request = request.header("Accept", "*/*");
         }
         request = request.header("Connection", "close");
-        for (name, value) in
-            self.headers.iter().filter(|(name, value)| !(name.eq_ignore_ascii_case("accept") && value.is_empty()))
+        for (name, value) in self
+            .headers
+            .iter()
+            .filter(|(name, value)| !(name.eq_ignore_ascii_case("accept") && value.is_empty()))
         {
             request = request.header(name, value);
         }
-        request.body(Empty::new()).map_err(|error| error.to_string())
+        request
+            .body(Empty::new())
+            .map_err(|error| error.to_string())
     }
 }
 
 /// Drives a connection until the response arrives.
 pub(super) async fn drive<T>(connection: impl Future, answer: impl Future<Output = T>) -> T {
-    let (mut connection, mut answer) = (std::pin::pin!(connection), std::pin::pin!(answer));
+    let mut connection = std::pin::pin!(connection);
+    let mut answer = std::pin::pin!(answer);
     tokio::select! {
         answer = &mut answer => return answer,
         _ = &mut connection => {}
@@ -228,7 +296,10 @@ pub(super) fn port_of(port: &IntOrString, container: &Container) -> Result<u16, 
             .or_else(|| name.parse().ok()),
     };
     let number = number.ok_or_else(|| format!("couldn't find port: {port:?}"))?;
-    u16::try_from(number).ok().filter(|port| *port > 0).ok_or_else(|| format!("invalid port number: {number}"))
+    u16::try_from(number)
+        .ok()
+        .filter(|port| *port > 0)
+        .ok_or_else(|| format!("invalid port number: {number}"))
 }
 
 #[cfg(test)]
@@ -243,7 +314,10 @@ mod tests {
     async fn refused_connections_read_as_upstream() {
         // Nothing listens on the discard port of this address.
         let refused = TcpStream::connect(("127.0.0.99", 9)).await.unwrap_err();
-        assert_eq!(dial_error("127.0.0.99", 9, &refused), "dial tcp 127.0.0.99:9: connect: connection refused");
+        assert_eq!(
+            dial_error("127.0.0.99", 9, &refused),
+            "dial tcp 127.0.0.99:9: connect: connection refused"
+        );
     }
 
     #[tokio::test]
@@ -252,12 +326,21 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let (sender, mut requests) = tokio::sync::mpsc::channel(1);
         let record = get(async move |headers: http::HeaderMap| sender.send(headers).await.unwrap());
-        let server = tokio::spawn(axum::serve(listener, Router::new().route("/", record)).into_future());
-        let action = serde_json::json!({"scheme": "HTTPS", "port": port, "httpHeaders": [{"name": "Authorization", "value": "a"}]});
+        let server =
+            tokio::spawn(axum::serve(listener, Router::new().route("/", record)).into_future());
+        let action = serde_json::json!({
+            "scheme": "HTTPS",
+            "port": port,
+            "httpHeaders": [{"name": "Authorization", "value": "a"}],
+        });
         let action = skep_codec::from_value(action).unwrap();
-        let target = HttpTarget::of(&action, &Container::default(), Some([127, 0, 0, 1].into())).unwrap();
+        let target =
+            HttpTarget::of(&action, &Container::default(), Some([127, 0, 0, 1].into())).unwrap();
         let error = target.get(Duration::from_secs(60)).await.unwrap_err();
-        assert!(error.ends_with("server gave HTTP response to HTTPS client"), "{error}");
+        assert!(
+            error.ends_with("server gave HTTP response to HTTPS client"),
+            "{error}"
+        );
         assert!(target.call_hook().await.unwrap().is_some());
         assert_eq!(requests.recv().await.unwrap().get("authorization"), None);
         server.abort();
@@ -273,7 +356,10 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let router = Router::new()
             .route("/a/path", redirect("next?x=1"))
-            .route("/a/next", redirect(&format!("http://127.0.0.1:{port}/sick")))
+            .route(
+                "/a/next",
+                redirect(&format!("http://127.0.0.1:{port}/sick")),
+            )
             .route("/sick", get(|| async { StatusCode::INTERNAL_SERVER_ERROR }))
             .route("/away", redirect("http://192.0.2.1/"))
             .route("/loop", redirect("/loop"));
@@ -284,12 +370,31 @@ mod tests {
                 port: IntOrString::Int(port.into()),
                 ..Default::default()
             };
-            let target = HttpTarget::of(&action, &Container::default(), Some([127, 0, 0, 1].into())).unwrap();
+            let target =
+                HttpTarget::of(&action, &Container::default(), Some([127, 0, 0, 1].into()))
+                    .unwrap();
             target.get(Duration::from_secs(10)).await
         };
-        assert_eq!(ask("/a/path").await, Ok(Answer { code: 500, redirect: None }));
-        assert_eq!(ask("/away").await, Ok(Answer { code: 302, redirect: Some("elsewhere".to_owned()) }));
-        assert!(ask("/loop").await.unwrap_err().ends_with("stopped after 10 redirects"));
+        assert_eq!(
+            ask("/a/path").await,
+            Ok(Answer {
+                code: 500,
+                redirect: None
+            })
+        );
+        assert_eq!(
+            ask("/away").await,
+            Ok(Answer {
+                code: 302,
+                redirect: Some("elsewhere".to_owned())
+            })
+        );
+        assert!(
+            ask("/loop")
+                .await
+                .unwrap_err()
+                .ends_with("stopped after 10 redirects")
+        );
         server.abort();
     }
 }

@@ -21,7 +21,13 @@ const PROBE_COMMAND_BYTES_MAX: usize = 2 << 20;
 
 /// The beginning of a command's output.
 pub(crate) fn output(answer: &v1::ExecSyncResponse) -> String {
-    let bytes: Vec<u8> = answer.stdout.iter().chain(&answer.stderr).copied().take(PROBE_OUTPUT_BYTES_MAX).collect();
+    let bytes: Vec<u8> = answer
+        .stdout
+        .iter()
+        .chain(&answer.stderr)
+        .copied()
+        .take(PROBE_OUTPUT_BYTES_MAX)
+        .collect();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -59,18 +65,29 @@ pub(super) async fn run(
         };
     }
     if let Some(get) = &probe.http_get {
-        return Ok(match HttpTarget::of(get, container, ip)?.get(timeout).await {
-            Ok(Answer { redirect: Some(body), .. }) => {
-                Outcome::Warning(format!("Probe terminated redirects, Response body: {body}"))
-            }
-            Ok(Answer { code: 200..400, .. }) => Outcome::Success,
-            Ok(Answer { code, .. }) => Outcome::Failure(format!("HTTP probe failed with statuscode: {code}")),
-            Err(error) => Outcome::Failure(error),
-        });
+        return Ok(
+            match HttpTarget::of(get, container, ip)?.get(timeout).await {
+                Ok(Answer {
+                    redirect: Some(body),
+                    ..
+                }) => {
+                    Outcome::Warning(format!("Probe terminated redirects, Response body: {body}"))
+                }
+                Ok(Answer { code: 200..400, .. }) => Outcome::Success,
+                Ok(Answer { code, .. }) => {
+                    Outcome::Failure(format!("HTTP probe failed with statuscode: {code}"))
+                }
+                Err(error) => Outcome::Failure(error),
+            },
+        );
     }
     if let Some(tcp) = &probe.tcp_socket {
         let port = port_of(&tcp.port, container)?;
-        let host = tcp.host.clone().filter(|host| !host.is_empty()).or_else(|| ip.map(|ip| ip.to_string()));
+        let host = tcp
+            .host
+            .clone()
+            .filter(|host| !host.is_empty())
+            .or_else(|| ip.map(|ip| ip.to_string()));
         let host = host.ok_or("the pod has no address")?;
         let connect = TcpStream::connect((host.as_str(), port));
         return Ok(match tokio::time::timeout(timeout, connect).await {
@@ -80,10 +97,13 @@ pub(super) async fn run(
         });
     }
     if let Some(grpc) = &probe.grpc {
-        let port = u16::try_from(grpc.port).map_err(|_| format!("invalid port number: {}", grpc.port))?;
+        let port =
+            u16::try_from(grpc.port).map_err(|_| format!("invalid port number: {}", grpc.port))?;
         let ip = ip.ok_or("the pod has no address")?;
         let service = grpc.service.as_deref().unwrap_or_default();
-        return Ok(Outcome::of(super::grpc::check(ip, port, service, timeout).await));
+        return Ok(Outcome::of(
+            super::grpc::check(ip, port, service, timeout).await,
+        ));
     }
     Err("missing probe handler".to_owned())
 }
@@ -91,21 +111,37 @@ pub(super) async fn run(
 /// Replaces `$(VAR)` by the `value` in the container's `env`. As upstream, it ignores `valueFrom`.
 fn expand_command(command: &[String], container: &Container) -> Result<Vec<String>, String> {
     let vars = container.env.iter().flatten();
-    let env: HashMap<&str, &str> = vars.map(|var| (&*var.name, var.value.as_deref().unwrap_or_default())).collect();
+    let env: HashMap<&str, &str> = vars
+        .map(|var| (&*var.name, var.value.as_deref().unwrap_or_default()))
+        .collect();
     let mut budget = Budget::new(PROBE_COMMAND_BYTES_MAX, "a probe's command");
-    let words = command.iter().map(|word| expand(word, |name| env.get(name).copied(), &mut budget));
-    words.collect::<Result<_, _>>().map_err(|exceeded| format!("exec.command: {exceeded}"))
+    let words = command
+        .iter()
+        .map(|word| expand(word, |name| env.get(name).copied(), &mut budget));
+    words
+        .collect::<Result<_, _>>()
+        .map_err(|exceeded| format!("exec.command: {exceeded}"))
 }
 
-async fn run_exec(context: &Context, id: &str, cmd: Vec<String>, timeout: Duration) -> Result<Outcome, String> {
+async fn run_exec(
+    context: &Context,
+    id: &str,
+    cmd: Vec<String>,
+    timeout: Duration,
+) -> Result<Outcome, String> {
     let seconds = i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX);
-    let request = v1::ExecSyncRequest { container_id: id.to_owned(), cmd: cmd.clone(), timeout: seconds };
+    let request = v1::ExecSyncRequest {
+        container_id: id.to_owned(),
+        cmd: cmd.clone(),
+        timeout: seconds,
+    };
     match context.cri.exec_sync(request).await {
         Ok(answer) if answer.exit_code == 0 => Ok(Outcome::Success),
         Ok(answer) => Ok(Outcome::Failure(output(&answer))),
-        Err(error) if error.is_timeout() => {
-            Ok(Outcome::Failure(format!("command timed out: {:?} timed out after {seconds}s", cmd.join(" "))))
-        }
+        Err(error) if error.is_timeout() => Ok(Outcome::Failure(format!(
+            "command timed out: {:?} timed out after {seconds}s",
+            cmd.join(" ")
+        ))),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -118,8 +154,13 @@ mod tests {
 
     #[test]
     fn a_command_gets_the_variables_of_the_spec() {
-        let container = skep_codec::from_value(json!({"name": "c", "env": [{"name": "PORT", "value": "80"}]})).unwrap();
+        let container =
+            skep_codec::from_value(json!({"name": "c", "env": [{"name": "PORT", "value": "80"}]}))
+                .unwrap();
         let command = ["localhost:$(PORT)", "$(hostname)"].map(str::to_owned);
-        assert_eq!(expand_command(&command, &container).unwrap(), ["localhost:80", "$(hostname)"]);
+        assert_eq!(
+            expand_command(&command, &container).unwrap(),
+            ["localhost:80", "$(hostname)"]
+        );
     }
 }

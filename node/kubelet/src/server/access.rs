@@ -33,7 +33,9 @@ pub(super) async fn check(
     request: Request,
     next: Next,
 ) -> Response {
-    within_limits(server, &connection, request, next).await.unwrap_or_else(|refusal| refusal.response().into_response())
+    within_limits(server, &connection, request, next)
+        .await
+        .unwrap_or_else(|refusal| refusal.response().into_response())
 }
 
 /// Authenticates a request, and charges it and its connection to the user.
@@ -51,14 +53,23 @@ async fn within_limits(
         let _turn = server.token_reviews.acquire().await;
         identity = owner(&server, token).await.map(Arc::new);
     }
-    let Some(identity) = identity else { return Ok((StatusCode::UNAUTHORIZED, "Unauthorized").into_response()) };
+    let Some(identity) = identity else {
+        return Ok((StatusCode::UNAUTHORIZED, "Unauthorized").into_response());
+    };
     let account = Account::of(&identity.user, &identity.groups);
     connection.authenticate(|| account.clone())?;
     let permit = server.requests.take(&account, 1)?;
-    Ok(permit.attach(authorize(server, identity, request, next).await, connection).map(Body::new))
+    Ok(permit
+        .attach(authorize(server, identity, request, next).await, connection)
+        .map(Body::new))
 }
 
-async fn authorize(server: Server, identity: Arc<Subject>, request: Request, next: Next) -> Response {
+async fn authorize(
+    server: Server,
+    identity: Arc<Subject>,
+    request: Request,
+    next: Next,
+) -> Response {
     if identity.groups.iter().any(|group| group == ADMINISTRATORS) {
         return next.run(request).await;
     }
@@ -71,14 +82,23 @@ async fn authorize(server: Server, identity: Arc<Subject>, request: Request, nex
         Ok(true) => next.run(request).await,
         Ok(false) => {
             let user = &identity.user;
-            let text = format!("Forbidden (user={user}, verb={verb}, resource=nodes, subresource={subresource})");
+            let text = format!(
+                "Forbidden (user={user}, verb={verb}, resource=nodes, subresource={subresource})"
+            );
             (StatusCode::FORBIDDEN, text).into_response()
         }
         Err(error) => {
             let user = &identity.user;
-            tracing::warn!(%error, user, verb, subresource, "failed to authorize a kubelet API request");
-            let text =
-                format!("Authorization error (user={user}, verb={verb}, resource=nodes, subresource={subresource})");
+            tracing::warn!(
+                %error,
+                user,
+                verb,
+                subresource,
+                "failed to authorize a kubelet API request"
+            );
+            let text = format!(
+                "Authorization error (user={user}, verb={verb}, resource=nodes, subresource={subresource})"
+            );
             (StatusCode::INTERNAL_SERVER_ERROR, text).into_response()
         }
     }
@@ -86,24 +106,46 @@ async fn authorize(server: Server, identity: Arc<Subject>, request: Request, nex
 
 fn bearer_token(headers: &HeaderMap) -> Option<String> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("Bearer").then(|| token.trim().to_owned())
+    scheme
+        .eq_ignore_ascii_case("Bearer")
+        .then(|| token.trim().to_owned())
 }
 
 /// Authenticates a token with a `TokenReview`.
 async fn owner(server: &Server, token: String) -> Option<Subject> {
-    let spec = TokenReviewSpec { token, ..TokenReviewSpec::default() };
+    let spec = TokenReviewSpec {
+        token,
+        ..TokenReviewSpec::default()
+    };
     let reviews: Api<TokenReview> = Api::all(server.context.client.clone());
-    let review = reviews.create(&PostParams::default(), &TokenReview { spec, ..TokenReview::default() }).await;
+    let review = reviews
+        .create(
+            &PostParams::default(),
+            &TokenReview {
+                spec,
+                ..TokenReview::default()
+            },
+        )
+        .await;
     let review = review.inspect_err(|error| tracing::warn!(%error, "token review failed"));
-    let status = review.ok()?.status.filter(|status| status.authenticated == Some(true))?;
+    let status = review
+        .ok()?
+        .status
+        .filter(|status| status.authenticated == Some(true))?;
     let user = status.user?;
-    Some(Subject { user: user.username?, groups: user.groups.unwrap_or_default() })
+    Some(Subject {
+        user: user.username?,
+        groups: user.groups.unwrap_or_default(),
+    })
 }
 
 /// The verb and the subresource that a request needs. A remote command that starts as a WebSocket
 /// with GET is still a `create`.
 fn attributes(method: &Method, path: &str) -> (&'static str, &'static str) {
-    let first = path.split('/').find(|segment| !segment.is_empty()).unwrap_or_default();
+    let first = path
+        .split('/')
+        .find(|segment| !segment.is_empty())
+        .unwrap_or_default();
     let verb = match (first, method.as_str()) {
         ("exec" | "attach" | "portForward" | "run", _) | (_, "POST") => "create",
         (_, "PUT") => "update",
@@ -124,7 +166,12 @@ fn attributes(method: &Method, path: &str) -> (&'static str, &'static str) {
     (verb, subresource)
 }
 
-async fn allowed(server: &Server, who: &Subject, verb: &str, subresource: &str) -> kube::Result<bool> {
+async fn allowed(
+    server: &Server,
+    who: &Subject,
+    verb: &str,
+    subresource: &str,
+) -> kube::Result<bool> {
     let attributes = ResourceAttributes {
         verb: Some(verb.to_owned()),
         version: Some("v1".to_owned()),
@@ -139,10 +186,16 @@ async fn allowed(server: &Server, who: &Subject, verb: &str, subresource: &str) 
         resource_attributes: Some(attributes),
         ..SubjectAccessReviewSpec::default()
     };
-    let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
+    let review = SubjectAccessReview {
+        spec,
+        ..SubjectAccessReview::default()
+    };
     let reviews: Api<SubjectAccessReview> = Api::all(server.context.client.clone());
     match reviews.create(&PostParams::default(), &review).await {
-        Ok(review) => Ok(matches!(review.status, Some(SubjectAccessReviewStatus { allowed: true, .. }))),
+        Ok(review) => Ok(matches!(
+            review.status,
+            Some(SubjectAccessReviewStatus { allowed: true, .. })
+        )),
         // Without reviews, nobody is allowed.
         Err(kube::Error::Api(status)) if matches!(status.code, 403 | 404) => Ok(false),
         Err(error) => Err(error),

@@ -16,12 +16,19 @@ pub(super) async fn get(State(server): State<Server>) -> Json<Value> {
 fn configuration(options: &Options) -> Value {
     let eviction = &options.eviction;
     let seconds = |time: std::time::Duration| format!("{}s", time.as_secs());
-    let (hard, soft): (Vec<&crate::Threshold>, Vec<_>) =
-        eviction.thresholds.iter().partition(|threshold| threshold.grace.is_zero());
+    let (hard, soft): (Vec<&crate::Threshold>, Vec<_>) = eviction
+        .thresholds
+        .iter()
+        .partition(|threshold| threshold.grace.is_zero());
     let amounts = |all: &[&crate::Threshold]| -> BTreeMap<String, String> {
-        all.iter().map(|it| (it.signal.to_string(), it.below.to_string())).collect()
+        all.iter()
+            .map(|it| (it.signal.to_string(), it.below.to_string()))
+            .collect()
     };
-    let graces: BTreeMap<String, String> = soft.iter().map(|it| (it.signal.to_string(), seconds(it.grace))).collect();
+    let graces: BTreeMap<String, String> = soft
+        .iter()
+        .map(|it| (it.signal.to_string(), seconds(it.grace)))
+        .collect();
     json!({
         "kind": "KubeletConfiguration",
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -48,7 +55,9 @@ fn configuration(options: &Options) -> Value {
         "imageGCLowThresholdPercent": eviction.image_gc_low_percent,
         "podPidsLimit": options.resources.pod_pids_max.map_or(-1, i64::from),
         "cpuManagerPolicy": if options.resources.has_static_cpus { "static" } else { "none" },
-        "memorySwap": {"swapBehavior": if options.resources.has_swap { "LimitedSwap" } else { "NoSwap" }},
+        "memorySwap": {
+            "swapBehavior": if options.resources.has_swap { "LimitedSwap" } else { "NoSwap" },
+        },
         "seccompDefault": options.security.seccomp_default,
         "allowedUnsafeSysctls": options.security.unsafe_sysctls,
         "registerWithTaints": options.register_taints,
@@ -66,7 +75,13 @@ mod tests {
         let shown = configuration(&options);
         assert_eq!(shown["evictionHard"]["nodefs.available"], "10%");
         assert_eq!(shown["evictionSoft"], json!({"memory.available": "100Mi"}));
-        assert_eq!(shown["evictionSoftGracePeriod"], json!({"memory.available": "90s"}));
-        assert_eq!((&shown["staticPodPath"], &shown["maxPods"]), (&json!("/r/manifests"), &json!(110)));
+        assert_eq!(
+            shown["evictionSoftGracePeriod"],
+            json!({"memory.available": "90s"})
+        );
+        assert_eq!(
+            (&shown["staticPodPath"], &shown["maxPods"]),
+            (&json!("/r/manifests"), &json!(110))
+        );
     }
 }

@@ -30,12 +30,16 @@ pub(super) async fn get(
     std::thread::spawn(move || {
         let labels = || -> Labels {
             let all = pods.pods().into_iter().map(|pod| pod.metadata.clone());
-            all.filter_map(|meta| Some((meta.uid?, meta.labels.unwrap_or_default()))).collect()
+            all.filter_map(|meta| Some((meta.uid?, meta.labels.unwrap_or_default())))
+                .collect()
         };
         send_merged(&root, &filter, &labels, &out);
     });
     let stream = futures::stream::poll_fn(move |context| chunks.poll_recv(context));
-    Ok(([(CONTENT_TYPE, "application/jsonl")], Body::from_stream(stream)))
+    Ok((
+        [(CONTENT_TYPE, "application/jsonl")],
+        Body::from_stream(stream),
+    ))
 }
 
 fn filter(query: &HashMap<String, String>) -> Result<Filter, String> {
@@ -45,13 +49,26 @@ fn filter(query: &HashMap<String, String>) -> Result<Filter, String> {
         Some(json) => serde_json::from_str(json).map_err(|error| invalid("selector", &error))?,
         None => None,
     };
-    let selector = selector.map(Selector::try_from).transpose().map_err(|error| invalid("selector", &error))?;
-    let labels = move |labels: &BTreeMap<String, String>| selector.as_ref().is_none_or(|wanted| wanted.matches(labels));
+    let selector = selector
+        .map(Selector::try_from)
+        .transpose()
+        .map_err(|error| invalid("selector", &error))?;
+    let labels = move |labels: &BTreeMap<String, String>| {
+        selector
+            .as_ref()
+            .is_none_or(|wanted| wanted.matches(labels))
+    };
     Ok(Filter {
         namespace: text("namespace").cloned(),
         labels: Box::new(labels),
-        since: text("sinceTime").map(|at| at.parse()).transpose().map_err(|error| invalid("sinceTime", &error))?,
-        pattern: text("grep").map(|re| pattern(re)).transpose().map_err(|error| invalid("grep", &error))?,
+        since: text("sinceTime")
+            .map(|at| at.parse())
+            .transpose()
+            .map_err(|error| invalid("sinceTime", &error))?,
+        pattern: text("grep")
+            .map(|re| pattern(re))
+            .transpose()
+            .map_err(|error| invalid("grep", &error))?,
         follow: logs::flag(query, "follow"),
     })
 }

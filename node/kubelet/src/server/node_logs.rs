@@ -28,7 +28,9 @@ enum Found {
 }
 
 /// The directory, or what a query asks for. A service unknown to the journal may have a file.
-pub(super) async fn list(Query(parameters): Query<Vec<(String, String)>>) -> Result<Response, Rejection> {
+pub(super) async fn list(
+    Query(parameters): Query<Vec<(String, String)>>,
+) -> Result<Response, Rejection> {
     let query = LogQuery::parse(parameters).map_err(bad)?;
     if !query.names.is_empty()
         && let Some(lines) = query.read().await
@@ -39,7 +41,10 @@ pub(super) async fn list(Query(parameters): Query<Vec<(String, String)>>) -> Res
         ([], true) => ".",
         ([name], true) => name.trim_start_matches('/'),
         _ => {
-            return Err(bad("query must name services that the journal knows, or one file without filters".to_owned()));
+            return Err(bad(
+                "query must name services that the journal knows, or one file without filters"
+                    .to_owned(),
+            ));
         }
     };
     let mut files = [format!("{name}/{name}.log"), format!("{name}.log")].into_iter();
@@ -64,7 +69,9 @@ pub(super) async fn get(Path(path): Path<String>) -> Result<Response, Rejection>
 fn find(dir: &FilePath, path: &str) -> io::Result<Found> {
     // Opening a pipe would wait for its other end.
     let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK;
-    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_BENEATH);
+    let how = OpenHow::new()
+        .flags(flags)
+        .resolve(ResolveFlag::RESOLVE_BENEATH);
     let file = File::from(openat2(File::open(dir)?, path, how)?);
     let kind = file.metadata()?.file_type();
     if kind.is_file() {
@@ -82,9 +89,15 @@ fn find(dir: &FilePath, path: &str) -> io::Result<Found> {
     names.sort_unstable();
     let link = |(name, slash): &(String, &str)| {
         let text = name.replace('&', "&amp;").replace('<', "&lt;");
-        format!("<a href=\"{}{slash}\">{text}{slash}</a>\n", utf8_percent_encode(name, NON_ALPHANUMERIC))
+        format!(
+            "<a href=\"{}{slash}\">{text}{slash}</a>\n",
+            utf8_percent_encode(name, NON_ALPHANUMERIC)
+        )
     };
-    Ok(Found::Directory(format!("<pre>\n{}</pre>\n", names.iter().map(link).collect::<String>())))
+    Ok(Found::Directory(format!(
+        "<pre>\n{}</pre>\n",
+        names.iter().map(link).collect::<String>()
+    )))
 }
 
 #[cfg(test)]
@@ -104,18 +117,38 @@ mod tests {
         symlink("pods/a&b", dir.join("inside")).unwrap();
         symlink("../secret", dir.join("outside")).unwrap();
 
-        let Found::Directory(page) = find(&dir, ".").unwrap() else { panic!("a file") };
-        assert!(page.starts_with("<pre>\n<a href=\"inside\">inside</a>\n"), "{page}");
-        assert!(page.ends_with("<a href=\"pods/\">pods/</a>\n</pre>\n"), "{page}");
-        let Found::Directory(page) = find(&dir, "pods").unwrap() else { panic!("a file") };
+        let Found::Directory(page) = find(&dir, ".").unwrap() else {
+            panic!("a file")
+        };
+        assert!(
+            page.starts_with("<pre>\n<a href=\"inside\">inside</a>\n"),
+            "{page}"
+        );
+        assert!(
+            page.ends_with("<a href=\"pods/\">pods/</a>\n</pre>\n"),
+            "{page}"
+        );
+        let Found::Directory(page) = find(&dir, "pods").unwrap() else {
+            panic!("a file")
+        };
         assert_eq!(page, "<pre>\n<a href=\"a%26b\">a&amp;b</a>\n</pre>\n");
-        let Found::File(mut file) = find(&dir, "inside").unwrap() else { panic!("a directory") };
+        let Found::File(mut file) = find(&dir, "inside").unwrap() else {
+            panic!("a directory")
+        };
         let mut text = String::new();
         file.read_to_string(&mut text).unwrap();
         assert_eq!(text, "text");
         for path in ["outside", "../secret", "/etc/passwd", "none"] {
-            let expected = if path == "none" { io::ErrorKind::NotFound } else { io::ErrorKind::CrossesDevices };
-            assert_eq!(find(&dir, path).map(drop).unwrap_err().kind(), expected, "{path}");
+            let expected = if path == "none" {
+                io::ErrorKind::NotFound
+            } else {
+                io::ErrorKind::CrossesDevices
+            };
+            assert_eq!(
+                find(&dir, path).map(drop).unwrap_err().kind(),
+                expected,
+                "{path}"
+            );
         }
     }
 }

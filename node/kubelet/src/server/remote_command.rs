@@ -39,12 +39,18 @@ impl Streams {
     /// Reads the streams from a query, as upstream does.
     pub(super) fn of(query: &[(String, String)]) -> Result<Self, Rejection> {
         let flag = |name: &str| query.iter().any(|(key, value)| key == name && value == "1");
-        let mut streams =
-            Self { stdin: flag("input"), stdout: flag("output"), stderr: flag("error"), tty: flag("tty") };
+        let mut streams = Self {
+            stdin: flag("input"),
+            stdout: flag("output"),
+            stderr: flag("error"),
+            tty: flag("tty"),
+        };
         // A terminal has only one output.
         streams.stderr &= !streams.tty;
         if !streams.stdin && !streams.stdout && !streams.stderr {
-            return Err(bad("you must specify at least 1 of stdin, stdout, stderr".to_owned()));
+            return Err(bad(
+                "you must specify at least 1 of stdin, stdout, stderr".to_owned()
+            ));
         }
         Ok(streams)
     }
@@ -60,11 +66,17 @@ fn spdy_streams(wanted: Streams) -> Vec<(u8, &'static str, u32)> {
         (RESIZE, "resize", wanted.tty),
     ];
     let used = channels.into_iter().filter(|(_, _, used)| *used);
-    used.zip((1..).step_by(2)).map(|((channel, name, _), id)| (channel, name, id)).collect()
+    used.zip((1..).step_by(2))
+        .map(|((channel, name, _), id)| (channel, name, id))
+        .collect()
 }
 
 /// Copies in both directions until the command has ended or the client has gone.
-pub(super) async fn bridge<C, E>(client: C, runtime: impl AsyncRead + AsyncWrite, wanted: Streams) -> anyhow::Result<()>
+pub(super) async fn bridge<C, E>(
+    client: C,
+    runtime: impl AsyncRead + AsyncWrite,
+    wanted: Streams,
+) -> anyhow::Result<()>
 where
     C: Stream<Item = Result<Message, E>> + Sink<Message>,
     E: std::error::Error + Send + Sync + 'static,
@@ -79,7 +91,11 @@ where
         skep_streaming::close(&mut sink).await;
         ended
     };
-    skep_streaming::join_directions(client_to_runtime(messages, write, &streams, pinged), runtime_to_client).await
+    skep_streaming::join_directions(
+        client_to_runtime(messages, write, &streams, pinged),
+        runtime_to_client,
+    )
+    .await
 }
 
 async fn client_to_runtime<E: std::error::Error + Send + Sync + 'static>(
@@ -92,7 +108,14 @@ async fn client_to_runtime<E: std::error::Error + Send + Sync + 'static>(
     let mut out = BytesMut::new();
     for (_, name, stream) in streams {
         let headers = vec![("streamtype".to_owned(), (*name).to_owned())];
-        encoder.encode(&Frame::SynStream { stream: *stream, headers, fin: false }, &mut out);
+        encoder.encode(
+            &Frame::SynStream {
+                stream: *stream,
+                headers,
+                fin: false,
+            },
+            &mut out,
+        );
     }
     loop {
         write.write_all(&out).await?;
@@ -120,10 +143,23 @@ async fn client_to_runtime<E: std::error::Error + Send + Sync + 'static>(
 fn frame(mut message: Bytes, streams: &[(u8, &'static str, u32)]) -> Option<Frame> {
     let channel = *message.first()?;
     let bytes = message.split_off(1);
-    let id = |wanted: u8| streams.iter().find(|(channel, _, _)| *channel == wanted).map(|(_, _, id)| *id);
+    let id = |wanted: u8| {
+        streams
+            .iter()
+            .find(|(channel, _, _)| *channel == wanted)
+            .map(|(_, _, id)| *id)
+    };
     match channel {
-        STDIN | RESIZE => Some(Frame::Data { stream: id(channel)?, bytes, fin: false }),
-        CLOSE if bytes[..] == [STDIN] => Some(Frame::Data { stream: id(STDIN)?, bytes: Bytes::new(), fin: true }),
+        STDIN | RESIZE => Some(Frame::Data {
+            stream: id(channel)?,
+            bytes,
+            fin: false,
+        }),
+        CLOSE if bytes[..] == [STDIN] => Some(Frame::Data {
+            stream: id(STDIN)?,
+            bytes: Bytes::new(),
+            fin: true,
+        }),
         _ => None,
     }
 }
@@ -139,8 +175,11 @@ where
     S::Error: std::error::Error + Send + Sync + 'static,
 {
     let written = |channel: &u8| matches!(*channel, STDOUT | STDERR | ERROR);
-    let mut open: Vec<(u8, u32)> =
-        streams.iter().filter(|(channel, ..)| written(channel)).map(|(channel, _, id)| (*channel, *id)).collect();
+    let mut open: Vec<(u8, u32)> = streams
+        .iter()
+        .filter(|(channel, ..)| written(channel))
+        .map(|(channel, _, id)| (*channel, *id))
+        .collect();
     // An empty message on the first channel says that the streams are ready.
     if let Some((channel, _)) = open.iter().min() {
         sink.send(message(*channel, &[])).await?;
@@ -152,7 +191,10 @@ where
         while let Some(frame) = decoder.decode(&mut received)? {
             let ended = match frame {
                 Frame::Data { stream, bytes, fin } => {
-                    let channel = open.iter().find(|(_, id)| *id == stream).map(|(channel, _)| *channel);
+                    let channel = open
+                        .iter()
+                        .find(|(_, id)| *id == stream)
+                        .map(|(channel, _)| *channel);
                     if let Some(channel) = channel.filter(|_| !bytes.is_empty()) {
                         sink.send(message(channel, &bytes)).await?;
                     }
@@ -166,7 +208,9 @@ where
                     }
                     fin.then_some(stream)
                 }
-                Frame::SynReply { stream, fin, .. } | Frame::Headers { stream, fin, .. } => fin.then_some(stream),
+                Frame::SynReply { stream, fin, .. } | Frame::Headers { stream, fin, .. } => {
+                    fin.then_some(stream)
+                }
                 Frame::Reset { stream, .. } => Some(stream),
                 Frame::Ping { id } => {
                     // The runtime may not read while it writes, so the reply to a ping must not
@@ -214,8 +258,13 @@ mod tests {
     impl Stream for Client {
         type Item = Result<Message, Infallible>;
 
-        fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-            self.incoming.poll_recv(context).map(|message| message.map(Ok))
+        fn poll_next(
+            mut self: Pin<&mut Self>,
+            context: &mut Context<'_>,
+        ) -> Poll<Option<Self::Item>> {
+            self.incoming
+                .poll_recv(context)
+                .map(|message| message.map(Ok))
         }
     }
 
@@ -267,16 +316,36 @@ mod tests {
     }
 
     fn data(stream: u32, bytes: &'static [u8], fin: bool) -> Frame {
-        Frame::Data { stream, bytes: Bytes::from_static(bytes), fin }
+        Frame::Data {
+            stream,
+            bytes: Bytes::from_static(bytes),
+            fin,
+        }
     }
 
     #[test]
     fn streams_are_parsed_as_upstream() {
-        let query = |pairs: &[&str]| pairs.iter().map(|key| ((*key).to_owned(), "1".to_owned())).collect::<Vec<_>>();
+        let query = |pairs: &[&str]| {
+            pairs
+                .iter()
+                .map(|key| ((*key).to_owned(), "1".to_owned()))
+                .collect::<Vec<_>>()
+        };
         let streams = Streams::of(&query(&["input", "output", "error", "tty"])).unwrap();
-        assert_eq!(streams, Streams { stdin: true, stdout: true, stderr: false, tty: true });
+        assert_eq!(
+            streams,
+            Streams {
+                stdin: true,
+                stdout: true,
+                stderr: false,
+                tty: true
+            }
+        );
         let (code, text) = Streams::of(&query(&["tty", "error"])).unwrap_err();
-        assert_eq!((code.as_u16(), text.as_str()), (400, "you must specify at least 1 of stdin, stdout, stderr"));
+        assert_eq!(
+            (code.as_u16(), text.as_str()),
+            (400, "you must specify at least 1 of stdin, stdout, stderr")
+        );
     }
 
     #[tokio::test]
@@ -284,16 +353,33 @@ mod tests {
         let (to, incoming) = mpsc::unbounded_channel();
         let (outgoing, mut from) = mpsc::unbounded_channel();
         let (near, stream) = tokio::io::duplex(64);
-        let wanted = Streams { stdin: true, stdout: true, stderr: false, tty: true };
+        let wanted = Streams {
+            stdin: true,
+            stdout: true,
+            stderr: false,
+            tty: true,
+        };
         let carried = tokio::spawn(bridge(Client { incoming, outgoing }, near, wanted));
-        let mut runtime =
-            Runtime { stream, received: BytesMut::new(), decoder: Decoder::default(), encoder: Encoder::default() };
+        let mut runtime = Runtime {
+            stream,
+            received: BytesMut::new(),
+            decoder: Decoder::default(),
+            encoder: Encoder::default(),
+        };
 
         for (name, id) in [("error", 1), ("stdin", 3), ("stdout", 5), ("resize", 7)] {
             let headers = vec![("streamtype".to_owned(), name.to_owned())];
-            assert_eq!(runtime.next().await, Some(Frame::SynStream { stream: id, headers, fin: false }));
+            assert_eq!(
+                runtime.next().await,
+                Some(Frame::SynStream {
+                    stream: id,
+                    headers,
+                    fin: false
+                })
+            );
         }
-        let send = |bytes: &'static [u8]| to.send(Message::Binary(Bytes::from_static(bytes))).unwrap();
+        let send =
+            |bytes: &'static [u8]| to.send(Message::Binary(Bytes::from_static(bytes))).unwrap();
         send(b"\x00keys");
         assert_eq!(runtime.next().await, Some(data(3, b"keys", false)));
         to.send(Message::Text("\0typed".into())).unwrap();
@@ -314,10 +400,20 @@ mod tests {
         runtime.send(data(1, b"\"Success\"}", false)).await;
         let mut got = Vec::new();
         while let Some(message) = from.recv().await {
-            let Message::Binary(bytes) = message else { break };
+            let Message::Binary(bytes) = message else {
+                break;
+            };
             got.push(bytes);
         }
-        assert_eq!(got, [&b"\x01"[..], b"\x01output", b"\x03{\"status\":", b"\x03\"Success\"}"]);
+        assert_eq!(
+            got,
+            [
+                &b"\x01"[..],
+                b"\x01output",
+                b"\x03{\"status\":",
+                b"\x03\"Success\"}"
+            ]
+        );
         drop(to);
         carried.await.unwrap().unwrap();
     }
@@ -327,13 +423,25 @@ mod tests {
         let (to, incoming) = mpsc::unbounded_channel();
         let (outgoing, _from) = mpsc::unbounded_channel();
         let (near, stream) = tokio::io::duplex(1024);
-        let wanted = Streams { stdin: false, stdout: true, stderr: true, tty: false };
+        let wanted = Streams {
+            stdin: false,
+            stdout: true,
+            stderr: true,
+            tty: false,
+        };
         let carried = tokio::spawn(bridge(Client { incoming, outgoing }, near, wanted));
-        let mut runtime =
-            Runtime { stream, received: BytesMut::new(), decoder: Decoder::default(), encoder: Encoder::default() };
+        let mut runtime = Runtime {
+            stream,
+            received: BytesMut::new(),
+            decoder: Decoder::default(),
+            encoder: Encoder::default(),
+        };
         drop(to);
         for _ in 0..3 {
-            assert!(matches!(runtime.next().await, Some(Frame::SynStream { .. })));
+            assert!(matches!(
+                runtime.next().await,
+                Some(Frame::SynStream { .. })
+            ));
         }
         assert_eq!(runtime.next().await, None);
         drop(runtime);

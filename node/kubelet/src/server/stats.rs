@@ -14,15 +14,22 @@ use crate::stats;
 const TEXT: [(http::HeaderName, &str); 1] = [(CONTENT_TYPE, skep_telemetry::CONTENT_TYPE)];
 
 pub(super) async fn summary(State(server): State<Server>) -> Result<Json<Value>, Rejection> {
-    stats::summary(&server.context, server.pods.pods()).await.map(Json).map_err(failed)
+    stats::summary(&server.context, server.pods.pods())
+        .await
+        .map(Json)
+        .map_err(failed)
 }
 
-pub(super) async fn resources(State(server): State<Server>) -> Result<impl IntoResponse, Rejection> {
+pub(super) async fn resources(
+    State(server): State<Server>,
+) -> Result<impl IntoResponse, Rejection> {
     let metrics = stats::resource_metrics(&server.context, server.pods.pods()).await;
     metrics.map(|metrics| (TEXT, metrics)).map_err(failed)
 }
 
-pub(super) async fn containers(State(server): State<Server>) -> Result<impl IntoResponse, Rejection> {
+pub(super) async fn containers(
+    State(server): State<Server>,
+) -> Result<impl IntoResponse, Rejection> {
     let metrics = stats::cadvisor_metrics(&server.context, server.pods.pods()).await;
     metrics.map(|metrics| (TEXT, metrics)).map_err(failed)
 }
@@ -33,12 +40,19 @@ pub(super) async fn kubelet(State(server): State<Server>) -> Result<impl IntoRes
 }
 
 pub(super) async fn probes(State(server): State<Server>) -> impl IntoResponse {
-    (TEXT, server.context.probe_counts.metrics(&server.pods.pods()))
+    (
+        TEXT,
+        server.context.probe_counts.metrics(&server.pods.pods()),
+    )
 }
 
 pub(super) async fn health(State(server): State<Server>) -> Result<&'static str, Rejection> {
     let report = "[+]ping ok\n[-]syncloop failed: reason withheld\nhealthz check failed\n";
-    if check_health(&server) { Ok("ok") } else { Err(super::internal(report)) }
+    if check_health(&server) {
+        Ok("ok")
+    } else {
+        Err(super::internal(report))
+    }
 }
 
 /// Runs the health checks itself, because nothing else may probe this process.

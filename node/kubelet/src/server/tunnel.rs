@@ -26,9 +26,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
 /// The protocol inside SPDY, and the WebSocket subprotocol that clients offer.
-const PORT_FORWARD: (HeaderValue, &str) =
-    (HeaderValue::from_static("portforward.k8s.io"), "SPDY/3.1+portforward.k8s.io");
-const REMOTE_COMMAND: (HeaderValue, &str) = (HeaderValue::from_static("v4.channel.k8s.io"), "v5.channel.k8s.io");
+const PORT_FORWARD: (HeaderValue, &str) = (
+    HeaderValue::from_static("portforward.k8s.io"),
+    "SPDY/3.1+portforward.k8s.io",
+);
+const REMOTE_COMMAND: (HeaderValue, &str) = (
+    HeaderValue::from_static("v4.channel.k8s.io"),
+    "v5.channel.k8s.io",
+);
 /// The size of a message.
 const CHUNK: usize = 32 * 1024;
 
@@ -83,7 +88,9 @@ pub(super) async fn open(
             let (client, runtime) = tokio::try_join!(offer.open(client), runtime)?;
             match kind {
                 Tunnel::PortForward => bridge(client, TokioIo::new(runtime)).await,
-                Tunnel::RemoteCommand(streams) => remote_command::bridge(client, TokioIo::new(runtime), streams).await,
+                Tunnel::RemoteCommand(streams) => {
+                    remote_command::bridge(client, TokioIo::new(runtime), streams).await
+                }
             }
         };
         let ended = tokio::select! {
@@ -103,11 +110,19 @@ pub(super) async fn request_upgrade(
     method: Method,
     headers: HeaderMap,
 ) -> Result<http::Response<Incoming>, Rejection> {
-    let failed = |why: &dyn std::fmt::Display| internal(&format!("the runtime's streaming server at {url}: {why}"));
+    let failed = |why: &dyn std::fmt::Display| {
+        internal(&format!("the runtime's streaming server at {url}: {why}"))
+    };
     let authority = url.authority().ok_or_else(|| failed(&"no address"))?;
-    let address = format!("{}:{}", authority.host(), authority.port_u16().unwrap_or(80));
+    let address = format!(
+        "{}:{}",
+        authority.host(),
+        authority.port_u16().unwrap_or(80)
+    );
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    let stream = connected.map_err(|_| failed(&"time-out"))?.map_err(|error| failed(&error))?;
+    let stream = connected
+        .map_err(|_| failed(&"time-out"))?
+        .map_err(|error| failed(&error))?;
     skep_streaming::prepare(&stream);
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
@@ -116,7 +131,9 @@ pub(super) async fn request_upgrade(
     request.headers_mut().insert(header::HOST, host);
     let path = url.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse().map_err(|error| failed(&error))?;
-    skep_streaming::send(stream, request).await.map_err(|error| failed(&error))
+    skep_streaming::send(stream, request)
+        .await
+        .map_err(|error| failed(&error))
 }
 
 /// Copies the content of messages to the runtime, and its output into messages, until either end

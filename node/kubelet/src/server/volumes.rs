@@ -31,7 +31,9 @@ pub(super) async fn create(
 ) -> Result<Json<Value>, Rejection> {
     let driver = find(&server, &driver)?;
     let capability = |access_mode: &String| v1::VolumeCapability {
-        access_mode: Some(AccessMode { mode: mode_of(access_mode, driver.knows_single_writer).into() }),
+        access_mode: Some(AccessMode {
+            mode: mode_of(access_mode, driver.knows_single_writer).into(),
+        }),
         access_type: Some(match wanted.is_block {
             true => AccessType::Block(BlockVolume {}),
             false => AccessType::Mount(MountVolume::default()),
@@ -39,12 +41,18 @@ pub(super) async fn create(
     };
     let request = v1::CreateVolumeRequest {
         name,
-        capacity_range: Some(v1::CapacityRange { required_bytes: wanted.size_bytes, limit_bytes: 0 }),
+        capacity_range: Some(v1::CapacityRange {
+            required_bytes: wanted.size_bytes,
+            limit_bytes: 0,
+        }),
         volume_capabilities: wanted.access_modes.iter().map(capability).collect(),
         parameters: wanted.parameters,
     };
     let volume = driver.driver.create(request).await.map_err(refused)?;
-    let topology = volume.accessible_topology.into_iter().map(|topology| topology.segments);
+    let topology = volume
+        .accessible_topology
+        .into_iter()
+        .map(|topology| topology.segments);
     Ok(Json(json!({
         "handle": volume.volume_id,
         "sizeBytes": volume.capacity_bytes,
@@ -59,7 +67,11 @@ pub(super) async fn expand(
     Path((driver, handle)): Path<(String, String)>,
     Json(size_bytes): Json<i64>,
 ) -> Result<(), Rejection> {
-    find(&server, &driver)?.driver.grow(handle, size_bytes).await.map_err(refused)
+    find(&server, &driver)?
+        .driver
+        .grow(handle, size_bytes)
+        .await
+        .map_err(refused)
 }
 
 /// Deletes a volume with its data.
@@ -67,14 +79,26 @@ pub(super) async fn delete(
     State(server): State<Server>,
     Path((driver, handle)): Path<(String, String)>,
 ) -> Result<(), Rejection> {
-    find(&server, &driver)?.driver.delete(handle).await.map_err(refused)
+    find(&server, &driver)?
+        .driver
+        .delete(handle)
+        .await
+        .map_err(refused)
 }
 
 fn find(server: &Server, driver: &str) -> Result<crate::csi::Registered, Rejection> {
-    server.context.drivers.get(driver).map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error))
+    server
+        .context
+        .drivers
+        .get(driver)
+        .map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error))
 }
 
 fn refused(error: skep_csi::Error) -> Rejection {
-    let code = if error.is_exhausted() { StatusCode::INSUFFICIENT_STORAGE } else { StatusCode::INTERNAL_SERVER_ERROR };
+    let code = if error.is_exhausted() {
+        StatusCode::INSUFFICIENT_STORAGE
+    } else {
+        StatusCode::INTERNAL_SERVER_ERROR
+    };
     (code, crate::chain(error))
 }

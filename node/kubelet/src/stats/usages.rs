@@ -44,24 +44,62 @@ pub(crate) async fn usages(
 }
 
 async fn usage(context: &SharedContext, measured: &Measured, with_disk: bool) -> PodUsage {
-    let memory = |usage: Option<&v1::MemoryUsage>| usage.and_then(|usage| number(usage.working_set_bytes)).unwrap_or(0);
-    let volumes = if with_disk { volume::usage(context, &measured.pod).await } else { Vec::new() };
-    let logs = context.options.log_dir(&measured.key.namespace, &measured.key.name, &measured.key.uid);
-    let containers = measured.containers().into_iter().map(async |(name, stats)| {
-        let layer = stats.writable_layer.as_ref().and_then(|layer| number(layer.used_bytes)).unwrap_or(0);
-        let logs = OptionFuture::from(with_disk.then(|| volume::usage_of_files(context, logs.join(name)))).await;
-        let logs = logs.flatten().and_then(|usage| usage.bytes.used).unwrap_or(0);
-        ContainerUsage { name: name.to_owned(), memory: memory(stats.memory.as_ref()), disk: layer + logs }
-    });
+    let memory = |usage: Option<&v1::MemoryUsage>| {
+        usage
+            .and_then(|usage| number(usage.working_set_bytes))
+            .unwrap_or(0)
+    };
+    let volumes = if with_disk {
+        volume::usage(context, &measured.pod).await
+    } else {
+        Vec::new()
+    };
+    let logs = context.options.log_dir(
+        &measured.key.namespace,
+        &measured.key.name,
+        &measured.key.uid,
+    );
+    let containers = measured
+        .containers()
+        .into_iter()
+        .map(async |(name, stats)| {
+            let layer = stats
+                .writable_layer
+                .as_ref()
+                .and_then(|layer| number(layer.used_bytes))
+                .unwrap_or(0);
+            let logs = OptionFuture::from(
+                with_disk.then(|| volume::usage_of_files(context, logs.join(name))),
+            )
+            .await;
+            let logs = logs
+                .flatten()
+                .and_then(|usage| usage.bytes.used)
+                .unwrap_or(0);
+            ContainerUsage {
+                name: name.to_owned(),
+                memory: memory(stats.memory.as_ref()),
+                disk: layer + logs,
+            }
+        });
     let containers = join_all(containers).await;
     let ephemeral = volumes.iter().filter(|volume| volume.is_ephemeral);
-    let inodes = ephemeral.clone().filter_map(|volume| volume.usage.inodes?.used).sum::<u64>();
-    let layers =
-        measured.stats.containers.iter().filter_map(|stats| number(stats.writable_layer.as_ref()?.inodes_used));
-    let volumes: Vec<(String, u64)> =
-        ephemeral.map(|volume| (volume.name.clone(), volume.usage.bytes.used.unwrap_or(0))).collect();
-    let mounted =
-        OptionFuture::from(with_disk.then(|| volume::bytes_of_mounted_files(context, &measured.key.uid))).await;
+    let inodes = ephemeral
+        .clone()
+        .filter_map(|volume| volume.usage.inodes?.used)
+        .sum::<u64>();
+    let layers = measured
+        .stats
+        .containers
+        .iter()
+        .filter_map(|stats| number(stats.writable_layer.as_ref()?.inodes_used));
+    let volumes: Vec<(String, u64)> = ephemeral
+        .map(|volume| (volume.name.clone(), volume.usage.bytes.used.unwrap_or(0)))
+        .collect();
+    let mounted = OptionFuture::from(
+        with_disk.then(|| volume::bytes_of_mounted_files(context, &measured.key.uid)),
+    )
+    .await;
     let disk = containers
         .iter()
         .map(|container| container.disk)
@@ -71,7 +109,12 @@ async fn usage(context: &SharedContext, measured: &Measured, with_disk: bool) ->
     PodUsage {
         pod: Arc::clone(&measured.pod),
         memory: memory(measured.stats.memory.as_ref()),
-        processes: measured.stats.process.as_ref().and_then(|usage| number(usage.process_count)).unwrap_or(0),
+        processes: measured
+            .stats
+            .process
+            .as_ref()
+            .and_then(|usage| number(usage.process_count))
+            .unwrap_or(0),
         disk,
         inodes: inodes + layers.sum::<u64>(),
         containers,

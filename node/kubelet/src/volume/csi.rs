@@ -51,7 +51,11 @@ impl VolumePlugin for Csi {
     }
 
     fn supports(&self, source: &Source<'_>) -> bool {
-        source.volume.csi.is_some() || source.persistent.as_ref().is_some_and(|spec| spec.csi.is_some())
+        source.volume.csi.is_some()
+            || source
+                .persistent
+                .as_ref()
+                .is_some_and(|spec| spec.csi.is_some())
     }
 
     fn supports_block(&self) -> bool {
@@ -65,7 +69,9 @@ impl VolumePlugin for Csi {
     fn mount<'a>(&'a self, request: &'a MountRequest<'_>) -> BoxFuture<'a, Result<(), Error>> {
         async move {
             let name = &request.source.volume.name;
-            mount(request).await.map_err(|reason| Error::set_up(name, format!("kubernetes.io/csi: {reason}")))
+            mount(request)
+                .await
+                .map_err(|reason| Error::set_up(name, format!("kubernetes.io/csi: {reason}")))
         }
         .boxed()
     }
@@ -74,15 +80,26 @@ impl VolumePlugin for Csi {
         record.join(TARGET)
     }
 
-    fn usage<'a>(&'a self, context: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Option<Usage>> {
+    fn usage<'a>(
+        &'a self,
+        context: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Option<Usage>> {
         usage(context, record).boxed()
     }
 
-    fn unmount<'a>(&'a self, context: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
+    fn unmount<'a>(
+        &'a self,
+        context: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         async move {
             let stored = Record::read(record);
             if let Some(stored) = &stored {
-                let failed = |reason: String| Error::TearDown { volume: stored.volume_handle.clone(), reason };
+                let failed = |reason: String| Error::TearDown {
+                    volume: stored.volume_handle.clone(),
+                    reason,
+                };
                 unmount(context, stored, record).await.map_err(failed)?;
             }
             let record = record.to_owned();
@@ -122,13 +139,21 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
     let context = request.context;
     let mut volume = Volume::of(request)?;
     let driver = context.drivers.get(&volume.driver);
-    let driver = driver.map_err(|error| format!("mounter.SetUpAt failed to get CSI client: {error}"))?;
+    let driver =
+        driver.map_err(|error| format!("mounter.SetUpAt failed to get CSI client: {error}"))?;
     volume.configure(&context.client).await?;
-    let record =
-        Record { driver: volume.driver.clone(), volume_handle: volume.handle.clone(), is_attached: volume.is_attached };
-    let staging = (driver.stages && !volume.is_ephemeral).then(|| staging::path(&context.options.root_dir, &record));
+    let record = Record {
+        driver: volume.driver.clone(),
+        volume_handle: volume.handle.clone(),
+        is_attached: volume.is_attached,
+    };
+    let staging = (driver.stages && !volume.is_ephemeral)
+        .then(|| staging::path(&context.options.root_dir, &record));
     let root_dir = &context.options.root_dir;
-    let staging_target_path = staging.as_ref().map(|staging| driver.path(root_dir, staging)).unwrap_or_default();
+    let staging_target_path = staging
+        .as_ref()
+        .map(|staging| driver.path(root_dir, staging))
+        .unwrap_or_default();
     let target = request.record.join(TARGET);
     if !request.is_mounted || volume.republishes {
         let publish_context = match volume.is_attached {
@@ -147,7 +172,14 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
             attachment::report(context).await?;
         }
         if let Some(staging) = &staging {
-            staging::stage(request, &volume, &driver, &publish_context, (&record, staging)).await?;
+            staging::stage(
+                request,
+                &volume,
+                &driver,
+                &publish_context,
+                (&record, staging),
+            )
+            .await?;
         }
         let publish = v1::NodePublishVolumeRequest {
             volume_id: volume.handle.clone(),
@@ -168,21 +200,39 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
         }
         published.map_err(|error| format!("mounter.SetupAt failed: {error}"))?;
         if !request.is_mounted {
-            let group = request.fs_group().filter(|_| volume.takes_group && !driver.sets_group);
-            let (target, policy) = (target.clone(), request.ownership_policy());
-            let given = blocking(move || group.map_or(Ok(()), |group| ownership::ensure(&target, group, policy)));
+            let group = request
+                .fs_group()
+                .filter(|_| volume.takes_group && !driver.sets_group);
+            let target = target.clone();
+            let policy = request.ownership_policy();
+            let given = blocking(move || {
+                group.map_or(Ok(()), |group| ownership::ensure(&target, group, policy))
+            });
             given.await.map_err(crate::chain)?;
         }
     }
     if request.is_mounted && Record::read(&request.record).is_some_and(|it| it != record) {
         // The driver's attach requirement has changed.
-        let dirs = [Some(request.record.as_path()), staging.as_deref().and_then(Path::parent)];
-        let written = dirs.into_iter().flatten().try_for_each(|dir| record.write(dir));
+        let dirs = [
+            Some(request.record.as_path()),
+            staging.as_deref().and_then(Path::parent),
+        ];
+        let written = dirs
+            .into_iter()
+            .flatten()
+            .try_for_each(|dir| record.write(dir));
         written.map_err(|error| format!("cannot record the volume: {error}"))?;
         attachment::report(context).await?;
     }
     if driver.expands {
-        expand::ensure(request, &volume, &driver, staging_target_path, driver.path(root_dir, &target)).await;
+        expand::ensure(
+            request,
+            &volume,
+            &driver,
+            staging_target_path,
+            driver.path(root_dir, &target),
+        )
+        .await;
     }
     Ok(())
 }
@@ -190,17 +240,29 @@ async fn mount(request: &MountRequest<'_>) -> Result<(), String> {
 /// Gets the volume's stats from the driver.
 async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
     let record = Record::read(dir)?;
-    let driver = context.drivers.get(&record.driver).ok().filter(|driver| driver.measures)?;
+    let driver = context
+        .drivers
+        .get(&record.driver)
+        .ok()
+        .filter(|driver| driver.measures)?;
     let root_dir = &context.options.root_dir;
-    let staging = Some(staging::path(&context.options.root_dir, &record)).filter(|staging| staging.exists());
+    let staging =
+        Some(staging::path(&context.options.root_dir, &record)).filter(|staging| staging.exists());
     let request = v1::NodeGetVolumeStatsRequest {
         volume_id: record.volume_handle.clone(),
         volume_path: driver.path(root_dir, &dir.join(TARGET)),
-        staging_target_path: staging.map(|staging| driver.path(root_dir, &staging)).unwrap_or_default(),
+        staging_target_path: staging
+            .map(|staging| driver.path(root_dir, &staging))
+            .unwrap_or_default(),
     };
     let answer = driver.driver.usage(request).await;
-    let answer = answer
-        .inspect_err(|error| tracing::debug!(%error, volume = record.volume_handle, "failed to get volume stats"));
+    let answer = answer.inspect_err(|error| {
+        tracing::debug!(
+            %error,
+            volume = record.volume_handle,
+            "failed to get volume stats"
+        )
+    });
     let answer = answer.ok()?;
     let amounts = |unit: Unit| {
         let current = answer.iter().find(|usage| usage.unit() == unit)?;
@@ -213,12 +275,19 @@ async fn usage(context: &SharedContext, dir: &Path) -> Option<Usage> {
             used: is_whole.then(|| known(current.used)),
         })
     };
-    Some(Usage { bytes: amounts(Unit::Bytes)?, inodes: amounts(Unit::Inodes) })
+    Some(Usage {
+        bytes: amounts(Unit::Bytes)?,
+        inodes: amounts(Unit::Inodes),
+    })
 }
 
 async fn unmount(context: &SharedContext, record: &Record, dir: &Path) -> Result<(), String> {
     // Only the driver can remove a mount that it has left behind.
-    let is_clean = || fs::remove_dir(dir.join(TARGET)).err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
+    let is_clean = || {
+        fs::remove_dir(dir.join(TARGET))
+            .err()
+            .is_none_or(|error| error.kind() == ErrorKind::NotFound)
+    };
     if dir.join(UNPUBLISHED).exists() && is_clean() {
         return Ok(());
     }
@@ -228,21 +297,36 @@ async fn unmount(context: &SharedContext, record: &Record, dir: &Path) -> Result
         volume_id: record.volume_handle.clone(),
         target_path: driver.path(&context.options.root_dir, &dir.join(TARGET)),
     };
-    driver.driver.unpublish(unpublish).await.map_err(|error| format!("Unmounter.TearDownAt failed: {error}"))
+    driver
+        .driver
+        .unpublish(unpublish)
+        .await
+        .map_err(|error| format!("Unmounter.TearDownAt failed: {error}"))
 }
 
 /// The records of all pods, with their directories.
 fn records(root_dir: &Path) -> impl Iterator<Item = (PathBuf, Record)> {
-    let pods = fs::read_dir(root_dir.join("pods")).into_iter().flatten().flatten();
-    let volumes =
-        pods.flat_map(|pod| fs::read_dir(super::plugin::records(&pod.path(), &Csi)).into_iter().flatten().flatten());
+    let pods = fs::read_dir(root_dir.join("pods"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let volumes = pods.flat_map(|pod| {
+        fs::read_dir(super::plugin::records(&pod.path(), &Csi))
+            .into_iter()
+            .flatten()
+            .flatten()
+    });
     volumes.filter_map(|volume| Some((volume.path(), Record::read(&volume.path())?)))
 }
 
 /// The attached volumes that are mounted, as the Node's status lists them.
 pub(crate) fn volumes_in_use(root_dir: &Path) -> Vec<String> {
-    let attached = records(root_dir).chain(staging::records(root_dir)).filter(|(_, record)| record.is_attached);
-    let mut names: Vec<_> = attached.map(|(_, record)| format!("kubernetes.io/csi/{}", record.unique_name())).collect();
+    let attached = records(root_dir)
+        .chain(staging::records(root_dir))
+        .filter(|(_, record)| record.is_attached);
+    let mut names: Vec<_> = attached
+        .map(|(_, record)| format!("kubernetes.io/csi/{}", record.unique_name()))
+        .collect();
     names.sort();
     names.dedup();
     names
@@ -257,7 +341,12 @@ fn remove(record: &Path) -> std::io::Result<()> {
         Ok(_) => fs::remove_file(&target)?,
         Err(_) => {}
     }
-    for name in [UNPUBLISHED, "volume.json", "volume.json.new", "volume.json.tmp"] {
+    for name in [
+        UNPUBLISHED,
+        "volume.json",
+        "volume.json.new",
+        "volume.json.tmp",
+    ] {
         if record.join(name).exists() {
             fs::remove_file(record.join(name))?;
         }

@@ -13,7 +13,11 @@ use super::{Error, blocking, file, make_dir, mount};
 static FORMATTING: Mutex<()> = Mutex::const_new(());
 
 /// Mounts the file system of a block device. Formats the device if it is empty.
-pub(super) async fn mount(device: &Path, kind: &str, request: &MountRequest<'_>) -> Result<(), Error> {
+pub(super) async fn mount(
+    device: &Path,
+    kind: &str,
+    request: &MountRequest<'_>,
+) -> Result<(), Error> {
     let name = &request.source.volume.name;
     let formatted = {
         let _one = FORMATTING.lock().await;
@@ -24,8 +28,13 @@ pub(super) async fn mount(device: &Path, kind: &str, request: &MountRequest<'_>)
 }
 
 /// Mounts a file system at the request's record, with the volume's options.
-pub(super) async fn mount_at_record(what: &str, kind: &str, request: &MountRequest<'_>) -> Result<(), Error> {
-    let (record, source) = (request.record.clone(), request.source);
+pub(super) async fn mount_at_record(
+    what: &str,
+    kind: &str,
+    request: &MountRequest<'_>,
+) -> Result<(), Error> {
+    let record = request.record.clone();
+    let source = request.source;
     let is_mounted = blocking(move || {
         make_dir(&record, 0o750)?;
         mount::is_mounted(&record).map_err(file("cannot find what is mounted at", &record))
@@ -43,27 +52,45 @@ pub(super) async fn mount_at_record(what: &str, kind: &str, request: &MountReque
         command.args(["-o", &options.join(",")]);
     }
     command
-        .args(["--", operand(what).map_err(|reason| Error::set_up(&source.volume.name, reason))?])
+        .args([
+            "--",
+            operand(what).map_err(|reason| Error::set_up(&source.volume.name, reason))?,
+        ])
         .arg(&request.record);
-    run(command, "mount").await.map(drop).map_err(|reason| Error::set_up(&source.volume.name, reason))
+    run(command, "mount")
+        .await
+        .map(drop)
+        .map_err(|reason| Error::set_up(&source.volume.name, reason))
 }
 
 /// A pod names the source. `mount` passes it on to a helper such as `mount.nfs` without `--`.
 fn operand(source: &str) -> Result<&str, String> {
-    if source.starts_with('-') { Err(format!("the source {source:?} must not begin with a dash")) } else { Ok(source) }
+    if source.starts_with('-') {
+        Err(format!("the source {source:?} must not begin with a dash"))
+    } else {
+        Ok(source)
+    }
 }
 
 async fn ensure_file_system(device: &Path, kind: &str, is_read_only: bool) -> Result<(), String> {
     const NOTHING_FOUND: i32 = 2;
     let mut probe = Command::new("blkid");
-    probe.args(["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"]).arg(device);
-    let found = probe.output().await.map_err(|error| format!("cannot run blkid: {error}"))?;
+    probe
+        .args(["-p", "-s", "TYPE", "-s", "PTTYPE", "-o", "export"])
+        .arg(device);
+    let found = probe
+        .output()
+        .await
+        .map_err(|error| format!("cannot run blkid: {error}"))?;
     // Whatever is on the device, `mount` says whether it can be used.
     if found.status.code() != Some(NOTHING_FOUND) {
         return Ok(());
     }
     if is_read_only {
-        return Err(format!("cannot mount unformatted disk {} as it is requested to be read-only", device.display()));
+        return Err(format!(
+            "cannot mount unformatted disk {} as it is requested to be read-only",
+            device.display()
+        ));
     }
     let maker = format!("mkfs.{kind}");
     let mut command = Command::new(&maker);
@@ -76,11 +103,19 @@ async fn ensure_file_system(device: &Path, kind: &str, is_read_only: bool) -> Re
 }
 
 pub(super) async fn run(mut command: Command, name: &str) -> Result<Output, String> {
-    let output = command.kill_on_drop(true).output().await.map_err(|error| format!("cannot run {name}: {error}"))?;
+    let output = command
+        .kill_on_drop(true)
+        .output()
+        .await
+        .map_err(|error| format!("cannot run {name}: {error}"))?;
     if output.status.success() {
         return Ok(output);
     }
-    Err(format!("{name} failed: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
+    Err(format!(
+        "{name} failed: {}: {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr).trim()
+    ))
 }
 
 #[cfg(test)]

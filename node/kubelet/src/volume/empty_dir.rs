@@ -32,7 +32,9 @@ impl VolumePlugin for EmptyDir {
     fn mount<'a>(&'a self, request: &'a MountRequest<'_>) -> BoxFuture<'a, Result<(), Error>> {
         let volume = request.source.volume;
         let source = volume.empty_dir.clone().unwrap_or_default();
-        let (name, path, group) = (volume.name.clone(), request.record.clone(), request.fs_group());
+        let name = volume.name.clone();
+        let path = request.record.clone();
+        let group = request.fs_group();
         let page_bytes = page_bytes(request.pod, source.medium.as_deref().unwrap_or_default());
         let size_bytes = memory_bytes(request, source.size_limit.as_ref());
         blocking(move || ensure(&source, &name, &path, group, size_bytes, page_bytes)).boxed()
@@ -42,7 +44,11 @@ impl VolumePlugin for EmptyDir {
         of_directory(record).boxed()
     }
 
-    fn unmount<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
+    fn unmount<'a>(
+        &'a self,
+        _: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         mount::remove(record).boxed()
     }
 }
@@ -50,10 +56,24 @@ impl VolumePlugin for EmptyDir {
 /// The size of a volume in memory: the least of its own limit, the pod's memory limit and the
 /// node's allocatable memory.
 pub(super) fn memory_bytes(request: &MountRequest<'_>, size_limit: Option<&Quantity>) -> i64 {
-    let of_pod = request.pod.spec.as_ref().map(|spec| pod_resources(spec).memory_limit_in_bytes);
-    let of_node = request.context.node.allocatable.get("memory").and_then(quantity::whole);
-    let limits = [size_limit.and_then(quantity::whole), of_pod, of_node].into_iter().flatten();
-    limits.filter(|bytes| *bytes > 0).min().unwrap_or(request.context.host.memory_bytes)
+    let of_pod = request
+        .pod
+        .spec
+        .as_ref()
+        .map(|spec| pod_resources(spec).memory_limit_in_bytes);
+    let of_node = request
+        .context
+        .node
+        .allocatable
+        .get("memory")
+        .and_then(quantity::whole);
+    let limits = [size_limit.and_then(quantity::whole), of_pod, of_node]
+        .into_iter()
+        .flatten();
+    limits
+        .filter(|bytes| *bytes > 0)
+        .min()
+        .unwrap_or(request.context.host.memory_bytes)
 }
 
 /// Gives a new volume to the pod's `fsGroup`. Files in it inherit the group.
@@ -61,8 +81,12 @@ pub(super) fn set_group(path: &Path, group: Option<u32>) -> Result<(), Error> {
     if group.is_none() {
         return Ok(());
     }
-    std::os::unix::fs::chown(path, None, group).map_err(file("cannot change the group of", path))?;
-    let mode = fs::metadata(path).map_err(file("cannot read the mode of", path))?.permissions().mode();
+    std::os::unix::fs::chown(path, None, group)
+        .map_err(file("cannot change the group of", path))?;
+    let mode = fs::metadata(path)
+        .map_err(file("cannot read the mode of", path))?
+        .permissions()
+        .mode();
     set_mode(path, mode | SETGID | 0o770)
 }
 
@@ -70,10 +94,16 @@ pub(super) fn set_group(path: &Path, group: Option<u32>) -> Result<(), Error> {
 fn page_bytes(pod: &Pod, medium: &str) -> Option<i64> {
     let wanted = medium.strip_prefix("HugePages")?.strip_prefix('-');
     let resources = resources_of(pod.spec.as_ref()?);
-    let names = resources.values().flat_map(|own| own.limits.iter().flat_map(|limits| limits.keys()));
-    let mut sizes: BTreeSet<&str> = names.filter_map(|name| name.strip_prefix(HUGE_PAGES)).collect();
+    let names = resources
+        .values()
+        .flat_map(|own| own.limits.iter().flat_map(|limits| limits.keys()));
+    let mut sizes: BTreeSet<&str> = names
+        .filter_map(|name| name.strip_prefix(HUGE_PAGES))
+        .collect();
     sizes.retain(|size| wanted.is_none_or(|wanted| wanted == *size));
-    quantity::whole(&Quantity(sizes.pop_first().filter(|_| sizes.is_empty())?.to_owned()))
+    quantity::whole(&Quantity(
+        sizes.pop_first().filter(|_| sizes.is_empty())?.to_owned(),
+    ))
 }
 
 fn ensure(
@@ -91,18 +121,34 @@ fn ensure(
     make_dir(path, 0o777)?;
     let is_new = match (medium, page_bytes) {
         ("", _) => true,
-        ("Memory", _) => mount::ensure_tmpfs(path, size_bytes).map_err(file("cannot mount a tmpfs at", path))?,
-        (_, Some(bytes)) => mount::ensure_huge_pages(path, bytes).map_err(file("cannot mount a hugetlbfs at", path))?,
-        _ if medium.starts_with("HugePages") => {
-            return Err(Error::set_up(name, format!("medium {medium} needs a limit for huge pages of just one size")));
+        ("Memory", _) => {
+            mount::ensure_tmpfs(path, size_bytes).map_err(file("cannot mount a tmpfs at", path))?
         }
-        _ => return Err(Error::set_up(name, format!("emptyDir medium {medium} is not supported"))),
+        (_, Some(bytes)) => mount::ensure_huge_pages(path, bytes)
+            .map_err(file("cannot mount a hugetlbfs at", path))?,
+        _ if medium.starts_with("HugePages") => {
+            return Err(Error::set_up(
+                name,
+                format!("medium {medium} needs a limit for huge pages of just one size"),
+            ));
+        }
+        _ => {
+            return Err(Error::set_up(
+                name,
+                format!("emptyDir medium {medium} is not supported"),
+            ));
+        }
     };
     if !is_new {
         return Ok(());
     }
     // A tmpfs keeps its sticky bit.
-    let made = if medium == "Memory" { Ok(()) } else { set_mode(path, 0o777) };
+    let made = if medium == "Memory" {
+        Ok(())
+    } else {
+        set_mode(path, 0o777)
+    };
     // The next attempt would take an incomplete volume for a finished one.
-    made.and_then(|()| set_group(path, group)).inspect_err(|_| drop(skep_cri::remove_tree(path)))
+    made.and_then(|()| set_group(path, group))
+        .inspect_err(|_| drop(skep_cri::remove_tree(path)))
 }

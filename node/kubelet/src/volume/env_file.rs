@@ -22,21 +22,40 @@ const FILE_BYTES: usize = 4 << 10;
 
 /// Reads each file of a container once. A missing file has no variables. Blocks the thread.
 pub(crate) fn read_env_files(pod_dir: &Path, container: &Container) -> Result<EnvFiles, String> {
-    let (mut files, mut budget) = (EnvFiles::new(), Budget::new(ENV_FILES_BYTES_MAX, "a container's env files"));
+    let mut files = EnvFiles::new();
+    let mut budget = Budget::new(ENV_FILES_BYTES_MAX, "a container's env files");
     for (index, var) in container.env.iter().flatten().enumerate() {
-        let Some(selector) = var.value_from.as_ref().and_then(|source| source.file_key_ref.as_ref()) else { continue };
+        let Some(selector) = var
+            .value_from
+            .as_ref()
+            .and_then(|source| source.file_key_ref.as_ref())
+        else {
+            continue;
+        };
         let key = (selector.volume_name.clone(), selector.path.clone());
         if files.contains_key(&key) {
             continue;
         }
-        let failed = |why: String| format!("env[{index}].valueFrom.fileKeyRef: file {:?}: {why}", selector.path);
+        let failed = |why: String| {
+            format!(
+                "env[{index}].valueFrom.fileKeyRef: file {:?}: {why}",
+                selector.path
+            )
+        };
         let volume = File::open(records(pod_dir, &EmptyDir).join(&selector.volume_name));
-        let volume = volume.map_err(|_| failed(format!("{:?} is not a mounted emptyDir", selector.volume_name)))?;
+        let volume = volume.map_err(|_| {
+            failed(format!(
+                "{:?} is not a mounted emptyDir",
+                selector.volume_name
+            ))
+        })?;
         let bytes = match read(&volume, Path::new(&selector.path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(|error| failed(error.to_string()))?,
         };
-        budget.take(FILE_BYTES + bytes.len()).map_err(|exceeded| failed(exceeded.to_string()))?;
+        budget
+            .take(FILE_BYTES + bytes.len())
+            .map_err(|exceeded| failed(exceeded.to_string()))?;
         files.insert(key, EnvFile::parse(&String::from_utf8_lossy(&bytes)));
     }
     Ok(files)
@@ -44,16 +63,21 @@ pub(crate) fn read_env_files(pod_dir: &Path, container: &Container) -> Result<En
 
 /// Reads a regular file up to the limit. Links are resolved as if the volume were the root.
 fn read(volume: &File, path: &Path) -> io::Result<Vec<u8>> {
-    let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS | ResolveFlag::RESOLVE_NO_XDEV;
+    let resolve = ResolveFlag::RESOLVE_IN_ROOT
+        | ResolveFlag::RESOLVE_NO_MAGICLINKS
+        | ResolveFlag::RESOLVE_NO_XDEV;
     // With `O_PATH`, a FIFO or a device is not opened.
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve);
+    let how = OpenHow::new()
+        .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+        .resolve(resolve);
     let found = File::from(openat2(volume, path, how)?);
     if !found.metadata()?.is_file() {
         return Err(io::Error::other("not a regular file"));
     }
     let mut bytes = Vec::new();
     let file = File::open(format!("/proc/self/fd/{}", found.as_raw_fd()))?;
-    file.take(ENV_FILES_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+    file.take(ENV_FILES_BYTES_MAX as u64)
+        .read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -76,14 +100,30 @@ mod tests {
         symlink("../file", volume.join("up")).unwrap();
         symlink(volume.join("../file"), volume.join("out")).unwrap();
         nix::unistd::mkfifo(&volume.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
-        File::create(volume.join("huge")).unwrap().set_len(1 << 40).unwrap();
+        File::create(volume.join("huge"))
+            .unwrap()
+            .set_len(1 << 40)
+            .unwrap();
         let value = |path: &str| {
             let source = json!({"fileKeyRef": {"volumeName": "v", "path": path, "key": "K"}});
-            let container = skep_codec::from_value(json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]}));
+            let container = skep_codec::from_value(
+                json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]}),
+            );
             let files = read_env_files(dir.path(), &container.unwrap());
-            files.map(|files| files.values().next().unwrap().get("K").unwrap().map(str::to_owned))
+            files.map(|files| {
+                files
+                    .values()
+                    .next()
+                    .unwrap()
+                    .get("K")
+                    .unwrap()
+                    .map(str::to_owned)
+            })
         };
-        assert_eq!([value("file"), value("up")], [Ok(Some("pod".to_owned())), Ok(Some("pod".to_owned()))]);
+        assert_eq!(
+            [value("file"), value("up")],
+            [Ok(Some("pod".to_owned())), Ok(Some("pod".to_owned()))]
+        );
         assert_eq!([value("out"), value("missing")], [Ok(None), Ok(None)]);
         assert!(value("fifo").unwrap_err().ends_with("not a regular file"));
         assert!(value("huge").unwrap_err().contains("exceeds the limit"));

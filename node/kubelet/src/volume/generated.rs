@@ -12,7 +12,10 @@ use tokio::sync::Mutex;
 use super::claim::Source;
 use super::plugin::{MountRequest, PLUGINS, VolumePlugin, records};
 use super::usage::{Usage, of_directory};
-use super::{Error, atomic_writer, blocking, empty_dir, file, make_dir, mount, nested, payload, source, trust_bundle};
+use super::{
+    Error, atomic_writer, blocking, empty_dir, file, make_dir, mount, nested, payload, source,
+    trust_bundle,
+};
 use crate::budget::Budget;
 use crate::context::SharedContext;
 use crate::pools::PAYLOADS;
@@ -72,7 +75,11 @@ impl VolumePlugin for Generated {
         of_directory(record).boxed()
     }
 
-    fn unmount<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
+    fn unmount<'a>(
+        &'a self,
+        _: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         mount::remove(record).boxed()
     }
 }
@@ -84,22 +91,37 @@ impl Generated {
     }
 
     async fn write(&self, request: &MountRequest<'_>) -> Result<(), Error> {
-        let (context, volume) = (request.context, request.source.volume);
+        let context = request.context;
+        let volume = request.source.volume;
         let failed = |reason: String| Error::set_up(&volume.name, reason);
         // This may wait for a signer, so it precedes the volume's turn.
-        let certificates = super::pod_certificate::files(request).await.map_err(failed)?;
+        let certificates = super::pod_certificate::files(request)
+            .await
+            .map_err(failed)?;
         let mut space = request.space.0.lock().await;
-        let Used { sizes, trust_bundles } = match &mut *space {
+        let Used {
+            sizes,
+            trust_bundles,
+        } = match &mut *space {
             Some(used) => used,
             unmeasured => {
                 let pod_dir = context.options.pod_dir(&request.key.uid);
                 let sizes = blocking(move || Ok(measure(&pod_dir))).await?;
-                unmeasured.insert(Used { sizes, trust_bundles: trust_bundle::pod_budget() })
+                unmeasured.insert(Used {
+                    sizes,
+                    trust_bundles: trust_bundle::pod_budget(),
+                })
             }
         };
-        let others: usize = sizes.iter().filter(|(record, _)| **record != request.record).map(|(_, size)| size).sum();
+        let others: usize = sizes
+            .iter()
+            .filter(|(record, _)| **record != request.record)
+            .map(|(_, size)| size)
+            .sum();
         let mut budget = Budget::new(POD_VOLUME_FILES_BYTES_MAX, "the files in a pod's volumes");
-        budget.take(others).map_err(|exceeded| failed(exceeded.to_string()))?;
+        budget
+            .take(others)
+            .map_err(|exceeded| failed(exceeded.to_string()))?;
         let sources = source::fetch(context, request.pod, source::sources_of(volume)).await;
         let sources = sources.map_err(failed)?;
         let mut credentials = source::tokens(request).await?;
@@ -107,23 +129,40 @@ impl Generated {
         let bundles = context.trust_bundles.synced(volume).await.map_err(failed)?;
         let permit = PAYLOADS.acquire(&request.key.namespace).await;
         if let Some(bundles) = &bundles {
-            credentials.extend(trust_bundle::files(bundles, volume, trust_bundles).map_err(failed)?);
+            credentials
+                .extend(trust_bundle::files(bundles, volume, trust_bundles).map_err(failed)?);
         }
-        let payload = payload::payload(request.pod, volume, &sources, &credentials, &context.node, &mut budget);
+        let payload = payload::payload(
+            request.pod,
+            volume,
+            &sources,
+            &credentials,
+            &context.node,
+            &mut budget,
+        );
         let payload = payload.map_err(failed)?;
         let points = nested::mount_points(request.pod, &volume.name);
-        let taken = budget.take(points.iter().map(|point| point.iter().count() * payload::INODE_BYTES).sum());
+        let taken = budget.take(
+            points
+                .iter()
+                .map(|point| point.iter().count() * payload::INODE_BYTES)
+                .sum(),
+        );
         taken.map_err(|exceeded| failed(format!("volumeMounts: {exceeded}")))?;
         sizes.insert(request.record.clone(), budget.used() - others);
-        let (path, group) = (request.record.clone(), request.fs_group());
+        let path = request.record.clone();
+        let group = request.fs_group();
         let is_new = !request.is_mounted;
-        let size_bytes = self.is_in_memory().then(|| empty_dir::memory_bytes(request, None));
+        let size_bytes = self
+            .is_in_memory()
+            .then(|| empty_dir::memory_bytes(request, None));
         blocking(move || {
             let _permit = permit;
             if is_new {
                 make_dir(&path, 0o777)?;
                 if let Some(size_bytes) = size_bytes {
-                    mount::ensure_tmpfs(&path, size_bytes).map_err(file("cannot mount a tmpfs at", &path))?;
+                    mount::ensure_tmpfs(&path, size_bytes)
+                        .map_err(file("cannot mount a tmpfs at", &path))?;
                 }
                 empty_dir::set_group(&path, group)?;
             }
@@ -137,10 +176,18 @@ impl Generated {
 /// Measures the volumes. A volume that cannot be updated keeps its files, so they count too.
 fn measure(pod_dir: &Path) -> HashMap<PathBuf, usize> {
     let kinds = PLUGINS.iter().filter(|plugin| plugin.is_generated());
-    let volumes = kinds.flat_map(|plugin| fs::read_dir(records(pod_dir, *plugin)).into_iter().flatten().flatten());
+    let volumes = kinds.flat_map(|plugin| {
+        fs::read_dir(records(pod_dir, *plugin))
+            .into_iter()
+            .flatten()
+            .flatten()
+    });
     let size = |record: PathBuf| {
         let usage = tree_usage(&record).unwrap_or_default();
-        (record, (usage.bytes as usize).max(usage.inodes as usize * payload::INODE_BYTES))
+        (
+            record,
+            (usage.bytes as usize).max(usage.inodes as usize * payload::INODE_BYTES),
+        )
     };
     volumes.map(|volume| size(volume.path())).collect()
 }

@@ -29,7 +29,8 @@ impl VolumePlugin for HostPath {
     fn mount<'a>(&'a self, request: &'a MountRequest<'_>) -> BoxFuture<'a, Result<(), Error>> {
         let source = request.source.host_path().cloned().unwrap_or_default();
         let path = usual_paths::to_node(&request.context.options, Path::new(&source.path));
-        let (name, record) = (request.source.volume.name.clone(), request.record.clone());
+        let name = request.source.volume.name.clone();
+        let record = request.record.clone();
         blocking(move || {
             ensure(&source, &path).map_err(|reason| Error::set_up(&name, reason))?;
             link::ensure(&record, &path)
@@ -41,7 +42,11 @@ impl VolumePlugin for HostPath {
         link::target(record)
     }
 
-    fn unmount<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
+    fn unmount<'a>(
+        &'a self,
+        _: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         link::remove(record).boxed()
     }
 }
@@ -67,6 +72,9 @@ fn ensure(source: &HostPathVolumeSource, path: &Path) -> Result<(), String> {
     };
     match found {
         Ok(found) if is(&found) => Ok(()),
-        _ => Err(format!("hostPath type check failed: {} is not a {what}", source.path)),
+        _ => Err(format!(
+            "hostPath type check failed: {} is not a {what}",
+            source.path
+        )),
     }
 }

@@ -44,15 +44,31 @@ impl VolumePlugin for Image {
                 image_pull_policy: source.pull_policy,
                 ..Container::default()
             };
-            let found = image::ensure(request.context, request.pod, &container, &PodSandboxConfig::default()).await;
-            let found = found.map_err(|error| Error::Image { volume: container.name.clone(), error })?;
-            let view = request.context.cri.view_image(&found.id, &key(&request.record)).await;
+            let found = image::ensure(
+                request.context,
+                request.pod,
+                &container,
+                &PodSandboxConfig::default(),
+            )
+            .await;
+            let found = found.map_err(|error| Error::Image {
+                volume: container.name.clone(),
+                error,
+            })?;
+            let view = request
+                .context
+                .cri
+                .view_image(&found.id, &key(&request.record))
+                .await;
             for part in view.map_err(|error| failed(error.to_string()))? {
                 let mut command = Command::new("mount");
                 if part.r#type != "bind" {
                     command.args(["-t", &part.r#type]);
                 }
-                command.args(["-o", &[part.options.join(","), "ro,noexec".to_owned()].join(",")]);
+                command.args([
+                    "-o",
+                    &[part.options.join(","), "ro,noexec".to_owned()].join(","),
+                ]);
                 command.arg(part.source).arg(&request.record);
                 device::run(command, "mount").await.map_err(failed)?;
             }
@@ -61,12 +77,20 @@ impl VolumePlugin for Image {
         .boxed()
     }
 
-    fn unmount<'a>(&'a self, context: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
+    fn unmount<'a>(
+        &'a self,
+        context: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         async move {
             mount::unmount(record).await?;
             let removed = context.cri.remove_view(&key(record)).await;
             removed.map_err(|error| Error::TearDown {
-                volume: record.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+                volume: record
+                    .file_name()
+                    .unwrap_or_default()
+                    .to_string_lossy()
+                    .into_owned(),
                 reason: error.to_string(),
             })
         }
@@ -76,7 +100,14 @@ impl VolumePlugin for Image {
 
 /// The key of the view: `skep-volume/POD-UID/NAME`. The record is `…/POD-UID/volumes/KIND/NAME`.
 fn key(record: &Path) -> String {
-    let part = |up: usize| record.ancestors().nth(up).and_then(Path::file_name).unwrap_or_default().to_string_lossy();
+    let part = |up: usize| {
+        record
+            .ancestors()
+            .nth(up)
+            .and_then(Path::file_name)
+            .unwrap_or_default()
+            .to_string_lossy()
+    };
     format!("skep-volume/{}/{}", part(3), part(0))
 }
 
@@ -86,6 +117,9 @@ mod tests {
 
     #[test]
     fn a_view_is_found_again_by_its_record() {
-        assert_eq!(key(Path::new("/r/pods/uid/volumes/kubernetes.io~image/model")), "skep-volume/uid/model");
+        assert_eq!(
+            key(Path::new("/r/pods/uid/volumes/kubernetes.io~image/model")),
+            "skep-volume/uid/model"
+        );
     }
 }

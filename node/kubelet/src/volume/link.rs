@@ -16,7 +16,9 @@ pub(super) fn ensure(record: &Path, target: &Path) -> Result<(), Error> {
         fs::create_dir_all(parent).map_err(file("cannot create directory", parent))?;
     }
     match symlink(target, record) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(file("cannot create link", record)(error)),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+            Err(file("cannot create link", record)(error))
+        }
         _ => Ok(()),
     }
 }

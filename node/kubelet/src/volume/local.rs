@@ -22,7 +22,10 @@ impl VolumePlugin for Local {
     }
 
     fn supports(&self, source: &Source<'_>) -> bool {
-        source.persistent.as_ref().is_some_and(|spec| spec.local.is_some())
+        source
+            .persistent
+            .as_ref()
+            .is_some_and(|spec| spec.local.is_some())
     }
 
     fn supports_block(&self) -> bool {
@@ -46,14 +49,26 @@ impl VolumePlugin for Local {
         .boxed()
     }
 
-    fn unmount<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
-        if record.is_symlink() { link::remove(record).boxed() } else { mount::unmount(record).boxed() }
+    fn unmount<'a>(
+        &'a self,
+        _: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        if record.is_symlink() {
+            link::remove(record).boxed()
+        } else {
+            mount::unmount(record).boxed()
+        }
     }
 }
 
 async fn ensure(request: &MountRequest<'_>) -> Result<(), Error> {
     let source = request.source;
-    let local = source.persistent.as_ref().and_then(|spec| spec.local.clone()).unwrap_or_default();
+    let local = source
+        .persistent
+        .as_ref()
+        .and_then(|spec| spec.local.clone())
+        .unwrap_or_default();
     let failed = |reason: String| Error::set_up(&source.volume.name, reason);
     let path = PathBuf::from(&local.path);
     let found = fs::metadata(&path).map_err(|error| match error.kind() {
@@ -62,19 +77,31 @@ async fn ensure(request: &MountRequest<'_>) -> Result<(), Error> {
     })?;
     let is_device = found.file_type().is_block_device();
     if source.is_block() && !is_device {
-        return Err(failed(format!("path {:?} is not a block device", local.path)));
+        return Err(failed(format!(
+            "path {:?} is not a block device",
+            local.path
+        )));
     }
     if is_device && !source.is_block() {
-        let kind = local.fs_type.as_deref().filter(|kind| !kind.is_empty()).unwrap_or("ext4");
+        let kind = local
+            .fs_type
+            .as_deref()
+            .filter(|kind| !kind.is_empty())
+            .unwrap_or("ext4");
         device::mount(&path, kind, request).await?;
     }
-    let group = request.fs_group().filter(|_| !source.is_read_only() && !source.is_block());
-    let (record, policy) = (request.record.clone(), request.ownership_policy());
+    let group = request
+        .fs_group()
+        .filter(|_| !source.is_read_only() && !source.is_block());
+    let record = request.record.clone();
+    let policy = request.ownership_policy();
     blocking(move || {
         if record.symlink_metadata().is_err() {
             link::ensure(&record, &path)?;
         }
-        group.map_or(Ok(()), |group| ownership::ensure(&link::target(&record), group, policy))
+        group.map_or(Ok(()), |group| {
+            ownership::ensure(&link::target(&record), group, policy)
+        })
     })
     .await
 }

@@ -12,7 +12,9 @@ use super::{Error, blocking, file};
 
 /// Whether something is mounted at `path`. Does not access the mount, which may hang.
 pub(super) fn is_mounted(path: &Path) -> io::Result<bool> {
-    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+        return Ok(false);
+    };
     let real = fs::canonicalize(parent)?.join(name);
     Ok(mounts_below(&real)?.contains(&real))
 }
@@ -32,7 +34,15 @@ fn ensure_tmpfs_with(path: &Path, options: String) -> io::Result<bool> {
     if is_mounted(path)? {
         return Ok(false);
     }
-    let with = |options: String| mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()));
+    let with = |options: String| {
+        mount(
+            Some("tmpfs"),
+            path,
+            Some("tmpfs"),
+            MsFlags::empty(),
+            Some(options.as_str()),
+        )
+    };
     match with(format!("{options},noswap")) {
         Err(Errno::EINVAL) => with(options)?,
         mounted => mounted?,
@@ -46,7 +56,13 @@ pub(super) fn ensure_huge_pages(path: &Path, page_bytes: i64) -> io::Result<bool
         return Ok(false);
     }
     let options = format!("pagesize={page_bytes}");
-    mount(Some("nodev"), path, Some("hugetlbfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some(options.as_str()))?;
+    mount(
+        Some("nodev"),
+        path,
+        Some("hugetlbfs"),
+        MsFlags::MS_NOSUID | MsFlags::MS_NODEV,
+        Some(options.as_str()),
+    )?;
     Ok(true)
 }
 

@@ -43,7 +43,14 @@ pub(crate) fn container_mounts(input: &MountInput<'_>) -> Result<Vec<v1::Mount>,
         selinux_relabel: true,
         ..v1::Mount::default()
     };
-    let has = |path: &str| input.container.volume_mounts.iter().flatten().any(|mount| mount.mount_path == path);
+    let has = |path: &str| {
+        input
+            .container
+            .volume_mounts
+            .iter()
+            .flatten()
+            .any(|mount| mount.mount_path == path)
+    };
     if !has("/etc/hosts") {
         mounts.push(plain("/etc/hosts", &input.pod_dir.join("etc-hosts")));
     }
@@ -62,45 +69,70 @@ pub(crate) fn container_mounts(input: &MountInput<'_>) -> Result<Vec<v1::Mount>,
 
 /// Lists the block devices that a container gets.
 pub(crate) fn container_devices(input: &MountInput<'_>) -> Result<Vec<v1::Device>, Error> {
-    let devices = input.container.volume_devices.iter().flatten().map(|device| {
-        let (plugin, record) = plugin::find(input.pod_dir, &device.name).ok_or_else(|| Error::Mount {
-            container: input.container.name.clone(),
-            mount: device.device_path.clone(),
-            reason: format!("volume {} is not mounted", device.name),
-        })?;
-        let permissions = if is_read_only(input.pod, &device.name) { "r" } else { "mrw" };
-        Ok(v1::Device {
-            container_path: device.device_path.clone(),
-            host_path: plugin.host_path(&record).display().to_string(),
-            permissions: permissions.to_owned(),
-        })
-    });
+    let devices = input
+        .container
+        .volume_devices
+        .iter()
+        .flatten()
+        .map(|device| {
+            let (plugin, record) =
+                plugin::find(input.pod_dir, &device.name).ok_or_else(|| Error::Mount {
+                    container: input.container.name.clone(),
+                    mount: device.device_path.clone(),
+                    reason: format!("volume {} is not mounted", device.name),
+                })?;
+            let permissions = if is_read_only(input.pod, &device.name) {
+                "r"
+            } else {
+                "mrw"
+            };
+            Ok(v1::Device {
+                container_path: device.device_path.clone(),
+                host_path: plugin.host_path(&record).display().to_string(),
+                permissions: permissions.to_owned(),
+            })
+        });
     devices.collect()
 }
 
 fn has_propagation(path: &Path) -> bool {
-    path.canonicalize().and_then(|path| receives_mounts(&path)).unwrap_or(true)
+    path.canonicalize()
+        .and_then(|path| receives_mounts(&path))
+        .unwrap_or(true)
 }
 
 /// Whether the pod uses the claim of a volume read-only.
 fn is_read_only(pod: &Pod, volume: &str) -> bool {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.into_iter().any(|it| it.name == volume && claim::is_read_only(it))
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten());
+    volumes
+        .into_iter()
+        .any(|it| it.name == volume && claim::is_read_only(it))
 }
 
 /// The file on the node that holds a container's termination message.
 pub(crate) fn message_file(pod_dir: &Path, container: &str, attempt: u32) -> std::path::PathBuf {
-    pod_dir.join("containers").join(container).join(attempt.to_string())
+    pod_dir
+        .join("containers")
+        .join(container)
+        .join(attempt.to_string())
 }
 
-fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Result<v1::Mount, Error> {
+fn volume_mount(
+    input: &MountInput<'_>,
+    index: usize,
+    mount: &VolumeMount,
+) -> Result<v1::Mount, Error> {
     let refuse = |reason: String| Error::Mount {
         container: input.container.name.clone(),
         mount: mount.mount_path.clone(),
         reason,
     };
     let mounted = plugin::find(input.pod_dir, &mount.name);
-    let (plugin, record) = mounted.ok_or_else(|| refuse(format!("volume {} is not mounted", mount.name)))?;
+    let (plugin, record) =
+        mounted.ok_or_else(|| refuse(format!("volume {} is not mounted", mount.name)))?;
     let mut host_path = plugin.host_path(&record);
     let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
         (Some(path), _) if !path.is_empty() => Some(path.clone()),
@@ -110,7 +142,12 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
     if let Some(sub_path) = sub_path {
         // The same for each attempt, so that a crash loop does not fill the node's mount table.
         let container = &input.container.name;
-        let target = input.pod_dir.join("volume-subpaths").join(&mount.name).join(container).join(index.to_string());
+        let target = input
+            .pod_dir
+            .join("volume-subpaths")
+            .join(&mount.name)
+            .join(container)
+            .join(index.to_string());
         subpath::bind(&host_path, &sub_path, &target)
             .map_err(|error| refuse(format!("failed to prepare subPath {sub_path}: {error}")))?;
         host_path = target;
@@ -120,7 +157,9 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
     let propagation = match mount.mount_propagation.as_deref() {
         // On a host without systemd, `/` is a private mount. The runtime refuses it as a source of
         // mounts, and there would be none.
-        Some("HostToContainer") if !has_propagation(&host_path) => v1::MountPropagation::PropagationPrivate,
+        Some("HostToContainer") if !has_propagation(&host_path) => {
+            v1::MountPropagation::PropagationPrivate
+        }
         Some("HostToContainer") => v1::MountPropagation::PropagationHostToContainer,
         Some("Bidirectional") => v1::MountPropagation::PropagationBidirectional,
         _ => v1::MountPropagation::PropagationPrivate,
@@ -128,9 +167,14 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
     Ok(v1::Mount {
         container_path: absolute(&mount.mount_path),
         host_path: host_path.display().to_string(),
-        readonly: plugin.is_generated() || mount.read_only == Some(true) || is_read_only(input.pod, &mount.name),
+        readonly: plugin.is_generated()
+            || mount.read_only == Some(true)
+            || is_read_only(input.pod, &mount.name),
         recursive_read_only: input.recursive_read_only
-            && mount.recursive_read_only.as_deref().is_some_and(|mode| mode != "Disabled"),
+            && mount
+                .recursive_read_only
+                .as_deref()
+                .is_some_and(|mode| mode != "Disabled"),
         selinux_relabel: plugin.is_generated() || plugin.name() == "empty-dir",
         propagation: propagation as i32,
         ..v1::Mount::default()
@@ -138,13 +182,22 @@ fn volume_mount(input: &MountInput<'_>, index: usize, mount: &VolumeMount) -> Re
 }
 
 fn absolute(path: &str) -> String {
-    if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
+    if path.starts_with('/') {
+        path.to_owned()
+    } else {
+        format!("/{path}")
+    }
 }
 
 /// Expands a `subPathExpr`. An empty variable is an error, since pods would share a directory that
 /// is meant for one.
-fn expand_sub_path(text: &str, env: &[(String, String)], refuse: impl Fn(String) -> Error) -> Result<String, Error> {
-    let (env, missing) = (by_name(env), RefCell::new(BTreeSet::new()));
+fn expand_sub_path(
+    text: &str,
+    env: &[(String, String)],
+    refuse: impl Fn(String) -> Error,
+) -> Result<String, Error> {
+    let env = by_name(env);
+    let missing = RefCell::new(BTreeSet::new());
     let lookup = |name: &str| {
         let value = env.get(name).copied().filter(|value| !value.is_empty());
         if value.is_none() {
@@ -155,7 +208,11 @@ fn expand_sub_path(text: &str, env: &[(String, String)], refuse: impl Fn(String)
     let path = expand(text, lookup, &mut Budget::new(SUB_PATH_BYTES_MAX, "a path"));
     let path = path.map_err(|exceeded| refuse(format!("subPathExpr: {exceeded}")))?;
     let missing = Vec::from_iter(missing.into_inner());
-    if missing.is_empty() { Ok(path) } else { Err(Error::MissingVariables(missing)) }
+    if missing.is_empty() {
+        Ok(path)
+    } else {
+        Err(Error::MissingVariables(missing))
+    }
 }
 
 #[cfg(test)]
@@ -164,9 +221,13 @@ mod tests {
 
     #[test]
     fn a_sub_path_needs_all_its_variables() {
-        let env = [("POD", "p"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let env =
+            [("POD", "p"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let expand = |text| expand_sub_path(text, &env, |reason| Error::set_up("v", reason));
         assert_eq!(expand("logs/$(POD)").unwrap(), "logs/p");
-        assert_eq!(expand("$(NONE)/$(EMPTY)").unwrap_err().to_string(), "missing value for EMPTY, NONE");
+        assert_eq!(
+            expand("$(NONE)/$(EMPTY)").unwrap_err().to_string(),
+            "missing value for EMPTY, NONE"
+        );
     }
 }

@@ -25,7 +25,12 @@ impl VolumePlugin for Nfs {
     fn mount<'a>(&'a self, request: &'a MountRequest<'_>) -> BoxFuture<'a, Result<(), Error>> {
         async move {
             let source = request.source.nfs().cloned().unwrap_or_default();
-            device::mount_at_record(&format!("{}:{}", source.server, source.path), "nfs", request).await
+            device::mount_at_record(
+                &format!("{}:{}", source.server, source.path),
+                "nfs",
+                request,
+            )
+            .await
         }
         .boxed()
     }
@@ -34,7 +39,11 @@ impl VolumePlugin for Nfs {
         async { of_file_system(record).await }.boxed()
     }
 
-    fn unmount<'a>(&'a self, _: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>> {
+    fn unmount<'a>(
+        &'a self,
+        _: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>> {
         mount::unmount(record).boxed()
     }
 }

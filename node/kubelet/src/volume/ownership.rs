@@ -72,7 +72,11 @@ mod tests {
         fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink("/etc/passwd", dir.path().join("link")).unwrap();
         ensure(dir.path(), 1234, Policy::Always).unwrap();
-        let of = |path: &Path| fs::symlink_metadata(path).map(|found| (found.gid(), found.mode() & 0o7070)).unwrap();
+        let of = |path: &Path| {
+            fs::symlink_metadata(path)
+                .map(|found| (found.gid(), found.mode() & 0o7070))
+                .unwrap()
+        };
         assert_eq!((of(&file), of(dir.path())), ((1234, 0o060), (1234, 0o2070)));
         assert_eq!(fs::metadata("/etc/passwd").unwrap().gid(), 0);
         fs::write(dir.path().join("new"), "").unwrap();

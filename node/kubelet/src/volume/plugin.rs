@@ -70,12 +70,20 @@ pub(super) trait VolumePlugin: Send + Sync {
     }
 
     /// The usage of a mounted volume. `None` if it is not measured.
-    fn usage<'a>(&'a self, _: &'a SharedContext, _record: &'a Path) -> BoxFuture<'a, Option<Usage>> {
+    fn usage<'a>(
+        &'a self,
+        _: &'a SharedContext,
+        _record: &'a Path,
+    ) -> BoxFuture<'a, Option<Usage>> {
         async { None }.boxed()
     }
 
     /// Undoes `mount`, also if it failed halfway, and removes the record.
-    fn unmount<'a>(&'a self, context: &'a SharedContext, record: &'a Path) -> BoxFuture<'a, Result<(), Error>>;
+    fn unmount<'a>(
+        &'a self,
+        context: &'a SharedContext,
+        record: &'a Path,
+    ) -> BoxFuture<'a, Result<(), Error>>;
 }
 
 /// The volume to mount.
@@ -99,7 +107,11 @@ impl MountRequest<'_> {
 
     /// The policy for applying this group to a persistent volume.
     pub(super) fn ownership_policy(&self) -> Policy {
-        let context = self.pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+        let context = self
+            .pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.security_context.as_ref());
         match context.and_then(|context| context.fs_group_change_policy.as_deref()) {
             Some("OnRootMismatch") => Policy::OnRootMismatch,
             _ => Policy::Always,
@@ -109,11 +121,17 @@ impl MountRequest<'_> {
 
 /// The directory that holds the records of one kind of volume.
 pub(super) fn records(pod_dir: &Path, plugin: &dyn VolumePlugin) -> PathBuf {
-    pod_dir.join("volumes").join(format!("kubernetes.io~{}", plugin.name()))
+    pod_dir
+        .join("volumes")
+        .join(format!("kubernetes.io~{}", plugin.name()))
 }
 
 /// The kind and the record of a mounted volume.
 pub(super) fn find(pod_dir: &Path, name: &str) -> Option<(&'static dyn VolumePlugin, PathBuf)> {
-    let records = PLUGINS.iter().map(|plugin| (*plugin, records(pod_dir, *plugin).join(name)));
-    records.into_iter().find(|(_, record)| record.symlink_metadata().is_ok())
+    let records = PLUGINS
+        .iter()
+        .map(|plugin| (*plugin, records(pod_dir, *plugin).join(name)));
+    records
+        .into_iter()
+        .find(|(_, record)| record.symlink_metadata().is_ok())
 }

@@ -64,7 +64,13 @@ struct Certificates {
 impl PodCertificates {
     fn slot(&self, uid: &str, volume: &str, position: usize) -> Slot {
         let mut pods = self.pods.lock();
-        Arc::clone(pods.entry(uid.to_owned()).or_default().slots.entry((volume.to_owned(), position)).or_default())
+        Arc::clone(
+            pods.entry(uid.to_owned())
+                .or_default()
+                .slots
+                .entry((volume.to_owned(), position))
+                .or_default(),
+        )
     }
 
     /// Drops the keys of a pod.
@@ -75,13 +81,17 @@ impl PodCertificates {
 
 fn requests(context: &SharedContext) -> &Informer<PodCertificateRequest> {
     let start = || {
-        let (stop, pods) = (CancellationToken::new(), Arc::clone(&context.pod_certificates.pods));
+        let stop = CancellationToken::new();
+        let pods = Arc::clone(&context.pod_certificates.pods);
         let selector = format!("spec.nodeName={}", context.options.node_name).leak();
         let requests: Informer<PodCertificateRequest> =
             Informers::new(context.client.clone(), stop.clone()).selected(selector);
         requests.on_change(move |change| {
             let pods = pods.lock();
-            if let Some(pod) = change.latest().and_then(|request| pods.get(&request.spec.pod_uid)) {
+            if let Some(pod) = change
+                .latest()
+                .and_then(|request| pods.get(&request.spec.pod_uid))
+            {
                 pod.changed.notify_waiters();
             }
         });
@@ -116,34 +126,52 @@ struct Pending {
 
 impl State {
     fn needs_request(&self, now: Timestamp) -> bool {
-        let is_due = self.issued.as_ref().is_none_or(|issued| now >= issued.refresh_at);
+        let is_due = self
+            .issued
+            .as_ref()
+            .is_none_or(|issued| now >= issued.refresh_at);
         is_due && self.pending.is_none() && self.refusal.is_none()
     }
 
     /// Ends the pending request with the signer's decision; `None` if the request was deleted.
     /// Returns the reason for an Event if the signer refused.
     fn settle(&mut self, status: Option<PodCertificateRequestStatus>) -> Option<&'static str> {
-        let (Pending { name, key }, status) = (self.pending.take()?, status?);
+        let Pending { name, key } = self.pending.take()?;
+        let status = status?;
         let condition = status.conditions.as_ref()?.first()?;
         let (event, outcome) = match condition.type_.as_str() {
             "Issued" => {
-                let chain = decode(status.certificate_chain.as_ref()?).map(|der| encode("CERTIFICATE", der)).collect();
-                let (refresh_at, not_after) = (status.begin_refresh_at?.0, status.not_after?.0);
-                self.issued = Some(Issued { key, chain, refresh_at, not_after });
+                let chain = decode(status.certificate_chain.as_ref()?)
+                    .map(|der| encode("CERTIFICATE", der))
+                    .collect();
+                let refresh_at = status.begin_refresh_at?.0;
+                let not_after = status.not_after?.0;
+                self.issued = Some(Issued {
+                    key,
+                    chain,
+                    refresh_at,
+                    not_after,
+                });
                 self.next_key = None;
                 return None;
             }
             "Denied" => ("Denied", "was denied"),
             _ => ("Failed", "failed"),
         };
-        let (reason, message) = (&condition.reason, &condition.message);
-        self.refusal = Some(format!("PodCertificateRequest {name} {outcome}, reason={reason:?}, message={message:?}"));
+        let reason = &condition.reason;
+        let message = &condition.message;
+        self.refusal = Some(format!(
+            "PodCertificateRequest {name} {outcome}, reason={reason:?}, message={message:?}"
+        ));
         Some(event)
     }
 }
 
 fn sources(volume: &Volume) -> impl Iterator<Item = &PodCertificateProjection> {
-    let projections = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
+    let projections = volume
+        .projected
+        .iter()
+        .flat_map(|source| source.sources.iter().flatten());
     projections.filter_map(|projection| projection.pod_certificate.as_ref())
 }
 
@@ -153,9 +181,17 @@ pub(super) async fn files(request: &MountRequest<'_>) -> Result<Vec<Credential>,
     if own.is_empty() {
         return Ok(Vec::new());
     }
-    let count = request.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).flat_map(sources).count();
+    let count = request
+        .pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten())
+        .flat_map(sources)
+        .count();
     if count > POD_CERTIFICATES_MAX {
-        return Err(format!("{count} podCertificate sources exceed the limit of {POD_CERTIFICATES_MAX} for a pod"));
+        return Err(format!(
+            "{count} podCertificate sources exceed the limit of {POD_CERTIFICATES_MAX} for a pod"
+        ));
     }
     let mut steps = Vec::new();
     for (position, source) in own.into_iter().enumerate() {
@@ -170,16 +206,29 @@ async fn source_files(
     position: usize,
     source: &PodCertificateProjection,
 ) -> Result<Vec<Credential>, String> {
-    let slot = request.context.pod_certificates.slot(&request.key.uid, &request.source.volume.name, position);
+    let slot = request.context.pod_certificates.slot(
+        &request.key.uid,
+        &request.source.volume.name,
+        position,
+    );
     let mut state = slot.lock().await;
     let advanced = advance(request, source, &mut state).await;
     let Some(issued) = &state.issued else {
         advanced?;
-        let waiting = || format!("waiting for signer {:?} to issue a certificate", source.signer_name);
+        let waiting = || {
+            format!(
+                "waiting for signer {:?} to issue a certificate",
+                source.signer_name
+            )
+        };
         return Err(state.refusal.clone().unwrap_or_else(waiting));
     };
     if let Err(error) = advanced {
-        tracing::warn!(pod = request.key.name, error, "failed to refresh a pod certificate; keeping the old one");
+        tracing::warn!(
+            pod = request.key.name,
+            error,
+            "failed to refresh a pod certificate; keeping the old one"
+        );
     }
     warn_if_late(request, issued, Timestamp::now());
     let Issued { key, chain, .. } = issued;
@@ -188,15 +237,33 @@ async fn source_files(
         (&source.key_path, key.clone()),
         (&source.certificate_chain_path, chain.clone()),
     ];
-    Ok(files.into_iter().filter_map(|(path, text)| Some(Credential { path: path.clone()?, text })).collect())
+    Ok(files
+        .into_iter()
+        .filter_map(|(path, text)| {
+            Some(Credential {
+                path: path.clone()?,
+                text,
+            })
+        })
+        .collect())
 }
 
 fn warn_if_late(request: &MountRequest<'_>, issued: &Issued, now: Timestamp) {
     let recorder = &request.context.recorder;
     if now > issued.not_after {
-        recorder.warning(request.pod, None, "CertificateExpired", "PodCertificate expired");
+        recorder.warning(
+            request.pod,
+            None,
+            "CertificateExpired",
+            "PodCertificate expired",
+        );
     } else if now.duration_since(issued.refresh_at) > OVERDUE {
-        recorder.warning(request.pod, None, "CertificateOverdueForRefresh", "PodCertificate refresh overdue");
+        recorder.warning(
+            request.pod,
+            None,
+            "CertificateOverdueForRefresh",
+            "PodCertificate refresh overdue",
+        );
     }
 }
 
@@ -210,31 +277,59 @@ async fn advance(
         let generate = || key::generate(&request.key.namespace, &source.key_type);
         let key = state.next_key.get_or_insert_with(generate).clone();
         let key = tokio::time::timeout(STEP_TIMEOUT, key).await;
-        let key = key.map_err(|_| format!("waiting for the node to generate an {} key", source.key_type))?;
+        let key = key.map_err(|_| {
+            format!(
+                "waiting for the node to generate an {} key",
+                source.key_type
+            )
+        })?;
         let key = key.inspect_err(|_| state.next_key = None)?;
         state.pending = Some(send(request, source, &key).await?);
     }
-    let Some(pending) = &state.pending else { return Ok(()) };
-    let Ok(status) = tokio::time::timeout(STEP_TIMEOUT, decision(request, &pending.name)).await else {
+    let Some(pending) = &state.pending else {
+        return Ok(());
+    };
+    let Ok(status) = tokio::time::timeout(STEP_TIMEOUT, decision(request, &pending.name)).await
+    else {
         return Ok(());
     };
     if let Some(reason) = state.settle(status) {
-        request.context.recorder.warning(request.pod, None, reason, state.refusal.clone().unwrap_or_default());
+        request.context.recorder.warning(
+            request.pod,
+            None,
+            reason,
+            state.refusal.clone().unwrap_or_default(),
+        );
     }
     Ok(())
 }
 
 fn account_of(pod: &Pod) -> &str {
-    let name = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
+    let name = pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.service_account_name.as_deref());
     name.filter(|name| !name.is_empty()).unwrap_or("default")
 }
 
 /// Creates the request for a key.
-async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection, key: &Key) -> Result<Pending, String> {
-    let (context, pod, account_name) = (request.context, request.key, account_of(request.pod));
-    let account = Api::<ServiceAccount>::namespaced(context.client.clone(), &pod.namespace).get(account_name).await;
-    let account =
-        account.map_err(|error| format!("failed to get service account {account_name:?}: {}", crate::chain(error)))?;
+async fn send(
+    request: &MountRequest<'_>,
+    source: &PodCertificateProjection,
+    key: &Key,
+) -> Result<Pending, String> {
+    let context = request.context;
+    let pod = request.key;
+    let account_name = account_of(request.pod);
+    let account = Api::<ServiceAccount>::namespaced(context.client.clone(), &pod.namespace)
+        .get(account_name)
+        .await;
+    let account = account.map_err(|error| {
+        format!(
+            "failed to get service account {account_name:?}: {}",
+            crate::chain(error)
+        )
+    })?;
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Pod".to_owned(),
@@ -260,21 +355,52 @@ async fn send(request: &MountRequest<'_>, source: &PodCertificateProjection, key
         ..Default::default()
     };
     let api = Api::<PodCertificateRequest>::namespaced(context.client.clone(), &pod.namespace);
-    let created = api.create(&PostParams::default(), &PodCertificateRequest { metadata, spec, status: None }).await;
-    let created =
-        created.map_err(|error| format!("failed to create a PodCertificateRequest: {}", crate::chain(error)))?;
+    let created = api
+        .create(
+            &PostParams::default(),
+            &PodCertificateRequest {
+                metadata,
+                spec,
+                status: None,
+            },
+        )
+        .await;
+    let created = created.map_err(|error| {
+        format!(
+            "failed to create a PodCertificateRequest: {}",
+            crate::chain(error)
+        )
+    })?;
     let name = created.metadata.name.clone().unwrap_or_default();
     requests(context).record(created);
-    Ok(Pending { name, key: encode("PRIVATE KEY", key.pkcs8.clone()) })
+    Ok(Pending {
+        name,
+        key: encode("PRIVATE KEY", key.pkcs8.clone()),
+    })
 }
 
 /// Waits until a request has a condition. `None` if the request is gone.
 async fn decision(request: &MountRequest<'_>, name: &str) -> Option<PodCertificateRequestStatus> {
-    let changed = Arc::clone(&request.context.pod_certificates.pods.lock().get(&request.key.uid)?.changed);
+    let changed = Arc::clone(
+        &request
+            .context
+            .pod_certificates
+            .pods
+            .lock()
+            .get(&request.key.uid)?
+            .changed,
+    );
     loop {
         let next_change = changed.notified();
-        let status = requests(request.context).get(&request.key.namespace, name)?.status.clone();
-        if status.as_ref().and_then(|status| status.conditions.as_ref()).is_some_and(|all| !all.is_empty()) {
+        let status = requests(request.context)
+            .get(&request.key.namespace, name)?
+            .status
+            .clone();
+        if status
+            .as_ref()
+            .and_then(|status| status.conditions.as_ref())
+            .is_some_and(|all| !all.is_empty())
+        {
             return status;
         }
         next_change.await;
@@ -294,7 +420,10 @@ mod tests {
     }
 
     fn decide(state: &mut State, key: &str, type_: Option<&str>) -> Option<&'static str> {
-        state.pending = Some(Pending { name: "req-a".to_owned(), key: key.to_owned() });
+        state.pending = Some(Pending {
+            name: "req-a".to_owned(),
+            key: key.to_owned(),
+        });
         assert!(!state.needs_request(at(99)));
         let condition = json!({"type": type_, "status": "True", "reason": "Test", "message": "",
             "lastTransitionTime": at(0).to_string()});
@@ -311,15 +440,24 @@ mod tests {
         assert_eq!(decide(&mut state, "first", Some("Issued")), None);
         assert!(!state.needs_request(at(29)) && state.needs_request(at(30)));
         assert_eq!(decide(&mut state, "lost", None), None);
-        assert_eq!((key(&state).as_deref(), state.needs_request(at(31))), (Some("first"), true));
+        assert_eq!(
+            (key(&state).as_deref(), state.needs_request(at(31))),
+            (Some("first"), true)
+        );
         assert_eq!(decide(&mut state, "second", Some("Issued")), None);
         assert_eq!(decide(&mut state, "third", Some("Denied")), Some("Denied"));
-        assert_eq!((key(&state).as_deref(), state.needs_request(at(99))), (Some("second"), false));
+        assert_eq!(
+            (key(&state).as_deref(), state.needs_request(at(99))),
+            (Some("second"), false)
+        );
     }
 
     #[test]
     fn a_key_is_requested_again_until_it_has_a_certificate() {
-        let mut state = State { next_key: Some(std::future::pending().boxed().shared()), ..State::default() };
+        let mut state = State {
+            next_key: Some(std::future::pending().boxed().shared()),
+            ..State::default()
+        };
         decide(&mut state, "key", None);
         assert!(state.next_key.is_some());
         decide(&mut state, "key", Some("Issued"));

@@ -6,7 +6,9 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
-use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus};
+use k8s_openapi::api::authentication::v1::{
+    BoundObjectReference, TokenRequest, TokenRequestSpec, TokenRequestStatus,
+};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, ServiceAccount, Volume};
 use kube::api::{Api, PostParams};
 use serde::de::DeserializeOwned;
@@ -39,11 +41,26 @@ pub(super) const EXPIRATION_S: i64 = 3600;
 
 /// Names of the ConfigMaps and Secrets that a volume refers to.
 pub(crate) fn sources_of(volume: &Volume) -> (Vec<String>, Vec<String>) {
-    let (mut config_maps, mut secrets) = (Vec::new(), Vec::new());
+    let mut config_maps = Vec::new();
+    let mut secrets = Vec::new();
     config_maps.extend(volume.config_map.iter().map(|source| source.name.clone()));
-    secrets.extend(volume.secret.iter().filter_map(|source| source.secret_name.clone()));
-    for projection in volume.projected.iter().flat_map(|source| source.sources.iter().flatten()) {
-        config_maps.extend(projection.config_map.iter().map(|source| source.name.clone()));
+    secrets.extend(
+        volume
+            .secret
+            .iter()
+            .filter_map(|source| source.secret_name.clone()),
+    );
+    for projection in volume
+        .projected
+        .iter()
+        .flat_map(|source| source.sources.iter().flatten())
+    {
+        config_maps.extend(
+            projection
+                .config_map
+                .iter()
+                .map(|source| source.name.clone()),
+        );
         secrets.extend(projection.secret.iter().map(|source| source.name.clone()));
     }
     (config_maps, secrets)
@@ -55,16 +72,52 @@ pub(crate) async fn fetch(
     pod: &Pod,
     (config_maps, secrets): (Vec<String>, Vec<String>),
 ) -> Result<Sources, String> {
-    let mut budget = Budget::new(SOURCES_BYTES_MAX, "the ConfigMaps and Secrets of a container or volume");
+    let mut budget = Budget::new(
+        SOURCES_BYTES_MAX,
+        "the ConfigMaps and Secrets of a container or volume",
+    );
     let config_map_bytes = |object: &ConfigMap| {
-        let text = object.data.iter().flatten().map(|(key, value)| key.len() + value.len());
-        text.chain(object.binary_data.iter().flatten().map(|(key, value)| key.len() + value.0.len())).sum()
+        let text = object
+            .data
+            .iter()
+            .flatten()
+            .map(|(key, value)| key.len() + value.len());
+        text.chain(
+            object
+                .binary_data
+                .iter()
+                .flatten()
+                .map(|(key, value)| key.len() + value.0.len()),
+        )
+        .sum()
     };
-    let secret_bytes =
-        |object: &Secret| object.data.iter().flatten().map(|(key, value)| key.len() + value.0.len()).sum();
+    let secret_bytes = |object: &Secret| {
+        object
+            .data
+            .iter()
+            .flatten()
+            .map(|(key, value)| key.len() + value.0.len())
+            .sum()
+    };
     Ok(Sources {
-        config_maps: read(context, pod, Kind::ConfigMap, config_maps, config_map_bytes, &mut budget).await?,
-        secrets: read(context, pod, Kind::Secret, secrets, secret_bytes, &mut budget).await?,
+        config_maps: read(
+            context,
+            pod,
+            Kind::ConfigMap,
+            config_maps,
+            config_map_bytes,
+            &mut budget,
+        )
+        .await?,
+        secrets: read(
+            context,
+            pod,
+            Kind::Secret,
+            secrets,
+            secret_bytes,
+            &mut budget,
+        )
+        .await?,
         ..Sources::default()
     })
 }
@@ -91,10 +144,20 @@ async fn read<K: DeserializeOwned>(
 /// The tokens of a projected volume: those on disk while they are fresh, else new ones.
 pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Credential>, Error> {
     let mut tokens = Vec::new();
-    let projections = request.source.volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
-    let wanted: Vec<_> = projections.filter_map(|projection| projection.service_account_token.as_ref()).collect();
+    let projections = request
+        .source
+        .volume
+        .projected
+        .iter()
+        .flat_map(|source| source.sources.iter().flatten());
+    let wanted: Vec<_> = projections
+        .filter_map(|projection| projection.service_account_token.as_ref())
+        .collect();
     if wanted.len() > VOLUME_TOKENS_MAX {
-        let text = format!("projected.sources: {} tokens exceed the limit of {VOLUME_TOKENS_MAX}", wanted.len());
+        let text = format!(
+            "projected.sources: {} tokens exceed the limit of {VOLUME_TOKENS_MAX}",
+            wanted.len()
+        );
         return Err(Error::set_up(&request.source.volume.name, text));
     }
     for wanted in wanted {
@@ -103,8 +166,16 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Credential>
         let current = match request.trigger {
             // A restart does not wait for the API. The next update renews the token.
             Trigger::Restart => std::fs::read_to_string(&file).ok(),
-            Trigger::Start | Trigger::Update => read_fresh_token(&file, expiration_s, Timestamp::now())
-                .filter(|it| !request.context.options.trust.borrow().is_stale_token(it.as_bytes())),
+            Trigger::Start | Trigger::Update => {
+                read_fresh_token(&file, expiration_s, Timestamp::now()).filter(|it| {
+                    !request
+                        .context
+                        .options
+                        .trust
+                        .borrow()
+                        .is_stale_token(it.as_bytes())
+                })
+            }
         };
         let token = match current {
             Some(token) => token,
@@ -119,19 +190,33 @@ pub(super) async fn tokens(request: &MountRequest<'_>) -> Result<Vec<Credential>
                 created.map_err(failed)?.token.unwrap_or_default()
             }
         };
-        tokens.push(Credential { path: wanted.path.clone(), text: token });
+        tokens.push(Credential {
+            path: wanted.path.clone(),
+            text: token,
+        });
     }
     Ok(tokens)
 }
 
 /// Whether a volume of the pod holds a token of a retired key. Blocks the thread.
 pub(crate) fn has_stale_token(pod: &Pod, pod_dir: &Path, trust: &ClusterTrust) -> bool {
-    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(|volume| {
-        let projections = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
-        let wanted = projections.filter_map(|projection| projection.service_account_token.as_ref());
-        let files = wanted.filter_map(|wanted| Some(plugin::find(pod_dir, &volume.name)?.1.join(&wanted.path)));
-        files.filter_map(|file| std::fs::read(file).ok()).any(|token| trust.is_stale_token(&token))
-    })
+    pod.spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten())
+        .any(|volume| {
+            let projections = volume
+                .projected
+                .iter()
+                .flat_map(|source| source.sources.iter().flatten());
+            let wanted =
+                projections.filter_map(|projection| projection.service_account_token.as_ref());
+            let files = wanted.filter_map(|wanted| {
+                Some(plugin::find(pod_dir, &volume.name)?.1.join(&wanted.path))
+            });
+            files
+                .filter_map(|file| std::fs::read(file).ok())
+                .any(|token| trust.is_stale_token(&token))
+        })
 }
 
 /// The token in a file, if it is fresh.
@@ -144,9 +229,15 @@ fn read_fresh_token(path: &Path, expiration_s: i64, now: Timestamp) -> Option<St
 /// The age comes from the token itself, since its file is rewritten with every change of the
 /// volume.
 fn is_fresh(token: &str, expiration_s: i64, now: Timestamp) -> bool {
-    let payload = token.split('.').nth(1).and_then(|payload| URL_SAFE_NO_PAD.decode(payload).ok());
-    let claims: Option<serde_json::Value> = payload.and_then(|payload| serde_json::from_slice(&payload).ok());
-    let Some(issued) = claims.and_then(|claims| claims["iat"].as_i64()) else { return false };
+    let payload = token
+        .split('.')
+        .nth(1)
+        .and_then(|payload| URL_SAFE_NO_PAD.decode(payload).ok());
+    let claims: Option<serde_json::Value> =
+        payload.and_then(|payload| serde_json::from_slice(&payload).ok());
+    let Some(issued) = claims.and_then(|claims| claims["iat"].as_i64()) else {
+        return false;
+    };
     let age_s = now.as_second().saturating_sub(issued);
     age_s >= 0 && age_s.saturating_mul(5) < expiration_s.saturating_mul(4) && age_s < DAY_S
 }
@@ -158,7 +249,11 @@ pub(super) async fn create_token(
     expiration_s: i64,
 ) -> Result<TokenRequestStatus, kube::Error> {
     let key = request.key;
-    let account = request.pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
+    let account = request
+        .pod
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.service_account_name.as_deref());
     let account = account.filter(|name| !name.is_empty()).unwrap_or("default");
     let api = Api::<ServiceAccount>::namespaced(request.context.client.clone(), &key.namespace);
     let request = TokenRequest {
@@ -175,7 +270,9 @@ pub(super) async fn create_token(
         }),
         ..TokenRequest::default()
     };
-    let answer: TokenRequest = api.create_subresource("token", account, &PostParams::default(), &request).await?;
+    let answer: TokenRequest = api
+        .create_subresource("token", account, &PostParams::default(), &request)
+        .await?;
     Ok(answer.status.unwrap_or_default())
 }
 
@@ -186,7 +283,8 @@ mod tests {
     #[test]
     fn tokens_are_renewed_before_they_expire() {
         let token = format!("x.{}.y", URL_SAFE_NO_PAD.encode(r#"{"iat": 1000}"#));
-        let fresh = |now: i64, life: i64| is_fresh(&token, life, Timestamp::from_second(now).unwrap());
+        let fresh =
+            |now: i64, life: i64| is_fresh(&token, life, Timestamp::from_second(now).unwrap());
         assert!(fresh(1000, 600) && fresh(1479, 600));
         assert!(!fresh(1480, 600));
         assert!(!fresh(999, 600), "a clock that went back");

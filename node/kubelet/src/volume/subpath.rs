@@ -16,14 +16,21 @@ use nix::sys::stat::{Mode, mkdirat};
 /// volume.
 pub(crate) fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<()> {
     let relative = Path::new(sub_path);
-    if relative.components().any(|part| !matches!(part, Component::Normal(_) | Component::CurDir)) {
+    if relative
+        .components()
+        .any(|part| !matches!(part, Component::Normal(_) | Component::CurDir))
+    {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
             format!("subPath {sub_path} must not leave the volume"),
         ));
     }
     // With `O_PATH`, a FIFO does not block.
-    let root = File::from(open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?);
+    let root = File::from(open(
+        volume,
+        OFlag::O_PATH | OFlag::O_CLOEXEC,
+        Mode::empty(),
+    )?);
     let opened = open_below(&root, relative)?;
     let source = format!("/proc/self/fd/{}", opened.as_raw_fd());
     let is_dir = fs::metadata(&source)?.is_dir();
@@ -36,9 +43,21 @@ pub(crate) fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<(
         }
         _ => fs::create_dir_all(target)?,
     }
-    mount(Some(source.as_str()), target, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+    mount(
+        Some(source.as_str()),
+        target,
+        None::<&str>,
+        MsFlags::MS_BIND | MsFlags::MS_REC,
+        None::<&str>,
+    )?;
     // Otherwise unmounting it would also unmount what the node has mounted in the volume.
-    mount(None::<&str>, target, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;
+    mount(
+        None::<&str>,
+        target,
+        None::<&str>,
+        MsFlags::MS_SLAVE | MsFlags::MS_REC,
+        None::<&str>,
+    )?;
     Ok(())
 }
 
@@ -46,18 +65,26 @@ pub(crate) fn bind(volume: &Path, sub_path: &str, target: &Path) -> io::Result<(
 /// `root`.
 fn open_below(root: &File, relative: &Path) -> io::Result<File> {
     let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve);
+    let how = OpenHow::new()
+        .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+        .resolve(resolve);
     let mut below = std::path::PathBuf::from(".");
     let mut opened = File::from(openat2(root, &below, how)?);
     for part in relative.components() {
-        let Component::Normal(name) = part else { continue };
+        let Component::Normal(name) = part else {
+            continue;
+        };
         below.push(name);
         let next = match openat2(root, &below, how) {
             Err(Errno::ENOENT) => {
                 make_dir(&opened, Path::new(name), root.metadata()?.permissions())?;
                 openat2(root, &below, how)?
             }
-            Err(Errno::EXDEV) => return Err(io::Error::other("a symlink is absolute or leads out of the volume")),
+            Err(Errno::EXDEV) => {
+                return Err(io::Error::other(
+                    "a symlink is absolute or leads out of the volume",
+                ));
+            }
             other => other?,
         };
         opened = File::from(next);
@@ -73,7 +100,9 @@ fn make_dir(parent: &File, name: &Path, mode: fs::Permissions) -> io::Result<()>
         made => made?,
     }
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
+    let how = OpenHow::new()
+        .flags(flags)
+        .resolve(ResolveFlag::RESOLVE_NO_SYMLINKS);
     File::from(openat2(parent, name, how)?).set_permissions(mode)
 }
 
@@ -90,20 +119,40 @@ mod tests {
         std::os::unix::fs::symlink("..data/key", volume.join("key")).unwrap();
         std::os::unix::fs::symlink("/etc", volume.join("out")).unwrap();
         bind(&volume, "key", &dir.path().join("sub/0")).unwrap();
-        assert_eq!(fs::read_to_string(dir.path().join("sub/0")).unwrap(), "value");
+        assert_eq!(
+            fs::read_to_string(dir.path().join("sub/0")).unwrap(),
+            "value"
+        );
         fs::set_permissions(&volume, fs::Permissions::from_mode(0o3777)).unwrap();
         bind(&volume, "new/dir", &dir.path().join("sub/1")).unwrap();
-        let mode = |path: &str| fs::metadata(volume.join(path)).unwrap().permissions().mode();
-        assert_eq!([mode("new"), mode("new/dir")], [0o43_777; 2], "directories with the mode of the volume");
-        for (path, expected) in
-            [("out", "a symlink"), ("out/passwd", "a symlink"), ("../x", "must not leave"), ("/etc", "must not leave")]
-        {
-            let error = bind(&volume, path, &dir.path().join("sub/2")).unwrap_err().to_string();
+        let mode = |path: &str| {
+            fs::metadata(volume.join(path))
+                .unwrap()
+                .permissions()
+                .mode()
+        };
+        assert_eq!(
+            [mode("new"), mode("new/dir")],
+            [0o43_777; 2],
+            "directories with the mode of the volume"
+        );
+        for (path, expected) in [
+            ("out", "a symlink"),
+            ("out/passwd", "a symlink"),
+            ("../x", "must not leave"),
+            ("/etc", "must not leave"),
+        ] {
+            let error = bind(&volume, path, &dir.path().join("sub/2"))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(expected), "{error}");
         }
         let refusal = bind(&volume, "out", &dir.path().join("sub/2")).unwrap_err();
         skep_cri::remove_tree(&dir.path().join("sub")).unwrap();
-        assert!(refusal.to_string().ends_with("leads out of the volume"), "{refusal}");
+        assert!(
+            refusal.to_string().ends_with("leads out of the volume"),
+            "{refusal}"
+        );
     }
 
     #[test]
@@ -113,10 +162,24 @@ mod tests {
         let inner = volume.join("sub/inner");
         let tmpfs = |path: &Path| {
             fs::create_dir_all(path).unwrap();
-            mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            mount(
+                Some("tmpfs"),
+                path,
+                Some("tmpfs"),
+                MsFlags::empty(),
+                None::<&str>,
+            )
+            .unwrap();
         };
         tmpfs(&volume);
-        mount(None::<&str>, &volume, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
+        mount(
+            None::<&str>,
+            &volume,
+            None::<&str>,
+            MsFlags::MS_SHARED,
+            None::<&str>,
+        )
+        .unwrap();
         tmpfs(&inner);
         fs::write(inner.join("file"), "").unwrap();
         let target = dir.path().join("target");

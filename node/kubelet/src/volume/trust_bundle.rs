@@ -32,11 +32,17 @@ pub(crate) struct TrustBundles {
 impl TrustBundles {
     pub(crate) fn new(client: kube::Client) -> Self {
         let stop = CancellationToken::new();
-        Self { informers: Informers::new(client, stop.clone()), _stop: stop.drop_guard() }
+        Self {
+            informers: Informers::new(client, stop.clone()),
+            _stop: stop.drop_guard(),
+        }
     }
 
     /// The cluster's bundles, if the volume selects any.
-    pub(super) async fn synced(&self, volume: &Volume) -> Result<Option<Informer<ClusterTrustBundle>>, String> {
+    pub(super) async fn synced(
+        &self,
+        volume: &Volume,
+    ) -> Result<Option<Informer<ClusterTrustBundle>>, String> {
         if sources(volume).next().is_none() {
             return Ok(None);
         }
@@ -49,11 +55,17 @@ impl TrustBundles {
 
 /// The budget that the volumes of a pod share.
 pub(super) fn pod_budget() -> Budget {
-    Budget::new(POD_TRUST_BUNDLES_BYTES_MAX, "the ClusterTrustBundles of a pod")
+    Budget::new(
+        POD_TRUST_BUNDLES_BYTES_MAX,
+        "the ClusterTrustBundles of a pod",
+    )
 }
 
 fn sources(volume: &Volume) -> impl Iterator<Item = &ClusterTrustBundleProjection> {
-    let projections = volume.projected.iter().flat_map(|source| source.sources.iter().flatten());
+    let projections = volume
+        .projected
+        .iter()
+        .flat_map(|source| source.sources.iter().flatten());
     projections.filter_map(|projection| projection.cluster_trust_bundle.as_ref())
 }
 
@@ -63,45 +75,80 @@ pub(super) fn files(
     volume: &Volume,
     budget: &mut Budget,
 ) -> Result<Vec<Credential>, String> {
-    let index = bundles.index("signer", |bundle| Vec::from_iter(bundle.spec.signer_name.clone()));
+    let index = bundles.index("signer", |bundle| {
+        Vec::from_iter(bundle.spec.signer_name.clone())
+    });
     let mut by_signer: HashMap<&str, Vec<Arc<ClusterTrustBundle>>> = HashMap::new();
     let mut files = Vec::new();
     for source in sources(volume) {
-        let mut take = |bytes| budget.take(bytes).map_err(|exceeded| format!("file {:?} {exceeded}", source.path));
+        let mut take = |bytes| {
+            budget
+                .take(bytes)
+                .map_err(|exceeded| format!("file {:?} {exceeded}", source.path))
+        };
         let selected: Vec<_> = match (&source.name, &source.signer_name, &source.label_selector) {
             (Some(name), ..) => Vec::from_iter(bundles.get("", name)),
             (None, Some(signer), Some(selector)) => {
                 let all = by_signer.entry(signer).or_insert_with(|| index.get(signer));
                 let expressions = selector.match_expressions.iter().flatten();
-                let terms = expressions.map(|term| 1 + term.values.as_ref().map_or(0, Vec::len)).sum::<usize>()
+                let terms = expressions
+                    .map(|term| 1 + term.values.as_ref().map_or(0, Vec::len))
+                    .sum::<usize>()
                     + selector.match_labels.iter().flatten().count();
                 take(all.len().saturating_mul(terms.max(1) * TERM_BYTES))?;
-                all.iter().filter(|bundle| matches(selector, bundle.metadata.labels.as_ref())).cloned().collect()
+                all.iter()
+                    .filter(|bundle| matches(selector, bundle.metadata.labels.as_ref()))
+                    .cloned()
+                    .collect()
             }
             _ => Vec::new(),
         };
         if selected.is_empty() && source.optional != Some(true) {
             return Err(match &source.name {
                 Some(name) => format!("clustertrustbundle {name:?} not found"),
-                None => "combination of signerName and labelSelector matched zero ClusterTrustBundles".to_owned(),
+                None => {
+                    "combination of signerName and labelSelector matched zero ClusterTrustBundles"
+                        .to_owned()
+                }
             });
         }
-        take(SOURCE_BYTES + selected.iter().map(|bundle| bundle.spec.trust_bundle.len()).sum::<usize>())?;
-        let anchors: BTreeSet<_> = selected.iter().flat_map(|bundle| decode(&bundle.spec.trust_bundle)).collect();
-        let text = anchors.into_iter().map(|der| encode("CERTIFICATE", der)).collect();
-        files.push(Credential { path: source.path.clone(), text });
+        take(
+            SOURCE_BYTES
+                + selected
+                    .iter()
+                    .map(|bundle| bundle.spec.trust_bundle.len())
+                    .sum::<usize>(),
+        )?;
+        let anchors: BTreeSet<_> = selected
+            .iter()
+            .flat_map(|bundle| decode(&bundle.spec.trust_bundle))
+            .collect();
+        let text = anchors
+            .into_iter()
+            .map(|der| encode("CERTIFICATE", der))
+            .collect();
+        files.push(Credential {
+            path: source.path.clone(),
+            text,
+        });
     }
     Ok(files)
 }
 
 /// The contents of PEM blocks. The API server has checked them with the same parser.
 pub(super) fn decode(text: &str) -> impl Iterator<Item = Vec<u8>> + use<> {
-    pem::parse_many(text).unwrap_or_default().into_iter().map(Pem::into_contents)
+    pem::parse_many(text)
+        .unwrap_or_default()
+        .into_iter()
+        .map(Pem::into_contents)
 }
 
 /// A PEM block without headers.
 pub(super) fn encode(label: &str, der: Vec<u8>) -> String {
-    pem::encode_config(&Pem::new(label, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
+    pem::encode_config(
+        &Pem::new(label, der),
+        EncodeConfig::new().set_line_ending(LineEnding::LF),
+    )
 }
 
 #[cfg(test)]
@@ -112,20 +159,29 @@ mod tests {
     use super::*;
 
     fn volume(source: &Value) -> Volume {
-        from_value(json!({"name": "v", "projected": {"sources": [{"clusterTrustBundle": source}]}})).unwrap()
+        from_value(json!({"name": "v", "projected": {"sources": [{"clusterTrustBundle": source}]}}))
+            .unwrap()
     }
 
     #[test]
     fn the_volumes_of_a_pod_share_the_limit() {
-        let (bundles, mut budget) = (Informer::new(), pod_budget());
+        let bundles = Informer::new();
+        let mut budget = pod_budget();
         let volume = volume(&json!({"name": "x", "optional": true}));
-        let mounted = (0..1000).filter(|_| files(&bundles, &volume, &mut budget).is_ok()).count();
+        let mounted = (0..1000)
+            .filter(|_| files(&bundles, &volume, &mut budget).is_ok())
+            .count();
         assert_eq!(mounted, 256);
     }
 
     #[test]
     fn selected_bundles_are_merged_without_duplicates_or_comments() {
-        let text = |anchors: &[u8]| anchors.iter().map(|byte| encode("CERTIFICATE", vec![*byte])).collect::<String>();
+        let text = |anchors: &[u8]| {
+            anchors
+                .iter()
+                .map(|byte| encode("CERTIFICATE", vec![*byte]))
+                .collect::<String>()
+        };
         let bundles = Informer::<ClusterTrustBundle>::new();
         for (name, signer, live, anchors) in [
             ("a", "a.io/s", "yes", [2, 1]),
@@ -133,18 +189,38 @@ mod tests {
             ("c", "a.io/s", "no", [4, 5]),
             ("d", "b.io/s", "yes", [6, 7]),
         ] {
-            let meta = json!({"name": name, "uid": name, "resourceVersion": "1", "labels": {"live": live}});
-            let spec = json!({"signerName": signer, "trustBundle": format!("comment\n{}", text(&anchors))});
+            let meta = json!({
+                "name": name,
+                "uid": name,
+                "resourceVersion": "1",
+                "labels": {"live": live},
+            });
+            let spec = json!({
+                "signerName": signer,
+                "trustBundle": format!("comment\n{}", text(&anchors)),
+            });
             bundles.record(from_value(json!({"metadata": meta, "spec": spec})).unwrap());
         }
-        let file =
-            |source: Value| files(&bundles, &volume(&source), &mut pod_budget()).map(|mut all| all.remove(0).text);
-        let of_signer = |selector: Value| file(json!({"signerName": "a.io/s", "labelSelector": selector}));
+        let file = |source: Value| {
+            files(&bundles, &volume(&source), &mut pod_budget()).map(|mut all| all.remove(0).text)
+        };
+        let of_signer =
+            |selector: Value| file(json!({"signerName": "a.io/s", "labelSelector": selector}));
         assert_eq!(file(json!({"name": "a"})), Ok(text(&[1, 2])));
-        assert_eq!(of_signer(json!({"matchLabels": {"live": "yes"}})), Ok(text(&[1, 2, 3])));
+        assert_eq!(
+            of_signer(json!({"matchLabels": {"live": "yes"}})),
+            Ok(text(&[1, 2, 3]))
+        );
         assert_eq!(of_signer(json!({})), Ok(text(&[1, 2, 3, 4, 5])));
         assert!(of_signer(Value::Null).unwrap_err().contains("matched zero"));
-        assert!(file(json!({"name": "x"})).unwrap_err().contains("not found"));
-        assert_eq!(file(json!({"name": "x", "optional": true})), Ok(String::new()));
+        assert!(
+            file(json!({"name": "x"}))
+                .unwrap_err()
+                .contains("not found")
+        );
+        assert_eq!(
+            file(json!({"name": "x", "optional": true})),
+            Ok(String::new())
+        );
     }
 }

@@ -58,10 +58,15 @@ type Answer = Shared<BoxFuture<'static, Option<(Usage, Timestamp)>>>;
 
 impl Measurements {
     /// Starts a measurement, unless the cached one is still valid.
-    async fn ask(&self, path: PathBuf, question: BoxFuture<'static, Option<Usage>>) -> Option<(Usage, Timestamp)> {
+    async fn ask(
+        &self,
+        path: PathBuf,
+        question: BoxFuture<'static, Option<Usage>>,
+    ) -> Option<(Usage, Timestamp)> {
         let now = Timestamp::now();
-        let is_valid =
-            |answer: &Option<(Usage, Timestamp)>| answer.is_some_and(|(_, at)| crate::clock::is_within(at, VALID, now));
+        let is_valid = |answer: &Option<(Usage, Timestamp)>| {
+            answer.is_some_and(|(_, at)| crate::clock::is_within(at, VALID, now))
+        };
         let answer = {
             let mut answers = self.0.lock();
             answers.retain(|_, answer| answer.peek().is_none_or(is_valid));
@@ -77,34 +82,63 @@ impl Measurements {
 
 /// The usage of a pod's volumes, except host directories.
 pub(crate) async fn usage(context: &SharedContext, pod: &Pod) -> Vec<VolumeUsage> {
-    let pod_dir = context.options.pod_dir(pod.metadata.uid.as_deref().unwrap_or_default());
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).map(async |volume| {
-        let (plugin, record) = plugin::find(&pod_dir, &volume.name)?;
-        let (context, path) = (context.clone(), record.clone());
-        let measurements = &context.clone().measurements;
-        let (usage, at) = measurements.ask(path, async move { plugin.usage(&context, &record).await }.boxed()).await?;
-        let (name, claim, is_ephemeral) = (volume.name.clone(), claim_name(pod, volume), is_ephemeral(volume));
-        Some(VolumeUsage { name, claim, is_ephemeral, usage, at })
-    });
+    let pod_dir = context
+        .options
+        .pod_dir(pod.metadata.uid.as_deref().unwrap_or_default());
+    let volumes = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.volumes.iter().flatten())
+        .map(async |volume| {
+            let (plugin, record) = plugin::find(&pod_dir, &volume.name)?;
+            let context = context.clone();
+            let path = record.clone();
+            let measurements = &context.clone().measurements;
+            let (usage, at) = measurements
+                .ask(
+                    path,
+                    async move { plugin.usage(&context, &record).await }.boxed(),
+                )
+                .await?;
+            let name = volume.name.clone();
+            let claim = claim_name(pod, volume);
+            let is_ephemeral = is_ephemeral(volume);
+            Some(VolumeUsage {
+                name,
+                claim,
+                is_ephemeral,
+                usage,
+                at,
+            })
+        });
     join_all(volumes).await.into_iter().flatten().collect()
 }
 
 /// As upstream's `IsLocalEphemeralVolume`.
 fn is_ephemeral(volume: &Volume) -> bool {
-    let on_disk = volume.empty_dir.as_ref().map(|dir| dir.medium.as_deref().unwrap_or_default().is_empty());
+    let on_disk = volume
+        .empty_dir
+        .as_ref()
+        .map(|dir| dir.medium.as_deref().unwrap_or_default().is_empty());
     on_disk.unwrap_or(volume.config_map.is_some())
 }
 
 /// The logs of a pod's containers.
 pub(crate) async fn usage_of_logs(context: &SharedContext, key: &PodKey) -> Option<Usage> {
-    usage_of_files(context, context.options.log_dir(&key.namespace, &key.name, &key.uid)).await
+    usage_of_files(
+        context,
+        context.options.log_dir(&key.namespace, &key.name, &key.uid),
+    )
+    .await
 }
 
 /// The bytes in the files that the node mounts into a pod's containers, which these can write:
 /// `/etc/hosts` and the termination messages.
 pub(crate) async fn bytes_of_mounted_files(context: &SharedContext, uid: &str) -> u64 {
     let dir = context.options.pod_dir(uid);
-    let messages = usage_of_files(context, dir.join("containers")).await.and_then(|usage| usage.bytes.used);
+    let messages = usage_of_files(context, dir.join("containers"))
+        .await
+        .and_then(|usage| usage.bytes.used);
     let hosts = tokio::fs::symlink_metadata(dir.join("etc-hosts")).await;
     messages.unwrap_or(0) + hosts.map_or(0, |file| file.blocks() * 512)
 }
@@ -112,7 +146,10 @@ pub(crate) async fn bytes_of_mounted_files(context: &SharedContext, uid: &str) -
 /// The files in a directory of the node.
 pub(crate) async fn usage_of_files(context: &SharedContext, path: PathBuf) -> Option<Usage> {
     let directory = path.clone();
-    let answer = context.measurements.ask(path, async move { of_directory(&directory).await }.boxed()).await;
+    let answer = context
+        .measurements
+        .ask(path, async move { of_directory(&directory).await }.boxed())
+        .await;
     answer.map(|(usage, _)| usage)
 }
 
@@ -121,10 +158,16 @@ pub(crate) async fn usage_of_files(context: &SharedContext, path: PathBuf) -> Op
 pub(crate) async fn of_directory(path: &Path) -> Option<Usage> {
     let mut usage = of_file_system(path).await?;
     let path = path.to_owned();
-    let counted = tokio::task::spawn_blocking(move || count(&path)).await.ok()?.ok()?;
+    let counted = tokio::task::spawn_blocking(move || count(&path))
+        .await
+        .ok()?
+        .ok()?;
     if let Some((bytes, inodes)) = counted {
         usage.bytes.used = Some(bytes);
-        usage.inodes = usage.inodes.map(|amounts| Amounts { used: Some(inodes), ..amounts });
+        usage.inodes = usage.inodes.map(|amounts| Amounts {
+            used: Some(inodes),
+            ..amounts
+        });
     }
     Some(usage)
 }
@@ -132,7 +175,12 @@ pub(crate) async fn of_directory(path: &Path) -> Option<Usage> {
 /// The bytes and inodes in a directory, without nested mounts. `None` if it is a mount point.
 fn count(path: &Path) -> io::Result<Option<(u64, u64)>> {
     let root = path.symlink_metadata()?;
-    if path.parent().map(Path::symlink_metadata).transpose()?.is_some_and(|parent| parent.dev() != root.dev()) {
+    if path
+        .parent()
+        .map(Path::symlink_metadata)
+        .transpose()?
+        .is_some_and(|parent| parent.dev() != root.dev())
+    {
         return Ok(None);
     }
     tree_usage(path).map(|usage| Some((usage.bytes, usage.inodes)))
@@ -141,7 +189,10 @@ fn count(path: &Path) -> io::Result<Option<(u64, u64)>> {
 /// Reads a file system's usage. Blocks if the file system hangs.
 pub(crate) async fn of_file_system(path: &Path) -> Option<Usage> {
     let path = path.to_owned();
-    let found = tokio::task::spawn_blocking(move || statvfs(&path)).await.ok()?.ok()?;
+    let found = tokio::task::spawn_blocking(move || statvfs(&path))
+        .await
+        .ok()?
+        .ok()?;
     let amounts = |unit: u64, total: u64, free: u64, available: u64| Amounts {
         total: total.saturating_mul(unit),
         available: Some(available.saturating_mul(unit)),
@@ -149,7 +200,12 @@ pub(crate) async fn of_file_system(path: &Path) -> Option<Usage> {
     };
     let inodes = amounts(1, found.files(), found.files_free(), found.files_free());
     Some(Usage {
-        bytes: amounts(found.fragment_size(), found.blocks(), found.blocks_free(), found.blocks_available()),
+        bytes: amounts(
+            found.fragment_size(),
+            found.blocks(),
+            found.blocks_free(),
+            found.blocks_available(),
+        ),
         inodes: Some(inodes),
     })
 }
@@ -171,7 +227,11 @@ mod tests {
         std::os::unix::fs::symlink("/", root.join("elsewhere")).unwrap();
         let (bytes, inodes) = count(&root).unwrap().unwrap();
         assert_eq!(inodes, empty.1 + 2);
-        assert!((100_000..200_000).contains(&(bytes - empty.0)), "{bytes} - {}", empty.0);
+        assert!(
+            (100_000..200_000).contains(&(bytes - empty.0)),
+            "{bytes} - {}",
+            empty.0
+        );
         assert_eq!(count(Path::new("/proc")).unwrap(), None, "a mount point");
     }
 }

@@ -33,7 +33,11 @@ struct State {
 
 impl Api {
     pub(crate) fn new() -> Self {
-        Self { state: Arc::default(), editing: Arc::default(), revision: watch::channel(0).0 }
+        Self {
+            state: Arc::default(),
+            editing: Arc::default(),
+            revision: watch::channel(0).0,
+        }
     }
 
     pub(crate) fn client(&self) -> kube::Client {
@@ -48,20 +52,36 @@ impl Api {
     /// Creates or replaces an object.
     pub(crate) fn put(&self, plural: &str, mut object: Value) {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let key = (plural.to_owned(), text(&object["metadata"]["namespace"]), text(&object["metadata"]["name"]));
+        let key = (
+            plural.to_owned(),
+            text(&object["metadata"]["namespace"]),
+            text(&object["metadata"]["name"]),
+        );
         let mut state = self.state.lock();
-        let kind = if state.objects.contains_key(&key) { "MODIFIED" } else { "ADDED" };
+        let kind = if state.objects.contains_key(&key) {
+            "MODIFIED"
+        } else {
+            "ADDED"
+        };
         if object["metadata"]["uid"].is_null() {
             object["metadata"]["uid"] = json!(format!("uid-{}-{}", key.2, state.log.len()));
         }
         object["metadata"]["resourceVersion"] = json!((state.log.len() + 1).to_string());
-        state.log.push((key.0.clone(), json!({"type": kind, "object": object})));
+        state
+            .log
+            .push((key.0.clone(), json!({"type": kind, "object": object})));
         state.objects.insert(key, object);
         self.revision.send_replace(state.log.len() as u64);
     }
 
     /// Changes an object, without losing a concurrent request's change.
-    pub(crate) fn edit(&self, plural: &str, namespace: &str, name: &str, change: impl FnOnce(&mut Value)) {
+    pub(crate) fn edit(
+        &self,
+        plural: &str,
+        namespace: &str,
+        name: &str,
+        change: impl FnOnce(&mut Value),
+    ) {
         let _editing = self.editing.lock();
         let mut object = self.get(plural, namespace, name).unwrap();
         change(&mut object);
@@ -72,7 +92,10 @@ impl Api {
         let mut state = self.state.lock();
         let mut object = state.objects.remove(key)?;
         object["metadata"]["resourceVersion"] = json!((state.log.len() + 1).to_string());
-        state.log.push((key.0.clone(), json!({"type": "DELETED", "object": object.clone()})));
+        state.log.push((
+            key.0.clone(),
+            json!({"type": "DELETED", "object": object.clone()}),
+        ));
         self.revision.send_replace(state.log.len() as u64);
         Some(object)
     }
@@ -85,13 +108,20 @@ impl Api {
     /// An object for which `fits` is true.
     pub(crate) fn find(&self, plural: &str, fits: impl Fn(&Value) -> bool) -> Option<Value> {
         let state = self.state.lock();
-        state.objects.iter().find(|((it, ..), object)| it == plural && fits(object)).map(|(_, object)| object.clone())
+        state
+            .objects
+            .iter()
+            .find(|((it, ..), object)| it == plural && fits(object))
+            .map(|(_, object)| object.clone())
     }
 
     /// All versions of an object.
     pub(crate) fn history(&self, plural: &str, name: &str) -> Vec<Value> {
         let state = self.state.lock();
-        let events = state.log.iter().filter(|(it, event)| it == plural && event["object"]["metadata"]["name"] == name);
+        let events = state
+            .log
+            .iter()
+            .filter(|(it, event)| it == plural && event["object"]["metadata"]["name"] == name);
         events.map(|(_, event)| event["object"].clone()).collect()
     }
 
@@ -127,16 +157,25 @@ impl Api {
             return match parts.method {
                 Method::POST => {
                     let object: Value = serde_json::from_slice(&body).unwrap();
-                    let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+                    let name = object["metadata"]["name"]
+                        .as_str()
+                        .unwrap_or_default()
+                        .to_owned();
                     self.put(&plural, object);
-                    reply(StatusCode::CREATED, &self.get(&plural, &namespace, &name).unwrap())
+                    reply(
+                        StatusCode::CREATED,
+                        &self.get(&plural, &namespace, &name).unwrap(),
+                    )
                 }
                 _ if query.contains("watch=true") => self.watch(plural, query),
                 _ => self.list(&plural),
             };
         };
-        let (key, _editing) = ((plural, namespace, name), self.editing.lock());
-        let Some(stored) = self.get(&key.0, &key.1, &key.2) else { return not_found(&key) };
+        let key = (plural, namespace, name);
+        let _editing = self.editing.lock();
+        let Some(stored) = self.get(&key.0, &key.1, &key.2) else {
+            return not_found(&key);
+        };
         match parts.method {
             Method::PATCH => {
                 let mut object = stored;
@@ -155,43 +194,64 @@ impl Api {
 
     fn list(&self, plural: &str) -> Response<Body> {
         let state = self.state.lock();
-        let items: Vec<&Value> =
-            state.objects.iter().filter(|((it, ..), _)| it == plural).map(|(_, object)| object).collect();
+        let items: Vec<&Value> = state
+            .objects
+            .iter()
+            .filter(|((it, ..), _)| it == plural)
+            .map(|(_, object)| object)
+            .collect();
         let revision = state.log.len().to_string();
         reply(
             StatusCode::OK,
-            &json!({"kind": "List", "apiVersion": "v1", "metadata": {"resourceVersion": revision}, "items": items}),
+            &json!({
+                "kind": "List",
+                "apiVersion": "v1",
+                "metadata": {"resourceVersion": revision},
+                "items": items,
+            }),
         )
     }
 
     fn watch(&self, plural: String, query: &str) -> Response<Body> {
-        let from = query.split('&').find_map(|pair| pair.strip_prefix("resourceVersion="));
+        let from = query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix("resourceVersion="));
         let next: usize = from.and_then(|from| from.parse().ok()).unwrap_or(0);
         // A client that requests the initial events gets a bookmark at their end.
-        let initial = query.contains("sendInitialEvents=true").then(|| self.state.lock().log.len());
-        let stream = futures::stream::unfold((self.clone(), next, initial), move |(api, next, initial)| {
-            let plural = plural.clone();
-            async move {
-                let mut changes = api.revision.subscribe();
-                loop {
-                    changes.borrow_and_update();
-                    let found = {
-                        let state = api.state.lock();
-                        let mut rest = state.log.iter().enumerate().skip(next);
-                        rest.find(|(_, (it, _))| *it == plural).map(|(at, (_, event))| (at, format!("{event}\n")))
-                    };
-                    let over = initial.filter(|end| found.as_ref().is_none_or(|(at, _)| at >= end));
-                    let sent = match (over, found) {
-                        (Some(end), _) => Some((end, None, format!("{}\n", bookmark(end)))),
-                        (None, found) => found.map(|(at, line)| (at + 1, initial, line)),
-                    };
-                    if let Some((next, initial, line)) = sent {
-                        return Some((Ok::<_, Infallible>(Bytes::from(line)), (api, next, initial)));
+        let initial = query
+            .contains("sendInitialEvents=true")
+            .then(|| self.state.lock().log.len());
+        let stream = futures::stream::unfold(
+            (self.clone(), next, initial),
+            move |(api, next, initial)| {
+                let plural = plural.clone();
+                async move {
+                    let mut changes = api.revision.subscribe();
+                    loop {
+                        changes.borrow_and_update();
+                        let found = {
+                            let state = api.state.lock();
+                            let mut rest = state.log.iter().enumerate().skip(next);
+                            rest.find(|(_, (it, _))| *it == plural)
+                                .map(|(at, (_, event))| (at, format!("{event}\n")))
+                        };
+                        let over =
+                            initial.filter(|end| found.as_ref().is_none_or(|(at, _)| at >= end));
+                        let sent = match (over, found) {
+                            (Some(end), _) => Some((end, None, format!("{}\n", bookmark(end)))),
+                            (None, found) => found.map(|(at, line)| (at + 1, initial, line)),
+                        };
+                        if let Some((next, initial, line)) = sent {
+                            return Some((
+                                Ok::<_, Infallible>(Bytes::from(line)),
+                                (api, next, initial),
+                            ));
+                        }
+                        changes.changed().await.ok()?;
                     }
-                    changes.changed().await.ok()?;
                 }
-            }
-        });
+            },
+        );
         Response::new(Body::from_stream(stream))
     }
 }
@@ -203,7 +263,10 @@ fn bookmark(revision: usize) -> Value {
 }
 
 fn reply(code: StatusCode, value: &Value) -> Response<Body> {
-    Response::builder().status(code).body(Body::from(value.to_string())).unwrap()
+    Response::builder()
+        .status(code)
+        .body(Body::from(value.to_string()))
+        .unwrap()
 }
 
 fn not_found(key: &Key) -> Response<Body> {
@@ -230,14 +293,24 @@ fn merge(target: &mut Value, patch: Value) {
             Value::Array(new) if field == "conditions" => {
                 let mut current = target[&field].as_array().cloned().unwrap_or_default();
                 current.retain(|old| new.iter().all(|condition| condition["type"] != old["type"]));
-                current.extend(new.into_iter().filter(|condition| condition["$patch"].is_null()));
+                current.extend(
+                    new.into_iter()
+                        .filter(|condition| condition["$patch"].is_null()),
+                );
                 target[&field] = Value::Array(current);
             }
             Value::Array(mut new) => {
                 new.retain(|element| element["$patch"].is_null());
                 target[&field] = Value::Array(new);
             }
-            value => merge(target.as_object_mut().unwrap().entry(field).or_insert(Value::Null), value),
+            value => merge(
+                target
+                    .as_object_mut()
+                    .unwrap()
+                    .entry(field)
+                    .or_insert(Value::Null),
+                value,
+            ),
         }
     }
 }

@@ -29,24 +29,46 @@ pub(super) fn changes(
     slices: Events<EndpointSlice>,
     quarantine: &Quarantine,
 ) -> BoxStream<'static, Change> {
-    let services = Listing { apply: Change::service, remove: Change::remove_service, retain: Change::retain_services }
-        .changes(services, quarantine.clone());
-    let slices = Listing { apply: Change::slice, remove: Change::remove_slice, retain: Change::retain_slices }
-        .changes(slices, quarantine.clone());
+    let services = Listing {
+        apply: Change::service,
+        remove: Change::remove_service,
+        retain: Change::retain_services,
+    }
+    .changes(services, quarantine.clone());
+    let slices = Listing {
+        apply: Change::slice,
+        remove: Change::remove_slice,
+        retain: Change::retain_slices,
+    }
+    .changes(slices, quarantine.clone());
     let mut unlisted = 2_u8;
     let add_complete = move |(change, ends_first_list): (Change, bool)| {
         unlisted -= u8::from(ends_first_list);
-        stream::iter([change].into_iter().chain((ends_first_list && unlisted == 0).then(Change::complete)))
+        stream::iter(
+            [change]
+                .into_iter()
+                .chain((ends_first_list && unlisted == 0).then(Change::complete)),
+        )
     };
-    stream::select(services, slices).flat_map(add_complete).boxed()
+    stream::select(services, slices)
+        .flat_map(add_complete)
+        .boxed()
 }
 
 impl<K: Resource<DynamicType = ()> + Send + Sync + 'static> Listing<K> {
     /// Each change, and whether it ends the first list.
-    fn changes(self, events: Events<K>, quarantine: Quarantine) -> BoxStream<'static, (Change, bool)> {
-        let (events, mut names, mut is_first) = (quarantine.filter(events), BTreeSet::new(), true);
+    fn changes(
+        self,
+        events: Events<K>,
+        quarantine: Quarantine,
+    ) -> BoxStream<'static, (Change, bool)> {
+        let events = quarantine.filter(events);
+        let mut names = BTreeSet::new();
+        let mut is_first = true;
         let change = move |event: Event<Arc<K>>| {
-            let name = |object: &K| ObjectName::new(object.namespace().unwrap_or_default(), object.name_any());
+            let name = |object: &K| {
+                ObjectName::new(object.namespace().unwrap_or_default(), object.name_any())
+            };
             ready(match event {
                 Event::Apply(object) => Some(((self.apply)(&quarantine.suspect(object)), false)),
                 Event::Delete(object) => Some(((self.remove)(name(&object)), false)),
@@ -58,7 +80,10 @@ impl<K: Resource<DynamicType = ()> + Send + Sync + 'static> Listing<K> {
                     names.insert(name(&object));
                     Some(((self.apply)(&quarantine.suspect(object)), false))
                 }
-                Event::InitDone => Some(((self.retain)(std::mem::take(&mut names)), std::mem::take(&mut is_first))),
+                Event::InitDone => Some((
+                    (self.retain)(std::mem::take(&mut names)),
+                    std::mem::take(&mut is_first),
+                )),
             })
         };
         events.filter_map(change).boxed()

@@ -1,6 +1,9 @@
 //! The model of network policy and the kernel's tables, which change together.
 
-#![expect(clippy::disallowed_types, reason = "a model that a panic has poisoned is replaced")]
+#![expect(
+    clippy::disallowed_types,
+    reason = "a model that a panic has poisoned is replaced"
+)]
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +15,9 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::ResourceExt as _;
 use skep_bpf::Datapath;
 use skep_fair::{FairPool, PoolLimits};
-use skep_netmodel::{ClusterNetworkPolicy, Direction, Failsafe, ObjectName, PolicyDelta, PolicyModel, Problem};
+use skep_netmodel::{
+    ClusterNetworkPolicy, Direction, Failsafe, ObjectName, PolicyDelta, PolicyModel, Problem,
+};
 use skep_netstream::Item;
 use skep_observe::{Difference, Inspector, Verify};
 use tokio_util::sync::CancellationToken;
@@ -60,11 +65,27 @@ impl PolicyTables {
     ///
     /// # Errors
     /// The tables cannot be read.
-    pub(crate) fn open(datapath: Arc<Datapath>, server: Option<Pod>, failsafe: Failsafe) -> Result<Self> {
-        let former = datapath.inspect().policy_ids().context("read the policy tables")?;
+    pub(crate) fn open(
+        datapath: Arc<Datapath>,
+        server: Option<Pod>,
+        failsafe: Failsafe,
+    ) -> Result<Self> {
+        let former = datapath
+            .inspect()
+            .policy_ids()
+            .context("read the policy tables")?;
         let state = State::new(former, server.map(Arc::new), failsafe, BTreeMap::new());
-        let turns = FairPool::new(PoolLimits { permits: 1, tenant_permits: 1, tenant_waiters: usize::MAX });
-        Ok(Self { datapath, state: Mutex::new(state), turns, directory: OnceLock::new() })
+        let turns = FairPool::new(PoolLimits {
+            permits: 1,
+            tenant_permits: 1,
+            tenant_waiters: usize::MAX,
+        });
+        Ok(Self {
+            datapath,
+            state: Mutex::new(state),
+            turns,
+            directory: OnceLock::new(),
+        })
     }
 
     pub(crate) fn set_directory(&self, directory: PodDirectory) {
@@ -73,7 +94,8 @@ impl PolicyTables {
 
     /// Blocks until it is a namespace's turn, and changes its pods in it.
     pub(crate) fn in_turn<T>(&self, namespace: &str, change: impl FnOnce(&Self) -> T) -> T {
-        let _turn = futures::executor::block_on(tokio::task::unconstrained(self.turns.acquire(namespace)));
+        let _turn =
+            futures::executor::block_on(tokio::task::unconstrained(self.turns.acquire(namespace)));
         change(self)
     }
 
@@ -83,10 +105,18 @@ impl PolicyTables {
     ///
     /// # Errors
     /// The tables cannot be written.
-    pub(crate) fn attach(&self, address: IpAddr, namespace: &str, name: &str, known: bool) -> Result<()> {
+    pub(crate) fn attach(
+        &self,
+        address: IpAddr,
+        namespace: &str,
+        name: &str,
+        known: bool,
+    ) -> Result<()> {
         let mut state = self.state();
         state.model.attach(address, namespace, name);
-        state.attached.insert(address, ObjectName::new(namespace, name));
+        state
+            .attached
+            .insert(address, ObjectName::new(namespace, name));
         if state.synced {
             return state.write(&self.datapath).map(drop);
         }
@@ -94,10 +124,18 @@ impl PolicyTables {
         if known {
             return Ok(());
         }
-        let own = delta.endpoints.get(&address).map(|enforced| (address, *enforced));
+        let own = delta
+            .endpoints
+            .get(&address)
+            .map(|enforced| (address, *enforced));
         // The kernel may still have the identity of an earlier pod at this address.
-        let (endpoints, peers) = (own.into_iter().collect(), [(address, None)].into());
-        let delta = PolicyDelta { endpoints, peers, ..PolicyDelta::default() };
+        let endpoints = own.into_iter().collect();
+        let peers = [(address, None)].into();
+        let delta = PolicyDelta {
+            endpoints,
+            peers,
+            ..PolicyDelta::default()
+        };
         self.datapath.apply_policy(&delta, state.model.state())?;
         Ok(())
     }
@@ -110,7 +148,11 @@ impl PolicyTables {
         let mut state = self.state();
         state.attached.remove(&address);
         state.model.detach(address);
-        if state.synced { state.write(&self.datapath).map(drop) } else { Ok(()) }
+        if state.synced {
+            state.write(&self.datapath).map(drop)
+        } else {
+            Ok(())
+        }
     }
 
     /// Cancelled when a panic has discarded the model. The new one needs a relist.
@@ -119,14 +161,30 @@ impl PolicyTables {
     }
 
     /// Updates the model, unless the events are for one that is `discarded`.
-    pub(crate) fn handle(&self, events: Vec<Item>, quarantine: &Quarantine, discarded: &CancellationToken) {
+    pub(crate) fn handle(
+        &self,
+        events: Vec<Item>,
+        quarantine: &Quarantine,
+        discarded: &CancellationToken,
+    ) {
         let mut state = self.state();
-        let State { model, lists, server, .. } = &mut *state;
+        let State {
+            model,
+            lists,
+            server,
+            ..
+        } = &mut *state;
         let is_single = events.len() == 1;
         let events = events.into_iter().take_while(|_| !discarded.is_cancelled());
-        let handle = |model: &mut _| events.for_each(|event| lists.handle(event, model, server.as_ref(), quarantine));
+        let handle = |model: &mut _| {
+            events.for_each(|event| lists.handle(event, model, server.as_ref(), quarantine))
+        };
         // A single object is compiled while it is the suspect for a panic.
-        if is_single { handle(model) } else { model.batch(handle) }
+        if is_single {
+            handle(model)
+        } else {
+            model.batch(handle)
+        }
     }
 
     /// The problems that were found since the last call.
@@ -143,7 +201,9 @@ impl PolicyTables {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        State::lock(&self.state, || self.datapath.inspect().policy_ids().unwrap_or_default())
+        State::lock(&self.state, || {
+            self.datapath.inspect().policy_ids().unwrap_or_default()
+        })
     }
 }
 
@@ -156,9 +216,13 @@ impl State {
         attached: BTreeMap<IpAddr, ObjectName>,
     ) -> Self {
         let mut model = PolicyModel::new(former).with_failsafe(failsafe.clone());
-        attached.iter().for_each(|(address, pod)| model.attach(*address, &pod.namespace, &pod.name));
-        let (pods, namespaces, policies, cluster_policies) =
-            (Listing::new(), Listing::new(), Listing::new(), Listing::new());
+        attached
+            .iter()
+            .for_each(|(address, pod)| model.attach(*address, &pod.namespace, &pod.name));
+        let pods = Listing::new();
+        let namespaces = Listing::new();
+        let policies = Listing::new();
+        let cluster_policies = Listing::new();
         let (discarded, problems) = Default::default();
         Self {
             model,
@@ -167,17 +231,30 @@ impl State {
             attached,
             discarded,
             problems,
-            lists: Lists { pods, namespaces, policies, cluster_policies },
+            lists: Lists {
+                pods,
+                namespaces,
+                policies,
+                cluster_policies,
+            },
             synced: false,
         }
     }
 
     /// After a panic, the model may be half updated. It is replaced by one like a new daemon's.
-    fn lock(state: &Mutex<Self>, former: impl FnOnce() -> Vec<(u32, String)>) -> MutexGuard<'_, Self> {
+    fn lock(
+        state: &Mutex<Self>,
+        former: impl FnOnce() -> Vec<(u32, String)>,
+    ) -> MutexGuard<'_, Self> {
         state.lock().unwrap_or_else(|poisoned| {
             let mut guard = poisoned.into_inner();
             guard.discarded.cancel();
-            *guard = Self::new(former(), guard.server.clone(), guard.failsafe.clone(), guard.attached.clone());
+            *guard = Self::new(
+                former(),
+                guard.server.clone(),
+                guard.failsafe.clone(),
+                guard.attached.clone(),
+            );
             state.clear_poison();
             guard
         })
@@ -212,18 +289,32 @@ impl State {
 }
 
 impl Lists {
-    fn handle(&mut self, event: Item, model: &mut PolicyModel, server: Option<&Arc<Pod>>, quarantine: &Quarantine) {
+    fn handle(
+        &mut self,
+        event: Item,
+        model: &mut PolicyModel,
+        server: Option<&Arc<Pod>>,
+        quarantine: &Quarantine,
+    ) {
         match event {
             Item::Pod(event) => match self.pods.update(event) {
                 Some(Update::Apply(pod)) => model.upsert_pod(&quarantine.suspect(pod)),
-                Some(Update::Delete(pod)) => model.remove_pod(&pod.namespace().unwrap_or_default(), &pod.name_any()),
+                Some(Update::Delete(pod)) => {
+                    model.remove_pod(&pod.namespace().unwrap_or_default(), &pod.name_any())
+                }
                 Some(Update::Replace(all)) => {
-                    model.replace_pods(all.into_iter().chain(server.cloned()).map(|pod| quarantine.suspect(pod)));
+                    model.replace_pods(
+                        all.into_iter()
+                            .chain(server.cloned())
+                            .map(|pod| quarantine.suspect(pod)),
+                    );
                 }
                 None => {}
             },
             Item::Namespace(event) => match self.namespaces.update(event) {
-                Some(Update::Apply(namespace)) => model.upsert_namespace(&quarantine.suspect(namespace)),
+                Some(Update::Apply(namespace)) => {
+                    model.upsert_namespace(&quarantine.suspect(namespace))
+                }
                 Some(Update::Delete(namespace)) => model.remove_namespace(&namespace.name_any()),
                 Some(Update::Replace(all)) => {
                     model.replace_namespaces(all.into_iter().map(|one| quarantine.suspect(one)));
@@ -233,7 +324,8 @@ impl Lists {
             Item::Policy(event) => match self.policies.update(event) {
                 Some(Update::Apply(policy)) => model.upsert_policy(&quarantine.suspect(policy)),
                 Some(Update::Delete(policy)) => {
-                    model.remove_policy(&policy.namespace().unwrap_or_default(), &policy.name_any());
+                    model
+                        .remove_policy(&policy.namespace().unwrap_or_default(), &policy.name_any());
                 }
                 Some(Update::Replace(all)) => {
                     model.replace_policies(all.into_iter().map(|one| quarantine.suspect(one)));
@@ -241,10 +333,14 @@ impl Lists {
                 None => {}
             },
             Item::ClusterPolicy(event) => match self.cluster_policies.update(event) {
-                Some(Update::Apply(policy)) => model.upsert_cluster_policy(&quarantine.suspect(policy)),
+                Some(Update::Apply(policy)) => {
+                    model.upsert_cluster_policy(&quarantine.suspect(policy))
+                }
                 Some(Update::Delete(policy)) => model.remove_cluster_policy(&policy.name_any()),
                 Some(Update::Replace(all)) => {
-                    model.replace_cluster_policies(all.into_iter().map(|one| quarantine.suspect(one)));
+                    model.replace_cluster_policies(
+                        all.into_iter().map(|one| quarantine.suspect(one)),
+                    );
                 }
                 None => {}
             },
@@ -284,11 +380,18 @@ impl Verify for PolicyTables {
 
     fn pod_addresses(&self, namespace: &str, name: &str) -> Vec<IpAddr> {
         let known = self.state().model.pod_addresses(namespace, name);
-        self.directory.get().filter(|_| known.is_empty()).map_or(known, |it| it.addresses(namespace, name))
+        self.directory
+            .get()
+            .filter(|_| known.is_empty())
+            .map_or(known, |it| it.addresses(namespace, name))
     }
 
     fn policies_of(&self, pod: IpAddr, ingress: bool) -> Option<Vec<String>> {
-        let direction = if ingress { Direction::Ingress } else { Direction::Egress };
+        let direction = if ingress {
+            Direction::Ingress
+        } else {
+            Direction::Egress
+        };
         Some(self.state().model.policies_of(pod, direction))
     }
 }
@@ -317,6 +420,9 @@ mod tests {
         assert_eq!(panicked.unwrap_err().to_string(), "panicked: planted");
         assert!(discarded.is_cancelled() && !state.is_poisoned());
         assert!(!fresh.synced && !fresh.discarded.is_cancelled());
-        assert_eq!(fresh.model.state().endpoints[&address], skep_netmodel::Enforcement::BOTH);
+        assert_eq!(
+            fresh.model.state().endpoints[&address],
+            skep_netmodel::Enforcement::BOTH
+        );
     }
 }

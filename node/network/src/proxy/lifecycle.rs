@@ -87,9 +87,10 @@ impl Lifecycle {
         loop {
             let node = seen.borrow_and_update().clone().unwrap_or_default();
             // Read once: Serving must imply that the step saw the port too.
-            let (is_wanted, has_port) = (self.handover.is_wanted(&node), self.health.has_port());
-            draining_since =
-                (self.datapath.phase() == Phase::Draining).then(|| draining_since.unwrap_or_else(Instant::now));
+            let is_wanted = self.handover.is_wanted(&node);
+            let has_port = self.health.has_port();
+            draining_since = (self.datapath.phase() == Phase::Draining)
+                .then(|| draining_since.unwrap_or_else(Instant::now));
             let error = self.step(&node, has_port, draining_since).await.err();
             let state = match self.datapath.phase() {
                 Phase::Observing if error.is_some() => ProxyState::Unfit,
@@ -99,8 +100,12 @@ impl Lifecycle {
                 Phase::Serving => ProxyState::TakingOver,
                 Phase::Draining => ProxyState::Draining,
             };
-            self.health.yield_ports(!matches!(state, ProxyState::TakingOver | ProxyState::Serving));
-            let has_failed = !self.status.report(&node, state, error.as_ref()).await || error.is_some();
+            self.health.yield_ports(!matches!(
+                state,
+                ProxyState::TakingOver | ProxyState::Serving
+            ));
+            let has_failed =
+                !self.status.report(&node, state, error.as_ref()).await || error.is_some();
             let pause = match state {
                 _ if has_failed => RETRY_AFTER,
                 ProxyState::Serving => RESYNC_INTERVAL,
@@ -114,8 +119,14 @@ impl Lifecycle {
     }
 
     /// Moves at most one phase toward the wanted one.
-    async fn step(&self, node: &NodeState, has_port: bool, draining_since: Option<Instant>) -> Result<()> {
-        let (phase, is_wanted) = (self.datapath.phase(), self.handover.is_wanted(node));
+    async fn step(
+        &self,
+        node: &NodeState,
+        has_port: bool,
+        draining_since: Option<Instant>,
+    ) -> Result<()> {
+        let phase = self.datapath.phase();
+        let is_wanted = self.handover.is_wanted(node);
         // After a reboot, there may be no kube-proxy to leave the node to.
         let is_alone = self.handover.serve == Serve::Always || (is_wanted && node.is_serving);
         if phase == Phase::Observing {
@@ -123,10 +134,13 @@ impl Lifecycle {
             let reasons = tokio::task::spawn_blocking(move || unfit()).await?;
             if !reasons.is_empty() {
                 ensure!(is_alone, "{}", reasons.join("; "));
-                self.status.event(EventType::Warning, "Degraded", reasons.join("; "));
+                self.status
+                    .event(EventType::Warning, "Degraded", reasons.join("; "));
             }
         }
-        let Some(takeover) = &self.takeover else { return Ok(()) };
+        let Some(takeover) = &self.takeover else {
+            return Ok(());
+        };
         match (phase, is_wanted) {
             (_, true) => {
                 let may_refuse = phase == Phase::Observing && !is_alone;
@@ -135,7 +149,10 @@ impl Lifecycle {
                     let expects_rules = Preflight::has_legacy_nat()
                         || !has_port && ask_kube_proxy(self.handover.healthz).await.is_some();
                     let interfaces = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
-                    check_visible(expects_rules && !takeover.has_kube_proxy_rules().await?, &interfaces)?;
+                    check_visible(
+                        expects_rules && !takeover.has_kube_proxy_rules().await?,
+                        &interfaces,
+                    )?;
                 }
                 if phase != Phase::Serving
                     && let Err(error) = takeover.check_room().await
@@ -143,12 +160,16 @@ impl Lifecycle {
                     if may_refuse {
                         return Err(error);
                     }
-                    self.status.event(EventType::Warning, "Degraded", format!("{error:#}"));
+                    self.status
+                        .event(EventType::Warning, "Degraded", format!("{error:#}"));
                 }
                 // Also completes a takeover that was interrupted.
                 takeover.serve().await?;
                 if has_port {
-                    takeover.disable_kube_proxy_rules().await.context("failed to disable kube-proxy's rules")?;
+                    takeover
+                        .disable_kube_proxy_rules()
+                        .await
+                        .context("failed to disable kube-proxy's rules")?;
                 }
             }
             (Phase::Serving, false)
@@ -159,7 +180,8 @@ impl Lifecycle {
                 takeover.drain().await?;
             }
             (Phase::Draining, false) => {
-                let (open, limit) = (takeover.open_connections().await?, self.handover.drain_timeout);
+                let open = takeover.open_connections().await?;
+                let limit = self.handover.drain_timeout;
                 if open > 0 && draining_since.is_none_or(|since| since.elapsed() < limit) {
                     return Ok(());
                 }
@@ -168,9 +190,11 @@ impl Lifecycle {
                     takeover.stop_watching();
                 }
                 if open > 0 {
-                    let message =
-                        format!("Skep stopped translating {open} connections that were still open after {limit:?}");
-                    self.status.event(EventType::Warning, "DrainTimeout", message);
+                    let message = format!(
+                        "Skep stopped translating {open} connections that were still open after {limit:?}"
+                    );
+                    self.status
+                        .event(EventType::Warning, "DrainTimeout", message);
                 }
             }
             _ => {}
@@ -191,11 +215,18 @@ pub async fn stand_by(
     probes: Option<SocketAddr>,
     (error, failing): (&anyhow::Error, Duration),
 ) -> Result<()> {
-    let (stop, health) = (CancellationToken::new(), Arc::<ProxyHealth>::default());
-    let (_guard, status) = (stop.clone().drop_guard(), Status::new(client, name, &stop));
+    let stop = CancellationToken::new();
+    let health = Arc::<ProxyHealth>::default();
+    let _guard = stop.clone().drop_guard();
+    let status = Status::new(client, name, &stop);
     let (watching, mut seen) = node::watch(client, name, stop.clone());
     let reporting = async {
-        let node = seen.wait_for(Option::is_some).await.ok().and_then(|node| node.clone()).unwrap_or_default();
+        let node = seen
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|node| node.clone())
+            .unwrap_or_default();
         status.report(&node, ProxyState::Unfit, Some(error)).await;
         // A rollout goes on past a node that only observes, and stops at one that should serve.
         if !handover.is_wanted(&node) {
@@ -205,12 +236,17 @@ pub async fn stand_by(
             && kube_proxy_has_synced(handover.healthz).await
             && let Err(error) = skep_bpf::detach_all(&skep_bpf::pin_dir(name))
         {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to detach an earlier daemon's programs");
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to detach an earlier daemon's programs"
+            );
         }
     };
     let probing = proxy_health::serve_probes(probes, Arc::clone(&health), stop.clone());
-    let (probed, _) =
-        tokio::join!(timeout(STAND_BY, probing), timeout(STAND_BY, futures::future::join(watching, reporting)));
+    let (probed, _) = tokio::join!(
+        timeout(STAND_BY, probing),
+        timeout(STAND_BY, futures::future::join(watching, reporting))
+    );
     probed.unwrap_or(Ok(()))
 }
 
@@ -229,7 +265,9 @@ fn check_visible(lacks_rules: bool, interfaces: &str) -> Result<()> {
 }
 
 async fn kube_proxy_has_synced(address: SocketAddr) -> bool {
-    ask_kube_proxy(address).await.is_some_and(|response| says_synced(&response))
+    ask_kube_proxy(address)
+        .await
+        .is_some_and(|response| says_synced(&response))
 }
 
 async fn ask_kube_proxy(mut address: SocketAddr) -> Option<String> {
@@ -237,9 +275,13 @@ async fn ask_kube_proxy(mut address: SocketAddr) -> Option<String> {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let ask = async {
-        let (mut stream, mut response) = (TcpStream::connect(address).await?, String::new());
+        let mut stream = TcpStream::connect(address).await?;
+        let mut response = String::new();
         stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
-        stream.take(HEALTH_BYTES_MAX).read_to_string(&mut response).await?;
+        stream
+            .take(HEALTH_BYTES_MAX)
+            .read_to_string(&mut response)
+            .await?;
         std::io::Result::Ok(response)
     };
     timeout(HEALTH_TIMEOUT, ask).await.ok()?.ok()
@@ -249,14 +291,21 @@ async fn ask_kube_proxy(mut address: SocketAddr) -> Option<String> {
 fn says_synced(response: &str) -> bool {
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
     let body: serde_json::Value = serde_json::from_str(body).unwrap_or_default();
-    head.split(' ').nth(1) == Some("200") && body["lastUpdated"].as_str().is_some_and(|time| time > "0002")
+    head.split(' ').nth(1) == Some("200")
+        && body["lastUpdated"]
+            .as_str()
+            .is_some_and(|time| time > "0002")
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn hidden_rules_prevent_a_takeover() {
-        let refusal = |lacks_rules, interfaces| super::check_visible(lacks_rules, interfaces).unwrap_err().to_string();
+        let refusal = |lacks_rules, interfaces| {
+            super::check_visible(lacks_rules, interfaces)
+                .unwrap_err()
+                .to_string()
+        };
         super::check_visible(false, "eth0: 0").unwrap();
         assert!(refusal(true, "eth0: 0").contains("iptables-legacy"));
         assert!(refusal(false, "eth0: 0\nkube-ipvs0: 0").contains("IPVS"));
@@ -264,10 +313,17 @@ mod tests {
 
     #[test]
     fn a_healthy_kube_proxy_may_have_no_rules_yet() {
-        let says =
-            |(code, time)| super::says_synced(&format!("HTTP/1.0 {code} -\r\n\r\n{{\"lastUpdated\":\"{time}\"}}"));
-        let answers =
-            [(200, "2026-01-01T00:00:00Z"), (200, "0001-01-01T00:00:00Z"), (200, ""), (503, "2026-01-01T00:00:00Z")];
+        let says = |(code, time)| {
+            super::says_synced(&format!(
+                "HTTP/1.0 {code} -\r\n\r\n{{\"lastUpdated\":\"{time}\"}}"
+            ))
+        };
+        let answers = [
+            (200, "2026-01-01T00:00:00Z"),
+            (200, "0001-01-01T00:00:00Z"),
+            (200, ""),
+            (503, "2026-01-01T00:00:00Z"),
+        ];
         assert_eq!(answers.map(says), [true, false, false, false]);
     }
 }

@@ -32,9 +32,13 @@ pub(super) fn watch(
     client: &Client,
     name: &str,
     stop: CancellationToken,
-) -> (impl Future<Output = ()> + use<>, watch::Receiver<Option<NodeState>>) {
+) -> (
+    impl Future<Output = ()> + use<>,
+    watch::Receiver<Option<NodeState>>,
+) {
     let (sender, receiver) = watch::channel(None);
-    let (nodes, name) = (Api::<Node>::all(client.clone()), name.to_owned());
+    let nodes = Api::<Node>::all(client.clone());
+    let name = name.to_owned();
     let task = async move {
         let mut node = std::pin::pin!(watch_object(nodes, &name).default_backoff());
         loop {
@@ -51,9 +55,13 @@ pub(super) fn watch(
                     );
                     continue;
                 }
-                Some(Ok(node)) => {
-                    node.map_or(NodeState { eligible: true, ..NodeState::default() }, |node| super::read(&node))
-                }
+                Some(Ok(node)) => node.map_or(
+                    NodeState {
+                        eligible: true,
+                        ..NodeState::default()
+                    },
+                    |node| super::read(&node),
+                ),
             };
             sender.send_if_modified(|it| {
                 let changed = it.as_ref() != Some(&now);

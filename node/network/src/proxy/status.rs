@@ -55,13 +55,27 @@ impl ProxyState {
     fn condition(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Observing => ("False", "Observing", "Skep changes no traffic"),
-            Self::TakingOver => ("Unknown", "TakingOver", "Skep serves Services; waiting for kube-proxy to exit"),
+            Self::TakingOver => (
+                "Unknown",
+                "TakingOver",
+                "Skep serves Services; waiting for kube-proxy to exit",
+            ),
             Self::Serving => ("True", "Serving", "Skep serves Services"),
-            Self::HandingBack => ("Unknown", "HandingBack", "Skep serves Services until kube-proxy has synced"),
-            Self::Draining => {
-                ("Unknown", "Draining", "kube-proxy serves Services; waiting for Skep's open connections")
-            }
-            Self::Unfit => ("False", "Unfit", "Skep cannot serve this node, and leaves it to kube-proxy"),
+            Self::HandingBack => (
+                "Unknown",
+                "HandingBack",
+                "Skep serves Services until kube-proxy has synced",
+            ),
+            Self::Draining => (
+                "Unknown",
+                "Draining",
+                "kube-proxy serves Services; waiting for Skep's open connections",
+            ),
+            Self::Unfit => (
+                "False",
+                "Unfit",
+                "Skep cannot serve this node, and leaves it to kube-proxy",
+            ),
         }
     }
 }
@@ -69,11 +83,20 @@ impl ProxyState {
 impl Status {
     pub(super) fn new(client: &Client, name: &str, stop: &CancellationToken) -> Self {
         let recorder = Recorder::spawn(client.clone(), "skep-service-proxy", stop.clone());
-        Self { nodes: Api::all(client.clone()), name: name.to_owned(), recorder }
+        Self {
+            nodes: Api::all(client.clone()),
+            name: name.to_owned(),
+            recorder,
+        }
     }
 
     /// Writes the state, unless the Node shows it. Returns whether it is shown now.
-    pub(super) async fn report(&self, seen: &NodeState, state: ProxyState, error: Option<&anyhow::Error>) -> bool {
+    pub(super) async fn report(
+        &self,
+        seen: &NodeState,
+        state: ProxyState,
+        error: Option<&anyhow::Error>,
+    ) -> bool {
         let (status, reason, text) = state.condition();
         let message = error.map_or_else(|| text.to_owned(), |error| format!("{text}: {error:#}"));
         let is_serving = matches!(state, ProxyState::TakingOver | ProxyState::Serving);
@@ -81,29 +104,57 @@ impl Status {
             return true;
         }
         let now = jiff::Timestamp::now().strftime("%FT%TZ").to_string();
-        let condition = json!({"type": PROXY_CONDITION, "status": status, "reason": reason, "message": message,
-            "lastHeartbeatTime": now, "lastTransitionTime": now});
+        let condition = json!({
+            "type": PROXY_CONDITION,
+            "status": status,
+            "reason": reason,
+            "message": message,
+            "lastHeartbeatTime": now,
+            "lastTransitionTime": now,
+        });
         let labels = json!({SERVING_LABEL: is_serving.then_some("true")});
-        if let Err(error) =
-            self.patch(json!({"metadata": {"labels": labels}, "status": {"conditions": [condition]}})).await
+        if let Err(error) = self
+            .patch(json!({"metadata": {"labels": labels}, "status": {"conditions": [condition]}}))
+            .await
         {
-            tracing::warn!(error = format!("{error:#}"), reason, "failed to update the Node's condition; retrying");
+            tracing::warn!(
+                error = format!("{error:#}"),
+                reason,
+                "failed to update the Node's condition; retrying"
+            );
             return false;
         }
-        self.event(if error.is_some() { EventType::Warning } else { EventType::Normal }, reason, message);
+        self.event(
+            if error.is_some() {
+                EventType::Warning
+            } else {
+                EventType::Normal
+            },
+            reason,
+            message,
+        );
         true
     }
 
     pub(super) fn event(&self, kind: EventType, reason: &'static str, message: String) {
         tracing::info!(reason, "{message}");
         let name = Some(self.name.clone());
-        let node = ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
+        let node = ObjectReference {
+            kind: Some("Node".to_owned()),
+            uid: name.clone(),
+            name,
+            ..Default::default()
+        };
         self.recorder.event(kind, node, reason, message);
     }
 
     async fn patch(&self, patch: serde_json::Value) -> Result<Node> {
-        let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
-        let patched = tokio::time::timeout(PATCH_TIMEOUT, self.nodes.patch_status(&self.name, &params, &patch));
+        let params = PatchParams::default();
+        let patch = Patch::Strategic(patch);
+        let patched = tokio::time::timeout(
+            PATCH_TIMEOUT,
+            self.nodes.patch_status(&self.name, &params, &patch),
+        );
         Ok(patched.await.context("timed out")??)
     }
 }

@@ -52,11 +52,16 @@ impl Takeover {
             stop_watch: CancellationToken::new(),
         });
         let config = Config::default().fields(&format!("spec.nodeName={node}"));
-        let (this, client) = (Arc::clone(&takeover), client.clone());
+        let this = Arc::clone(&takeover);
+        let client = client.clone();
         tasks.spawn("takeover", move |stop| {
-            let (this, client, config) = (Arc::clone(&this), client.clone(), config.clone());
+            let this = Arc::clone(&this);
+            let client = client.clone();
+            let config = config.clone();
             stop.run_until_cancelled_owned(async move {
-                let watching = this.stop_watch.run_until_cancelled(this.watch_pods(&client, config));
+                let watching = this
+                    .stop_watch
+                    .run_until_cancelled(this.watch_pods(&client, config));
                 tokio::join!(watching, this.apply_pods(), this.prune());
             })
         });
@@ -66,9 +71,12 @@ impl Takeover {
     /// Translates new connections. All Services must be in the tables.
     pub(crate) async fn serve(&self) -> Result<()> {
         let mut seen = self.per_packet.subscribe();
-        let listed = tokio::time::timeout(LIST_TIMEOUT, seen.wait_for(Option::is_some)).await.map(drop);
+        let listed = tokio::time::timeout(LIST_TIMEOUT, seen.wait_for(Option::is_some))
+            .await
+            .map(drop);
         listed.context("list this node's Pods, to find those with a sidecar")?;
-        self.call(move |datapath, pods| datapath.serve(pods, &addresses(&seen))).await
+        self.call(move |datapath, pods| datapath.serve(pods, &addresses(&seen)))
+            .await
     }
 
     /// Fails if [`Takeover::serve`] could not keep all of kube-proxy's flows.
@@ -110,8 +118,10 @@ impl Takeover {
     pub(crate) async fn has_kube_proxy_rules(&self) -> Result<bool> {
         self.call(|datapath, _| {
             let config = datapath.inspect().config()?;
-            Ok((config.node_v4.is_none() || skep_bpf::has_kube_proxy_rules(true)?)
-                && (config.node_v6.is_none() || skep_bpf::has_kube_proxy_rules(false)?))
+            Ok(
+                (config.node_v4.is_none() || skep_bpf::has_kube_proxy_rules(true)?)
+                    && (config.node_v6.is_none() || skep_bpf::has_kube_proxy_rules(false)?),
+            )
         })
         .await
     }
@@ -120,13 +130,15 @@ impl Takeover {
         &self,
         call: impl FnOnce(&Datapath, &[PathBuf]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T> {
-        let (datapath, pods) = (Arc::clone(&self.datapath), self.pods.clone());
+        let datapath = Arc::clone(&self.datapath);
+        let pods = self.pods.clone();
         let in_turn = move || call(&datapath.lock(), &pods.list());
         Ok(tokio::task::spawn_blocking(in_turn).await??)
     }
 
     async fn watch_pods(&self, client: &Client, config: Config) {
-        let (mut events, mut pods) = (skep_informer::watch::<Pod>(client, config), HashMap::new());
+        let mut events = skep_informer::watch::<Pod>(client, config);
+        let mut pods = HashMap::new();
         while let Some(event) = events.next().await {
             match &event {
                 Event::Init => pods.clear(),
@@ -140,7 +152,8 @@ impl Takeover {
                 }
             }
             if !matches!(event, Event::Init | Event::InitApply(_)) {
-                self.per_packet.send_if_modified(|it| it.replace(pods.clone()) != *it);
+                self.per_packet
+                    .send_if_modified(|it| it.replace(pods.clone()) != *it);
             }
         }
     }
@@ -149,11 +162,20 @@ impl Takeover {
         let mut seen = self.per_packet.subscribe();
         while seen.changed().await.is_ok() {
             let wanted = addresses(&seen);
-            match self.call(move |datapath, pods| datapath.sync_per_packet_pods(pods, &wanted)).await {
+            match self
+                .call(move |datapath, pods| datapath.sync_per_packet_pods(pods, &wanted))
+                .await
+            {
                 Ok(missing) if missing.is_empty() => {}
-                Ok(missing) => tracing::warn!(?missing, "found no veth for pods; their sidecars see no cluster IPs"),
+                Ok(missing) => tracing::warn!(
+                    ?missing,
+                    "found no veth for pods; their sidecars see no cluster IPs"
+                ),
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "failed to set up pods with a sidecar; retrying");
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "failed to set up pods with a sidecar; retrying"
+                    );
                     tokio::time::sleep(INTERVAL).await;
                     seen.mark_changed();
                 }
@@ -165,22 +187,44 @@ impl Takeover {
         loop {
             let start = Instant::now();
             if let Err(error) = self.call(Datapath::prune_inherited).await {
-                tracing::warn!(error = format!("{error:#}"), "failed to check kube-proxy's open flows; retrying");
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to check kube-proxy's open flows; retrying"
+                );
             }
             // A large connection table is listed less often.
-            tokio::time::sleep(start.elapsed().saturating_mul(20).clamp(INTERVAL, PRUNE_INTERVAL_MAX)).await;
+            tokio::time::sleep(
+                start
+                    .elapsed()
+                    .saturating_mul(20)
+                    .clamp(INTERVAL, PRUNE_INTERVAL_MAX),
+            )
+            .await;
         }
     }
 }
 
 fn addresses(seen: &watch::Receiver<PerPacket>) -> HashSet<IpAddr> {
-    seen.borrow().iter().flat_map(HashMap::values).flatten().copied().collect()
+    seen.borrow()
+        .iter()
+        .flat_map(HashMap::values)
+        .flatten()
+        .copied()
+        .collect()
 }
 
 fn per_packet_addresses(pod: &Pod) -> Option<Vec<IpAddr>> {
     let status = pod.status.as_ref()?;
-    let is_wanted = ServiceTranslation::of_pod(pod.annotations()) == Some(ServiceTranslation::Packet)
+    let is_wanted = ServiceTranslation::of_pod(pod.annotations())
+        == Some(ServiceTranslation::Packet)
         && pod.spec.as_ref()?.host_network != Some(true)
         && !matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    is_wanted.then(|| status.pod_ips.iter().flatten().filter_map(|it| it.ip.parse().ok()).collect())
+    is_wanted.then(|| {
+        status
+            .pod_ips
+            .iter()
+            .flatten()
+            .filter_map(|it| it.ip.parse().ok())
+            .collect()
+    })
 }

@@ -34,7 +34,10 @@ pub(super) fn follow(nodes: Events<Node>) -> BoxStream<'static, Arc<Census>> {
                 event = nodes.next() => has_changed |= counter.observe(event?),
             }
         }
-        Some((Arc::new(counter.census.clone()), (nodes, counter, Instant::now().plus(CENSUS_INTERVAL))))
+        Some((
+            Arc::new(counter.census.clone()),
+            (nodes, counter, Instant::now().plus(CENSUS_INTERVAL)),
+        ))
     };
     stream::unfold((nodes, Counter::default(), Instant::now()), next).boxed()
 }
@@ -48,7 +51,8 @@ impl Counter {
             Event::Init => self.listed = Census::default(),
             Event::InitApply(node) => _ = self.listed.upsert(&node),
             Event::InitDone => {
-                return std::mem::replace(&mut self.census, std::mem::take(&mut self.listed)) != self.census;
+                return std::mem::replace(&mut self.census, std::mem::take(&mut self.listed))
+                    != self.census;
             }
         }
         false

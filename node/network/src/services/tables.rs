@@ -11,7 +11,8 @@ use skep_bpf::{Applied, Datapath, Drift, Error, OpenConnections};
 use skep_clock::InstantExt as _;
 use skep_netmodel::sleep::Activity;
 use skep_netmodel::{
-    Adjustments, BackendState, Census, Change, Edit, Ejection, ObjectName, PortName, Protocol, ServiceSpec,
+    Adjustments, BackendState, Census, Change, Edit, Ejection, ObjectName, PortName, Protocol,
+    ServiceSpec,
 };
 use skep_observe::{Difference, Inspector, Verify};
 use tokio::sync::{Notify, watch};
@@ -59,12 +60,19 @@ impl Desired {
     }
 
     fn as_written<'a>(&'a self, spec: &'a Arc<ServiceSpec>) -> &'a Arc<ServiceSpec> {
-        self.adjusted.get(&spec.name).map_or(spec, |(_, adjusted)| adjusted)
+        self.adjusted
+            .get(&spec.name)
+            .map_or(spec, |(_, adjusted)| adjusted)
     }
 
     /// Records a change of the model, of which `edit` may be the description. Returns both for the
     /// kernel.
-    fn change(&mut self, change: &Change, edit: Option<&Edit>, now: Duration) -> (Change, Option<Edit>) {
+    fn change(
+        &mut self,
+        change: &Change,
+        edit: Option<&Edit>,
+        now: Duration,
+    ) -> (Change, Option<Edit>) {
         let Change::Set(spec) = change else {
             self.specs.remove(change.name());
             self.adjusted.remove(change.name());
@@ -73,7 +81,8 @@ impl Desired {
         let Some(former) = self.specs.insert(spec.name.clone(), Arc::clone(spec)) else {
             return (change.clone(), None);
         };
-        let edit = edit.filter(|edit| Arc::ptr_eq(&edit.former, &former) && Arc::ptr_eq(&edit.next, spec));
+        let edit =
+            edit.filter(|edit| Arc::ptr_eq(&edit.former, &former) && Arc::ptr_eq(&edit.next, spec));
         self.adjust(spec, edit, now, |adjustments| match edit {
             Some(edit) => adjustments.follow_edit(edit, now),
             None => adjustments.follow(&former, spec, now),
@@ -92,34 +101,55 @@ impl Desired {
         let (adjustments, former) = self.adjusted.remove(&spec.name).unzip();
         let mut adjustments = adjustments.unwrap_or_default();
         change(&mut adjustments);
-        let edit = edit.map(|edit| adjustments.apply_edit(edit, former.as_ref().unwrap_or(&edit.former), now));
+        let edit = edit
+            .map(|edit| adjustments.apply_edit(edit, former.as_ref().unwrap_or(&edit.former), now));
         let written = match &edit {
             Some(edit) => Arc::clone(&edit.next),
             None if adjustments.is_empty() => Arc::clone(spec),
             None => Arc::new(adjustments.apply(spec, now)),
         };
         if !adjustments.is_empty() {
-            self.adjusted.insert(spec.name.clone(), (adjustments, Arc::clone(&written)));
+            self.adjusted
+                .insert(spec.name.clone(), (adjustments, Arc::clone(&written)));
         }
         (Change::Set(written), edit)
     }
 
     /// The model's specs of a Service.
     fn ports<'a>(&'a self, service: &'a ObjectName) -> impl Iterator<Item = &'a Arc<ServiceSpec>> {
-        let first = PortName { service: service.clone(), port: String::new(), external: false, v6: false };
-        self.specs.range(first..).map(|(_, spec)| spec).take_while(|spec| spec.name.service == *service)
+        let first = PortName {
+            service: service.clone(),
+            port: String::new(),
+            external: false,
+            v6: false,
+        };
+        self.specs
+            .range(first..)
+            .map(|(_, spec)| spec)
+            .take_while(|spec| spec.name.service == *service)
     }
 
     /// The model's specs whose adjustments `is_wanted` accepts.
     fn adjusted(&self, is_wanted: impl Fn(&Adjustments) -> bool) -> Vec<Arc<ServiceSpec>> {
-        let wanted = self.adjusted.iter().filter(|(_, (adjustments, _))| is_wanted(adjustments));
-        wanted.filter_map(|(name, _)| self.specs.get(name)).cloned().collect()
+        let wanted = self
+            .adjusted
+            .iter()
+            .filter(|(_, (adjustments, _))| is_wanted(adjustments));
+        wanted
+            .filter_map(|(name, _)| self.specs.get(name))
+            .cloned()
+            .collect()
     }
 }
 
 fn may_eject(spec: &ServiceSpec, backend: SocketAddr) -> bool {
-    let is_ready = spec.backend(backend).is_some_and(|it| it.state != BackendState::Terminating);
-    is_ready && spec.healthy().len() > 1 && spec.protocol == Protocol::Tcp && !spec.options.keeps_outliers
+    let is_ready = spec
+        .backend(backend)
+        .is_some_and(|it| it.state != BackendState::Terminating);
+    is_ready
+        && spec.healthy().len() > 1
+        && spec.protocol == Protocol::Tcp
+        && !spec.options.keeps_outliers
 }
 
 impl ServiceTables {
@@ -140,7 +170,10 @@ impl ServiceTables {
 
     /// For use beside the pod network of another component.
     pub(crate) fn beside(datapath: Arc<Datapath>) -> Self {
-        ServiceTables { foreign_pods: true, ..ServiceTables::new(datapath) }
+        ServiceTables {
+            foreign_pods: true,
+            ..ServiceTables::new(datapath)
+        }
     }
 
     pub(crate) fn datapath(&self) -> &Arc<Datapath> {
@@ -157,33 +190,45 @@ impl ServiceTables {
     /// # Errors
     /// A write fails, possibly partway. A later [`TableUpdate::Full`] repairs the tables.
     pub(super) fn apply(&self, update: &TableUpdate) -> Result<usize, Error> {
-        let (mut desired, now) = (self.desired.lock(), self.created.elapsed());
+        let mut desired = self.desired.lock();
+        let now = self.created.elapsed();
         let desired = desired.get_or_insert_default();
         let has_sleeper = !self.foreign_pods && update.has_sleeper();
         if has_sleeper {
             self.sleepers.prepare(&self.datapath);
         }
-        let applied = match update {
-            TableUpdate::Full { specs, local } => {
-                if self.foreign_pods {
-                    self.datapath.sync_foreign_pods(local)?;
+        let applied =
+            match update {
+                TableUpdate::Full { specs, local } => {
+                    if self.foreign_pods {
+                        self.datapath.sync_foreign_pods(local)?;
+                    }
+                    let mut former = std::mem::take(desired);
+                    for spec in specs {
+                        desired.specs.extend(former.specs.remove_entry(&spec.name));
+                        desired
+                            .adjusted
+                            .extend(former.adjusted.remove_entry(&spec.name));
+                        desired.change(&Change::Set(Arc::clone(spec)), None, now);
+                    }
+                    self.datapath
+                        .sync_services(desired.written().map(AsRef::as_ref))?
                 }
-                let mut former = std::mem::take(desired);
-                for spec in specs {
-                    desired.specs.extend(former.specs.remove_entry(&spec.name));
-                    desired.adjusted.extend(former.adjusted.remove_entry(&spec.name));
-                    desired.change(&Change::Set(Arc::clone(spec)), None, now);
+                TableUpdate::Changes {
+                    changes,
+                    edits,
+                    local,
+                } => {
+                    if self.foreign_pods {
+                        self.datapath.change_foreign_pods(local)?;
+                    }
+                    let edits: BTreeMap<_, _> =
+                        edits.iter().map(|edit| (&edit.next.name, edit)).collect();
+                    self.write(changes.iter().map(|change| {
+                        desired.change(change, edits.get(change.name()).copied(), now)
+                    }))?
                 }
-                self.datapath.sync_services(desired.written().map(AsRef::as_ref))?
-            }
-            TableUpdate::Changes { changes, edits, local } => {
-                if self.foreign_pods {
-                    self.datapath.change_foreign_pods(local)?;
-                }
-                let edits: BTreeMap<_, _> = edits.iter().map(|edit| (&edit.next.name, edit)).collect();
-                self.write(changes.iter().map(|change| desired.change(change, edits.get(change.name()).copied(), now)))?
-            }
-        };
+            };
         self.gone.notify_one();
         if has_sleeper {
             self.sleepers.written.notify_one();
@@ -193,10 +238,17 @@ impl ServiceTables {
 
     /// A port of the Service that has this backend, as the kernel has it. `None` if the backend is
     /// not one that may be ejected.
-    pub(crate) fn ejecting(&self, service: &ObjectName, backend: SocketAddr) -> Option<Arc<ServiceSpec>> {
+    pub(crate) fn ejecting(
+        &self,
+        service: &ObjectName,
+        backend: SocketAddr,
+    ) -> Option<Arc<ServiceSpec>> {
         let desired = self.desired.lock();
         let desired = desired.as_ref()?;
-        desired.ports(service).find(|spec| may_eject(spec, backend)).map(|spec| Arc::clone(desired.as_written(spec)))
+        desired
+            .ports(service)
+            .find(|spec| may_eject(spec, backend))
+            .map(|spec| Arc::clone(desired.as_written(spec)))
     }
 
     /// The backend to probe for a connection to `end`. A closed port of a range is no failure, so
@@ -204,18 +256,34 @@ impl ServiceTables {
     pub(crate) fn probed(&self, service: &ObjectName, end: SocketAddr) -> Option<SocketAddr> {
         let listed = self.ejecting(service, end).map(|_| end);
         listed.or_else(|| {
-            let of_range = |spec: &Arc<ServiceSpec>| spec.range_backend(end).filter(|it| may_eject(spec, *it));
-            self.desired.lock().as_ref()?.ports(service).find_map(of_range)
+            let of_range =
+                |spec: &Arc<ServiceSpec>| spec.range_backend(end).filter(|it| may_eject(spec, *it));
+            self.desired
+                .lock()
+                .as_ref()?
+                .ports(service)
+                .find_map(of_range)
         })
     }
 
     /// Records that a backend has failed, or with `None` that it has recovered.
-    pub(crate) fn set_failure(&self, service: &ObjectName, backend: SocketAddr, failure: Option<Ejection>) {
+    pub(crate) fn set_failure(
+        &self,
+        service: &ObjectName,
+        backend: SocketAddr,
+        failure: Option<Ejection>,
+    ) {
         self.adjust(
             |desired, _| {
-                let recorded = |spec: &ServiceSpec| desired.adjusted.get(&spec.name)?.0.failure(backend);
-                let changed = desired.ports(service).filter(|spec| recorded(spec) != failure);
-                changed.filter(|spec| failure.is_none() || may_eject(spec, backend)).cloned().collect()
+                let recorded =
+                    |spec: &ServiceSpec| desired.adjusted.get(&spec.name)?.0.failure(backend);
+                let changed = desired
+                    .ports(service)
+                    .filter(|spec| recorded(spec) != failure);
+                changed
+                    .filter(|spec| failure.is_none() || may_eject(spec, backend))
+                    .cloned()
+                    .collect()
             },
             |adjustments, now| adjustments.set_failure(backend, failure, now),
         );
@@ -224,19 +292,35 @@ impl ServiceTables {
     /// Raises the weights of the backends in slow start. The lock is held for one port at a time.
     pub(crate) fn advance_slow_starts(&self) {
         let now = self.created.elapsed();
-        let mut due: Vec<_> = self.desired.lock().iter().flat_map(|all| all.adjusted(|it| it.is_due(now))).collect();
-        for namespace in due.chunk_by_mut(|a, b| a.name.service.namespace == b.name.service.namespace) {
+        let mut due: Vec<_> = self
+            .desired
+            .lock()
+            .iter()
+            .flat_map(|all| all.adjusted(|it| it.is_due(now)))
+            .collect();
+        for namespace in
+            due.chunk_by_mut(|a, b| a.name.service.namespace == b.name.service.namespace)
+        {
             namespace.shuffle(&mut rand::rng());
             let began = Instant::now();
-            for spec in namespace.iter().take_while(|_| began.elapsed() < SLOW_START_TURN) {
-                self.adjust(|desired, _| Vec::from_iter(desired.specs.get(&spec.name).cloned()), |_, _| {});
+            for spec in namespace
+                .iter()
+                .take_while(|_| began.elapsed() < SLOW_START_TURN)
+            {
+                self.adjust(
+                    |desired, _| Vec::from_iter(desired.specs.get(&spec.name).cloned()),
+                    |_, _| {},
+                );
             }
         }
     }
 
     /// Ends all ejections and slow starts.
     pub(crate) fn clear_adjustments(&self) {
-        self.adjust(|desired, _| desired.adjusted(|_| true), |adjustments, _| adjustments.clear());
+        self.adjust(
+            |desired, _| desired.adjusted(|_| true),
+            |adjustments, _| adjustments.clear(),
+        );
     }
 
     fn adjust(
@@ -244,41 +328,65 @@ impl ServiceTables {
         select: impl FnOnce(&Desired, Duration) -> Vec<Arc<ServiceSpec>>,
         change: impl Fn(&mut Adjustments, Duration),
     ) {
-        let (mut desired, now) = (self.desired.lock(), self.created.elapsed());
+        let mut desired = self.desired.lock();
+        let now = self.created.elapsed();
         let Some(desired) = &mut *desired else { return };
         let specs = select(desired, now);
-        let changes =
-            specs.iter().map(|spec| desired.adjust(spec, Edit::unchanged(spec).as_ref(), now, |it| change(it, now)));
+        let changes = specs.iter().map(|spec| {
+            desired.adjust(spec, Edit::unchanged(spec).as_ref(), now, |it| {
+                change(it, now)
+            })
+        });
         if !specs.is_empty()
             && let Err(error) = self.write(changes)
         {
             let error = format!("{:#}", anyhow::Error::new(error));
-            tracing::error!(error, "failed to write ejections and slow starts; run skep net verify --repair");
+            tracing::error!(
+                error,
+                "failed to write ejections and slow starts; run skep net verify --repair"
+            );
         }
     }
 
-    fn write(&self, changes: impl Iterator<Item = (Change, Option<Edit>)>) -> Result<Applied, Error> {
+    fn write(
+        &self,
+        changes: impl Iterator<Item = (Change, Option<Edit>)>,
+    ) -> Result<Applied, Error> {
         let (changes, edits): (Vec<_>, Vec<_>) = changes.unzip();
-        self.datapath.edit_services(&changes, &Vec::from_iter(edits.into_iter().flatten()))
+        self.datapath
+            .edit_services(&changes, &Vec::from_iter(edits.into_iter().flatten()))
     }
 
     /// The ports of a Service, as the model has them.
     pub(crate) fn specs_of(&self, service: &ObjectName) -> Vec<Arc<ServiceSpec>> {
-        self.desired.lock().iter().flat_map(|desired| desired.ports(service)).cloned().collect()
+        self.desired
+            .lock()
+            .iter()
+            .flat_map(|desired| desired.ports(service))
+            .cloned()
+            .collect()
     }
 
     /// The service ports as the kernel has them.
     pub(crate) fn written(&self) -> Vec<Arc<ServiceSpec>> {
-        self.desired.lock().iter().flat_map(Desired::written).cloned().collect()
+        self.desired
+            .lock()
+            .iter()
+            .flat_map(Desired::written)
+            .cloned()
+            .collect()
     }
 
     /// See [`Datapath::correct_connections`].
     pub(crate) fn correct_connections(&self, drift: &mut Drift) -> Result<(), Error> {
-        self.datapath.correct_connections(drift, || self.count_connections())
+        self.datapath
+            .correct_connections(drift, || self.count_connections())
     }
 
     fn count_connections(&self) -> Result<OpenConnections, Error> {
-        self.datapath.inspect().open_connections(&self.pods.get().map(PodNamespaces::list).unwrap_or_default())
+        self.datapath
+            .inspect()
+            .open_connections(&self.pods.get().map(PodNamespaces::list).unwrap_or_default())
     }
 }
 
@@ -291,8 +399,12 @@ impl Verify for ServiceTables {
     }
 
     fn repair(&self) -> Result<(), Error> {
-        let Some(desired) = &*self.desired.lock() else { return Ok(()) };
-        self.datapath.repair_services(desired.written().map(AsRef::as_ref)).map(drop)
+        let Some(desired) = &*self.desired.lock() else {
+            return Ok(());
+        };
+        self.datapath
+            .repair_services(desired.written().map(AsRef::as_ref))
+            .map(drop)
     }
 
     fn activity(&self, services: &[ObjectName]) -> Option<Result<Vec<Option<Activity>>, Error>> {
@@ -300,11 +412,17 @@ impl Verify for ServiceTables {
     }
 
     fn open_connections(&self) -> Option<Arc<OpenConnections>> {
-        let (mut last, began) = (self.open.lock(), Instant::now());
+        let mut last = self.open.lock();
+        let began = Instant::now();
         if last.as_ref().is_none_or(|(until, _)| *until <= began) {
             let counted = self.count_connections();
-            let open = counted.inspect_err(|error| tracing::debug!(%error, "failed to count connections")).ok()?;
-            *last = Some((began.plus(began.elapsed().saturating_mul(COUNT_REUSE)), Arc::new(open)));
+            let open = counted
+                .inspect_err(|error| tracing::debug!(%error, "failed to count connections"))
+                .ok()?;
+            *last = Some((
+                began.plus(began.elapsed().saturating_mul(COUNT_REUSE)),
+                Arc::new(open),
+            ));
         }
         last.as_ref().map(|(_, open)| Arc::clone(open))
     }

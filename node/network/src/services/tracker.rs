@@ -11,8 +11,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
 use skep_netmodel::{
-    Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome, PortName, Problem,
-    ServiceSpec,
+    Census, Change, Edit, HealthCheck, HostPorts, Model, NodeIdentity, ObjectName, Outcome,
+    PortName, Problem, ServiceSpec,
 };
 use skep_netstream::{Backlog, Mark};
 
@@ -59,9 +59,9 @@ impl TableUpdate {
     pub(super) fn has_sleeper(&self) -> bool {
         match self {
             Self::Full { specs, .. } => specs.iter().any(|spec| spec.options.sleep.is_some()),
-            Self::Changes { changes, .. } => {
-                changes.iter().any(|change| matches!(change, Change::Set(spec) if spec.options.sleep.is_some()))
-            }
+            Self::Changes { changes, .. } => changes
+                .iter()
+                .any(|change| matches!(change, Change::Set(spec) if spec.options.sleep.is_some())),
         }
     }
 }
@@ -163,10 +163,18 @@ impl ServiceTracker {
     fn record(&mut self, outcome: Outcome) {
         // Before the first full write, single changes are not needed.
         if self.synced {
-            self.pending.extend(outcome.changes.into_iter().map(|change| (change.name().clone(), change)));
+            self.pending.extend(
+                outcome
+                    .changes
+                    .into_iter()
+                    .map(|change| (change.name().clone(), change)),
+            );
             self.pending_edits.extend(outcome.edits);
             self.pending_local.extend(outcome.local);
-            outcome.deferred.into_iter().for_each(|service| self.backlog.push(service));
+            outcome
+                .deferred
+                .into_iter()
+                .for_each(|service| self.backlog.push(service));
         }
         self.problems.extend(outcome.problems);
         self.health.extend(outcome.health);
@@ -218,15 +226,25 @@ impl ServiceTracker {
     /// is finer than a second, otherwise the current time. Changes from before this daemon's start
     /// are not measured.
     fn record_trigger_time(&mut self, slice: &EndpointSlice) {
-        let noted = slice.annotations().get(TRIGGER_TIME).and_then(|text| text.parse::<Timestamp>().ok());
-        let time = noted.filter(|time| time.subsec_nanosecond() != 0).unwrap_or_else(Timestamp::now);
+        let noted = slice
+            .annotations()
+            .get(TRIGGER_TIME)
+            .and_then(|text| text.parse::<Timestamp>().ok());
+        let time = noted
+            .filter(|time| time.subsec_nanosecond() != 0)
+            .unwrap_or_else(Timestamp::now);
         if time < self.started {
             return;
         }
         if self.triggers.insert(name_of(slice), time) != Some(time)
             && let Some(service) = slice.labels().get(SERVICE_NAME)
         {
-            self.unwritten.entry(ObjectName::new(slice.namespace().unwrap_or_default(), service)).or_insert(time);
+            self.unwritten
+                .entry(ObjectName::new(
+                    slice.namespace().unwrap_or_default(),
+                    service,
+                ))
+                .or_insert(time);
         }
     }
 
@@ -235,15 +253,23 @@ impl ServiceTracker {
         if !self.is_complete() {
             return None;
         }
-        let (changes, local) = (std::mem::take(&mut self.pending), std::mem::take(&mut self.pending_local));
+        let changes = std::mem::take(&mut self.pending);
+        let local = std::mem::take(&mut self.pending_local);
         let edits = std::mem::take(&mut self.pending_edits);
         if !self.synced {
             self.synced = true;
             let specs = self.model.specs().cloned().collect();
-            return Some(TableUpdate::Full { specs, local: self.model.local().collect() });
+            return Some(TableUpdate::Full {
+                specs,
+                local: self.model.local().collect(),
+            });
         }
         let changes: Vec<Change> = changes.into_values().collect();
-        (!changes.is_empty() || !local.is_empty()).then_some(TableUpdate::Changes { changes, edits, local })
+        (!changes.is_empty() || !local.is_empty()).then_some(TableUpdate::Changes {
+            changes,
+            edits,
+            local,
+        })
     }
 
     /// A write failed. Its changes are no longer pending, so the next write must be a full one.
@@ -258,7 +284,11 @@ impl ServiceTracker {
 
     /// The changed health checks. Empty until all lists are complete.
     pub(crate) fn health(&mut self) -> Vec<(ObjectName, Option<HealthCheck>)> {
-        if self.is_complete() { std::mem::take(&mut self.health) } else { Vec::new() }
+        if self.is_complete() {
+            std::mem::take(&mut self.health)
+        } else {
+            Vec::new()
+        }
     }
 
     /// Whether all lists have been completed once.
@@ -270,22 +300,31 @@ impl ServiceTracker {
     pub(crate) fn programming_delays(&mut self) -> Vec<Duration> {
         let now = Timestamp::now();
         if self.backlog.is_empty() {
-            self.computed.extend(std::mem::take(&mut self.unwritten).into_values());
+            self.computed
+                .extend(std::mem::take(&mut self.unwritten).into_values());
         }
         let times = self.computed.drain(..);
-        times.filter_map(|time| Duration::try_from(now.duration_since(time)).ok()).collect()
+        times
+            .filter_map(|time| Duration::try_from(now.duration_since(time)).ok())
+            .collect()
     }
 }
 
 /// Namespace and name of the Service that an input is about.
 fn service_of(input: &Input) -> Option<(&String, &String)> {
     match input {
-        Input::Service(Event::Apply(service) | Event::InitApply(service) | Event::Delete(service)) => {
-            service.metadata.namespace.as_ref().zip(service.metadata.name.as_ref())
-        }
-        Input::Slice(Event::Apply(slice) | Event::InitApply(slice) | Event::Delete(slice)) => {
-            slice.metadata.namespace.as_ref().zip(slice.labels().get(SERVICE_NAME))
-        }
+        Input::Service(
+            Event::Apply(service) | Event::InitApply(service) | Event::Delete(service),
+        ) => service
+            .metadata
+            .namespace
+            .as_ref()
+            .zip(service.metadata.name.as_ref()),
+        Input::Slice(Event::Apply(slice) | Event::InitApply(slice) | Event::Delete(slice)) => slice
+            .metadata
+            .namespace
+            .as_ref()
+            .zip(slice.labels().get(SERVICE_NAME)),
         _ => None,
     }
 }
@@ -309,8 +348,12 @@ mod tests {
 
     fn slice(service: &str, address: &str, trigger: &str) -> Arc<EndpointSlice> {
         let json = serde_json::json!({
-            "metadata": { "name": format!("{service}-x"), "namespace": "a",
-                "labels": { "kubernetes.io/service-name": service }, "annotations": { TRIGGER_TIME: trigger } },
+            "metadata": {
+                "name": format!("{service}-x"),
+                "namespace": "a",
+                "labels": { "kubernetes.io/service-name": service },
+                "annotations": { TRIGGER_TIME: trigger },
+            },
             "addressType": "IPv4",
             "endpoints": [{ "addresses": [address], "conditions": { "ready": true } }],
             "ports": [{ "port": 8080, "protocol": "TCP", "name": "" }],
@@ -331,7 +374,11 @@ mod tests {
         listed(&mut tracker);
         assert!(tracker.next_update().is_none());
         tracker.handle(Input::Slice(Event::Init));
-        tracker.handle(Input::Slice(Event::InitApply(slice("web", "10.42.0.5", ""))));
+        tracker.handle(Input::Slice(Event::InitApply(slice(
+            "web",
+            "10.42.0.5",
+            "",
+        ))));
         assert!(tracker.next_update().is_none());
         tracker.handle(Input::Slice(Event::InitDone));
         let Some(TableUpdate::Full { specs, .. }) = tracker.next_update() else {
@@ -343,17 +390,36 @@ mod tests {
 
     #[test]
     fn host_ports_of_a_former_daemon_stay_until_they_are_known() {
-        let mut tracker =
-            ServiceTracker::new(NodeIdentity { addresses: vec![[192, 0, 2, 1].into()], ..NodeIdentity::default() });
-        for done in [Input::Service(Event::Init), Input::Service(Event::InitDone), Input::Slice(Event::Init)] {
+        let mut tracker = ServiceTracker::new(NodeIdentity {
+            addresses: vec![[192, 0, 2, 1].into()],
+            ..NodeIdentity::default()
+        });
+        for done in [
+            Input::Service(Event::Init),
+            Input::Service(Event::InitDone),
+            Input::Slice(Event::Init),
+        ] {
             tracker.handle(done);
         }
         tracker.handle(Input::Slice(Event::InitDone));
-        assert!(tracker.next_update().is_none(), "the node's own pods are not known yet");
-        let ports =
-            skep_netmodel::HostPort { host_ip: None, host_port: 8080, container_port: 80, protocol: "tcp".to_owned() };
-        let pod = HostPorts { pod: vec![[10, 42, 0, 5].into()], ports: vec![ports] };
-        tracker.handle(Input::HostPorts(BTreeMap::from([(ObjectName::new("a", "p"), pod)])));
+        assert!(
+            tracker.next_update().is_none(),
+            "the node's own pods are not known yet"
+        );
+        let ports = skep_netmodel::HostPort {
+            host_ip: None,
+            host_port: 8080,
+            container_port: 80,
+            protocol: "tcp".to_owned(),
+        };
+        let pod = HostPorts {
+            pod: vec![[10, 42, 0, 5].into()],
+            ports: vec![ports],
+        };
+        tracker.handle(Input::HostPorts(BTreeMap::from([(
+            ObjectName::new("a", "p"),
+            pod,
+        )])));
         let Some(TableUpdate::Full { specs, .. }) = tracker.next_update() else {
             panic!("the first update is a full one")
         };
@@ -366,17 +432,29 @@ mod tests {
         listed(&mut tracker);
         tracker.handle(Input::Slice(Event::Init));
         tracker.handle(Input::Slice(Event::InitDone));
-        assert!(matches!(tracker.next_update(), Some(TableUpdate::Full { .. })));
+        assert!(matches!(
+            tracker.next_update(),
+            Some(TableUpdate::Full { .. })
+        ));
         let now = Timestamp::now().to_string();
         tracker.handle(Input::Slice(Event::Apply(slice("web", "10.42.0.5", &now))));
-        let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else { panic!("a change is a change") };
+        let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else {
+            panic!("a change is a change")
+        };
         assert_eq!(changes.len(), 1);
         assert_eq!(tracker.programming_delays().len(), 1);
         tracker.handle(Input::Slice(Event::Apply(slice("web", "10.42.0.6", &now))));
         tracker.next_update().unwrap();
-        assert_eq!(tracker.programming_delays().len(), 0, "the same moment counts once");
+        assert_eq!(
+            tracker.programming_delays().len(),
+            0,
+            "the same moment counts once"
+        );
         tracker.resync();
-        assert!(matches!(tracker.next_update(), Some(TableUpdate::Full { .. })));
+        assert!(matches!(
+            tracker.next_update(),
+            Some(TableUpdate::Full { .. })
+        ));
     }
 
     #[test]
@@ -387,25 +465,36 @@ mod tests {
         tracker.handle(Input::Slice(Event::InitDone));
         tracker.next_update().unwrap();
         tracker.handle(Input::Service(Event::Init));
-        assert!(tracker.next_update().is_none(), "an unfinished list removes nothing");
+        assert!(
+            tracker.next_update().is_none(),
+            "an unfinished list removes nothing"
+        );
         tracker.handle(Input::Service(Event::InitDone));
-        let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else { panic!("a removal is a change") };
+        let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else {
+            panic!("a removal is a change")
+        };
         assert!(matches!(changes.as_slice(), [Change::Remove(_)]));
     }
 
     #[test]
     fn a_changed_service_is_computed_once_in_its_turn() {
-        let (mut tracker, now) = (ServiceTracker::new(NodeIdentity::default()), std::time::Instant::now());
+        let mut tracker = ServiceTracker::new(NodeIdentity::default());
+        let now = std::time::Instant::now();
         listed(&mut tracker);
         tracker.handle(Input::Slice(Event::InitDone));
         tracker.next_update().unwrap();
         for address in ["10.42.0.5", "10.42.0.6"] {
-            tracker.handle_all(vec![Input::Slice(Event::Apply(slice("web", address, "")))], |_| ());
+            tracker.handle_all(
+                vec![Input::Slice(Event::Apply(slice("web", address, "")))],
+                |_| (),
+            );
         }
         assert!(tracker.next_update().is_none());
         let (_turn, service) = tracker.backlog.pop(now).unwrap();
         assert!(tracker.compute(&service) > 0 && tracker.backlog.is_empty());
-        let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else { panic!("a change is a change") };
+        let Some(TableUpdate::Changes { changes, .. }) = tracker.next_update() else {
+            panic!("a change is a change")
+        };
         assert!(changes[0].to_string().ends_with("[10.42.0.6:8080]"));
     }
 }

@@ -46,40 +46,76 @@ pub(crate) fn observe_activity(
     tables: &ServiceTables,
     services: &[ObjectName],
 ) -> Result<Vec<Option<Activity>>, Error> {
-    let Some(PodNamespaces::Own(pods)) = tables.pods.get() else { return Ok(vec![None; services.len()]) };
+    let Some(PodNamespaces::Own(pods)) = tables.pods.get() else {
+        return Ok(vec![None; services.len()]);
+    };
     let kernel = tables.datapath().inspect();
     let last_used = kernel.last_used()?;
-    let tracked = services.iter().map(|service| find_tracked(tables, &kernel, service));
+    let tracked = services
+        .iter()
+        .map(|service| find_tracked(tables, &kernel, service));
     let tracked = tracked.collect::<Result<Vec<_>, _>>()?;
     // A recent connection keeps a Service awake anyway, and is much cheaper to find.
     let may_be_idle = |one: &Tracked| {
-        let idle_s =
-            one.idle_s(|id, spec| if spec.protocol == Protocol::Udp { Duration::MAX } else { last_used.idle(id) });
+        let idle_s = one.idle_s(|id, spec| {
+            if spec.protocol == Protocol::Udp {
+                Duration::MAX
+            } else {
+                last_used.idle(id)
+            }
+        });
         one.sleep.phase == Phase::Draining || idle_s >= one.sleep.idle_s
     };
-    let (mut used, mut undelivered) = (InUse::default(), HashMap::new());
+    let mut used = InUse::default();
+    let mut undelivered = HashMap::new();
     if tracked.iter().flatten().any(may_be_idle) {
         let mut scans = tables.sleepers.scans.lock();
-        std::thread::sleep(scans.next.map(|next| next.saturating_duration_since(Instant::now())).unwrap_or_default());
-        let pods: Vec<_> = pods.borrow().iter().map(|pod| (pod.netns.clone(), pod.host_ifname.clone())).collect();
-        let (began, ports) = (Instant::now(), tracked.iter().flatten().flat_map(|one| &one.ports));
+        std::thread::sleep(
+            scans
+                .next
+                .map(|next| next.saturating_duration_since(Instant::now()))
+                .unwrap_or_default(),
+        );
+        let pods: Vec<_> = pods
+            .borrow()
+            .iter()
+            .map(|pod| (pod.netns.clone(), pod.host_ifname.clone()))
+            .collect();
+        let began = Instant::now();
+        let ports = tracked.iter().flatten().flat_map(|one| &one.ports);
         let pause_end = || Some(Instant::now().plus(began.elapsed().saturating_mul(SCAN_PAUSE)));
         let scanned = kernel.services_in_use(&pods);
         // A search that fails is followed by a pause too.
         scans.next = pause_end();
         used = scanned.inspect_err(|error| {
             let error = error as &dyn std::error::Error;
-            tracing::warn!(error, "failed to list open connections; no Service scales to zero");
+            tracing::warn!(
+                error,
+                "failed to list open connections; no Service scales to zero"
+            );
         })?;
-        ports.clone().filter(|(id, _)| used.open.contains(id)).for_each(|(id, _)| last_used.touch(*id));
-        let mut udp = ports.filter(|(_, spec)| spec.protocol == Protocol::Udp).peekable();
+        ports
+            .clone()
+            .filter(|(id, _)| used.open.contains(id))
+            .for_each(|(id, _)| last_used.touch(*id));
+        let mut udp = ports
+            .filter(|(_, spec)| spec.protocol == Protocol::Udp)
+            .peekable();
         if udp.peek().is_some() {
             let deliveries = kernel.deliveries()?;
             for (id, spec) in udp.take_while(|_| began.elapsed() < DELIVERIES_TIMEOUT) {
                 let has_socket = used.open.contains(id) || used.diverted.contains(id);
-                let backends: Vec<_> = spec.backends.iter().filter(|_| !has_socket).map(|it| it.address).collect();
+                let backends: Vec<_> = spec
+                    .backends
+                    .iter()
+                    .filter(|_| !has_socket)
+                    .map(|it| it.address)
+                    .collect();
                 let unchanged = scans.unchanged(*id, &backends, began);
-                undelivered.insert(*id, observe_undelivered(&kernel, &deliveries, &backends)?.min(unchanged));
+                undelivered.insert(
+                    *id,
+                    observe_undelivered(&kernel, &deliveries, &backends)?.min(unchanged),
+                );
             }
         }
         scans.next = pause_end();
@@ -92,7 +128,8 @@ pub(crate) fn observe_activity(
                 Protocol::Udp => undelivered.get(&id).copied().unwrap_or_default(),
                 _ => last_used.idle(id),
             }),
-            draining_since_s: (one.sleep.phase == Phase::Draining && !is_connecting).then_some(one.sleep.since_s),
+            draining_since_s: (one.sleep.phase == Phase::Draining && !is_connecting)
+                .then_some(one.sleep.since_s),
         }
     };
     Ok(tracked.into_iter().map(|one| one.map(activity)).collect())
@@ -101,7 +138,12 @@ pub(crate) fn observe_activity(
 impl Tracked {
     /// The least idle time of its ports.
     fn idle_s(&self, idle: impl Fn(u32, &ServiceSpec) -> Duration) -> u32 {
-        let least = self.ports.iter().map(|(id, spec)| idle(*id, spec)).min().unwrap_or_default();
+        let least = self
+            .ports
+            .iter()
+            .map(|(id, spec)| idle(*id, spec))
+            .min()
+            .unwrap_or_default();
         least.as_secs().try_into().unwrap_or(u32::MAX)
     }
 }
@@ -110,24 +152,49 @@ impl Scans {
     /// For how long a port has been seen with these backends. What earlier ones got is not known.
     fn unchanged(&mut self, id: u32, backends: &[IpAddr], now: Instant) -> Duration {
         let hash = self.backends.hasher().hash_one(backends);
-        let since = self.backends.get(&id).filter(|(former, _)| *former == hash).map_or(now, |(_, since)| *since);
+        let since = self
+            .backends
+            .get(&id)
+            .filter(|(former, _)| *former == hash)
+            .map_or(now, |(_, since)| *since);
         self.backends.insert(id, (hash, since));
         now.saturating_duration_since(since)
     }
 }
 
 /// Zero without backends.
-fn observe_undelivered(kernel: &Inspector, deliveries: &Deliveries, backends: &[IpAddr]) -> Result<Duration, Error> {
-    let each = backends.iter().map(|backend| kernel.undelivered(deliveries, *backend));
-    Ok(each.collect::<Result<Vec<_>, _>>()?.into_iter().min().unwrap_or_default())
+fn observe_undelivered(
+    kernel: &Inspector,
+    deliveries: &Deliveries,
+    backends: &[IpAddr],
+) -> Result<Duration, Error> {
+    let each = backends
+        .iter()
+        .map(|backend| kernel.undelivered(deliveries, *backend));
+    Ok(each
+        .collect::<Result<Vec<_>, _>>()?
+        .into_iter()
+        .min()
+        .unwrap_or_default())
 }
 
-fn find_tracked(tables: &ServiceTables, kernel: &Inspector, service: &ObjectName) -> Result<Option<Tracked>, Error> {
+fn find_tracked(
+    tables: &ServiceTables,
+    kernel: &Inspector,
+    service: &ObjectName,
+) -> Result<Option<Tracked>, Error> {
     let specs = tables.specs_of(service);
-    let Some(sleep) = specs.first().and_then(|spec| spec.options.sleep) else { return Ok(None) };
-    let ids: Option<Vec<u32>> =
-        specs.iter().map(|spec| kernel.id_in_phase(spec, sleep.phase)).collect::<Result<_, _>>()?;
-    Ok(ids.map(|ids| Tracked { sleep, ports: ids.into_iter().zip(specs).collect() }))
+    let Some(sleep) = specs.first().and_then(|spec| spec.options.sleep) else {
+        return Ok(None);
+    };
+    let ids: Option<Vec<u32>> = specs
+        .iter()
+        .map(|spec| kernel.id_in_phase(spec, sleep.phase))
+        .collect::<Result<_, _>>()?;
+    Ok(ids.map(|ids| Tracked {
+        sleep,
+        ports: ids.into_iter().zip(specs).collect(),
+    }))
 }
 
 #[cfg(test)]
@@ -136,9 +203,16 @@ mod tests {
 
     #[test]
     fn other_backends_start_the_time_again() {
-        let (mut scans, start) = (Scans::default(), Instant::now());
+        let mut scans = Scans::default();
+        let start = Instant::now();
         let seen = [(0, 1_u8), (5, 1), (6, 2), (9, 2)].map(|(at_s, host)| {
-            scans.unchanged(1, &[[10, 0, 0, host].into()], start.plus(Duration::from_secs(at_s))).as_secs()
+            scans
+                .unchanged(
+                    1,
+                    &[[10, 0, 0, host].into()],
+                    start.plus(Duration::from_secs(at_s)),
+                )
+                .as_secs()
         });
         assert_eq!(seen, [0, 5, 0, 3]);
     }

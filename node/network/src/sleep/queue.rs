@@ -94,7 +94,8 @@ impl Outcome {
 
 impl Waiter {
     pub(super) fn waited(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.added).saturating_add(self.packet.age)
+        now.saturating_duration_since(self.added)
+            .saturating_add(self.packet.age)
     }
 }
 
@@ -109,35 +110,72 @@ impl Queue {
     }
 
     pub(super) fn packets(&self) -> impl Iterator<Item = &WaitingPacket> {
-        self.senders.values().flat_map(|share| share.services.values().flatten()).map(|waiter| &waiter.packet)
+        self.senders
+            .values()
+            .flat_map(|share| share.services.values().flatten())
+            .map(|waiter| &waiter.packet)
     }
 
     /// Adds a packet. A repeated SYN takes the place and the deadline of the first.
-    pub(super) fn add(&mut self, port: &Arc<Port>, packet: WaitingPacket, now: Instant) -> Result<(), Outcome> {
-        let WaitingPacket { client, called, service: id, sender, .. } = packet;
-        let range_port = if called.port() == packet.frontend.port.get() { 0 } else { called.port() };
-        let call = Call { id, sender, source: client.ip(), range_port, port: Arc::clone(port) };
+    pub(super) fn add(
+        &mut self,
+        port: &Arc<Port>,
+        packet: WaitingPacket,
+        now: Instant,
+    ) -> Result<(), Outcome> {
+        let WaitingPacket {
+            client,
+            called,
+            service: id,
+            sender,
+            ..
+        } = packet;
+        let range_port = if called.port() == packet.frontend.port.get() {
+            0
+        } else {
+            called.port()
+        };
+        let call = Call {
+            id,
+            sender,
+            source: client.ip(),
+            range_port,
+            port: Arc::clone(port),
+        };
         if packet.age >= port.timeout {
             return Err(Outcome::TimedOut);
         }
         if self.denied.get(&call).is_some_and(|until| now < *until) {
             return Err(Outcome::Denied);
         }
-        let (total, turn) = (self.len(), self.turn);
-        let share = self.senders.entry(sender).or_insert_with(|| Share { last: (turn, 0), ..Share::default() });
+        let total = self.len();
+        let turn = self.turn;
+        let share = self.senders.entry(sender).or_insert_with(|| Share {
+            last: (turn, 0),
+            ..Share::default()
+        });
         let waiters = share.services.entry(id).or_default();
         let is_full = total + share.len + 6 * waiters.len() >= WAITING_PACKETS_MAX;
-        let mut same = waiters.iter_mut().filter(|it| it.packet.client == client && it.packet.called == called);
+        let mut same = waiters
+            .iter_mut()
+            .filter(|it| it.packet.client == client && it.packet.called == called);
         if port.protocol != Protocol::Udp
             && let Some(first) = same.next()
         {
-            first.packet = WaitingPacket { age: first.packet.age, ..packet };
+            first.packet = WaitingPacket {
+                age: first.packet.age,
+                ..packet
+            };
             return Ok(());
         }
         if is_full || same.count() >= WAITING_DATAGRAMS_MAX {
             return Err(Outcome::Full);
         }
-        waiters.push(Waiter { packet, call, added: now });
+        waiters.push(Waiter {
+            packet,
+            call,
+            added: now,
+        });
         share.len += 1;
         Ok(())
     }
@@ -146,7 +184,11 @@ impl Queue {
     pub(super) fn take(&mut self, is_taken: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
         let taken = self.remove(is_taken);
         for waiter in &taken {
-            if self.called.get(&waiter.call.id).is_some_and(Option::is_some) {
+            if self
+                .called
+                .get(&waiter.call.id)
+                .is_some_and(Option::is_some)
+            {
                 self.called.remove(&waiter.call.id);
             }
         }
@@ -155,20 +197,33 @@ impl Queue {
 
     /// Removes the packets that are overdue, and forgets old calls.
     pub(super) fn expire(&mut self, now: Instant) -> Vec<Waiter> {
-        self.called.retain(|_, next| next.is_none_or(|next| now < next));
+        self.called
+            .retain(|_, next| next.is_none_or(|next| now < next));
         self.denied.retain(|_, until| now < *until);
         self.remove(|waiter| waiter.waited(now) >= waiter.call.port.timeout)
     }
 
     /// The next call that is due. Senders take turns, and so do the services of one.
     pub(super) fn next_call(&mut self, now: Instant) -> Option<Call> {
-        let is_due = |id| self.called.get(&id).is_none_or(|next| next.is_some_and(|next| next <= now));
+        let is_due = |id| {
+            self.called
+                .get(&id)
+                .is_none_or(|next| next.is_some_and(|next| next <= now))
+        };
         let due = |share: &Share| {
             let last = share.last.1;
-            let order = share.services.range(last.saturating_add(1)..).chain(share.services.range(..=last));
-            order.filter(|(id, _)| is_due(**id)).find_map(|(_, waiters)| Some(waiters.first()?.call.clone()))
+            let order = share
+                .services
+                .range(last.saturating_add(1)..)
+                .chain(share.services.range(..=last));
+            order
+                .filter(|(id, _)| is_due(**id))
+                .find_map(|(_, waiters)| Some(waiters.first()?.call.clone()))
         };
-        let all = self.senders.values_mut().filter_map(|share| Some((due(share)?, share)));
+        let all = self
+            .senders
+            .values_mut()
+            .filter_map(|share| Some((due(share)?, share)));
         let (call, share) = all.min_by_key(|(_, share)| share.last)?;
         self.turn += 1;
         share.last = (self.turn, call.id);
@@ -177,10 +232,18 @@ impl Queue {
     }
 
     /// Records the answer to a call. Returns the packets that a denial removes.
-    pub(super) fn finish_call(&mut self, call: &Call, is_allowed: Option<bool>, now: Instant) -> Vec<Waiter> {
+    pub(super) fn finish_call(
+        &mut self,
+        call: &Call,
+        is_allowed: Option<bool>,
+        now: Instant,
+    ) -> Vec<Waiter> {
         // Clients take turns, or one that wakes nothing would block those behind it.
         if is_allowed != Some(true)
-            && let Some(waiters) = self.senders.get_mut(&call.sender).and_then(|it| it.services.get_mut(&call.id))
+            && let Some(waiters) = self
+                .senders
+                .get_mut(&call.sender)
+                .and_then(|it| it.services.get_mut(&call.id))
         {
             waiters.sort_by_key(|waiter| waiter.call.source == call.source);
         }
@@ -221,23 +284,44 @@ mod tests {
         protocol: Protocol,
         now: Instant,
     ) -> Result<(), Outcome> {
-        let port = Port { service: ObjectName::new("a", "web"), name: String::new(), protocol, timeout: TIMEOUT };
-        let (client, called) = ((client.to_be_bytes(), 1).into(), ([10, 96, 0, 1], 80).into());
+        let port = Port {
+            service: ObjectName::new("a", "web"),
+            name: String::new(),
+            protocol,
+            timeout: TIMEOUT,
+        };
+        let client = (client.to_be_bytes(), 1).into();
+        let called = ([10, 96, 0, 1], 80).into();
         let (frontend, age, ifindex, frame) = Default::default();
         queue.add(
             &Arc::new(port),
-            WaitingPacket { client, called, frontend, service, sender, age, ifindex, frame },
+            WaitingPacket {
+                client,
+                called,
+                frontend,
+                service,
+                sender,
+                age,
+                ifindex,
+                frame,
+            },
             now,
         )
     }
 
     #[test]
     fn a_flood_leaves_room_for_other_services_and_senders() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
-        let mut flood =
-            |pair| (0..).take_while(|client| add(&mut queue, pair, *client, Protocol::Tcp, now).is_ok()).count();
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        let mut flood = |pair| {
+            (0..)
+                .take_while(|client| add(&mut queue, pair, *client, Protocol::Tcp, now).is_ok())
+                .count()
+        };
         assert_eq!(flood((Sender::Outside, 1)), WAITING_PACKETS_MAX / 8);
-        let others: usize = (2..100).map(|service| flood((Sender::Outside, service))).sum();
+        let others: usize = (2..100)
+            .map(|service| flood((Sender::Outside, service)))
+            .sum();
         assert_eq!(others, WAITING_PACKETS_MAX * 3 / 8);
         assert_eq!(flood((Sender::Host, 1)), WAITING_PACKETS_MAX / 16);
         queue.expire(now + TIMEOUT);
@@ -246,36 +330,65 @@ mod tests {
 
     #[test]
     fn a_repeated_syn_keeps_its_deadline_and_datagrams_add_up() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let mut queue = Queue::default();
+        let now = Instant::now();
         for at in [now, now + TIMEOUT / 2] {
             add(&mut queue, (Sender::Host, 1), 1, Protocol::Tcp, at).unwrap();
         }
-        assert_eq!((queue.expire(now + TIMEOUT / 2).len(), queue.expire(now + TIMEOUT).len(), queue.len()), (0, 1, 0));
-        let kept = (0..100).filter(|_| add(&mut queue, (Sender::Host, 2), 1, Protocol::Udp, now).is_ok());
+        assert_eq!(
+            (
+                queue.expire(now + TIMEOUT / 2).len(),
+                queue.expire(now + TIMEOUT).len(),
+                queue.len()
+            ),
+            (0, 1, 0)
+        );
+        let kept =
+            (0..100).filter(|_| add(&mut queue, (Sender::Host, 2), 1, Protocol::Udp, now).is_ok());
         assert_eq!(kept.count(), WAITING_DATAGRAMS_MAX);
     }
 
     #[test]
     fn a_client_whose_call_fails_does_not_block_the_next() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
-        (1..3).for_each(|client| add(&mut queue, (Sender::Outside, 1), client, Protocol::Tcp, now).unwrap());
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        (1..3).for_each(|client| {
+            add(&mut queue, (Sender::Outside, 1), client, Protocol::Tcp, now).unwrap()
+        });
         let first = queue.next_call(now).unwrap();
         assert_eq!(queue.finish_call(&first, None, now).len(), 0);
-        assert_ne!(queue.next_call(now + CALL_INTERVAL).unwrap().source, first.source);
+        assert_ne!(
+            queue.next_call(now + CALL_INTERVAL).unwrap().source,
+            first.source
+        );
     }
 
     #[test]
     fn denied_clients_do_not_delay_the_call_of_another_sender() {
-        let (mut queue, now, denied) = (Queue::default(), Instant::now(), (Sender::Namespace(1), 1));
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        let denied = (Sender::Namespace(1), 1);
         (0..9).for_each(|client| add(&mut queue, denied, client, Protocol::Tcp, now).unwrap());
         let first = queue.next_call(now).unwrap();
         add(&mut queue, (Sender::Outside, 1), 99, Protocol::Tcp, now).unwrap();
         assert_eq!(queue.next_call(now), None);
         assert_eq!(queue.finish_call(&first, Some(false), now).len(), 1);
-        assert_eq!(add(&mut queue, denied, 0, Protocol::Tcp, now), Err(Outcome::Denied));
+        assert_eq!(
+            add(&mut queue, denied, 0, Protocol::Tcp, now),
+            Err(Outcome::Denied)
+        );
         let second = queue.next_call(now).unwrap();
-        assert_eq!((second.sender, queue.finish_call(&second, Some(true), now).len()), (Sender::Outside, 0));
+        assert_eq!(
+            (
+                second.sender,
+                queue.finish_call(&second, Some(true), now).len()
+            ),
+            (Sender::Outside, 0)
+        );
         assert_eq!(queue.next_call(now), None);
-        assert_eq!(queue.next_call(now + CALL_INTERVAL).unwrap().sender, denied.0);
+        assert_eq!(
+            queue.next_call(now + CALL_INTERVAL).unwrap().sender,
+            denied.0
+        );
     }
 }

@@ -22,7 +22,14 @@ const CHAINS: [&str; 14] = [
     "KUBE-IPVS-OUT-FILTER",
 ];
 /// Prefixes of the chains for one Service or endpoint.
-const PREFIXES: [&str; 6] = ["KUBE-SVC-", "KUBE-SVL-", "KUBE-SEP-", "KUBE-FW-", "KUBE-XLB-", "KUBE-EXT-"];
+const PREFIXES: [&str; 6] = [
+    "KUBE-SVC-",
+    "KUBE-SVL-",
+    "KUBE-SEP-",
+    "KUBE-FW-",
+    "KUBE-XLB-",
+    "KUBE-EXT-",
+];
 
 /// The input for `iptables-restore --noflush`.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -38,18 +45,28 @@ pub(super) struct Removal {
 pub(super) fn removal(saved: &str) -> Removal {
     let mut removal = Removal::default();
     for table in saved.split("\n*").map(|text| text.trim_start_matches('*')) {
-        let Some(name) = table.lines().find(|line| !line.starts_with('#')) else { continue };
-        let declared = table.lines().filter_map(|line| line.strip_prefix(':')?.split(' ').next());
+        let Some(name) = table.lines().find(|line| !line.starts_with('#')) else {
+            continue;
+        };
+        let declared = table
+            .lines()
+            .filter_map(|line| line.strip_prefix(':')?.split(' ').next());
         let chains: BTreeSet<&str> = declared.filter(|chain| is_kube_proxys(chain)).collect();
         if chains.is_empty() {
             continue;
         }
         let leads = |rule: &str| {
             let words: Vec<&str> = rule.split(' ').collect();
-            words.windows(2).any(|pair| matches!(pair[0], "-j" | "-g") && chains.contains(pair[1]))
+            words
+                .windows(2)
+                .any(|pair| matches!(pair[0], "-j" | "-g") && chains.contains(pair[1]))
         };
         let rules = table.lines().filter_map(|line| line.strip_prefix("-A "));
-        let own = |rule: &str| rule.split(' ').next().is_some_and(|chain| chains.contains(chain));
+        let own = |rule: &str| {
+            rule.split(' ')
+                .next()
+                .is_some_and(|chain| chains.contains(chain))
+        };
         let rules: Vec<&str> = rules.filter(|rule| !own(rule) && leads(rule)).collect();
         // Declaring a chain empties it, so the removed chains no longer refer to each other.
         let _ = writeln!(removal.script, "*{name}");
@@ -63,7 +80,9 @@ pub(super) fn removal(saved: &str) -> Removal {
             let _ = writeln!(removal.script, "-X {chain}");
         });
         removal.script.push_str("COMMIT\n");
-        removal.tables.push((name.to_owned(), chains.len(), rules.len()));
+        removal
+            .tables
+            .push((name.to_owned(), chains.len(), rules.len()));
     }
     removal
 }
@@ -122,7 +141,11 @@ COMMIT
 
     #[test]
     fn a_clean_node_needs_no_removal() {
-        for saved in ["", "*filter\n:INPUT ACCEPT [0:0]\nCOMMIT\n", "# Warning: iptables-legacy tables present\n"] {
+        for saved in [
+            "",
+            "*filter\n:INPUT ACCEPT [0:0]\nCOMMIT\n",
+            "# Warning: iptables-legacy tables present\n",
+        ] {
             assert_eq!(removal(saved), Removal::default(), "{saved:?}");
         }
     }

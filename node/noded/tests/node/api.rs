@@ -35,44 +35,78 @@ pub(crate) fn client(cluster_ip: Ipv4Addr, pod_ip: Ipv4Addr) -> kube::Client {
 
 /// The transport of a server that is too old for the network stream.
 pub(crate) fn without_stream() -> skep_netstream::Transport {
-    let refuse = async |_| Ok(Response::builder().status(StatusCode::FORBIDDEN).body(Default::default()).unwrap());
+    let refuse = async |_| {
+        Ok(Response::builder()
+            .status(StatusCode::FORBIDDEN)
+            .body(Default::default())
+            .unwrap())
+    };
     skep_netstream::Transport::new(tower::service_fn(refuse))
 }
 
 fn answer(request: &Request<Body>, cluster_ip: Ipv4Addr, pod_ip: Ipv4Addr) -> Answer {
     let list = match request.uri().path() {
         "/api/v1/services" => list("v1", "ServiceList", &[service(cluster_ip)]),
-        "/api/v1/namespaces" => list("v1", "NamespaceList", &[json!({ "metadata": { "name": NAMESPACE } })]),
+        "/api/v1/namespaces" => list(
+            "v1",
+            "NamespaceList",
+            &[json!({ "metadata": { "name": NAMESPACE } })],
+        ),
         "/api/v1/pods" => list("v1", "PodList", &["a", "b"].map(pod)),
         "/apis/discovery.k8s.io/v1/endpointslices" => {
             list("discovery.k8s.io/v1", "EndpointSliceList", &[slice(pod_ip)])
         }
-        "/apis/networking.k8s.io/v1/networkpolicies" => list("networking.k8s.io/v1", "NetworkPolicyList", &[]),
+        "/apis/networking.k8s.io/v1/networkpolicies" => {
+            list("networking.k8s.io/v1", "NetworkPolicyList", &[])
+        }
         "/api/v1/nodes" if request.method() == http::Method::GET => list("v1", "NodeList", &[]),
         _ => {
-            let status = json!({ "kind": "Status", "apiVersion": "v1", "status": "Failure", "code": 503,
-                "reason": "ServiceUnavailable", "message": "not served" });
+            let status = json!({
+                "kind": "Status",
+                "apiVersion": "v1",
+                "status": "Failure",
+                "code": 503,
+                "reason": "ServiceUnavailable",
+                "message": "not served",
+            });
             return respond(StatusCode::SERVICE_UNAVAILABLE, &status);
         }
     };
-    if let Some(query) = request.uri().query().filter(|query| query.contains("watch=")) {
+    if let Some(query) = request
+        .uri()
+        .query()
+        .filter(|query| query.contains("watch="))
+    {
         if !query.contains("fieldSelector=") {
             WATCHES.lock().push(request.uri().path().to_owned());
         }
         // Nothing ever changes.
-        let body = http_body_util::StreamBody::new(futures::stream::pending::<Result<_, std::io::Error>>());
+        let body = http_body_util::StreamBody::new(futures::stream::pending::<
+            Result<_, std::io::Error>,
+        >());
         return Response::new(body.boxed());
     }
     respond(StatusCode::OK, &list)
 }
 
 fn respond(status: StatusCode, value: &Value) -> Answer {
-    let body = Full::new(Bytes::from(value.to_string())).map_err(|never| match never {}).boxed();
-    Response::builder().status(status).header("content-type", "application/json").body(body).unwrap()
+    let body = Full::new(Bytes::from(value.to_string()))
+        .map_err(|never| match never {})
+        .boxed();
+    Response::builder()
+        .status(status)
+        .header("content-type", "application/json")
+        .body(body)
+        .unwrap()
 }
 
 fn list(version: &str, kind: &str, items: &[Value]) -> Value {
-    json!({ "apiVersion": version, "kind": kind, "metadata": { "resourceVersion": "7" }, "items": items })
+    json!({
+        "apiVersion": version,
+        "kind": kind,
+        "metadata": { "resourceVersion": "7" },
+        "items": items,
+    })
 }
 
 fn pod(name: &str) -> Value {
@@ -92,10 +126,17 @@ fn service(cluster_ip: Ipv4Addr) -> Value {
 
 fn slice(pod_ip: Ipv4Addr) -> Value {
     json!({
-        "metadata": { "name": "web-x", "namespace": "default", "resourceVersion": "6",
-            "labels": { "kubernetes.io/service-name": "web" } },
+        "metadata": {
+            "name": "web-x",
+            "namespace": "default",
+            "resourceVersion": "6",
+            "labels": { "kubernetes.io/service-name": "web" },
+        },
         "addressType": "IPv4",
-        "endpoints": [{ "addresses": [pod_ip], "conditions": { "ready": true, "serving": true, "terminating": false } }],
+        "endpoints": [{
+            "addresses": [pod_ip],
+            "conditions": { "ready": true, "serving": true, "terminating": false },
+        }],
         "ports": [{ "name": "http", "port": 8080, "protocol": "TCP" }],
     })
 }

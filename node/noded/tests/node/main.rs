@@ -30,15 +30,22 @@ fn main() -> ExitCode {
     if skep_cni::is_plugin(&argv0) {
         return skep_cni::plugin_main();
     }
-    let journey = Trial::test("journey", || missing().map_or_else(in_netns, |missing| Err(missing.into())));
+    let journey = Trial::test("journey", || {
+        missing().map_or_else(in_netns, |missing| Err(missing.into()))
+    });
     // Machines without the requirements skip the test, except in CI.
     let skipped = missing().is_some() && std::env::var_os("CI").is_none();
-    libtest_mimic::run(&Arguments::from_args(), vec![journey.with_ignored_flag(skipped)]).exit_code()
+    libtest_mimic::run(
+        &Arguments::from_args(),
+        vec![journey.with_ignored_flag(skipped)],
+    )
+    .exit_code()
 }
 
 fn missing() -> Option<&'static str> {
     let there = |path: &str| Path::new(path).exists();
-    let all = nix::unistd::geteuid().is_root() && there("/usr/bin/containerd") && there("/bin/busybox");
+    let all =
+        nix::unistd::geteuid().is_root() && there("/usr/bin/containerd") && there("/bin/busybox");
     (!all).then_some("it needs root, containerd, runc and busybox-static")
 }
 
@@ -48,7 +55,10 @@ fn in_netns() -> Result<(), Failed> {
     let place = Place::new();
     netns.enter(|| {
         // Threads inherit the network namespace.
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()?;
         runtime.block_on(journey(&place));
         Ok(())
     })?
@@ -63,7 +73,10 @@ struct Place {
 impl Place {
     fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("skep").tempdir().unwrap();
-        Place { dir, name: format!("test-node-{}", std::process::id()) }
+        Place {
+            dir,
+            name: format!("test-node-{}", std::process::id()),
+        }
     }
 
     fn options(&self, teardown: bool) -> Options {
@@ -114,19 +127,29 @@ impl Running {
         let stop = CancellationToken::new();
         let client = api::client(CLUSTER_IP, Ipv4Addr::new(10, 42, 0, 1));
         let resolver = Arc::new(rustls::server::ResolvesServerCertUsingSni::new());
-        let tls = rustls::ServerConfig::builder().with_no_client_auth().with_cert_resolver(resolver);
+        let tls = rustls::ServerConfig::builder()
+            .with_no_client_auth()
+            .with_cert_resolver(resolver);
         let mut task = tokio::spawn(skep_noded::run(
             place.options(teardown),
             (client, api::without_stream()),
-            (tls.into(), tokio::sync::watch::channel(Default::default()).1),
+            (
+                tls.into(),
+                tokio::sync::watch::channel(Default::default()).1,
+            ),
             stop.clone(),
         ));
         for _ in 0..1500 {
-            if place.dir.path().join("cni/net.d/10-skep.conflist").exists() && services(place).await.len() == 1 {
+            if place.dir.path().join("cni/net.d/10-skep.conflist").exists()
+                && services(place).await.len() == 1
+            {
                 return Running { stop, task };
             }
             let nap = tokio::time::timeout(Duration::from_millis(20), &mut task).await;
-            assert!(matches!(nap, Err(tokio::time::error::Elapsed { .. })), "the node ended: {nap:?}");
+            assert!(
+                matches!(nap, Err(tokio::time::error::Elapsed { .. })),
+                "the node ended: {nap:?}"
+            );
         }
         panic!("the node does not come up");
     }
@@ -138,13 +161,17 @@ impl Running {
 }
 
 async fn services(place: &Place) -> Vec<v1::Service> {
-    let Ok(client) = skep_observe::connect(&place.socket()).await else { return Vec::new() };
+    let Ok(client) = skep_observe::connect(&place.socket()).await else {
+        return Vec::new();
+    };
     fetch(&client, "service", &[]).await.unwrap_or_default()
 }
 
 async fn journey(place: &Place) {
     let node = Running::start(place, false).await;
-    let refused = skep_noded::clean(place.dir.path(), &place.name).unwrap_err().to_string();
+    let refused = skep_noded::clean(place.dir.path(), &place.name)
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("is running"), "{refused}");
     let cri = Client::connect(&place.dir.path().join("run/containerd.sock")).unwrap();
     let server = "echo from-a > /index.html; exec httpd -f -p 8080 -h /";
@@ -161,7 +188,11 @@ async fn journey(place: &Place) {
         "/apis/discovery.k8s.io/v1/endpointslices",
         "/apis/networking.k8s.io/v1/networkpolicies",
     ];
-    assert_eq!(api::take_watches(), each_once, "all parts of the node share the watches");
+    assert_eq!(
+        api::take_watches(),
+        each_once,
+        "all parts of the node share the watches"
+    );
 
     // A released node keeps running, and the next daemon adopts all of it.
     node.stop().await;
@@ -178,7 +209,10 @@ async fn journey(place: &Place) {
         assert!(!dir.exists(), "{} is left", dir.display());
     }
     assert!(!skep_bpf::pin_dir(&place.name).exists());
-    let interfaces = std::process::Command::new("ip").args(["-o", "link"]).output().unwrap();
+    let interfaces = std::process::Command::new("ip")
+        .args(["-o", "link"])
+        .output()
+        .unwrap();
     let interfaces = String::from_utf8(interfaces.stdout).unwrap();
     assert_eq!(interfaces.lines().count(), 1, "{interfaces}");
     assert_eq!(pod::containers_of(place.dir.path()), 0);
@@ -198,8 +232,12 @@ async fn dispatched(cri: &Client, from: &pod::Pod) {
     assert_eq!(answer, (0, "from-a\n".to_owned()));
     let mut stream = TcpStream::connect((CLUSTER_IP, 80)).unwrap();
     assert_eq!(stream.peer_addr().unwrap(), (CLUSTER_IP, 80).into());
-    stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    stream.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_secs(60)))
+        .unwrap();
+    stream
+        .write_all(b"GET /index.html HTTP/1.0\r\n\r\n")
+        .unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();
     assert!(text.ends_with("from-a\n"), "{text}");
@@ -209,19 +247,43 @@ async fn dispatched(cri: &Client, from: &pod::Pod) {
 async fn shown(place: &Place) {
     let client = skep_observe::connect(&place.socket()).await.unwrap();
     let services = services(place).await;
-    assert_eq!((services[0].name.as_str(), services[0].active), ("default/web:http", 1));
     assert_eq!(
-        (services[0].backends[0].address.as_str(), services[0].backends[0].pod.as_str()),
+        (services[0].name.as_str(), services[0].active),
+        ("default/web:http", 1)
+    );
+    assert_eq!(
+        (
+            services[0].backends[0].address.as_str(),
+            services[0].backends[0].pod.as_str()
+        ),
         ("10.42.0.1", "test/a")
     );
     let endpoints: Vec<v1::Endpoint> = fetch(&client, "endpoint", &[]).await.unwrap();
     assert_eq!(endpoints.len(), 2);
-    assert!(endpoints.iter().all(|one| one.interface.starts_with("skp")), "{endpoints:?}");
+    assert!(
+        endpoints.iter().all(|one| one.interface.starts_with("skp")),
+        "{endpoints:?}"
+    );
     let programs: Vec<v1::Program> = fetch(&client, "prog", &[]).await.unwrap();
     let attached: Vec<&str> = programs.iter().map(|one| one.attached.as_str()).collect();
-    assert!(attached.contains(&format!("cgroup connect4 {}", place.cgroup()).as_str()), "{attached:?}");
-    assert_eq!(attached.iter().filter(|one| one.contains(" ingress skp")).count(), 2, "{attached:?}");
+    assert!(
+        attached.contains(&format!("cgroup connect4 {}", place.cgroup()).as_str()),
+        "{attached:?}"
+    );
+    assert_eq!(
+        attached
+            .iter()
+            .filter(|one| one.contains(" ingress skp"))
+            .count(),
+        2,
+        "{attached:?}"
+    );
     let status: v1::Status = fetch(&client, "status", &[]).await.unwrap();
     assert_eq!((status.services, status.endpoints), (1, 2));
-    assert!(!fetch::<Vec<v1::Map>>(&client, "map", &[]).await.unwrap().is_empty());
+    assert!(
+        !fetch::<Vec<v1::Map>>(&client, "map", &[])
+            .await
+            .unwrap()
+            .is_empty()
+    );
 }

@@ -10,33 +10,57 @@ use super::scope::{HIDDEN, Scope, address};
 use crate::explain::split_protocol;
 use crate::{InspectService, Query, v1};
 
-pub(super) async fn answer(service: &InspectService, scope: Scope, query: &Query) -> Result<v1::Explanation, Status> {
-    let [source, destination, without_socket] =
-        ["source", "destination", "without_socket"].map(|name| query.get(name).cloned().unwrap_or_default());
+pub(super) async fn answer(
+    service: &InspectService,
+    scope: Scope,
+    query: &Query,
+) -> Result<v1::Explanation, Status> {
+    let [source, destination, without_socket] = ["source", "destination", "without_socket"]
+        .map(|name| query.get(name).cloned().unwrap_or_default());
     let target = split_protocol(&destination).0.to_owned();
     if source.is_empty() || target.is_empty() {
-        return Err(Status::invalid_argument("source and destination are required"));
+        return Err(Status::invalid_argument(
+            "source and destination are required",
+        ));
     }
     scope.check(if source == "node" { "" } else { &source })?;
     scope.check(&target)?;
-    let asked = own_addresses(service, &scope, [&source, &target].into_iter().filter_map(|it| address(it)).collect());
+    let asked = own_addresses(
+        service,
+        &scope,
+        [&source, &target]
+            .into_iter()
+            .filter_map(|it| address(it))
+            .collect(),
+    );
     let asked = asked.await?;
     let is_own = |end: &str| scope.owns(end) || address(end).is_some_and(|it| asked.contains(&it));
     let is_local = scope.has_pod(&source) || scope.pod_at(&source).is_some();
-    let is_allowed = is_local || is_own(&target) && (is_own(&source) || is_host(service, &source).await?);
+    let is_allowed =
+        is_local || is_own(&target) && (is_own(&source) || is_host(service, &source).await?);
     if !is_allowed {
         return Err(Status::invalid_argument(format!(
             "the source must be a pod of namespace {} on this node, or a host that connects to the namespace",
             scope.namespace
         )));
     }
-    let request = [("source", source), ("destination", destination), ("without_socket", without_socket)];
+    let request = [
+        ("source", source),
+        ("destination", destination),
+        ("without_socket", without_socket),
+    ];
     let request = Query::from(request.map(|(name, value)| (name.to_owned(), value)));
-    let whole: v1::Explanation = serde_json::from_str(&service.get("explain", request).await?).map_err(internal)?;
+    let whole: v1::Explanation =
+        serde_json::from_str(&service.get("explain", request).await?).map_err(internal)?;
     if !is_own(&target) {
         return Ok(egress_only(&scope, whole, target, is_local));
     }
-    let ends = whole.outcome.iter().chain(&whole.others).filter_map(|one| address(&one.destination)).collect();
+    let ends = whole
+        .outcome
+        .iter()
+        .chain(&whole.others)
+        .filter_map(|one| address(&one.destination))
+        .collect();
     let own = own_addresses(service, &scope, ends).await?;
     Ok(redact(&scope, whole, &own, is_local))
 }
@@ -47,12 +71,23 @@ async fn own_addresses(
     scope: &Scope,
     candidates: Vec<IpAddr>,
 ) -> Result<HashSet<IpAddr>, Status> {
-    let (known, scope) = (service.clone(), scope.clone());
+    let known = service.clone();
+    let scope = scope.clone();
     let found = service.read(move |kernel| {
-        let frontends = kernel.services_briefly()?.into_iter().filter(|row| row.kind == "ClusterIP");
-        let mut own: HashSet<_> = frontends.filter(|row| scope.owns(&row.name)).map(|row| row.address).collect();
+        let frontends = kernel
+            .services_briefly()?
+            .into_iter()
+            .filter(|row| row.kind == "ClusterIP");
+        let mut own: HashSet<_> = frontends
+            .filter(|row| scope.owns(&row.name))
+            .map(|row| row.address)
+            .collect();
         for candidate in candidates {
-            if kernel.pod_name(candidate)?.or_else(|| known.pod_at(candidate)).is_some_and(|pod| scope.owns(&pod)) {
+            if kernel
+                .pod_name(candidate)?
+                .or_else(|| known.pod_at(candidate))
+                .is_some_and(|pod| scope.owns(&pod))
+            {
                 own.insert(candidate);
             }
         }
@@ -63,57 +98,142 @@ async fn own_addresses(
 
 /// Whether a source is the node, or an address that no pod can have.
 async fn is_host(service: &InspectService, source: &str) -> Result<bool, Status> {
-    let Some(source) = address(source).map(|it| it.to_canonical()) else { return Ok(source == "node") };
+    let Some(source) = address(source).map(|it| it.to_canonical()) else {
+        return Ok(source == "node");
+    };
     let found = service.read(move |kernel| {
-        let is_in_range = kernel.remotes()?.iter().any(|row| row.pods && row.prefix.contains(&source));
+        let is_in_range = kernel
+            .remotes()?
+            .iter()
+            .any(|row| row.pods && row.prefix.contains(&source));
         Ok(!is_in_range && kernel.pod_name(source)?.is_none())
     });
     found.await
 }
 
 /// The explanation for a destination in the namespace, whose backends may still be elsewhere.
-fn redact(scope: &Scope, mut whole: v1::Explanation, own: &HashSet<IpAddr>, is_local: bool) -> v1::Explanation {
-    let is_inside = |one: &v1::Outcome| address(&one.destination).is_some_and(|it| own.contains(&it));
+fn redact(
+    scope: &Scope,
+    mut whole: v1::Explanation,
+    own: &HashSet<IpAddr>,
+    is_local: bool,
+) -> v1::Explanation {
+    let is_inside =
+        |one: &v1::Outcome| address(&one.destination).is_some_and(|it| own.contains(&it));
     let show = |one: v1::Outcome| match is_inside(&one) {
-        true => v1::Outcome { policies: policies(scope, &one), receiver: hide_names(scope, &one.receiver), ..one },
+        true => v1::Outcome {
+            policies: policies(scope, &one),
+            receiver: hide_names(scope, &one.receiver),
+            ..one
+        },
         false => leaving(scope, &one, one.destination.clone(), is_local),
     };
-    let others = std::mem::take(&mut whole.others).into_iter().map(show).collect();
-    if let Some(backend) = whole.outcome.as_ref().filter(|one| !is_inside(one)).map(|one| one.destination.clone()) {
-        return v1::Explanation { others, ..egress_only(scope, whole, backend, is_local) };
+    let others = std::mem::take(&mut whole.others)
+        .into_iter()
+        .map(show)
+        .collect();
+    if let Some(backend) = whole
+        .outcome
+        .as_ref()
+        .filter(|one| !is_inside(one))
+        .map(|one| one.destination.clone())
+    {
+        return v1::Explanation {
+            others,
+            ..egress_only(scope, whole, backend, is_local)
+        };
     }
-    let steps = whole.steps.iter().map(|one| step(&hide_names(scope, &one.at), &hide_names(scope, &one.decision)));
-    v1::Explanation { steps: steps.collect(), outcome: whole.outcome.map(show), others, ..whole }
+    let steps = whole.steps.iter().map(|one| {
+        step(
+            &hide_names(scope, &one.at),
+            &hide_names(scope, &one.decision),
+        )
+    });
+    v1::Explanation {
+        steps: steps.collect(),
+        outcome: whole.outcome.map(show),
+        others,
+        ..whole
+    }
 }
 
 /// The explanation for a destination outside the namespace. It is the same whatever is there.
-fn egress_only(scope: &Scope, whole: v1::Explanation, destination: String, is_local: bool) -> v1::Explanation {
-    let outcome = leaving(scope, &whole.outcome.unwrap_or_default(), destination, is_local);
+fn egress_only(
+    scope: &Scope,
+    whole: v1::Explanation,
+    destination: String,
+    is_local: bool,
+) -> v1::Explanation {
+    let outcome = leaving(
+        scope,
+        &whole.outcome.unwrap_or_default(),
+        destination,
+        is_local,
+    );
     let decision = match outcome.reason.is_empty() {
         true => "does not drop it; the path outside the namespace is not shown",
         false => "drops it",
     };
-    let v1::Explanation { source, destination, node, .. } = whole;
+    let v1::Explanation {
+        source,
+        destination,
+        node,
+        ..
+    } = whole;
     let steps = vec![step("egress policy", decision)];
-    v1::Explanation { source, destination, node, steps, outcome: Some(outcome), ..v1::Explanation::default() }
+    v1::Explanation {
+        source,
+        destination,
+        node,
+        steps,
+        outcome: Some(outcome),
+        ..v1::Explanation::default()
+    }
 }
 
 fn leaving(scope: &Scope, whole: &v1::Outcome, destination: String, is_local: bool) -> v1::Outcome {
-    let shown = v1::Outcome { destination, ..v1::Outcome::default() };
+    let shown = v1::Outcome {
+        destination,
+        ..v1::Outcome::default()
+    };
     if is_local && whole.reason == "egress_policy" {
-        let (verdict, reason) = (whole.verdict.clone(), whole.reason.clone());
-        return v1::Outcome { verdict, reason, policies: policies(scope, whole), ..shown };
+        let verdict = whole.verdict.clone();
+        let reason = whole.reason.clone();
+        return v1::Outcome {
+            verdict,
+            reason,
+            policies: policies(scope, whole),
+            ..shown
+        };
     }
-    v1::Outcome { verdict: "forwarded".to_owned(), receiver: "outside the namespace".to_owned(), ..shown }
+    v1::Outcome {
+        verdict: "forwarded".to_owned(),
+        receiver: "outside the namespace".to_owned(),
+        ..shown
+    }
 }
 
 fn policies(scope: &Scope, outcome: &v1::Outcome) -> Vec<String> {
-    outcome.policies.iter().map(|name| if scope.owns(name) { name.clone() } else { HIDDEN.to_owned() }).collect()
+    outcome
+        .policies
+        .iter()
+        .map(|name| {
+            if scope.owns(name) {
+                name.clone()
+            } else {
+                HIDDEN.to_owned()
+            }
+        })
+        .collect()
 }
 
 /// A step without map entries, whose ids count the objects of all namespaces.
 fn step(at: &str, decision: &str) -> v1::Step {
-    v1::Step { at: at.to_owned(), decision: decision.to_owned(), ..v1::Step::default() }
+    v1::Step {
+        at: at.to_owned(),
+        decision: decision.to_owned(),
+        ..v1::Step::default()
+    }
 }
 
 /// Hides the names of cluster policies, and of objects in other namespaces.
@@ -123,7 +243,10 @@ fn hide_names(scope: &Scope, text: &str) -> String {
         Some((_, name)) => !scope.owns(word) && !name.starts_with(char::is_uppercase),
         None => word.starts_with("Admin:") || word.starts_with("Baseline:"),
     };
-    text.split(' ').map(|word| if is_foreign(word) { HIDDEN } else { word }).collect::<Vec<_>>().join(" ")
+    text.split(' ')
+        .map(|word| if is_foreign(word) { HIDDEN } else { word })
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[cfg(test)]
@@ -135,21 +258,45 @@ mod tests {
     #[test]
     fn a_backend_elsewhere_looks_the_same_whatever_it_does() {
         let shown = |verdict: &str, reason: &str| {
-            let outcome = json!({"verdict": verdict, "reason": reason, "destination": "10.42.0.6:80",
-                "receiver": "secret/db", "policies": ["secret/deny"], "next": "secret"});
-            let whole =
-                json!({"steps": [{"at": "secret/db", "decision": reason}], "outcome": outcome, "others": [outcome]});
-            json!(redact(&Scope::example(), from_value(whole).unwrap(), &HashSet::new(), true)).to_string()
+            let outcome = json!({
+                "verdict": verdict,
+                "reason": reason,
+                "destination": "10.42.0.6:80",
+                "receiver": "secret/db",
+                "policies": ["secret/deny"],
+                "next": "secret",
+            });
+            let whole = json!({
+                "steps": [{"at": "secret/db", "decision": reason}],
+                "outcome": outcome,
+                "others": [outcome],
+            });
+            json!(redact(
+                &Scope::example(),
+                from_value(whole).unwrap(),
+                &HashSet::new(),
+                true
+            ))
+            .to_string()
         };
         assert_eq!(shown("forwarded", ""), shown("refused", "not_listening"));
         assert_eq!(shown("forwarded", ""), shown("dropped", "ingress_policy"));
         let denied = shown("dropped", "egress_policy");
-        assert!(denied.contains("egress_policy") && !(denied + &shown("forwarded", "")).contains("secret"));
+        assert!(
+            denied.contains("egress_policy")
+                && !(denied + &shown("forwarded", "")).contains("secret")
+        );
     }
 
     #[test]
     fn only_own_names_remain() {
-        let text = hide_names(&Scope::example(), "passed by Admin:x egress[0]; a/p and ab/p on 80/TCP");
-        assert_eq!(text, "passed by (hidden) egress[0]; a/p and (hidden) on 80/TCP");
+        let text = hide_names(
+            &Scope::example(),
+            "passed by Admin:x egress[0]; a/p and ab/p on 80/TCP",
+        );
+        assert_eq!(
+            text,
+            "passed by (hidden) egress[0]; a/p and (hidden) on 80/TCP"
+        );
     }
 }

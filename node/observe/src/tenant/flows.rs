@@ -41,7 +41,8 @@ impl Streams {
         let stop = self.admit(&scope.namespace, Instant::now());
         let stop = stop.ok_or_else(|| Status::resource_exhausted("too many flow streams"))?;
         let guard = stop.clone().drop_guard();
-        let (batches, (sender, receiver)) = (service.flows(wanted).await?, mpsc::channel(1));
+        let batches = service.flows(wanted).await?;
+        let (sender, receiver) = mpsc::channel(1);
         // A task, so that a client that does not read can be replaced too.
         tokio::spawn(async move {
             tokio::select! {
@@ -62,7 +63,9 @@ impl Streams {
             return None;
         }
         if all.len() >= STREAMS_MAX {
-            let (_, _, oldest) = all.first().filter(|(_, since, _)| now - *since >= GUARANTEED)?;
+            let (_, _, oldest) = all
+                .first()
+                .filter(|(_, since, _)| now - *since >= GUARANTEED)?;
             oldest.cancel();
         }
         let stop = CancellationToken::new();
@@ -72,15 +75,27 @@ impl Streams {
 }
 
 /// The drops and refusals in the flow history, by reason. The node's counters have no namespace.
-pub(super) async fn drops(service: &InspectService, scope: &Scope) -> Result<Vec<v1::Counter>, Status> {
+pub(super) async fn drops(
+    service: &InspectService,
+    scope: &Scope,
+) -> Result<Vec<v1::Counter>, Status> {
     let verdict = "refused,dropped".to_owned();
-    let wanted = v1::WatchFlowsRequest { verdict, since_s: u32::MAX, ..v1::WatchFlowsRequest::default() };
+    let wanted = v1::WatchFlowsRequest {
+        verdict,
+        since_s: u32::MAX,
+        ..v1::WatchFlowsRequest::default()
+    };
     let mut counts = BTreeMap::<String, u64>::new();
     for event in history(service, scope, wanted).await? {
         let name = event.reason.or(event.verdict).unwrap_or_default();
         *counts.entry(name).or_default() += u64::from(event.count.unwrap_or(1));
     }
-    let counter = |(name, packets)| v1::Counter { name, packets, drop: true, ..v1::Counter::default() };
+    let counter = |(name, packets)| v1::Counter {
+        name,
+        packets,
+        drop: true,
+        ..v1::Counter::default()
+    };
     Ok(counts.into_iter().map(counter).collect())
 }
 
@@ -89,8 +104,16 @@ async fn history(
     scope: &Scope,
     wanted: v1::WatchFlowsRequest,
 ) -> Result<Vec<v1::FlowEvent>, Status> {
-    let all = service.flows(wanted).await?.recv().await.unwrap_or_default();
-    Ok(all.into_iter().filter_map(|one| event(scope, one)).collect())
+    let all = service
+        .flows(wanted)
+        .await?
+        .recv()
+        .await
+        .unwrap_or_default();
+    Ok(all
+        .into_iter()
+        .filter_map(|one| event(scope, one))
+        .collect())
 }
 
 /// Returns when either side has ended.
@@ -103,7 +126,10 @@ async fn relay(
     loop {
         let batch = batches.recv().await?;
         let scope = Scope::observe(service, namespace).await.ok()?;
-        let batch: Vec<_> = batch.into_iter().filter_map(|one| event(&scope, one)).collect();
+        let batch: Vec<_> = batch
+            .into_iter()
+            .filter_map(|one| event(&scope, one))
+            .collect();
         if !batch.is_empty() {
             sender.send(batch).await.ok()?;
         }
@@ -114,7 +140,11 @@ async fn relay(
 fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
     if event.lost.is_some() {
         // The number includes the events of others.
-        return Some(v1::FlowEvent { node: event.node, lost: Some(0), ..v1::FlowEvent::default() });
+        return Some(v1::FlowEvent {
+            node: event.node,
+            lost: Some(0),
+            ..v1::FlowEvent::default()
+        });
     }
     let time: Timestamp = event.time().parse().ok()?;
     let mut has_local = false;
@@ -148,7 +178,11 @@ fn event(scope: &Scope, mut event: v1::FlowEvent) -> Option<v1::FlowEvent> {
     if let Some(end) = event.destination.as_mut().filter(|_| !is_client) {
         end.domain = None;
     }
-    if event.policy.as_ref().is_some_and(|list| !list.split(',').all(|name| scope.owns(name))) {
+    if event
+        .policy
+        .as_ref()
+        .is_some_and(|list| !list.split(',').all(|name| scope.owns(name)))
+    {
         event.policy = Some(HIDDEN.to_owned());
     }
     (has_local && is_visible).then_some(event)
@@ -161,32 +195,63 @@ mod tests {
     use super::*;
 
     fn shown(second: i64, source: &Value, destination: &Value, reason: &str) -> Option<String> {
-        let flow = json!({"time": Timestamp::constant(second, 0).to_string(), "source": source, "reason": reason,
-            "destination": destination, "verdict": "dropped", "service": "secret/db", "policy": "Admin:secret"});
-        event(&Scope::example(), serde_json::from_value(flow).unwrap()).map(|event| json!(event).to_string())
+        let flow = json!({
+            "time": Timestamp::constant(second, 0).to_string(),
+            "source": source,
+            "reason": reason,
+            "destination": destination,
+            "verdict": "dropped",
+            "service": "secret/db",
+            "policy": "Admin:secret",
+        });
+        event(&Scope::example(), serde_json::from_value(flow).unwrap())
+            .map(|event| json!(event).to_string())
     }
 
     #[test]
     fn only_decisions_about_own_pods_are_shown() {
         let own = &json!({"ip": "10.42.0.5", "pod": "a/web"});
         let other = &json!({"ip": "10.42.0.6", "pod": "secret/db"});
-        for text in [shown(2_000, own, other, "egress_policy"), shown(2_000, other, own, "ingress_policy")] {
-            assert!(text.as_ref().is_some_and(|text| text.contains("a/web") && !text.contains("secret")), "{text:?}");
+        for text in [
+            shown(2_000, own, other, "egress_policy"),
+            shown(2_000, other, own, "ingress_policy"),
+        ] {
+            assert!(
+                text.as_ref()
+                    .is_some_and(|text| text.contains("a/web") && !text.contains("secret")),
+                "{text:?}"
+            );
         }
         assert_eq!(shown(2_000, own, other, "ingress_policy"), None);
         assert_eq!(shown(2_000, other, own, "egress_policy"), None);
-        assert_eq!(shown(999, own, other, "egress_policy"), None, "an earlier owner of the address");
+        assert_eq!(
+            shown(999, own, other, "egress_policy"),
+            None,
+            "an earlier owner of the address"
+        );
         let claimed = &json!({"ip": "10.42.1.7", "pod": "a/remote"});
-        assert_eq!(shown(2_000, claimed, other, "egress_policy"), None, "no local pod");
+        assert_eq!(
+            shown(2_000, claimed, other, "egress_policy"),
+            None,
+            "no local pod"
+        );
     }
 
     #[test]
     fn no_namespace_keeps_others_from_streaming() {
-        let (streams, now) = (Streams::default(), Instant::now());
+        let streams = Streams::default();
+        let now = Instant::now();
         let [oldest, second] = ["a", "a"].map(|namespace| streams.admit(namespace, now).unwrap());
         assert!(streams.admit("a", now).is_none());
-        assert_eq!(["b", "c", "d"].map(|namespace| streams.admit(namespace, now).is_some()), [true, true, false]);
-        assert!(streams.admit("d", now.checked_add(GUARANTEED).unwrap()).is_some());
+        assert_eq!(
+            ["b", "c", "d"].map(|namespace| streams.admit(namespace, now).is_some()),
+            [true, true, false]
+        );
+        assert!(
+            streams
+                .admit("d", now.checked_add(GUARANTEED).unwrap())
+                .is_some()
+        );
         assert!(oldest.is_cancelled() && !second.is_cancelled());
     }
 }

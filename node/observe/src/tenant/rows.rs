@@ -10,7 +10,8 @@ use super::scope::Scope;
 use crate::v1;
 
 pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Service> {
-    let (mut ids, mut rows) = (HashMap::new(), HashMap::new());
+    let mut ids = HashMap::new();
+    let mut rows = HashMap::new();
     let renumber = |seen: &mut HashMap<u32, u32>, id| {
         let next = seen.len() as u32 + 1;
         *seen.entry(id).or_insert(next)
@@ -18,7 +19,9 @@ pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Serv
     all.retain(|service| scope.owns(&service.name));
     for service in &mut all {
         // A row may have been reused during the read.
-        service.backends.retain(|backend| scope.owns(&backend.service));
+        service
+            .backends
+            .retain(|backend| scope.owns(&backend.service));
         service.id = renumber(&mut ids, service.id);
         for backend in &mut service.backends {
             (backend.service_id, backend.row) = (service.id, renumber(&mut rows, backend.row));
@@ -31,34 +34,56 @@ pub(super) fn services(scope: &Scope, mut all: Vec<v1::Service>) -> Vec<v1::Serv
 }
 
 pub(super) fn endpoint(scope: &Scope, row: v1::Endpoint) -> Option<v1::Endpoint> {
-    scope.owns(&row.pod).then_some(v1::Endpoint { id: 0, ifindex: 0, ..row })
+    scope.owns(&row.pod).then_some(v1::Endpoint {
+        id: 0,
+        ifindex: 0,
+        ..row
+    })
 }
 
 /// Even without its name, a row for a peer elsewhere would tell that a selector matches.
 pub(super) fn policy(scope: &Scope, row: v1::PolicyRow) -> Option<v1::PolicyRow> {
     let is_visible = |peer: &str| match peer.split_once(' ') {
-        Some(("pods", rest)) => rest.split_once('{').is_some_and(|(namespace, _)| namespace == scope.namespace),
+        Some(("pods", rest)) => rest
+            .split_once('{')
+            .is_some_and(|(namespace, _)| namespace == scope.namespace),
         Some(("namespace", name)) => name == scope.namespace,
-        Some(("block", rest)) => rest.split_once(" of ").is_some_and(|(_, namespace)| namespace == scope.namespace),
+        Some(("block", rest)) => rest
+            .split_once(" of ")
+            .is_some_and(|(_, namespace)| namespace == scope.namespace),
         _ => matches!(peer, "anyone" | "any pod"),
     };
     let is_own = scope.owns(&row.rule) && is_visible(&row.subject) && is_visible(&row.peer);
-    is_own.then(|| v1::PolicyRow { subject_id: text_id(&row.subject), peer_id: text_id(&row.peer), ..row })
+    is_own.then(|| v1::PolicyRow {
+        subject_id: text_id(&row.subject),
+        peer_id: text_id(&row.peer),
+        ..row
+    })
 }
 
 /// The connections of a pod are deleted with it, so none is from an earlier owner of an address.
 pub(super) fn connection(scope: &Scope, mut row: ConnectionRow) -> ConnectionRow {
     if !row.service.is_empty() && !scope.owns(&row.service) {
         // Each end sees only its own side of the translation.
-        let seen = if scope.pods.contains_key(&row.before[0].ip()) { row.before } else { row.after };
+        let seen = if scope.pods.contains_key(&row.before[0].ip()) {
+            row.before
+        } else {
+            row.after
+        };
         (row.service, row.before, row.after) = (Default::default(), seen, seen);
     }
     row
 }
 
 pub(super) fn identity(scope: &Scope, row: v1::Identity) -> Option<v1::Identity> {
-    let is_own = row.labels.starts_with(&format!("pods {}{{", scope.namespace));
-    is_own.then(|| v1::Identity { id: text_id(&row.labels), namespace_id: 0, ..row })
+    let is_own = row
+        .labels
+        .starts_with(&format!("pods {}{{", scope.namespace));
+    is_own.then(|| v1::Identity {
+        id: text_id(&row.labels),
+        namespace_id: 0,
+        ..row
+    })
 }
 
 /// An id that joins identities and policy rows, and depends only on what the user sees.
@@ -75,9 +100,14 @@ mod tests {
     #[test]
     fn services_reveal_no_other_names_or_numbers() {
         let backends = json!([{"row": 70, "service": "a/x:80", "service_id": 9, "pod": "ab/db"}]);
-        let all = json!([{"name": "ab/x:80", "id": 8}, {"name": "a/x:80", "id": 9, "base": 70, "backends": backends}]);
+        let all = json!([
+            {"name": "ab/x:80", "id": 8},
+            {"name": "a/x:80", "id": 9, "base": 70, "backends": backends},
+        ]);
         let backends = json!([{"row": 1, "service": "a/x:80", "service_id": 1}]);
-        let own: v1::Service = from_value(json!({"name": "a/x:80", "id": 1, "base": 1, "backends": backends})).unwrap();
+        let own: v1::Service =
+            from_value(json!({"name": "a/x:80", "id": 1, "base": 1, "backends": backends}))
+                .unwrap();
         assert_eq!(services(&Scope::example(), from_value(all).unwrap()), [own]);
     }
 
@@ -90,8 +120,13 @@ mod tests {
             ("namespace ab", "a/p ingress[0]", false),
             ("anyone", "Admin:p ingress[0]", false),
         ] {
-            let row = from_value(json!({"subject": "pods a{}", "peer": peer, "rule": rule})).unwrap();
-            assert_eq!(policy(&Scope::example(), row).is_some(), is_shown, "{peer} {rule}");
+            let row =
+                from_value(json!({"subject": "pods a{}", "peer": peer, "rule": rule})).unwrap();
+            assert_eq!(
+                policy(&Scope::example(), row).is_some(),
+                is_shown,
+                "{peer} {rule}"
+            );
         }
     }
 }

@@ -30,23 +30,45 @@ pub(super) struct LocalPod {
 impl Scope {
     pub(super) async fn observe(service: &InspectService, namespace: &str) -> Result<Self, Status> {
         let mut pods = HashMap::new();
-        for pod in service.attachments().await?.into_iter().filter(|pod| pod.pod_namespace == namespace) {
+        for pod in service
+            .attachments()
+            .await?
+            .into_iter()
+            .filter(|pod| pod.pod_namespace == namespace)
+        {
             let created = pod.netns.metadata().and_then(|file| file.modified()).ok();
-            let Some(since) = created.and_then(|time| Timestamp::try_from(time).ok()) else { continue };
-            let local = LocalPod { name: format!("{namespace}/{}", pod.pod_name), since };
-            pods.extend(pod.addresses.into_iter().map(|address| (address, local.clone())));
+            let Some(since) = created.and_then(|time| Timestamp::try_from(time).ok()) else {
+                continue;
+            };
+            let local = LocalPod {
+                name: format!("{namespace}/{}", pod.pod_name),
+                since,
+            };
+            pods.extend(
+                pod.addresses
+                    .into_iter()
+                    .map(|address| (address, local.clone())),
+            );
         }
-        Ok(Self { namespace: namespace.to_owned(), pods })
+        Ok(Self {
+            namespace: namespace.to_owned(),
+            pods,
+        })
     }
 
     /// Whether `NAMESPACE/NAME` is in the namespace.
     pub(super) fn owns(&self, name: &str) -> bool {
-        name.split_once('/').is_some_and(|(namespace, _)| namespace == self.namespace)
+        name.split_once('/')
+            .is_some_and(|(namespace, _)| namespace == self.namespace)
     }
 
     /// The name if it is in the namespace, or else an empty one.
     pub(super) fn own(&self, name: String) -> String {
-        if self.owns(&name) { name } else { String::new() }
+        if self.owns(&name) {
+            name
+        } else {
+            String::new()
+        }
     }
 
     /// The namespace's local pod at `ADDRESS[:PORT]`.
@@ -74,12 +96,20 @@ impl Scope {
     /// The namespace `a`, whose pod `a/web` has had 10.42.0.5 since 1,000 s after the epoch.
     #[cfg(test)]
     pub(super) fn example() -> Self {
-        let pod = LocalPod { name: "a/web".to_owned(), since: Timestamp::constant(1_000, 0) };
-        Self { namespace: "a".to_owned(), pods: [([10, 42, 0, 5].into(), pod)].into() }
+        let pod = LocalPod {
+            name: "a/web".to_owned(),
+            since: Timestamp::constant(1_000, 0),
+        };
+        Self {
+            namespace: "a".to_owned(),
+            pods: [([10, 42, 0, 5].into(), pod)].into(),
+        }
     }
 }
 
 /// The address in `ADDRESS[:PORT]`.
 pub(super) fn address(end: &str) -> Option<IpAddr> {
-    end.parse().ok().or_else(|| end.parse::<SocketAddr>().ok().map(|end| end.ip()))
+    end.parse()
+        .ok()
+        .or_else(|| end.parse::<SocketAddr>().ok().map(|end| end.ip()))
 }

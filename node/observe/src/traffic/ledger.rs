@@ -97,10 +97,37 @@ impl TrafficRow {
     /// A name that no other row of the same grouping has.
     pub fn name(&self) -> String {
         let arrow = if self.client.is_empty() { "" } else { "->" };
-        let via = if self.client.is_empty() || self.service.is_empty() { "" } else { "via" };
-        let Self { workload, protocol, client, source, server, destination, service, .. } = self;
-        let parts: [&str; 9] = [workload, protocol, client, source, arrow, server, destination, via, service];
-        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+        let via = if self.client.is_empty() || self.service.is_empty() {
+            ""
+        } else {
+            "via"
+        };
+        let Self {
+            workload,
+            protocol,
+            client,
+            source,
+            server,
+            destination,
+            service,
+            ..
+        } = self;
+        let parts: [&str; 9] = [
+            workload,
+            protocol,
+            client,
+            source,
+            arrow,
+            server,
+            destination,
+            via,
+            service,
+        ];
+        parts
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 
@@ -110,11 +137,28 @@ pub fn sum_traffic(rows: impl IntoIterator<Item = TrafficRow>) -> Vec<TrafficRow
     for row in rows {
         let rtt_count = row.rtt_us.map_or(0, |_| row.open);
         let rtt_sum_us = rtt_count.saturating_mul(row.rtt_us.unwrap_or(0).into());
-        let usage = Usage { sent: row.sent_bytes, received: row.received_bytes, open: row.open, rtt_sum_us, rtt_count };
-        sums.entry(row.name()).or_insert_with(|| (row, Usage::default())).1.add(usage);
+        let usage = Usage {
+            sent: row.sent_bytes,
+            received: row.received_bytes,
+            open: row.open,
+            rtt_sum_us,
+            rtt_count,
+        };
+        sums.entry(row.name())
+            .or_insert_with(|| (row, Usage::default()))
+            .1
+            .add(usage);
     }
-    let mut rows: Vec<_> = sums.into_values().map(|(row, usage)| usage.fill(row)).collect();
-    rows.sort_by_cached_key(|row| (Reverse(row.sent_bytes.saturating_add(row.received_bytes)), row.name()));
+    let mut rows: Vec<_> = sums
+        .into_values()
+        .map(|(row, usage)| usage.fill(row))
+        .collect();
+    rows.sort_by_cached_key(|row| {
+        (
+            Reverse(row.sent_bytes.saturating_add(row.received_bytes)),
+            row.name(),
+        )
+    });
     rows
 }
 
@@ -128,28 +172,46 @@ impl Usage {
     }
 
     fn fill(self, row: TrafficRow) -> TrafficRow {
-        let rtt_us = self.rtt_sum_us.checked_div(self.rtt_count).map(|mean| mean as u32);
-        TrafficRow { sent_bytes: self.sent, received_bytes: self.received, open: self.open, rtt_us, ..row }
+        let rtt_us = self
+            .rtt_sum_us
+            .checked_div(self.rtt_count)
+            .map(|mean| mean as u32);
+        TrafficRow {
+            sent_bytes: self.sent,
+            received_bytes: self.received,
+            open: self.open,
+            rtt_us,
+            ..row
+        }
     }
 }
 
 impl Labels {
     fn namespaces(&self) -> impl Iterator<Item = &str> {
-        self.ends.iter().chain([&self.service]).filter_map(|name| Some(name.split_once('/')?.0))
+        self.ends
+            .iter()
+            .chain([&self.service])
+            .filter_map(|name| Some(name.split_once('/')?.0))
     }
 
     /// Whether the namespace has the client or the server. A Service only counts if neither is a
     /// pod, because its owner may list any backend.
     pub(super) fn concerns(&self, namespace: &str) -> bool {
         let pods = self.ends.iter().filter(|end| end.contains('/')).count();
-        self.namespaces().take(pods.max(1)).any(|own| own == namespace)
+        self.namespaces()
+            .take(pods.max(1))
+            .any(|own| own == namespace)
     }
 
     /// The labels without the names of other namespaces.
     pub(super) fn seen_from(&self, namespace: &str) -> Self {
         let mut seen = self.clone();
         for name in seen.ends.iter_mut().chain([&mut seen.service]) {
-            if name == super::UNKNOWN || name.split_once('/').is_some_and(|(own, _)| own != namespace) {
+            if name == super::UNKNOWN
+                || name
+                    .split_once('/')
+                    .is_some_and(|(own, _)| own != namespace)
+            {
                 OTHER.clone_into(name);
             }
         }
@@ -160,24 +222,58 @@ impl Labels {
 impl Grouping {
     /// The rows to which some traffic adds.
     fn split(self, labels: &Labels, usage: Usage) -> Vec<(Labels, Usage)> {
-        let workload = |name: &String| Labels { ends: [name.clone(), String::new()], ..Labels::default() };
+        let workload = |name: &String| Labels {
+            ends: [name.clone(), String::new()],
+            ..Labels::default()
+        };
         match self {
             Self::Service if labels.service.is_empty() => Vec::new(),
-            Self::Service => vec![(Labels { service: labels.service.clone(), ..Labels::default() }, usage)],
+            Self::Service => vec![(
+                Labels {
+                    service: labels.service.clone(),
+                    ..Labels::default()
+                },
+                usage,
+            )],
             Self::Workload => vec![
                 (workload(&labels.ends[0]), usage),
-                (workload(&labels.ends[1]), Usage { sent: usage.received, received: usage.sent, ..usage }),
+                (
+                    workload(&labels.ends[1]),
+                    Usage {
+                        sent: usage.received,
+                        received: usage.sent,
+                        ..usage
+                    },
+                ),
             ],
-            Self::Zone => vec![(Labels { zones: labels.zones.clone(), ..Labels::default() }, usage)],
+            Self::Zone => vec![(
+                Labels {
+                    zones: labels.zones.clone(),
+                    ..Labels::default()
+                },
+                usage,
+            )],
             Self::Pair => vec![(labels.clone(), usage)],
         }
     }
 
     fn row(self, labels: Labels, usage: Usage) -> TrafficRow {
-        let [client, server] = if self == Self::Zone { labels.zones } else { labels.ends };
+        let [client, server] = if self == Self::Zone {
+            labels.zones
+        } else {
+            labels.ends
+        };
         usage.fill(match self {
-            Self::Workload => TrafficRow { workload: client, ..TrafficRow::default() },
-            _ => TrafficRow { client, server, service: labels.service, ..TrafficRow::default() },
+            Self::Workload => TrafficRow {
+                workload: client,
+                ..TrafficRow::default()
+            },
+            _ => TrafficRow {
+                client,
+                server,
+                service: labels.service,
+                ..TrafficRow::default()
+            },
         })
     }
 }
@@ -185,10 +281,18 @@ impl Grouping {
 impl Ledger {
     /// Adds the bytes of a reading, and replaces the open connections with its own.
     pub(super) fn record(&mut self, reading: &[(Labels, Usage)], now: Instant) {
-        for by in [Grouping::Service, Grouping::Workload, Grouping::Zone, Grouping::Pair] {
+        for by in [
+            Grouping::Service,
+            Grouping::Workload,
+            Grouping::Zone,
+            Grouping::Pair,
+        ] {
             let totals = &mut self.0[by as usize];
             totals.begin(now);
-            for (labels, usage) in reading.iter().flat_map(|(labels, usage)| by.split(labels, *usage)) {
+            for (labels, usage) in reading
+                .iter()
+                .flat_map(|(labels, usage)| by.split(labels, *usage))
+            {
                 totals.add(labels, usage, now);
             }
         }
@@ -196,7 +300,12 @@ impl Ledger {
 
     /// The totals of the node, or of one namespace.
     pub(super) fn rows(&self, by: Grouping, namespace: Option<&str>) -> Vec<TrafficRow> {
-        let table = |by: Grouping| self.0[by as usize].rows.iter().map(|(labels, (usage, _))| (labels, *usage));
+        let table = |by: Grouping| {
+            self.0[by as usize]
+                .rows
+                .iter()
+                .map(|(labels, (usage, _))| (labels, *usage))
+        };
         let Some(namespace) = namespace else {
             return sum_traffic(table(by).map(|(labels, usage)| by.row(labels.clone(), usage)));
         };
@@ -208,25 +317,45 @@ impl Ledger {
 
 impl Totals {
     fn begin(&mut self, now: Instant) {
-        self.rows.retain(|_, (_, used)| now.duration_since(*used) < IDLE);
+        self.rows
+            .retain(|_, (_, used)| now.duration_since(*used) < IDLE);
         self.by_namespace.clear();
         for (labels, (usage, _)) in &mut self.rows {
-            *usage = Usage { sent: usage.sent, received: usage.received, ..Usage::default() };
-            *self.by_namespace.entry(labels.namespaces().next().unwrap_or_default().to_owned()).or_default() += 1;
+            *usage = Usage {
+                sent: usage.sent,
+                received: usage.received,
+                ..Usage::default()
+            };
+            *self
+                .by_namespace
+                .entry(labels.namespaces().next().unwrap_or_default().to_owned())
+                .or_default() += 1;
         }
     }
 
     fn add(&mut self, mut labels: Labels, usage: Usage, now: Instant) {
         if !self.rows.contains_key(&labels) {
-            let owned = self.by_namespace.entry(labels.namespaces().next().unwrap_or_default().to_owned()).or_default();
+            let owned = self
+                .by_namespace
+                .entry(labels.namespaces().next().unwrap_or_default().to_owned())
+                .or_default();
             if *owned < TRAFFIC_ROWS_PER_NAMESPACE_MAX && self.rows.len() < TRAFFIC_ROWS_MAX {
                 *owned += 1;
             } else {
-                let names = labels.ends.iter_mut().chain(&mut labels.zones).chain([&mut labels.service]);
-                names.filter(|name| !name.is_empty()).for_each(|name| OTHER.clone_into(name));
+                let names = labels
+                    .ends
+                    .iter_mut()
+                    .chain(&mut labels.zones)
+                    .chain([&mut labels.service]);
+                names
+                    .filter(|name| !name.is_empty())
+                    .for_each(|name| OTHER.clone_into(name));
             }
         }
-        let (total, used) = self.rows.entry(labels).or_insert_with(|| (Usage::default(), now));
+        let (total, used) = self
+            .rows
+            .entry(labels)
+            .or_insert_with(|| (Usage::default(), now));
         total.add(usage);
         *used = now;
     }
@@ -237,45 +366,87 @@ mod tests {
     use super::*;
 
     fn traffic(client: &str, server: &str) -> (Labels, Usage) {
-        let (ends, zones) = ([client, server].map(str::to_owned), ["x", "y"].map(str::to_owned));
-        let usage = Usage { sent: 1, received: 10, open: 1, rtt_sum_us: 50, rtt_count: 1 };
-        (Labels { ends, zones, service: format!("{server}:80") }, usage)
+        let ends = [client, server].map(str::to_owned);
+        let zones = ["x", "y"].map(str::to_owned);
+        let usage = Usage {
+            sent: 1,
+            received: 10,
+            open: 1,
+            rtt_sum_us: 50,
+            rtt_count: 1,
+        };
+        (
+            Labels {
+                ends,
+                zones,
+                service: format!("{server}:80"),
+            },
+            usage,
+        )
     }
 
     fn shown(ledger: &Ledger, by: Grouping, namespace: Option<&str>) -> Vec<String> {
-        let line = |row: &TrafficRow| format!("{} {} {} {}", row.name(), row.sent_bytes, row.received_bytes, row.open);
+        let line = |row: &TrafficRow| {
+            format!(
+                "{} {} {} {}",
+                row.name(),
+                row.sent_bytes,
+                row.received_bytes,
+                row.open
+            )
+        };
         ledger.rows(by, namespace).iter().map(line).collect()
     }
 
     #[test]
     fn totals_do_not_fall_when_a_client_expires() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        let mut ledger = Ledger::default();
+        let now = Instant::now();
         ledger.record(&[traffic("a/job", "a/db")], now);
         for minutes in [40, 80] {
-            ledger.record(&[traffic("a/web", "a/db")], now.checked_add(Duration::from_mins(minutes)).unwrap());
+            ledger.record(
+                &[traffic("a/web", "a/db")],
+                now.checked_add(Duration::from_mins(minutes)).unwrap(),
+            );
         }
         assert_eq!(shown(&ledger, Grouping::Service, None), ["a/db:80 3 30 1"]);
-        assert_eq!(shown(&ledger, Grouping::Workload, None), ["a/db 30 3 1", "a/web 2 20 1"]);
+        assert_eq!(
+            shown(&ledger, Grouping::Workload, None),
+            ["a/db 30 3 1", "a/web 2 20 1"]
+        );
         assert_eq!(shown(&ledger, Grouping::Zone, None), ["x -> y 3 30 1"]);
     }
 
     #[test]
     fn a_namespace_neither_displaces_nor_sees_others() {
-        let mut reading: Vec<_> = (0..3_000).map(|n| traffic(&format!("noisy/w{n}"), "noisy/db")).collect();
+        let mut reading: Vec<_> = (0..3_000)
+            .map(|n| traffic(&format!("noisy/w{n}"), "noisy/db"))
+            .collect();
         reading.push(traffic("a/web", "b/db"));
         let mut ledger = Ledger::default();
         ledger.record(&reading, Instant::now());
         let pairs = ledger.rows(Grouping::Pair, None);
         assert_eq!(pairs.len(), TRAFFIC_ROWS_PER_NAMESPACE_MAX + 2);
         assert_eq!(pairs.iter().map(|row| row.sent_bytes).sum::<u64>(), 3_001);
-        assert_eq!(shown(&ledger, Grouping::Pair, Some("a")), ["a/web -> other via other 1 10 1"]);
+        assert_eq!(
+            shown(&ledger, Grouping::Pair, Some("a")),
+            ["a/web -> other via other 1 10 1"]
+        );
         assert_eq!(shown(&ledger, Grouping::Zone, Some("b")), ["x -> y 1 10 1"]);
         assert!(ledger.rows(Grouping::Workload, Some("c")).is_empty());
     }
 
     #[test]
     fn the_rtts_of_nodes_are_weighted_by_their_connections() {
-        let row = |open, rtt_us| TrafficRow { service: "a/db".into(), open, rtt_us, ..TrafficRow::default() };
-        assert_eq!(sum_traffic([row(3, Some(100)), row(1, Some(500)), row(9, None)]), [row(13, Some(200))]);
+        let row = |open, rtt_us| TrafficRow {
+            service: "a/db".into(),
+            open,
+            rtt_us,
+            ..TrafficRow::default()
+        };
+        assert_eq!(
+            sum_traffic([row(3, Some(100)), row(1, Some(500)), row(9, None)]),
+            [row(13, Some(200))]
+        );
     }
 }

@@ -77,7 +77,10 @@ fn main() -> ExitCode {
     ];
     let trials = tests.map(|(name, test)| {
         Trial::test(name, move || {
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+            let runtime = tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .build()?;
             Ok(runtime.block_on(async { tokio::time::timeout(WITHIN, test()).await })?)
         })
     });
@@ -94,10 +97,21 @@ fn target(service: &str) -> Value {
 
 /// The policy for these annotations of ingress-nginx.
 fn policy(annotations: &[(&str, &str)]) -> Value {
-    let all =
-        annotations.iter().map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), (*value).to_owned()));
+    let all = annotations.iter().map(|(name, value)| {
+        (
+            format!("nginx.ingress.kubernetes.io/{name}"),
+            (*value).to_owned(),
+        )
+    });
     let parsed = Annotations::parse(&all.collect());
-    assert!(parsed.findings.iter().all(|finding| finding.warning().is_none()), "{:?}", parsed.findings);
+    assert!(
+        parsed
+            .findings
+            .iter()
+            .all(|finding| finding.warning().is_none()),
+        "{:?}",
+        parsed.findings
+    );
     json!(parsed.policy)
 }
 
@@ -108,34 +122,60 @@ impl Proxy {
 
     async fn with(gateway: Value) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let options = Options { addresses: vec![[127, 0, 0, 1].into()], dir: dir.path().to_owned(), traces: None };
-        let (process, address) = (Process::start(&options).await.unwrap(), ([0; 4], 0).into());
-        let mut proxy = Self { process, options, gateway: gateway.clone(), address, dir };
+        let options = Options {
+            addresses: vec![[127, 0, 0, 1].into()],
+            dir: dir.path().to_owned(),
+            traces: None,
+        };
+        let process = Process::start(&options).await.unwrap();
+        let address = ([0; 4], 0).into();
+        let mut proxy = Self {
+            process,
+            options,
+            gateway: gateway.clone(),
+            address,
+            dir,
+        };
         proxy.set("gateway-1", gateway).await;
         proxy
     }
 
     async fn set(&mut self, name: &str, part: Value) {
-        self.process.apply(Input::Part(name.to_owned(), from_value(part).unwrap())).await.unwrap();
+        self.process
+            .apply(Input::Part(name.to_owned(), from_value(part).unwrap()))
+            .await
+            .unwrap();
         let synced = self.process.sync(Default::default()).await.unwrap();
         self.address = synced.report.values().next().unwrap()[0];
     }
 
     async fn set_endpoints(&mut self, service: &str, endpoints: &[SocketAddr]) {
         let ports = [(String::new(), endpoints.to_vec())].into();
-        self.process.apply(Input::Endpoints(service.to_owned(), ports)).await.unwrap();
+        self.process
+            .apply(Input::Endpoints(service.to_owned(), ports))
+            .await
+            .unwrap();
     }
 
     /// A part with one rule for all requests, to the Service `a/web`, on the first listener.
     fn route(&self) -> Value {
         let rule = json!({"matches": [{}], "backends": [{"weight": 1, "target": target("a/web")}]});
-        json!({"rank": [0, "a/web"], "routes": [{"listeners": [self.gateway["listeners"][0]], "hostnames": [""], "rules": [rule]}]})
+        json!({
+            "rank": [0, "a/web"],
+            "routes": [{
+                "listeners": [self.gateway["listeners"][0]],
+                "hostnames": [""],
+                "rules": [rule],
+            }],
+        })
     }
 
     /// Sets [`Proxy::route`], with further fields.
     async fn serve(&mut self, endpoints: &[SocketAddr], fields: Value) {
         let mut part = self.route();
-        part.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        part.as_object_mut()
+            .unwrap()
+            .extend(fields.as_object().unwrap().clone());
         self.set_endpoints("a/web", endpoints).await;
         self.set("ingress-1", part).await;
     }
@@ -143,19 +183,29 @@ impl Proxy {
     /// The response to one request on a new connection. `lines` are further headers, each with
     /// CRLF.
     async fn get(&self, path: &str, lines: &str) -> String {
-        Client::connect(self.address).await.request(&format!("GET {path}"), lines, "").await
+        Client::connect(self.address)
+            .await
+            .request(&format!("GET {path}"), lines, "")
+            .await
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        let id = self.process.id().map(|id| nix::unistd::Pid::from_raw(id.cast_signed()));
-        id.into_iter().for_each(|id| _ = nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL));
+        let id = self
+            .process
+            .id()
+            .map(|id| nix::unistd::Pid::from_raw(id.cast_signed()));
+        id.into_iter()
+            .for_each(|id| _ = nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL));
         skep_proxy::stop(self.dir.path()).unwrap();
     }
 }
 
 #[track_caller]
 fn assert_has(response: &str, parts: &[&str]) {
-    assert!(parts.iter().all(|part| response.contains(part)), "expected {parts:?} in:\n{response}");
+    assert!(
+        parts.iter().all(|part| response.contains(part)),
+        "expected {parts:?} in:\n{response}"
+    );
 }

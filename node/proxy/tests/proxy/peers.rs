@@ -9,7 +9,9 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
+};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_rustls::TlsAcceptor;
@@ -51,8 +53,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// The head and the body of the response. Empty if the connection has ended.
     pub(crate) async fn request(&mut self, start: &str, lines: &str, body: &str) -> String {
         let is_framed = body.is_empty() || lines.contains("chunked");
-        let length = if is_framed { String::new() } else { format!("content-length: {}\r\n", body.len()) };
-        self.write(format!("{start} HTTP/1.1\r\nhost: a.test\r\n{length}{lines}\r\n{body}")).await;
+        let length = if is_framed {
+            String::new()
+        } else {
+            format!("content-length: {}\r\n", body.len())
+        };
+        self.write(format!(
+            "{start} HTTP/1.1\r\nhost: a.test\r\n{length}{lines}\r\n{body}"
+        ))
+        .await;
         let mut response = String::new();
         while !response.ends_with("\r\n\r\n") {
             match self.line().await {
@@ -60,9 +69,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
                 line => response.push_str(&line),
             }
         }
-        let length = response.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0");
+        let length = response
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: "))
+            .unwrap_or("0");
         let length = length.parse().unwrap();
-        (&mut self.0).take(length).read_to_string(&mut response).await.unwrap();
+        (&mut self.0)
+            .take(length)
+            .read_to_string(&mut response)
+            .await
+            .unwrap();
         response
     }
 }
@@ -78,10 +94,12 @@ pub(crate) struct Backend {
 impl Backend {
     pub(crate) async fn start(tls: Option<TlsAcceptor>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, (sender, seen)) = (listener.local_addr().unwrap(), unbounded_channel());
+        let address = listener.local_addr().unwrap();
+        let (sender, seen) = unbounded_channel();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (tls, sender) = (tls.clone(), sender.clone());
+                let tls = tls.clone();
+                let sender = sender.clone();
                 tokio::spawn(async move {
                     match tls {
                         None => serve(stream, address, sender).await,
@@ -102,7 +120,10 @@ async fn serve(
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http2().max_concurrent_streams(1);
     let service = service_fn(|request| respond(request, own, seen.clone()));
-    server.serve_connection_with_upgrades(TokioIo::new(stream), service).await.ok()
+    server
+        .serve_connection_with_upgrades(TokioIo::new(stream), service)
+        .await
+        .ok()
 }
 
 async fn respond(
@@ -116,20 +137,37 @@ async fn respond(
     }
     if request.headers().contains_key("upgrade") {
         tokio::spawn(async {
-            let (mut from, mut to) = tokio::io::split(TokioIo::new(hyper::upgrade::on(request).await.unwrap()));
+            let (mut from, mut to) =
+                tokio::io::split(TokioIo::new(hyper::upgrade::on(request).await.unwrap()));
             tokio::io::copy(&mut from, &mut to).await
         });
-        let response = Response::builder().status(101).header("connection", "upgrade").header("upgrade", "websocket");
+        let response = Response::builder()
+            .status(101)
+            .header("connection", "upgrade")
+            .header("upgrade", "websocket");
         return Ok(response.body(String::new()).unwrap());
     }
     let (head, body) = request.into_parts();
-    let headers = head.headers.iter().map(|(name, value)| format!("> {name}: {}\n", value.to_str().unwrap()));
-    let (headers, body) = (headers.collect::<String>(), body.collect().await?.to_bytes());
-    let text =
-        format!("{} {} {:?}\n{headers}{}\nfrom {own}.", head.method, head.uri, head.version, body.escape_ascii());
+    let headers = head
+        .headers
+        .iter()
+        .map(|(name, value)| format!("> {name}: {}\n", value.to_str().unwrap()));
+    let headers = headers.collect::<String>();
+    let body = body.collect().await?.to_bytes();
+    let text = format!(
+        "{} {} {:?}\n{headers}{}\nfrom {own}.",
+        head.method,
+        head.uri,
+        head.version,
+        body.escape_ascii()
+    );
     let _unread = seen.send(text.clone());
     let status = head.uri.path().strip_prefix("/status/").unwrap_or("200");
-    Ok(Response::builder().status(status).header("x-user", "verified").body(text).unwrap())
+    Ok(Response::builder()
+        .status(status)
+        .header("x-user", "verified")
+        .body(text)
+        .unwrap())
 }
 
 /// An address that refuses connections, as long as the socket lives.

@@ -22,7 +22,8 @@ pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
 pub(crate) async fn every_thread_is_confined() {
     let proxy = Proxy::start(json!({})).await;
     let dir = format!("/proc/{}", proxy.process.id().unwrap());
-    let (user, none) = (format!("Uid:\t{USER}\t{USER}\t{USER}"), "CapPrm:\t0000000000000000");
+    let user = format!("Uid:\t{USER}\t{USER}\t{USER}");
+    let none = "CapPrm:\t0000000000000000";
     for thread in std::fs::read_dir(format!("{dir}/task")).unwrap() {
         let status = read_to_string(thread.unwrap().path().join("status")).unwrap();
         assert_has(&status, &[&user, none, "NoNewPrivs:\t1", "Seccomp:\t2"]);
@@ -31,15 +32,26 @@ pub(crate) async fn every_thread_is_confined() {
         std::fs::read_link(format!("{dir}/root")).unwrap(),
         proxy.dir.path().canonicalize().unwrap().join("root")
     );
-    assert!(!read_to_string(format!("{dir}/environ")).unwrap().contains("HOME="));
+    assert!(
+        !read_to_string(format!("{dir}/environ"))
+            .unwrap()
+            .contains("HOME=")
+    );
 }
 
 pub(crate) async fn no_request_is_lost_when_proxies_take_over() {
-    let (mut proxy, backend) = (Proxy::start(json!({})).await, Backend::start(None).await);
+    let mut proxy = Proxy::start(json!({})).await;
+    let backend = Backend::start(None).await;
     proxy.serve(&[backend.address], json!({})).await;
-    let (address, served) = (proxy.address, Arc::new(AtomicUsize::new(0)));
+    let address = proxy.address;
+    let served = Arc::new(AtomicUsize::new(0));
     let mut socket = Client::connect(address).await;
-    assert_has(&socket.request("GET /", "connection: upgrade\r\nupgrade: websocket\r\n", "").await, &["101"]);
+    assert_has(
+        &socket
+            .request("GET /", "connection: upgrade\r\nupgrade: websocket\r\n", "")
+            .await,
+        &["101"],
+    );
     let clients = ["", "", "connection: close\r\n"].map(|lines| {
         let served = Arc::clone(&served);
         tokio::spawn(async move {
@@ -57,14 +69,25 @@ pub(crate) async fn no_request_is_lost_when_proxies_take_over() {
     let mut replaced = Vec::new();
     for _ in 0..4 {
         let mut next = Process::start(&proxy.options).await.unwrap();
-        next.apply(Input::Part("gateway-1".to_owned(), from_value(proxy.gateway.clone()).unwrap())).await.unwrap();
+        next.apply(Input::Part(
+            "gateway-1".to_owned(),
+            from_value(proxy.gateway.clone()).unwrap(),
+        ))
+        .await
+        .unwrap();
         replaced.push(std::mem::replace(&mut proxy.process, next));
         proxy.serve(&[backend.address], json!({})).await;
         assert_eq!(proxy.address, address);
         let enough = served.load(Ordering::Relaxed) + 100;
-        until(async || served.load(Ordering::Relaxed) > enough || clients.iter().any(|it| it.is_finished())).await;
+        until(async || {
+            served.load(Ordering::Relaxed) > enough || clients.iter().any(|it| it.is_finished())
+        })
+        .await;
     }
-    assert!(!clients.iter().any(|client| client.is_finished()), "a request has failed");
+    assert!(
+        !clients.iter().any(|client| client.is_finished()),
+        "a request has failed"
+    );
     clients.iter().for_each(|client| client.abort());
 
     // The first proxy outlives its daemon and its successors, until its last connection ends.
@@ -81,17 +104,37 @@ pub(crate) async fn no_request_is_lost_when_proxies_take_over() {
 }
 
 pub(crate) async fn a_proxy_that_hangs_is_killed() {
-    let (mut replaced, mut stopped) = (Proxy::start(json!({})).await, Proxy::start(json!({})).await);
-    let report = replaced.process.sync(Default::default()).await.unwrap().report;
+    let mut replaced = Proxy::start(json!({})).await;
+    let mut stopped = Proxy::start(json!({})).await;
+    let report = replaced
+        .process
+        .sync(Default::default())
+        .await
+        .unwrap()
+        .report;
     for id in [&replaced, &stopped].map(|proxy| proxy.process.id().unwrap()) {
         kill(Pid::from_raw(id.cast_signed()), Signal::SIGSTOP).unwrap();
-        until(async || read_to_string(format!("/proc/{id}/status")).unwrap().contains("State:\tT")).await;
+        until(async || {
+            read_to_string(format!("/proc/{id}/status"))
+                .unwrap()
+                .contains("State:\tT")
+        })
+        .await;
     }
     let dir = stopped.options.dir.clone();
     tokio::task::spawn_blocking(move || skep_proxy::stop(&dir));
     let mut next = Process::start(&replaced.options).await.unwrap();
-    next.apply(Input::Part("gateway-1".to_owned(), from_value(replaced.gateway.clone()).unwrap())).await.unwrap();
-    assert_eq!(next.sync(report.clone()).await.unwrap().report, report, "Services still lead to this port");
+    next.apply(Input::Part(
+        "gateway-1".to_owned(),
+        from_value(replaced.gateway.clone()).unwrap(),
+    ))
+    .await
+    .unwrap();
+    assert_eq!(
+        next.sync(report.clone()).await.unwrap().report,
+        report,
+        "Services still lead to this port"
+    );
     assert_has(&replaced.get("/", "").await, &["404"]);
     for proxy in [&mut replaced, &mut stopped] {
         assert_has(&proxy.process.exited().await.to_string(), &["SIGKILL"]);
@@ -99,20 +142,44 @@ pub(crate) async fn a_proxy_that_hangs_is_killed() {
 }
 
 pub(crate) async fn requests_are_counted_and_logged() {
-    let (mut proxy, backend) = (Proxy::start(json!({"access_log": true})).await, Backend::start(None).await);
+    let mut proxy = Proxy::start(json!({"access_log": true})).await;
+    let backend = Backend::start(None).await;
     assert_has(&proxy.get("/", "").await, &["404"]);
     proxy.serve(&[backend.address], json!({})).await;
     assert_has(&proxy.get("/status/503?secret", "").await, &["503"]);
     let log = || read_to_string(proxy.dir.path().join("root/log/access.log")).unwrap_or_default();
     until(async || log().matches('\n').count() == 2).await;
-    let line: Value = serde_json::from_str(log().lines().find(|line| line.contains("/status")).unwrap()).unwrap();
-    let fields = ["client", "gateway", "route", "host", "path", "status", "endpoint"].map(|name| &line[name]);
+    let line: Value =
+        serde_json::from_str(log().lines().find(|line| line.contains("/status")).unwrap()).unwrap();
+    let fields = [
+        "client", "gateway", "route", "host", "path", "status", "endpoint",
+    ]
+    .map(|name| &line[name]);
     assert_eq!(
         json!(fields),
-        json!(["127.0.0.1", "a/front:80", "ingress/a/web", "a.test", "/status/503", 503, backend.address])
+        json!([
+            "127.0.0.1",
+            "a/front:80",
+            "ingress/a/web",
+            "a.test",
+            "/status/503",
+            503,
+            backend.address
+        ])
     );
     let stats = proxy.process.stats().await.unwrap();
-    let statuses = Vec::from_iter(stats.routes.iter().map(|(name, route)| (name.as_str(), route.statuses)));
-    assert_eq!(statuses, [("ingress-1", [0, 0, 0, 0, 1]), ("", [0, 0, 0, 1, 0])]);
-    assert!(proxy.process.stats().await.unwrap().routes.is_empty(), "nothing has changed");
+    let statuses = Vec::from_iter(
+        stats
+            .routes
+            .iter()
+            .map(|(name, route)| (name.as_str(), route.statuses)),
+    );
+    assert_eq!(
+        statuses,
+        [("ingress-1", [0, 0, 0, 0, 1]), ("", [0, 0, 0, 1, 0])]
+    );
+    assert!(
+        proxy.process.stats().await.unwrap().routes.is_empty(),
+        "nothing has changed"
+    );
 }

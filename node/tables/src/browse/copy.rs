@@ -38,11 +38,17 @@ impl MapCopies {
     pub fn of(maps: &dyn RawMaps) -> Result<Self, NotListed> {
         let mut copies = Self::default();
         for spec in &MAPS {
-            let Ok(fields) = maps.fields(spec.name) else { continue };
-            let mut copy = MapCopy { fields, ..MapCopy::default() };
+            let Ok(fields) = maps.fields(spec.name) else {
+                continue;
+            };
+            let mut copy = MapCopy {
+                fields,
+                ..MapCopy::default()
+            };
             maps.visit(spec.name, &mut |entry| {
                 if copy.entries.len() + 2 * entry.len() < COPY_BYTES_MAX {
-                    copy.entries.extend([encode(entry).trim_end_matches("00"), "\n"]);
+                    copy.entries
+                        .extend([encode(entry).trim_end_matches("00"), "\n"]);
                 } else {
                     copy.omitted += 1;
                 }
@@ -54,15 +60,21 @@ impl MapCopies {
 
     /// A map that is within the limits, and the size of its entries.
     fn get(&self, map: &str) -> Result<(&MapCopy, usize), NotListed> {
-        let copy = self.0.get(map).ok_or_else(|| NotListed::new(map, "not in the archive"))?;
-        let size = copy
-            .fields
-            .iter()
-            .map(Field::range)
-            .try_fold(0, |end, it| (end <= it.start && !it.is_empty()).then_some(it.end));
-        let fits = |size: &usize| size.saturating_mul(copy.entries.lines().count() + 1) <= DECODED_BYTES_MAX;
+        let copy = self
+            .0
+            .get(map)
+            .ok_or_else(|| NotListed::new(map, "not in the archive"))?;
+        let size = copy.fields.iter().map(Field::range).try_fold(0, |end, it| {
+            (end <= it.start && !it.is_empty()).then_some(it.end)
+        });
+        let fits = |size: &usize| {
+            size.saturating_mul(copy.entries.lines().count() + 1) <= DECODED_BYTES_MAX
+        };
         let size = size.filter(|size| copy.fields.len() <= FIELDS_MAX && fits(size));
-        Ok((copy, size.ok_or_else(|| NotListed::new(map, "invalid or too large in the archive"))?))
+        Ok((
+            copy,
+            size.ok_or_else(|| NotListed::new(map, "invalid or too large in the archive"))?,
+        ))
     }
 }
 
@@ -76,7 +88,8 @@ impl RawMaps for MapCopies {
         for line in copy.entries.lines() {
             let byte = |at: usize| u8::from_str_radix(line.get(at..at + 2)?, 16).ok();
             let entry: Option<Vec<u8>> = (0..line.len()).step_by(2).map(byte).collect();
-            let mut entry = entry.ok_or_else(|| NotListed::new(map, "invalid entry in the archive"))?;
+            let mut entry =
+                entry.ok_or_else(|| NotListed::new(map, "invalid entry in the archive"))?;
             entry.resize(size, 0);
             each(&entry);
         }
@@ -85,5 +98,9 @@ impl RawMaps for MapCopies {
 }
 
 pub(super) fn encode(bytes: &[u8]) -> String {
-    bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|it| char::from_digit(it.into(), 16)).collect()
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|it| char::from_digit(it.into(), 16))
+        .collect()
 }

@@ -26,28 +26,48 @@ impl Copies {
     }
 
     pub(super) fn retire(&mut self, ranges: &mut Ranges) {
-        self.0.drain(..).for_each(|spare| ranges.retire(spare.range));
+        self.0
+            .drain(..)
+            .for_each(|spare| ranges.retire(spare.range));
     }
 
     /// Makes the first copy one that no program reads, with room for `len` rows. The error is the
     /// number of rows that could not be allocated.
-    pub(super) fn ensure(&mut self, len: u32, settled: u64, ranges: &mut Ranges) -> Result<(), u32> {
+    pub(super) fn ensure(
+        &mut self,
+        len: u32,
+        settled: u64,
+        ranges: &mut Ranges,
+    ) -> Result<(), u32> {
         // The quota does not count rows that a list no longer needs.
-        while let Some(unfit) = self.0.pop_front_if(|spare| !(len..=len + len / 4).contains(&spare.range.len)) {
+        while let Some(unfit) = self
+            .0
+            .pop_front_if(|spare| !(len..=len + len / 4).contains(&spare.range.len))
+        {
             ranges.retire(unfit.range);
         }
         if self.0.front().is_some_and(|spare| spare.since <= settled) {
             return Ok(());
         }
-        self.0.drain(self.0.len().min(SPARES_MAX - 1)..).for_each(|spare| ranges.retire(spare.range));
+        self.0
+            .drain(self.0.len().min(SPARES_MAX - 1)..)
+            .for_each(|spare| ranges.retire(spare.range));
         let len = len + len / 8;
-        self.0.push_front(Spare { range: ranges.allocate(len).ok_or(len)?, since: 0, stale: None });
+        self.0.push_front(Spare {
+            range: ranges.allocate(len).ok_or(len)?,
+            since: 0,
+            stale: None,
+        });
         Ok(())
     }
 
     /// Adds the range in use, before the edit with this number changes any row.
     pub(super) fn push(&mut self, range: Range, since: u64) {
-        self.0.push_back(Spare { range, since, stale: Some(BTreeSet::new()) });
+        self.0.push_back(Spare {
+            range,
+            since,
+            stale: Some(BTreeSet::new()),
+        });
     }
 
     /// Records that a row has changed.

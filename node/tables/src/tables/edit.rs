@@ -51,14 +51,24 @@ impl Tables {
     ///
     /// # Errors
     /// A map is too small. No service has changed.
-    pub fn plan_edits(&mut self, changes: &[Change], edits: &[Edit], settled: u64) -> Result<Plan, Full> {
+    pub fn plan_edits(
+        &mut self,
+        changes: &[Change],
+        edits: &[Edit],
+        settled: u64,
+    ) -> Result<Plan, Full> {
         if edits.is_empty() {
             return self.plan_changes(changes);
         }
-        let mut last: HashMap<_, _> = changes.iter().map(|change| (change.name(), change)).collect();
-        let (mut continued, mut begun) = (Vec::new(), Vec::new());
+        let mut last: HashMap<_, _> = changes
+            .iter()
+            .map(|change| (change.name(), change))
+            .collect();
+        let mut continued = Vec::new();
+        let mut begun = Vec::new();
         for edit in edits {
-            if !matches!(last.get(&edit.next.name), Some(Change::Set(spec)) if Arc::ptr_eq(spec, &edit.next)) {
+            if !matches!(last.get(&edit.next.name), Some(Change::Set(spec)) if Arc::ptr_eq(spec, &edit.next))
+            {
                 continue;
             }
             let name = edit.next.name.to_string();
@@ -71,8 +81,12 @@ impl Tables {
             }
         }
         let mut plan = self.plan_changes(&Vec::from_iter(last.into_values().cloned()))?;
-        begun.into_iter().for_each(|(name, spec)| self.begin_edits(name, spec));
-        continued.into_iter().for_each(|(name, edit, table)| self.edit(&name, edit, table, &mut plan));
+        begun
+            .into_iter()
+            .for_each(|(name, spec)| self.begin_edits(name, spec));
+        continued
+            .into_iter()
+            .for_each(|(name, edit, table)| self.edit(&name, edit, table, &mut plan));
         Ok(plan)
     }
 
@@ -93,32 +107,83 @@ impl Tables {
     }
 
     fn begin_edits(&mut self, name: String, spec: &Arc<ServiceSpec>) {
-        let Some(entry) = self.services.get_mut(&name).filter(|entry| !entry.is_hashed) else { return };
+        let Some(entry) = self
+            .services
+            .get_mut(&name)
+            .filter(|entry| !entry.is_hashed)
+        else {
+            return;
+        };
         let rows = std::mem::take(&mut entry.rows).to_vec();
-        let (active, positions) = (rows.partition_point(is_active), rows.iter().map(key).zip(0..).collect());
-        let mut list = List { spec: Arc::downgrade(spec), rows, active, positions, ..List::default() };
-        spec.active().for_each(|backend| *list.weights.entry(backend.weight).or_default() += 1);
+        let active = rows.partition_point(is_active);
+        let positions = rows.iter().map(key).zip(0..).collect();
+        let mut list = List {
+            spec: Arc::downgrade(spec),
+            rows,
+            active,
+            positions,
+            ..List::default()
+        };
+        spec.active()
+            .for_each(|backend| *list.weights.entry(backend.weight).or_default() += 1);
         self.lists.by_name.insert(name, list);
     }
 
     /// Allocates the copies that an edit needs. `None` if the list must be written whole.
-    fn prepare_edit(&mut self, name: &str, edit: &Edit, settled: u64) -> Result<Option<NextTable>, Full> {
-        let list = self.lists.by_name.get_mut(name).filter(|list| list.spec.as_ptr() == Arc::as_ptr(&edit.former));
-        let Some((table, list)) = list.and_then(|list| Some((list.plan_table(edit)?, list))) else { return Ok(None) };
-        let ensure = |copies: &mut Copies, len: u32, ranges: &mut Ranges, map: &'static str, capacity: u32| {
-            let ensured = copies.ensure(len, settled, ranges);
-            ensured.map_err(|short| Full { map, capacity, needed: capacity - ranges.free_rows() + short })
+    fn prepare_edit(
+        &mut self,
+        name: &str,
+        edit: &Edit,
+        settled: u64,
+    ) -> Result<Option<NextTable>, Full> {
+        let list = self
+            .lists
+            .by_name
+            .get_mut(name)
+            .filter(|list| list.spec.as_ptr() == Arc::as_ptr(&edit.former));
+        let Some((table, list)) = list.and_then(|list| Some((list.plan_table(edit)?, list))) else {
+            return Ok(None);
         };
-        ensure(&mut list.copies, edit.next.backends.len() as u32, &mut self.ranges, BACKENDS.name, self.limits.rows)?;
+        let ensure = |copies: &mut Copies,
+                      len: u32,
+                      ranges: &mut Ranges,
+                      map: &'static str,
+                      capacity: u32| {
+            let ensured = copies.ensure(len, settled, ranges);
+            ensured.map_err(|short| Full {
+                map,
+                capacity,
+                needed: capacity - ranges.free_rows() + short,
+            })
+        };
+        ensure(
+            &mut list.copies,
+            edit.next.backends.len() as u32,
+            &mut self.ranges,
+            BACKENDS.name,
+            self.limits.rows,
+        )?;
         if let Some(scale) = table.scale {
-            let len = scale.total(&table.weights).div_ceil(MaglevRow::SLOTS as u64) as u32;
-            ensure(&mut list.slots.copies, len, &mut self.maglevs, MAGLEV.name, self.limits.maglev)?;
+            let len = scale
+                .total(&table.weights)
+                .div_ceil(MaglevRow::SLOTS as u64) as u32;
+            ensure(
+                &mut list.slots.copies,
+                len,
+                &mut self.maglevs,
+                MAGLEV.name,
+                self.limits.maglev,
+            )?;
         }
         Ok(Some(table))
     }
 
     fn edit(&mut self, name: &str, edit: &Edit, table: NextTable, plan: &mut Plan) {
-        let both = self.lists.by_name.get_mut(name).zip(self.services.get_mut(name));
+        let both = self
+            .lists
+            .by_name
+            .get_mut(name)
+            .zip(self.services.get_mut(name));
         let (list, entry) = both.expect("only a plan for the service ends its edits");
         let encode = |backend| encode_row(&edit.next, entry.id, backend);
         self.lists.edits += 1;
@@ -127,29 +192,55 @@ impl Tables {
         if !table.is_edited {
             list.slots.clear();
         }
-        edit.removed.iter().map(encode).for_each(|row| list.remove(&row));
+        edit.removed
+            .iter()
+            .map(encode)
+            .for_each(|row| list.remove(&row));
         edit.added.iter().map(encode).for_each(|row| list.add(row));
         list.rows.shrink_to(4 * list.rows.len());
         list.positions.shrink_to(4 * list.rows.len());
         (list.spec, list.weights) = (Arc::downgrade(&edit.next), table.weights);
-        let gone = edit.removed.iter().map(encode).filter(|row| !list.positions.contains_key(&key(row)));
+        let gone = edit
+            .removed
+            .iter()
+            .map(encode)
+            .filter(|row| !list.positions.contains_key(&key(row)));
         let swept = gone.filter(|row| is_swept(row, edit.next.options.reset));
-        plan.removed_backends.extend(swept.map(|row| entry.as_removed(&row)));
+        plan.removed_backends
+            .extend(swept.map(|row| entry.as_removed(&row)));
 
         let (range, stale) = list.copies.pop(list.rows.len());
-        plan.rows
-            .extend(stale.into_iter().map(|at| (range.base + at.start as u32, Arc::<[Backend]>::from(&list.rows[at]))));
+        plan.rows.extend(stale.into_iter().map(|at| {
+            (
+                range.base + at.start as u32,
+                Arc::<[Backend]>::from(&list.rows[at]),
+            )
+        }));
         entry.range = range;
         match table.scale {
             Some(_) if table.is_edited => {}
             Some(scale) => list.slots.fill(scale, &list.rows[..list.active]),
             None => list.slots.copies.retire(&mut self.maglevs),
         }
-        (entry.maglev, entry.slots) = table.scale.map_or((Range::default(), 0), |_| list.slots.plan_copy(plan));
-        let (maglev, slots) = if list.weights.len() > 1 { (entry.maglev.base, entry.slots) } else { (0, 0) };
-        let (active, terminating) = (list.active as u32, (list.rows.len() - list.active) as u32);
+        (entry.maglev, entry.slots) = table
+            .scale
+            .map_or((Range::default(), 0), |_| list.slots.plan_copy(plan));
+        let (maglev, slots) = if list.weights.len() > 1 {
+            (entry.maglev.base, entry.slots)
+        } else {
+            (0, 0)
+        };
+        let active = list.active as u32;
+        let terminating = (list.rows.len() - list.active) as u32;
         for (key, frontend) in &mut entry.frontends {
-            *frontend = Svc { base: range.base, active, terminating, maglev, slots, ..*frontend };
+            *frontend = Svc {
+                base: range.base,
+                active,
+                terminating,
+                maglev,
+                slots,
+                ..*frontend
+            };
             plan.frontends.push((*key, *frontend));
         }
     }
@@ -157,7 +248,10 @@ impl Tables {
 
 impl Lists {
     pub(super) fn spare_rows(&self) -> u32 {
-        self.by_name.values().map(|list| list.copies.rows() + list.slots.copies.rows()).sum()
+        self.by_name
+            .values()
+            .map(|list| list.copies.rows() + list.slots.copies.rows())
+            .sum()
     }
 
     pub(super) fn retire_spares(&mut self, ranges: &mut Ranges, maglevs: &mut Ranges) {
@@ -171,27 +265,57 @@ impl Lists {
 impl List {
     /// `None` if the list needs a table, and has more rows than a slot can name.
     fn plan_table(&self, edit: &Edit) -> Option<NextTable> {
-        let [removed, added] = [&edit.removed, &edit.added]
-            .map(|all| Vec::from_iter(all.iter().filter(|it| it.state == BackendState::Active).map(|it| it.weight)));
-        let (mut weights, options, len) = (self.weights.clone(), &edit.next.options, edit.next.backends.len());
-        added.iter().for_each(|weight| *weights.entry(*weight).or_default() += 1);
-        removed.iter().for_each(|weight| *weights.entry(*weight).or_default() -= 1);
+        let [removed, added] = [&edit.removed, &edit.added].map(|all| {
+            Vec::from_iter(
+                all.iter()
+                    .filter(|it| it.state == BackendState::Active)
+                    .map(|it| it.weight),
+            )
+        });
+        let mut weights = self.weights.clone();
+        let options = &edit.next.options;
+        let len = edit.next.backends.len();
+        added
+            .iter()
+            .for_each(|weight| *weights.entry(*weight).or_default() += 1);
+        removed
+            .iter()
+            .for_each(|weight| *weights.entry(*weight).or_default() -= 1);
         weights.retain(|_, count| *count > 0);
         // Equal weights need no table. It is kept if the next backend may well need it again.
-        let is_kept = self.slots.scale.is_some() && (options.slow_start_s > 0 || options.prefer.is_some());
+        let is_kept =
+            self.slots.scale.is_some() && (options.slow_start_s > 0 || options.prefer.is_some());
         if weights.is_empty() || (weights.len() == 1 && !is_kept) {
-            return Some(NextTable { weights, scale: None, is_edited: false });
+            return Some(NextTable {
+                weights,
+                scale: None,
+                is_edited: false,
+            });
         }
         let scale = Scale::choose(self.slots.scale, &weights, u16::try_from(len).ok()?.into());
         // Each removal also moves another backend, which may be the heaviest.
-        let heaviest = self.weights.keys().next_back().map_or(0, |weight| u64::from(scale.slots(*weight)));
-        let changed: u64 = removed.iter().chain(&added).map(|weight| u64::from(scale.slots(*weight))).sum();
+        let heaviest = self
+            .weights
+            .keys()
+            .next_back()
+            .map_or(0, |weight| u64::from(scale.slots(*weight)));
+        let changed: u64 = removed
+            .iter()
+            .chain(&added)
+            .map(|weight| u64::from(scale.slots(*weight)))
+            .sum();
         let is_cheaper = changed + heaviest * removed.len() as u64 <= scale.total(&weights);
-        Some(NextTable { weights, scale: Some(scale), is_edited: is_cheaper && self.slots.scale == Some(scale) })
+        Some(NextTable {
+            weights,
+            scale: Some(scale),
+            is_edited: is_cheaper && self.slots.scale == Some(scale),
+        })
     }
 
     fn remove(&mut self, row: &Backend) {
-        let Some(mut hole) = self.positions.remove(&key(row)) else { return };
+        let Some(mut hole) = self.positions.remove(&key(row)) else {
+            return;
+        };
         if hole < self.active {
             self.active -= 1;
             self.slots.remove(hole, self.active);

@@ -40,14 +40,27 @@ impl Scale {
     /// The scale for a list of `len` rows. `former` stays if it can, as a change needs a new table.
     pub(super) fn choose(former: Option<Self>, weights: &Weights, len: usize) -> Self {
         let size = u64::from(round_robin_size(len));
-        let total: u64 = weights.iter().map(|(weight, count)| u64::from(*weight) * count).sum();
+        let total: u64 = weights
+            .iter()
+            .map(|(weight, count)| u64::from(*weight) * count)
+            .sum();
         let unit = weights.keys().copied().fold(0, gcd).max(1);
-        let (least, most) = (size - size / 4, size + size / 4);
+        let least = size - size / 4;
+        let most = size + size / 4;
         match former {
-            Some(Self::Exact(old)) if total / u64::from(gcd(old, unit)) <= most => Self::Exact(gcd(old, unit)),
-            Some(old @ Self::Rounded { slots, weight }) if (least..=most).contains(&(total * slots / weight)) => old,
+            Some(Self::Exact(old)) if total / u64::from(gcd(old, unit)) <= most => {
+                Self::Exact(gcd(old, unit))
+            }
+            Some(old @ Self::Rounded { slots, weight })
+                if (least..=most).contains(&(total * slots / weight)) =>
+            {
+                old
+            }
             _ if total / u64::from(unit) <= size => Self::Exact(unit),
-            _ => Self::Rounded { slots: size, weight: total },
+            _ => Self::Rounded {
+                slots: size,
+                weight: total,
+            },
         }
     }
 
@@ -61,20 +74,28 @@ impl Scale {
 
     /// The slots of the whole table.
     pub(super) fn total(self, weights: &Weights) -> u64 {
-        weights.iter().map(|(weight, count)| u64::from(self.slots(*weight)) * count).sum()
+        weights
+            .iter()
+            .map(|(weight, count)| u64::from(self.slots(*weight)) * count)
+            .sum()
     }
 }
 
 impl Slots {
     pub(super) fn clear(&mut self) {
-        *self = Self { copies: std::mem::take(&mut self.copies), ..Self::default() };
+        *self = Self {
+            copies: std::mem::take(&mut self.copies),
+            ..Self::default()
+        };
     }
 
     /// Computes the whole table.
     pub(super) fn fill(&mut self, scale: Scale, active: &[Backend]) {
         let counts = Vec::from_iter(active.iter().map(|row| scale.slots(row.weight)));
         self.scale = Some(scale);
-        self.owners = weighted_round_robin(&counts).take(counts.iter().copied().map(usize::from).sum()).collect();
+        self.owners = weighted_round_robin(&counts)
+            .take(counts.iter().copied().map(usize::from).sum())
+            .collect();
         self.by_owner = self.owners.iter().copied().zip(0..).collect();
         self.copies.touch_all();
     }
@@ -85,7 +106,8 @@ impl Slots {
             let last = self.owners.len();
             self.owners.push(owner as u16);
             self.added += 1;
-            let at = BuildHasherDefault::<DefaultHasher>::default().hash_one(self.added) as usize % (last + 1);
+            let at = BuildHasherDefault::<DefaultHasher>::default().hash_one(self.added) as usize
+                % (last + 1);
             self.put(last, self.owners[at]);
             self.put(at, owner as u16);
         }
@@ -110,18 +132,24 @@ impl Slots {
         self.owners.shrink_to(4 * len);
         let (range, stale) = self.copies.pop(len.div_ceil(MaglevRow::SLOTS));
         for rows in stale {
-            let slots = &self.owners[rows.start * MaglevRow::SLOTS..len.min(rows.end * MaglevRow::SLOTS)];
-            plan.tables.push((range.base + rows.start as u32, table_rows(slots)));
+            let slots =
+                &self.owners[rows.start * MaglevRow::SLOTS..len.min(rows.end * MaglevRow::SLOTS)];
+            plan.tables
+                .push((range.base + rows.start as u32, table_rows(slots)));
         }
         (range, len as u32)
     }
 
     fn slot_of(&self, owner: usize) -> Option<usize> {
-        self.by_owner.range((owner as u16, 0)..=(owner as u16, u32::MAX)).next_back().map(|(_, at)| *at as usize)
+        self.by_owner
+            .range((owner as u16, 0)..=(owner as u16, u32::MAX))
+            .next_back()
+            .map(|(_, at)| *at as usize)
     }
 
     fn put(&mut self, at: usize, owner: u16) {
-        self.by_owner.remove(&(std::mem::replace(&mut self.owners[at], owner), at as u32));
+        self.by_owner
+            .remove(&(std::mem::replace(&mut self.owners[at], owner), at as u32));
         self.by_owner.insert((owner, at as u32));
         self.copies.touch(at / MaglevRow::SLOTS);
     }

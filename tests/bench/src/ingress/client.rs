@@ -27,7 +27,8 @@ pub(super) struct Response {
 }
 
 pub(super) fn connect(address: SocketAddr) -> Result<TcpStream> {
-    let tcp = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).with_context(|| format!("connect to {address}"))?;
+    let tcp = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
+        .with_context(|| format!("connect to {address}"))?;
     tcp.set_nodelay(true)?;
     tcp.set_read_timeout(Some(READ_TIMEOUT))?;
     Ok(tcp)
@@ -37,13 +38,22 @@ pub(super) fn connect(address: SocketAddr) -> Result<TcpStream> {
 pub(super) fn trusting(ca_pem: &[u8]) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca_pem)?)?;
-    let provider = CryptoProvider { cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256], ..default_provider() };
+    let provider = CryptoProvider {
+        cipher_suites: vec![cipher_suite::TLS13_AES_128_GCM_SHA256],
+        ..default_provider()
+    };
     let builder = ClientConfig::builder_with_provider(Arc::new(provider));
-    Ok(builder.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(roots))
+    Ok(builder
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_root_certificates(roots))
 }
 
 impl Client<Tls> {
-    pub(super) fn secure(address: SocketAddr, name: &str, config: &Arc<ClientConfig>) -> Result<Self> {
+    pub(super) fn secure(
+        address: SocketAddr,
+        name: &str,
+        config: &Arc<ClientConfig>,
+    ) -> Result<Self> {
         let session = ClientConnection::new(Arc::clone(config), name.to_owned().try_into()?)?;
         Ok(Self::new(StreamOwned::new(session, connect(address)?)))
     }
@@ -57,12 +67,21 @@ impl<S: Read + Write> Client<S> {
     pub(super) fn get(&mut self, host: &str, path: &str) -> Result<Response> {
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
         self.0.get_mut().write_all(request.as_bytes())?;
-        let status = self.line()?.split(' ').nth(1).context("no status")?.parse()?;
-        let (mut head, mut body) = (String::new(), Vec::new());
+        let status = self
+            .line()?
+            .split(' ')
+            .nth(1)
+            .context("no status")?
+            .parse()?;
+        let mut head = String::new();
+        let mut body = Vec::new();
         while !head.ends_with("\r\n\r\n") {
             head += &self.line()?.to_lowercase();
         }
-        if let Some(length) = head.lines().find_map(|line| line.strip_prefix("content-length: ")) {
+        if let Some(length) = head
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: "))
+        {
             body.resize(length.parse()?, 0);
             self.0.read_exact(&mut body)?;
         }
@@ -72,12 +91,18 @@ impl<S: Read + Write> Client<S> {
             has_chunks = self.0.by_ref().take(length).read_to_end(&mut body)? > 0;
             self.line()?;
         }
-        Ok(Response { status, body: String::from_utf8(body)? })
+        Ok(Response {
+            status,
+            body: String::from_utf8(body)?,
+        })
     }
 
     fn line(&mut self) -> Result<String> {
         let mut line = String::new();
-        ensure!(self.0.read_line(&mut line)? > 0, "the server closed the connection");
+        ensure!(
+            self.0.read_line(&mut line)? > 0,
+            "the server closed the connection"
+        );
         Ok(line)
     }
 }

@@ -27,16 +27,43 @@ impl Lab {
     /// Creates the namespace, and a certificate for the host of the first route.
     pub(super) fn create() -> Result<Lab> {
         let allowed = sched_getaffinity(THIS_THREAD)?;
-        let mut load_cpus: Vec<usize> = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true)).collect();
+        let mut load_cpus: Vec<usize> = (0..CpuSet::count())
+            .filter(|cpu| allowed.is_set(*cpu) == Ok(true))
+            .collect();
         ensure!(load_cpus.len() >= 2, "the benchmark needs two CPUs");
         let proxy_cpu = load_cpus.remove(load_cpus.len() - 1);
         Netns::remove_stale(NETNS)?;
-        let lab = Lab { netns: Netns::create(NETNS)?, directory: tempfile::tempdir()?, proxy_cpu, load_cpus };
+        let lab = Lab {
+            netns: Netns::create(NETNS)?,
+            directory: tempfile::tempdir()?,
+            proxy_cpu,
+            load_cpus,
+        };
         let (host, _) = super::route(0);
         let mut command = Command::new("openssl");
-        command.args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]);
-        command.args(["-subj", &format!("/CN={host}"), "-addext", &format!("subjectAltName=DNS:{host}")]);
-        command.args(["-addext", "basicConstraints=CA:FALSE", "-out", CHAIN, "-keyout", KEY]);
+        command.args([
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+        ]);
+        command.args([
+            "-subj",
+            &format!("/CN={host}"),
+            "-addext",
+            &format!("subjectAltName=DNS:{host}"),
+        ]);
+        command.args([
+            "-addext",
+            "basicConstraints=CA:FALSE",
+            "-out",
+            CHAIN,
+            "-keyout",
+            KEY,
+        ]);
         read(command.current_dir(&lab.directory))?;
         Ok(lab)
     }
@@ -78,7 +105,13 @@ impl Lab {
 
 /// Runs a command to completion, and returns its stdout.
 pub(super) fn read(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("start {command:?}"))?;
-    ensure!(output.status.success(), "{command:?} failed: {}", String::from_utf8_lossy(&output.stderr));
+    let output = command
+        .output()
+        .with_context(|| format!("start {command:?}"))?;
+    ensure!(
+        output.status.success(),
+        "{command:?} failed: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }

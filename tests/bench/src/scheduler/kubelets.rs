@@ -71,10 +71,23 @@ struct Spec {
 impl Kubelets {
     /// Starts kubelets for the nodes whose Leases exist, before any pod is created.
     pub(super) async fn start(endpoint: &Endpoint, nodes: usize) -> Result<Self> {
-        let (seen, mut tasks) = (Arc::default(), JoinSet::new());
-        let watch = endpoint.connect().await?.open(Method::GET, &format!("{PODS}?watch=true"), Bytes::new()).await?;
-        ensure!(watch.status() == StatusCode::OK, "watch pods: {}", watch.status());
-        tasks.spawn(follow(watch.into_body(), endpoint.connect().await?, Arc::clone(&seen)));
+        let seen = Arc::default();
+        let mut tasks = JoinSet::new();
+        let watch = endpoint
+            .connect()
+            .await?
+            .open(Method::GET, &format!("{PODS}?watch=true"), Bytes::new())
+            .await?;
+        ensure!(
+            watch.status() == StatusCode::OK,
+            "watch pods: {}",
+            watch.status()
+        );
+        tasks.spawn(follow(
+            watch.into_body(),
+            endpoint.connect().await?,
+            Arc::clone(&seen),
+        ));
         tasks.spawn(renew_leases(endpoint.connect().await?, nodes));
         Ok(Self { seen, tasks })
     }
@@ -84,7 +97,11 @@ impl Kubelets {
     }
 
     /// Waits until something was seen, or until a deadline. Returns whether it was.
-    pub(super) async fn wait(&mut self, deadline: Instant, holds: impl Fn(&Seen) -> bool) -> Result<bool> {
+    pub(super) async fn wait(
+        &mut self,
+        deadline: Instant,
+        holds: impl Fn(&Seen) -> bool,
+    ) -> Result<bool> {
         while !holds(&self.seen()) {
             if let Some(ended) = self.tasks.try_join_next() {
                 ended??;
@@ -99,7 +116,11 @@ impl Kubelets {
 }
 
 pub(super) fn lease(node: usize) -> Value {
-    let spec = json!({"holderIdentity": node_name(node), "leaseDurationSeconds": 40, "renewTime": format!("{:.6}", jiff::Timestamp::now())});
+    let spec = json!({
+        "holderIdentity": node_name(node),
+        "leaseDurationSeconds": 40,
+        "renewTime": format!("{:.6}", jiff::Timestamp::now()),
+    });
     json!({"metadata": {"name": node_name(node)}, "spec": spec})
 }
 
@@ -107,14 +128,24 @@ async fn renew_leases(connection: Connection, nodes: usize) -> Result<()> {
     let mut tick = tokio::time::interval(RENEWAL / nodes as u32);
     for node in (0..nodes).cycle() {
         tick.tick().await;
-        let (mut connection, path) = (connection.clone(), format!("{LEASES}/{}", node_name(node)));
-        tokio::spawn(async move { connection.send(Method::PATCH, &path, lease(node).to_string().into()).await });
+        let mut connection = connection.clone();
+        let path = format!("{LEASES}/{}", node_name(node));
+        tokio::spawn(async move {
+            connection
+                .send(Method::PATCH, &path, lease(node).to_string().into())
+                .await
+        });
     }
     Ok(())
 }
 
-async fn follow(mut watch: hyper::body::Incoming, connection: Connection, seen: Arc<Mutex<Seen>>) -> Result<()> {
-    let (mut rest, requests) = (Vec::new(), Arc::new(Semaphore::new(REQUESTS_MAX)));
+async fn follow(
+    mut watch: hyper::body::Incoming,
+    connection: Connection,
+    seen: Arc<Mutex<Seen>>,
+) -> Result<()> {
+    let mut rest = Vec::new();
+    let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
     while let Some(frame) = watch.frame().await {
         rest.extend_from_slice(frame?.data_ref().map_or(&[], |data| data));
         let mut events = serde_json::Deserializer::from_slice(&rest).into_iter::<Event>();
@@ -123,8 +154,12 @@ async fn follow(mut watch: hyper::body::Incoming, connection: Connection, seen: 
                 Err(error) if error.is_eof() => break,
                 event => event?.object,
             };
-            let Some((method, path, body)) = seen.lock().answer(&pod)? else { continue };
-            let (mut connection, seen, requests) = (connection.clone(), Arc::clone(&seen), Arc::clone(&requests));
+            let Some((method, path, body)) = seen.lock().answer(&pod)? else {
+                continue;
+            };
+            let mut connection = connection.clone();
+            let seen = Arc::clone(&seen);
+            let requests = Arc::clone(&requests);
             tokio::spawn(async move {
                 let _open = requests.acquire().await;
                 // The pod may be gone.
@@ -141,7 +176,8 @@ async fn follow(mut watch: hyper::body::Incoming, connection: Connection, seen: 
 impl Seen {
     /// Records a version of a pod. Returns the request with which its kubelet responds.
     fn answer(&mut self, pod: &Pod) -> Result<Option<(Method, String, Bytes)>> {
-        let (name, now) = (&pod.metadata.name, Instant::now());
+        let name = &pod.metadata.name;
+        let now = Instant::now();
         let number: usize = name.trim_start_matches("pod-").parse()?;
         if self.pending.contains(&number) {
             self.first_write.get_or_insert(now);
@@ -155,9 +191,17 @@ impl Seen {
         }
         let request = if pod.metadata.deletion_timestamp.is_some() {
             let path = format!("{PODS}/{name}?gracePeriodSeconds=0");
-            self.ended.insert(number).then(|| (Method::DELETE, path, Bytes::new()))
+            self.ended
+                .insert(number)
+                .then(|| (Method::DELETE, path, Bytes::new()))
         } else {
-            self.started.insert(number).then(|| (Method::PATCH, format!("{PODS}/{name}/status"), running(number)))
+            self.started.insert(number).then(|| {
+                (
+                    Method::PATCH,
+                    format!("{PODS}/{name}/status"),
+                    running(number),
+                )
+            })
         };
         self.open_requests += usize::from(request.is_some());
         Ok(request)
@@ -169,9 +213,14 @@ pub(crate) fn running(number: usize) -> Bytes {
     let now = format!("{:.0}", jiff::Timestamp::now());
     let ip = std::net::Ipv4Addr::from(0x0a80_0000 + number as u32).to_string();
     let conditions = ["Initialized", "ContainersReady", "Ready"];
-    let conditions = conditions.map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}));
+    let conditions =
+        conditions.map(|kind| json!({"type": kind, "status": "True", "lastTransitionTime": now}));
     let container = json!({
-        "name": "app", "image": "registry.example.com/app:v1", "imageID": "", "ready": true, "restartCount": 0,
+        "name": "app",
+        "image": "registry.example.com/app:v1",
+        "imageID": "",
+        "ready": true,
+        "restartCount": 0,
         "state": {"running": {"startedAt": now}},
     });
     let status = json!({

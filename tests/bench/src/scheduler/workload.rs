@@ -37,8 +37,12 @@ impl FromStr for Size {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let size = text.split_once(':').and_then(|(nodes, pods)| Some((nodes.parse().ok()?, pods.parse().ok()?)));
-        let size = size.filter(|(nodes, pods): &(usize, usize)| *nodes >= 10 && (*nodes..=nodes * 50).contains(pods));
+        let size = text
+            .split_once(':')
+            .and_then(|(nodes, pods)| Some((nodes.parse().ok()?, pods.parse().ok()?)));
+        let size = size.filter(|(nodes, pods): &(usize, usize)| {
+            *nodes >= 10 && (*nodes..=nodes * 50).contains(pods)
+        });
         size.map(|(nodes, pods)| Self { nodes, pods })
             .ok_or("must be NODES:PODS, with 10 nodes or more, and 1 to 50 pods for each")
     }
@@ -60,24 +64,45 @@ pub(super) fn pod_name(number: usize) -> String {
 
 pub(super) fn node(number: usize) -> Value {
     let name = node_name(number);
-    let labels = json!({HOSTNAME: name, ZONE: format!("zone-{}", number % ZONES), "kubernetes.io/os": "linux"});
-    let resources =
-        json!({"cpu": format!("{NODE_CPU_MILLIS}m"), "memory": "128Gi", "ephemeral-storage": "500Gi", "pods": "110"});
+    let labels = json!({
+        HOSTNAME: name,
+        ZONE: format!("zone-{}", number % ZONES),
+        "kubernetes.io/os": "linux"
+    });
+    let resources = json!({
+        "cpu": format!("{NODE_CPU_MILLIS}m"),
+        "memory": "128Gi",
+        "ephemeral-storage": "500Gi",
+        "pods": "110",
+    });
     let ready = json!([{"type": "Ready", "status": "True", "reason": "KubeletReady"}]);
     let images = json!([{"names": ["registry.example.com/app:v1"], "sizeBytes": 100 << 20}]);
-    let status = json!({"capacity": resources, "allocatable": resources, "conditions": ready, "images": images});
+    let status = json!({
+        "capacity": resources,
+        "allocatable": resources,
+        "conditions": ready,
+        "images": images,
+    });
     json!({"metadata": {"name": name, "labels": labels}, "status": status})
 }
 
 impl Workload {
     /// The pods with smaller numbers have their nodes from the start.
     pub(super) fn first_pending(self) -> usize {
-        if self.scenario == Scenario::Preemption { self.size.pods } else { 0 }
+        if self.scenario == Scenario::Preemption {
+            self.size.pods
+        } else {
+            0
+        }
     }
 
     /// How many pods the scheduler has to bind.
     pub(super) fn pending(self) -> usize {
-        if self.scenario == Scenario::Preemption { self.size.nodes } else { self.size.pods }
+        if self.scenario == Scenario::Preemption {
+            self.size.nodes
+        } else {
+            self.size.pods
+        }
     }
 
     pub(super) fn pod(self, number: usize) -> Value {
@@ -89,28 +114,48 @@ impl Workload {
         match self.scenario {
             Scenario::Plain | Scenario::Churn => {}
             Scenario::Spread => {
-                let over = |key, when| json!({"topologyKey": key, "whenUnsatisfiable": when, "maxSkew": 1, "labelSelector": selector});
-                spec["topologySpreadConstraints"] =
-                    json!([over(ZONE, "DoNotSchedule"), over(HOSTNAME, "ScheduleAnyway")]);
+                let over = |key, when| {
+                    json!({
+                        "topologyKey": key,
+                        "whenUnsatisfiable": when,
+                        "maxSkew": 1,
+                        "labelSelector": selector,
+                    })
+                };
+                spec["topologySpreadConstraints"] = json!([
+                    over(ZONE, "DoNotSchedule"),
+                    over(HOSTNAME, "ScheduleAnyway")
+                ]);
             }
             Scenario::Affinity => {
                 let term = |key| json!({"topologyKey": key, "labelSelector": selector});
                 let near = json!([{"weight": 10, "podAffinityTerm": term(ZONE)}]);
                 spec["affinity"] = json!({
-                    "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term(HOSTNAME)]},
+                    "podAntiAffinity": {
+                        "requiredDuringSchedulingIgnoredDuringExecution": [term(HOSTNAME)],
+                    },
                     "podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": near},
                 });
             }
             Scenario::Preemption => {
-                let millis = NODE_CPU_MILLIS / if number < pods { pods.div_ceil(nodes) } else { 4 };
+                let millis = NODE_CPU_MILLIS
+                    / if number < pods {
+                        pods.div_ceil(nodes)
+                    } else {
+                        4
+                    };
                 spec["containers"][0]["resources"]["requests"]["cpu"] = format!("{millis}m").into();
                 if number < pods {
                     spec["nodeName"] = node_name(number % nodes).into();
                 } else {
-                    (spec["priorityClassName"], spec["priority"]) = (PRIORITY.0.into(), PRIORITY.1.into());
+                    (spec["priorityClassName"], spec["priority"]) =
+                        (PRIORITY.0.into(), PRIORITY.1.into());
                 }
             }
         }
-        json!({"metadata": {"namespace": "default", "name": pod_name(number), "labels": labels}, "spec": spec})
+        json!({
+            "metadata": {"namespace": "default", "name": pod_name(number), "labels": labels},
+            "spec": spec,
+        })
     }
 }

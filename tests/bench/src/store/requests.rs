@@ -33,12 +33,19 @@ pub(super) struct Clients {
 
 impl Clients {
     pub(super) fn new() -> Clients {
-        Clients { random: rand::random_iter::<u8>().take(RANDOM_BYTES + VALUE_BYTES).collect(), next: 0 }
+        Clients {
+            random: rand::random_iter::<u8>()
+                .take(RANDOM_BYTES + VALUE_BYTES)
+                .collect(),
+            next: 0,
+        }
     }
 
     /// Writes the keys that gets read.
     pub(super) async fn fill(&mut self, cluster: &Cluster) -> Result<()> {
-        self.send(cluster, &cluster.connect(256).await?, Verb::Put, KEYS_READ).await.map(drop)
+        self.send(cluster, &cluster.connect(256).await?, Verb::Put, KEYS_READ)
+            .await
+            .map(drop)
     }
 
     /// Sends a number of requests, with a client for each of the connections.
@@ -49,32 +56,56 @@ impl Clients {
         verb: Verb,
         count: usize,
     ) -> Result<LoadResult> {
-        let (from, random) = (self.next, self.random.clone());
+        let from = self.next;
+        let random = self.random.clone();
         if let Verb::Put = verb {
             self.next += count;
         }
         let clients = connections.iter().cloned().map(KvClient::new);
-        load::run_with(cluster, clients, (from, from + count), move |mut client, number| {
-            let at = number * VALUE_BYTES % RANDOM_BYTES;
-            let value = random.slice(at..at + VALUE_BYTES);
-            async move {
-                match verb {
-                    Verb::Put => drop(client.put(PutRequest { key: key(number), value, ..Default::default() }).await?),
-                    Verb::Get => {
-                        let request = RangeRequest { key: key(number * STRIDE % KEYS_READ), ..Default::default() };
-                        let found = client.range(request).await?.into_inner().kvs;
-                        ensure!(matches!(&found[..], [kv] if kv.value.len() == VALUE_BYTES), "a get found {found:?}");
+        load::run_with(
+            cluster,
+            clients,
+            (from, from + count),
+            move |mut client, number| {
+                let at = number * VALUE_BYTES % RANDOM_BYTES;
+                let value = random.slice(at..at + VALUE_BYTES);
+                async move {
+                    match verb {
+                        Verb::Put => drop(
+                            client
+                                .put(PutRequest {
+                                    key: key(number),
+                                    value,
+                                    ..Default::default()
+                                })
+                                .await?,
+                        ),
+                        Verb::Get => {
+                            let request = RangeRequest {
+                                key: key(number * STRIDE % KEYS_READ),
+                                ..Default::default()
+                            };
+                            let found = client.range(request).await?.into_inner().kvs;
+                            ensure!(
+                                matches!(&found[..], [kv] if kv.value.len() == VALUE_BYTES),
+                                "a get found {found:?}"
+                            );
+                        }
                     }
+                    Ok(client)
                 }
-                Ok(client)
-            }
-        })
+            },
+        )
         .await
     }
 
     /// Writes one key.
     pub(super) async fn put(&self, connection: Channel, key: &'static str) -> Result<()> {
-        let request = PutRequest { key: key.into(), value: self.random.slice(..VALUE_BYTES), ..Default::default() };
+        let request = PutRequest {
+            key: key.into(),
+            value: self.random.slice(..VALUE_BYTES),
+            ..Default::default()
+        };
         KvClient::new(connection).put(request).await?;
         Ok(())
     }

@@ -25,9 +25,14 @@ pub(super) struct Watchers {
 impl Watchers {
     pub(super) async fn start(cluster: &Cluster, number: usize) -> Result<Watchers> {
         let (report, reports) = mpsc::channel(STREAMS);
-        let mut watchers = Watchers { reports, streams: JoinSet::new() };
+        let mut watchers = Watchers {
+            reports,
+            streams: JoinSet::new(),
+        };
         for connection in cluster.connect(STREAMS).await? {
-            watchers.streams.spawn(watch(connection, number / STREAMS, report.clone()));
+            watchers
+                .streams
+                .spawn(watch(connection, number / STREAMS, report.clone()));
         }
         watchers.wait_for_all().await?;
         Ok(watchers)
@@ -44,21 +49,36 @@ impl Watchers {
             }
             Ok(())
         };
-        tokio::time::timeout(WITHIN, all).await.context("not all watchers got their response")?
+        tokio::time::timeout(WITHIN, all)
+            .await
+            .context("not all watchers got their response")?
     }
 }
 
 /// Ends only with an error.
 async fn watch(connection: Channel, watchers: usize, report: mpsc::Sender<()>) -> Result<()> {
-    let create = WatchCreateRequest { key: KEY.into(), ..WatchCreateRequest::default() };
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let requests = stream::repeat(create).take(watchers).chain(stream::pending());
-    let mut responses = WatchClient::new(connection).watch(requests).await?.into_inner();
+    let create = WatchCreateRequest {
+        key: KEY.into(),
+        ..WatchCreateRequest::default()
+    };
+    let create = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+    let requests = stream::repeat(create)
+        .take(watchers)
+        .chain(stream::pending());
+    let mut responses = WatchClient::new(connection)
+        .watch(requests)
+        .await?
+        .into_inner();
     let mut events = 0;
     loop {
         for _ in 0..watchers {
             let response = responses.message().await?.context("a watch stream ended")?;
-            ensure!(!response.canceled && response.events.len() == events, "a watcher got {response:?}");
+            ensure!(
+                !response.canceled && response.events.len() == events,
+                "a watcher got {response:?}"
+            );
         }
         events = 1;
         report.send(()).await?;

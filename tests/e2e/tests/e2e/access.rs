@@ -28,13 +28,35 @@ fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
     let test = TestCluster::shared("e2e-access")?;
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     kubectl(&["create", "serviceaccount", "bot"])?;
-    kubectl(&["create", "role", "reader", "--verb=get,list", "--resource=configmaps"])?;
-    kubectl(&["create", "rolebinding", "reader", "--role=reader", "--serviceaccount=e2e-access:bot"])?;
+    kubectl(&[
+        "create",
+        "role",
+        "reader",
+        "--verb=get,list",
+        "--resource=configmaps",
+    ])?;
+    kubectl(&[
+        "create",
+        "rolebinding",
+        "reader",
+        "--role=reader",
+        "--serviceaccount=e2e-access:bot",
+    ])?;
     let tools = std::env::var("SKEP_KUBECTL")?;
-    let tools = std::path::Path::new(&tools).parent().and_then(|path| path.to_str()).unwrap_or_default();
+    let tools = std::path::Path::new(&tools)
+        .parent()
+        .and_then(|path| path.to_str())
+        .unwrap_or_default();
     test.apply(&pod(tools))?;
-    let mounts = ["pod", "client", "-o", "jsonpath={.spec.containers[0].volumeMounts[*].mountPath}"];
-    test.wait_for(&mounts, |text| text.contains("/var/run/secrets/kubernetes.io/serviceaccount"))?;
+    let mounts = [
+        "pod",
+        "client",
+        "-o",
+        "jsonpath={.spec.containers[0].volumeMounts[*].mountPath}",
+    ];
+    test.wait_for(&mounts, |text| {
+        text.contains("/var/run/secrets/kubernetes.io/serviceaccount")
+    })?;
     let denied = "secrets is forbidden: User \"system:serviceaccount:e2e-access:bot\" cannot list resource \"secrets\" in API \
                   group \"\" in the namespace \"e2e-access\"";
     let mut log = String::new();
@@ -45,26 +67,48 @@ fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
     assert!(seen.is_ok(), "output: {log}");
 
     let can = |verb: &str, resource: &str| {
-        kubectl(&["auth", "can-i", verb, resource, "--as=system:serviceaccount:e2e-access:bot"])
+        kubectl(&[
+            "auth",
+            "can-i",
+            verb,
+            resource,
+            "--as=system:serviceaccount:e2e-access:bot",
+        ])
     };
     assert_eq!(can("list", "configmaps")?.trim(), "yes");
     let error = can("list", "secrets").unwrap_err().to_string();
     assert!(error.contains(": no"), "{error}");
-    let list = kubectl(&["auth", "can-i", "--list", "--as=system:serviceaccount:e2e-access:bot"])?;
-    assert!(list.contains("configmaps") && list.contains("selfsubjectrulesreviews"), "{list}");
+    let list = kubectl(&[
+        "auth",
+        "can-i",
+        "--list",
+        "--as=system:serviceaccount:e2e-access:bot",
+    ])?;
+    assert!(
+        list.contains("configmaps") && list.contains("selfsubjectrulesreviews"),
+        "{list}"
+    );
     let who = kubectl(&["auth", "whoami", "--as=jane", "--as-group=people"])?;
     assert!(who.contains("jane") && who.contains("people"), "{who}");
     assert!(kubectl(&["auth", "whoami"])?.contains("system:masters"));
     let token = kubectl(&["create", "token", "bot"])?;
     assert_eq!(token.trim().split('.').count(), 3, "{token}");
-    test.wait_for(&["clusterrole", "admin", "-o", "jsonpath={.rules[*].resources}"], |text| {
-        text.contains("rolebindings")
-    })?;
+    test.wait_for(
+        &[
+            "clusterrole",
+            "admin",
+            "-o",
+            "jsonpath={.rules[*].resources}",
+        ],
+        |text| text.contains("rolebindings"),
+    )?;
 
     let secret = "apiVersion: v1\nkind: Secret\nmetadata: {name: old, annotations: {kubernetes.io/service-account.name: bot}}\n\
                   type: kubernetes.io/service-account-token\n";
     test.apply(secret)?;
-    test.wait_for(&["secret", "old", "-o", "jsonpath={.data.token}"], |text| !text.is_empty())?;
+    test.wait_for(&["secret", "old", "-o", "jsonpath={.data.token}"], |text| {
+        !text.is_empty()
+    })?;
     let role = "apiVersion: rbac.authorization.k8s.io/v1\nkind: Role\nmetadata: {name: reader, namespace: e2e-access}\nrules:\n\
                 - {apiGroups: [\"\"], resources: [pods], verbs: [get]}\n";
     let file = std::env::temp_dir().join(format!("skep-e2e-{}-role.yaml", std::process::id()));
@@ -72,9 +116,18 @@ fn a_pod_calls_the_api_with_its_own_token() -> anyhow::Result<()> {
     let reconciled = kubectl(&["auth", "reconcile", "-f", &file.to_string_lossy()]);
     std::fs::remove_file(&file)?;
     let reconciled = reconciled?;
-    assert!(reconciled.contains("role.rbac.authorization.k8s.io/reader reconciled"), "{reconciled}");
+    assert!(
+        reconciled.contains("role.rbac.authorization.k8s.io/reader reconciled"),
+        "{reconciled}"
+    );
     assert_eq!(
-        kubectl(&["get", "role", "reader", "-o", "jsonpath={.rules[*].resources}"])?,
+        kubectl(&[
+            "get",
+            "role",
+            "reader",
+            "-o",
+            "jsonpath={.rules[*].resources}"
+        ])?,
         r#"["configmaps"] ["pods"]"#
     );
     Ok(())

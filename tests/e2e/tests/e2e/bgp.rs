@@ -80,28 +80,54 @@ fn peer(more: &str) -> String {
 }
 
 fn start_router(test: &TestFleet, dir: &Path) -> Result<Process> {
-    let root = PathBuf::from(std::env::var_os("SKEP_BIRD").context("SKEP_BIRD is not set: run ./x test")?);
+    let root =
+        PathBuf::from(std::env::var_os("SKEP_BIRD").context("SKEP_BIRD is not set: run ./x test")?);
     let mut config = ROUTER.to_owned();
     for node in test.fleet.nodes() {
-        config += &format!("protocol bgp from node {{ neighbor {} as 4200000000; }}\n", test.fleet.address(&node)?);
+        config += &format!(
+            "protocol bgp from node {{ neighbor {} as 4200000000; }}\n",
+            test.fleet.address(&node)?
+        );
     }
     std::fs::write(dir.join("bird.conf"), config)?;
     let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
-    let mut bird: Command = test.fleet.router().command(&root.join("usr/sbin/bird").to_string_lossy())?;
-    bird.args(["-f", "-c", "bird.conf", "-s", "bird.sock"]).current_dir(dir).env("LD_LIBRARY_PATH", libraries);
+    let mut bird: Command = test
+        .fleet
+        .router()
+        .command(&root.join("usr/sbin/bird").to_string_lossy())?;
+    bird.args(["-f", "-c", "bird.conf", "-s", "bird.sock"])
+        .current_dir(dir)
+        .env("LD_LIBRARY_PATH", libraries);
     Process::spawn(&mut bird, Duration::from_secs(5))
 }
 
 /// FRR's BGP daemon alone, at another port than BIRD's.
 fn start_frr(test: &TestFleet, dir: &Path) -> Result<Process> {
-    let root = PathBuf::from(std::env::var_os("SKEP_FRR").context("SKEP_FRR is not set: run ./x test")?);
+    let root =
+        PathBuf::from(std::env::var_os("SKEP_FRR").context("SKEP_FRR is not set: run ./x test")?);
     std::fs::write(dir.join("bgpd.conf"), FRR)?;
     let libraries = root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH));
-    let mut bgpd = test.fleet.router().command(&root.join("usr/lib/frr/bgpd").to_string_lossy())?;
-    bgpd.args(["--no_zebra", "--skip_runas", "--bgp_port=1179", "--vty_port=0", "--vty_socket"]).arg(dir);
-    bgpd.arg("--config_file").arg(dir.join("bgpd.conf")).arg("--pid_file").arg(dir.join("bgpd.pid"));
+    let mut bgpd = test
+        .fleet
+        .router()
+        .command(&root.join("usr/lib/frr/bgpd").to_string_lossy())?;
+    bgpd.args([
+        "--no_zebra",
+        "--skip_runas",
+        "--bgp_port=1179",
+        "--vty_port=0",
+        "--vty_socket",
+    ])
+    .arg(dir);
+    bgpd.arg("--config_file")
+        .arg(dir.join("bgpd.conf"))
+        .arg("--pid_file")
+        .arg(dir.join("bgpd.pid"));
     Process::spawn(
-        bgpd.env("LD_LIBRARY_PATH", std::env::join_paths([libraries.join("frr"), libraries])?),
+        bgpd.env(
+            "LD_LIBRARY_PATH",
+            std::env::join_paths([libraries.join("frr"), libraries])?,
+        ),
         Duration::from_secs(5),
     )
 }
@@ -111,7 +137,11 @@ fn frr_peers(dir: &Path, address: &str) -> Result<BTreeSet<String>> {
     let mut vty = UnixStream::connect(dir.join("bgpd.vty"))?;
     vty.set_read_timeout(Some(WITHIN))?;
     vty.write_all(
-        format!("show bgp ipv{} unicast {address} json\0", if address.contains(':') { 6 } else { 4 }).as_bytes(),
+        format!(
+            "show bgp ipv{} unicast {address} json\0",
+            if address.contains(':') { 6 } else { 4 }
+        )
+        .as_bytes(),
     )?;
     let mut answer = Vec::new();
     BufReader::new(vty).read_until(0, &mut answer)?;
@@ -119,19 +149,33 @@ fn frr_peers(dir: &Path, address: &str) -> Result<BTreeSet<String>> {
     let route: serde_json::Value = serde_json::from_slice(&answer)?;
     let paths = route["paths"].as_array().into_iter().flatten();
     let marked = paths.filter(|path| path["community"]["string"] == "64512:7");
-    Ok(marked.filter_map(|path| Some(path["peer"]["peerId"].as_str()?.to_owned())).collect())
+    Ok(marked
+        .filter_map(|path| Some(path["peer"]["peerId"].as_str()?.to_owned()))
+        .collect())
 }
 
 /// The next hops that the router's kernel has for an address.
 fn hops(router: &Netns, address: &str) -> Result<BTreeSet<String>> {
     let family = if address.contains(':') { "-6" } else { "-4" };
-    let text = String::from_utf8(router.command("ip")?.args([family, "route", "show", address]).output()?.stdout)?;
-    Ok(text.split("via ").skip(1).filter_map(|rest| rest.split(' ').next()).map(str::to_owned).collect())
+    let text = String::from_utf8(
+        router
+            .command("ip")?
+            .args([family, "route", "show", address])
+            .output()?
+            .stdout,
+    )?;
+    Ok(text
+        .split("via ")
+        .skip(1)
+        .filter_map(|rest| rest.split(' ').next())
+        .map(str::to_owned)
+        .collect())
 }
 
 pub(crate) fn ask(router: &Netns, address: &str, path: &str) -> Result<String> {
     let to = SocketAddr::new(address.parse()?, 80);
-    let mut stream = router.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(300)))??;
+    let mut stream =
+        router.enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(300)))??;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nConnection: close\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
@@ -141,16 +185,31 @@ pub(crate) fn ask(router: &Netns, address: &str, path: &str) -> Result<String> {
 
 #[test]
 fn a_router_learns_and_loses_the_addresses_of_load_balancers() -> Result<()> {
-    let mut test = TestFleet::start("e2e-bgp", Options { family: Family::Dual, ..Options::default() })?;
-    let ([one, two], router) = ([1, 2].map(|number| format!("e2e-bgp-{number}")), test.fleet.router());
-    let [first, second] = [test.fleet.address(&one)?.to_string(), test.fleet.address(&two)?.to_string()];
+    let mut test = TestFleet::start(
+        "e2e-bgp",
+        Options {
+            family: Family::Dual,
+            ..Options::default()
+        },
+    )?;
+    let [one, two] = [1, 2].map(|number| format!("e2e-bgp-{number}"));
+    let router = test.fleet.router();
+    let [first, second] = [
+        test.fleet.address(&one)?.to_string(),
+        test.fleet.address(&two)?.to_string(),
+    ];
     let dir = tempfile::tempdir()?;
     let _bird = start_router(&test, dir.path())?;
     let _frr = start_frr(&test, dir.path())?;
     let frr_has = |address: &str, nodes: &[&String]| {
-        wait_until(&format!("FRR to have {address} from {nodes:?}"), WITHIN, || {
-            Ok(frr_peers(dir.path(), address).is_ok_and(|peers| peers.iter().eq(nodes.iter().copied())))
-        })
+        wait_until(
+            &format!("FRR to have {address} from {nodes:?}"),
+            WITHIN,
+            || {
+                Ok(frr_peers(dir.path(), address)
+                    .is_ok_and(|peers| peers.iter().eq(nodes.iter().copied())))
+            },
+        )
     };
     let leads = |address: &str, nodes: &[&String]| {
         wait_until(&format!("{address} to lead to {nodes:?}"), WITHIN, || {
@@ -163,7 +222,12 @@ fn a_router_learns_and_loses_the_addresses_of_load_balancers() -> Result<()> {
         })
     };
     let shows = |test: &TestFleet, what: &str| {
-        wait_until(what, WITHIN, || Ok(test.fleet.net(&one, &["bgp", "list"]).is_ok_and(|rows| rows.contains(what))))
+        wait_until(what, WITHIN, || {
+            Ok(test
+                .fleet
+                .net(&one, &["bgp", "list"])
+                .is_ok_and(|rows| rows.contains(what)))
+        })
     };
     test.apply(&[&echo("echo-one", &one, ""), OBJECTS].concat())?;
     test.apply(&peer("peerASN: 1"))?;
@@ -179,7 +243,9 @@ fn a_router_learns_and_loses_the_addresses_of_load_balancers() -> Result<()> {
     leads(LOCAL, &[&first])?;
     frr_has(ANYWHERE_V6, &[&first, &second])?;
     frr_has(LOCAL, &[&first])?;
-    [ANYWHERE, ANYWHERE_V6, LOCAL].into_iter().try_for_each(|address| answers(address, "echo-one"))?;
+    [ANYWHERE, ANYWHERE_V6, LOCAL]
+        .into_iter()
+        .try_for_each(|address| answers(address, "echo-one"))?;
 
     // The route follows the endpoints.
     test.apply(&echo("echo-two", &two, ""))?;
@@ -198,14 +264,27 @@ fn a_router_learns_and_loses_the_addresses_of_load_balancers() -> Result<()> {
 
     // Without graceful restart, they go with it.
     test.apply(&peer("peerASN: 64512"))?;
-    test.fleet.kubectl(&["label", "node", &one, "node.kubernetes.io/exclude-from-external-load-balancers="])?;
+    test.fleet.kubectl(&[
+        "label",
+        "node",
+        &one,
+        "node.kubernetes.io/exclude-from-external-load-balancers=",
+    ])?;
     leads(ANYWHERE, &[&second])?;
-    test.fleet.kubectl(&["label", "node", &one, "node.kubernetes.io/exclude-from-external-load-balancers-"])?;
+    test.fleet.kubectl(&[
+        "label",
+        "node",
+        &one,
+        "node.kubernetes.io/exclude-from-external-load-balancers-",
+    ])?;
     leads(ANYWHERE, &[&first, &second])?;
     let killed = Instant::now();
     test.fleet.kill_node(&one)?;
     leads(ANYWHERE, &[&second])?;
-    println!("the router has forgotten a killed daemon after at most {:?}", killed.elapsed());
+    println!(
+        "the router has forgotten a killed daemon after at most {:?}",
+        killed.elapsed()
+    );
     answers(ANYWHERE, "echo-two")?;
     frr_has(ANYWHERE, &[&second])?;
 

@@ -10,8 +10,13 @@ use skep_testkit::cluster::read;
 #[test]
 fn pods_have_three_deserializers() -> Result<()> {
     let count = r#"nm --no-sort "$0" | grep PodSpec | c++filt | grep -cE ' <<k8s_openapi[^ ]*::PodSpec as .*>::visit_map(::h|::<|$)'"#;
-    let copies: usize = read(Command::new("sh").args(["-c", count]).arg(skep()?))?.trim().parse()?;
-    assert!((1..=3).contains(&copies), "{copies} copies: decode Kubernetes' types with skep-codec");
+    let copies: usize = read(Command::new("sh").args(["-c", count]).arg(skep()?))?
+        .trim()
+        .parse()?;
+    assert!(
+        (1..=3).contains(&copies),
+        "{copies} copies: decode Kubernetes' types with skep-codec"
+    );
     Ok(())
 }
 
@@ -20,8 +25,14 @@ fn pods_have_three_deserializers() -> Result<()> {
 fn only_the_system_libraries_are_linked_dynamically() -> Result<()> {
     let system = ["[ld-linux", "[libc.", "[libm.", "[libgcc_s.", "[libstdc++."];
     let entries = read(Command::new("readelf").arg("--dynamic").arg(skep()?))?;
-    for entry in entries.lines().filter(|entry| entry.contains("(NEEDED)") || entry.contains("PATH)")) {
-        assert!(system.iter().any(|library| entry.contains(library)), "{entry}");
+    for entry in entries
+        .lines()
+        .filter(|entry| entry.contains("(NEEDED)") || entry.contains("PATH)"))
+    {
+        assert!(
+            system.iter().any(|library| entry.contains(library)),
+            "{entry}"
+        );
     }
     Ok(())
 }

@@ -48,11 +48,17 @@ struct DevTools(&'static str, Value);
 
 impl WebDriverCompatibleCommand for DevTools {
     fn endpoint(&self, base: &Url, session: Option<&str>) -> Result<Url, ParseError> {
-        base.join(&format!("session/{}/goog/cdp/execute", session.unwrap_or_default()))
+        base.join(&format!(
+            "session/{}/goog/cdp/execute",
+            session.unwrap_or_default()
+        ))
     }
 
     fn method_and_body(&self, _: &Url) -> (Method, Option<String>) {
-        (Method::POST, Some(json!({"cmd": self.0, "params": self.1}).to_string()))
+        (
+            Method::POST,
+            Some(json!({"cmd": self.0, "params": self.1}).to_string()),
+        )
     }
 }
 
@@ -89,40 +95,75 @@ impl Browser {
             }))
         })?;
         let port: u16 = port.into_inner().context("ChromeDriver printed no port")?;
-        let mut arguments: Vec<String> = ARGUMENTS.iter().map(|argument| (*argument).to_owned()).collect();
+        let mut arguments: Vec<String> = ARGUMENTS
+            .iter()
+            .map(|argument| (*argument).to_owned())
+            .collect();
         arguments.push(format!("--user-data-dir={}", profile.path().display()));
         if nix::unistd::geteuid().is_root() {
             // Chromium does not start as root with its sandbox.
             arguments.push("--no-sandbox".to_owned());
         }
         let options = json!({"args": arguments});
-        let capabilities = [("goog:chromeOptions", options), ("goog:loggingPrefs", json!({"browser": "ALL"}))];
-        let capabilities = capabilities.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        let capabilities = [
+            ("goog:chromeOptions", options),
+            ("goog:loggingPrefs", json!({"browser": "ALL"})),
+        ];
+        let capabilities = capabilities
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect();
         let page = ClientBuilder::new(HttpConnector::new())
             .capabilities(capabilities)
             .connect(&format!("http://127.0.0.1:{port}"))
             .await
             .context("start Chromium")?;
-        Ok(Self { page, screenshots: screenshots.to_owned(), _driver: driver, _profile: profile })
+        Ok(Self {
+            page,
+            screenshots: screenshots.to_owned(),
+            _driver: driver,
+            _profile: profile,
+        })
     }
 
     /// Waits for an element and returns its text.
     pub(crate) async fn text(&self, css: &str) -> Result<String> {
-        let element = self.page.wait().at_most(WITHIN).for_element(Locator::Css(css)).await;
+        let element = self
+            .page
+            .wait()
+            .at_most(WITHIN)
+            .for_element(Locator::Css(css))
+            .await;
         Ok(element.with_context(|| format!("no {css}"))?.text().await?)
     }
 
     /// Clicks on an element, after waiting for it.
     pub(crate) async fn click(&self, css: &str) -> Result<()> {
-        let element = self.page.wait().at_most(WITHIN).for_element(Locator::Css(css)).await;
-        element.with_context(|| format!("no {css}"))?.click().await?;
+        let element = self
+            .page
+            .wait()
+            .at_most(WITHIN)
+            .for_element(Locator::Css(css))
+            .await;
+        element
+            .with_context(|| format!("no {css}"))?
+            .click()
+            .await?;
         Ok(())
     }
 
     /// Types into a field. `\u{e007}` is Enter.
     pub(crate) async fn write(&self, css: &str, text: &str) -> Result<()> {
-        let element = self.page.wait().at_most(WITHIN).for_element(Locator::Css(css)).await;
-        element.with_context(|| format!("no {css}"))?.send_keys(text).await?;
+        let element = self
+            .page
+            .wait()
+            .at_most(WITHIN)
+            .for_element(Locator::Css(css))
+            .await;
+        element
+            .with_context(|| format!("no {css}"))?
+            .send_keys(text)
+            .await?;
         Ok(())
     }
 
@@ -144,22 +185,41 @@ impl Browser {
 
     /// Runs a script and returns what it returns.
     pub(crate) async fn run(&self, script: &str) -> Result<Value> {
-        self.page.execute(script, Vec::new()).await.with_context(|| script.to_owned())
+        self.page
+            .execute(script, Vec::new())
+            .await
+            .with_context(|| script.to_owned())
     }
 
     /// Sets the width of the page, and whether it is dark.
     pub(crate) async fn look(&self, width: u32, dark: bool) -> Result<()> {
         let height = if width < 800 { 844 } else { 900 };
-        let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 800});
-        self.page.issue_cmd(DevTools("Emulation.setDeviceMetricsOverride", size)).await?;
-        let scheme = json!({"name": "prefers-color-scheme", "value": if dark { "dark" } else { "light" }});
-        self.page.issue_cmd(DevTools("Emulation.setEmulatedMedia", json!({"features": [scheme]}))).await?;
+        let size = json!({
+            "width": width,
+            "height": height,
+            "deviceScaleFactor": 1,
+            "mobile": width < 800,
+        });
+        self.page
+            .issue_cmd(DevTools("Emulation.setDeviceMetricsOverride", size))
+            .await?;
+        let scheme =
+            json!({"name": "prefers-color-scheme", "value": if dark { "dark" } else { "light" }});
+        self.page
+            .issue_cmd(DevTools(
+                "Emulation.setEmulatedMedia",
+                json!({"features": [scheme]}),
+            ))
+            .await?;
         Ok(())
     }
 
     /// Saves a screenshot as `NAME.png`.
     pub(crate) async fn screenshot(&self, name: &str) -> Result<()> {
-        let picture = self.page.issue_cmd(DevTools("Page.captureScreenshot", json!({"format": "png"}))).await?;
+        let picture = self
+            .page
+            .issue_cmd(DevTools("Page.captureScreenshot", json!({"format": "png"})))
+            .await?;
         let picture = STANDARD.decode(picture["data"].as_str().context("no screenshot")?)?;
         std::fs::write(self.screenshots.join(format!("{name}.png")), picture)?;
         Ok(())
@@ -168,7 +228,11 @@ impl Browser {
     /// The errors in the browser's console, such as violations of the Content-Security-Policy.
     pub(crate) async fn errors(&self) -> Result<Vec<String>> {
         let lines = self.page.issue_cmd(Console).await?;
-        let errors = lines.as_array().into_iter().flatten().filter(|line| line["level"] == "SEVERE");
+        let errors = lines
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|line| line["level"] == "SEVERE");
         Ok(errors.map(|line| line["message"].to_string()).collect())
     }
 }

@@ -23,8 +23,9 @@ const TOUR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/clients/tour.
 
 /// A tool that `./x test` downloads.
 pub(crate) fn tool(variable: &str) -> Result<OsString> {
-    std::env::var_os(variable)
-        .with_context(|| format!("{variable} is not set: ./x test fetches it, or says why it cannot"))
+    std::env::var_os(variable).with_context(|| {
+        format!("{variable} is not set: ./x test fetches it, or says why it cannot")
+    })
 }
 
 fn kubeconfig(_test: &TestCluster) -> PathBuf {
@@ -33,12 +34,23 @@ fn kubeconfig(_test: &TestCluster) -> PathBuf {
 
 fn python(test: &TestCluster) -> Result<()> {
     test.apply(TALKER)?;
-    test.cluster.kubectl(&["wait", "--for=condition=Ready", "pod/talker", "--timeout=60s"])?;
+    test.cluster.kubectl(&[
+        "wait",
+        "--for=condition=Ready",
+        "pod/talker",
+        "--timeout=60s",
+    ])?;
     let mut command = Command::new("python3");
     command.arg(TOUR).arg(kubeconfig(test)).arg("talker");
-    let output = command.env("PYTHONPATH", tool("SKEP_PYTHONPATH")?).output()?;
+    let output = command
+        .env("PYTHONPATH", tool("SKEP_PYTHONPATH")?)
+        .output()?;
     let said = String::from_utf8_lossy(&output.stdout);
-    ensure!(said.ends_with("done\n"), "{said}{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        said.ends_with("done\n"),
+        "{said}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }
 

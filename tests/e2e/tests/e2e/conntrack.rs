@@ -15,19 +15,47 @@ fn a_full_table_is_reported_and_its_entries_can_be_deleted() -> Result<()> {
     serve_echo(&test)?;
     let per_packet = "--annotations=network.skep.io/service-translation=packet";
     let hold = "for i in $(seq 70); do nc $ECHO_SERVICE_HOST 80 -e sleep 600 & sleep 0.05; done; sleep 600";
-    test.cluster.kubectl(&["run", "greedy", "--image=busybox:1", per_packet, "--", "sh", "-c", hold])?;
-    test.wait_for(&["events", "-A", "--field-selector=reason=ConntrackFull"], |said| said.contains("--conntrack-max"))?;
-    assert!(test.cluster.skep_net(&["ct", "count"])?.contains("of 64 entries in use"));
-    assert!(test.cluster.skep_net(&["flows", "--since", "10m", "--verdict", "dropped"])?.contains("default/greedy"));
+    test.cluster.kubectl(&[
+        "run",
+        "greedy",
+        "--image=busybox:1",
+        per_packet,
+        "--",
+        "sh",
+        "-c",
+        hold,
+    ])?;
+    test.wait_for(
+        &["events", "-A", "--field-selector=reason=ConntrackFull"],
+        |said| said.contains("--conntrack-max"),
+    )?;
+    assert!(
+        test.cluster
+            .skep_net(&["ct", "count"])?
+            .contains("of 64 entries in use")
+    );
+    assert!(
+        test.cluster
+            .skep_net(&["flows", "--since", "10m", "--verdict", "dropped"])?
+            .contains("default/greedy")
+    );
 
     let count = |verb: &[&str]| -> Result<usize> {
-        let rows = test.cluster.skep_net(&[&["ct"], verb, &["-o", "json"]].concat())?;
+        let rows = test
+            .cluster
+            .skep_net(&[&["ct"], verb, &["-o", "json"]].concat())?;
         Ok(serde_json::from_str::<Vec<Value>>(&rows)?.len())
     };
     assert!(count(&["delete", "default/echo"])? >= 50);
-    assert!(count(&["list"])? <= 20, "only those that were refused come back");
-    test.cluster.kubectl(&["delete", "pod", "greedy", "--grace-period=1"])?;
-    test.wait_until("the pod's entries to go", || count(&["list"]).is_ok_and(|left| left == 0))
+    assert!(
+        count(&["list"])? <= 20,
+        "only those that were refused come back"
+    );
+    test.cluster
+        .kubectl(&["delete", "pod", "greedy", "--grace-period=1"])?;
+    test.wait_until("the pod's entries to go", || {
+        count(&["list"]).is_ok_and(|left| left == 0)
+    })
 }
 
 #[test]
@@ -36,13 +64,24 @@ fn a_large_table_is_listed_in_pages_with_each_connection_once() -> Result<()> {
     serve_echo(&test)?;
     test.apply(
         "{apiVersion: v1, kind: Service, metadata: {name: udp},
-          spec: {type: NodePort, selector: {app: echo}, ports: [{port: 8080, protocol: UDP, nodePort: 30053}]}}",
+          spec: {type: NodePort, selector: {app: echo}, ports: [{port: 8080, protocol: UDP, \
+         nodePort: 30053}]}}",
     )?;
-    test.wait_until("the node port", || test.cluster.skep_net(&["service", "get", "default/udp"]).is_ok())?;
+    test.wait_until("the node port", || {
+        test.cluster
+            .skep_net(&["service", "get", "default/udp"])
+            .is_ok()
+    })?;
     let ports = 10_000..30_000u16;
-    let send = |port| UdpSocket::bind(("0.0.0.0", port))?.send_to(b"x", (NODE, 30_053)).map(drop);
+    let send = |port| {
+        UdpSocket::bind(("0.0.0.0", port))?
+            .send_to(b"x", (NODE, 30_053))
+            .map(drop)
+    };
     let list = |format| -> Result<String> {
-        test.cluster.outside.enter(|| ports.clone().try_for_each(send))??;
+        test.cluster
+            .outside
+            .enter(|| ports.clone().try_for_each(send))??;
         test.cluster.skep_net(&["ct", "list", "-o", format])
     };
 
@@ -53,7 +92,17 @@ fn a_large_table_is_listed_in_pages_with_each_connection_once() -> Result<()> {
     listed.sort_unstable();
     assert!(listed.into_iter().eq(ports.clone().map(u64::from)));
     let table = list("wide")?;
-    assert_eq!((table.matches("PROTOCOL").count(), table.matches("default/udp").count()), (1, ports.len()));
-    assert!(table.lines().all(|line| line.split_whitespace().count() >= 10));
+    assert_eq!(
+        (
+            table.matches("PROTOCOL").count(),
+            table.matches("default/udp").count()
+        ),
+        (1, ports.len())
+    );
+    assert!(
+        table
+            .lines()
+            .all(|line| line.split_whitespace().count() >= 10)
+    );
     Ok(())
 }

@@ -48,7 +48,9 @@ async fn look(browser: &Browser, name: &str) -> Result<()> {
     for (width, device) in [(1280, "desk"), (390, "phone")] {
         for (dark, time) in [(true, "dark"), (false, "light")] {
             browser.look(width, dark).await?;
-            browser.screenshot(&format!("{name}-{device}-{time}")).await?;
+            browser
+                .screenshot(&format!("{name}-{device}-{time}"))
+                .await?;
         }
         let faults = browser.run(FAULTS).await?;
         ensure!(faults == json!([]), "{name} on a {device}: {faults}");
@@ -68,10 +70,21 @@ fn users_find_and_fix_problems_in_the_dashboard() -> Result<()> {
 async fn click_through(test: &TestCluster) -> Result<()> {
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     kubectl(&["create", "serviceaccount", "jane"])?;
-    let role = ["create", "clusterrolebinding", "jane", "--clusterrole=cluster-admin", "--serviceaccount=default:jane"];
+    let role = [
+        "create",
+        "clusterrolebinding",
+        "jane",
+        "--clusterrole=cluster-admin",
+        "--serviceaccount=default:jane",
+    ];
     kubectl(&role)?;
     let token = kubectl(&["create", "token", "jane"])?;
-    let server = kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"])?;
+    let server = kubectl(&[
+        "config",
+        "view",
+        "-o",
+        "jsonpath={.clusters[0].cluster.server}",
+    ])?;
     let browser = Browser::start(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("dashboard")).await?;
 
     browser.look(1280, false).await?;
@@ -89,12 +102,18 @@ async fn click_through(test: &TestCluster) -> Result<()> {
     browser.wait_for("tbody", "echo-").await?;
     browser.write("main", "/").await?;
     browser
-        .run("document.activeElement.value = 'crash'; document.activeElement.dispatchEvent(new Event('input'))")
+        .run(
+            "document.activeElement.value = 'crash'; document.activeElement.dispatchEvent(new \
+             Event('input'))",
+        )
         .await?;
     browser.wait_for("#live", "crash").await?;
     let deadline = std::time::Instant::now() + skep_e2e::WITHIN;
     while browser.text("tbody").await?.contains("echo-") {
-        ensure!(std::time::Instant::now() < deadline, "the filter shows other pods, too");
+        ensure!(
+            std::time::Instant::now() < deadline,
+            "the filter shows other pods, too"
+        );
     }
     browser.page.goto(&format!("{server}/ui/pods")).await?;
     look(&browser, "pods").await?;
@@ -104,10 +123,15 @@ async fn click_through(test: &TestCluster) -> Result<()> {
     look(&browser, "pod").await?;
     browser.click(".tabs a[href*='/shell']").await?;
     browser.wait_for("#shell-state", "Connected").await?;
-    browser.write("#command", "echo $((6 * 7))-$HOSTNAME\u{e007}").await?;
+    browser
+        .write("#command", "echo $((6 * 7))-$HOSTNAME\u{e007}")
+        .await?;
     browser.wait_for("#screen", "42-friend").await?;
     look(&browser, "shell").await?;
-    browser.page.goto(&format!("{server}/ui/pods/default/crash/logs")).await?;
+    browser
+        .page
+        .goto(&format!("{server}/ui/pods/default/crash/logs"))
+        .await?;
     browser.wait_for("#log", "it fails").await?;
     look(&browser, "logs").await?;
 
@@ -117,33 +141,68 @@ async fn click_through(test: &TestCluster) -> Result<()> {
     browser.wait_for(".map .why", "friends").await?;
     let lines = "return ['forwarded', 'refused'].map((kind) => document.querySelectorAll(`.map path.${kind}`).length);";
     browser.wait_for(".map", "friend\n").await?;
-    ensure!(browser.run(lines).await? == json!([1, 1]), "one of the two is refused");
+    ensure!(
+        browser.run(lines).await? == json!([1, 1]),
+        "one of the two is refused"
+    );
     look(&browser, "network").await?;
-    browser.page.goto(&format!("{server}/ui/services/default/echo")).await?;
-    let kernel = browser.wait_for("[aria-labelledby=kernel] tbody", "Yes").await?;
+    browser
+        .page
+        .goto(&format!("{server}/ui/services/default/echo"))
+        .await?;
+    let kernel = browser
+        .wait_for("[aria-labelledby=kernel] tbody", "Yes")
+        .await?;
     ensure!(kernel.contains("http") && kernel.contains("3"), "{kernel}");
     look(&browser, "service").await?;
 
-    browser.page.goto(&format!("{server}/ui/deployments/default/echo")).await?;
-    browser.run("document.querySelector('#replicas').value = 4").await?;
+    browser
+        .page
+        .goto(&format!("{server}/ui/deployments/default/echo"))
+        .await?;
+    browser
+        .run("document.querySelector('#replicas').value = 4")
+        .await?;
     browser.click("form[action*='/scale'] button").await?;
-    browser.wait_for(".question", "Scale this Deployment to 4?").await?;
+    browser
+        .wait_for(".question", "Scale this Deployment to 4?")
+        .await?;
     browser.click(".question button").await?;
-    browser.wait_for("[role=status]", "The number of replicas is set").await?;
-    test.wait_for(&["deployment", "echo", "-o", "jsonpath={.status.readyReplicas}"], |ready| ready == "4")?;
+    browser
+        .wait_for("[role=status]", "The number of replicas is set")
+        .await?;
+    test.wait_for(
+        &[
+            "deployment",
+            "echo",
+            "-o",
+            "jsonpath={.status.readyReplicas}",
+        ],
+        |ready| ready == "4",
+    )?;
     browser.wait_for("#live", "4").await?;
     look(&browser, "deployment").await?;
     browser.click(".tabs a[href*='/yaml']").await?;
     browser.text("textarea").await?;
     look(&browser, "yaml").await?;
 
-    browser.page.goto(&format!("{server}/ui/pods/default/crash")).await?;
+    browser
+        .page
+        .goto(&format!("{server}/ui/pods/default/crash"))
+        .await?;
     browser.click(".actions a.danger").await?;
     browser.wait_for(".question", "Delete this Pod?").await?;
     look(&browser, "delete").await?;
     browser.click(".question button.danger").await?;
     test.wait_for(&["pods", "-o", "name"], |pods| !pods.contains("crash"))?;
-    for section in ["workloads", "services", "storage", "configuration", "nodes", "events"] {
+    for section in [
+        "workloads",
+        "services",
+        "storage",
+        "configuration",
+        "nodes",
+        "events",
+    ] {
         browser.page.goto(&format!("{server}/ui/{section}")).await?;
         browser.wait_for("h1", "").await?;
         look(&browser, section).await?;
@@ -153,7 +212,10 @@ async fn click_through(test: &TestCluster) -> Result<()> {
     browser.page.goto(&format!("{server}/ui/")).await?;
     browser.wait_for(".tiles", "Pods").await?;
     let moved = browser.run(MOVED).await?;
-    ensure!(moved.as_f64().is_some_and(|moved| moved < 0.01), "the layout shifts by {moved}");
+    ensure!(
+        moved.as_f64().is_some_and(|moved| moved < 0.01),
+        "the layout shifts by {moved}"
+    );
     browser.click(".user button").await?;
     browser.wait_for("label", "Token").await?;
     let cookies = browser.page.get_all_cookies().await.context("cookies")?;

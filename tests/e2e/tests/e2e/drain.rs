@@ -60,21 +60,37 @@ spec:
 /// Waits until each of the clients has an answer from each pod that the application has now. Fails
 /// if a request has ever failed.
 fn check_clients(test: &TestFleet, nodes: &[String]) -> Result<()> {
-    let running =
-        ["pods", "-l", "app=echo", "--field-selector=status.phase=Running", "-o", "jsonpath={.items[*].metadata.name}"];
+    let running = [
+        "pods",
+        "-l",
+        "app=echo",
+        "--field-selector=status.phase=Running",
+        "-o",
+        "jsonpath={.items[*].metadata.name}",
+    ];
     let servers = test.wait_for(&running, |names| names.split(' ').count() == 2)?;
     for node in nodes {
         let of_node = format!("--field-selector=spec.nodeName={node}");
-        let client =
-            test.wait_for(&["pods", "-l", "app=load", &of_node, "-o", "name"], |name| name.starts_with("pod/"))?;
+        let client = test.wait_for(
+            &["pods", "-l", "app=load", &of_node, "-o", "name"],
+            |name| name.starts_with("pod/"),
+        )?;
         let mut first = None;
         wait_until(&format!("answers of {servers} on {node}"), WITHIN, || {
-            let line = test.fleet.kubectl(&["logs", client.trim(), "-c", "load", "--tail=1"]).unwrap_or_default();
-            let Ok(counts) = serde_json::from_str::<Value>(&line) else { return Ok(false) };
+            let line = test
+                .fleet
+                .kubectl(&["logs", client.trim(), "-c", "load", "--tail=1"])
+                .unwrap_or_default();
+            let Ok(counts) = serde_json::from_str::<Value>(&line) else {
+                return Ok(false);
+            };
             ensure!(counts["failed"] == 0, "on {node}: {counts}");
             // The first line may be older than what is checked.
             let is_new = *first.get_or_insert(line.clone()) != line;
-            Ok(is_new && servers.split(' ').all(|server| counts["by_pod"][server].is_u64()))
+            Ok(is_new
+                && servers
+                    .split(' ')
+                    .all(|server| counts["by_pod"][server].is_u64()))
         })?;
     }
     Ok(())
@@ -83,37 +99,68 @@ fn check_clients(test: &TestFleet, nodes: &[String]) -> Result<()> {
 #[test]
 fn no_request_is_lost_when_nodes_are_drained_or_shut_down() -> Result<()> {
     let node_args = vec!["--shutdown-grace-period=30s".to_owned()];
-    let mut test = TestFleet::start("e2e-drain", Options { node_args, ..Options::default() })?;
+    let mut test = TestFleet::start(
+        "e2e-drain",
+        Options {
+            node_args,
+            ..Options::default()
+        },
+    )?;
     let nodes = test.fleet.nodes();
     test.apply(APPLICATION)?;
-    let address = test.fleet.kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}"])?;
+    let address =
+        test.fleet
+            .kubectl(&["get", "service", "echo", "-o", "jsonpath={.spec.clusterIP}"])?;
     test.apply(&LOAD.replace("ADDRESS", &address))?;
     check_clients(&test, &nodes)?;
 
     let mut complaints = String::new();
     for node in &nodes {
-        let output = test.fleet.kubectl_command(&["drain", node, "--ignore-daemonsets", "--timeout=60s"]).output()?;
+        let output = test
+            .fleet
+            .kubectl_command(&["drain", node, "--ignore-daemonsets", "--timeout=60s"])
+            .output()?;
         complaints = String::from_utf8(output.stderr)?;
         assert!(output.status.success(), "{complaints}");
-        let places =
-            test.fleet.kubectl(&["get", "pods", "-l", "app=echo", "-o", "jsonpath={.items[*].spec.nodeName}"])?;
+        let places = test.fleet.kubectl(&[
+            "get",
+            "pods",
+            "-l",
+            "app=echo",
+            "-o",
+            "jsonpath={.items[*].spec.nodeName}",
+        ])?;
         assert!(!places.contains(node), "{places}");
         test.fleet.kubectl(&["uncordon", node])?;
     }
-    assert!(complaints.contains("would violate the pod's disruption budget"), "the last node had both: {complaints}");
+    assert!(
+        complaints.contains("would violate the pod's disruption budget"),
+        "the last node had both: {complaints}"
+    );
     check_clients(&test, &nodes)?;
 
     // Both pods are on the first node now. One moves, and then the first node shuts down.
-    let (first, rest) = (&nodes[0], &nodes[1..]);
+    let first = &nodes[0];
+    let rest = &nodes[1..];
     test.fleet.kubectl(&["cordon", first])?;
-    let pods = test.fleet.kubectl(&["get", "pods", "-l", "app=echo", "-o", "name"])?;
-    let [moved, ended] = pods.lines().collect::<Vec<_>>()[..] else { panic!("{pods}") };
+    let pods = test
+        .fleet
+        .kubectl(&["get", "pods", "-l", "app=echo", "-o", "name"])?;
+    let [moved, ended] = pods.lines().collect::<Vec<_>>()[..] else {
+        panic!("{pods}")
+    };
     test.fleet.kubectl(&["delete", moved])?;
     check_clients(&test, rest)?;
     test.fleet.stop_node(first)?;
     let status = "jsonpath={.status.phase} {.status.reason} {.status.conditions[?(@.type=='DisruptionTarget')].reason}";
-    assert_eq!(test.fleet.kubectl(&["get", ended, "-o", status])?, "Failed Terminated TerminationByKubelet");
+    assert_eq!(
+        test.fleet.kubectl(&["get", ended, "-o", status])?,
+        "Failed Terminated TerminationByKubelet"
+    );
     let ready = "jsonpath={.status.conditions[?(@.type=='Ready')].message}";
-    assert_eq!(test.fleet.kubectl(&["get", "node", first, "-o", ready])?, "node is shutting down");
+    assert_eq!(
+        test.fleet.kubectl(&["get", "node", first, "-o", ready])?,
+        "node is shutting down"
+    );
     check_clients(&test, rest)
 }

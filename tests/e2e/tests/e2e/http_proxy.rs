@@ -19,11 +19,26 @@ const PROXY: &str = "http://jane:example@198.18.0.254:3128";
 fn clients_follow_the_proxy_variables_except_within_the_cluster() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut test = TestFleet::start("e2e-http-proxy", options(dir.path())?)?;
-    let (config, log) = (dir.path().join("proxy.conf"), dir.path().join("proxy.log"));
-    fs::write(&config, format!("Port 3128\nListen {OUTSIDE}\nBasicAuth jane example\nLogFile {log:?}\n"))?;
-    let _proxy =
-        Process::spawn(test.fleet.router().command("tinyproxy")?.args(["-d", "-c"]).arg(config), Duration::ZERO)?;
-    let logged = |text: &str| fs::read_to_string(&log).unwrap_or_default().matches(text).count();
+    let config = dir.path().join("proxy.conf");
+    let log = dir.path().join("proxy.log");
+    fs::write(
+        &config,
+        format!("Port 3128\nListen {OUTSIDE}\nBasicAuth jane example\nLogFile {log:?}\n"),
+    )?;
+    let _proxy = Process::spawn(
+        test.fleet
+            .router()
+            .command("tinyproxy")?
+            .args(["-d", "-c"])
+            .arg(config),
+        Duration::ZERO,
+    )?;
+    let logged = |text: &str| {
+        fs::read_to_string(&log)
+            .unwrap_or_default()
+            .matches(text)
+            .count()
+    };
     let wait_for = |text: &str| wait_until(text, WITHIN, || Ok(logged(text) > 0));
     wait_for("Accepting connections")?;
 
@@ -32,24 +47,40 @@ fn clients_follow_the_proxy_variables_except_within_the_cluster() -> Result<()> 
     test.fleet.kill_node(NODE)?;
     test.fleet.kubectl(&["delete", "node", NODE])?;
     fs::remove_dir_all(test.fleet.node_dir(NODE).join("identity"))?;
-    test.fleet.environment = ["HTTPS_PROXY", "http_proxy"].map(|name| (name, PROXY.to_owned())).to_vec();
-    test.fleet.environment.push(("NO_PROXY", "other.test".to_owned()));
+    test.fleet.environment = ["HTTPS_PROXY", "http_proxy"]
+        .map(|name| (name, PROXY.to_owned()))
+        .to_vec();
+    test.fleet
+        .environment
+        .push(("NO_PROXY", "other.test".to_owned()));
     test.fleet.stop_server(SERVER)?;
     test.fleet.start_server(SERVER)?;
-    test.fleet.start_node(NODE, &join.iter().map(String::as_str).collect::<Vec<_>>())?;
+    test.fleet
+        .start_node(NODE, &join.iter().map(String::as_str).collect::<Vec<_>>())?;
     test.fleet.wait_ready()?;
     let server = format!("{}:6443", test.fleet.address(NODE)?);
     wait_for(&format!("CONNECT {server}"))?;
 
-    let cluster_ip = test.fleet.kubectl(&["get", "service", "kubernetes", "-o", "jsonpath={.spec.clusterIP}"])?;
-    test.apply(&(webhook("inside", &cluster_ip) + &webhook("outside", &format!("{OUTSIDE}:1003"))))?;
+    let cluster_ip = test.fleet.kubectl(&[
+        "get",
+        "service",
+        "kubernetes",
+        "-o",
+        "jsonpath={.spec.clusterIP}",
+    ])?;
+    test.apply(
+        &(webhook("inside", &cluster_ip) + &webhook("outside", &format!("{OUTSIDE}:1003"))),
+    )?;
     wait_until("a call of the webhook", WITHIN, || {
-        test.fleet.kubectl(&["create", "quota", "a", "--dry-run=server"])?;
+        test.fleet
+            .kubectl(&["create", "quota", "a", "--dry-run=server"])?;
         Ok(logged(&format!("CONNECT {OUTSIDE}:1003")) > 0)
     })?;
-    test.fleet.kubectl(&["run", "inside", &format!("--image={cluster_ip}/app:1")])?;
+    test.fleet
+        .kubectl(&["run", "inside", &format!("--image={cluster_ip}/app:1")])?;
     test.wait_for(&["pod", "inside"], |row| row.contains("ImagePull"))?;
-    test.fleet.kubectl(&["run", "outside", &format!("--image={OUTSIDE}:1004/app:1")])?;
+    test.fleet
+        .kubectl(&["run", "outside", &format!("--image={OUTSIDE}:1004/app:1")])?;
     for (method, port) in [("POST http://", 1002), ("CONNECT ", 1004)] {
         wait_for(&format!("{method}{OUTSIDE}:{port}"))?;
     }
@@ -67,8 +98,10 @@ fn clients_follow_the_proxy_variables_except_within_the_cluster() -> Result<()> 
     test.fleet.kill_node(NODE)?;
     test.fleet.environment[0].1 = format!("{OUTSIDE}:1");
     test.fleet.start_node(NODE, &[])?;
-    test.fleet.kubectl(&["run", "later", "--image=skep-echo:v1", "--", "serve"])?;
-    test.wait_for(&["pod", "later"], |row| row.contains("Running")).map(drop)
+    test.fleet
+        .kubectl(&["run", "later", "--image=skep-echo:v1", "--", "serve"])?;
+    test.wait_for(&["pod", "later"], |row| row.contains("Running"))
+        .map(drop)
 }
 
 /// The cluster's own server would reach its collector from the test's network namespace.
@@ -79,10 +112,25 @@ fn start_traced_server(test: &TestFleet, dir: &Path) -> Result<Process> {
     );
     fs::write(dir.join("traces"), traces)?;
     let advertise = format!("--advertise={}:6444", test.fleet.address(NODE)?);
-    let mut server = test.fleet.on_node(NODE, &skep_e2e::skep()?.to_string_lossy())?;
-    server.args(["server", &advertise, "--peer-port=0", "--listen=127.0.0.1:0", "--state-dir"]).arg(dir.join("traced"));
+    let mut server = test
+        .fleet
+        .on_node(NODE, &skep_e2e::skep()?.to_string_lossy())?;
+    server
+        .args([
+            "server",
+            &advertise,
+            "--peer-port=0",
+            "--listen=127.0.0.1:0",
+            "--state-dir",
+        ])
+        .arg(dir.join("traced"));
     server.arg("--tracing-config-file").arg(dir.join("traces"));
-    Process::spawn(server.env("HTTPS_PROXY", PROXY).env("NO_PROXY", "other.test"), Duration::ZERO)
+    Process::spawn(
+        server
+            .env("HTTPS_PROXY", PROXY)
+            .env("NO_PROXY", "other.test"),
+        Duration::ZERO,
+    )
 }
 
 /// A server with a scheduler extender.
@@ -92,8 +140,15 @@ fn options(dir: &Path) -> Result<Options> {
          extenders: [{{urlPrefix: 'http://{OUTSIDE}:1002', filterVerb: filter, ignorable: true}}]"
     );
     fs::write(dir.join("scheduler"), scheduler)?;
-    let server_args = vec![format!("--scheduler-config={}", dir.join("scheduler").display())];
-    Ok(Options { nodes: 1, server_args, ..Options::default() })
+    let server_args = vec![format!(
+        "--scheduler-config={}",
+        dir.join("scheduler").display()
+    )];
+    Ok(Options {
+        nodes: 1,
+        server_args,
+        ..Options::default()
+    })
 }
 
 fn webhook(name: &str, host: &str) -> String {
@@ -107,15 +162,32 @@ fn webhook(name: &str, host: &str) -> String {
 
 /// Compares `skep` with kubectl, and runs the commands that have other clients.
 fn check_commands(test: &TestFleet, dir: &Path, server: &str) -> Result<()> {
-    let (skep, kubectl) = (skep_e2e::skep()?, skep_e2e::kubectl()?);
-    let list = std::env::join_paths([dir.join("missing"), dir.join("first"), test.fleet.kubeconfig(SERVER)])?;
+    let skep = skep_e2e::skep()?;
+    let kubectl = skep_e2e::kubectl()?;
+    let list = std::env::join_paths([
+        dir.join("missing"),
+        dir.join("first"),
+        test.fleet.kubeconfig(SERVER),
+    ])?;
     let run = |binary: &Path, args: &str, variables: &[(&str, &str)]| {
         let mut command = test.fleet.router().command(&binary.to_string_lossy())?;
-        read(command.args(args.split(' ')).env_clear().env("KUBECONFIG", &list).envs(variables.iter().copied()))
+        read(
+            command
+                .args(args.split(' '))
+                .env_clear()
+                .env("KUBECONFIG", &list)
+                .envs(variables.iter().copied()),
+        )
     };
-    let name = test.fleet.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].name}"])?;
-    let state_dir = skep_testkit::cluster::state_dir("e2e-http-proxy").join(SERVER).display().to_string();
-    let (wrong, ca) = (&*PROXY.replace("example", "wrong"), format!("{state_dir}/pki/ca.crt"));
+    let name = test
+        .fleet
+        .kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].name}"])?;
+    let state_dir = skep_testkit::cluster::state_dir("e2e-http-proxy")
+        .join(SERVER)
+        .display()
+        .to_string();
+    let wrong = &*PROXY.replace("example", "wrong");
+    let ca = format!("{state_dir}/pki/ca.crt");
     for (proxy_url, proxy, no_proxy, works) in [
         ("", PROXY, "", true),
         ("", wrong, "", false),
@@ -127,16 +199,50 @@ fn check_commands(test: &TestFleet, dir: &Path, server: &str) -> Result<()> {
         (wrong, "", "*", false),
     ] {
         let cluster = format!("{{server: 'https://{server}', proxy-url: '{proxy_url}'}}");
-        fs::write(dir.join("first"), format!("clusters: [{{name: {name}, cluster: {cluster}}}]"))?;
-        for (binary, args) in [(&kubectl, "get --raw /api"), (&skep, "token list"), (&skep, "net lag")] {
-            let outcome = run(binary, args, &[("https_proxy", proxy), ("NO_PROXY", no_proxy), ("SSL_CERT_FILE", &ca)]);
-            assert_eq!(outcome.is_ok(), works, "{args} with {:?}: {outcome:?}", (proxy_url, proxy, no_proxy));
+        fs::write(
+            dir.join("first"),
+            format!("clusters: [{{name: {name}, cluster: {cluster}}}]"),
+        )?;
+        for (binary, args) in [
+            (&kubectl, "get --raw /api"),
+            (&skep, "token list"),
+            (&skep, "net lag"),
+        ] {
+            let outcome = run(
+                binary,
+                args,
+                &[
+                    ("https_proxy", proxy),
+                    ("NO_PROXY", no_proxy),
+                    ("SSL_CERT_FILE", &ca),
+                ],
+            );
+            assert_eq!(
+                outcome.is_ok(),
+                works,
+                "{args} with {:?}: {outcome:?}",
+                (proxy_url, proxy, no_proxy)
+            );
         }
     }
-    run(&skep, &format!("store status --endpoints {OUTSIDE}:1005"), &[("HTTPS_PROXY", PROXY)]).unwrap_err();
+    run(
+        &skep,
+        &format!("store status --endpoints {OUTSIDE}:1005"),
+        &[("HTTPS_PROXY", PROXY)],
+    )
+    .unwrap_err();
     let s3 = format!("http://{OUTSIDE}:1006");
-    let s3 =
-        [("HTTP_PROXY", PROXY), ("AWS_ENDPOINT_URL", &s3), ("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
-    run(&skep, &format!("store backup s3://bucket --state-dir {state_dir}"), &s3).unwrap_err();
+    let s3 = [
+        ("HTTP_PROXY", PROXY),
+        ("AWS_ENDPOINT_URL", &s3),
+        ("AWS_ACCESS_KEY_ID", "a"),
+        ("AWS_SECRET_ACCESS_KEY", "b"),
+    ];
+    run(
+        &skep,
+        &format!("store backup s3://bucket --state-dir {state_dir}"),
+        &s3,
+    )
+    .unwrap_err();
     Ok(())
 }

@@ -32,11 +32,34 @@ spec:
 
 #[test]
 fn nodes_answer_together() -> Result<()> {
-    let (test, [one, two]) = (TestFleet::in_turn()?, PAIR_NODES);
-    test.apply(&[&echo("echo-one", one, ""), &echo("echo-two", two, ""), OBJECTS].concat())?;
+    let test = TestFleet::in_turn()?;
+    let [one, two] = PAIR_NODES;
+    test.apply(
+        &[
+            &echo("echo-one", one, ""),
+            &echo("echo-two", two, ""),
+            OBJECTS,
+        ]
+        .concat(),
+    )?;
     wait_ready(&test, &["echo-one", "echo-two"])?;
-    test.wait_for(&["deployment", "other", "-o", "jsonpath={.status.readyReplicas}"], |ready| ready == "1")?;
-    let net = |line: &str| test.fleet.skep(&["net"].into_iter().chain(line.split(' ')).collect::<Vec<_>>());
+    test.wait_for(
+        &[
+            "deployment",
+            "other",
+            "-o",
+            "jsonpath={.status.readyReplicas}",
+        ],
+        |ready| ready == "1",
+    )?;
+    let net = |line: &str| {
+        test.fleet.skep(
+            &["net"]
+                .into_iter()
+                .chain(line.split(' '))
+                .collect::<Vec<_>>(),
+        )
+    };
     let column = |line: &str, field: &str| -> Result<Value> {
         let rows: Vec<Value> = serde_json::from_str(&net(&format!("{line} -o json"))?)?;
         Ok(rows.iter().map(|row| row[field].clone()).collect())
@@ -44,28 +67,68 @@ fn nodes_answer_together() -> Result<()> {
     net("wait service svc/echo")?;
     net("wait svc/near")?;
 
-    assert_eq!(column("service get svc/echo", "nodes")?, json!([[one, two]]));
-    assert_eq!(column("service get near --sort-by nodes", "nodes")?, json!([[one], [two]]));
-    assert_eq!(column("service list -l tier=front --sort-by .port", "port")?, json!([90, 90, 100]));
-    assert_eq!(column("service get pod/echo-one", "port")?, json!([100, 90, 90]));
+    assert_eq!(
+        column("service get svc/echo", "nodes")?,
+        json!([[one, two]])
+    );
+    assert_eq!(
+        column("service get near --sort-by nodes", "nodes")?,
+        json!([[one], [two]])
+    );
+    assert_eq!(
+        column("service list -l tier=front --sort-by .port", "port")?,
+        json!([90, 90, 100])
+    );
+    assert_eq!(
+        column("service get pod/echo-one", "port")?,
+        json!([100, 90, 90])
+    );
     assert_eq!(column("service list -n kube-public", "name")?, json!([]));
     assert!(net("service list -n kube-public -A")?.contains("default/echo"));
-    assert_eq!(column("endpoint get svc/echo --sort-by pod", "nodes")?, json!([[one], [two]]));
+    assert_eq!(
+        column("endpoint get svc/echo --sort-by pod", "nodes")?,
+        json!([[one], [two]])
+    );
     let pods = net("endpoint get deploy/other")?;
-    assert!(pods.contains("default/other-") && !pods.contains("default/echo-"), "{pods}");
-    assert_eq!(column(&format!("status -l kubernetes.io/hostname={two}"), "node")?, json!([two]));
-    assert!(net("status --context absent").unwrap_err().to_string().contains("absent"));
-    for (line, error) in [("check -n absent", "no namespace"), ("map events --port 80", "neither filters")] {
+    assert!(
+        pods.contains("default/other-") && !pods.contains("default/echo-"),
+        "{pods}"
+    );
+    assert_eq!(
+        column(&format!("status -l kubernetes.io/hostname={two}"), "node")?,
+        json!([two])
+    );
+    assert!(
+        net("status --context absent")
+            .unwrap_err()
+            .to_string()
+            .contains("absent")
+    );
+    for (line, error) in [
+        ("check -n absent", "no namespace"),
+        ("map events --port 80", "neither filters"),
+    ] {
         assert!(net(line).unwrap_err().to_string().contains(error), "{line}");
     }
     let drops: Vec<u64> = serde_json::from_value(column("drops", "packets")?)?;
     assert!(drops.iter().rev().is_sorted(), "{drops:?}");
-    for line in ["backend list", "service stats", "policy list", "ct list", "node config", "map list", "drops"] {
+    for line in [
+        "backend list",
+        "service stats",
+        "policy list",
+        "ct list",
+        "node config",
+        "map list",
+        "drops",
+    ] {
         assert!(net(line)?.contains("NODES"), "{line}");
     }
 
     test.apply("apiVersion: v1\nkind: Node\nmetadata: {name: silent}\n")?;
-    let output = test.fleet.skep_command(&["net", "service", "get", "echo", "--cluster"]).output();
+    let output = test
+        .fleet
+        .skep_command(&["net", "service", "get", "echo", "--cluster"])
+        .output();
     test.fleet.kubectl(&["delete", "node", "silent"])?;
     let output = output?;
     assert_eq!(output.status.code(), Some(3), "{output:?}");

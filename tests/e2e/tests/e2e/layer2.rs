@@ -54,40 +54,76 @@ spec:
 fn a_load_balancer_answers_on_the_nodes_subnet() -> Result<()> {
     let test = TestFleet::in_turn()?;
     let objects = "
-{apiVersion: skep.io/v1alpha1, kind: LoadBalancerIPPool, metadata: {name: subnet}, spec: {addresses: [198.18.0.200/32]}}
+{apiVersion: skep.io/v1alpha1, kind: LoadBalancerIPPool, metadata: {name: subnet}, spec: \
+                   {addresses: [198.18.0.200/32]}}
 ---
 {apiVersion: skep.io/v1alpha1, kind: L2Announcement, metadata: {name: all}, spec: {}}";
     test.apply(&(echo("echo", &test.fleet.nodes()[1], "") + objects))?;
-    test.fleet.kubectl(&["create", "service", "loadbalancer", "echo", "--tcp=80:8080"])?;
-    test.wait_for(&["service", "echo", "-o", "jsonpath={.status.loadBalancer.ingress[*].ip}"], |ip| ip == WEB[0])?;
+    test.fleet
+        .kubectl(&["create", "service", "loadbalancer", "echo", "--tcp=80:8080"])?;
+    test.wait_for(
+        &[
+            "service",
+            "echo",
+            "-o",
+            "jsonpath={.status.loadBalancer.ingress[*].ip}",
+        ],
+        |ip| ip == WEB[0],
+    )?;
     let router = test.fleet.router();
-    wait_until("an answer", WITHIN, || Ok(ask(&router, WEB[0], "/name").is_ok_and(|answer| answer.contains("echo"))))
+    wait_until("an answer", WITHIN, || {
+        Ok(ask(&router, WEB[0], "/name").is_ok_and(|answer| answer.contains("echo")))
+    })
 }
 
 #[test]
 fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
-    let mut test = TestFleet::start("e2e-l2", Options { nodes: 3, family: Family::Dual, ..Options::default() })?;
+    let mut test = TestFleet::start(
+        "e2e-l2",
+        Options {
+            nodes: 3,
+            family: Family::Dual,
+            ..Options::default()
+        },
+    )?;
     // The one that fails does not share its host with the server.
-    let ([first, second, inner], router) = ([2, 1, 3].map(|number| format!("e2e-l2-{number}")), test.fleet.router());
+    let [first, second, inner] = [2, 1, 3].map(|number| format!("e2e-l2-{number}"));
+    let router = test.fleet.router();
     let dir = tempfile::tempdir()?;
     std::fs::create_dir(dir.path().join("cgi-bin"))?;
     let script = dir.path().join("cgi-bin/peer");
     std::fs::write(&script, "#!/bin/sh\necho; echo $REMOTE_ADDR\n")?;
     std::fs::set_permissions(script, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     let mut httpd = router.command("busybox")?;
-    let _httpd =
-        Process::spawn(httpd.args(["httpd", "-f", "-p", &format!("{ROUTER}:80"), "-h"]).arg(dir.path()), WITHIN)?;
+    let _httpd = Process::spawn(
+        httpd
+            .args(["httpd", "-f", "-p", &format!("{ROUTER}:80"), "-h"])
+            .arg(dir.path()),
+        WITHIN,
+    )?;
 
-    let holders = ["leases", "-n", "kube-node-lease", "-l", "skep.io/address-election", "--no-headers"];
+    let holders = [
+        "leases",
+        "-n",
+        "kube-node-lease",
+        "-l",
+        "skep.io/address-election",
+        "--no-headers",
+    ];
     let owned_by = |test: &TestFleet, node: &str| {
         test.wait_for(&holders, |rows| {
-            rows.lines().filter(|row| row.starts_with("address.") && row.contains(node)).count() == 3
+            rows.lines()
+                .filter(|row| row.starts_with("address.") && row.contains(node))
+                .count()
+                == 3
         })
     };
     let leaves_as = |test: &TestFleet, source: &str| {
         let url = format!("http://{ROUTER}/cgi-bin/peer");
         wait_until(&format!("the pod to be seen as {source}"), WITHIN, || {
-            let seen = test.fleet.kubectl(&["exec", "client", "--", "timeout", "2", "wget", "-qO-", &url]);
+            let seen = test
+                .fleet
+                .kubectl(&["exec", "client", "--", "timeout", "2", "wget", "-qO-", &url]);
             Ok(seen.is_ok_and(|seen| seen.trim() == source))
         })
     };
@@ -115,32 +151,65 @@ fn another_node_takes_the_addresses_of_one_that_fails() -> Result<()> {
         "http://web.default.svc.cluster.local",
     ])?;
     let explain = |node: &str, from: &str, to: &str| {
-        test.fleet.skep(&["net", "--node", node, "explain", from, &format!("{to}:80")])
+        test.fleet
+            .skep(&["net", "--node", node, "explain", from, &format!("{to}:80")])
     };
     let explained = explain(&inner, "default/client", ROUTER)?;
-    assert!(explained.contains(&format!("unchanged to node {first}")) && explained.contains(EGRESS), "{explained}");
+    assert!(
+        explained.contains(&format!("unchanged to node {first}")) && explained.contains(EGRESS),
+        "{explained}"
+    );
     let explained = explain(&first, ROUTER, WEB[0])?;
-    assert!(explained.contains(&format!("unchanged to node {inner}")), "{explained}");
+    assert!(
+        explained.contains(&format!("unchanged to node {inner}")),
+        "{explained}"
+    );
 
-    test.fleet.kubectl(&["label", "node", &second, "edge=yes"])?;
-    test.wait_for(&["node", &second, "--show-labels"], |row| row.contains("edge=yes"))?;
+    test.fleet
+        .kubectl(&["label", "node", &second, "edge=yes"])?;
+    test.wait_for(&["node", &second, "--show-labels"], |row| {
+        row.contains("edge=yes")
+    })?;
     test.fleet.kill_node(&first)?;
-    assert!(test.fleet.on_node(&first, "ip")?.args(["link", "set", "eth0", "down"]).status()?.success());
-    let neighbour = || anyhow::Ok(router.command("ip")?.args(["-brief", "neigh", "show", WEB[0]]).output()?.stdout);
-    let (failed, former) = (Instant::now(), neighbour()?);
-    wait_until("the client to be told of another node", WITHIN, || Ok(neighbour()? != former))
-        .with_context(|| test.fleet.node_log(&second))?;
+    assert!(
+        test.fleet
+            .on_node(&first, "ip")?
+            .args(["link", "set", "eth0", "down"])
+            .status()?
+            .success()
+    );
+    let neighbour = || {
+        anyhow::Ok(
+            router
+                .command("ip")?
+                .args(["-brief", "neigh", "show", WEB[0]])
+                .output()?
+                .stdout,
+        )
+    };
+    let failed = Instant::now();
+    let former = neighbour()?;
+    wait_until("the client to be told of another node", WITHIN, || {
+        Ok(neighbour()? != former)
+    })
+    .with_context(|| test.fleet.node_log(&second))?;
     answers(WEB[0], ROUTER)?;
     println!("a client has lost at most {:?}", failed.elapsed());
     owned_by(&test, &second)?;
     answers(WEB[1], "fd00:18::fe")?;
     leaves_as(&test, EGRESS)?;
 
-    test.fleet.kubectl(&["delete", "egressaddress/default", "egressaddress/of-a-node", "l2announcement/all"])?;
+    test.fleet.kubectl(&[
+        "delete",
+        "egressaddress/default",
+        "egressaddress/of-a-node",
+        "l2announcement/all",
+    ])?;
     test.wait_for(&holders, |rows| !rows.contains("address."))?;
     leaves_as(&test, &test.fleet.address(&inner)?.to_string())?;
     let refused = test.apply(
-        "apiVersion: skep.io/v1alpha1\nkind: L2Announcement\nmetadata: {name: a}\nspec: {addresses: [192.0.2.1]}",
+        "apiVersion: skep.io/v1alpha1\nkind: L2Announcement\nmetadata: {name: a}\nspec: \
+         {addresses: [192.0.2.1]}",
     );
     assert!(refused.is_err_and(|error| error.to_string().contains("must be a prefix")));
     Ok(())

@@ -44,18 +44,32 @@ fn operators_are_installed_as_published() -> Result<()> {
     };
     let test = TestCluster::start_with(NAME, &["--ingress=false"])?;
     let services: BTreeSet<Service> = projects.iter().flat_map(Project::services).collect();
-    let names = services.iter().map(|service| format!("{}.{}.svc", service.name, service.namespace)).collect();
+    let names = services
+        .iter()
+        .map(|service| format!("{}.{}.svc", service.name, service.namespace))
+        .collect();
     let certificate = Certificate::new(names)?;
     serve_hooks(&test, &certificate)?;
     lead_to_hooks(&test, &services)?;
     let api = Api::connect(&kubeconfig(NAME))?;
-    println!("\n| project | definitions | rules of webhooks | asked | for absent resources | failures |");
+    println!(
+        "\n| project | definitions | rules of webhooks | asked | for absent resources | failures |"
+    );
     println!("|---|---|---|---|---|---|");
     let mut is_well = true;
     for project in &projects {
-        let Report { definitions, tried, asked, absent, faults } =
-            install(&test, &api, project, &ca_bundle(&[&certificate])?)?;
-        println!("| {} | {definitions} | {tried} | {asked} | {absent} | {} |", project.name, faults.join("; "));
+        let Report {
+            definitions,
+            tried,
+            asked,
+            absent,
+            faults,
+        } = install(&test, &api, project, &ca_bundle(&[&certificate])?)?;
+        println!(
+            "| {} | {definitions} | {tried} | {asked} | {absent} | {} |",
+            project.name,
+            faults.join("; ")
+        );
         is_well &= faults.is_empty() && definitions + tried > 0;
     }
     assert!(is_well, "the table lists the failures");
@@ -64,18 +78,45 @@ fn operators_are_installed_as_published() -> Result<()> {
 
 /// Makes the test's webhook servers the endpoints of all Services that webhooks name.
 fn lead_to_hooks(test: &TestCluster, services: &BTreeSet<Service>) -> Result<()> {
-    let pods = ["get", "pods", "--namespace=hooks", "--output=jsonpath={.items[*].status.podIP}"];
+    let pods = [
+        "get",
+        "pods",
+        "--namespace=hooks",
+        "--output=jsonpath={.items[*].status.podIP}",
+    ];
     let addresses = test.cluster.kubectl(&pods)?;
-    let endpoints: Vec<Value> = addresses.split_whitespace().map(|address| json!({"addresses": [address]})).collect();
-    for namespace in services.iter().map(|service| &service.namespace).collect::<BTreeSet<_>>() {
+    let endpoints: Vec<Value> = addresses
+        .split_whitespace()
+        .map(|address| json!({"addresses": [address]}))
+        .collect();
+    for namespace in services
+        .iter()
+        .map(|service| &service.namespace)
+        .collect::<BTreeSet<_>>()
+    {
         test.cluster.kubectl(&["create", "namespace", namespace])?;
     }
-    for Service { namespace, name, port } in services {
-        let metadata = json!({"name": name, "namespace": namespace, "labels": {"kubernetes.io/service-name": name}});
+    for Service {
+        namespace,
+        name,
+        port,
+    } in services
+    {
+        let metadata = json!({
+            "name": name,
+            "namespace": namespace,
+            "labels": {"kubernetes.io/service-name": name},
+        });
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata,
             "spec": {"ports": [{"name": "https", "port": port}]}});
-        let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata,
-            "addressType": "IPv4", "ports": [{"name": "https", "port": 8443}], "endpoints": endpoints});
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "metadata": metadata,
+            "addressType": "IPv4",
+            "ports": [{"name": "https", "port": 8443}],
+            "endpoints": endpoints,
+        });
         test.apply(&format!("{service}\n---\n{slice}"))?;
     }
     Ok(())
@@ -83,20 +124,37 @@ fn lead_to_hooks(test: &TestCluster, services: &BTreeSet<Service>) -> Result<()>
 
 /// Installs a project, sends a request for each rule of its webhooks, and removes it.
 fn install(test: &TestCluster, api: &Api, project: &Project, bundle: &Value) -> Result<Report> {
-    let mut report = Report { definitions: project.definitions.len(), ..Report::default() };
-    let mut fault = |what: &str, error: &anyhow::Error| report.faults.push(format!("{what}: {error}"));
+    let mut report = Report {
+        definitions: project.definitions.len(),
+        ..Report::default()
+    };
+    let mut fault =
+        |what: &str, error: &anyhow::Error| report.faults.push(format!("{what}: {error}"));
     if !project.definitions.is_empty() {
-        let list = json!({"apiVersion": "v1", "kind": "List", "items": project.definitions}).to_string();
+        let list =
+            json!({"apiVersion": "v1", "kind": "List", "items": project.definitions}).to_string();
         let applied = test.with_file("create", &list, &["--validate=strict"]);
-        applied.map(drop).unwrap_or_else(|error| fault("create", &error));
+        applied
+            .map(drop)
+            .unwrap_or_else(|error| fault("create", &error));
         let applied = test.with_file("apply", &list, &["--server-side", "--force-conflicts"]);
-        applied.map(drop).unwrap_or_else(|error| fault("apply", &error));
-        let established = test.with_file("wait", &list, &["--for=condition=Established", "--timeout=60s"]);
-        established.map(drop).unwrap_or_else(|error| fault("wait", &error));
+        applied
+            .map(drop)
+            .unwrap_or_else(|error| fault("apply", &error));
+        let established = test.with_file(
+            "wait",
+            &list,
+            &["--for=condition=Established", "--timeout=60s"],
+        );
+        established
+            .map(drop)
+            .unwrap_or_else(|error| fault("wait", &error));
     }
     for configuration in &project.configurations {
         let created = test.with_file("create", &configuration.to_string(), &["--validate=strict"]);
-        created.map(drop).unwrap_or_else(|error| fault("create", &error));
+        created
+            .map(drop)
+            .unwrap_or_else(|error| fault("create", &error));
     }
     // Operators add their CA later.
     for object in project.definitions.iter().chain(&project.configurations) {
@@ -117,7 +175,9 @@ fn install(test: &TestCluster, api: &Api, project: &Project, bundle: &Value) -> 
             match api.provoke(hook, rule, resource, &project.definitions)? {
                 Outcome::Sent(name) => expected.push((hook, resource.to_owned(), name)),
                 Outcome::Absent => report.absent += 1,
-                Outcome::Refused(why) => report.faults.push(format!("{} for {resource}: {why}", hook.name)),
+                Outcome::Refused(why) => report
+                    .faults
+                    .push(format!("{} for {resource}: {why}", hook.name)),
             }
         }
     }
@@ -134,7 +194,9 @@ fn install(test: &TestCluster, api: &Api, project: &Project, bundle: &Value) -> 
         if asked.contains(hook, &name) {
             report.asked += 1;
         } else {
-            report.faults.push(format!("{} was not asked about {resource}", hook.name));
+            report
+                .faults
+                .push(format!("{} was not asked about {resource}", hook.name));
         }
     }
     for object in &project.configurations {

@@ -51,12 +51,17 @@ impl Stock {
         let tag = format!("skx{}", std::process::id());
         let dir = tempfile::Builder::new().prefix(&tag).tempdir()?;
         let make = |name: &str| Netns::create(&format!("{tag}-{name}"));
-        let (switch, node, client, other) = (make("sw")?, make("node")?, make("client")?, make("other")?);
+        let switch = make("sw")?;
+        let node = make("node")?;
+        let client = make("client")?;
+        let other = make("other")?;
         switch.ip(&["link", "add", "br0", "type", "bridge"])?;
         switch.ip(&["link", "set", "br0", "up"])?;
-        for (netns, addresses) in
-            [(&node, &[NODE_IP, NODE_IP6][..]), (&client, &[CLIENT_IP, CLIENT_IP6]), (&other, &[OTHER_IP])]
-        {
+        for (netns, addresses) in [
+            (&node, &[NODE_IP, NODE_IP6][..]),
+            (&client, &[CLIENT_IP, CLIENT_IP6]),
+            (&other, &[OTHER_IP]),
+        ] {
             plug(&switch, "br0", netns, addresses)?;
         }
         // The pods' network, as a bridge plugin creates it. Other hosts have a route to it.
@@ -82,9 +87,18 @@ impl Stock {
 
         let mut command = Command::new(skep()?);
         command.args(["server", "--name", &tag, "--listen", "127.0.0.1:0"]);
-        command.args(["--advertise", &format!("{NODE_IP}:6443"), "--cluster-cidr", "10.244.0.0/16"]);
+        command.args([
+            "--advertise",
+            &format!("{NODE_IP}:6443"),
+            "--cluster-cidr",
+            "10.244.0.0/16",
+        ]);
         command.args(["--service-cidr", "10.96.0.0/16,fd00:96::/108"]);
-        command.arg("--netns").arg(node.path()).arg("--state-dir").arg(dir.path().join("server"));
+        command
+            .arg("--netns")
+            .arg(node.path())
+            .arg("--state-dir")
+            .arg(dir.path().join("server"));
         command.arg("--kubeconfig").arg(dir.path().join("admin"));
         let server = spawn(&mut command, dir.path().join("server.log"))?;
         let stock = Stock {
@@ -99,7 +113,9 @@ impl Stock {
             cgroup: Cgroup::create(&tag)?,
             dir,
         };
-        let ready = || Ok(stock.path("admin").exists() && stock.kubectl(&["get", "--raw", "/readyz"]).is_ok());
+        let ready = || {
+            Ok(stock.path("admin").exists() && stock.kubectl(&["get", "--raw", "/readyz"]).is_ok())
+        };
         wait_until("the API server", WITHIN, ready).with_context(|| stock.log("server.log"))?;
         let mut helm = Command::new(tool("SKEP_HELM")?);
         helm.args([
@@ -110,8 +126,14 @@ impl Stock {
             "--set=mode=service-proxy",
             &format!("--set=server=https://{NODE_IP}:6443"),
         ]);
-        read(helm.arg("--kubeconfig").arg(stock.path("admin")).env("HOME", stock.dir.path()))?;
-        stock.apply(&format!("apiVersion: v1\nkind: Node\nmetadata: {{name: {NODE}}}\n"))?;
+        read(
+            helm.arg("--kubeconfig")
+                .arg(stock.path("admin"))
+                .env("HOME", stock.dir.path()),
+        )?;
+        stock.apply(&format!(
+            "apiVersion: v1\nkind: Node\nmetadata: {{name: {NODE}}}\n"
+        ))?;
         // The proxy uses the service account of its DaemonSet, with that role's permissions.
         fs::copy(stock.path("admin"), stock.path("proxy"))?;
         let token = stock.kubectl(&[
@@ -126,7 +148,13 @@ impl Stock {
         ])?;
         let config = |args: &[&str]| {
             let file = stock.path("proxy");
-            read(Command::new(kubectl()?).arg("--kubeconfig").arg(file).arg("config").args(args))
+            read(
+                Command::new(kubectl()?)
+                    .arg("--kubeconfig")
+                    .arg(file)
+                    .arg("config")
+                    .args(args),
+            )
         };
         config(&["set-credentials", "proxy", &format!("--token={token}")])?;
         config(&["set-context", "--current", "--user=proxy"])?;
@@ -135,11 +163,29 @@ impl Stock {
 
     fn start_proxy(&mut self, more: &[&str]) -> Result<()> {
         let mut command = Command::new(skep()?);
-        command.args(["node", "--only", "service-proxy", "--name", NODE, "--interface", "eth0,eth1"]);
+        command.args([
+            "node",
+            "--only",
+            "service-proxy",
+            "--name",
+            NODE,
+            "--interface",
+            "eth0,eth1",
+        ]);
         command.args(["--node-ip", &format!("{NODE_IP},{NODE_IP6}")]);
-        command.args(["--server", &format!("https://{NODE_IP}:6443")]).args(more);
-        command.arg("--kubeconfig").arg(self.path("proxy")).arg("--netns").arg(self.node.path());
-        command.arg("--cgroup-root").arg(self.cgroup.path()).arg("--netns-dir").arg(self.path("netns"));
+        command
+            .args(["--server", &format!("https://{NODE_IP}:6443")])
+            .args(more);
+        command
+            .arg("--kubeconfig")
+            .arg(self.path("proxy"))
+            .arg("--netns")
+            .arg(self.node.path());
+        command
+            .arg("--cgroup-root")
+            .arg(self.cgroup.path())
+            .arg("--netns-dir")
+            .arg(self.path("netns"));
         command.arg("--state-dir").arg(self.path("state"));
         let mut proxy = spawn(&mut command, self.path("proxy.log"))?;
         wait_until("the proxy", WITHIN, || {
@@ -160,18 +206,30 @@ impl Stock {
     }
 
     fn kubectl(&self, args: &[&str]) -> Result<String> {
-        read(Command::new(kubectl()?).arg("--kubeconfig").arg(self.path("admin")).args(args))
+        read(
+            Command::new(kubectl()?)
+                .arg("--kubeconfig")
+                .arg(self.path("admin"))
+                .args(args),
+        )
     }
 
     fn apply(&self, manifest: &str) -> Result<()> {
         let file = self.path("manifest.yaml");
         fs::write(&file, manifest)?;
-        self.kubectl(&["apply", "-f", &file.to_string_lossy()]).map(drop)
+        self.kubectl(&["apply", "-f", &file.to_string_lossy()])
+            .map(drop)
     }
 
     fn net(&self, args: &[&str]) -> Result<String> {
         let socket = self.path("state/run/skep.sock");
-        read(Command::new(skep()?).arg("net").arg("--socket").arg(socket).args(args))
+        read(
+            Command::new(skep()?)
+                .arg("net")
+                .arg("--socket")
+                .arg(socket)
+                .args(args),
+        )
     }
 
     /// A shell script in a network namespace, whose sockets the proxy translates.
@@ -204,7 +262,9 @@ impl Stock {
 
     fn wait_for_answer_of(&self, name: &str) -> Result<()> {
         wait_until(&format!("an answer of {name}"), WITHIN, || {
-            Ok(self.call(&self.node, VIP, 80).is_ok_and(|(answer, _)| answer == name))
+            Ok(self
+                .call(&self.node, VIP, 80)
+                .is_ok_and(|(answer, _)| answer == name))
         })
         .with_context(|| self.log("proxy.log"))
     }
@@ -217,9 +277,10 @@ impl Stock {
         };
         let all: Vec<String> = endpoints.iter().map(endpoint).collect();
         self.apply(&format!(
-            "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata: {{name: web-1, labels: {{kubernetes.io/service-name: web}}}}\n\
-             addressType: IPv4\nports: [{{name: http, port: {PORT}, protocol: TCP}}, {{name: dns, port: {PORT}, protocol: UDP}}]\n\
-             endpoints: [{}]\n",
+            "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata: {{name: web-1, \
+             labels: {{kubernetes.io/service-name: web}}}}\naddressType: IPv4\nports: [{{name: \
+             http, port: {PORT}, protocol: TCP}}, {{name: dns, port: {PORT}, protocol: \
+             UDP}}]\nendpoints: [{}]\n",
             all.join(", ")
         ))
     }
@@ -229,7 +290,10 @@ impl Drop for Stock {
     fn drop(&mut self) {
         drop(self.proxy.take());
         let mut command = Command::new(skep().expect("it was there at the start"));
-        command.args(["clean", "--name", NODE]).arg("--state-dir").arg(self.path("state"));
+        command
+            .args(["clean", "--name", NODE])
+            .arg("--state-dir")
+            .arg(self.path("state"));
         if let Err(error) = read(&mut command) {
             eprintln!("left behind: {error:#}");
         }
@@ -239,7 +303,18 @@ impl Drop for Stock {
 /// Connects a bridge with `eth0` in a namespace.
 fn plug(at: &Netns, bridge: &str, netns: &Netns, addresses: &[&str]) -> Result<()> {
     let port = netns.name().rsplit('-').next().unwrap_or_default();
-    at.ip(&["link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", netns.name()])?;
+    at.ip(&[
+        "link",
+        "add",
+        port,
+        "type",
+        "veth",
+        "peer",
+        "name",
+        "eth0",
+        "netns",
+        netns.name(),
+    ])?;
     at.ip(&["link", "set", port, "master", bridge, "up"])?;
     add_addresses(netns, "eth0", addresses)?;
     netns.ip(&["link", "set", "eth0", "up"])
@@ -248,7 +323,14 @@ fn plug(at: &Netns, bridge: &str, netns: &Netns, addresses: &[&str]) -> Result<(
 fn add_addresses(netns: &Netns, device: &str, addresses: &[&str]) -> Result<()> {
     for address in addresses {
         if address.contains(':') {
-            netns.ip(&["addr", "add", &format!("{address}/64"), "dev", device, "nodad"])?;
+            netns.ip(&[
+                "addr",
+                "add",
+                &format!("{address}/64"),
+                "dev",
+                device,
+                "nodad",
+            ])?;
         } else {
             netns.ip(&["addr", "add", &format!("{address}/24"), "dev", device])?;
         }
@@ -265,7 +347,13 @@ fn call_unserved(from: &Netns, address: &str, port: u16) -> Result<(String, Stri
 
 fn spawn(command: &mut Command, log: PathBuf) -> Result<Process> {
     let log = File::options().create(true).append(true).open(log)?;
-    Process::spawn(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log), GRACE)
+    Process::spawn(
+        command
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log),
+        GRACE,
+    )
 }
 
 fn read(command: &mut Command) -> Result<String> {
@@ -273,8 +361,15 @@ fn read(command: &mut Command) -> Result<String> {
 }
 
 fn split(line: &str) -> Result<(String, String)> {
-    let (name, peer) = line.split_once(' ').with_context(|| format!("unexpected answer {line:?}"))?;
-    Ok((name.to_owned(), peer.rsplit_once(':').map_or(peer, |(address, _)| address).to_owned()))
+    let (name, peer) = line
+        .split_once(' ')
+        .with_context(|| format!("unexpected answer {line:?}"))?;
+    Ok((
+        name.to_owned(),
+        peer.rsplit_once(':')
+            .map_or(peer, |(address, _)| address)
+            .to_owned(),
+    ))
 }
 
 const SERVICE: &str = "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec:\n  type: NodePort\n  clusterIP: 10.96.0.80\n  ports:\n  \
@@ -302,9 +397,15 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
     stock.set_endpoints(&[(PODS[0], true)])?;
     stock.wait_for_answer_of("pod0")?;
     let answer = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
-    assert_eq!(stock.call(&stock.pods[1], VIP, 80)?, answer("pod0", PODS[1]));
+    assert_eq!(
+        stock.call(&stock.pods[1], VIP, 80)?,
+        answer("pod0", PODS[1])
+    );
     assert_eq!(stock.call(&stock.node, "127.0.0.1", 30_080)?.0, "pod0");
-    assert_eq!(stock.call(&stock.pods[1], NODE_IP, 30_080)?, answer("pod0", PODS[1]));
+    assert_eq!(
+        stock.call(&stock.pods[1], NODE_IP, 30_080)?,
+        answer("pod0", PODS[1])
+    );
     // The pod is on this node. It sees the client's address, and the kernel's stack delivers the
     // packets.
     assert_eq!(stock.call_from_outside(30_080)?, answer("pod0", CLIENT_IP));
@@ -316,19 +417,36 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
 
     stock.proxy.as_mut().context("no proxy")?.child().kill()?;
     drop(stock.proxy.take());
-    assert_eq!(stock.call(&stock.pods[1], VIP, 80)?.0, "other", "without its daemon");
-    assert_eq!(stock.call_from_outside(30_080)?.0, "other", "without its daemon");
+    assert_eq!(
+        stock.call(&stock.pods[1], VIP, 80)?.0,
+        "other",
+        "without its daemon"
+    );
+    assert_eq!(
+        stock.call_from_outside(30_080)?.0,
+        "other",
+        "without its daemon"
+    );
     stock.set_endpoints(&[(PODS[0], true)])?;
     stock.start_proxy(&["--keep"])?;
     stock.wait_for_answer_of("pod0")?;
     assert_eq!(stock.call_from_outside(30_080)?, answer("pod0", CLIENT_IP));
-    wait_until("the kernel tables to converge", WITHIN, || Ok(stock.net(&["verify"]).is_ok()))?;
+    wait_until("the kernel tables to converge", WITHIN, || {
+        Ok(stock.net(&["verify"]).is_ok())
+    })?;
 
     both_families_are_served_at_a_interface_that_comes_later(&stock)?;
-    let listed = |stock: &Stock| Ok::<_, anyhow::Error>(stock.net(&["service", "list"])?.contains("default/web"));
-    for label in ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"] {
+    let listed = |stock: &Stock| {
+        Ok::<_, anyhow::Error>(stock.net(&["service", "list"])?.contains("default/web"))
+    };
+    for label in [
+        "service.kubernetes.io/service-proxy-name",
+        "service.kubernetes.io/headless",
+    ] {
         stock.kubectl(&["label", "service", "web", &format!("{label}=other")])?;
-        wait_until("the Service to belong to another proxy", WITHIN, || Ok(!listed(&stock)?))?;
+        wait_until("the Service to belong to another proxy", WITHIN, || {
+            Ok(!listed(&stock)?)
+        })?;
         let error = format!("{:#}", stock.call_from_outside(30_080).unwrap_err());
         assert!(error.contains("Connection refused"), "{error}");
         stock.kubectl(&["label", "service", "web", &format!("{label}-")])?;
@@ -341,42 +459,85 @@ fn the_service_proxy_serves_a_cluster_of_others() -> Result<()> {
     assert!(pins.exists(), "it was told to keep them");
     stock.start_proxy(&[])?;
     assert!(stock.probe("/livez")?.contains("\"nodeEligible\": true"));
-    stock.kubectl(&["taint", "node", NODE, "ToBeDeletedByClusterAutoscaler=now:NoSchedule"])?;
-    wait_until("the node to be on its way out", WITHIN, || Ok(stock.probe("/healthz")?.contains(" 503 ")))?;
+    stock.kubectl(&[
+        "taint",
+        "node",
+        NODE,
+        "ToBeDeletedByClusterAutoscaler=now:NoSchedule",
+    ])?;
+    wait_until("the node to be on its way out", WITHIN, || {
+        Ok(stock.probe("/healthz")?.contains(" 503 "))
+    })?;
     assert!(stock.probe("/livez")?.contains(" 200 OK"));
     let ended = stock.proxy.take().context("no proxy")?.stop()?;
-    assert!(ended.success() && !pins.exists(), "something is left: {}", stock.log("proxy.log"));
+    assert!(
+        ended.success() && !pins.exists(),
+        "something is left: {}",
+        stock.log("proxy.log")
+    );
     Ok(())
 }
 
 fn both_families_are_served_at_a_interface_that_comes_later(stock: &Stock) -> Result<()> {
     let answer = |name: &str, peer: &str| (name.to_owned(), peer.to_owned());
     stock.apply(SERVICE6)?;
-    wait_until("an answer over IPv6", WITHIN, || Ok(stock.call(&stock.node, VIP6, 80).is_ok()))?;
-    assert_eq!(stock.call(&stock.pods[1], VIP6, 80)?, answer("pod0", &format!("[{}]", PODS6[1])));
-    assert_eq!(call_unserved(&stock.client, NODE_IP6, 30_081)?, answer("pod0", &format!("[{CLIENT_IP6}]")));
+    wait_until("an answer over IPv6", WITHIN, || {
+        Ok(stock.call(&stock.node, VIP6, 80).is_ok())
+    })?;
+    assert_eq!(
+        stock.call(&stock.pods[1], VIP6, 80)?,
+        answer("pod0", &format!("[{}]", PODS6[1]))
+    );
+    assert_eq!(
+        call_unserved(&stock.client, NODE_IP6, 30_081)?,
+        answer("pod0", &format!("[{CLIENT_IP6}]"))
+    );
 
     let late = Netns::create(&format!("skx{}-late", std::process::id()))?;
-    stock.node.ip(&["link", "add", "eth1", "type", "veth", "peer", "name", "eth0", "netns", late.name()])?;
+    stock.node.ip(&[
+        "link",
+        "add",
+        "eth1",
+        "type",
+        "veth",
+        "peer",
+        "name",
+        "eth0",
+        "netns",
+        late.name(),
+    ])?;
     add_addresses(&late, "eth0", &["198.18.41.2", "fd00:41::2"])?;
     add_addresses(&stock.node, "eth1", &["198.18.41.1", "fd00:41::1"])?;
     late.ip(&["link", "set", "eth0", "up"])?;
     stock.node.ip(&["link", "set", "eth1", "up"])?;
-    for (own, port, peer) in [("198.18.41.1", 30_080, "198.18.41.2"), ("fd00:41::1", 30_081, "[fd00:41::2]")] {
-        wait_until("an answer on the interface added later", WITHIN, || Ok(call_unserved(&late, own, port).is_ok()))
-            .with_context(|| stock.log("proxy.log"))?;
+    for (own, port, peer) in [
+        ("198.18.41.1", 30_080, "198.18.41.2"),
+        ("fd00:41::1", 30_081, "[fd00:41::2]"),
+    ] {
+        wait_until("an answer on the interface added later", WITHIN, || {
+            Ok(call_unserved(&late, own, port).is_ok())
+        })
+        .with_context(|| stock.log("proxy.log"))?;
         assert_eq!(call_unserved(&late, own, port)?, answer("pod0", peer));
-        let ask =
-            format!("exec 3<>/dev/tcp/{own}/30999 && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && timeout 10 cat <&3");
-        wait_until("the health check on the interface added later", WITHIN, || {
-            let health = read(late.command("bash")?.args(["-c", &ask])).unwrap_or_default();
-            Ok(health.contains(" 200 OK") && health.contains("\"localEndpoints\": 1"))
-        })?;
+        let ask = format!(
+            "exec 3<>/dev/tcp/{own}/30999 && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && timeout 10 cat <&3"
+        );
+        wait_until(
+            "the health check on the interface added later",
+            WITHIN,
+            || {
+                let health = read(late.command("bash")?.args(["-c", &ask])).unwrap_or_default();
+                Ok(health.contains(" 200 OK") && health.contains("\"localEndpoints\": 1"))
+            },
+        )?;
     }
     // A backend on another host sees the node's address on the link between them.
     stock.set_endpoints(&[(OTHER_IP, false)])?;
     stock.wait_for_answer_of("other")?;
-    assert_eq!(call_unserved(&late, "198.18.41.1", 30_080)?, answer("other", NODE_IP));
+    assert_eq!(
+        call_unserved(&late, "198.18.41.1", 30_080)?,
+        answer("other", NODE_IP)
+    );
     stock.set_endpoints(&[(PODS[0], true)])?;
     stock.wait_for_answer_of("pod0")
 }
@@ -392,8 +553,10 @@ fn a_udp_socket_follows_its_service(stock: &Stock) -> Result<()> {
     let _node = spawn_piped(stock.served(&stock.node, &talks)?, &logs[1])?;
     let wait_for = |name: &str| {
         logs.iter().try_for_each(|log| {
-            wait_until("an answer over UDP", WITHIN, || Ok(fs::read_to_string(log)?.contains(name)))
-                .with_context(|| format!("{name} in {}: {}", log.display(), stock.log("proxy.log")))
+            wait_until("an answer over UDP", WITHIN, || {
+                Ok(fs::read_to_string(log)?.contains(name))
+            })
+            .with_context(|| format!("{name} in {}: {}", log.display(), stock.log("proxy.log")))
         })
     };
     wait_for("pod0")?;
@@ -402,7 +565,10 @@ fn a_udp_socket_follows_its_service(stock: &Stock) -> Result<()> {
 }
 
 fn spawn_piped(mut command: Command, log: &PathBuf) -> Result<Process> {
-    Process::spawn(command.stdout(File::create(log)?).stderr(Stdio::null()), GRACE)
+    Process::spawn(
+        command.stdout(File::create(log)?).stderr(Stdio::null()),
+        GRACE,
+    )
 }
 
 /// Removes what kube-proxy left in every mode, and keeps what the kubelet and network plugins
@@ -427,9 +593,16 @@ fn a_former_kube_proxy_is_cleaned_up() -> Result<()> {
         "-t filter -A FORWARD -j KUBE-FORWARD",
         "-t filter -A INPUT -j KUBE-FIREWALL",
     ];
-    let programs = ["iptables-nft", "iptables-legacy", "ip6tables-nft", "ip6tables-legacy"];
+    let programs = [
+        "iptables-nft",
+        "iptables-legacy",
+        "ip6tables-nft",
+        "ip6tables-legacy",
+    ];
     for program in programs {
-        chains.iter().try_for_each(|line| run(program, line).map(drop))?;
+        chains
+            .iter()
+            .try_for_each(|line| run(program, line).map(drop))?;
     }
     for family in ["ip", "ip6"] {
         run("nft", &format!("add table {family} kube-proxy"))?;
@@ -440,28 +613,50 @@ fn a_former_kube_proxy_is_cleaned_up() -> Result<()> {
 
     let clean = || -> Result<String> {
         let mut command = Command::new(skep()?);
-        read(command.args(["node", "--cleanup-kube-proxy", "--netns"]).arg(netns.path()))
+        read(
+            command
+                .args(["node", "--cleanup-kube-proxy", "--netns"])
+                .arg(netns.path()),
+        )
     };
     let told = clean()?;
     for program in programs {
         assert!(
-            told.contains(&format!("removed {program}: 3 chains and 1 rules that jump to them, table nat")),
+            told.contains(&format!(
+                "removed {program}: 3 chains and 1 rules that jump to them, table nat"
+            )),
             "{told}"
         );
         assert!(
-            told.contains(&format!("removed {program}: 1 chains and 1 rules that jump to them, table filter")),
+            told.contains(&format!(
+                "removed {program}: 1 chains and 1 rules that jump to them, table filter"
+            )),
             "{told}"
         );
-        let left = run(&format!("{program}-save"), "-t nat")? + &run(&format!("{program}-save"), "-t filter")?;
-        assert!(!left.contains("KUBE-S") && !left.contains("KUBE-FORWARD"), "{left}");
-        assert!(left.contains("-A PREROUTING -j CNI-HOSTPORT-DNAT"), "{left}");
+        let left = run(&format!("{program}-save"), "-t nat")?
+            + &run(&format!("{program}-save"), "-t filter")?;
+        assert!(
+            !left.contains("KUBE-S") && !left.contains("KUBE-FORWARD"),
+            "{left}"
+        );
+        assert!(
+            left.contains("-A PREROUTING -j CNI-HOSTPORT-DNAT"),
+            "{left}"
+        );
         assert!(left.contains("-A INPUT -j KUBE-FIREWALL"), "{left}");
     }
-    for line in ["nftables: table ip kube-proxy", "nftables: table ip6 kube-proxy", "IPVS: interface kube-ipvs0"] {
+    for line in [
+        "nftables: table ip kube-proxy",
+        "nftables: table ip6 kube-proxy",
+        "IPVS: interface kube-ipvs0",
+    ] {
         assert!(told.contains(&format!("removed {line}")), "{told}");
     }
     let tables = run("nft", "list tables")?;
-    assert!(!tables.contains("kube-proxy") && tables.contains("table ip somebody-elses"), "{tables}");
+    assert!(
+        !tables.contains("kube-proxy") && tables.contains("table ip somebody-elses"),
+        "{tables}"
+    );
     let error = format!("{:#}", run("ip", "link show dev kube-ipvs0").unwrap_err());
     assert!(error.contains("does not exist"), "{error}");
     assert_eq!(clean()?, "no kube-proxy state found");

@@ -25,7 +25,11 @@ const POLICY: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, me
 
 /// Policies that each keep one client from the pods: 0 is a pod, and 2 is its node.
 const DENIALS: [(usize, &str, &str); 4] = [
-    (0, "networking.k8s.io/v1 NetworkPolicy", "podSelector: {}, policyTypes: [Egress]"),
+    (
+        0,
+        "networking.k8s.io/v1 NetworkPolicy",
+        "podSelector: {}, policyTypes: [Egress]",
+    ),
     (
         0,
         "policy.networking.k8s.io/v1alpha2 ClusterNetworkPolicy",
@@ -69,7 +73,9 @@ impl Stage {
             test.apply(&echo(&format!("client-{index}"), node, ""))?;
         }
         let stage = Self(test);
-        stage.kubectl("wait --for=condition=Ready pods --all --timeout=60s").map(|_| stage)
+        stage
+            .kubectl("wait --for=condition=Ready pods --all --timeout=60s")
+            .map(|_| stage)
     }
 
     fn kubectl(&self, line: &str) -> Result<String> {
@@ -79,24 +85,38 @@ impl Stage {
     /// Applies the example with pods that end at SIGTERM. Returns the cluster IP.
     fn add(&self, name: &str) -> Result<String> {
         let manifest = EXAMPLE.replace("wiki", name).replace("\"60\"", "\"1\"");
-        self.0.apply(&manifest.replace("[serve]", "[serve, --drain-ms=0]"))?;
-        self.kubectl(&format!("get service {name} -o jsonpath={{.spec.clusterIP}}"))
+        self.0
+            .apply(&manifest.replace("[serve]", "[serve, --drain-ms=0]"))?;
+        self.kubectl(&format!(
+            "get service {name} -o jsonpath={{.spec.clusterIP}}"
+        ))
     }
 
     /// Runs a script in a client pod for 0 and 1, and on a node for 2 and 3.
     fn run(&self, client: usize, text: &str) -> Result<String> {
-        script(&self.0, &self.0.fleet.nodes()[client % 2], ["client-0", "client-1"].get(client).copied(), text)
+        script(
+            &self.0,
+            &self.0.fleet.nodes()[client % 2],
+            ["client-0", "client-1"].get(client).copied(),
+            text,
+        )
     }
 
     /// One attempt. The error has the client's message.
     fn get(&self, client: usize, host: &str) -> Result<Value> {
-        let text = self.run(client, &format!("timeout 90 busybox wget -q -O - http://{host}/ 2>&1; true"))?;
-        serde_json::from_str(&text).with_context(|| format!("client {client} got {text:?} from {host}"))
+        let text = self.run(
+            client,
+            &format!("timeout 90 busybox wget -q -O - http://{host}/ 2>&1; true"),
+        )?;
+        serde_json::from_str(&text)
+            .with_context(|| format!("client {client} got {text:?} from {host}"))
     }
 
     fn wait_asleep(&self) -> Result<()> {
-        self.0.wait_for(&["pods", "-l", "app=wiki", "-o", "name"], str::is_empty)?;
-        self.kubectl("wait --for=condition=Asleep service/wiki --timeout=60s").map(drop)
+        self.0
+            .wait_for(&["pods", "-l", "app=wiki", "-o", "name"], str::is_empty)?;
+        self.kubectl("wait --for=condition=Asleep service/wiki --timeout=60s")
+            .map(drop)
     }
 
     /// Changes whenever the workload is scaled.
@@ -107,30 +127,42 @@ impl Stage {
     /// Restricts the workload to one node.
     fn pin(&self, node: usize) -> Result<String> {
         let pod = json!({"nodeSelector": {"kubernetes.io/hostname": self.0.fleet.nodes()[node]}});
-        self.kubectl(&format!("patch deployment wiki -p {}", json!({"spec": {"template": {"spec": pod}}})))
+        self.kubectl(&format!(
+            "patch deployment wiki -p {}",
+            json!({"spec": {"template": {"spec": pod}}})
+        ))
     }
 
     /// Puts the policy `test` in force. `kind` begins with the API version.
     fn enforce(&self, kind: &str, spec: &str) -> Result<()> {
         let (version, kind) = kind.split_once(' ').context("no version")?;
-        self.0.apply(&format!("apiVersion: {version}\nkind: {kind}\nmetadata: {{name: test}}\nspec: {{{spec}}}"))?;
+        self.0.apply(&format!(
+            "apiVersion: {version}\nkind: {kind}\nmetadata: {{name: test}}\nspec: {{{spec}}}"
+        ))?;
         self.wait_for_nodes()
     }
 
     /// Waits until the nodes have applied all changes so far, of any object.
     fn wait_for_nodes(&self) -> Result<()> {
-        self.0.fleet.skep(&["net", "wait", "service", "default/wiki"]).map(drop)
+        self.0
+            .fleet
+            .skep(&["net", "wait", "service", "default/wiki"])
+            .map(drop)
     }
 
     fn wait_for_event(&self, reason: &str) -> Result<String> {
-        self.0.wait_for(&["events", "--field-selector", &format!("reason={reason}")], |text| text.contains(reason))
+        self.0.wait_for(
+            &["events", "--field-selector", &format!("reason={reason}")],
+            |text| text.contains(reason),
+        )
     }
 }
 
 #[test]
 fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     let stage = Stage::new(TestFleet::in_turn()?)?;
-    let (ip, fleet) = (stage.add("wiki")?, &stage.0.fleet);
+    let ip = stage.add("wiki")?;
+    let fleet = &stage.0.fleet;
     stage.kubectl("create ingress wiki --class=skep --rule=/*=wiki:80")?;
     stage.kubectl("label pod client-1 reader=yes")?;
     stage.0.apply(POLICY)?;
@@ -138,9 +170,13 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     stage.wait_asleep()?;
 
     let before = stage.generation()?;
-    assert_eq!(stage.run(0, &format!("timeout 2 busybox wget -q -O - http://{ip}/"))?, "");
+    assert_eq!(
+        stage.run(0, &format!("timeout 2 busybox wget -q -O - http://{ip}/"))?,
+        ""
+    );
     assert_eq!(stage.generation()?, before);
-    let (answer, own) = (stage.get(1, &ip)?, stage.kubectl("get pod client-1 -o jsonpath={.status.podIP}")?);
+    let answer = stage.get(1, &ip)?;
+    let own = stage.kubectl("get pod client-1 -o jsonpath={.status.podIP}")?;
     assert!(answer["client"].to_string().contains(&own), "{answer}");
     stage.kubectl("delete networkpolicy web")?;
 
@@ -150,13 +186,19 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     for port in [node_port.as_str(), "80"] {
         stage.wait_asleep()?;
         let url = format!("http://{}:{port}/name", fleet.address(&fleet.nodes()[0])?);
-        let output = fleet.router().command("timeout")?.args(["60", "busybox", "wget", "-qO-", &url]).output()?;
+        let output = fleet
+            .router()
+            .command("timeout")?
+            .args(["60", "busybox", "wget", "-qO-", &url])
+            .output()?;
         assert!(output.stdout.starts_with(b"wiki-"), "{url}: {output:?}");
     }
 
     stage.wait_asleep()?;
-    stage
-        .kubectl(r#"patch deployment wiki -p {"spec":{"replicas":2,"template":{"spec":{"schedulerName":"none"}}}}"#)?;
+    stage.kubectl(concat!(
+        "patch deployment wiki -p ",
+        r#"{"spec":{"replicas":2,"template":{"spec":{"schedulerName":"none"}}}}"#
+    ))?;
     stage.kubectl("annotate service wiki service.skep.io/wake-timeout-seconds=2")?;
     stage.wait_for_nodes()?;
     let error = stage.get(2, &ip).unwrap_err().to_string();
@@ -164,17 +206,25 @@ fn a_connection_wakes_a_service_unless_a_policy_denies_it() -> Result<()> {
     stage.wait_for_event("WakeTimedOut")?;
 
     stage.wait_asleep()?;
-    let keys = ["idle-seconds", "scale-target", "wake-timeout-seconds"].map(|key| format!("service.skep.io/{key}-"));
+    let keys = ["idle-seconds", "scale-target", "wake-timeout-seconds"]
+        .map(|key| format!("service.skep.io/{key}-"));
     stage.kubectl(&format!("annotate service wiki {}", keys.join(" ")))?;
-    stage.0.wait_for(&["service", "wiki", "-o", "jsonpath={.status.conditions}"], str::is_empty)?;
-    assert_eq!(stage.kubectl("get deployment wiki -o jsonpath={.spec.replicas}")?, "2");
+    stage.0.wait_for(
+        &["service", "wiki", "-o", "jsonpath={.status.conditions}"],
+        str::is_empty,
+    )?;
+    assert_eq!(
+        stage.kubectl("get deployment wiki -o jsonpath={.spec.replicas}")?,
+        "2"
+    );
     Ok(())
 }
 
 #[test]
 fn a_connection_that_any_kind_of_policy_denies_is_reported_and_wakes_nothing() -> Result<()> {
     let stage = Stage::new(TestFleet::in_turn()?)?;
-    let (ip, fleet) = (stage.add("wiki")?, &stage.0.fleet);
+    let ip = stage.add("wiki")?;
+    let fleet = &stage.0.fleet;
     let nodes = fleet.nodes();
     stage.0.apply(GATEWAY)?;
     stage.wait_asleep()?;
@@ -183,26 +233,43 @@ fn a_connection_that_any_kind_of_policy_denies_is_reported_and_wakes_nothing() -
         // The previous round's last SYN may have come between the two policies.
         stage.wait_asleep()?;
         let before = stage.generation()?;
-        let flows = Lines::of(fleet.on_node(&nodes[0], "skep")?.args(["net", "flows", "--service", "default/wiki"]))?;
+        let flows = Lines::of(fleet.on_node(&nodes[0], "skep")?.args([
+            "net",
+            "flows",
+            "--service",
+            "default/wiki",
+        ]))?;
         wait_until(&format!("a denial by {spec}"), TIMEOUT, || {
-            stage.run(client, &format!("timeout 0.9 busybox wget -q -O - http://{ip}/"))?;
+            stage.run(
+                client,
+                &format!("timeout 0.9 busybox wget -q -O - http://{ip}/"),
+            )?;
             Ok(flows.any(|line| line.contains("wake_denied")))
         })?;
         assert_eq!(stage.generation()?, before, "{spec}");
-        stage.kubectl("delete networkpolicy,clusternetworkpolicy,nodenetworkpolicy test --ignore-not-found")?;
+        stage.kubectl(
+            "delete networkpolicy,clusternetworkpolicy,nodenetworkpolicy test --ignore-not-found",
+        )?;
     }
-    let history = fleet.net(&nodes[0], &["flows", "--since", "10m", "--verdict", "waiting"])?;
+    let history = fleet.net(
+        &nodes[0],
+        &["flows", "--since", "10m", "--verdict", "waiting"],
+    )?;
     assert!(history.contains("default/wiki"), "{history}");
 
     // The proxies connect from their nodes' addresses.
-    let block = |node: &String| anyhow::Ok(json!({"ipBlock": {"cidr": format!("{}/32", fleet.address(node)?)}}));
+    let block = |node: &String| {
+        anyhow::Ok(json!({"ipBlock": {"cidr": format!("{}/32", fleet.address(node)?)}}))
+    };
     let blocks = nodes.iter().map(block).collect::<Result<Value>>()?;
     stage.enforce(
         DENIALS[2].1,
         &format!("podSelector: {{matchLabels: {{app: wiki}}}}, ingress: [{{from: {blocks}}}]"),
     )?;
     stage.kubectl("wait --for=condition=Programmed gateway/wiki --timeout=60s")?;
-    wait_until("the Gateway", TIMEOUT, || Ok(stage.run(0, ": </dev/tcp/203.0.113.9/80 && echo open")? == "open"))?;
+    wait_until("the Gateway", TIMEOUT, || {
+        Ok(stage.run(0, ": </dev/tcp/203.0.113.9/80 && echo open")? == "open")
+    })?;
     stage.get(0, "203.0.113.9")?;
 
     // No policy keeps a node from its own pods.
@@ -219,23 +286,39 @@ fn datagrams_keep_a_service_awake_unless_a_policy_drops_them() -> Result<()> {
     stage.wait_asleep()?;
     stage.pin(1)?;
     // Nothing answers at this port.
-    stage.kubectl(r#"patch service wiki -p {"spec":{"ports":[{"name":"log","port":514,"protocol":"UDP"}]}}"#)?;
+    stage.kubectl(
+        r#"patch service wiki -p {"spec":{"ports":[{"name":"log","port":514,"protocol":"UDP"}]}}"#,
+    )?;
     stage.kubectl("annotate --overwrite service wiki service.skep.io/idle-seconds=8")?;
     let send = format!("while :; do echo >/dev/udp/{ip}/514; sleep 0.2; done 2>/dev/null");
     let mut sender = shell(&stage.0, &stage.0.fleet.nodes()[0], Some("client-0"))?;
     let _sender = Lines::of(sender.args(["-c", &send]))?;
     let condition = "jsonpath={.status.conditions[?(@.type=='Asleep')]}";
-    stage.0.wait_for(&["service", "wiki", "-o", condition], |text| text.contains("Awake"))?;
+    stage
+        .0
+        .wait_for(&["service", "wiki", "-o", condition], |text| {
+            text.contains("Awake")
+        })?;
     // A node that lacks the endpoint asks for a wake again, which renews the condition.
     stage.wait_for_nodes()?;
-    let awake = stage.0.wait_for(&["service", "wiki", "-o", condition], |text| text.contains("Awake"))?;
+    let awake = stage
+        .0
+        .wait_for(&["service", "wiki", "-o", condition], |text| {
+            text.contains("Awake")
+        })?;
 
     // Another Service sleeps after three times the idle time.
     stage.0.apply(
-        &EXAMPLE.replace("wiki", "clock").replace("\"60\"", "\"24\"").replace("[serve]", "[serve, --drain-ms=0]"),
+        &EXAMPLE
+            .replace("wiki", "clock")
+            .replace("\"60\"", "\"24\"")
+            .replace("[serve]", "[serve, --drain-ms=0]"),
     )?;
     stage.kubectl("wait --for=condition=Asleep service/clock --timeout=120s")?;
-    assert_eq!(stage.kubectl(&format!("get service wiki -o {condition}"))?, awake);
+    assert_eq!(
+        stage.kubectl(&format!("get service wiki -o {condition}"))?,
+        awake
+    );
     stage.0.apply(POLICY)?;
     stage.wait_asleep()
 }
@@ -243,9 +326,14 @@ fn datagrams_keep_a_service_awake_unless_a_policy_drops_them() -> Result<()> {
 fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
     stage.kubectl("create role editor --verb=get,patch --resource=services,services/status")?;
     stage.kubectl("create rolebinding editor --role=editor --user=editor")?;
-    stage.0.wait_for(&["--as=editor", "service", "wiki", "-o", "name"], |name| name.trim() == "service/wiki")?;
+    stage
+        .0
+        .wait_for(&["--as=editor", "service", "wiki", "-o", "name"], |name| {
+            name.trim() == "service/wiki"
+        })?;
     stage.kubectl("--as=editor label service wiki team=a")?;
-    let forged = r#"{"status":{"conditions":[{"type":"Asleep","message":"deployments.apps/other"}]}}"#;
+    let forged =
+        r#"{"status":{"conditions":[{"type":"Asleep","message":"deployments.apps/other"}]}}"#;
     for change in [
         "annotate --overwrite service wiki service.skep.io/scale-target=deployment/other",
         "annotate service wiki service.skep.io/port-ranges=http=all",
@@ -254,8 +342,14 @@ fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
         r#"patch service wiki -p {"spec":{"selector":{"app":"other"}}}"#,
         &format!("patch service wiki --subresource=status -p {forged}"),
     ] {
-        let error = format!("{:#}", stage.kubectl(&format!("--as=editor {change}")).unwrap_err());
-        assert!(error.contains("cannot update deployments/scale"), "{change}: {error}");
+        let error = format!(
+            "{:#}",
+            stage.kubectl(&format!("--as=editor {change}")).unwrap_err()
+        );
+        assert!(
+            error.contains("cannot update deployments/scale"),
+            "{change}: {error}"
+        );
     }
     Ok(())
 }
@@ -263,7 +357,9 @@ fn only_who_may_scale_may_change_it(stage: &Stage) -> Result<()> {
 #[test]
 fn restarts_lose_no_state_and_a_silent_node_counts_as_busy() -> Result<()> {
     let mut stage = Stage::new(TestFleet::start("e2e-sleep", Options::default())?)?;
-    let (ip, node, server) = (stage.add("wiki")?, stage.0.fleet.nodes().remove(1), stage.0.fleet.servers().remove(0));
+    let ip = stage.add("wiki")?;
+    let node = stage.0.fleet.nodes().remove(1);
+    let server = stage.0.fleet.servers().remove(0);
     stage.kubectl(&format!("cordon {node}"))?;
     stage.wait_asleep()?;
     stage.0.fleet.kill_node(&node)?;
@@ -282,54 +378,98 @@ fn connections_wait_across_a_restart(stage: &mut Stage, ip: &str) -> Result<()> 
     let nodes = stage.0.fleet.nodes();
     stage.kubectl(&format!("cordon {}", nodes[0]))?;
     let connect = |stage: &Stage, pod| {
-        Lines::of(shell(&stage.0, &nodes[1], pod)?.args(["-c", &format!("exec busybox wget -qO- http://{ip}/name")]))
+        Lines::of(
+            shell(&stage.0, &nodes[1], pod)?
+                .args(["-c", &format!("exec busybox wget -qO- http://{ip}/name")]),
+        )
     };
     let before = connect(stage, Some("client-1"))?;
-    stage.0.wait_for(&["pods", "-l", "app=wiki"], |text| text.contains("Pending"))?;
+    stage
+        .0
+        .wait_for(&["pods", "-l", "app=wiki"], |text| text.contains("Pending"))?;
     stage.0.fleet.kill_node(&nodes[1])?;
     let during = connect(stage, None)?;
-    wait_until("the host's SYN", TIMEOUT, || Ok(stage.run(3, "ss -nt state syn-sent")?.contains("169.254.2.1")))?;
+    wait_until("the host's SYN", TIMEOUT, || {
+        Ok(stage
+            .run(3, "ss -nt state syn-sent")?
+            .contains("169.254.2.1"))
+    })?;
     stage.0.fleet.start_node(&nodes[1], &[])?;
     stage.kubectl(&format!("uncordon {}", nodes[0]))?;
     let is_answered = |client: &Lines| client.any(|line| line.starts_with("wiki-"));
-    [before, during].iter().try_for_each(|client| wait_until("the response", TIMEOUT, || Ok(is_answered(client))))
+    [before, during]
+        .iter()
+        .try_for_each(|client| wait_until("the response", TIMEOUT, || Ok(is_answered(client))))
 }
 
 /// Also prints the time from a pod's readiness, as a watch sees it, to its first response.
 #[test]
 fn two_hundred_cycles_lose_no_connection() -> Result<()> {
     let stage = &Stage::new(TestFleet::start("e2e-cycles", Options::default())?)?;
-    let ips = (0..5).map(|index| stage.add(&format!("wiki{index}"))).collect::<Result<Vec<_>>>()?;
-    stage.kubectl("wait --for=condition=Asleep --timeout=90s service wiki0 wiki1 wiki2 wiki3 wiki4")?;
+    let ips = (0..5)
+        .map(|index| stage.add(&format!("wiki{index}")))
+        .collect::<Result<Vec<_>>>()?;
+    stage.kubectl(
+        "wait --for=condition=Asleep --timeout=90s service wiki0 wiki1 wiki2 wiki3 wiki4",
+    )?;
     let format = "jsonpath={.metadata.name} {.status.containerStatuses[0].ready}{'\\n'}";
-    let mut watch =
-        stage.0.fleet.kubectl_command(&["get", "pods", "-w", "-o", format]).stdout(Stdio::piped()).spawn()?;
-    let lines = BufReader::new(watch.stdout.take().context("no output")?).lines().map_while(Result::ok);
+    let mut watch = stage
+        .0
+        .fleet
+        .kubectl_command(&["get", "pods", "-w", "-o", format])
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let lines = BufReader::new(watch.stdout.take().context("no output")?)
+        .lines()
+        .map_while(Result::ok);
     let seen = thread::spawn(move || Vec::from_iter(lines.map(|line| (line, Instant::now()))));
     let answered: Vec<_> = thread::scope(|scope| {
-        let clients = Vec::from_iter(ips.iter().map(|ip| scope.spawn(move || cycles(stage, ip, 40))));
-        clients.into_iter().map(|client| client.join().expect("clients return their errors")).collect()
+        let clients = Vec::from_iter(
+            ips.iter()
+                .map(|ip| scope.spawn(move || cycles(stage, ip, 40))),
+        );
+        clients
+            .into_iter()
+            .map(|client| client.join().expect("clients return their errors"))
+            .collect()
     });
     watch.kill().and_then(|()| watch.wait())?;
-    let ready: HashMap<_, _> = seen.join().expect("reading does not panic").into_iter().rev().collect();
-    let answered = answered.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten();
-    let delay = |(pod, time): (String, Instant)| Some(time.duration_since(*ready.get(&format!("{pod} true"))?));
+    let ready: HashMap<_, _> = seen
+        .join()
+        .expect("reading does not panic")
+        .into_iter()
+        .rev()
+        .collect();
+    let answered = answered
+        .into_iter()
+        .collect::<Result<Vec<_>>>()?
+        .into_iter()
+        .flatten();
+    let delay = |(pod, time): (String, Instant)| {
+        Some(time.duration_since(*ready.get(&format!("{pod} true"))?))
+    };
     let mut delays: Vec<Duration> = answered.filter_map(delay).collect();
     delays.sort_unstable();
     let percentiles = [50, 90, 99].map(|percent| delays.get(delays.len() * percent / 100));
-    eprintln!("from ready to answered, p50, p90 and p99 of {}: {percentiles:?}", delays.len());
+    eprintln!(
+        "from ready to answered, p50, p90 and p99 of {}: {percentiles:?}",
+        delays.len()
+    );
     Ok(())
 }
 
 /// Sends requests until `count` pods have answered. Returns when each first did.
 fn cycles(stage: &Stage, ip: &str, count: usize) -> Result<HashMap<String, Instant>> {
-    let (mut pods, mut misses) = (HashMap::new(), 0_u64);
+    let mut pods = HashMap::new();
+    let mut misses = 0_u64;
     while pods.len() < count {
         // Around the end of the idle time, so that requests arrive in each phase.
         let random = RandomState::new().hash_one(());
         thread::sleep(Duration::from_millis(1_000 + random % 2_000 + 500 * misses));
-        let (answer, before) = (stage.get(usize::try_from(random >> 62)?, ip)?, pods.len());
-        pods.entry(answer["pod"].as_str().context("no pod")?.to_owned()).or_insert_with(Instant::now);
+        let answer = stage.get(usize::try_from(random >> 62)?, ip)?;
+        let before = pods.len();
+        pods.entry(answer["pod"].as_str().context("no pod")?.to_owned())
+            .or_insert_with(Instant::now);
         misses = if pods.len() == before { misses + 1 } else { 0 };
         ensure!(misses < 30, "{ip} does not go to sleep");
     }

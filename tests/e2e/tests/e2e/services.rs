@@ -21,21 +21,39 @@ const SOON: Duration = Duration::from_secs(50);
 
 /// Runs a shell script in a pod's or a node's network namespace. Returns its output, or nothing if
 /// it fails.
-pub(crate) fn script(test: &TestFleet, node: &str, pod: Option<&str>, script: &str) -> Result<String> {
+pub(crate) fn script(
+    test: &TestFleet,
+    node: &str,
+    pod: Option<&str>,
+    script: &str,
+) -> Result<String> {
     let output = shell(test, node, pod)?.args(["-c", script]).output()?;
-    Ok(if output.status.success() { String::from_utf8(output.stdout)?.trim().to_owned() } else { String::new() })
+    Ok(if output.status.success() {
+        String::from_utf8(output.stdout)?.trim().to_owned()
+    } else {
+        String::new()
+    })
 }
 
 /// Bash on a node, or in the network namespace of one of its pods.
-pub(crate) fn shell(test: &TestFleet, node: &str, pod: Option<&str>) -> Result<std::process::Command> {
+pub(crate) fn shell(
+    test: &TestFleet,
+    node: &str,
+    pod: Option<&str>,
+) -> Result<std::process::Command> {
     Ok(match pod {
         None => test.fleet.on_node(node, "bash")?,
         Some(pod) => {
             let leases = fs::read(test.fleet.node_dir(node).join("cni/leases.json"))?;
             let leases: serde_json::Value = serde_json::from_slice(&leases)?;
-            let lease = leases["leases"].as_array().into_iter().flatten().find(|lease| lease["podName"] == pod);
-            let netns =
-                lease.and_then(|lease| lease["netns"].as_str()).with_context(|| format!("no lease of {pod}"))?;
+            let lease = leases["leases"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .find(|lease| lease["podName"] == pod);
+            let netns = lease
+                .and_then(|lease| lease["netns"].as_str())
+                .with_context(|| format!("no lease of {pod}"))?;
             let mut command = test.fleet.on_node(node, "nsenter")?;
             command.args([&format!("--net={netns}"), "bash"]);
             command
@@ -55,7 +73,12 @@ pub(crate) fn over_udp(host: &str, port: u16) -> String {
     )
 }
 
-pub(crate) fn wait_for_answer(test: &TestFleet, from: (&str, Option<&str>), ask: &str, name: &str) -> Result<()> {
+pub(crate) fn wait_for_answer(
+    test: &TestFleet,
+    from: (&str, Option<&str>),
+    ask: &str,
+    name: &str,
+) -> Result<()> {
     let mut last = String::new();
     let waited = wait_until(&format!("{name} to answer {ask}"), WITHIN, || {
         last = script(test, from.0, from.1, ask)?;
@@ -66,11 +89,14 @@ pub(crate) fn wait_for_answer(test: &TestFleet, from: (&str, Option<&str>), ask:
 
 fn get(test: &TestFleet, what: &str, path: &str) -> Result<String> {
     let words: Vec<&str> = what.split(' ').collect();
-    test.fleet.kubectl(&[&["get"], &words[..], &["-o", &format!("jsonpath={path}")]].concat())
+    test.fleet
+        .kubectl(&[&["get"], &words[..], &["-o", &format!("jsonpath={path}")]].concat())
 }
 
 fn service(name: &str, spec: &str) -> String {
-    format!("apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, labels: {{of: test}}}}\nspec: {spec}\n---\n")
+    format!(
+        "apiVersion: v1\nkind: Service\nmetadata: {{name: {name}, labels: {{of: test}}}}\nspec: {spec}\n---\n"
+    )
 }
 
 /// A pod of the Service `app`, with its container ports.
@@ -114,8 +140,11 @@ fn services_do_what_conformance_asks() -> Result<()> {
 #[test]
 fn nodes_replace_single_endpoints_of_a_large_service() -> Result<()> {
     let test = TestFleet::in_turn()?;
-    let tiered = json!({"service.skep.io/backup": "spare", "service.skep.io/slow-start-seconds": "3600"});
-    [json!({}), tiered].iter().try_for_each(|annotations| replace_single_endpoints(&test, annotations))
+    let tiered =
+        json!({"service.skep.io/backup": "spare", "service.skep.io/slow-start-seconds": "3600"});
+    [json!({}), tiered]
+        .iter()
+        .try_for_each(|annotations| replace_single_endpoints(&test, annotations))
 }
 
 fn replace_single_endpoints(test: &TestFleet, annotations: &serde_json::Value) -> Result<()> {
@@ -124,16 +153,28 @@ fn replace_single_endpoints(test: &TestFleet, annotations: &serde_json::Value) -
     test.apply(&large.to_string())?;
     for first in (1..=5).rev() {
         let address = |offset: u8| format!("198.18.0.{}", first + offset);
-        let endpoints = Vec::from_iter((0..200).map(|offset| json!({"addresses": [address(offset)]})));
-        let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
-            "metadata": {"name": "large", "labels": {"kubernetes.io/service-name": "large"},
-                "annotations": {"service.skep.io/weights": "198.18.0.50=300"}},
-            "ports": [{"port": 80}], "endpoints": endpoints});
+        let endpoints =
+            Vec::from_iter((0..200).map(|offset| json!({"addresses": [address(offset)]})));
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1",
+            "kind": "EndpointSlice",
+            "addressType": "IPv4",
+            "metadata": {
+                "name": "large",
+                "labels": {"kubernetes.io/service-name": "large"},
+                "annotations": {"service.skep.io/weights": "198.18.0.50=300"},
+            },
+            "ports": [{"port": 80}],
+            "endpoints": endpoints,
+        });
         test.apply(&slice.to_string())?;
         for node in NODES {
             let mut found = [None; 3];
             wait_until("the new endpoint", WITHIN, || {
-                let shown = test.fleet.net(node, &["service", "get", "default/large"]).unwrap_or_default();
+                let shown = test
+                    .fleet
+                    .net(node, &["service", "get", "default/large"])
+                    .unwrap_or_default();
                 found = [0, 100, 200].map(|offset| shown.find(&format!("{}:80", address(offset))));
                 Ok(found[0].is_some() && shown.contains(&format!("{}:80", address(199))))
             })?;
@@ -143,17 +184,29 @@ fn replace_single_endpoints(test: &TestFleet, annotations: &serde_json::Value) -
             ensure!(first > 1 || new > kept, "{node} wrote the whole list");
         }
     }
-    NODES.iter().try_for_each(|node| test.fleet.net(node, &["verify"]).map(drop))?;
-    test.fleet.kubectl(&["delete", "service/large", "endpointslice/large"]).map(drop)
+    NODES
+        .iter()
+        .try_for_each(|node| test.fleet.net(node, &["verify"]).map(drop))?;
+    test.fleet
+        .kubectl(&["delete", "service/large", "endpointslice/large"])
+        .map(drop)
 }
 
 fn pods_reach_pods_and_nodes_reach_pods(test: &TestFleet) -> Result<()> {
-    let pods = [pod("net-one", NODES[0], "net", ""), pod("net-two", NODES[1], "net", "")];
+    let pods = [
+        pod("net-one", NODES[0], "net", ""),
+        pod("net-two", NODES[1], "net", ""),
+    ];
     test.apply(&pods.concat())?;
     wait_ready(test, &["net-one", "net-two"])?;
     for name in ["net-one", "net-two"] {
         let address = get(test, &format!("pod {name}"), "{.status.podIP}")?;
-        for from in [(NODES[0], None), (NODES[1], None), (NODES[0], Some("net-one")), (NODES[1], Some("net-two"))] {
+        for from in [
+            (NODES[0], None),
+            (NODES[1], None),
+            (NODES[0], Some("net-one")),
+            (NODES[1], Some("net-two")),
+        ] {
             wait_for_answer(test, from, &over_http(&address, 8080), name)?;
             wait_for_answer(test, from, &over_udp(&address, 8080), name)?;
         }
@@ -165,7 +218,8 @@ fn pods_reach_pods_and_nodes_reach_pods(test: &TestFleet) -> Result<()> {
 fn endpoints_follow_the_pods(test: &TestFleet) -> Result<()> {
     test.apply(&service(
         "multi",
-        "{selector: {app: multi}, ports: [{name: a, port: 80, targetPort: a}, {name: b, port: 81, targetPort: b}]}",
+        "{selector: {app: multi}, ports: [{name: a, port: 80, targetPort: a}, {name: b, port: 81, \
+         targetPort: b}]}",
     ))?;
     let current = |test: &TestFleet| -> Result<BTreeSet<String>> {
         let path = "{range .subsets[*]}{range .addresses[*]}{.targetRef.name}{end}:{range .ports[*]}{.name}={.port} {end}{end}";
@@ -182,7 +236,14 @@ fn endpoints_follow_the_pods(test: &TestFleet) -> Result<()> {
         waited.with_context(|| format!("{expected:?} expected, found {last:?}"))
     };
     wait_for(&[])?;
-    let of = |name: &str, port: &str| pod(name, NODES[0], "multi", &format!("{{name: {port}, containerPort: 8080}}"));
+    let of = |name: &str, port: &str| {
+        pod(
+            name,
+            NODES[0],
+            "multi",
+            &format!("{{name: {port}, containerPort: 8080}}"),
+        )
+    };
     test.apply(&of("multi-a", "a"))?;
     wait_for(&["multi-a:a=8080"])?;
     test.apply(&of("multi-b", "b"))?;
@@ -203,7 +264,11 @@ fn endpoints_follow_the_pods(test: &TestFleet) -> Result<()> {
     wait_for(&[])?;
     test.fleet.kubectl(&["delete", "service", "multi"])?;
     wait_until("the end of Endpoints and slices", WITHIN, || {
-        let gone = get(test, "endpoints --field-selector metadata.name=multi", "{.items}")? == "[]";
+        let gone = get(
+            test,
+            "endpoints --field-selector metadata.name=multi",
+            "{.items}",
+        )? == "[]";
         Ok(gone && get(test, slices, "{.items}")? == "[]")
     })
 }
@@ -212,7 +277,14 @@ fn one_port_serves_two_protocols(test: &TestFleet) -> Result<()> {
     test.apply(&pod("both", NODES[1], "both", ""))?;
     wait_ready(test, &["both"])?;
     let ports = |protocols: &[&str]| {
-        let port = |protocol: &&str| json!({"name": protocol.to_lowercase(), "port": 80, "targetPort": 8080, "protocol": protocol});
+        let port = |protocol: &&str| {
+            json!({
+                "name": protocol.to_lowercase(),
+                "port": 80,
+                "targetPort": 8080,
+                "protocol": protocol,
+            })
+        };
         json!(protocols.iter().map(port).collect::<Vec<_>>())
     };
     let both = json!({"selector": {"app": "both"}, "ports": ports(&["TCP", "UDP"])});
@@ -220,10 +292,14 @@ fn one_port_serves_two_protocols(test: &TestFleet) -> Result<()> {
     // Replaces the whole list, because `kubectl apply` identifies a Service's ports only by number.
     let keep = |protocol: &str| {
         let patch = json!({"spec": {"ports": ports(&[protocol])}}).to_string();
-        test.fleet.kubectl(&["patch", "service", "both", "--type=merge", "-p", &patch]).map(drop)
+        test.fleet
+            .kubectl(&["patch", "service", "both", "--type=merge", "-p", &patch])
+            .map(drop)
     };
     let vip = get(test, "service both", "{.spec.clusterIP}")?;
-    let (from, tcp, udp) = ((NODES[0], None), over_http(&vip, 80), over_udp(&vip, 80));
+    let from = (NODES[0], None);
+    let tcp = over_http(&vip, 80);
+    let udp = over_udp(&vip, 80);
     wait_for_answer(test, from, &tcp, "both")?;
     wait_for_answer(test, from, &udp, "both")?;
     keep("UDP")?;
@@ -240,39 +316,62 @@ fn a_service_turns_into_another_kind(test: &TestFleet) -> Result<()> {
     test.apply(&service("turn", &elsewhere.to_string()))?;
     let change = |spec: &serde_json::Value| {
         let patch = json!({"spec": spec}).to_string();
-        test.fleet.kubectl(&["patch", "service", "turn", "-p", &patch]).map(drop)
+        test.fleet
+            .kubectl(&["patch", "service", "turn", "-p", &patch])
+            .map(drop)
     };
-    let addresses = || get(test, "service turn", "{.spec.clusterIP} {.spec.ports[0].nodePort}");
+    let addresses = || {
+        get(
+            test,
+            "service turn",
+            "{.spec.clusterIP} {.spec.ports[0].nodePort}",
+        )
+    };
     assert_eq!(addresses()?, " ");
     let from = (NODES[0], Some("net-one"));
     for kind in ["ClusterIP", "NodePort"] {
         let ports = json!([{"port": 80, "targetPort": 8080}]);
-        change(&json!({"type": kind, "externalName": null, "selector": {"app": "both"}, "ports": ports}))?;
+        change(&json!({
+            "type": kind,
+            "externalName": null,
+            "selector": {"app": "both"},
+            "ports": ports,
+        }))?;
         let current = addresses()?;
         let (vip, port) = current.split_once(' ').context("an address and a port")?;
         let mut asks = vec![over_http(vip, 80)];
         if kind == "NodePort" {
             for node in NODES {
-                asks.push(over_http(&test.fleet.address(node)?.to_string(), port.parse()?));
+                asks.push(over_http(
+                    &test.fleet.address(node)?.to_string(),
+                    port.parse()?,
+                ));
             }
         }
-        asks.iter().try_for_each(|ask| wait_for_answer(test, from, ask, "both"))?;
+        asks.iter()
+            .try_for_each(|ask| wait_for_answer(test, from, ask, "both"))?;
         change(&elsewhere)?;
         assert_eq!(addresses()?, " ", "they are free for others");
-        asks.iter().try_for_each(|ask| wait_for_answer(test, from, ask, ""))?;
+        asks.iter()
+            .try_for_each(|ask| wait_for_answer(test, from, ask, ""))?;
     }
     Ok(())
 }
 
 fn many_services_have_endpoints_soon(test: &TestFleet) -> Result<()> {
     let spec = "{selector: {app: both}, ports: [{port: 80, targetPort: 8080}]}";
-    let all: String = (0..MANY).map(|number| service(&format!("soon-{number}"), spec)).collect();
+    let all: String = (0..MANY)
+        .map(|number| service(&format!("soon-{number}"), spec))
+        .collect();
     test.apply(&all)?;
     let path = "{range .items[*]}{.metadata.labels.kubernetes\\.io/service-name}={.endpoints[*].addresses[0]} {end}";
     wait_until("the endpoints of all", SOON, || {
         let slices = get(test, "endpointslices", path)?;
         let current = slices.split(' ').filter_map(|slice| slice.split_once('='));
-        Ok(current.filter(|(name, address)| name.starts_with("soon-") && !address.is_empty()).count() == MANY)
+        Ok(current
+            .filter(|(name, address)| name.starts_with("soon-") && !address.is_empty())
+            .count()
+            == MANY)
     })
 }
 
@@ -284,30 +383,45 @@ fn clients_stay_with_their_pod(test: &TestFleet) -> Result<()> {
         pod("sticky-two", NODES[1], "sticky", ""),
         pod("sticky-three", NODES[1], "sticky", ""),
     ];
-    let spec =
-        "{type: NodePort, selector: {app: sticky}, sessionAffinity: ClientIP, ports: [{port: 80, targetPort: 8080}]}";
+    let spec = "{type: NodePort, selector: {app: sticky}, sessionAffinity: ClientIP, ports: [{port: 80, targetPort: 8080}]}";
     test.apply(&[pods.concat(), service("sticky", spec)].concat())?;
     wait_ready(test, &["sticky-one", "sticky-two", "sticky-three"])?;
     let slices = "endpointslices -l kubernetes.io/service-name=sticky";
     wait_until("three endpoints", WITHIN, || {
-        Ok(get(test, slices, "{.items[*].endpoints[*].addresses[0]}")?.split_whitespace().count() == 3)
+        Ok(get(test, slices, "{.items[*].endpoints[*].addresses[0]}")?
+            .split_whitespace()
+            .count()
+            == 3)
     })?;
     let vip = get(test, "service sticky", "{.spec.clusterIP}")?;
     let port: u16 = get(test, "service sticky", "{.spec.ports[0].nodePort}")?.parse()?;
     let own = test.fleet.address(NODES[0])?.to_string();
     let asked = |ask: &str| -> Result<BTreeSet<String>> {
-        let answers =
-            script(test, NODES[0], Some("net-one"), &format!("for i in {{1..{TIMES}}}; do {ask} && echo; done"))?;
-        Ok(answers.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect())
+        let answers = script(
+            test,
+            NODES[0],
+            Some("net-one"),
+            &format!("for i in {{1..{TIMES}}}; do {ask} && echo; done"),
+        )?;
+        Ok(answers
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(str::to_owned)
+            .collect())
     };
     for ask in [over_http(&vip, 80), over_http(&own, port)] {
         for (affinity, sticks) in [("ClientIP", true), ("None", false), ("ClientIP", true)] {
             let patch = json!({"spec": {"sessionAffinity": affinity}}).to_string();
-            test.fleet.kubectl(&["patch", "service", "sticky", "-p", &patch])?;
+            test.fleet
+                .kubectl(&["patch", "service", "sticky", "-p", &patch])?;
             let mut last = BTreeSet::new();
             wait_until(&format!("affinity {affinity}"), WITHIN, || {
                 last = asked(&ask)?;
-                Ok(if sticks { last.len() == 1 } else { last.len() > 1 })
+                Ok(if sticks {
+                    last.len() == 1
+                } else {
+                    last.len() > 1
+                })
             })
             .with_context(|| format!("the last answers were {last:?}"))?;
         }
@@ -317,36 +431,74 @@ fn clients_stay_with_their_pod(test: &TestFleet) -> Result<()> {
 
 /// A Service with two ports in two manual EndpointSlices.
 fn slices_by_hand_are_served(test: &TestFleet) -> Result<()> {
-    test.apply(&service("hand", "{ports: [{name: a, port: 80, targetPort: 1}, {name: b, port: 81, targetPort: 2}]}"))?;
+    test.apply(&service(
+        "hand",
+        "{ports: [{name: a, port: 80, targetPort: 1}, {name: b, port: 81, targetPort: 2}]}",
+    ))?;
     for (port, name) in [("a", "net-one"), ("b", "net-two")] {
         let address = get(test, &format!("pod {name}"), "{.status.podIP}")?;
         test.apply(&format!(
-            "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata: {{name: hand-{port}, labels: {{kubernetes.io/service-name: hand}}}}\n\
-             addressType: IPv4\nports: [{{name: {port}, port: 8080}}]\nendpoints: [{{addresses: [{address}]}}]\n"
+            "apiVersion: discovery.k8s.io/v1\nkind: EndpointSlice\nmetadata: {{name: hand-{port}, \
+             labels: {{kubernetes.io/service-name: hand}}}}\naddressType: IPv4\nports: [{{name: \
+             {port}, port: 8080}}]\nendpoints: [{{addresses: [{address}]}}]\n"
         ))?;
     }
     let vip = get(test, "service hand", "{.spec.clusterIP}")?;
     for (port, name) in [(80, "net-one"), (81, "net-two")] {
-        wait_for_answer(test, (NODES[0], Some("net-one")), &over_http(&vip, port), name)?;
+        wait_for_answer(
+            test,
+            (NODES[0], Some("net-one")),
+            &over_http(&vip, port),
+            name,
+        )?;
     }
     Ok(())
 }
 
 fn the_api_server_is_a_service(test: &TestFleet) -> Result<()> {
-    let all = test.fleet.kubectl(&["get", "services", "--all-namespaces", "-o", "name"])?;
-    assert!(all.lines().any(|line| line == "service/kubernetes"), "{all}");
-    let own = get(test, "service kubernetes", "{.spec.clusterIP} {.spec.ports[0].name}")?;
-    let (vip, port) = own.split_once(' ').context("an address and a port's name")?;
+    let all = test
+        .fleet
+        .kubectl(&["get", "services", "--all-namespaces", "-o", "name"])?;
+    assert!(
+        all.lines().any(|line| line == "service/kubernetes"),
+        "{all}"
+    );
+    let own = get(
+        test,
+        "service kubernetes",
+        "{.spec.clusterIP} {.spec.ports[0].name}",
+    )?;
+    let (vip, port) = own
+        .split_once(' ')
+        .context("an address and a port's name")?;
     assert_eq!(port, "https");
-    let endpoints = get(test, "endpoints kubernetes", "{.subsets[*].addresses[*].ip}:{.subsets[*].ports[*].port}")?;
+    let endpoints = get(
+        test,
+        "endpoints kubernetes",
+        "{.subsets[*].addresses[*].ip}:{.subsets[*].ports[*].port}",
+    )?;
     let slice = "endpointslices -l kubernetes.io/service-name=kubernetes";
-    let slices = get(test, slice, "{.items[*].endpoints[*].addresses[*]}:{.items[*].ports[*].port}")?;
+    let slices = get(
+        test,
+        slice,
+        "{.items[*].endpoints[*].addresses[*]}:{.items[*].ports[*].port}",
+    )?;
     assert_eq!(endpoints, slices);
     ensure!(endpoints.ends_with(":6443"), "{endpoints}");
-    wait_for_answer(test, (NODES[0], Some("net-one")), &format!("exec 3<>/dev/tcp/{vip}/443 && echo open"), "open")?;
+    wait_for_answer(
+        test,
+        (NODES[0], Some("net-one")),
+        &format!("exec 3<>/dev/tcp/{vip}/443 && echo open"),
+        "open",
+    )?;
 
-    test.fleet.kubectl(&["label", "service", "hand", "of=hand", "--overwrite"])?;
-    test.fleet.kubectl(&["delete", "--raw", "/api/v1/namespaces/default/services?labelSelector=of%3Dtest"])?;
+    test.fleet
+        .kubectl(&["label", "service", "hand", "of=hand", "--overwrite"])?;
+    test.fleet.kubectl(&[
+        "delete",
+        "--raw",
+        "/api/v1/namespaces/default/services?labelSelector=of%3Dtest",
+    ])?;
     wait_until("only those that do not match", WITHIN, || {
         Ok(get(test, "services", "{.items[*].metadata.name}")? == "hand kubernetes")
     })

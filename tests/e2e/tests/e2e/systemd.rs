@@ -46,13 +46,20 @@ struct Machine {
 impl Machine {
     fn boot() -> Result<Self> {
         remove()?;
-        let (artifacts, dir, netns) = (artifacts()?, state_dir(NAME), Netns::create(NAME)?);
-        for command in
-            ["link add eth0 up type veth peer name eth1", "link set eth1 up", "address add 198.18.0.1/24 dev eth0"]
-        {
+        let artifacts = artifacts()?;
+        let dir = state_dir(NAME);
+        let netns = Netns::create(NAME)?;
+        for command in [
+            "link add eth0 up type veth peer name eth1",
+            "link set eth1 up",
+            "address add 198.18.0.1/24 dev eth0",
+        ] {
             netns.ip(&command.split(' ').collect::<Vec<_>>())?;
         }
-        let images = artifacts.images.iter().map(|image| format!("--image {} ", image.display()));
+        let images = artifacts
+            .images
+            .iter()
+            .map(|image| format!("--image {} ", image.display()));
         let unit = format!(
             "[Unit]\nDefaultDependencies=no\nAfter=logind.service\n[Service]\nStandardError=append:{}\n\
              ExecStart={} up --name {NAME} --node-ip 198.18.0.1 --interface eth0 --sandbox-image {PAUSE} {} {} \
@@ -68,19 +75,38 @@ impl Machine {
         fs::write(dir.join("machine.sh"), include_str!("machine.sh"))?;
         let mut boot = netns.command("sh")?;
         // `unshare` ignores SIGTERM.
-        let process = Process::spawn(boot.arg(dir.join("machine.sh")).arg(NAME).arg(&dir), Duration::ZERO)?;
-        Ok(Self { netns, kubectl: artifacts.kubectl, process })
+        let process = Process::spawn(
+            boot.arg(dir.join("machine.sh")).arg(NAME).arg(&dir),
+            Duration::ZERO,
+        )?;
+        Ok(Self {
+            netns,
+            kubectl: artifacts.kubectl,
+            process,
+        })
     }
 
     fn kubectl(&self, args: &[&str]) -> Result<String> {
         let mut command = self.netns.command(&self.kubectl.to_string_lossy())?;
-        read(command.env("KUBECONFIG", state_dir(NAME).join("admin.kubeconfig")).args(args))
+        read(
+            command
+                .env("KUBECONFIG", state_dir(NAME).join("admin.kubeconfig"))
+                .args(args),
+        )
     }
 
     /// Runs a command of the shell in the machine.
     fn run(&self, script: &str) -> Result<String> {
         let first = fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.process.id()))?;
-        read(Command::new("nsenter").args(["--mount", "--pid", "--target", first.trim(), "sh", "-c", script]))
+        read(Command::new("nsenter").args([
+            "--mount",
+            "--pid",
+            "--target",
+            first.trim(),
+            "sh",
+            "-c",
+            script,
+        ]))
     }
 
     fn wait_for(&self, wanted: &str, observe: impl Fn(&Self) -> Result<String>) -> Result<()> {
@@ -104,7 +130,11 @@ impl Drop for Machine {
 
 fn remove() -> Result<()> {
     let root = Path::new("/sys/fs/cgroup");
-    for hierarchy in fs::read_dir(root)?.flatten().map(|entry| entry.path()).chain([root.to_owned()]) {
+    for hierarchy in fs::read_dir(root)?
+        .flatten()
+        .map(|entry| entry.path())
+        .chain([root.to_owned()])
+    {
         remove_cgroup_tree(&hierarchy.join(NAME))?;
     }
     if state_dir(NAME).exists() {
@@ -119,16 +149,28 @@ fn pods_are_slices_that_keep_their_limits_and_end_before_the_machine() -> Result
     let manifest = state_dir(NAME).join("pods.yaml");
     fs::write(&manifest, PODS)?;
     machine.wait_for("", |machine| {
-        machine.kubectl(&["apply", "-f", &manifest.to_string_lossy()]).map(|_| String::new())
+        machine
+            .kubectl(&["apply", "-f", &manifest.to_string_lossy()])
+            .map(|_| String::new())
     })?;
-    let phases = |machine: &Machine| machine.kubectl(&["get", "pods", "-o", "jsonpath={..phase} {..status.reason}"]);
+    let phases = |machine: &Machine| {
+        machine.kubectl(&["get", "pods", "-o", "jsonpath={..phase} {..status.reason}"])
+    };
     machine.wait_for("Running Running", phases)?;
     machine.kubectl(&["exec", "crun", "--", "nc", "10.96.0.1", "443", "-e", "true"])?;
     let handled = fs::read_dir(state_dir(NAME).join("containerd/handlers/crun/k8s.io"))?.flatten();
-    assert_eq!(handled.filter(|entry| entry.path().join("status").exists()).count(), 2, "crun's own records");
+    assert_eq!(
+        handled
+            .filter(|entry| entry.path().join("status").exists())
+            .count(),
+        2,
+        "crun's own records"
+    );
     machine.run("ls -L /var/log/containers/crun_default_c-*.log /etc/cni/net.d/10-skep.conflist /opt/cni/bin/skep*")?;
 
-    let uid = machine.kubectl(&["get", "pod", "runc", "-o", "jsonpath={.metadata.uid}"])?.replace('-', "_");
+    let uid = machine
+        .kubectl(&["get", "pod", "runc", "-o", "jsonpath={.metadata.uid}"])?
+        .replace('-', "_");
     let unit = format!("skep-e2e_systemd-pods-pod{uid}.slice");
     let slice = format!("{NODE_SLICE}/skep-e2e_systemd-pods.slice/{unit}");
     // systemd writes all limits again when it reloads.
@@ -140,24 +182,36 @@ fn pods_are_slices_that_keep_their_limits_and_end_before_the_machine() -> Result
     let resize = r#"{"spec":{"containers":[{"name":"c","resources":{"limits":{"memory":"96Mi"},"requests":{"memory":"96Mi"}}}]}}"#;
     machine.kubectl(&["patch", "pod", "runc", "--subresource=resize", "-p", resize])?;
     machine.wait_for("100663296 77", |machine| machine.run(&limits))?;
-    let metrics = machine.kubectl(&["get", "--raw", &format!("/api/v1/nodes/{NAME}/proxy/metrics/cadvisor")])?;
-    let is_throttling = |line: &str| line.starts_with("container_cpu_cfs_periods_total") && line.contains(".scope");
+    let metrics = machine.kubectl(&[
+        "get",
+        "--raw",
+        &format!("/api/v1/nodes/{NAME}/proxy/metrics/cadvisor"),
+    ])?;
+    let is_throttling =
+        |line: &str| line.starts_with("container_cpu_cfs_periods_total") && line.contains(".scope");
     assert!(metrics.lines().any(is_throttling), "{metrics}");
 
     let pids = "pidof sleep";
     let before = machine.run(pids)?;
     machine.run("systemctl restart skep")?;
-    machine.wait_for("here", |machine| machine.kubectl(&["exec", "runc", "--", "echo", "here"]))?;
+    machine.wait_for("here", |machine| {
+        machine.kubectl(&["exec", "runc", "--", "echo", "here"])
+    })?;
     assert_eq!(machine.run(pids)?, before);
 
     machine.kubectl(&["delete", "pod", "runc"])?;
-    machine.wait_for("", |machine| machine.run(&format!("systemctl list-units --quiet {unit}")))?;
+    machine.wait_for("", |machine| {
+        machine.run(&format!("systemctl list-units --quiet {unit}"))
+    })?;
 
     let is_off = |machine: &Machine| machine.run("systemctl is-active poweroff.target");
     machine.run(
-        "busctl call org.freedesktop.login1 /org/freedesktop/login1 org.freedesktop.login1.Manager PowerOff b false",
+        "busctl call org.freedesktop.login1 /org/freedesktop/login1 \
+         org.freedesktop.login1.Manager PowerOff b false",
     )?;
     machine.wait_for("active", is_off)?;
     assert_eq!(phases(&machine)?, "Failed Terminated");
-    machine.wait_for("", |machine| machine.run("systemctl list-units --quiet 'skep-*.slice'"))
+    machine.wait_for("", |machine| {
+        machine.run("systemctl list-units --quiet 'skep-*.slice'")
+    })
 }

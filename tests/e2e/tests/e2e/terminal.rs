@@ -36,21 +36,39 @@ struct Terminal<'a> {
 
 impl<'a> Terminal<'a> {
     fn open(test: &'a TestCluster, command: &Command) -> Result<Self> {
-        let terminal = Self { test, dir: tempfile::tempdir()? };
-        let mut start = terminal.tmux(&["new-session", "-d", "-x", "200", "-y", "50", "sh", "-c", SCRIPT, "sh"]);
+        let terminal = Self {
+            test,
+            dir: tempfile::tempdir()?,
+        };
+        let mut start = terminal.tmux(&[
+            "new-session",
+            "-d",
+            "-x",
+            "200",
+            "-y",
+            "50",
+            "sh",
+            "-c",
+            SCRIPT,
+            "sh",
+        ]);
         read(start.arg(command.get_program()).args(command.get_args()))?;
         Ok(terminal)
     }
 
     fn tmux(&self, args: &[&str]) -> Command {
         let mut tmux = Command::new("tmux");
-        tmux.current_dir(&self.dir).args(["-f", "/dev/null", "-S"]).arg(self.dir.path().join("socket")).args(args);
+        tmux.current_dir(&self.dir)
+            .args(["-f", "/dev/null", "-S"])
+            .arg(self.dir.path().join("socket"))
+            .args(args);
         tmux
     }
 
     /// Presses keys, and waits until the screen has all texts, with any spacing.
     fn expect(&self, keys: &[&str], texts: &[&str]) -> Result<()> {
-        keys.iter().try_for_each(|key| read(&mut self.tmux(&["send-keys", key])).map(drop))?;
+        keys.iter()
+            .try_for_each(|key| read(&mut self.tmux(&["send-keys", key])).map(drop))?;
         let mut screen = String::new();
         let seen = self.test.wait_until("the screen", || {
             screen = read(&mut self.tmux(&["capture-pane", "-p"])).unwrap();
@@ -62,7 +80,10 @@ impl<'a> Terminal<'a> {
 
     fn expect_exit(&self, keys: &[&str], code: u8) -> Result<()> {
         self.expect(keys, &[&format!("exit {code} restored")])?;
-        assert_eq!(read(&mut self.tmux(&["display", "-p", "#{alternate_on} #{cursor_flag}"]))?.trim(), "0 1");
+        assert_eq!(
+            read(&mut self.tmux(&["display", "-p", "#{alternate_on} #{cursor_flag}"]))?.trim(),
+            "0 1"
+        );
         Ok(())
     }
 }
@@ -82,15 +103,40 @@ fn top_steps_from_a_service_to_its_map_entries() -> Result<()> {
     let sender = "while head -c 4096 /dev/zero; do sleep 0.2; done | nc web 80 >/dev/null";
     run_script(&test, "client", "Always", &script(sender))?;
 
-    let top = Terminal::open(&test, &test.cluster.skep_net_command(&["top", "-n", "e2e-terminal"]))?;
+    let top = Terminal::open(
+        &test,
+        &test
+            .cluster
+            .skep_net_command(&["top", "-n", "e2e-terminal"]),
+    )?;
     top.expect(&[], &["Traffic by service"])?;
-    top.expect(&["2"], &["Traffic by workload", "e2e-terminal/client", "KiB"])?;
+    top.expect(
+        &["2"],
+        &["Traffic by workload", "e2e-terminal/client", "KiB"],
+    )?;
     // The unfiltered screen also has one row. The search reloads it, and Enter needs a loaded row.
-    top.expect(&["1", "/", SERVICE, "Enter"], &["Traffic by service", "with /e2e-terminal/web: row 1 of 1", "KiB"])?;
-    top.expect(&["Enter"], &["Map SVC of e2e-terminal/web", "key port 0050 80", "value active 01000000 1"])?;
+    top.expect(
+        &["1", "/", SERVICE, "Enter"],
+        &[
+            "Traffic by service",
+            "with /e2e-terminal/web: row 1 of 1",
+            "KiB",
+        ],
+    )?;
+    top.expect(
+        &["Enter"],
+        &[
+            "Map SVC of e2e-terminal/web",
+            "key port 0050 80",
+            "value active 01000000 1",
+        ],
+    )?;
     top.expect(&["c"], &["e2e-terminal/client e2e-terminal/web", ":8080"])?;
     top.expect(&["p"], &["Map POLICY", "run=client", "only-client"])?;
-    top.expect(&["b"], &["Map BACKENDS", "row 1 of 1", "value port 1f90 8080"])?;
+    top.expect(
+        &["b"],
+        &["Map BACKENDS", "row 1 of 1", "value port 1f90 8080"],
+    )?;
 
     let archive = top.dir.path().join("report.tar").display().to_string();
     test.cluster.skep_net(&["bugreport", "--file", &archive])?;
@@ -102,14 +148,24 @@ fn top_steps_from_a_service_to_its_map_entries() -> Result<()> {
         r#"{"spec":{"ports":[{"port":80,"targetPort":8081}]}}"#,
     ])?;
     top.expect(&[], &["row 1 of 1", "value port 1f91 8081"])?;
-    top.expect(&["6", "/POLICY_STATE", "Enter"], &["Maps", "with /POLICY_STATE: row 1 of 1"])?;
+    top.expect(
+        &["6", "/POLICY_STATE", "Enter"],
+        &["Maps", "with /POLICY_STATE: row 1 of 1"],
+    )?;
     top.expect(&["Enter"], &["value seed 00000000 hidden"])?;
     top.expect_exit(&["q"], 0)?;
 
     let mut browse = Command::new(skep_e2e::skep()?);
-    let past = Terminal::open(&test, browse.args(["net", "--from", &archive, "map", "browse", SERVICE]))?;
+    let past = Terminal::open(
+        &test,
+        browse.args(["net", "--from", &archive, "map", "browse", SERVICE]),
+    )?;
     past.expect(&[], &["key port 0050 80"])?;
     past.expect(&["Enter"], &["value port 1f90 8080"])?;
-    read(Command::new("sh").current_dir(&past.dir).args(["-c", "kill $(cat pid)"]))?;
+    read(
+        Command::new("sh")
+            .current_dir(&past.dir)
+            .args(["-c", "kill $(cat pid)"]),
+    )?;
     past.expect_exit(&[], 143)
 }

@@ -51,10 +51,17 @@ chmod +x /host/bin/bandwidth"#;
 #[test]
 fn add_ons_find_the_node_at_the_usual_paths() -> Result<()> {
     let mut test = TestCluster::start("e2e-paths")?;
-    let run =
-        |test: &TestCluster, pod: &str, script: &str| test.cluster.kubectl(&["exec", pod, "--", "sh", "-c", script]);
+    let run = |test: &TestCluster, pod: &str, script: &str| {
+        test.cluster
+            .kubectl(&["exec", pod, "--", "sh", "-c", script])
+    };
     test.apply(AGENT)?;
-    test.cluster.kubectl(&["wait", "--for=condition=Ready", "--timeout=120s", "pod/agent"])?;
+    test.cluster.kubectl(&[
+        "wait",
+        "--for=condition=Ready",
+        "--timeout=120s",
+        "pod/agent",
+    ])?;
     run(
         &test,
         "agent",
@@ -62,25 +69,53 @@ fn add_ons_find_the_node_at_the_usual_paths() -> Result<()> {
     )?;
 
     run(&test, "agent", INSTALL)?;
-    let mut list: Value = serde_json::from_str(&run(&test, "agent", "cat /host/net.d/*.conflist")?)?;
-    list["plugins"].as_array_mut().unwrap().push(json!({"type": "bandwidth", "capabilities": {"bandwidth": true}}));
-    run(&test, "agent", &format!("cd /host/net.d; echo '{list}' >new; mv new *.conflist"))?;
+    let mut list: Value =
+        serde_json::from_str(&run(&test, "agent", "cat /host/net.d/*.conflist")?)?;
+    list["plugins"]
+        .as_array_mut()
+        .unwrap()
+        .push(json!({"type": "bandwidth", "capabilities": {"bandwidth": true}}));
+    run(
+        &test,
+        "agent",
+        &format!("cd /host/net.d; echo '{list}' >new; mv new *.conflist"),
+    )?;
     test.cluster.kill()?;
     test.cluster.restart()?;
     test.apply(LIMITED)?;
-    test.cluster.kubectl(&["wait", "--for=condition=Ready", "--timeout=120s", "pod/limited"])?;
+    test.cluster.kubectl(&[
+        "wait",
+        "--for=condition=Ready",
+        "--timeout=120s",
+        "pod/limited",
+    ])?;
     let shown = ["get", "pod", "limited", "-o", "json"];
     let pod: Value = serde_json::from_str(&test.cluster.kubectl(&shown)?)?;
     let text = |pointer: &str| pod.pointer(pointer).and_then(Value::as_str).unwrap();
-    let input: Value = serde_json::from_str(&run(&test, "agent", "cat /host/bin/bandwidth.input")?)?;
-    assert_eq!(input["prevResult"]["ips"][0]["address"], format!("{}/32", text("/status/podIP")));
-    assert_eq!(run(&test, "limited", "ip link")?.matches("qdisc tbf").count(), 2, "one in each direction");
+    let input: Value =
+        serde_json::from_str(&run(&test, "agent", "cat /host/bin/bandwidth.input")?)?;
+    assert_eq!(
+        input["prevResult"]["ips"][0]["address"],
+        format!("{}/32", text("/status/podIP"))
+    );
+    assert_eq!(
+        run(&test, "limited", "ip link")?
+            .matches("qdisc tbf")
+            .count(),
+        2,
+        "one in each direction"
+    );
 
     let id = text("/status/containerStatuses/0/containerID").trim_start_matches("containerd://");
     let link = format!("/var/log/containers/limited_default_main-{id}.log");
-    let target = format!("/var/log/pods/default_limited_{}/main/0.log\n", text("/metadata/uid"));
+    let target = format!(
+        "/var/log/pods/default_limited_{}/main/0.log\n",
+        text("/metadata/uid")
+    );
     assert_eq!(run(&test, "agent", &format!("readlink {link}"))?, target);
-    test.wait_until("the log", || run(&test, "agent", &format!("grep ' stdout F hello' {link}")).is_ok())?;
+    test.wait_until("the log", || {
+        run(&test, "agent", &format!("grep ' stdout F hello' {link}")).is_ok()
+    })?;
     test.cluster.kubectl(&["delete", "pod", "limited"])?;
     assert!(!run(&test, "agent", "ls /var/log/containers")?.contains("limited"));
     Ok(())

@@ -57,20 +57,31 @@ pub(crate) struct Certificate {
 impl Certificate {
     pub(crate) fn new(names: Vec<String>) -> Result<Self> {
         let rcgen::CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(names)?;
-        Ok(Self { chain: cert.pem(), key: signing_key.serialize_pem() })
+        Ok(Self {
+            chain: cert.pem(),
+            key: signing_key.serialize_pem(),
+        })
     }
 
     fn secret(&self) -> String {
         let data = json!({"tls.crt": self.chain, "tls.key": self.key});
-        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "certificate", "namespace": "hooks"},
-            "type": "kubernetes.io/tls", "stringData": data})
+        json!({
+            "apiVersion": "v1",
+            "kind": "Secret",
+            "metadata": {"name": "certificate", "namespace": "hooks"},
+            "type": "kubernetes.io/tls",
+            "stringData": data,
+        })
         .to_string()
     }
 }
 
 /// In the format of `caBundle`.
 pub(crate) fn ca_bundle(certificates: &[&Certificate]) -> Result<Value> {
-    let all: String = certificates.iter().map(|certificate| certificate.chain.as_str()).collect();
+    let all: String = certificates
+        .iter()
+        .map(|certificate| certificate.chain.as_str())
+        .collect();
     Ok(serde_json::to_value(ByteString(all.into_bytes()))?)
 }
 
@@ -79,7 +90,13 @@ pub(crate) fn serve_hooks(test: &TestCluster, certificate: &Certificate) -> Resu
     test.cluster.kubectl(&["create", "namespace", "hooks"])?;
     test.apply(&certificate.secret())?;
     test.apply(SERVERS)?;
-    test.cluster.kubectl(&["rollout", "status", "--namespace=hooks", "deployment/server", "--timeout=60s"])?;
+    test.cluster.kubectl(&[
+        "rollout",
+        "status",
+        "--namespace=hooks",
+        "deployment/server",
+        "--timeout=60s",
+    ])?;
     Ok(())
 }
 
@@ -89,15 +106,24 @@ fn configuration(trusted: &[&Certificate], policy: &str) -> Result<String> {
     let hook = json!({
         "name": "hooks.example.com",
         "clientConfig": {"service": service, "caBundle": ca_bundle(trusted)?},
-        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"], "operations": ["CREATE"]}],
+        "rules": [{
+            "apiGroups": [""],
+            "apiVersions": ["v1"],
+            "resources": ["configmaps"],
+            "operations": ["CREATE"],
+        }],
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}},
         "failurePolicy": policy,
         "timeoutSeconds": TIMEOUT.as_secs(),
         "sideEffects": "None",
         "admissionReviewVersions": ["v1"],
     });
-    let configuration = json!({"apiVersion": "admissionregistration.k8s.io/v1",
-        "kind": "ValidatingWebhookConfiguration", "metadata": {"name": "hooks"}, "webhooks": [hook]});
+    let configuration = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": "hooks"},
+        "webhooks": [hook],
+    });
     Ok(configuration.to_string())
 }
 
@@ -119,17 +145,21 @@ impl Load {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-                let maps: Api<ConfigMap> = Api::default_namespaced(client(&kubeconfig(SINGLE)).await?);
-                let clients = (0..CLIENTS).map(|_| send(&maps, &stopped));
-                let mut sent = Sent::default();
-                for one in futures::future::join_all(clients).await {
-                    sent.count += one.count;
-                    sent.errors.extend(one.errors);
-                    sent.slowest = sent.slowest.max(one.slowest);
-                }
-                Ok(sent)
-            })
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?
+                .block_on(async {
+                    let maps: Api<ConfigMap> =
+                        Api::default_namespaced(client(&kubeconfig(SINGLE)).await?);
+                    let clients = (0..CLIENTS).map(|_| send(&maps, &stopped));
+                    let mut sent = Sent::default();
+                    for one in futures::future::join_all(clients).await {
+                        sent.count += one.count;
+                        sent.errors.extend(one.errors);
+                        sent.slowest = sent.slowest.max(one.slowest);
+                    }
+                    Ok(sent)
+                })
         });
         Self { stop, thread }
     }
@@ -141,13 +171,27 @@ impl Load {
 }
 
 async fn send(maps: &Api<ConfigMap>, stop: &AtomicBool) -> Sent {
-    let metadata = ObjectMeta { generate_name: Some("load-".to_owned()), ..ObjectMeta::default() };
-    let map = ConfigMap { metadata, ..ConfigMap::default() };
-    let dry_run = PostParams { dry_run: true, ..PostParams::default() };
+    let metadata = ObjectMeta {
+        generate_name: Some("load-".to_owned()),
+        ..ObjectMeta::default()
+    };
+    let map = ConfigMap {
+        metadata,
+        ..ConfigMap::default()
+    };
+    let dry_run = PostParams {
+        dry_run: true,
+        ..PostParams::default()
+    };
     let mut sent = Sent::default();
     while !stop.load(Ordering::Relaxed) {
         let began = Instant::now();
-        sent.errors.extend(maps.create(&dry_run, &map).await.err().map(|error| error.to_string()));
+        sent.errors.extend(
+            maps.create(&dry_run, &map)
+                .await
+                .err()
+                .map(|error| error.to_string()),
+        );
         sent.slowest = sent.slowest.max(began.elapsed());
         sent.count += 1;
     }
@@ -157,9 +201,13 @@ async fn send(maps: &Api<ConfigMap>, stop: &AtomicBool) -> Sent {
 #[test]
 fn a_webhooks_certificate_and_pods_are_replaced_under_load() -> Result<()> {
     let test = TestCluster::in_turn()?;
-    let kubectl = |args: &[&str]| test.cluster.kubectl(&[&["--namespace=hooks"], args].concat());
+    let kubectl = |args: &[&str]| {
+        test.cluster
+            .kubectl(&[&["--namespace=hooks"], args].concat())
+    };
     let certificate = || Certificate::new(vec!["server.hooks.svc".to_owned()]);
-    let (first, second) = (certificate()?, certificate()?);
+    let first = certificate()?;
+    let second = certificate()?;
     serve_hooks(&test, &first)?;
     test.apply(&configuration(&[&first], "Fail")?)?;
     let load = Load::start();
@@ -179,21 +227,45 @@ fn a_webhooks_certificate_and_pods_are_replaced_under_load() -> Result<()> {
     kubectl(&["rollout", "restart", "deployment/server"])?;
     kubectl(&["rollout", "status", "deployment/server", "--timeout=60s"])?;
     // The rollout is complete while the old pods are still terminating.
-    test.wait_until("the end of the old servers", || pods().is_ok_and(|pods| pods.split_whitespace().count() == 2))?;
-    let killed = pods()?.split_whitespace().next().context("no pod")?.to_owned();
+    test.wait_until("the end of the old servers", || {
+        pods().is_ok_and(|pods| pods.split_whitespace().count() == 2)
+    })?;
+    let killed = pods()?
+        .split_whitespace()
+        .next()
+        .context("no pod")?
+        .to_owned();
     kubectl(&["delete", "pod", &killed, "--grace-period=0", "--force"])?;
     kubectl(&["rollout", "status", "deployment/server", "--timeout=60s"])?;
     let sent = load.stop()?;
-    println!("{} requests, the slowest took {:?}", sent.count, sent.slowest);
+    println!(
+        "{} requests, the slowest took {:?}",
+        sent.count, sent.slowest
+    );
     assert_eq!(sent.errors, Vec::<String>::new());
-    assert!(sent.count > CLIENTS && sent.slowest < 2 * TIMEOUT, "{} requests, {:?}", sent.count, sent.slowest);
+    assert!(
+        sent.count > CLIENTS && sent.slowest < 2 * TIMEOUT,
+        "{} requests, {:?}",
+        sent.count,
+        sent.slowest
+    );
 
     kubectl(&["scale", "deployment/server", "--replicas=0"])?;
-    test.wait_until("the end of the servers", || pods().is_ok_and(|pods| pods.is_empty()))?;
-    let refused = test.cluster.kubectl(&["create", "configmap", "refused"]).unwrap_err().to_string();
+    test.wait_until("the end of the servers", || {
+        pods().is_ok_and(|pods| pods.is_empty())
+    })?;
+    let refused = test
+        .cluster
+        .kubectl(&["create", "configmap", "refused"])
+        .unwrap_err()
+        .to_string();
     let words = "Internal error occurred: failed calling webhook \"hooks.example.com\": failed to call webhook: Post \
                  \"https://server.hooks.svc:443/allow?timeout=5s\": no endpoints available for service \"server\"";
     assert!(refused.contains(words), "{refused}");
     test.apply(&configuration(&[&second], "Ignore")?)?;
-    test.wait_until("the new failure policy", || test.cluster.kubectl(&["create", "configmap", "accepted"]).is_ok())
+    test.wait_until("the new failure policy", || {
+        test.cluster
+            .kubectl(&["create", "configmap", "accepted"])
+            .is_ok()
+    })
 }

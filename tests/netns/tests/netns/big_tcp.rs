@@ -4,10 +4,14 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+use nix::sys::socket::{
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
+};
 use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{Native, Vxlan};
-use skep_netns::{Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, there_and_back, write_sysctl};
+use skep_netns::{
+    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, Setup, call, call_at, there_and_back, write_sysctl,
+};
 use skep_testkit::{Netns, wait_until};
 
 use crate::announce::{ADDRESSES, serve};
@@ -21,11 +25,28 @@ fn allow_big_packets(netns: &Netns, interface: &str) -> bool {
     const IFLA_GSO_MAX_SIZE: u32 = 41;
     const IFLA_GSO_IPV4_MAX_SIZE: u32 = 63;
     let set = || {
-        let kind = u32::from(libc::RTM_SETLINK) | ((libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u32) << 16;
-        let (header, interface) = ([48, kind, 0, 0], [0, nix::net::if_::if_nametoindex(interface).unwrap(), 0, 0]);
-        let sizes = [IFLA_GSO_MAX_SIZE << 16 | 8, GSO_MAX_SIZE, IFLA_GSO_IPV4_MAX_SIZE << 16 | 8, GSO_MAX_SIZE];
-        let request: Vec<u8> = [header, interface, sizes].concat().into_iter().flat_map(u32::to_le_bytes).collect();
-        let netlink = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, None).unwrap();
+        let kind =
+            u32::from(libc::RTM_SETLINK) | ((libc::NLM_F_REQUEST | libc::NLM_F_ACK) as u32) << 16;
+        let header = [48, kind, 0, 0];
+        let interface = [0, nix::net::if_::if_nametoindex(interface).unwrap(), 0, 0];
+        let sizes = [
+            IFLA_GSO_MAX_SIZE << 16 | 8,
+            GSO_MAX_SIZE,
+            IFLA_GSO_IPV4_MAX_SIZE << 16 | 8,
+            GSO_MAX_SIZE,
+        ];
+        let request: Vec<u8> = [header, interface, sizes]
+            .concat()
+            .into_iter()
+            .flat_map(u32::to_le_bytes)
+            .collect();
+        let netlink = socket(
+            AddressFamily::Netlink,
+            SockType::Raw,
+            SockFlag::SOCK_CLOEXEC,
+            None,
+        )
+        .unwrap();
         send(netlink.as_raw_fd(), &request, MsgFlags::empty()).unwrap();
         let mut answer = [0; 128];
         recv(netlink.as_raw_fd(), &mut answer, MsgFlags::empty()).unwrap();
@@ -37,12 +58,27 @@ fn allow_big_packets(netns: &Netns, interface: &str) -> bool {
 
 /// Exchanges data until the client has seen a packet of more than 64 KiB.
 fn carries_big_packets(client: &Netns, mut stream: TcpStream) {
-    let open = || socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll).unwrap();
+    let open = || {
+        socket(
+            AddressFamily::Packet,
+            SockType::Raw,
+            SockFlag::SOCK_CLOEXEC,
+            SockProtocol::EthAll,
+        )
+        .unwrap()
+    };
     wait_until("a big packet", Duration::from_secs(60), || {
         let tap = client.enter(open)?;
         nix::sys::socket::setsockopt(&tap, nix::sys::socket::sockopt::RcvBufForce, &(32 << 20))?;
         there_and_back(&mut stream, 2 << 20);
-        let next = || recv(tap.as_raw_fd(), &mut [0; 1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC).ok();
+        let next = || {
+            recv(
+                tap.as_raw_fd(),
+                &mut [0; 1],
+                MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_TRUNC,
+            )
+            .ok()
+        };
         Ok(std::iter::from_fn(next).any(|len| len > 70_000))
     })
     .unwrap();
@@ -54,26 +90,55 @@ fn big_tcp_packets_are_forwarded_and_translated() {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let first_family = usize::from(release.starts_with("6.1.") || release.starts_with("6.2."));
     for routing in [Native, Vxlan] {
-        let cluster = Cluster::new(&Setup { routing, ..Setup::default() });
-        if routing == Vxlan && !cluster.nodes.iter().all(|node| allow_big_packets(&node.netns, skep_cni::OVERLAY)) {
-            return eprintln!("only native routing was tested: this kernel, like Linux 6.12, has no BIG TCP for VXLAN");
+        let cluster = Cluster::new(&Setup {
+            routing,
+            ..Setup::default()
+        });
+        if routing == Vxlan
+            && !cluster
+                .nodes
+                .iter()
+                .all(|node| allow_big_packets(&node.netns, skep_cni::OVERLAY))
+        {
+            return eprintln!(
+                "only native routing was tested: this kernel, like Linux 6.12, has no BIG TCP for VXLAN"
+            );
         }
         assert!(allow_big_packets(&cluster.outside, INTERFACE));
         for node in &cluster.nodes {
-            assert!(allow_big_packets(&node.netns, INTERFACE) && allow_big_packets(&node.pods[0].netns, "eth0"));
+            assert!(
+                allow_big_packets(&node.netns, INTERFACE)
+                    && allow_big_packets(&node.pods[0].netns, "eth0")
+            );
             serve(node, &[cluster.pod(0, 0)], false);
         }
         enter_at(&cluster, 1);
         let pod = &cluster.pod(1, 0).netns;
-        for (family, outside) in [OUTSIDE, OUTSIDE_V6].into_iter().enumerate().skip(first_family) {
+        for (family, outside) in [OUTSIDE, OUTSIDE_V6]
+            .into_iter()
+            .enumerate()
+            .skip(first_family)
+        {
             for to in [cluster.pod(0, 0).addresses[family], outside] {
                 carries_big_packets(pod, call(pod, to).unwrap().2);
             }
             let service = SocketAddr::new(ADDRESSES[family], 80);
-            carries_big_packets(&cluster.outside, call_at(&cluster.outside, service).unwrap().2);
+            carries_big_packets(
+                &cluster.outside,
+                call_at(&cluster.outside, service).unwrap().2,
+            );
         }
-        for metric in [Metric::DropMalformed, Metric::DropNoRoute, Metric::Rejected, Metric::PodToStack] {
-            assert!(cluster.nodes.iter().all(|node| node.counter(metric) == 0), "{routing}: {}", metric.name());
+        for metric in [
+            Metric::DropMalformed,
+            Metric::DropNoRoute,
+            Metric::Rejected,
+            Metric::PodToStack,
+        ] {
+            assert!(
+                cluster.nodes.iter().all(|node| node.counter(metric) == 0),
+                "{routing}: {}",
+                metric.name()
+            );
         }
     }
 }

@@ -12,22 +12,33 @@ const AT: SocketAddrV4 = SocketAddrV4::new(NODE, 30_080);
 /// Each packet as `SOURCE > DESTINATION COMMENT`.
 fn captured(capture: &mut PacketCapture) -> Vec<String> {
     let line = |packet: skep_bpf::CapturedPacket| {
-        let Some(NetHeaders::Ipv4(ip, _)) = LaxPacketHeaders::from_ethernet(&packet.frame).unwrap().net else {
+        let Some(NetHeaders::Ipv4(ip, _)) =
+            LaxPacketHeaders::from_ethernet(&packet.frame).unwrap().net
+        else {
             panic!()
         };
         let [from, to] = [ip.source, ip.destination].map(std::net::Ipv4Addr::from);
         assert_eq!(packet.frame.len(), packet.len.min(64) as usize);
         format!("{from} > {to} {}", packet.comment)
     };
-    std::iter::from_fn(|| capture.next_packet()).map(line).collect()
+    std::iter::from_fn(|| capture.next_packet())
+        .map(line)
+        .collect()
 }
 
 #[test]
 fn packets_are_captured_before_and_after_translation_with_their_verdict() {
     let world = World::new(2);
-    let (pod, kernel) = (world.pods[0].address, world.datapath().inspect());
-    let serve =
-        |backends| world.datapath().apply_services(&[service("udp", Protocol::Udp, &[node_port(30_080)], backends)]);
+    let pod = world.pods[0].address;
+    let kernel = world.datapath().inspect();
+    let serve = |backends| {
+        world.datapath().apply_services(&[service(
+            "udp",
+            Protocol::Udp,
+            &[node_port(30_080)],
+            backends,
+        )])
+    };
     let backends = world.backends();
     serve(&backends[..1]).unwrap();
     let mut capture = kernel.capture(64, None).unwrap();
@@ -37,16 +48,30 @@ fn packets_are_captured_before_and_after_translation_with_their_verdict() {
         // The request only matches after its translation, and the reply only before.
         capture.renew(&[SocketAddr::from((pod, 0))]).unwrap();
         let expected = [
-            format!("{CLIENT} > {NODE} host_ingress, before translation: redirected (node_port_forward)"),
-            format!("{CLIENT} > {pod} host_ingress, after translation: redirected (node_port_forward)"),
-            format!("{pod} > {CLIENT} pod_egress, before translation: redirected (node_port_reverse)"),
-            format!("{NODE} > {CLIENT} pod_egress, after translation: redirected (node_port_reverse)"),
+            format!(
+                "{CLIENT} > {NODE} host_ingress, before translation: redirected \
+                 (node_port_forward)"
+            ),
+            format!(
+                "{CLIENT} > {pod} host_ingress, after translation: redirected (node_port_forward)"
+            ),
+            format!(
+                "{pod} > {CLIENT} pod_egress, before translation: redirected (node_port_reverse)"
+            ),
+            format!(
+                "{NODE} > {CLIENT} pod_egress, after translation: redirected (node_port_reverse)"
+            ),
         ];
         for _ in 0..4 {
             ask_udp(&socket, AT).unwrap();
             assert_eq!(captured(&mut capture), expected);
         }
-        capture.renew(&[SocketAddr::from((pod, 81)), SocketAddr::from((world.pods[1].address, 0))]).unwrap();
+        capture
+            .renew(&[
+                SocketAddr::from((pod, 81)),
+                SocketAddr::from((world.pods[1].address, 0)),
+            ])
+            .unwrap();
         ask_udp(&socket, AT).unwrap();
         assert_eq!(captured(&mut capture), [""; 0]);
 
@@ -57,7 +82,10 @@ fn packets_are_captured_before_and_after_translation_with_their_verdict() {
         let refusal = captured(&mut capture);
         assert_eq!(
             refusal[0],
-            format!("{CLIENT} > {NODE} host_ingress, before translation: rejected (no_backend, rejected)")
+            format!(
+                "{CLIENT} > {NODE} host_ingress, before translation: rejected (no_backend, \
+                 rejected)"
+            )
         );
         drop(capture);
 

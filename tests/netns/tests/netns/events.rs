@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 
 use skep_abi::{REASON_RESET, REASON_UNANSWERED, REASON_UNKNOWN_PORT};
 use skep_bpf::{
-    FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch, WATCHES_MAX, reason_name,
+    FLOW_DECIDED, FLOW_FORWARDED, FLOW_REFUSED, FlowEvent, FlowEvents, FlowWatch, WATCHES_MAX,
+    reason_name,
 };
 use skep_netmodel::Protocol;
-use skep_netns::{NODE, POD_PORT, World, ask_udp, call_tcp, cluster_ip, node_port, service, udp_socket};
+use skep_netns::{
+    NODE, POD_PORT, World, ask_udp, call_tcp, cluster_ip, node_port, service, udp_socket,
+};
 use socket2::{Domain, Socket, Type};
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
@@ -44,11 +47,34 @@ pub(crate) fn next(events: &mut FlowEvents, mut is: impl FnMut(&FlowEvent) -> bo
 }
 
 fn serve(world: &World) {
-    let web = service("web", Protocol::Tcp, &[cluster_ip(*VIP.ip(), VIP.port())], &world.backends()[1..]);
-    let dns = service("dns", Protocol::Udp, &[cluster_ip(*DNS.ip(), DNS.port())], &world.backends()[1..]);
-    let empty = service("empty", Protocol::Tcp, &[cluster_ip(*EMPTY.ip(), EMPTY.port())], &[]);
-    let outside = service("outside", Protocol::Tcp, &[node_port(30_080)], &world.backends()[1..]);
-    world.datapath().apply_services(&[web, dns, empty, outside]).unwrap();
+    let web = service(
+        "web",
+        Protocol::Tcp,
+        &[cluster_ip(*VIP.ip(), VIP.port())],
+        &world.backends()[1..],
+    );
+    let dns = service(
+        "dns",
+        Protocol::Udp,
+        &[cluster_ip(*DNS.ip(), DNS.port())],
+        &world.backends()[1..],
+    );
+    let empty = service(
+        "empty",
+        Protocol::Tcp,
+        &[cluster_ip(*EMPTY.ip(), EMPTY.port())],
+        &[],
+    );
+    let outside = service(
+        "outside",
+        Protocol::Tcp,
+        &[node_port(30_080)],
+        &world.backends()[1..],
+    );
+    world
+        .datapath()
+        .apply_services(&[web, dns, empty, outside])
+        .unwrap();
 }
 
 /// An address as it is in events.
@@ -62,18 +88,34 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     serve(&world);
     let client = &world.pods[0];
     call_tcp(&client.netns, VIP).unwrap();
-    let all = FlowWatch { verdicts: ALL, ..FlowWatch::default() };
+    let all = FlowWatch {
+        verdicts: ALL,
+        ..FlowWatch::default()
+    };
     let mut events = watch(&world, &[all]);
     assert_eq!(pending(&mut events), None, "nobody watched");
 
     let (_, _, stream) = call_tcp(&client.netns, VIP).unwrap();
     let event = next(&mut events, |event| event.service != 0);
-    assert_eq!((event.src, event.dst), (ip(client.address), ip(world.pods[1].address)));
+    assert_eq!(
+        (event.src, event.dst),
+        (ip(client.address), ip(world.pods[1].address))
+    );
     assert_eq!(event.src_port.get(), stream.local_addr().unwrap().port());
-    assert_eq!((event.dst_port.get(), event.service_port.get()), (POD_PORT, 80));
-    assert_eq!((event.verdict, event.reason, event.watches), (FLOW_FORWARDED, 0, 1));
+    assert_eq!(
+        (event.dst_port.get(), event.service_port.get()),
+        (POD_PORT, 80)
+    );
+    assert_eq!(
+        (event.verdict, event.reason, event.watches),
+        (FLOW_FORWARDED, 0, 1)
+    );
     assert!((1..10_000_000).contains(&event.latency_us), "{event:?}");
-    let name = world.datapath().inspect().service_name(event.service).unwrap();
+    let name = world
+        .datapath()
+        .inspect()
+        .service_name(event.service)
+        .unwrap();
     assert_eq!(name.as_deref(), Some("test/web"));
 
     // Directly, without a service.
@@ -86,30 +128,55 @@ fn connections_and_refusals_are_reported_while_somebody_watches() {
     // The socket has no address yet when the call is refused, so the namespace tells who it was.
     call_tcp(&client.netns, EMPTY).unwrap_err();
     let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
-    assert_eq!((event.dst, event.reason), (ip(*EMPTY.ip()), skep_abi::Metric::DropNoBackend as u32));
-    assert_eq!(skep_bpf::netns_cookies(&[client.netns.path()]), [Some(event.netns)]);
+    assert_eq!(
+        (event.dst, event.reason),
+        (ip(*EMPTY.ip()), skep_abi::Metric::DropNoBackend as u32)
+    );
+    assert_eq!(
+        skep_bpf::netns_cookies(&[client.netns.path()]),
+        [Some(event.netns)]
+    );
     call_tcp(&client.netns, SocketAddrV4::new(*VIP.ip(), 81)).unwrap_err();
-    assert_eq!(next(&mut events, |event| event.verdict == FLOW_REFUSED).reason, REASON_UNKNOWN_PORT);
+    assert_eq!(
+        next(&mut events, |event| event.verdict == FLOW_REFUSED).reason,
+        REASON_UNKNOWN_PORT
+    );
     call_tcp(&client.netns, SocketAddrV4::new(*pod.ip(), 9)).unwrap_err();
     let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
     assert_eq!((event.dst_port.get(), event.reason), (9, REASON_RESET));
     // This client gives up before it sends its SYN again.
     let silent = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), 7).into();
-    world.node.ip(&["route", "add", "blackhole", "192.0.2.1"]).unwrap();
-    client.netns.enter(|| TcpStream::connect_timeout(&silent, Duration::from_millis(50))).unwrap().unwrap_err();
+    world
+        .node
+        .ip(&["route", "add", "blackhole", "192.0.2.1"])
+        .unwrap();
+    client
+        .netns
+        .enter(|| TcpStream::connect_timeout(&silent, Duration::from_millis(50)))
+        .unwrap()
+        .unwrap_err();
     let event = next(&mut events, |event| event.verdict == FLOW_REFUSED);
     assert_eq!((event.dst_port.get(), event.reason), (7, REASON_UNANSWERED));
 
     ask_udp(&udp_socket(&client.netns), DNS).unwrap();
     let event = next(&mut events, |event| event.proto == skep_abi::PROTO_UDP);
-    assert_eq!((event.dst, event.service_port.get(), event.verdict), (ip(*pod.ip()), 53, FLOW_FORWARDED));
+    assert_eq!(
+        (event.dst, event.service_port.get(), event.verdict),
+        (ip(*pod.ip()), 53, FLOW_FORWARDED)
+    );
 
     // From outside, a packet opens the flow.
     world.outside(|| call_tcp(&world.client, SocketAddrV4::new(NODE, 30_080)).unwrap());
     let event = next(&mut events, |event| event.service_port.get() == 30_080);
-    assert_eq!((event.src, event.dst), (ip(skep_netns::CLIENT), ip(*pod.ip())));
+    assert_eq!(
+        (event.src, event.dst),
+        (ip(skep_netns::CLIENT), ip(*pod.ip()))
+    );
 
-    world.datapath().set_watches(&[FlowWatch::default(); WATCHES_MAX]).unwrap();
+    world
+        .datapath()
+        .set_watches(&[FlowWatch::default(); WATCHES_MAX])
+        .unwrap();
     while events.next_event().is_some() {}
     call_tcp(&client.netns, VIP).unwrap();
     assert_eq!(events.next_event(), None, "nobody watches any more");
@@ -122,8 +189,15 @@ fn decisions_about_a_followed_connection_are_reported() {
     let client = &world.pods[0];
     let netns = skep_bpf::netns_cookies(&[client.netns.path()])[0].unwrap();
     let addrs = [ip(client.address), skep_abi::Ip::NONE];
-    let mut events =
-        watch(&world, &[FlowWatch { verdicts: ALL | u32::from(FLOW_DECIDED), addrs, netns, ..FlowWatch::default() }]);
+    let mut events = watch(
+        &world,
+        &[FlowWatch {
+            verdicts: ALL | u32::from(FLOW_DECIDED),
+            addrs,
+            netns,
+            ..FlowWatch::default()
+        }],
+    );
     let (_, _, stream) = call_tcp(&client.netns, VIP).unwrap();
     let mut decided = Vec::new();
     let last = next(&mut events, |event| {
@@ -139,37 +213,70 @@ fn decisions_about_a_followed_connection_are_reported() {
     });
     // The call, its SYN, and the answer. Later packets are not reported.
     let port = stream.local_addr().unwrap().port();
-    let expected =
-        [("connect", 0, POD_PORT, 80), ("local_delivery", port, POD_PORT, 0), ("local_delivery", POD_PORT, port, 0)];
+    let expected = [
+        ("connect", 0, POD_PORT, 80),
+        ("local_delivery", port, POD_PORT, 0),
+        ("local_delivery", POD_PORT, port, 0),
+    ];
     assert_eq!(decided, expected);
     assert_eq!((last.verdict, last.src_port.get()), (FLOW_FORWARDED, port));
 
     // Plain flow watchers do not get these events.
     drop(stream);
-    let mut events = watch(&world, &[FlowWatch { verdicts: ALL, ..FlowWatch::default() }]);
+    let mut events = watch(
+        &world,
+        &[FlowWatch {
+            verdicts: ALL,
+            ..FlowWatch::default()
+        }],
+    );
     call_tcp(&client.netns, VIP).unwrap();
-    assert_eq!(next(&mut events, |event| event.verdict != skep_abi::FLOW_DROPPED).verdict, FLOW_FORWARDED);
+    assert_eq!(
+        next(&mut events, |event| event.verdict != skep_abi::FLOW_DROPPED).verdict,
+        FLOW_FORWARDED
+    );
 }
 
 #[test]
 fn each_watcher_gets_what_it_asked_for() {
     let world = World::new(3);
     serve(&world);
-    let ids = world.datapath().inspect().service_ids("test/empty").unwrap();
+    let ids = world
+        .datapath()
+        .inspect()
+        .service_ids("test/empty")
+        .unwrap();
     let mut services = [0; 16];
     services[..ids.len()].copy_from_slice(&ids);
-    let pod = FlowWatch { addrs: [ip(world.pods[0].address), ip(Ipv4Addr::LOCALHOST)], ..FlowWatch::default() };
+    let pod = FlowWatch {
+        addrs: [ip(world.pods[0].address), ip(Ipv4Addr::LOCALHOST)],
+        ..FlowWatch::default()
+    };
     let mut events = watch(
         &world,
         &[
-            FlowWatch { verdicts: ALL, ..pod },
-            FlowWatch { verdicts: ALL, services, ..FlowWatch::default() },
-            FlowWatch { verdicts: FLOW_REFUSED.into(), ..FlowWatch::default() },
+            FlowWatch {
+                verdicts: ALL,
+                ..pod
+            },
+            FlowWatch {
+                verdicts: ALL,
+                services,
+                ..FlowWatch::default()
+            },
+            FlowWatch {
+                verdicts: FLOW_REFUSED.into(),
+                ..FlowWatch::default()
+            },
         ],
     );
     call_tcp(&world.pods[2].netns, VIP).unwrap();
     call_tcp(&world.pods[0].netns, VIP).unwrap();
-    assert_eq!(next(&mut events, |_| true).watches, 1, "the first call was of no watched pod");
+    assert_eq!(
+        next(&mut events, |_| true).watches,
+        1,
+        "the first call was of no watched pod"
+    );
     call_tcp(&world.pods[2].netns, EMPTY).unwrap_err();
     assert_eq!(next(&mut events, |_| true).watches, 0b110);
 }
@@ -191,12 +298,31 @@ fn service_stats_are_recorded() {
     }
     world.outside(|| call_tcp(&world.client, SocketAddrV4::new(NODE, 30_080)).unwrap());
     let rows = world.datapath().inspect().service_stats().unwrap();
-    let stats: Vec<_> =
-        rows.iter().map(|row| (row.service.as_str(), row.connections, row.refused, row.retransmits)).collect();
-    let expected = [("test/dns", 1, 0, 0), ("test/empty", 0, 2, 0), ("test/outside", 1, 0, 0), ("test/web", 5, 0, 0)];
+    let stats: Vec<_> = rows
+        .iter()
+        .map(|row| {
+            (
+                row.service.as_str(),
+                row.connections,
+                row.refused,
+                row.retransmits,
+            )
+        })
+        .collect();
+    let expected = [
+        ("test/dns", 1, 0, 0),
+        ("test/empty", 0, 2, 0),
+        ("test/outside", 1, 0, 0),
+        ("test/web", 5, 0, 0),
+    ];
     assert_eq!(stats, expected);
-    let measured = |row: &skep_bpf::ServiceStatsRow| row.latency.iter().map(|(_, count)| count).sum::<u64>();
-    assert_eq!(rows.iter().map(measured).collect::<Vec<_>>(), [0, 0, 0, 5], "only sockets know their latency");
+    let measured =
+        |row: &skep_bpf::ServiceStatsRow| row.latency.iter().map(|(_, count)| count).sum::<u64>();
+    assert_eq!(
+        rows.iter().map(measured).collect::<Vec<_>>(),
+        [0, 0, 0, 5],
+        "only sockets know their latency"
+    );
 
     // They survive the daemon, and end with their service.
     world.datapath = None;
@@ -207,9 +333,18 @@ fn service_stats_are_recorded() {
         skep_netmodel::Change::Remove(name) => name,
     });
     world.datapath().apply_services(&[web]).unwrap();
-    let left: BTreeSet<String> =
-        world.datapath().inspect().service_stats().unwrap().into_iter().map(|row| row.service).collect();
-    assert!(!left.contains("test/web") && left.contains("test/dns"), "{left:?}");
+    let left: BTreeSet<String> = world
+        .datapath()
+        .inspect()
+        .service_stats()
+        .unwrap()
+        .into_iter()
+        .map(|row| row.service)
+        .collect();
+    assert!(
+        !left.contains("test/web") && left.contains("test/dns"),
+        "{left:?}"
+    );
 }
 
 #[test]
@@ -219,14 +354,25 @@ fn retransmits_count_for_the_service() {
     // Nobody accepts, and the queue has room for one connection. Further SYNs are ignored and sent
     // again after a second.
     let pod = &world.pods[1];
-    let listener = pod.netns.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7_000)).unwrap()).unwrap();
+    let listener = pod
+        .netns
+        .enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7_000)).unwrap())
+        .unwrap();
     nix::sys::socket::listen(&listener, nix::sys::socket::Backlog::new(0).unwrap()).unwrap();
     let slow = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 12), 80);
     let backend = skep_netns::backend(pod.address, 7_000);
-    let change = service("slow", Protocol::Tcp, &[cluster_ip(*slow.ip(), slow.port())], &[backend]);
+    let change = service(
+        "slow",
+        Protocol::Tcp,
+        &[cluster_ip(*slow.ip(), slow.port())],
+        &[backend],
+    );
     world.datapath().apply_services(&[change]).unwrap();
     let connect = || TcpStream::connect_timeout(&slow.into(), Duration::from_millis(1_500));
-    let streams = world.pods[0].netns.enter(|| [connect(), connect(), connect()]).unwrap();
+    let streams = world.pods[0]
+        .netns
+        .enter(|| [connect(), connect(), connect()])
+        .unwrap();
     let rows = world.datapath().inspect().service_stats().unwrap();
     let row = rows.iter().find(|row| row.service == "test/slow").unwrap();
     assert!(row.retransmits > 0, "{row:?}");
@@ -236,7 +382,10 @@ fn retransmits_count_for_the_service() {
     drop(streams);
     let open = || Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None);
     let late = world.pods[0].netns.enter(open).unwrap().unwrap();
-    assert_eq!(late.connect(&slow.into()).unwrap_err().raw_os_error(), Some(libc::EINPROGRESS));
+    assert_eq!(
+        late.connect(&slow.into()).unwrap_err().raw_os_error(),
+        Some(libc::EINPROGRESS)
+    );
     std::thread::sleep(Duration::from_millis(500));
     let _accepted = [listener.accept().unwrap(), listener.accept().unwrap()];
     let rows = world.datapath().inspect().service_stats().unwrap();

@@ -10,7 +10,9 @@ use skep_abi::{PROTO_ICMP, PROTO_TCP, PROTO_UDP};
 use skep_bpf::{ExplainContext, Explainer, Explanation, Question, Verdict};
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
-use skep_netns::{Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip, node_port, service};
+use skep_netns::{
+    Cluster, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, backend, cluster_ip, node_port, service,
+};
 use skep_testkit::Netns;
 
 /// Timeout for a dropped datagram.
@@ -53,7 +55,9 @@ fn read(outcome: std::io::Result<Vec<u8>>) -> Seen {
         Err(error)
             if matches!(
                 error.kind(),
-                ErrorKind::ConnectionRefused | ErrorKind::NetworkUnreachable | ErrorKind::HostUnreachable
+                ErrorKind::ConnectionRefused
+                    | ErrorKind::NetworkUnreachable
+                    | ErrorKind::HostUnreachable
             ) =>
         {
             Seen::Refused
@@ -100,16 +104,37 @@ struct Stage {
 
 impl Stage {
     fn new(routing: RoutingMode) -> Self {
-        let cluster = Cluster::new(&Setup { pods: 2, routing, ..Setup::default() });
+        let cluster = Cluster::new(&Setup {
+            pods: 2,
+            routing,
+            ..Setup::default()
+        });
         // A route to the Services, as a router outside may have.
         for node in &cluster.nodes[..1] {
             for (range, family) in [("10.96.0.0/16", 0), ("fd00:96::/64", 1)] {
-                cluster.outside.ip(&["route", "add", range, "via", &node.spec.addresses[family].to_string()]).unwrap();
+                cluster
+                    .outside
+                    .ip(&[
+                        "route",
+                        "add",
+                        range,
+                        "via",
+                        &node.spec.addresses[family].to_string(),
+                    ])
+                    .unwrap();
             }
         }
         let pods = cluster.nodes.iter().flat_map(|node| &node.pods);
-        let netns = pods.flat_map(|pod| pod.addresses.map(|address| (address, pod.netns.path()))).collect();
-        Self { cluster, around: ExplainContext { netns, policies: None } }
+        let netns = pods
+            .flat_map(|pod| pod.addresses.map(|address| (address, pod.netns.path())))
+            .collect();
+        Self {
+            cluster,
+            around: ExplainContext {
+                netns,
+                policies: None,
+            },
+        }
     }
 
     fn caller(&self, caller: Caller) -> &Netns {
@@ -122,7 +147,9 @@ impl Stage {
 
     fn source(&self, caller: Caller, v4: bool) -> Option<IpAddr> {
         match caller {
-            Caller::Pod | Caller::Machine => Some(self.cluster.pod(0, 0).addresses[usize::from(!v4)]),
+            Caller::Pod | Caller::Machine => {
+                Some(self.cluster.pod(0, 0).addresses[usize::from(!v4)])
+            }
             Caller::Node => None,
             Caller::Outside => Some(if v4 { OUTSIDE } else { OUTSIDE_V6 }),
         }
@@ -140,25 +167,48 @@ impl Stage {
             None => outcome,
             Some(node) => {
                 assert_eq!(node, "node2");
-                let (source, to) = (Some(outcome.source.ip()), outcome.destination);
-                let next = Question { source, destination: to.ip(), port: to.port(), ..*question };
+                let source = Some(outcome.source.ip());
+                let to = outcome.destination;
+                let next = Question {
+                    source,
+                    destination: to.ip(),
+                    port: to.port(),
+                    ..*question
+                };
                 ask(1, &next).outcome
             }
         };
-        Explanation { outcome: go_on(answer.outcome), others: others.into_iter().map(go_on).collect(), ..answer }
+        Explanation {
+            outcome: go_on(answer.outcome),
+            others: others.into_iter().map(go_on).collect(),
+            ..answer
+        }
     }
 
     /// Runs `f` with the explainers of both nodes.
     fn with_explainers(&self, f: impl FnOnce(&[Explainer<'_>])) {
-        let inspectors: Vec<_> = self.cluster.nodes.iter().map(|node| node.datapath().inspect()).collect();
+        let inspectors: Vec<_> = self
+            .cluster
+            .nodes
+            .iter()
+            .map(|node| node.datapath().inspect())
+            .collect();
         let open = |(node, kernel): (&skep_netns::Member, _)| {
             let began = std::time::Instant::now();
-            let explainer = node.netns.enter(|| Explainer::open(kernel, &self.around).unwrap()).unwrap();
+            let explainer = node
+                .netns
+                .enter(|| Explainer::open(kernel, &self.around).unwrap())
+                .unwrap();
             println!("opened within {:?}", began.elapsed());
             explainer
         };
-        let explainers: Vec<Explainer<'_>> =
-            self.cluster.nodes.iter().zip(inspectors.iter().map(AsRef::as_ref)).map(open).collect();
+        let explainers: Vec<Explainer<'_>> = self
+            .cluster
+            .nodes
+            .iter()
+            .zip(inspectors.iter().map(AsRef::as_ref))
+            .map(open)
+            .collect();
         f(&explainers);
     }
 
@@ -181,7 +231,11 @@ impl Stage {
             has_socket: caller != Caller::Machine,
         };
         let answer = self.explain(explainers, &question);
-        let seen = if matches!(caller, Caller::Pod | Caller::Node) { node.inside(call) } else { call() };
+        let seen = if matches!(caller, Caller::Pod | Caller::Node) {
+            node.inside(call)
+        } else {
+            call()
+        };
         let possible = |outcome: &skep_bpf::Outcome| match (&seen, outcome.verdict) {
             (Seen::Reached(name, peer), Verdict::Forwarded) => {
                 outcome.receiver.trim_start_matches("test/") == name && outcome.source.ip() == *peer
@@ -190,56 +244,132 @@ impl Stage {
             (Seen::Refused, Verdict::Refused) | (Seen::Silence, Verdict::Dropped) => true,
             _ => false,
         };
-        let any = std::iter::once(&answer.outcome).chain(&answer.others).any(possible);
-        assert!(any, "{what}, {caller:?} to {to} udp={udp}: {seen:?}, but {answer:#?}");
+        let any = std::iter::once(&answer.outcome)
+            .chain(&answer.others)
+            .any(possible);
+        assert!(
+            any,
+            "{what}, {caller:?} to {to} udp={udp}: {seen:?}, but {answer:#?}"
+        );
         answer
     }
 }
 
 fn by(algorithm: Algorithm) -> skep_netmodel::Options {
-    skep_netmodel::Options { algorithm, ..Default::default() }
+    skep_netmodel::Options {
+        algorithm,
+        ..Default::default()
+    }
 }
 
-fn spec(name: &str, protocol: Protocol, frontends: &[Frontend], backends: &[skep_netmodel::Backend]) -> ServiceSpec {
-    let Change::Set(spec) = service(name, protocol, frontends, backends) else { panic!("a service is set") };
+fn spec(
+    name: &str,
+    protocol: Protocol,
+    frontends: &[Frontend],
+    backends: &[skep_netmodel::Backend],
+) -> ServiceSpec {
+    let Change::Set(spec) = service(name, protocol, frontends, backends) else {
+        panic!("a service is set")
+    };
     Arc::unwrap_or_clone(spec)
 }
 
 fn vip(last: u8, v4: bool) -> IpAddr {
-    if v4 { format!("10.96.0.{last}").parse().unwrap() } else { format!("fd00:96::{last}").parse().unwrap() }
+    if v4 {
+        format!("10.96.0.{last}").parse().unwrap()
+    } else {
+        format!("fd00:96::{last}").parse().unwrap()
+    }
 }
 
 /// Kinds of Services, each at the address with its number, and at port 80.
 fn services(stage: &Stage, protocol: Protocol, v4: bool) -> Vec<(&'static str, ServiceSpec)> {
-    let pod = |node, pod| backend(stage.cluster.pod(node, pod).addresses[usize::from(!v4)], POD_PORT);
+    let pod = |node, pod| {
+        backend(
+            stage.cluster.pod(node, pod).addresses[usize::from(!v4)],
+            POD_PORT,
+        )
+    };
     let quiet = |node, at| backend(stage.cluster.pod(node, at).addresses[usize::from(!v4)], 9);
     let at = |last| cluster_ip(vip(last, v4), 80);
-    let balancer =
-        |last| Frontend { address: FrontendAddress::Balancer(vip(last, v4)), port: 80, scope: Scope::External };
-    let (near, far, both) = ([pod(0, 1)], [pod(1, 0)], [pod(0, 1), pod(1, 0)]);
+    let balancer = |last| Frontend {
+        address: FrontendAddress::Balancer(vip(last, v4)),
+        port: 80,
+        scope: Scope::External,
+    };
+    let near = [pod(0, 1)];
+    let far = [pod(1, 0)];
+    let both = [pod(0, 1), pod(1, 0)];
     let any = |sources: &str| vec![sources.parse().unwrap()];
-    let make = |name, frontends: &[Frontend], backends: &[_]| spec(name, protocol, frontends, backends);
-    let (own, other) = if v4 { ("192.168.77.0/24", "192.0.2.0/24") } else { ("fd00:77::/64", "2001:db8::/32") };
+    let make =
+        |name, frontends: &[Frontend], backends: &[_]| spec(name, protocol, frontends, backends);
+    let (own, other) = if v4 {
+        ("192.168.77.0/24", "192.0.2.0/24")
+    } else {
+        ("fd00:77::/64", "2001:db8::/32")
+    };
     vec![
         ("near", make("near", &[at(1), node_port(30_001)], &near)),
         ("far", make("far", &[at(2), node_port(30_002)], &far)),
         ("two", make("two", &[at(3), node_port(30_003)], &both)),
         ("none", make("none", &[at(4), node_port(30_004)], &[])),
-        ("itself", make("itself", &[at(5), node_port(30_005)], &[pod(0, 0)])),
-        ("nobody listens", make("quiet", &[at(6), node_port(30_006)], &[quiet(0, 1)])),
-        ("affinity", ServiceSpec { affinity_timeout_s: 60, ..make("sticky", &[at(7), node_port(30_007)], &both) }),
-        ("maglev", ServiceSpec { options: by(Algorithm::Maglev), ..make("table", &[at(8), node_port(30_008)], &both) }),
+        (
+            "itself",
+            make("itself", &[at(5), node_port(30_005)], &[pod(0, 0)]),
+        ),
+        (
+            "nobody listens",
+            make("quiet", &[at(6), node_port(30_006)], &[quiet(0, 1)]),
+        ),
+        (
+            "affinity",
+            ServiceSpec {
+                affinity_timeout_s: 60,
+                ..make("sticky", &[at(7), node_port(30_007)], &both)
+            },
+        ),
+        (
+            "maglev",
+            ServiceSpec {
+                options: by(Algorithm::Maglev),
+                ..make("table", &[at(8), node_port(30_008)], &both)
+            },
+        ),
         (
             "hash",
-            ServiceSpec { options: by(Algorithm::SourceHash), ..make("hash", &[at(20), node_port(30_020)], &both) },
+            ServiceSpec {
+                options: by(Algorithm::SourceHash),
+                ..make("hash", &[at(20), node_port(30_020)], &both)
+            },
         ),
         (
             "turns",
-            ServiceSpec { options: by(Algorithm::RoundRobin), ..make("turns", &[at(21), node_port(30_021)], &both) },
+            ServiceSpec {
+                options: by(Algorithm::RoundRobin),
+                ..make("turns", &[at(21), node_port(30_021)], &both)
+            },
         ),
-        ("balancer", ServiceSpec { sources: any(own), ..make("open", &[balancer(9)], &near) }),
-        ("other sources", ServiceSpec { sources: any(other), ..make("closed", &[balancer(10)], &near) }),
-        ("local only", ServiceSpec { remote_only: true, ..make("remote", &[node_port(30_011)], &[]) }),
+        (
+            "balancer",
+            ServiceSpec {
+                sources: any(own),
+                ..make("open", &[balancer(9)], &near)
+            },
+        ),
+        (
+            "other sources",
+            ServiceSpec {
+                sources: any(other),
+                ..make("closed", &[balancer(10)], &near)
+            },
+        ),
+        (
+            "local only",
+            ServiceSpec {
+                remote_only: true,
+                ..make("remote", &[node_port(30_011)], &[])
+            },
+        ),
     ]
 }
 
@@ -293,7 +423,15 @@ fn every_kind_of_service_does_what_the_explanation_says() {
     let stage = Stage::new(Native);
     stage.with_explainers(|explainers| {
         let kinds = compare_all(&stage, explainers, |_| true);
-        assert_eq!(kinds, [(false, "dropped"), (false, "forwarded"), (false, "refused"), (true, "forwarded")]);
+        assert_eq!(
+            kinds,
+            [
+                (false, "dropped"),
+                (false, "forwarded"),
+                (false, "refused"),
+                (true, "forwarded")
+            ]
+        );
     });
 }
 
@@ -308,36 +446,70 @@ fn the_same_through_the_tunnel() {
 fn an_explanation_changes_nothing() {
     let stage = Stage::new(Native);
     let node = &stage.cluster.nodes[0];
-    let changes: Vec<Change> =
-        services(&stage, Protocol::Tcp, true).into_iter().map(|(_, spec)| Change::Set(Arc::new(spec))).collect();
+    let changes: Vec<Change> = services(&stage, Protocol::Tcp, true)
+        .into_iter()
+        .map(|(_, spec)| Change::Set(Arc::new(spec)))
+        .collect();
     node.datapath().apply_services(&changes).unwrap();
     stage.with_explainers(|explainers| {
         // Something is in the tables.
         let at_node = SocketAddr::new(node.spec.addresses[0], 30_007);
         stage.compare(explainers, "affinity", Caller::Outside, at_node, false);
-        stage.compare(explainers, "affinity", Caller::Pod, SocketAddr::new(vip(7, true), 80), false);
+        stage.compare(
+            explainers,
+            "affinity",
+            Caller::Pod,
+            SocketAddr::new(vip(7, true), 80),
+            false,
+        );
     });
     // The last packets of these connections.
     std::thread::sleep(Duration::from_millis(200));
     let state = || {
         let kernel = node.datapath().inspect();
         let maps = kernel.maps().unwrap().into_iter().map(|row| row.name);
-        maps.map(|map| (map, kernel.entries(map).unwrap())).collect::<Vec<_>>()
+        maps.map(|map| (map, kernel.entries(map).unwrap()))
+            .collect::<Vec<_>>()
     };
     let before = state();
-    assert!(before.iter().any(|(map, entries)| *map == "AFFINITY" && entries.as_ref().unwrap().len() > 1));
+    assert!(
+        before
+            .iter()
+            .any(|(map, entries)| *map == "AFFINITY" && entries.as_ref().unwrap().len() > 1)
+    );
     stage.with_explainers(|explainers| {
         for caller in CALLERS {
             let source = stage.source(caller, true);
             let has_socket = caller != Caller::Machine;
             for (last, port) in (1..=10).zip(30_001..) {
                 for (destination, port) in [(vip(last, true), 80), (node.spec.addresses[0], port)] {
-                    stage.explain(explainers, &Question { source, destination, port, proto: PROTO_TCP, has_socket });
+                    stage.explain(
+                        explainers,
+                        &Question {
+                            source,
+                            destination,
+                            port,
+                            proto: PROTO_TCP,
+                            has_socket,
+                        },
+                    );
                 }
             }
-            let echo = Question { source, destination: vip(1, true), port: 0, proto: PROTO_ICMP, has_socket };
+            let echo = Question {
+                source,
+                destination: vip(1, true),
+                port: 0,
+                proto: PROTO_ICMP,
+                has_socket,
+            };
             let answer = stage.explain(explainers, &echo);
-            assert!(matches!(answer.outcome.verdict, Verdict::Forwarded | Verdict::Refused), "{caller:?}: {answer:?}");
+            assert!(
+                matches!(
+                    answer.outcome.verdict,
+                    Verdict::Forwarded | Verdict::Refused
+                ),
+                "{caller:?}: {answer:?}"
+            );
         }
     });
     for ((map, before), (_, after)) in before.iter().zip(state()) {
@@ -350,8 +522,17 @@ fn an_explanation_changes_nothing() {
 fn an_address_without_a_pod_is_refused_by_the_node_that_has_its_range() {
     let stage = Stage::new(Native);
     stage.with_explainers(|explainers| {
-        let answer = stage.compare(explainers, "no pod", Caller::Pod, ([10, 42, 2, 99], 80).into(), false);
-        assert_eq!((answer.outcome.reason.as_str(), answer.outcome.next), ("no_route", None));
+        let answer = stage.compare(
+            explainers,
+            "no pod",
+            Caller::Pod,
+            ([10, 42, 2, 99], 80).into(),
+            false,
+        );
+        assert_eq!(
+            (answer.outcome.reason.as_str(), answer.outcome.next),
+            ("no_route", None)
+        );
     });
 }
 
@@ -359,15 +540,28 @@ fn an_address_without_a_pod_is_refused_by_the_node_that_has_its_range() {
 #[test]
 fn a_cluster_ip_that_does_not_answer_is_explained_by_its_cause() {
     let stage = Stage::new(Native);
-    let (node, to) = (&stage.cluster.nodes[0], SocketAddr::new(vip(1, true), 80));
-    let mut local = spec("local", Protocol::Tcp, &[cluster_ip(to.ip(), 80), node_port(30_001)], &[]);
+    let node = &stage.cluster.nodes[0];
+    let to = SocketAddr::new(vip(1, true), 80);
+    let mut local = spec(
+        "local",
+        Protocol::Tcp,
+        &[cluster_ip(to.ip(), 80), node_port(30_001)],
+        &[],
+    );
     (local.name.external, local.remote_only) = (true, true);
-    node.datapath().apply_services(&[Change::Set(Arc::new(local))]).unwrap();
-    node.netns.ip(&["route", "replace", "default", "via", &OUTSIDE.to_string()]).unwrap();
+    node.datapath()
+        .apply_services(&[Change::Set(Arc::new(local))])
+        .unwrap();
+    node.netns
+        .ip(&["route", "replace", "default", "via", &OUTSIDE.to_string()])
+        .unwrap();
     stage.with_explainers(|explainers| {
         let inside = stage.compare(explainers, "local", Caller::Pod, to, false);
         let decision = &inside.steps.last().unwrap().decision;
-        assert!(decision.contains("traffic policy Local") && !decision.contains("(external)"), "{decision}");
+        assert!(
+            decision.contains("traffic policy Local") && !decision.contains("(external)"),
+            "{decision}"
+        );
         let outside = stage.compare(explainers, "local", Caller::Outside, to, false);
         assert_eq!(outside.outcome.reason, "not_exposed");
     });

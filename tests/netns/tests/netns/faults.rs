@@ -5,14 +5,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
 use skep_abi::{
-    BACKEND_TERMINATING, BACKENDS, Backend, Be16, ENDPOINTS, Endpoint, IPCACHE, Ip, PROTO_TCP, PrefixKey,
-    SCOPE_EXTERNAL, SVC, SvcKey,
+    BACKEND_TERMINATING, BACKENDS, Backend, Be16, ENDPOINTS, Endpoint, IPCACHE, Ip, PROTO_TCP,
+    PrefixKey, SCOPE_EXTERNAL, SVC, SvcKey,
 };
 use skep_bpf::{ExplainContext, Explainer, Explanation, Question, Verdict};
 use skep_netmodel::{Change, Protocol, ServiceSpec};
 use skep_netns::{
-    Cluster, POD_PORT, Setup, World, backend, call_tcp, cluster_ip, delete_element, detach, drop_all, let_all_connect,
-    service, write_element,
+    Cluster, POD_PORT, Setup, World, backend, call_tcp, cluster_ip, delete_element, detach,
+    drop_all, let_all_connect, service, write_element,
 };
 
 const GUIDE: &str = concat!(
@@ -32,8 +32,15 @@ struct Stage {
 impl Stage {
     fn new() -> Self {
         let world = World::new(2);
-        let netns = world.pods.iter().map(|pod| (pod.address.into(), pod.netns.path())).collect();
-        let around = ExplainContext { netns, policies: None };
+        let netns = world
+            .pods
+            .iter()
+            .map(|pod| (pod.address.into(), pod.netns.path()))
+            .collect();
+        let around = ExplainContext {
+            netns,
+            policies: None,
+        };
         let web = spec(&[backend(world.pods[1].address, POD_PORT)]);
         let stage = Self { world, web, around };
         stage.set(&stage.web);
@@ -43,7 +50,10 @@ impl Stage {
     }
 
     fn set(&self, web: &Arc<ServiceSpec>) {
-        self.world.datapath().apply_services(&[Change::Set(Arc::clone(web))]).unwrap();
+        self.world
+            .datapath()
+            .apply_services(&[Change::Set(Arc::clone(web))])
+            .unwrap();
     }
 
     fn works(&self) {
@@ -55,9 +65,20 @@ impl Stage {
     /// As `skep net explain test/pod0 test/web`.
     fn explain(&self) -> Explanation {
         let source = Some(IpAddr::V4(self.world.pods[0].address));
-        let question = Question { source, destination: VIP.into(), port: 80, proto: PROTO_TCP, has_socket: true };
+        let question = Question {
+            source,
+            destination: VIP.into(),
+            port: 80,
+            proto: PROTO_TCP,
+            has_socket: true,
+        };
         let inspector = self.world.datapath().inspect();
-        let explain = || Explainer::open(&inspector, &self.around).unwrap().explain(&question).unwrap();
+        let explain = || {
+            Explainer::open(&inspector, &self.around)
+                .unwrap()
+                .explain(&question)
+                .unwrap()
+        };
         self.world.node.enter(explain).unwrap()
     }
 
@@ -65,15 +86,34 @@ impl Stage {
     fn verify(&self) -> Vec<String> {
         let kernel = self.world.datapath().inspect();
         let mut found = kernel.verify_services([self.web.as_ref()]).unwrap();
-        found.extend(self.world.node.enter(|| kernel.verify_programs().unwrap()).unwrap());
+        found.extend(
+            self.world
+                .node
+                .enter(|| kernel.verify_programs().unwrap())
+                .unwrap(),
+        );
         found.extend(self.world.datapath().verify_sockets().unwrap());
-        found.into_iter().map(|one| format!("{} {} [{}] [{}]", one.table, one.key, one.desired, one.actual)).collect()
+        found
+            .into_iter()
+            .map(|one| {
+                format!(
+                    "{} {} [{}] [{}]",
+                    one.table, one.key, one.desired, one.actual
+                )
+            })
+            .collect()
     }
 
     fn repair(&self) {
         let datapath = self.world.datapath();
-        self.world.node.enter(|| datapath.repair_services([self.web.as_ref()]).unwrap()).unwrap();
-        self.world.node.enter(|| datapath.repair_programs().unwrap()).unwrap();
+        self.world
+            .node
+            .enter(|| datapath.repair_services([self.web.as_ref()]).unwrap())
+            .unwrap();
+        self.world
+            .node
+            .enter(|| datapath.repair_programs().unwrap())
+            .unwrap();
         assert_eq!(self.verify(), Vec::<String>::new());
         self.works();
     }
@@ -81,9 +121,18 @@ impl Stage {
     /// Checks that both commands find a fault. The guide must have both texts.
     fn finds(&self, verified: &str, decision: &str) -> Explanation {
         let found = self.verify();
-        assert!(found.iter().any(|text| text.contains(verified)), "{found:?}");
+        assert!(
+            found.iter().any(|text| text.contains(verified)),
+            "{found:?}"
+        );
         let answer = self.explain();
-        assert!(answer.steps.iter().any(|step| step.decision.contains(decision)), "{answer:#?}");
+        assert!(
+            answer
+                .steps
+                .iter()
+                .any(|step| step.decision.contains(decision)),
+            "{answer:#?}"
+        );
         guide_has(verified);
         guide_has(decision);
         answer
@@ -107,20 +156,41 @@ fn spec(backends: &[skep_netmodel::Backend]) -> Arc<ServiceSpec> {
 fn row(stage: &Stage) -> (u32, Backend) {
     let services = stage.world.datapath().inspect().services().unwrap();
     let one = &services[0].backends[0];
-    let (addr, port, service) = (Ip::from(one.address), Be16::new(one.port), one.service_id);
+    let addr = Ip::from(one.address);
+    let port = Be16::new(one.port);
+    let service = one.service_id;
     (
         one.row,
-        Backend { addr, port, proto: PROTO_TCP, flags: 0, service, weight: skep_netmodel::WEIGHT_DEFAULT, pad: [0; 6] },
+        Backend {
+            addr,
+            port,
+            proto: PROTO_TCP,
+            flags: 0,
+            service,
+            weight: skep_netmodel::WEIGHT_DEFAULT,
+            pad: [0; 6],
+        },
     )
 }
 
 #[test]
 fn a_missing_row() {
     let stage = Stage::new();
-    let key = SvcKey { addr: VIP.into(), port: Be16::new(80), proto: PROTO_TCP, scope: SCOPE_EXTERNAL };
+    let key = SvcKey {
+        addr: VIP.into(),
+        port: Be16::new(80),
+        proto: PROTO_TCP,
+        scope: SCOPE_EXTERNAL,
+    };
     delete_element(stage.world.pin_dir(), &SVC, &key).unwrap();
-    let answer = stage.finds("SVC 10.96.0.10 80/TCP external", "the Service IP does not expose this port");
-    assert_eq!((answer.outcome.verdict, answer.outcome.reason.as_str()), (Verdict::Refused, "rejected"));
+    let answer = stage.finds(
+        "SVC 10.96.0.10 80/TCP external",
+        "the Service IP does not expose this port",
+    );
+    assert_eq!(
+        (answer.outcome.verdict, answer.outcome.reason.as_str()),
+        (Verdict::Refused, "rejected")
+    );
     stage.repair();
 }
 
@@ -129,13 +199,28 @@ fn a_stale_row() {
     let stage = Stage::new();
     let (row, backend) = row(&stage);
     // The address of a pod that is gone.
-    let gone = Backend { addr: Ipv4Addr::new(10, 42, 0, 99).into(), ..backend };
+    let gone = Backend {
+        addr: Ipv4Addr::new(10, 42, 0, 99).into(),
+        ..backend
+    };
     write_element(stage.world.pin_dir(), &BACKENDS, &row, &gone).unwrap();
-    let answer = stage.finds("10.42.0.99:8080", "the host stack has no route from 10.42.0.2 to 10.42.0.99");
+    let answer = stage.finds(
+        "10.42.0.99:8080",
+        "the host stack has no route from 10.42.0.2 to 10.42.0.99",
+    );
     assert_eq!(answer.outcome.reason, "no_route");
     stage.repair();
-    let terminating = Backend { flags: BACKEND_TERMINATING, ..backend };
-    write_element(stage.world.pin_dir(), &BACKENDS, &self::row(&stage).0, &terminating).unwrap();
+    let terminating = Backend {
+        flags: BACKEND_TERMINATING,
+        ..backend
+    };
+    write_element(
+        stage.world.pin_dir(),
+        &BACKENDS,
+        &self::row(&stage).0,
+        &terminating,
+    )
+    .unwrap();
     assert!(stage.verify()[0].contains("10.42.0.3:8080 terminating"));
     stage.repair();
 }
@@ -144,9 +229,24 @@ fn a_stale_row() {
 fn a_wrong_row() {
     let stage = Stage::new();
     let (row, backend) = row(&stage);
-    write_element(stage.world.pin_dir(), &BACKENDS, &row, &Backend { port: Be16::new(81), ..backend }).unwrap();
-    let answer = stage.finds("10.42.0.3:81", "no process listens on port 81/TCP, so the connection is refused");
-    assert_eq!((answer.outcome.verdict, answer.outcome.reason.as_str()), (Verdict::Refused, "not_listening"));
+    write_element(
+        stage.world.pin_dir(),
+        &BACKENDS,
+        &row,
+        &Backend {
+            port: Be16::new(81),
+            ..backend
+        },
+    )
+    .unwrap();
+    let answer = stage.finds(
+        "10.42.0.3:81",
+        "no process listens on port 81/TCP, so the connection is refused",
+    );
+    assert_eq!(
+        (answer.outcome.verdict, answer.outcome.reason.as_str()),
+        (Verdict::Refused, "not_listening")
+    );
     stage.repair();
 }
 
@@ -154,9 +254,14 @@ fn a_wrong_row() {
 fn a_pod_behind_another_interface() {
     let stage = Stage::new();
     let kernel = stage.world.datapath().inspect();
-    let current =
-        kernel.endpoints().unwrap().into_iter().find(|row| row.address == stage.world.pods[0].address).unwrap();
-    let (host_mac, pod_mac) = (current.host_mac, current.pod_mac);
+    let current = kernel
+        .endpoints()
+        .unwrap()
+        .into_iter()
+        .find(|row| row.address == stage.world.pods[0].address)
+        .unwrap();
+    let host_mac = current.host_mac;
+    let pod_mac = current.pod_mac;
     let wrong = Endpoint {
         namespace: 0,
         ifindex: current.ifindex + 100,
@@ -166,8 +271,21 @@ fn a_pod_behind_another_interface() {
         flags: 0,
         netns: 0,
     };
-    write_element(stage.world.pin_dir(), &ENDPOINTS, &Ip::from(current.address), &wrong).unwrap();
-    assert!(stage.verify().iter().any(|text| text.starts_with("PROGRAMS tc")), "{:?}", stage.verify());
+    write_element(
+        stage.world.pin_dir(),
+        &ENDPOINTS,
+        &Ip::from(current.address),
+        &wrong,
+    )
+    .unwrap();
+    assert!(
+        stage
+            .verify()
+            .iter()
+            .any(|text| text.starts_with("PROGRAMS tc")),
+        "{:?}",
+        stage.verify()
+    );
     stage.world.adopt_pod(0).unwrap();
     stage.repair();
 }
@@ -176,35 +294,58 @@ fn a_pod_behind_another_interface() {
 fn a_foreign_program() {
     let stage = Stage::new();
     let ifindex = stage.world.pods[0].ifindex;
-    let foreign = stage.world.node.enter(|| drop_all(ifindex).unwrap()).unwrap();
-    stage.finds("PROGRAMS tc ingress test/pod0", "is not Skep's and runs before pod_egress: it may drop anything");
+    let foreign = stage
+        .world
+        .node
+        .enter(|| drop_all(ifindex).unwrap())
+        .unwrap();
+    stage.finds(
+        "PROGRAMS tc ingress test/pod0",
+        "is not Skep's and runs before pod_egress: it may drop anything",
+    );
     let found = stage.verify();
     assert!(found[0].contains("firewall (id "), "{found:?}");
     stage.world.node.enter(foreign).unwrap().unwrap();
     // The kernel frees the bpf link a moment later.
-    skep_testkit::wait_until("the program is gone", std::time::Duration::from_secs(10), || {
-        Ok(stage.verify().is_empty())
-    })
+    skep_testkit::wait_until(
+        "the program is gone",
+        std::time::Duration::from_secs(10),
+        || Ok(stage.verify().is_empty()),
+    )
     .unwrap();
     stage.works();
 
     let foreign = let_all_connect(stage.world.cgroup()).unwrap();
     let found = stage.verify();
-    assert!(found.len() == 1 && found[0].starts_with("PROGRAMS cgroup connect4 [] [proxy (id "), "{found:?}");
+    assert!(
+        found.len() == 1 && found[0].starts_with("PROGRAMS cgroup connect4 [] [proxy (id "),
+        "{found:?}"
+    );
     guide_has("PROGRAMS cgroup connect4 - proxy (id ");
     drop(foreign);
-    skep_testkit::wait_until("the socket program is gone", std::time::Duration::from_secs(10), || {
-        Ok(stage.verify().is_empty())
-    })
+    skep_testkit::wait_until(
+        "the socket program is gone",
+        std::time::Duration::from_secs(10),
+        || Ok(stage.verify().is_empty()),
+    )
     .unwrap();
 }
 
 #[test]
 fn a_detached_link() {
     let stage = Stage::new();
-    let (pins, link) = (stage.world.pin_dir(), format!("pod_{}", stage.world.pods[0].ifindex));
-    stage.world.node.enter(|| detach(pins, &link)).unwrap().unwrap();
-    stage.finds("PROGRAMS tc ingress test/pod0", "pod_egress is not attached");
+    let pins = stage.world.pin_dir();
+    let link = format!("pod_{}", stage.world.pods[0].ifindex);
+    stage
+        .world
+        .node
+        .enter(|| detach(pins, &link))
+        .unwrap()
+        .unwrap();
+    stage.finds(
+        "PROGRAMS tc ingress test/pod0",
+        "pod_egress is not attached",
+    );
     stage.repair();
     detach(stage.world.pin_dir(), "cgroup_connect4").unwrap();
     let answer = stage.finds("PROGRAMS cgroup connect4", "connect4 is not attached");
@@ -215,13 +356,22 @@ fn a_detached_link() {
 
 #[test]
 fn a_missing_prefix_of_another_node() {
-    let cluster = Cluster::new(&Setup { pods: 0, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        pods: 0,
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
     assert_eq!(node.datapath().verify_remotes().unwrap(), []);
-    let key = PrefixKey { bits: Ip::MAPPED_BITS + 24, addr: Ipv4Addr::new(10, 42, 2, 0).into() };
+    let key = PrefixKey {
+        bits: Ip::MAPPED_BITS + 24,
+        addr: Ipv4Addr::new(10, 42, 2, 0).into(),
+    };
     delete_element(node.pin_dir(), &IPCACHE, &key).unwrap();
     let found = node.datapath().verify_remotes().unwrap();
-    assert_eq!((found.len(), found[0].key.as_str(), found[0].actual.as_str()), (1, "10.42.2.0/24", ""));
+    assert_eq!(
+        (found.len(), found[0].key.as_str(), found[0].actual.as_str()),
+        (1, "10.42.2.0/24", "")
+    );
     node.datapath().repair_remotes().unwrap();
     assert_eq!(node.datapath().verify_remotes().unwrap(), []);
 }
@@ -231,7 +381,10 @@ fn a_missing_prefix_of_another_node() {
 fn a_service_without_backends_and_one_with_the_wrong_port() {
     let mut stage = Stage::new();
     for (backends, decision) in [
-        (vec![], "Service test/web has no backend, so the call is refused"),
+        (
+            vec![],
+            "Service test/web has no backend, so the call is refused",
+        ),
         (
             vec![backend(stage.world.pods[1].address, 80)],
             "no process listens on port 80/TCP, so the connection is refused",
@@ -241,7 +394,10 @@ fn a_service_without_backends_and_one_with_the_wrong_port() {
         stage.set(&stage.web);
         assert_eq!(stage.verify(), Vec::<String>::new());
         let answer = stage.explain();
-        assert!(answer.steps.iter().any(|step| step.decision == decision), "{answer:#?}");
+        assert!(
+            answer.steps.iter().any(|step| step.decision == decision),
+            "{answer:#?}"
+        );
         guide_has(decision.trim_start_matches("Service test/web "));
         call_tcp(&stage.world.pods[0].netns, SocketAddrV4::new(VIP, 80)).unwrap_err();
     }

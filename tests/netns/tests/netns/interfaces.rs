@@ -6,8 +6,8 @@ use std::time::Duration;
 use skep_cni::{Uplink, Uplinks};
 use skep_netmodel::{Backend, Protocol};
 use skep_netns::{
-    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at, connect_tun,
-    datagrams, datagrams_at, node_port, service, there_and_back,
+    Cluster, INTERFACE, OUTSIDE, OUTSIDE_V6, POD_PORT, Server, Setup, ask, backend, call, call_at,
+    connect_tun, datagrams, datagrams_at, node_port, service, there_and_back,
 };
 use skep_testkit::Netns;
 
@@ -39,29 +39,70 @@ impl TwoInterfaces {
         let beyond = Netns::create(&format!("{}-beyond", cluster.outside.name())).unwrap();
         let names = vec![INTERFACE.to_owned(), SECOND.to_owned()];
         let path = cluster.nodes[0].netns.path();
-        let uplinks = cluster.block_on(Uplinks::watch(Some(&path), names)).unwrap();
+        let uplinks = cluster
+            .block_on(Uplinks::watch(Some(&path), names))
+            .unwrap();
         assert_eq!(uplinks.subscribe().borrow().len(), 1);
         let server = Server::start_dual(&beyond, "beyond", POD_PORT);
-        Self { cluster, uplinks, _server: server, beyond }
+        Self {
+            cluster,
+            uplinks,
+            _server: server,
+            beyond,
+        }
     }
 
     fn connect_second(&self) {
         let node = &self.cluster.nodes[0].netns;
-        node.ip(&["link", "add", SECOND, "type", "veth", "peer", "name", "eth0", "netns", self.beyond.name()]).unwrap();
+        node.ip(&[
+            "link",
+            "add",
+            SECOND,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            self.beyond.name(),
+        ])
+        .unwrap();
         self.configure_second();
     }
 
     fn configure_second(&self) {
         let node = &self.cluster.nodes[0].netns;
         for (netns, device, addresses) in [(&**node, SECOND, OWN), (&self.beyond, "eth0", BEYOND)] {
-            netns.ip(&["addr", "add", &format!("{}/24", addresses[0]), "dev", device]).unwrap();
-            netns.ip(&["addr", "add", &format!("{}/64", addresses[1]), "dev", device, "nodad"]).unwrap();
+            netns
+                .ip(&[
+                    "addr",
+                    "add",
+                    &format!("{}/24", addresses[0]),
+                    "dev",
+                    device,
+                ])
+                .unwrap();
+            netns
+                .ip(&[
+                    "addr",
+                    "add",
+                    &format!("{}/64", addresses[1]),
+                    "dev",
+                    device,
+                    "nodad",
+                ])
+                .unwrap();
             netns.ip(&["link", "set", device, "up"]).unwrap();
         }
         self.take_up(|interfaces| interfaces.len() == 2 && interfaces[1].addresses == OWN.map(ip));
         // The node is the gateway to the network of the first interface.
-        for (family, [to, via]) in [["192.168.77.0/24", OWN[0]], ["fd00:77::/64", OWN[1]]].into_iter().enumerate() {
-            self.beyond.ip(&[FAMILIES[family], "route", "add", to, "via", via]).unwrap();
+        for (family, [to, via]) in [["192.168.77.0/24", OWN[0]], ["fd00:77::/64", OWN[1]]]
+            .into_iter()
+            .enumerate()
+        {
+            self.beyond
+                .ip(&[FAMILIES[family], "route", "add", to, "via", via])
+                .unwrap();
         }
     }
 
@@ -69,7 +110,8 @@ impl TwoInterfaces {
     fn take_up(&self, mut is_so: impl FnMut(&[Uplink]) -> bool) {
         let mut seen = self.uplinks.subscribe();
         let wait = async {
-            let interfaces = tokio::time::timeout(WITHIN, seen.wait_for(|interfaces| is_so(interfaces))).await;
+            let interfaces =
+                tokio::time::timeout(WITHIN, seen.wait_for(|interfaces| is_so(interfaces))).await;
             interfaces.expect("the change is seen").unwrap().clone()
         };
         let interfaces = self.cluster.block_on(wait);
@@ -80,10 +122,18 @@ impl TwoInterfaces {
         let mut changes = Vec::new();
         for family in 0..2 {
             for (name, protocol) in [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)] {
-                changes.push(service(name, protocol, &[node_port(PORT)], &[backend(family)]));
+                changes.push(service(
+                    name,
+                    protocol,
+                    &[node_port(PORT)],
+                    &[backend(family)],
+                ));
             }
         }
-        self.cluster.nodes[0].datapath().apply_services(&changes).unwrap();
+        self.cluster.nodes[0]
+            .datapath()
+            .apply_services(&changes)
+            .unwrap();
     }
 }
 
@@ -104,13 +154,23 @@ fn an_interface_without_ethernet_is_served_like_any_other() {
     connect_tun([(&node.netns, SECOND), (&interfaces.beyond, "eth0")]);
     interfaces.configure_second();
     let missing = || {
-        let found = node.netns.enter(|| node.datapath().inspect().verify_programs().unwrap()).unwrap();
-        found.into_iter().filter(|one| one.key.ends_with(SECOND)).map(|one| one.desired).collect::<Vec<_>>()
+        let found = node
+            .netns
+            .enter(|| node.datapath().inspect().verify_programs().unwrap())
+            .unwrap();
+        found
+            .into_iter()
+            .filter(|one| one.key.ends_with(SECOND))
+            .map(|one| one.desired)
+            .collect::<Vec<_>>()
     };
     assert_eq!(missing(), [""; 0]);
     // The repair must put the program back at the start of its chain.
     let index = interfaces.uplinks.subscribe().borrow()[1].index;
-    node.netns.enter(|| skep_netns::detach(node.pin_dir(), &format!("l3_egress_{index}"))).unwrap().unwrap();
+    node.netns
+        .enter(|| skep_netns::detach(node.pin_dir(), &format!("l3_egress_{index}")))
+        .unwrap()
+        .unwrap();
     assert_eq!(missing(), ["l3_egress"]);
     interfaces.take_up(|_| true);
     node.kill();
@@ -133,7 +193,11 @@ fn callers_are_served(interfaces: &TwoInterfaces) {
             let first = cluster.nodes[0].spec.addresses[family];
             let callers = [
                 (&cluster.outside, [OUTSIDE, OUTSIDE_V6][family], vec![first]),
-                (&interfaces.beyond, ip(BEYOND[family]), vec![ip(OWN[family]), first]),
+                (
+                    &interfaces.beyond,
+                    ip(BEYOND[family]),
+                    vec![ip(OWN[family]), first],
+                ),
             ];
             for (caller, address, places) in callers {
                 for place in places.into_iter().map(|own| SocketAddr::new(own, PORT)) {
@@ -141,10 +205,18 @@ fn callers_are_served(interfaces: &TwoInterfaces) {
                     // the address in the Node object.
                     let seen = if to == 0 { address } else { first };
                     let (name, peer, mut stream) = call_at(caller, place).unwrap();
-                    assert_eq!((name.as_str(), peer.ip()), (cluster.pod(to, 0).name.as_str(), seen), "{place}");
+                    assert_eq!(
+                        (name.as_str(), peer.ip()),
+                        (cluster.pod(to, 0).name.as_str(), seen),
+                        "{place}"
+                    );
                     there_and_back(&mut stream, 100_000);
                     let (name, peer) = ask(&datagrams_at(caller, 0, place)).unwrap();
-                    assert_eq!((name.as_str(), peer.ip()), (cluster.pod(to, 0).name.as_str(), seen), "{place}");
+                    assert_eq!(
+                        (name.as_str(), peer.ip()),
+                        (cluster.pod(to, 0).name.as_str(), seen),
+                        "{place}"
+                    );
                 }
             }
         }
@@ -157,23 +229,52 @@ fn a_client_is_answered_by_its_interface(gateway: Option<&str>, route: impl Fn(&
     const FAR: [&str; 2] = ["203.0.113.7", "2001:db8:7::7"];
     let interfaces = TwoInterfaces::new();
     interfaces.connect_second();
-    let (cluster, node) = (&interfaces.cluster, &interfaces.cluster.nodes[0]);
+    let cluster = &interfaces.cluster;
+    let node = &interfaces.cluster.nodes[0];
     let _server = Server::start_dual(&node.netns, "node", 9_000);
     for (family, flag) in FAMILIES.into_iter().enumerate() {
-        let (far, own) = (FAR[family], OWN[family]);
+        let far = FAR[family];
+        let own = OWN[family];
         let (len, options): (_, &[&str]) = [("32", &[][..]), ("128", &["nodad"])][family];
-        interfaces.beyond.ip(&[&["addr", "add", &format!("{far}/{len}"), "dev", "lo"], options].concat()).unwrap();
-        interfaces.beyond.ip(&[flag, "route", "add", &format!("{own}/{len}"), "dev", "eth0", "src", far]).unwrap();
+        interfaces
+            .beyond
+            .ip(&[
+                &["addr", "add", &format!("{far}/{len}"), "dev", "lo"],
+                options,
+            ]
+            .concat())
+            .unwrap();
+        interfaces
+            .beyond
+            .ip(&[
+                flag,
+                "route",
+                "add",
+                &format!("{own}/{len}"),
+                "dev",
+                "eth0",
+                "src",
+                far,
+            ])
+            .unwrap();
         let outside = [OUTSIDE, OUTSIDE_V6][family].to_string();
-        node.netns.ip(&[flag, "route", "add", "default", "via", &outside, "metric", "100"]).unwrap();
+        node.netns
+            .ip(&[
+                flag, "route", "add", "default", "via", &outside, "metric", "100",
+            ])
+            .unwrap();
         route(&node.netns, family);
     }
     interfaces.take_up(|all| all[1].gateway_v6.map(IpAddr::from) == gateway.map(ip));
-    let pods = |node: usize| move |family: usize| backend(cluster.pod(node, 0).addresses[family], POD_PORT);
+    let pods = |node: usize| {
+        move |family: usize| backend(cluster.pod(node, 0).addresses[family], POD_PORT)
+    };
     let places: [(&str, &dyn Fn(usize) -> Backend); 3] = [
         ("node1-pod1", &pods(0)),
         ("node2-pod1", &pods(1)),
-        ("node", &|family| backend(node.spec.addresses[family], 9_000)),
+        ("node", &|family| {
+            backend(node.spec.addresses[family], 9_000)
+        }),
     ];
     for (name, backend) in places {
         interfaces.serve(backend);
@@ -181,7 +282,11 @@ fn a_client_is_answered_by_its_interface(gateway: Option<&str>, route: impl Fn(&
             let (answer, _, mut stream) = call_at(&interfaces.beyond, own).unwrap();
             assert_eq!(answer, name, "{own}");
             there_and_back(&mut stream, 100_000);
-            assert_eq!(ask(&datagrams_at(&interfaces.beyond, 0, own)).unwrap().0, name, "{own}");
+            assert_eq!(
+                ask(&datagrams_at(&interfaces.beyond, 0, own)).unwrap().0,
+                name,
+                "{own}"
+            );
         }
     }
 }
@@ -191,9 +296,14 @@ fn a_client_is_answered_by_its_interface(gateway: Option<&str>, route: impl Fn(&
 #[test]
 fn a_client_is_answered_by_its_interface_with_rules() {
     a_client_is_answered_by_its_interface(None, |node, family| {
-        let (flag, router) = (FAMILIES[family], BEYOND[family]);
-        node.ip(&[flag, "route", "add", "default", "via", router, "dev", SECOND, "table", "100"]).unwrap();
-        node.ip(&[flag, "rule", "add", "from", OWN[family], "table", "100"]).unwrap();
+        let flag = FAMILIES[family];
+        let router = BEYOND[family];
+        node.ip(&[
+            flag, "route", "add", "default", "via", router, "dev", SECOND, "table", "100",
+        ])
+        .unwrap();
+        node.ip(&[flag, "rule", "add", "from", OWN[family], "table", "100"])
+            .unwrap();
     });
 }
 
@@ -201,8 +311,12 @@ fn a_client_is_answered_by_its_interface_with_rules() {
 #[test]
 fn a_client_is_answered_by_its_interface_with_two_default_routes() {
     a_client_is_answered_by_its_interface(Some(BEYOND[1]), |node, family| {
-        let (flag, router) = (FAMILIES[family], BEYOND[family]);
-        node.ip(&[flag, "route", "add", "default", "via", router, "dev", SECOND, "metric", "200"]).unwrap();
+        let flag = FAMILIES[family];
+        let router = BEYOND[family];
+        node.ip(&[
+            flag, "route", "add", "default", "via", router, "dev", SECOND, "metric", "200",
+        ])
+        .unwrap();
     });
 }
 
@@ -214,15 +328,22 @@ fn pods_leave_the_cluster_under_the_address_of_their_interface() {
 }
 
 fn pods_are_masqueraded(interfaces: &TwoInterfaces) {
-    let (node, pod) = (&interfaces.cluster.nodes[0], interfaces.cluster.pod(0, 0));
+    let node = &interfaces.cluster.nodes[0];
+    let pod = interfaces.cluster.pod(0, 0);
     for family in 0..2 {
-        let ways =
-            [([OUTSIDE, OUTSIDE_V6][family], node.spec.addresses[family]), (ip(BEYOND[family]), ip(OWN[family]))];
+        let ways = [
+            ([OUTSIDE, OUTSIDE_V6][family], node.spec.addresses[family]),
+            (ip(BEYOND[family]), ip(OWN[family])),
+        ];
         for (to, own) in ways {
             let (_, peer, mut stream) = call(&pod.netns, to).unwrap();
             assert_eq!(peer.ip(), own, "{to}");
             there_and_back(&mut stream, 100_000);
-            assert_eq!(ask(&datagrams(&pod.netns, 0, to)).unwrap().1.ip(), own, "{to}");
+            assert_eq!(
+                ask(&datagrams(&pod.netns, 0, to)).unwrap().1.ip(),
+                own,
+                "{to}"
+            );
         }
     }
 }
@@ -247,22 +368,40 @@ fn addresses_and_interfaces_are_taken_up_as_they_come_and_go() {
     let node = &interfaces.cluster.nodes[0];
     interfaces.serve(|family| backend(interfaces.cluster.pod(0, 0).addresses[family], POD_PORT));
     interfaces.connect_second();
-    let mut streams = OWN.map(|own| call_at(&interfaces.beyond, SocketAddr::new(ip(own), PORT)).unwrap().2);
+    let mut streams = OWN.map(|own| {
+        call_at(&interfaces.beyond, SocketAddr::new(ip(own), PORT))
+            .unwrap()
+            .2
+    });
 
     for (more, len) in [("192.168.78.12", 24), ("fd00:78::12", 64)] {
         let nodad = if len == 24 { &[][..] } else { &["nodad"] };
         let text = format!("{more}/{len}");
-        node.netns.ip(&[&["addr", "add", &text, "dev", SECOND], nodad].concat()).unwrap();
+        node.netns
+            .ip(&[&["addr", "add", &text, "dev", SECOND], nodad].concat())
+            .unwrap();
         interfaces.take_up(|interfaces| interfaces[1].addresses.contains(&ip(more)));
         call_at(&interfaces.beyond, SocketAddr::new(ip(more), PORT)).unwrap();
-        node.netns.ip(&["addr", "del", &text, "dev", SECOND]).unwrap();
+        node.netns
+            .ip(&["addr", "del", &text, "dev", SECOND])
+            .unwrap();
         interfaces.take_up(|interfaces| !interfaces[1].addresses.contains(&ip(more)));
-        assert!(!node.datapath().inspect().node_addresses().unwrap().contains(&ip(more)));
+        assert!(
+            !node
+                .datapath()
+                .inspect()
+                .node_addresses()
+                .unwrap()
+                .contains(&ip(more))
+        );
     }
 
     let attached = || -> usize {
         let programs = node.datapath().inspect().programs().unwrap();
-        programs.iter().filter(|row| row.name.starts_with("host_")).count()
+        programs
+            .iter()
+            .filter(|row| row.name.starts_with("host_"))
+            .count()
     };
     assert_eq!(attached(), 4);
     node.netns.ip(&["link", "del", SECOND]).unwrap();
@@ -271,5 +410,7 @@ fn addresses_and_interfaces_are_taken_up_as_they_come_and_go() {
     // The new interface has another index. Connections continue.
     interfaces.connect_second();
     assert_eq!(attached(), 4);
-    streams.iter_mut().for_each(|stream| there_and_back(stream, 100_000));
+    streams
+        .iter_mut()
+        .for_each(|stream| there_and_back(stream, 100_000));
 }

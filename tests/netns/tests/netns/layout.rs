@@ -23,8 +23,19 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 fn bpf(command: i64, attributes: &[u64]) -> Result<u64, Error> {
     // SAFETY: callers pass pointers to buffers of the map's sizes, which live until the call
     // returns.
-    let ret = unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
-    if ret < 0 { Err(Error::last_os_error()) } else { Ok(ret as u64) }
+    let ret = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            command,
+            attributes.as_ptr(),
+            size_of_val(attributes),
+        )
+    };
+    if ret < 0 {
+        Err(Error::last_os_error())
+    } else {
+        Ok(ret as u64)
+    }
 }
 
 /// Replaces a pinned map by a copy with longer values, as another version would have it.
@@ -35,11 +46,27 @@ fn lengthen(world: &World, map: &str) {
     let path = CString::new(pin.to_str().unwrap()).unwrap();
     let fd = bpf(get, &[path.as_ptr() as u64, 0]).unwrap();
     let mut info = [0u32; 6];
-    bpf(inspect, &[fd | (size_of_val(&info) as u64) << 32, info.as_mut_ptr() as u64]).unwrap();
+    bpf(
+        inspect,
+        &[
+            fd | (size_of_val(&info) as u64) << 32,
+            info.as_mut_ptr() as u64,
+        ],
+    )
+    .unwrap();
     let [kind, _, key_size, value_size, entries, flags] = info.map(u64::from);
     let value_size = value_size as usize + MORE;
-    let longer = bpf(create, &[kind | key_size << 32, value_size as u64 | entries << 32, flags]).unwrap();
-    let (mut key, mut value) = (vec![0u8; key_size as usize], vec![7u8; value_size]);
+    let longer = bpf(
+        create,
+        &[
+            kind | key_size << 32,
+            value_size as u64 | entries << 32,
+            flags,
+        ],
+    )
+    .unwrap();
+    let mut key = vec![0u8; key_size as usize];
+    let mut value = vec![7u8; value_size];
     let mut last = 0;
     while bpf(next_key, &[fd, last, key.as_mut_ptr() as u64]).is_ok() {
         last = key.as_ptr() as u64;
@@ -67,7 +94,8 @@ fn a_pinned_map_of_another_layout_is_not_read() {
     world.datapath = None;
     lengthen(&world, "ENDPOINTS");
     let error = Inspector::open(world.pin_dir()).unwrap_err().to_string();
-    let why = "has value size 48, this version needs 40: another version of the daemon manages the node";
+    let why =
+        "has value size 48, this version needs 40: another version of the daemon manages the node";
     assert!(error.ends_with(why), "{error}");
 }
 
@@ -75,20 +103,51 @@ fn a_pinned_map_of_another_layout_is_not_read() {
 fn maps_from_before_the_first_release_are_refused() {
     let mut world = World::new(0);
     world.datapath = None;
-    write_element(world.pin_dir(), &CONFIG, &0_u32, &Config { abi: 6, ..Config::default() }).unwrap();
+    write_element(
+        world.pin_dir(),
+        &CONFIG,
+        &0_u32,
+        &Config {
+            abi: 6,
+            ..Config::default()
+        },
+    )
+    .unwrap();
     let error = format!("{:#}", world.open().unwrap_err());
-    assert!(error.contains("ABI version 6, from before Skep 0.2"), "{error}");
+    assert!(
+        error.contains("ABI version 6, from before Skep 0.2"),
+        "{error}"
+    );
 }
 
 #[test]
 fn programs_switch_to_migrated_maps_once_they_are_populated() {
     let mut world = World::new(3);
-    let dns = service("dns", Protocol::Udp, &[cluster_ip(*DNS.ip(), DNS.port())], &world.backends());
-    let outside = service("outside", Protocol::Tcp, &[node_port(30_080)], &world.backends()[..1]);
-    let web = service("web", Protocol::Tcp, &[cluster_ip(*VIP.ip(), VIP.port())], &world.backends()[..2]);
+    let dns = service(
+        "dns",
+        Protocol::Udp,
+        &[cluster_ip(*DNS.ip(), DNS.port())],
+        &world.backends(),
+    );
+    let outside = service(
+        "outside",
+        Protocol::Tcp,
+        &[node_port(30_080)],
+        &world.backends()[..1],
+    );
+    let web = service(
+        "web",
+        Protocol::Tcp,
+        &[cluster_ip(*VIP.ip(), VIP.port())],
+        &world.backends()[..2],
+    );
     let all = [web, dns, outside];
     world.datapath().apply_services(&all).unwrap();
-    let from_outside = world.outside(|| call_tcp(&world.client, SocketAddrV4::new(NODE, 30_080)).unwrap().2);
+    let from_outside = world.outside(|| {
+        call_tcp(&world.client, SocketAddrV4::new(NODE, 30_080))
+            .unwrap()
+            .2
+    });
     let mut streams = [from_outside, call_tcp(&world.pods[0].netns, VIP).unwrap().2];
     world.datapath = None;
     for map in ["SVC", "ENDPOINTS", "AFFINITY"] {
@@ -96,8 +155,11 @@ fn programs_switch_to_migrated_maps_once_they_are_populated() {
     }
     // A program that is pinned under an unknown name must be detached.
     let links = world.pin_dir().join("links");
-    let at_interface = std::fs::read_dir(&links).unwrap().map(|entry| entry.unwrap().path());
-    let mut at_interface = at_interface.filter(|path| path.to_string_lossy().contains("/host_ingress"));
+    let at_interface = std::fs::read_dir(&links)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut at_interface =
+        at_interface.filter(|path| path.to_string_lossy().contains("/host_ingress"));
     std::fs::rename(at_interface.next().unwrap(), links.join("from_outside")).unwrap();
     let load = Load::start(&world.pods[2].netns);
     // A daemon that ends early changes nothing.
@@ -108,10 +170,21 @@ fn programs_switch_to_migrated_maps_once_they_are_populated() {
     }
     (0..3).for_each(|pod| world.adopt_pod(pod).unwrap());
     world.datapath().sync_remotes(&[]).unwrap();
-    world.datapath().sync_policy(&PolicyState::default()).unwrap();
+    world
+        .datapath()
+        .sync_policy(&PolicyState::default())
+        .unwrap();
     load.goes_on();
     assert!(world.pin_dir().join("former").exists());
-    world.node.enter(|| world.datapath().sync_services(all.iter().map(spec)).unwrap()).unwrap();
+    world
+        .node
+        .enter(|| {
+            world
+                .datapath()
+                .sync_services(all.iter().map(spec))
+                .unwrap()
+        })
+        .unwrap();
     assert!(!world.pin_dir().join("former").exists());
     load.goes_on();
     load.end();
@@ -122,7 +195,12 @@ fn programs_switch_to_migrated_maps_once_they_are_populated() {
         stream.read_exact(&mut [0; 4]).unwrap();
     }
     let late = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 99), 80);
-    let change = service("late", Protocol::Tcp, &[cluster_ip(*late.ip(), 80)], &world.backends());
+    let change = service(
+        "late",
+        Protocol::Tcp,
+        &[cluster_ip(*late.ip(), 80)],
+        &world.backends(),
+    );
     world.datapath().apply_services(&[change]).unwrap();
     call_tcp(&world.pods[0].netns, late).unwrap();
     // The next daemon adopts the new maps.
@@ -140,8 +218,10 @@ struct Load {
 
 impl Load {
     fn start(from: &Netns) -> Self {
-        let (done, calls) = (Arc::<AtomicBool>::default(), Arc::<AtomicU32>::default());
-        let (ends, answered) = (Arc::clone(&done), Arc::clone(&calls));
+        let done = Arc::<AtomicBool>::default();
+        let calls = Arc::<AtomicU32>::default();
+        let ends = Arc::clone(&done);
+        let answered = Arc::clone(&calls);
         let talk = move || {
             while !ends.load(Ordering::Relaxed) {
                 let mut stream = TcpStream::connect(VIP).unwrap();
@@ -155,7 +235,11 @@ impl Load {
         };
         // A new thread is in the namespace of its parent.
         let thread = from.enter(|| std::thread::spawn(talk)).unwrap();
-        Self { done, calls, thread }
+        Self {
+            done,
+            calls,
+            thread,
+        }
     }
 
     /// Waits for more successful calls.

@@ -12,20 +12,53 @@ use crate::reordering::enter_at;
 
 #[test]
 fn known_flows_leave_from_the_netkit_device_or_pods_get_veths() {
-    let cluster = Cluster::new(&Setup { netkit: true, pods: 2, ..Setup::default() });
-    let (node, pod) = (&cluster.nodes[0], &cluster.pod(0, 0).netns);
-    let has_netkit = cluster.switch.ip(&["link", "add", "probe", "type", "netkit"]).is_ok();
-    let details = read(pod.command("ip").unwrap().args(["-details", "link", "show", "eth0"])).unwrap();
-    assert!(details.contains(if has_netkit { "netkit" } else { "veth" }), "{details}");
+    let cluster = Cluster::new(&Setup {
+        netkit: true,
+        pods: 2,
+        ..Setup::default()
+    });
+    let node = &cluster.nodes[0];
+    let pod = &cluster.pod(0, 0).netns;
+    let has_netkit = cluster
+        .switch
+        .ip(&["link", "add", "probe", "type", "netkit"])
+        .is_ok();
+    let details = read(
+        pod.command("ip")
+            .unwrap()
+            .args(["-details", "link", "show", "eth0"]),
+    )
+    .unwrap();
+    assert!(
+        details.contains(if has_netkit { "netkit" } else { "veth" }),
+        "{details}"
+    );
 
-    cluster.nodes.iter().for_each(|node| serve(node, &[cluster.pod(0, 0)], false));
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| serve(node, &[cluster.pod(0, 0)], false));
     enter_at(&cluster, 0);
-    let mut streams = vec![call_at(&cluster.outside, SocketAddr::new(ADDRESSES[0], 80)).unwrap().2];
+    let mut streams = vec![
+        call_at(&cluster.outside, SocketAddr::new(ADDRESSES[0], 80))
+            .unwrap()
+            .2,
+    ];
     let near = cluster.pod(0, 1).addresses[0];
-    let targets = [OUTSIDE, near].into_iter().chain(cluster.pod(1, 0).addresses);
+    let targets = [OUTSIDE, near]
+        .into_iter()
+        .chain(cluster.pod(1, 0).addresses);
     streams.extend(targets.map(|to| call(pod, to).unwrap().2));
-    streams.iter_mut().for_each(|stream| there_and_back(stream, 1 << 20));
-    assert_eq!(node.netns.enter(|| node.datapath().inspect().verify_programs()).unwrap().unwrap(), []);
+    streams
+        .iter_mut()
+        .for_each(|stream| there_and_back(stream, 1 << 20));
+    assert_eq!(
+        node.netns
+            .enter(|| node.datapath().inspect().verify_programs())
+            .unwrap()
+            .unwrap(),
+        []
+    );
 
     let kernel = node.datapath().inspect();
     let rows = thread::scope(|scope| {
@@ -35,9 +68,16 @@ fn known_flows_leave_from_the_netkit_device_or_pods_get_veths() {
         }
         sample.join().unwrap()
     });
-    let runs = |name: &str| rows.iter().find(|row| row.name == name).map(|row| row.run_count);
+    let runs = |name: &str| {
+        rows.iter()
+            .find(|row| row.name == name)
+            .map(|row| row.run_count)
+    };
     match runs("pod_netkit") {
-        Some(all) => assert!(has_netkit && runs("pod_egress").unwrap() < all / 2, "{rows:?}"),
+        Some(all) => assert!(
+            has_netkit && runs("pod_egress").unwrap() < all / 2,
+            "{rows:?}"
+        ),
         None => assert!(!has_netkit),
     }
 }

@@ -6,7 +6,10 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 
 use skep_abi::Metric;
 use skep_netmodel::{Backend, Protocol};
-use skep_netns::{CLIENT, NODE, Server, World, ask_udp, backend, call_tcp, counter, node_port, service, udp_socket};
+use skep_netns::{
+    CLIENT, NODE, Server, World, ask_udp, backend, call_tcp, counter, node_port, service,
+    udp_socket,
+};
 
 const AT: SocketAddrV4 = SocketAddrV4::new(NODE, 30_080);
 
@@ -64,15 +67,22 @@ fn a_udp_flow_keeps_its_backend_until_that_is_gone() {
         for _ in 0..40 {
             let socket = udp_socket(&world.client);
             let (name, peer, source) = ask_udp(&socket, AT).unwrap();
-            assert_eq!((peer.ip(), source), (IpAddr::V4(CLIENT), SocketAddr::V4(AT)));
+            assert_eq!(
+                (peer.ip(), source),
+                (IpAddr::V4(CLIENT), SocketAddr::V4(AT))
+            );
             assert_eq!(ask_udp(&socket, AT).unwrap().0, name);
             *hits.entry(name).or_insert(0) += 1;
         }
         assert_eq!(hits.len(), 3, "{hits:?}");
         let socket = udp_socket(&world.client);
         let (name, _, _) = ask_udp(&socket, AT).unwrap();
-        let others: Vec<Backend> =
-            world.pods.iter().filter(|pod| pod.name != name).map(|pod| backend(pod.address, 8080)).collect();
+        let others: Vec<Backend> = world
+            .pods
+            .iter()
+            .filter(|pod| pod.name != name)
+            .map(|pod| backend(pod.address, 8080))
+            .collect();
         serve(&world, &others);
         let (next, _, source) = ask_udp(&socket, AT).unwrap();
         assert_ne!(next, name);
@@ -113,11 +123,17 @@ fn without_a_backend_or_a_service_the_client_is_refused_at_once() {
     world.outside(|| {
         for port in [30_080, 30_081] {
             let to = SocketAddrV4::new(NODE, port);
-            assert_eq!(call_tcp(&world.client, to).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+            assert_eq!(
+                call_tcp(&world.client, to).unwrap_err().kind(),
+                ErrorKind::ConnectionRefused
+            );
             let socket = udp_socket(&world.client);
             socket.connect(to).unwrap();
             socket.send(b"who").unwrap();
-            assert_eq!(socket.recv(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+            assert_eq!(
+                socket.recv(&mut [0; 8]).unwrap_err().kind(),
+                ErrorKind::ConnectionRefused
+            );
         }
     });
 }
@@ -126,12 +142,25 @@ fn without_a_backend_or_a_service_the_client_is_refused_at_once() {
 fn node_addresses_are_verified() {
     let world = World::new(0);
     let differences = |addresses: &[IpAddr]| {
-        let found = world.datapath().inspect().verify_node_addresses(addresses).unwrap();
-        found.into_iter().map(|one| (one.key, one.desired.is_empty(), one.actual.is_empty())).collect::<Vec<_>>()
+        let found = world
+            .datapath()
+            .inspect()
+            .verify_node_addresses(addresses)
+            .unwrap();
+        found
+            .into_iter()
+            .map(|one| (one.key, one.desired.is_empty(), one.actual.is_empty()))
+            .collect::<Vec<_>>()
     };
     // The pod of another CNI is on the node, but its address is not the node's.
-    world.datapath().change_foreign_pods(&[([10, 43, 0, 7].into(), true)]).unwrap();
+    world
+        .datapath()
+        .change_foreign_pods(&[([10, 43, 0, 7].into(), true)])
+        .unwrap();
     assert_eq!(differences(&[NODE.into()]), []);
-    let found = [(CLIENT.to_string(), false, true), (NODE.to_string(), true, false)];
+    let found = [
+        (CLIENT.to_string(), false, true),
+        (NODE.to_string(), true, false),
+    ];
     assert_eq!(differences(&[CLIENT.into()]), found);
 }

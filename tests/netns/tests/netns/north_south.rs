@@ -9,8 +9,8 @@ use skep_abi::Metric;
 use skep_netmodel::RoutingMode::{self, Native, Vxlan};
 use skep_netmodel::{Backend, Change, Frontend, FrontendAddress, Protocol, Scope, ServiceSpec};
 use skep_netns::{
-    Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, assert_dropped, backend, call_at, call_often,
-    datagrams_at, node_port, service, there_and_back,
+    Cluster, Member, OUTSIDE, OUTSIDE_V6, POD_PORT, Setup, ask, assert_dropped, backend, call_at,
+    call_often, datagrams_at, node_port, service, there_and_back,
 };
 
 const PORT: u16 = 30_080;
@@ -23,7 +23,11 @@ fn ip(text: &str) -> IpAddr {
 }
 
 fn at(address: FrontendAddress, port: u16) -> Frontend {
-    Frontend { address, port, scope: Scope::External }
+    Frontend {
+        address,
+        port,
+        scope: Scope::External,
+    }
 }
 
 fn changed(change: Change, with: impl FnOnce(&mut ServiceSpec)) -> Change {
@@ -63,18 +67,42 @@ fn places(cluster: &Cluster, node: usize, family: usize) -> [SocketAddr; 3] {
     for address in [EXTERNAL[family], BALANCER[family]] {
         let (flag, len) = if family == 0 { ("-4", 32) } else { ("-6", 128) };
         let via = own.to_string();
-        cluster.outside.ip(&[flag, "route", "replace", &format!("{address}/{len}"), "via", &via]).unwrap();
+        cluster
+            .outside
+            .ip(&[
+                flag,
+                "route",
+                "replace",
+                &format!("{address}/{len}"),
+                "via",
+                &via,
+            ])
+            .unwrap();
     }
-    [(own, PORT), (ip(EXTERNAL[family]), 80), (ip(BALANCER[family]), 80)].map(SocketAddr::from)
+    [
+        (own, PORT),
+        (ip(EXTERNAL[family]), 80),
+        (ip(BALANCER[family]), 80),
+    ]
+    .map(SocketAddr::from)
 }
 
 fn pods(cluster: &Cluster, node: usize) -> impl Fn(usize) -> Vec<Backend> + '_ {
-    move |family| cluster.nodes[node].pods.iter().map(|pod| backend(pod.addresses[family], POD_PORT)).collect()
+    move |family| {
+        cluster.nodes[node]
+            .pods
+            .iter()
+            .map(|pod| backend(pod.addresses[family], POD_PORT))
+            .collect()
+    }
 }
 
 /// Uses all addresses of the services, in both families and protocols, with a backend on node `to`.
 fn all_reach_the_backend(routing: RoutingMode, to: usize) {
-    let cluster = Cluster::new(&Setup { routing, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        routing,
+        ..Setup::default()
+    });
     serve(&cluster.nodes[0], pods(&cluster, to), |_| {});
     for (family, outside) in [OUTSIDE, OUTSIDE_V6].into_iter().enumerate() {
         let own = cluster.nodes[0].spec.addresses[family];
@@ -83,12 +111,20 @@ fn all_reach_the_backend(routing: RoutingMode, to: usize) {
             // A backend on this node sees the client's address; one on another node sees the
             // node's.
             let seen = if to == 0 { outside } else { own };
-            assert_eq!((name.as_str(), peer.ip()), (cluster.pod(to, 0).name.as_str(), seen), "{routing} {place}");
+            assert_eq!(
+                (name.as_str(), peer.ip()),
+                (cluster.pod(to, 0).name.as_str(), seen),
+                "{routing} {place}"
+            );
             assert_eq!(stream.peer_addr().unwrap(), place);
             there_and_back(&mut stream, 1 << 20);
             let socket = datagrams_at(&cluster.outside, 0, place);
             let (name, peer) = ask(&socket).unwrap();
-            assert_eq!((name.as_str(), peer.ip()), (cluster.pod(to, 0).name.as_str(), seen), "{routing} {place}");
+            assert_eq!(
+                (name.as_str(), peer.ip()),
+                (cluster.pod(to, 0).name.as_str(), seen),
+                "{routing} {place}"
+            );
             assert_eq!(ask(&socket).unwrap().1, peer);
         }
     }
@@ -118,15 +154,24 @@ fn exchange(socket: &UdpSocket, len: usize) {
     socket.send(&block).unwrap();
     let mut echo = vec![0; 65_536];
     let got = socket.recv(&mut echo).unwrap();
-    assert!(echo[..got] == *block, "{}: a datagram of {len} bytes changes", socket.peer_addr().unwrap());
+    assert!(
+        echo[..got] == *block,
+        "{}: a datagram of {len} bytes changes",
+        socket.peer_addr().unwrap()
+    );
 }
 
 #[test]
 fn the_fragments_of_a_datagram_reach_one_backend() {
-    let cluster = Cluster::new(&Setup { pods: 3, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        pods: 3,
+        ..Setup::default()
+    });
     for to in 0..2 {
         serve(&cluster.nodes[0], pods(&cluster, to), |_| {});
-        let all = (0..2).flat_map(|family| places(&cluster, 0, family)).collect::<Vec<_>>();
+        let all = (0..2)
+            .flat_map(|family| places(&cluster, 0, family))
+            .collect::<Vec<_>>();
         for place in all {
             let socket = datagrams_at(&cluster.outside, 0, place);
             for len in [1_200usize, 8_000, 60_000] {
@@ -185,10 +230,18 @@ fn without_a_backend_the_client_is_refused_at_once() {
     serve(&cluster.nodes[0], |_| Vec::new(), |_| {});
     for family in 0..2 {
         for place in places(&cluster, 0, family) {
-            assert_eq!(call_at(&cluster.outside, place).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{place}");
+            assert_eq!(
+                call_at(&cluster.outside, place).unwrap_err().kind(),
+                ErrorKind::ConnectionRefused,
+                "{place}"
+            );
             let socket = datagrams_at(&cluster.outside, 0, place);
             socket.send(b"who").unwrap();
-            assert_eq!(socket.recv(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{place}");
+            assert_eq!(
+                socket.recv(&mut [0; 8]).unwrap_err().kind(),
+                ErrorKind::ConnectionRefused,
+                "{place}"
+            );
         }
     }
 }
@@ -205,7 +258,11 @@ fn a_backends_refusal_reaches_the_client() {
                 assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{place}");
                 let socket = datagrams_at(&cluster.outside, 0, place);
                 socket.send(b"who").unwrap();
-                assert_eq!(socket.recv(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{place}");
+                assert_eq!(
+                    socket.recv(&mut [0; 8]).unwrap_err().kind(),
+                    ErrorKind::ConnectionRefused,
+                    "{place}"
+                );
             }
         }
     }
@@ -213,7 +270,10 @@ fn a_backends_refusal_reaches_the_client() {
 
 #[test]
 fn connections_from_outside_end_with_their_backend_where_the_service_asks_for_it() {
-    let cluster = Cluster::new(&Setup { pods: 2, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        pods: 2,
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
     for reset in [true, false] {
         serve(node, pods(&cluster, 1), |spec| spec.options.reset = reset);
@@ -225,12 +285,19 @@ fn connections_from_outside_end_with_their_backend_where_the_service_asks_for_it
             streams.push(call_at(&cluster.pod(0, 0).netns, places[0]).unwrap().2);
         }
         serve(node, pods(&cluster, 0), |spec| spec.options.reset = reset);
-        let ended = node.datapath().inspect().end_stale_flows(&node.datapath().take_removed_backends()).unwrap();
+        let ended = node
+            .datapath()
+            .inspect()
+            .end_stale_flows(&node.datapath().take_removed_backends())
+            .unwrap();
         assert_eq!(ended, if reset { streams.len() } else { 0 });
         for mut stream in streams {
             if reset {
                 stream.write_all(b"ping").unwrap();
-                assert_eq!(stream.read(&mut [0; 4]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+                assert_eq!(
+                    stream.read(&mut [0; 4]).unwrap_err().kind(),
+                    ErrorKind::ConnectionReset
+                );
             } else {
                 there_and_back(&mut stream, 1_000);
             }
@@ -241,27 +308,41 @@ fn connections_from_outside_end_with_their_backend_where_the_service_asks_for_it
 /// Services: should have session affinity work for NodePort service.
 #[test]
 fn a_client_with_affinity_stays_with_its_backend() {
-    let cluster = Cluster::new(&Setup { pods: 4, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        pods: 4,
+        ..Setup::default()
+    });
     let everyone = |family| [pods(&cluster, 0)(family), pods(&cluster, 1)(family)].concat();
-    serve(&cluster.nodes[0], everyone, |spec| spec.affinity_timeout_s = 60);
+    serve(&cluster.nodes[0], everyone, |spec| {
+        spec.affinity_timeout_s = 60
+    });
     for family in 0..2 {
         let place = places(&cluster, 0, family)[0];
-        let names: BTreeSet<String> = (0..20).map(|_| call_at(&cluster.outside, place).unwrap().0).collect();
+        let names: BTreeSet<String> = (0..20)
+            .map(|_| call_at(&cluster.outside, place).unwrap().0)
+            .collect();
         assert_eq!(names.len(), 1, "{names:?}");
     }
     serve(&cluster.nodes[0], everyone, |_| {});
     let place = places(&cluster, 0, 0)[0];
-    let names: BTreeSet<String> = (0..60).map(|_| call_at(&cluster.outside, place).unwrap().0).collect();
+    let names: BTreeSet<String> = (0..60)
+        .map(|_| call_at(&cluster.outside, place).unwrap().0)
+        .collect();
     assert!(names.len() > 4, "{names:?}");
 }
 
 #[test]
 fn without_a_free_port_a_flow_is_dropped_and_counted() {
-    let cluster = Cluster::new(&Setup { ports: Some(10_000..=10_003), ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        ports: Some(10_000..=10_003),
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
     serve(node, pods(&cluster, 1), |_| {});
     let place = places(&cluster, 0, 0)[0];
-    let sockets: Vec<UdpSocket> = (0..4).map(|_| datagrams_at(&cluster.outside, 0, place)).collect();
+    let sockets: Vec<UdpSocket> = (0..4)
+        .map(|_| datagrams_at(&cluster.outside, 0, place))
+        .collect();
     sockets.iter().for_each(|socket| drop(ask(socket).unwrap()));
     let fifth = datagrams_at(&cluster.outside, 0, place);
     assert_dropped(node, Metric::DropNatPorts, &fifth);
@@ -270,7 +351,10 @@ fn without_a_free_port_a_flow_is_dropped_and_counted() {
 
 #[test]
 fn closed_connections_leave_their_ports_to_new_ones() {
-    let cluster = Cluster::new(&Setup { ports: Some(10_000..=11_999), ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        ports: Some(10_000..=11_999),
+        ..Setup::default()
+    });
     serve(&cluster.nodes[0], pods(&cluster, 1), |_| {});
     let place = places(&cluster, 0, 0)[0];
     let (_, _, mut open) = call_at(&cluster.outside, place).unwrap();
@@ -286,8 +370,13 @@ fn two_services_of_one_backend_are_told_apart() {
     for family in 0..2 {
         let [own, external, balancer] = places(&cluster, 0, family);
         let any = if family == 0 { ip("0.0.0.0") } else { ip("::") };
-        let socket = cluster.outside.enter(|| UdpSocket::bind((any, 40_000)).unwrap()).unwrap();
-        socket.set_read_timeout(Some(std::time::Duration::from_secs(3))).unwrap();
+        let socket = cluster
+            .outside
+            .enter(|| UdpSocket::bind((any, 40_000)).unwrap())
+            .unwrap();
+        socket
+            .set_read_timeout(Some(std::time::Duration::from_secs(3)))
+            .unwrap();
         for _ in 0..3 {
             for place in [own, external, balancer] {
                 socket.send_to(b"who", place).unwrap();

@@ -13,18 +13,38 @@ fn pods_of_a_node_reach_each_other_past_its_stack() {
     let to = SocketAddrV4::new(world.pods[1].address, POD_PORT);
     let before = counter(&world, Metric::LocalDelivery);
     let (name, peer, _) = call_tcp(&world.pods[0].netns, to).unwrap();
-    assert_eq!((name.as_str(), peer.ip()), ("pod1", IpAddr::V4(world.pods[0].address)));
-    assert_eq!(ask_udp(&udp_socket(&world.pods[0].netns), to).unwrap().0, "pod1");
-    assert!(counter(&world, Metric::LocalDelivery) - before >= 6, "packets went through the stack");
+    assert_eq!(
+        (name.as_str(), peer.ip()),
+        ("pod1", IpAddr::V4(world.pods[0].address))
+    );
+    assert_eq!(
+        ask_udp(&udp_socket(&world.pods[0].netns), to).unwrap().0,
+        "pod1"
+    );
+    assert!(
+        counter(&world, Metric::LocalDelivery) - before >= 6,
+        "packets went through the stack"
+    );
 }
 
 #[test]
 fn pods_and_their_node_reach_each_other() {
     let world = World::new(1);
-    assert_eq!(call_tcp(&world.node, SocketAddrV4::new(world.pods[0].address, POD_PORT)).unwrap().0, "pod0");
+    assert_eq!(
+        call_tcp(
+            &world.node,
+            SocketAddrV4::new(world.pods[0].address, POD_PORT)
+        )
+        .unwrap()
+        .0,
+        "pod0"
+    );
     let _server = Server::start(&world.node, "node", 9000);
     let (name, peer, _) = call_tcp(&world.pods[0].netns, SocketAddrV4::new(NODE, 9000)).unwrap();
-    assert_eq!((name.as_str(), peer.ip()), ("node", IpAddr::V4(world.pods[0].address)));
+    assert_eq!(
+        (name.as_str(), peer.ip()),
+        ("node", IpAddr::V4(world.pods[0].address))
+    );
 }
 
 #[test]

@@ -21,22 +21,48 @@ impl Drop for Pool {
 #[test]
 fn programs_are_passed_on_with_empty_maps_and_never_shared() {
     let tag = unique_tag();
-    let (netns, cgroup) = (Netns::create(&tag).unwrap(), Cgroup::create(&tag).unwrap());
+    let netns = Netns::create(&tag).unwrap();
+    let cgroup = Cgroup::create(&tag).unwrap();
     let pool = Pool(format!("/sys/fs/bpf/{tag}-pool").into());
     let open = |name: &str| {
         let pins = Pins(skep_bpf::pin_dir(&format!("{tag}-{name}")));
         let options = Options::new(&pins.0, cgroup.path());
-        (netns.enter(|| Datapath::open_pooled(&options, &pool.0)).unwrap().unwrap(), pins)
+        (
+            netns
+                .enter(|| Datapath::open_pooled(&options, &pool.0))
+                .unwrap()
+                .unwrap(),
+            pins,
+        )
     };
-    let ids = |datapath: &Datapath| datapath.inspect().programs().unwrap().iter().map(|row| row.id).collect();
+    let ids = |datapath: &Datapath| {
+        datapath
+            .inspect()
+            .programs()
+            .unwrap()
+            .iter()
+            .map(|row| row.id)
+            .collect()
+    };
     let content = |datapath: &Datapath| -> Vec<_> {
-        datapath.inspect().maps().unwrap().iter().map(|row| (row.name, row.entries)).collect()
+        datapath
+            .inspect()
+            .maps()
+            .unwrap()
+            .iter()
+            .map(|row| (row.name, row.entries))
+            .collect()
     };
 
     let first = open("first");
-    let (first_ids, new): (BTreeSet<u32>, _) = (ids(&first.0), content(&first.0));
-    let (frontend, backend) = (cluster_ip(Ipv4Addr::new(10, 96, 0, 10), 80), backend(Ipv4Addr::new(10, 42, 0, 2), 80));
-    first.0.apply_services(&[service("web", Protocol::Tcp, &[frontend], &[backend])]).unwrap();
+    let first_ids: BTreeSet<u32> = ids(&first.0);
+    let new = content(&first.0);
+    let frontend = cluster_ip(Ipv4Addr::new(10, 96, 0, 10), 80);
+    let backend = backend(Ipv4Addr::new(10, 42, 0, 2), 80);
+    first
+        .0
+        .apply_services(&[service("web", Protocol::Tcp, &[frontend], &[backend])])
+        .unwrap();
     let used = content(&first.0);
     let second = open("second");
     drop(first);

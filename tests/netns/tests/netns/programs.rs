@@ -9,10 +9,20 @@ use skep_netns::{Cluster, Setup, World, budgets};
 #[test]
 fn programs_load_within_their_budget() {
     // The programs of the tunnel, of drivers and of the wait device are not attached by default.
-    let (routing, xdp) = (RoutingMode::Vxlan, Xdp::Native);
-    let cluster = Cluster::new(&Setup { nodes: 1, pods: 0, routing, xdp, ..Setup::default() });
+    let routing = RoutingMode::Vxlan;
+    let xdp = Xdp::Native;
+    let cluster = Cluster::new(&Setup {
+        nodes: 1,
+        pods: 0,
+        routing,
+        xdp,
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
-    node.netns.enter(|| node.datapath().ensure_wait_device()).unwrap().unwrap();
+    node.netns
+        .enter(|| node.datapath().ensure_wait_device())
+        .unwrap()
+        .unwrap();
     let mut rows = node.datapath().inspect().programs().unwrap();
     drop(cluster);
     let world = World::new(1);
@@ -23,11 +33,20 @@ fn programs_load_within_their_budget() {
         loaded.insert(row.name.clone(), row);
     }
     for (name, row) in &loaded {
-        println!("{name:13} {:20} {:6} verified, {:5} bytes of code", row.attach, row.verified_insns, row.jited_bytes);
+        println!(
+            "{name:13} {:20} {:6} verified, {:5} bytes of code",
+            row.attach, row.verified_insns, row.jited_bytes
+        );
     }
-    assert_eq!(loaded.keys().map(String::as_str).collect::<Vec<_>>(), budget.keys().copied().collect::<Vec<_>>());
+    assert_eq!(
+        loaded.keys().map(String::as_str).collect::<Vec<_>>(),
+        budget.keys().copied().collect::<Vec<_>>()
+    );
     for (name, row) in &loaded {
-        assert!(row.verified_insns <= budget[name.as_str()].verified_insns, "{name} is over its budget in budget.txt");
+        assert!(
+            row.verified_insns <= budget[name.as_str()].verified_insns,
+            "{name} is over its budget in budget.txt"
+        );
     }
 }
 
@@ -38,9 +57,23 @@ fn maps_are_listed_with_their_use() {
     let endpoints = rows.iter().find(|row| row.name == "ENDPOINTS").unwrap();
     assert_eq!((endpoints.entries, endpoints.kind), (Some(2), "hash"));
     // Some maps allocate memory only with their elements, and Linux 6.1 reports none for rings.
-    let allocated = |row: &&skep_bpf::MapRow| row.name != "SOCK_ORIGIN" && !matches!(row.kind, "lpm_trie" | "ringbuf");
-    assert!(rows.iter().filter(allocated).all(|row| row.memory_bytes > 0), "{rows:?}");
-    let pods: Vec<String> = world.datapath().inspect().endpoints().unwrap().into_iter().map(|row| row.pod).collect();
+    let allocated = |row: &&skep_bpf::MapRow| {
+        row.name != "SOCK_ORIGIN" && !matches!(row.kind, "lpm_trie" | "ringbuf")
+    };
+    assert!(
+        rows.iter()
+            .filter(allocated)
+            .all(|row| row.memory_bytes > 0),
+        "{rows:?}"
+    );
+    let pods: Vec<String> = world
+        .datapath()
+        .inspect()
+        .endpoints()
+        .unwrap()
+        .into_iter()
+        .map(|row| row.pod)
+        .collect();
     assert_eq!(pods, ["test/pod0", "test/pod1"]);
 }
 
@@ -48,14 +81,25 @@ fn maps_are_listed_with_their_use() {
 async fn debug_lines_come_while_they_are_asked_for() {
     let world = World::new(1);
     let vip = std::net::Ipv4Addr::new(10, 96, 9, 9);
-    let nobody = skep_netns::service("web", skep_netmodel::Protocol::Tcp, &[skep_netns::cluster_ip(vip, 80)], &[]);
+    let nobody = skep_netns::service(
+        "web",
+        skep_netmodel::Protocol::Tcp,
+        &[skep_netns::cluster_ip(vip, 80)],
+        &[],
+    );
     world.datapath().apply_services(&[nobody]).unwrap();
     let mut lines = world.datapath().debug_lines().unwrap();
-    assert!(matches!(world.datapath().debug_lines(), Err(skep_bpf::Error::DebugBusy)));
+    assert!(matches!(
+        world.datapath().debug_lines(),
+        Err(skep_bpf::Error::DebugBusy)
+    ));
     world.datapath().debug(true).unwrap();
     let call = || skep_netns::call_tcp(&world.pods[0].netns, std::net::SocketAddrV4::new(vip, 80));
     call().unwrap_err();
-    let line = tokio::time::timeout(std::time::Duration::from_secs(60), lines.next()).await.unwrap().unwrap();
+    let line = tokio::time::timeout(std::time::Duration::from_secs(60), lines.next())
+        .await
+        .unwrap()
+        .unwrap();
     assert!(line.contains("refused 10.96.9.9:80"), "{line}");
     world.datapath().debug(false).unwrap();
     call().unwrap_err();

@@ -10,8 +10,8 @@ use skep_bpf::{ExplainContext, Explainer, Question, Sender, Verdict, WaitingPack
 use skep_netmodel::sleep::{Phase, Sleep};
 use skep_netmodel::{Algorithm, Change, Frontend, FrontendAddress, Protocol, RoutingMode, Scope};
 use skep_netns::{
-    Cluster, OUTSIDE, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, moved, node_port, service,
-    there_and_back, write_element,
+    Cluster, OUTSIDE, POD_PORT, Setup, backend, call_at, cluster_ip, datagrams_at, moved,
+    node_port, service, there_and_back, write_element,
 };
 use skep_testkit::{Netns, wait_until};
 use socket2::{Domain, Socket, Type};
@@ -26,42 +26,88 @@ fn vip(family: usize) -> SocketAddr {
 }
 
 fn start(routing: RoutingMode) -> Cluster {
-    let cluster = Cluster::new(&Setup { routing, pods: 2, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        routing,
+        pods: 2,
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
     for _ in 0..2 {
-        node.netns.enter(|| node.datapath().ensure_wait_device()).unwrap().unwrap();
+        node.netns
+            .enter(|| node.datapath().ensure_wait_device())
+            .unwrap()
+            .unwrap();
     }
     cluster
 }
 
 /// Sets a TCP and a UDP service of each family on the first node.
 fn serve(cluster: &Cluster, phase: Phase, backends: &[IpAddr]) {
-    for (family, protocol) in [0, 1].into_iter().flat_map(|it| [(it, Protocol::Tcp), (it, Protocol::Udp)]) {
-        let (frontends, one) = ([cluster_ip(vip(family).ip(), 80), node_port(PORT)], backends.get(family));
-        let mut change =
-            service(&protocol.to_string(), protocol, &frontends, one.map(|it| backend(*it, POD_PORT)).as_slice());
-        let Change::Set(spec) = &mut change else { unreachable!() };
-        let (spec, sleep) = (Arc::make_mut(spec), Sleep { idle_s: 1, wake_timeout_s: 1, phase, since_s: 0 });
+    for (family, protocol) in [0, 1]
+        .into_iter()
+        .flat_map(|it| [(it, Protocol::Tcp), (it, Protocol::Udp)])
+    {
+        let frontends = [cluster_ip(vip(family).ip(), 80), node_port(PORT)];
+        let one = backends.get(family);
+        let mut change = service(
+            &protocol.to_string(),
+            protocol,
+            &frontends,
+            one.map(|it| backend(*it, POD_PORT)).as_slice(),
+        );
+        let Change::Set(spec) = &mut change else {
+            unreachable!()
+        };
+        let spec = Arc::make_mut(spec);
+        let sleep = Sleep {
+            idle_s: 1,
+            wake_timeout_s: 1,
+            phase,
+            since_s: 0,
+        };
         (spec.name.v6, spec.options.sleep) = (family == 1, Some(sleep));
-        cluster.nodes[0].datapath().apply_services(&[change]).unwrap();
+        cluster.nodes[0]
+            .datapath()
+            .apply_services(&[change])
+            .unwrap();
     }
 }
 
 /// A pod, the host and a client outside, each with the addresses that it may call.
 fn clients(cluster: &Cluster) -> Vec<(&Netns, SocketAddr)> {
-    let (node, pod) = (&cluster.nodes[0], &cluster.pod(0, 0).netns);
+    let node = &cluster.nodes[0];
+    let pod = &cluster.pod(0, 0).netns;
     let of = |family: usize| {
-        let (own, host) = (SocketAddr::new(node.spec.addresses[family], PORT), &*node.netns);
+        let own = SocketAddr::new(node.spec.addresses[family], PORT);
+        let host = &*node.netns;
         let loopback = SocketAddr::new(["127.0.0.1", "::1"][family].parse().unwrap(), PORT);
-        [(pod, vip(family)), (host, vip(family)), (host, own), (host, loopback), (&cluster.outside, own)]
+        [
+            (pod, vip(family)),
+            (host, vip(family)),
+            (host, own),
+            (host, loopback),
+            (&cluster.outside, own),
+        ]
     };
     [of(0), of(1)].concat()
 }
 
 /// Sends a SYN or a datagram, and returns it as the daemon gets it.
-fn begin(cluster: &Cluster, (from, to): (&Netns, SocketAddr), kind: Type) -> (Socket, WaitingPacket) {
-    let open = || from.enter(|| Socket::new(Domain::for_address(to), kind.nonblocking(), None)).unwrap().unwrap();
-    let socket = if std::ptr::eq(from, &cluster.outside) { open() } else { cluster.nodes[0].inside(open) };
+fn begin(
+    cluster: &Cluster,
+    (from, to): (&Netns, SocketAddr),
+    kind: Type,
+) -> (Socket, WaitingPacket) {
+    let open = || {
+        from.enter(|| Socket::new(Domain::for_address(to), kind.nonblocking(), None))
+            .unwrap()
+            .unwrap()
+    };
+    let socket = if std::ptr::eq(from, &cluster.outside) {
+        open()
+    } else {
+        cluster.nodes[0].inside(open)
+    };
     match socket.connect(&to.into()) {
         Ok(()) => assert_eq!(socket.send(b"who").unwrap(), 3),
         Err(error) => assert_eq!(error.raw_os_error(), Some(libc::EINPROGRESS), "{to}"),
@@ -76,7 +122,10 @@ fn next_waiting(cluster: &Cluster, node: usize, own: SocketAddr) -> WaitingPacke
     cluster.block_on(async {
         let mut packets = cluster.nodes[node].datapath().waiting_packets().unwrap();
         loop {
-            let batch = tokio::time::timeout(TIMEOUT, packets.next()).await.expect("a waiting packet").unwrap();
+            let batch = tokio::time::timeout(TIMEOUT, packets.next())
+                .await
+                .expect("a waiting packet")
+                .unwrap();
             if let Some(packet) = batch.into_iter().find(|it| it.client == own) {
                 break packet;
             }
@@ -86,30 +135,58 @@ fn next_waiting(cluster: &Cluster, node: usize, own: SocketAddr) -> WaitingPacke
 
 fn resend(cluster: &Cluster, packet: WaitingPacket, is_last: bool) {
     let node = &cluster.nodes[0];
-    node.netns.enter(|| node.datapath().resend(packet, is_last)).unwrap().unwrap();
+    node.netns
+        .enter(|| node.datapath().resend(packet, is_last))
+        .unwrap()
+        .unwrap();
 }
 
 fn all_clients_reach_the_backend(routing: RoutingMode) {
     let cluster = start(routing);
     let kernel = cluster.nodes[0].datapath().inspect();
     for (pod, is_local) in [(cluster.pod(0, 1), true), (cluster.pod(1, 0), false)] {
-        for (client, kind) in clients(&cluster).into_iter().flat_map(|it| [(it, Type::STREAM), (it, Type::DGRAM)]) {
+        for (client, kind) in clients(&cluster)
+            .into_iter()
+            .flat_map(|it| [(it, Type::STREAM), (it, Type::DGRAM)])
+        {
             serve(&cluster, Phase::Asleep, &[]);
             let (socket, packet) = begin(&cluster, client, kind);
             assert!(kernel.still_waits(&packet).unwrap());
             serve(&cluster, Phase::Asleep, &pod.addresses);
             assert!(!kernel.still_waits(&packet).unwrap());
             resend(&cluster, packet.clone(), false);
-            let is_tracked = || Ok(!kernel.find_connections(|row| row.before[0] == packet.client)?.is_empty());
-            wait_until(&format!("the connection of {packet:?}"), TIMEOUT, is_tracked).unwrap();
+            let is_tracked = || {
+                Ok(!kernel
+                    .find_connections(|row| row.before[0] == packet.client)?
+                    .is_empty())
+            };
+            wait_until(
+                &format!("the connection of {packet:?}"),
+                TIMEOUT,
+                is_tracked,
+            )
+            .unwrap();
             // From now on, a retransmitted SYN would wait again.
             serve(&cluster, Phase::Draining, &pod.addresses);
             let mut answer = [0; 256];
-            let len = (&socket).read(&mut answer).unwrap_or_else(|error| panic!("{packet:?} to {}: {error}", pod.name));
-            let (name, peer) = str::from_utf8(&answer[..len]).unwrap().trim().split_once(' ').unwrap();
-            assert_eq!((name, socket.peer_addr().unwrap().as_socket()), (pod.name.as_str(), Some(client.1)));
+            let len = (&socket)
+                .read(&mut answer)
+                .unwrap_or_else(|error| panic!("{packet:?} to {}: {error}", pod.name));
+            let (name, peer) = str::from_utf8(&answer[..len])
+                .unwrap()
+                .trim()
+                .split_once(' ')
+                .unwrap();
+            assert_eq!(
+                (name, socket.peer_addr().unwrap().as_socket()),
+                (pod.name.as_str(), Some(client.1))
+            );
             let keeps_address = peer.parse::<SocketAddr>().unwrap().ip() == packet.client.ip();
-            assert_eq!(keeps_address, is_local || packet.sender != Sender::Outside, "{packet:?}");
+            assert_eq!(
+                keeps_address,
+                is_local || packet.sender != Sender::Outside,
+                "{packet:?}"
+            );
             if kind == Type::STREAM {
                 there_and_back(&mut socket.into(), 1 << 18);
             }
@@ -131,15 +208,28 @@ fn the_first_packet_reaches_the_backend_through_the_tunnel() {
 fn the_host_reaches_a_backend_in_the_host_network() {
     let cluster = start(RoutingMode::Native);
     for (node, family) in cluster.nodes.iter().flat_map(|node| [(node, 0), (node, 1)]) {
-        let listener = node.netns.enter(|| std::net::TcpListener::bind((node.spec.addresses[family], POD_PORT)));
+        let listener = node
+            .netns
+            .enter(|| std::net::TcpListener::bind((node.spec.addresses[family], POD_PORT)));
         let listener = Socket::from(listener.unwrap().unwrap());
         listener.set_read_timeout(Some(TIMEOUT)).unwrap();
         serve(&cluster, Phase::Asleep, &[]);
-        let (socket, packet) = begin(&cluster, (&cluster.nodes[0].netns, vip(family)), Type::STREAM);
+        let (socket, packet) = begin(
+            &cluster,
+            (&cluster.nodes[0].netns, vip(family)),
+            Type::STREAM,
+        );
         serve(&cluster, Phase::Awake, &node.spec.addresses);
         resend(&cluster, packet, false);
         listener.accept().unwrap().0.send(b"host\n").unwrap();
-        assert_eq!(BufReader::new(TcpStream::from(socket)).lines().next().unwrap().unwrap(), "host");
+        assert_eq!(
+            BufReader::new(TcpStream::from(socket))
+                .lines()
+                .next()
+                .unwrap()
+                .unwrap(),
+            "host"
+        );
     }
 }
 
@@ -147,39 +237,78 @@ fn the_host_reaches_a_backend_in_the_host_network() {
 fn a_packet_that_has_waited_in_vain_is_refused() {
     let cluster = start(RoutingMode::Native);
     serve(&cluster, Phase::Draining, &cluster.pod(0, 1).addresses);
-    for (client, kind) in clients(&cluster).into_iter().flat_map(|it| [(it, Type::STREAM), (it, Type::DGRAM)]) {
+    for (client, kind) in clients(&cluster)
+        .into_iter()
+        .flat_map(|it| [(it, Type::STREAM), (it, Type::DGRAM)])
+    {
         let (socket, packet) = begin(&cluster, client, kind);
         resend(&cluster, packet.clone(), true);
-        assert_eq!((&socket).read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionRefused, "{packet:?}");
+        assert_eq!(
+            (&socket).read(&mut [0]).unwrap_err().kind(),
+            ErrorKind::ConnectionRefused,
+            "{packet:?}"
+        );
     }
 }
 
 #[test]
 fn connections_count_as_use_and_waiting_ones_do_not() {
     let cluster = start(RoutingMode::Native);
-    let (node, pods) = (&cluster.nodes[0], [(cluster.pod(0, 0).attachment.netns.clone(), String::new())]);
+    let node = &cluster.nodes[0];
+    let pods = [(cluster.pod(0, 0).attachment.netns.clone(), String::new())];
     let kernel = node.datapath().inspect();
-    let in_use = |id| node.netns.enter(|| kernel.services_in_use(&pods)).unwrap().unwrap().open.contains(&id);
+    let in_use = |id| {
+        node.netns
+            .enter(|| kernel.services_in_use(&pods))
+            .unwrap()
+            .unwrap()
+            .open
+            .contains(&id)
+    };
     for (from, to) in clients(&cluster) {
         serve(&cluster, Phase::Asleep, &[]);
         let last_used = kernel.last_used().unwrap();
-        let (waiting, WaitingPacket { service: id, sender, .. }) = begin(&cluster, (from, to), Type::STREAM);
+        let (
+            waiting,
+            WaitingPacket {
+                service: id,
+                sender,
+                ..
+            },
+        ) = begin(&cluster, (from, to), Type::STREAM);
         wait_until("the last connection to close", TIMEOUT, || Ok(!in_use(id))).unwrap();
         drop(waiting);
         serve(&cluster, Phase::Awake, &cluster.pod(1, 0).addresses);
         write_element(node.pin_dir(), &LAST_USED, &id, &0_u64).unwrap();
-        let (never, call) = (last_used.idle(id), || call_at(from, to).unwrap());
-        let _open = if sender == Sender::Outside { call() } else { node.inside(call) };
-        assert!(in_use(id) && last_used.idle(id) < never, "{sender:?} to {to}");
+        let never = last_used.idle(id);
+        let call = || call_at(from, to).unwrap();
+        let _open = if sender == Sender::Outside {
+            call()
+        } else {
+            node.inside(call)
+        };
+        assert!(
+            in_use(id) && last_used.idle(id) < never,
+            "{sender:?} to {to}"
+        );
     }
 }
 
 #[test]
 fn a_pod_whose_sockets_cannot_be_listed_is_an_error_while_it_has_an_interface() {
-    let cluster = Cluster::new(&Setup { nodes: 1, pods: 1, ..Setup::default() });
-    let (node, interface) = (&cluster.nodes[0], &cluster.pod(0, 0).attachment.host_ifname);
+    let cluster = Cluster::new(&Setup {
+        nodes: 1,
+        pods: 1,
+        ..Setup::default()
+    });
+    let node = &cluster.nodes[0];
+    let interface = &cluster.pod(0, 0).attachment.host_ifname;
     let kernel = node.datapath().inspect();
-    let list = |name: &str| node.netns.enter(|| kernel.services_in_use(&[("/dev/null".into(), name.into())])).unwrap();
+    let list = |name: &str| {
+        node.netns
+            .enter(|| kernel.services_in_use(&[("/dev/null".into(), name.into())]))
+            .unwrap()
+    };
     let error = list(interface).unwrap_err().to_string();
     assert!(error.contains("list the sockets in /dev/null"), "{error}");
     list("gone").unwrap();
@@ -190,21 +319,40 @@ fn a_datagram_of_any_client_is_a_delivery_at_the_node_of_its_backend() {
     let cluster = start(RoutingMode::Native);
     let undelivered = |node: usize, backend: IpAddr| {
         let kernel = cluster.nodes[node].datapath().inspect();
-        kernel.undelivered(&kernel.deliveries().unwrap(), backend).unwrap()
+        kernel
+            .undelivered(&kernel.deliveries().unwrap(), backend)
+            .unwrap()
     };
-    assert_eq!(undelivered(0, cluster.pod(1, 0).addresses[0]), Duration::MAX);
-    assert_eq!(undelivered(0, cluster.nodes[1].spec.addresses[0]), Duration::ZERO);
-    for (node, (from, to)) in clients(&cluster).into_iter().flat_map(|it| [(0, it), (1, it)]) {
+    assert_eq!(
+        undelivered(0, cluster.pod(1, 0).addresses[0]),
+        Duration::MAX
+    );
+    assert_eq!(
+        undelivered(0, cluster.nodes[1].spec.addresses[0]),
+        Duration::ZERO
+    );
+    for (node, (from, to)) in clients(&cluster)
+        .into_iter()
+        .flat_map(|it| [(0, it), (1, it)])
+    {
         let addresses = &cluster.pod(node, 1).addresses;
         serve(&cluster, Phase::Awake, addresses);
         let open = || datagrams_at(from, 0, to);
-        let socket = if std::ptr::eq(from, &cluster.outside) { open() } else { cluster.nodes[0].inside(open) };
+        let socket = if std::ptr::eq(from, &cluster.outside) {
+            open()
+        } else {
+            cluster.nodes[0].inside(open)
+        };
         let began = std::time::Instant::now();
-        wait_until(&format!("a delivery through {to} on node {node}"), TIMEOUT, || {
-            socket.send(b"who")?;
-            let waited = began.elapsed();
-            Ok(undelivered(node, addresses[usize::from(to.is_ipv6())]) < waited)
-        })
+        wait_until(
+            &format!("a delivery through {to} on node {node}"),
+            TIMEOUT,
+            || {
+                socket.send(b"who")?;
+                let waited = began.elapsed();
+                Ok(undelivered(node, addresses[usize::from(to.is_ipv6())]) < waited)
+            },
+        )
         .unwrap();
     }
 }
@@ -212,16 +360,28 @@ fn a_datagram_of_any_client_is_a_delivery_at_the_node_of_its_backend() {
 #[test]
 fn a_flood_is_dropped_and_explain_wakes_nothing() {
     let cluster = start(RoutingMode::Native);
-    let (node, pod) = (&cluster.nodes[0], cluster.pod(0, 0));
+    let node = &cluster.nodes[0];
+    let pod = cluster.pod(0, 0);
     serve(&cluster, Phase::Asleep, &[]);
     let explain = || {
-        let (kernel, around) = (node.datapath().inspect(), ExplainContext::default());
-        let (explainer, destination) = (Explainer::open(&kernel, &around).unwrap(), node.spec.addresses[0]);
-        let question = |source| Question { source, destination, port: PORT, proto: PROTO_TCP, has_socket: true };
+        let kernel = node.datapath().inspect();
+        let around = ExplainContext::default();
+        let explainer = Explainer::open(&kernel, &around).unwrap();
+        let destination = node.spec.addresses[0];
+        let question = |source| Question {
+            source,
+            destination,
+            port: PORT,
+            proto: PROTO_TCP,
+            has_socket: true,
+        };
         [None, Some(pod.addresses[0]), Some(OUTSIDE)]
             .map(|it| explainer.explain(&question(it)).unwrap().outcome.verdict)
     };
-    assert_eq!(moved(node, Metric::Waiting, || node.netns.enter(explain).unwrap()), ([Verdict::Waits; 3], 0));
+    assert_eq!(
+        moved(node, Metric::Waiting, || node.netns.enter(explain).unwrap()),
+        ([Verdict::Waits; 3], 0)
+    );
     let socket = datagrams_at(&pod.netns, 0, vip(0));
     (0..5_000).for_each(|_| assert_eq!(socket.send(b"who").unwrap(), 3));
     assert!(node.counter(Metric::DropWaitFull) > 0);
@@ -231,20 +391,45 @@ fn a_flood_is_dropped_and_explain_wakes_nothing() {
 fn with_direct_server_return_a_datagram_waits_at_both_nodes_if_its_source_is_allowed() {
     for routing in [RoutingMode::Native, RoutingMode::Vxlan] {
         let cluster = start(routing);
-        let (entry, pod, to) = (&cluster.nodes[0], cluster.pod(1, 0), SocketAddr::new(ADDRESSES[0], 80));
+        let entry = &cluster.nodes[0];
+        let pod = cluster.pod(1, 0);
+        let to = SocketAddr::new(ADDRESSES[0], 80);
         let set = |node: usize, phase, source: IpAddr| {
-            let frontend = Frontend { address: FrontendAddress::Balancer(to.ip()), port: 80, scope: Scope::External };
-            let mut change = service("udp", Protocol::Udp, &[frontend], &[backend(pod.addresses[0], POD_PORT)]);
-            let Change::Set(spec) = &mut change else { unreachable!() };
+            let frontend = Frontend {
+                address: FrontendAddress::Balancer(to.ip()),
+                port: 80,
+                scope: Scope::External,
+            };
+            let mut change = service(
+                "udp",
+                Protocol::Udp,
+                &[frontend],
+                &[backend(pod.addresses[0], POD_PORT)],
+            );
+            let Change::Set(spec) = &mut change else {
+                unreachable!()
+            };
             let spec = Arc::make_mut(spec);
-            (spec.options.dsr, spec.options.algorithm, spec.sources) = (true, Algorithm::Maglev, vec![source.into()]);
-            spec.options.sleep = Some(Sleep { idle_s: 1, wake_timeout_s: 1, phase, since_s: 0 });
-            cluster.nodes[node].datapath().apply_services(&[change]).unwrap();
+            (spec.options.dsr, spec.options.algorithm, spec.sources) =
+                (true, Algorithm::Maglev, vec![source.into()]);
+            spec.options.sleep = Some(Sleep {
+                idle_s: 1,
+                wake_timeout_s: 1,
+                phase,
+                since_s: 0,
+            });
+            cluster.nodes[node]
+                .datapath()
+                .apply_services(&[change])
+                .unwrap();
         };
         let _groups = announce(entry, &ADDRESSES, false, LONG);
         set(0, Phase::Draining, [198, 51, 100, 1].into());
         datagrams_at(&cluster.outside, 0, to).send(b"who").unwrap();
-        wait_until("the drop", TIMEOUT, || Ok(entry.counter(Metric::DropSource) == 1)).unwrap();
+        wait_until("the drop", TIMEOUT, || {
+            Ok(entry.counter(Metric::DropSource) == 1)
+        })
+        .unwrap();
         assert_eq!(entry.counter(Metric::Waiting), 0);
 
         (0..2).for_each(|node| set(node, Phase::Draining, OUTSIDE));
@@ -253,23 +438,53 @@ fn with_direct_server_return_a_datagram_waits_at_both_nodes_if_its_source_is_all
         for (index, node) in cluster.nodes.iter().enumerate() {
             let packet = next_waiting(&cluster, index, socket.local_addr().unwrap());
             set(index, Phase::Awake, OUTSIDE);
-            node.netns.enter(|| node.datapath().resend(packet, false)).unwrap().unwrap();
+            node.netns
+                .enter(|| node.datapath().resend(packet, false))
+                .unwrap()
+                .unwrap();
         }
         let mut answer = [0; 256];
         let len = socket.recv(&mut answer).unwrap();
         let expected = format!("{} {}", pod.name, socket.local_addr().unwrap());
-        assert_eq!(str::from_utf8(&answer[..len]).unwrap().trim(), expected, "{routing:?}");
+        assert_eq!(
+            str::from_utf8(&answer[..len]).unwrap().trim(),
+            expected,
+            "{routing:?}"
+        );
     }
 }
 
 #[test]
 fn a_wait_device_without_its_program_is_reported_and_repaired() {
-    let cluster = Cluster::new(&Setup { nodes: 1, pods: 0, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        nodes: 1,
+        pods: 0,
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
     let add = "link add skep-wait type veth peer name skep-wait-peer".split(' ');
-    assert!(node.netns.command("ip").unwrap().args(add).status().unwrap().success());
-    let verify = || node.netns.enter(|| node.datapath().inspect().verify_programs()).unwrap().unwrap();
-    assert_eq!(Vec::from_iter(verify().into_iter().map(|it| it.desired)), ["host_wait"]);
-    node.netns.enter(|| node.datapath().repair_programs()).unwrap().unwrap();
+    assert!(
+        node.netns
+            .command("ip")
+            .unwrap()
+            .args(add)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let verify = || {
+        node.netns
+            .enter(|| node.datapath().inspect().verify_programs())
+            .unwrap()
+            .unwrap()
+    };
+    assert_eq!(
+        Vec::from_iter(verify().into_iter().map(|it| it.desired)),
+        ["host_wait"]
+    );
+    node.netns
+        .enter(|| node.datapath().repair_programs())
+        .unwrap()
+        .unwrap();
     assert_eq!(verify(), []);
 }

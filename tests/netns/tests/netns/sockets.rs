@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use skep_abi::Metric;
 use skep_netmodel::{Backend, BackendState, Change, Protocol};
-use skep_netns::{NODE, POD_PORT, World, ask_udp, call_tcp, cluster_ip, counter, node_port, service, udp_socket};
+use skep_netns::{
+    NODE, POD_PORT, World, ask_udp, call_tcp, cluster_ip, counter, node_port, service, udp_socket,
+};
 
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
 const OTHER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 11), 80);
@@ -40,7 +42,10 @@ fn a_pod_sees_the_callers_own_address() {
     let world = World::new(2);
     serve(&world, "web", Protocol::Tcp, VIP, &world.backends()[1..]);
     let (name, peer, stream) = call_tcp(&world.pods[0].netns, VIP).unwrap();
-    assert_eq!((name.as_str(), peer), ("pod1", stream.local_addr().unwrap()));
+    assert_eq!(
+        (name.as_str(), peer),
+        ("pod1", stream.local_addr().unwrap())
+    );
     assert_eq!(peer.ip(), world.pods[0].address);
 }
 
@@ -97,7 +102,10 @@ fn a_connected_udp_socket_talks_to_the_service() {
     assert_eq!(socket.peer_addr().unwrap(), SocketAddr::V4(VIP));
     socket.send(b"who").unwrap();
     let mut buffer = [0; 64];
-    assert_eq!(socket.recv_from(&mut buffer).unwrap().1, SocketAddr::V4(VIP));
+    assert_eq!(
+        socket.recv_from(&mut buffer).unwrap().1,
+        SocketAddr::V4(VIP)
+    );
     // The socket is then connected to the backend itself, and must not show the service any more.
     let pod = SocketAddrV4::new(world.pods[1].address, POD_PORT);
     socket.connect(pod).unwrap();
@@ -107,25 +115,46 @@ fn a_connected_udp_socket_talks_to_the_service() {
 #[test]
 fn a_connection_ends_with_its_backend_where_the_service_asks_for_it() {
     let world = World::new(3);
-    let (web, more) = ("web", "more");
+    let web = "web";
+    let more = "more";
     let change = |name, vip: SocketAddrV4, pods: std::ops::Range<usize>| {
         let frontend = cluster_ip(*vip.ip(), vip.port());
-        let Change::Set(mut spec) = service(name, Protocol::Tcp, &[frontend], &world.backends()[pods]) else {
+        let Change::Set(mut spec) =
+            service(name, Protocol::Tcp, &[frontend], &world.backends()[pods])
+        else {
             panic!("a service is set")
         };
         Arc::make_mut(&mut spec).options.reset = name == web;
         Change::Set(spec)
     };
-    world.datapath().apply_services(&[change(web, VIP, 0..1), change(more, OTHER, 0..1)]).unwrap();
+    world
+        .datapath()
+        .apply_services(&[change(web, VIP, 0..1), change(more, OTHER, 0..1)])
+        .unwrap();
     let direct = SocketAddrV4::new(world.pods[0].address, POD_PORT);
-    let [mut ended, mut kept, mut own] = [VIP, OTHER, direct].map(|to| call_tcp(&world.pods[2].netns, to).unwrap().2);
+    let [mut ended, mut kept, mut own] =
+        [VIP, OTHER, direct].map(|to| call_tcp(&world.pods[2].netns, to).unwrap().2);
     let end = |netns: &skep_testkit::Netns| {
         let gone = world.datapath().take_removed_backends();
-        netns.enter(|| world.datapath().inspect().destroy_stale_sockets(&gone).unwrap()).unwrap()
+        netns
+            .enter(|| {
+                world
+                    .datapath()
+                    .inspect()
+                    .destroy_stale_sockets(&gone)
+                    .unwrap()
+            })
+            .unwrap()
     };
-    world.datapath().apply_services(&[change(web, VIP, 1..2), change(more, OTHER, 1..2)]).unwrap();
+    world
+        .datapath()
+        .apply_services(&[change(web, VIP, 1..2), change(more, OTHER, 1..2)])
+        .unwrap();
     assert_eq!(end(&world.pods[2].netns), 1);
-    assert_eq!(ended.read(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
+    assert_eq!(
+        ended.read(&mut [0; 8]).unwrap_err().kind(),
+        ErrorKind::ConnectionAborted
+    );
     // The same when the whole service is removed, also by a new daemon.
     let (name, _, mut last) = call_tcp(&world.pods[2].netns, VIP).unwrap();
     assert_eq!(name, "pod1");
@@ -135,8 +164,17 @@ fn a_connection_ends_with_its_backend_where_the_service_asks_for_it() {
     world.datapath().sync_services([]).unwrap();
     let gone = world.datapath().take_removed_backends();
     let kernel = world.datapath().inspect();
-    assert_eq!(world.pods[2].netns.enter(|| kernel.destroy_stale_sockets(&gone).unwrap()).unwrap(), 1);
-    assert_eq!(last.read(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
+    assert_eq!(
+        world.pods[2]
+            .netns
+            .enter(|| kernel.destroy_stale_sockets(&gone).unwrap())
+            .unwrap(),
+        1
+    );
+    assert_eq!(
+        last.read(&mut [0; 8]).unwrap_err().kind(),
+        ErrorKind::ConnectionAborted
+    );
     for stream in [&mut kept, &mut own] {
         stream.write_all(b"ping").unwrap();
         stream.read_exact(&mut [0; 4]).unwrap();
@@ -158,12 +196,24 @@ fn without_a_backend_it_is_refused_at_once() {
     serve(&world, "tcp", Protocol::Tcp, VIP, &[]);
     serve(&world, "udp", Protocol::Udp, VIP, &[]);
     let before = counter(&world, Metric::DropNoBackend);
-    assert_eq!(udp_socket(&world.node).send_to(b"who", VIP).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(
+        udp_socket(&world.node)
+            .send_to(b"who", VIP)
+            .unwrap_err()
+            .kind(),
+        ErrorKind::ConnectionRefused
+    );
     for from in [&world.pods[0].netns, &world.node] {
-        assert_eq!(call_tcp(from, VIP).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(
+            call_tcp(from, VIP).unwrap_err().kind(),
+            ErrorKind::ConnectionRefused
+        );
         let connected = udp_socket(from);
         connected.connect(VIP).unwrap();
-        assert_eq!(skep_netns::ask(&connected).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(
+            skep_netns::ask(&connected).unwrap_err().kind(),
+            ErrorKind::ConnectionRefused
+        );
     }
     assert_eq!(counter(&world, Metric::DropNoBackend) - before, 5);
 }
@@ -184,7 +234,12 @@ fn terminating_backends_serve_only_while_no_other_does() {
 #[test]
 fn node_ports_answer_at_the_nodes_addresses_and_its_loopback() {
     let world = World::new(2);
-    let change = service("web", Protocol::Tcp, &[node_port(30_080)], &world.backends());
+    let change = service(
+        "web",
+        Protocol::Tcp,
+        &[node_port(30_080)],
+        &world.backends(),
+    );
     world.datapath().apply_services(&[change]).unwrap();
     let at = |ip| SocketAddrV4::new(ip, 30_080);
     call_tcp(&world.node, at(NODE)).unwrap();
@@ -210,7 +265,9 @@ fn ipv6_sockets_reach_services_by_mapped_addresses() {
         .unwrap();
     assert_eq!(stream.peer_addr().unwrap(), mapped);
     for socket in [&unconnected, &connected] {
-        socket.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(3)))
+            .unwrap();
     }
     unconnected.send_to(b"who", mapped).unwrap();
     assert_eq!(unconnected.recv_from(&mut [0; 64]).unwrap().1, mapped);
@@ -226,7 +283,11 @@ fn nothing_is_kept_of_a_connected_socket_that_closed() {
     serve(&world, "dns", Protocol::Udp, VIP, &world.backends());
     let kept = || {
         let maps = world.datapath().inspect().maps().unwrap();
-        maps.iter().find(|row| row.name == "UDP_ORIGIN").unwrap().entries.unwrap()
+        maps.iter()
+            .find(|row| row.name == "UDP_ORIGIN")
+            .unwrap()
+            .entries
+            .unwrap()
     };
     for from in [&world.pods[0].netns, &world.node] {
         udp_socket(from).connect(VIP).unwrap();

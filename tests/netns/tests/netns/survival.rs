@@ -12,7 +12,12 @@ use skep_netns::{World, call_tcp, cluster_ip, service};
 const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
 
 fn web(world: &World, pods: std::ops::Range<usize>) -> Change {
-    service("web", Protocol::Tcp, &[cluster_ip(*VIP.ip(), VIP.port())], &world.backends()[pods])
+    service(
+        "web",
+        Protocol::Tcp,
+        &[cluster_ip(*VIP.ip(), VIP.port())],
+        &world.backends()[pods],
+    )
 }
 
 fn spec(change: &Change) -> &ServiceSpec {
@@ -25,11 +30,17 @@ fn spec(change: &Change) -> &ServiceSpec {
 #[test]
 fn swapping_frontends_under_load_fails_no_connection() {
     let world = World::new(4);
-    world.datapath().apply_services(&[web(&world, 0..4)]).unwrap();
-    let (done, calls) = (AtomicBool::new(false), AtomicU32::new(0));
+    world
+        .datapath()
+        .apply_services(&[web(&world, 0..4)])
+        .unwrap();
+    let done = AtomicBool::new(false);
+    let calls = AtomicU32::new(0);
     std::thread::scope(|scope| {
         for caller in 0..2 {
-            let (world, done, calls) = (&world, &done, &calls);
+            let world = &world;
+            let done = &done;
+            let calls = &calls;
             scope.spawn(move || {
                 while !done.load(Ordering::Relaxed) {
                     call_tcp(&world.pods[caller].netns, VIP).unwrap();
@@ -40,7 +51,10 @@ fn swapping_frontends_under_load_fails_no_connection() {
         let mut swaps = 0;
         while calls.load(Ordering::Relaxed) < 1_000 {
             let first = swaps % 4;
-            world.datapath().apply_services(&[web(&world, first..4)]).unwrap();
+            world
+                .datapath()
+                .apply_services(&[web(&world, first..4)])
+                .unwrap();
             swaps += 1;
         }
         done.store(true, Ordering::Relaxed);
@@ -52,21 +66,48 @@ fn swapping_frontends_under_load_fails_no_connection() {
 fn editing_a_long_list_under_load_writes_few_rows_and_fails_no_connection() {
     let world = World::new(2);
     // Nothing listens at the terminating backends, which edits move next to the active ones.
-    let closed =
-        |port| Backend { state: BackendState::Terminating, ..skep_netns::backend(world.pods[0].address, port) };
+    let closed = |port| Backend {
+        state: BackendState::Terminating,
+        ..skep_netns::backend(world.pods[0].address, port)
+    };
     let [mut former, mut next] = [1, 2].map(|pods| {
         let mut own = spec(&web(&world, 0..pods)).clone();
         own.backends.extend((20_000..20_200).map(closed));
         Arc::new(own)
     });
-    world.datapath().apply_services(&[Change::Set(Arc::clone(&former))]).unwrap();
-    let (mut removed, mut added, mut rows_min) = (Vec::new(), vec![world.backends()[1]], usize::MAX);
+    world
+        .datapath()
+        .apply_services(&[Change::Set(Arc::clone(&former))])
+        .unwrap();
+    let mut removed = Vec::new();
+    let mut added = vec![world.backends()[1]];
+    let mut rows_min = usize::MAX;
     std::thread::scope(|scope| {
-        let caller = scope.spawn(|| (0..1_000).for_each(|_| drop(call_tcp(&world.pods[0].netns, VIP).unwrap())));
+        let caller = scope
+            .spawn(|| (0..1_000).for_each(|_| drop(call_tcp(&world.pods[0].netns, VIP).unwrap())));
         for _ in 0..100_000 {
-            let (changes, edits) = ([Change::Set(Arc::clone(&next))], [Edit { former, next, removed, added }]);
-            rows_min = rows_min.min(world.datapath().edit_services(&changes, &edits).unwrap().rows);
-            assert_eq!(world.datapath().inspect().verify_services([spec(&changes[0])]).unwrap(), []);
+            let changes = [Change::Set(Arc::clone(&next))];
+            let edits = [Edit {
+                former,
+                next,
+                removed,
+                added,
+            }];
+            rows_min = rows_min.min(
+                world
+                    .datapath()
+                    .edit_services(&changes, &edits)
+                    .unwrap()
+                    .rows,
+            );
+            assert_eq!(
+                world
+                    .datapath()
+                    .inspect()
+                    .verify_services([spec(&changes[0])])
+                    .unwrap(),
+                []
+            );
             if caller.is_finished() && rows_min < 10 {
                 return;
             }
@@ -80,17 +121,26 @@ fn editing_a_long_list_under_load_writes_few_rows_and_fails_no_connection() {
 #[test]
 fn a_dead_daemon_leaves_services_and_connections_running() {
     let mut world = World::new(2);
-    world.datapath().apply_services(&[web(&world, 0..2)]).unwrap();
+    world
+        .datapath()
+        .apply_services(&[web(&world, 0..2)])
+        .unwrap();
     let (_, _, mut stream) = call_tcp(&world.pods[0].netns, VIP).unwrap();
     let programs = |world: &World| -> Vec<(String, String)> {
-        let rows = Inspector::open(world.pin_dir()).unwrap().programs().unwrap();
+        let rows = Inspector::open(world.pin_dir())
+            .unwrap()
+            .programs()
+            .unwrap();
         rows.into_iter().map(|row| (row.name, row.attach)).collect()
     };
     let before = programs(&world);
     world.datapath = None;
     call_tcp(&world.pods[0].netns, VIP).unwrap();
     // `skep net` needs no daemon.
-    let rows = Inspector::open(world.pin_dir()).unwrap().services().unwrap();
+    let rows = Inspector::open(world.pin_dir())
+        .unwrap()
+        .services()
+        .unwrap();
     assert_eq!((rows[0].name.as_str(), rows[0].active), ("test/web", 2));
     assert_eq!(rows[0].backends[0].pod, "test/pod0");
 
@@ -100,7 +150,10 @@ fn a_dead_daemon_leaves_services_and_connections_running() {
     assert_eq!(after, rows);
     // The first complete view changes nothing.
     let view = web(&world, 0..2);
-    assert_eq!(world.datapath().sync_services([spec(&view)]).unwrap().ops, 0);
+    assert_eq!(
+        world.datapath().sync_services([spec(&view)]).unwrap().ops,
+        0
+    );
     stream.write_all(b"ping").unwrap();
     stream.read_exact(&mut [0; 4]).unwrap();
     assert_eq!(stream.peer_addr().unwrap(), SocketAddr::V4(VIP));
@@ -109,10 +162,14 @@ fn a_dead_daemon_leaves_services_and_connections_running() {
 #[test]
 fn taking_over_under_load_fails_no_connection() {
     let mut world = World::new(2);
-    world.datapath().apply_services(&[web(&world, 0..2)]).unwrap();
+    world
+        .datapath()
+        .apply_services(&[web(&world, 0..2)])
+        .unwrap();
     let options = world.options();
     world.datapath = None;
-    let (done, calls) = (AtomicBool::new(false), AtomicU32::new(0));
+    let done = AtomicBool::new(false);
+    let calls = AtomicU32::new(0);
     std::thread::scope(|scope| {
         let caller = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
@@ -122,7 +179,13 @@ fn taking_over_under_load_fails_no_connection() {
             }
         });
         for _ in 0..3 {
-            drop(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
+            drop(
+                world
+                    .node
+                    .enter(|| Datapath::open(&options))
+                    .unwrap()
+                    .unwrap(),
+            );
         }
         done.store(true, Ordering::Relaxed);
         caller.join().unwrap();
@@ -133,31 +196,55 @@ fn taking_over_under_load_fails_no_connection() {
 #[test]
 fn what_is_stale_goes_with_the_first_full_view_and_not_before() {
     let mut world = World::new(1);
-    let old = service("old", Protocol::Tcp, &[cluster_ip(Ipv4Addr::new(10, 96, 0, 11), 80)], &world.backends());
-    world.datapath().apply_services(&[web(&world, 0..1), old]).unwrap();
+    let old = service(
+        "old",
+        Protocol::Tcp,
+        &[cluster_ip(Ipv4Addr::new(10, 96, 0, 11), 80)],
+        &world.backends(),
+    );
+    world
+        .datapath()
+        .apply_services(&[web(&world, 0..1), old])
+        .unwrap();
     world.datapath = None;
     world.open().unwrap();
-    world.datapath().apply_services(&[web(&world, 0..1)]).unwrap();
+    world
+        .datapath()
+        .apply_services(&[web(&world, 0..1)])
+        .unwrap();
     assert_eq!(world.datapath().inspect().services().unwrap().len(), 2);
     let view = web(&world, 0..1);
     world.datapath().sync_services([spec(&view)]).unwrap();
     let rows = world.datapath().inspect().services().unwrap();
-    assert_eq!(rows.iter().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["test/web"]);
+    assert_eq!(
+        rows.iter().map(|row| row.name.as_str()).collect::<Vec<_>>(),
+        ["test/web"]
+    );
 }
 
 #[test]
 fn a_node_has_one_daemon() {
     let world = World::new(0);
     let options = world.options();
-    let error = world.node.enter(|| Datapath::open(&options)).unwrap().unwrap_err();
+    let error = world
+        .node
+        .enter(|| Datapath::open(&options))
+        .unwrap()
+        .unwrap_err();
     assert!(matches!(error, Error::Busy { .. }), "{error}");
-    assert!(matches!(detach_all(world.pin_dir()), Err(Error::Busy { .. })));
+    assert!(matches!(
+        detach_all(world.pin_dir()),
+        Err(Error::Busy { .. })
+    ));
 }
 
 #[test]
 fn detaching_leaves_nothing() {
     let mut world = World::new(1);
-    world.datapath().apply_services(&[web(&world, 0..1)]).unwrap();
+    world
+        .datapath()
+        .apply_services(&[web(&world, 0..1)])
+        .unwrap();
     world.datapath = None;
     detach_all(world.pin_dir()).unwrap();
     assert!(!world.pin_dir().exists());
@@ -171,7 +258,13 @@ fn small(pods: u8, services: u32, backends: u32) -> World {
     detach_all(world.pin_dir()).unwrap();
     let mut options = world.options();
     (options.sizes.services, options.sizes.backends) = (services, backends);
-    world.datapath = Some(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
+    world.datapath = Some(
+        world
+            .node
+            .enter(|| Datapath::open(&options))
+            .unwrap()
+            .unwrap(),
+    );
     (0..pods).for_each(|pod| world.adopt_pod(pod.into()).unwrap());
     world
 }
@@ -186,8 +279,15 @@ fn rows_are_used_again_before_a_table_grows() {
     let world = small(1, 16, 3);
     // Three rows can be replaced again and again, each time after a grace period.
     for turn in 0..5u16 {
-        let some: Vec<_> = (1..=2).map(|port| skep_netns::backend(world.pods[0].address, turn * 10 + port)).collect();
-        let change = service("web", Protocol::Tcp, &[cluster_ip(*VIP.ip(), 80)], &some[..1 + usize::from(turn % 2)]);
+        let some: Vec<_> = (1..=2)
+            .map(|port| skep_netns::backend(world.pods[0].address, turn * 10 + port))
+            .collect();
+        let change = service(
+            "web",
+            Protocol::Tcp,
+            &[cluster_ip(*VIP.ip(), 80)],
+            &some[..1 + usize::from(turn % 2)],
+        );
         world.datapath().apply_services(&[change]).unwrap();
     }
     assert_eq!(size_of(&world, "BACKENDS"), 3);
@@ -200,7 +300,13 @@ fn a_pod_is_added_although_the_map_of_names_is_full() {
     detach_all(world.pin_dir()).unwrap();
     let mut options = world.options();
     options.sizes.by_name = "NAMES=1".parse().unwrap();
-    world.datapath = Some(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
+    world.datapath = Some(
+        world
+            .node
+            .enter(|| Datapath::open(&options))
+            .unwrap()
+            .unwrap(),
+    );
     (0..2).try_for_each(|pod| world.adopt_pod(pod)).unwrap();
     assert_eq!(size_of(&world, "NAMES"), 3);
 }
@@ -208,12 +314,20 @@ fn a_pod_is_added_although_the_map_of_names_is_full() {
 #[test]
 fn tables_grow_under_load_and_fail_no_connection() {
     let mut world = small(2, 4, 4);
-    world.datapath().apply_services(&[web(&world, 0..2)]).unwrap();
+    world
+        .datapath()
+        .apply_services(&[web(&world, 0..2)])
+        .unwrap();
     let (_, _, mut stream) = call_tcp(&world.pods[0].netns, VIP).unwrap();
     let many: Vec<Change> = (0..40u8)
         .map(|number| {
             let frontend = cluster_ip(Ipv4Addr::new(10, 96, 1, number), 80);
-            service(&format!("s{number}"), Protocol::Tcp, &[frontend], &world.backends())
+            service(
+                &format!("s{number}"),
+                Protocol::Tcp,
+                &[frontend],
+                &world.backends(),
+            )
         })
         .collect();
     let done = AtomicBool::new(false);

@@ -4,11 +4,13 @@ use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 
-use skep_bpf::{Datapath, Error, InterfaceSpec, Options, Phase, disable_kube_proxy_rules, has_kube_proxy_rules};
+use skep_bpf::{
+    Datapath, Error, InterfaceSpec, Options, Phase, disable_kube_proxy_rules, has_kube_proxy_rules,
+};
 use skep_netmodel::{Backend, BackendState, Protocol};
 use skep_netns::{
-    NODE, POD_PORT, World, ask, ask_udp, call_at, cluster_ip, datagrams_at, node_port, service, there_and_back,
-    udp_socket,
+    NODE, POD_PORT, World, ask, ask_udp, call_at, cluster_ip, datagrams_at, node_port, service,
+    there_and_back, udp_socket,
 };
 use skep_testkit::Netns;
 
@@ -16,7 +18,15 @@ const VIP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 96, 0, 10), 80);
 const NODE_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(NODE), 30_080);
 
 fn nft(netns: &Netns, rules: &str) {
-    assert!(netns.command("nft").unwrap().arg(rules).status().unwrap().success());
+    assert!(
+        netns
+            .command("nft")
+            .unwrap()
+            .arg(rules)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 fn start_kube_proxy(world: &World) {
@@ -33,8 +43,19 @@ fn start_kube_proxy(world: &World) {
 
 fn restart(world: &mut World) {
     world.datapath = None;
-    let options = Options { foreign_pods: true, starts_detached: true, nat_ports: 20_000..=20_007, ..world.options() };
-    world.datapath = Some(world.node.enter(|| Datapath::open(&options)).unwrap().unwrap());
+    let options = Options {
+        foreign_pods: true,
+        starts_detached: true,
+        nat_ports: 20_000..=20_007,
+        ..world.options()
+    };
+    world.datapath = Some(
+        world
+            .node
+            .enter(|| Datapath::open(&options))
+            .unwrap()
+            .unwrap(),
+    );
     let pods: Vec<_> = world.pods.iter().map(|pod| pod.address.into()).collect();
     on_node(world, |datapath, _| {
         datapath.set_node_addresses(&[NODE.into()])?;
@@ -44,7 +65,8 @@ fn restart(world: &mut World) {
 }
 
 fn interface(name: &str, address: Ipv4Addr) -> InterfaceSpec {
-    let (ifindex, addresses) = (nix::net::if_::if_nametoindex(name).unwrap(), vec![address.into()]);
+    let ifindex = nix::net::if_::if_nametoindex(name).unwrap();
+    let addresses = vec![address.into()];
     InterfaceSpec {
         ifindex,
         addresses,
@@ -59,21 +81,46 @@ fn observing() -> World {
     let mut world = World::new(3);
     world.datapath = None;
     let pins = world.pin_dir();
-    world.node.enter(|| skep_bpf::detach_all(pins)).unwrap().unwrap();
+    world
+        .node
+        .enter(|| skep_bpf::detach_all(pins))
+        .unwrap()
+        .unwrap();
     restart(&mut world);
     start_kube_proxy(&world);
-    set_backends(&world, &[Backend { state: BackendState::Terminating, ..world.backends()[1] }, world.backends()[2]]);
+    set_backends(
+        &world,
+        &[
+            Backend {
+                state: BackendState::Terminating,
+                ..world.backends()[1]
+            },
+            world.backends()[2],
+        ],
+    );
     world
 }
 
 fn set_backends(world: &World, backends: &[Backend]) {
-    let frontends = [cluster_ip(*VIP.ip(), VIP.port()), node_port(NODE_PORT.port())];
-    let both = [Protocol::Tcp, Protocol::Udp].map(|it| service(&it.to_string(), it, &frontends, backends));
+    let frontends = [
+        cluster_ip(*VIP.ip(), VIP.port()),
+        node_port(NODE_PORT.port()),
+    ];
+    let both =
+        [Protocol::Tcp, Protocol::Udp].map(|it| service(&it.to_string(), it, &frontends, backends));
     world.datapath().apply_services(&both).unwrap();
 }
 
-fn on_node<T: Send>(world: &World, call: impl FnOnce(&Datapath, &[PathBuf]) -> Result<T, Error> + Send) -> T {
-    let (datapath, pods) = (world.datapath(), world.pods.iter().map(|pod| pod.netns.path()).collect::<Vec<_>>());
+fn on_node<T: Send>(
+    world: &World,
+    call: impl FnOnce(&Datapath, &[PathBuf]) -> Result<T, Error> + Send,
+) -> T {
+    let datapath = world.datapath();
+    let pods = world
+        .pods
+        .iter()
+        .map(|pod| pod.netns.path())
+        .collect::<Vec<_>>();
     world.node.enter(|| call(datapath, &pods)).unwrap().unwrap()
 }
 
@@ -81,8 +128,14 @@ fn on_node<T: Send>(world: &World, call: impl FnOnce(&Datapath, &[PathBuf]) -> R
 /// server of the UDP flows.
 fn open(world: &World, server: &str) -> impl FnMut(&str) + use<> {
     let both = |from: &Netns, to| (call_at(from, to).unwrap(), datagrams_at(from, 0, to));
-    let mut flows = [both(&world.pods[0].netns, VIP.into()), world.outside(|| both(&world.client, NODE_PORT))];
-    assert_eq!(flows.each_ref().map(|((name, ..), _)| name.as_str()), [server; 2]);
+    let mut flows = [
+        both(&world.pods[0].netns, VIP.into()),
+        world.outside(|| both(&world.client, NODE_PORT)),
+    ];
+    assert_eq!(
+        flows.each_ref().map(|((name, ..), _)| name.as_str()),
+        [server; 2]
+    );
     let unconnected = udp_socket(&world.pods[0].netns);
     let mut check = move |server: &str| {
         for ((.., stream), socket) in &mut flows {
@@ -101,9 +154,12 @@ fn flows_survive_the_takeover_and_the_way_back() {
     let mut inherited = open(&world, "pod1");
     assert!(world.datapath().inspect().programs().unwrap().is_empty());
 
-    on_node(&world, |datapath, pods| datapath.serve(pods, &HashSet::new()));
+    on_node(&world, |datapath, pods| {
+        datapath.serve(pods, &HashSet::new())
+    });
     assert!(on_node(&world, |_, _| has_kube_proxy_rules(true)));
-    assert!(!on_node(&world, |_, _| disable_kube_proxy_rules().and_then(|()| has_kube_proxy_rules(true))));
+    assert!(!on_node(&world, |_, _| disable_kube_proxy_rules()
+        .and_then(|()| has_kube_proxy_rules(true))));
     on_node(&world, Datapath::prune_inherited);
     let mut own = open(&world, "pod2");
     inherited("pod1");
@@ -119,7 +175,11 @@ fn flows_survive_the_takeover_and_the_way_back() {
     assert_eq!(world.datapath().phase(), Phase::Draining);
     let mut returned = open(&world, "pod1");
     own("pod2");
-    assert_eq!(on_node(&world, Datapath::dependent_flows), 5, "two UDP sockets, and three flows from outside");
+    assert_eq!(
+        on_node(&world, Datapath::dependent_flows),
+        5,
+        "two UDP sockets, and three flows from outside"
+    );
 
     on_node(&world, Datapath::detach);
     returned("pod1");
@@ -130,43 +190,85 @@ fn flows_survive_the_takeover_and_the_way_back() {
 #[test]
 fn a_sidecar_sees_cluster_ips_and_reaches_their_backends() {
     let world = observing();
-    let (pod, mut inherited) = (&world.pods[0], open(&world, "pod1"));
+    let pod = &world.pods[0];
+    let mut inherited = open(&world, "pod1");
     let meshed = HashSet::from([pod.address.into(), world.pods[2].address.into()]);
-    on_node(&world, |datapath, pods| datapath.serve(pods, &meshed).and_then(|()| disable_kube_proxy_rules()));
+    on_node(&world, |datapath, pods| {
+        datapath
+            .serve(pods, &meshed)
+            .and_then(|()| disable_kube_proxy_rules())
+    });
     inherited("pod1");
     let mut own = open(&world, "pod2");
-    let call = |from: &Netns| call_at(from, VIP.into()).map(|(name, client, _)| (name, client.ip())).unwrap();
+    let call = |from: &Netns| {
+        call_at(from, VIP.into())
+            .map(|(name, client, _)| (name, client.ip()))
+            .unwrap()
+    };
     assert_eq!(call(&pod.netns), ("pod2".to_owned(), pod.address.into()));
-    assert_eq!(call(&world.pods[2].netns), ("pod2".to_owned(), NODE.into()), "a pod reaches itself");
+    assert_eq!(
+        call(&world.pods[2].netns),
+        ("pod2".to_owned(), NODE.into()),
+        "a pod reaches itself"
+    );
     own("pod2");
 
-    let redirect = format!("ip daddr {} tcp dport 80 dnat to {}:{POD_PORT}", VIP.ip(), pod.address);
-    nft(&pod.netns, &format!("table ip mesh {{ chain out {{ type nat hook output priority 0; {redirect}; }}; }}"));
+    let redirect = format!(
+        "ip daddr {} tcp dport 80 dnat to {}:{POD_PORT}",
+        VIP.ip(),
+        pod.address
+    );
+    nft(
+        &pod.netns,
+        &format!(
+            "table ip mesh {{ chain out {{ type nat hook output priority 0; {redirect}; }}; }}"
+        ),
+    );
     assert_eq!(call(&pod.netns).0, "pod0");
-    on_node(&world, |datapath, pods| datapath.sync_per_packet_pods(pods, &HashSet::new()));
+    on_node(&world, |datapath, pods| {
+        datapath.sync_per_packet_pods(pods, &HashSet::new())
+    });
     assert_eq!(call(&pod.netns).0, "pod2");
 }
 
 #[test]
 fn both_proxies_share_the_snat_ports_of_a_tunnel() {
     // Pod 1 stands for a backend on another node.
-    let (world, tunnel) = (observing(), Ipv4Addr::new(10, 42, 1, 0));
-    world.node.ip(&["address", "add", &tunnel.to_string(), "dev", "veth1"]).unwrap();
+    let world = observing();
+    let tunnel = Ipv4Addr::new(10, 42, 1, 0);
+    world
+        .node
+        .ip(&["address", "add", &tunnel.to_string(), "dev", "veth1"])
+        .unwrap();
     set_backends(&world, &world.backends()[1..2]);
     on_node(&world, |datapath, _| datapath.sync_foreign_pods(&[]));
-    on_node(&world, |datapath, _| datapath.sync_interfaces(&[interface("uplink", NODE), interface("veth1", tunnel)]));
-    nft(&world.node, "add chain ip kube-proxy post { type nat hook postrouting priority srcnat; }");
+    on_node(&world, |datapath, _| {
+        datapath.sync_interfaces(&[interface("uplink", NODE), interface("veth1", tunnel)])
+    });
+    nft(
+        &world.node,
+        "add chain ip kube-proxy post { type nat hook postrouting priority srcnat; }",
+    );
     let connect = |netfilter_port: u16| {
-        nft(&world.node, &format!("insert rule ip kube-proxy post meta l4proto udp snat to {tunnel}:{netfilter_port}"));
+        nft(
+            &world.node,
+            &format!(
+                "insert rule ip kube-proxy post meta l4proto udp snat to {tunnel}:{netfilter_port}"
+            ),
+        );
         let socket = world.outside(|| datagrams_at(&world.client, 0, NODE_PORT));
         (ask(&socket).unwrap().1, socket)
     };
     let inherited = [20_000, 20_001, 20_002].map(connect);
-    on_node(&world, |datapath, pods| datapath.serve(pods, &HashSet::new()));
+    on_node(&world, |datapath, pods| {
+        datapath.serve(pods, &HashSet::new())
+    });
     for _ in 0..12 {
         let kernel = world.datapath().inspect();
         assert!(connect(1).0.port() > 20_002);
-        kernel.delete_connections(&kernel.connections().unwrap()).unwrap();
+        kernel
+            .delete_connections(&kernel.connections().unwrap())
+            .unwrap();
     }
     let own = connect(1);
     world.datapath().drain().unwrap();

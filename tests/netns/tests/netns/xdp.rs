@@ -8,8 +8,8 @@ use skep_bpf::Xdp;
 use skep_cni::Uplink;
 use skep_netmodel::{Backend, Protocol, RoutingMode};
 use skep_netns::{
-    Cluster, INTERFACE, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved, node_port, service,
-    set_offload, there_and_back, xdp_pass_all,
+    Cluster, INTERFACE, Offload, POD_PORT, Setup, ask, backend, call_at, datagrams_at, moved,
+    node_port, service, set_offload, there_and_back, xdp_pass_all,
 };
 use skep_testkit::packet::{Ends, Packets};
 
@@ -26,7 +26,11 @@ const REDIRECT: i32 = 7;
 
 /// A cluster whose first node uses XDP.
 fn cluster() -> Cluster {
-    let cluster = Cluster::new(&Setup { pods: 2, xdp: Xdp::Native, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        pods: 2,
+        xdp: Xdp::Native,
+        ..Setup::default()
+    });
     // A veth only sends from XDP if its peer has an XDP program too. GRO on the peer is not enough
     // on Linux 6.12. The program stays until its interface is deleted.
     let attach = || xdp_pass_all(nix::net::if_::if_nametoindex("node1").unwrap()).unwrap();
@@ -48,10 +52,18 @@ fn serve(cluster: &Cluster, backends: impl Fn(usize) -> Vec<Backend>) {
     let mut changes = Vec::new();
     for family in 0..2 {
         for (name, protocol) in [("tcp", Protocol::Tcp), ("udp", Protocol::Udp)] {
-            changes.push(service(name, protocol, &[node_port(PORT)], &backends(family)));
+            changes.push(service(
+                name,
+                protocol,
+                &[node_port(PORT)],
+                &backends(family),
+            ));
         }
     }
-    cluster.nodes[0].datapath().apply_services(&changes).unwrap();
+    cluster.nodes[0]
+        .datapath()
+        .apply_services(&changes)
+        .unwrap();
 }
 
 fn pod(cluster: &Cluster, node: usize, pod: usize) -> impl Fn(usize) -> Vec<Backend> + '_ {
@@ -85,14 +97,29 @@ fn xdp_forwards_packets_of_known_flows() {
 
 #[test]
 fn xdp_forwards_nothing_to_the_tunnel_port() {
-    let cluster = Cluster::new(&Setup { routing: RoutingMode::Vxlan, xdp: Xdp::Native, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        routing: RoutingMode::Vxlan,
+        xdp: Xdp::Native,
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
     set_offload(&cluster.outside, INTERFACE, Offload::Checksums, false);
     // XDP needs the neighbour.
     skep_netns::call(&node.netns, cluster.pod(1, 0).addresses[0]).unwrap();
-    serve(&cluster, |family| vec![backend(cluster.nodes[1].spec.addresses[family], skep_abi::TUNNEL_PORT)]);
-    let socket = datagrams_at(&cluster.outside, 0, SocketAddr::new(node.spec.addresses[0], PORT));
-    rises(node, Metric::DropTunnelPort, 10, || (0..10).for_each(|_| drop(socket.send(b"who"))));
+    serve(&cluster, |family| {
+        vec![backend(
+            cluster.nodes[1].spec.addresses[family],
+            skep_abi::TUNNEL_PORT,
+        )]
+    });
+    let socket = datagrams_at(
+        &cluster.outside,
+        0,
+        SocketAddr::new(node.spec.addresses[0], PORT),
+    );
+    rises(node, Metric::DropTunnelPort, 10, || {
+        (0..10).for_each(|_| drop(socket.send(b"who")))
+    });
 }
 
 /// A partial checksum cannot be updated like a complete one.
@@ -115,8 +142,9 @@ fn a_datagram_goes_to_a_backend_that_its_service_still_has() {
     for own in cluster.nodes[0].spec.addresses.clone() {
         serve(&cluster, pod(&cluster, 1, 0));
         let socket = datagrams_at(&cluster.outside, 0, SocketAddr::new(own, PORT));
-        let (_, sent_on) =
-            moved(&cluster.nodes[0], Metric::XdpForward, || (0..10).for_each(|_| drop(ask(&socket).unwrap())));
+        let (_, sent_on) = moved(&cluster.nodes[0], Metric::XdpForward, || {
+            (0..10).for_each(|_| drop(ask(&socket).unwrap()))
+        });
         assert!(sent_on > 0);
         serve(&cluster, pod(&cluster, 1, 1));
         assert_eq!(ask(&socket).unwrap().0, cluster.pod(1, 1).name);
@@ -127,11 +155,21 @@ fn a_datagram_goes_to_a_backend_that_its_service_still_has() {
 fn xdp_forwards_no_packet_that_exceeds_the_mtu_of_its_route() {
     let cluster = wired();
     serve(&cluster, pod(&cluster, 1, 0));
-    let (node, backend, via) = (&cluster.nodes[0], cluster.pod(1, 0).addresses[1], cluster.nodes[1].spec.addresses[1]);
+    let node = &cluster.nodes[0];
+    let backend = cluster.pod(1, 0).addresses[1];
+    let via = cluster.nodes[1].spec.addresses[1];
     Routes::of(&cluster, 0).change(&format!("add {backend} via {via} mtu 1400"), 1);
-    let socket = unfragmented(&cluster.outside, SocketAddr::new(node.spec.addresses[1], PORT));
-    let ((), forwarded) = moved(node, Metric::XdpForward, || (0..10).for_each(|_| assert!(is_echoed(&socket, 1_352))));
-    assert!(forwarded > 10, "XDP forwards only one direction: {forwarded}");
+    let socket = unfragmented(
+        &cluster.outside,
+        SocketAddr::new(node.spec.addresses[1], PORT),
+    );
+    let ((), forwarded) = moved(node, Metric::XdpForward, || {
+        (0..10).for_each(|_| assert!(is_echoed(&socket, 1_352)))
+    });
+    assert!(
+        forwarded > 10,
+        "XDP forwards only one direction: {forwarded}"
+    );
     learns(&socket, 1_353, 1_400);
 }
 
@@ -145,10 +183,16 @@ fn flows_survive_a_change_of_xdp_mode() {
     for xdp in [Xdp::Native, Xdp::Off, Xdp::Native, Xdp::Auto] {
         cluster.nodes[0].kill();
         there_and_back(&mut stream, 100_000);
-        cluster.nodes[0].revive_with(|options| options.xdp = xdp).unwrap();
+        cluster.nodes[0]
+            .revive_with(|options| options.xdp = xdp)
+            .unwrap();
         let programs = cluster.nodes[0].datapath().inspect().programs().unwrap();
         // With `Auto`, a veth has no XDP program.
-        assert_eq!(programs.iter().any(|row| row.attach == "xdp"), xdp == Xdp::Native, "{xdp}");
+        assert_eq!(
+            programs.iter().any(|row| row.attach == "xdp"),
+            xdp == Xdp::Native,
+            "{xdp}"
+        );
         there_and_back(&mut stream, 100_000);
         assert_eq!(ask(&socket).unwrap().0, cluster.pod(1, 0).name);
     }
@@ -156,11 +200,20 @@ fn flows_survive_a_change_of_xdp_mode() {
 
 #[test]
 fn auto_mode_attaches_xdp_if_the_driver_supports_it() {
-    let cluster = Cluster::new(&Setup { nodes: 1, pods: 0, ..Setup::default() });
+    let cluster = Cluster::new(&Setup {
+        nodes: 1,
+        pods: 0,
+        ..Setup::default()
+    });
     let node = &cluster.nodes[0];
-    node.netns.ip(&["link", "add", "bridge", "type", "bridge"]).unwrap();
+    node.netns
+        .ip(&["link", "add", "bridge", "type", "bridge"])
+        .unwrap();
     let serve = |name: &str, is_veth| {
-        let index = node.netns.enter(|| nix::net::if_::if_nametoindex(name).unwrap()).unwrap();
+        let index = node
+            .netns
+            .enter(|| nix::net::if_::if_nametoindex(name).unwrap())
+            .unwrap();
         node.serve_interfaces(&[Uplink {
             name: name.to_owned(),
             index,
@@ -194,24 +247,53 @@ fn xdp_and_tcx_forward_identical_packets() {
     serve(&cluster, pod(&cluster, 1, 0));
     // Resolves the neighbours.
     for own in &node.spec.addresses {
-        there_and_back(&mut call_at(&cluster.outside, SocketAddr::new(*own, PORT)).unwrap().2, 1_000);
+        there_and_back(
+            &mut call_at(&cluster.outside, SocketAddr::new(*own, PORT))
+                .unwrap()
+                .2,
+            1_000,
+        );
     }
     let mut addresses = node.spec.addresses.clone();
     addresses.extend([skep_netns::OUTSIDE, skep_netns::OUTSIDE_V6]);
     addresses.extend::<[IpAddr; 2]>(cluster.pod(1, 0).addresses);
-    let ends = Ends { macs: [[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]], addresses, ports: vec![PORT, POD_PORT, 40_000] };
+    let ends = Ends {
+        macs: [[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]],
+        addresses,
+        ports: vec![PORT, POD_PORT, 40_000],
+    };
     let mut sent_on = 0;
     let run = || {
         let kernel = node.datapath().inspect();
         let ifindex = nix::net::if_::if_nametoindex(INTERFACE).unwrap();
-        let header = |frame: &[u8]| frame.len() >= if frame[12..14] == [0x86, 0xdd] { 54 } else { 34 };
-        for frame in Packets::new(7, ends).filter(|frame| header(frame)).take(20_000) {
-            let (mut behind, mut early) = (frame.clone(), frame.clone());
-            let verdict = kernel.test_run(&format!("host_ingress_{ifindex}"), &mut behind, ifindex).unwrap();
-            match kernel.test_run(&format!("xdp_{ifindex}"), &mut early, ifindex).unwrap() {
+        let header = |frame: &[u8]| {
+            frame.len()
+                >= if frame[12..14] == [0x86, 0xdd] {
+                    54
+                } else {
+                    34
+                }
+        };
+        for frame in Packets::new(7, ends)
+            .filter(|frame| header(frame))
+            .take(20_000)
+        {
+            let mut behind = frame.clone();
+            let mut early = frame.clone();
+            let verdict = kernel
+                .test_run(&format!("host_ingress_{ifindex}"), &mut behind, ifindex)
+                .unwrap();
+            match kernel
+                .test_run(&format!("xdp_{ifindex}"), &mut early, ifindex)
+                .unwrap()
+            {
                 XDP_PASS => assert_eq!(early, frame),
                 XDP_TX => {
-                    assert_eq!((verdict, &early[14..]), (REDIRECT, &behind[14..]), "{frame:02x?}");
+                    assert_eq!(
+                        (verdict, &early[14..]),
+                        (REDIRECT, &behind[14..]),
+                        "{frame:02x?}"
+                    );
                     sent_on += 1;
                 }
                 other => panic!("{other}: {frame:02x?}"),

@@ -20,22 +20,38 @@ pub(super) async fn compare(
     schemas: &Schemas,
     options: &Options,
 ) -> Result<Vec<String>> {
-    let Some(kind) = resource.kind(schemas) else { return Ok(Vec::new()) };
+    let Some(kind) = resource.kind(schemas) else {
+        return Ok(Vec::new());
+    };
     // Kinds that share types get different values for them.
-    let seed = resource.name.bytes().fold(options.seed, |seed, byte| seed.wrapping_mul(31).wrapping_add(byte.into()));
-    let (mut generator, mut lines) = (Generator::new(schemas, seed), Vec::new());
+    let seed = resource.name.bytes().fold(options.seed, |seed, byte| {
+        seed.wrapping_mul(31).wrapping_add(byte.into())
+    });
+    let mut generator = Generator::new(schemas, seed);
+    let mut lines = Vec::new();
     let mut accepted = resource.seeds(requests, schemas, "b1")?;
-    let [_, stored] = resource.create(servers, &resource.seeds(requests, schemas, "b2")?[0]).await?;
-    let (collection, path) = (format!("{}?dryRun=All", resource.collection), resource.path_of(&stored));
+    let [_, stored] = resource
+        .create(servers, &resource.seeds(requests, schemas, "b2")?[0])
+        .await?;
+    let collection = format!("{}?dryRun=All", resource.collection);
+    let path = resource.path_of(&stored);
     for _ in 0..options.objects * if kind.name == "Pod" { 10 } else { 1 } {
-        let Some(old) = accepted.choose(&mut generator.random) else { break };
+        let Some(old) = accepted.choose(&mut generator.random) else {
+            break;
+        };
         let mut new = old.clone();
         generator.mutate(&kind.schema, "", &mut new);
-        let change = difference::between("", [Some(old), Some(&new)]).first().map(describe);
+        let change = difference::between("", [Some(old), Some(&new)])
+            .first()
+            .map(describe);
         if let Some(change) = change {
             let responses = servers.send(Request::post(&collection, &new)).await?;
             accepted.extend((responses[1]["code"] == 201).then_some(new));
-            lines.extend(compare_case(&format!("{} generated post {change}", resource.name), responses, options));
+            lines.extend(compare_case(
+                &format!("{} generated post {change}", resource.name),
+                responses,
+                options,
+            ));
         }
         for (subresource, field) in [("", ""), ("/status", "status")] {
             let mut new = stored.clone();
@@ -46,9 +62,17 @@ pub(super) async fn compare(
                 }
                 _ => continue,
             }
-            let Some(change) = difference::between("", [Some(&stored), Some(&new)]).pop() else { continue };
-            let responses = servers.send(patch(&format!("{path}{subresource}?dryRun=All"), &change)).await?;
-            let case = format!("{}{subresource} generated patch {}", resource.name, describe(&change));
+            let Some(change) = difference::between("", [Some(&stored), Some(&new)]).pop() else {
+                continue;
+            };
+            let responses = servers
+                .send(patch(&format!("{path}{subresource}?dryRun=All"), &change))
+                .await?;
+            let case = format!(
+                "{}{subresource} generated patch {}",
+                resource.name,
+                describe(&change)
+            );
             lines.extend(compare_case(&case, responses, options));
         }
     }
@@ -64,7 +88,11 @@ fn patch(path: &str, change: &Difference<'_>) -> Request {
     let operation = match change.values {
         [_, None] => json!({"op": "remove", "path": change.pointer}),
         [old, Some(new)] => {
-            json!({"op": if old.is_some() { "replace" } else { "add" }, "path": change.pointer, "value": new})
+            json!({
+                "op": if old.is_some() { "replace" } else { "add" },
+                "path": change.pointer,
+                "value": new,
+            })
         }
     };
     Request::patch(path, "application/json-patch+json", &json!([operation]))

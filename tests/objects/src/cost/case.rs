@@ -64,7 +64,14 @@ impl Cost {
 impl Case {
     pub(super) fn new(example: &str, object: &Value, goal: Goal) -> Self {
         let (counts, cost) = Default::default();
-        Self { example: example.to_owned(), goal, object: object.clone(), counts, text_bytes: 4_000, cost }
+        Self {
+            example: example.to_owned(),
+            goal,
+            object: object.clone(),
+            counts,
+            text_bytes: 4_000,
+            cost,
+        }
     }
 
     pub(super) fn read(path: &Path) -> Result<Self> {
@@ -76,7 +83,10 @@ impl Case {
     pub(super) fn write(&self, out: &Path) -> Result<()> {
         let file = format!("{}.json", self.name());
         std::fs::write(out.join(&file), serde_json::to_vec_pretty(self)?)?;
-        Ok(std::fs::write(out.join("objects").join(file), self.render(0)?.to_string())?)
+        Ok(std::fs::write(
+            out.join("objects").join(file),
+            self.render(0)?.to_string(),
+        )?)
     }
 
     pub(super) fn name(&self) -> String {
@@ -85,27 +95,51 @@ impl Case {
 
     /// The first host, if it is the same in all revisions.
     pub(super) fn host(&self) -> Option<String> {
-        let mut host =
-            ["/spec/rules/0/host", "/spec/hostnames/0"].iter().find_map(|it| self.object.pointer(it))?.clone();
+        let mut host = ["/spec/rules/0/host", "/spec/hostnames/0"]
+            .iter()
+            .find_map(|it| self.object.pointer(it))?
+            .clone();
         fill_in(&mut host, NAMESPACE, &self.name());
-        host.as_str().filter(|host| shifted_text(host, 1) == *host).map(str::to_owned)
+        host.as_str()
+            .filter(|host| shifted_text(host, 1) == *host)
+            .map(str::to_owned)
     }
 
     /// The grown object, unless it is too large. Revisions differ in names, ports and addresses.
     pub(super) fn render(&self, revision: usize) -> Result<Value> {
-        let (mut object, strings) = (self.object.clone(), grammar::strings(&self.object));
+        let mut object = self.object.clone();
+        let strings = grammar::strings(&self.object);
         object["metadata"]["name"] = self.name().into();
         fill_in(&mut object, NAMESPACE, &self.name());
         let mut bytes = 0;
         // Inner parts grow first.
         for (pointer, &count) in self.counts.iter().rev() {
-            let Some(value) = object.pointer_mut(pointer) else { continue };
-            bytes += (count - 1) * value.as_array().and_then(|items| items.last()).unwrap_or(value).to_string().len();
-            ensure!(bytes <= GROWN_BYTES_MAX, "{} has more than {GROWN_BYTES_MAX} bytes", self.name());
-            let inner = self.counts.iter().filter(|(other, _)| other.starts_with(&format!("{pointer}/")));
+            let Some(value) = object.pointer_mut(pointer) else {
+                continue;
+            };
+            bytes += (count - 1)
+                * value
+                    .as_array()
+                    .and_then(|items| items.last())
+                    .unwrap_or(value)
+                    .to_string()
+                    .len();
+            ensure!(
+                bytes <= GROWN_BYTES_MAX,
+                "{} has more than {GROWN_BYTES_MAX} bytes",
+                self.name()
+            );
+            let inner = self
+                .counts
+                .iter()
+                .filter(|(other, _)| other.starts_with(&format!("{pointer}/")));
             let stride = inner.map(|(_, count)| *count).max().unwrap_or(1);
             let syntax = strings.iter().find(|(other, _)| other == pointer);
-            repeat(value, (1..count).map(|copy| copy * stride), syntax.and_then(|it| grammar::separator(it.1)));
+            repeat(
+                value,
+                (1..count).map(|copy| copy * stride),
+                syntax.and_then(|it| grammar::separator(it.1)),
+            );
         }
         Ok(shifted(&object, "", revision * 997 % 20_000))
     }
@@ -115,7 +149,8 @@ impl Case {
 pub(super) fn padded(mut object: Value, bytes: usize) -> Vec<u8> {
     // The annotation's key needs room too.
     if let Some(missing) = bytes.checked_sub(object.to_string().len() + 32) {
-        object["metadata"]["annotations"]["note"] = "a".repeat(missing.min(PADDING_BYTES_MAX)).into();
+        object["metadata"]["annotations"]["note"] =
+            "a".repeat(missing.min(PADDING_BYTES_MAX)).into();
     }
     let mut body = object.to_string().into_bytes();
     body.resize(bytes.max(body.len()), b' ');
@@ -125,15 +160,27 @@ pub(super) fn padded(mut object: Value, bytes: usize) -> Vec<u8> {
 fn repeat(value: &mut Value, shifts: impl Iterator<Item = usize>, separator: Option<&str>) {
     match value {
         Value::Array(items) => {
-            let Some(last) = items.last().cloned() else { return };
+            let Some(last) = items.last().cloned() else {
+                return;
+            };
             items.extend(shifts.map(|by| shifted(&last, "", by)));
         }
         Value::Object(entries) => {
-            let Some((key, last)) = entries.clone().into_iter().find(|(key, _)| key.contains("n0")) else { return };
+            let Some((key, last)) = entries
+                .clone()
+                .into_iter()
+                .find(|(key, _)| key.contains("n0"))
+            else {
+                return;
+            };
             entries.extend(shifts.map(|by| (shifted_text(&key, by), last.clone())));
         }
         Value::String(text) => {
-            let copies: Vec<_> = [0].into_iter().chain(shifts).map(|by| shifted_text(text, by)).collect();
+            let copies: Vec<_> = [0]
+                .into_iter()
+                .chain(shifts)
+                .map(|by| shifted_text(text, by))
+                .collect();
             *text = copies.join(separator.unwrap_or_default());
         }
         _ => {}
@@ -148,8 +195,14 @@ mod tests {
 
     #[test]
     fn nested_parts_grow_without_duplicates_up_to_the_size_limit() {
-        let mut case = Case::new("a", &json!({"spec": [{"names": ["n0"], "expression": "n0"}]}), Goal::Write);
-        case.counts = ["/spec", "/spec/0/names", "/spec/0/expression"].map(|it| (it.to_owned(), 2)).into();
+        let mut case = Case::new(
+            "a",
+            &json!({"spec": [{"names": ["n0"], "expression": "n0"}]}),
+            Goal::Write,
+        );
+        case.counts = ["/spec", "/spec/0/names", "/spec/0/expression"]
+            .map(|it| (it.to_owned(), 2))
+            .into();
         let grown = json!([
             {"names": ["n0", "n1"], "expression": "n0 && n1"},
             {"names": ["n2", "n3"], "expression": "n2 && n3"},
@@ -166,7 +219,10 @@ mod tests {
         for bytes in [30, 58, 1_000, PADDING_BYTES_MAX + 1_000] {
             let body = padded(json!({"metadata": {"name": "a"}}), bytes);
             assert_eq!(body.len(), bytes);
-            assert_eq!(serde_json::from_slice::<Value>(&body).unwrap()["metadata"]["name"], "a");
+            assert_eq!(
+                serde_json::from_slice::<Value>(&body).unwrap()["metadata"]["name"],
+                "a"
+            );
         }
     }
 }

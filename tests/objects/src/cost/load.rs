@@ -77,16 +77,38 @@ struct Sender<'a> {
 }
 
 impl<'a> Load<'a> {
-    pub(super) fn new(stage: &'a Stage, cases: &[&Case], round: usize, concurrency: usize) -> Result<Self> {
-        let (mut targets, mut clients) = (Vec::new(), Vec::new());
+    pub(super) fn new(
+        stage: &'a Stage,
+        cases: &[&Case],
+        round: usize,
+        concurrency: usize,
+    ) -> Result<Self> {
+        let mut targets = Vec::new();
+        let mut clients = Vec::new();
         for (index, &case) in cases.iter().enumerate() {
             let kind = stage.kind(case)?;
             let example = Case::new(&case.example, &kind.examples[&case.example], case.goal);
-            let [mut worst, mut ordinary] = [case.clone(), Case { text_bytes: case.text_bytes, ..example }]
-                .map(|case| Target { case, collection: kind.path(NAMESPACE), bodies: Vec::new() });
+            let [mut worst, mut ordinary] = [
+                case.clone(),
+                Case {
+                    text_bytes: case.text_bytes,
+                    ..example
+                },
+            ]
+            .map(|case| Target {
+                case,
+                collection: kind.path(NAMESPACE),
+                bodies: Vec::new(),
+            });
             for revision in round * REVISIONS..(round + 1) * REVISIONS {
-                let objects = [worst.case.render(revision)?, ordinary.case.render(revision)?];
-                let bytes = objects[0].to_string().len().max(objects[1].to_string().len());
+                let objects = [
+                    worst.case.render(revision)?,
+                    ordinary.case.render(revision)?,
+                ];
+                let bytes = objects[0]
+                    .to_string()
+                    .len()
+                    .max(objects[1].to_string().len());
                 for (target, object) in [&mut worst, &mut ordinary].into_iter().zip(objects) {
                     target.bodies.push(padded(object, bytes));
                 }
@@ -99,15 +121,24 @@ impl<'a> Load<'a> {
             clients.push((index, owner));
             clients.extend(vec![(index, others); concurrency]);
         }
-        Ok(Self { stage, targets, clients })
+        Ok(Self {
+            stage,
+            targets,
+            clients,
+        })
     }
 
     /// Creates the objects that get HTTP requests. During the phase, they could wait behind the
     /// tenant's other objects, and never be served.
     pub(super) fn prepare(&self, phase: Phase) -> Result<()> {
-        let (client, targets) =
-            (Client::connect(&self.stage.tenant)?, self.targets.iter().map(|it| &it[phase as usize]));
-        for Target { case, collection, bodies } in targets.filter(|target| target.case.goal == Goal::Request) {
+        let client = Client::connect(&self.stage.tenant)?;
+        let targets = self.targets.iter().map(|it| &it[phase as usize]);
+        for Target {
+            case,
+            collection,
+            bodies,
+        } in targets.filter(|target| target.case.goal == Goal::Request)
+        {
             let status = client.send(Method::POST, collection, bodies[0].clone());
             if status != 201 {
                 eprintln!("failed to create {}: status {status}", case.name());
@@ -117,14 +148,24 @@ impl<'a> Load<'a> {
     }
 
     /// Sends the worst objects for a while, and deletes them. Returns each client's requests.
-    pub(super) fn send_worst(&self, duration: Duration, sent: &mut Sent) -> Result<Vec<Vec<Entry>>> {
+    pub(super) fn send_worst(
+        &self,
+        duration: Duration,
+        sent: &mut Sent,
+    ) -> Result<Vec<Vec<Entry>>> {
         // The API delays large writes. The other clients go on meanwhile, since a quiet time would
         // lower the probes' means.
         let writers = Arc::new(());
         self.run_clients(sent, |index, sender| {
-            let (target, first) = (&self.targets[self.clients[index].0][Phase::Worst as usize], self.clients[index].1);
-            let interval = if first == Action::Request { REQUEST_INTERVAL } else { WRITE_INTERVAL };
-            let (mut action, mut time) = (first, interval * index as u32 / self.clients.len() as u32);
+            let target = &self.targets[self.clients[index].0][Phase::Worst as usize];
+            let first = self.clients[index].1;
+            let interval = if first == Action::Request {
+                REQUEST_INTERVAL
+            } else {
+                WRITE_INTERVAL
+            };
+            let mut action = first;
+            let mut time = interval * index as u32 / self.clients.len() as u32;
             let writer = (first == Action::Create).then(|| Arc::clone(&writers));
             let waits_for_writers = || writer.is_none() && Arc::strong_count(&writers) > 1;
             while (time < duration || waits_for_writers()) && !skep_testkit::stopping() {
@@ -153,7 +194,9 @@ impl<'a> Load<'a> {
     pub(super) fn send_ordinary(&self, logs: &[Vec<Entry>], sent: &mut Sent) -> Result<()> {
         let repeat = |index: usize, sender: &mut Sender<'_>| {
             let target = &self.targets[self.clients[index].0][Phase::Ordinary as usize];
-            logs[index].iter().try_for_each(|entry| sender.send(target, entry.action, entry.time).map(drop))
+            logs[index]
+                .iter()
+                .try_for_each(|entry| sender.send(target, entry.action, entry.time).map(drop))
         };
         self.run_clients(sent, repeat).map(drop)
     }
@@ -163,15 +206,28 @@ impl<'a> Load<'a> {
         sent: &mut Sent,
         work: impl Fn(usize, &mut Sender<'_>) -> Result<()> + Sync,
     ) -> Result<Vec<Vec<Entry>>> {
-        let clients = self.clients.iter().map(|_| Client::connect(&self.stage.tenant)).collect::<Result<Vec<_>>>()?;
-        let (began, work) = (Instant::now(), &work);
+        let clients = self
+            .clients
+            .iter()
+            .map(|_| Client::connect(&self.stage.tenant))
+            .collect::<Result<Vec<_>>>()?;
+        let began = Instant::now();
+        let work = &work;
         let logs = std::thread::scope(|scope| {
             let spawn = |(index, client)| {
-                let mut sender = Sender { stage: self.stage, client, began, log: Vec::new() };
+                let mut sender = Sender {
+                    stage: self.stage,
+                    client,
+                    began,
+                    log: Vec::new(),
+                };
                 scope.spawn(move || work(index, &mut sender).map(|()| sender.log))
             };
             let threads: Vec<_> = clients.into_iter().enumerate().map(spawn).collect();
-            threads.into_iter().map(|thread| thread.join().expect("clients do not panic")).collect::<Result<Vec<_>>>()
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("clients do not panic"))
+                .collect::<Result<Vec<_>>>()
         })?;
         for entry in logs.iter().flatten() {
             sent.requests += 1;
@@ -186,16 +242,30 @@ impl Sender<'_> {
     /// Sends a request, not before `time`. Returns whether it succeeded.
     fn send(&mut self, target: &Target, action: Action, time: Duration) -> Result<bool> {
         std::thread::sleep(time.saturating_sub(self.began.elapsed()));
-        let (Target { case, collection, bodies }, client) = (target, &self.client);
-        let (path, body) = (format!("{collection}/{}", case.name()), &bodies[self.log.len() % bodies.len()]);
+        let Target {
+            case,
+            collection,
+            bodies,
+        } = target;
+        let client = &self.client;
+        let path = format!("{collection}/{}", case.name());
+        let body = &bodies[self.log.len() % bodies.len()];
         let (bytes, status) = match action {
-            Action::Create => (body.len(), client.send(Method::POST, collection, body.clone())),
+            Action::Create => (
+                body.len(),
+                client.send(Method::POST, collection, body.clone()),
+            ),
             Action::Update => (body.len(), client.send(Method::PATCH, &path, body.clone())),
-            Action::Delete => client.delete(&format!("{path}?gracePeriodSeconds=0")).map(|()| (0, 200))?,
+            Action::Delete => client
+                .delete(&format!("{path}?gracePeriodSeconds=0"))
+                .map(|()| (0, 200))?,
             Action::DryRun => {
                 // Another name, since the object exists.
                 let renamed = str::from_utf8(body)?.replacen("-write\"", "-trial\"", 1);
-                (body.len(), client.send(Method::POST, &format!("{collection}?dryRun=All"), renamed))
+                (
+                    body.len(),
+                    client.send(Method::POST, &format!("{collection}?dryRun=All"), renamed),
+                )
             }
             Action::Request => {
                 let request = tenant_request(&case.host().unwrap_or_default(), case.text_bytes);
@@ -203,7 +273,12 @@ impl Sender<'_> {
             }
         };
         let is_success = (200..300).contains(&status);
-        self.log.push(Entry { time, action, bytes, is_success });
+        self.log.push(Entry {
+            time,
+            action,
+            bytes,
+            is_success,
+        });
         Ok(is_success)
     }
 }

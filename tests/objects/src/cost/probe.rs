@@ -57,23 +57,40 @@ pub struct Delay {
 }
 
 /// Runs all probes during `work`.
-pub(super) fn during<T>(stage: &Stage, all: &mut [Samples], work: impl FnOnce() -> Result<T>) -> Result<T> {
-    let clients = all.iter().map(|_| Client::connect(&stage.neighbor)).collect::<Result<Vec<_>>>()?;
+pub(super) fn during<T>(
+    stage: &Stage,
+    all: &mut [Samples],
+    work: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let clients = all
+        .iter()
+        .map(|_| Client::connect(&stage.neighbor))
+        .collect::<Result<Vec<_>>>()?;
     let stop = &CancellationToken::new();
     std::thread::scope(|scope| {
         let guard = stop.clone().drop_guard();
         let probes = all.iter_mut().zip(clients);
-        let threads: Vec<_> =
-            probes.map(|(it, client)| scope.spawn(move || it.collect(stage, &client, stop))).collect();
+        let threads: Vec<_> = probes
+            .map(|(it, client)| scope.spawn(move || it.collect(stage, &client, stop)))
+            .collect();
         let result = work();
         sleep(TAIL);
         drop(guard);
-        threads.into_iter().try_for_each(|thread| thread.join().expect("probes do not panic")).and(result)
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().expect("probes do not panic"))
+            .and(result)
     })
 }
 
 impl Probe {
-    pub(super) const ALL: [Self; 5] = [Self::Get, Self::PodStart, Self::EndpointChange, Self::Dns, Self::Ingress];
+    pub(super) const ALL: [Self; 5] = [
+        Self::Get,
+        Self::PodStart,
+        Self::EndpointChange,
+        Self::Dns,
+        Self::Ingress,
+    ];
 
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -99,16 +116,26 @@ impl Probe {
 
 impl Samples {
     pub(super) fn new(probe: Probe) -> Self {
-        Self { probe, durations: Vec::new(), errors: 0, timeouts: 0 }
+        Self {
+            probe,
+            durations: Vec::new(),
+            errors: 0,
+            timeouts: 0,
+        }
     }
 
     pub(super) fn delay(&self) -> Delay {
-        let (mut sorted, interval) = (self.durations.clone(), self.probe.interval());
+        let mut sorted = self.durations.clone();
+        let interval = self.probe.interval();
         sorted.sort_unstable();
         // Corrects for coordinated omission, as HdrHistogram does.
         let missed = |wait: &Duration| wait.checked_sub(interval).filter(|rest| *rest >= interval);
-        let waits: Vec<_> = sorted.iter().flat_map(|first| std::iter::successors(Some(*first), missed)).collect();
-        let ms = |duration: Option<&Duration>| duration.map_or(f64::NAN, |it| it.as_secs_f64() * 1e3);
+        let waits: Vec<_> = sorted
+            .iter()
+            .flat_map(|first| std::iter::successors(Some(*first), missed))
+            .collect();
+        let ms =
+            |duration: Option<&Duration>| duration.map_or(f64::NAN, |it| it.as_secs_f64() * 1e3);
         Delay {
             mean_ms: ms(Some(&waits.iter().sum())) / waits.len() as f64,
             p50_ms: ms(sorted.get(sorted.len() / 2)),
@@ -120,20 +147,33 @@ impl Samples {
     }
 
     fn collect(&mut self, stage: &Stage, client: &Client, stop: &CancellationToken) -> Result<()> {
-        let get = || client.get(&format!("{NAMESPACE}/services/steady")).map(|_| true);
+        let get = || {
+            client
+                .get(&format!("{NAMESPACE}/services/steady"))
+                .map(|_| true)
+        };
         let request = || Ok(answering_pod(INGRESS_PORT, "steady.neighbor.example")? == "a");
         match self.probe {
             Probe::Get => self.repeat(stop, |it| Ok(it.time(get))),
             Probe::PodStart => self.repeat(stop, |it| it.start_pod(client)),
             Probe::EndpointChange => self.repeat(stop, |it| it.change_endpoint(stage, client)),
-            Probe::Dns => stage.pod.enter(|| self.repeat(stop, |it| Ok(it.time(resolve))))?,
-            Probe::Ingress => stage.outside.enter(|| self.repeat(stop, |it| Ok(it.time(request))))?,
+            Probe::Dns => stage
+                .pod
+                .enter(|| self.repeat(stop, |it| Ok(it.time(resolve))))?,
+            Probe::Ingress => stage
+                .outside
+                .enter(|| self.repeat(stop, |it| Ok(it.time(request))))?,
         }
     }
 
-    fn repeat(&mut self, stop: &CancellationToken, operation: impl Fn(&mut Self) -> Result<Duration>) -> Result<()> {
+    fn repeat(
+        &mut self,
+        stop: &CancellationToken,
+        operation: impl Fn(&mut Self) -> Result<Duration>,
+    ) -> Result<()> {
         while !stop.is_cancelled() {
-            let (began, duration) = (Instant::now(), operation(self)?);
+            let began = Instant::now();
+            let duration = operation(self)?;
             self.durations.push(duration);
             sleep(self.probe.interval().saturating_sub(began.elapsed()));
         }
@@ -149,7 +189,10 @@ impl Samples {
             match result {
                 Ok(true) => return began.elapsed(),
                 _ if began.elapsed() > TIMEOUT || skep_testkit::stopping() => {
-                    eprintln!("{} timed out; the last result was {result:?}", self.probe.name());
+                    eprintln!(
+                        "{} timed out; the last result was {result:?}",
+                        self.probe.name()
+                    );
                     self.timeouts += 1;
                     return began.elapsed();
                 }
@@ -160,9 +203,16 @@ impl Samples {
 
     /// From the creation of a pod until its status says that it is ready.
     fn start_pod(&mut self, client: &Client) -> Result<Duration> {
-        let (pods, name) = (format!("{NAMESPACE}/pods"), format!("new-{:x}", rand::random::<u64>()));
-        let (path, pod) = (format!("{pods}/{name}"), stage::pod(&name, "v1").to_string());
-        let created = self.time(|| Ok(matches!(client.send(Method::POST, &pods, pod.clone()), 201 | 409)));
+        let pods = format!("{NAMESPACE}/pods");
+        let name = format!("new-{:x}", rand::random::<u64>());
+        let path = format!("{pods}/{name}");
+        let pod = stage::pod(&name, "v1").to_string();
+        let created = self.time(|| {
+            Ok(matches!(
+                client.send(Method::POST, &pods, pod.clone()),
+                201 | 409
+            ))
+        });
         let started = self.time(|| Ok(stage::is_ready(&client.get(&path)?)));
         client.delete(&path).map(|()| created + started)
     }
@@ -170,8 +220,17 @@ impl Samples {
     /// From the change of a Service's selector until its node port and its Ingress reach the pod.
     fn change_endpoint(&mut self, stage: &Stage, client: &Client) -> Result<Duration> {
         let answer = |port| answering_pod(port, "moving.neighbor.example");
-        let pod = if stage.outside.enter(|| answer(stage.moving_port))?.is_ok_and(|it| it == "a") { "b" } else { "a" };
-        let (path, patch) = (format!("{NAMESPACE}/services/moving"), json!({"spec": {"selector": {"pod": pod}}}));
+        let pod = if stage
+            .outside
+            .enter(|| answer(stage.moving_port))?
+            .is_ok_and(|it| it == "a")
+        {
+            "b"
+        } else {
+            "a"
+        };
+        let path = format!("{NAMESPACE}/services/moving");
+        let patch = json!({"spec": {"selector": {"pod": pod}}});
         let began = Instant::now();
         self.time(|| Ok(client.send(Method::PATCH, &path, patch.to_string()) == 200));
         stage.outside.enter(|| {
@@ -182,12 +241,17 @@ impl Samples {
 }
 
 fn resolve() -> Result<bool> {
-    let (socket, mut response) = (UdpSocket::bind("0.0.0.0:0")?, [0; 512]);
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
+    let mut response = [0; 512];
     socket.set_read_timeout(Some(DNS_TIMEOUT))?;
     socket.send_to(DNS_QUERY, DNS_SERVER)?;
     socket.recv(&mut response)?;
-    let (code, answers) = (response[3] & 0xf, response[7]);
-    ensure!(code == 0 && answers > 0, "the DNS server responded with code {code} and {answers} answers");
+    let code = response[3] & 0xf;
+    let answers = response[7];
+    ensure!(
+        code == 0 && answers > 0,
+        "the DNS server responded with code {code} and {answers} answers"
+    );
     Ok(true)
 }
 
@@ -197,7 +261,10 @@ mod tests {
     use crate::cost::compare;
 
     fn gets(each_ms: u64) -> Samples {
-        Samples { durations: vec![Duration::from_millis(each_ms); 1_000], ..Samples::new(Probe::Get) }
+        Samples {
+            durations: vec![Duration::from_millis(each_ms); 1_000],
+            ..Samples::new(Probe::Get)
+        }
     }
 
     #[test]
@@ -216,7 +283,16 @@ mod tests {
 
     #[test]
     fn a_broken_baseline_fails() {
-        assert!(!compare(&Samples { timeouts: 1, ..gets(10) }, &gets(10)).passes());
+        assert!(
+            !compare(
+                &Samples {
+                    timeouts: 1,
+                    ..gets(10)
+                },
+                &gets(10)
+            )
+            .passes()
+        );
         assert!(!compare(&Samples::new(Probe::Get), &gets(10)).passes());
     }
 }

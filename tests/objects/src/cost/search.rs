@@ -62,38 +62,79 @@ pub(super) fn run(
         return Ok(from);
     }
     let are_ordinary = from.is_empty();
-    let starts = if are_ordinary { examples(&stage.schemas.select(&options.kinds)?) } else { from };
+    let starts = if are_ordinary {
+        examples(&stage.schemas.select(&options.kinds)?)
+    } else {
+        from
+    };
     let generator = Generator::new(&stage.schemas, options.seed.unwrap_or_else(rand::random));
     meter.settle_fully()?;
-    let (client, admin) = (Client::connect(&stage.tenant)?, Client::connect(&stage.admin)?);
-    let mut search = Search { stage, meter, client, admin, generator, trials: 0 };
-    let (began, mut climbs) = (Instant::now(), Vec::new());
+    let client = Client::connect(&stage.tenant)?;
+    let admin = Client::connect(&stage.admin)?;
+    let mut search = Search {
+        stage,
+        meter,
+        client,
+        admin,
+        generator,
+        trials: 0,
+    };
+    let began = Instant::now();
+    let mut climbs = Vec::new();
     for mut best in starts {
         best.cost = search.measure(&best)?;
-        let (kind, first_score, status) = (stage.kind(&best)?, best.cost.us_per_byte(), best.cost.status);
+        let kind = stage.kind(&best)?;
+        let first_score = best.cost.us_per_byte();
+        let status = best.cost.status;
         let is_valid = status == 201 || best.goal == Goal::Request;
-        ensure!(is_valid || !are_ordinary, "{} of examples.yaml got the status {status}", best.example);
+        ensure!(
+            is_valid || !are_ordinary,
+            "{} of examples.yaml got the status {status}",
+            best.example
+        );
         best.write(out)?;
-        let (current, momentum) = (best.clone(), None);
-        climbs.push(Climb { kind, current, best, momentum, first_score, spent: Duration::ZERO });
+        let current = best.clone();
+        let momentum = None;
+        climbs.push(Climb {
+            kind,
+            current,
+            best,
+            momentum,
+            first_score,
+            spent: Duration::ZERO,
+        });
     }
     while began.elapsed().as_secs() < options.search_seconds.into() {
         // The last third goes to the objects that the measurement would use.
-        let (cases, is_late) = (ranking(&climbs), began.elapsed().as_secs() > (options.search_seconds / 3 * 2).into());
+        let cases = ranking(&climbs);
+        let is_late = began.elapsed().as_secs() > (options.search_seconds / 3 * 2).into();
         let leaders = worst(&cases, options.worst.into());
-        let open = climbs.iter_mut().filter(|climb| !is_late || leaders.contains(&&climb.best));
+        let open = climbs
+            .iter_mut()
+            .filter(|climb| !is_late || leaders.contains(&&climb.best));
         let climb = open.min_by(|a, b| a.charge().total_cmp(&b.charge()));
-        search.step(climb.context("examples.yaml has no object of these kinds")?, out)?;
+        search.step(
+            climb.context("examples.yaml has no object of these kinds")?,
+            out,
+        )?;
     }
-    eprintln!("tried {} objects in {} s", search.trials, began.elapsed().as_secs());
+    eprintln!(
+        "tried {} objects in {} s",
+        search.trials,
+        began.elapsed().as_secs()
+    );
     Ok(ranking(&climbs))
 }
 
 /// Of sorted cases, the worst writes of `count` kinds, and half as many of the worst requests.
 pub(super) fn worst(cases: &[Case], count: usize) -> Vec<&Case> {
-    let (with, mut kinds) = (|goal| cases.iter().filter(move |case| case.goal == goal), HashSet::new());
+    let with = |goal| cases.iter().filter(move |case| case.goal == goal);
+    let mut kinds = HashSet::new();
     let writes = with(Goal::Write).filter(|case| kinds.insert(case.object["kind"].to_string()));
-    writes.take(count).chain(with(Goal::Request).take(count.div_ceil(2))).collect()
+    writes
+        .take(count)
+        .chain(with(Goal::Request).take(count.div_ceil(2)))
+        .collect()
 }
 
 fn ranking(climbs: &[Climb<'_>]) -> Vec<Case> {
@@ -103,10 +144,16 @@ fn ranking(climbs: &[Climb<'_>]) -> Vec<Case> {
 }
 
 fn examples(kinds: &[&Kind]) -> Vec<Case> {
-    let kinds = kinds.iter().filter(|kind| kind.is_namespaced && kind.api_version.ends_with("v1"));
+    let kinds = kinds
+        .iter()
+        .filter(|kind| kind.is_namespaced && kind.api_version.ends_with("v1"));
     let examples = kinds.flat_map(|kind| &kind.examples);
-    let cases = examples.flat_map(|(name, object)| [Goal::Write, Goal::Request].map(|it| Case::new(name, object, it)));
-    cases.filter(|case| case.goal == Goal::Write || case.host().is_some()).collect()
+    let cases = examples.flat_map(|(name, object)| {
+        [Goal::Write, Goal::Request].map(|it| Case::new(name, object, it))
+    });
+    cases
+        .filter(|case| case.goal == Goal::Write || case.host().is_some())
+        .collect()
 }
 
 impl Climb<'_> {
@@ -118,10 +165,13 @@ impl Climb<'_> {
 
 impl<'a> Search<'a> {
     fn step(&mut self, climb: &mut Climb<'a>, out: &Path) -> Result<()> {
-        let (began, mut case) = (Instant::now(), climb.current.clone());
+        let began = Instant::now();
+        let mut case = climb.current.clone();
         let grown = match climb.momentum.take() {
             Some(parts) => self.grow(climb.kind, &mut case, parts),
-            None if self.generator.random.random_bool(0.5) => self.grow(climb.kind, &mut case, Vec::new()),
+            None if self.generator.random.random_bool(0.5) => {
+                self.grow(climb.kind, &mut case, Vec::new())
+            }
             None => {
                 self.change(climb.kind, &mut case);
                 Vec::new()
@@ -130,12 +180,22 @@ impl<'a> Search<'a> {
         if case != climb.current && case.render(0).is_ok() {
             case.cost = match self.measure(&case) {
                 Ok(cost) => cost,
-                Err(error) => return case.write(out).and(Err(error.context(format!("try {}.json", case.name())))),
+                Err(error) => {
+                    return case
+                        .write(out)
+                        .and(Err(error.context(format!("try {}.json", case.name()))));
+                }
             };
-            let (score, best_score) = (case.cost.us_per_byte(), climb.best.cost.us_per_byte());
+            let score = case.cost.us_per_byte();
+            let best_score = climb.best.cost.us_per_byte();
             let is_gain = score > best_score * CLEAR_GAIN;
             if is_gain {
-                eprintln!("{}: {:.0} ms of CPU time for {} bytes", case.name(), case.cost.cpu_ms, case.cost.bytes);
+                eprintln!(
+                    "{}: {:.0} ms of CPU time for {} bytes",
+                    case.name(),
+                    case.cost.cpu_ms,
+                    case.cost.bytes
+                );
                 climb.momentum = Some(grown);
             }
             if score > best_score {
@@ -143,7 +203,10 @@ impl<'a> Search<'a> {
                 climb.best = case.clone();
             }
             // Noise must not lead to objects that are refused, from which few changes lead back.
-            if is_gain || (score > best_score * KEPT_SHARE && case.cost.status == climb.current.cost.status) {
+            if is_gain
+                || (score > best_score * KEPT_SHARE
+                    && case.cost.status == climb.current.cost.status)
+            {
                 climb.current = case;
             }
         }
@@ -155,34 +218,54 @@ impl<'a> Search<'a> {
     fn grow(&mut self, kind: &Kind, case: &mut Case, mut parts: Vec<String>) -> Vec<String> {
         if parts.is_empty() {
             let count = self.generator.pick(&[1, 1, 2, 2, 3]);
-            parts = growing(&case.object).sample(&mut self.generator.random, count).cloned().collect();
+            parts = growing(&case.object)
+                .sample(&mut self.generator.random, count)
+                .cloned()
+                .collect();
         }
-        let factor_max = (TRIAL_CPU_MS / case.cost.cpu_ms).powf(1.0 / parts.len() as f64).clamp(1.5, 64.0);
+        let factor_max = (TRIAL_CPU_MS / case.cost.cpu_ms)
+            .powf(1.0 / parts.len() as f64)
+            .clamp(1.5, 64.0);
         for part in &parts {
             let count = case.counts.entry(part.clone()).or_insert(1);
-            let factor =
-                factor_max.min(self.generator.pick(if *count == 1 { &[16., 32., 64.] } else { &[1.5, 3., 6.] }));
-            let count_max = self.copies_max(kind, &case.object, part).unwrap_or(usize::MAX);
+            let factor = factor_max.min(self.generator.pick(if *count == 1 {
+                &[16., 32., 64.]
+            } else {
+                &[1.5, 3., 6.]
+            }));
+            let count_max = self
+                .copies_max(kind, &case.object, part)
+                .unwrap_or(usize::MAX);
             *count = ((*count as f64 * factor).ceil() as usize).min(count_max);
         }
         if case.goal == Goal::Request && self.generator.random.random_bool(0.3) {
-            case.text_bytes = self.generator.pick(&[1_000, 4_000, 8_000, 16_000, TEXT_BYTES_MAX]);
+            case.text_bytes = self
+                .generator
+                .pick(&[1_000, 4_000, 8_000, 16_000, TEXT_BYTES_MAX]);
         }
         parts
     }
 
     /// How often the schema lets a list have its last item.
     fn copies_max(&self, kind: &Kind, object: &Value, pointer: &str) -> Option<usize> {
-        let schema = pointer.split('/').skip(1).fold(&kind.schema, |schema, key| {
-            let schema = self.stage.schemas.resolve(schema).1;
-            schema.get("items").unwrap_or(&schema["properties"][key])
-        });
-        Some((schema["maxItems"].as_u64()? as usize).saturating_sub(object.pointer(pointer)?.as_array()?.len()) + 1)
+        let schema = pointer
+            .split('/')
+            .skip(1)
+            .fold(&kind.schema, |schema, key| {
+                let schema = self.stage.schemas.resolve(schema).1;
+                schema.get("items").unwrap_or(&schema["properties"][key])
+            });
+        Some(
+            (schema["maxItems"].as_u64()? as usize)
+                .saturating_sub(object.pointer(pointer)?.as_array()?.len())
+                + 1,
+        )
     }
 
     /// Replaces a string, sets annotations or changes a field.
     fn change(&mut self, kind: &'a Kind, case: &mut Case) {
-        let (strings, random) = (grammar::strings(&case.object), &mut self.generator.random);
+        let strings = grammar::strings(&case.object);
+        let random = &mut self.generator.random;
         let weight = |(_, syntax): &(String, &str)| if *syntax == grammar::REGEX { 10 } else { 1 };
         match strings.choose_weighted(random, weight) {
             Ok((pointer, syntax)) if random.random_bool(0.7) => {
@@ -197,20 +280,38 @@ impl<'a> Search<'a> {
             }
             _ if random.random_bool(0.4) => grammar::annotate(&kind.name, &mut case.object, random),
             // Not the metadata, where a finalizer would keep the object.
-            _ => self.generator.mutate(&kind.schema["properties"]["spec"], "spec", &mut case.object["spec"]),
+            _ => self.generator.mutate(
+                &kind.schema["properties"]["spec"],
+                "spec",
+                &mut case.object["spec"],
+            ),
         }
     }
 
     /// Applies a new revision of the case, so that no cache hides its cost, and deletes it.
     fn measure(&mut self, case: &Case) -> Result<Cost> {
         self.trials += 1;
-        let (collection, body) = (self.stage.kind(case)?.path(NAMESPACE), case.render(self.trials)?.to_string());
-        let (mut cost, mut before) = (Cost { bytes: body.len(), ..Cost::default() }, self.meter.usage()?);
-        let is_allowed = self.client.send(Method::POST, &format!("{collection}?dryRun=All"), body.clone()) == 201;
+        let collection = self.stage.kind(case)?.path(NAMESPACE);
+        let body = case.render(self.trials)?.to_string();
+        let mut cost = Cost {
+            bytes: body.len(),
+            ..Cost::default()
+        };
+        let mut before = self.meter.usage()?;
+        let is_allowed = self.client.send(
+            Method::POST,
+            &format!("{collection}?dryRun=All"),
+            body.clone(),
+        ) == 201;
         if case.goal == Goal::Write {
             cost.dry_run_ms = self.meter.usage()?.all_ms - before.all_ms;
         }
-        cost.status = if is_allowed { &self.admin } else { &self.client }.send(Method::POST, &collection, body);
+        cost.status = if is_allowed {
+            &self.admin
+        } else {
+            &self.client
+        }
+        .send(Method::POST, &collection, body);
         let mut is_idle = self.meter.settle(SETTLE_TIMEOUT)?;
         let mut requested = None;
         if case.goal == Goal::Request {
@@ -221,7 +322,10 @@ impl<'a> Search<'a> {
             }
             requested = Some(self.meter.usage()?);
         }
-        self.client.delete(&format!("{collection}/{}?gracePeriodSeconds=0", case.name()))?;
+        self.client.delete(&format!(
+            "{collection}/{}?gracePeriodSeconds=0",
+            case.name()
+        ))?;
         is_idle &= self.meter.settle(SETTLE_TIMEOUT)?;
         if !is_idle {
             self.meter.settle_fully()?;
@@ -229,8 +333,16 @@ impl<'a> Search<'a> {
         let after = requested.unwrap_or(self.meter.usage()?);
         let children_ms = after.children_ms - before.children_ms;
         // The daemon has no part in a request, and its background work would outweigh most.
-        let cpu_ms = if case.goal == Goal::Request { children_ms } else { after.all_ms - before.all_ms };
-        Ok(Cost { cpu_ms, children_ms, ..cost })
+        let cpu_ms = if case.goal == Goal::Request {
+            children_ms
+        } else {
+            after.all_ms - before.all_ms
+        };
+        Ok(Cost {
+            cpu_ms,
+            children_ms,
+            ..cost
+        })
     }
 }
 
@@ -239,9 +351,19 @@ impl<'a> Search<'a> {
 fn growing(object: &Value) -> Vec<String> {
     let mut lists = Vec::new();
     find_growing(object, "", &mut lists, &mut Vec::new());
-    let differs =
-        |pointer: &&String| object.pointer(pointer).is_some_and(|it| it.is_object() || shifted(it, "", 1) != *it);
-    let strings = grammar::strings(object).into_iter().filter(|(_, syntax)| grammar::separator(syntax).is_some());
-    let parts: Vec<_> = lists.iter().filter(differs).cloned().chain(strings.map(|(pointer, _)| pointer)).collect();
+    let differs = |pointer: &&String| {
+        object
+            .pointer(pointer)
+            .is_some_and(|it| it.is_object() || shifted(it, "", 1) != *it)
+    };
+    let strings = grammar::strings(object)
+        .into_iter()
+        .filter(|(_, syntax)| grammar::separator(syntax).is_some());
+    let parts: Vec<_> = lists
+        .iter()
+        .filter(differs)
+        .cloned()
+        .chain(strings.map(|(pointer, _)| pointer))
+        .collect();
     if parts.is_empty() { lists } else { parts }
 }

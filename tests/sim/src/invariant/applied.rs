@@ -17,21 +17,35 @@ pub(super) struct Applied {
 
 impl Applied {
     /// Checks what a member has applied. `entries` are those of its log that were not checked yet.
-    pub(super) fn check(&mut self, state: &MemberState, entries: &[LogEntry]) -> Result<(), String> {
-        let Some(applied) = state.applied else { return Ok(()) };
-        for entry in entries.iter().filter(|entry| entry.id.index <= applied.index) {
+    pub(super) fn check(
+        &mut self,
+        state: &MemberState,
+        entries: &[LogEntry],
+    ) -> Result<(), String> {
+        let Some(applied) = state.applied else {
+            return Ok(());
+        };
+        for entry in entries
+            .iter()
+            .filter(|entry| entry.id.index <= applied.index)
+        {
             match self.entry(entry.id.index) {
-                Some((known, _)) if known != entry.id => return Err(format!("{}, and others {known}", entry.id)),
+                Some((known, _)) if known != entry.id => {
+                    return Err(format!("{}, and others {known}", entry.id));
+                }
                 Some(_) => {}
                 None => self.append(entry)?,
             }
         }
         match self.entry(applied.index) {
             Some((known, header)) if (known, header) == (applied, state.header) => Ok(()),
-            Some((known, header)) => {
-                Err(format!("{applied} leads to {:?}, but {known} leads to {header:?}", state.header))
-            }
-            None => Err(format!("{applied} comes after entries that nobody has applied")),
+            Some((known, header)) => Err(format!(
+                "{applied} leads to {:?}, but {known} leads to {header:?}",
+                state.header
+            )),
+            None => Err(format!(
+                "{applied} comes after entries that nobody has applied"
+            )),
         }
     }
 
@@ -45,10 +59,17 @@ impl Applied {
 
     fn append(&mut self, entry: &LogEntry) -> Result<(), String> {
         if entry.id.index != self.entries.len() as u64 {
-            return Err(format!("{} comes after entries that nobody has applied", entry.id));
+            return Err(format!(
+                "{} comes after entries that nobody has applied",
+                entry.id
+            ));
         }
-        let changes = self.replay.apply(entry).map_err(|error| format!("{}: {error}", entry.id))?;
-        self.changes.extend(changes.into_iter().map(|batch| (batch.revision, batch)));
+        let changes = self
+            .replay
+            .apply(entry)
+            .map_err(|error| format!("{}: {error}", entry.id))?;
+        self.changes
+            .extend(changes.into_iter().map(|batch| (batch.revision, batch)));
         self.entries.push((entry.id, self.replay.header()));
         Ok(())
     }

@@ -14,7 +14,11 @@ pub(super) struct Logs {
 
 impl Logs {
     /// Checks an entry. `previous` is `None` if the log has no entry before it.
-    pub(super) fn check(&mut self, previous: Option<EntryId>, entry: &LogEntry) -> Result<(), String> {
+    pub(super) fn check(
+        &mut self,
+        previous: Option<EntryId>,
+        entry: &LogEntry,
+    ) -> Result<(), String> {
         let mut hash = DefaultHasher::new();
         entry.bytes.hash(&mut hash);
         let hash = hash.finish();
@@ -23,9 +27,10 @@ impl Logs {
             return Err(format!("{} has other content on another member", entry.id));
         }
         match (*known_previous, previous) {
-            (Some(known), Some(previous)) if known != previous => {
-                Err(format!("{} comes after {previous}, and on another member after {known}", entry.id))
-            }
+            (Some(known), Some(previous)) if known != previous => Err(format!(
+                "{} comes after {previous}, and on another member after {known}",
+                entry.id
+            )),
             (None, Some(_)) => {
                 *known_previous = previous;
                 Ok(())

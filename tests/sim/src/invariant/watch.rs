@@ -9,22 +9,35 @@ use skep_store::{Event, Revision, WatchBatch};
 use crate::watcher::Received;
 
 /// Compares a batch with the changes of all revisions.
-pub(super) fn check(changes: &BTreeMap<Revision, Arc<WatchBatch>>, received: &Received) -> Result<(), String> {
+pub(super) fn check(
+    changes: &BTreeMap<Revision, Arc<WatchBatch>>,
+    received: &Received,
+) -> Result<(), String> {
     let Received { next, batch, .. } = received;
     let revision = batch.revision;
     if revision < *next {
-        return Err(format!("revision {revision} came again: the next one was {next}"));
+        return Err(format!(
+            "revision {revision} came again: the next one was {next}"
+        ));
     }
     let expected = |revision: &Revision| -> Vec<&Event> {
-        let events = changes.get(revision).into_iter().flat_map(|batch| &batch.events);
+        let events = changes
+            .get(revision)
+            .into_iter()
+            .flat_map(|batch| &batch.events);
         events.filter(|event| received.covers(event)).collect()
     };
     if let Some(skipped) = (*next..revision).find(|revision| !expected(revision).is_empty()) {
-        return Err(format!("revision {skipped} is missing: {revision} came instead"));
+        return Err(format!(
+            "revision {skipped} is missing: {revision} came instead"
+        ));
     }
     let events: Vec<&Event> = batch.events.iter().collect();
     if events != expected(&revision) {
-        return Err(format!("revision {revision} has {events:?} instead of {:?}", expected(&revision)));
+        return Err(format!(
+            "revision {revision} has {events:?} instead of {:?}",
+            expected(&revision)
+        ));
     }
     Ok(())
 }

@@ -23,9 +23,17 @@ impl Outside {
     pub(super) fn start(netns: Netns) -> Result<Self> {
         netns.ip(&["route", "add", "local", "198.19.0.0/16", "dev", "lo"])?;
         let web = netns.enter(|| TcpListener::bind((OUTSIDE, PORT)))??;
-        thread::spawn(move || web.incoming().flatten().for_each(|stream| drop(thread::spawn(|| serve_http(stream)))));
-        let (dns, queries) = (netns.enter(|| UdpSocket::bind((OUTSIDE, 53)))??, Arc::<AtomicU32>::default());
-        let outside = Self { netns, queries: Arc::clone(&queries) };
+        thread::spawn(move || {
+            web.incoming()
+                .flatten()
+                .for_each(|stream| drop(thread::spawn(|| serve_http(stream))))
+        });
+        let dns = netns.enter(|| UdpSocket::bind((OUTSIDE, 53)))??;
+        let queries = Arc::<AtomicU32>::default();
+        let outside = Self {
+            netns,
+            queries: Arc::clone(&queries),
+        };
         thread::spawn(move || serve_dns(&dns, &queries));
         Ok(outside)
     }

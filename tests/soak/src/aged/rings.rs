@@ -30,26 +30,43 @@ impl Node<'_> {
     pub(super) fn fill_rings(&self) -> Result<()> {
         let watch = |what| {
             let mut command = self.run.fleet().on_node(self.name, "skep")?;
-            anyhow::Ok(Watcher(command.args(["net", what]).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?))
+            anyhow::Ok(Watcher(
+                command
+                    .args(["net", what])
+                    .stdout(Stdio::null())
+                    .stderr(Stdio::null())
+                    .spawn()?,
+            ))
         };
         let watchers = [watch("flows")?, watch("debug")?];
         self.wait_for_flags(FLAGS)?;
-        let (host, targets) = (self.host(), self.frontends("churn/rows")?);
+        let host = self.host();
+        let targets = self.frontends("churn/rows")?;
         let load = || {
             for target in targets.iter().cycle().take(512) {
                 let _refused = TcpStream::connect_timeout(target, Duration::from_millis(1));
             }
         };
         let overflows = |ring| {
-            let is_full = self.kernel()?.buffer_pressure()?.iter().any(|(name, used)| *name == ring && *used > 0.998);
+            let is_full = self
+                .kernel()?
+                .buffer_pressure()?
+                .iter()
+                .any(|(name, used)| *name == ring && *used > 0.998);
             hooked(self.name, || host.enter(load)).map(|()| is_full)
         };
-        let (daemon, lost) = (Pid::from_raw(self.run.fleet().node_pid(self.name)?), self.drops("flow_event_lost")?);
+        let daemon = Pid::from_raw(self.run.fleet().node_pid(self.name)?);
+        let lost = self.drops("flow_event_lost")?;
         kill(daemon, Signal::SIGSTOP)?;
-        let filled = RINGS.into_iter().try_for_each(|ring| self.observe(ring, || overflows(ring)));
+        let filled = RINGS
+            .into_iter()
+            .try_for_each(|ring| self.observe(ring, || overflows(ring)));
         kill(daemon, Signal::SIGCONT)?;
         filled?;
-        ensure!(self.drops("flow_event_lost")? > lost, "no flow event was counted as lost");
+        ensure!(
+            self.drops("flow_event_lost")? > lost,
+            "no flow event was counted as lost"
+        );
         for ring in RINGS {
             self.run.eventually(ring, || {
                 ensure!(self.pressure(ring)? < 0.1, "the daemon has not read it");
@@ -63,7 +80,10 @@ impl Node<'_> {
     fn wait_for_flags(&self, wanted: u32) -> Result<()> {
         self.run.eventually("the watchers", || {
             let flags = self.kernel()?.config()?.flags & FLAGS;
-            ensure!(flags == wanted, "the flags are {flags:#x} instead of {wanted:#x}");
+            ensure!(
+                flags == wanted,
+                "the flags are {flags:#x} instead of {wanted:#x}"
+            );
             Ok(())
         })
     }

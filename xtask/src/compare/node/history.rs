@@ -21,8 +21,7 @@ const WITHIN: Duration = Duration::from_secs(150);
 /// How much longer than Skep the kubelet may take. It retries at its next periodic sync.
 const KUBELET_DELAY: Duration = Duration::from_secs(45);
 /// Logs the image's version, and runs until it is told to exit. `$0` is the pod's name.
-const SCRIPT: &str =
-    "cat /volume/version >> /out/$0 || cat /version >> /out/$0; until rm /out/$0.exit 2>&-; do sleep 1; done";
+const SCRIPT: &str = "cat /volume/version >> /out/$0 || cat /version >> /out/$0; until rm /out/$0.exit 2>&-; do sleep 1; done";
 /// The size of the images whose version is `large`.
 const LARGE_BYTES: usize = 16 << 20;
 
@@ -88,13 +87,22 @@ pub(super) fn run(
     histories: &Histories,
     facts: &mut [Facts; 2],
 ) -> Result<()> {
-    let (private, public) = (Registry::start(fleet, 5000, &["ann", "bob"])?, Registry::start(fleet, 5001, &[])?);
-    let mut run = Run { fleet, peer, sides, private, public, facts };
+    let private = Registry::start(fleet, 5000, &["ann", "bob"])?;
+    let public = Registry::start(fleet, 5001, &[])?;
+    let mut run = Run {
+        fleet,
+        peer,
+        sides,
+        private,
+        public,
+        facts,
+    };
     for (name, steps) in histories {
         say(&format!("history {name}"));
         run.delete("--all")?;
         for (step, number) in steps.iter().zip(1..) {
-            run.step(step, &format!("{name}.{number}")).with_context(|| format!("step {number} of {name}"))?;
+            run.step(step, &format!("{name}.{number}"))
+                .with_context(|| format!("step {number} of {name}"))?;
         }
     }
     Ok(())
@@ -105,33 +113,51 @@ impl Run<'_> {
         let mut sides = self.sides.iter();
         match step {
             Step::Push(images) => images.iter().try_for_each(|(name, version)| {
-                let registry = if name.starts_with("public.") { &self.public } else { &self.private };
-                registry.publish(archive(name, version)?.path(), &self.sides.each_ref().map(|side| &side.certs_dir))
+                let registry = if name.starts_with("public.") {
+                    &self.public
+                } else {
+                    &self.private
+                };
+                registry.publish(
+                    archive(name, version)?.path(),
+                    &self.sides.each_ref().map(|side| &side.certs_dir),
+                )
             }),
             Step::Import(images) => images.iter().try_for_each(|(name, version)| {
                 let file = archive(name, version)?;
-                sides
-                    .clone()
-                    .try_for_each(|side| read(side.ctr().args(["images", "import"]).arg(file.path())).map(drop))
+                sides.clone().try_for_each(|side| {
+                    read(side.ctr().args(["images", "import"]).arg(file.path())).map(drop)
+                })
             }),
             Step::Secrets(secrets) => self.apply(&Vec::from_iter(secrets.iter().map(secret))),
             Step::NodeConfig(auths) => {
                 let config = json!({"auths": auths}).to_string();
-                Ok(sides.try_for_each(|side| fs::write(side.root_dir.join("config.json"), &config))?)
+                Ok(sides
+                    .try_for_each(|side| fs::write(side.root_dir.join("config.json"), &config))?)
             }
             Step::Pods(pods) => self.apply(&Vec::from_iter(pods.iter().map(pod))),
             Step::Delete(pod) => self.delete(pod),
-            Step::Crash(pod) => Ok(sides.try_for_each(|side| fs::write(side.out.join(format!("{pod}.exit")), ""))?),
+            Step::Crash(pod) => {
+                Ok(sides
+                    .try_for_each(|side| fs::write(side.out.join(format!("{pod}.exit")), ""))?)
+            }
             Step::Expect(expected) => self.expect(expected, label),
             Step::Events => self.events(),
             Step::Downloading => sides.try_for_each(|side| {
                 let active = || read(side.ctr().args(["content", "active"]));
-                poll("a download", WITHIN, || Ok(active()?.contains("MB").then_some(())))
+                poll("a download", WITHIN, || {
+                    Ok(active()?.contains("MB").then_some(()))
+                })
             }),
             Step::Bandwidth(rate) => {
                 let mut tc = self.fleet.router().command("tc")?;
-                read(tc.args("qdisc replace dev eth0 root tbf burst 256kb latency 100ms rate".split(' ')).arg(rate))
-                    .map(drop)
+                read(
+                    tc.args(
+                        "qdisc replace dev eth0 root tbf burst 256kb latency 100ms rate".split(' '),
+                    )
+                    .arg(rate),
+                )
+                .map(drop)
             }
             Step::StopRegistry => {
                 self.private.stop();
@@ -150,12 +176,19 @@ impl Run<'_> {
     }
 
     fn apply(&self, objects: &[Value]) -> Result<()> {
-        self.sides.iter().try_for_each(|side| side.send(self.fleet, "apply", objects))
+        self.sides
+            .iter()
+            .try_for_each(|side| side.send(self.fleet, "apply", objects))
     }
 
     fn delete(&self, pod: &str) -> Result<()> {
-        let delete = |side: &Side| self.fleet.kubectl(&["delete", "pod", pod, "-n", side.namespace, "--force"]);
-        self.sides.iter().try_for_each(|side| delete(side).map(drop))
+        let delete = |side: &Side| {
+            self.fleet
+                .kubectl(&["delete", "pod", pod, "-n", side.namespace, "--force"])
+        };
+        self.sides
+            .iter()
+            .try_for_each(|side| delete(side).map(drop))
     }
 
     fn expect(&mut self, expected: &Facts, label: &str) -> Result<()> {
@@ -165,8 +198,13 @@ impl Run<'_> {
             Ok((ours == *expected).then_some(()))
         });
         waited.with_context(|| {
-            let events = self.fleet.kubectl(&["events", "--types=Warning", "-n", self.sides[0].namespace]);
-            format!("expected {expected:?}, found {ours:?}\n{}", events.unwrap_or_default())
+            let events =
+                self.fleet
+                    .kubectl(&["events", "--types=Warning", "-n", self.sides[0].namespace]);
+            format!(
+                "expected {expected:?}, found {ours:?}\n{}",
+                events.unwrap_or_default()
+            )
         })?;
         let since = Instant::now();
         let theirs = poll("the kubelet's pods", WITHIN, || {
@@ -174,7 +212,11 @@ impl Run<'_> {
             Ok((theirs == *expected || since.elapsed() > KUBELET_DELAY).then_some(theirs))
         })?;
         for (facts, outcomes) in self.facts.iter_mut().zip([ours, theirs]) {
-            facts.extend(outcomes.into_iter().map(|(pod, outcome)| (format!("{pod} {label}"), outcome)));
+            facts.extend(
+                outcomes
+                    .into_iter()
+                    .map(|(pod, outcome)| (format!("{pod} {label}"), outcome)),
+            );
         }
         Ok(())
     }
@@ -184,12 +226,21 @@ impl Run<'_> {
         // The server may be down.
         let pods = side.list(self.fleet, "pods").unwrap_or_default();
         let outcome = |name: &String| {
-            let pod = pods.iter().find(|pod| pod["metadata"]["name"] == **name).unwrap_or(&Value::Null);
+            let pod = pods
+                .iter()
+                .find(|pod| pod["metadata"]["name"] == **name)
+                .unwrap_or(&Value::Null);
             let reason = text(&pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"]);
             let starts = fs::read_to_string(side.out.join(name));
-            starts.map_or_else(|_| reason.replace("ImagePullBackOff", "ErrImagePull"), |log| log.trim().to_owned())
+            starts.map_or_else(
+                |_| reason.replace("ImagePullBackOff", "ErrImagePull"),
+                |log| log.trim().to_owned(),
+            )
         };
-        expected.keys().map(|name| (name.clone(), outcome(name))).collect()
+        expected
+            .keys()
+            .map(|name| (name.clone(), outcome(name)))
+            .collect()
     }
 
     /// Back-offs are left out, because the kubelet reports them only if a sync falls into one.
@@ -197,9 +248,15 @@ impl Run<'_> {
         std::thread::sleep(QUIET / 2);
         for (side, facts) in self.sides.iter().zip(self.facts.iter_mut()) {
             let mut events = side.list(self.fleet, "events")?;
-            events.retain(|event| event["reason"] != "BackOff" && !text(&event["message"]).ends_with("BackOff"));
+            events.retain(|event| {
+                event["reason"] != "BackOff" && !text(&event["message"]).ends_with("BackOff")
+            });
             for pod in side.list(self.fleet, "pods")? {
-                facts.extend(side.facts(&pod, &events).into_iter().filter(|(name, _)| name.contains(" event.")));
+                facts.extend(
+                    side.facts(&pod, &events)
+                        .into_iter()
+                        .filter(|(name, _)| name.contains(" event.")),
+                );
             }
         }
         Ok(())
@@ -208,16 +265,35 @@ impl Run<'_> {
 
 /// Busybox, and the file `/version`.
 fn archive(name: &str, version: &str) -> Result<NamedTempFile> {
-    let padding = name.repeat(if version == "large" { LARGE_BYTES / name.len() } else { 1 });
-    let own = Layer::new(vec![Entry::text("version", &format!("{version} ")), Entry::text("padding", &padding)])?;
-    let (layers, file) = ([&Layer::new(image::busybox()?)?, &own], NamedTempFile::new()?);
-    image::write(file.path(), &[Image { name, env: &["PATH=/bin"], layers: &layers, ..Image::default() }])?;
+    let padding = name.repeat(if version == "large" {
+        LARGE_BYTES / name.len()
+    } else {
+        1
+    });
+    let own = Layer::new(vec![
+        Entry::text("version", &format!("{version} ")),
+        Entry::text("padding", &padding),
+    ])?;
+    let layers = [&Layer::new(image::busybox()?)?, &own];
+    let file = NamedTempFile::new()?;
+    image::write(
+        file.path(),
+        &[Image {
+            name,
+            env: &["PATH=/bin"],
+            layers: &layers,
+            ..Image::default()
+        }],
+    )?;
     Ok(file)
 }
 
 fn secret((name, auths): (&String, &Value)) -> Value {
     json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "type": "kubernetes.io/dockerconfigjson",
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": name},
+        "type": "kubernetes.io/dockerconfigjson",
         "stringData": {".dockerconfigjson": json!({"auths": auths}).to_string()},
     })
 }
@@ -227,15 +303,29 @@ fn pod((name, pod): (&String, &Pod)) -> Value {
     let mut volumes = vec![json!({"name": "out", "hostPath": {"path": "OUT_DIR"}})];
     let mut mounts = vec![json!({"name": "out", "mountPath": "/out"})];
     if let Some(image) = &pod.volume {
-        volumes.push(json!({"name": "volume", "image": {"reference": image, "pullPolicy": "Always"}}));
+        volumes
+            .push(json!({"name": "volume", "image": {"reference": image, "pullPolicy": "Always"}}));
         mounts.push(json!({"name": "volume", "mountPath": "/volume"}));
     }
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {
-        "nodeName": "NODE_NAME", "hostNetwork": true, "terminationGracePeriodSeconds": 0, "volumes": volumes,
-        "imagePullSecrets": Vec::from_iter(pod.secrets.iter().map(|name| json!({"name": name}))),
-        "containers": [{
-            "name": "main", "image": pod.image, "imagePullPolicy": pod.policy, "command": ["sh", "-c", SCRIPT, name],
-            "volumeMounts": mounts,
-        }],
-    }})
+    json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": name},
+        "spec": {
+            "nodeName": "NODE_NAME",
+            "hostNetwork": true,
+            "terminationGracePeriodSeconds": 0,
+            "volumes": volumes,
+            "imagePullSecrets": Vec::from_iter(
+                pod.secrets.iter().map(|name| json!({"name": name}))
+            ),
+            "containers": [{
+                "name": "main",
+                "image": pod.image,
+                "imagePullPolicy": pod.policy,
+                "command": ["sh", "-c", SCRIPT, name],
+                "volumeMounts": mounts,
+            }],
+        },
+    })
 }

@@ -39,17 +39,37 @@ pub(super) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn new(admission: &'a Admission, attributes: &'a Attributes<'a>, subject: Subject<'a>) -> Self {
+    pub(super) fn new(
+        admission: &'a Admission,
+        attributes: &'a Attributes<'a>,
+        subject: Subject<'a>,
+    ) -> Self {
         let review = Review::new(admission, attributes);
         let user = review.user();
         // A Namespace is in no namespace.
-        let namespace = review.namespace().filter(|_| attributes.target.namespace.is_some());
+        let namespace = review
+            .namespace()
+            .filter(|_| attributes.target.namespace.is_some());
         let namespace = namespace.map(Cached::value).unwrap_or_default();
-        Self { admission, review, subject, namespace, user }
+        Self {
+            admission,
+            review,
+            subject,
+            namespace,
+            user,
+        }
     }
 
-    pub(super) fn select<'b, P: AsRef<Policy>>(&self, bound: &'b [Bound<P>]) -> Vec<Selected<'b, P>> {
-        skep_admission_policy::select(bound, self.review.request(), self.review.labels(self.subject.get()), self)
+    pub(super) fn select<'b, P: AsRef<Policy>>(
+        &self,
+        bound: &'b [Bound<P>],
+    ) -> Vec<Selected<'b, P>> {
+        skep_admission_policy::select(
+            bound,
+            self.review.request(),
+            self.review.labels(self.subject.get()),
+            self,
+        )
     }
 
     /// The version of the request.
@@ -59,27 +79,39 @@ impl<'a> Context<'a> {
 
     /// The index of a version in the review.
     fn place(&self, version: &Version) -> usize {
-        self.review.request().versions.iter().position(|known| known == version).unwrap_or(0)
+        self.review
+            .request()
+            .versions
+            .iter()
+            .position(|known| known == version)
+            .unwrap_or(0)
     }
 
     /// The resource of a kind, which policies name in `paramKind`.
     fn served(&self, kind: &ParamKind) -> Option<Served> {
-        let (version, kind) = (kind.api_version.as_deref()?, kind.kind.as_deref()?);
+        let version = kind.api_version.as_deref()?;
+        let kind = kind.kind.as_deref()?;
         let registry = self.admission.storage.cache.registry();
-        Served::all(&registry).find(|served| served.kind == kind && object::api_version(served) == version)
+        Served::all(&registry)
+            .find(|served| served.kind == kind && object::api_version(served) == version)
     }
 }
 
 impl Cluster for Context<'_> {
     fn document(&mut self, version: &Version) -> Result<Arc<Document>, String> {
         let place = self.place(version);
-        self.review.document(place, self.subject.get()).map_err(|error| error.to_string())
+        self.review
+            .document(place, self.subject.get())
+            .map_err(|error| error.to_string())
     }
 
     fn replace(&mut self, version: &Version, object: Value) -> Result<bool, String> {
         let place = self.place(version);
         match &mut self.subject {
-            Subject::New(current) => self.review.replace(current, place, object).map_err(|error| error.to_string()),
+            Subject::New(current) => self
+                .review
+                .replace(current, place, object)
+                .map_err(|error| error.to_string()),
             Subject::Final(_) => Err("the object is final".to_owned()),
         }
     }
@@ -104,16 +136,31 @@ impl Cluster for Context<'_> {
         self.served(kind).map(|served| served.scope)
     }
 
-    fn list(&self, kind: &ParamKind, namespace: Option<&str>, selector: &LabelSelector) -> Vec<Value> {
-        let Some(served) = self.served(kind) else { return Vec::new() };
-        let prefix = namespace.map(|namespace| format!("{namespace}/")).unwrap_or_default();
+    fn list(
+        &self,
+        kind: &ParamKind,
+        namespace: Option<&str>,
+        selector: &LabelSelector,
+    ) -> Vec<Value> {
+        let Some(served) = self.served(kind) else {
+            return Vec::new();
+        };
+        let prefix = namespace
+            .map(|namespace| format!("{namespace}/"))
+            .unwrap_or_default();
         let all = self.admission.storage.cache.list(&served, &prefix).items;
-        let selected = all.iter().filter(|found| selector.matches_by(|key| found.selectable.labels.get(key)));
+        let selected = all
+            .iter()
+            .filter(|found| selector.matches_by(|key| found.selectable.labels.get(key)));
         selected.map(|found| found.value()).collect()
     }
 
     fn get(&self, kind: &ParamKind, namespace: Option<&str>, name: &str) -> Option<Value> {
         let key = object::relative_key(namespace, name);
-        self.admission.storage.cache.get(&self.served(kind)?, &key).map(|found| found.value())
+        self.admission
+            .storage
+            .cache
+            .get(&self.served(kind)?, &key)
+            .map(|found| found.value())
     }
 }

@@ -3,8 +3,8 @@
 //! CEL.
 
 use k8s_openapi::api::admissionregistration::v1::{
-    MatchCondition, MutatingAdmissionPolicy, MutatingWebhookConfiguration, ValidatingAdmissionPolicy,
-    ValidatingWebhookConfiguration,
+    MatchCondition, MutatingAdmissionPolicy, MutatingWebhookConfiguration,
+    ValidatingAdmissionPolicy, ValidatingWebhookConfiguration,
 };
 use skep_registry::{Errors, FieldError, Object, Path, typed_ref};
 
@@ -19,9 +19,9 @@ pub(in crate::admission) fn check(
     object: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
     let target = attributes.target;
-    let Some(object) =
-        object.filter(|_| target.served.group == super::GROUP && attributes.request.subresource.is_empty())
-    else {
+    let Some(object) = object.filter(|_| {
+        target.served.group == super::GROUP && attributes.request.subresource.is_empty()
+    }) else {
         return Ok(());
     };
     let mut errors = compile_errors(object);
@@ -40,14 +40,26 @@ fn compile_errors(object: &dyn Object) -> Vec<FieldError> {
     if let Some(policy) = typed_ref::<MutatingAdmissionPolicy>(object) {
         return skep_admission_policy::check_mutating(policy);
     }
-    let all: Vec<Option<&[MatchCondition]>> = if let Some(found) = typed_ref::<MutatingWebhookConfiguration>(object) {
-        found.webhooks.iter().flatten().map(|hook| hook.match_conditions.as_deref()).collect()
-    } else if let Some(found) = typed_ref::<ValidatingWebhookConfiguration>(object) {
-        found.webhooks.iter().flatten().map(|hook| hook.match_conditions.as_deref()).collect()
-    } else {
-        Vec::new()
-    };
-    let (mut errors, path) = (Errors::new(), Path::root("webhooks"));
+    let all: Vec<Option<&[MatchCondition]>> =
+        if let Some(found) = typed_ref::<MutatingWebhookConfiguration>(object) {
+            found
+                .webhooks
+                .iter()
+                .flatten()
+                .map(|hook| hook.match_conditions.as_deref())
+                .collect()
+        } else if let Some(found) = typed_ref::<ValidatingWebhookConfiguration>(object) {
+            found
+                .webhooks
+                .iter()
+                .flatten()
+                .map(|hook| hook.match_conditions.as_deref())
+                .collect()
+        } else {
+            Vec::new()
+        };
+    let mut errors = Errors::new();
+    let path = Path::root("webhooks");
     for (i, conditions) in all.into_iter().enumerate() {
         skep_admission_policy::check_conditions(
             &mut errors,

@@ -32,7 +32,10 @@ impl Ledger {
 
     /// Locks the ledger for one write.
     pub(super) fn lock(&self) -> LockedLedger<'_> {
-        LockedLedger { entries: self.entries.lock(), ledger: self }
+        LockedLedger {
+            entries: self.entries.lock(),
+            ledger: self,
+        }
     }
 }
 
@@ -44,18 +47,35 @@ pub(super) struct LockedLedger<'a> {
 impl LockedLedger<'_> {
     /// A quota after the last write.
     pub(super) fn find(&self, key: &Bytes) -> Option<(Bytes, Box<dyn Object>)> {
-        self.entries.get(key).map(|entry| (entry.value.clone(), entry.quota.clone_object()))
+        self.entries
+            .get(key)
+            .map(|entry| (entry.value.clone(), entry.quota.clone_object()))
     }
 
     /// Records how one more write changes a quota.
-    pub(super) fn record(&mut self, key: Bytes, value: Bytes, quota: Box<dyn Object>) -> PendingCharge {
+    pub(super) fn record(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        quota: Box<dyn Object>,
+    ) -> PendingCharge {
         let (writes, chain) = match self.entries.remove(&key) {
             Some(entry) => (entry.writes + 1, entry.chain),
             None => (1, Arc::default()),
         };
-        let entry = Entry { value, quota, writes, chain: Arc::clone(&chain) };
+        let entry = Entry {
+            value,
+            quota,
+            writes,
+            chain: Arc::clone(&chain),
+        };
         self.entries.insert(key.clone(), entry);
-        PendingCharge { entries: Arc::clone(&self.ledger.entries), key, chain, committed: false }
+        PendingCharge {
+            entries: Arc::clone(&self.ledger.entries),
+            key,
+            chain,
+            committed: false,
+        }
     }
 }
 
@@ -77,7 +97,10 @@ impl PendingCharge {
 impl Drop for PendingCharge {
     fn drop(&mut self) {
         let mut entries = self.entries.lock();
-        let Some(entry) = entries.get_mut(&self.key).filter(|entry| Arc::ptr_eq(&entry.chain, &self.chain)) else {
+        let Some(entry) = entries
+            .get_mut(&self.key)
+            .filter(|entry| Arc::ptr_eq(&entry.chain, &self.chain))
+        else {
             return;
         };
         entry.writes -= 1;
@@ -96,18 +119,30 @@ mod tests {
     fn note(ledger: &Ledger, value: &'static str) -> PendingCharge {
         let registry = Registry::builtin();
         let quota = registry.get("", "v1", "resourcequotas").unwrap();
-        let quota = quota.strategy.decode(serde_json::json!({"metadata": {"name": "q"}})).unwrap().object;
-        ledger.lock().record(Bytes::from_static(b"q"), Bytes::from_static(value.as_bytes()), quota)
+        let quota = quota
+            .strategy
+            .decode(serde_json::json!({"metadata": {"name": "q"}}))
+            .unwrap()
+            .object;
+        ledger.lock().record(
+            Bytes::from_static(b"q"),
+            Bytes::from_static(value.as_bytes()),
+            quota,
+        )
     }
 
     fn pending(ledger: &Ledger) -> Option<Bytes> {
-        ledger.lock().find(&Bytes::from_static(b"q")).map(|(value, _)| value)
+        ledger
+            .lock()
+            .find(&Bytes::from_static(b"q"))
+            .map(|(value, _)| value)
     }
 
     #[test]
     fn concurrent_writes_build_on_each_other() {
         let ledger = Ledger::default();
-        let (first, second) = (note(&ledger, "1"), note(&ledger, "2"));
+        let first = note(&ledger, "1");
+        let second = note(&ledger, "2");
         first.commit();
         assert_eq!(pending(&ledger).unwrap(), "2");
         second.commit();
@@ -117,12 +152,17 @@ mod tests {
     #[test]
     fn a_failed_write_ends_its_chain() {
         let ledger = Ledger::default();
-        let (first, second) = (note(&ledger, "1"), note(&ledger, "2"));
+        let first = note(&ledger, "1");
+        let second = note(&ledger, "2");
         drop(first);
         assert_eq!(pending(&ledger), None);
         let third = note(&ledger, "3");
         second.commit();
-        assert_eq!(pending(&ledger).unwrap(), "3", "the third write belongs to another chain");
+        assert_eq!(
+            pending(&ledger).unwrap(),
+            "3",
+            "the third write belongs to another chain"
+        );
         third.commit();
         assert!(ledger.is_empty());
     }

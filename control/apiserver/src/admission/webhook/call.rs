@@ -21,8 +21,17 @@ pub(super) struct Call<'a> {
 
 impl Call<'_> {
     /// Calls the webhook, and applies its failure policy. Returns its patch, which may be empty.
-    pub(super) async fn run(&self, clients: &ExtensionClients) -> Result<json_patch::Patch, ApiError> {
-        let Self { attributes, hook, mutating, place: (round, position), .. } = self;
+    pub(super) async fn run(
+        &self,
+        clients: &ExtensionClients,
+    ) -> Result<json_patch::Patch, ApiError> {
+        let Self {
+            attributes,
+            hook,
+            mutating,
+            place: (round, position),
+            ..
+        } = self;
         let began = Instant::now();
         let answer = self.ask(clients).await;
         let refused = match &answer {
@@ -31,14 +40,22 @@ impl Call<'_> {
             Err(Refusal::Denied(_)) => true,
         };
         let phase = if *mutating { "admit" } else { "validating" };
-        metrics::observe_webhook(&hook.name, phase, attributes.operation.name(), refused, began.elapsed());
+        metrics::observe_webhook(
+            &hook.name,
+            phase,
+            attributes.operation.name(),
+            refused,
+            began.elapsed(),
+        );
         if *mutating {
             metrics::add_webhook_wait(began.elapsed());
         }
         let why = match answer {
             Ok(patch) => return Ok(patch),
             Err(Refusal::Denied(error)) => return Err(error),
-            Err(Refusal::Failure(Failure(why))) => format!("failed calling webhook {:?}: {why}", hook.name),
+            Err(Refusal::Failure(Failure(why))) => {
+                format!("failed calling webhook {:?}: {why}", hook.name)
+            }
         };
         if hook.fails_closed {
             tracing::warn!(why, "failed to call webhook; rejecting the request");
@@ -46,26 +63,37 @@ impl Call<'_> {
         }
         tracing::warn!(why, "failed to call webhook; failing open");
         let kind = if *mutating { "mutation" } else { "validating" };
-        let key = format!("failed-open.{kind}.webhook.admission.k8s.io/round_{round}_index_{position}");
+        let key =
+            format!("failed-open.{kind}.webhook.admission.k8s.io/round_{round}_index_{position}");
         attributes.request.annotations.add(key, hook.name.clone());
         Ok(json_patch::Patch::default())
     }
 
     async fn ask(&self, clients: &ExtensionClients) -> Result<json_patch::Patch, Refusal> {
-        let (request, hook) = (self.attributes.request, self.hook);
+        let request = self.attributes.request;
+        let hook = self.hook;
         if request.dry_run && !hook.dry_run {
             let why = format!("admission webhook {:?} does not support dry run", hook.name);
             return Err(Refusal::Denied(ApiError::bad_request(why)));
         }
         let verdict = protocol::post(clients, hook, self.document, self.mutating).await?;
-        let patch = if verdict.allowed { verdict.patch()? } else { json_patch::Patch::default() };
+        let patch = if verdict.allowed {
+            verdict.patch()?
+        } else {
+            json_patch::Patch::default()
+        };
         for (key, value) in verdict.audit_annotations {
-            request.annotations.add(format!("{}/{key}", hook.name), value);
+            request
+                .annotations
+                .add(format!("{}/{key}", hook.name), value);
         }
         request.warnings.extend(verdict.warnings);
         match verdict.allowed {
             true => Ok(patch),
-            false => Err(Refusal::Denied(protocol::denied(&hook.name, verdict.status))),
+            false => Err(Refusal::Denied(protocol::denied(
+                &hook.name,
+                verdict.status,
+            ))),
         }
     }
 }

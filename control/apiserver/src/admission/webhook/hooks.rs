@@ -38,7 +38,8 @@ pub(super) struct Hook {
 impl Hook {
     fn new(configuration: &str, hook: MutatingWebhook) -> Self {
         let known = |version: &String| ["v1", "v1beta1"].into_iter().find(|known| known == version);
-        let timeout = u64::try_from(hook.timeout_seconds.unwrap_or(TIMEOUT_SECONDS)).unwrap_or_default();
+        let timeout =
+            u64::try_from(hook.timeout_seconds.unwrap_or(TIMEOUT_SECONDS)).unwrap_or_default();
         Self {
             configuration: configuration.to_owned(),
             server: ExtensionServer::from(&hook.client_config),
@@ -48,7 +49,10 @@ impl Hook {
                 hook.namespace_selector.as_ref(),
                 hook.object_selector.as_ref(),
             ),
-            conditions: Conditions::new(hook.match_conditions.as_deref(), hook.failure_policy.as_deref()),
+            conditions: Conditions::new(
+                hook.match_conditions.as_deref(),
+                hook.failure_policy.as_deref(),
+            ),
             fails_closed: hook.failure_policy.as_deref() != Some("Ignore"),
             timeout: Duration::from_secs(timeout),
             dry_run: matches!(hook.side_effects.as_str(), "None" | "NoneOnDryRun"),
@@ -97,10 +101,22 @@ impl Index {
                 (Some(named), Some(wanted)) => named.contains(&wanted),
                 (Some(_), None) => false,
             };
-            hooks.iter().filter(|(_, hook)| concerns(hook)).cloned().collect::<List>()
+            hooks
+                .iter()
+                .filter(|(_, hook)| concerns(hook))
+                .cloned()
+                .collect::<List>()
         };
-        let names = hooks.iter().filter_map(|(_, hook)| hook.matcher.resources()).flatten();
-        Self { named: names.map(|name| (name.to_owned(), list(Some(name)))).collect(), others: list(None) }
+        let names = hooks
+            .iter()
+            .filter_map(|(_, hook)| hook.matcher.resources())
+            .flatten();
+        Self {
+            named: names
+                .map(|name| (name.to_owned(), list(Some(name))))
+                .collect(),
+            others: list(None),
+        }
     }
 }
 
@@ -112,7 +128,12 @@ impl Hooks {
     fn change(&self, with: impl FnOnce(&mut BTreeMap<String, Vec<Arc<Hook>>>)) {
         let mut configurations = self.configurations.lock();
         with(&mut configurations);
-        let hooks = configurations.values().flatten().cloned().enumerate().collect();
+        let hooks = configurations
+            .values()
+            .flatten()
+            .cloned()
+            .enumerate()
+            .collect();
         self.index.store(Arc::new(Index::new(&hooks)));
     }
 }
@@ -124,9 +145,15 @@ impl EventHandler for Hooks {
 
     fn changed(&self, key: &str, now: Option<&Cached>) {
         let read = |object: &Cached| skep_codec::from_slice::<Configuration>(object.bytes()).ok();
-        let hooks = now.and_then(read).map(|found| found.webhooks).unwrap_or_default();
+        let hooks = now
+            .and_then(read)
+            .map(|found| found.webhooks)
+            .unwrap_or_default();
         self.change(|configurations| {
-            let hooks = hooks.into_iter().map(|hook| Arc::new(Hook::new(key, hook))).collect();
+            let hooks = hooks
+                .into_iter()
+                .map(|hook| Arc::new(Hook::new(key, hook)))
+                .collect();
             configurations.insert(key.to_owned(), hooks);
             configurations.retain(|_, hooks| !hooks.is_empty());
         });
@@ -141,8 +168,13 @@ mod tests {
     use super::*;
 
     fn hook(name: &str, resources: &[&str]) -> Arc<Hook> {
-        let hook = json!({"name": name, "sideEffects": "None", "admissionReviewVersions": ["v2", "v1beta1", "v1"],
-            "clientConfig": {"url": "https://a"}, "rules": [{"resources": resources}]});
+        let hook = json!({
+            "name": name,
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v2", "v1beta1", "v1"],
+            "clientConfig": {"url": "https://a"},
+            "rules": [{"resources": resources}],
+        });
         Arc::new(Hook::new("c", from_value(hook).unwrap()))
     }
 
@@ -150,11 +182,20 @@ mod tests {
     fn resources_have_only_their_webhooks() {
         let hooks = Hooks::default();
         hooks.change(|all| {
-            all.insert("b".to_owned(), vec![hook("pods", &["pods", "pods/exec"]), hook("all", &["*/*"])]);
+            all.insert(
+                "b".to_owned(),
+                vec![hook("pods", &["pods", "pods/exec"]), hook("all", &["*/*"])],
+            );
             all.insert("a".to_owned(), vec![hook("jobs", &["jobs"])]);
         });
         let index = hooks.index();
-        let names = |plural| index.of(plural).iter().map(|(i, hook)| (*i, hook.name.as_str())).collect::<Vec<_>>();
+        let names = |plural| {
+            index
+                .of(plural)
+                .iter()
+                .map(|(i, hook)| (*i, hook.name.as_str()))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(names("pods"), [(1, "pods"), (2, "all")]);
         assert_eq!(names("jobs"), [(0, "jobs"), (2, "all")]);
         assert_eq!(names("leases"), [(2, "all")]);

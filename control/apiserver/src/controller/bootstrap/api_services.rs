@@ -36,18 +36,39 @@ pub(crate) async fn ensure_api_services_at_start(writer: &Writer) -> Result<(), 
 async fn ensure(writer: &Writer, deletable: &[&str]) -> Result<(), Error> {
     let registry = writer.storage.cache.registry();
     let wanted = api_services(&registry);
-    let Some(served) = Served::find(&registry, GROUP, "v1", "apiservices") else { return Ok(()) };
-    let is_wanted = |name: &str| wanted.iter().any(|service| service.metadata.name.as_deref() == Some(name));
+    let Some(served) = Served::find(&registry, GROUP, "v1", "apiservices") else {
+        return Ok(());
+    };
+    let is_wanted = |name: &str| {
+        wanted
+            .iter()
+            .any(|service| service.metadata.name.as_deref() == Some(name))
+    };
     let current = writer.storage.cache.list(&served, "").items;
-    let managed = current
-        .iter()
-        .filter(|service| service.selectable.labels.get(MANAGED).is_some_and(|kind| deletable.contains(&kind)));
+    let managed = current.iter().filter(|service| {
+        service
+            .selectable
+            .labels
+            .get(MANAGED)
+            .is_some_and(|kind| deletable.contains(&kind))
+    });
     for service in managed.filter(|service| !is_wanted(&service.key)) {
         let target = Target::of(&served, &service.key);
-        match write::delete(writer, &WriteOptions::by_server(), &target, &DeleteOptions::default()).await {
+        match write::delete(
+            writer,
+            &WriteOptions::by_server(),
+            &target,
+            &DeleteOptions::default(),
+        )
+        .await
+        {
             Err(error) if error.code() != http::StatusCode::NOT_FOUND => {
                 let reason = error.to_string();
-                return Err(Error::Bootstrap { kind: "apiservices", name: target.name, reason });
+                return Err(Error::Bootstrap {
+                    kind: "apiservices",
+                    name: target.name,
+                    reason,
+                });
             }
             _ => {}
         }
@@ -60,8 +81,14 @@ fn api_services(registry: &Arc<Registry>) -> Vec<APIService> {
     for (group, versions) in discovery::groups(registry, &[]) {
         // The group of APIServices itself needs none. The metrics group is left to metrics-server:
         // Helm refuses to replace an object that it did not create.
-        for version in versions.into_iter().filter(|_| ![GROUP, resource_metrics::GROUP].contains(&group)) {
-            let custom = registry.resources().iter().any(|r| r.group == group && r.definition.is_some());
+        for version in versions
+            .into_iter()
+            .filter(|_| ![GROUP, resource_metrics::GROUP].contains(&group))
+        {
+            let custom = registry
+                .resources()
+                .iter()
+                .any(|r| r.group == group && r.definition.is_some());
             let (group_priority_minimum, version_priority) = discovery::priorities(group, version);
             let managed = if custom { CUSTOM } else { BUILT_IN };
             let metadata = ObjectMeta {
@@ -76,16 +103,27 @@ fn api_services(registry: &Arc<Registry>) -> Vec<APIService> {
                 version_priority,
                 ..APIServiceSpec::default()
             };
-            all.push(APIService { metadata, spec: Some(spec), status: None });
+            all.push(APIService {
+                metadata,
+                spec: Some(spec),
+                status: None,
+            });
         }
     }
     all
 }
 
 fn repair(current: &APIService, wanted: &APIService) -> Repair<APIService> {
-    let managed = current.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(MANAGED));
+    let managed = current
+        .metadata
+        .labels
+        .as_ref()
+        .is_some_and(|labels| labels.contains_key(MANAGED));
     if !managed || current.spec == wanted.spec {
         return Repair::Nothing;
     }
-    Repair::Update(APIService { spec: wanted.spec.clone(), ..current.clone() })
+    Repair::Update(APIService {
+        spec: wanted.spec.clone(),
+        ..current.clone()
+    })
 }

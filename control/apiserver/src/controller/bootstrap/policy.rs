@@ -10,8 +10,26 @@ use crate::write::Writer;
 
 /// Creates missing objects, and adds missing rules and subjects to existing ones.
 pub(crate) async fn ensure_policy(writer: &Writer, registry: &Arc<Registry>) -> Result<(), Error> {
-    ensure_all(writer, registry, skep_rbac::cluster_roles(), skep_rbac::repair_cluster_role).await?;
-    ensure_all(writer, registry, skep_rbac::cluster_role_bindings(), skep_rbac::repair_binding).await?;
+    ensure_all(
+        writer,
+        registry,
+        skep_rbac::cluster_roles(),
+        skep_rbac::repair_cluster_role,
+    )
+    .await?;
+    ensure_all(
+        writer,
+        registry,
+        skep_rbac::cluster_role_bindings(),
+        skep_rbac::repair_binding,
+    )
+    .await?;
     ensure_all(writer, registry, skep_rbac::roles(), skep_rbac::repair_role).await?;
-    ensure_all(writer, registry, skep_rbac::role_bindings(), skep_rbac::repair_binding).await
+    ensure_all(
+        writer,
+        registry,
+        skep_rbac::role_bindings(),
+        skep_rbac::repair_binding,
+    )
+    .await
 }

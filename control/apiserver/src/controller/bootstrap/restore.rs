@@ -26,12 +26,19 @@ pub(super) async fn ensure_all<T: ApiObject>(
     objects: Vec<T>,
     repair: fn(&T, &T) -> Repair<T>,
 ) -> Result<(), Error> {
-    let Some(served) = Served::find(registry, T::GROUP, T::VERSION, T::URL_PATH_SEGMENT) else { return Ok(()) };
+    let Some(served) = Served::find(registry, T::GROUP, T::VERSION, T::URL_PATH_SEGMENT) else {
+        return Ok(());
+    };
     let served = &served;
     let writes = objects.into_iter().map(|wanted| async move {
         let meta = wanted.metadata();
-        let (namespace, name) = (meta.namespace.clone(), meta.name.clone().unwrap_or_default());
-        let target = Target { served: served.clone(), namespace, name };
+        let namespace = meta.namespace.clone();
+        let name = meta.name.clone().unwrap_or_default();
+        let target = Target {
+            served: served.clone(),
+            namespace,
+            name,
+        };
         let done = ensure(writer, &target, &wanted, repair).await;
         done.map_err(|error| Error::Bootstrap {
             kind: T::URL_PATH_SEGMENT,
@@ -39,7 +46,10 @@ pub(super) async fn ensure_all<T: ApiObject>(
             reason: error.to_string(),
         })
     });
-    let done: Vec<Result<(), Error>> = futures::stream::iter(writes).buffer_unordered(WRITES_MAX).collect().await;
+    let done: Vec<Result<(), Error>> = futures::stream::iter(writes)
+        .buffer_unordered(WRITES_MAX)
+        .collect()
+        .await;
     done.into_iter().collect()
 }
 
@@ -53,21 +63,30 @@ async fn ensure<T: ApiObject>(
     for _ in 0..ATTEMPTS_MAX {
         let stored = writer.storage.cache.get(&target.served, &target.key());
         let stored = stored.and_then(|it| it.decode(&target.served));
-        let repaired = stored.as_deref().and_then(typed_ref::<T>).map(|it| repair(it, wanted));
+        let repaired = stored
+            .as_deref()
+            .and_then(typed_ref::<T>)
+            .map(|it| repair(it, wanted));
         let done = match repaired {
             Some(Repair::Nothing) => return Ok(()),
             Some(Repair::Update(object)) => {
                 let object = TypedObject(object);
                 let mut change = |_: &_, _: &_| Ok(Box::new(object.clone()) as _);
-                write::update(writer, &options, target, Part::Main, &mut change).await.map(|_| true)
+                write::update(writer, &options, target, Part::Main, &mut change)
+                    .await
+                    .map(|_| true)
             }
             Some(Repair::Recreate(_)) => {
-                write::delete(writer, &options, target, &DeleteOptions::default()).await.map(|_| false)
+                write::delete(writer, &options, target, &DeleteOptions::default())
+                    .await
+                    .map(|_| false)
             }
             None => {
                 let object = Box::new(TypedObject(wanted.clone()));
                 let namespace = target.namespace.as_deref();
-                write::create(writer, &options, &target.served, namespace, object).await.map(|_| true)
+                write::create(writer, &options, &target.served, namespace, object)
+                    .await
+                    .map(|_| true)
             }
         };
         match done {

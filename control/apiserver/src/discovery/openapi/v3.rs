@@ -14,7 +14,10 @@ pub(super) fn document(registry: &Registry, group: &str, version: &str) -> Optio
     if items.is_empty() {
         return None;
     }
-    let paths: Map<String, Value> = items.iter().map(|item| (item.path.clone(), path_item(item))).collect();
+    let paths: Map<String, Value> = items
+        .iter()
+        .map(|item| (item.path.clone(), path_item(item)))
+        .collect();
     Some(json!({
         "openapi": "3.0.0",
         "info": {"title": "Kubernetes", "version": GIT_VERSION},
@@ -28,8 +31,13 @@ fn reference(name: &str) -> Value {
 }
 
 fn parameter(name: &str, place: &str) -> Value {
-    let kind = if place == "path" { "string" } else { operation::parameter_type(name) };
-    let mut value = json!({"name": name, "in": place, "schema": {"type": kind, "uniqueItems": true}});
+    let kind = if place == "path" {
+        "string"
+    } else {
+        operation::parameter_type(name)
+    };
+    let mut value =
+        json!({"name": name, "in": place, "schema": {"type": kind, "uniqueItems": true}});
     if place == "path" {
         value["required"] = true.into();
     }
@@ -41,7 +49,11 @@ fn path_item(item: &PathItem) -> Value {
     for operation in &item.operations {
         value.insert(operation.method.to_owned(), described(operation));
     }
-    let mut parameters: Vec<Value> = item.names.iter().map(|name| parameter(name, "path")).collect();
+    let mut parameters: Vec<Value> = item
+        .names
+        .iter()
+        .map(|name| parameter(name, "path"))
+        .collect();
     parameters.push(parameter("pretty", "query"));
     value.insert("parameters".to_owned(), parameters.into());
     Value::Object(value)
@@ -49,20 +61,29 @@ fn path_item(item: &PathItem) -> Value {
 
 fn described(operation: &Operation) -> Value {
     let content = |types: &[&str], schema: &Value| -> Map<String, Value> {
-        types.iter().map(|kind| ((*kind).to_owned(), json!({"schema": schema}))).collect()
+        types
+            .iter()
+            .map(|kind| ((*kind).to_owned(), json!({"schema": schema})))
+            .collect()
     };
     let mut responses = Map::new();
     for code in operation.codes {
         let mut response = json!({"description": super::meaning(*code)});
         if *code < 300 {
             response["content"] = match &operation.answer {
-                Some(name) => content(&["application/json", "application/yaml"], &reference(name)).into(),
+                Some(name) => {
+                    content(&["application/json", "application/yaml"], &reference(name)).into()
+                }
                 None => content(&["*/*"], &json!({"type": "string"})).into(),
             };
         }
         responses.insert(code.to_string(), response);
     }
-    let parameters: Vec<Value> = operation.parameters.iter().map(|name| parameter(name, "query")).collect();
+    let parameters: Vec<Value> = operation
+        .parameters
+        .iter()
+        .map(|name| parameter(name, "query"))
+        .collect();
     let mut value = json!({
         "tags": [operation.tag],
         "operationId": operation.id,
@@ -76,7 +97,11 @@ fn described(operation: &Operation) -> Value {
     }
     if let Some((types, schema)) = &operation.body {
         // Bodies other than patches may have any type that the server reads.
-        let types = if operation.action == "patch" { types } else { &["*/*"][..] };
+        let types = if operation.action == "patch" {
+            types
+        } else {
+            &["*/*"][..]
+        };
         value["requestBody"] = json!({"content": content(types, &reference(schema))});
         if operation.action != "delete" && operation.action != "deletecollection" {
             value["requestBody"]["required"] = true.into();

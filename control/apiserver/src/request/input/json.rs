@@ -16,14 +16,22 @@ pub(crate) fn well_formed(json: &[u8]) -> Vec<u8> {
         let mut rest = chunk.valid().as_bytes();
         while let Some(first) = rest.first() {
             let len = match code_unit(rest, 0) {
-                Some(0xd800..0xdc00) if matches!(code_unit(rest, ESCAPE_LEN), Some(0xdc00..0xe000)) => 2 * ESCAPE_LEN,
+                Some(0xd800..0xdc00)
+                    if matches!(code_unit(rest, ESCAPE_LEN), Some(0xdc00..0xe000)) =>
+                {
+                    2 * ESCAPE_LEN
+                }
                 Some(_) => ESCAPE_LEN,
                 None if *first == b'\\' => 2,
                 None => 1,
             };
             let (taken, after) = rest.split_at(len.min(rest.len()));
             let is_lone = len == ESCAPE_LEN && matches!(code_unit(taken, 0), Some(0xd800..0xe000));
-            out.extend_from_slice(if is_lone { "\u{fffd}".as_bytes() } else { taken });
+            out.extend_from_slice(if is_lone {
+                "\u{fffd}".as_bytes()
+            } else {
+                taken
+            });
             rest = after;
         }
         out.extend_from_slice("\u{fffd}".repeat(chunk.invalid().len()).as_bytes());
@@ -44,7 +52,10 @@ pub(crate) fn use_integers(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(use_integers),
         Value::Object(fields) => fields.values_mut().for_each(use_integers),
         Value::Number(number) if number.is_f64() => {
-            if let Some(whole) = number.as_f64().filter(|float| float.fract() == 0.0 && float.abs() <= EXACT_MAX) {
+            if let Some(whole) = number
+                .as_f64()
+                .filter(|float| float.fract() == 0.0 && float.abs() <= EXACT_MAX)
+            {
                 *number = (whole as i64).into();
             }
         }
@@ -60,8 +71,12 @@ mod tests {
 
     #[test]
     fn broken_characters_are_replaced() {
-        let text = well_formed(b"[\"\xe9\xe2\x82x\\ud800\\udc00\\udc00\", \"\\\\ud800\\u00e9\\ud83d\"]");
-        let expected = json!(["\u{fffd}\u{fffd}\u{fffd}x\u{10000}\u{fffd}", "\\ud800\u{e9}\u{fffd}"]);
+        let text =
+            well_formed(b"[\"\xe9\xe2\x82x\\ud800\\udc00\\udc00\", \"\\\\ud800\\u00e9\\ud83d\"]");
+        let expected = json!([
+            "\u{fffd}\u{fffd}\u{fffd}x\u{10000}\u{fffd}",
+            "\\ud800\u{e9}\u{fffd}"
+        ]);
         assert_eq!(serde_json::from_slice::<Value>(&text).unwrap(), expected);
     }
 

@@ -13,23 +13,32 @@ pub(crate) fn parse(body: &[u8]) -> Result<(Value, Option<String>), String> {
         Ok(value) => return Ok((value, None)),
         Err(error) => error,
     };
-    let Error::DuplicateMappingKey { key: Some(key), location } = error.without_snippet() else {
+    let Error::DuplicateMappingKey {
+        key: Some(key),
+        location,
+    } = error.without_snippet()
+    else {
         return Err(error.without_snippet().to_string());
     };
     let twice = format!("line {}: key \"{key}\" already set in map", location.line());
     let value = first_document(body, DuplicateKeyPolicy::LastWins);
-    value.map(|value| (value, Some(twice))).map_err(|error| error.without_snippet().to_string())
+    value
+        .map(|value| (value, Some(twice)))
+        .map_err(|error| error.without_snippet().to_string())
 }
 
 fn first_document(body: &[u8], duplicates: DuplicateKeyPolicy) -> Result<Value, Error> {
     // File modes such as `0644` are octal.
     let options = serde_saphyr::options! { duplicate_keys: duplicates, legacy_octal_numbers: true };
     let mut first = Value::Null;
-    let parsed = serde_saphyr::with_deserializer_from_slice_with_options(body, options, |document| {
-        Bounded::deserialize(document).map(|Bounded(value)| first = value)
-    });
+    let parsed =
+        serde_saphyr::with_deserializer_from_slice_with_options(body, options, |document| {
+            Bounded::deserialize(document).map(|Bounded(value)| first = value)
+        });
     match parsed {
-        Err(error) if !matches!(error.without_snippet(), Error::MultipleDocuments { .. }) => Err(error),
+        Err(error) if !matches!(error.without_snippet(), Error::MultipleDocuments { .. }) => {
+            Err(error)
+        }
         _ => Ok(first),
     }
 }

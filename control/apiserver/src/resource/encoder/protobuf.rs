@@ -15,7 +15,8 @@ use crate::response::status::ApiError;
 
 /// Encodes an object with its envelope.
 pub(super) fn document(version: &str, kind: &str, json: &[u8]) -> Result<Vec<u8>, ApiError> {
-    let encoded = skep_protobuf::encode(version, kind, json).ok_or_else(|| no_form(version, kind))?;
+    let encoded =
+        skep_protobuf::encode(version, kind, json).ok_or_else(|| no_form(version, kind))?;
     encoded.map_err(|error| ApiError::internal(&error))
 }
 
@@ -33,7 +34,11 @@ pub(super) fn of_json(json: &[u8]) -> Option<Vec<u8>> {
 
 /// The last event of a watch that failed.
 pub(super) fn error(error: &ApiError) -> Bytes {
-    skep_protobuf::event("ERROR", &of_json(&encoded(error.status())).unwrap_or_default()).into()
+    skep_protobuf::event(
+        "ERROR",
+        &of_json(&encoded(error.status())).unwrap_or_default(),
+    )
+    .into()
 }
 
 fn no_form(version: &str, kind: &str) -> ApiError {
@@ -49,21 +54,27 @@ pub(super) fn list(
     let (version, name) = encoder.type_meta();
     let list_name = format!("{name}List");
     let find = |name: &str| Kind::find(&version, name).ok_or_else(|| no_form(&version, name));
-    let (kind, list_kind) = (find(name)?, find(&list_name)?);
+    let kind = find(name)?;
+    let list_kind = find(&list_name)?;
     let mut head = Vec::new();
     let written = list_kind.write(&encoded(&json!({"metadata": meta.value()})), &mut head);
     written.map_err(|error| ApiError::internal(&error))?;
     // The length of the whole list precedes it. Objects remember theirs, so that they are usually
     // encoded once for a list, and a list is never in memory as a whole.
-    let (mut len, mut item_bytes) = (head.len(), Vec::new());
+    let mut len = head.len();
+    let mut item_bytes = Vec::new();
     for item in &items {
         let known = (encoder.output.form == Form::Object).then_some(&item.protobuf_len);
         len += match known.map_or(0, |known| known.load(Ordering::Relaxed)) {
             0 => {
                 item_bytes.clear();
-                kind.write_item(item.bytes(), &mut item_bytes).map_err(|error| ApiError::internal(&error))?;
+                kind.write_item(item.bytes(), &mut item_bytes)
+                    .map_err(|error| ApiError::internal(&error))?;
                 if let Some(known) = known {
-                    known.store(u32::try_from(item_bytes.len()).unwrap_or(0), Ordering::Relaxed);
+                    known.store(
+                        u32::try_from(item_bytes.len()).unwrap_or(0),
+                        Ordering::Relaxed,
+                    );
                 }
                 item_bytes.len()
             }

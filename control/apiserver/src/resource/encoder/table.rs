@@ -23,7 +23,9 @@ impl Include {
             None | Some("Metadata") => Ok(Self::Metadata),
             Some("Object") => Ok(Self::Object),
             Some("None") => Ok(Self::None),
-            Some(other) => Err(ApiError::bad_request(format!("unrecognized includeObject value: \"{other}\""))),
+            Some(other) => Err(ApiError::bad_request(format!(
+                "unrecognized includeObject value: \"{other}\""
+            ))),
         }
     }
 }
@@ -58,7 +60,10 @@ pub(crate) fn head(version: &str, columns: &[Column], meta: &Value) -> Value {
 }
 
 pub(super) fn row(served: &Served, object: &Cached, include: Include, now: Timestamp) -> Value {
-    let cells = object.decode(served).map(|decoded| served.strategy.row(&*decoded, now)).unwrap_or_default();
+    let cells = object
+        .decode(served)
+        .map(|decoded| served.strategy.row(&*decoded, now))
+        .unwrap_or_default();
     let mut row = json!({"cells": cells});
     match include {
         Include::Metadata => row["object"] = metadata(object),

@@ -42,8 +42,16 @@ const LINKS: &[(&str, &[&str])] = &[
 
 /// Whether a response is uncompressed HTML.
 pub(super) fn is_page(answer: &Response<Incoming>) -> bool {
-    let text = |name| answer.headers().get(name).and_then(|value: &http::HeaderValue| value.to_str().ok());
-    let html = text(header::CONTENT_TYPE).and_then(|value| value.split(';').next()).map(str::trim) == Some("text/html");
+    let text = |name| {
+        answer
+            .headers()
+            .get(name)
+            .and_then(|value: &http::HeaderValue| value.to_str().ok())
+    };
+    let html = text(header::CONTENT_TYPE)
+        .and_then(|value| value.split(';').next())
+        .map(str::trim)
+        == Some("text/html");
     html && text(header::CONTENT_ENCODING).is_none_or(str::is_empty)
 }
 
@@ -63,7 +71,10 @@ pub(super) async fn rewritten(
         if page.len() > PAGE_LEN_MAX {
             let begun = futures::stream::iter([Ok(page.freeze())]);
             let rest = stream.map(|chunk| chunk.map_err(BoxError::from));
-            return Ok(Response::from_parts(head, response::streamed(begun.chain(rest))));
+            return Ok(Response::from_parts(
+                head,
+                response::streamed(begun.chain(rest)),
+            ));
         }
     }
     let page = match std::str::from_utf8(&page) {
@@ -80,7 +91,11 @@ fn rewrite(page: &str, link: impl Fn(&str) -> Option<String>) -> String {
     while let Some(start) = rest.find('<') {
         let (before, tag) = rest.split_at(start);
         out.push_str(before);
-        let len = if tag.starts_with("<!--") { tag.find("-->").map(|end| end + 3) } else { tag_len(tag) };
+        let len = if tag.starts_with("<!--") {
+            tag.find("-->").map(|end| end + 3)
+        } else {
+            tag_len(tag)
+        };
         let (tag, after) = tag.split_at(len.unwrap_or(tag.len()));
         rewrite_tag(tag, &link, &mut out);
         rest = after;
@@ -102,7 +117,8 @@ fn rewrite(page: &str, link: impl Fn(&str) -> Option<String>) -> String {
 
 /// The length up to the first `>` outside quotes, or 1 if this is not a tag.
 fn tag_len(tag: &str) -> Option<usize> {
-    if !tag[1..].starts_with(|c: char| c.is_ascii_alphabetic() || c == '/' || c == '!' || c == '?') {
+    if !tag[1..].starts_with(|c: char| c.is_ascii_alphabetic() || c == '/' || c == '!' || c == '?')
+    {
         return Some(1);
     }
     let mut quote = None;
@@ -120,19 +136,24 @@ fn tag_len(tag: &str) -> Option<usize> {
 /// Empty for end tags and comments, and if this is not a tag.
 fn tag_name(tag: &str) -> &str {
     let name = tag.get(1..).unwrap_or_default();
-    &name[..name.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(name.len())]
+    &name[..name
+        .find(|c: char| !c.is_ascii_alphanumeric())
+        .unwrap_or(name.len())]
 }
 
 fn rewrite_tag(tag: &str, link: impl Fn(&str) -> Option<String>, out: &mut String) {
     let name = tag_name(tag);
     let known = LINKS.iter().find(|(it, _)| it.eq_ignore_ascii_case(name));
-    let Some((_, attributes)) = known else { return out.push_str(tag) };
+    let Some((_, attributes)) = known else {
+        return out.push_str(tag);
+    };
     let (head, mut rest) = tag.split_at(1 + name.len());
     out.push_str(head);
     while let Some(equals) = rest.find('=') {
         let (before, value) = rest.split_at(equals + 1);
         out.push_str(before);
-        let mut words = before[..equals].split(|c: char| c.is_whitespace() || c == '/' || c == '"' || c == '\'');
+        let mut words = before[..equals]
+            .split(|c: char| c.is_whitespace() || c == '/' || c == '"' || c == '\'');
         let attribute = words.rfind(|word| !word.is_empty()).unwrap_or_default();
         let trimmed = value.trim_start();
         out.push_str(&value[..value.len() - trimmed.len()]);
@@ -145,9 +166,17 @@ fn rewrite_tag(tag: &str, link: impl Fn(&str) -> Option<String>, out: &mut Strin
             None => text.find(|c: char| c.is_whitespace() || c == '>'),
         };
         let (text, after) = text.split_at(end.unwrap_or(text.len()));
-        let wanted = attributes.iter().any(|it| it.eq_ignore_ascii_case(attribute));
-        let new = Some(text).filter(|_| wanted).and_then(|text| link(&text.replace("&amp;", "&")));
-        let new = new.map(|new| new.replace('&', "&amp;").replace('"', "&#34;").replace('\'', "&#39;"));
+        let wanted = attributes
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(attribute));
+        let new = Some(text)
+            .filter(|_| wanted)
+            .and_then(|text| link(&text.replace("&amp;", "&")));
+        let new = new.map(|new| {
+            new.replace('&', "&amp;")
+                .replace('"', "&#34;")
+                .replace('\'', "&#39;")
+        });
         out.extend(quote);
         out.push_str(new.as_deref().unwrap_or(text));
         rest = after;
@@ -170,13 +199,34 @@ mod tests {
     #[test]
     fn links_lead_through_the_proxy() {
         for (page, expected) in [
-            ("<a href=\"/x?a=1&amp;b=2\">/y</a>", "<a href=\"/proxy/x?a=1&amp;b=2\">/y</a>"),
-            ("<IMG alt='a>b' SRC = '/i.png'/>", "<IMG alt='a>b' SRC = '/proxy/i.png'/>"),
-            ("<form action=/f method=post>", "<form action=/proxy/f method=post>"),
-            ("<a href=x><a href='http://other/x'>", "<a href=x><a href='http://other/x'>"),
-            ("<div href=\"/x\"> 1 < 2 </div>", "<div href=\"/x\"> 1 < 2 </div>"),
-            ("<!-- <a href='/x'> --><a href='/y'", "<!-- <a href='/x'> --><a href='/proxy/y'"),
-            ("<script src='/s'>'<a href=\"/x\">'</script>", "<script src='/proxy/s'>'<a href=\"/x\">'</script>"),
+            (
+                "<a href=\"/x?a=1&amp;b=2\">/y</a>",
+                "<a href=\"/proxy/x?a=1&amp;b=2\">/y</a>",
+            ),
+            (
+                "<IMG alt='a>b' SRC = '/i.png'/>",
+                "<IMG alt='a>b' SRC = '/proxy/i.png'/>",
+            ),
+            (
+                "<form action=/f method=post>",
+                "<form action=/proxy/f method=post>",
+            ),
+            (
+                "<a href=x><a href='http://other/x'>",
+                "<a href=x><a href='http://other/x'>",
+            ),
+            (
+                "<div href=\"/x\"> 1 < 2 </div>",
+                "<div href=\"/x\"> 1 < 2 </div>",
+            ),
+            (
+                "<!-- <a href='/x'> --><a href='/y'",
+                "<!-- <a href='/x'> --><a href='/proxy/y'",
+            ),
+            (
+                "<script src='/s'>'<a href=\"/x\">'</script>",
+                "<script src='/proxy/s'>'<a href=\"/x\">'</script>",
+            ),
         ] {
             assert_eq!(rewrite(page, through), expected);
         }

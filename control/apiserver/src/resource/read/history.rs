@@ -35,20 +35,51 @@ pub(super) async fn page(
     from: &Token,
     limit: usize,
 ) -> Result<Page, PageError> {
-    let (prefix, revision) = (object::prefix(served), from.revision);
+    let prefix = object::prefix(served);
+    let revision = from.revision;
     let end = Some(object::prefix_end(&format!("{prefix}{}", selection.prefix)));
-    let mut next = from.start.as_str().max(selection.prefix.as_str()).to_owned();
+    let mut next = from
+        .start
+        .as_str()
+        .max(selection.prefix.as_str())
+        .to_owned();
     let must_count = limit > 0 && selection.is_everything() && from.remaining.is_none();
-    let mut page = Page { revision, items: Vec::new(), next: None, remaining: None };
+    let mut page = Page {
+        revision,
+        items: Vec::new(),
+        next: None,
+        remaining: None,
+    };
     let mut seen = 0;
     loop {
-        let limit_read = if limit > 0 && selection.is_everything() { limit } else { READ_LEN };
+        let limit_read = if limit > 0 && selection.is_everything() {
+            limit
+        } else {
+            READ_LEN
+        };
         let start = format!("{prefix}{next}").into();
-        let range = Range { start, end: end.clone(), revision, limit: limit_read, ..Range::default() };
-        let near = storage.cache.nth_key(served, &selection.prefix, &next, limit_read.saturating_mul(2));
-        let near = near.filter(|_| !must_count).map(|key| format!("{prefix}{key}"));
+        let range = Range {
+            start,
+            end: end.clone(),
+            revision,
+            limit: limit_read,
+            ..Range::default()
+        };
+        let near = storage.cache.nth_key(
+            served,
+            &selection.prefix,
+            &next,
+            limit_read.saturating_mul(2),
+        );
+        let near = near
+            .filter(|_| !must_count)
+            .map(|key| format!("{prefix}{key}"));
         let found = read(storage, served, range, near).await?;
-        if let Some((key, by)) = found.kvs.iter().find_map(|kv| Some((&kv.key, encrypted_by(&kv.value)?))) {
+        if let Some((key, by)) = found
+            .kvs
+            .iter()
+            .find_map(|kv| Some((&kv.key, encrypted_by(&kv.value)?)))
+        {
             let key = String::from_utf8_lossy(key);
             let reason = format!("cannot decrypt {key}, which was encrypted with {by}");
             return Err(StoreError::Failed { reason }.into());
@@ -57,7 +88,9 @@ pub(super) async fn page(
         for (key, item) in objects(storage, served, &prefix, &found.kvs).await? {
             seen += 1;
             key.clone_into(&mut last);
-            let Some(item) = item.filter(|item| selection.matches(item)) else { continue };
+            let Some(item) = item.filter(|item| selection.matches(item)) else {
+                continue;
+            };
             page.items.push(item);
             if page.items.len() == limit {
                 break;
@@ -67,7 +100,10 @@ pub(super) async fn page(
         if cut && (found.more || last.as_str() < below(&found.kvs, &prefix)) {
             page.next = Some(after(&last));
             let count = from.remaining.unwrap_or(found.count);
-            page.remaining = selection.is_everything().then(|| count.saturating_sub(seen)).filter(|n| *n > 0);
+            page.remaining = selection
+                .is_everything()
+                .then(|| count.saturating_sub(seen))
+                .filter(|n| *n > 0);
             return Ok(page);
         }
         if cut || !found.more || last.is_empty() {
@@ -86,7 +122,13 @@ async fn read(
     near: Option<String>,
 ) -> Result<RangeResult, StoreError> {
     if let Some(near) = near {
-        let found = storage.store_of(served).range(Range { end: Some(near.into()), ..range.clone() }).await?;
+        let found = storage
+            .store_of(served)
+            .range(Range {
+                end: Some(near.into()),
+                ..range.clone()
+            })
+            .await?;
         if found.more {
             return Ok(found);
         }
@@ -104,15 +146,30 @@ async fn objects<'a>(
 ) -> Result<Vec<(&'a str, Option<Arc<Cached>>)>, PageError> {
     let object = |key: &str, kv: &KeyValue| {
         // The cache may have the converted object already.
-        let cached = served.strategy.has_converter().then(|| storage.cache.get(served, key)).flatten();
+        let cached = served
+            .strategy
+            .has_converter()
+            .then(|| storage.cache.get(served, key))
+            .flatten();
         let cached = cached.filter(|cached| cached.revision == kv.mod_revision);
-        cached.or_else(|| Cached::from_stored(served, key.to_owned(), kv.mod_revision, &kv.value).map(Arc::new))
+        cached.or_else(|| {
+            Cached::from_stored(served, key.to_owned(), kv.mod_revision, &kv.value).map(Arc::new)
+        })
     };
-    let keyed = kvs.iter().filter_map(|kv| Some((std::str::from_utf8(&kv.key).ok()?.strip_prefix(prefix)?, kv)));
+    let keyed = kvs
+        .iter()
+        .filter_map(|kv| Some((std::str::from_utf8(&kv.key).ok()?.strip_prefix(prefix)?, kv)));
     let mut objects: Vec<_> = keyed.map(|(key, kv)| (key, object(key, kv))).collect();
     if served.strategy.has_converter() {
-        let all: Vec<Arc<Cached>> = objects.iter().filter_map(|(_, object)| object.clone()).collect();
-        storage.converter.prepare(served, &all).await.map_err(PageError::Conversion)?;
+        let all: Vec<Arc<Cached>> = objects
+            .iter()
+            .filter_map(|(_, object)| object.clone())
+            .collect();
+        storage
+            .converter
+            .prepare(served, &all)
+            .await
+            .map_err(PageError::Conversion)?;
         for (_, object) in &mut objects {
             *object = object.take().and_then(|object| object.converted().cloned());
         }

@@ -41,28 +41,44 @@ impl Token {
             0 => -1,
             revision => i64::try_from(revision).unwrap_or(i64::MAX),
         };
-        let wire = Wire { v: VERSION.to_owned(), rv, start: self.start.clone(), remaining: self.remaining };
+        let wire = Wire {
+            v: VERSION.to_owned(),
+            rv,
+            start: self.start.clone(),
+            remaining: self.remaining,
+        };
         URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).unwrap_or_default())
     }
 
     pub(super) fn decode(text: &str) -> Result<Self, ApiError> {
         let bad = |why: &str| ApiError::bad_request(format!("continue key is not valid: {why}"));
-        let bytes =
-            URL_SAFE_NO_PAD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| bad("illegal base64 data"))?;
-        let wire: Wire = serde_json::from_slice(&bytes).map_err(|_| bad("encoded value is not a token"))?;
+        let bytes = URL_SAFE_NO_PAD
+            .decode(text)
+            .or_else(|_| URL_SAFE.decode(text))
+            .map_err(|_| bad("illegal base64 data"))?;
+        let wire: Wire =
+            serde_json::from_slice(&bytes).map_err(|_| bad("encoded value is not a token"))?;
         if wire.v != VERSION {
-            return Err(bad(&format!("server does not recognize this encoded version {:?}", wire.v)));
+            return Err(bad(&format!(
+                "server does not recognize this encoded version {:?}",
+                wire.v
+            )));
         }
         let revision = match wire.rv {
             -1 => 0,
-            rv => {
-                u64::try_from(rv).ok().filter(|rv| *rv > 0).ok_or_else(|| bad("incorrect encoded resource version"))?
-            }
+            rv => u64::try_from(rv)
+                .ok()
+                .filter(|rv| *rv > 0)
+                .ok_or_else(|| bad("incorrect encoded resource version"))?,
         };
         if wire.start.is_empty() {
             return Err(bad("encoded start key empty"));
         }
-        Ok(Self { revision, start: wire.start, remaining: wire.remaining })
+        Ok(Self {
+            revision,
+            start: wire.start,
+            remaining: wire.remaining,
+        })
     }
 }
 
@@ -82,7 +98,11 @@ mod tests {
     #[test]
     fn tokens_round_trip() {
         for revision in [0, 7] {
-            let token = Token { revision, start: "a/b\0".to_owned(), remaining: Some(3) };
+            let token = Token {
+                revision,
+                start: "a/b\0".to_owned(),
+                remaining: Some(3),
+            };
             assert_eq!(Token::decode(&token.encode()).unwrap(), token);
         }
     }
@@ -90,7 +110,11 @@ mod tests {
     #[test]
     fn anything_else_is_refused() {
         for text in ["", "x", "e30", "eyJ2IjoiIiwicnYiOjAsInN0YXJ0IjoiIn0"] {
-            assert_eq!(Token::decode(text).unwrap_err().code(), http::StatusCode::BAD_REQUEST, "{text}");
+            assert_eq!(
+                Token::decode(text).unwrap_err().code(),
+                http::StatusCode::BAD_REQUEST,
+                "{text}"
+            );
         }
     }
 }

@@ -57,7 +57,9 @@ pub(crate) async fn watch(
         super::wait_until_fresh(storage, &encoder.served, options.resource_version).await?;
     }
     if matches!(start, WatchStart::Snapshot(_)) {
-        storage.cache.check_readable(&encoder.served, &selection.prefix)?;
+        storage
+            .cache
+            .check_readable(&encoder.served, &selection.prefix)?;
     }
     let shard = storage.cache.shard(&encoder.served);
     let from = match start {
@@ -66,12 +68,23 @@ pub(crate) async fn watch(
         WatchStart::Now => Some(storage.cache.revision(shard)),
     };
     let content_type = encoder.output.stream_type();
-    let subscription = match storage.cache.subscribe(&encoder.served, selection.candidates(), from) {
+    let subscription = match storage
+        .cache
+        .subscribe(&encoder.served, selection.candidates(), from)
+    {
         Ok(subscription) => subscription,
         Err(floor) => {
-            let message = format!("too old resource version: {} ({})", from.unwrap_or(0), floor.0);
+            let message = format!(
+                "too old resource version: {} ({})",
+                from.unwrap_or(0),
+                floor.0
+            );
             let line = encoder.error(&ApiError::expired(message));
-            return Ok(response::with_type(StatusCode::OK, content_type, response::full(line)));
+            return Ok(response::with_type(
+                StatusCode::OK,
+                content_type,
+                response::full(line),
+            ));
         }
     };
     let watcher = Watcher {
@@ -94,8 +107,9 @@ pub(crate) async fn watch(
 }
 
 fn timeout(requested: Option<u64>) -> Duration {
-    let seconds =
-        requested.unwrap_or_else(|| MIN_REQUEST_TIMEOUT_SECONDS + rand::random::<u64>() % MIN_REQUEST_TIMEOUT_SECONDS);
+    let seconds = requested.unwrap_or_else(|| {
+        MIN_REQUEST_TIMEOUT_SECONDS + rand::random::<u64>() % MIN_REQUEST_TIMEOUT_SECONDS
+    });
     // The bound keeps the addition to the clock from overflowing.
     Duration::from_secs(seconds.min(86_400))
 }
@@ -210,9 +224,14 @@ impl Watcher {
             return Ok(());
         }
         let changes = events.iter().map(|event| &event.change);
-        let objects: Vec<_> =
-            changes.flat_map(|change| change.before.iter().chain([&change.object])).cloned().collect();
-        self.storage.converter.prepare(&self.encoder.served, &objects).await
+        let objects: Vec<_> = changes
+            .flat_map(|change| change.before.iter().chain([&change.object]))
+            .cloned()
+            .collect();
+        self.storage
+            .converter
+            .prepare(&self.encoder.served, &objects)
+            .await
     }
 
     /// The event as this watcher sees it. An object that starts to match is `ADDED`, and one that

@@ -52,9 +52,21 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    pub(crate) fn new(kubelet: KubeletClient, cache: &Arc<Cache>, nodes: Served, stop: &CancellationToken) -> Self {
+    pub(crate) fn new(
+        kubelet: KubeletClient,
+        cache: &Arc<Cache>,
+        nodes: Served,
+        stop: &CancellationToken,
+    ) -> Self {
         let (latest, _) = watch::channel(None);
-        Self { kubelet, cache: Arc::clone(cache), nodes, asked: Mutex::default(), latest, stop: stop.clone() }
+        Self {
+            kubelet,
+            cache: Arc::clone(cache),
+            nodes,
+            asked: Mutex::default(),
+            latest,
+            stop: stop.clone(),
+        }
     }
 
     /// The latest usage. The first request after a pause waits for two scrapes.
@@ -63,9 +75,15 @@ impl Sampler {
         let is_running = self.asked.lock().replace(Instant::now()).is_some();
         if !is_running {
             let sampler = Arc::clone(self);
-            crate::task::spawn("resource-metrics", &self.stop, move || Arc::clone(&sampler).run());
+            crate::task::spawn("resource-metrics", &self.stop, move || {
+                Arc::clone(&sampler).run()
+            });
         }
-        let usage = latest.wait_for(Option::is_some).await.ok().and_then(|usage| usage.clone());
+        let usage = latest
+            .wait_for(Option::is_some)
+            .await
+            .ok()
+            .and_then(|usage| usage.clone());
         usage.ok_or_else(|| ApiError::unavailable("the server is stopping"))
     }
 
@@ -77,7 +95,9 @@ impl Sampler {
             series = self.read(series).await;
             let mut usage = Usage::default();
             for (name, node) in &series {
-                usage.nodes.extend(node.node().map(|rate| (name.clone(), rate)));
+                usage
+                    .nodes
+                    .extend(node.node().map(|rate| (name.clone(), rate)));
                 usage.pods.extend(node.pods());
             }
             self.latest.send_replace(Some(Arc::new(usage)));

@@ -31,7 +31,9 @@ struct Series {
 impl Series {
     /// `None` if there is only one point, or if the counter was reset.
     fn rate(&self) -> Option<Rate> {
-        let window_ms = u64::try_from(self.last.at_ms - self.before?.at_ms).ok().filter(|window| *window > 0)?;
+        let window_ms = u64::try_from(self.last.at_ms - self.before?.at_ms)
+            .ok()
+            .filter(|window| *window > 0)?;
         let used_ns = self.last.cpu_ns.checked_sub(self.before?.cpu_ns)?;
         Some(Rate {
             cpu_nanos: used_ns.saturating_mul(1_000) / window_ms,
@@ -45,7 +47,10 @@ impl Series {
         match previous {
             // A kubelet may return the same sample twice.
             Some(previous) if previous.last.at_ms >= point.at_ms => *previous,
-            previous => Self { before: previous.map(|it| it.last), last: point },
+            previous => Self {
+                before: previous.map(|it| it.last),
+                last: point,
+            },
         }
     }
 }
@@ -60,15 +65,24 @@ pub(super) struct NodeSeries {
 impl NodeSeries {
     /// Appends a reading.
     pub(super) fn next(previous: Option<&Self>, reading: Reading) -> Self {
-        let container = |key: &(String, String), ContainerPoint { point, started_ms }: ContainerPoint| {
-            let series = Series::next(previous.and_then(|it| it.containers.get(key)), point);
-            // A container that started since the last reading starts from zero.
-            let start = started_ms.filter(|start| {
-                previous.is_some_and(|it| *start >= it.node.last.at_ms) && point.at_ms - start >= LIFE_MS_MIN
-            });
-            let start = start.map(|at_ms| Point { at_ms, cpu_ns: 0, memory_bytes: 0 });
-            Series { before: series.before.or(start), ..series }
-        };
+        let container =
+            |key: &(String, String), ContainerPoint { point, started_ms }: ContainerPoint| {
+                let series = Series::next(previous.and_then(|it| it.containers.get(key)), point);
+                // A container that started since the last reading starts from zero.
+                let start = started_ms.filter(|start| {
+                    previous.is_some_and(|it| *start >= it.node.last.at_ms)
+                        && point.at_ms - start >= LIFE_MS_MIN
+                });
+                let start = start.map(|at_ms| Point {
+                    at_ms,
+                    cpu_ns: 0,
+                    memory_bytes: 0,
+                });
+                Series {
+                    before: series.before.or(start),
+                    ..series
+                }
+            };
         Self {
             node: Series::next(previous.map(|it| &it.node), reading.node),
             containers: reading
@@ -97,7 +111,9 @@ impl NodeSeries {
                 _ => *current = None,
             }
         }
-        pods.into_iter().filter_map(|(pod, containers)| Some((pod.clone(), containers?))).collect()
+        pods.into_iter()
+            .filter_map(|(pod, containers)| Some((pod.clone(), containers?)))
+            .collect()
     }
 }
 
@@ -106,25 +122,44 @@ mod tests {
     use super::*;
 
     fn reading(at_ms: i64, node_s: u64, containers: &[(&str, u64, i64)]) -> Reading {
-        let point = |seconds: u64| Point { at_ms, cpu_ns: seconds * 1_000_000_000, memory_bytes: 7 };
+        let point = |seconds: u64| Point {
+            at_ms,
+            cpu_ns: seconds * 1_000_000_000,
+            memory_bytes: 7,
+        };
         let container = |&(name, seconds, started_ms): &(&str, u64, i64)| {
             (
                 ("n/p".to_owned(), name.to_owned()),
-                ContainerPoint { point: point(seconds), started_ms: Some(started_ms) },
+                ContainerPoint {
+                    point: point(seconds),
+                    started_ms: Some(started_ms),
+                },
             )
         };
-        Reading { node: point(node_s), containers: containers.iter().map(container).collect() }
+        Reading {
+            node: point(node_s),
+            containers: containers.iter().map(container).collect(),
+        }
     }
 
     #[test]
     fn rates_are_usage_over_elapsed_time() {
         let first = NodeSeries::next(None, reading(10_000, 100, &[("a", 50, 0)]));
         assert_eq!((first.node(), first.pods().len()), (None, 0));
-        let second = NodeSeries::next(Some(&first), reading(12_000, 103, &[("a", 51, 0), ("b", 1, 11_000)]));
+        let second = NodeSeries::next(
+            Some(&first),
+            reading(12_000, 103, &[("a", 51, 0), ("b", 1, 11_000)]),
+        );
         let rate = second.node().unwrap();
-        assert_eq!((rate.cpu_nanos, rate.memory_bytes, rate.window.as_secs()), (1_500_000_000, 7, 2));
+        assert_eq!(
+            (rate.cpu_nanos, rate.memory_bytes, rate.window.as_secs()),
+            (1_500_000_000, 7, 2)
+        );
         let pods = second.pods();
-        let cores: Vec<_> = pods["n/p"].iter().map(|(name, rate)| (name.as_str(), rate.cpu_nanos)).collect();
+        let cores: Vec<_> = pods["n/p"]
+            .iter()
+            .map(|(name, rate)| (name.as_str(), rate.cpu_nanos))
+            .collect();
         assert_eq!(cores, [("a", 500_000_000), ("b", 1_000_000_000)]);
         // A repeated sample changes nothing, and a counter reset gives no rate.
         let third = NodeSeries::next(Some(&second), reading(12_000, 103, &[("a", 51, 0)]));

@@ -18,7 +18,10 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
         let answer = catch_future(async { next.run(server, call).await }).await;
         Ok(match answer.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(response) => record.answer(response, None),
-            Err(error) => record.answer(encoder::failed(&error, output), Some(ApiError::status(&error).clone())),
+            Err(error) => record.answer(
+                encoder::failed(&error, output),
+                Some(ApiError::status(&error).clone()),
+            ),
         })
     })
 }

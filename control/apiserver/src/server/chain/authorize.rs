@@ -17,7 +17,10 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
             Path::Resource(info) => resource(server, info, &mut call).await?,
             Path::NonResource(_) => {
                 let verb = call.method.as_str().to_lowercase();
-                let action = Action::Path { verb: &verb, path: &call.path };
+                let action = Action::Path {
+                    verb: &verb,
+                    path: &call.path,
+                };
                 let decision = decide(server, &call.user, &action).await?;
                 note(&call.annotations, &decision);
                 decision.check(&call.user, &action)?;
@@ -29,21 +32,40 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
 
 async fn resource(server: &Inner, info: &RequestInfo, call: &mut Call) -> Result<(), ApiError> {
     // A list that selects a name is a request for that object.
-    let selected = info.verb.is_read().then(|| call.query.selected_name()).flatten();
+    let selected = info
+        .verb
+        .is_read()
+        .then(|| call.query.selected_name())
+        .flatten();
     let action = info.action(selected.as_deref());
-    let fields = call.query.get("fieldSelector").filter(|_| matches!(info.verb, Verb::List | Verb::Watch));
-    let fields = fields.filter(|_| call.user.node().is_some()).and_then(|text| FieldSelector::parse(text).ok());
+    let fields = call
+        .query
+        .get("fieldSelector")
+        .filter(|_| matches!(info.verb, Verb::List | Verb::Watch));
+    let fields = fields
+        .filter(|_| call.user.node().is_some())
+        .and_then(|text| FieldSelector::parse(text).ok());
     let node = fields.as_ref().and_then(|fields| fields.exact(NODE_NAME));
-    let decision = server.authorizers.authorize_selection(&server.writer.storage, &call.user, &action, node).await?;
+    let decision = server
+        .authorizers
+        .authorize_selection(&server.writer.storage, &call.user, &action, node)
+        .await?;
     note(&call.annotations, &decision);
     decision.check(&call.user, &action)?;
     // A WebSocket starts with a GET. The permission to read must not be enough to run commands.
-    if let Action::Resource { resource: "pods", subresource: "exec" | "attach" | "portforward", .. } = action {
+    if let Action::Resource {
+        resource: "pods",
+        subresource: "exec" | "attach" | "portforward",
+        ..
+    } = action
+    {
         authorize(server, &call.user, &action.with_verb("create")).await?;
     }
     // Server-side apply may create the object.
     if negotiate::is_apply(&call.headers) && info.subresource.is_none() {
-        call.create_refusal = authorize(server, &call.user, &action.with_verb("create")).await.err();
+        call.create_refusal = authorize(server, &call.user, &action.with_verb("create"))
+            .await
+            .err();
     }
     Ok(())
 }
@@ -53,8 +75,15 @@ async fn authorize(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Resu
     decide(server, user, action).await?.check(user, action)
 }
 
-pub(super) async fn decide(server: &Inner, user: &UserInfo, action: &Action<'_>) -> Result<Decision, ApiError> {
-    server.authorizers.authorize(&server.writer.storage, user, action).await
+pub(super) async fn decide(
+    server: &Inner,
+    user: &UserInfo,
+    action: &Action<'_>,
+) -> Result<Decision, ApiError> {
+    server
+        .authorizers
+        .authorize(&server.writer.storage, user, action)
+        .await
 }
 
 /// Adds the decision to the audit log, with upstream's keys.
@@ -63,7 +92,9 @@ fn note(annotations: &Annotations, decision: &Decision) {
         let (decision, reason) = match decision {
             Decision::Allowed(reason) => ("allow", reason.to_string()),
             Decision::NoOpinion(why) | Decision::Denied(why) => ("forbid", why.clone()),
-            Decision::Failed { .. } => return annotations.add("authorization.k8s.io/reason", "internal error"),
+            Decision::Failed { .. } => {
+                return annotations.add("authorization.k8s.io/reason", "internal error");
+            }
         };
         annotations.add("authorization.k8s.io/decision", decision);
         annotations.add("authorization.k8s.io/reason", reason);

@@ -28,9 +28,14 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
                 return next.run(server, call).await;
             }
             Path::Resource(info) => (info.action(None), seats(server, info, &call), info.verb),
-            Path::NonResource(_) => {
-                (Action::Path { verb: &call.method.as_str().to_lowercase(), path: &call.path }, 1, Verb::Get)
-            }
+            Path::NonResource(_) => (
+                Action::Path {
+                    verb: &call.method.as_str().to_lowercase(),
+                    path: &call.path,
+                },
+                1,
+                Verb::Get,
+            ),
         };
         let began = Instant::now();
         let turn = server.fairness.wait(&call.user, &action, seats).await;
@@ -39,8 +44,13 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
         let _in_flight = GaugeGuard::inflight(verb);
         let mut response = next.run(server, call).await?;
         if let Some(turn) = turn {
-            for (name, uid) in [(SCHEMA_UID, &turn.flow.schema_uid), (LEVEL_UID, &turn.level_uid)] {
-                response.headers_mut().extend(HeaderValue::from_str(uid).ok().map(|uid| (name, uid)));
+            for (name, uid) in [
+                (SCHEMA_UID, &turn.flow.schema_uid),
+                (LEVEL_UID, &turn.level_uid),
+            ] {
+                response
+                    .headers_mut()
+                    .extend(HeaderValue::from_str(uid).ok().map(|uid| (name, uid)));
             }
         }
         Ok(response)
@@ -50,16 +60,28 @@ pub(super) fn step(server: &Inner, mut call: Call, next: Next) -> Answer<'_> {
 /// Counts a rejected request. Names that the server does not serve must not become labels.
 fn reject(server: &Inner, call: &Call) -> ApiError {
     let is_served = |info: &RequestInfo| {
-        Served::find(&server.registry(), &info.group, &info.version, &info.resource).is_some_and(|served| {
-            info.subresource.as_ref().is_none_or(|name| served.subresources.iter().any(|known| known.name() == name))
+        Served::find(
+            &server.registry(),
+            &info.group,
+            &info.version,
+            &info.resource,
+        )
+        .is_some_and(|served| {
+            info.subresource
+                .as_ref()
+                .is_none_or(|name| served.subresources.iter().any(|known| known.name() == name))
         })
     };
-    let unknown = RequestInfo { verb: Verb::Other, ..RequestInfo::default() };
+    let unknown = RequestInfo {
+        verb: Verb::Other,
+        ..RequestInfo::default()
+    };
     let info = match &*call.info {
         Path::Resource(info) if is_served(info) => info,
         _ => &unknown,
     };
-    RequestMetrics::new(info, negotiate::is_apply(&call.headers), false).terminate(StatusCode::TOO_MANY_REQUESTS);
+    RequestMetrics::new(info, negotiate::is_apply(&call.headers), false)
+        .terminate(StatusCode::TOO_MANY_REQUESTS);
     ApiError::too_many_requests()
 }
 
@@ -68,8 +90,17 @@ fn seats(server: &Inner, info: &RequestInfo, call: &Call) -> u32 {
     if info.verb != Verb::List {
         return 1;
     }
-    let served = Served::find(&server.registry(), &info.group, &info.version, &info.resource);
-    let prefix = info.namespace.as_ref().map(|namespace| format!("{namespace}/")).unwrap_or_default();
+    let served = Served::find(
+        &server.registry(),
+        &info.group,
+        &info.version,
+        &info.resource,
+    );
+    let prefix = info
+        .namespace
+        .as_ref()
+        .map(|namespace| format!("{namespace}/"))
+        .unwrap_or_default();
     let most = LIST_SEATS_MAX * OBJECTS_PER_SEAT;
     let most = call
         .query
@@ -77,6 +108,10 @@ fn seats(server: &Inner, info: &RequestInfo, call: &Call) -> u32 {
         .and_then(|limit| limit.parse().ok())
         .filter(|limit| *limit > 0)
         .map_or(most, |limit: usize| limit.min(most));
-    let count = served.map_or(0, |served| server.writer.storage.cache.count(&served, &prefix, most));
-    u32::try_from(count.div_ceil(OBJECTS_PER_SEAT)).unwrap_or(1).max(1)
+    let count = served.map_or(0, |served| {
+        server.writer.storage.cache.count(&served, &prefix, most)
+    });
+    u32::try_from(count.div_ceil(OBJECTS_PER_SEAT))
+        .unwrap_or(1)
+        .max(1)
 }

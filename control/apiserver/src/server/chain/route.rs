@@ -32,14 +32,27 @@ pub(super) fn step(server: &Inner, call: Call, _: Next) -> Answer<'_> {
             return Box::pin(aggregation::forward(&server.aggregator, &remote, call)).await;
         }
         match &*info {
-            Path::NonResource(segments) => Box::pin(non_resource::handle(server, segments, call)).await,
+            Path::NonResource(segments) => {
+                Box::pin(non_resource::handle(server, segments, call)).await
+            }
             Path::Resource(info) => resource(server, info, call).await,
         }
     })
 }
 
-async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<Response<Body>, ApiError> {
-    let find = || Served::find(&server.registry(), &info.group, &info.version, &info.resource);
+async fn resource(
+    server: &Inner,
+    info: &RequestInfo,
+    mut call: Call,
+) -> Result<Response<Body>, ApiError> {
+    let find = || {
+        Served::find(
+            &server.registry(),
+            &info.group,
+            &info.version,
+            &info.resource,
+        )
+    };
     let served = match find() {
         Some(served) => served,
         None => {
@@ -52,7 +65,9 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
         }
     };
     match &info.subresource {
-        None if !served.verbs.contains(&info.verb.name()) => return Err(ApiError::method_not_allowed()),
+        None if !served.verbs.contains(&info.verb.name()) => {
+            return Err(ApiError::method_not_allowed());
+        }
         Some(_) if info.is_pod_network() => {}
         // Checked before the name becomes a metric label.
         Some(name) if served.subresources.iter().all(|known| known.name() != name) => {
@@ -66,24 +81,42 @@ async fn resource(server: &Inner, info: &RequestInfo, mut call: Call) -> Result<
     }
     let dry_run = call.query.get("dryRun").is_some();
     let metrics = RequestMetrics::new(info, negotiate::is_apply(&call.headers), dry_run);
-    let (received, queued) = (call.received, call.queued);
+    let received = call.received;
+    let queued = call.queued;
     let watch = info.verb == Verb::Watch;
     let readable = watch || info.subresource.as_deref() == Some("log");
-    let socket = WebSocketOffer::of(&call.headers).filter(|_| readable).zip(call.upgrade.take_if(|_| readable));
-    let (stop, meter) = (call.stop.clone(), call.meter.take());
-    let (answer, in_webhooks) = with_webhook_wait(Box::pin(handle(server, served, info, call, &metrics))).await;
+    let socket = WebSocketOffer::of(&call.headers)
+        .filter(|_| readable)
+        .zip(call.upgrade.take_if(|_| readable));
+    let stop = call.stop.clone();
+    let meter = call.meter.take();
+    let (answer, in_webhooks) =
+        with_webhook_wait(Box::pin(handle(server, served, info, call, &metrics))).await;
     let answer = match socket {
         Some((offer, connection)) => {
             let metered = |body| match &meter {
                 Some(meter) => meter.stream(body),
                 None => body,
             };
-            answer.and_then(|answer| websocket::serve(answer.map(metered), Client { offer, connection }, watch, stop))
+            answer.and_then(|answer| {
+                websocket::serve(
+                    answer.map(metered),
+                    Client { offer, connection },
+                    watch,
+                    stop,
+                )
+            })
         }
         None => answer,
     };
-    let code = answer.as_ref().map_or_else(ApiError::code, Response::status);
-    metrics.observe(code, (!info.is_long_running()).then(|| received.elapsed()), queued.saturating_add(in_webhooks));
+    let code = answer
+        .as_ref()
+        .map_or_else(ApiError::code, Response::status);
+    metrics.observe(
+        code,
+        (!info.is_long_running()).then(|| received.elapsed()),
+        queued.saturating_add(in_webhooks),
+    );
     answer
 }
 
@@ -104,7 +137,11 @@ async fn handle(
         authorizers: &server.authorizers,
         tokens: &server.tokens,
     };
-    let limit = if info.is_long_running() { None } else { Some(call.query.timeout()?.unwrap_or(TIMEOUT).min(TIMEOUT)) };
+    let limit = if info.is_long_running() {
+        None
+    } else {
+        Some(call.query.timeout()?.unwrap_or(TIMEOUT).min(TIMEOUT))
+    };
     let handled = Box::pin(async {
         match served.is_stored() {
             true if served.definition.is_some() && !info.is_long_running() => {
@@ -112,11 +149,23 @@ async fn handle(
             }
             true => resource::handle(&context, served, info, call).await,
             false if info.group == resource_metrics::GROUP => {
-                Box::pin(resource_metrics::handle(server.sampler.as_ref(), &server.writer.storage, served, info, call))
-                    .await
+                Box::pin(resource_metrics::handle(
+                    server.sampler.as_ref(),
+                    &server.writer.storage,
+                    served,
+                    info,
+                    call,
+                ))
+                .await
             }
             false if info.verb.is_read() => {
-                Box::pin(component_status::handle(&server.writer.storage, served, info, call)).await
+                Box::pin(component_status::handle(
+                    &server.writer.storage,
+                    served,
+                    info,
+                    call,
+                ))
+                .await
             }
             false => Box::pin(review::handle(&context, &served, info, call)).await,
         }
@@ -142,11 +191,18 @@ async fn custom(
     let cache = &context.writer.storage.cache;
     for _ in 1..DEFINITIONS_MAX {
         let answer = resource::handle(context, served.clone(), info, call.copy(&body)).await;
-        let changed = |error: &ApiError| error.code() == StatusCode::SERVICE_UNAVAILABLE && !cache.serves(&served);
+        let changed = |error: &ApiError| {
+            error.code() == StatusCode::SERVICE_UNAVAILABLE && !cache.serves(&served)
+        };
         if !answer.as_ref().is_err_and(changed) {
             return answer;
         }
-        let now = Served::find(&cache.registry(), &info.group, &info.version, &info.resource);
+        let now = Served::find(
+            &cache.registry(),
+            &info.group,
+            &info.version,
+            &info.resource,
+        );
         served = now.ok_or_else(ApiError::no_such_path)?;
     }
     resource::handle(context, served, info, call.copy(&body)).await

@@ -32,7 +32,9 @@ pub(super) fn step(server: &Inner, call: Call, next: Next) -> Answer<'_> {
     skep_telemetry::receive_span(&span, &call.headers, is_trusted(&call.user));
     Box::pin(async move {
         let answer = next.run(server, call).instrument(span.clone()).await;
-        let code = answer.as_ref().map_or_else(ApiError::code, Response::status);
+        let code = answer
+            .as_ref()
+            .map_or_else(ApiError::code, Response::status);
         span.record("http.response.status_code", code.as_u16());
         if code.is_server_error() {
             span.record("otel.status_code", "ERROR");
@@ -43,7 +45,11 @@ pub(super) fn step(server: &Inner, call: Call, next: Next) -> Answer<'_> {
 
 fn is_trusted(user: &UserInfo) -> bool {
     // The scheduler and the controllers have no group.
-    user.name.starts_with("system:kube-") || user.groups.iter().any(|group| TRUSTED.contains(&group.as_str()))
+    user.name.starts_with("system:kube-")
+        || user
+            .groups
+            .iter()
+            .any(|group| TRUSTED.contains(&group.as_str()))
 }
 
 /// The method and the path without object names, as upstream names its spans.
@@ -53,7 +59,9 @@ impl fmt::Display for SpanName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(call) = self;
         write!(f, "{} ", call.method)?;
-        let Path::Resource(info) = &*call.info else { return f.write_str(&call.path) };
+        let Path::Resource(info) = &*call.info else {
+            return f.write_str(&call.path);
+        };
         match info.group.as_str() {
             "" => write!(f, "/api/{}", info.version)?,
             group => write!(f, "/apis/{group}/{}", info.version)?,
@@ -65,6 +73,8 @@ impl fmt::Display for SpanName<'_> {
         if info.name.is_some() {
             f.write_str("/{:name}")?;
         }
-        info.subresource.as_ref().map_or(Ok(()), |subresource| write!(f, "/{subresource}"))
+        info.subresource
+            .as_ref()
+            .map_or(Ok(()), |subresource| write!(f, "/{subresource}"))
     }
 }

@@ -9,7 +9,10 @@ use super::*;
 use world::{BROKEN, World};
 
 fn rolling(surge: i32, unavailable: i32) -> Value {
-    json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}})
+    json!({
+        "type": "RollingUpdate",
+        "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable},
+    })
 }
 
 /// A DaemonSet with a ready pod on each node.
@@ -25,15 +28,41 @@ fn a_pod_is_pinned_to_its_node_and_tolerates_condition_taints() {
     let world = rolled_out(2, rolling(0, 1));
     let pod = world.pod_of("node-1");
     assert_eq!(
-        target_node(&Pod { spec: pod.spec.clone().map(|spec| PodSpec { node_name: None, ..spec }), ..pod.clone() }),
+        target_node(&Pod {
+            spec: pod.spec.clone().map(|spec| PodSpec {
+                node_name: None,
+                ..spec
+            }),
+            ..pod.clone()
+        }),
         Some("node-1")
     );
     let tolerations = pod.spec.as_ref().unwrap().tolerations.clone().unwrap();
-    let keys: Vec<_> = tolerations.iter().map(|toleration| toleration.key.clone().unwrap()).collect();
-    let expected = ["not-ready", "unreachable", "disk-pressure", "memory-pressure", "pid-pressure", "unschedulable"];
-    assert_eq!(keys, expected.map(|condition| format!("node.kubernetes.io/{condition}")));
+    let keys: Vec<_> = tolerations
+        .iter()
+        .map(|toleration| toleration.key.clone().unwrap())
+        .collect();
+    let expected = [
+        "not-ready",
+        "unreachable",
+        "disk-pressure",
+        "memory-pressure",
+        "pid-pressure",
+        "unschedulable",
+    ];
+    assert_eq!(
+        keys,
+        expected.map(|condition| format!("node.kubernetes.io/{condition}"))
+    );
     let status = world.set.status.clone().unwrap();
-    assert_eq!((status.desired_number_scheduled, status.number_ready, status.number_unavailable), (2, 2, Some(0)));
+    assert_eq!(
+        (
+            status.desired_number_scheduled,
+            status.number_ready,
+            status.number_unavailable
+        ),
+        (2, 2, Some(0))
+    );
 }
 
 #[test]
@@ -42,9 +71,15 @@ fn taints_block_or_evict_pods() {
     world.taint(0, "NoSchedule");
     world.taint(1, "NoExecute");
     world.run();
-    assert_eq!(world.images(), [Some("a".to_owned()), None, Some("a".to_owned())]);
+    assert_eq!(
+        world.images(),
+        [Some("a".to_owned()), None, Some("a".to_owned())]
+    );
     let status = world.set.status.clone().unwrap();
-    assert_eq!((status.desired_number_scheduled, status.number_misscheduled), (1, 1));
+    assert_eq!(
+        (status.desired_number_scheduled, status.number_misscheduled),
+        (1, 1)
+    );
     // An update deletes the pod that it cannot replace.
     world.set_image("b");
     world.run();
@@ -89,7 +124,9 @@ fn a_failed_pod_is_replaced_after_its_back_off() {
     for strategy in [rolling(0, 1), rolling(1, 0)] {
         let mut world = rolled_out(1, strategy);
         world.set_phase(0, "Failed");
-        world.backoff.insert("node-0".to_owned(), SignedDuration::from_secs(8));
+        world
+            .backoff
+            .insert("node-0".to_owned(), SignedDuration::from_secs(8));
         let plan = world.plan();
         assert_eq!((plan.delete.len(), plan.create.len()), (0, 0));
         assert_eq!(plan.again_in, Some(SignedDuration::from_secs(8)));

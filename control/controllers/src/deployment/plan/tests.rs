@@ -11,16 +11,25 @@ fn deployment(replicas: i32, image: &str, strategy: Value) -> Deployment {
     from_value(json!({
         "metadata": {"name": "web", "namespace": "default", "uid": "d", "generation": 2},
         "spec": {
-            "replicas": replicas, "revisionHistoryLimit": 2, "progressDeadlineSeconds": 600, "strategy": strategy,
+            "replicas": replicas,
+            "revisionHistoryLimit": 2,
+            "progressDeadlineSeconds": 600,
+            "strategy": strategy,
             "selector": {"matchLabels": {"app": "web"}},
-            "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "c", "image": image}]}},
+            "template": {
+                "metadata": {"labels": {"app": "web"}},
+                "spec": {"containers": [{"name": "c", "image": image}]},
+            },
         },
     }))
     .unwrap()
 }
 
 fn rolling(surge: i32, unavailable: i32) -> Value {
-    json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}})
+    json!({
+        "type": "RollingUpdate",
+        "rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable},
+    })
 }
 
 /// A Deployment whose rollout with the image `a` is complete.
@@ -44,11 +53,22 @@ fn a_first_rollout_creates_one_full_replica_set() {
 
 #[test]
 fn a_rollout_replaces_all_pods() {
-    for (replicas, surge, unavailable) in [(1, 1, 0), (3, 1, 0), (3, 0, 1), (10, 3, 2), (10, 10, 0), (4, 1, 4)] {
+    for (replicas, surge, unavailable) in [
+        (1, 1, 0),
+        (3, 1, 0),
+        (3, 0, 1),
+        (10, 3, 2),
+        (10, 10, 0),
+        (4, 1, 4),
+    ] {
         let mut world = rolled_out(replicas, rolling(surge, unavailable));
         world.set_image("b");
         world.run();
-        assert_eq!(world.sizes(), [0, replicas], "{replicas} {surge} {unavailable}");
+        assert_eq!(
+            world.sizes(),
+            [0, replicas],
+            "{replicas} {surge} {unavailable}"
+        );
         assert_eq!(world.revision(), 2);
     }
 }
@@ -121,7 +141,10 @@ fn a_stalled_rollout_times_out() {
     world.run();
     assert_eq!(world.reason("Progressing"), "ReplicaSetUpdated");
     let left = world.plan().deadline_in.unwrap();
-    assert!(left > SignedDuration::from_secs(590) && left <= SignedDuration::from_secs(601), "{left:?}");
+    assert!(
+        left > SignedDuration::from_secs(590) && left <= SignedDuration::from_secs(601),
+        "{left:?}"
+    );
     world.run_to_the_end();
     assert_eq!(world.reason("Progressing"), "ProgressDeadlineExceeded");
 }

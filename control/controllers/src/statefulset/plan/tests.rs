@@ -17,7 +17,10 @@ fn complete(spec: Value) -> World {
 }
 
 fn rolling(partition: i32, unavailable: i32) -> Value {
-    json!({"type": "RollingUpdate", "rollingUpdate": {"partition": partition, "maxUnavailable": unavailable}})
+    json!({
+        "type": "RollingUpdate",
+        "rollingUpdate": {"partition": partition, "maxUnavailable": unavailable},
+    })
 }
 
 #[test]
@@ -25,7 +28,14 @@ fn a_pod_gets_its_name_claim_and_hostname() {
     let world = complete(json!({"ordinals": {"start": 0}}));
     let pod = world.pod(1);
     let labels = pod.metadata.labels.as_ref().unwrap();
-    let revision = world.set.status.as_ref().unwrap().update_revision.clone().unwrap();
+    let revision = world
+        .set
+        .status
+        .as_ref()
+        .unwrap()
+        .update_revision
+        .clone()
+        .unwrap();
     assert_eq!(
         json!(labels),
         json!({
@@ -34,17 +44,32 @@ fn a_pod_gets_its_name_claim_and_hostname() {
         })
     );
     let spec = pod.spec.as_ref().unwrap();
-    assert_eq!((spec.hostname.as_deref(), spec.subdomain.as_deref()), (Some("db-1"), Some("dbs")));
-    assert_eq!(json!(spec.volumes), json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data-db-1"}}]));
+    assert_eq!(
+        (spec.hostname.as_deref(), spec.subdomain.as_deref()),
+        (Some("db-1"), Some("dbs"))
+    );
+    assert_eq!(
+        json!(spec.volumes),
+        json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data-db-1"}}])
+    );
     let claim = &world.claims["data-db-1"];
-    assert_eq!(json!(claim.metadata.labels), json!({"app": "db", "tier": "gold"}));
+    assert_eq!(
+        json!(claim.metadata.labels),
+        json!({"app": "db", "tier": "gold"})
+    );
     assert_eq!(claim.metadata.owner_references, None);
 }
 
 #[test]
 fn ordered_pods_start_and_stop_one_by_one() {
     let mut world = World::new(json!({}));
-    let names = |plan: Plan| plan.changes.create.iter().map(|pod| name(pod).to_owned()).collect::<Vec<_>>();
+    let names = |plan: Plan| {
+        plan.changes
+            .create
+            .iter()
+            .map(|pod| name(pod).to_owned())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(names(world.plan()), ["db-0"]);
     world.step();
     assert_eq!(names(world.plan()), Vec::<String>::new());
@@ -76,7 +101,10 @@ fn a_partition_keeps_old_pods_even_if_they_are_deleted() {
     world.run();
     assert_eq!(world.images(), [(0, "a"), (1, "a"), (2, "b")]);
     let status = world.set.status.clone().unwrap();
-    assert_eq!((status.current_replicas, status.updated_replicas), (Some(2), Some(1)));
+    assert_eq!(
+        (status.current_replicas, status.updated_replicas),
+        (Some(2), Some(1))
+    );
     assert_ne!(status.current_revision, status.update_revision);
     world.set.spec.update_strategy = Some(from_value(rolling(0, 1)).unwrap());
     world.run();
@@ -91,7 +119,13 @@ fn an_update_goes_from_the_last_pod_to_the_first_and_several_at_once_if_allowed(
         let mut world = complete(json!({"updateStrategy": rolling(0, unavailable)}));
         world.set_image("b");
         let deleted = world.plan().changes.delete;
-        assert_eq!(deleted.iter().map(|pod| name(pod.as_ref())).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            deleted
+                .iter()
+                .map(|pod| name(pod.as_ref()))
+                .collect::<Vec<_>>(),
+            expected
+        );
     }
 }
 
@@ -114,8 +148,15 @@ fn an_update_waits_for_a_pod_that_runs_but_not_for_one_that_cannot() {
 fn claims_go_with_pods_or_with_the_set_if_the_policy_says_so() {
     let policy = json!({"whenDeleted": "Delete", "whenScaled": "Delete"});
     let mut world = complete(json!({"persistentVolumeClaimRetentionPolicy": policy}));
-    let owner =
-        |world: &World, claim: &str| world.claims[claim].metadata.owner_references.clone().unwrap()[0].kind.clone();
+    let owner = |world: &World, claim: &str| {
+        world.claims[claim]
+            .metadata
+            .owner_references
+            .clone()
+            .unwrap()[0]
+            .kind
+            .clone()
+    };
     assert_eq!(owner(&world, "data-db-2"), "StatefulSet");
     world.set.spec.replicas = Some(2);
     world.step();
@@ -159,7 +200,8 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let rolling = (0..4i32, 1..4i32).prop_map(|(partition, unavailable)| rolling(partition, unavailable));
+    let rolling =
+        (0..4i32, 1..4i32).prop_map(|(partition, unavailable)| rolling(partition, unavailable));
     let ordinals = || 0..7i32;
     prop_oneof![
         2 => prop::sample::select(vec!["a", "b", "c", BROKEN]).prop_map(Event::Image),

@@ -16,8 +16,9 @@ pub(super) fn view(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Markup {
     }
     let plain = object["data"].as_object().into_iter().flatten();
     let binary = object["binaryData"].as_object().into_iter().flatten();
-    let entries =
-        plain.map(|(key, value)| (key, value, is_secret)).chain(binary.map(|(key, value)| (key, value, true)));
+    let entries = plain
+        .map(|(key, value)| (key, value, is_secret))
+        .chain(binary.map(|(key, value)| (key, value, true)));
     html! {
         section aria-labelledby="data" {
             h2 #data { "Data" }
@@ -40,5 +41,9 @@ pub(super) fn view(visit: &Visit, kind: &Kind<'_>, object: &Value) -> Markup {
 }
 
 fn bytes(value: &str, is_encoded: bool) -> Vec<u8> {
-    if is_encoded { STANDARD.decode(value).unwrap_or_default() } else { value.as_bytes().to_vec() }
+    if is_encoded {
+        STANDARD.decode(value).unwrap_or_default()
+    } else {
+        value.as_bytes().to_vec()
+    }
 }

@@ -15,19 +15,26 @@ type Field = (&'static str, &'static str);
 /// Fields that are shown as they are, if they are there.
 fn fields(plural: &str) -> &'static [Field] {
     match plural {
-        "pods" => {
-            &[("IP", "/status/podIP"), ("Service account", "/spec/serviceAccountName"), ("QoS", "/status/qosClass")]
-        }
+        "pods" => &[
+            ("IP", "/status/podIP"),
+            ("Service account", "/spec/serviceAccountName"),
+            ("QoS", "/status/qosClass"),
+        ],
         "deployments" => &[
             ("Ready", "/status/readyReplicas"),
             ("Wanted", "/spec/replicas"),
             ("Up to date", "/status/updatedReplicas"),
             ("Strategy", "/spec/strategy/type"),
         ],
-        "statefulsets" | "replicasets" | "replicationcontrollers" => {
-            &[("Ready", "/status/readyReplicas"), ("Wanted", "/spec/replicas"), ("Service", "/spec/serviceName")]
-        }
-        "daemonsets" => &[("Ready", "/status/numberReady"), ("Wanted", "/status/desiredNumberScheduled")],
+        "statefulsets" | "replicasets" | "replicationcontrollers" => &[
+            ("Ready", "/status/readyReplicas"),
+            ("Wanted", "/spec/replicas"),
+            ("Service", "/spec/serviceName"),
+        ],
+        "daemonsets" => &[
+            ("Ready", "/status/numberReady"),
+            ("Wanted", "/status/desiredNumberScheduled"),
+        ],
         "jobs" => &[
             ("Succeeded", "/status/succeeded"),
             ("Wanted", "/spec/completions"),
@@ -43,13 +50,22 @@ fn fields(plural: &str) -> &'static [Field] {
         "services" => &[
             ("Type", "/spec/type"),
             ("Cluster IP", "/spec/clusterIP"),
-            ("Port ranges", "/metadata/annotations/service.skep.io~1port-ranges"),
+            (
+                "Port ranges",
+                "/metadata/annotations/service.skep.io~1port-ranges",
+            ),
             ("Prefers", "/metadata/annotations/service.skep.io~1prefer"),
             ("Backup", "/metadata/annotations/service.skep.io~1backup"),
             ("External name", "/spec/externalName"),
             ("Session affinity", "/spec/sessionAffinity"),
-            ("Scales to zero", "/metadata/annotations/service.skep.io~1scale-target"),
-            ("Idle seconds", "/metadata/annotations/service.skep.io~1idle-seconds"),
+            (
+                "Scales to zero",
+                "/metadata/annotations/service.skep.io~1scale-target",
+            ),
+            (
+                "Idle seconds",
+                "/metadata/annotations/service.skep.io~1idle-seconds",
+            ),
         ],
         "persistentvolumeclaims" => &[
             ("Capacity", "/status/capacity/storage"),
@@ -63,7 +79,10 @@ fn fields(plural: &str) -> &'static [Field] {
             ("Claim", "/spec/claimRef/name"),
             ("Reclaim", "/spec/persistentVolumeReclaimPolicy"),
         ],
-        "storageclasses" => &[("Provisioner", "/provisioner"), ("Binding", "/volumeBindingMode")],
+        "storageclasses" => &[
+            ("Provisioner", "/provisioner"),
+            ("Binding", "/volumeBindingMode"),
+        ],
         "nodes" => &[
             ("Version", "/status/nodeInfo/kubeletVersion"),
             ("Kernel", "/status/nodeInfo/kernelVersion"),
@@ -79,10 +98,12 @@ fn fields(plural: &str) -> &'static [Field] {
 }
 
 pub(super) fn view(visit: &Visit, kind: &Kind<'_>, namespace: &str, object: &Value) -> Markup {
-    let (metadata, now) = (&object["metadata"], Timestamp::now());
+    let metadata = &object["metadata"];
+    let now = Timestamp::now();
     let time = |field: &str| metadata[field].as_str().and_then(|time| time.parse().ok());
-    let present =
-        fields(kind.plural).iter().filter_map(|(label, pointer)| Some((label, plain(object.pointer(pointer)?)?)));
+    let present = fields(kind.plural)
+        .iter()
+        .filter_map(|(label, pointer)| Some((label, plain(object.pointer(pointer)?)?)));
     html! {
         dl.fields {
             @if kind.plural == PODS.plural { (field("Status", &state(containers::pod_status(object)))) }
@@ -134,8 +155,14 @@ fn reference(visit: &Visit, namespace: &str, reference: &Value) -> Markup {
 
 /// E.g. `80 → http/TCP, node port 30080`.
 fn service_port(port: &Value) -> String {
-    let target = port["targetPort"].as_str().map_or_else(|| port["targetPort"].to_string(), str::to_owned);
-    let mut text = format!("{} → {target}/{}", port["port"], port["protocol"].as_str().unwrap_or("TCP"));
+    let target = port["targetPort"]
+        .as_str()
+        .map_or_else(|| port["targetPort"].to_string(), str::to_owned);
+    let mut text = format!(
+        "{} → {target}/{}",
+        port["port"],
+        port["protocol"].as_str().unwrap_or("TCP")
+    );
     if let Some(node_port) = port["nodePort"].as_u64() {
         text.push_str(&format!(", node port {node_port}"));
     }

@@ -83,9 +83,13 @@ impl Report {
     /// The differences of a port, and those of ports that have no row because they are missing.
     fn differences_of(&self, entry: &Entry) -> Vec<&Difference> {
         let is_of = |one: &Difference, entry: &Entry| {
-            [&one.desired, &one.actual].iter().any(|text| text.split(' ').next() == entry.name.split(' ').next())
+            [&one.desired, &one.actual]
+                .iter()
+                .any(|text| text.split(' ').next() == entry.name.split(' ').next())
         };
-        let is_shown = |one: &&Difference| is_of(one, entry) || !self.entries.iter().any(|other| is_of(one, other));
+        let is_shown = |one: &&Difference| {
+            is_of(one, entry) || !self.entries.iter().any(|other| is_of(one, other))
+        };
         self.differences.iter().filter(is_shown).collect()
     }
 }
@@ -123,7 +127,8 @@ async fn report(visit: &Visit, node: &str, service: &str) -> Result<Report, ApiE
         visit.api.kernel::<Vec<Difference>>(node, "verify"),
         visit.api.kernel::<Vec<Stats>>(node, "service-stats"),
     );
-    let (mut entries, mut differences) = (entries?, differences?);
+    let mut entries = entries?;
+    let mut differences = differences?;
     // A node without stats still reports the rest.
     let mut stats = stats.unwrap_or_default();
     entries.retain(|entry| is_port(&entry.name, service));
@@ -132,13 +137,18 @@ async fn report(visit: &Visit, node: &str, service: &str) -> Result<Report, ApiE
     entries.dedup_by(|a, b| a.name == b.name);
     differences.retain(|one| is_port(&one.desired, service) || is_port(&one.actual, service));
     stats.retain(|one| is_port(&one.service, service));
-    Ok(Report { entries, differences, stats })
+    Ok(Report {
+        entries,
+        differences,
+        stats,
+    })
 }
 
 /// Whether a text starts with a port of the Service: `namespace/name:port`, or without the port's
 /// name if it has none.
 fn is_port(text: &str, service: &str) -> bool {
-    text.strip_prefix(service).is_some_and(|rest| rest.is_empty() || rest.starts_with([':', ' ']))
+    text.strip_prefix(service)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with([':', ' ']))
 }
 
 fn rows(node: &str, report: &Result<Report, ApiError>) -> Markup {
@@ -228,18 +238,38 @@ mod tests {
 
     #[test]
     fn a_difference_is_in_the_row_of_its_port() {
-        let entries = ["a/web:http", "a/web:dns"].map(|name| Entry { name: name.to_owned(), ..Entry::default() });
-        let differences = ["a/web:dns to [x]", "a/web:lost to [x]"]
-            .map(|text| Difference { desired: text.to_owned(), ..Difference::default() });
-        let report = Report { entries: entries.into(), differences: differences.into(), stats: Vec::new() };
-        assert_eq!(report.entries.iter().map(|entry| report.differences_of(entry).len()).collect::<Vec<_>>(), [1, 2]);
+        let entries = ["a/web:http", "a/web:dns"].map(|name| Entry {
+            name: name.to_owned(),
+            ..Entry::default()
+        });
+        let differences = ["a/web:dns to [x]", "a/web:lost to [x]"].map(|text| Difference {
+            desired: text.to_owned(),
+            ..Difference::default()
+        });
+        let report = Report {
+            entries: entries.into(),
+            differences: differences.into(),
+            stats: Vec::new(),
+        };
+        assert_eq!(
+            report
+                .entries
+                .iter()
+                .map(|entry| report.differences_of(entry).len())
+                .collect::<Vec<_>>(),
+            [1, 2]
+        );
     }
 
     #[test]
     fn ports_may_have_no_name() {
-        for (text, is) in
-            [("a/web:http", true), ("a/web", true), ("a/web to [x]", true), ("a/webs:http", false), ("", false)]
-        {
+        for (text, is) in [
+            ("a/web:http", true),
+            ("a/web", true),
+            ("a/web to [x]", true),
+            ("a/webs:http", false),
+            ("", false),
+        ] {
             assert_eq!(is_port(text, "a/web"), is, "{text}");
         }
     }

@@ -21,7 +21,9 @@ pub(in crate::server) struct SharedDispatcher(Arc<Mutex<Weak<Dispatcher>>>);
 impl SharedDispatcher {
     pub(super) fn get(&self, store: &Arc<dyn Replica>) -> Arc<Dispatcher> {
         let mut shared = self.0.lock();
-        let dispatcher = shared.upgrade().unwrap_or_else(|| Arc::new(Dispatcher::start(store)));
+        let dispatcher = shared
+            .upgrade()
+            .unwrap_or_else(|| Arc::new(Dispatcher::start(store)));
         *shared = Arc::downgrade(&dispatcher);
         dispatcher
     }
@@ -66,17 +68,33 @@ enum Wake {
 
 impl Dispatcher {
     fn start(store: &Arc<dyn Replica>) -> Dispatcher {
-        let idle = Arc::new(Mutex::new(Idle { reached: store.revision(), ..Idle::default() }));
+        let idle = Arc::new(Mutex::new(Idle {
+            reached: store.revision(),
+            ..Idle::default()
+        }));
         let (progressed, progress) = watch::channel(());
         let task = tokio::spawn(follow(Arc::clone(store), Arc::clone(&idle), progressed));
-        let (store, next_id) = (Arc::clone(store), AtomicU64::new(0));
-        Dispatcher { store, idle, progress, next_id, _task: AbortOnDropHandle::new(task) }
+        let store = Arc::clone(store);
+        let next_id = AtomicU64::new(0);
+        Dispatcher {
+            store,
+            idle,
+            progress,
+            next_id,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
     /// A new watch of the keys from `start` up to `end`.
     pub(super) fn interest(&self, start: &Bytes, end: Option<&Bytes>) -> Interest {
-        let keys = (Bytes::copy_from_slice(start), end.map(|end| Bytes::copy_from_slice(end)));
-        Interest { id: self.next_id.fetch_add(1, Ordering::Relaxed), keys }
+        let keys = (
+            Bytes::copy_from_slice(start),
+            end.map(|end| Bytes::copy_from_slice(end)),
+        );
+        Interest {
+            id: self.next_id.fetch_add(1, Ordering::Relaxed),
+            keys,
+        }
     }
 
     /// Like [`skep_store::Storage::watch`], but silent while it is idle.
@@ -85,10 +103,15 @@ impl Dispatcher {
         interest: Interest,
         from: Revision,
     ) -> impl Stream<Item = Result<WatchBatch, StoreError>> + use<> {
-        let (store, watcher) = (Arc::clone(&self.store), Watcher { idle: Arc::clone(&self.idle), interest });
+        let store = Arc::clone(&self.store);
+        let watcher = Watcher {
+            idle: Arc::clone(&self.idle),
+            interest,
+        };
         try_stream! {
             let (start, end) = &watcher.interest.keys;
-            let (mut next, mut history) = (from, None);
+            let mut next = from;
+            let mut history = None;
             loop {
                 let batch = match watcher.rest(next) {
                     Some(wake) => {
@@ -115,7 +138,9 @@ impl Dispatcher {
     /// The revision up to which a watch has missed nothing, if it is idle.
     pub(super) fn idle_until(&self, interest: &Interest) -> Option<Revision> {
         let mut idle = self.idle.lock();
-        idle.sleepers(interest)?.contains_key(&interest.id).then_some(idle.reached)
+        idle.sleepers(interest)?
+            .contains_key(&interest.id)
+            .then_some(idle.reached)
     }
 
     /// Changes when the idle watches advance.
@@ -150,7 +175,9 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         let mut idle = self.idle.lock();
-        let Some(sleepers) = idle.sleepers(&self.interest) else { return };
+        let Some(sleepers) = idle.sleepers(&self.interest) else {
+            return;
+        };
         sleepers.remove(&self.interest.id);
         if sleepers.is_empty() {
             match &self.interest.keys {
@@ -178,9 +205,15 @@ impl Idle {
             woken.extend(due.map(|(_, (_, wake))| wake));
         };
         for event in &batch.events {
-            self.single.get_mut(key(event)).into_iter().for_each(&mut wake);
+            self.single
+                .get_mut(key(event))
+                .into_iter()
+                .for_each(&mut wake);
             // Distinct ranges are few, typically one per kind of object.
-            let ranges = self.ranges.iter_mut().take_while(|((start, _), _)| start <= key(event));
+            let ranges = self
+                .ranges
+                .iter_mut()
+                .take_while(|((start, _), _)| start <= key(event));
             ranges
                 .filter(|((start, end), _)| is_within(key(event), start, end.as_ref()))
                 .for_each(|(_, all)| wake(all));
@@ -234,7 +267,9 @@ fn key(event: &Event) -> &Bytes {
 
 /// `end` as in [`skep_store::Range`].
 fn is_within(key: &Bytes, start: &Bytes, end: Option<&Bytes>) -> bool {
-    end.map_or(key == start, |end| key >= start && (key < end || end.as_ref() == b"\0"))
+    end.map_or(key == start, |end| {
+        key >= start && (key < end || end.as_ref() == b"\0")
+    })
 }
 
 #[cfg(test)]
@@ -243,21 +278,51 @@ mod tests {
 
     #[test]
     fn a_change_wakes_only_its_watches() {
-        let idle = Arc::new(Mutex::new(Idle { reached: 4, ..Idle::default() }));
-        let cases = [("b", None, 5), ("b", None, 6), ("c", None, 5), ("a", Some("b"), 5), ("a", Some("\0"), 5)];
+        let idle = Arc::new(Mutex::new(Idle {
+            reached: 4,
+            ..Idle::default()
+        }));
+        let cases = [
+            ("b", None, 5),
+            ("b", None, 6),
+            ("c", None, 5),
+            ("a", Some("b"), 5),
+            ("a", Some("\0"), 5),
+        ];
         let watcher = |id, start: &'static str, end: Option<&'static str>| Watcher {
             idle: Arc::clone(&idle),
-            interest: Interest { id, keys: (start.into(), end.map(Into::into)) },
+            interest: Interest {
+                id,
+                keys: (start.into(), end.map(Into::into)),
+            },
         };
-        let watchers: Vec<_> = (0..).zip(cases).map(|(id, (start, end, _))| watcher(id, start, end)).collect();
+        let watchers: Vec<_> = (0..)
+            .zip(cases)
+            .map(|(id, (start, end, _))| watcher(id, start, end))
+            .collect();
         assert!(watchers[0].rest(4).is_none(), "it is behind");
-        let mut wakes: Vec<_> = watchers.iter().zip(cases).map(|(one, (.., next))| one.rest(next).unwrap()).collect();
+        let mut wakes: Vec<_> = watchers
+            .iter()
+            .zip(cases)
+            .map(|(one, (.., next))| one.rest(next).unwrap())
+            .collect();
 
-        let events = vec![Event::Delete { key: "b".into(), revision: 5, prev: None }];
-        drop(idle.lock().pass(&WatchBatch { revision: 5, events }));
-        let is_taken =
-            |wake: &mut oneshot::Receiver<_>| matches!(wake.try_recv(), Err(oneshot::error::TryRecvError::Closed));
-        assert_eq!(wakes.iter_mut().map(is_taken).collect::<Vec<_>>(), [true, false, false, false, true]);
+        let events = vec![Event::Delete {
+            key: "b".into(),
+            revision: 5,
+            prev: None,
+        }];
+        drop(idle.lock().pass(&WatchBatch {
+            revision: 5,
+            events,
+        }));
+        let is_taken = |wake: &mut oneshot::Receiver<_>| {
+            matches!(wake.try_recv(), Err(oneshot::error::TryRecvError::Closed))
+        };
+        assert_eq!(
+            wakes.iter_mut().map(is_taken).collect::<Vec<_>>(),
+            [true, false, false, false, true]
+        );
 
         idle.lock().skip_to(9);
         assert!(matches!(wakes[2].try_recv(), Ok(Wake::Lost(5))));

@@ -34,12 +34,23 @@ impl Kind for ValidatingAdmissionPolicyBindings {
     with_generations!(ValidatingAdmissionPolicyBinding);
 
     fn default(object: &mut ValidatingAdmissionPolicyBinding) {
-        object.spec.match_resources.as_mut().map(rules::default_matches);
+        object
+            .spec
+            .match_resources
+            .as_mut()
+            .map(rules::default_matches);
     }
 
     fn validate(errors: &mut Errors, object: &ValidatingAdmissionPolicyBinding) {
-        let (path, spec) = (Path::root("spec"), &object.spec);
-        validate_binding(errors, &path, &spec.policy_name, spec.param_ref.as_ref(), spec.match_resources.as_ref());
+        let path = Path::root("spec");
+        let spec = &object.spec;
+        validate_binding(
+            errors,
+            &path,
+            &spec.policy_name,
+            spec.param_ref.as_ref(),
+            spec.match_resources.as_ref(),
+        );
         let at = path.child("validationActions");
         let actions = &spec.validation_actions;
         if actions.is_empty() {
@@ -54,7 +65,12 @@ impl Kind for ValidatingAdmissionPolicyBindings {
         }
         let has = |action: &str| actions.iter().any(|other| other == action);
         if has("Deny") && has("Warn") {
-            errors.invalid(&at, actions.clone(), "must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)");
+            errors.invalid(
+                &at,
+                actions.clone(),
+                "must not contain both Deny and Warn (repeating the same validation failure \
+                 information in the API response and headers serves no purpose)",
+            );
         }
     }
 
@@ -79,13 +95,24 @@ impl Kind for MutatingAdmissionPolicyBindings {
     with_generations!(MutatingAdmissionPolicyBinding);
 
     fn default(object: &mut MutatingAdmissionPolicyBinding) {
-        object.spec.iter_mut().filter_map(|spec| spec.match_resources.as_mut()).for_each(rules::default_matches);
+        object
+            .spec
+            .iter_mut()
+            .filter_map(|spec| spec.match_resources.as_mut())
+            .for_each(rules::default_matches);
     }
 
     fn validate(errors: &mut Errors, object: &MutatingAdmissionPolicyBinding) {
         let spec = object.spec.clone().unwrap_or_default();
-        let (policy, parameters) = (spec.policy_name.unwrap_or_default(), spec.param_ref.as_ref());
-        validate_binding(errors, &Path::root("spec"), &policy, parameters, spec.match_resources.as_ref());
+        let policy = spec.policy_name.unwrap_or_default();
+        let parameters = spec.param_ref.as_ref();
+        validate_binding(
+            errors,
+            &Path::root("spec"),
+            &policy,
+            parameters,
+            spec.match_resources.as_ref(),
+        );
     }
 
     fn row(object: &MutatingAdmissionPolicyBinding, now: Timestamp) -> Vec<Cell> {
@@ -101,7 +128,11 @@ impl Kind for MutatingAdmissionPolicyBindings {
 
 fn param_ref(reference: Option<&ParamRef>) -> Cell {
     let text = reference.map(|reference| {
-        let name = reference.name.as_deref().filter(|name| !name.is_empty()).unwrap_or("*");
+        let name = reference
+            .name
+            .as_deref()
+            .filter(|name| !name.is_empty())
+            .unwrap_or("*");
         match reference.namespace.as_deref().unwrap_or_default() {
             "" => name.to_owned(),
             namespace => format!("{namespace}/{name}"),
@@ -135,12 +166,24 @@ mod tests {
     #[test]
     fn actions_are_required_and_consistent() {
         let problems = |actions: &[&str]| -> Vec<String> {
-            let spec = json!({"policyName": "p", "validationActions": actions, "paramRef": {"name": "n", "parameterNotFoundAction": "Deny"}});
-            let object = crate::decode::decode(json!({"metadata": {"name": "b"}, "spec": spec})).unwrap().0;
-            ValidatingAdmissionPolicyBindings::create_errors(&object).into_iter().map(|error| error.field).collect()
+            let spec = json!({
+                "policyName": "p",
+                "validationActions": actions,
+                "paramRef": {"name": "n", "parameterNotFoundAction": "Deny"},
+            });
+            let object = crate::decode::decode(json!({"metadata": {"name": "b"}, "spec": spec}))
+                .unwrap()
+                .0;
+            ValidatingAdmissionPolicyBindings::create_errors(&object)
+                .into_iter()
+                .map(|error| error.field)
+                .collect()
         };
         assert_eq!(problems(&["Deny", "Audit"]), Vec::<String>::new());
         assert_eq!(problems(&[]), ["spec.validationActions"]);
-        assert_eq!(problems(&["Deny", "Warn", "x"]), ["spec.validationActions[2]", "spec.validationActions"]);
+        assert_eq!(
+            problems(&["Deny", "Warn", "x"]),
+            ["spec.validationActions[2]", "spec.validationActions"]
+        );
     }
 }

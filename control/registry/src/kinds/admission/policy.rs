@@ -2,8 +2,8 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::{
-    AuditAnnotation, MatchResources, MutatingAdmissionPolicy, Mutation, ParamKind, ValidatingAdmissionPolicy,
-    Validation, Variable,
+    AuditAnnotation, MatchResources, MutatingAdmissionPolicy, Mutation, ParamKind,
+    ValidatingAdmissionPolicy, Validation, Variable,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -74,12 +74,31 @@ impl Kind for ValidatingAdmissionPolicies {
     }
 
     fn validate(errors: &mut Errors, object: &ValidatingAdmissionPolicy) {
-        let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        rules::validate_failure_policy(errors, &path.child("failurePolicy"), spec.failure_policy.as_deref());
-        validate_scope(errors, &path, spec.param_kind.as_ref(), spec.match_constraints.as_ref());
-        let (conditions, variables) = (spec.match_conditions.as_deref(), spec.variables.as_deref());
-        rules::validate_conditions(errors, &path.child("matchConditions"), conditions.unwrap_or_default());
-        validate_variables(errors, &path.child("variables"), variables.unwrap_or_default());
+        let path = Path::root("spec");
+        let spec = object.spec.clone().unwrap_or_default();
+        rules::validate_failure_policy(
+            errors,
+            &path.child("failurePolicy"),
+            spec.failure_policy.as_deref(),
+        );
+        validate_scope(
+            errors,
+            &path,
+            spec.param_kind.as_ref(),
+            spec.match_constraints.as_ref(),
+        );
+        let conditions = spec.match_conditions.as_deref();
+        let variables = spec.variables.as_deref();
+        rules::validate_conditions(
+            errors,
+            &path.child("matchConditions"),
+            conditions.unwrap_or_default(),
+        );
+        validate_variables(
+            errors,
+            &path.child("variables"),
+            variables.unwrap_or_default(),
+        );
         let validations = spec.validations.as_deref().unwrap_or_default();
         let annotations = spec.audit_annotations.as_deref().unwrap_or_default();
         if validations.is_empty() && annotations.is_empty() {
@@ -94,14 +113,30 @@ impl Kind for ValidatingAdmissionPolicies {
         validate_annotations(errors, &path.child("auditAnnotations"), name, annotations);
     }
 
-    fn validate_status_update(errors: &mut Errors, new: &ValidatingAdmissionPolicy, _old: &ValidatingAdmissionPolicy) {
-        let conditions = new.status.as_ref().and_then(|status| status.conditions.as_deref());
-        validate_conditions(errors, &Path::root("status.conditions"), conditions.unwrap_or_default());
+    fn validate_status_update(
+        errors: &mut Errors,
+        new: &ValidatingAdmissionPolicy,
+        _old: &ValidatingAdmissionPolicy,
+    ) {
+        let conditions = new
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.as_deref());
+        validate_conditions(
+            errors,
+            &Path::root("status.conditions"),
+            conditions.unwrap_or_default(),
+        );
     }
 
     fn row(object: &ValidatingAdmissionPolicy, now: Timestamp) -> Vec<Cell> {
         let spec = object.spec.clone().unwrap_or_default();
-        row(&object.metadata, spec.validations.map_or(0, |all| all.len()), spec.param_kind.as_ref(), now)
+        row(
+            &object.metadata,
+            spec.validations.map_or(0, |all| all.len()),
+            spec.param_kind.as_ref(),
+            now,
+        )
     }
 }
 
@@ -126,21 +161,47 @@ impl Kind for MutatingAdmissionPolicies {
     }
 
     fn validate(errors: &mut Errors, object: &MutatingAdmissionPolicy) {
-        let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
-        rules::validate_failure_policy(errors, &path.child("failurePolicy"), spec.failure_policy.as_deref());
+        let path = Path::root("spec");
+        let spec = object.spec.clone().unwrap_or_default();
+        rules::validate_failure_policy(
+            errors,
+            &path.child("failurePolicy"),
+            spec.failure_policy.as_deref(),
+        );
         let at = path.child("reinvocationPolicy");
         match spec.reinvocation_policy.as_deref() {
             None | Some("") => errors.required(&at, ""),
             policy => rules::validate_reinvocation(errors, &at, policy),
         }
-        validate_scope(errors, &path, spec.param_kind.as_ref(), spec.match_constraints.as_ref());
-        let (conditions, variables) = (spec.match_conditions.as_deref(), spec.variables.as_deref());
-        rules::validate_conditions(errors, &path.child("matchConditions"), conditions.unwrap_or_default());
-        validate_variables(errors, &path.child("variables"), variables.unwrap_or_default());
+        validate_scope(
+            errors,
+            &path,
+            spec.param_kind.as_ref(),
+            spec.match_constraints.as_ref(),
+        );
+        let conditions = spec.match_conditions.as_deref();
+        let variables = spec.variables.as_deref();
+        rules::validate_conditions(
+            errors,
+            &path.child("matchConditions"),
+            conditions.unwrap_or_default(),
+        );
+        validate_variables(
+            errors,
+            &path.child("variables"),
+            variables.unwrap_or_default(),
+        );
         // Deletions have nothing to mutate.
-        let rules = spec.match_constraints.iter().flat_map(|matches| matches.resource_rules.iter().flatten());
+        let rules = spec
+            .match_constraints
+            .iter()
+            .flat_map(|matches| matches.resource_rules.iter().flatten());
         for operation in rules.flat_map(|rule| rule.operations.iter().flatten()) {
-            errors.one_of(&path.child("matchConstraints.resourceRules.operations"), operation.as_str(), &MUTATED);
+            errors.one_of(
+                &path.child("matchConstraints.resourceRules.operations"),
+                operation.as_str(),
+                &MUTATED,
+            );
         }
         let mutations = spec.mutations.as_deref().unwrap_or_default();
         let at = path.child("mutations");
@@ -154,16 +215,31 @@ impl Kind for MutatingAdmissionPolicies {
 
     fn row(object: &MutatingAdmissionPolicy, now: Timestamp) -> Vec<Cell> {
         let spec = object.spec.clone().unwrap_or_default();
-        row(&object.metadata, spec.mutations.map_or(0, |all| all.len()), spec.param_kind.as_ref(), now)
+        row(
+            &object.metadata,
+            spec.mutations.map_or(0, |all| all.len()),
+            spec.param_kind.as_ref(),
+            now,
+        )
     }
 }
 
-fn row(meta: &ObjectMeta, count: usize, parameters: Option<&ParamKind>, now: Timestamp) -> Vec<Cell> {
+fn row(
+    meta: &ObjectMeta,
+    count: usize,
+    parameters: Option<&ParamKind>,
+    now: Timestamp,
+) -> Vec<Cell> {
     let parameters = parameters.map(|kind| {
         let version = kind.api_version.as_deref().unwrap_or_default();
         format!("{version}/{}", kind.kind.as_deref().unwrap_or_default())
     });
-    vec![table::name(meta), Cell::from(count), table::or_unset(parameters.as_deref()), table::age(meta, now)]
+    vec![
+        table::name(meta),
+        Cell::from(count),
+        table::or_unset(parameters.as_deref()),
+        table::age(meta, now),
+    ]
 }
 
 /// Validates the parameters of a policy and the resources that it matches.
@@ -182,7 +258,11 @@ fn validate_scope(
         return;
     };
     rules::validate_matches(errors, &at, constraints);
-    if constraints.resource_rules.as_ref().is_none_or(Vec::is_empty) {
+    if constraints
+        .resource_rules
+        .as_ref()
+        .is_none_or(Vec::is_empty)
+    {
         errors.required(&at.child("resourceRules"), "");
     }
 }
@@ -214,7 +294,9 @@ fn is_identifier(name: &str) -> bool {
     if RESERVED.contains(&name) {
         return false;
     }
-    chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_')
+    chars
+        .next()
+        .is_some_and(|c| c.is_ascii_alphabetic() || c == '_')
         && chars.all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
@@ -229,18 +311,35 @@ fn validate_validation(errors: &mut Errors, path: &Path<'_>, validation: &Valida
     } else if message.len() > MESSAGE_BYTES_MAX {
         errors.too_long(&at, MESSAGE_BYTES_MAX);
     }
-    if let Some(expression) = validation.message_expression.as_deref().filter(|text| text.trim().is_empty()) {
+    if let Some(expression) = validation
+        .message_expression
+        .as_deref()
+        .filter(|text| text.trim().is_empty())
+    {
         let detail = "must be non-empty if specified";
         errors.invalid(&path.child("messageExpression"), expression, detail);
     }
-    errors.one_of(&path.child("reason"), validation.reason.as_deref(), &REASONS);
+    errors.one_of(
+        &path.child("reason"),
+        validation.reason.as_deref(),
+        &REASONS,
+    );
 }
 
 /// The name of the policy becomes the prefix of the keys.
-fn validate_annotations(errors: &mut Errors, path: &Path<'_>, policy: &str, annotations: &[AuditAnnotation]) {
+fn validate_annotations(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    policy: &str,
+    annotations: &[AuditAnnotation],
+) {
     if annotations.len() > ANNOTATIONS_MAX {
         let detail = format!("must not have more than {ANNOTATIONS_MAX} auditAnnotations");
-        errors.invalid(path, serde_json::to_value(annotations).unwrap_or_default(), &detail);
+        errors.invalid(
+            path,
+            serde_json::to_value(annotations).unwrap_or_default(),
+            &detail,
+        );
     }
     let repeated = repeats(annotations.iter(), |annotation| &annotation.key);
     for (i, annotation) in annotations.iter().enumerate() {
@@ -250,32 +349,68 @@ fn validate_annotations(errors: &mut Errors, path: &Path<'_>, policy: &str, anno
             errors.required(&at.child("key"), "");
         } else {
             let key_in_log = format!("{policy}/{key}");
-            errors.invalid_each(&at.child("key"), &key_in_log, names::qualified_name(&key_in_log));
+            errors.invalid_each(
+                &at.child("key"),
+                &key_in_log,
+                names::qualified_name(&key_in_log),
+            );
             if repeated.contains(&i) {
                 errors.duplicate(&at.child("key"), key);
             }
         }
         if annotation.value_expression.trim().is_empty() {
-            errors.required(&at.child("valueExpression"), "valueExpression is not specified");
+            errors.required(
+                &at.child("valueExpression"),
+                "valueExpression is not specified",
+            );
         }
     }
 }
 
 fn validate_mutation(errors: &mut Errors, path: &Path<'_>, mutation: &Mutation) {
     let expressions = [
-        ("ApplyConfiguration", "applyConfiguration", mutation.apply_configuration.as_ref().map(|one| &one.expression)),
-        ("JSONPatch", "jsonPatch", mutation.json_patch.as_ref().map(|one| &one.expression)),
+        (
+            "ApplyConfiguration",
+            "applyConfiguration",
+            mutation
+                .apply_configuration
+                .as_ref()
+                .map(|one| &one.expression),
+        ),
+        (
+            "JSONPatch",
+            "jsonPatch",
+            mutation.json_patch.as_ref().map(|one| &one.expression),
+        ),
     ];
-    errors.required_one_of(&path.child("patchType"), &mutation.patch_type, &["ApplyConfiguration", "JSONPatch"]);
+    errors.required_one_of(
+        &path.child("patchType"),
+        &mutation.patch_type,
+        &["ApplyConfiguration", "JSONPatch"],
+    );
     for (kind, field, expression) in expressions {
         let at = path.child(field);
         match (kind == mutation.patch_type, expression) {
-            (true, None) => errors.required(&at, &format!("must be specified when patchType is {kind}")),
-            (true, Some(text)) => {
-                validate_expression(errors, &at.child("expression"), text.as_deref().unwrap_or_default());
+            (true, None) => {
+                errors.required(&at, &format!("must be specified when patchType is {kind}"))
             }
-            (false, Some(_)) if expressions.iter().any(|(known, ..)| *known == mutation.patch_type) => {
-                errors.invalid(&at, field, &format!("must not be specified when patchType is not {kind}"));
+            (true, Some(text)) => {
+                validate_expression(
+                    errors,
+                    &at.child("expression"),
+                    text.as_deref().unwrap_or_default(),
+                );
+            }
+            (false, Some(_))
+                if expressions
+                    .iter()
+                    .any(|(known, ..)| *known == mutation.patch_type) =>
+            {
+                errors.invalid(
+                    &at,
+                    field,
+                    &format!("must not be specified when patchType is not {kind}"),
+                );
             }
             (false, _) => {}
         }
@@ -289,14 +424,25 @@ mod tests {
     use super::*;
 
     fn policy(change: impl FnOnce(&mut Value)) -> ValidatingAdmissionPolicy {
-        let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["deployments"]});
-        let mut spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "true"}]});
+        let rule = json!({
+            "apiGroups": ["apps"],
+            "apiVersions": ["v1"],
+            "operations": ["CREATE"],
+            "resources": ["deployments"],
+        });
+        let mut spec = json!({
+            "matchConstraints": {"resourceRules": [rule]},
+            "validations": [{"expression": "true"}],
+        });
         change(&mut spec);
         ValidatingAdmissionPolicies::defaulted(json!({"metadata": {"name": "p"}, "spec": spec}))
     }
 
     fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        ValidatingAdmissionPolicies::create_errors(&policy(change)).iter().map(ToString::to_string).collect()
+        ValidatingAdmissionPolicies::create_errors(&policy(change))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -306,7 +452,8 @@ mod tests {
             problems(|v| {
                 v["validations"][0]["expression"] = json!(" ");
                 v["validations"][0]["reason"] = json!("x");
-                v["variables"] = json!([{"name": "1", "expression": "a"}, {"name": "if", "expression": "a"}]);
+                v["variables"] =
+                    json!([{"name": "1", "expression": "a"}, {"name": "if", "expression": "a"}]);
                 v["matchConstraints"]["resourceRules"] = json!([]);
             }),
             [
@@ -318,15 +465,25 @@ mod tests {
                  \"RequestEntityTooLarge\"",
             ]
         );
-        assert_eq!(problems(|v| v["validations"][0]["expression"] = json!("true &&\n  true")), Vec::<String>::new());
-        let annotated =
-            |key: &str| problems(|v| v["auditAnnotations"] = json!([{"key": key, "valueExpression": "'a'"}]));
+        assert_eq!(
+            problems(|v| v["validations"][0]["expression"] = json!("true &&\n  true")),
+            Vec::<String>::new()
+        );
+        let annotated = |key: &str| {
+            problems(|v| v["auditAnnotations"] = json!([{"key": key, "valueExpression": "'a'"}]))
+        };
         assert_eq!(annotated("a"), Vec::<String>::new());
-        assert!(annotated("a/b")[0].starts_with("spec.auditAnnotations[0].key: Invalid value: \"p/a/b\": "));
+        assert!(
+            annotated("a/b")[0]
+                .starts_with("spec.auditAnnotations[0].key: Invalid value: \"p/a/b\": ")
+        );
         let row = ValidatingAdmissionPolicies::row(
             &policy(|v| v["paramKind"] = json!({"apiVersion": "v1", "kind": "ConfigMap"})),
             Timestamp::UNIX_EPOCH,
         );
-        assert_eq!(Value::from(row), json!(["p", 1, "v1/ConfigMap", "<unknown>"]));
+        assert_eq!(
+            Value::from(row),
+            json!(["p", 1, "v1/ConfigMap", "<unknown>"])
+        );
     }
 }

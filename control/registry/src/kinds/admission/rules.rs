@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::admissionregistration::v1::{
-    MatchCondition, MatchResources, NamedRuleWithOperations, ParamKind, ParamRef, RuleWithOperations,
+    MatchCondition, MatchResources, NamedRuleWithOperations, ParamKind, ParamRef,
+    RuleWithOperations,
 };
 
 use crate::field::{Errors, Path, default_text, repeats};
@@ -66,7 +67,11 @@ fn validate(errors: &mut Errors, path: &Path<'_>, rule: &Rule<'_>) {
             errors.required(&at, "");
         }
         if !others.is_empty() && list.len() > 1 && list.iter().any(|one| one == "*") {
-            errors.invalid(&at, list.to_vec(), &format!("if '*' is present, must not specify other {others}"));
+            errors.invalid(
+                &at,
+                list.to_vec(),
+                &format!("if '*' is present, must not specify other {others}"),
+            );
         }
         for (i, one) in list.iter().enumerate().filter(|_| field != "apiGroups") {
             if field == "operations" && !OPERATIONS.contains(&one.as_str()) {
@@ -77,7 +82,11 @@ fn validate(errors: &mut Errors, path: &Path<'_>, rule: &Rule<'_>) {
         }
     }
     validate_resources(errors, &path.child("resources"), rule.resources);
-    errors.one_of(&path.child("scope"), rule.scope, &["*", "Cluster", "Namespaced"]);
+    errors.one_of(
+        &path.child("scope"),
+        rule.scope,
+        &["*", "Cluster", "Namespaced"],
+    );
 }
 
 /// Validates resources such as `pods`, `pods/*` and `*/status`. No entry may repeat what a wildcard
@@ -85,7 +94,9 @@ fn validate(errors: &mut Errors, path: &Path<'_>, rule: &Rule<'_>) {
 fn validate_resources(errors: &mut Errors, path: &Path<'_>, resources: &[String]) {
     let mut before = BTreeSet::new();
     for (i, text) in resources.iter().enumerate() {
-        let Some((resource, sub)) = text.split_once('/') else { continue };
+        let Some((resource, sub)) = text.split_once('/') else {
+            continue;
+        };
         for wildcard in [format!("{resource}/*"), format!("*/{sub}")] {
             if before.contains(&wildcard) {
                 let detail = format!("if '{wildcard}' is present, must not specify {text}");
@@ -95,9 +106,16 @@ fn validate_resources(errors: &mut Errors, path: &Path<'_>, resources: &[String]
         before.insert(text);
     }
     if resources.len() > 1 && resources.iter().any(|one| one == "*/*") {
-        errors.invalid(path, resources.to_vec(), "if '*/*' is present, must not specify other resources");
+        errors.invalid(
+            path,
+            resources.to_vec(),
+            "if '*/*' is present, must not specify other resources",
+        );
     }
-    let last = resources.iter().rev().find(|one| !one.is_empty() && !one.contains('/'));
+    let last = resources
+        .iter()
+        .rev()
+        .find(|one| !one.is_empty() && !one.contains('/'));
     if resources.iter().any(|one| one == "*") && last.is_some_and(|last| last != "*") {
         let detail = "if '*' is present, must not specify other resources without subresources";
         errors.invalid(path, resources.to_vec(), detail);
@@ -109,7 +127,11 @@ pub(super) fn default_matches(matches: &mut MatchResources) {
     default_text(&mut matches.match_policy, "Equivalent");
     matches.namespace_selector.get_or_insert_default();
     matches.object_selector.get_or_insert_default();
-    let named = matches.resource_rules.iter_mut().chain(&mut matches.exclude_resource_rules).flatten();
+    let named = matches
+        .resource_rules
+        .iter_mut()
+        .chain(&mut matches.exclude_resource_rules)
+        .flatten();
     for rule in named {
         rule.scope.get_or_insert_with(|| "*".to_owned());
     }
@@ -117,18 +139,24 @@ pub(super) fn default_matches(matches: &mut MatchResources) {
 
 /// Validates `matchResources`.
 pub(super) fn validate_matches(errors: &mut Errors, path: &Path<'_>, matches: &MatchResources) {
-    validate_match_policy(errors, &path.child("matchPolicy"), matches.match_policy.as_deref());
-    for (field, selector) in
-        [("namespaceSelector", &matches.namespace_selector), ("objectSelector", &matches.object_selector)]
-    {
+    validate_match_policy(
+        errors,
+        &path.child("matchPolicy"),
+        matches.match_policy.as_deref(),
+    );
+    for (field, selector) in [
+        ("namespaceSelector", &matches.namespace_selector),
+        ("objectSelector", &matches.object_selector),
+    ] {
         match selector {
             Some(selector) => validate_label_selector(errors, &path.child(field), selector),
             None => errors.required(&path.child(field), ""),
         }
     }
-    for (field, rules) in
-        [("resourceRules", &matches.resource_rules), ("excludeResourceRules", &matches.exclude_resource_rules)]
-    {
+    for (field, rules) in [
+        ("resourceRules", &matches.resource_rules),
+        ("excludeResourceRules", &matches.exclude_resource_rules),
+    ] {
         let path = path.child(field);
         for (i, rule) in rules.iter().flatten().enumerate() {
             validate_named(errors, &path.index(i), rule);
@@ -152,7 +180,11 @@ pub(super) fn validate_reinvocation(errors: &mut Errors, path: &Path<'_>, policy
 }
 
 /// Validates `matchConditions`.
-pub(super) fn validate_conditions(errors: &mut Errors, path: &Path<'_>, conditions: &[MatchCondition]) {
+pub(super) fn validate_conditions(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    conditions: &[MatchCondition],
+) {
     errors.max_items(path, conditions.len(), CONDITIONS_MAX);
     let repeated = repeats(conditions.iter(), |condition| &condition.name);
     for (i, condition) in conditions.iter().enumerate() {
@@ -183,7 +215,11 @@ pub(super) fn validate_param_kind(errors: &mut Errors, path: &Path<'_>, kind: &P
                     errors.invalid_each(&at, group, names::dns1123_subdomain(group));
                     errors.invalid_each(&at, version, names::dns1035_label(version));
                 }
-                _ => errors.invalid(&at, version, &format!("unexpected GroupVersion string: {version}")),
+                _ => errors.invalid(
+                    &at,
+                    version,
+                    &format!("unexpected GroupVersion string: {version}"),
+                ),
             }
         }
     }
@@ -200,12 +236,17 @@ pub(super) fn validate_param_ref(errors: &mut Errors, path: &Path<'_>, reference
     if !name.is_empty() {
         errors.invalid_each(&path.child("name"), name, names::path_segment(name));
         if reference.selector.is_some() {
-            errors.forbidden(&path.child("name"), "name and selector are mutually exclusive");
+            errors.forbidden(
+                &path.child("name"),
+                "name and selector are mutually exclusive",
+            );
         }
     }
     match &reference.selector {
         Some(selector) => validate_label_selector(errors, &path.child("selector"), selector),
-        None if name.is_empty() => errors.required(path, "one of name or selector must be specified"),
+        None if name.is_empty() => {
+            errors.required(path, "one of name or selector must be specified")
+        }
         None => {}
     }
     let at = path.child("parameterNotFoundAction");

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::{
-    MutatingWebhook, MutatingWebhookConfiguration, ServiceReference, ValidatingWebhook, ValidatingWebhookConfiguration,
-    WebhookClientConfig,
+    MutatingWebhook, MutatingWebhookConfiguration, ServiceReference, ValidatingWebhook,
+    ValidatingWebhookConfiguration, WebhookClientConfig,
 };
 
 use super::rules;
@@ -20,7 +20,11 @@ const TIMEOUT_SECONDS: i32 = 10;
 const TIMEOUT_SECONDS_MAX: i32 = 30;
 const HTTPS_PORT: i32 = 443;
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
-const COLUMNS: &[Column] = &[table::NAME, table::number("Webhooks", "Number of webhooks."), table::AGE];
+const COLUMNS: &[Column] = &[
+    table::NAME,
+    table::number("Webhooks", "Number of webhooks."),
+    table::AGE,
+];
 
 pub(crate) struct ValidatingWebhookConfigurations;
 
@@ -53,20 +57,31 @@ impl Kind for ValidatingWebhookConfigurations {
     const COLUMNS: &'static [Column] = COLUMNS;
 
     fn default(object: &mut ValidatingWebhookConfiguration) {
-        object.webhooks.iter_mut().flatten().for_each(|hook| default_webhook!(hook));
+        object
+            .webhooks
+            .iter_mut()
+            .flatten()
+            .for_each(|hook| default_webhook!(hook));
     }
 
     fn validate(errors: &mut Errors, object: &ValidatingWebhookConfiguration) {
         validate_all(errors, object.webhooks.iter().flatten().map(as_mutating));
     }
 
-    fn spec_changed(new: &ValidatingWebhookConfiguration, old: &ValidatingWebhookConfiguration) -> bool {
+    fn spec_changed(
+        new: &ValidatingWebhookConfiguration,
+        old: &ValidatingWebhookConfiguration,
+    ) -> bool {
         new.webhooks != old.webhooks
     }
 
     fn row(object: &ValidatingWebhookConfiguration, now: Timestamp) -> Vec<Cell> {
         let count = object.webhooks.as_ref().map_or(0, Vec::len);
-        vec![table::name(&object.metadata), Cell::from(count), table::age(&object.metadata, now)]
+        vec![
+            table::name(&object.metadata),
+            Cell::from(count),
+            table::age(&object.metadata, now),
+        ]
     }
 }
 
@@ -89,13 +104,20 @@ impl Kind for MutatingWebhookConfigurations {
         validate_all(errors, object.webhooks.iter().flatten().cloned());
     }
 
-    fn spec_changed(new: &MutatingWebhookConfiguration, old: &MutatingWebhookConfiguration) -> bool {
+    fn spec_changed(
+        new: &MutatingWebhookConfiguration,
+        old: &MutatingWebhookConfiguration,
+    ) -> bool {
         new.webhooks != old.webhooks
     }
 
     fn row(object: &MutatingWebhookConfiguration, now: Timestamp) -> Vec<Cell> {
         let count = object.webhooks.as_ref().map_or(0, Vec::len);
-        vec![table::name(&object.metadata), Cell::from(count), table::age(&object.metadata, now)]
+        vec![
+            table::name(&object.metadata),
+            Cell::from(count),
+            table::age(&object.metadata, now),
+        ]
     }
 }
 
@@ -153,21 +175,40 @@ fn validate_webhook(errors: &mut Errors, path: &Path<'_>, hook: &MutatingWebhook
     for (i, rule) in hook.rules.iter().flatten().enumerate() {
         rules::validate_rule(errors, &at.index(i), rule);
     }
-    rules::validate_failure_policy(errors, &path.child("failurePolicy"), hook.failure_policy.as_deref());
-    rules::validate_match_policy(errors, &path.child("matchPolicy"), hook.match_policy.as_deref());
-    rules::validate_reinvocation(errors, &path.child("reinvocationPolicy"), hook.reinvocation_policy.as_deref());
+    rules::validate_failure_policy(
+        errors,
+        &path.child("failurePolicy"),
+        hook.failure_policy.as_deref(),
+    );
+    rules::validate_match_policy(
+        errors,
+        &path.child("matchPolicy"),
+        hook.match_policy.as_deref(),
+    );
+    rules::validate_reinvocation(
+        errors,
+        &path.child("reinvocationPolicy"),
+        hook.reinvocation_policy.as_deref(),
+    );
     match hook.side_effects.as_str() {
-        "" => errors.required(&path.child("sideEffects"), "must specify one of None, NoneOnDryRun"),
+        "" => errors.required(
+            &path.child("sideEffects"),
+            "must specify one of None, NoneOnDryRun",
+        ),
         "None" | "NoneOnDryRun" => {}
         other => errors.not_supported(&path.child("sideEffects"), other, &["None", "NoneOnDryRun"]),
     }
-    if let Some(seconds) = hook.timeout_seconds.filter(|seconds| !(1..=TIMEOUT_SECONDS_MAX).contains(seconds)) {
+    if let Some(seconds) = hook
+        .timeout_seconds
+        .filter(|seconds| !(1..=TIMEOUT_SECONDS_MAX).contains(seconds))
+    {
         let detail = "the timeout value must be between 1 and 30 seconds";
         errors.invalid(&path.child("timeoutSeconds"), seconds, detail);
     }
-    for (field, selector) in
-        [("namespaceSelector", &hook.namespace_selector), ("objectSelector", &hook.object_selector)]
-    {
+    for (field, selector) in [
+        ("namespaceSelector", &hook.namespace_selector),
+        ("objectSelector", &hook.object_selector),
+    ] {
         if let Some(selector) = selector {
             validate_label_selector(errors, &path.child(field), selector);
         }
@@ -178,7 +219,12 @@ fn validate_webhook(errors: &mut Errors, path: &Path<'_>, hook: &MutatingWebhook
 }
 
 /// Validates a webhook's review versions. `missing` is the error if there are none.
-pub fn validate_review_versions(errors: &mut Errors, path: &Path<'_>, versions: &[String], missing: &str) {
+pub fn validate_review_versions(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    versions: &[String],
+    missing: &str,
+) {
     if versions.is_empty() {
         errors.required(path, missing);
         return;
@@ -191,8 +237,15 @@ pub fn validate_review_versions(errors: &mut Errors, path: &Path<'_>, versions: 
         }
         errors.invalid_each(&path.index(i), version, names::dns1035_label(version));
     }
-    if !versions.iter().any(|version| REVIEW_VERSIONS.contains(&version.as_str())) {
-        errors.invalid(path, versions.to_vec(), "must include at least one of v1, v1beta1");
+    if !versions
+        .iter()
+        .any(|version| REVIEW_VERSIONS.contains(&version.as_str()))
+    {
+        errors.invalid(
+            path,
+            versions.to_vec(),
+            "must include at least one of v1, v1beta1",
+        );
     }
 }
 
@@ -209,11 +262,17 @@ fn validate_url(errors: &mut Errors, path: &Path<'_>, url: &str) {
     const FORM: &str = "; desired format: https://host[/path]";
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     if scheme != "https" {
-        errors.invalid(path, scheme, &format!("'https' is the only allowed URL scheme{FORM}"));
+        errors.invalid(
+            path,
+            scheme,
+            &format!("'https' is the only allowed URL scheme{FORM}"),
+        );
     }
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
     let (authority, rest) = rest.split_at(end);
-    let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
+    let (user, host) = authority
+        .rsplit_once('@')
+        .map_or((None, authority), |(user, host)| (Some(user), host));
     if host.is_empty() {
         errors.invalid(path, host, &format!("host must be specified{FORM}"));
     }
@@ -237,10 +296,15 @@ fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &ServiceRefer
         errors.required(&path.child("namespace"), "service namespace is required");
     }
     let at = path.child("port");
-    if let Some((port, detail)) = service.port.and_then(|port| Some((port, names::port_number(port)?))) {
+    if let Some((port, detail)) = service
+        .port
+        .and_then(|port| Some((port, names::port_number(port)?)))
+    {
         errors.invalid(&at, port, &format!("port is not valid: {detail}"));
     }
-    let Some(url) = service.path.as_deref() else { return };
+    let Some(url) = service.path.as_deref() else {
+        return;
+    };
     let at = path.child("path");
     if url == "/" || url.is_empty() {
         return;
@@ -253,11 +317,19 @@ fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &ServiceRefer
         errors.invalid(&at, url, "must start with a '/'");
         return;
     };
-    for (i, step) in inner.strip_suffix('/').unwrap_or(inner).split('/').enumerate() {
+    for (i, step) in inner
+        .strip_suffix('/')
+        .unwrap_or(inner)
+        .split('/')
+        .enumerate()
+    {
         if step.is_empty() {
             errors.invalid(&at, url, &format!("segment[{i}] may not be empty"));
         }
-        for problem in names::dns1123_subdomain(step).into_iter().filter(|_| !step.is_empty()) {
+        for problem in names::dns1123_subdomain(step)
+            .into_iter()
+            .filter(|_| !step.is_empty())
+        {
             errors.invalid(&at, url, &format!("segment[{i}]: {problem}"));
         }
     }
@@ -270,14 +342,26 @@ mod tests {
     use super::*;
 
     fn problems(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        let mut hook = json!({"name": "a.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        let mut hook = json!({
+            "name": "a.example.com",
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
             "clientConfig": {"service": {"namespace": "n", "name": "s", "path": "/v"}},
-            "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]}]});
+            "rules": [{
+                "apiGroups": [""],
+                "apiVersions": ["v1"],
+                "resources": ["pods"],
+                "operations": ["CREATE"],
+            }],
+        });
         change(&mut hook);
         let value = json!({"metadata": {"name": "w"}, "webhooks": [hook]});
         let mut object = crate::decode::decode(value).unwrap().0;
         MutatingWebhookConfigurations::default(&mut object);
-        MutatingWebhookConfigurations::create_errors(&object).iter().map(ToString::to_string).collect()
+        MutatingWebhookConfigurations::create_errors(&object)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -291,7 +375,9 @@ mod tests {
         );
         assert_eq!(
             problems(|v| v["sideEffects"] = json!("Some")),
-            ["webhooks[0].sideEffects: Unsupported value: \"Some\": supported values: \"None\", \"NoneOnDryRun\""]
+            [
+                "webhooks[0].sideEffects: Unsupported value: \"Some\": supported values: \"None\", \"NoneOnDryRun\""
+            ]
         );
         assert_eq!(
             problems(|v| v["clientConfig"] = json!({})),
@@ -313,13 +399,19 @@ mod tests {
             ]
         );
         let of_resources = |all: &[&str]| problems(|v| v["rules"][0]["resources"] = json!(all));
-        for fine in [&["pods", "*"][..], &["*", "pods/status"], &["pods/status", "pods/*"]] {
+        for fine in [
+            &["pods", "*"][..],
+            &["*", "pods/status"],
+            &["pods/status", "pods/*"],
+        ] {
             assert_eq!(of_resources(fine), Vec::<String>::new());
         }
         assert_eq!(
             of_resources(&["*", "pods"]),
-            ["webhooks[0].rules[0].resources: Invalid value: [\"*\",\"pods\"]: if '*' is present, must not specify \
-                 other resources without subresources"]
+            [
+                "webhooks[0].rules[0].resources: Invalid value: [\"*\",\"pods\"]: if '*' is present, must not specify \
+                 other resources without subresources"
+            ]
         );
         assert_eq!(
             of_resources(&["*/*", "pods/status"]),
@@ -330,12 +422,16 @@ mod tests {
         );
         assert_eq!(
             of_resources(&["pods/*", "pods/status"]),
-            ["webhooks[0].rules[0].resources[1]: Invalid value: \"pods/status\": if 'pods/*' is present, must not \
-                 specify pods/status"]
+            [
+                "webhooks[0].rules[0].resources[1]: Invalid value: \"pods/status\": if 'pods/*' is present, must not \
+                 specify pods/status"
+            ]
         );
         assert_eq!(
             problems(|v| v["timeoutSeconds"] = json!(31)),
-            ["webhooks[0].timeoutSeconds: Invalid value: 31: the timeout value must be between 1 and 30 seconds"]
+            [
+                "webhooks[0].timeoutSeconds: Invalid value: 31: the timeout value must be between 1 and 30 seconds"
+            ]
         );
     }
 }

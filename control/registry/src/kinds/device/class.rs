@@ -21,14 +21,28 @@ impl Kind for DeviceClasses {
     }
 
     fn validate(errors: &mut Errors, object: &DeviceClass) {
-        let (path, spec) = (Path::root("spec"), object.spec.clone().unwrap_or_default());
+        let path = Path::root("spec");
+        let spec = object.spec.clone().unwrap_or_default();
         validate_selectors(errors, &path.child("selectors"), spec.selectors.as_ref());
         let at = path.child("config");
-        validate_items(errors, &at, spec.config.as_ref(), LIST_MAX, |errors, path, config| {
-            validate_configuration(errors, path, config.opaque.as_ref());
-        });
-        if let Some(name) = spec.extended_resource_name.filter(|name| !resource_name::is_extended(name)) {
-            errors.invalid(&path.child("extendedResourceName"), name, "must be a valid extended resource name");
+        validate_items(
+            errors,
+            &at,
+            spec.config.as_ref(),
+            LIST_MAX,
+            |errors, path, config| {
+                validate_configuration(errors, path, config.opaque.as_ref());
+            },
+        );
+        if let Some(name) = spec
+            .extended_resource_name
+            .filter(|name| !resource_name::is_extended(name))
+        {
+            errors.invalid(
+                &path.child("extendedResourceName"),
+                name,
+                "must be a valid extended resource name",
+            );
         }
     }
 }
@@ -48,11 +62,17 @@ mod tests {
                 .collect()
         };
         let opaque = json!({"driver": "gpu.example.com", "parameters": {"a": 1}});
-        let good = json!({"selectors": [{"cel": {"expression": "true"}}], "config": [{"opaque": opaque}],
-            "extendedResourceName": "example.com/gpu"});
+        let good = json!({
+            "selectors": [{"cel": {"expression": "true"}}],
+            "config": [{"opaque": opaque}],
+            "extendedResourceName": "example.com/gpu",
+        });
         assert_eq!(text(good), Vec::<String>::new());
-        let bad = json!({"selectors": [{}], "config": [{}, {"opaque": {"driver": "a", "parameters": 1}}],
-            "extendedResourceName": "cpu"});
+        let bad = json!({
+            "selectors": [{}],
+            "config": [{}, {"opaque": {"driver": "a", "parameters": 1}}],
+            "extendedResourceName": "cpu",
+        });
         assert_eq!(
             text(bad),
             [

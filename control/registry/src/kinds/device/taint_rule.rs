@@ -27,7 +27,10 @@ impl Kind for DeviceTaintRules {
         table::text("Key", "Key of the taint."),
         table::text("Value", "Value of the taint."),
         table::text("Effect", "Effect of the taint."),
-        table::text("TimeAdded", "Time since the taint was added or its effect changed."),
+        table::text(
+            "TimeAdded",
+            "Time since the taint was added or its effect changed.",
+        ),
         table::AGE,
     ];
 
@@ -36,15 +39,18 @@ impl Kind for DeviceTaintRules {
 
     // `tolerationSeconds` count from this time, so a new effect gets a new one.
     fn record_times(new: &mut DeviceTaintRule, old: Option<&DeviceTaintRule>, now: Timestamp) {
-        let (taint, was) = (&mut new.spec.taint, old.map(|old| &old.spec.taint));
-        let is_stale = was.is_some_and(|was| was.effect != taint.effect && was.time_added == taint.time_added);
+        let taint = &mut new.spec.taint;
+        let was = old.map(|old| &old.spec.taint);
+        let is_stale =
+            was.is_some_and(|was| was.effect != taint.effect && was.time_added == taint.time_added);
         if is_stale || taint.time_added.is_none() {
             taint.time_added = Some(Time(Timestamp::from_second(now.as_second()).unwrap_or(now)));
         }
     }
 
     fn validate(errors: &mut Errors, object: &DeviceTaintRule) {
-        let (path, selector) = (Path::root("spec.deviceSelector"), object.spec.device_selector.as_ref());
+        let path = Path::root("spec.deviceSelector");
+        let selector = object.spec.device_selector.as_ref();
         if let Some(driver) = selector.and_then(|selector| selector.driver.as_deref()) {
             names::validate_csi_driver(errors, &path.child("driver"), driver);
         }
@@ -59,7 +65,11 @@ impl Kind for DeviceTaintRules {
 
     fn validate_status_update(errors: &mut Errors, new: &DeviceTaintRule, _: &DeviceTaintRule) {
         let path = Path::root("status.conditions");
-        let conditions = new.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+        let conditions = new
+            .status
+            .as_ref()
+            .and_then(|status| status.conditions.as_deref())
+            .unwrap_or_default();
         validate_conditions(errors, &path, conditions);
         errors.max_items(&path, conditions.len(), CONDITIONS_MAX);
     }
@@ -87,15 +97,26 @@ mod tests {
     fn a_new_effect_restarts_the_time_unless_the_client_sets_one() {
         let time = |second| Timestamp::from_second(second).unwrap();
         let rule = |effect: &str, added: Option<i64>| {
-            let taint = json!({"key": "k", "effect": effect, "timeAdded": added.map(|added| time(added).to_string())});
+            let taint = json!({
+                "key": "k",
+                "effect": effect,
+                "timeAdded": added.map(|added| time(added).to_string()),
+            });
             DeviceTaintRules::defaulted(json!({"spec": {"taint": taint}}))
         };
-        for (effect, given, wanted) in
-            [("None", Some(1), 1), ("None", None, 9), ("NoExecute", Some(1), 9), ("NoExecute", Some(2), 2)]
-        {
+        for (effect, given, wanted) in [
+            ("None", Some(1), 1),
+            ("None", None, 9),
+            ("NoExecute", Some(1), 9),
+            ("NoExecute", Some(2), 2),
+        ] {
             let mut new = rule(effect, given);
             DeviceTaintRules::record_times(&mut new, Some(&rule("None", Some(1))), time(9));
-            assert_eq!(new.spec.taint.time_added, Some(Time(time(wanted))), "{effect} {given:?}");
+            assert_eq!(
+                new.spec.taint.time_added,
+                Some(Time(time(wanted))),
+                "{effect} {given:?}"
+            );
         }
     }
 }

@@ -21,7 +21,10 @@ const RENAMED: [(&str, &str); 8] = [
     ("regarding.name", "involvedObject.name"),
     ("regarding.uid", "involvedObject.uid"),
     ("regarding.apiVersion", "involvedObject.apiVersion"),
-    ("regarding.resourceVersion", "involvedObject.resourceVersion"),
+    (
+        "regarding.resourceVersion",
+        "involvedObject.resourceVersion",
+    ),
     ("regarding.fieldPath", "involvedObject.fieldPath"),
     ("reportingController", "reportingComponent"),
 ];
@@ -53,22 +56,47 @@ impl Kind for EventsV1 {
     }
 
     fn validate(errors: &mut Errors, object: &events::v1::Event) {
-        errors.optional_name(&Path::root("metadata.name"), object.metadata.name.as_deref(), names::dns1123_subdomain);
+        errors.optional_name(
+            &Path::root("metadata.name"),
+            object.metadata.name.as_deref(),
+            names::dns1123_subdomain,
+        );
         if object.event_time.is_none() {
             errors.required(&Path::root("eventTime"), "");
         }
         let kind = object.type_.as_deref().unwrap_or_default();
         if !matches!(kind, "Normal" | "Warning") {
-            errors.invalid(&Path::root("type"), "", &format!("has invalid value: {kind}"));
+            errors.invalid(
+                &Path::root("type"),
+                "",
+                &format!("has invalid value: {kind}"),
+            );
         }
-        if object.note.as_ref().is_some_and(|note| note.len() > NOTE_BYTES_MAX) {
-            errors.invalid(&Path::root("message"), "", &format!("can have at most {NOTE_BYTES_MAX} characters"));
+        if object
+            .note
+            .as_ref()
+            .is_some_and(|note| note.len() > NOTE_BYTES_MAX)
+        {
+            errors.invalid(
+                &Path::root("message"),
+                "",
+                &format!("can have at most {NOTE_BYTES_MAX} characters"),
+            );
         }
         for (field, is_set) in [
-            ("firstTimestamp", object.deprecated_first_timestamp.is_some()),
+            (
+                "firstTimestamp",
+                object.deprecated_first_timestamp.is_some(),
+            ),
             ("lastTimestamp", object.deprecated_last_timestamp.is_some()),
             ("count", object.deprecated_count.unwrap_or(0) != 0),
-            ("source", object.deprecated_source.as_ref().is_some_and(|source| *source != Default::default())),
+            (
+                "source",
+                object
+                    .deprecated_source
+                    .as_ref()
+                    .is_some_and(|source| *source != Default::default()),
+            ),
         ] {
             if is_set {
                 errors.invalid(&Path::root(field), "", UNSET);
@@ -78,12 +106,24 @@ impl Kind for EventsV1 {
     }
 
     fn validate_update(errors: &mut Errors, new: &events::v1::Event, old: &events::v1::Event) {
-        errors.immutable(&Path::root("involvedObject"), &new.regarding, &old.regarding);
+        errors.immutable(
+            &Path::root("involvedObject"),
+            &new.regarding,
+            &old.regarding,
+        );
         for (field, new, old) in [
             ("reason", &new.reason, &old.reason),
             ("message", &new.note, &old.note),
-            ("reportingController", &new.reporting_controller, &old.reporting_controller),
-            ("reportingInstance", &new.reporting_instance, &old.reporting_instance),
+            (
+                "reportingController",
+                &new.reporting_controller,
+                &old.reporting_controller,
+            ),
+            (
+                "reportingInstance",
+                &new.reporting_instance,
+                &old.reporting_instance,
+            ),
             ("action", &new.action, &old.action),
             ("type", &new.type_, &old.type_),
         ] {
@@ -91,14 +131,23 @@ impl Kind for EventsV1 {
         }
         errors.immutable(&Path::root("eventTime"), &new.event_time, &old.event_time);
         errors.immutable(&Path::root("related"), &new.related, &old.related);
-        errors.immutable(&Path::root("count"), &new.deprecated_count, &old.deprecated_count);
+        errors.immutable(
+            &Path::root("count"),
+            &new.deprecated_count,
+            &old.deprecated_count,
+        );
         errors.immutable(
             &Path::root("firstTimestamp"),
             &new.deprecated_first_timestamp,
             &old.deprecated_first_timestamp,
         );
-        errors.immutable(&Path::root("lastTimestamp"), &new.deprecated_last_timestamp, &old.deprecated_last_timestamp);
-        let source = |event: &events::v1::Event| event.deprecated_source.clone().unwrap_or_default();
+        errors.immutable(
+            &Path::root("lastTimestamp"),
+            &new.deprecated_last_timestamp,
+            &old.deprecated_last_timestamp,
+        );
+        let source =
+            |event: &events::v1::Event| event.deprecated_source.clone().unwrap_or_default();
         errors.immutable(&Path::root("source"), &source(new), &source(old));
         if new.series != old.series {
             validate_series(errors, new);
@@ -111,8 +160,17 @@ impl Kind for EventsV1 {
 
     fn fields(object: &events::v1::Event) -> Vec<(&'static str, String)> {
         let stored = Events::fields(&Self::to_stored(object.clone()));
-        let here = |name: &'static str| RENAMED.iter().find(|(_, there)| *there == name).map_or(name, |(here, _)| here);
-        stored.into_iter().map(|(name, value)| (here(name), value)).filter(|(name, _)| *name != "source").collect()
+        let here = |name: &'static str| {
+            RENAMED
+                .iter()
+                .find(|(_, there)| *there == name)
+                .map_or(name, |(here, _)| here)
+        };
+        stored
+            .into_iter()
+            .map(|(name, value)| (here(name), value))
+            .filter(|(name, _)| *name != "source")
+            .collect()
     }
 }
 
@@ -185,10 +243,18 @@ mod tests {
 
     #[test]
     fn conversion_keeps_all_fields() {
-        let value = json!({"metadata": {"name": "e", "namespace": "n"}, "type": "Normal", "reason": "R", "message": "m",
-            "involvedObject": {"kind": "Pod", "name": "p", "namespace": "n"}, "eventTime": "2024-01-01T00:00:00.000000Z",
-            "reportingComponent": "c", "reportingInstance": "i", "action": "a",
-            "series": {"count": 2, "lastObservedTime": "2024-01-01T00:00:01.000000Z"}});
+        let value = json!({
+            "metadata": {"name": "e", "namespace": "n"},
+            "type": "Normal",
+            "reason": "R",
+            "message": "m",
+            "involvedObject": {"kind": "Pod", "name": "p", "namespace": "n"},
+            "eventTime": "2024-01-01T00:00:00.000000Z",
+            "reportingComponent": "c",
+            "reportingInstance": "i",
+            "action": "a",
+            "series": {"count": 2, "lastObservedTime": "2024-01-01T00:00:01.000000Z"},
+        });
         let stored: core::v1::Event = crate::decode::decode(value).unwrap().0;
         let event = EventsV1::from_stored(stored.clone());
         assert!(EventsV1::create_errors(&event).is_empty());
@@ -198,9 +264,17 @@ mod tests {
 
     #[test]
     fn events_v1_is_stricter() {
-        let value = json!({"metadata": {"name": "e"}, "type": "x", "deprecatedCount": 1, "series": {"count": 1, "lastObservedTime": null}});
+        let value = json!({
+            "metadata": {"name": "e"},
+            "type": "x",
+            "deprecatedCount": 1,
+            "series": {"count": 1, "lastObservedTime": null},
+        });
         let event: events::v1::Event = crate::decode::decode(value).unwrap().0;
-        let text: Vec<String> = EventsV1::create_errors(&event).iter().map(ToString::to_string).collect();
+        let text: Vec<String> = EventsV1::create_errors(&event)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         assert_eq!(
             text,
             [

@@ -2,7 +2,8 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::flowcontrol::v1::{
-    FlowSchema, FlowSchemaSpec, NonResourcePolicyRule, PolicyRulesWithSubjects, ResourcePolicyRule, Subject,
+    FlowSchema, FlowSchemaSpec, NonResourcePolicyRule, PolicyRulesWithSubjects, ResourcePolicyRule,
+    Subject,
 };
 
 use super::{CATCH_ALL, EXEMPT, flow_schemas, validate_conditions};
@@ -16,7 +17,17 @@ use crate::table;
 const PRECEDENCE_MAX: i32 = 10_000;
 const METHODS: [&str; 2] = ["ByNamespace", "ByUser"];
 const SUBJECTS: [&str; 3] = ["Group", "ServiceAccount", "User"];
-const VERBS: [&str; 9] = ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
+const VERBS: [&str; 9] = [
+    "create",
+    "delete",
+    "deletecollection",
+    "get",
+    "list",
+    "patch",
+    "proxy",
+    "update",
+    "watch",
+];
 
 pub(crate) struct FlowSchemas;
 
@@ -29,7 +40,10 @@ impl Kind for FlowSchemas {
         table::NAME,
         table::text("PriorityLevel", "Priority level of matching requests."),
         table::text("MatchingPrecedence", "Matching order, lowest first."),
-        table::text("DistinguisherMethod", "How matching requests are divided into flows."),
+        table::text(
+            "DistinguisherMethod",
+            "How matching requests are divided into flows.",
+        ),
         table::AGE,
         table::text("MissingPL", "Whether the priority level does not exist."),
     ];
@@ -44,47 +58,80 @@ impl Kind for FlowSchemas {
     }
 
     fn validate(errors: &mut Errors, object: &FlowSchema) {
-        let (path, name) = (Path::root("spec"), object.metadata.name.as_deref().unwrap_or_default());
+        let path = Path::root("spec");
+        let name = object.metadata.name.as_deref().unwrap_or_default();
         validate_spec(errors, &path, &object.spec, name);
         if [CATCH_ALL, EXEMPT].contains(&name) {
-            let fixed = flow_schemas().into_iter().find(|schema| schema.metadata.name.as_deref() == Some(name));
+            let fixed = flow_schemas()
+                .into_iter()
+                .find(|schema| schema.metadata.name.as_deref() == Some(name));
             if fixed.is_some_and(|fixed| fixed.spec != object.spec) {
                 let value = serde_json::to_value(&object.spec).unwrap_or_default();
-                errors.invalid(&path, value, &format!("spec of '{name}' must equal the fixed value"));
+                errors.invalid(
+                    &path,
+                    value,
+                    &format!("spec of '{name}' must equal the fixed value"),
+                );
             }
         }
     }
 
     fn validate_status_update(errors: &mut Errors, new: &FlowSchema, _: &FlowSchema) {
-        let conditions = new.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let conditions = new
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
         validate_conditions(errors, conditions.map(|condition| condition.type_.as_str()));
     }
 
     fn row(object: &FlowSchema, now: Timestamp) -> Vec<Cell> {
         let spec = &object.spec;
-        let mut conditions = object.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let mut conditions = object
+            .status
+            .iter()
+            .flat_map(|status| status.conditions.iter().flatten());
         let dangling = conditions.find(|condition| condition.type_ == "Dangling");
         vec![
             table::name(&object.metadata),
             Cell::from(spec.priority_level_configuration.name.as_str()),
             Cell::from(spec.matching_precedence.unwrap_or(0)),
-            table::or_none(spec.distinguisher_method.as_ref().map(|method| method.type_.as_str())),
+            table::or_none(
+                spec.distinguisher_method
+                    .as_ref()
+                    .map(|method| method.type_.as_str()),
+            ),
             table::age(&object.metadata, now),
-            Cell::from(dangling.and_then(|condition| condition.status.as_deref()).unwrap_or("?")),
+            Cell::from(
+                dangling
+                    .and_then(|condition| condition.status.as_deref())
+                    .unwrap_or("?"),
+            ),
         ]
     }
 }
 
 fn validate_spec(errors: &mut Errors, path: &Path<'_>, spec: &FlowSchemaSpec, name: &str) {
-    let (at, precedence) = (path.child("matchingPrecedence"), spec.matching_precedence.unwrap_or(0));
+    let at = path.child("matchingPrecedence");
+    let precedence = spec.matching_precedence.unwrap_or(0);
     if precedence <= 0 {
         errors.invalid(&at, precedence, "must be a positive value");
     } else if precedence > PRECEDENCE_MAX {
-        errors.invalid(&at, precedence, &format!("must not be greater than {PRECEDENCE_MAX}"));
+        errors.invalid(
+            &at,
+            precedence,
+            &format!("must not be greater than {PRECEDENCE_MAX}"),
+        );
     } else if precedence == 1 && name != EXEMPT {
-        errors.invalid(&at, precedence, "only the schema named 'exempt' may have matchingPrecedence 1");
+        errors.invalid(
+            &at,
+            precedence,
+            "only the schema named 'exempt' may have matchingPrecedence 1",
+        );
     }
-    let method = spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
+    let method = spec
+        .distinguisher_method
+        .as_ref()
+        .map(|method| method.type_.as_str());
     errors.one_of(&path.child("distinguisherMethod.type"), method, &METHODS);
     let at = path.child("priorityLevelConfiguration.name");
     match spec.priority_level_configuration.name.as_str() {
@@ -107,7 +154,10 @@ fn validate_rule(errors: &mut Errors, path: &Path<'_>, rule: &PolicyRulesWithSub
     let resources = rule.resource_rules.as_deref().unwrap_or_default();
     let paths = rule.non_resource_rules.as_deref().unwrap_or_default();
     if resources.is_empty() && paths.is_empty() {
-        errors.required(path, "at least one of resourceRules and nonResourceRules has to be non-empty");
+        errors.required(
+            path,
+            "at least one of resourceRules and nonResourceRules has to be non-empty",
+        );
     }
     for (i, rule) in resources.iter().enumerate() {
         validate_resources(errors, &path.child("resourceRules").index(i), rule);
@@ -124,24 +174,39 @@ fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject) {
     }
     for (field, owner, set) in [
         ("group", "Group", subject.group.is_some()),
-        ("serviceAccount", "ServiceAccount", subject.service_account.is_some()),
+        (
+            "serviceAccount",
+            "ServiceAccount",
+            subject.service_account.is_some(),
+        ),
         ("user", "User", subject.user.is_some()),
     ] {
         let at = path.child(field);
         if kind == owner && !set {
-            errors.required(&at, &format!("{field} is required when subject kind is '{owner}'"));
+            errors.required(
+                &at,
+                &format!("{field} is required when subject kind is '{owner}'"),
+            );
         } else if kind != owner && set {
-            errors.forbidden(&at, &format!("{field} is forbidden when subject kind is not '{owner}'"));
+            errors.forbidden(
+                &at,
+                &format!("{field} is forbidden when subject kind is not '{owner}'"),
+            );
         }
     }
     let named = [
         ("group", subject.group.as_ref().map(|group| &group.name)),
         ("user", subject.user.as_ref().map(|user| &user.name)),
     ];
-    for (field, _) in named.iter().filter(|(_, name)| name.is_some_and(String::is_empty)) {
+    for (field, _) in named
+        .iter()
+        .filter(|(_, name)| name.is_some_and(String::is_empty))
+    {
         errors.required(&path.child(field).child("name"), "");
     }
-    let Some(account) = &subject.service_account else { return };
+    let Some(account) = &subject.service_account else {
+        return;
+    };
     let path = path.child("serviceAccount");
     match account.name.as_str() {
         "" => errors.required(&path.child("name"), ""),
@@ -149,8 +214,15 @@ fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject) {
         name => errors.invalid_each(&path.child("name"), name, names::dns1123_subdomain(name)),
     }
     match account.namespace.as_str() {
-        "" => errors.required(&path.child("namespace"), "must specify namespace for service account"),
-        namespace => errors.invalid_each(&path.child("namespace"), namespace, names::dns1123_label(namespace)),
+        "" => errors.required(
+            &path.child("namespace"),
+            "must specify namespace for service account",
+        ),
+        namespace => errors.invalid_each(
+            &path.child("namespace"),
+            namespace,
+            names::dns1123_label(namespace),
+        ),
     }
 }
 
@@ -169,14 +241,24 @@ fn validate_list<'a>(
         return items;
     }
     if items.len() > 1 {
-        errors.invalid(path, items.to_vec(), &format!("if '*' is present, must not specify other {others}"));
+        errors.invalid(
+            path,
+            items.to_vec(),
+            &format!("if '*' is present, must not specify other {others}"),
+        );
     }
     &[]
 }
 
 fn validate_verbs(errors: &mut Errors, path: &Path<'_>, verbs: &[String]) {
     let path = path.child("verbs");
-    let verbs = validate_list(errors, &path, verbs, "verbs must contain at least one value", "verbs");
+    let verbs = validate_list(
+        errors,
+        &path,
+        verbs,
+        "verbs must contain at least one value",
+        "verbs",
+    );
     if verbs.iter().any(|verb| !VERBS.contains(&verb.as_str())) {
         errors.not_supported(&path, verbs.to_vec(), &VERBS);
     }
@@ -185,17 +267,34 @@ fn validate_verbs(errors: &mut Errors, path: &Path<'_>, verbs: &[String]) {
 fn validate_resources(errors: &mut Errors, path: &Path<'_>, rule: &ResourcePolicyRule) {
     validate_verbs(errors, path, &rule.verbs);
     let missing = "resource rules must supply at least one api group";
-    validate_list(errors, &path.child("apiGroups"), &rule.api_groups, missing, "api groups");
+    validate_list(
+        errors,
+        &path.child("apiGroups"),
+        &rule.api_groups,
+        missing,
+        "api groups",
+    );
     let missing = "resource rules must supply at least one resource";
-    validate_list(errors, &path.child("resources"), &rule.resources, missing, "resources");
-    let (at, namespaces) = (path.child("namespaces"), rule.namespaces.as_deref().unwrap_or_default());
+    validate_list(
+        errors,
+        &path.child("resources"),
+        &rule.resources,
+        missing,
+        "resources",
+    );
+    let at = path.child("namespaces");
+    let namespaces = rule.namespaces.as_deref().unwrap_or_default();
     if namespaces.is_empty() && rule.cluster_scope == Some(true) {
         return;
     }
     let missing = "resource rules that are not cluster scoped must supply at least one namespace";
-    for (i, namespace) in validate_list(errors, &at, namespaces, missing, "namespaces").iter().enumerate() {
+    for (i, namespace) in validate_list(errors, &at, namespaces, missing, "namespaces")
+        .iter()
+        .enumerate()
+    {
         for detail in names::dns1123_label(namespace) {
-            let detail = format!("each member of this list must be '*' or a DNS-1123 label; {detail}");
+            let detail =
+                format!("each member of this list must be '*' or a DNS-1123 label; {detail}");
             errors.invalid(&at.index(i), namespace.as_str(), &detail);
         }
     }
@@ -205,7 +304,13 @@ fn validate_paths(errors: &mut Errors, path: &Path<'_>, rule: &NonResourcePolicy
     validate_verbs(errors, path, &rule.verbs);
     let at = path.child("nonResourceURLs");
     let missing = "nonResourceURLs must contain at least one value";
-    let urls = validate_list(errors, &at, &rule.non_resource_urls, missing, "non-resource URLs");
+    let urls = validate_list(
+        errors,
+        &at,
+        &rule.non_resource_urls,
+        missing,
+        "non-resource URLs",
+    );
     for (i, url) in urls.iter().enumerate() {
         let problem = match url.as_str() {
             "" => "must not be empty",
@@ -213,7 +318,9 @@ fn validate_paths(errors: &mut Errors, path: &Path<'_>, rule: &NonResourcePolicy
             url if !url.starts_with('/') => "must start with slash",
             url if url.contains(' ') => "must not contain white-space",
             url if url.contains("//") => "must not contain double slash",
-            url if url.strip_suffix("/*").unwrap_or(url).contains('*') => "wildcard can only do suffix matching",
+            url if url.strip_suffix("/*").unwrap_or(url).contains('*') => {
+                "wildcard can only do suffix matching"
+            }
             _ => continue,
         };
         errors.invalid(&at.index(i), url.as_str(), problem);
@@ -227,7 +334,10 @@ mod tests {
     use super::*;
 
     fn text(object: &FlowSchema) -> Vec<String> {
-        FlowSchemas::create_errors(object).iter().map(ToString::to_string).collect()
+        FlowSchemas::create_errors(object)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     fn schema(name: &str, spec: &Value) -> FlowSchema {
@@ -252,7 +362,12 @@ mod tests {
     #[test]
     fn errors_match_upstream() {
         let group = json!({"kind": "Group", "group": {"name": "g"}});
-        let resources = json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"], "namespaces": ["*"]});
+        let resources = json!({
+            "verbs": ["get"],
+            "apiGroups": [""],
+            "resources": ["pods"],
+            "namespaces": ["*"],
+        });
         let good = json!({"priorityLevelConfiguration": {"name": "l"},
             "rules": [{"subjects": [group], "resourceRules": [resources]}]});
         assert_eq!(text(&schema("s", &good)), Vec::<String>::new());
@@ -260,9 +375,22 @@ mod tests {
             "matchingPrecedence": 1,
             "distinguisherMethod": {"type": "x"},
             "rules": [
-                {"subjects": [{"kind": "User", "group": {"name": "g"}}], "resourceRules": [
-                    {"verbs": ["*", "get"], "apiGroups": [], "resources": ["pods"], "namespaces": ["A"]}]},
-                {"subjects": [], "nonResourceRules": [{"verbs": ["head"], "nonResourceURLs": ["x", "/a*", "/a/*"]}]},
+                {
+                    "subjects": [{"kind": "User", "group": {"name": "g"}}],
+                    "resourceRules": [{
+                        "verbs": ["*", "get"],
+                        "apiGroups": [],
+                        "resources": ["pods"],
+                        "namespaces": ["A"],
+                    }],
+                },
+                {
+                    "subjects": [],
+                    "nonResourceRules": [{
+                        "verbs": ["head"],
+                        "nonResourceURLs": ["x", "/a*", "/a/*"],
+                    }],
+                },
             ],
         });
         let starts = [

@@ -5,9 +5,10 @@
 //! that reconnect.
 
 use k8s_openapi::api::flowcontrol::v1::{
-    ExemptPriorityLevelConfiguration, FlowDistinguisherMethod, FlowSchema, FlowSchemaSpec, GroupSubject, LimitResponse,
-    LimitedPriorityLevelConfiguration, NonResourcePolicyRule, PolicyRulesWithSubjects, PriorityLevelConfiguration,
-    PriorityLevelConfigurationReference, PriorityLevelConfigurationSpec, QueuingConfiguration, ResourcePolicyRule,
+    ExemptPriorityLevelConfiguration, FlowDistinguisherMethod, FlowSchema, FlowSchemaSpec,
+    GroupSubject, LimitResponse, LimitedPriorityLevelConfiguration, NonResourcePolicyRule,
+    PolicyRulesWithSubjects, PriorityLevelConfiguration, PriorityLevelConfigurationReference,
+    PriorityLevelConfigurationSpec, QueuingConfiguration, ResourcePolicyRule,
     ServiceAccountSubject, Subject, UserSubject,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -34,7 +35,11 @@ const LIMITED: [(&str, i32, i32, Option<(i32, i32)>); 8] = [
 
 fn metadata(name: &str) -> ObjectMeta {
     let annotations = [(AUTO_UPDATE.to_owned(), "true".to_owned())].into();
-    ObjectMeta { name: Some(name.to_owned()), annotations: Some(annotations), ..ObjectMeta::default() }
+    ObjectMeta {
+        name: Some(name.to_owned()),
+        annotations: Some(annotations),
+        ..ObjectMeta::default()
+    }
 }
 
 /// The priority levels.
@@ -50,14 +55,36 @@ pub fn priority_levels() -> Vec<PriorityLevelConfiguration> {
             nominal_concurrency_shares: Some(shares),
             lendable_percent: Some(lendable),
             borrowing_limit_percent: None,
-            limit_response: LimitResponse { type_: if queues.is_some() { "Queue" } else { "Reject" }.into(), queuing },
+            limit_response: LimitResponse {
+                type_: if queues.is_some() { "Queue" } else { "Reject" }.into(),
+                queuing,
+            },
         };
-        (name, PriorityLevelConfigurationSpec { type_: "Limited".into(), limited: Some(limited), exempt: None })
+        (
+            name,
+            PriorityLevelConfigurationSpec {
+                type_: "Limited".into(),
+                limited: Some(limited),
+                exempt: None,
+            },
+        )
     });
-    let exempt = ExemptPriorityLevelConfiguration { nominal_concurrency_shares: Some(0), lendable_percent: Some(0) };
-    let exempt = PriorityLevelConfigurationSpec { type_: "Exempt".into(), limited: None, exempt: Some(exempt) };
+    let exempt = ExemptPriorityLevelConfiguration {
+        nominal_concurrency_shares: Some(0),
+        lendable_percent: Some(0),
+    };
+    let exempt = PriorityLevelConfigurationSpec {
+        type_: "Exempt".into(),
+        limited: None,
+        exempt: Some(exempt),
+    };
     let all = limited.chain([(EXEMPT, exempt)]);
-    all.map(|(name, spec)| PriorityLevelConfiguration { metadata: metadata(name), spec, status: None }).collect()
+    all.map(|(name, spec)| PriorityLevelConfiguration {
+        metadata: metadata(name),
+        spec,
+        status: None,
+    })
+    .collect()
 }
 
 /// The flow schemas, in matching order.
@@ -65,20 +92,67 @@ pub fn priority_levels() -> Vec<PriorityLevelConfiguration> {
 pub fn flow_schemas() -> Vec<FlowSchema> {
     let everybody = || groups(&["system:unauthenticated", "system:authenticated"]);
     let leases = |verbs: &[&str]| resource_rule(verbs, "coordination.k8s.io", &["leases"], false);
-    let health = Rules { resources: Vec::new(), paths: vec![path_rule("get", &["/healthz", "/readyz", "/livez"])] };
+    let health = Rules {
+        resources: Vec::new(),
+        paths: vec![path_rule("get", &["/healthz", "/readyz", "/livez"])],
+    };
     let mut leaders = users(&["system:kube-controller-manager", "system:kube-scheduler"]);
     leaders.extend(system_accounts());
-    let elections = Rules { resources: vec![leases(&["get", "create", "update"])], paths: Vec::new() };
+    let elections = Rules {
+        resources: vec![leases(&["get", "create", "update"])],
+        paths: Vec::new(),
+    };
     let nodes = resource_rule(&["*"], "", &["nodes", "nodes/status"], true);
-    let node_health = Rules { resources: vec![nodes, leases(&["*"])], paths: Vec::new() };
-    let renewals = Rules { resources: vec![leases(&["get", "create", "update", "patch"])], paths: Vec::new() };
+    let node_health = Rules {
+        resources: vec![nodes, leases(&["*"])],
+        paths: Vec::new(),
+    };
+    let renewals = Rules {
+        resources: vec![leases(&["get", "create", "update", "patch"])],
+        paths: Vec::new(),
+    };
     vec![
-        schema(EXEMPT, EXEMPT, 1, None, groups(&["system:masters"]), Rules::all()),
+        schema(
+            EXEMPT,
+            EXEMPT,
+            1,
+            None,
+            groups(&["system:masters"]),
+            Rules::all(),
+        ),
         schema("probes", EXEMPT, 2, None, everybody(), health),
-        schema("system-leader-election", "leader-election", 100, BY_USER, leaders, elections),
-        schema("system-node-leases", "node-leases", 300, BY_USER, groups(&["system:nodes"]), renewals),
-        schema("system-node-high", "node-high", 400, BY_USER, groups(&["system:nodes"]), node_health),
-        schema("system-nodes", "system", 500, BY_USER, groups(&["system:nodes"]), Rules::all()),
+        schema(
+            "system-leader-election",
+            "leader-election",
+            100,
+            BY_USER,
+            leaders,
+            elections,
+        ),
+        schema(
+            "system-node-leases",
+            "node-leases",
+            300,
+            BY_USER,
+            groups(&["system:nodes"]),
+            renewals,
+        ),
+        schema(
+            "system-node-high",
+            "node-high",
+            400,
+            BY_USER,
+            groups(&["system:nodes"]),
+            node_health,
+        ),
+        schema(
+            "system-nodes",
+            "system",
+            500,
+            BY_USER,
+            groups(&["system:nodes"]),
+            Rules::all(),
+        ),
         schema(
             "kube-controller-manager",
             "workload-high",
@@ -87,11 +161,46 @@ pub fn flow_schemas() -> Vec<FlowSchema> {
             users(&["system:kube-controller-manager"]),
             Rules::all(),
         ),
-        schema("kube-scheduler", "workload-high", 800, BY_NAMESPACE, users(&["system:kube-scheduler"]), Rules::all()),
-        schema("kube-system-service-accounts", "workload-high", 900, BY_NAMESPACE, system_accounts(), Rules::all()),
-        schema("service-accounts", "workload-low", 9000, BY_USER, groups(&["system:serviceaccounts"]), Rules::all()),
-        schema("global-default", "global-default", 9900, BY_USER, everybody(), Rules::all()),
-        schema(CATCH_ALL, CATCH_ALL, 10_000, BY_USER, everybody(), Rules::all()),
+        schema(
+            "kube-scheduler",
+            "workload-high",
+            800,
+            BY_NAMESPACE,
+            users(&["system:kube-scheduler"]),
+            Rules::all(),
+        ),
+        schema(
+            "kube-system-service-accounts",
+            "workload-high",
+            900,
+            BY_NAMESPACE,
+            system_accounts(),
+            Rules::all(),
+        ),
+        schema(
+            "service-accounts",
+            "workload-low",
+            9000,
+            BY_USER,
+            groups(&["system:serviceaccounts"]),
+            Rules::all(),
+        ),
+        schema(
+            "global-default",
+            "global-default",
+            9900,
+            BY_USER,
+            everybody(),
+            Rules::all(),
+        ),
+        schema(
+            CATCH_ALL,
+            CATCH_ALL,
+            10_000,
+            BY_USER,
+            everybody(),
+            Rules::all(),
+        ),
     ]
 }
 
@@ -103,7 +212,10 @@ struct Rules {
 
 impl Rules {
     fn all() -> Self {
-        Self { resources: vec![resource_rule(&["*"], "*", &["*"], true)], paths: vec![path_rule("*", &["*"])] }
+        Self {
+            resources: vec![resource_rule(&["*"], "*", &["*"], true)],
+            paths: vec![path_rule("*", &["*"])],
+        }
     }
 }
 
@@ -121,19 +233,32 @@ fn schema(
         non_resource_rules: Some(paths).filter(|rules| !rules.is_empty()),
     };
     let spec = FlowSchemaSpec {
-        priority_level_configuration: PriorityLevelConfigurationReference { name: level.to_owned() },
+        priority_level_configuration: PriorityLevelConfigurationReference {
+            name: level.to_owned(),
+        },
         matching_precedence: Some(precedence),
-        distinguisher_method: distinguisher.map(|kind| FlowDistinguisherMethod { type_: kind.to_owned() }),
+        distinguisher_method: distinguisher.map(|kind| FlowDistinguisherMethod {
+            type_: kind.to_owned(),
+        }),
         rules: Some(vec![rules]),
     };
-    FlowSchema { metadata: metadata(name), spec, status: None }
+    FlowSchema {
+        metadata: metadata(name),
+        spec,
+        status: None,
+    }
 }
 
 fn list(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn resource_rule(verbs: &[&str], group: &str, resources: &[&str], cluster: bool) -> ResourcePolicyRule {
+fn resource_rule(
+    verbs: &[&str],
+    group: &str,
+    resources: &[&str],
+    cluster: bool,
+) -> ResourcePolicyRule {
     ResourcePolicyRule {
         verbs: list(verbs),
         api_groups: list(&[group]),
@@ -144,21 +269,53 @@ fn resource_rule(verbs: &[&str], group: &str, resources: &[&str], cluster: bool)
 }
 
 fn path_rule(verb: &str, paths: &[&str]) -> NonResourcePolicyRule {
-    NonResourcePolicyRule { verbs: list(&[verb]), non_resource_urls: list(paths) }
+    NonResourcePolicyRule {
+        verbs: list(&[verb]),
+        non_resource_urls: list(paths),
+    }
 }
 
 fn groups(names: &[&str]) -> Vec<Subject> {
-    let group = |name: &&str| Some(GroupSubject { name: (*name).to_owned() });
-    names.iter().map(|name| Subject { kind: "Group".into(), group: group(name), ..Subject::default() }).collect()
+    let group = |name: &&str| {
+        Some(GroupSubject {
+            name: (*name).to_owned(),
+        })
+    };
+    names
+        .iter()
+        .map(|name| Subject {
+            kind: "Group".into(),
+            group: group(name),
+            ..Subject::default()
+        })
+        .collect()
 }
 
 fn users(names: &[&str]) -> Vec<Subject> {
-    let user = |name: &&str| Some(UserSubject { name: (*name).to_owned() });
-    names.iter().map(|name| Subject { kind: "User".into(), user: user(name), ..Subject::default() }).collect()
+    let user = |name: &&str| {
+        Some(UserSubject {
+            name: (*name).to_owned(),
+        })
+    };
+    names
+        .iter()
+        .map(|name| Subject {
+            kind: "User".into(),
+            user: user(name),
+            ..Subject::default()
+        })
+        .collect()
 }
 
 /// All service accounts in `kube-system`.
 fn system_accounts() -> Vec<Subject> {
-    let account = ServiceAccountSubject { namespace: "kube-system".into(), name: "*".into() };
-    vec![Subject { kind: "ServiceAccount".into(), service_account: Some(account), ..Subject::default() }]
+    let account = ServiceAccountSubject {
+        namespace: "kube-system".into(),
+        name: "*".into(),
+    };
+    vec![Subject {
+        kind: "ServiceAccount".into(),
+        service_account: Some(account),
+        ..Subject::default()
+    }]
 }

@@ -33,8 +33,16 @@ impl Kind for HorizontalPodAutoscalersV1 {
 
     fn default(object: &mut v1::HorizontalPodAutoscaler) {
         object.spec.min_replicas.get_or_insert(1);
-        if object.metadata.annotations.as_ref().is_none_or(|all| !all.contains_key(METRICS)) {
-            object.spec.target_cpu_utilization_percentage.get_or_insert(default::CPU_PERCENT);
+        if object
+            .metadata
+            .annotations
+            .as_ref()
+            .is_none_or(|all| !all.contains_key(METRICS))
+        {
+            object
+                .spec
+                .target_cpu_utilization_percentage
+                .get_or_insert(default::CPU_PERCENT);
         }
     }
 
@@ -57,15 +65,22 @@ impl Conversion for HorizontalPodAutoscalersV1 {
                 }
             }
         }
-        if metadata.annotations.as_ref().is_some_and(BTreeMap::is_empty) {
+        if metadata
+            .annotations
+            .as_ref()
+            .is_some_and(BTreeMap::is_empty)
+        {
             metadata.annotations = None;
         }
         let cpu = view.spec.target_cpu_utilization_percentage;
         let mut metrics: Vec<v2::MetricSpec> = cpu.map(default::cpu).into_iter().collect();
         metrics.extend(metrics_of(taken.get(METRICS)));
         let status = view.status.unwrap_or_default();
-        let mut current: Vec<v2::MetricStatus> =
-            status.current_cpu_utilization_percentage.map(current_cpu).into_iter().collect();
+        let mut current: Vec<v2::MetricStatus> = status
+            .current_cpu_utilization_percentage
+            .map(current_cpu)
+            .into_iter()
+            .collect();
         current.extend(metrics_of(taken.get(CURRENT_METRICS)));
         let target = view.spec.scale_target_ref;
         v2::HorizontalPodAutoscaler {
@@ -96,22 +111,42 @@ impl Conversion for HorizontalPodAutoscalersV1 {
         let mut metadata = stored.metadata;
         let status = stored.status.unwrap_or_default();
         let (cpu, others) = split(stored.spec.metrics.unwrap_or_default(), |metric| {
-            let resource = metric.resource.as_ref().filter(|resource| resource.name == "cpu")?;
+            let resource = metric
+                .resource
+                .as_ref()
+                .filter(|resource| resource.name == "cpu")?;
             resource.target.average_utilization
         });
         let (current_cpu, current) = split(status.current_metrics.unwrap_or_default(), |metric| {
-            let resource = metric.resource.as_ref().filter(|resource| resource.name == "cpu")?;
-            resource.current.average_value.is_none().then_some(resource.current.average_utilization)?
+            let resource = metric
+                .resource
+                .as_ref()
+                .filter(|resource| resource.name == "cpu")?;
+            resource
+                .current
+                .average_value
+                .is_none()
+                .then_some(resource.current.average_utilization)?
         });
         let texts = [
             (METRICS, older_list(&others)),
             (CURRENT_METRICS, older_list(&current)),
             (BEHAVIOR, stored.spec.behavior.as_ref().and_then(text)),
-            (CONDITIONS, status.conditions.as_ref().filter(|conditions| !conditions.is_empty()).and_then(text)),
+            (
+                CONDITIONS,
+                status
+                    .conditions
+                    .as_ref()
+                    .filter(|conditions| !conditions.is_empty())
+                    .and_then(text),
+            ),
         ];
         for (key, text) in texts {
             if let Some(text) = text {
-                metadata.annotations.get_or_insert_default().insert(key.to_owned(), text);
+                metadata
+                    .annotations
+                    .get_or_insert_default()
+                    .insert(key.to_owned(), text);
             }
         }
         let target = stored.spec.scale_target_ref;
@@ -140,7 +175,8 @@ impl Conversion for HorizontalPodAutoscalersV1 {
 
 /// Splits metrics into the first CPU utilization metric and the others.
 fn split<T>(metrics: Vec<T>, percent: impl Fn(&T) -> Option<i32>) -> (Option<i32>, Vec<T>) {
-    let (mut cpu, mut others) = (None, Vec::new());
+    let mut cpu = None;
+    let mut others = Vec::new();
     for metric in metrics {
         match percent(&metric) {
             Some(value) if cpu.is_none() => cpu = Some(value),
@@ -151,9 +187,19 @@ fn split<T>(metrics: Vec<T>, percent: impl Fn(&T) -> Option<i32>) -> (Option<i32
 }
 
 fn current_cpu(percent: i32) -> v2::MetricStatus {
-    let current = v2::MetricValueStatus { average_utilization: Some(percent), ..Default::default() };
-    let resource = v2::ResourceMetricStatus { name: "cpu".to_owned(), current };
-    v2::MetricStatus { type_: "Resource".to_owned(), resource: Some(resource), ..Default::default() }
+    let current = v2::MetricValueStatus {
+        average_utilization: Some(percent),
+        ..Default::default()
+    };
+    let resource = v2::ResourceMetricStatus {
+        name: "cpu".to_owned(),
+        current,
+    };
+    v2::MetricStatus {
+        type_: "Resource".to_owned(),
+        resource: Some(resource),
+        ..Default::default()
+    }
 }
 
 fn text(value: &impl Serialize) -> Option<String> {
@@ -167,13 +213,20 @@ fn read<T: DeserializeOwned>(text: Option<&String>) -> Option<T> {
 
 /// Metrics as the JSON of `autoscaling/v1`, or `None` if there are none.
 fn older_list(metrics: &[impl Serialize]) -> Option<String> {
-    let older: Vec<Value> = metrics.iter().filter_map(|metric| serde_json::to_value(metric).ok()).map(older).collect();
+    let older: Vec<Value> = metrics
+        .iter()
+        .filter_map(|metric| serde_json::to_value(metric).ok())
+        .map(older)
+        .collect();
     (!older.is_empty()).then(|| Value::from(older).to_string())
 }
 
 fn metrics_of<T: DeserializeOwned>(text: Option<&String>) -> Vec<T> {
     let older: Vec<Value> = read(text).unwrap_or_default();
-    older.into_iter().filter_map(|metric| skep_codec::from_value(newer(metric)).ok()).collect()
+    older
+        .into_iter()
+        .filter_map(|metric| skep_codec::from_value(newer(metric)).ok())
+        .collect()
 }
 
 /// Fields of a metric's values: the name in `v1`, and the path below `target` or `current` in `v2`.
@@ -185,7 +238,10 @@ const VALUES: [(&str, &str, &str); 3] = [
 
 fn source_of(metric: &mut Value) -> Option<(String, Map<String, Value>)> {
     let fields = metric.as_object_mut()?;
-    let field = fields.iter().find(|(_, value)| value.is_object()).map(|(field, _)| field.clone())?;
+    let field = fields
+        .iter()
+        .find(|(_, value)| value.is_object())
+        .map(|(field, _)| field.clone())?;
     match fields.shift_remove(&field) {
         Some(Value::Object(source)) => Some((field, source)),
         _ => None,
@@ -195,11 +251,19 @@ fn source_of(metric: &mut Value) -> Option<(String, Map<String, Value>)> {
 /// Converts a metric to `autoscaling/v1`. There the values are beside the metric's name, and their
 /// names begin with `target` or `current`.
 fn older(mut metric: Value) -> Value {
-    let Some((kind, mut source)) = source_of(&mut metric) else { return metric };
-    let side = if source.contains_key("current") { "current" } else { "target" };
+    let Some((kind, mut source)) = source_of(&mut metric) else {
+        return metric;
+    };
+    let side = if source.contains_key("current") {
+        "current"
+    } else {
+        "target"
+    };
     let values = source.shift_remove(side).unwrap_or_default();
     for (suffix, field, _) in VALUES {
-        let Some(value) = values.get(field) else { continue };
+        let Some(value) = values.get(field) else {
+            continue;
+        };
         source.insert(older_name(&kind, side, suffix), value.clone());
     }
     if let Some(Value::Object(identifier)) = source.shift_remove("metric") {
@@ -230,20 +294,28 @@ fn older_name(kind: &str, side: &str, suffix: &str) -> String {
 }
 
 fn newer(mut metric: Value) -> Value {
-    let Some((kind, mut source)) = source_of(&mut metric) else { return metric };
+    let Some((kind, mut source)) = source_of(&mut metric) else {
+        return metric;
+    };
     let described = source.shift_remove("target");
     let is_status = source.keys().any(|field| field.starts_with("current"));
     let side = if is_status { "current" } else { "target" };
     let mut values = Map::new();
     for (suffix, field, target) in VALUES {
-        let Some(value) = source.shift_remove(&older_name(&kind, side, suffix)) else { continue };
+        let Some(value) = source.shift_remove(&older_name(&kind, side, suffix)) else {
+            continue;
+        };
         values.insert(field.to_owned(), value);
         if !is_status {
             values.insert("type".to_owned(), target.into());
         }
     }
     let mut identifier = Map::new();
-    for (older, newer) in [("metricName", "name"), ("metricSelector", "selector"), ("selector", "selector")] {
+    for (older, newer) in [
+        ("metricName", "name"),
+        ("metricSelector", "selector"),
+        ("selector", "selector"),
+    ] {
         if let Some(value) = source.shift_remove(older) {
             identifier.insert(newer.to_owned(), value);
         }

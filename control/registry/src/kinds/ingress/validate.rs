@@ -2,7 +2,8 @@
 
 use k8s_openapi::api::core::v1::TypedLocalObjectReference;
 use k8s_openapi::api::networking::v1::{
-    HTTPIngressPath, IngressBackend, IngressRule, IngressServiceBackend, IngressSpec, IngressStatus, IngressTLS,
+    HTTPIngressPath, IngressBackend, IngressRule, IngressServiceBackend, IngressSpec,
+    IngressStatus, IngressTLS,
 };
 
 use crate::field::{Errors, Path};
@@ -17,12 +18,20 @@ pub(super) fn spec(errors: &mut Errors, path: &Path<'_>, spec: &IngressSpec) {
         Some(backend) => validate_backend(errors, &path.child("defaultBackend"), backend),
         None if rules.is_empty() => {
             let value = serde_json::to_value(rules).unwrap_or_default();
-            errors.invalid(path, value, "either `defaultBackend` or `rules` must be specified");
+            errors.invalid(
+                path,
+                value,
+                "either `defaultBackend` or `rules` must be specified",
+            );
         }
         None => {}
     }
     if let Some(class) = spec.ingress_class_name.as_deref() {
-        errors.invalid_each(&path.child("ingressClassName"), class, names::dns1123_subdomain(class));
+        errors.invalid_each(
+            &path.child("ingressClassName"),
+            class,
+            names::dns1123_subdomain(class),
+        );
     }
     let at = path.child("rules");
     for (i, rule) in rules.iter().enumerate() {
@@ -38,11 +47,19 @@ fn validate_tls(errors: &mut Errors, path: &Path<'_>, tls: &IngressTLS) {
     for (i, host) in tls.hosts.iter().flatten().enumerate() {
         validate_host(errors, &path.child("hosts").index(i), host);
     }
-    errors.optional_name(&path.child("secretName"), tls.secret_name.as_deref(), names::dns1123_subdomain);
+    errors.optional_name(
+        &path.child("secretName"),
+        tls.secret_name.as_deref(),
+        names::dns1123_subdomain,
+    );
 }
 
 fn validate_host(errors: &mut Errors, path: &Path<'_>, host: &str) {
-    let problems = if host.contains('*') { names::wildcard_subdomain(host) } else { names::dns1123_subdomain(host) };
+    let problems = if host.contains('*') {
+        names::wildcard_subdomain(host)
+    } else {
+        names::dns1123_subdomain(host)
+    };
     errors.invalid_each(path, host, problems);
 }
 
@@ -73,7 +90,10 @@ fn validate_path(errors: &mut Errors, path: &Path<'_>, one: &HTTPIngressPath) {
             if !text.starts_with('/') {
                 errors.invalid(&at, text, "must be an absolute path");
             }
-            for sequence in SEQUENCES.iter().filter(|sequence| text.contains(**sequence)) {
+            for sequence in SEQUENCES
+                .iter()
+                .filter(|sequence| text.contains(**sequence))
+            {
                 errors.invalid(&at, text, &format!("must not contain '{sequence}'"));
             }
             for suffix in SUFFIXES.iter().filter(|suffix| text.ends_with(**suffix)) {
@@ -86,7 +106,11 @@ fn validate_path(errors: &mut Errors, path: &Path<'_>, one: &HTTPIngressPath) {
             }
         }
         other => {
-            errors.not_supported(&path.child("pathType"), other, &["Exact", "ImplementationSpecific", "Prefix"]);
+            errors.not_supported(
+                &path.child("pathType"),
+                other,
+                &["Exact", "ImplementationSpecific", "Prefix"],
+            );
         }
     }
     validate_backend(errors, &path.child("backend"), &one.backend);
@@ -94,7 +118,9 @@ fn validate_path(errors: &mut Errors, path: &Path<'_>, one: &HTTPIngressPath) {
 
 fn validate_backend(errors: &mut Errors, path: &Path<'_>, backend: &IngressBackend) {
     match (&backend.service, &backend.resource) {
-        (Some(_), Some(_)) => errors.invalid(path, "", "cannot set both resource and service backends"),
+        (Some(_), Some(_)) => {
+            errors.invalid(path, "", "cannot set both resource and service backends")
+        }
         (None, None) => errors.invalid(path, "", "resource or service backend is required"),
         (None, Some(resource)) => validate_reference(errors, &path.child("resource"), resource),
         (Some(service), None) => validate_service(errors, path, service),
@@ -102,22 +128,36 @@ fn validate_backend(errors: &mut Errors, path: &Path<'_>, backend: &IngressBacke
 }
 
 fn validate_service(errors: &mut Errors, path: &Path<'_>, service: &IngressServiceBackend) {
-    errors.required_name(&path.child("service.name"), &service.name, names::dns1123_label);
+    errors.required_name(
+        &path.child("service.name"),
+        &service.name,
+        names::dns1123_label,
+    );
     let port = service.port.clone().unwrap_or_default();
-    let (name, number) = (port.name.unwrap_or_default(), port.number.unwrap_or(0));
+    let name = port.name.unwrap_or_default();
+    let number = port.number.unwrap_or(0);
     match (name.is_empty(), number) {
         (true, 0) => errors.required(path, "port name or number is required"),
         (false, 1..) => errors.invalid(path, "", "cannot set both port name & port number"),
-        (false, _) => errors.invalid_each(&path.child("service.port.name"), &name, names::port_name(&name)),
+        (false, _) => errors.invalid_each(
+            &path.child("service.port.name"),
+            &name,
+            names::port_name(&name),
+        ),
         (true, number) => errors.port_number(&path.child("service.port.number"), number),
     }
 }
 
 fn validate_reference(errors: &mut Errors, path: &Path<'_>, reference: &TypedLocalObjectReference) {
-    errors.optional_name(&path.child("apiGroup"), reference.api_group.as_deref(), names::dns1123_subdomain);
-    for (field, required, value) in
-        [("kind", "kind is required", &reference.kind), ("name", "name is required", &reference.name)]
-    {
+    errors.optional_name(
+        &path.child("apiGroup"),
+        reference.api_group.as_deref(),
+        names::dns1123_subdomain,
+    );
+    for (field, required, value) in [
+        ("kind", "kind is required", &reference.kind),
+        ("name", "name is required", &reference.name),
+    ] {
         if value.is_empty() {
             errors.required(&path.child(field), required);
         } else {
@@ -127,7 +167,11 @@ fn validate_reference(errors: &mut Errors, path: &Path<'_>, reference: &TypedLoc
 }
 
 pub(super) fn status(errors: &mut Errors, path: &Path<'_>, status: &IngressStatus) {
-    let points = status.load_balancer.as_ref().and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
+    let points = status
+        .load_balancer
+        .as_ref()
+        .and_then(|balancer| balancer.ingress.as_deref())
+        .unwrap_or_default();
     for (i, point) in points.iter().enumerate() {
         let path = path.child("loadBalancer.ingress");
         let path = path.index(i);
@@ -137,9 +181,17 @@ pub(super) fn status(errors: &mut Errors, path: &Path<'_>, status: &IngressStatu
             errors.invalid(&path.child("ip"), ip, detail);
         }
         if let Some(host) = point.hostname.as_deref().filter(|host| !host.is_empty()) {
-            errors.invalid_each(&path.child("hostname"), host, names::dns1123_subdomain(host));
+            errors.invalid_each(
+                &path.child("hostname"),
+                host,
+                names::dns1123_subdomain(host),
+            );
             if names::ip(host).is_ok() {
-                errors.invalid(&path.child("hostname"), host, "must be a DNS name, not an IP address");
+                errors.invalid(
+                    &path.child("hostname"),
+                    host,
+                    "must be a DNS name, not an IP address",
+                );
             }
         }
     }

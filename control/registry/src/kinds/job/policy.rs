@@ -23,9 +23,13 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec) {
         let at = path.child("podFailurePolicy.rules");
         errors.max_items(&at, policy.rules.len(), RULES_MAX);
         let pod = spec.template.spec.as_ref();
-        let init = pod.and_then(|pod| pod.init_containers.as_deref()).unwrap_or_default();
+        let init = pod
+            .and_then(|pod| pod.init_containers.as_deref())
+            .unwrap_or_default();
         let containers = pod.into_iter().flat_map(|pod| &pod.containers).chain(init);
-        let containers: BTreeSet<&str> = containers.map(|container| container.name.as_str()).collect();
+        let containers: BTreeSet<&str> = containers
+            .map(|container| container.name.as_str())
+            .collect();
         for (i, rule) in policy.rules.iter().enumerate() {
             validate_rule(errors, &at.index(i), rule, spec, &containers);
         }
@@ -58,9 +62,16 @@ fn validate_rule(
 ) {
     let at = path.child("action");
     match rule.action.as_str() {
-        "" => errors.required(&at, "valid values: [\"Count\" \"FailIndex\" \"FailJob\" \"Ignore\"]"),
+        "" => errors.required(
+            &at,
+            "valid values: [\"Count\" \"FailIndex\" \"FailJob\" \"Ignore\"]",
+        ),
         "FailIndex" if spec.backoff_limit_per_index.is_none() => {
-            errors.invalid(&at, "FailIndex", "requires the backoffLimitPerIndex to be set");
+            errors.invalid(
+                &at,
+                "FailIndex",
+                "requires the backoffLimitPerIndex to be set",
+            );
         }
         action if ACTIONS.contains(&action) => {}
         other => errors.not_supported(&at, other, &ACTIONS),
@@ -68,10 +79,16 @@ fn validate_rule(
     let patterns = rule.on_pod_conditions.as_deref().unwrap_or_default();
     match (&rule.on_exit_codes, patterns.is_empty()) {
         (Some(_), false) => {
-            errors.inconsistent(path, "specifying both OnExitCodes and OnPodConditions is not supported");
+            errors.inconsistent(
+                path,
+                "specifying both OnExitCodes and OnPodConditions is not supported",
+            );
         }
         (None, true) => {
-            errors.inconsistent(path, "specifying one of OnExitCodes and OnPodConditions is required");
+            errors.inconsistent(
+                path,
+                "specifying one of OnExitCodes and OnPodConditions is required",
+            );
         }
         _ => {}
     }
@@ -82,11 +99,20 @@ fn validate_rule(
     errors.max_items(&at, patterns.len(), PATTERNS_MAX);
     for (i, pattern) in patterns.iter().enumerate() {
         let at = at.index(i);
-        errors.invalid_each(&at.child("type"), &pattern.type_, names::qualified_name(&pattern.type_));
+        errors.invalid_each(
+            &at.child("type"),
+            &pattern.type_,
+            names::qualified_name(&pattern.type_),
+        );
         match pattern.status.as_deref().unwrap_or_default() {
             "True" | "False" | "Unknown" => {}
-            "" => errors.required(&at.child("status"), "valid values: [\"False\" \"True\" \"Unknown\"]"),
-            other => errors.not_supported(&at.child("status"), other, &["False", "True", "Unknown"]),
+            "" => errors.required(
+                &at.child("status"),
+                "valid values: [\"False\" \"True\" \"Unknown\"]",
+            ),
+            other => {
+                errors.not_supported(&at.child("status"), other, &["False", "True", "Unknown"])
+            }
         }
     }
 }
@@ -102,7 +128,11 @@ fn validate_exit_codes(
         "" => errors.required(&path.child("operator"), "valid values: [\"In\" \"NotIn\"]"),
         other => errors.not_supported(&path.child("operator"), other, &["In", "NotIn"]),
     }
-    if let Some(name) = codes.container_name.as_deref().filter(|name| !containers.contains(name)) {
+    if let Some(name) = codes
+        .container_name
+        .as_deref()
+        .filter(|name| !containers.contains(name))
+    {
         let detail = "must be one of the container or initContainer names in the pod template";
         errors.invalid(&path.child("containerName"), name, detail);
     }
@@ -126,16 +156,27 @@ fn validate_exit_codes(
     }
 }
 
-fn validate_success(errors: &mut Errors, path: &Path<'_>, rules: &[SuccessPolicyRule], spec: &JobSpec) {
+fn validate_success(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    rules: &[SuccessPolicyRule],
+    spec: &JobSpec,
+) {
     if rules.is_empty() {
-        errors.required(path, "at least one rules must be specified when the successPolicy is specified");
+        errors.required(
+            path,
+            "at least one rules must be specified when the successPolicy is specified",
+        );
     }
     errors.max_items(path, rules.len(), RULES_MAX);
     let completions = spec.completions.unwrap_or(0);
     for (i, rule) in rules.iter().enumerate() {
         let path = path.index(i);
         if rule.succeeded_count.is_none() && rule.succeeded_indexes.is_none() {
-            errors.required(&path, "at least one of succeededCount or succeededIndexes must be specified");
+            errors.required(
+                &path,
+                "at least one of succeededCount or succeededIndexes must be specified",
+            );
         }
         let mut total = None;
         if let Some(text) = rule.succeeded_indexes.as_deref() {
@@ -145,15 +186,21 @@ fn validate_success(errors: &mut Errors, path: &Path<'_>, rules: &[SuccessPolicy
             } else {
                 match Indexes::parse(text, completions) {
                     Ok(indexes) => total = Some(indexes.len()),
-                    Err(why) => errors.invalid(&at, text, &format!("error parsing succeededIndexes: {why}")),
+                    Err(why) => {
+                        errors.invalid(&at, text, &format!("error parsing succeededIndexes: {why}"))
+                    }
                 }
             }
         }
-        let Some(count) = rule.succeeded_count else { continue };
+        let Some(count) = rule.succeeded_count else {
+            continue;
+        };
         let at = path.child("succeededCount");
         not_negative(errors, &at, Some(i64::from(count)));
         if count > completions {
-            let detail = format!("must be less than or equal to {completions} (the number of specified completions)");
+            let detail = format!(
+                "must be less than or equal to {completions} (the number of specified completions)"
+            );
             errors.invalid(&at, count, &detail);
         }
         if let Some(total) = total.filter(|total| count > *total) {

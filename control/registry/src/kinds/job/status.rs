@@ -13,14 +13,24 @@ use crate::workload::not_negative;
 /// Validates a status change. Errors that the old status already had are ignored.
 pub(super) fn validate_update(errors: &mut Errors, new: &Job, old: &Job) {
     let spec = new.spec.clone().unwrap_or_default();
-    let (new, old) = (new.status.clone().unwrap_or_default(), old.status.clone().unwrap_or_default());
+    let new = new.status.clone().unwrap_or_default();
+    let old = old.status.clone().unwrap_or_default();
     validate_transition(errors, &spec, &new, &old);
     let known = problems(&spec, &old);
-    errors.extend(problems(&spec, &new).into_iter().filter(|error| !known.contains(error)).collect());
+    errors.extend(
+        problems(&spec, &new)
+            .into_iter()
+            .filter(|error| !known.contains(error))
+            .collect(),
+    );
 }
 
 fn has(status: &JobStatus, kind: &str) -> bool {
-    status.conditions.iter().flatten().any(|condition| condition.type_ == kind && condition.status == "True")
+    status
+        .conditions
+        .iter()
+        .flatten()
+        .any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
 fn is_indexed(spec: &JobSpec) -> bool {
@@ -32,27 +42,49 @@ fn validate_transition(errors: &mut Errors, spec: &JobSpec, new: &JobStatus, old
     let conditions = path.child("conditions");
     for kind in ["Failed", "Complete", "FailureTarget"] {
         if has(old, kind) && !has(new, kind) {
-            errors.inconsistent(&conditions, &format!("cannot disable the terminal {kind}=True condition"));
+            errors.inconsistent(
+                &conditions,
+                &format!("cannot disable the terminal {kind}=True condition"),
+            );
         }
     }
     if has(old, "SuccessCriteriaMet") && !has(new, "SuccessCriteriaMet") {
-        errors.inconsistent(&conditions, "cannot disable the SuccessCriteriaMet=True condition");
+        errors.inconsistent(
+            &conditions,
+            "cannot disable the SuccessCriteriaMet=True condition",
+        );
     }
     if new.failed.unwrap_or(0) < old.failed.unwrap_or(0) {
-        errors.invalid(&path.child("failed"), new.failed.unwrap_or(0), "cannot decrease the failed counter");
+        errors.invalid(
+            &path.child("failed"),
+            new.failed.unwrap_or(0),
+            "cannot decrease the failed counter",
+        );
     }
     // Indexed Jobs that are scaled down lose completed indexes.
     let shrinks = is_indexed(spec) && spec.completions == spec.parallelism;
     if new.succeeded.unwrap_or(0) < old.succeeded.unwrap_or(0) && !shrinks {
-        errors.invalid(&path.child("succeeded"), new.succeeded.unwrap_or(0), "cannot decrease the succeeded counter");
+        errors.invalid(
+            &path.child("succeeded"),
+            new.succeeded.unwrap_or(0),
+            "cannot decrease the succeeded counter",
+        );
     }
     if old.completion_time.is_some() && new.completion_time.is_some() {
-        errors.immutable(&path.child("completionTime"), &new.completion_time, &old.completion_time);
+        errors.immutable(
+            &path.child("completionTime"),
+            &new.completion_time,
+            &old.completion_time,
+        );
     }
     let suspended = spec.suspend == Some(true) || (has(old, "Suspended") && !has(new, "Suspended"));
     if old.start_time.is_some() && new.start_time != old.start_time && !suspended {
         let value = serde_json::to_value(&new.start_time).unwrap_or_default();
-        errors.invalid(&path.child("startTime"), value, "field is immutable for unsuspended job once set");
+        errors.invalid(
+            &path.child("startTime"),
+            value,
+            "field is immutable for unsuspended job once set",
+        );
     }
 }
 
@@ -70,7 +102,11 @@ fn problems(spec: &JobSpec, status: &JobStatus) -> Vec<FieldError> {
         not_negative(&mut errors, &path.child(field), count.map(i64::from));
     }
     if status.ready.unwrap_or(0) > status.active.unwrap_or(0) {
-        errors.invalid(&path.child("ready"), status.ready, "cannot set more ready pods than active");
+        errors.invalid(
+            &path.child("ready"),
+            status.ready,
+            "cannot set more ready pods than active",
+        );
     }
     validate_uncounted(&mut errors, &path.child("uncountedTerminatedPods"), status);
     validate_indexes(&mut errors, &path, spec, status);
@@ -85,7 +121,10 @@ fn problems(spec: &JobSpec, status: &JobStatus) -> Vec<FieldError> {
 fn validate_uncounted(errors: &mut Errors, path: &Path<'_>, status: &JobStatus) {
     let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
     let mut seen = BTreeSet::new();
-    for (field, uids) in [("succeeded", uncounted.succeeded), ("failed", uncounted.failed)] {
+    for (field, uids) in [
+        ("succeeded", uncounted.succeeded),
+        ("failed", uncounted.failed),
+    ] {
         let path = path.child(field);
         for (i, uid) in uids.into_iter().flatten().enumerate() {
             if uid.is_empty() {
@@ -107,16 +146,39 @@ fn validate_indexes(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status
     let failed_at = path.child("failedIndexes");
     let failed = status.failed_indexes.as_deref();
     if let Some(failed) = failed.filter(|_| spec.backoff_limit_per_index.is_none()) {
-        errors.invalid(&failed_at, failed, "cannot set non-null failedIndexes when backoffLimitPerIndex is null");
+        errors.invalid(
+            &failed_at,
+            failed,
+            "cannot set non-null failedIndexes when backoffLimitPerIndex is null",
+        );
     }
-    let Some(completions) = spec.completions else { return };
-    let completed = Indexes::parse(completed, completions)
-        .map_err(|why| errors.invalid(&completed_at, completed, &format!("error parsing completedIndexes: {why}")));
+    let Some(completions) = spec.completions else {
+        return;
+    };
+    let completed = Indexes::parse(completed, completions).map_err(|why| {
+        errors.invalid(
+            &completed_at,
+            completed,
+            &format!("error parsing completedIndexes: {why}"),
+        )
+    });
     let Some(text) = failed else { return };
     match Indexes::parse(text, completions) {
-        Err(why) => errors.invalid(&failed_at, text, &format!("error parsing failedIndexes: {why}")),
-        Ok(failed) if completed.as_ref().is_ok_and(|completed| completed.common(&failed) > 0) => {
-            errors.invalid(&failed_at, text, "failedIndexes and completedIndexes overlap");
+        Err(why) => errors.invalid(
+            &failed_at,
+            text,
+            &format!("error parsing failedIndexes: {why}"),
+        ),
+        Ok(failed)
+            if completed
+                .as_ref()
+                .is_ok_and(|completed| completed.common(&failed) > 0) =>
+        {
+            errors.invalid(
+                &failed_at,
+                text,
+                "failedIndexes and completedIndexes overlap",
+            );
         }
         Ok(_) => {}
     }
@@ -126,33 +188,62 @@ fn validate_conditions(errors: &mut Errors, path: &Path<'_>, status: &JobStatus)
     for success in ["Complete", "SuccessCriteriaMet"] {
         for failure in ["Failed", "FailureTarget"] {
             if has(status, success) && has(status, failure) {
-                errors.inconsistent(path, &format!("cannot set {success}=True and {failure}=true conditions"));
+                errors.inconsistent(
+                    path,
+                    &format!("cannot set {success}=True and {failure}=true conditions"),
+                );
             }
         }
     }
-    for (last, first) in [("Complete", "SuccessCriteriaMet"), ("Failed", "FailureTarget")] {
+    for (last, first) in [
+        ("Complete", "SuccessCriteriaMet"),
+        ("Failed", "FailureTarget"),
+    ] {
         if has(status, last) && !has(status, first) {
-            errors.inconsistent(path, &format!("cannot set {last}=True condition without the {first}=true condition"));
+            errors.inconsistent(
+                path,
+                &format!("cannot set {last}=True condition without the {first}=true condition"),
+            );
         }
     }
 }
 
 fn validate_finished(errors: &mut Errors, path: &Path<'_>, spec: &JobSpec, status: &JobStatus) {
     if status.active.unwrap_or(0) > 0 {
-        errors.invalid(&path.child("active"), status.active, "active>0 is invalid for finished job");
+        errors.invalid(
+            &path.child("active"),
+            status.active,
+            "active>0 is invalid for finished job",
+        );
     }
     if status.terminating.unwrap_or(0) > 0 {
-        errors.invalid(&path.child("terminating"), status.terminating, "terminating>0 is invalid for finished job");
+        errors.invalid(
+            &path.child("terminating"),
+            status.terminating,
+            "terminating>0 is invalid for finished job",
+        );
     }
     // A suspended Job without work is complete, though it never starts.
     let never_starts = spec.suspend == Some(true) && spec.completions == Some(0);
     if status.start_time.is_none() && !never_starts {
-        errors.required(&path.child("startTime"), "startTime is required for finished job");
+        errors.required(
+            &path.child("startTime"),
+            "startTime is required for finished job",
+        );
     }
     let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
-    if uncounted.succeeded.iter().chain(&uncounted.failed).any(|uids| !uids.is_empty()) {
+    if uncounted
+        .succeeded
+        .iter()
+        .chain(&uncounted.failed)
+        .any(|uids| !uids.is_empty())
+    {
         let value = serde_json::to_value(uncounted).unwrap_or_default();
-        errors.invalid(&path.child("uncountedTerminatedPods"), value, "must be empty for finished job");
+        errors.invalid(
+            &path.child("uncountedTerminatedPods"),
+            value,
+            "must be empty for finished job",
+        );
     }
 }
 
@@ -166,9 +257,17 @@ fn validate_completion_time(errors: &mut Errors, path: &Path<'_>, status: &JobSt
     };
     let value = || serde_json::to_value(end).unwrap_or_default();
     if !complete {
-        errors.invalid(path, value(), "cannot set completionTime when there is no Complete=True condition");
+        errors.invalid(
+            path,
+            value(),
+            "cannot set completionTime when there is no Complete=True condition",
+        );
     }
-    if status.start_time.as_ref().is_some_and(|start| end.0 < start.0) {
+    if status
+        .start_time
+        .as_ref()
+        .is_some_and(|start| end.0 < start.0)
+    {
         errors.invalid(path, value(), "must be equal to or after `startTime`");
     }
 }

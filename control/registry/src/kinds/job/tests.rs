@@ -4,8 +4,14 @@ use super::*;
 use crate::field::texts;
 
 fn job(change: impl FnOnce(&mut Value)) -> Job {
-    let mut value = json!({"metadata": {"name": "j", "uid": "u"}, "spec": {
-        "template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}}}});
+    let mut value = json!({
+        "metadata": {"name": "j", "uid": "u"},
+        "spec": {
+            "template": {
+                "spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]},
+            },
+        },
+    });
     change(&mut value);
     let mut object = Jobs::defaulted(value);
     Jobs::prepare_for_create(&mut object);
@@ -22,12 +28,21 @@ fn selector_matches_only_pods_of_the_job() {
     assert_eq!(problems(|_| {}), Vec::<String>::new());
     let spec = serde_json::to_value(object.spec).unwrap();
     assert_eq!(spec["selector"], json!({"matchLabels": {UID: "u"}}));
-    assert_eq!(spec["template"]["metadata"]["labels"], json!({UID: "u", NAME: "j", OLD_UID: "u", OLD_NAME: "j"}));
-    let defaults = [spec["completions"].clone(), spec["parallelism"].clone(), spec["backoffLimit"].clone()];
+    assert_eq!(
+        spec["template"]["metadata"]["labels"],
+        json!({UID: "u", NAME: "j", OLD_UID: "u", OLD_NAME: "j"})
+    );
+    let defaults = [
+        spec["completions"].clone(),
+        spec["parallelism"].clone(),
+        spec["backoffLimit"].clone(),
+    ];
     assert_eq!(defaults, [json!(1), json!(1), json!(6)]);
     assert_eq!(
         problems(|v| v["spec"]["template"]["metadata"] = json!({"labels": {NAME: "k"}})),
-        ["spec.template.metadata.labels[batch.kubernetes.io/job-name]: Invalid value: \"k\": must be 'j'"]
+        [
+            "spec.template.metadata.labels[batch.kubernetes.io/job-name]: Invalid value: \"k\": must be 'j'"
+        ]
     );
     assert_eq!(
         problems(|v| v["spec"]["selector"] = json!({"matchLabels": {"a": "b"}})),
@@ -45,7 +60,9 @@ fn selector_matches_only_pods_of_the_job() {
 fn errors_match_upstream() {
     assert_eq!(
         problems(|v| v["spec"]["template"]["spec"]["restartPolicy"] = Value::Null),
-        ["spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \"Never\""]
+        [
+            "spec.template.spec.restartPolicy: Required value: valid values: \"OnFailure\", \"Never\""
+        ]
     );
     assert_eq!(
         problems(|v| v["spec"]["maxFailedIndexes"] = json!(1)),
@@ -58,7 +75,8 @@ fn errors_match_upstream() {
         problems(|v| {
             v["spec"]["completionMode"] = json!("Indexed");
             v["spec"]["completions"] = json!(3);
-            v["spec"]["successPolicy"] = json!({"rules": [{"succeededIndexes": "0-2,1"}, {"succeededCount": 4}]});
+            v["spec"]["successPolicy"] =
+                json!({"rules": [{"succeededIndexes": "0-2,1"}, {"succeededCount": 4}]});
         }),
         [
             "spec.successPolicy.rules[0].succeededIndexes: Invalid value: \"0-2,1\": error parsing succeededIndexes: \
@@ -67,7 +85,12 @@ fn errors_match_upstream() {
              specified completions)",
         ]
     );
-    let codes = json!({"rules": [{"action": "FailJob", "onExitCodes": {"operator": "In", "values": [0], "containerName": "d"}}]});
+    let codes = json!({
+        "rules": [{
+            "action": "FailJob",
+            "onExitCodes": {"operator": "In", "values": [0], "containerName": "d"},
+        }],
+    });
     assert_eq!(
         problems(|v| v["spec"]["podFailurePolicy"] = codes),
         [
@@ -115,18 +138,37 @@ fn template_is_mutable_only_while_suspended() {
     let old = job(|_| {});
     let moved = |v: &mut Value| v["spec"]["template"]["spec"]["nodeSelector"] = json!({"a": "b"});
     let larger = |v: &mut Value| {
-        v["spec"]["template"]["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "2"}});
+        v["spec"]["template"]["spec"]["containers"][0]["resources"] =
+            json!({"requests": {"cpu": "2"}});
     };
-    assert_eq!(Jobs::update_errors(&job(moved), &old)[0].field, "spec.template");
+    assert_eq!(
+        Jobs::update_errors(&job(moved), &old)[0].field,
+        "spec.template"
+    );
     let mut suspended = job(|v| v["spec"]["suspend"] = json!(true));
-    assert_eq!(texts(&Jobs::update_errors(&job(moved), &suspended)), Vec::<String>::new());
-    assert_eq!(texts(&Jobs::update_errors(&job(larger), &suspended)), Vec::<String>::new());
+    assert_eq!(
+        texts(&Jobs::update_errors(&job(moved), &suspended)),
+        Vec::<String>::new()
+    );
+    assert_eq!(
+        texts(&Jobs::update_errors(&job(larger), &suspended)),
+        Vec::<String>::new()
+    );
     let image = job(|v| v["spec"]["template"]["spec"]["containers"][0]["image"] = json!("k"));
-    assert_eq!(Jobs::update_errors(&image, &suspended)[0].field, "spec.template");
+    assert_eq!(
+        Jobs::update_errors(&image, &suspended)[0].field,
+        "spec.template"
+    );
     suspended.status = crate::decode::decode(json!({"active": 1})).unwrap().0;
-    assert_eq!(Jobs::update_errors(&job(moved), &suspended)[0].field, "spec.template");
+    assert_eq!(
+        Jobs::update_errors(&job(moved), &suspended)[0].field,
+        "spec.template"
+    );
     let more = job(|v| v["spec"]["completions"] = json!(2));
-    assert_eq!(texts(&Jobs::update_errors(&more, &old)), ["spec.completions: Invalid value: 2: field is immutable"]);
+    assert_eq!(
+        texts(&Jobs::update_errors(&more, &old)),
+        ["spec.completions: Invalid value: 2: field is immutable"]
+    );
     let mode = |count: i32| {
         job(|v| {
             v["spec"].as_object_mut().unwrap().extend([
@@ -136,42 +178,77 @@ fn template_is_mutable_only_while_suspended() {
             ]);
         })
     };
-    assert_eq!(texts(&Jobs::update_errors(&mode(3), &mode(2))), Vec::<String>::new());
+    assert_eq!(
+        texts(&Jobs::update_errors(&mode(3), &mode(2))),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
 fn table_row_matches_kubectl() {
     let mut object = job(|_| {});
-    object.status = crate::decode::decode(json!({"succeeded": 1, "startTime": "2024-01-01T00:00:00Z",
-        "completionTime": "2024-01-01T00:00:07Z", "conditions": [{"type": "Complete", "status": "True"}]}))
+    object.status = crate::decode::decode(json!({
+        "succeeded": 1,
+        "startTime": "2024-01-01T00:00:00Z",
+        "completionTime": "2024-01-01T00:00:07Z",
+        "conditions": [{"type": "Complete", "status": "True"}],
+    }))
     .unwrap()
     .0;
     let row = Jobs::row(&object, Timestamp::UNIX_EPOCH);
-    let expected = json!(["j", "Complete", "1/1", "7s", "<unknown>", "c", "i", "batch.kubernetes.io/controller-uid=u"]);
+    let expected = json!([
+        "j",
+        "Complete",
+        "1/1",
+        "7s",
+        "<unknown>",
+        "c",
+        "i",
+        "batch.kubernetes.io/controller-uid=u"
+    ]);
     assert_eq!(Value::from(row), expected);
 }
 
 #[test]
 fn a_status_keeps_what_clients_rely_on() {
     let with = |spec: Value, status: Value| {
-        let mut job = job(|v| v["spec"].as_object_mut().unwrap().extend(spec.as_object().unwrap().clone()));
+        let mut job = job(|v| {
+            v["spec"]
+                .as_object_mut()
+                .unwrap()
+                .extend(spec.as_object().unwrap().clone())
+        });
         job.status = crate::decode::decode(status).unwrap().0;
         job
     };
-    let update =
-        |old: Value, new: Value| texts(&Jobs::status_update_errors(&with(json!({}), new), &with(json!({}), old)));
-    let condition =
-        |kinds: &[&str]| -> Value { kinds.iter().map(|kind| json!({"type": kind, "status": "True"})).collect() };
+    let update = |old: Value, new: Value| {
+        texts(&Jobs::status_update_errors(
+            &with(json!({}), new),
+            &with(json!({}), old),
+        ))
+    };
+    let condition = |kinds: &[&str]| -> Value {
+        kinds
+            .iter()
+            .map(|kind| json!({"type": kind, "status": "True"}))
+            .collect()
+    };
     let start = "2026-01-01T00:00:00Z";
     let complete = json!({
         "startTime": start, "completionTime": start, "succeeded": 1,
         "conditions": condition(&["SuccessCriteriaMet", "Complete"]),
     });
-    assert_eq!(update(json!({"startTime": start, "active": 1}), complete.clone()), [""; 0]);
+    assert_eq!(
+        update(json!({"startTime": start, "active": 1}), complete.clone()),
+        [""; 0]
+    );
     assert_eq!(
         update(
             complete,
-            json!({"startTime": "2026-01-02T00:00:00Z", "conditions": condition(&["SuccessCriteriaMet"])})
+            json!({
+                "startTime": "2026-01-02T00:00:00Z",
+                "conditions": condition(&["SuccessCriteriaMet"]),
+            })
         ),
         [
             "status.conditions: Invalid value: cannot disable the terminal Complete=True condition",
@@ -194,9 +271,17 @@ fn a_status_keeps_what_clients_rely_on() {
     assert_eq!(update(early, later), [""; 0]);
 
     let indexed = json!({"completionMode": "Indexed", "completions": 4, "backoffLimitPerIndex": 0});
-    let overlap = with(indexed.clone(), json!({"completedIndexes": "0-2", "failedIndexes": "2,3"}));
+    let overlap = with(
+        indexed.clone(),
+        json!({"completedIndexes": "0-2", "failedIndexes": "2,3"}),
+    );
     assert_eq!(
-        texts(&Jobs::status_update_errors(&overlap, &with(indexed, json!({})))),
-        ["status.failedIndexes: Invalid value: \"2,3\": failedIndexes and completedIndexes overlap"]
+        texts(&Jobs::status_update_errors(
+            &overlap,
+            &with(indexed, json!({}))
+        )),
+        [
+            "status.failedIndexes: Invalid value: \"2,3\": failedIndexes and completedIndexes overlap"
+        ]
     );
 }

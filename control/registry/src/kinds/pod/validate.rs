@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration};
+use k8s_openapi::api::core::v1::{
+    NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration,
+};
 use skep_kubernetes::nodeaffinity::required_node_affinity;
 
 use super::part::MIRROR;
@@ -18,29 +20,63 @@ pub(super) fn create(errors: &mut Errors, pod: &Pod) {
     let path = Path::root("spec");
     let spec = pod.spec.clone().unwrap_or_default();
     pod_spec::validate_spec(errors, &path, &spec);
-    if spec.ephemeral_containers.as_ref().is_some_and(|containers| !containers.is_empty()) {
-        errors.forbidden(&path.child("ephemeralContainers"), "cannot be set on create");
+    if spec
+        .ephemeral_containers
+        .as_ref()
+        .is_some_and(|containers| !containers.is_empty())
+    {
+        errors.forbidden(
+            &path.child("ephemeralContainers"),
+            "cannot be set on create",
+        );
     }
-    let bound = spec.node_name.as_deref().is_some_and(|node| !node.is_empty());
-    if bound && spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()) {
-        errors.forbidden(&path.child("nodeName"), "cannot be set until all schedulingGates have been cleared");
+    let bound = spec
+        .node_name
+        .as_deref()
+        .is_some_and(|node| !node.is_empty());
+    if bound
+        && spec
+            .scheduling_gates
+            .as_ref()
+            .is_some_and(|gates| !gates.is_empty())
+    {
+        errors.forbidden(
+            &path.child("nodeName"),
+            "cannot be set until all schedulingGates have been cleared",
+        );
     }
     if let Some(annotations) = &pod.metadata.annotations {
         let path = Path::root("metadata.annotations");
         pod_spec::validate_annotations(errors, &path, annotations, &spec);
         if let Some(hash) = annotations.get(MIRROR).filter(|_| !bound) {
-            errors.invalid(&path.key(MIRROR), hash.as_str(), "must set spec.nodeName if mirror pod annotation is set");
+            errors.invalid(
+                &path.key(MIRROR),
+                hash.as_str(),
+                "must set spec.nodeName if mirror pod annotation is set",
+            );
         }
     }
 }
 
 /// The mirror annotation is immutable, since it decides what the pod's node may read.
 pub(super) fn mirror_update(errors: &mut Errors, new: &Pod, old: &Pod) {
-    let [now, before] = [new, old].map(|pod| pod.metadata.annotations.as_ref().and_then(|all| all.get(MIRROR)));
+    let [now, before] = [new, old].map(|pod| {
+        pod.metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(MIRROR))
+    });
     if now != before {
-        let change = if before.is_some() { "remove or update" } else { "add" };
+        let change = if before.is_some() {
+            "remove or update"
+        } else {
+            "add"
+        };
         let path = Path::root("metadata.annotations");
-        errors.forbidden(&path.key(MIRROR), &format!("may not {change} mirror pod annotation"));
+        errors.forbidden(
+            &path.key(MIRROR),
+            &format!("may not {change} mirror pod annotation"),
+        );
     }
 }
 
@@ -51,7 +87,8 @@ pub(super) fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
         return;
     }
     let path = Path::root("spec");
-    let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+    let spec = new.spec.clone().unwrap_or_default();
+    let was = old.spec.clone().unwrap_or_default();
     let added_or_removed = "pod updates may not add or remove containers";
     let count = |spec: &PodSpec| spec.init_containers.as_ref().map_or(0, Vec::len);
     if spec.containers.len() != was.containers.len() {
@@ -65,7 +102,11 @@ pub(super) fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
     validate_deadline(errors, &path.child("activeDeadlineSeconds"), &spec, &was);
     validate_added_tolerations(errors, &path.child("tolerations"), &spec, &was);
     let gates = |spec: &PodSpec| -> Vec<String> {
-        spec.scheduling_gates.iter().flatten().map(|gate| gate.name.clone()).collect()
+        spec.scheduling_gates
+            .iter()
+            .flatten()
+            .map(|gate| gate.name.clone())
+            .collect()
     };
     let had: BTreeSet<String> = gates(&was).into_iter().collect();
     for gate in gates(&spec).iter().filter(|gate| !had.contains(*gate)) {
@@ -80,12 +121,26 @@ pub(super) fn update(errors: &mut Errors, new: &Pod, old: &Pod) {
 
 /// An update may keep a stored invalid value.
 fn validate_changed_annotations(errors: &mut Errors, new: &Pod, old: &Pod) {
-    let (Some(all), Some(spec)) = (&new.metadata.annotations, &new.spec) else { return };
-    let is_changed =
-        |key: &String, value| old.metadata.annotations.as_ref().and_then(|all| all.get(key)) != Some(value);
+    let (Some(all), Some(spec)) = (&new.metadata.annotations, &new.spec) else {
+        return;
+    };
+    let is_changed = |key: &String, value| {
+        old.metadata
+            .annotations
+            .as_ref()
+            .and_then(|all| all.get(key))
+            != Some(value)
+    };
     let changed = all.iter().filter(|(key, value)| is_changed(key, *value));
-    let changed = changed.map(|(key, value)| (key.clone(), value.clone())).collect();
-    pod_spec::validate_annotations(errors, &Path::root("metadata").child("annotations"), &changed, spec);
+    let changed = changed
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+    pod_spec::validate_annotations(
+        errors,
+        &Path::root("metadata").child("annotations"),
+        &changed,
+        spec,
+    );
 }
 
 /// A copy of `spec` whose mutable fields are those of `was`.
@@ -94,7 +149,11 @@ fn without_updatable(spec: &PodSpec, was: &PodSpec) -> PodSpec {
     for (container, was) in spec.containers.iter_mut().zip(&was.containers) {
         container.image.clone_from(&was.image);
     }
-    let init = spec.init_containers.iter_mut().flatten().zip(was.init_containers.iter().flatten());
+    let init = spec
+        .init_containers
+        .iter_mut()
+        .flatten()
+        .zip(was.init_containers.iter().flatten());
     for (container, was) in init {
         container.image.clone_from(&was.image);
     }
@@ -102,7 +161,11 @@ fn without_updatable(spec: &PodSpec, was: &PodSpec) -> PodSpec {
     spec.tolerations.clone_from(&was.tolerations);
     spec.scheduling_gates.clone_from(&was.scheduling_gates);
     // While a pod has scheduling gates, its node selector and affinity may become stricter.
-    if was.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()) {
+    if was
+        .scheduling_gates
+        .as_ref()
+        .is_some_and(|gates| !gates.is_empty())
+    {
         let had = was.node_selector.clone().unwrap_or_default();
         let has = spec.node_selector.clone().unwrap_or_default();
         if had.iter().all(|(key, value)| has.get(key) == Some(value)) {
@@ -110,8 +173,12 @@ fn without_updatable(spec: &PodSpec, was: &PodSpec) -> PodSpec {
         }
         if only_narrows(&spec, was) {
             let mut affinity = spec.affinity.take().unwrap_or_default();
-            affinity.node_affinity = was.affinity.as_ref().and_then(|affinity| affinity.node_affinity.clone());
-            spec.affinity = Some(affinity).filter(|affinity| was.affinity.is_some() || *affinity != Default::default());
+            affinity.node_affinity = was
+                .affinity
+                .as_ref()
+                .and_then(|affinity| affinity.node_affinity.clone());
+            spec.affinity = Some(affinity)
+                .filter(|affinity| was.affinity.is_some() || *affinity != Default::default());
         }
     }
     spec
@@ -119,13 +186,22 @@ fn without_updatable(spec: &PodSpec, was: &PodSpec) -> PodSpec {
 
 /// Whether each term of the required node affinity has at most gained requirements.
 fn only_narrows(spec: &PodSpec, was: &PodSpec) -> bool {
-    let [new, old] =
-        [spec, was].map(|spec| required_node_affinity(spec).map_or(&[][..], |required| &required.node_selector_terms));
-    let extends = |new: &Option<Vec<NodeSelectorRequirement>>, old: &Option<Vec<NodeSelectorRequirement>>| {
-        new.as_deref().unwrap_or_default().starts_with(old.as_deref().unwrap_or_default())
+    let [new, old] = [spec, was].map(|spec| {
+        required_node_affinity(spec).map_or(&[][..], |required| &required.node_selector_terms)
+    });
+    let extends = |new: &Option<Vec<NodeSelectorRequirement>>,
+                   old: &Option<Vec<NodeSelectorRequirement>>| {
+        new.as_deref()
+            .unwrap_or_default()
+            .starts_with(old.as_deref().unwrap_or_default())
     };
     // An empty term matches no node, so a requirement would widen it.
-    let is_empty = |term: &NodeSelectorTerm| term.match_expressions.iter().chain(&term.match_fields).all(Vec::is_empty);
+    let is_empty = |term: &NodeSelectorTerm| {
+        term.match_expressions
+            .iter()
+            .chain(&term.match_fields)
+            .all(Vec::is_empty)
+    };
     let narrows = |(new, old): (&NodeSelectorTerm, &NodeSelectorTerm)| {
         is_empty(new) == is_empty(old)
             && extends(&new.match_expressions, &old.match_expressions)
@@ -140,19 +216,36 @@ fn validate_deadline(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, was: 
             errors.invalid(path, now, "must be less than or equal to previous value");
         }
         (None, Some(_)) => {
-            errors.invalid(path, serde_json::Value::Null, "must not update from a positive integer to nil value");
+            errors.invalid(
+                path,
+                serde_json::Value::Null,
+                "must not update from a positive integer to nil value",
+            );
         }
         _ => {}
     }
 }
 
 fn validate_added_tolerations(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec, was: &PodSpec) {
-    let unbounded = |Toleration { key, operator, value, effect, toleration_seconds: _ }: &Toleration| {
-        [key, operator, value, effect].map(Clone::clone)
-    };
+    let unbounded =
+        |Toleration {
+             key,
+             operator,
+             value,
+             effect,
+             toleration_seconds: _,
+         }: &Toleration| { [key, operator, value, effect].map(Clone::clone) };
     let now: BTreeSet<_> = spec.tolerations.iter().flatten().map(unbounded).collect();
-    if was.tolerations.iter().flatten().any(|toleration| !now.contains(&unbounded(toleration))) {
-        errors.forbidden(path, "existing toleration can not be modified except its tolerationSeconds");
+    if was
+        .tolerations
+        .iter()
+        .flatten()
+        .any(|toleration| !now.contains(&unbounded(toleration)))
+    {
+        errors.forbidden(
+            path,
+            "existing toleration can not be modified except its tolerationSeconds",
+        );
     }
 }
 
@@ -165,8 +258,14 @@ mod tests {
     use crate::kind::Kind as _;
 
     fn pod(change: impl FnOnce(&mut Value)) -> Pod {
-        let mut value = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i:1"}],
-            "activeDeadlineSeconds": 10, "tolerations": [{"key": "a", "operator": "Exists"}]}});
+        let mut value = json!({
+            "metadata": {"name": "p"},
+            "spec": {
+                "containers": [{"name": "c", "image": "i:1"}],
+                "activeDeadlineSeconds": 10,
+                "tolerations": [{"key": "a", "operator": "Exists"}],
+            },
+        });
         change(&mut value);
         let mut pod = Pods::defaulted(value);
         Pods::prepare_for_create(&mut pod);
@@ -174,7 +273,10 @@ mod tests {
     }
 
     fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
-        Pods::update_errors(&pod(change), &pod(|_| {})).iter().map(ToString::to_string).collect()
+        Pods::update_errors(&pod(change), &pod(|_| {}))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
@@ -188,7 +290,10 @@ mod tests {
     #[test]
     fn immutable_fields_cannot_change() {
         let forbidden = format!("spec: Forbidden: {UPDATABLE}");
-        assert_eq!(text(|v| v["spec"]["containers"][0]["command"] = json!(["x"])), std::slice::from_ref(&forbidden));
+        assert_eq!(
+            text(|v| v["spec"]["containers"][0]["command"] = json!(["x"])),
+            std::slice::from_ref(&forbidden)
+        );
         assert_eq!(text(|v| v["spec"]["nodeName"] = json!("n")), [forbidden]);
         let more = json!([{"name": "c", "image": "i:1"}, {"name": "d", "image": "i"}]);
         assert_eq!(
@@ -197,11 +302,15 @@ mod tests {
         );
         assert_eq!(
             text(|v| v["spec"]["activeDeadlineSeconds"] = json!(20)),
-            ["spec.activeDeadlineSeconds: Invalid value: 20: must be less than or equal to previous value"]
+            [
+                "spec.activeDeadlineSeconds: Invalid value: 20: must be less than or equal to previous value"
+            ]
         );
         assert_eq!(
             text(|v| v["spec"]["tolerations"] = json!([])),
-            ["spec.tolerations: Forbidden: existing toleration can not be modified except its tolerationSeconds"]
+            [
+                "spec.tolerations: Forbidden: existing toleration can not be modified except its tolerationSeconds"
+            ]
         );
     }
 
@@ -210,7 +319,10 @@ mod tests {
         let pod = pod(|_| {});
         assert!(Pods::create_errors(&pod).is_empty());
         let value = serde_json::to_value(&pod).unwrap();
-        assert_eq!(value["status"], json!({"phase": "Pending", "qosClass": "BestEffort"}));
+        assert_eq!(
+            value["status"],
+            json!({"phase": "Pending", "qosClass": "BestEffort"})
+        );
         assert_eq!(value["spec"]["serviceAccountName"], "default");
         assert_eq!(Pods::grace_period_seconds(&pod, None), 0);
     }
@@ -220,12 +332,18 @@ mod tests {
         let mut pod = pod(|_| {});
         let now = jiff::Timestamp::UNIX_EPOCH;
         Pods::bind(&mut pod, "n", now).unwrap();
-        assert_eq!(Pods::bind(&mut pod, "n", now).unwrap_err(), "pod p is already assigned to node \"n\"");
+        assert_eq!(
+            Pods::bind(&mut pod, "n", now).unwrap_err(),
+            "pod p is already assigned to node \"n\""
+        );
         assert_eq!(Pods::grace_period_seconds(&pod, None), 30);
         assert_eq!(Pods::grace_period_seconds(&pod, Some(0)), 0);
         assert_eq!(Pods::grace_period_seconds(&pod, Some(-1)), 1);
         let condition = &pod.status.unwrap().conditions.unwrap()[0];
-        assert_eq!((condition.type_.as_str(), condition.status.as_str()), ("PodScheduled", "True"));
+        assert_eq!(
+            (condition.type_.as_str(), condition.status.as_str()),
+            ("PodScheduled", "True")
+        );
     }
 
     #[test]
@@ -233,15 +351,22 @@ mod tests {
         let gated = |keys: &[&str]| {
             pod(|v| {
                 v["spec"]["schedulingGates"] = json!([{"name": "example.com/wait"}]);
-                let all: Vec<_> = keys.iter().map(|key| json!({"key": key, "operator": "Exists"})).collect();
+                let all: Vec<_> = keys
+                    .iter()
+                    .map(|key| json!({"key": key, "operator": "Exists"}))
+                    .collect();
                 let required = json!({"nodeSelectorTerms": [{"matchExpressions": all}]});
                 if !keys.is_empty() {
-                    v["spec"]["affinity"] =
-                        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}});
+                    v["spec"]["affinity"] = json!({
+                        "nodeAffinity": {
+                            "requiredDuringSchedulingIgnoredDuringExecution": required,
+                        },
+                    });
                 }
             })
         };
-        let is_allowed = |old: &[&str], new: &[&str]| Pods::update_errors(&gated(new), &gated(old)).is_empty();
+        let is_allowed =
+            |old: &[&str], new: &[&str]| Pods::update_errors(&gated(new), &gated(old)).is_empty();
         assert!(is_allowed(&[], &["a"]) && is_allowed(&["a"], &["a", "b"]));
         assert!(!is_allowed(&["a"], &[]) && !is_allowed(&["a"], &["b"]));
     }

@@ -31,7 +31,12 @@ macro_rules! with_role_ref {
         }
 
         fn validate(errors: &mut Errors, object: &$object) {
-            validate(errors, &object.role_ref, object.subjects.as_deref(), $namespaced);
+            validate(
+                errors,
+                &object.role_ref,
+                object.subjects.as_deref(),
+                $namespaced,
+            );
         }
 
         fn validate_update(errors: &mut Errors, new: &$object, old: &$object) {
@@ -44,7 +49,12 @@ macro_rules! with_role_ref {
         }
 
         fn row(object: &$object, now: Timestamp) -> Vec<Cell> {
-            row(&object.metadata, &object.role_ref, object.subjects.as_deref(), now)
+            row(
+                &object.metadata,
+                &object.role_ref,
+                object.subjects.as_deref(),
+                now,
+            )
         }
     };
 }
@@ -72,7 +82,11 @@ impl Kind for ClusterRoleBindings {
 
 fn default(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
     default_text(&mut role.api_group, GROUP);
-    for subject in subjects.into_iter().flatten().filter(|subject| matches!(subject.kind.as_str(), "User" | "Group")) {
+    for subject in subjects
+        .into_iter()
+        .flatten()
+        .filter(|subject| matches!(subject.kind.as_str(), "User" | "Group"))
+    {
         default_text(&mut subject.api_group, GROUP);
     }
 }
@@ -81,12 +95,20 @@ fn validate(errors: &mut Errors, role: &RoleRef, subjects: Option<&[Subject]>, n
     let path = Path::root("roleRef");
     let group = role.api_group.as_deref().unwrap_or_default();
     errors.one_of(&path.child("apiGroup"), group, &[GROUP]);
-    let kinds: &[&str] = if namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
+    let kinds: &[&str] = if namespaced {
+        &["Role", "ClusterRole"]
+    } else {
+        &["ClusterRole"]
+    };
     errors.one_of(&path.child("kind"), role.kind.as_str(), kinds);
     if role.name.is_empty() {
         errors.required(&path.child("name"), "");
     } else {
-        errors.invalid_each(&path.child("name"), &role.name, validate_name(&role.name, false));
+        errors.invalid_each(
+            &path.child("name"),
+            &role.name,
+            validate_name(&role.name, false),
+        );
     }
     let path = Path::root("subjects");
     for (place, subject) in subjects.unwrap_or_default().iter().enumerate() {
@@ -100,7 +122,11 @@ fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject, nam
     match subject.kind.as_str() {
         SERVICE_ACCOUNT => {
             if !subject.name.is_empty() {
-                errors.invalid_each(&path.child("name"), &subject.name, names::dns1123_subdomain(&subject.name));
+                errors.invalid_each(
+                    &path.child("name"),
+                    &subject.name,
+                    names::dns1123_subdomain(&subject.name),
+                );
             }
             errors.one_of(&path.child("apiGroup"), group, &[""]);
             if !namespaced && subject.namespace.as_deref().unwrap_or_default().is_empty() {
@@ -108,7 +134,11 @@ fn validate_subject(errors: &mut Errors, path: &Path<'_>, subject: &Subject, nam
             }
         }
         "User" | "Group" => errors.one_of(&path.child("apiGroup"), group, &[GROUP]),
-        other => errors.not_supported(&path.child("kind"), other, &[SERVICE_ACCOUNT, "User", "Group"]),
+        other => errors.not_supported(
+            &path.child("kind"),
+            other,
+            &[SERVICE_ACCOUNT, "User", "Group"],
+        ),
     }
 }
 
@@ -119,17 +149,38 @@ fn validate_ref_update(errors: &mut Errors, new: &RoleRef, old: &RoleRef) {
     }
 }
 
-fn row(meta: &ObjectMeta, role: &RoleRef, subjects: Option<&[Subject]>, now: Timestamp) -> Vec<Cell> {
+fn row(
+    meta: &ObjectMeta,
+    role: &RoleRef,
+    subjects: Option<&[Subject]>,
+    now: Timestamp,
+) -> Vec<Cell> {
     let of = |kind: &str| {
-        let subjects = subjects.unwrap_or_default().iter().filter(|subject| subject.kind == kind);
-        let names = subjects.map(|subject| match subject.namespace.as_deref().filter(|_| kind == SERVICE_ACCOUNT) {
-            Some(namespace) => format!("{namespace}/{}", subject.name),
-            None => subject.name.clone(),
+        let subjects = subjects
+            .unwrap_or_default()
+            .iter()
+            .filter(|subject| subject.kind == kind);
+        let names = subjects.map(|subject| {
+            match subject
+                .namespace
+                .as_deref()
+                .filter(|_| kind == SERVICE_ACCOUNT)
+            {
+                Some(namespace) => format!("{namespace}/{}", subject.name),
+                None => subject.name.clone(),
+            }
         });
         Cell::from(names.collect::<Vec<_>>().join(", "))
     };
     let role = Cell::from(format!("{}/{}", role.kind, role.name));
-    vec![table::name(meta), role, table::age(meta, now), of("User"), of("Group"), of(SERVICE_ACCOUNT)]
+    vec![
+        table::name(meta),
+        role,
+        table::age(meta, now),
+        of("User"),
+        of("Group"),
+        of(SERVICE_ACCOUNT),
+    ]
 }
 
 #[cfg(test)]
@@ -145,25 +196,44 @@ mod tests {
 
     #[test]
     fn api_groups_get_defaults_and_role_is_immutable() {
-        let current = binding(json!({"metadata": {"name": "a"}, "roleRef": {"kind": "ClusterRole", "name": "view"},
-            "subjects": [{"kind": "User", "name": "jane"}, {"kind": SERVICE_ACCOUNT, "name": "a", "namespace": "b"}]}));
-        assert_eq!(current.subjects.as_ref().unwrap()[0].api_group.as_deref(), Some(GROUP));
+        let current = binding(json!({
+            "metadata": {"name": "a"},
+            "roleRef": {"kind": "ClusterRole", "name": "view"},
+            "subjects": [
+                {"kind": "User", "name": "jane"},
+                {"kind": SERVICE_ACCOUNT, "name": "a", "namespace": "b"},
+            ],
+        }));
+        assert_eq!(
+            current.subjects.as_ref().unwrap()[0].api_group.as_deref(),
+            Some(GROUP)
+        );
         assert!(ClusterRoleBindings::create_errors(&current).is_empty());
         let row = ClusterRoleBindings::row(&current, Timestamp::UNIX_EPOCH);
-        assert_eq!((&row[1], &row[3], &row[5]), (&json!("ClusterRole/view"), &json!("jane"), &json!("b/a")));
+        assert_eq!(
+            (&row[1], &row[3], &row[5]),
+            (&json!("ClusterRole/view"), &json!("jane"), &json!("b/a"))
+        );
         let mut other = current.clone();
         other.role_ref.name = "edit".to_owned();
         assert_eq!(
             texts(&ClusterRoleBindings::update_errors(&other, &current)),
-            ["roleRef: Invalid value: {\"apiGroup\":\"rbac.authorization.k8s.io\",\"kind\":\"ClusterRole\",\
-              \"name\":\"edit\"}: cannot change roleRef"]
+            [
+                "roleRef: Invalid value: {\"apiGroup\":\"rbac.authorization.k8s.io\",\"kind\":\"ClusterRole\",\
+              \"name\":\"edit\"}: cannot change roleRef"
+            ]
         );
     }
 
     #[test]
     fn subjects_are_validated() {
-        let bad = binding(json!({"roleRef": {"kind": "Role", "name": ""}, "subjects": [
-            {"kind": SERVICE_ACCOUNT, "name": "a", "apiGroup": "x"}, {"kind": "Robot", "name": ""}]}));
+        let bad = binding(json!({
+            "roleRef": {"kind": "Role", "name": ""},
+            "subjects": [
+                {"kind": SERVICE_ACCOUNT, "name": "a", "apiGroup": "x"},
+                {"kind": "Robot", "name": ""},
+            ],
+        }));
         assert_eq!(
             texts(&ClusterRoleBindings::create_errors(&bad)),
             [

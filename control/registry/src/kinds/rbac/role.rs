@@ -11,7 +11,10 @@ use crate::metadata::validate_label_selector;
 use crate::strategy::{Cell, Column};
 use crate::table;
 
-const COLUMNS: &[Column] = &[table::NAME, table::text("Created At", "Creation time of the object.")];
+const COLUMNS: &[Column] = &[
+    table::NAME,
+    table::text("Created At", "Creation time of the object."),
+];
 
 pub(crate) struct Roles;
 pub(crate) struct ClusterRoles;
@@ -45,9 +48,15 @@ impl Kind for ClusterRoles {
         validate_rules(errors, object.rules.as_deref(), false);
         if let Some(aggregation) = &object.aggregation_rule {
             let path = Path::root("aggregationRule.clusterRoleSelectors");
-            let selectors = aggregation.cluster_role_selectors.as_deref().unwrap_or_default();
+            let selectors = aggregation
+                .cluster_role_selectors
+                .as_deref()
+                .unwrap_or_default();
             if selectors.is_empty() {
-                errors.required(&path, "at least one clusterRoleSelector required if aggregationRule is non-nil");
+                errors.required(
+                    &path,
+                    "at least one clusterRoleSelector required if aggregationRule is non-nil",
+                );
             }
             for (place, selector) in selectors.iter().enumerate() {
                 validate_label_selector(errors, &path.index(place), selector);
@@ -65,7 +74,10 @@ impl Kind for ClusterRoles {
 }
 
 fn row(meta: &ObjectMeta) -> Vec<Cell> {
-    let created = meta.creation_timestamp.as_ref().map(|time| time.0.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
+    let created = meta
+        .creation_timestamp
+        .as_ref()
+        .map(|time| time.0.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
     vec![table::name(meta), Cell::from(created.unwrap_or_default())]
 }
 
@@ -81,24 +93,41 @@ fn validate_rule(errors: &mut Errors, path: &Path<'_>, rule: &PolicyRule, namesp
         values.as_ref().filter(|values| !values.is_empty())
     }
     if rule.verbs.is_empty() {
-        errors.required(&path.child("verbs"), "verbs must contain at least one value");
+        errors.required(
+            &path.child("verbs"),
+            "verbs must contain at least one value",
+        );
     }
     if let Some(urls) = some(&rule.non_resource_urls) {
         let path = path.child("nonResourceURLs");
         if namespaced {
-            errors.invalid(&path, urls.clone(), "namespaced rules cannot apply to non-resource URLs");
+            errors.invalid(
+                &path,
+                urls.clone(),
+                "namespaced rules cannot apply to non-resource URLs",
+            );
         }
-        if some(&rule.api_groups).or(some(&rule.resources)).or(some(&rule.resource_names)).is_some() {
+        if some(&rule.api_groups)
+            .or(some(&rule.resources))
+            .or(some(&rule.resource_names))
+            .is_some()
+        {
             let detail = "rules cannot apply to both regular resources and non-resource URLs";
             errors.invalid(&path, urls.clone(), detail);
         }
         return;
     }
     if some(&rule.api_groups).is_none() {
-        errors.required(&path.child("apiGroups"), "resource rules must supply at least one api group");
+        errors.required(
+            &path.child("apiGroups"),
+            "resource rules must supply at least one api group",
+        );
     }
     if some(&rule.resources).is_none() {
-        errors.required(&path.child("resources"), "resource rules must supply at least one resource");
+        errors.required(
+            &path.child("resources"),
+            "resource rules must supply at least one resource",
+        );
     }
 }
 
@@ -110,12 +139,18 @@ mod tests {
 
     fn problems(rule: Value) -> Vec<String> {
         let object = json!({"metadata": {"name": "a"}, "rules": [rule]});
-        Roles::create_errors(&crate::decode::decode(object).unwrap().0).iter().map(ToString::to_string).collect()
+        Roles::create_errors(&crate::decode::decode(object).unwrap().0)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn rules_have_either_resources_or_paths() {
-        assert!(problems(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]})).is_empty());
+        assert!(
+            problems(json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}))
+                .is_empty()
+        );
         assert_eq!(
             problems(json!({"verbs": []})),
             [

@@ -13,7 +13,8 @@ use k8s_openapi::api::core::v1::ServiceSpec;
 
 use self::families::family;
 use super::{
-    gets_node_ports, has_cluster_ips, has_health_check_port, is_external, is_headless, kind, may_have_node_ports,
+    gets_node_ports, has_cluster_ips, has_health_check_port, is_external, is_headless, kind,
+    may_have_node_ports,
 };
 use crate::field::{Errors, Path};
 use crate::strategy::{Allocated, CLUSTER_IPS, Claim, Pools};
@@ -23,25 +24,47 @@ const NODE_PORTS: &str = "nodeports";
 /// An address is one claim, regardless of its notation.
 fn ip_claim(ip: &str) -> Claim {
     let canonical = ip.parse::<IpAddr>().map(|ip| ip.to_string());
-    Claim { pool: CLUSTER_IPS, value: canonical.unwrap_or_else(|_| ip.to_owned()) }
+    Claim {
+        pool: CLUSTER_IPS,
+        value: canonical.unwrap_or_else(|_| ip.to_owned()),
+    }
 }
 
 /// A port number is one claim for all protocols, so only one Service can have it.
 fn port_claim(port: i32) -> Claim {
-    Claim { pool: NODE_PORTS, value: port.to_string() }
+    Claim {
+        pool: NODE_PORTS,
+        value: port.to_string(),
+    }
 }
 
 pub(super) fn claims(spec: &ServiceSpec) -> Vec<Claim> {
     let mut claims = BTreeSet::new();
     if has_cluster_ips(spec) && !is_headless(spec) {
-        claims.extend(spec.cluster_ips.iter().flatten().filter(|ip| !ip.is_empty()).map(|ip| ip_claim(ip)));
+        claims.extend(
+            spec.cluster_ips
+                .iter()
+                .flatten()
+                .filter(|ip| !ip.is_empty())
+                .map(|ip| ip_claim(ip)),
+        );
     }
     if may_have_node_ports(spec) {
-        claims
-            .extend(spec.ports.iter().flatten().filter_map(|port| port.node_port).filter(|p| *p != 0).map(port_claim));
+        claims.extend(
+            spec.ports
+                .iter()
+                .flatten()
+                .filter_map(|port| port.node_port)
+                .filter(|p| *p != 0)
+                .map(port_claim),
+        );
     }
     if has_health_check_port(spec) {
-        claims.extend(spec.health_check_node_port.filter(|port| *port != 0).map(port_claim));
+        claims.extend(
+            spec.health_check_node_port
+                .filter(|port| *port != 0)
+                .map(port_claim),
+        );
     }
     claims.into_iter().collect()
 }
@@ -65,8 +88,16 @@ pub(super) fn patch_allocated_values(new: &mut ServiceSpec, old: &ServiceSpec) {
         if new.ip_family_policy.is_none() {
             new.ip_family_policy.clone_from(&old.ip_family_policy);
         }
-    } else if kind(new) == "ExternalName" && new.cluster_ip == old.cluster_ip && new.cluster_ips == old.cluster_ips {
-        (new.cluster_ip, new.cluster_ips, new.ip_families, new.ip_family_policy) = (None, None, None, None);
+    } else if kind(new) == "ExternalName"
+        && new.cluster_ip == old.cluster_ip
+        && new.cluster_ips == old.cluster_ips
+    {
+        (
+            new.cluster_ip,
+            new.cluster_ips,
+            new.ip_families,
+            new.ip_family_policy,
+        ) = (None, None, None, None);
     }
     patch_allocated_ports(new, old);
     if kind(new) != "LoadBalancer" && kind(old) == "LoadBalancer" {
@@ -77,41 +108,76 @@ pub(super) fn patch_allocated_values(new: &mut ServiceSpec, old: &ServiceSpec) {
             new.load_balancer_class = None;
         }
     }
-    if !is_external(new) && is_external(old) && new.external_traffic_policy == old.external_traffic_policy {
+    if !is_external(new)
+        && is_external(old)
+        && new.external_traffic_policy == old.external_traffic_policy
+    {
         new.external_traffic_policy = None;
     }
-    if !has_cluster_ips(new) && has_cluster_ips(old) && new.internal_traffic_policy == old.internal_traffic_policy {
+    if !has_cluster_ips(new)
+        && has_cluster_ips(old)
+        && new.internal_traffic_policy == old.internal_traffic_policy
+    {
         new.internal_traffic_policy = None;
     }
 }
 
 fn patch_allocated_ports(new: &mut ServiceSpec, old: &ServiceSpec) {
     let node_ports = |spec: &ServiceSpec| -> BTreeSet<i32> {
-        spec.ports.iter().flatten().filter_map(|port| port.node_port).filter(|port| *port != 0).collect()
+        spec.ports
+            .iter()
+            .flatten()
+            .filter_map(|port| port.node_port)
+            .filter(|port| *port != 0)
+            .collect()
     };
     if gets_node_ports(new) && may_have_node_ports(old) {
         let taken = node_ports(new);
-        let had: BTreeMap<_, _> =
-            old.ports.iter().flatten().rev().map(|was| (was.name.as_deref(), was.node_port)).collect();
-        for port in new.ports.iter_mut().flatten().filter(|port| port.node_port.unwrap_or(0) == 0) {
+        let had: BTreeMap<_, _> = old
+            .ports
+            .iter()
+            .flatten()
+            .rev()
+            .map(|was| (was.name.as_deref(), was.node_port))
+            .collect();
+        for port in new
+            .ports
+            .iter_mut()
+            .flatten()
+            .filter(|port| port.node_port.unwrap_or(0) == 0)
+        {
             let given = had.get(&port.name.as_deref()).copied().flatten();
-            port.node_port = given.filter(|given| !taken.contains(given)).or(port.node_port);
+            port.node_port = given
+                .filter(|given| !taken.contains(given))
+                .or(port.node_port);
         }
-    } else if !may_have_node_ports(new) && may_have_node_ports(old) && node_ports(new).is_subset(&node_ports(old)) {
-        new.ports.iter_mut().flatten().for_each(|port| port.node_port = None);
+    } else if !may_have_node_ports(new)
+        && may_have_node_ports(old)
+        && node_ports(new).is_subset(&node_ports(old))
+    {
+        new.ports
+            .iter_mut()
+            .flatten()
+            .for_each(|port| port.node_port = None);
     }
     match (has_health_check_port(new), has_health_check_port(old)) {
         (true, true) if new.health_check_node_port.unwrap_or(0) == 0 => {
             new.health_check_node_port = old.health_check_node_port;
         }
-        (false, true) if new.health_check_node_port == old.health_check_node_port => new.health_check_node_port = None,
+        (false, true) if new.health_check_node_port == old.health_check_node_port => {
+            new.health_check_node_port = None
+        }
         _ => {}
     }
 }
 
 /// Allocates missing values and checks those that the client chose. The values of `old`, the stored
 /// spec, need no check.
-pub(super) fn allocate(spec: &mut ServiceSpec, old: Option<&ServiceSpec>, pools: &dyn Pools) -> Allocated {
+pub(super) fn allocate(
+    spec: &mut ServiceSpec,
+    old: Option<&ServiceSpec>,
+    pools: &dyn Pools,
+) -> Allocated {
     let mut errors = Errors::new();
     let owned: BTreeSet<Claim> = old.map(claims).unwrap_or_default().into_iter().collect();
     if has_cluster_ips(spec) {
@@ -123,7 +189,11 @@ pub(super) fn allocate(spec: &mut ServiceSpec, old: Option<&ServiceSpec>, pools:
     if has_health_check_port(spec) {
         allocate_health_check_port(&mut errors, spec, &owned, pools);
     }
-    if errors.is_empty() { Ok(()) } else { Err(errors.into_vec()) }
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(errors.into_vec())
+    }
 }
 
 fn allocate_addresses(
@@ -141,15 +211,25 @@ fn allocate_addresses(
     if !families::init_ip_families(errors, spec, old, &pools.ip_families()) || is_headless(spec) {
         return;
     }
-    let (asked, ranges) = (spec.cluster_ips.clone().unwrap_or_default(), pools.service_cidrs());
+    let asked = spec.cluster_ips.clone().unwrap_or_default();
+    let ranges = pools.service_cidrs();
     let mut ips = asked.clone();
     for wanted in spec.ip_families.iter().flatten().skip(asked.len()) {
-        let ranges = ranges.iter().filter(|range| family(range.addr().is_ipv4()) == wanted);
-        let search = |tries| ranges.clone().find_map(|range| free_address(range, tries, pools));
+        let ranges = ranges
+            .iter()
+            .filter(|range| family(range.addr().is_ipv4()) == wanted);
+        let search = |tries| {
+            ranges
+                .clone()
+                .find_map(|range| free_address(range, tries, pools))
+        };
         match search(FIRST_TRIES).or_else(|| search(usize::MAX)) {
             Some(ip) => ips.push(ip.to_string()),
             None => {
-                errors.internal(&Path::root("spec.clusterIPs"), "failed to allocate a serviceIP: range is full");
+                errors.internal(
+                    &Path::root("spec.clusterIPs"),
+                    "failed to allocate a serviceIP: range is full",
+                );
                 return;
             }
         }
@@ -162,12 +242,22 @@ fn allocate_addresses(
 }
 
 /// Checks an address that the client chose. `all` are all of the Service's addresses.
-fn check_address(errors: &mut Errors, text: &str, all: &[String], ranges: &[IpNet], pools: &dyn Pools) {
+fn check_address(
+    errors: &mut Errors,
+    text: &str,
+    all: &[String],
+    ranges: &[IpNet],
+    pools: &dyn Pools,
+) {
     // Validation reports an address that does not parse.
-    let Ok(ip) = text.parse::<IpAddr>() else { return };
+    let Ok(ip) = text.parse::<IpAddr>() else {
+        return;
+    };
     let path = Path::root("spec.clusterIPs");
     if !ranges.iter().any(|range| is_usable(range, ip)) {
-        let detail = format!("failed to allocate IP {text}: the provided network does not match the current range");
+        let detail = format!(
+            "failed to allocate IP {text}: the provided network does not match the current range"
+        );
         errors.invalid(&path, all.to_vec(), &detail);
     } else if pools.is_claimed(&ip_claim(text)) {
         let detail = format!("failed to allocate IP {text}: provided IP is already allocated");
@@ -175,7 +265,12 @@ fn check_address(errors: &mut Errors, text: &str, all: &[String], ranges: &[IpNe
     }
 }
 
-fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, owned: &BTreeSet<Claim>, pools: &dyn Pools) {
+fn allocate_node_ports(
+    errors: &mut Errors,
+    spec: &mut ServiceSpec,
+    owned: &BTreeSet<Claim>,
+    pools: &dyn Pools,
+) {
     let fills = gets_node_ports(spec);
     let list = Path::root("spec.ports");
     let ports = spec.ports.as_deref_mut().unwrap_or_default();
@@ -184,9 +279,15 @@ fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, owned: &BTre
     let mut by_number: BTreeMap<i32, BTreeMap<Option<String>, i32>> = BTreeMap::new();
     let mut by_protocol = BTreeSet::new();
     for port in ports.iter() {
-        let Some(asked) = port.node_port.filter(|asked| *asked != 0) else { continue };
+        let Some(asked) = port.node_port.filter(|asked| *asked != 0) else {
+            continue;
+        };
         taken.insert(asked);
-        by_number.entry(port.port).or_default().entry(port.protocol.clone()).or_insert(asked);
+        by_number
+            .entry(port.port)
+            .or_default()
+            .entry(port.protocol.clone())
+            .or_insert(asked);
         by_protocol.insert((port.protocol.clone(), asked));
     }
     let mut is_full = false;
@@ -201,10 +302,17 @@ fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, owned: &BTre
         }
         // A TCP and a UDP port with the same number share a node port.
         let twins = by_number.entry(port.port).or_default();
-        let shared = twins.iter().find(|(protocol, _)| **protocol != port.protocol).map(|(_, shared)| *shared);
-        let shared = shared.filter(|shared| !by_protocol.contains(&(port.protocol.clone(), *shared)));
+        let shared = twins
+            .iter()
+            .find(|(protocol, _)| **protocol != port.protocol)
+            .map(|(_, shared)| *shared);
+        let shared =
+            shared.filter(|shared| !by_protocol.contains(&(port.protocol.clone(), *shared)));
         let Some(given) = shared.or_else(|| free_port(&taken, pools)) else {
-            errors.internal(&path.child("nodePort"), "failed to allocate a nodePort: range is full");
+            errors.internal(
+                &path.child("nodePort"),
+                "failed to allocate a nodePort: range is full",
+            );
             is_full = true;
             continue;
         };
@@ -215,13 +323,26 @@ fn allocate_node_ports(errors: &mut Errors, spec: &mut ServiceSpec, owned: &BTre
     }
 }
 
-fn allocate_health_check_port(errors: &mut Errors, spec: &mut ServiceSpec, owned: &BTreeSet<Claim>, pools: &dyn Pools) {
+fn allocate_health_check_port(
+    errors: &mut Errors,
+    spec: &mut ServiceSpec,
+    owned: &BTreeSet<Claim>,
+    pools: &dyn Pools,
+) {
     let path = Path::root("spec.healthCheckNodePort");
-    let taken: BTreeSet<i32> = spec.ports.iter().flatten().filter_map(|port| port.node_port).collect();
+    let taken: BTreeSet<i32> = spec
+        .ports
+        .iter()
+        .flatten()
+        .filter_map(|port| port.node_port)
+        .collect();
     match spec.health_check_node_port.unwrap_or(0) {
         0 => match free_port(&taken, pools) {
             Some(port) => spec.health_check_node_port = Some(port),
-            None => errors.internal(&path, "failed to allocate a HealthCheck NodePort: range is full"),
+            None => errors.internal(
+                &path,
+                "failed to allocate a HealthCheck NodePort: range is full",
+            ),
         },
         port => {
             let what = format!("failed to allocate requested HealthCheck NodePort {port}: ");
@@ -230,19 +351,32 @@ fn allocate_health_check_port(errors: &mut Errors, spec: &mut ServiceSpec, owned
     }
 }
 
-fn check_port(errors: &mut Errors, path: &Path<'_>, port: i32, what: &str, owned: &BTreeSet<Claim>, pools: &dyn Pools) {
+fn check_port(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    port: i32,
+    what: &str,
+    owned: &BTreeSet<Claim>,
+    pools: &dyn Pools,
+) {
     let claim = port_claim(port);
     if owned.contains(&claim) {
         return;
     }
     let range = pools.node_ports();
     if !u16::try_from(port).is_ok_and(|port| range.contains(&port)) {
-        let (first, last) = (range.start(), range.end());
-        let detail =
-            format!("{what}provided port is not in the valid range. The range of valid ports is {first}-{last}");
+        let first = range.start();
+        let last = range.end();
+        let detail = format!(
+            "{what}provided port is not in the valid range. The range of valid ports is {first}-{last}"
+        );
         errors.invalid(path, port, &detail);
     } else if pools.is_claimed(&claim) {
-        errors.invalid(path, port, &format!("{what}provided port is already allocated"));
+        errors.invalid(
+            path,
+            port,
+            &format!("{what}provided port is already allocated"),
+        );
     }
 }
 
@@ -250,8 +384,14 @@ fn check_port(errors: &mut Errors, path: &Path<'_>, port: i32, what: &str, owned
 /// the seed gives, `step` apart, then the lower part.
 fn offsets(size: u128, lower: u128, seed: u64, step: usize) -> impl Iterator<Item = u128> {
     let upper = size.saturating_sub(lower);
-    let start = if upper == 0 { 0 } else { u128::from(seed) % upper };
-    let above = (0..upper).step_by(step).map(move |i| lower + (start + i) % upper.max(1));
+    let start = if upper == 0 {
+        0
+    } else {
+        u128::from(seed) % upper
+    };
+    let above = (0..upper)
+        .step_by(step)
+        .map(move |i| lower + (start + i) % upper.max(1));
     above.chain(0..lower.min(size))
 }
 
@@ -260,8 +400,9 @@ fn free_port(taken: &BTreeSet<i32>, pools: &dyn Pools) -> Option<i32> {
     let first = i32::from(*range.start());
     let size = u128::try_from(range.len()).ok()?;
     let lower = (size / 32).clamp(16, 128).min(size);
-    let mut ports =
-        offsets(size, lower, pools.seed(), 1).filter_map(|offset| i32::try_from(offset).ok()).map(|o| first + o);
+    let mut ports = offsets(size, lower, pools.seed(), 1)
+        .filter_map(|offset| i32::try_from(offset).ok())
+        .map(|o| first + o);
     ports.find(|port| !taken.contains(port) && !pools.is_claimed(&port_claim(*port)))
 }
 
@@ -288,8 +429,12 @@ fn free_address(range: &IpNet, tries: usize, pools: &dyn Pools) -> Option<IpAddr
     // The tries are spread over the range, because it may contain a smaller one that is full.
     let step = usize::try_from(size - lower).map_or(1, |upper| (upper / tries).max(1));
     // The first address is reserved for the `kubernetes` Service, which requests it.
-    let offsets = offsets(size, lower, pools.seed(), step).filter(|offset| *offset != 0).take(tries);
-    offsets.map(|offset| nth(range, offset)).find(|ip| !pools.is_claimed(&ip_claim(&ip.to_string())))
+    let offsets = offsets(size, lower, pools.seed(), step)
+        .filter(|offset| *offset != 0)
+        .take(tries);
+    offsets
+        .map(|offset| nth(range, offset))
+        .find(|ip| !pools.is_claimed(&ip_claim(&ip.to_string())))
 }
 
 /// The usable address at an offset.
@@ -297,9 +442,13 @@ fn nth(range: &IpNet, offset: u128) -> IpAddr {
     match range.network() {
         IpAddr::V4(base) => {
             let offset = u32::try_from(offset).unwrap_or(u32::MAX - 1);
-            IpAddr::V4(Ipv4Addr::from(u32::from(base).saturating_add(1).saturating_add(offset)))
+            IpAddr::V4(Ipv4Addr::from(
+                u32::from(base).saturating_add(1).saturating_add(offset),
+            ))
         }
-        IpAddr::V6(base) => IpAddr::V6(Ipv6Addr::from(u128::from(base).saturating_add(1).saturating_add(offset))),
+        IpAddr::V6(base) => IpAddr::V6(Ipv6Addr::from(
+            u128::from(base).saturating_add(1).saturating_add(offset),
+        )),
     }
 }
 

@@ -32,11 +32,21 @@ pub(super) fn row(service: &Service, now: Timestamp) -> Vec<Cell> {
             }
         })
         .collect();
-    let selector = spec.selector.as_ref().map(|labels| LabelSelector::from_labels(labels).to_string());
+    let selector = spec
+        .selector
+        .as_ref()
+        .map(|labels| LabelSelector::from_labels(labels).to_string());
     vec![
         table::name(&service.metadata),
         Cell::from(kind(&spec)),
-        or_none(spec.cluster_ips.iter().flatten().next().or(spec.cluster_ip.as_ref()).map(String::as_str)),
+        or_none(
+            spec.cluster_ips
+                .iter()
+                .flatten()
+                .next()
+                .or(spec.cluster_ip.as_ref())
+                .map(String::as_str),
+        ),
         Cell::from(external(service, &spec)),
         or_none(Some(&ports.join(","))),
         table::age(&service.metadata, now),
@@ -49,12 +59,21 @@ fn external(service: &Service, spec: &ServiceSpec) -> String {
     match kind(spec) {
         "ExternalName" => spec.external_name.clone().unwrap_or_default(),
         "LoadBalancer" => {
-            let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+            let balancer = service
+                .status
+                .as_ref()
+                .and_then(|status| status.load_balancer.as_ref());
             let given = balancer.iter().flat_map(|lb| lb.ingress.iter().flatten());
-            let mut addresses: Vec<&str> =
-                given.filter_map(|i| i.ip.as_deref().or(i.hostname.as_deref())).filter(|a| !a.is_empty()).collect();
+            let mut addresses: Vec<&str> = given
+                .filter_map(|i| i.ip.as_deref().or(i.hostname.as_deref()))
+                .filter(|a| !a.is_empty())
+                .collect();
             addresses.extend(ips.iter().map(String::as_str));
-            if addresses.is_empty() { "<pending>".to_owned() } else { addresses.join(",") }
+            if addresses.is_empty() {
+                "<pending>".to_owned()
+            } else {
+                addresses.join(",")
+            }
         }
         _ if ips.is_empty() => "<none>".to_owned(),
         _ => ips.join(","),

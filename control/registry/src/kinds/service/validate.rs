@@ -40,8 +40,16 @@ fn validate_type(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
         "ExternalName" => {
             let forbidden = "may not be set for ExternalName services";
             for (field, is_set) in [
-                ("clusterIPs", spec.cluster_ips.as_ref().is_some_and(|ips| !ips.is_empty())),
-                ("ipFamilies", spec.ip_families.as_ref().is_some_and(|families| !families.is_empty())),
+                (
+                    "clusterIPs",
+                    spec.cluster_ips.as_ref().is_some_and(|ips| !ips.is_empty()),
+                ),
+                (
+                    "ipFamilies",
+                    spec.ip_families
+                        .as_ref()
+                        .is_some_and(|families| !families.is_empty()),
+                ),
                 ("ipFamilyPolicy", spec.ip_family_policy.is_some()),
             ] {
                 if is_set {
@@ -50,7 +58,11 @@ fn validate_type(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
             }
             let path = path.child("externalName");
             let name = spec.external_name.as_deref().unwrap_or_default();
-            errors.required_name(&path, name.strip_suffix('.').unwrap_or(name), names::dns1123_subdomain);
+            errors.required_name(
+                &path,
+                name.strip_suffix('.').unwrap_or(name),
+                names::dns1123_subdomain,
+            );
         }
         "" => errors.required(&path.child("type"), ""),
         other => {
@@ -66,7 +78,9 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
     if ports.is_empty() && !is_headless(spec) && kind(spec) != "ExternalName" {
         errors.required(&list, "");
     }
-    let (mut named, mut numbered, mut on_nodes) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut named = BTreeSet::new();
+    let mut numbered = BTreeSet::new();
+    let mut on_nodes = BTreeSet::new();
     for (i, port) in ports.iter().enumerate() {
         let path = list.index(i);
         let protocol = port.protocol.as_deref().unwrap_or_default();
@@ -85,7 +99,11 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
         if let Some(target) = &port.target_port {
             endpoint::validate_target_port(errors, &path.child("targetPort"), target);
         }
-        endpoint::validate_app_protocol(errors, &path.child("appProtocol"), port.app_protocol.as_deref());
+        endpoint::validate_app_protocol(
+            errors,
+            &path.child("appProtocol"),
+            port.app_protocol.as_deref(),
+        );
         if !numbered.insert((protocol, port.port)) {
             errors.duplicate(&path, json!({"protocol": protocol, "port": port.port}));
         }
@@ -110,13 +128,17 @@ fn validate_affinity(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
             }
         }
         "ClientIP" => {
-            let client = spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
+            let client = spec
+                .session_affinity_config
+                .as_ref()
+                .and_then(|config| config.client_ip.as_ref());
             let path = path.child("sessionAffinityConfig.clientIP.timeoutSeconds");
             match client.and_then(|client| client.timeout_seconds) {
                 None => errors.required(&path, "when session affinity is ClientIP"),
                 Some(1..=AFFINITY_SECONDS_MAX) => {}
                 Some(other) => {
-                    let detail = format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}");
+                    let detail =
+                        format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}");
                     errors.invalid(&path, other, &detail);
                 }
             }
@@ -138,12 +160,20 @@ fn validate_addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) 
         }
     }
     let supported = ["PreferDualStack", "RequireDualStack", "SingleStack"];
-    errors.one_of(&path.child("ipFamilyPolicy"), spec.ip_family_policy.as_deref(), &supported);
+    errors.one_of(
+        &path.child("ipFamilyPolicy"),
+        spec.ip_family_policy.as_deref(),
+        &supported,
+    );
     let ips = spec.cluster_ips.as_deref().unwrap_or_default();
     let at = path.child("clusterIPs");
     let first = spec.cluster_ip.as_deref().unwrap_or_default();
     if first.is_empty() && !ips.is_empty() {
-        errors.invalid(&at, ips.to_vec(), "must be empty when `clusterIP` is not specified");
+        errors.invalid(
+            &at,
+            ips.to_vec(),
+            "must be empty when `clusterIP` is not specified",
+        );
     } else if ips.first().is_some_and(|ip| ip != first) {
         errors.invalid(&at, ips.to_vec(), "first value must match `clusterIP`");
     }
@@ -161,7 +191,8 @@ fn validate_addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) 
         match (names::ip(ip), families.get(i).map(String::as_str)) {
             (Err(detail), _) => errors.invalid(&path, ip.as_str(), detail),
             (Ok(address), Some(family)) if (family == "IPv4") != address.is_ipv4() => {
-                let detail = format!("expected an {family} value as indicated by `ipFamilies[{i}]`");
+                let detail =
+                    format!("expected an {family} value as indicated by `ipFamilies[{i}]`");
                 errors.invalid(&path, ip.as_str(), &detail);
             }
             (Ok(_), _) => {}
@@ -175,7 +206,10 @@ fn validate_addresses(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) 
 fn validate_balancer(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
     let balanced = kind(spec) == "LoadBalancer";
     let ranges = path.child("loadBalancerSourceRanges");
-    let list = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
+    let list = spec
+        .load_balancer_source_ranges
+        .as_deref()
+        .unwrap_or_default();
     if !list.is_empty() && !balanced {
         errors.forbidden(&ranges, BALANCER_ONLY);
     }
@@ -201,11 +235,18 @@ fn validate_balancer(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
 
 fn validate_policies(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
     let at = path.child("externalTrafficPolicy");
-    match (is_external(spec), spec.external_traffic_policy.as_deref().unwrap_or_default()) {
+    match (
+        is_external(spec),
+        spec.external_traffic_policy.as_deref().unwrap_or_default(),
+    ) {
         (true, "Cluster" | "Local") | (false, "") => {}
         (true, "") => errors.required(&at, ""),
         (true, other) => errors.not_supported(&at, other, &["Cluster", "Local"]),
-        (false, other) => errors.invalid(&at, other, "may only be set for externally-accessible services"),
+        (false, other) => errors.invalid(
+            &at,
+            other,
+            "may only be set for externally-accessible services",
+        ),
     }
     let health = spec.health_check_node_port.unwrap_or(0);
     if health != 0 {
@@ -224,11 +265,16 @@ fn validate_policies(errors: &mut Errors, path: &Path<'_>, spec: &ServiceSpec) {
         Some(other) => errors.not_supported(&at, other, &["Cluster", "Local"]),
     }
     let supported = ["PreferClose", "PreferSameNode", "PreferSameZone"];
-    errors.one_of(&path.child("trafficDistribution"), spec.traffic_distribution.as_deref(), &supported);
+    errors.one_of(
+        &path.child("trafficDistribution"),
+        spec.traffic_distribution.as_deref(),
+        &supported,
+    );
 }
 
 pub(super) fn update(errors: &mut Errors, new: &Service, old: &Service) {
-    let (spec, was) = (new.spec.clone().unwrap_or_default(), old.spec.clone().unwrap_or_default());
+    let spec = new.spec.clone().unwrap_or_default();
+    let was = old.spec.clone().unwrap_or_default();
     let once = "may not change once set";
     if has_cluster_ips(&spec) && has_cluster_ips(&was) {
         for (field, new, old) in [
@@ -245,13 +291,20 @@ pub(super) fn update(errors: &mut Errors, new: &Service, old: &Service) {
         && kind(&was) == "LoadBalancer"
         && spec.load_balancer_class != was.load_balancer_class
     {
-        errors.invalid(&Path::root("spec.loadBalancerClass"), spec.load_balancer_class.as_deref(), once);
+        errors.invalid(
+            &Path::root("spec.loadBalancerClass"),
+            spec.load_balancer_class.as_deref(),
+            once,
+        );
     }
     if has_health_check_port(&spec)
         && has_health_check_port(&was)
         && spec.health_check_node_port != was.health_check_node_port
     {
-        errors.forbidden(&Path::root("spec.healthCheckNodePort"), "field is immutable");
+        errors.forbidden(
+            &Path::root("spec.healthCheckNodePort"),
+            "field is immutable",
+        );
     }
     service(errors, new);
 }
@@ -259,7 +312,10 @@ pub(super) fn update(errors: &mut Errors, new: &Service, old: &Service) {
 pub(super) fn status(errors: &mut Errors, service: &Service) {
     let path = Path::root("status.loadBalancer.ingress");
     let status = service.status.clone().unwrap_or_default();
-    let given = status.load_balancer.and_then(|balancer| balancer.ingress).unwrap_or_default();
+    let given = status
+        .load_balancer
+        .and_then(|balancer| balancer.ingress)
+        .unwrap_or_default();
     if !given.is_empty() && service.spec.as_ref().map(kind) != Some("LoadBalancer") {
         errors.forbidden(&path, BALANCER_ONLY);
     }
@@ -270,17 +326,36 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
                 errors.invalid(&path.child("ip"), ip, detail);
             }
             match ingress.ip_mode.as_deref() {
-                None => errors.required(&path.child("ipMode"), "must be specified when `ip` is set"),
+                None => {
+                    errors.required(&path.child("ipMode"), "must be specified when `ip` is set")
+                }
                 Some("VIP" | "Proxy") => {}
-                Some(other) => errors.not_supported(&path.child("ipMode"), other, &["Proxy", "VIP"]),
+                Some(other) => {
+                    errors.not_supported(&path.child("ipMode"), other, &["Proxy", "VIP"])
+                }
             }
         }
         if ingress.ip_mode.is_some() && ingress.ip.as_deref().unwrap_or_default().is_empty() {
-            errors.forbidden(&path.child("ipMode"), "may not be specified when `ip` is not set");
+            errors.forbidden(
+                &path.child("ipMode"),
+                "may not be specified when `ip` is not set",
+            );
         }
-        errors.optional_name(&path.child("hostname"), ingress.hostname.as_deref(), names::dns1123_subdomain);
-        if let Some(name) = ingress.hostname.as_deref().filter(|name| names::ip(name).is_ok()) {
-            errors.invalid(&path.child("hostname"), name, "must be a DNS name, not an IP address");
+        errors.optional_name(
+            &path.child("hostname"),
+            ingress.hostname.as_deref(),
+            names::dns1123_subdomain,
+        );
+        if let Some(name) = ingress
+            .hostname
+            .as_deref()
+            .filter(|name| names::ip(name).is_ok())
+        {
+            errors.invalid(
+                &path.child("hostname"),
+                name,
+                "must be a DNS name, not an IP address",
+            );
         }
     }
 }
@@ -288,13 +363,25 @@ pub(super) fn status(errors: &mut Errors, service: &Service) {
 /// Validates the annotations of Skep's load balancing. An update may keep a stored invalid value.
 pub(super) fn balancing(errors: &mut Errors, new: &Service, old: Option<&Service>) {
     let invalid = |service: &Service| {
-        let Some(all) = &service.metadata.annotations else { return Vec::new() };
+        let Some(all) = &service.metadata.annotations else {
+            return Vec::new();
+        };
         let name = service.metadata.name.as_deref().unwrap_or_default();
-        let has_distribution = service.spec.as_ref().is_some_and(|spec| spec.traffic_distribution.is_some());
-        [skep_balancing::Options::parse(all).1, skep_balancing::tier_conflicts(all, name, has_distribution)].concat()
+        let has_distribution = service
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.traffic_distribution.is_some());
+        [
+            skep_balancing::Options::parse(all).1,
+            skep_balancing::tier_conflicts(all, name, has_distribution),
+        ]
+        .concat()
     };
     let stored = old.map(invalid).unwrap_or_default();
-    invalid(new).iter().filter(|one| !stored.contains(one)).for_each(|one| errors.invalid_annotation(one));
+    invalid(new)
+        .iter()
+        .filter(|one| !stored.contains(one))
+        .for_each(|one| errors.invalid_annotation(one));
     if let Err(one) = skep_balancing::port_ranges(new)
         && old.is_none_or(|old| skep_balancing::port_ranges(old).as_ref() != Err(&one))
     {
@@ -318,16 +405,30 @@ mod tests {
     }
 
     fn text(spec: Value) -> Vec<String> {
-        Errors::of(|errors| service(errors, &made(spec))).iter().map(ToString::to_string).collect()
+        Errors::of(|errors| service(errors, &made(spec)))
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]
     fn an_update_may_keep_an_invalid_algorithm_but_not_set_one() {
         let with = |name: &str| -> Service {
-            skep_codec::from_value(json!({"metadata": {"annotations": {skep_balancing::ALGORITHM: name}}})).unwrap()
+            skep_codec::from_value(
+                json!({"metadata": {"annotations": {skep_balancing::ALGORITHM: name}}}),
+            )
+            .unwrap()
         };
-        let errors = |new, old| Errors::of(|errors| balancing(errors, &with(new), Some(&with(old)))).len();
-        assert_eq!([errors("wrr", "wrr"), errors("wlc", "wrr"), errors("maglev", "wrr")], [0, 1, 0]);
+        let errors =
+            |new, old| Errors::of(|errors| balancing(errors, &with(new), Some(&with(old)))).len();
+        assert_eq!(
+            [
+                errors("wrr", "wrr"),
+                errors("wlc", "wrr"),
+                errors("maglev", "wrr")
+            ],
+            [0, 1, 0]
+        );
     }
 
     #[test]
@@ -336,9 +437,20 @@ mod tests {
             json!({"ports": [{"port": 80, "targetPort": "http"}], "selector": {"a": "b"}}),
             json!({"clusterIP": "None"}),
             json!({"type": "ExternalName", "externalName": "example.com."}),
-            json!({"type": "NodePort", "ports": [{"name": "a", "port": 53}, {"name": "b", "port": 53, "protocol": "UDP"}]}),
-            json!({"type": "LoadBalancer", "ports": [{"port": 80}], "loadBalancerSourceRanges": ["10.0.0.0/8"],
-                "externalTrafficPolicy": "Local", "sessionAffinity": "ClientIP"}),
+            json!({
+                "type": "NodePort",
+                "ports": [
+                    {"name": "a", "port": 53},
+                    {"name": "b", "port": 53, "protocol": "UDP"},
+                ],
+            }),
+            json!({
+                "type": "LoadBalancer",
+                "ports": [{"port": 80}],
+                "loadBalancerSourceRanges": ["10.0.0.0/8"],
+                "externalTrafficPolicy": "Local",
+                "sessionAffinity": "ClientIP",
+            }),
         ] {
             assert_eq!(text(spec.clone()), Vec::<String>::new(), "{spec}");
         }
@@ -357,7 +469,10 @@ mod tests {
                 "spec.type: Unsupported value: \"x\": supported values: \"ClusterIP\", \"ExternalName\", \
                  \"LoadBalancer\", \"NodePort\"",
             ),
-            (json!({"ports": [{"port": 1, "name": "a"}, {"port": 2}]}), "spec.ports[1].name: Required value"),
+            (
+                json!({"ports": [{"port": 1, "name": "a"}, {"port": 2}]}),
+                "spec.ports[1].name: Required value",
+            ),
             (
                 json!({"ports": [{"port": 1, "nodePort": 30_000}]}),
                 "spec.ports[0].nodePort: Forbidden: may not be used when `type` is 'ClusterIP'",
@@ -370,7 +485,10 @@ mod tests {
                 json!({"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}),
                 "spec.clusterIPs[0]: Invalid value: \"None\": may not be set to 'None' for NodePort services",
             ),
-            (json!({"type": "ExternalName"}), "spec.externalName: Required value"),
+            (
+                json!({"type": "ExternalName"}),
+                "spec.externalName: Required value",
+            ),
             (
                 json!({"ports": [{"port": 1, "name": "a"}, {"port": 1, "name": "b"}]}),
                 "spec.ports[1]: Duplicate value: {\"protocol\":\"TCP\",\"port\":1}",
@@ -392,6 +510,9 @@ mod tests {
         assert!(from_nine("10.96.0.9").is_empty());
         let errors = from_nine("10.96.0.8");
         assert_eq!(errors[0].field, "spec.clusterIPs[0]");
-        assert_eq!(errors[0].message, "Invalid value: [\"10.96.0.8\"]: may not change once set");
+        assert_eq!(
+            errors[0].message,
+            "Invalid value: [\"10.96.0.8\"]: may not change once set"
+        );
     }
 }

@@ -19,18 +19,44 @@ pub(super) struct Context<'a> {
     pub(super) relations: Relations<'a>,
 }
 
-pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, container: &Container, context: &Context<'_>) {
+pub(super) fn validate(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    container: &Container,
+    context: &Context<'_>,
+) {
     errors.required_name(&path.child("name"), &container.name, names::dns1123_label);
-    errors.not_empty(&path.child("image"), container.image.as_deref().unwrap_or_default());
+    errors.not_empty(
+        &path.child("image"),
+        container.image.as_deref().unwrap_or_default(),
+    );
     context.relations.validate(errors, path, container);
     validate_policies(errors, path, container);
     validate_restart_rules(errors, path, container);
-    validate_ports(errors, &path.child("ports"), container.ports.as_deref().unwrap_or_default(), context.host_network);
-    env::validate_env(errors, &path.child("env"), container.env.as_deref().unwrap_or_default());
-    env::validate_env_from(errors, &path.child("envFrom"), container.env_from.as_deref().unwrap_or_default());
+    validate_ports(
+        errors,
+        &path.child("ports"),
+        container.ports.as_deref().unwrap_or_default(),
+        context.host_network,
+    );
+    env::validate_env(
+        errors,
+        &path.child("env"),
+        container.env.as_deref().unwrap_or_default(),
+    );
+    env::validate_env_from(
+        errors,
+        &path.child("envFrom"),
+        container.env_from.as_deref().unwrap_or_default(),
+    );
     let mounts = container.volume_mounts.as_deref().unwrap_or_default();
     validate_mounts(errors, &path.child("volumeMounts"), mounts, context.volumes);
-    validate_devices(errors, &path.child("volumeDevices"), container, context.volumes);
+    validate_devices(
+        errors,
+        &path.child("volumeDevices"),
+        container,
+        context.volumes,
+    );
     validate_resize_policy(errors, &path.child("resizePolicy"), container);
     probe::validate_probes(errors, path, container);
     probe::validate_lifecycle(errors, path, container);
@@ -54,7 +80,10 @@ pub(super) fn validate_init(errors: &mut Errors, path: &Path<'_>, container: &Co
         ("startupProbe", container.startup_probe.is_some()),
     ] {
         if is_set {
-            errors.forbidden(&path.child(field), "may not be set for init containers without restartPolicy=Always");
+            errors.forbidden(
+                &path.child(field),
+                "may not be set for init containers without restartPolicy=Always",
+            );
         }
     }
 }
@@ -65,23 +94,42 @@ fn validate_policies(errors: &mut Errors, path: &Path<'_>, container: &Container
         container.image_pull_policy.as_deref().unwrap_or_default(),
         &["Always", "IfNotPresent", "Never"],
     );
-    let policy = container.termination_message_policy.as_deref().unwrap_or_default();
-    errors.required_one_of(&path.child("terminationMessagePolicy"), policy, &["FallbackToLogsOnError", "File"]);
-    errors.one_of(&path.child("restartPolicy"), container.restart_policy.as_deref(), &["Always", "Never", "OnFailure"]);
+    let policy = container
+        .termination_message_policy
+        .as_deref()
+        .unwrap_or_default();
+    errors.required_one_of(
+        &path.child("terminationMessagePolicy"),
+        policy,
+        &["FallbackToLogsOnError", "File"],
+    );
+    errors.one_of(
+        &path.child("restartPolicy"),
+        container.restart_policy.as_deref(),
+        &["Always", "Never", "OnFailure"],
+    );
 }
 
 /// KEP-5307.
 fn validate_restart_rules(errors: &mut Errors, path: &Path<'_>, container: &Container) {
     const RULES_MAX: usize = 20;
     const CODES_MAX: usize = 255;
-    let rules = container.restart_policy_rules.as_deref().unwrap_or_default();
+    let rules = container
+        .restart_policy_rules
+        .as_deref()
+        .unwrap_or_default();
     if !rules.is_empty() && container.restart_policy.is_none() {
-        errors.required(&path.child("restartPolicy"), "must specify restartPolicy when restart rules are used");
+        errors.required(
+            &path.child("restartPolicy"),
+            "must specify restartPolicy when restart rules are used",
+        );
     }
     let path = path.child("restartPolicyRules");
     errors.max_items(&path, rules.len(), RULES_MAX);
     for (i, rule) in rules.iter().enumerate() {
-        let (path, actions, operators) = (path.index(i), ["Restart", "RestartAllContainers"], ["In", "NotIn"]);
+        let path = path.index(i);
+        let actions = ["Restart", "RestartAllContainers"];
+        let operators = ["In", "NotIn"];
         errors.one_of(&path.child("action"), rule.action.as_str(), &actions);
         let path = path.child("exitCodes");
         let Some(codes) = &rule.exit_codes else {
@@ -89,13 +137,22 @@ fn validate_restart_rules(errors: &mut Errors, path: &Path<'_>, container: &Cont
             continue;
         };
         errors.one_of(&path.child("operator"), codes.operator.as_str(), &operators);
-        if let Some(values) = codes.values.as_ref().filter(|values| values.len() > CODES_MAX) {
+        if let Some(values) = codes
+            .values
+            .as_ref()
+            .filter(|values| values.len() > CODES_MAX)
+        {
             errors.too_many(&path.child("values"), values.len(), CODES_MAX);
         }
     }
 }
 
-fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: &[ContainerPort], host_network: bool) {
+fn validate_ports(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    ports: &[ContainerPort],
+    host_network: bool,
+) {
     let mut seen = BTreeSet::new();
     for (i, port) in ports.iter().enumerate() {
         let path = path.index(i);
@@ -127,7 +184,12 @@ fn validate_ports(errors: &mut Errors, path: &Path<'_>, ports: &[ContainerPort],
     }
 }
 
-fn validate_mounts(errors: &mut Errors, path: &Path<'_>, mounts: &[VolumeMount], volumes: &BTreeSet<&str>) {
+fn validate_mounts(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    mounts: &[VolumeMount],
+    volumes: &BTreeSet<&str>,
+) {
     let mut seen = BTreeSet::new();
     for (i, mount) in mounts.iter().enumerate() {
         let path = path.index(i);
@@ -139,7 +201,11 @@ fn validate_mounts(errors: &mut Errors, path: &Path<'_>, mounts: &[VolumeMount],
         if mount.mount_path.is_empty() {
             errors.required(&path.child("mountPath"), "");
         } else if !seen.insert(mount.mount_path.as_str()) {
-            errors.invalid(&path.child("mountPath"), mount.mount_path.as_str(), "must be unique");
+            errors.invalid(
+                &path.child("mountPath"),
+                mount.mount_path.as_str(),
+                "must be unique",
+            );
         }
         let sub_path = mount.sub_path.as_deref().unwrap_or_default();
         let expression = mount.sub_path_expr.as_deref().unwrap_or_default();
@@ -156,27 +222,49 @@ fn validate_mounts(errors: &mut Errors, path: &Path<'_>, mounts: &[VolumeMount],
             Some("Enabled" | "IfPossible") if mount.read_only != Some(true) => {
                 errors.forbidden(&at, "may only be specified when readOnly is true");
             }
-            Some("Enabled" | "IfPossible") if mount.mount_propagation.as_deref().is_some_and(|mode| mode != "None") => {
-                errors.forbidden(&at, "may only be specified when mountPropagation is None or not specified");
+            Some("Enabled" | "IfPossible")
+                if mount
+                    .mount_propagation
+                    .as_deref()
+                    .is_some_and(|mode| mode != "None") =>
+            {
+                errors.forbidden(
+                    &at,
+                    "may only be specified when mountPropagation is None or not specified",
+                );
             }
             Some("Enabled" | "IfPossible") => {}
             Some(other) => errors.not_supported(&at, other, &["Disabled", "Enabled", "IfPossible"]),
         }
         let supported = ["Bidirectional", "HostToContainer", "None"];
-        errors.one_of(&path.child("mountPropagation"), mount.mount_propagation.as_deref(), &supported);
+        errors.one_of(
+            &path.child("mountPropagation"),
+            mount.mount_propagation.as_deref(),
+            &supported,
+        );
     }
 }
 
 /// Validates `volumeDevices`: block devices, which are not mounted.
-fn validate_devices(errors: &mut Errors, path: &Path<'_>, container: &Container, volumes: &BTreeSet<&str>) {
-    let Some(devices) = &container.volume_devices else { return };
+fn validate_devices(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    container: &Container,
+    volumes: &BTreeSet<&str>,
+) {
+    let Some(devices) = &container.volume_devices else {
+        return;
+    };
     let mounts = container.volume_mounts.iter().flatten();
-    let (mounted, mount_paths): (BTreeSet<_>, BTreeSet<_>) =
-        mounts.map(|mount| (&*mount.name, &*mount.mount_path)).unzip();
-    let (mut names, mut places) = (BTreeSet::new(), BTreeSet::new());
+    let (mounted, mount_paths): (BTreeSet<_>, BTreeSet<_>) = mounts
+        .map(|mount| (&*mount.name, &*mount.mount_path))
+        .unzip();
+    let mut names = BTreeSet::new();
+    let mut places = BTreeSet::new();
     for (i, device) in devices.iter().enumerate() {
         let path = path.index(i);
-        let (at, name) = (path.child("name"), device.name.as_str());
+        let at = path.child("name");
+        let name = device.name.as_str();
         if name.is_empty() {
             errors.required(&at, "");
         } else if !volumes.contains(name) {
@@ -188,7 +276,8 @@ fn validate_devices(errors: &mut Errors, path: &Path<'_>, container: &Container,
         if mounted.contains(name) {
             errors.invalid(&at, name, "must not already exist in volumeMounts");
         }
-        let (at, place) = (path.child("devicePath"), device.device_path.as_str());
+        let at = path.child("devicePath");
+        let place = device.device_path.as_str();
         if place.is_empty() {
             errors.required(&at, "");
         } else if place.split('/').any(|part| part == "..") {
@@ -222,7 +311,11 @@ fn validate_resize_policy(errors: &mut Errors, path: &Path<'_>, container: &Cont
 }
 
 /// Validates the AppArmor profile of a pod or container.
-pub(super) fn validate_app_armor(errors: &mut Errors, path: &Path<'_>, profile: Option<&AppArmorProfile>) {
+pub(super) fn validate_app_armor(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    profile: Option<&AppArmorProfile>,
+) {
     const BYTES_MAX: usize = 4095;
     let Some(profile) = profile else { return };
     let at = path.child("localhostProfile");
@@ -238,9 +331,16 @@ pub(super) fn validate_app_armor(errors: &mut Errors, path: &Path<'_>, profile: 
         ("RuntimeDefault" | "Unconfined", Some(name)) => {
             errors.invalid(&at, name, "can only be set when AppArmor type is Localhost");
         }
-        ("", _) => errors.required(&path.child("type"), "type is required when appArmorProfile is set"),
+        ("", _) => errors.required(
+            &path.child("type"),
+            "type is required when appArmorProfile is set",
+        ),
         (other, _) => {
-            errors.not_supported(&path.child("type"), other, &["Localhost", "RuntimeDefault", "Unconfined"]);
+            errors.not_supported(
+                &path.child("type"),
+                other,
+                &["Localhost", "RuntimeDefault", "Unconfined"],
+            );
         }
     }
 }
@@ -258,16 +358,38 @@ pub(super) fn validate_inner_path(errors: &mut Errors, path: &Path<'_>, text: &s
 fn validate_security(errors: &mut Errors, path: &Path<'_>, security: &SecurityContext) {
     validate_id(errors, &path.child("runAsUser"), security.run_as_user);
     validate_id(errors, &path.child("runAsGroup"), security.run_as_group);
-    errors.one_of(&path.child("procMount"), security.proc_mount.as_deref(), &["Default", "Unmasked"]);
-    validate_seccomp(errors, &path.child("seccompProfile"), security.seccomp_profile.as_ref());
-    validate_app_armor(errors, &path.child("appArmorProfile"), security.app_armor_profile.as_ref());
+    errors.one_of(
+        &path.child("procMount"),
+        security.proc_mount.as_deref(),
+        &["Default", "Unmasked"],
+    );
+    validate_seccomp(
+        errors,
+        &path.child("seccompProfile"),
+        security.seccomp_profile.as_ref(),
+    );
+    validate_app_armor(
+        errors,
+        &path.child("appArmorProfile"),
+        security.app_armor_profile.as_ref(),
+    );
     if security.allow_privilege_escalation == Some(false) {
         let value = || serde_json::to_value(security).unwrap_or_default();
         if security.privileged == Some(true) {
-            errors.invalid(path, value(), "cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
+            errors.invalid(
+                path,
+                value(),
+                "cannot set `allowPrivilegeEscalation` to false and `privileged` to true",
+            );
         }
-        let added = security.capabilities.iter().flat_map(|capabilities| capabilities.add.iter().flatten());
-        if added.into_iter().any(|capability| capability == "CAP_SYS_ADMIN") {
+        let added = security
+            .capabilities
+            .iter()
+            .flat_map(|capabilities| capabilities.add.iter().flatten());
+        if added
+            .into_iter()
+            .any(|capability| capability == "CAP_SYS_ADMIN")
+        {
             let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
             errors.invalid(path, value(), detail);
         }
@@ -275,7 +397,11 @@ fn validate_security(errors: &mut Errors, path: &Path<'_>, security: &SecurityCo
 }
 
 /// Validates the seccomp profile of a pod or container.
-pub(super) fn validate_seccomp(errors: &mut Errors, path: &Path<'_>, profile: Option<&SeccompProfile>) {
+pub(super) fn validate_seccomp(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    profile: Option<&SeccompProfile>,
+) {
     let Some(profile) = profile else { return };
     let at = path.child("localhostProfile");
     match (profile.type_.as_str(), profile.localhost_profile.as_deref()) {
@@ -285,9 +411,16 @@ pub(super) fn validate_seccomp(errors: &mut Errors, path: &Path<'_>, profile: Op
         ("RuntimeDefault" | "Unconfined", Some(file)) => {
             errors.invalid(&at, file, "can only be set when seccomp type is Localhost");
         }
-        ("", _) => errors.required(&path.child("type"), "type is required when seccompProfile is set"),
+        ("", _) => errors.required(
+            &path.child("type"),
+            "type is required when seccompProfile is set",
+        ),
         (other, _) => {
-            errors.not_supported(&path.child("type"), other, &["Localhost", "RuntimeDefault", "Unconfined"]);
+            errors.not_supported(
+                &path.child("type"),
+                other,
+                &["Localhost", "RuntimeDefault", "Unconfined"],
+            );
         }
     }
 }

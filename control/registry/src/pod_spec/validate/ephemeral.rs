@@ -16,7 +16,10 @@ pub(super) fn validate_all<'a>(
     context: &Context<'_>,
     seen: &mut BTreeSet<&'a str>,
 ) {
-    let others = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let others = spec
+        .containers
+        .iter()
+        .chain(spec.init_containers.iter().flatten());
     let targets: BTreeSet<&str> = others.map(|container| container.name.as_str()).collect();
     let path = path.child("ephemeralContainers");
     for (i, added) in spec.ephemeral_containers.iter().flatten().enumerate() {
@@ -35,7 +38,13 @@ pub(super) fn validate_all<'a>(
             ("startupProbe", added.startup_probe.is_some()),
             ("lifecycle", added.lifecycle.is_some()),
             ("resizePolicy", added.resize_policy.is_some()),
-            ("resources", added.resources.as_ref().is_some_and(|resources| *resources != Default::default())),
+            (
+                "resources",
+                added
+                    .resources
+                    .as_ref()
+                    .is_some_and(|resources| *resources != Default::default()),
+            ),
         ] {
             if is_set {
                 errors.forbidden(&path.child(field), FORBIDDEN);
@@ -43,7 +52,10 @@ pub(super) fn validate_all<'a>(
         }
         for (j, mount) in added.volume_mounts.iter().flatten().enumerate() {
             let mounts = path.child("volumeMounts");
-            for (field, value) in [("subPath", &mount.sub_path), ("subPathExpr", &mount.sub_path_expr)] {
+            for (field, value) in [
+                ("subPath", &mount.sub_path),
+                ("subPathExpr", &mount.sub_path_expr),
+            ] {
                 if value.as_deref().is_some_and(|value| !value.is_empty()) {
                     errors.forbidden(&mounts.index(j).child(field), FORBIDDEN);
                 }

@@ -1,7 +1,8 @@
 //! Validation of probes and lifecycle hooks.
 
 use k8s_openapi::api::core::v1::{
-    Container, ExecAction, GRPCAction, HTTPGetAction, LifecycleHandler, Probe, SleepAction, TCPSocketAction,
+    Container, ExecAction, GRPCAction, HTTPGetAction, LifecycleHandler, Probe, SleepAction,
+    TCPSocketAction,
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
@@ -56,9 +57,20 @@ fn validate_probe(errors: &mut Errors, path: &Path<'_>, probe: &Probe) {
 }
 
 pub(super) fn validate_lifecycle(errors: &mut Errors, path: &Path<'_>, container: &Container) {
-    let Some(lifecycle) = &container.lifecycle else { return };
-    for (field, handler) in [("postStart", &lifecycle.post_start), ("preStop", &lifecycle.pre_stop)] {
-        if let Some(LifecycleHandler { exec, http_get, sleep, tcp_socket }) = handler {
+    let Some(lifecycle) = &container.lifecycle else {
+        return;
+    };
+    for (field, handler) in [
+        ("postStart", &lifecycle.post_start),
+        ("preStop", &lifecycle.pre_stop),
+    ] {
+        if let Some(LifecycleHandler {
+            exec,
+            http_get,
+            sleep,
+            tcp_socket,
+        }) = handler
+        {
             Handler {
                 exec: exec.as_ref(),
                 http_get: http_get.as_ref(),
@@ -89,14 +101,23 @@ impl Handler<'_> {
             ("grpc", self.grpc.is_some()),
             ("sleep", self.sleep.is_some()),
         ];
-        let mut given = given.into_iter().filter(|(_, given)| *given).map(|(field, _)| field);
+        let mut given = given
+            .into_iter()
+            .filter(|(_, given)| *given)
+            .map(|(field, _)| field);
         if given.next().is_none() {
             errors.required(path, "must specify a handler type");
         }
         for field in given {
-            errors.forbidden(&path.child(field), "may not specify more than 1 handler type");
+            errors.forbidden(
+                &path.child(field),
+                "may not specify more than 1 handler type",
+            );
         }
-        if self.exec.is_some_and(|exec| exec.command.as_ref().is_none_or(Vec::is_empty)) {
+        if self
+            .exec
+            .is_some_and(|exec| exec.command.as_ref().is_none_or(Vec::is_empty))
+        {
             errors.required(&path.child("exec.command"), "");
         }
         if let Some(get) = self.http_get {
@@ -106,7 +127,11 @@ impl Handler<'_> {
             validate_target_port(errors, &path.child("tcpSocket.port"), &socket.port);
         }
         if let Some(grpc) = self.grpc {
-            validate_target_port(errors, &path.child("grpc.port"), &IntOrString::Int(grpc.port));
+            validate_target_port(
+                errors,
+                &path.child("grpc.port"),
+                &IntOrString::Int(grpc.port),
+            );
         }
         if let Some(sleep) = self.sleep.filter(|sleep| sleep.seconds < 0) {
             errors.invalid(&path.child("sleep"), sleep.seconds, "must be non-negative");
@@ -117,8 +142,16 @@ impl Handler<'_> {
 fn validate_http_get(errors: &mut Errors, path: &Path<'_>, get: &HTTPGetAction) {
     errors.not_empty(&path.child("path"), get.path.as_deref().unwrap_or_default());
     validate_target_port(errors, &path.child("port"), &get.port);
-    errors.one_of(&path.child("scheme"), get.scheme.as_deref().unwrap_or_default(), &["HTTP", "HTTPS"]);
+    errors.one_of(
+        &path.child("scheme"),
+        get.scheme.as_deref().unwrap_or_default(),
+        &["HTTP", "HTTPS"],
+    );
     for header in get.http_headers.iter().flatten() {
-        errors.invalid_each(&path.child("httpHeaders"), &header.name, names::http_header_name(&header.name));
+        errors.invalid_each(
+            &path.child("httpHeaders"),
+            &header.name,
+            names::http_header_name(&header.name),
+        );
     }
 }

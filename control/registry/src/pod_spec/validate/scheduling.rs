@@ -15,17 +15,32 @@ const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 pub(super) fn validate_scheduling(errors: &mut Errors, path: &Path<'_>, spec: &PodSpec) {
-    validate_tolerations(errors, &path.child("tolerations"), spec.tolerations.as_deref().unwrap_or_default());
+    validate_tolerations(
+        errors,
+        &path.child("tolerations"),
+        spec.tolerations.as_deref().unwrap_or_default(),
+    );
     if let Some(affinity) = &spec.affinity {
         validate_affinity(errors, &path.child("affinity"), affinity);
     }
-    let constraints = spec.topology_spread_constraints.as_deref().unwrap_or_default();
-    validate_spread(errors, &path.child("topologySpreadConstraints"), constraints);
+    let constraints = spec
+        .topology_spread_constraints
+        .as_deref()
+        .unwrap_or_default();
+    validate_spread(
+        errors,
+        &path.child("topologySpreadConstraints"),
+        constraints,
+    );
     for (i, gate) in spec.readiness_gates.iter().flatten().enumerate() {
         let path = path.child("readinessGates");
         let path = path.index(i);
         let name = gate.condition_type.as_str();
-        errors.invalid_each(&path.child("conditionType"), name, names::qualified_name(name));
+        errors.invalid_each(
+            &path.child("conditionType"),
+            name,
+            names::qualified_name(name),
+        );
     }
     let mut seen = BTreeSet::new();
     for (i, gate) in spec.scheduling_gates.iter().flatten().enumerate() {
@@ -39,12 +54,18 @@ pub(super) fn validate_scheduling(errors: &mut Errors, path: &Path<'_>, spec: &P
 }
 
 /// Validates tolerations.
-pub(crate) fn validate_tolerations(errors: &mut Errors, path: &Path<'_>, tolerations: &[Toleration]) {
+pub(crate) fn validate_tolerations(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    tolerations: &[Toleration],
+) {
     for (i, toleration) in tolerations.iter().enumerate() {
         let path = path.index(i);
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
-        let (key, operator) = (text(&toleration.key), text(&toleration.operator));
-        let (value, effect) = (text(&toleration.value), text(&toleration.effect));
+        let key = text(&toleration.key);
+        let operator = text(&toleration.operator);
+        let value = text(&toleration.value);
+        let effect = text(&toleration.effect);
         if !key.is_empty() {
             errors.invalid_each(&path.child("key"), &key, names::qualified_name(&key));
         } else if operator != "Exists" {
@@ -65,12 +86,19 @@ pub(crate) fn validate_tolerations(errors: &mut Errors, path: &Path<'_>, tolerat
             "Exists" => {
                 if !value.is_empty() {
                     let json = serde_json::to_value(toleration).unwrap_or_default();
-                    errors.invalid(&path.child("operator"), json, "value must be empty when `operator` is 'Exists'");
+                    errors.invalid(
+                        &path.child("operator"),
+                        json,
+                        "value must be empty when `operator` is 'Exists'",
+                    );
                 }
             }
             other => errors.not_supported(&path.child("operator"), other, &["Equal", "Exists"]),
         }
-        if !matches!(effect.as_str(), "" | "NoSchedule" | "PreferNoSchedule" | "NoExecute") {
+        if !matches!(
+            effect.as_str(),
+            "" | "NoSchedule" | "PreferNoSchedule" | "NoExecute"
+        ) {
             let supported = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
             errors.not_supported(&path.child("effect"), effect.as_str(), &supported);
         }
@@ -82,7 +110,12 @@ pub fn validate_node_affinity(errors: &mut Errors, path: &Path<'_>, affinity: &N
     if let Some(required) = &affinity.required_during_scheduling_ignored_during_execution {
         validate_node_selector(errors, &path.child(REQUIRED), required);
     }
-    for (i, term) in affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten().enumerate() {
+    for (i, term) in affinity
+        .preferred_during_scheduling_ignored_during_execution
+        .iter()
+        .flatten()
+        .enumerate()
+    {
         let path = path.child(PREFERRED);
         let path = path.index(i);
         validate_weight(errors, &path, term.weight);
@@ -108,11 +141,20 @@ fn validate_affinity(errors: &mut Errors, path: &Path<'_>, affinity: &Affinity) 
     });
     for (field, terms) in [("podAffinity", near), ("podAntiAffinity", apart)] {
         let path = path.child(field);
-        let Some((required, preferred)) = terms else { continue };
+        let Some((required, preferred)) = terms else {
+            continue;
+        };
         for (i, term) in required.iter().flatten().enumerate() {
             validate_pod_term(errors, &path.child(REQUIRED).index(i), term);
         }
-        for (i, WeightedPodAffinityTerm { weight, pod_affinity_term }) in preferred.iter().flatten().enumerate() {
+        for (
+            i,
+            WeightedPodAffinityTerm {
+                weight,
+                pod_affinity_term,
+            },
+        ) in preferred.iter().flatten().enumerate()
+        {
             let path = path.child(PREFERRED);
             let path = path.index(i);
             validate_weight(errors, &path, *weight);
@@ -122,7 +164,11 @@ fn validate_affinity(errors: &mut Errors, path: &Path<'_>, affinity: &Affinity) 
 }
 
 /// Validates a node selector. A node must match one of its terms.
-pub(crate) fn validate_node_selector(errors: &mut Errors, path: &Path<'_>, selector: &NodeSelector) {
+pub(crate) fn validate_node_selector(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    selector: &NodeSelector,
+) {
     let path = path.child("nodeSelectorTerms");
     if selector.node_selector_terms.is_empty() {
         errors.required(&path, "must have at least one node selector term");
@@ -133,7 +179,11 @@ pub(crate) fn validate_node_selector(errors: &mut Errors, path: &Path<'_>, selec
         let path = path.child("matchExpressions");
         for (i, expression) in term.match_expressions.iter().flatten().enumerate() {
             for (j, value) in expression.values.iter().flatten().enumerate() {
-                errors.invalid_each(&path.index(i).child("values").index(j), value, names::label_value(value));
+                errors.invalid_each(
+                    &path.index(i).child("values").index(j),
+                    value,
+                    names::label_value(value),
+                );
             }
         }
     }
@@ -153,18 +203,35 @@ fn validate_node_term(errors: &mut Errors, path: &Path<'_>, term: &NodeSelectorT
         let values = path.child("values");
         match expression.operator.as_str() {
             "In" | "NotIn" if count == 0 => {
-                errors.required(&values, "must be specified when `operator` is 'In' or 'NotIn'");
+                errors.required(
+                    &values,
+                    "must be specified when `operator` is 'In' or 'NotIn'",
+                );
             }
             "Exists" | "DoesNotExist" if count > 0 => {
-                errors.forbidden(&values, "may not be specified when `operator` is 'Exists' or 'DoesNotExist'");
+                errors.forbidden(
+                    &values,
+                    "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
+                );
             }
             "Gt" | "Lt" if count != 1 => {
-                errors.required(&values, "must be specified single value when `operator` is 'Lt' or 'Gt'");
+                errors.required(
+                    &values,
+                    "must be specified single value when `operator` is 'Lt' or 'Gt'",
+                );
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
-            other => errors.invalid(&path.child("operator"), other, "not a valid selector operator"),
+            other => errors.invalid(
+                &path.child("operator"),
+                other,
+                "not a valid selector operator",
+            ),
         }
-        errors.invalid_each(&path.child("key"), &expression.key, names::qualified_name(&expression.key));
+        errors.invalid_each(
+            &path.child("key"),
+            &expression.key,
+            names::qualified_name(&expression.key),
+        );
     }
     for (i, field) in term.match_fields.iter().flatten().enumerate() {
         let path = path.child("matchFields");
@@ -176,30 +243,54 @@ fn validate_node_term(errors: &mut Errors, path: &Path<'_>, term: &NodeSelectorT
                     errors.required(&path.child("values"), detail);
                 }
             }
-            other => errors.invalid(&path.child("operator"), other, "not a valid selector operator"),
+            other => errors.invalid(
+                &path.child("operator"),
+                other,
+                "not a valid selector operator",
+            ),
         }
         if field.key != "metadata.name" {
-            errors.invalid(&path.child("key"), field.key.as_str(), "not a valid field selector key");
+            errors.invalid(
+                &path.child("key"),
+                field.key.as_str(),
+                "not a valid field selector key",
+            );
         }
     }
 }
 
 fn validate_pod_term(errors: &mut Errors, path: &Path<'_>, term: &PodAffinityTerm) {
-    for (field, selector) in [("labelSelector", &term.label_selector), ("namespaceSelector", &term.namespace_selector)]
-    {
+    for (field, selector) in [
+        ("labelSelector", &term.label_selector),
+        ("namespaceSelector", &term.namespace_selector),
+    ] {
         if let Some(selector) = selector {
             validate_label_selector(errors, &path.child(field), selector);
         }
     }
     for namespace in term.namespaces.iter().flatten() {
-        errors.invalid_each(&path.child("namespace"), namespace, names::dns1123_label(namespace));
+        errors.invalid_each(
+            &path.child("namespace"),
+            namespace,
+            names::dns1123_label(namespace),
+        );
     }
-    let [same, other] = [&term.match_label_keys, &term.mismatch_label_keys].map(|it| it.as_deref().unwrap_or_default());
+    let [same, other] = [&term.match_label_keys, &term.mismatch_label_keys]
+        .map(|it| it.as_deref().unwrap_or_default());
     for (field, keys) in [("matchLabelKeys", same), ("mismatchLabelKeys", other)] {
-        validate_label_keys(errors, &path.child(field), keys, term.label_selector.is_some());
+        validate_label_keys(
+            errors,
+            &path.child(field),
+            keys,
+            term.label_selector.is_some(),
+        );
     }
     let other: BTreeSet<&String> = other.iter().collect();
-    for (i, key) in same.iter().enumerate().filter(|(_, key)| other.contains(key)) {
+    for (i, key) in same
+        .iter()
+        .enumerate()
+        .filter(|(_, key)| other.contains(key))
+    {
         let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
         errors.invalid(&path.child("matchLabelKeys").index(i), key.as_str(), detail);
     }
@@ -220,11 +311,17 @@ fn validate_label_keys(errors: &mut Errors, path: &Path<'_>, keys: &[String], ha
 }
 
 fn validate_spread(errors: &mut Errors, path: &Path<'_>, constraints: &[TopologySpreadConstraint]) {
-    let repeated = repeats(constraints.iter(), |constraint| (&constraint.topology_key, &constraint.when_unsatisfiable));
+    let repeated = repeats(constraints.iter(), |constraint| {
+        (&constraint.topology_key, &constraint.when_unsatisfiable)
+    });
     for (i, constraint) in constraints.iter().enumerate() {
         let path = path.index(i);
         if constraint.max_skew <= 0 {
-            errors.invalid(&path.child("maxSkew"), constraint.max_skew, "must be greater than zero");
+            errors.invalid(
+                &path.child("maxSkew"),
+                constraint.max_skew,
+                "must be greater than zero",
+            );
         }
         if constraint.topology_key.is_empty() {
             errors.required(&path.child("topologyKey"), "can not be empty");
@@ -240,18 +337,28 @@ fn validate_spread(errors: &mut Errors, path: &Path<'_>, constraints: &[Topology
             if domains <= 0 {
                 errors.invalid(&path, domains, "must be greater than zero");
             } else if when != "DoNotSchedule" {
-                let detail = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {when}");
+                let detail = format!(
+                    "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {when}"
+                );
                 errors.invalid(&path, domains, &detail);
             }
         }
         for (field, policy) in [
-            ("nodeAffinityPolicy", constraint.node_affinity_policy.as_deref()),
+            (
+                "nodeAffinityPolicy",
+                constraint.node_affinity_policy.as_deref(),
+            ),
             ("nodeTaintsPolicy", constraint.node_taints_policy.as_deref()),
         ] {
             errors.one_of(&path.child(field), policy, &["Honor", "Ignore"]);
         }
         let keys = constraint.match_label_keys.as_deref().unwrap_or_default();
-        validate_label_keys(errors, &path.child("matchLabelKeys"), keys, constraint.label_selector.is_some());
+        validate_label_keys(
+            errors,
+            &path.child("matchLabelKeys"),
+            keys,
+            constraint.label_selector.is_some(),
+        );
         if let Some(selector) = &constraint.label_selector {
             validate_label_selector(errors, &path.child("labelSelector"), selector);
         }

@@ -3,7 +3,8 @@ use serde_json::{Value, json};
 use super::*;
 
 fn text(change: impl FnOnce(&mut Value)) -> Vec<String> {
-    let mut value = json!({"containers": [{"name": "c", "image": "i"}], "volumes": [{"name": "v"}]});
+    let mut value =
+        json!({"containers": [{"name": "c", "image": "i"}], "volumes": [{"name": "v"}]});
     change(&mut value);
     let mut spec: PodSpec = crate::decode::decode(value).unwrap().0;
     crate::pod_spec::default_spec(&mut spec);
@@ -24,19 +25,28 @@ fn container(overlay: Value) -> Vec<String> {
 
 /// The errors of a pod spec into which an object was merged.
 fn spec(overlay: Value) -> Vec<String> {
-    text(|spec| spec.as_object_mut().unwrap().extend(overlay.as_object().unwrap().clone()))
+    text(|spec| {
+        spec.as_object_mut()
+            .unwrap()
+            .extend(overlay.as_object().unwrap().clone())
+    })
 }
 
 #[test]
 fn a_pod_has_room_for_its_containers() {
     let with = |resources: Value| {
-        let container = json!({"name": "c", "image": "i", "resources": {"limits": {"memory": "2Gi"}}});
+        let container =
+            json!({"name": "c", "image": "i", "resources": {"limits": {"memory": "2Gi"}}});
         spec(json!({"resources": resources, "containers": [container]}))
     };
-    assert_eq!(with(json!({"limits": {"cpu": "1", "memory": "2Gi"}})), Vec::<String>::new());
+    assert_eq!(
+        with(json!({"limits": {"cpu": "1", "memory": "2Gi"}})),
+        Vec::<String>::new()
+    );
     let small = with(json!({"requests": {"memory": "1Gi"}, "limits": {"memory": "1Gi"}}));
     assert!(
-        small[0].ends_with("aggregate container requests of 2Gi") && small[1].ends_with("pod limits of 1Gi"),
+        small[0].ends_with("aggregate container requests of 2Gi")
+            && small[1].ends_with("pod limits of 1Gi"),
         "{small:?}"
     );
     assert!(with(json!({"requests": {"ephemeral-storage": "1"}}))[0].contains("Unsupported value"));
@@ -46,14 +56,22 @@ fn a_pod_has_room_for_its_containers() {
 fn an_env_file_is_inside_an_empty_dir() {
     let with = |volume: &str, path: &str| {
         let source = json!({"fileKeyRef": {"volumeName": volume, "path": path, "key": "K"}});
-        let container = json!({"name": "c", "image": "i", "env": [{"name": "A", "valueFrom": source}]});
-        let volumes = json!([{"name": "empty", "emptyDir": {}}, {"name": "host", "hostPath": {"path": "/"}}]);
+        let container =
+            json!({"name": "c", "image": "i", "env": [{"name": "A", "valueFrom": source}]});
+        let volumes =
+            json!([{"name": "empty", "emptyDir": {}}, {"name": "host", "hostPath": {"path": "/"}}]);
         spec(json!({"containers": [container], "volumes": volumes})).concat()
     };
     let field = "spec.containers[0].env[0].valueFrom.fileKeyRef";
     assert_eq!(with("empty", "a/b"), "");
-    assert_eq!(with("empty", "../b"), format!("{field}.path: Invalid value: \"../b\": must not contain '..'"));
-    assert_eq!(with("none", "b"), format!("{field}.volumeName: Not found: \"none\""));
+    assert_eq!(
+        with("empty", "../b"),
+        format!("{field}.path: Invalid value: \"../b\": must not contain '..'")
+    );
+    assert_eq!(
+        with("none", "b"),
+        format!("{field}.volumeName: Not found: \"none\"")
+    );
     assert!(with("host", "b").ends_with("referenced volume must be of type emptyDir"));
 }
 
@@ -71,26 +89,70 @@ fn restart_rules_need_a_policy_and_codes() {
 #[test]
 fn pod_with_all_fields_passes() {
     let errors = spec(json!({
-        "containers": [{"name": "c", "image": "i:1", "ports": [{"name": "http", "containerPort": 80, "hostPort": 80}],
-            "env": [{"name": "A", "value": "1"}, {"name": "B", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
-                {"name": "L", "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['a/b']"}}},
-                {"name": "C", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}}],
+        "containers": [{
+            "name": "c",
+            "image": "i:1",
+            "ports": [{"name": "http", "containerPort": 80, "hostPort": 80}],
+            "env": [
+                {"name": "A", "value": "1"},
+                {"name": "B", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
+                {
+                    "name": "L",
+                    "valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['a/b']"}},
+                },
+                {"name": "C", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}},
+            ],
             "envFrom": [{"configMapRef": {"name": "m"}}],
             "volumeMounts": [{"name": "v", "mountPath": "/v", "subPath": "a/b"}],
-            "readinessProbe": {"httpGet": {"port": "http"}}, "livenessProbe": {"exec": {"command": ["true"]}},
+            "readinessProbe": {"httpGet": {"port": "http"}},
+            "livenessProbe": {"exec": {"command": ["true"]}},
             "startupProbe": {"tcpSocket": {"port": 80}},
-            "resources": {"limits": {"cpu": "1", "example.com/gpu": 1}, "requests": {"cpu": "100m"}},
-            "securityContext": {"runAsUser": 1, "seccompProfile": {"type": "RuntimeDefault"}}}],
+            "resources": {
+                "limits": {"cpu": "1", "example.com/gpu": 1},
+                "requests": {"cpu": "100m"},
+            },
+            "securityContext": {"runAsUser": 1, "seccompProfile": {"type": "RuntimeDefault"}},
+        }],
         "initContainers": [{"name": "init", "image": "i"}],
-        "volumes": [{"name": "v", "configMap": {"name": "m", "items": [{"key": "k", "path": "p"}]}},
-            {"name": "p", "projected": {"sources": [{"serviceAccountToken": {"path": "t"}},
-                {"downwardAPI": {"items": [{"path": "l", "fieldRef": {"fieldPath": "metadata.labels"}}]}}]}},
-            {"name": "e", "emptyDir": {"sizeLimit": "1Gi"}}, {"name": "h", "hostPath": {"path": "/a"}}],
-        "tolerations": [{"operator": "Exists"}, {"key": "a", "value": "b", "effect": "NoSchedule"}],
-        "affinity": {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
-            {"weight": 1, "podAffinityTerm": {"topologyKey": "kubernetes.io/hostname"}}]}},
-        "topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "z", "whenUnsatisfiable": "DoNotSchedule"}],
-        "nodeSelector": {"a": "b"}
+        "volumes": [
+            {"name": "v", "configMap": {"name": "m", "items": [{"key": "k", "path": "p"}]}},
+            {
+                "name": "p",
+                "projected": {
+                    "sources": [
+                        {"serviceAccountToken": {"path": "t"}},
+                        {
+                            "downwardAPI": {
+                                "items": [{
+                                    "path": "l",
+                                    "fieldRef": {"fieldPath": "metadata.labels"},
+                                }],
+                            },
+                        },
+                    ],
+                },
+            },
+            {"name": "e", "emptyDir": {"sizeLimit": "1Gi"}},
+            {"name": "h", "hostPath": {"path": "/a"}},
+        ],
+        "tolerations": [
+            {"operator": "Exists"},
+            {"key": "a", "value": "b", "effect": "NoSchedule"},
+        ],
+        "affinity": {
+            "podAntiAffinity": {
+                "preferredDuringSchedulingIgnoredDuringExecution": [{
+                    "weight": 1,
+                    "podAffinityTerm": {"topologyKey": "kubernetes.io/hostname"},
+                }],
+            },
+        },
+        "topologySpreadConstraints": [{
+            "maxSkew": 1,
+            "topologyKey": "z",
+            "whenUnsatisfiable": "DoNotSchedule",
+        }],
+        "nodeSelector": {"a": "b"},
     }));
     assert_eq!(errors, Vec::<String>::new());
 }
@@ -98,25 +160,50 @@ fn pod_with_all_fields_passes() {
 #[test]
 fn containers_are_validated() {
     let cases = [
-        (json!({"name": ""}), "spec.containers[0].name: Required value"),
-        (json!({"image": ""}), "spec.containers[0].image: Required value"),
+        (
+            json!({"name": ""}),
+            "spec.containers[0].name: Required value",
+        ),
+        (
+            json!({"image": ""}),
+            "spec.containers[0].image: Required value",
+        ),
         (
             json!({"imagePullPolicy": "x"}),
             "spec.containers[0].imagePullPolicy: Unsupported value: \"x\": supported values: \"Always\", \
              \"IfNotPresent\", \"Never\"",
         ),
-        (json!({"ports": [{"containerPort": 0}]}), "spec.containers[0].ports[0].containerPort: Required value"),
         (
-            json!({"ports": [{"containerPort": 1, "name": "a"}, {"containerPort": 2, "name": "a"}]}),
+            json!({"ports": [{"containerPort": 0}]}),
+            "spec.containers[0].ports[0].containerPort: Required value",
+        ),
+        (
+            json!({
+                "ports": [{"containerPort": 1, "name": "a"}, {"containerPort": 2, "name": "a"}],
+            }),
             "spec.containers[0].ports[1].name: Duplicate value: \"a\"",
         ),
         (
-            json!({"ports": [{"containerPort": 1, "hostPort": 9}, {"containerPort": 2, "hostPort": 9}]}),
+            json!({
+                "ports": [
+                    {"containerPort": 1, "hostPort": 9},
+                    {"containerPort": 2, "hostPort": 9},
+                ],
+            }),
             "spec.containers[0].ports[1].hostPort: Duplicate value: \"TCP//9\"",
         ),
-        (json!({"env": [{"name": ""}]}), "spec.containers[0].env[0].name: Required value"),
         (
-            json!({"env": [{"name": "A", "value": "1", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}}]}),
+            json!({"env": [{"name": ""}]}),
+            "spec.containers[0].env[0].name: Required value",
+        ),
+        (
+            json!({
+                "env": [{
+                    "name": "A",
+                    "value": "1",
+                    "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}},
+                }],
+            }),
             "spec.containers[0].env[0].valueFrom: Invalid value: \"\": may not be specified when `value` is not empty",
         ),
         (
@@ -128,7 +215,12 @@ fn containers_are_validated() {
             "spec.containers[0].volumeMounts[0].name: Not found: \"w\"",
         ),
         (
-            json!({"volumeMounts": [{"name": "v", "mountPath": "/w"}, {"name": "v", "mountPath": "/w"}]}),
+            json!({
+                "volumeMounts": [
+                    {"name": "v", "mountPath": "/w"},
+                    {"name": "v", "mountPath": "/w"},
+                ],
+            }),
             "spec.containers[0].volumeMounts[1].mountPath: Invalid value: \"/w\": must be unique",
         ),
         (
@@ -174,7 +266,10 @@ fn pod_specs_are_validated() {
             json!({"dnsPolicy": "None"}),
             "spec.dnsConfig: Required value: must provide `dnsConfig` when `dnsPolicy` is None",
         ),
-        (json!({"volumes": [{"name": "a"}, {"name": "a"}]}), "spec.volumes[1].name: Duplicate value: \"a\""),
+        (
+            json!({"volumes": [{"name": "a"}, {"name": "a"}]}),
+            "spec.volumes[1].name: Duplicate value: \"a\"",
+        ),
         (
             json!({"volumes": [{"name": "a", "emptyDir": {}, "hostPath": {"path": "/"}}]}),
             "spec.volumes[0].hostPath: Forbidden: may not specify more than 1 volume type",
@@ -195,7 +290,13 @@ fn pod_specs_are_validated() {
              must have at least one node selector term",
         ),
         (
-            json!({"topologySpreadConstraints": [{"maxSkew": 0, "topologyKey": "z", "whenUnsatisfiable": "DoNotSchedule"}]}),
+            json!({
+                "topologySpreadConstraints": [{
+                    "maxSkew": 0,
+                    "topologyKey": "z",
+                    "whenUnsatisfiable": "DoNotSchedule",
+                }],
+            }),
             "spec.topologySpreadConstraints[0].maxSkew: Invalid value: 0: must be greater than zero",
         ),
         (
@@ -218,20 +319,36 @@ fn pod_specs_are_validated() {
 
 #[test]
 fn volumes_are_validated() {
-    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let claim =
+        json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let good = json!([
-        {"name": "n", "nfs": {"server": "s", "path": "/p"}}, {"name": "c", "csi": {"driver": "a.b"}},
-        {"name": "e", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}, {"name": "i", "image": {"reference": "r"}},
+        {"name": "n", "nfs": {"server": "s", "path": "/p"}},
+        {"name": "c", "csi": {"driver": "a.b"}},
+        {"name": "e", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}},
+        {"name": "i", "image": {"reference": "r"}},
         {"name": "s", "iscsi": {"targetPortal": "p", "iqn": "iqn.a", "lun": 1}},
         {"name": "f", "fc": {"targetWWNs": ["a"], "lun": 1}},
     ]);
     assert_eq!(spec(json!({"volumes": good})), Vec::<String>::new());
     for (source, expected) in [
-        (json!({"nfs": {"server": "s", "path": "p"}}), "nfs.path: Invalid value: \"p\": must be an absolute path"),
-        (json!({"csi": {"driver": "-"}}), "csi.driver: Invalid value: \"-\": a lowercase RFC 1123 subdomain must"),
-        (json!({"ephemeral": {}}), "ephemeral.volumeClaimTemplate: Required value"),
         (
-            json!({"ephemeral": {"volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteOnce"]}}}}),
+            json!({"nfs": {"server": "s", "path": "p"}}),
+            "nfs.path: Invalid value: \"p\": must be an absolute path",
+        ),
+        (
+            json!({"csi": {"driver": "-"}}),
+            "csi.driver: Invalid value: \"-\": a lowercase RFC 1123 subdomain must",
+        ),
+        (
+            json!({"ephemeral": {}}),
+            "ephemeral.volumeClaimTemplate: Required value",
+        ),
+        (
+            json!({
+                "ephemeral": {
+                    "volumeClaimTemplate": {"spec": {"accessModes": ["ReadWriteOnce"]}},
+                },
+            }),
             "ephemeral.volumeClaimTemplate.spec.resources[storage]: Required value",
         ),
         (
@@ -244,9 +361,15 @@ fn volumes_are_validated() {
         ),
     ] {
         let mut volume = json!({"name": "v"});
-        volume.as_object_mut().unwrap().extend(source.as_object().unwrap().clone());
+        volume
+            .as_object_mut()
+            .unwrap()
+            .extend(source.as_object().unwrap().clone());
         let problems = spec(json!({"volumes": [volume]}));
-        assert!(problems.len() == 1 && problems[0].starts_with(&format!("spec.volumes[0].{expected}")), "{problems:?}");
+        assert!(
+            problems.len() == 1 && problems[0].starts_with(&format!("spec.volumes[0].{expected}")),
+            "{problems:?}"
+        );
     }
 }
 
@@ -297,10 +420,24 @@ fn node_requirements_are_validated() {
 #[test]
 fn an_overridden_host_name_is_a_name_and_the_only_choice() {
     assert!(spec(json!({"hostnameOverride": "db.example.com"})).is_empty());
-    let errors = spec(json!({"hostnameOverride": "A".repeat(65), "setHostnameAsFQDN": true, "hostNetwork": true}));
+    let errors = spec(
+        json!({"hostnameOverride": "A".repeat(65), "setHostnameAsFQDN": true, "hostNetwork": true}),
+    );
     let at = "spec.hostnameOverride: ";
-    assert_eq!(errors[0], format!("{at}Forbidden: may not be specified when setHostnameAsFQDN is true"));
-    assert_eq!(errors[1], format!("{at}Forbidden: may not be specified when hostNetwork is true"));
-    assert_eq!(errors[2], format!("{at}Too long: may not be more than 64 bytes"));
-    assert!(errors[3].contains("a lowercase RFC 1123 subdomain must consist of"), "{errors:?}");
+    assert_eq!(
+        errors[0],
+        format!("{at}Forbidden: may not be specified when setHostnameAsFQDN is true")
+    );
+    assert_eq!(
+        errors[1],
+        format!("{at}Forbidden: may not be specified when hostNetwork is true")
+    );
+    assert_eq!(
+        errors[2],
+        format!("{at}Too long: may not be more than 64 bytes")
+    );
+    assert!(
+        errors[3].contains("a lowercase RFC 1123 subdomain must consist of"),
+        "{errors:?}"
+    );
 }

@@ -5,7 +5,9 @@ mod source;
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Volume, VolumeProjection};
+use k8s_openapi::api::core::v1::{
+    DownwardAPIVolumeFile, HostPathVolumeSource, KeyToPath, Volume, VolumeProjection,
+};
 use serde_json::Value;
 use skep_kubernetes::Quantity;
 
@@ -16,18 +18,31 @@ use super::env::{validate_field_ref, validate_resource_ref};
 use crate::field::{Errors, Path};
 use crate::names;
 
-const DOWNWARD_FIELDS: [&str; 5] =
-    ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
+const DOWNWARD_FIELDS: [&str; 5] = [
+    "metadata.annotations",
+    "metadata.labels",
+    "metadata.name",
+    "metadata.namespace",
+    "metadata.uid",
+];
 
 /// Validates volumes, and returns the names that mounts may use.
-pub(super) fn validate_volumes<'a>(errors: &mut Errors, path: &Path<'_>, volumes: &'a [Volume]) -> BTreeSet<&'a str> {
+pub(super) fn validate_volumes<'a>(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    volumes: &'a [Volume],
+) -> BTreeSet<&'a str> {
     let mut seen = BTreeSet::new();
     for (i, volume) in volumes.iter().enumerate() {
         let path = path.index(i);
         if volume.name.is_empty() {
             errors.required(&path.child("name"), "");
         } else {
-            errors.invalid_each(&path.child("name"), &volume.name, names::dns1123_label(&volume.name));
+            errors.invalid_each(
+                &path.child("name"),
+                &volume.name,
+                names::dns1123_label(&volume.name),
+            );
             if !seen.insert(volume.name.as_str()) {
                 errors.duplicate(&path.child("name"), volume.name.as_str());
             }
@@ -40,37 +55,66 @@ pub(super) fn validate_volumes<'a>(errors: &mut Errors, path: &Path<'_>, volumes
 fn validate_source(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
     // The fields besides the name are the volume's sources. There must be exactly one.
     let value = serde_json::to_value(volume).unwrap_or_default();
-    let mut sources = value.as_object().into_iter().flatten().map(|(field, _)| field).filter(|field| *field != "name");
+    let mut sources = value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(field, _)| field)
+        .filter(|field| *field != "name");
     if sources.next().is_none() {
         errors.required(path, "must specify a volume type");
     }
     for field in sources {
-        errors.forbidden(&path.child(field), "may not specify more than 1 volume type");
+        errors.forbidden(
+            &path.child(field),
+            "may not specify more than 1 volume type",
+        );
     }
-    if let Some(limit) = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref())
+    if let Some(limit) = volume
+        .empty_dir
+        .as_ref()
+        .and_then(|source| source.size_limit.as_ref())
         && Quantity::try_from(limit).map_or(true, Quantity::is_negative)
     {
-        errors.forbidden(&path.child("emptyDir.sizeLimit"), "SizeLimit field must be a valid resource quantity");
+        errors.forbidden(
+            &path.child("emptyDir.sizeLimit"),
+            "SizeLimit field must be a valid resource quantity",
+        );
     }
     if let Some(source) = &volume.host_path {
         validate_host_path(errors, &path.child("hostPath"), source);
     }
     if let Some(source) = &volume.secret {
         let path = path.child("secret");
-        errors.not_empty(&path.child("secretName"), source.secret_name.as_deref().unwrap_or_default());
+        errors.not_empty(
+            &path.child("secretName"),
+            source.secret_name.as_deref().unwrap_or_default(),
+        );
         validate_mode(errors, &path.child("defaultMode"), source.default_mode);
-        validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
+        validate_items(
+            errors,
+            &path.child("items"),
+            source.items.as_deref().unwrap_or_default(),
+        );
     }
     if let Some(source) = &volume.config_map {
         let path = path.child("configMap");
         errors.not_empty(&path.child("name"), &source.name);
         validate_mode(errors, &path.child("defaultMode"), source.default_mode);
-        validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
+        validate_items(
+            errors,
+            &path.child("items"),
+            source.items.as_deref().unwrap_or_default(),
+        );
     }
     if let Some(source) = &volume.downward_api {
         let path = path.child("downwardAPI");
         validate_mode(errors, &path.child("defaultMode"), source.default_mode);
-        validate_files(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
+        validate_files(
+            errors,
+            &path.child("items"),
+            source.items.as_deref().unwrap_or_default(),
+        );
     }
     if let Some(source) = &volume.projected {
         let path = path.child("projected");
@@ -81,13 +125,21 @@ fn validate_source(errors: &mut Errors, path: &Path<'_>, volume: &Volume) {
         certificate::validate(errors, &path, source.sources.as_deref().unwrap_or_default());
     }
     source::validate(errors, path, volume);
-    if volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name.is_empty()) {
+    if volume
+        .persistent_volume_claim
+        .as_ref()
+        .is_some_and(|source| source.claim_name.is_empty())
+    {
         errors.required(&path.child("persistentVolumeClaim.claimName"), "");
     }
 }
 
 /// Validates a host path.
-pub(crate) fn validate_host_path(errors: &mut Errors, path: &Path<'_>, source: &HostPathVolumeSource) {
+pub(crate) fn validate_host_path(
+    errors: &mut Errors,
+    path: &Path<'_>,
+    source: &HostPathVolumeSource,
+) {
     let at = path.child("path");
     if source.path.is_empty() {
         errors.required(&at, "");
@@ -95,14 +147,26 @@ pub(crate) fn validate_host_path(errors: &mut Errors, path: &Path<'_>, source: &
         errors.invalid(&at, source.path.as_str(), "must not contain '..'");
     }
     let kind = source.type_.as_deref().unwrap_or_default();
-    let supported =
-        ["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
+    let supported = [
+        "",
+        "BlockDevice",
+        "CharDevice",
+        "Directory",
+        "DirectoryOrCreate",
+        "File",
+        "FileOrCreate",
+        "Socket",
+    ];
     errors.one_of(&path.child("type"), kind, &supported);
 }
 
 fn validate_mode(errors: &mut Errors, path: &Path<'_>, mode: Option<i32>) {
     if let Some(mode) = mode.filter(|mode| !(0..=0o777).contains(mode)) {
-        errors.invalid(path, mode, "must be a number between 0 and 0777 (octal), both inclusive");
+        errors.invalid(
+            path,
+            mode,
+            "must be a number between 0 and 0777 (octal), both inclusive",
+        );
     }
 }
 
@@ -120,16 +184,27 @@ fn validate_files(errors: &mut Errors, path: &Path<'_>, files: &[DownwardAPIVolu
         let path = path.index(i);
         validate_file_path(errors, &path.child("path"), &file.path);
         match (&file.field_ref, &file.resource_field_ref) {
-            (Some(field), None) => validate_field_ref(errors, &path.child("fieldRef"), field, &DOWNWARD_FIELDS),
+            (Some(field), None) => {
+                validate_field_ref(errors, &path.child("fieldRef"), field, &DOWNWARD_FIELDS)
+            }
             (None, Some(resource)) => {
                 let path = path.child("resourceFieldRef");
-                errors.not_empty(&path.child("containerName"), resource.container_name.as_deref().unwrap_or_default());
+                errors.not_empty(
+                    &path.child("containerName"),
+                    resource.container_name.as_deref().unwrap_or_default(),
+                );
                 validate_resource_ref(errors, &path, resource);
             }
             (Some(_), Some(_)) => {
-                errors.invalid(&path, Value::Null, "fieldRef and resourceFieldRef can not be specified simultaneously");
+                errors.invalid(
+                    &path,
+                    Value::Null,
+                    "fieldRef and resourceFieldRef can not be specified simultaneously",
+                );
             }
-            (None, None) => errors.required(&path, "one of fieldRef and resourceFieldRef is required"),
+            (None, None) => {
+                errors.required(&path, "one of fieldRef and resourceFieldRef is required")
+            }
         }
         validate_mode(errors, &path.child("mode"), file.mode);
     }
@@ -146,23 +221,43 @@ fn validate_file_path(errors: &mut Errors, path: &Path<'_>, text: &str) {
 
 fn validate_projection(errors: &mut Errors, path: &Path<'_>, projection: &VolumeProjection) {
     let value = serde_json::to_value(projection).unwrap_or_default();
-    let fields: Vec<&String> = value.as_object().into_iter().flatten().map(|(field, _)| field).collect();
+    let fields: Vec<&String> = value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(field, _)| field)
+        .collect();
 
     for field in fields.iter().skip(1) {
-        errors.forbidden(&path.child(field), "may not specify more than 1 volume type per source");
+        errors.forbidden(
+            &path.child(field),
+            "may not specify more than 1 volume type per source",
+        );
     }
     if let Some(source) = &projection.config_map {
         let path = path.child("configMap");
         errors.not_empty(&path.child("name"), &source.name);
-        validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
+        validate_items(
+            errors,
+            &path.child("items"),
+            source.items.as_deref().unwrap_or_default(),
+        );
     }
     if let Some(source) = &projection.secret {
         let path = path.child("secret");
         errors.not_empty(&path.child("name"), &source.name);
-        validate_items(errors, &path.child("items"), source.items.as_deref().unwrap_or_default());
+        validate_items(
+            errors,
+            &path.child("items"),
+            source.items.as_deref().unwrap_or_default(),
+        );
     }
     if let Some(source) = &projection.downward_api {
-        validate_files(errors, &path.child("downwardAPI.items"), source.items.as_deref().unwrap_or_default());
+        validate_files(
+            errors,
+            &path.child("downwardAPI.items"),
+            source.items.as_deref().unwrap_or_default(),
+        );
     }
     if let Some(token) = &projection.service_account_token {
         let path = path.child("serviceAccountToken");

@@ -3,11 +3,16 @@ use proptest::prelude::*;
 use super::*;
 
 fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
+        .collect()
 }
 
 fn check(selector: &str, pairs: &[(&str, &str)]) -> bool {
-    LabelSelector::parse(selector).unwrap().matches(Some(&labels(pairs)))
+    LabelSelector::parse(selector)
+        .unwrap()
+        .matches(Some(&labels(pairs)))
 }
 
 #[test]
@@ -32,7 +37,19 @@ fn operators_match_as_upstream() {
     for selector in hold {
         assert!(check(selector, &set), "{selector}");
     }
-    let fail = ["a=c", "a!=b", "a in (c)", "a notin (b)", "!a", "z", "n>5", "n<5", "z>1", "a>1", "a="];
+    let fail = [
+        "a=c",
+        "a!=b",
+        "a in (c)",
+        "a notin (b)",
+        "!a",
+        "z",
+        "n>5",
+        "n<5",
+        "z>1",
+        "a>1",
+        "a=",
+    ];
     for selector in fail {
         assert!(!check(selector, &set), "{selector}");
     }
@@ -43,16 +60,28 @@ fn operators_match_as_upstream() {
 
 #[test]
 fn an_empty_set_has_the_empty_value() {
-    assert_eq!(LabelSelector::parse("a in ()").unwrap(), LabelSelector::parse("a in (,)").unwrap());
+    assert_eq!(
+        LabelSelector::parse("a in ()").unwrap(),
+        LabelSelector::parse("a in (,)").unwrap()
+    );
 }
 
 #[test]
 fn errors_match_upstream() {
     let text = |s: &str| LabelSelector::parse(s).unwrap_err().to_string();
     assert_eq!(text("a,,b"), "found ',', expected: identifier after ','");
-    assert_eq!(text("a b"), "unable to parse requirement: found 'b', expected: in, notin, =, ==, !=, gt, lt");
-    assert_eq!(text("=a"), "found '=', expected: !, identifier, or 'end of string'");
-    assert_eq!(text("a in b"), "unable to parse requirement: found 'b' expected: '('");
+    assert_eq!(
+        text("a b"),
+        "unable to parse requirement: found 'b', expected: in, notin, =, ==, !=, gt, lt"
+    );
+    assert_eq!(
+        text("=a"),
+        "found '=', expected: !, identifier, or 'end of string'"
+    );
+    assert_eq!(
+        text("a in b"),
+        "unable to parse requirement: found 'b' expected: '('"
+    );
     assert!(text("a>x").ends_with("for 'Gt', 'Lt' operators, the value must be an integer"));
     assert!(text("-a=b").contains("key: Invalid value: \"-a\": name part must consist of"));
 }
@@ -69,7 +98,10 @@ fn api_type_and_string_form_agree() {
     };
     let selector = LabelSelector::from_api(&api).unwrap();
     assert_eq!(selector.to_string(), "a in (x,y),b=1");
-    assert_eq!(LabelSelector::parse(&selector.to_string()).unwrap(), selector);
+    assert_eq!(
+        LabelSelector::parse(&selector.to_string()).unwrap(),
+        selector
+    );
 }
 
 proptest! {

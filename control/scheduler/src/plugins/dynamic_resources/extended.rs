@@ -31,9 +31,17 @@ impl Providers {
     pub(in crate::plugins) fn new(handle: &Handle) -> Self {
         let classes = handle.watch::<DeviceClass>();
         let by_resource = classes.index("extended-resource", |class| {
-            Vec::from_iter(class.spec.as_ref().and_then(|spec| spec.extended_resource_name.clone()))
+            Vec::from_iter(
+                class
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.extended_resource_name.clone()),
+            )
         });
-        Self { classes, by_resource }
+        Self {
+            classes,
+            by_resource,
+        }
     }
 
     /// The name of the class that provides a resource; the newest, if several do.
@@ -43,25 +51,44 @@ impl Providers {
             None if resource.contains('/') => self.by_resource.get(resource),
             None => return None,
         };
-        classes.sort_by_key(|class| (std::cmp::Reverse(class.creation_timestamp()), class.name_any()));
+        classes.sort_by_key(|class| {
+            (
+                std::cmp::Reverse(class.creation_timestamp()),
+                class.name_any(),
+            )
+        });
         classes.first().map(|class| class.name_any())
     }
 
     pub(super) fn of(&self, requests: &Resources) -> Provided {
-        requests.iter().filter_map(|(name, _)| Some((name.to_owned(), self.class_of(name)?))).collect()
+        requests
+            .iter()
+            .filter_map(|(name, _)| Some((name.to_owned(), self.class_of(name)?)))
+            .collect()
     }
 }
 
 /// The claim for these resources of a pod, and the mapping of its requests to containers. Until the
 /// claim is created, it uses the pod's UID.
-pub(super) fn plan_claim(pod: &Pod, provided: &Provided) -> (ResourceClaim, Vec<ContainerExtendedResourceRequest>) {
-    let (mut requests, mut mappings) = (Vec::new(), Vec::new());
+pub(super) fn plan_claim(
+    pod: &Pod,
+    provided: &Provided,
+) -> (ResourceClaim, Vec<ContainerExtendedResourceRequest>) {
+    let mut requests = Vec::new();
+    let mut mappings = Vec::new();
     for (resource, class) in provided {
-        for Share { name, count, containers } in shares(pod, resource) {
-            mappings.extend(containers.into_iter().map(|container| ContainerExtendedResourceRequest {
-                container_name: container.to_owned(),
-                request_name: name.clone(),
-                resource_name: resource.clone(),
+        for Share {
+            name,
+            count,
+            containers,
+        } in shares(pod, resource)
+        {
+            mappings.extend(containers.into_iter().map(|container| {
+                ContainerExtendedResourceRequest {
+                    container_name: container.to_owned(),
+                    request_name: name.clone(),
+                    resource_name: resource.clone(),
+                }
             }));
             let exactly = Some(ExactDeviceRequest {
                 device_class_name: class.clone(),
@@ -69,10 +96,17 @@ pub(super) fn plan_claim(pod: &Pod, provided: &Provided) -> (ResourceClaim, Vec<
                 count: Some(count),
                 ..ExactDeviceRequest::default()
             });
-            requests.push(DeviceRequest { name, exactly, first_available: None });
+            requests.push(DeviceRequest {
+                name,
+                exactly,
+                first_available: None,
+            });
         }
     }
-    let owner = pod.controller_owner_ref(&()).map(|owner| OwnerReference { block_owner_deletion: None, ..owner });
+    let owner = pod.controller_owner_ref(&()).map(|owner| OwnerReference {
+        block_owner_deletion: None,
+        ..owner
+    });
     let metadata = ObjectMeta {
         namespace: pod.namespace(),
         generate_name: Some(format!("{}-extended-resources-", pod.name_any())),
@@ -81,8 +115,18 @@ pub(super) fn plan_claim(pod: &Pod, provided: &Provided) -> (ResourceClaim, Vec<
         owner_references: Some(Vec::from_iter(owner)),
         ..ObjectMeta::default()
     };
-    let devices = Some(DeviceClaim { requests: Some(requests), ..DeviceClaim::default() });
-    (ResourceClaim { metadata, spec: Some(ResourceClaimSpec { devices }), status: None }, mappings)
+    let devices = Some(DeviceClaim {
+        requests: Some(requests),
+        ..DeviceClaim::default()
+    });
+    (
+        ResourceClaim {
+            metadata,
+            spec: Some(ResourceClaimSpec { devices }),
+            status: None,
+        },
+        mappings,
+    )
 }
 
 /// A request of the claim, and the containers that get its devices.
@@ -95,26 +139,50 @@ struct Share<'a> {
 /// Containers and sidecars get their own devices. An init container reuses the devices of
 /// containers that start after it, and gets more only if these are too few.
 fn shares<'a>(pod: &'a Pod, resource: &str) -> Vec<Share<'a>> {
-    let Some(spec) = &pod.spec else { return Vec::new() };
+    let Some(spec) = &pod.spec else {
+        return Vec::new();
+    };
     let inits = spec.init_containers.as_deref().unwrap_or_default();
     let all: Vec<&Container> = inits.iter().chain(&spec.containers).collect();
-    let (mut lasting, mut further) = (Vec::<Share<'a>>::new(), None::<Share<'a>>);
+    let mut lasting = Vec::<Share<'a>>::new();
+    let mut further = None::<Share<'a>>;
     for (index, container) in all.into_iter().enumerate().rev() {
-        let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+        let requests = container
+            .resources
+            .as_ref()
+            .and_then(|resources| resources.requests.as_ref());
         let mut count = Resources::of(requests).get(resource);
-        let position = requests.into_iter().flatten().position(|(name, _)| name == resource);
-        let Some(position) = position.filter(|_| count > 0) else { continue };
+        let position = requests
+            .into_iter()
+            .flatten()
+            .position(|(name, _)| name == resource);
+        let Some(position) = position.filter(|_| count > 0) else {
+            continue;
+        };
         let name = format!("container-{index}-request-{position}");
         if index >= inits.len() || container.restart_policy.as_deref() == Some("Always") {
-            lasting.insert(0, Share { name, count, containers: vec![&container.name] });
+            lasting.insert(
+                0,
+                Share {
+                    name,
+                    count,
+                    containers: vec![&container.name],
+                },
+            );
             continue;
         }
         for share in &mut lasting {
-            share.containers.extend((count > 0).then_some(container.name.as_str()));
+            share
+                .containers
+                .extend((count > 0).then_some(container.name.as_str()));
             count -= share.count;
         }
         if count > 0 {
-            let share = further.get_or_insert(Share { name, count, containers: Vec::new() });
+            let share = further.get_or_insert(Share {
+                name,
+                count,
+                containers: Vec::new(),
+            });
             share.count = share.count.max(count);
             share.containers.push(&container.name);
         }
@@ -131,13 +199,36 @@ mod tests {
 
     #[test]
     fn init_containers_use_the_devices_of_later_containers() {
-        let asks = |name: &str, count: &str, policy: Option<&str>| json!({"name": name, "restartPolicy": policy, "resources": {"requests": {"cpu": "1", "x.io/gpu": count}}});
-        let inits = [asks("small", "1", None), asks("sidecar", "1", Some("Always")), asks("large", "5", None)];
-        let spec = json!({"initContainers": inits, "containers": [asks("main", "2", None), asks("none", "0", None)]});
+        let asks = |name: &str, count: &str, policy: Option<&str>| {
+            json!({
+                "name": name,
+                "restartPolicy": policy,
+                "resources": {"requests": {"cpu": "1", "x.io/gpu": count}},
+            })
+        };
+        let inits = [
+            asks("small", "1", None),
+            asks("sidecar", "1", Some("Always")),
+            asks("large", "5", None),
+        ];
+        let spec = json!({
+            "initContainers": inits,
+            "containers": [asks("main", "2", None), asks("none", "0", None)],
+        });
         let pod = from_value(json!({"spec": spec})).unwrap();
-        let line = |share: &Share<'_>| format!("{} {} {}", share.name, share.count, share.containers.join(","));
+        let line = |share: &Share<'_>| {
+            format!(
+                "{} {} {}",
+                share.name,
+                share.count,
+                share.containers.join(",")
+            )
+        };
         assert_eq!(
-            shares(&pod, "x.io/gpu").iter().map(line).collect::<Vec<_>>(),
+            shares(&pod, "x.io/gpu")
+                .iter()
+                .map(line)
+                .collect::<Vec<_>>(),
             [
                 "container-1-request-1 1 sidecar,small",
                 "container-3-request-1 2 main,large",

@@ -4,7 +4,9 @@
 //! The node's packets are checked as its stack sees them: after all translation on the way in, and
 //! before any on the way out.
 
-use skep_abi::{Be16, CONFIG_NODE_POLICY, EP_INGRESS, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, TcProgram, ZONE_NODE};
+use skep_abi::{
+    Be16, CONFIG_NODE_POLICY, EP_INGRESS, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, TcProgram, ZONE_NODE,
+};
 use skep_global::global;
 use skep_logic::{End, Packet as _, Part, Transport};
 
@@ -41,7 +43,11 @@ pub fn check(skb: Skb, cx: &mut Context, role: Role) -> Step {
         return Ok(());
     }
     track::track_packet(cx);
-    let verdict = if is_allowed(cx) { Ok(()) } else { evaluate_policy(skb, cx) };
+    let verdict = if is_allowed(cx) {
+        Ok(())
+    } else {
+        evaluate_policy(skb, cx)
+    };
     (cx.flow.tuple.zone, cx.conn) = (0, cx.saved);
     verdict
 }
@@ -51,7 +57,11 @@ pub fn check(skb: Skb, cx: &mut Context, role: Role) -> Step {
 fn enter_node_zone(skb: Skb, cx: &mut Context, role: Role) -> bool {
     let tuple = &cx.flow.tuple;
     // The node always reaches its pods.
-    let directions = if is_at_pod(cx) || role == Role::Frontend { EP_INGRESS } else { !0 };
+    let directions = if is_at_pod(cx) || role == Role::Frontend {
+        EP_INGRESS
+    } else {
+        !0
+    };
     let flags = config().map_or(0, |config| config.node_policy()) & directions;
     let applies = flags != 0
         && !is_secondary(skb.ifindex())
@@ -70,10 +80,21 @@ fn enter_node_zone(skb: Skb, cx: &mut Context, role: Role) -> bool {
             }
         };
     if applies {
-        let node =
-            End { ifindex: 0, flags: flags | if role == Role::Frontend { EP_FRONTEND } else { 0 }, netns: NODE_NETNS };
-        (cx.search.src, cx.search.dst) =
-            if role == Role::Sender { (node, End::default()) } else { (End::default(), node) };
+        let node = End {
+            ifindex: 0,
+            flags: flags
+                | if role == Role::Frontend {
+                    EP_FRONTEND
+                } else {
+                    0
+                },
+            netns: NODE_NETNS,
+        };
+        (cx.search.src, cx.search.dst) = if role == Role::Sender {
+            (node, End::default())
+        } else {
+            (End::default(), node)
+        };
         (cx.search.is_from_stack, cx.flow.tuple.zone, cx.saved) = (false, ZONE_NODE, cx.conn);
     }
     applies
@@ -88,16 +109,24 @@ const fn is_at_pod(cx: &Context) -> bool {
 /// discovery, of the tunnel, or between a pod and the node's DNS server.
 #[global]
 fn is_exempt(skb: Skb, cx: &Context) -> bool {
-    let (ip, tuple) = (&cx.ip, &cx.flow.tuple);
+    let ip = &cx.ip;
+    let tuple = &cx.flow.tuple;
     if is_at_pod(cx) {
         // Policies know the DNS server as a pod.
-        let (own, port) =
-            if cx.hook == TcProgram::PodIngress { (&ip.src, tuple.src_port) } else { (&ip.dst, tuple.dst_port) };
-        return matches!(ip.proto, PROTO_UDP | PROTO_TCP) && port == DNS_PORT && peer(own, u64::MAX).identity != 0;
+        let (own, port) = if cx.hook == TcProgram::PodIngress {
+            (&ip.src, tuple.src_port)
+        } else {
+            (&ip.dst, tuple.dst_port)
+        };
+        return matches!(ip.proto, PROTO_UDP | PROTO_TCP)
+            && port == DNS_PORT
+            && peer(own, u64::MAX).identity != 0;
     }
     // RFC 4861 and RFC 3810.
-    let is_discovery = || ip.proto == PROTO_ICMPV6 && matches!(skb.load(ip.l4), Some([130..=137 | 143]));
-    skb.is_of_vlan() || (ip.part == Part::Whole && (classify::has_tunnel_port(cx) || is_discovery()))
+    let is_discovery =
+        || ip.proto == PROTO_ICMPV6 && matches!(skb.load(ip.l4), Some([130..=137 | 143]));
+    skb.is_of_vlan()
+        || (ip.part == Part::Whole && (classify::has_tunnel_port(cx) || is_discovery()))
 }
 
 /// Whether the stack does not forward a packet. The host also accepts multicast, and the addresses
@@ -106,6 +135,9 @@ fn is_exempt(skb: Skb, cx: &Context) -> bool {
 fn is_local(skb: Skb, cx: &mut Context) -> bool {
     is_node(&cx.ip.dst)
         || cx.ip.dst.is_multicast()
-        || (!cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find(skb, &cx.ip.dst, 0)
+        || (!cx
+            .route
+            .ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN)
+            .find(skb, &cx.ip.dst, 0)
             && cx.route.is_local())
 }

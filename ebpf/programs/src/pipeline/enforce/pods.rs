@@ -13,12 +13,17 @@ use crate::step::Step;
 /// subject to them.
 #[inline(always)]
 pub fn check(skb: Skb, cx: &mut Context) -> Step {
-    let is_hairpin = cx.is_from_pod() && cx.conn.is(CtKind::SERVICE) && cx.conn.entry.flags & CT_SNAT != 0;
+    let is_hairpin =
+        cx.is_from_pod() && cx.conn.is(CtKind::SERVICE) && cx.conn.entry.flags & CT_SNAT != 0;
     if cx.src.ifindex == cx.dst.ifindex || is_hairpin {
         return Ok(());
     }
     if cx.is_enforced() && !is_allowed(cx) {
-        let end = |pod: &Endpoint| End { ifindex: pod.ifindex, flags: pod.flags, netns: pod.netns };
+        let end = |pod: &Endpoint| End {
+            ifindex: pod.ifindex,
+            flags: pod.flags,
+            netns: pod.netns,
+        };
         (cx.search.src, cx.search.dst) = (end(&cx.src), end(&cx.dst));
         cx.search.is_from_stack = cx.hook == TcProgram::PodIngress;
         evaluate_policy(skb, cx)?;

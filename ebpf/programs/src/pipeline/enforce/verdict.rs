@@ -1,8 +1,8 @@
 //! The verdict on a packet, by its connection or by the policy tables.
 
 use skep_abi::{
-    CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CT_PICKED_UP, CtKind, FLOW_AUDITED, FLOW_DECIDED, Metric,
-    PROTO_TCP, REASON_ALLOWED, ZONE_NODE,
+    CONFIG_FOLLOWED, CT_ALLOWED, CT_DENIED, CT_ONE_WAY, CT_PICKED_UP, CtKind, FLOW_AUDITED,
+    FLOW_DECIDED, Metric, PROTO_TCP, REASON_ALLOWED, ZONE_NODE,
 };
 use skep_global::global;
 use skep_logic::{TCP_RST, Transport, Verdict, denied, evaluate, verdict_stamp};
@@ -29,8 +29,14 @@ pub fn is_allowed(cx: &Context) -> bool {
 /// Evaluates the policies for the ends in `cx.search`, and keeps the verdict.
 #[inline(always)]
 pub fn evaluate_policy(skb: Skb, cx: &mut Context) -> Step {
-    drop_if(cx.flow.transport == Transport::Truncated, Metric::DropMalformed)?;
-    drop_if(cx.flow.transport == Transport::Fragment, Metric::DropFragment)?;
+    drop_if(
+        cx.flow.transport == Transport::Truncated,
+        Metric::DropMalformed,
+    )?;
+    drop_if(
+        cx.flow.transport == Transport::Fragment,
+        Metric::DropFragment,
+    )?;
     cx.generation = generation();
     if cx.flow.transport == Transport::Error {
         return evaluate_icmp_error(cx);
@@ -45,7 +51,11 @@ pub fn evaluate_policy(skb: Skb, cx: &mut Context) -> Step {
 #[global]
 fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     let goes_on = !cx.conn.is(CtKind::NONE) && !cx.flow.is_syn();
-    let current = if goes_on { cx.conn.verdict(cx.generation) } else { 0 };
+    let current = if goes_on {
+        cx.conn.verdict(cx.generation)
+    } else {
+        0
+    };
     drop_if(current == CT_DENIED, reason(cx, denied(&cx.search.dst)))?;
     let opener = match goes_on {
         true if cx.conn.is_reply() => Opener::Destination,
@@ -54,13 +64,21 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     };
     cx.key.set(&cx.flow.tuple);
     cx.search.is_open = current & CT_ALLOWED != 0;
-    let is_picked_up = if goes_on { cx.conn.entry.flags & CT_PICKED_UP != 0 } else { cx.flow.is_midstream() };
+    let is_picked_up = if goes_on {
+        cx.conn.entry.flags & CT_PICKED_UP != 0
+    } else {
+        cx.flow.is_midstream()
+    };
     cx.search.is_guessed = is_picked_up && cx.flow.tuple.zone != ZONE_NODE;
     let verdict = evaluate_policies(cx, opener);
     let is_new_direction = cx.conn.is_reply() && !goes_on;
     if goes_on || (verdict.is_ok() && !cx.conn.is(CtKind::NONE) && !is_new_direction) {
-        let bits =
-            verdict_stamp(cx.generation, cx.conn.entry.serial) | if verdict.is_ok() { CT_ALLOWED } else { CT_DENIED };
+        let bits = verdict_stamp(cx.generation, cx.conn.entry.serial)
+            | if verdict.is_ok() {
+                CT_ALLOWED
+            } else {
+                CT_DENIED
+            };
         cx.conn.with_row(|row| row.verdict = bits);
         return verdict;
     }
@@ -73,7 +91,11 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
     }
     track::prepare(skb, cx, CtKind::PLAIN.0, opener == Opener::Destination);
     cx.new.verdict = CT_ALLOWED;
-    cx.conn.entry.flags |= if cx.search.dst.flags & EP_FRONTEND == 0 { 0 } else { CT_ONE_WAY };
+    cx.conn.entry.flags |= if cx.search.dst.flags & EP_FRONTEND == 0 {
+        0
+    } else {
+        CT_ONE_WAY
+    };
     let is_full = track::add_as_is(cx) == Err(Metric::DropTableFull.into());
     // An open connection goes on without an entry, because its socket tells who opened it.
     drop_if(is_full && !cx.flow.is_midstream(), Metric::DropTableFull)
@@ -84,7 +106,8 @@ fn evaluate_flow(skb: Skb, cx: &mut Context) -> Step {
 fn evaluate_icmp_error(cx: &mut Context) -> Step {
     // The host stack sees a packet before it is masqueraded, when its replies have no key.
     (cx.key, cx.clash) = (cx.flow.tuple.reversed(), cx.conn);
-    if (!cx.clash.is(CtKind::NONE) || (cx.search.is_from_stack && find_connection(&cx.key, &mut cx.clash, cx.now)))
+    if (!cx.clash.is(CtKind::NONE)
+        || (cx.search.is_from_stack && find_connection(&cx.key, &mut cx.clash, cx.now)))
         && cx.clash.verdict(cx.generation) & CT_ALLOWED != 0
     {
         return Ok(());
@@ -131,16 +154,32 @@ fn find_opener(skb: Skb, cx: &mut Context) -> Opener {
         return ask_sockets(skb, cx, false);
     }
     let opener = ask_sockets(skb, cx, true);
-    if cx.search.dst.flags == 0 || ask_sockets(skb, cx, false) == opener { opener } else { Opener::Unknown }
+    if cx.search.dst.flags == 0 || ask_sockets(skb, cx, false) == opener {
+        opener
+    } else {
+        Opener::Unknown
+    }
 }
 
 /// An end has accepted the connection if a socket still listens at its port.
 #[inline(always)]
 fn ask_sockets(skb: Skb, cx: &mut Context, is_source: bool) -> Opener {
-    let netns = if is_source { cx.search.src.netns } else { cx.search.dst.netns };
-    cx.key = if is_source { cx.flow.tuple.reversed() } else { cx.flow.tuple };
+    let netns = if is_source {
+        cx.search.src.netns
+    } else {
+        cx.search.dst.netns
+    };
+    cx.key = if is_source {
+        cx.flow.tuple.reversed()
+    } else {
+        cx.flow.tuple
+    };
     if netns == 0 || !is_connected(skb, netns, &cx.key) {
         return Opener::Unknown;
     }
-    if has_listener(skb, netns, &mut cx.key) == is_source { Opener::Destination } else { Opener::Source }
+    if has_listener(skb, netns, &mut cx.key) == is_source {
+        Opener::Destination
+    } else {
+        Opener::Source
+    }
 }

@@ -2,8 +2,8 @@
 //! (ADR 222).
 
 use skep_abi::{
-    CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CT_CHAINED, CT_REPLY, CT_SNAT, CtKind, CtState, Metric,
-    PROTO_TCP, PROTO_UDP,
+    CONFIG_EGRESS, CONFIG_ENCRYPTED, CONFIG_MASQUERADE, CT_CHAINED, CT_REPLY, CT_SNAT, CtKind,
+    CtState, Metric, PROTO_TCP, PROTO_UDP,
 };
 use skep_global::global;
 use skep_logic::{TCP_RST, TCP_SYN, Transport, is_tentative};
@@ -25,13 +25,27 @@ use crate::table::conntrack::{find_connection, generation, may_be_tracked, now};
 #[global]
 pub fn masquerade(skb: Skb, cx: &mut Context, has_egress: bool) -> Step {
     // On a bridge such as Docker's, netfilter sees replies first, and could not undo its DNAT.
-    if (!has_egress && !cx.is_on(CONFIG_MASQUERADE)) || (skb.was_for_host() && is_secondary(skb.ifindex())) {
+    if (!has_egress && !cx.is_on(CONFIG_MASQUERADE))
+        || (skb.was_for_host() && is_secondary(skb.ifindex()))
+    {
         return Ok(());
     }
-    drop_if(has_egress && cx.egress.addr.is_none(), Metric::DropNoGateway)?;
-    drop_if(cx.flow.transport == Transport::Truncated || cx.flow.tuple.src != cx.ip.src, Metric::DropMalformed)?;
-    drop_if(cx.flow.transport == Transport::Fragment, Metric::DropFragment)?;
-    drop_if(cx.flow.transport == Transport::Portless && !cx.flow.is_generic(), Metric::DropNatProtocol)?;
+    drop_if(
+        has_egress && cx.egress.addr.is_none(),
+        Metric::DropNoGateway,
+    )?;
+    drop_if(
+        cx.flow.transport == Transport::Truncated || cx.flow.tuple.src != cx.ip.src,
+        Metric::DropMalformed,
+    )?;
+    drop_if(
+        cx.flow.transport == Transport::Fragment,
+        Metric::DropFragment,
+    )?;
+    drop_if(
+        cx.flow.transport == Transport::Portless && !cx.flow.is_generic(),
+        Metric::DropNatProtocol,
+    )?;
     track::track_packet(cx);
     // The packet answers a client that has used the pod's own address.
     if cx.conn.is_reply() {
@@ -94,8 +108,10 @@ fn is_current(skb: Skb, cx: &mut Context, out: u32) -> bool {
     if out != 0 && is_unchanged(cx, out) {
         return true;
     }
-    let is_same = (find_interface(out, &mut cx.interface) && cx.conn.entry.to.src == cx.interface.addr(cx.ip.v4))
-        || ((out == 0 || route::find_source(skb, cx, out)) && cx.conn.entry.to.src == cx.egress.addr);
+    let is_same = (find_interface(out, &mut cx.interface)
+        && cx.conn.entry.to.src == cx.interface.addr(cx.ip.v4))
+        || ((out == 0 || route::find_source(skb, cx, out))
+            && cx.conn.entry.to.src == cx.egress.addr);
     if is_same {
         cx.conn.with_row(|row| row.backend = out);
     }
@@ -118,7 +134,9 @@ fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
     }
     track::prepare(skb, cx, CtKind::MASQUERADE.0, false);
     // A Service's backend may be outside the cluster.
-    let is_chained = may_be_tracked(&cx.flow.tuple) && track::has_clash(cx, false, false) && cx.clash.is_translated();
+    let is_chained = may_be_tracked(&cx.flow.tuple)
+        && track::has_clash(cx, false, false)
+        && cx.clash.is_translated();
     cx.conn.entry.flags = CT_SNAT | if is_chained { CT_CHAINED } else { 0 };
     (cx.conn.entry.to.src, cx.new.verdict, cx.new.backend) = (cx.egress.addr, verdict, out);
     true
@@ -128,7 +146,9 @@ fn prepare_masquerade(skb: Skb, cx: &mut Context, out: u32) -> bool {
 /// otherwise its server resets it.
 #[global]
 fn find_pod_opener(skb: Skb, cx: &mut Context) -> Opener {
-    let is_open = cx.ip.proto == PROTO_TCP && cx.flow.is_midstream() && cx.flow.tcp_flags & (TCP_SYN | TCP_RST) == 0;
+    let is_open = cx.ip.proto == PROTO_TCP
+        && cx.flow.is_midstream()
+        && cx.flow.tcp_flags & (TCP_SYN | TCP_RST) == 0;
     if cx.flow.opens || cx.flow.is_generic() || (is_open && cx.conn.is(CtKind::MASQUERADE)) {
         return Opener::Source;
     }
@@ -136,14 +156,21 @@ fn find_pod_opener(skb: Skb, cx: &mut Context) -> Opener {
     if !is_open || cx.src.netns == 0 || !is_connected(skb, cx.src.netns, &cx.key) {
         return Opener::Unknown;
     }
-    if has_listener(skb, cx.src.netns, &mut cx.key) { Opener::Destination } else { Opener::Source }
+    if has_listener(skb, cx.src.netns, &mut cx.key) {
+        Opener::Destination
+    } else {
+        Opener::Source
+    }
 }
 
 /// Finds the connection of a reply that the host stack has forwarded after its translation.
 #[global]
 pub fn track_reply(cx: &mut Context) {
     cx.key = cx.flow.tuple.reversed();
-    let has_tuple = !matches!(cx.flow.transport, Transport::Fragment | Transport::Truncated);
+    let has_tuple = !matches!(
+        cx.flow.transport,
+        Transport::Fragment | Transport::Truncated
+    );
     if has_tuple
         && find_connection(&cx.key, &mut cx.conn, cx.now)
         && cx.conn.is(CtKind::MASQUERADE)
@@ -158,7 +185,11 @@ pub fn track_reply(cx: &mut Context) {
 /// Leaves a packet from outside to the host, if its masqueraded connection has lost its port.
 #[inline(always)]
 pub fn yield_to_host(skb: Skb, cx: &mut Context) {
-    if cx.flow.opens && cx.conn.is(CtKind::MASQUERADE) && cx.conn.is_reply() && is_contested(skb, cx) {
+    if cx.flow.opens
+        && cx.conn.is(CtKind::MASQUERADE)
+        && cx.conn.is_reply()
+        && is_contested(skb, cx)
+    {
         cx.conn.release();
     }
 }
@@ -168,9 +199,15 @@ pub fn yield_to_host(skb: Skb, cx: &mut Context) {
 /// ports do not count: they come and go, and are remapped when they send to the same peer.
 #[global]
 fn is_contested(skb: Skb, cx: &mut Context) -> bool {
-    let (Some(config), tuple) = (config(), &cx.flow.tuple) else { return false };
-    let ([first, last], port) =
-        (config.ephemeral_ports, if cx.conn.is_reply() { tuple.dst_port } else { tuple.src_port });
+    let (Some(config), tuple) = (config(), &cx.flow.tuple) else {
+        return false;
+    };
+    let [first, last] = config.ephemeral_ports;
+    let port = if cx.conn.is_reply() {
+        tuple.dst_port
+    } else {
+        tuple.src_port
+    };
     let may_yield = match tuple.proto {
         PROTO_UDP => !(first..=last).contains(&port.get().into()),
         _ => cx.conn.is_reply() && is_tentative(cx.conn.status.state),
@@ -178,7 +215,11 @@ fn is_contested(skb: Skb, cx: &mut Context) -> bool {
     if !may_yield || tuple.ports() != cx.conn.entry.to.ports() {
         return false;
     }
-    cx.key = if cx.conn.is_reply() { *tuple } else { cx.conn.entry.to.reversed() };
+    cx.key = if cx.conn.is_reply() {
+        *tuple
+    } else {
+        cx.conn.entry.to.reversed()
+    };
     if !track::is_of_host(skb, &cx.key) {
         return false;
     }
@@ -189,7 +230,8 @@ fn is_contested(skb: Skb, cx: &mut Context) -> bool {
 /// Tracks a flow that a host outside opens to a pod's address, so that replies keep that address.
 #[inline(always)]
 pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
-    let is_new = (cx.flow.opens || cx.flow.is_generic()) && cx.conn.is(CtKind::NONE) && !cx.is_rewritten;
+    let is_new =
+        (cx.flow.opens || cx.flow.is_generic()) && cx.conn.is(CtKind::NONE) && !cx.is_rewritten;
     if !is_new || !cx.is_on(CONFIG_MASQUERADE | CONFIG_EGRESS) || remote_flags(&cx.ip.src) != 0 {
         return Ok(());
     }
@@ -201,11 +243,14 @@ pub fn spare_inbound(skb: Skb, cx: &mut Context) -> Step {
     // The replies of other protocols can be told from requests.
     let is_needed = cx.ip.proto == PROTO_UDP || cx.flow.is_generic();
     // Policies track the flows that they allow. A datagram may also be a reply through a gateway.
-    if cx.is_enforced() || (is_needed && find_egress(&cx.ip.dst, &mut cx.egress) && !cx.egress.via.is_none()) {
+    if cx.is_enforced()
+        || (is_needed && find_egress(&cx.ip.dst, &mut cx.egress) && !cx.egress.via.is_none())
+    {
         return Ok(());
     }
     drop_if(
-        add_unmasqueraded(skb, cx, CtKind::PLAIN.0) == Err(Metric::DropTableFull.into()) && is_needed,
+        add_unmasqueraded(skb, cx, CtKind::PLAIN.0) == Err(Metric::DropTableFull.into())
+            && is_needed,
         Metric::DropTableFull,
     )
 }
@@ -225,7 +270,11 @@ pub fn spare_host(skb: Skb, cx: &mut Context) {
 fn vacate_tuple(skb: Skb, cx: &mut Context) -> bool {
     cx.now = now();
     cx.conn.entry.to.set(&cx.flow.tuple);
-    if track::has_clash(cx, false, false) && cx.flow.is_generic() && !cx.is_inbound() && skb.is_from_host() {
+    if track::has_clash(cx, false, false)
+        && cx.flow.is_generic()
+        && !cx.is_inbound()
+        && skb.is_from_host()
+    {
         cx.clash.release();
     }
     cx.clash.is(CtKind::NONE)

@@ -22,7 +22,12 @@ pub fn rewrite_packet(mut skb: Skb, cx: &mut Context) -> Step {
     if !is_common(&cx.ip) {
         return rewrite_rare_packet(skb, cx);
     }
-    Ok(rewrite(&mut skb, &mut cx.ip, &mut cx.flow, &cx.conn.entry.to)?)
+    Ok(rewrite(
+        &mut skb,
+        &mut cx.ip,
+        &mut cx.flow,
+        &cx.conn.entry.to,
+    )?)
 }
 
 /// Gives the packet the tuple that it arrived with.
@@ -43,7 +48,13 @@ fn meter_skb(skb: Skb, cx: &Context) {
 
 #[global]
 fn rewrite_rare_packet(mut skb: Skb, cx: &mut Context) -> Step {
-    Ok(rewrite_rare(&mut skb, &mut cx.ip, &mut cx.flow, &cx.conn.entry.to, multiply_in_crc)?)
+    Ok(rewrite_rare(
+        &mut skb,
+        &mut cx.ip,
+        &mut cx.flow,
+        &cx.conn.entry.to,
+        multiply_in_crc,
+    )?)
 }
 
 #[global]

@@ -5,16 +5,17 @@ mod sleep;
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use skep_abi::{
-    Be16, CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED, CT_COUNTED, CT_ENDED,
-    CT_ONE_WAY, CT_SLEEPS, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED, Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP,
-    PROTO_UDP, REASON_UNKNOWN_BACKEND, REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR,
-    SVC_EXTERNAL, SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SLEEPS, SVC_SOURCES,
-    SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
+    Be16, CONFIG_DRAINING, CONFIG_FOREIGN, CONFIG_INHERITS, CONFIG_JOINING, CONFIG_WATCHED,
+    CT_COUNTED, CT_ENDED, CT_ONE_WAY, CT_SLEEPS, CT_SNAT, CtKind, FLOW_FORWARDED, FLOW_REFUSED,
+    Metric, PROTO_ICMP, PROTO_ICMPV6, PROTO_TCP, PROTO_UDP, REASON_UNKNOWN_BACKEND,
+    REASON_UNKNOWN_PORT, REMOTE_NODE, REMOTE_PODS, SCOPE_EXTERNAL, SVC_DSR, SVC_EXTERNAL,
+    SVC_EXTERNAL_IP, SVC_LEAST_CONNECTIONS, SVC_NODE_PORT, SVC_REMOTE_ONLY, SVC_SLEEPS,
+    SVC_SOURCES, SVC_TWO_SCOPES, Source, SvcKey, TcProgram,
 };
 use skep_global::global;
 use skep_logic::{
-    Cause, Part, Previous, Selection, Transport, find, find_internal, flow_hash, hashed_port, is_certain, is_hashed,
-    is_in_place, is_service_address, pick, target_port,
+    Cause, Part, Previous, Selection, Transport, find, find_internal, flow_hash, hashed_port,
+    is_certain, is_hashed, is_in_place, is_service_address, pick, target_port,
 };
 
 pub use self::sleep::connect_for_host;
@@ -29,7 +30,9 @@ use crate::pipeline::{classify, route, track};
 use crate::rare::answer::{echo, reject};
 use crate::rare::wait::hand_over;
 use crate::step::Step;
-use crate::table::address::{find_egress, find_interface, is_of_stack, is_pods, is_secondary, remote_flags};
+use crate::table::address::{
+    find_egress, find_interface, is_of_stack, is_pods, is_secondary, remote_flags,
+};
 use crate::table::inherited::is_inherited;
 use crate::table::service::Services;
 
@@ -69,7 +72,11 @@ pub fn balance(skb: Skb, cx: &mut Context) -> Step {
         return Ok(());
     }
     if !cx.flow.opens && !cx.conn.is(CtKind::NONE) {
-        return if cx.conn.status.flags & CT_ENDED == 0 { Ok(()) } else { reject(skb, cx, Cause::PORT) };
+        return if cx.conn.status.flags & CT_ENDED == 0 {
+            Ok(())
+        } else {
+            reject(skb, cx, Cause::PORT)
+        };
     }
     if cx.flow.opens || (cx.flow.is_midstream() && (cx.is_inbound() || cx.remote == 0)) {
         connect_to_backend(skb, cx)
@@ -125,7 +132,9 @@ fn is_left_to_netfilter(cx: &Context) -> bool {
 fn is_for_kube_proxy(cx: &Context) -> bool {
     let is_unlisted = cx.is_on(CONFIG_JOINING) && !cx.flow.opens;
     cx.conn.is(CtKind::NONE)
-        && (cx.is_on(CONFIG_DRAINING) || is_unlisted || (!cx.flow.is_syn() && is_inherited(&cx.flow.tuple)))
+        && (cx.is_on(CONFIG_DRAINING)
+            || is_unlisted
+            || (!cx.flow.is_syn() && is_inherited(&cx.flow.tuple)))
 }
 
 /// Adjusts the result of [`find_service`] for a packet that is not from a local pod.
@@ -136,16 +145,23 @@ fn admit_inbound(skb: Skb, cx: &mut Context, found: Lookup) -> Lookup {
         let is_served = found == Lookup::Internal
             && find_interface(skb.ifindex(), &mut cx.interface)
             && cx.interface.has_containers != 0;
-        return if is_served { Lookup::Found } else { Lookup::Unchanged };
+        return if is_served {
+            Lookup::Found
+        } else {
+            Lookup::Unchanged
+        };
     }
-    let (flags, tuple) = (cx.picked.frontend.flags, &cx.flow.tuple);
+    let flags = cx.picked.frontend.flags;
+    let tuple = &cx.flow.tuple;
     match found {
         Lookup::Internal => Lookup::Unchanged,
         Lookup::Found if !cx.conn.is(CtKind::NONE) => found,
         // The policies of the pod's node have not seen the backend.
         Lookup::Found if !cx.flow.opens && is_pods(&tuple.src) => Lookup::UnknownBackend,
         Lookup::Found
-            if flags & SVC_EXTERNAL_IP != 0 && is_of_stack(&tuple.dst) && socket_state(skb, NODE_NETNS, tuple) != 0 =>
+            if flags & SVC_EXTERNAL_IP != 0
+                && is_of_stack(&tuple.dst)
+                && socket_state(skb, NODE_NETNS, tuple) != 0 =>
         {
             Lookup::Unchanged
         }
@@ -161,7 +177,9 @@ fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
     let reason = match why {
         // The checksum of a fragmented echo request is not known.
         Lookup::OtherPort
-            if cx.flow.opens && cx.ip.part == Part::Whole && matches!(cx.ip.proto, PROTO_ICMP | PROTO_ICMPV6) =>
+            if cx.flow.opens
+                && cx.ip.part == Part::Whole
+                && matches!(cx.ip.proto, PROTO_ICMP | PROTO_ICMPV6) =>
         {
             return echo(skb, cx);
         }
@@ -189,16 +207,26 @@ fn refuse(skb: Skb, cx: &mut Context, why: Lookup) -> Step {
 #[global]
 pub fn refuse_transit(skb: Skb, cx: &mut Context) -> Step {
     // Neighbours ask for the address by ICMPv6.
-    let is_discovery = cx.ip.proto == PROTO_ICMPV6 && cx.flow.transport == Transport::Portless && cx.ip.hops() == 255;
+    let is_discovery = cx.ip.proto == PROTO_ICMPV6
+        && cx.flow.transport == Transport::Portless
+        && cx.ip.hops() == 255;
     let loops = SVC.contains(SvcKey::external_address(cx.ip.dst))
         && !is_discovery
         && !is_left_to_netfilter(cx)
         && (cx.flow.opens || !cx.is_on(CONFIG_FOREIGN))
         && !is_pods(&cx.ip.dst)
         && !find_egress(&cx.ip.src, &mut cx.egress)
-        && cx.route.ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN).find(skb, &cx.ip.dst, 0)
-        && (cx.route.fib.ifindex == skb.ifindex() || !(is_secondary(skb.ifindex()) || route::has_own_route(skb, cx)));
-    if loops { refuse(skb, cx, Lookup::OtherPort) } else { Ok(()) }
+        && cx
+            .route
+            .ask(skb.ifindex(), &cx.ip.src, &cx.ip.dst, ANY_LEN)
+            .find(skb, &cx.ip.dst, 0)
+        && (cx.route.fib.ifindex == skb.ifindex()
+            || !(is_secondary(skb.ifindex()) || route::has_own_route(skb, cx)));
+    if loops {
+        refuse(skb, cx, Lookup::OtherPort)
+    } else {
+        Ok(())
+    }
 }
 
 /// A router's error about a connection with direct server return may arrive at any node.
@@ -221,8 +249,17 @@ fn forward_error(skb: Skb, cx: &mut Context) -> Step {
 
 #[global]
 fn find_service(cx: &mut Context) -> Lookup {
-    let (tuple, services) = (&cx.flow.tuple, Services { is_inside: !cx.is_inbound(), ..Services::OUTSIDE });
-    cx.frontend = SvcKey { addr: tuple.dst, port: tuple.dst_port, proto: tuple.proto, scope: SCOPE_EXTERNAL };
+    let tuple = &cx.flow.tuple;
+    let services = Services {
+        is_inside: !cx.is_inbound(),
+        ..Services::OUTSIDE
+    };
+    cx.frontend = SvcKey {
+        addr: tuple.dst,
+        port: tuple.dst_port,
+        proto: tuple.proto,
+        scope: SCOPE_EXTERNAL,
+    };
     // If another CNI manages the pod network, another service proxy may know the connection.
     let may_be_known_elsewhere = !cx.flow.opens && cx.is_on(CONFIG_FOREIGN);
     let frontend = &mut cx.picked.frontend;
@@ -231,7 +268,11 @@ fn find_service(cx: &mut Context) -> Lookup {
         if !is_refused && matches!(cx.conn.entry.kind, CtKind::SERVICE | CtKind::DSR) {
             cx.conn.release();
         }
-        return if is_refused { Lookup::OtherPort } else { Lookup::Unchanged };
+        return if is_refused {
+            Lookup::OtherPort
+        } else {
+            Lookup::Unchanged
+        };
     }
     if services.is_inside {
         return Lookup::Found;
@@ -249,7 +290,15 @@ fn find_service(cx: &mut Context) -> Lookup {
     if frontend.flags & (SVC_NODE_PORT | SVC_EXTERNAL) == 0 {
         return Lookup::Internal;
     }
-    let client = || Key::new(Source::BITS, Source { service: frontend.service, addr: tuple.src });
+    let client = || {
+        Key::new(
+            Source::BITS,
+            Source {
+                service: frontend.service,
+                addr: tuple.src,
+            },
+        )
+    };
     if frontend.flags & SVC_SOURCES == 0 || SOURCES.get(&client()).is_some() {
         Lookup::Found
     } else {
@@ -262,16 +311,34 @@ fn find_service(cx: &mut Context) -> Lookup {
 fn previous(cx: &Context) -> Previous {
     let entry = &cx.conn.entry;
     let known = !cx.conn.is(CtKind::NONE) && entry.service == cx.picked.frontend.service;
-    let row = if known { cx.conn.with_row(|row| row.backend) } else { 0 };
-    let port = if cx.frontend.port == cx.flow.tuple.dst_port { entry.to.dst_port } else { Be16::new(0) };
-    Previous { known, is_of_other_socket: false, addr: entry.to.dst, port, row }
+    let row = if known {
+        cx.conn.with_row(|row| row.backend)
+    } else {
+        0
+    };
+    let port = if cx.frontend.port == cx.flow.tuple.dst_port {
+        entry.to.dst_port
+    } else {
+        Be16::new(0)
+    };
+    Previous {
+        known,
+        is_of_other_socket: false,
+        addr: entry.to.dst,
+        port,
+        row,
+    }
 }
 
 /// The socket of a pod's datagram, in the form of [`skep_abi::CtRow::acks`]; 0 for other packets.
 #[inline(always)]
 fn sending_socket(skb: Skb, cx: &Context) -> [u16; 2] {
     let is_datagram = cx.ip.proto == PROTO_UDP && cx.is_from_pod();
-    let cookie = if is_datagram { skb.socket_cookie(cx.flow.tuple.src_port) } else { 0 };
+    let cookie = if is_datagram {
+        skb.socket_cookie(cx.flow.tuple.src_port)
+    } else {
+        0
+    };
     [cookie as u16, (cookie >> 16) as u16]
 }
 
@@ -279,32 +346,48 @@ fn sending_socket(skb: Skb, cx: &Context) -> [u16; 2] {
 #[inline(always)]
 fn note_socket(skb: Skb, cx: &Context) -> bool {
     let socket = sending_socket(skb, cx);
-    let replace = |last: &mut [u16; 2]| *last != socket && core::mem::replace(last, socket) != [0; 2];
-    socket != [0; 2] && cx.conn.is(CtKind::SERVICE) && cx.conn.with_row(|row| replace(&mut row.acks))
+    let replace =
+        |last: &mut [u16; 2]| *last != socket && core::mem::replace(last, socket) != [0; 2];
+    socket != [0; 2]
+        && cx.conn.is(CtKind::SERVICE)
+        && cx.conn.with_row(|row| replace(&mut row.acks))
 }
 
 /// Whether the Service still admits the packet's client, and lists its backend in the same row.
 #[global]
 pub fn is_backend_listed(cx: &mut Context) -> bool {
-    find_service(cx) == Lookup::Found && is_in_place(&Services::OUTSIDE, &cx.picked.frontend, &previous(cx))
+    find_service(cx) == Lookup::Found
+        && is_in_place(&Services::OUTSIDE, &cx.picked.frontend, &previous(cx))
 }
 
 #[global]
 fn pick_backend(skb: Skb, cx: &mut Context) -> Lookup {
-    let last = Previous { is_of_other_socket: note_socket(skb, cx), ..previous(cx) };
-    let (tuple, frontend) = (&cx.flow.tuple, &cx.picked.frontend);
+    let last = Previous {
+        is_of_other_socket: note_socket(skb, cx),
+        ..previous(cx)
+    };
+    let tuple = &cx.flow.tuple;
+    let frontend = &cx.picked.frontend;
     let mut services = Services::OUTSIDE;
     if is_hashed(frontend, !cx.is_inbound()) {
-        services.hash = flow_hash(&cx.frontend, &tuple.src, hashed_port(frontend, tuple.src_port)).into();
+        services.hash = flow_hash(
+            &cx.frontend,
+            &tuple.src,
+            hashed_port(frontend, tuple.src_port),
+        )
+        .into();
     }
     if !cx.flow.opens && !is_certain(&services, frontend, &tuple.src) {
         return Lookup::UnknownBackend;
     }
     let selection = pick(&services, &cx.frontend, &mut cx.picked, &tuple.src, last);
     cx.picked.backend.port = target_port(&cx.frontend, tuple.dst_port, &cx.picked.backend);
-    let (backend, to) = (&cx.picked.backend, &cx.conn.entry.to);
+    let backend = &cx.picked.backend;
+    let to = &cx.conn.entry.to;
     match selection {
-        Selection::Backend if last.known && to.dst == backend.addr && to.dst_port == backend.port => {
+        Selection::Backend
+            if last.known && to.dst == backend.addr && to.dst_port == backend.port =>
+        {
             if last.row != cx.picked.row {
                 cx.conn.with_row(|row| row.backend = cx.picked.row);
             }
@@ -322,13 +405,24 @@ fn pick_backend(skb: Skb, cx: &mut Context) -> Lookup {
 fn prepare_connection(skb: Skb, cx: &mut Context) {
     track::prepare(skb, cx, CtKind::SERVICE.0, false);
     cx.new.acks = sending_socket(skb, cx);
-    let (entry, backend, flags) = (&mut cx.conn.entry, &cx.picked.backend, cx.picked.frontend.flags);
-    (entry.to.dst, entry.to.dst_port, entry.service) = (backend.addr, backend.port, backend.service);
+    let entry = &mut cx.conn.entry;
+    let backend = &cx.picked.backend;
+    let flags = cx.picked.frontend.flags;
+    (entry.to.dst, entry.to.dst_port, entry.service) =
+        (backend.addr, backend.port, backend.service);
     cx.new.backend = cx.picked.row;
     classify::destination(cx, true);
     let addr = &cx.picked.backend.addr;
-    let sees_client = if cx.is_inbound() { cx.is_to_pod() || is_of_stack(addr) } else { *addr != cx.ip.src };
-    if !sees_client && cx.is_inbound() && flags & SVC_DSR != 0 && route::can_route_unchanged(skb, cx) {
+    let sees_client = if cx.is_inbound() {
+        cx.is_to_pod() || is_of_stack(addr)
+    } else {
+        *addr != cx.ip.src
+    };
+    if !sees_client
+        && cx.is_inbound()
+        && flags & SVC_DSR != 0
+        && route::can_route_unchanged(skb, cx)
+    {
         (cx.conn.entry.kind, cx.conn.entry.flags) = (CtKind::DSR, CT_ONE_WAY);
         return;
     }
@@ -346,10 +440,17 @@ fn prepare_connection(skb: Skb, cx: &mut Context) {
 /// A backend outside the cluster sees the same address as from the node's own sockets.
 #[inline(always)]
 fn choose_source(skb: Skb, cx: &mut Context) {
-    let (Some(config), backend) = (config(), &cx.picked.backend.addr) else { return };
-    let is_external =
-        cx.is_inbound() && remote_flags(backend) & (REMOTE_PODS | REMOTE_NODE) == 0 && route::find_source(skb, cx, 0);
-    let own = if cx.ip.v4 { &config.node_v4 } else { &config.node_v6 };
+    let (Some(config), backend) = (config(), &cx.picked.backend.addr) else {
+        return;
+    };
+    let is_external = cx.is_inbound()
+        && remote_flags(backend) & (REMOTE_PODS | REMOTE_NODE) == 0
+        && route::find_source(skb, cx, 0);
+    let own = if cx.ip.v4 {
+        &config.node_v4
+    } else {
+        &config.node_v6
+    };
     if !is_external {
         cx.egress.addr = *own;
     }

@@ -28,7 +28,9 @@ impl PolicyModel {
 
     /// Removes a policy's use of a group.
     pub(super) fn release_group(&mut self, key: &GroupKey, policy: &ObjectName) {
-        let Some(group) = self.groups.get_mut(key) else { return };
+        let Some(group) = self.groups.get_mut(key) else {
+            return;
+        };
         if let Some(count) = group.users.get_mut(policy) {
             *count -= 1;
             if *count == 0 {
@@ -50,8 +52,12 @@ impl PolicyModel {
 
     /// Adds a new identity to its groups.
     pub(super) fn add_to_groups(&mut self, identity: u32) {
-        let Some(entry) = self.identities.get(&identity) else { return };
-        let Some(namespace) = self.namespaces.get(&entry.key.namespace) else { return };
+        let Some(entry) = self.identities.get(&identity) else {
+            return;
+        };
+        let Some(namespace) = self.namespaces.get(&entry.key.namespace) else {
+            return;
+        };
         let mut changed = Vec::new();
         for (key, group) in &mut self.groups {
             if key.has_identity(&entry.key, &namespace.labels)
@@ -76,12 +82,17 @@ impl PolicyModel {
 
     /// Updates the groups after the labels of a namespace have changed.
     pub(super) fn update_namespace_groups(&mut self, name: &str) {
-        let Some(namespace) = self.namespaces.get(name) else { return };
+        let Some(namespace) = self.namespaces.get(name) else {
+            return;
+        };
         let mut changed: Vec<(u32, Vec<ObjectName>)> = Vec::new();
         for (key, group) in &mut self.groups {
             let mut set = |id: u32, is: bool| {
-                let is_changed =
-                    if is && id == namespace.id { group.members.insert(id) } else { group.set_identity(name, id, is) };
+                let is_changed = if is && id == namespace.id {
+                    group.members.insert(id)
+                } else {
+                    group.set_identity(name, id, is)
+                };
                 if is_changed {
                     changed.push((id, group.users.keys().cloned().collect()));
                 }
@@ -92,7 +103,9 @@ impl PolicyModel {
                 }
                 GroupKey::Pods { .. } => {
                     for id in &namespace.identities {
-                        let Some(entry) = self.identities.get(id) else { continue };
+                        let Some(entry) = self.identities.get(id) else {
+                            continue;
+                        };
                         set(*id, key.has_identity(&entry.key, &namespace.labels));
                     }
                 }
@@ -108,44 +121,81 @@ impl PolicyModel {
     /// block would multiply a tenant's blocks by its policies.
     pub(super) fn update_block_groups(&mut self) {
         for namespace in std::mem::take(&mut self.stale_blocks) {
-            let Some(id) = self.namespaces.get(&namespace).map(|entry| entry.id) else { continue };
+            let Some(id) = self.namespaces.get(&namespace).map(|entry| entry.id) else {
+                continue;
+            };
             let mut users = BTreeSet::new();
             for key in self.block_groups(&namespace).cloned().collect::<Vec<_>>() {
                 let members = self.blocks_in(Some(id), &key);
-                if let Some(group) = self.groups.get_mut(&key).filter(|group| group.members != members) {
+                if let Some(group) = self
+                    .groups
+                    .get_mut(&key)
+                    .filter(|group| group.members != members)
+                {
                     group.members = members;
                     users.extend(group.users.keys().cloned());
                 }
             }
-            let selected = self.subjects.iter().filter(|(_, subject)| !subject.policies.is_disjoint(&users));
-            self.dirty.extend(selected.map(|(&subject, _)| (subject, Dirty::All)));
+            let selected = self
+                .subjects
+                .iter()
+                .filter(|(_, subject)| !subject.policies.is_disjoint(&users));
+            self.dirty
+                .extend(selected.map(|(&subject, _)| (subject, Dirty::All)));
             self.uncounted.extend(users);
         }
     }
 
     /// The groups of address blocks in the policies of a namespace.
     pub(super) fn block_groups(&self, name: &str) -> impl Iterator<Item = &GroupKey> {
-        let first = GroupKey::Block { namespace: name.to_owned(), cidr: IpNet::default(), except: Vec::new() };
+        let first = GroupKey::Block {
+            namespace: name.to_owned(),
+            cidr: IpNet::default(),
+            except: Vec::new(),
+        };
         let later = self.groups.range(first..).map(|(key, _)| key);
-        later.take_while(move |key| matches!(key, GroupKey::Block { namespace, .. } if namespace == name))
+        later.take_while(
+            move |key| matches!(key, GroupKey::Block { namespace, .. } if namespace == name),
+        )
     }
 
     fn new_group(&self, key: &GroupKey) -> Group {
         let mut group = Group::default();
         group.members = match key {
             GroupKey::Namespace(_) | GroupKey::Namespaces(_) => {
-                let found = self.namespaces.iter().filter(|(name, entry)| key.has_namespace(name, &entry.labels));
+                let found = self
+                    .namespaces
+                    .iter()
+                    .filter(|(name, entry)| key.has_namespace(name, &entry.labels));
                 found.map(|(_, entry)| entry.id).collect()
             }
             GroupKey::Pods { scope, pods } => {
-                let is = |id: &u32| self.identities.get(id).is_some_and(|entry| pods.matches(&entry.key.labels));
-                for (name, entry) in self.namespaces.iter().filter(|(name, entry)| scope.has(name, &entry.labels)) {
-                    let found: BTreeSet<u32> = entry.identities.iter().copied().filter(is).collect();
-                    group.identities.extend((!found.is_empty()).then(|| (name.clone(), found)));
+                let is = |id: &u32| {
+                    self.identities
+                        .get(id)
+                        .is_some_and(|entry| pods.matches(&entry.key.labels))
+                };
+                for (name, entry) in self
+                    .namespaces
+                    .iter()
+                    .filter(|(name, entry)| scope.has(name, &entry.labels))
+                {
+                    let found: BTreeSet<u32> =
+                        entry.identities.iter().copied().filter(is).collect();
+                    group
+                        .identities
+                        .extend((!found.is_empty()).then(|| (name.clone(), found)));
                 }
                 group.identities.values().flatten().copied().collect()
             }
-            GroupKey::Domain(pattern) => self.tables.state.domains.get(pattern).copied().into_iter().collect(),
+            GroupKey::Domain(pattern) => self
+                .tables
+                .state
+                .domains
+                .get(pattern)
+                .copied()
+                .into_iter()
+                .collect(),
             GroupKey::Block { namespace, .. } if namespace.is_empty() => self.blocks_in(None, key),
             // Left to `update_block_groups`.
             GroupKey::Block { .. } => BTreeSet::new(),
@@ -154,18 +204,36 @@ impl PolicyModel {
     }
 
     fn blocks_in(&self, namespace: Option<u32>, key: &GroupKey) -> BTreeSet<u32> {
-        let GroupKey::Block { cidr, .. } = key else { return BTreeSet::new() };
-        let later = self.blocks.range(Block { namespace, net: *cidr }..);
-        let inside = later.take_while(|(block, _)| block.namespace == namespace && cidr.contains(&block.net));
-        inside.filter(|(block, _)| key.has_block(&block.net)).map(|(_, entry)| entry.id).collect()
+        let GroupKey::Block { cidr, .. } = key else {
+            return BTreeSet::new();
+        };
+        let later = self.blocks.range(
+            Block {
+                namespace,
+                net: *cidr,
+            }..,
+        );
+        let inside = later
+            .take_while(|(block, _)| block.namespace == namespace && cidr.contains(&block.net));
+        inside
+            .filter(|(block, _)| key.has_block(&block.net))
+            .map(|(_, entry)| entry.id)
+            .collect()
     }
 
     /// Calls `change` for each address block that a group needs, with the name of its namespace.
     fn change_blocks(&mut self, key: &GroupKey, change: fn(&mut Self, Block, &str)) {
-        let GroupKey::Block { namespace: name, .. } = key else { return };
+        let GroupKey::Block {
+            namespace: name, ..
+        } = key
+        else {
+            return;
+        };
         let namespace = (!name.is_empty()).then(|| self.ensure_namespace(name));
         self.stale_blocks.extend(namespace.map(|_| name.clone()));
-        key.blocks().into_iter().for_each(|net| change(self, Block { namespace, net }, name));
+        key.blocks()
+            .into_iter()
+            .for_each(|net| change(self, Block { namespace, net }, name));
     }
 
     fn reference_block(&mut self, block: Block, namespace: &str) {
@@ -180,7 +248,9 @@ impl PolicyModel {
     }
 
     fn release_block(&mut self, block: Block, namespace: &str) {
-        let Some(entry) = self.blocks.get_mut(&block) else { return };
+        let Some(entry) = self.blocks.get_mut(&block) else {
+            return;
+        };
         entry.groups -= 1;
         if entry.groups > 0 {
             return;
@@ -194,15 +264,28 @@ impl PolicyModel {
 
     /// Changes the members of the cluster's groups that have a block. `change` returns whether it
     /// did.
-    fn change_groups_of(&mut self, block: Block, id: u32, change: impl Fn(&mut BTreeSet<u32>) -> bool) {
+    fn change_groups_of(
+        &mut self,
+        block: Block,
+        id: u32,
+        change: impl Fn(&mut BTreeSet<u32>) -> bool,
+    ) {
         if block.namespace.is_some() {
             return;
         }
         let mut changed = Vec::new();
         for net in std::iter::successors(Some(block.net), IpNet::supernet) {
-            let first = GroupKey::Block { namespace: String::new(), cidr: net, except: Vec::new() };
+            let first = GroupKey::Block {
+                namespace: String::new(),
+                cidr: net,
+                except: Vec::new(),
+            };
             let has_cidr = |key: &GroupKey| matches!(key, GroupKey::Block { namespace, cidr, .. } if namespace.is_empty() && *cidr == net);
-            for (key, group) in self.groups.range_mut(first..).take_while(|(key, _)| has_cidr(key)) {
+            for (key, group) in self
+                .groups
+                .range_mut(first..)
+                .take_while(|(key, _)| has_cidr(key))
+            {
                 if key.has_block(&block.net) && change(&mut group.members) {
                     changed.extend(group.users.keys().cloned());
                 }
@@ -221,7 +304,11 @@ impl PolicyModel {
             if entry.policies.is_disjoint(&policies) {
                 continue;
             }
-            if let Dirty::Peers(peers) = self.dirty.entry(subject).or_insert_with(|| Dirty::Peers(BTreeSet::new())) {
+            if let Dirty::Peers(peers) = self
+                .dirty
+                .entry(subject)
+                .or_insert_with(|| Dirty::Peers(BTreeSet::new()))
+            {
                 peers.insert(peer);
             }
         }
@@ -230,7 +317,11 @@ impl PolicyModel {
 }
 
 fn block_text(net: IpNet, namespace: &str) -> String {
-    if namespace.is_empty() { format!("network {net}") } else { format!("block {net} of {namespace}") }
+    if namespace.is_empty() {
+        format!("network {net}")
+    } else {
+        format!("block {net} of {namespace}")
+    }
 }
 
 fn domain_text(pattern: &str) -> String {

@@ -11,23 +11,46 @@ use crate::{ANY_POD, ANYONE};
 impl PolicyModel {
     /// Records that an identity is added, or about to be removed.
     pub(super) fn note_host_ports(&mut self, id: u32, is_added: bool) {
-        if self.identities.get(&id).is_none_or(|entry| entry.key.host_ports.is_empty()) {
+        if self
+            .identities
+            .get(&id)
+            .is_none_or(|entry| entry.key.host_ports.is_empty())
+        {
             return;
         }
-        let _changed = if is_added { self.with_host_ports.insert(id) } else { self.with_host_ports.remove(&id) };
+        let _changed = if is_added {
+            self.with_host_ports.insert(id)
+        } else {
+            self.with_host_ports.remove(&id)
+        };
         for &subject in self.subjects.keys() {
-            self.dirty.entry(subject).or_insert_with(|| Dirty::Peers(BTreeSet::new()));
+            self.dirty
+                .entry(subject)
+                .or_insert_with(|| Dirty::Peers(BTreeSet::new()));
         }
     }
 
     /// Derives a subject's rows for other nodes from its rows for pods.
     pub(super) fn compile_host_ports(&mut self, subject: u32) {
         for is_audit in [false, true] {
-            let key = RowKey { subject, direction: Direction::Egress, is_audit, peer: OTHER_NODES, ports: Ports::ANY };
+            let key = RowKey {
+                subject,
+                direction: Direction::Egress,
+                is_audit,
+                peer: OTHER_NODES,
+                ports: Ports::ANY,
+            };
             let denies_pods = self.rows_for(key, UNKNOWN_POD).next().is_some();
-            let wanted = if denies_pods { self.denied_host_ports(key) } else { BTreeMap::new() };
+            let wanted = if denies_pods {
+                self.denied_host_ports(key)
+            } else {
+                BTreeMap::new()
+            };
             let current = self.rows_for(key, OTHER_NODES).map(|(key, _)| *key);
-            for key in current.filter(|key| !wanted.contains_key(key)).collect::<Vec<_>>() {
+            for key in current
+                .filter(|key| !wanted.contains_key(key))
+                .collect::<Vec<_>>()
+            {
                 self.tables.set_row(key, None);
             }
             for (key, row) in wanted {
@@ -38,17 +61,36 @@ impl PolicyModel {
 
     fn denied_host_ports(&self, table: RowKey) -> BTreeMap<RowKey, Row> {
         let mut denied = BTreeMap::<RowKey, Row>::new();
-        for (&id, entry) in self.with_host_ports.iter().filter_map(|id| self.identities.get_key_value(id)) {
-            let namespace = self.namespaces.get(&entry.key.namespace).map_or(ANYONE, |namespace| namespace.id);
+        for (&id, entry) in self
+            .with_host_ports
+            .iter()
+            .filter_map(|id| self.identities.get_key_value(id))
+        {
+            let namespace = self
+                .namespaces
+                .get(&entry.key.namespace)
+                .map_or(ANYONE, |namespace| namespace.id);
             for &(proto, port, target) in &entry.key.host_ports {
-                let rows = [ANYONE, ANY_POD, namespace, id].into_iter().flat_map(|peer| self.rows_for(table, peer));
+                let rows = [ANYONE, ANY_POD, namespace, id]
+                    .into_iter()
+                    .flat_map(|peer| self.rows_for(table, peer));
                 let mut first = Row::default();
                 for (_, row) in rows.filter(|(key, _)| key.ports.contains(proto, target)) {
                     row.rules().for_each(|rule| first.add(rule));
                 }
                 let decider = first.rules().find(|rule| rule.action != Action::Pass);
                 if let Some(rule) = decider.filter(|rule| rule.action == Action::Deny) {
-                    denied.entry(RowKey { ports: Ports { proto, port, bits: 16 }, ..table }).or_default().add(rule);
+                    denied
+                        .entry(RowKey {
+                            ports: Ports {
+                                proto,
+                                port,
+                                bits: 16,
+                            },
+                            ..table
+                        })
+                        .or_default()
+                        .add(rule);
                 }
             }
         }
@@ -56,7 +98,17 @@ impl PolicyModel {
     }
 
     fn rows_for(&self, table: RowKey, peer: u32) -> impl Iterator<Item = (&RowKey, &Row)> {
-        let last = Ports { proto: u8::MAX, port: u16::MAX, bits: u8::MAX };
-        self.tables.state.rows.range(RowKey { peer, ..table }..=RowKey { peer, ports: last, ..table })
+        let last = Ports {
+            proto: u8::MAX,
+            port: u16::MAX,
+            bits: u8::MAX,
+        };
+        self.tables.state.rows.range(
+            RowKey { peer, ..table }..=RowKey {
+                peer,
+                ports: last,
+                ..table
+            },
+        )
     }
 }

@@ -15,15 +15,26 @@ impl PolicyModel {
     /// of their own.
     pub fn upsert_pod(&mut self, pod: &Pod) {
         let meta = &pod.metadata;
-        let (Some(namespace), Some(name)) = (&meta.namespace, &meta.name) else { return };
+        let (Some(namespace), Some(name)) = (&meta.namespace, &meta.name) else {
+            return;
+        };
         let name = ObjectName::new(namespace, name);
-        let on_host = pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
-        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        let on_host = pod
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.host_network == Some(true));
+        let phase = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.phase.as_deref());
         if on_host || matches!(phase, Some("Succeeded" | "Failed")) {
             self.drop_pod(&name);
         } else {
             let addresses = self.addresses_of(pod, &name);
-            let is_remote = meta.annotations.as_ref().is_some_and(|all| all.contains_key(ON_OTHER_NODE));
+            let is_remote = meta
+                .annotations
+                .as_ref()
+                .is_some_and(|all| all.contains_key(ON_OTHER_NODE));
             self.set_pod(name, Identity::of(namespace, pod), addresses, is_remote);
         }
         self.compile();
@@ -56,12 +67,18 @@ impl PolicyModel {
 
     /// The identity of a pod, unless it is on another node.
     pub(super) fn local_identity(&self, pod: &ObjectName) -> Option<u32> {
-        self.pods.get(pod).filter(|entry| !entry.is_remote).map(|entry| entry.identity)
+        self.pods
+            .get(pod)
+            .filter(|entry| !entry.is_remote)
+            .map(|entry| entry.identity)
     }
 
     fn addresses_of(&mut self, pod: &Pod, name: &ObjectName) -> Vec<IpAddr> {
         let status = pod.status.as_ref();
-        let listed = status.into_iter().flat_map(|status| status.pod_ips.iter().flatten()).map(|one| &one.ip);
+        let listed = status
+            .into_iter()
+            .flat_map(|status| status.pod_ips.iter().flatten())
+            .map(|one| &one.ip);
         let mut texts: Vec<&String> = listed.collect();
         if texts.is_empty() {
             texts.extend(status.and_then(|status| status.pod_ip.as_ref()));
@@ -71,20 +88,42 @@ impl PolicyModel {
         for text in texts {
             match text.parse() {
                 Ok(address) => addresses.push(address),
-                Err(_) => problems.push(Problem::new("Pod", name, "status.podIPs".to_owned(), text)),
+                Err(_) => {
+                    problems.push(Problem::new("Pod", name, "status.podIPs".to_owned(), text))
+                }
             }
         }
         self.problem(problems);
         addresses
     }
 
-    fn set_pod(&mut self, name: ObjectName, identity: Identity, addresses: Vec<IpAddr>, is_remote: bool) {
+    fn set_pod(
+        &mut self,
+        name: ObjectName,
+        identity: Identity,
+        addresses: Vec<IpAddr>,
+        is_remote: bool,
+    ) {
         let was_local = self.local_identity(&name);
-        let before = self.pods.get(&name).map(|entry| (entry.identity, entry.addresses.clone()));
-        let same = |it: &u32| self.identities.get(it).is_some_and(|entry| *entry.key == identity);
+        let before = self
+            .pods
+            .get(&name)
+            .map(|entry| (entry.identity, entry.addresses.clone()));
+        let same = |it: &u32| {
+            self.identities
+                .get(it)
+                .is_some_and(|entry| *entry.key == identity)
+        };
         let kept = before.as_ref().map(|(it, _)| *it).filter(same);
         let id = kept.unwrap_or_else(|| self.acquire_identity(identity));
-        self.pods.insert(name.clone(), PodEntry { identity: id, addresses: addresses.clone(), is_remote });
+        self.pods.insert(
+            name.clone(),
+            PodEntry {
+                identity: id,
+                addresses: addresses.clone(),
+                is_remote,
+            },
+        );
         if was_local != self.local_identity(&name) {
             self.move_endpoints(&name, was_local, self.local_identity(&name));
         }
@@ -104,7 +143,9 @@ impl PolicyModel {
     }
 
     fn drop_pod(&mut self, name: &ObjectName) {
-        let Some(entry) = self.pods.remove(name) else { return };
+        let Some(entry) = self.pods.remove(name) else {
+            return;
+        };
         for address in entry.addresses {
             self.unclaim(address, name);
         }
@@ -125,7 +166,8 @@ impl PolicyModel {
         let id = self.allocate_id(&text);
         let key = Arc::new(identity);
         self.identity_ids.insert(Arc::clone(&key), id);
-        self.identities.insert(id, IdentityEntry { key, text, pods: 1 });
+        self.identities
+            .insert(id, IdentityEntry { key, text, pods: 1 });
         if let Some(entry) = self.namespaces.get_mut(&namespace) {
             entry.identities.insert(id);
         }
@@ -135,13 +177,17 @@ impl PolicyModel {
     }
 
     fn release_identity(&mut self, id: u32) {
-        let Some(entry) = self.identities.get_mut(&id) else { return };
+        let Some(entry) = self.identities.get_mut(&id) else {
+            return;
+        };
         entry.pods -= 1;
         if entry.pods > 0 {
             return;
         }
         self.note_host_ports(id, false);
-        let Some(entry) = self.identities.remove(&id) else { return };
+        let Some(entry) = self.identities.remove(&id) else {
+            return;
+        };
         self.remove_from_groups(&entry.key.namespace, id);
         self.identity_ids.remove(&entry.key);
         if let Some(namespace) = self.namespaces.get_mut(&entry.key.namespace) {
@@ -176,17 +222,28 @@ impl PolicyModel {
     fn refresh_peer(&mut self, address: IpAddr) {
         let identity = match self.attached.get(&address) {
             Some(pod) => self.local_identity(pod),
-            None => self.pod_at(address).and_then(|pod| self.pods.get(pod)).map(|entry| entry.identity),
+            None => self
+                .pod_at(address)
+                .and_then(|pod| self.pods.get(pod))
+                .map(|entry| entry.identity),
         };
         let ids = identity.and_then(|identity| {
-            let namespace = self.namespaces.get(&self.identities.get(&identity)?.key.namespace)?.id;
-            Some(PeerIds { identity, namespace })
+            let namespace = self
+                .namespaces
+                .get(&self.identities.get(&identity)?.key.namespace)?
+                .id;
+            Some(PeerIds {
+                identity,
+                namespace,
+            })
         });
         self.tables.set_peer(address, ids);
     }
 
     fn detach_address(&mut self, address: IpAddr) {
-        let Some(pod) = self.attached.remove(&address) else { return };
+        let Some(pod) = self.attached.remove(&address) else {
+            return;
+        };
         if let Some(identity) = self.local_identity(&pod) {
             self.remove_subject(identity);
         }
@@ -196,8 +253,12 @@ impl PolicyModel {
 
     /// Updates a pod of this node whose identity has changed.
     fn move_endpoints(&mut self, pod: &ObjectName, from: Option<u32>, to: Option<u32>) {
-        let addresses: Vec<IpAddr> =
-            self.attached.iter().filter(|(_, name)| *name == pod).map(|(address, _)| *address).collect();
+        let addresses: Vec<IpAddr> = self
+            .attached
+            .iter()
+            .filter(|(_, name)| *name == pod)
+            .map(|(address, _)| *address)
+            .collect();
         for address in addresses {
             if let Some(to) = to {
                 self.add_subject(to);
@@ -213,7 +274,10 @@ impl PolicyModel {
 
     fn add_subject(&mut self, identity: u32) {
         let policies = self.policies_for(identity);
-        let subject = self.subjects.entry(identity).or_insert_with(|| Subject { policies, ..Subject::default() });
+        let subject = self.subjects.entry(identity).or_insert_with(|| Subject {
+            policies,
+            ..Subject::default()
+        });
         subject.attached += 1;
         if subject.attached == 1 {
             self.uncounted.extend(subject.policies.iter().cloned());
@@ -222,7 +286,9 @@ impl PolicyModel {
     }
 
     fn remove_subject(&mut self, identity: u32) {
-        let Some(subject) = self.subjects.get_mut(&identity) else { return };
+        let Some(subject) = self.subjects.get_mut(&identity) else {
+            return;
+        };
         subject.attached -= 1;
         if subject.attached == 0 {
             self.uncounted.append(&mut subject.policies);
@@ -233,14 +299,29 @@ impl PolicyModel {
 
     /// As long as a pod is unknown, all its traffic is denied, unless no policy can select it.
     fn refresh_endpoint(&mut self, address: IpAddr) {
-        let Some(pod) = self.attached.get(&address) else { return };
-        let subject = self.local_identity(pod).and_then(|id| self.subjects.get(&id));
+        let Some(pod) = self.attached.get(&address) else {
+            return;
+        };
+        let subject = self
+            .local_identity(pod)
+            .and_then(|id| self.subjects.get(&id));
         let first = ObjectName::new(&pod.namespace, "");
         let enforced = match subject {
             Some(subject) => subject.enforced,
             None if !self.complete => Enforcement::BOTH,
-            None if self.namespaces.get(&pod.namespace).is_some_and(|entry| entry.has_policies) => Enforcement::BOTH,
-            None if self.policies.range(first..).next().is_some_and(|(name, _)| name.namespace == pod.namespace) => {
+            None if self
+                .namespaces
+                .get(&pod.namespace)
+                .is_some_and(|entry| entry.has_policies) =>
+            {
+                Enforcement::BOTH
+            }
+            None if self
+                .policies
+                .range(first..)
+                .next()
+                .is_some_and(|(name, _)| name.namespace == pod.namespace) =>
+            {
                 Enforcement::BOTH
             }
             None => Enforcement::default(),
@@ -249,15 +330,31 @@ impl PolicyModel {
     }
 
     pub(super) fn refresh_endpoints(&mut self, of: impl Fn(&ObjectName) -> bool) {
-        let addresses: Vec<IpAddr> =
-            self.attached.iter().filter(|(_, pod)| of(pod)).map(|(address, _)| *address).collect();
-        addresses.into_iter().for_each(|address| self.refresh_endpoint(address));
+        let addresses: Vec<IpAddr> = self
+            .attached
+            .iter()
+            .filter(|(_, pod)| of(pod))
+            .map(|(address, _)| *address)
+            .collect();
+        addresses
+            .into_iter()
+            .for_each(|address| self.refresh_endpoint(address));
     }
 
     pub(super) fn refresh_endpoints_of(&mut self, identity: u32) {
-        let has = |name: &ObjectName| self.pods.get(name).is_some_and(|entry| entry.identity == identity);
-        let addresses: Vec<IpAddr> =
-            self.attached.iter().filter(|(_, pod)| has(pod)).map(|(address, _)| *address).collect();
-        addresses.into_iter().for_each(|address| self.refresh_endpoint(address));
+        let has = |name: &ObjectName| {
+            self.pods
+                .get(name)
+                .is_some_and(|entry| entry.identity == identity)
+        };
+        let addresses: Vec<IpAddr> = self
+            .attached
+            .iter()
+            .filter(|(_, pod)| has(pod))
+            .map(|(address, _)| *address)
+            .collect();
+        addresses
+            .into_iter()
+            .for_each(|address| self.refresh_endpoint(address));
     }
 }

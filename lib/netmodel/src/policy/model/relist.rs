@@ -25,7 +25,10 @@ impl PolicyModel {
     }
 
     /// Sets all Namespaces.
-    pub fn replace_namespaces(&mut self, namespaces: impl IntoIterator<Item = impl Deref<Target = Namespace>>) {
+    pub fn replace_namespaces(
+        &mut self,
+        namespaces: impl IntoIterator<Item = impl Deref<Target = Namespace>>,
+    ) {
         let existing = self.namespaces.iter().filter(|(_, entry)| entry.exists);
         let mut stale: BTreeSet<String> = existing.map(|(name, _)| name.clone()).collect();
         for namespace in namespaces {
@@ -38,7 +41,10 @@ impl PolicyModel {
     }
 
     /// Sets all NetworkPolicies.
-    pub fn replace_policies(&mut self, policies: impl IntoIterator<Item = impl Deref<Target = NetworkPolicy>>) {
+    pub fn replace_policies(
+        &mut self,
+        policies: impl IntoIterator<Item = impl Deref<Target = NetworkPolicy>>,
+    ) {
         self.replace_policies_of(false, policies, Self::upsert_policy);
     }
 
@@ -56,7 +62,10 @@ impl PolicyModel {
         policies: impl IntoIterator<Item = impl Deref<Target = K>>,
         upsert: fn(&mut Self, &K),
     ) {
-        let current = self.policies.keys().filter(|name| name.is_cluster_scoped() == is_cluster);
+        let current = self
+            .policies
+            .keys()
+            .filter(|name| name.is_cluster_scoped() == is_cluster);
         let mut stale: BTreeSet<ObjectName> = current.cloned().collect();
         self.batch(|model| {
             for policy in policies {
@@ -71,5 +80,8 @@ impl PolicyModel {
 }
 
 fn named(meta: &ObjectMeta) -> ObjectName {
-    ObjectName::new(meta.namespace.clone().unwrap_or_default(), meta.name.clone().unwrap_or_default())
+    ObjectName::new(
+        meta.namespace.clone().unwrap_or_default(),
+        meta.name.clone().unwrap_or_default(),
+    )
 }

@@ -27,10 +27,14 @@ pub(crate) fn parse_cluster(
     };
     let is_for_node = policy.is_for_nodes();
     let subjects = match is_for_node {
-        true => PodGroup { scope: Scope::Node, pods: Selector::default() },
-        false => {
-            selectors(&spec.subject).map(|(namespaces, pods)| PodGroup { scope: Scope::Selected(namespaces), pods })?
-        }
+        true => PodGroup {
+            scope: Scope::Node,
+            pods: Selector::default(),
+        },
+        false => selectors(&spec.subject).map(|(namespaces, pods)| PodGroup {
+            scope: Scope::Selected(namespaces),
+            pods,
+        })?,
     };
     let is_audit = is_audit("ClusterNetworkPolicy", &policy.metadata, name, problems);
     let mut rules = |direction: Direction, rules: &[ClusterRule]| {
@@ -52,16 +56,30 @@ pub(crate) fn parse_cluster(
         // A node's failsafe ports have priority 0.
         priority: spec.priority.clamp(0, PRIORITY_MAX.into()) as u16 + u16::from(is_for_node),
         failsafe: spec.failsafe.clone(),
-        enforced: Enforcement { ingress: !spec.ingress.is_empty(), egress: !spec.egress.is_empty() },
+        enforced: Enforcement {
+            ingress: !spec.ingress.is_empty(),
+            egress: !spec.egress.is_empty(),
+        },
         ingress: rules(Direction::Ingress, &spec.ingress),
         egress: rules(Direction::Egress, &spec.egress),
     })
 }
 
 /// The error is the field that is not understood.
-fn parse_rule(rule: &ClusterRule, direction: Direction, is_for_node: bool) -> Result<PolicyRule, String> {
-    let mut parsed = PolicyRule { action: action(rule).ok_or("action")?, ..PolicyRule::default() };
-    let field = if direction == Direction::Ingress { "from" } else { "to" };
+fn parse_rule(
+    rule: &ClusterRule,
+    direction: Direction,
+    is_for_node: bool,
+) -> Result<PolicyRule, String> {
+    let mut parsed = PolicyRule {
+        action: action(rule).ok_or("action")?,
+        ..PolicyRule::default()
+    };
+    let field = if direction == Direction::Ingress {
+        "from"
+    } else {
+        "to"
+    };
     if rule.peers.is_empty() {
         return Err(field.to_owned());
     }
@@ -69,19 +87,31 @@ fn parse_rule(rule: &ClusterRule, direction: Direction, is_for_node: bool) -> Re
         let peers = match &peer.domain_names {
             _ if is_for_node => peers(peer),
             _ if direction == Direction::Ingress => pods(peer),
-            Some(names) => names.iter().map(|name| domain(name).filter(|_| parsed.action == Action::Accept)).collect(),
+            Some(names) => names
+                .iter()
+                .map(|name| domain(name).filter(|_| parsed.action == Action::Accept))
+                .collect(),
             None => peers(peer),
         };
-        parsed.peers.extend(peers.ok_or_else(|| format!("{field}[{index}]"))?);
+        parsed
+            .peers
+            .extend(peers.ok_or_else(|| format!("{field}[{index}]"))?);
     }
-    if parsed.action == Action::Deny && parsed.peers.iter().any(|peer| peer.by_identity().is_some()) {
+    if parsed.action == Action::Deny && parsed.peers.iter().any(|peer| peer.by_identity().is_some())
+    {
         parsed.peers.push(Peer::UnknownPod);
     }
-    parsed.blocks.extend(rule.protocols.is_empty().then_some(Ports::ANY));
+    parsed
+        .blocks
+        .extend(rule.protocols.is_empty().then_some(Ports::ANY));
     for (index, protocol) in rule.protocols.iter().enumerate() {
         match &protocol.destination_named_port {
-            Some(name) => parsed.named.extend(PROTOCOLS.map(|proto| (name.clone(), proto))),
-            None => parsed.blocks.extend(ports(protocol).ok_or_else(|| format!("protocols[{index}]"))?),
+            Some(name) => parsed
+                .named
+                .extend(PROTOCOLS.map(|proto| (name.clone(), proto))),
+            None => parsed
+                .blocks
+                .extend(ports(protocol).ok_or_else(|| format!("protocols[{index}]"))?),
         }
     }
     Ok(parsed.with_named_peers(direction))
@@ -97,9 +127,20 @@ fn action(rule: &ClusterRule) -> Option<Action> {
 }
 
 fn peers(peer: &ClusterPeer) -> Option<Vec<Peer>> {
-    let Some(networks) = &peer.networks else { return pods(peer) };
-    let block = |cidr| Peer::Group(GroupKey::Block { namespace: String::new(), cidr, except: Vec::new() });
-    networks.iter().map(|text| parse_net(text).map(block)).collect()
+    let Some(networks) = &peer.networks else {
+        return pods(peer);
+    };
+    let block = |cidr| {
+        Peer::Group(GroupKey::Block {
+            namespace: String::new(),
+            cidr,
+            except: Vec::new(),
+        })
+    };
+    networks
+        .iter()
+        .map(|text| parse_net(text).map(block))
+        .collect()
 }
 
 fn pods(peer: &ClusterPeer) -> Option<Vec<Peer>> {
@@ -109,24 +150,45 @@ fn pods(peer: &ClusterPeer) -> Option<Vec<Peer>> {
 /// A domain name, or `*.` and one (NPEP-133).
 fn domain(text: &str) -> Option<Peer> {
     let text = text.strip_suffix('.').unwrap_or(text);
-    let is_label =
-        |it: &str| !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    let is_valid = text.len() <= DOMAIN_LEN_MAX && text.strip_prefix("*.").unwrap_or(text).split('.').all(is_label);
+    let is_label = |it: &str| {
+        !it.is_empty()
+            && it
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    let is_valid = text.len() <= DOMAIN_LEN_MAX
+        && text
+            .strip_prefix("*.")
+            .unwrap_or(text)
+            .split('.')
+            .all(is_label);
     is_valid.then(|| Peer::Group(GroupKey::Domain(text.to_ascii_lowercase())))
 }
 
 /// The selectors of namespaces and of pods.
 fn selectors(peer: &ClusterPeer) -> Option<(Selector, Selector)> {
     match &peer.pods {
-        Some(pods) => Selector::parse(&pods.namespace_selector).zip(Selector::parse(&pods.pod_selector)),
-        None => Some((Selector::parse(peer.namespaces.as_ref()?)?, Selector::default())),
+        Some(pods) => {
+            Selector::parse(&pods.namespace_selector).zip(Selector::parse(&pods.pod_selector))
+        }
+        None => Some((
+            Selector::parse(peer.namespaces.as_ref()?)?,
+            Selector::default(),
+        )),
     }
 }
 
 fn ports(protocol: &ProtocolMatch) -> Option<Vec<Ports>> {
-    let mut each = [&protocol.tcp, &protocol.udp, &protocol.sctp].into_iter().zip(PROTOCOLS);
-    let (port, proto) = each.find_map(|(ports, proto)| Some((&ports.as_ref()?.destination_port, proto)))?;
-    let (first, last) = port.range.map(|range| (range.start, range.end)).or(port.number.zip(port.number))?;
-    let (first, last) = (u16::try_from(first).ok()?, u16::try_from(last).ok()?);
+    let mut each = [&protocol.tcp, &protocol.udp, &protocol.sctp]
+        .into_iter()
+        .zip(PROTOCOLS);
+    let (port, proto) =
+        each.find_map(|(ports, proto)| Some((&ports.as_ref()?.destination_port, proto)))?;
+    let (first, last) = port
+        .range
+        .map(|range| (range.start, range.end))
+        .or(port.number.zip(port.number))?;
+    let first = u16::try_from(first).ok()?;
+    let last = u16::try_from(last).ok()?;
     (first <= last).then(|| Ports::range(proto, first, last))
 }

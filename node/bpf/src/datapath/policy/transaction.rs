@@ -21,19 +21,38 @@ impl Maps {
     /// before.
     pub(super) fn commit(&self, plan: &PolicyPlan) -> Result<(), Error> {
         let version = self.version()?;
-        let wider_row = |key: &PolicyPrefix| Some(PolicyPrefix { bits: key.bits.checked_sub(1)?, ..*key });
-        let wider_block = |key: &BlockPrefix| Some(BlockPrefix { bits: key.bits.checked_sub(1)?, ..*key });
-        self.policy.stage(version, &plan.rows, &plan.removed_rows, wider_row)?;
-        self.blocks.stage(version, &plan.blocks, &plan.removed_blocks, wider_block)?;
-        self.identities.stage(version, &plan.peers, &plan.removed_peers, |_| None)?;
+        let wider_row = |key: &PolicyPrefix| {
+            Some(PolicyPrefix {
+                bits: key.bits.checked_sub(1)?,
+                ..*key
+            })
+        };
+        let wider_block = |key: &BlockPrefix| {
+            Some(BlockPrefix {
+                bits: key.bits.checked_sub(1)?,
+                ..*key
+            })
+        };
+        self.policy
+            .stage(version, &plan.rows, &plan.removed_rows, wider_row)?;
+        self.blocks
+            .stage(version, &plan.blocks, &plan.removed_blocks, wider_block)?;
+        self.identities
+            .stage(version, &plan.peers, &plan.removed_peers, |_| None)?;
         self.policy_version.put(&0, &(version + 1))
     }
 
     /// Deletes the entries that a committed plan has removed.
     pub(super) fn clean_up(&self, plan: &PolicyPlan) -> Result<(), Error> {
-        plan.removed_rows.iter().try_for_each(|key| self.policy.delete(key).map(drop))?;
-        plan.removed_blocks.iter().try_for_each(|key| self.blocks.delete(key).map(drop))?;
-        plan.removed_peers.iter().try_for_each(|key| self.identities.delete(key).map(drop))
+        plan.removed_rows
+            .iter()
+            .try_for_each(|key| self.policy.delete(key).map(drop))?;
+        plan.removed_blocks
+            .iter()
+            .try_for_each(|key| self.blocks.delete(key).map(drop))?;
+        plan.removed_peers
+            .iter()
+            .try_for_each(|key| self.identities.delete(key).map(drop))
     }
 
     /// Undoes a transaction that was not committed, so that the next one does not commit it.
@@ -51,32 +70,68 @@ where
 {
     /// The value that a lookup finds at a version; zeros if there is none.
     pub(crate) fn get_at(&self, key: &K, version: u64) -> Result<V, Error> {
-        Ok(self.get(key)?.map(|value| value.at(version)).unwrap_or_default())
+        Ok(self
+            .get(key)?
+            .map(|value| value.at(version))
+            .unwrap_or_default())
     }
 
     /// All entries at a version.
     pub(crate) fn dump_at(&self, version: u64) -> Result<impl Iterator<Item = (K, V)>, Error> {
-        Ok(self.dump()?.into_iter().map(move |(key, value)| (key, value.at(version))))
+        Ok(self
+            .dump()?
+            .into_iter()
+            .map(move |(key, value)| (key, value.at(version))))
     }
 
     /// Writes the changes for the version after `version`. In a trie, an entry hides the shorter
     /// prefixes, so while it does not exist it has their value. `wider` removes a key's last bit.
-    fn stage(&self, version: u64, written: &[(K, V)], removed: &[K], wider: fn(&K) -> Option<K>) -> Result<(), Error> {
-        let change =
-            |key: &K, after| self.get_at(key, version).map(|before| Versioned { since: version + 1, before, after });
-        let written = written.iter().map(|(key, after)| Ok((*key, change(key, *after)?)));
+    fn stage(
+        &self,
+        version: u64,
+        written: &[(K, V)],
+        removed: &[K],
+        wider: fn(&K) -> Option<K>,
+    ) -> Result<(), Error> {
+        let change = |key: &K, after| {
+            self.get_at(key, version).map(|before| Versioned {
+                since: version + 1,
+                before,
+                after,
+            })
+        };
+        let written = written
+            .iter()
+            .map(|(key, after)| Ok((*key, change(key, *after)?)));
         self.put_all(&written.collect::<Result<Vec<_>, Error>>()?)?;
         // Prefixes sort by their length, so the wider entries are already staged.
         let mut removed = removed.to_vec();
         removed.sort_unstable();
         removed.iter().try_for_each(|key| {
-            let after = wider(key).map(|wider| self.get_at(&wider, version + 1)).transpose()?;
+            let after = wider(key)
+                .map(|wider| self.get_at(&wider, version + 1))
+                .transpose()?;
             self.put(key, &change(key, after.unwrap_or_default())?)
         })
     }
 
     fn roll_back(&self, version: u64) -> Result<(), Error> {
-        let staged = self.dump()?.into_iter().filter(|(_, value)| value.since > version);
-        self.put_all(&staged.map(|(key, value)| (key, Versioned { after: value.before, ..value })).collect::<Vec<_>>())
+        let staged = self
+            .dump()?
+            .into_iter()
+            .filter(|(_, value)| value.since > version);
+        self.put_all(
+            &staged
+                .map(|(key, value)| {
+                    (
+                        key,
+                        Versioned {
+                            after: value.before,
+                            ..value
+                        },
+                    )
+                })
+                .collect::<Vec<_>>(),
+        )
     }
 }

@@ -7,8 +7,9 @@ use std::mem::offset_of;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use skep_abi::{
-    Be16, CONFIG, CONNTRACK, CT_ALLOWED, CT_CHAINED, CT_CHARGED, CT_DENIED, CT_INDEX, CT_ONE_WAY, CT_REPLY, CT_SNAT,
-    Config, CtEntry, CtImport, CtKind, CtRow, CtState, CtStatus, Ip, Metric, PROTO_SCTP, PROTO_TCP, PROTO_UDP, Tuple,
+    Be16, CONFIG, CONNTRACK, CT_ALLOWED, CT_CHAINED, CT_CHARGED, CT_DENIED, CT_INDEX, CT_ONE_WAY,
+    CT_REPLY, CT_SNAT, Config, CtEntry, CtImport, CtKind, CtRow, CtState, CtStatus, Ip, Metric,
+    PROTO_SCTP, PROTO_TCP, PROTO_UDP, Tuple,
 };
 use skep_logic::{is_closed, ticks_left};
 
@@ -55,9 +56,19 @@ struct Bucket {
 impl FormerTable {
     pub(super) fn open(pins: &Pins) -> Result<Self, Error> {
         let mut maps = BTreeMap::new();
-        for name in [CONFIG.name, CONNTRACK.name, CT_INDEX.name, "NAT", "CT", "CT_CACHE"] {
+        for name in [
+            CONFIG.name,
+            CONNTRACK.name,
+            CT_INDEX.name,
+            "NAT",
+            "CT",
+            "CT_CACHE",
+        ] {
             let map = sys::open_pin(&pins.former(&CONFIG).with_file_name(name));
-            maps.extend(map.context(|| format!("open the former map {name}"))?.map(|map| (name, map)));
+            maps.extend(
+                map.context(|| format!("open the former map {name}"))?
+                    .map(|map| (name, map)),
+            );
         }
         Ok(Self(maps))
     }
@@ -71,18 +82,25 @@ impl FormerTable {
         programs: &Programs,
         attach: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let config = Table::<u32, Config>::new(pins.require_map(&CONFIG)?, CONFIG).get(&0)?.unwrap_or_default();
+        let config = Table::<u32, Config>::new(pins.require_map(&CONFIG)?, CONFIG)
+            .get(&0)?
+            .unwrap_or_default();
         let configs: Vec<_> = [&pins.require_map(&CONFIG)?]
             .into_iter()
             .chain(self.0.get(CONFIG.name))
             .flat_map(OwnedFd::try_clone)
             .collect();
         let allow = |last| {
-            configs.iter().try_for_each(|map| set_last_port(map, last)).context(|| "write map CONFIG".to_owned())
+            configs
+                .iter()
+                .try_for_each(|map| set_last_port(map, last))
+                .context(|| "write map CONFIG".to_owned())
         };
         let began = ticks(now_ns()).saturating_sub(1);
         let copy = |since| {
-            let mut all = self.read(since).context(|| "read the former connection table".to_owned())?;
+            let mut all = self
+                .read(since)
+                .context(|| "read the former connection table".to_owned())?;
             // Closed connections only matter if they replace an earlier copy.
             all.retain(|one| {
                 ticks_left(one.row.status, &config.ct_timeouts, began) >= 0
@@ -90,10 +108,15 @@ impl FormerTable {
             });
             let mut lost = 0;
             for connection in &all {
-                lost += usize::from(run(programs, "ct_import", connection)? == Metric::DropTableFull as i32);
+                lost += usize::from(
+                    run(programs, "ct_import", connection)? == Metric::DropTableFull as i32,
+                );
             }
             if lost > 0 {
-                tracing::warn!(lost, "connections do not fit into the new connection table; raise --conntrack-max");
+                tracing::warn!(
+                    lost,
+                    "connections do not fit into the new connection table; raise --conntrack-max"
+                );
             }
             Ok(())
         };
@@ -107,26 +130,43 @@ impl FormerTable {
 
     /// The connections that had a packet since a tick. A later one replaces an earlier one.
     fn read(&self, since: u32) -> io::Result<Vec<CtImport>> {
-        let (entries, rows) = (self.dump::<Tuple, CtEntry>(CT_INDEX.name)?, self.dump::<u32, CtRow>(CONNTRACK.name)?);
+        let entries = self.dump::<Tuple, CtEntry>(CT_INDEX.name)?;
+        let rows = self.dump::<u32, CtRow>(CONNTRACK.name)?;
         let whole = |(_, entry): (_, CtEntry)| {
             let mut row = rows.get(entry.row as usize)?.1;
             // The new table may not see the SYN-ACK.
             if row.status.state == CtState::SYN_SENT {
                 row.status.state = CtState::UNACKNOWLEDGED;
             }
-            let is_wanted = entry.flags & CT_REPLY == 0 && is_of(row.status, &entry) && row.status.seen >= since;
+            let is_wanted = entry.flags & CT_REPLY == 0
+                && is_of(row.status, &entry)
+                && row.status.seen >= since;
             is_wanted.then_some(CtImport {
-                row: CtRow { verdict: row.verdict & (CT_ALLOWED | CT_DENIED), acks: [0; 2], ..row },
+                row: CtRow {
+                    verdict: row.verdict & (CT_ALLOWED | CT_DENIED),
+                    acks: [0; 2],
+                    ..row
+                },
                 entry,
             })
         };
         let mut all: Vec<_> = entries.into_iter().filter_map(whole).collect();
 
         // Either entry of a flow may have been evicted. The one for replies knows more.
-        let has_reply =
-            |tuple: &Tuple| sys::lookup(self.0["NAT"].as_fd(), &Tuple { zone: 1, ..tuple.reversed() }, &mut [0; 256]);
-        for (key, flow) in
-            self.dump::<Tuple, NatFlow>("NAT")?.iter().filter(|(_, flow)| ticks(flow.checked_ns) >= since)
+        let has_reply = |tuple: &Tuple| {
+            sys::lookup(
+                self.0["NAT"].as_fd(),
+                &Tuple {
+                    zone: 1,
+                    ..tuple.reversed()
+                },
+                &mut [0; 256],
+            )
+        };
+        for (key, flow) in self
+            .dump::<Tuple, NatFlow>("NAT")?
+            .iter()
+            .filter(|(_, flow)| ticks(flow.checked_ns) >= since)
         {
             let mut connection = translated(key, flow);
             if connection.entry.kind == CtKind::MASQUERADE && has_reply(&connection.row.original)? {
@@ -136,9 +176,18 @@ impl FormerTable {
                 all.push(connection);
             }
         }
-        let cached = self.dump::<u32, Bucket>("CT_CACHE")?.into_iter().filter(|(_, it)| it.tags_and_times != [0; 8]);
-        let enforced = cached.flat_map(|(_, it)| it.keys.into_iter().zip(it.flows)).chain(self.dump("CT")?);
-        all.extend(enforced.filter_map(untranslated).filter(|connection| connection.row.status.seen >= since));
+        let cached = self
+            .dump::<u32, Bucket>("CT_CACHE")?
+            .into_iter()
+            .filter(|(_, it)| it.tags_and_times != [0; 8]);
+        let enforced = cached
+            .flat_map(|(_, it)| it.keys.into_iter().zip(it.flows))
+            .chain(self.dump("CT")?);
+        all.extend(
+            enforced
+                .filter_map(untranslated)
+                .filter(|connection| connection.row.status.seen >= since),
+        );
         Ok(all)
     }
 
@@ -147,10 +196,16 @@ impl FormerTable {
         fn decode<T: Copy + Default>(bytes: &[u8]) -> T {
             let mut value = T::default();
             // SAFETY: the length fits both, and all callers' types are made of integers.
-            unsafe { bytes.as_ptr().copy_to((&raw mut value).cast(), bytes.len().min(size_of::<T>())) };
+            unsafe {
+                bytes
+                    .as_ptr()
+                    .copy_to((&raw mut value).cast(), bytes.len().min(size_of::<T>()))
+            };
             value
         }
-        let Some(map) = self.0.get(name) else { return Ok(Vec::new()) };
+        let Some(map) = self.0.get(name) else {
+            return Ok(Vec::new());
+        };
         let info: sys::MapInfo = sys::info(map.as_fd())?;
         let (keys, values) = sys::dump(map.as_fd(), &info)?;
         Ok(keys
@@ -170,9 +225,21 @@ fn set_last_port(config: &OwnedFd, port: u16) -> io::Result<()> {
 }
 
 fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
-    let ([src, dst], [src_port, dst_port], own) = (flow.addresses, flow.ports, Tuple { zone: 0, ..*key });
-    let other = Tuple { src, dst, src_port, dst_port, ..own };
-    let (original, to) = if key.zone == 0 { (own, other) } else { (other.reversed(), own.reversed()) };
+    let [src, dst] = flow.addresses;
+    let [src_port, dst_port] = flow.ports;
+    let own = Tuple { zone: 0, ..*key };
+    let other = Tuple {
+        src,
+        dst,
+        src_port,
+        dst_port,
+        ..own
+    };
+    let (original, to) = if key.zone == 0 {
+        (own, other)
+    } else {
+        (other.reversed(), own.reversed())
+    };
     let (kind, flags) = match (flow.service, to.src == original.src) {
         _ if flow.is_direct != 0 => (CtKind::DSR, CT_ONE_WAY),
         (0, true) => (CtKind::REMAPPED, 0),
@@ -189,8 +256,21 @@ fn translated(key: &Tuple, flow: &NatFlow) -> CtImport {
         [1, ..] => CtState::UNACKNOWLEDGED,
         _ => CtState::CLOSE_WAIT,
     };
-    let entry = CtEntry { to, kind, flags, service: flow.service, ifindex: flow.ifindex, ..CtEntry::default() };
-    CtImport { row: CtRow { backend: flow.backend, ..allowed(original, state, flow.checked_ns) }, entry }
+    let entry = CtEntry {
+        to,
+        kind,
+        flags,
+        service: flow.service,
+        ifindex: flow.ifindex,
+        ..CtEntry::default()
+    };
+    CtImport {
+        row: CtRow {
+            backend: flow.backend,
+            ..allowed(original, state, flow.checked_ns)
+        },
+        entry,
+    }
 }
 
 /// `None` unless the flow is allowed and open.
@@ -198,10 +278,22 @@ fn untranslated((key, [seen_s, _, _, flags]): (Tuple, PolicyFlow)) -> Option<CtI
     const PRESENT: u32 = 1;
     const OPENED_BY_FIRST: u32 = 2;
     const REPLIED: u32 = 4;
-    let original = if flags & OPENED_BY_FIRST == 0 { key.reversed() } else { key };
-    let state = if flags & REPLIED == 0 { CtState::UNACKNOWLEDGED } else { CtState::ESTABLISHED };
+    let original = if flags & OPENED_BY_FIRST == 0 {
+        key.reversed()
+    } else {
+        key
+    };
+    let state = if flags & REPLIED == 0 {
+        CtState::UNACKNOWLEDGED
+    } else {
+        CtState::ESTABLISHED
+    };
     let row = allowed(original, state, (u64::from(seen_s) + 1) * 1_000_000_000);
-    let entry = CtEntry { to: original, kind: CtKind::PLAIN, ..CtEntry::default() };
+    let entry = CtEntry {
+        to: original,
+        kind: CtKind::PLAIN,
+        ..CtEntry::default()
+    };
     (flags & !(OPENED_BY_FIRST | REPLIED) == PRESENT).then_some(CtImport { row, entry })
 }
 
@@ -211,7 +303,16 @@ fn allowed(original: Tuple, tcp_state: CtState, seen_ns: u64) -> CtRow {
         PROTO_UDP => CtState::STREAM,
         _ => CtState::ICMP,
     };
-    let status =
-        CtStatus { seen: ticks(seen_ns), serial: 0, state, flags: if is_closed(state) { 0 } else { CT_CHARGED } };
-    CtRow { status, original, verdict: CT_ALLOWED, ..CtRow::default() }
+    let status = CtStatus {
+        seen: ticks(seen_ns),
+        serial: 0,
+        state,
+        flags: if is_closed(state) { 0 } else { CT_CHARGED },
+    };
+    CtRow {
+        status,
+        original,
+        verdict: CT_ALLOWED,
+        ..CtRow::default()
+    }
 }

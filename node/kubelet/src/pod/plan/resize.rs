@@ -29,19 +29,34 @@ impl Applied {
     /// Restores the resources from the pod's status. The pod's cgroup is set again.
     pub(crate) fn of_status(pod: &v1::Pod) -> Self {
         let status = pod.status.clone().unwrap_or_default();
-        let statuses = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
-        let applied =
-            |it: v1::ContainerStatus| Some((it.name, inherit(status.resources.as_ref(), Some(&it.resources?))));
-        Self { containers: statuses.filter_map(applied).collect(), pod: None }
+        let statuses = status
+            .init_container_statuses
+            .into_iter()
+            .chain(status.container_statuses)
+            .flatten();
+        let applied = |it: v1::ContainerStatus| {
+            Some((
+                it.name,
+                inherit(status.resources.as_ref(), Some(&it.resources?)),
+            ))
+        };
+        Self {
+            containers: statuses.filter_map(applied).collect(),
+            pod: None,
+        }
     }
 
     /// How to resize a running container to its spec. `None` if it already matches.
     pub(crate) fn resize_of(&self, spec: &PodSpec, container: &v1::Container) -> Option<Resize> {
         let wanted = effective(spec, container);
         let current = self.containers.get(&container.name)?;
-        let changed: Vec<&str> = RESIZABLE.into_iter().filter(|name| differs(current, &wanted, name)).collect();
+        let changed: Vec<&str> = RESIZABLE
+            .into_iter()
+            .filter(|name| differs(current, &wanted, name))
+            .collect();
         let restarts = container.resize_policy.iter().flatten().any(|policy| {
-            policy.restart_policy == "RestartContainer" && changed.contains(&policy.resource_name.as_str())
+            policy.restart_policy == "RestartContainer"
+                && changed.contains(&policy.resource_name.as_str())
         });
         match changed.as_slice() {
             [] => None,
@@ -51,16 +66,31 @@ impl Applied {
     }
 
     /// The running containers whose resources differ from the spec.
-    pub(crate) fn resizes<'a>(&self, spec: &'a PodSpec, runtime: &Runtime) -> Vec<(&'a v1::Container, Resize)> {
-        let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
-        let running =
-            containers.filter(|container| runtime.latest(&container.name).is_some_and(super::Container::running));
-        running.filter_map(|container| Some((container, self.resize_of(spec, container)?))).collect()
+    pub(crate) fn resizes<'a>(
+        &self,
+        spec: &'a PodSpec,
+        runtime: &Runtime,
+    ) -> Vec<(&'a v1::Container, Resize)> {
+        let containers = spec
+            .init_containers
+            .iter()
+            .flatten()
+            .chain(&spec.containers);
+        let running = containers.filter(|container| {
+            runtime
+                .latest(&container.name)
+                .is_some_and(super::Container::running)
+        });
+        running
+            .filter_map(|container| Some((container, self.resize_of(spec, container)?)))
+            .collect()
     }
 
     /// Whether the pod's cgroup matches the resources in its spec.
     pub(crate) fn fits_pod(&self, spec: &PodSpec) -> bool {
-        self.pod.as_ref().is_some_and(|it| *it == resources_of(spec))
+        self.pod
+            .as_ref()
+            .is_some_and(|it| *it == resources_of(spec))
     }
 }
 
@@ -82,7 +112,10 @@ impl Planner<'_> {
             plan.wake(*at);
             return false;
         }
-        let names = resizes.into_iter().map(|(container, _)| container.name.clone()).collect();
+        let names = resizes
+            .into_iter()
+            .map(|(container, _)| container.name.clone())
+            .collect();
         plan.actions.push(Action::Resize { names });
         true
     }

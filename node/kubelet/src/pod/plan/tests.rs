@@ -28,9 +28,15 @@ fn at(second: i64) -> Timestamp {
 fn world(spec: serde_json::Value) -> World {
     let pod: PodSpec = skep_codec::from_value(spec).unwrap();
     World {
-        applied: Applied { pod: Some(resources_of(&pod)), ..Applied::default() },
+        applied: Applied {
+            pod: Some(resources_of(&pod)),
+            ..Applied::default()
+        },
         restarting: BTreeSet::new(),
-        pod: Pod { spec: Some(pod), ..Pod::default() },
+        pod: Pod {
+            spec: Some(pod),
+            ..Pod::default()
+        },
         runtime: Runtime::default(),
         backoffs: Backoffs::default(),
         retry_at: BTreeMap::new(),
@@ -44,7 +50,13 @@ fn world(spec: serde_json::Value) -> World {
 }
 
 fn exited(code: i32) -> State {
-    State::Exited(Exit { code, reason: String::new(), message: String::new(), started: at(0), finished: at(99) })
+    State::Exited(Exit {
+        code,
+        reason: String::new(),
+        message: String::new(),
+        started: at(0),
+        finished: at(99),
+    })
 }
 
 fn running() -> State {
@@ -53,7 +65,13 @@ fn running() -> State {
 
 impl World {
     fn sandbox(mut self, id: &str, attempt: u32, ready: bool) -> Self {
-        self.runtime.sandboxes.push(Sandbox { id: id.to_owned(), attempt, ready, created: at(0), ips: Vec::new() });
+        self.runtime.sandboxes.push(Sandbox {
+            id: id.to_owned(),
+            attempt,
+            ready,
+            created: at(0),
+            ips: Vec::new(),
+        });
         self.runtime.sort();
         self
     }
@@ -65,7 +83,10 @@ impl World {
 
     fn has_in(mut self, sandbox: &str, name: &str, attempt: u32, state: State) -> Self {
         let spec = crate::pod::container(&self.pod, name).unwrap();
-        let created = at(0) + i64::try_from(self.runtime.containers.len()).unwrap().seconds();
+        let created = at(0)
+            + i64::try_from(self.runtime.containers.len())
+                .unwrap()
+                .seconds();
         let id = format!("{name}.{attempt}");
         if matches!(state, State::Running { .. }) {
             self.started.insert(id.clone());
@@ -122,33 +143,58 @@ impl World {
 
 fn with_cpu(cpu: &str, policy: &str) -> serde_json::Value {
     let policy = json!([{"resourceName": "cpu", "restartPolicy": policy}]);
-    let sized = json!({"name": "a", "image": "i", "resources": {"limits": {"cpu": cpu}}, "resizePolicy": policy});
+    let sized = json!({
+        "name": "a",
+        "image": "i",
+        "resources": {"limits": {"cpu": cpu}},
+        "resizePolicy": policy,
+    });
     json!({"restartPolicy": "OnFailure", "containers": [sized, {"name": "b", "image": "i"}]})
 }
 
 #[test]
 fn a_running_container_is_resized_in_place_before_others_start() {
-    let mut world = world(with_cpu("2", "NotRequired")).sandbox("s", 0, true).has("a", 0, running());
+    let mut world = world(with_cpu("2", "NotRequired"))
+        .sandbox("s", 0, true)
+        .has("a", 0, running());
     assert_eq!(world.lines(), ["start b 0"]);
     let before: PodSpec = skep_codec::from_value(with_cpu("1", "NotRequired")).unwrap();
-    world.applied = Applied { containers: resources_of(&before), pod: Some(resources_of(&before)) };
+    world.applied = Applied {
+        containers: resources_of(&before),
+        pod: Some(resources_of(&before)),
+    };
     assert_eq!(world.lines(), ["resize a"]);
     world.busy.insert(RESIZE.to_owned());
     assert_eq!(world.lines(), Vec::<String>::new());
     world.busy.clear();
     world.retry_at.insert(RESIZE.to_owned(), at(200));
-    assert_eq!(world.lines(), ["start b 0"], "after a failure, others need not wait");
+    assert_eq!(
+        world.lines(),
+        ["start b 0"],
+        "after a failure, others need not wait"
+    );
 }
 
 #[test]
 fn a_container_restarts_if_its_resize_policy_says_so() {
-    let mut world = world(with_cpu("2", "RestartContainer")).sandbox("s", 0, true).has("a", 0, running());
+    let mut world = world(with_cpu("2", "RestartContainer"))
+        .sandbox("s", 0, true)
+        .has("a", 0, running());
     world = world.has("b", 0, running());
     let before: PodSpec = skep_codec::from_value(with_cpu("1", "RestartContainer")).unwrap();
-    world.applied = Applied { containers: resources_of(&before), pod: Some(resources_of(&before)) };
+    world.applied = Applied {
+        containers: resources_of(&before),
+        pod: Some(resources_of(&before)),
+    };
     assert_eq!(world.lines(), ["stop a.0 Resized"]);
     // The container exits with 0 and still restarts, after the pod's cgroup is set.
-    world.runtime.containers.iter_mut().find(|container| container.name == "a").unwrap().state = exited(0);
+    world
+        .runtime
+        .containers
+        .iter_mut()
+        .find(|container| container.name == "a")
+        .unwrap()
+        .state = exited(0);
     world.restarting.insert("a.0".to_owned());
     assert_eq!(world.lines(), ["resize "]);
     world.applied.pod = Some(resources_of(world.pod.spec.as_ref().unwrap()));
@@ -162,8 +208,12 @@ fn two() -> serde_json::Value {
 fn with_inits(policy: &str) -> serde_json::Value {
     json!({
         "restartPolicy": policy,
-        "initContainers": [{"name": "i"}, {"name": "side", "restartPolicy": "Always"}, {"name": "j"}],
-        "containers": [{"name": "a"}]
+        "initContainers": [
+            {"name": "i"},
+            {"name": "side", "restartPolicy": "Always"},
+            {"name": "j"},
+        ],
+        "containers": [{"name": "a"}],
     })
 }
 
@@ -171,7 +221,11 @@ fn with_inits(policy: &str) -> serde_json::Value {
 fn containers_start_one_at_a_time() {
     let mut world = world(two()).sandbox("s", 0, true);
     world.retry_at.insert("a".to_owned(), at(50));
-    assert_eq!(world.lines(), ["start b 0"], "a container that failed to start comes last");
+    assert_eq!(
+        world.lines(),
+        ["start b 0"],
+        "a container that failed to start comes last"
+    );
     let mut world = world.has("a", 0, running());
     world.busy.insert("a".to_owned());
     assert_eq!(world.lines(), ["start b 0"], "it does not wait for a stop");
@@ -194,7 +248,13 @@ fn begins_with_a_sandbox_and_then_starts_the_first_container() {
 fn a_failed_task_waits_before_its_retry() {
     let mut world = world(two());
     world.retry_at.insert(SANDBOX.to_owned(), at(105));
-    assert_eq!(world.plan(), Plan { actions: Vec::new(), wake_at: Some(at(105)) });
+    assert_eq!(
+        world.plan(),
+        Plan {
+            actions: Vec::new(),
+            wake_at: Some(at(105))
+        }
+    );
     world.now = at(105);
     assert_eq!(world.lines(), ["sandbox 0"]);
 }
@@ -207,33 +267,51 @@ fn init_containers_run_one_after_another() {
     assert_eq!(base.lines(), ["start side 0"]);
     let mut base = base.has("side", 0, running());
     base.started.clear();
-    assert!(base.lines().is_empty(), "the sidecar has not passed its startup probe");
+    assert!(
+        base.lines().is_empty(),
+        "the sidecar has not passed its startup probe"
+    );
     base.started.insert("side.0".to_owned());
     assert_eq!(base.lines(), ["start j 0"]);
     let base = base.has("j", 0, exited(0));
     assert_eq!(base.lines(), ["start a 0"]);
     let base = base.has("a", 0, running()).has("side", 1, exited(3));
-    assert_eq!(base.lines(), ["start side 2"], "a sidecar restarts beside the main containers");
+    assert_eq!(
+        base.lines(),
+        ["start side 2"],
+        "a sidecar restarts beside the main containers"
+    );
 }
 
 #[test]
 fn failed_init_restarts_unless_never() {
-    let always = world(with_inits("Always")).sandbox("s", 0, true).has("i", 0, exited(1));
+    let always = world(with_inits("Always"))
+        .sandbox("s", 0, true)
+        .has("i", 0, exited(1));
     assert_eq!(always.lines(), ["start i 1"]);
     assert!(!finished(&always.pod, &always.runtime));
-    let never = world(with_inits("Never")).sandbox("s", 0, true).has("i", 0, exited(1));
+    let never = world(with_inits("Never"))
+        .sandbox("s", 0, true)
+        .has("i", 0, exited(1));
     assert!(never.lines().is_empty());
     assert!(finished(&never.pod, &never.runtime));
 }
 
 #[test]
 fn restart_policy_decides_what_restarts() {
-    for (policy, code, restarts) in
-        [("Always", 0, true), ("Always", 1, true), ("OnFailure", 0, false), ("OnFailure", 1, true), ("Never", 1, false)]
-    {
+    for (policy, code, restarts) in [
+        ("Always", 0, true),
+        ("Always", 1, true),
+        ("OnFailure", 0, false),
+        ("OnFailure", 1, true),
+        ("Never", 1, false),
+    ] {
         let mut spec = two();
         spec["restartPolicy"] = json!(policy);
-        let world = world(spec).sandbox("s", 0, true).has("a", 4, exited(code)).has("b", 0, running());
+        let world = world(spec)
+            .sandbox("s", 0, true)
+            .has("a", 4, exited(code))
+            .has("b", 0, running());
         let expected: &[&str] = if restarts { &["start a 5"] } else { &[] };
         assert_eq!(world.lines(), expected, "{policy} {code}");
         assert!(!finished(&world.pod, &world.runtime));
@@ -242,20 +320,43 @@ fn restart_policy_decides_what_restarts() {
 
 #[test]
 fn a_crash_loop_waits_for_its_backoff() {
-    let mut world = world(two()).sandbox("s", 0, true).has("a", 1, exited(1)).has("b", 0, running());
+    let mut world = world(two())
+        .sandbox("s", 0, true)
+        .has("a", 1, exited(1))
+        .has("b", 0, running());
     let container = crate::pod::containers(&world.pod).next().unwrap().clone();
-    world.backoffs.step(&backoff_key(&container), at(50), at(50));
-    assert_eq!(world.plan(), Plan { actions: Vec::new(), wake_at: Some(at(109)) });
+    world
+        .backoffs
+        .step(&backoff_key(&container), at(50), at(50));
+    assert_eq!(
+        world.plan(),
+        Plan {
+            actions: Vec::new(),
+            wake_at: Some(at(109))
+        }
+    );
     world.now = at(109);
     assert_eq!(world.lines(), ["start a 2"]);
 }
 
 #[test]
 fn a_new_image_and_a_failed_probe_stop_the_container() {
-    let mut world = world(two()).sandbox("s", 0, true).has("a", 0, running()).has("b", 0, running());
-    world.unhealthy.insert("b.0".to_owned(), Unhealthy { probe: "Liveness", grace_s: Some(3) });
+    let mut world = world(two())
+        .sandbox("s", 0, true)
+        .has("a", 0, running())
+        .has("b", 0, running());
+    world.unhealthy.insert(
+        "b.0".to_owned(),
+        Unhealthy {
+            probe: "Liveness",
+            grace_s: Some(3),
+        },
+    );
     world.pod.spec.as_mut().unwrap().containers[0].image = Some("other".to_owned());
-    assert_eq!(world.lines(), ["stop a.0 SpecChanged", "stop b.0 Probe(\"Liveness\")"]);
+    assert_eq!(
+        world.lines(),
+        ["stop a.0 SpecChanged", "stop b.0 Probe(\"Liveness\")"]
+    );
 }
 
 #[test]
@@ -271,10 +372,16 @@ fn a_dead_sandbox_is_replaced_once_its_containers_have_ended() {
 
 #[test]
 fn termination_stops_sidecars_last_and_then_the_sandbox() {
-    let mut world = world(with_inits("Always")).sandbox("s", 0, true).has("side", 0, running()).has("a", 0, running());
+    let mut world = world(with_inits("Always"))
+        .sandbox("s", 0, true)
+        .has("side", 0, running())
+        .has("a", 0, running());
     world.stop = true;
     assert_eq!(world.lines(), ["stop a.0 PodEnds"]);
-    world.runtime.containers.retain(|container| container.name != "a");
+    world
+        .runtime
+        .containers
+        .retain(|container| container.name != "a");
     assert_eq!(world.lines(), ["stop side.0 PodEnds"]);
     world.busy.insert("side".to_owned());
     assert!(world.lines().is_empty());
@@ -298,9 +405,16 @@ fn old_instances_are_removed() {
 #[test]
 fn restart_counts_survive_removal_from_the_runtime() {
     let mut world = world(two()).sandbox("s", 0, true);
-    world.pod.status = skep_codec::from_value(json!({"containerStatuses": [
-        {"name": "a", "image": "", "imageID": "", "ready": true, "restartCount": 7, "containerID": "containerd://x"}
-    ]}))
+    world.pod.status = skep_codec::from_value(json!({
+        "containerStatuses": [{
+            "name": "a",
+            "image": "",
+            "imageID": "",
+            "ready": true,
+            "restartCount": 7,
+            "containerID": "containerd://x",
+        }],
+    }))
     .unwrap();
     assert_eq!(world.lines(), ["start a 8"]);
 }
@@ -313,26 +427,47 @@ fn ephemeral_containers_run_once_and_independently() {
         spec
     };
     let shell = json!([{"name": "shell", "image": "b", "targetContainerName": "a"}]);
-    let mut world = world(spec(shell)).sandbox("s", 0, true).has("i", 0, running());
-    assert_eq!(world.lines(), ["start shell 0"], "it does not wait for init containers");
+    let mut world = world(spec(shell))
+        .sandbox("s", 0, true)
+        .has("i", 0, running());
+    assert_eq!(
+        world.lines(),
+        ["start shell 0"],
+        "it does not wait for init containers"
+    );
     world = world.has("shell", 0, running());
     assert_eq!(world.lines(), Vec::<String>::new());
     world.stop = true;
     assert_eq!(world.lines(), ["stop shell.0 PodEnds", "stop i.0 PodEnds"]);
     let ended = super::tests::world(spec(json!([{"name": "shell", "image": "b"}])));
-    let ended = ended.sandbox("s", 0, true).has("i", 0, running()).has("shell", 0, exited(1));
+    let ended = ended
+        .sandbox("s", 0, true)
+        .has("i", 0, running())
+        .has("shell", 0, exited(1));
     assert_eq!(ended.lines(), Vec::<String>::new(), "it has ended for good");
     assert_eq!(crate::pod::target_of(&world.pod, "shell"), Some("a"));
 }
 
 #[test]
 fn rules_decide_before_the_policy() {
-    let rule = |action: &str, operator: &str, code: i32| json!({"action": action, "exitCodes": {"operator": operator, "values": [code]}});
-    let rules = [rule("RestartAllContainers", "In", 42), rule("Restart", "NotIn", 1)];
+    let rule = |action: &str, operator: &str, code: i32| {
+        json!({
+            "action": action,
+            "exitCodes": {"operator": operator, "values": [code]},
+        })
+    };
+    let rules = [
+        rule("RestartAllContainers", "In", 42),
+        rule("Restart", "NotIn", 1),
+    ];
     let source = json!({"name": "a", "restartPolicy": "Never", "restartPolicyRules": rules});
     let spec = json!({"initContainers": [{"name": "i"}], "containers": [source, {"name": "b"}]});
     let after = |code: i32, other: State| {
-        world(spec.clone()).sandbox("s", 0, true).has("i", 0, exited(0)).has("a", 0, exited(code)).has("b", 0, other)
+        world(spec.clone())
+            .sandbox("s", 0, true)
+            .has("i", 0, exited(0))
+            .has("a", 0, exited(code))
+            .has("b", 0, other)
     };
     assert_eq!(after(0, running()).lines(), ["start a 1"]);
     assert!(after(1, running()).lines().is_empty());

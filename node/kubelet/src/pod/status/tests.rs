@@ -46,7 +46,13 @@ fn world(spec: Value) -> World {
 impl World {
     fn sandbox(mut self, ready: bool) -> Self {
         let ips = vec!["10.42.0.5".parse().unwrap()];
-        self.runtime.sandboxes = vec![Sandbox { id: "s".to_owned(), attempt: 0, ready, created: at(0), ips }];
+        self.runtime.sandboxes = vec![Sandbox {
+            id: "s".to_owned(),
+            attempt: 0,
+            ready,
+            created: at(0),
+            ips,
+        }];
         self
     }
 
@@ -71,7 +77,12 @@ impl World {
     }
 
     fn build(&self) -> PodStatus {
-        let ids: BTreeSet<String> = self.runtime.containers.iter().map(|container| container.id.clone()).collect();
+        let ids: BTreeSet<String> = self
+            .runtime
+            .containers
+            .iter()
+            .map(|container| container.id.clone())
+            .collect();
         build(&StatusInput {
             pod: &self.pod,
             runtime: &self.runtime,
@@ -97,16 +108,29 @@ impl World {
     fn summary(&self) -> String {
         let status = self.build();
         let mut conditions = status.conditions.unwrap();
-        assert_eq!(conditions.extract_if(.., |it| it.type_ == "PodScheduled" && it.status == "True").count(), 1);
-        let conditions: Vec<String> =
-            conditions.iter().map(|condition| format!("{}={}", condition.type_, &condition.status[..1])).collect();
+        assert_eq!(
+            conditions
+                .extract_if(.., |it| it.type_ == "PodScheduled" && it.status == "True")
+                .count(),
+            1
+        );
+        let conditions: Vec<String> = conditions
+            .iter()
+            .map(|condition| format!("{}={}", condition.type_, &condition.status[..1]))
+            .collect();
         format!("{} {}", status.phase.unwrap(), conditions.join(" "))
     }
 }
 
 fn exited(code: i32) -> State {
     let reason = if code == 0 { "Completed" } else { "Error" };
-    State::Exited(Exit { code, reason: reason.to_owned(), message: String::new(), started: at(1), finished: at(99) })
+    State::Exited(Exit {
+        code,
+        reason: reason.to_owned(),
+        message: String::new(),
+        started: at(1),
+        finished: at(99),
+    })
 }
 
 fn running() -> State {
@@ -120,16 +144,30 @@ fn one() -> Value {
 #[test]
 fn a_pod_on_its_way_to_ready() {
     let mut world = world(one());
-    assert_eq!(world.summary(), "Pending PodReadyToStartContainers=F Initialized=T Ready=F ContainersReady=F");
-    let waiting = world.build().container_statuses.unwrap()[0].state.clone().unwrap().waiting.unwrap();
+    assert_eq!(
+        world.summary(),
+        "Pending PodReadyToStartContainers=F Initialized=T Ready=F ContainersReady=F"
+    );
+    let waiting = world.build().container_statuses.unwrap()[0]
+        .state
+        .clone()
+        .unwrap()
+        .waiting
+        .unwrap();
     assert_eq!(waiting.reason.as_deref(), Some("ContainerCreating"));
     world = world.sandbox(true).has("a", 0, running());
-    assert_eq!(world.summary(), "Running PodReadyToStartContainers=T Initialized=T Ready=F ContainersReady=F");
+    assert_eq!(
+        world.summary(),
+        "Running PodReadyToStartContainers=T Initialized=T Ready=F ContainersReady=F"
+    );
     world.ready.insert("a.0".to_owned());
     let status = world.build();
     assert_eq!(status.pod_ip.as_deref(), Some("10.42.0.5"));
     assert_eq!(status.observed_generation, Some(2));
-    assert_eq!(world.summary(), "Running PodReadyToStartContainers=T Initialized=T Ready=T ContainersReady=T");
+    assert_eq!(
+        world.summary(),
+        "Running PodReadyToStartContainers=T Initialized=T Ready=T ContainersReady=T"
+    );
 }
 
 #[test]
@@ -139,8 +177,16 @@ fn transition_times_move_only_with_their_condition() {
         start_time: Some(Time(at(5))),
         conditions: skep_codec::from_value(json!([
             {"type": "Ready", "status": "False", "lastTransitionTime": "2020-01-01T00:00:00Z"},
-            {"type": "ContainersReady", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"},
-            {"type": "PodScheduled", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"}
+            {
+                "type": "ContainersReady",
+                "status": "True",
+                "lastTransitionTime": "2020-01-01T00:00:00Z",
+            },
+            {
+                "type": "PodScheduled",
+                "status": "True",
+                "lastTransitionTime": "2020-01-01T00:00:00Z",
+            },
         ]))
         .unwrap(),
         ..PodStatus::default()
@@ -149,7 +195,12 @@ fn transition_times_move_only_with_their_condition() {
     assert_eq!(status.start_time, Some(Time(at(5))));
     let old: Time = skep_codec::from_value(json!("2020-01-01T00:00:00Z")).unwrap();
     let time = |type_: &str| {
-        let current = status.conditions.iter().flatten().find(|condition| condition.type_ == type_).unwrap();
+        let current = status
+            .conditions
+            .iter()
+            .flatten()
+            .find(|condition| condition.type_ == type_)
+            .unwrap();
         current.last_transition_time.clone().unwrap()
     };
     assert_eq!(time("Ready"), old);
@@ -159,16 +210,24 @@ fn transition_times_move_only_with_their_condition() {
 
 #[test]
 fn a_crash_loop_shows_its_backoff_and_its_last_exit() {
-    let mut world = world(one()).sandbox(true).has("a", 0, exited(2)).has("a", 1, exited(3));
+    let mut world = world(one())
+        .sandbox(true)
+        .has("a", 0, exited(2))
+        .has("a", 1, exited(3));
     let direct = world.build().container_statuses.unwrap().remove(0);
     assert_eq!(direct.state.unwrap().terminated.unwrap().exit_code, 3);
     assert_eq!(direct.last_state.unwrap().terminated.unwrap().exit_code, 2);
     let container = world.pod.spec.as_ref().unwrap().containers[0].clone();
-    world.backoffs.step(&plan::backoff_key(&container), at(50), at(50));
+    world
+        .backoffs
+        .step(&plan::backoff_key(&container), at(50), at(50));
     let status = world.build().container_statuses.unwrap().remove(0);
     let waiting = status.state.unwrap().waiting.unwrap();
     assert_eq!(waiting.reason.as_deref(), Some("CrashLoopBackOff"));
-    assert_eq!(waiting.message.as_deref(), Some("back-off 10s restarting failed container=a pod=p_ns(u)"));
+    assert_eq!(
+        waiting.message.as_deref(),
+        Some("back-off 10s restarting failed container=a pod=p_ns(u)")
+    );
     assert_eq!(status.last_state.unwrap().terminated.unwrap().exit_code, 3);
     assert_eq!(status.restart_count, 1);
     assert!(world.summary().starts_with("Running "));
@@ -184,7 +243,15 @@ fn a_missing_image_shows_its_reason() {
         retry_at: at(109),
     };
     world.failures.insert("a".to_owned(), failure);
-    let waiting = world.build().container_statuses.unwrap().remove(0).state.unwrap().waiting.unwrap();
+    let waiting = world
+        .build()
+        .container_statuses
+        .unwrap()
+        .remove(0)
+        .state
+        .unwrap()
+        .waiting
+        .unwrap();
     assert_eq!(waiting.reason.as_deref(), Some("ErrImagePull"));
     assert!(world.summary().starts_with("Pending "));
 }
@@ -193,75 +260,158 @@ fn a_missing_image_shows_its_reason() {
 fn a_container_that_failed_to_start_waits_only_for_a_restart() {
     for (policy, is_waiting) in [("Never", false), ("OnFailure", true)] {
         let spec = json!({"restartPolicy": policy, "containers": [{"name": "a"}, {"name": "b"}]});
-        let mut world = world(spec).sandbox(true).has("a", 0, exited(128)).has("b", 0, running());
+        let mut world = world(spec)
+            .sandbox(true)
+            .has("a", 0, exited(128))
+            .has("b", 0, running());
         let reason = "RunContainerError".to_owned();
-        world
-            .failures
-            .insert("a".to_owned(), Failure { reason, message: String::new(), since: at(99), retry_at: at(104) });
-        let state = world.build().container_statuses.unwrap().remove(0).state.unwrap();
-        assert_eq!((state.waiting.is_some(), state.terminated.is_some()), (is_waiting, !is_waiting), "{policy}");
+        world.failures.insert(
+            "a".to_owned(),
+            Failure {
+                reason,
+                message: String::new(),
+                since: at(99),
+                retry_at: at(104),
+            },
+        );
+        let state = world
+            .build()
+            .container_statuses
+            .unwrap()
+            .remove(0)
+            .state
+            .unwrap();
+        assert_eq!(
+            (state.waiting.is_some(), state.terminated.is_some()),
+            (is_waiting, !is_waiting),
+            "{policy}"
+        );
     }
 }
 
 #[test]
 fn phases_at_the_end() {
-    let two = |policy: &str| json!({"restartPolicy": policy, "containers": [{"name": "a"}, {"name": "b"}]});
-    for (policy, codes, phase) in
-        [("Never", (0, 0), "Succeeded"), ("OnFailure", (0, 0), "Succeeded"), ("Never", (0, 1), "Failed")]
-    {
-        let mut world = world(two(policy)).sandbox(false).has("a", 0, exited(codes.0)).has("b", 0, exited(codes.1));
+    let two = |policy: &str| {
+        json!({
+            "restartPolicy": policy,
+            "containers": [{"name": "a"}, {"name": "b"}],
+        })
+    };
+    for (policy, codes, phase) in [
+        ("Never", (0, 0), "Succeeded"),
+        ("OnFailure", (0, 0), "Succeeded"),
+        ("Never", (0, 1), "Failed"),
+    ] {
+        let mut world = world(two(policy))
+            .sandbox(false)
+            .has("a", 0, exited(codes.0))
+            .has("b", 0, exited(codes.1));
         world.stop = true;
-        assert_eq!(world.build().phase.as_deref(), Some(phase), "{policy} {codes:?}");
+        assert_eq!(
+            world.build().phase.as_deref(),
+            Some(phase),
+            "{policy} {codes:?}"
+        );
     }
-    let mut deleted = world(two("Always")).sandbox(true).has("a", 0, exited(0)).has("b", 0, running());
+    let mut deleted = world(two("Always"))
+        .sandbox(true)
+        .has("a", 0, exited(0))
+        .has("b", 0, running());
     deleted.stop = true;
     assert_eq!(deleted.build().phase.as_deref(), Some("Running"));
     let mut failed = world(one()).sandbox(false).has("a", 0, exited(0));
     failed.stop = true;
     failed.failed = Some(("DeadlineExceeded".to_owned(), "too long".to_owned()));
     let status = failed.build();
-    assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("DeadlineExceeded")));
+    assert_eq!(
+        (status.phase.as_deref(), status.reason.as_deref()),
+        (Some("Failed"), Some("DeadlineExceeded"))
+    );
 }
 
 #[test]
 fn a_rejected_pod_has_no_container_statuses() {
     let mut rejected = world(one());
-    (rejected.stop, rejected.failed) = (true, Some(("OutOfcpu".to_owned(), format!("{REJECTED}full"))));
+    (rejected.stop, rejected.failed) = (
+        true,
+        Some(("OutOfcpu".to_owned(), format!("{REJECTED}full"))),
+    );
     let status = rejected.build();
-    assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("OutOfcpu")));
-    assert_eq!((&status.container_statuses, &status.conditions, &status.host_ip), (&None, &None, &None));
+    assert_eq!(
+        (status.phase.as_deref(), status.reason.as_deref()),
+        (Some("Failed"), Some("OutOfcpu"))
+    );
+    assert_eq!(
+        (
+            &status.container_statuses,
+            &status.conditions,
+            &status.host_ip
+        ),
+        (&None, &None, &None)
+    );
     (rejected.pod.status, rejected.failed) = (Some(status.clone()), None);
-    assert_eq!(rejected.build(), status, "a restarted kubelet changes nothing");
+    assert_eq!(
+        rejected.build(),
+        status,
+        "a restarted kubelet changes nothing"
+    );
 }
 
 #[test]
 fn a_failed_pod_does_not_wait_for_its_next_container() {
     let reasons = |spec: Value| -> Vec<String> {
         let mut world = world(spec);
-        (world.stop, world.failed) = (true, Some(("DeadlineExceeded".to_owned(), "too long".to_owned())));
+        (world.stop, world.failed) = (
+            true,
+            Some(("DeadlineExceeded".to_owned(), "too long".to_owned())),
+        );
         let status = world.build();
         world.pod.status = Some(status.clone());
         assert_eq!(world.build(), status);
-        let all = status.init_container_statuses.into_iter().chain(status.container_statuses).flatten();
+        let all = status
+            .init_container_statuses
+            .into_iter()
+            .chain(status.container_statuses)
+            .flatten();
         let states = all.filter_map(|status| status.state);
         states
-            .filter_map(|state| state.terminated.map_or_else(|| state.waiting?.reason, |ended| ended.reason))
+            .filter_map(|state| {
+                state
+                    .terminated
+                    .map_or_else(|| state.waiting?.reason, |ended| ended.reason)
+            })
             .collect()
     };
     assert_eq!(reasons(one()), ["ContainerStatusUnknown"]);
-    let spec = json!({"initContainers": [{"name": "i"}, {"name": "j"}], "containers": [{"name": "a"}]});
-    assert_eq!(reasons(spec), ["ContainerStatusUnknown", "PodInitializing", "PodInitializing"]);
+    let spec =
+        json!({"initContainers": [{"name": "i"}, {"name": "j"}], "containers": [{"name": "a"}]});
+    assert_eq!(
+        reasons(spec),
+        [
+            "ContainerStatusUnknown",
+            "PodInitializing",
+            "PodInitializing"
+        ]
+    );
 }
 
 #[test]
 fn an_eviction_sets_disruption_target_once() {
-    let mut evicted = world(json!({"containers": [{"name": "a"}]})).sandbox(false).has("a", 0, exited(137));
+    let mut evicted = world(json!({"containers": [{"name": "a"}]}))
+        .sandbox(false)
+        .has("a", 0, exited(137));
     (evicted.stop, evicted.is_evicted) = (true, true);
     evicted.failed = Some(("Evicted".to_owned(), "low".to_owned()));
     for _ in 0..2 {
         let status = evicted.build();
-        let told = status.conditions.iter().flatten().filter(|condition| condition.type_ == "DisruptionTarget");
-        let told: Vec<_> = told.map(|it| (it.reason.as_deref(), it.message.as_deref())).collect();
+        let told = status
+            .conditions
+            .iter()
+            .flatten()
+            .filter(|condition| condition.type_ == "DisruptionTarget");
+        let told: Vec<_> = told
+            .map(|it| (it.reason.as_deref(), it.message.as_deref()))
+            .collect();
         assert_eq!(told, [(Some("TerminationByKubelet"), Some("low"))]);
         evicted.pod.status = Some(status);
     }
@@ -270,14 +420,30 @@ fn an_eviction_sets_disruption_target_once() {
 #[test]
 fn init_containers_hold_the_pod_pending() {
     let spec = json!({
-        "initContainers": [{"name": "i"}, {"name": "side", "restartPolicy": "Always"}], "containers": [{"name": "a"}]
+        "initContainers": [{"name": "i"}, {"name": "side", "restartPolicy": "Always"}],
+        "containers": [{"name": "a"}],
     });
     let world = world(spec).sandbox(true).has("i", 0, running());
     let status = world.build();
     assert_eq!(status.phase.as_deref(), Some("Pending"));
-    let initialized = status.conditions.iter().flatten().find(|condition| condition.type_ == "Initialized").unwrap();
-    assert_eq!(initialized.message.as_deref(), Some("containers with incomplete status: [i side]"));
-    let waiting = status.container_statuses.unwrap().remove(0).state.unwrap().waiting.unwrap();
+    let initialized = status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == "Initialized")
+        .unwrap();
+    assert_eq!(
+        initialized.message.as_deref(),
+        Some("containers with incomplete status: [i side]")
+    );
+    let waiting = status
+        .container_statuses
+        .unwrap()
+        .remove(0)
+        .state
+        .unwrap()
+        .waiting
+        .unwrap();
     assert_eq!(waiting.reason.as_deref(), Some("PodInitializing"));
 }
 
@@ -289,7 +455,8 @@ fn gates_hold_back_readiness() {
     world.ready.insert("a.0".to_owned());
     assert!(world.summary().contains("Ready=F ContainersReady=T"));
     world.pod.status =
-        skep_codec::from_value(json!({"conditions": [{"type": "x.io/gate", "status": "True"}]})).unwrap();
+        skep_codec::from_value(json!({"conditions": [{"type": "x.io/gate", "status": "True"}]}))
+            .unwrap();
     assert!(world.summary().contains("Ready=T ContainersReady=T"));
 }
 
@@ -297,30 +464,57 @@ fn gates_hold_back_readiness() {
 fn status_of_lost_containers_is_kept_from_the_api() {
     let mut world = world(one()).sandbox(false);
     world.stop = true;
-    world.pod.status = skep_codec::from_value(json!({"phase": "Running", "containerStatuses": [{
-        "name": "a", "image": "i", "imageID": "", "ready": true, "restartCount": 3, "containerID": "containerd://x",
-        "state": {"running": {}}
-    }]}))
+    world.pod.status = skep_codec::from_value(json!({
+        "phase": "Running",
+        "containerStatuses": [{
+            "name": "a",
+            "image": "i",
+            "imageID": "",
+            "ready": true,
+            "restartCount": 3,
+            "containerID": "containerd://x",
+            "state": {"running": {}},
+        }],
+    }))
     .unwrap();
     let status = world.build().container_statuses.unwrap().remove(0);
     assert_eq!(status.restart_count, 3);
     let ended = status.state.unwrap().terminated.unwrap();
-    assert_eq!((ended.exit_code, ended.reason.as_deref()), (137, Some("ContainerStatusUnknown")));
+    assert_eq!(
+        (ended.exit_code, ended.reason.as_deref()),
+        (137, Some("ContainerStatusUnknown"))
+    );
 }
 
 #[test]
 fn a_resize_is_reported_until_it_is_complete() {
     let of = |cpu: &str| json!({"requests": {"cpu": cpu}});
-    let mut world = world(json!({"containers": [{"name": "a", "resources": of("2")}]})).sandbox(true);
+    let mut world =
+        world(json!({"containers": [{"name": "a", "resources": of("2")}]})).sandbox(true);
     world = world.has("a", 0, State::Running { started: at(1) });
-    world.applied.containers.insert("a".to_owned(), skep_codec::from_value(of("1")).unwrap());
+    world
+        .applied
+        .containers
+        .insert("a".to_owned(), skep_codec::from_value(of("1")).unwrap());
     world.resizing = Some(2);
-    world.deferred = Some(Deferred { generation: 3, reason: "Deferred", message: "too much".to_owned() });
+    world.deferred = Some(Deferred {
+        generation: 3,
+        reason: "Deferred",
+        message: "too much".to_owned(),
+    });
     let status = serde_json::to_value(world.build()).unwrap();
     let container = &status["containerStatuses"][0];
-    assert_eq!((&container["allocatedResources"], &container["resources"]), (&json!({"cpu": "2"}), &of("1")));
-    let told: Vec<_> = status["conditions"].as_array().unwrap()[4..6].iter().collect();
-    let told: Vec<_> = told.iter().map(|it| (&it["type"], &it["reason"], &it["observedGeneration"])).collect();
+    assert_eq!(
+        (&container["allocatedResources"], &container["resources"]),
+        (&json!({"cpu": "2"}), &of("1"))
+    );
+    let told: Vec<_> = status["conditions"].as_array().unwrap()[4..6]
+        .iter()
+        .collect();
+    let told: Vec<_> = told
+        .iter()
+        .map(|it| (&it["type"], &it["reason"], &it["observedGeneration"]))
+        .collect();
     assert_eq!(
         told,
         [
@@ -341,11 +535,21 @@ fn a_resize_is_reported_until_it_is_complete() {
 #[test]
 fn an_ending_pod_is_only_ready_while_its_sidecar_is() {
     let side = json!({"name": "side", "image": "i", "restartPolicy": "Always"});
-    let mut world = world(json!({"initContainers": [side], "containers": [{"name": "a", "image": "i"}]}));
-    world = world.sandbox(true).has("side", 0, running()).has("a", 0, running());
+    let mut world =
+        world(json!({"initContainers": [side], "containers": [{"name": "a", "image": "i"}]}));
+    world = world
+        .sandbox(true)
+        .has("side", 0, running())
+        .has("a", 0, running());
     world.ready = ["side.0", "a.0"].map(str::to_owned).into();
     world.stop = true;
-    assert_eq!(world.summary(), "Running PodReadyToStartContainers=T Initialized=T Ready=T ContainersReady=T");
+    assert_eq!(
+        world.summary(),
+        "Running PodReadyToStartContainers=T Initialized=T Ready=T ContainersReady=T"
+    );
     world.ready.remove("side.0");
-    assert_eq!(world.summary(), "Running PodReadyToStartContainers=T Initialized=T Ready=F ContainersReady=F");
+    assert_eq!(
+        world.summary(),
+        "Running PodReadyToStartContainers=T Initialized=T Ready=F ContainersReady=F"
+    );
 }

@@ -47,8 +47,14 @@ impl Worker {
     /// Takes the pod as the API has it, except for the resources and the annotations that a
     /// kubelet adds to its own copy (`pkg/kubelet/config`).
     pub(super) fn set_pod(&mut self, mut pod: Pod) {
-        let added = [(SOURCE.to_owned(), "api".to_owned()), (SEEN.to_owned(), format!("{:.9}", self.seen))];
-        pod.metadata.annotations.get_or_insert_default().extend(added);
+        let added = [
+            (SOURCE.to_owned(), "api".to_owned()),
+            (SEEN.to_owned(), format!("{:.9}", self.seen)),
+        ];
+        pod.metadata
+            .annotations
+            .get_or_insert_default()
+            .extend(added);
         if let Some(spec) = &mut pod.spec {
             self.resources.wanted = resources_of(spec);
             set_resources(spec, &self.resources.allocation.resources);
@@ -60,7 +66,10 @@ impl Worker {
     /// pod's cgroups.
     pub(super) fn allocate(&mut self, runtime: &Runtime) -> Applied {
         self.resources.restarting.retain(|id| {
-            runtime.containers.iter().any(|container| container.id == *id && is_latest(runtime, container))
+            runtime
+                .containers
+                .iter()
+                .any(|container| container.id == *id && is_latest(runtime, container))
         });
         if self.gone {
             // A force-deleted pod must not block its replacement.
@@ -71,7 +80,10 @@ impl Worker {
             self.resources.resizing = None;
             return self.resources.applied().clone();
         }
-        let allocation = self.context.allocations.update(&self.pod, &self.resources.wanted, &self.wake);
+        let allocation =
+            self.context
+                .allocations
+                .update(&self.pod, &self.resources.wanted, &self.wake);
         let before = std::mem::replace(&mut self.resources.allocation, allocation);
         if before.resources != self.resources.allocation.resources
             && let Some(spec) = &mut Arc::make_mut(&mut self.pod).spec
@@ -84,20 +96,28 @@ impl Worker {
             self.report_resize("ResizeStarted", "Pod resize started", None);
         }
         if let Some(deferred) = &self.resources.allocation.deferred
-            && before.deferred.is_none_or(|it| it.generation != deferred.generation)
+            && before
+                .deferred
+                .is_none_or(|it| it.generation != deferred.generation)
         {
             let mut spec = self.pod.spec.clone().unwrap_or_default();
             set_resources(&mut spec, &self.resources.wanted);
             let text = format!("Pod resize {}", deferred.reason);
             let text = resize::message(&text, &spec, deferred.generation, Some(&deferred.message));
-            let reason = if deferred.reason == "Deferred" { "ResizeDeferred" } else { "ResizeInfeasible" };
+            let reason = if deferred.reason == "Deferred" {
+                "ResizeDeferred"
+            } else {
+                "ResizeInfeasible"
+            };
             self.context.recorder.warning(&self.pod, None, reason, text);
         }
         let applied = self.resources.applied().clone();
         let spec = self.pod.spec.as_ref();
         if spec.is_some_and(|spec| !applied.resizes(spec, runtime).is_empty()) {
             self.resources.resizing = self.resources.resizing.or(self.pod.metadata.generation);
-        } else if self.resources.resizing.is_some() && spec.is_none_or(|spec| applied.fits_pod(spec)) {
+        } else if self.resources.resizing.is_some()
+            && spec.is_none_or(|spec| applied.fits_pod(spec))
+        {
             self.tasks.failures.remove(RESIZE);
             self.report_resize("ResizeCompleted", "Pod resize completed", None);
             self.resources.resizing = None;
@@ -107,7 +127,9 @@ impl Worker {
 
     /// Writes an event about the resize in progress.
     pub(super) fn report_resize(&self, reason: &'static str, what: &str, error: Option<&str>) {
-        let (Some(generation), Some(spec)) = (self.resources.resizing, &self.pod.spec) else { return };
+        let (Some(generation), Some(spec)) = (self.resources.resizing, &self.pod.spec) else {
+            return;
+        };
         let text = resize::message(what, spec, generation, error);
         match error {
             None => self.context.recorder.normal(&self.pod, None, reason, text),
@@ -116,8 +138,12 @@ impl Worker {
     }
 
     pub(super) fn resize(&mut self, names: &[String], runtime: &Runtime) {
-        let containers =
-            names.iter().filter_map(|name| Some((runtime.latest(name)?.id.clone(), container(&self.pod, name)?)));
+        let containers = names.iter().filter_map(|name| {
+            Some((
+                runtime.latest(name)?.id.clone(),
+                container(&self.pod, name)?,
+            ))
+        });
         let work = resize::resize(
             self.context.clone(),
             self.pod.clone(),
@@ -127,11 +153,14 @@ impl Worker {
         );
         self.spawn(RESIZE, async move {
             let failed = work.await.err();
-            failed.map(|message| failure("Error", message, jiff::Timestamp::now().plus(plan::RETRY)))
+            failed
+                .map(|message| failure("Error", message, jiff::Timestamp::now().plus(plan::RETRY)))
         });
     }
 }
 
 fn is_latest(runtime: &Runtime, instance: &super::super::Container) -> bool {
-    runtime.latest(&instance.name).is_some_and(|latest| latest.id == instance.id)
+    runtime
+        .latest(&instance.name)
+        .is_some_and(|latest| latest.id == instance.id)
 }

@@ -24,9 +24,18 @@ pub(super) struct FinishedTask {
 }
 
 impl Tasks {
-    pub(super) fn spawn(&mut self, key: &str, work: impl Future<Output = Option<Failure>> + Send + 'static) {
+    pub(super) fn spawn(
+        &mut self,
+        key: &str,
+        work: impl Future<Output = Option<Failure>> + Send + 'static,
+    ) {
         let done = key.to_owned();
-        let handle = self.running.spawn(async move { FinishedTask { key: done, failure: work.await } });
+        let handle = self.running.spawn(async move {
+            FinishedTask {
+                key: done,
+                failure: work.await,
+            }
+        });
         self.busy.insert(key.to_owned(), handle);
     }
 
@@ -42,7 +51,13 @@ impl Tasks {
         self.stopping.remove(&done.key);
         if let Some(mut failure) = done.failure {
             crate::event::truncate(&mut failure.message);
-            tracing::info!(%pod, part = done.key, reason = failure.reason, message = failure.message, "pod action failed");
+            tracing::info!(
+                %pod,
+                part = done.key,
+                reason = failure.reason,
+                message = failure.message,
+                "pod action failed"
+            );
             self.failures.insert(done.key, failure);
         } else {
             self.failures.remove(&done.key);
@@ -71,12 +86,20 @@ impl Tasks {
 
     /// The keys of the tasks that stop no container. If one names a container, it starts it.
     pub(super) fn starting(&self) -> BTreeSet<String> {
-        self.busy.keys().filter(|key| !self.stopping.contains(*key)).cloned().collect()
+        self.busy
+            .keys()
+            .filter(|key| !self.stopping.contains(*key))
+            .cloned()
+            .collect()
     }
 
     pub(super) fn retry_times(&self, now: Timestamp) -> BTreeMap<String, Timestamp> {
         // The clock may have been set back since a failure.
-        let past = self.failures.iter().filter(|(_, failure)| failure.since <= now);
-        past.map(|(key, failure)| (key.clone(), failure.retry_at)).collect()
+        let past = self
+            .failures
+            .iter()
+            .filter(|(_, failure)| failure.since <= now);
+        past.map(|(key, failure)| (key.clone(), failure.retry_at))
+            .collect()
     }
 }

@@ -46,11 +46,18 @@ pub(super) struct Volume {
 impl Volume {
     pub(super) fn of(request: &MountRequest<'_>) -> Result<Self, String> {
         let source = request.source;
-        let mut volume = match (&source.volume.csi, source.persistent.as_ref().and_then(|spec| spec.csi.clone())) {
+        let mut volume = match (
+            &source.volume.csi,
+            source.persistent.as_ref().and_then(|spec| spec.csi.clone()),
+        ) {
             (_, Some(csi)) => Self {
                 driver: csi.driver,
                 handle: csi.volume_handle,
-                attributes: csi.volume_attributes.unwrap_or_default().into_iter().collect(),
+                attributes: csi
+                    .volume_attributes
+                    .unwrap_or_default()
+                    .into_iter()
+                    .collect(),
                 is_read_only: source.is_read_only() || csi.read_only == Some(true),
                 fs_type: csi.fs_type.unwrap_or_default(),
                 stage_secret: csi.node_stage_secret_ref,
@@ -61,13 +68,20 @@ impl Volume {
             (Some(csi), None) => Self {
                 driver: csi.driver.clone(),
                 handle: ephemeral_handle(request),
-                attributes: csi.volume_attributes.clone().unwrap_or_default().into_iter().collect(),
+                attributes: csi
+                    .volume_attributes
+                    .clone()
+                    .unwrap_or_default()
+                    .into_iter()
+                    .collect(),
                 is_read_only: csi.read_only == Some(true),
                 is_ephemeral: true,
                 fs_type: csi.fs_type.clone().unwrap_or_default(),
-                publish_secret: csi.node_publish_secret_ref.as_ref().map(|secret| SecretReference {
-                    name: Some(secret.name.clone()),
-                    namespace: Some(request.key.namespace.clone()),
+                publish_secret: csi.node_publish_secret_ref.as_ref().map(|secret| {
+                    SecretReference {
+                        name: Some(secret.name.clone()),
+                        namespace: Some(request.key.namespace.clone()),
+                    }
                 }),
                 ..Self::default()
             },
@@ -75,7 +89,11 @@ impl Volume {
         };
         volume.is_block = source.is_block();
         volume.mount_options = source.mount_options();
-        volume.access_modes = source.persistent.as_ref().and_then(|spec| spec.access_modes.clone()).unwrap_or_default();
+        volume.access_modes = source
+            .persistent
+            .as_ref()
+            .and_then(|spec| spec.access_modes.clone())
+            .unwrap_or_default();
         Ok(volume)
     }
 
@@ -90,10 +108,14 @@ impl Volume {
     }
 
     fn apply(&mut self, driver: CSIDriverSpec) -> Result<(), String> {
-        let lifecycle = if self.is_ephemeral { "Ephemeral" } else { "Persistent" };
+        let lifecycle = if self.is_ephemeral {
+            "Ephemeral"
+        } else {
+            "Persistent"
+        };
         let supported = driver.volume_lifecycle_modes.unwrap_or_default();
-        let is_supported =
-            supported.iter().any(|mode| mode == lifecycle) || (supported.is_empty() && !self.is_ephemeral);
+        let is_supported = supported.iter().any(|mode| mode == lifecycle)
+            || (supported.is_empty() && !self.is_ephemeral);
         if !is_supported {
             let why = match supported.as_slice() {
                 [] => "no CSIDriver object".to_owned(),
@@ -110,7 +132,10 @@ impl Volume {
         self.republishes = driver.requires_republish == Some(true);
         self.token_requests = driver.token_requests.unwrap_or_default();
         self.has_secret_tokens = driver.service_account_token_in_secrets == Some(true);
-        let is_exclusive = self.access_modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
+        let is_exclusive = self
+            .access_modes
+            .iter()
+            .any(|mode| mode.starts_with("ReadWriteOnce"));
         self.takes_group = !self.is_block
             && !self.is_read_only
             && match driver.fs_group_policy.as_deref() {
@@ -122,10 +147,17 @@ impl Volume {
     }
 
     /// The volume's attributes, and the pod's and its tokens if the driver wants them.
-    pub(super) async fn context(&self, request: &MountRequest<'_>) -> Result<HashMap<String, String>, String> {
+    pub(super) async fn context(
+        &self,
+        request: &MountRequest<'_>,
+    ) -> Result<HashMap<String, String>, String> {
         let mut context = self.attributes.clone();
         if self.wants_pod {
-            let account = request.pod.spec.as_ref().and_then(|spec| spec.service_account_name.clone());
+            let account = request
+                .pod
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.service_account_name.clone());
             for (name, value) in [
                 ("pod.name", request.key.name.clone()),
                 ("pod.namespace", request.key.namespace.clone()),
@@ -143,7 +175,10 @@ impl Volume {
     }
 
     /// The secrets for `NodePublishVolume`.
-    pub(super) async fn publish_secrets(&self, request: &MountRequest<'_>) -> Result<HashMap<String, String>, String> {
+    pub(super) async fn publish_secrets(
+        &self,
+        request: &MountRequest<'_>,
+    ) -> Result<HashMap<String, String>, String> {
         let mut secrets = secret(request.context, self.publish_secret.as_ref()).await?;
         if self.has_secret_tokens {
             secrets.extend(self.tokens(request).await?);
@@ -157,17 +192,33 @@ impl Volume {
         let mut tokens = serde_json::Map::new();
         for wanted in &self.token_requests {
             let audience = Some(wanted.audience.as_str()).filter(|audience| !audience.is_empty());
-            let created = create_token(request, audience, wanted.expiration_seconds.unwrap_or(EXPIRATION_S)).await;
-            let created = created.map_err(|error| format!("failed to fetch token: {}", crate::chain(error)))?;
-            let token = json!({"token": created.token, "expirationTimestamp": created.expiration_timestamp});
+            let created = create_token(
+                request,
+                audience,
+                wanted.expiration_seconds.unwrap_or(EXPIRATION_S),
+            )
+            .await;
+            let created = created
+                .map_err(|error| format!("failed to fetch token: {}", crate::chain(error)))?;
+            let token = json!({
+                "token": created.token,
+                "expirationTimestamp": created.expiration_timestamp,
+            });
             tokens.insert(wanted.audience.clone(), token);
         }
         let text = (!tokens.is_empty()).then(|| serde_json::Value::from(tokens).to_string());
         Ok(text.map(|text| ("csi.storage.k8s.io/serviceAccount.tokens".to_owned(), text)))
     }
 
-    pub(super) fn capability(&self, driver: &Registered, fs_group: Option<u32>) -> VolumeCapability {
-        let mode = self.access_modes.first().map_or("ReadWriteOnce", String::as_str);
+    pub(super) fn capability(
+        &self,
+        driver: &Registered,
+        fs_group: Option<u32>,
+    ) -> VolumeCapability {
+        let mode = self
+            .access_modes
+            .first()
+            .map_or("ReadWriteOnce", String::as_str);
         let mode = mode_of(mode, driver.knows_single_writer);
         let access_type = if self.is_block {
             AccessType::Block(BlockVolume {})
@@ -179,15 +230,27 @@ impl Volume {
                 volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
             })
         };
-        VolumeCapability { access_mode: Some(AccessMode { mode: mode.into() }), access_type: Some(access_type) }
+        VolumeCapability {
+            access_mode: Some(AccessMode { mode: mode.into() }),
+            access_type: Some(access_type),
+        }
     }
 }
 
 /// The id of a volume in the pod's own spec.
 fn ephemeral_handle(request: &MountRequest<'_>) -> String {
     let key = request.key;
-    let digest = Sha256::digest(format!("{}{}{}", request.source.volume.name, key.namespace, key.uid));
-    format!("csi-{}", digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    let digest = Sha256::digest(format!(
+        "{}{}{}",
+        request.source.volume.name, key.namespace, key.uid
+    ));
+    format!(
+        "csi-{}",
+        digest
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    )
 }
 
 /// The content of a Secret. Nothing if there is no reference.
@@ -195,14 +258,25 @@ pub(super) async fn secret(
     context: &SharedContext,
     reference: Option<&SecretReference>,
 ) -> Result<HashMap<String, String>, String> {
-    let Some(reference) = reference else { return Ok(HashMap::new()) };
-    let (namespace, name) =
-        (reference.namespace.as_deref().unwrap_or_default(), reference.name.as_deref().unwrap_or_default());
+    let Some(reference) = reference else {
+        return Ok(HashMap::new());
+    };
+    let namespace = reference.namespace.as_deref().unwrap_or_default();
+    let name = reference.name.as_deref().unwrap_or_default();
     let api = Api::<Secret>::namespaced(context.client.clone(), namespace);
-    let secret = api
-        .get(name)
-        .await
-        .map_err(|error| format!("failed to get secret {namespace}/{name}: {}", crate::chain(error)))?;
-    let text = |(key, value): (String, k8s_openapi::ByteString)| Some((key, String::from_utf8(value.0).ok()?));
-    Ok(secret.data.unwrap_or_default().into_iter().filter_map(text).collect())
+    let secret = api.get(name).await.map_err(|error| {
+        format!(
+            "failed to get secret {namespace}/{name}: {}",
+            crate::chain(error)
+        )
+    })?;
+    let text = |(key, value): (String, k8s_openapi::ByteString)| {
+        Some((key, String::from_utf8(value.0).ok()?))
+    };
+    Ok(secret
+        .data
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(text)
+        .collect())
 }

@@ -21,14 +21,25 @@ const RETRY: Duration = Duration::from_secs(30);
 
 /// A volume's staging path. The record is beside it.
 pub(super) fn path(root_dir: &Path, record: &Record) -> PathBuf {
-    let digest: String = Sha256::digest(&record.volume_handle).iter().map(|byte| format!("{byte:02x}")).collect();
-    root_dir.join(DIR).join(&record.driver).join(digest).join("globalmount")
+    let digest: String = Sha256::digest(&record.volume_handle)
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    root_dir
+        .join(DIR)
+        .join(&record.driver)
+        .join(digest)
+        .join("globalmount")
 }
 
 /// The records of these volumes, with their directories.
 pub(super) fn records(root_dir: &Path) -> impl Iterator<Item = (PathBuf, Record)> {
-    let drivers = fs::read_dir(root_dir.join(DIR)).into_iter().flatten().flatten();
-    let volumes = drivers.flat_map(|driver| fs::read_dir(driver.path()).into_iter().flatten().flatten());
+    let drivers = fs::read_dir(root_dir.join(DIR))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let volumes =
+        drivers.flat_map(|driver| fs::read_dir(driver.path()).into_iter().flatten().flatten());
     volumes.filter_map(|volume| Some((volume.path(), Record::read(&volume.path())?)))
 }
 
@@ -41,7 +52,10 @@ pub(super) async fn stage(
     (record, staging): (&Record, &Path),
 ) -> Result<(), String> {
     let root_dir = &request.context.options.root_dir;
-    let made = staging.parent().map_or(Ok(()), |dir| record.write(dir)).and_then(|()| fs::create_dir_all(staging));
+    let made = staging
+        .parent()
+        .map_or(Ok(()), |dir| record.write(dir))
+        .and_then(|()| fs::create_dir_all(staging));
     made.map_err(|error| format!("cannot create {}: {error}", staging.display()))?;
     let stage = v1::NodeStageVolumeRequest {
         volume_id: volume.handle.clone(),
@@ -62,7 +76,9 @@ pub(super) async fn stage(
 
 /// How many pods use a volume.
 fn users(root_dir: &Path, record: &Record) -> usize {
-    super::records(root_dir).filter(|(_, other)| other.unique_name() == record.unique_name()).count()
+    super::records(root_dir)
+        .filter(|(_, other)| other.unique_name() == record.unique_name())
+        .count()
 }
 
 fn forget(staging: &Path) {
@@ -102,10 +118,18 @@ pub(super) async fn release(context: &SharedContext, record: &Record) -> Result<
 
 /// Retries unstaging unused volumes, until `stop`.
 pub(crate) async fn run(context: SharedContext, stop: CancellationToken) {
-    while stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_some() {
+    while stop
+        .run_until_cancelled(tokio::time::sleep(RETRY))
+        .await
+        .is_some()
+    {
         for (_, record) in records(&context.options.root_dir) {
             if let Err(error) = release(&context, &record).await {
-                tracing::debug!(error, volume = record.volume_handle, "failed to unstage volume");
+                tracing::debug!(
+                    error,
+                    volume = record.volume_handle,
+                    "failed to unstage volume"
+                );
             }
         }
     }

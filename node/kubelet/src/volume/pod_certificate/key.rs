@@ -6,7 +6,9 @@ use std::sync::Arc;
 use anyhow::{Result, anyhow, bail};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
-use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384};
+use rcgen::{
+    CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384,
+};
 use ring::rand::SystemRandom;
 use rsa::pkcs8::EncodePrivateKey as _;
 use tokio_util::task::AbortOnDropHandle;
@@ -27,9 +29,14 @@ pub(super) struct Key {
 }
 
 pub(super) fn generate(namespace: &str, key_type: &str) -> NextKey {
-    let (namespace, key_type) = (namespace.to_owned(), key_type.to_owned());
+    let namespace = namespace.to_owned();
+    let key_type = key_type.to_owned();
     let task = AbortOnDropHandle::new(tokio::spawn(async move {
-        let turn = if key_type.starts_with("RSA") { RSA_KEYS.acquire(&namespace).await } else { None };
+        let turn = if key_type.starts_with("RSA") {
+            RSA_KEYS.acquire(&namespace).await
+        } else {
+            None
+        };
         let generated = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             generate_blocking(&key_type)
@@ -38,7 +45,8 @@ pub(super) fn generate(namespace: &str, key_type: &str) -> NextKey {
     }));
     let key = async move {
         let key: Result<Key> = task.await.unwrap_or_else(|error| Err(error.into()));
-        key.map(Arc::new).map_err(|error| format!("failed to generate a key: {error:#}"))
+        key.map(Arc::new)
+            .map_err(|error| format!("failed to generate a key: {error:#}"))
     };
     key.boxed().shared()
 }
@@ -51,17 +59,32 @@ fn generate_blocking(key_type: &str) -> Result<Key> {
         "ECDSAP384" => KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?.serialize_der(),
         "ED25519" => {
             let seed = ring::rand::generate::<[u8; 32]>(&SystemRandom::new());
-            [ED25519_PREFIX, &seed.map_err(|_| anyhow!("the system has no random numbers"))?.expose()].concat()
+            [
+                ED25519_PREFIX,
+                &seed
+                    .map_err(|_| anyhow!("the system has no random numbers"))?
+                    .expose(),
+            ]
+            .concat()
         }
-        other => bail!("keyType {other} is not supported; use ECDSAP256, ECDSAP384, ED25519, RSA3072 or RSA4096"),
+        other => bail!(
+            "keyType {other} is not supported; use ECDSAP256, ECDSAP384, ED25519, RSA3072 or RSA4096"
+        ),
     };
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    let request = params.serialize_request(&KeyPair::try_from(pkcs8.as_slice())?)?.der().to_vec();
+    let request = params
+        .serialize_request(&KeyPair::try_from(pkcs8.as_slice())?)?
+        .der()
+        .to_vec();
     Ok(Key { pkcs8, request })
 }
 
 fn generate_rsa(bits: usize) -> Result<Vec<u8>> {
     let key = rsa::PrivateKey::new(&mut rand::rng(), bits).map_err(|error| anyhow!("{error}"))?;
-    Ok(key.to_pkcs8_der().map_err(|error| anyhow!("{error}"))?.as_bytes().to_vec())
+    Ok(key
+        .to_pkcs8_der()
+        .map_err(|error| anyhow!("{error}"))?
+        .as_bytes()
+        .to_vec())
 }

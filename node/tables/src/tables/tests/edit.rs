@@ -11,21 +11,38 @@ fn backend(number: u32) -> Backend {
 /// Gives a spec other backends.
 fn edit(spec: &mut Arc<ServiceSpec>, backends: BTreeSet<Backend>) -> ([Change; 1], [Edit; 1]) {
     let before = BTreeSet::from_iter(spec.backends.clone());
-    let (removed, added) =
-        (before.difference(&backends).copied().collect(), backends.difference(&before).copied().collect());
-    let next = Arc::new(ServiceSpec { backends: Vec::from_iter(backends), ..ServiceSpec::clone(spec) });
+    let removed = before.difference(&backends).copied().collect();
+    let added = backends.difference(&before).copied().collect();
+    let next = Arc::new(ServiceSpec {
+        backends: Vec::from_iter(backends),
+        ..ServiceSpec::clone(spec)
+    });
     let former = std::mem::replace(spec, Arc::clone(&next));
-    ([Change::Set(Arc::clone(&next))], [Edit { former, next, removed, added }])
+    (
+        [Change::Set(Arc::clone(&next))],
+        [Edit {
+            former,
+            next,
+            removed,
+            added,
+        }],
+    )
 }
 
 #[test]
 fn a_replaced_backend_takes_four_writes_at_any_size() {
     for len in [200, 10_000] {
-        let (mut tables, mut web) =
-            (Tables::new(Limits { rows: 32_768, ..LIMITS }), Arc::new(spec("web", 1, None, &[])));
+        let mut tables = Tables::new(Limits {
+            rows: 32_768,
+            ..LIMITS
+        });
+        let mut web = Arc::new(spec("web", 1, None, &[]));
         let ops = (0..8_u32).map(|first| {
             let (changes, edits) = edit(&mut web, (first..first + len).map(backend).collect());
-            tables.plan_edits(&changes, &edits, tables.edits()).unwrap().ops()
+            tables
+                .plan_edits(&changes, &edits, tables.edits())
+                .unwrap()
+                .ops()
         });
         // The first two plans write the two copies.
         assert_eq!(Vec::from_iter(ops)[2..], [4; 6]);
@@ -35,17 +52,35 @@ fn a_replaced_backend_takes_four_writes_at_any_size() {
 #[test]
 fn weights_slow_starts_and_ejections_take_few_writes_at_any_size() {
     // The weight of every tenth backend, and the most slots that a backend then has.
-    for (len, (weight, slots)) in
-        [400, 10_000].into_iter().flat_map(|len| [(100, 10), (200, 20), (7, 112)].map(|it| (len, it)))
+    for (len, (weight, slots)) in [400, 10_000]
+        .into_iter()
+        .flat_map(|len| [(100, 10), (200, 20), (7, 112)].map(|it| (len, it)))
     {
-        let mut tables = Tables::new(Limits { rows: 1 << 16, maglev: 1 << 18, ..LIMITS });
-        let one = |it: u32| Backend { weight: if it % 10 == 9 { weight } else { 100 }, ..backend(it) };
-        let (backends, options) = ((0..len).map(one).collect(), Options { slow_start_s: 10, ..Options::default() });
-        let mut web = Arc::new(ServiceSpec { backends, options, ..spec("web", 1, None, &[]) });
-        let (mut adjustments, mut written) = (Adjustments::default(), Arc::clone(&web));
+        let mut tables = Tables::new(Limits {
+            rows: 1 << 16,
+            maglev: 1 << 18,
+            ..LIMITS
+        });
+        let one = |it: u32| Backend {
+            weight: if it % 10 == 9 { weight } else { 100 },
+            ..backend(it)
+        };
+        let backends = (0..len).map(one).collect();
+        let options = Options {
+            slow_start_s: 10,
+            ..Options::default()
+        };
+        let mut web = Arc::new(ServiceSpec {
+            backends,
+            options,
+            ..spec("web", 1, None, &[])
+        });
+        let mut adjustments = Adjustments::default();
+        let mut written = Arc::clone(&web);
         for second in 0..60_u32 {
-            let (now, first, mut change) =
-                (Duration::from_secs(second.into()), second / 30 + 1, Edit::unchanged(&web).unwrap());
+            let now = Duration::from_secs(second.into());
+            let first = second / 30 + 1;
+            let mut change = Edit::unchanged(&web).unwrap();
             match second % 30 {
                 0 => [change] = edit(&mut web, (first..first + len).map(one).collect()).1,
                 12 => adjustments.set_failure(one(50).end(), Some(Ejection::Refused), now),
@@ -56,9 +91,19 @@ fn weights_slow_starts_and_ejections_take_few_writes_at_any_size() {
             let change = adjustments.apply_edit(&change, &written, now);
             assert!(change.removed.len() + change.added.len() <= 2);
             written = Arc::clone(&change.next);
-            let ops = tables.plan_edits(&[Change::Set(Arc::clone(&written))], &[change], tables.edits()).unwrap().ops();
+            let ops = tables
+                .plan_edits(
+                    &[Change::Set(Arc::clone(&written))],
+                    &[change],
+                    tables.edits(),
+                )
+                .unwrap()
+                .ops();
             // A copy lacks two edits. Each removes, moves and adds the slots of one backend.
-            assert!(second < 5 || ops <= 8 + 7 * slots, "{ops} writes at {second} s, for {len} with {weight}");
+            assert!(
+                second < 5 || ops <= 8 + 7 * slots,
+                "{ops} writes at {second} s, for {len} with {weight}"
+            );
         }
     }
 }
@@ -66,12 +111,30 @@ fn weights_slow_starts_and_ejections_take_few_writes_at_any_size() {
 #[test]
 fn a_table_is_valid_in_any_order_but_only_with_the_right_shares() {
     let is_valid = |weights: [u16; 2], table: &[u16]| {
-        let rows = weights.map(|weight| Row { weight, ..Row::default() });
-        crate::balancing::has_shares(&rows, &crate::balancing::table_rows(table), table.len() as u32)
+        let rows = weights.map(|weight| Row {
+            weight,
+            ..Row::default()
+        });
+        crate::balancing::has_shares(
+            &rows,
+            &crate::balancing::table_rows(table),
+            table.len() as u32,
+        )
     };
-    let tables = [&[1, 0, 1][..], &[0, 0, 1, 1, 1, 1], &[0, 1], &[1, 1, 1], &[0, 1, 1, 2], &[]];
-    assert_eq!(tables.map(|table| is_valid([100, 200], table)), [true, true, false, false, false, false]);
-    let rounded = [1, 2, 3].map(|light| is_valid([7, 1_000], &[vec![0; light], vec![1; 199]].concat()));
+    let tables = [
+        &[1, 0, 1][..],
+        &[0, 0, 1, 1, 1, 1],
+        &[0, 1],
+        &[1, 1, 1],
+        &[0, 1, 1, 2],
+        &[],
+    ];
+    assert_eq!(
+        tables.map(|table| is_valid([100, 200], table)),
+        [true, true, false, false, false, false]
+    );
+    let rounded =
+        [1, 2, 3].map(|light| is_valid([7, 1_000], &[vec![0; light], vec![1; 199]].concat()));
     assert_eq!(rounded, [false, true, false]);
 }
 
@@ -84,7 +147,9 @@ proptest! {
         weights in prop::sample::select(vec![[100_u16; 4], [100, 100, 100, 50], [100, 30, 20, 100], [999, 1_000, 1, 7]]),
         (v6, slow_start_s) in (any::<bool>(), 0..2_u32),
     ) {
-        let (mut tables, mut kernel, mut settled) = (Tables::new(LIMITS), Kernel::default(), 0);
+        let mut tables = Tables::new(LIMITS);
+        let mut kernel = Kernel::default();
+        let mut settled = 0;
         let options = Options { slow_start_s, ..Options::default() };
         let inactive = [BackendState::Standby, BackendState::Ejected(Ejection::Refused), BackendState::Terminating];
         let one = |(number, state): (u32, usize)| Backend {
@@ -95,7 +160,9 @@ proptest! {
         };
         let mut web = Arc::new(ServiceSpec { protocol: Protocol::Udp, options, ..spec("web", 1, Some(30_080), &[]) });
         // The rows that a program may still read.
-        let (mut states, mut read, mut read_tables) = ([0; 14], BTreeSet::new(), BTreeSet::new());
+        let mut states = [0; 14];
+        let mut read = BTreeSet::new();
+        let mut read_tables = BTreeSet::new();
         for (action, changed) in steps {
             changed.into_iter().for_each(|(number, state)| states[number as usize] = state);
             let listed = (0..).zip(states).filter(|(_, state)| *state < 7);

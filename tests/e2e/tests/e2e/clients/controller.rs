@@ -88,9 +88,17 @@ impl Resource for Garden {
 impl Garden {
     fn new(name: &str, colour: &str) -> Self {
         Self {
-            types: TypeMeta { api_version: "garden.example.com/v1".to_owned(), kind: "Garden".to_owned() },
-            metadata: ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() },
-            spec: GardenSpec { colour: colour.to_owned() },
+            types: TypeMeta {
+                api_version: "garden.example.com/v1".to_owned(),
+                kind: "Garden".to_owned(),
+            },
+            metadata: ObjectMeta {
+                name: Some(name.to_owned()),
+                ..ObjectMeta::default()
+            },
+            spec: GardenSpec {
+                colour: colour.to_owned(),
+            },
             status: None,
         }
     }
@@ -98,10 +106,18 @@ impl Garden {
 
 fn definition() -> serde_json::Result<CustomResourceDefinition> {
     let text = |required: &[&str]| {
-        json!({"type": "object", "required": required, "properties": {
-        "colour": {"type": "string"}, "gardener": {"type": "string"}, "observedGeneration": {"type": "integer"}}})
+        json!({
+            "type": "object",
+            "required": required,
+            "properties": {
+                "colour": {"type": "string"},
+                "gardener": {"type": "string"},
+                "observedGeneration": {"type": "integer"},
+            },
+        })
     };
-    let properties = json!({"spec": text(&["colour"]), "status": text(&["observedGeneration", "gardener"])});
+    let properties =
+        json!({"spec": text(&["colour"]), "status": text(&["observedGeneration", "gardener"])});
     skep_codec::from_value(json!({
         "metadata": {"name": DEFINITION},
         "spec": {
@@ -109,8 +125,17 @@ fn definition() -> serde_json::Result<CustomResourceDefinition> {
             "names": {"plural": "gardens", "kind": "Garden"},
             "scope": "Namespaced",
             "versions": [{
-                "name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
-                "schema": {"openAPIV3Schema": {"type": "object", "required": ["spec"], "properties": properties}},
+                "name": "v1",
+                "served": true,
+                "storage": true,
+                "subresources": {"status": {}},
+                "schema": {
+                    "openAPIV3Schema": {
+                        "type": "object",
+                        "required": ["spec"],
+                        "properties": properties,
+                    },
+                },
             }],
         },
     }))
@@ -122,10 +147,15 @@ struct Replica {
 }
 
 fn config_map(name: &str, data: &serde_json::Value) -> Patch<serde_json::Value> {
-    Patch::Apply(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}))
+    Patch::Apply(
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}),
+    )
 }
 
-async fn reconcile(garden: Arc<Garden>, replica: Arc<Replica>) -> Result<Action, finalizer::Error<kube::Error>> {
+async fn reconcile(
+    garden: Arc<Garden>,
+    replica: Arc<Replica>,
+) -> Result<Action, finalizer::Error<kube::Error>> {
     let gardens = Api::<Garden>::default_namespaced(replica.client.clone());
     finalizer(&gardens, FINALIZER, garden, |event| async {
         match event {
@@ -141,24 +171,43 @@ async fn plant(garden: &Garden, replica: &Replica, gardens: &Api<Garden>) -> kub
     let maps = Api::<ConfigMap>::default_namespaced(replica.client.clone());
     let manager = PatchParams::apply("gardener").force();
     let name = garden.name_any();
-    let owner = garden.controller_owner_ref(&()).into_iter().collect::<Vec<_>>();
+    let owner = garden
+        .controller_owner_ref(&())
+        .into_iter()
+        .collect::<Vec<_>>();
     let owned = json!({
-        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "ownerReferences": owner},
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": name, "ownerReferences": owner},
         "data": {"colour": garden.spec.colour, "by": replica.name},
     });
     maps.patch(&name, &manager, &Patch::Apply(owned)).await?;
-    maps.patch(&record(&name), &manager, &config_map(&record(&name), &json!({}))).await?;
+    maps.patch(
+        &record(&name),
+        &manager,
+        &config_map(&record(&name), &json!({})),
+    )
+    .await?;
     let status = GardenStatus {
         observed_generation: garden.metadata.generation.unwrap_or_default(),
         gardener: replica.name.to_owned(),
     };
-    gardens.patch_status(&name, &PatchParams::default(), &Patch::Merge(json!({"status": status}))).await?;
+    gardens
+        .patch_status(
+            &name,
+            &PatchParams::default(),
+            &Patch::Merge(json!({"status": status})),
+        )
+        .await?;
     Ok(Action::await_change())
 }
 
 async fn forget(garden: &Garden, replica: &Replica) -> kube::Result<Action> {
     let maps = Api::<ConfigMap>::default_namespaced(replica.client.clone());
-    match maps.delete(&record(&garden.name_any()), &DeleteParams::default()).await {
+    match maps
+        .delete(&record(&garden.name_any()), &DeleteParams::default())
+        .await
+    {
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(Action::await_change()),
         deleted => deleted.map(|_| Action::await_change()),
     }
@@ -174,11 +223,20 @@ async fn lead(replica: Arc<Replica>) -> kube::Result<()> {
     while !hold(&replica).await? {
         tick.tick().await;
     }
-    let controller =
-        Controller::new(Api::<Garden>::default_namespaced(replica.client.clone()), watcher::Config::default())
-            .owns(Api::<ConfigMap>::default_namespaced(replica.client.clone()), watcher::Config::default())
-            .run(reconcile, |_, _, _| Action::requeue(RENEW), Arc::clone(&replica))
-            .for_each(|_| std::future::ready(()));
+    let controller = Controller::new(
+        Api::<Garden>::default_namespaced(replica.client.clone()),
+        watcher::Config::default(),
+    )
+    .owns(
+        Api::<ConfigMap>::default_namespaced(replica.client.clone()),
+        watcher::Config::default(),
+    )
+    .run(
+        reconcile,
+        |_, _, _| Action::requeue(RENEW),
+        Arc::clone(&replica),
+    )
+    .for_each(|_| std::future::ready(()));
     let renewed = async {
         while hold(&replica).await? {
             tick.tick().await;
@@ -200,7 +258,8 @@ async fn hold(replica: &Replica) -> kube::Result<bool> {
     if let Some(spec) = current.as_ref().and_then(|lease| lease.spec.as_ref())
         && spec.holder_identity.as_deref() != Some(replica.name)
         && let Some(MicroTime(renewed)) = spec.renew_time
-        && now.duration_since(renewed).as_secs() < i64::from(spec.lease_duration_seconds.unwrap_or_default())
+        && now.duration_since(renewed).as_secs()
+            < i64::from(spec.lease_duration_seconds.unwrap_or_default())
     {
         return Ok(false);
     }
@@ -229,33 +288,49 @@ async fn hold(replica: &Replica) -> kube::Result<bool> {
 }
 
 /// Waits until an object, or its absence, matches.
-async fn seen<K>(api: &Api<K>, name: &str, what: &str, holds: impl Fn(Option<&K>) -> bool) -> Result<()>
+async fn seen<K>(
+    api: &Api<K>,
+    name: &str,
+    what: &str,
+    holds: impl Fn(Option<&K>) -> bool,
+) -> Result<()>
 where
     K: Clone + std::fmt::Debug + serde::de::DeserializeOwned + Resource + Send + 'static,
 {
     let awaited = await_condition(api.clone(), name, |object: Option<&K>| holds(object));
-    tokio::time::timeout(WITHIN, pin!(awaited)).await.with_context(|| format!("{name}: {what}"))??;
+    tokio::time::timeout(WITHIN, pin!(awaited))
+        .await
+        .with_context(|| format!("{name}: {what}"))??;
     Ok(())
 }
 
 fn says(map: Option<&ConfigMap>, colour: &str, by: &str) -> bool {
     let data = map.and_then(|map| map.data.as_ref());
     data.is_some_and(|data| {
-        data.get("colour").is_some_and(|value| value == colour) && data.get("by").is_some_and(|value| value == by)
+        data.get("colour").is_some_and(|value| value == colour)
+            && data.get("by").is_some_and(|value| value == by)
     })
 }
 
 async fn tour(kubeconfig: &Path) -> Result<()> {
     let client = crate::client(kubeconfig).await?;
     let definitions = Api::<CustomResourceDefinition>::all(client.clone());
-    definitions.create(&PostParams::default(), &definition()?).await?;
+    definitions
+        .create(&PostParams::default(), &definition()?)
+        .await?;
     seen(&definitions, DEFINITION, "established", |definition| {
-        kube::runtime::wait::Condition::matches_object(&conditions::is_crd_established(), definition)
+        kube::runtime::wait::Condition::matches_object(
+            &conditions::is_crd_established(),
+            definition,
+        )
     })
     .await?;
 
     let start = |name| -> JoinHandle<kube::Result<()>> {
-        tokio::spawn(lead(Arc::new(Replica { client: client.clone(), name })))
+        tokio::spawn(lead(Arc::new(Replica {
+            client: client.clone(),
+            name,
+        })))
     };
     let maps = Api::<ConfigMap>::default_namespaced(client.clone());
     let gardens = Api::<Garden>::default_namespaced(client.clone());
@@ -264,29 +339,46 @@ async fn tour(kubeconfig: &Path) -> Result<()> {
     seen(&leases, LEASE, "held", |lease| lease.is_some()).await?;
     let second = start("second");
 
-    let created = gardens.create(&PostParams::default(), &Garden::new("rose", "red")).await?;
+    let created = gardens
+        .create(&PostParams::default(), &Garden::new("rose", "red"))
+        .await?;
     seen(&maps, "rose", "made", |map| says(map, "red", "first")).await?;
     seen(&gardens, "rose", "status", |garden| {
-        garden.and_then(|garden| garden.status.as_ref()).is_some_and(|status| status.observed_generation == 1)
+        garden
+            .and_then(|garden| garden.status.as_ref())
+            .is_some_and(|status| status.observed_generation == 1)
     })
     .await?;
     let before = maps.get("rose").await?.uid();
     maps.delete("rose", &DeleteParams::default()).await?;
-    seen(&maps, "rose", "made again", |map| map.is_some_and(|map| map.uid() != before)).await?;
+    seen(&maps, "rose", "made again", |map| {
+        map.is_some_and(|map| map.uid() != before)
+    })
+    .await?;
 
     // The other replica takes over when the Lease expires.
     first.abort();
     let colour = Patch::Merge(json!({"spec": {"colour": "white"}}));
-    gardens.patch("rose", &PatchParams::default(), &colour).await?;
+    gardens
+        .patch("rose", &PatchParams::default(), &colour)
+        .await?;
     seen(&maps, "rose", "follows", |map| says(map, "white", "second")).await?;
 
     gardens.delete("rose", &DeleteParams::default()).await?;
     let uid = created.uid().context("no uid")?;
-    seen(&gardens, "rose", "gone", |garden| garden.is_none_or(|garden| garden.uid().as_ref() != Some(&uid))).await?;
-    ensure!(maps.get_opt("rose-record").await?.is_none(), "the finalizer ran before the garden was deleted");
+    seen(&gardens, "rose", "gone", |garden| {
+        garden.is_none_or(|garden| garden.uid().as_ref() != Some(&uid))
+    })
+    .await?;
+    ensure!(
+        maps.get_opt("rose-record").await?.is_none(),
+        "the finalizer ran before the garden was deleted"
+    );
     seen(&maps, "rose", "collected", |map| map.is_none()).await?;
     second.abort();
-    definitions.delete(DEFINITION, &DeleteParams::default()).await?;
+    definitions
+        .delete(DEFINITION, &DeleteParams::default())
+        .await?;
     Ok(())
 }
 

@@ -26,36 +26,59 @@ pub(super) struct Connection(BufReader<TcpStream>);
 
 impl<'a> Client<'a> {
     pub(super) fn new(host: &'a Netns) -> Result<Self> {
-        Ok(Self(host, tokio::runtime::Builder::new_current_thread().enable_all().build()?))
+        Ok(Self(
+            host,
+            tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?,
+        ))
     }
 
     pub(super) fn connect(&self, address: &str, port: u16) -> Result<Connection> {
         let to = SocketAddr::new(address.parse()?, port);
-        let stream = self.0.enter(|| TcpStream::connect_timeout(&to, Duration::from_secs(2)))??;
+        let stream = self
+            .0
+            .enter(|| TcpStream::connect_timeout(&to, Duration::from_secs(2)))??;
         stream.set_read_timeout(Some(TIMEOUT))?;
         Ok(Connection(BufReader::new(stream)))
     }
 
     /// Asks `shop.test` with HTTP/2, and trusts only this certificate.
-    pub(super) fn get_h2(&self, address: &str, trusted: &rcgen::Certificate, path: &str) -> Result<String> {
+    pub(super) fn get_h2(
+        &self,
+        address: &str,
+        trusted: &rcgen::Certificate,
+        path: &str,
+    ) -> Result<String> {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(trusted.der().clone())?;
-        let mut config = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut config = rustls::ClientConfig::builder()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
         let stream = self.connect(address, 443)?.0.into_inner();
         stream.set_nonblocking(true)?;
         let ask = async {
-            let (tls, stream) = (tokio_rustls::TlsConnector::from(Arc::new(config)), stream.try_into()?);
-            let stream = tls.connect::<tokio::net::TcpStream>("shop.test".try_into()?, stream).await?;
+            let tls = tokio_rustls::TlsConnector::from(Arc::new(config));
+            let stream = stream.try_into()?;
+            let stream = tls
+                .connect::<tokio::net::TcpStream>("shop.test".try_into()?, stream)
+                .await?;
             let (mut sender, connection) =
-                hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+                hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
+                    .await?;
             tokio::spawn(connection);
-            let answer =
-                sender.send_request(Request::get(format!("https://shop.test{path}")).body(String::new())?).await?;
+            let answer = sender
+                .send_request(Request::get(format!("https://shop.test{path}")).body(String::new())?)
+                .await?;
             let status = answer.status();
-            Ok(format!("{status}\n{}", String::from_utf8_lossy(&answer.collect().await?.to_bytes())))
+            Ok(format!(
+                "{status}\n{}",
+                String::from_utf8_lossy(&answer.collect().await?.to_bytes())
+            ))
         };
-        self.1.block_on(async { tokio::time::timeout(TIMEOUT, ask).await })?
+        self.1
+            .block_on(async { tokio::time::timeout(TIMEOUT, ask).await })?
     }
 }
 
@@ -79,9 +102,16 @@ impl Connection {
     fn send(&mut self, request: &str) -> Result<String> {
         let mut answer = self.echo(request)?;
         while !answer.ends_with("\r\n\r\n") {
-            ensure!(self.0.read_line(&mut answer)? > 0, "the connection was closed");
+            ensure!(
+                self.0.read_line(&mut answer)? > 0,
+                "the connection was closed"
+            );
         }
-        let length = answer.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0").parse()?;
+        let length = answer
+            .lines()
+            .find_map(|line| line.strip_prefix("content-length: "))
+            .unwrap_or("0")
+            .parse()?;
         (&mut self.0).take(length).read_to_string(&mut answer)?;
         Ok(answer)
     }
@@ -98,17 +128,25 @@ impl Mirrors {
         let listener = host.enter(|| TcpListener::bind((ADDRESS, 0)))??;
         listener.set_nonblocking(true)?;
         let port = listener.local_addr()?.port();
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
         runtime.spawn(async {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
             while let Ok((stream, _)) = listener.accept().await {
                 tokio::spawn(async {
                     let server = auto::Builder::new(TokioExecutor::new());
-                    server.serve_connection_with_upgrades(TokioIo::new(stream), service_fn(mirror)).await
+                    server
+                        .serve_connection_with_upgrades(TokioIo::new(stream), service_fn(mirror))
+                        .await
                 });
             }
         });
-        Ok(Self { port, _runtime: runtime })
+        Ok(Self {
+            port,
+            _runtime: runtime,
+        })
     }
 
     pub(super) fn authority(&self) -> String {
@@ -134,13 +172,27 @@ async fn mirror(request: Request<Incoming>) -> Result<Response<String>, Infallib
     }
     if request.headers().contains_key("upgrade") {
         tokio::spawn(async {
-            let (mut from, mut to) = tokio::io::split(TokioIo::new(hyper::upgrade::on(request).await.unwrap()));
+            let (mut from, mut to) =
+                tokio::io::split(TokioIo::new(hyper::upgrade::on(request).await.unwrap()));
             tokio::io::copy(&mut from, &mut to).await
         });
-        let answer = Response::builder().status(StatusCode::SWITCHING_PROTOCOLS).header("connection", "upgrade");
-        return Ok(answer.header("upgrade", "websocket").body(String::new()).unwrap());
+        let answer = Response::builder()
+            .status(StatusCode::SWITCHING_PROTOCOLS)
+            .header("connection", "upgrade");
+        return Ok(answer
+            .header("upgrade", "websocket")
+            .body(String::new())
+            .unwrap());
     }
-    let (method, uri, version) = (request.method(), request.uri(), request.version());
-    let headers = request.headers().iter().map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap()));
-    Ok(Response::new(format!("{method} {uri} {version:?} {uri}\r\n{}", headers.collect::<String>())))
+    let method = request.method();
+    let uri = request.uri();
+    let version = request.version();
+    let headers = request
+        .headers()
+        .iter()
+        .map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap()));
+    Ok(Response::new(format!(
+        "{method} {uri} {version:?} {uri}\r\n{}",
+        headers.collect::<String>()
+    )))
 }

@@ -49,18 +49,29 @@ impl Target {
 }
 
 fn root(api_version: &str) -> String {
-    if api_version.contains('/') { format!("/apis/{api_version}") } else { format!("/api/{api_version}") }
+    if api_version.contains('/') {
+        format!("/apis/{api_version}")
+    } else {
+        format!("/api/{api_version}")
+    }
 }
 
 fn texts(value: &Value) -> impl Iterator<Item = &str> {
-    value.as_array().into_iter().flatten().filter_map(Value::as_str)
+    value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
 }
 
 /// Labels that a selector selects. It may also need others to be absent.
 fn labels(selector: &Value) -> BTreeMap<String, String> {
     let exact = selector["matchLabels"].as_object().into_iter().flatten();
     let exact = exact.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())));
-    let expressions = selector["matchExpressions"].as_array().into_iter().flatten();
+    let expressions = selector["matchExpressions"]
+        .as_array()
+        .into_iter()
+        .flatten();
     let wanted = expressions.filter_map(|expression| {
         let value = match expression["operator"].as_str()? {
             "In" => expression["values"][0].as_str()?,
@@ -74,20 +85,41 @@ fn labels(selector: &Value) -> BTreeMap<String, String> {
 
 impl Api {
     pub(super) fn connect(kubeconfig: &Path) -> Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
         let client = runtime.block_on(crate::client(kubeconfig))?;
-        Ok(Self { runtime, client, discovered: RefCell::default(), count: Cell::new(0) })
+        Ok(Self {
+            runtime,
+            client,
+            discovered: RefCell::default(),
+            count: Cell::new(0),
+        })
     }
 
     /// The status code and the body.
     pub(super) fn call(&self, method: &str, path: &str, body: &Value) -> Result<(u16, Value)> {
-        let bytes = if body.is_null() { Vec::new() } else { serde_json::to_vec(body)? };
-        let request = Request::builder().method(method).uri(path).header("content-type", "application/json");
+        let bytes = if body.is_null() {
+            Vec::new()
+        } else {
+            serde_json::to_vec(body)?
+        };
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
+            .header("content-type", "application/json");
         self.runtime.block_on(async {
-            let answer = self.client.send(request.body(kube::client::Body::from(bytes))?).await?;
+            let answer = self
+                .client
+                .send(request.body(kube::client::Body::from(bytes))?)
+                .await?;
             let code = answer.status().as_u16();
             let bytes = answer.into_body().collect_bytes().await?;
-            Ok((code, serde_json::from_slice(&bytes).with_context(|| format!("the answer to {method} {path}"))?))
+            Ok((
+                code,
+                serde_json::from_slice(&bytes)
+                    .with_context(|| format!("the answer to {method} {path}"))?,
+            ))
         })
     }
 
@@ -101,7 +133,9 @@ impl Api {
             return Ok(known.clone());
         }
         let (_, found) = self.call("GET", path, &Value::Null)?;
-        self.discovered.borrow_mut().insert(path.to_owned(), found.clone());
+        self.discovered
+            .borrow_mut()
+            .insert(path.to_owned(), found.clone());
         Ok(found)
     }
 
@@ -118,16 +152,30 @@ impl Api {
         );
         for api_version in versions {
             let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
-            let matches = |field: &str, own: &str| texts(&rule[field]).any(|wanted| wanted == "*" || wanted == own);
+            let matches = |field: &str, own: &str| {
+                texts(&rule[field]).any(|wanted| wanted == "*" || wanted == own)
+            };
             if !matches("apiGroups", group) || !matches("apiVersions", version) {
                 continue;
             }
             let list = self.discover(&root(&api_version))?;
-            let creatable =
-                |resource: &&Value| texts(&resource["verbs"]).filter(|v| ["create", "get"].contains(v)).count() == 2;
+            let creatable = |resource: &&Value| {
+                texts(&resource["verbs"])
+                    .filter(|v| ["create", "get"].contains(v))
+                    .count()
+                    == 2
+            };
             // For all resources of the core group, a ConfigMap will do.
-            let wanted = if plural == "*" && group.is_empty() { "configmaps" } else { plural };
-            let resources = list["resources"].as_array().into_iter().flatten().filter(creatable);
+            let wanted = if plural == "*" && group.is_empty() {
+                "configmaps"
+            } else {
+                plural
+            };
+            let resources = list["resources"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(creatable);
             let matching = resources.filter(|resource| wanted == "*" || resource["name"] == wanted);
             targets.extend(matching.map(|found| Target {
                 kind: found["kind"].as_str().unwrap_or_default().to_owned(),
@@ -141,7 +189,13 @@ impl Api {
 
     /// Sends a request that a rule of a webhook matches: the creation, change or deletion of a
     /// small object whose labels, and whose namespace's labels, the webhook selects.
-    pub(super) fn provoke(&self, hook: &Hook, rule: &Value, resource: &str, definitions: &[Value]) -> Result<Outcome> {
+    pub(super) fn provoke(
+        &self,
+        hook: &Hook,
+        rule: &Value,
+        resource: &str,
+        definitions: &[Value],
+    ) -> Result<Outcome> {
         let (plural, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         let mut outcome = Outcome::Absent;
         for target in self.find(rule, plural)? {
@@ -171,8 +225,15 @@ impl Api {
             own.extend(namespace);
         } else if target.namespaced {
             let place = namespace.get(NAMESPACE_NAME).unwrap_or(&name).clone();
-            let labels: BTreeMap<_, _> = namespace.into_iter().filter(|(key, _)| key != NAMESPACE_NAME).collect();
-            self.call("POST", "/api/v1/namespaces", &json!({"metadata": {"name": place, "labels": labels}}))?;
+            let labels: BTreeMap<_, _> = namespace
+                .into_iter()
+                .filter(|(key, _)| key != NAMESPACE_NAME)
+                .collect();
+            self.call(
+                "POST",
+                "/api/v1/namespaces",
+                &json!({"metadata": {"name": place, "labels": labels}}),
+            )?;
             path = format!("{path}/namespaces/{place}");
         }
         object["metadata"] = json!({"name": name, "labels": own});
@@ -182,8 +243,14 @@ impl Api {
         let one = format!("{path}/{name}");
         if code == 201 && operation == "DELETE" {
             (code, answer) = self.call("DELETE", &one, &Value::Null)?;
-        } else if code == 201 && (operation == "UPDATE" || matches!(subresource, "status" | "scale")) {
-            let one = if matches!(subresource, "status" | "scale") { format!("{one}/{subresource}") } else { one };
+        } else if code == 201
+            && (operation == "UPDATE" || matches!(subresource, "status" | "scale"))
+        {
+            let one = if matches!(subresource, "status" | "scale") {
+                format!("{one}/{subresource}")
+            } else {
+                one
+            };
             (code, answer) = self.change(&one)?;
         }
         Ok(match code {
@@ -206,12 +273,22 @@ impl Api {
 }
 
 fn sample_of(target: &Target, definitions: &[Value]) -> Value {
-    let (group, version) = target.api_version.split_once('/').unwrap_or(("", &target.api_version));
+    let (group, version) = target
+        .api_version
+        .split_once('/')
+        .unwrap_or(("", &target.api_version));
     let own = |definition: &&Value| {
-        definition["spec"]["group"] == group && definition["spec"]["names"]["plural"] == target.plural.as_str()
+        definition["spec"]["group"] == group
+            && definition["spec"]["names"]["plural"] == target.plural.as_str()
     };
-    let versions = definitions.iter().find(own).and_then(|definition| definition["spec"]["versions"].as_array());
-    let of_version = versions.into_iter().flatten().find(|known| known["name"] == version);
+    let versions = definitions
+        .iter()
+        .find(own)
+        .and_then(|definition| definition["spec"]["versions"].as_array());
+    let of_version = versions
+        .into_iter()
+        .flatten()
+        .find(|known| known["name"] == version);
     let mut object = match of_version {
         Some(version) => sample::of_schema(&version["schema"]["openAPIV3Schema"]),
         None => sample::builtin(&target.plural),
@@ -226,15 +303,28 @@ pub(super) struct Asked(HashSet<(String, String, String)>);
 
 impl Asked {
     pub(super) fn read(test: &TestCluster) -> Result<Self> {
-        let logs = ["logs", "--namespace=hooks", "--selector=app=hooks", "--tail=-1"];
+        let logs = [
+            "logs",
+            "--namespace=hooks",
+            "--selector=app=hooks",
+            "--tail=-1",
+        ];
         let lines = test.cluster.kubectl(&logs)?;
-        let questions = lines.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let text = |question: &Value, field: &str| question[field].as_str().unwrap_or_default().to_owned();
-        Ok(Self(questions.map(|q| (text(&q, "host"), text(&q, "path"), text(&q, "name"))).collect()))
+        let questions = lines
+            .lines()
+            .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let text =
+            |question: &Value, field: &str| question[field].as_str().unwrap_or_default().to_owned();
+        Ok(Self(
+            questions
+                .map(|q| (text(&q, "host"), text(&q, "path"), text(&q, "name")))
+                .collect(),
+        ))
     }
 
     pub(super) fn contains(&self, hook: &Hook, name: &str) -> bool {
         let address = hook.address();
-        address.is_some_and(|(host, path)| self.0.contains(&(host, path.to_owned(), name.to_owned())))
+        address
+            .is_some_and(|(host, path)| self.0.contains(&(host, path.to_owned(), name.to_owned())))
     }
 }

@@ -124,20 +124,43 @@ fn containers_get_what_their_pods_say() -> Result<()> {
     let kubectl = |args: &[&str]| test.cluster.kubectl(args);
     test.apply(BEFORE)?;
     kubectl(&["wait", "--for=condition=Ready", "pod/ears", "--timeout=60s"])?;
-    let get = |what: &str, path: &str| kubectl(&["get", what, "-o", &format!("jsonpath={{{path}}}")]);
+    let get =
+        |what: &str, path: &str| kubectl(&["get", what, "-o", &format!("jsonpath={{{path}}}")]);
     let cases = include_str!("containers.yaml")
         .replace("$EARS", &get("pod/ears", ".status.podIP")?)
-        .replace("$CPU ", &format!("{} ", get("node", ".items[0].status.allocatable.cpu")?))
-        .replace("$MEMORY\n", &format!("{}\n", get("node", ".items[0].status.allocatable.memory")?))
+        .replace(
+            "$CPU ",
+            &format!("{} ", get("node", ".items[0].status.allocatable.cpu")?),
+        )
+        .replace(
+            "$MEMORY\n",
+            &format!("{}\n", get("node", ".items[0].status.allocatable.memory")?),
+        )
         .replace("$VERSION", env!("CARGO_PKG_VERSION"));
     let cases: Vec<super::Case> = serde_saphyr::from_str(&cases)?;
     create(&test, &cases)?;
 
-    let refused = ["pod", "path-of-annotation", "-o", "jsonpath={.status.containerStatuses[0].state.waiting.reason}"];
+    let refused = [
+        "pod",
+        "path-of-annotation",
+        "-o",
+        "jsonpath={.status.containerStatuses[0].state.waiting.reason}",
+    ];
     test.wait_for(&refused, |reason| reason == "CreateContainerConfigError")?;
     kubectl(&["annotate", "pod", "path-of-annotation", "where=there"])?;
-    kubectl(&["wait", "--for=jsonpath={.status.phase}=Running", "pod/runs-too-long", "--timeout=60s"])?;
-    kubectl(&["patch", "pod", "runs-too-long", "-p", r#"{"spec":{"activeDeadlineSeconds":1}}"#])?;
+    kubectl(&[
+        "wait",
+        "--for=jsonpath={.status.phase}=Running",
+        "pod/runs-too-long",
+        "--timeout=60s",
+    ])?;
+    kubectl(&[
+        "patch",
+        "pod",
+        "runs-too-long",
+        "-p",
+        r#"{"spec":{"activeDeadlineSeconds":1}}"#,
+    ])?;
     check(&test, &cases)?;
 
     let late: Pod = serde_json::from_str(&kubectl(&["get", "pod", "ready-late", "-o", "json"])?)?;
@@ -146,13 +169,40 @@ fn containers_get_what_their_pods_say() -> Result<()> {
     healthy_containers_are_not_restarted(&test)?;
 
     kubectl(&["label", "pod", "ready-never", "updated=yes"])?;
-    assert_eq!(kubectl(&["get", "pods", "-l", "updated=yes", "-o", "name"])?, "pod/ready-never\n");
+    assert_eq!(
+        kubectl(&["get", "pods", "-l", "updated=yes", "-o", "name"])?,
+        "pod/ready-never\n"
+    );
     let hooks = ["hooks-by-command", "hooks-by-request"];
-    kubectl(&[&["delete", "pod", "ends-badly", "--timeout=60s"], &hooks[..]].concat())?;
-    assert_eq!(kubectl(&["get", "pods", "--ignore-not-found", "-o", "name", hooks[0], hooks[1], "ends-badly"])?, "");
-    let requests = ["/started-by-command", "/started-by-request", "/stopped-by-command", "/stopped-by-request"];
+    kubectl(
+        &[
+            &["delete", "pod", "ends-badly", "--timeout=60s"],
+            &hooks[..],
+        ]
+        .concat(),
+    )?;
+    assert_eq!(
+        kubectl(&[
+            "get",
+            "pods",
+            "--ignore-not-found",
+            "-o",
+            "name",
+            hooks[0],
+            hooks[1],
+            "ends-badly"
+        ])?,
+        ""
+    );
+    let requests = [
+        "/started-by-command",
+        "/started-by-request",
+        "/stopped-by-command",
+        "/stopped-by-request",
+    ];
     test.wait_until("all hooks to be called", || {
-        kubectl(&["logs", "ears"]).is_ok_and(|heard| requests.iter().all(|request| heard.contains(request)))
+        kubectl(&["logs", "ears"])
+            .is_ok_and(|heard| requests.iter().all(|request| heard.contains(request)))
     })?;
     only_an_invalid_annotation_is_reported(&test)?;
     a_crowded_namespace_sets_no_service_links(&test)
@@ -161,23 +211,40 @@ fn containers_get_what_their_pods_say() -> Result<()> {
 fn healthy_containers_are_not_restarted(test: &TestCluster) -> Result<()> {
     // The second error shows that the first one was not counted as a failure.
     let selector = "--field-selector=involvedObject.name=probe-errors,reason=Unhealthy";
-    test.wait_for(&["events", selector, "-o", "jsonpath={.items[*].message}"], |messages| {
-        messages.matches("Liveness probe errored and resulted in unknown state: ").count() > 1
-    })?;
+    test.wait_for(
+        &["events", selector, "-o", "jsonpath={.items[*].message}"],
+        |messages| {
+            messages
+                .matches("Liveness probe errored and resulted in unknown state: ")
+                .count()
+                > 1
+        },
+    )?;
     for pod in ["probes-pass", "probe-errors", "ready-late", "ready-never"] {
         let restarts = "jsonpath={.status.containerStatuses[?(@.restartCount>0)].name}";
         let restarted = test.cluster.kubectl(&["get", "pod", pod, "-o", restarts])?;
-        ensure!(restarted.is_empty(), "restarted: {restarted}\n{}", test.cluster.kubectl(&["describe", "pod", pod])?);
+        ensure!(
+            restarted.is_empty(),
+            "restarted: {restarted}\n{}",
+            test.cluster.kubectl(&["describe", "pod", pod])?
+        );
     }
     Ok(())
 }
 
 fn only_an_invalid_annotation_is_reported(test: &TestCluster) -> Result<()> {
-    let lines = r#"jsonpath={range .items[*]}{.type} {.involvedObject.name}: {.message}{"\n"}{end}"#;
-    let events = ["events", "--field-selector=reason=InvalidAnnotation", "-o", lines];
+    let lines =
+        r#"jsonpath={range .items[*]}{.type} {.involvedObject.name}: {.message}{"\n"}{end}"#;
+    let events = [
+        "events",
+        "--field-selector=reason=InvalidAnnotation",
+        "-o",
+        lines,
+    ];
     let expected = "Warning mistyped-translation: ignoring annotation network.skep.io/service-translation: \
                     invalid service translation \"packets\": expected socket or packet\n";
-    test.wait_for(&events, |events| events == expected).map(drop)
+    test.wait_for(&events, |events| events == expected)
+        .map(drop)
 }
 
 /// In a namespace with very many Services, a pod gets only the variables of the `kubernetes`
@@ -194,23 +261,73 @@ fn a_crowded_namespace_sets_no_service_links(test: &TestCluster) -> Result<()> {
     // Only the second pod has the event, because the first one has `enableServiceLinks: false`.
     for (name, links) in [("unlinked", false), ("linked", true)] {
         let spec = format!("--overrides={{\"spec\":{{\"enableServiceLinks\":{links}}}}}");
-        let run = ["-n", "crowded", "run", name, "--image=busybox:1", "--restart=Never", &spec, "--command", "--"];
-        test.cluster.kubectl(&[&run[..], &["sh", "-c", "env | grep -c _SERVICE_HOST="]].concat())?;
-        test.wait_for(&["-n", "crowded", "pod", name, "-o", "jsonpath={.status.phase}"], |phase| phase == "Succeeded")?;
-        assert_eq!(test.cluster.kubectl(&["-n", "crowded", "logs", name])?, "1\n", "{name}");
+        let run = [
+            "-n",
+            "crowded",
+            "run",
+            name,
+            "--image=busybox:1",
+            "--restart=Never",
+            &spec,
+            "--command",
+            "--",
+        ];
+        test.cluster
+            .kubectl(&[&run[..], &["sh", "-c", "env | grep -c _SERVICE_HOST="]].concat())?;
+        test.wait_for(
+            &[
+                "-n",
+                "crowded",
+                "pod",
+                name,
+                "-o",
+                "jsonpath={.status.phase}",
+            ],
+            |phase| phase == "Succeeded",
+        )?;
+        assert_eq!(
+            test.cluster.kubectl(&["-n", "crowded", "logs", name])?,
+            "1\n",
+            "{name}"
+        );
     }
     let pods = "jsonpath={.items[*].involvedObject.name}";
-    let events = ["-n", "crowded", "events", "--field-selector=reason=ServiceLinksOmitted", "-o", pods];
+    let events = [
+        "-n",
+        "crowded",
+        "events",
+        "--field-selector=reason=ServiceLinksOmitted",
+        "-o",
+        pods,
+    ];
     test.wait_for(&events, |pods| !pods.is_empty())?;
-    assert_eq!(test.cluster.kubectl(&[&["get"], &events[..]].concat())?, "linked");
+    assert_eq!(
+        test.cluster.kubectl(&[&["get"], &events[..]].concat())?,
+        "linked"
+    );
     Ok(())
 }
 
 /// The time from the pod's start until its container was ready, in whole seconds.
 fn ready_after(pod: &Pod) -> Option<Duration> {
     let status = pod.status.as_ref()?;
-    let ready = status.conditions.as_ref()?.iter().find(|condition| condition.type_ == "Ready")?;
-    let running = status.container_statuses.as_ref()?.first()?.state.as_ref()?.running.as_ref()?;
-    let waited = ready.last_transition_time.as_ref()?.0.duration_since(running.started_at.as_ref()?.0);
+    let ready = status
+        .conditions
+        .as_ref()?
+        .iter()
+        .find(|condition| condition.type_ == "Ready")?;
+    let running = status
+        .container_statuses
+        .as_ref()?
+        .first()?
+        .state
+        .as_ref()?
+        .running
+        .as_ref()?;
+    let waited = ready
+        .last_transition_time
+        .as_ref()?
+        .0
+        .duration_since(running.started_at.as_ref()?.0);
     Duration::try_from(waited).ok()
 }

@@ -25,8 +25,10 @@ use super::probe::{SILENCE, errno};
 use super::site::{SHORT_TIMEOUT, Site};
 use super::stage::{Host, place};
 
-const SERVERS: [&str; 10] =
-    ["pod", "mesh", "local", "local2", "remote", "remote2", "outside", "subnet", "storage", "distant"];
+const SERVERS: [&str; 10] = [
+    "pod", "mesh", "local", "local2", "remote", "remote2", "outside", "subnet", "storage",
+    "distant",
+];
 /// A flow that is idle for less has not expired. Skep does not renew a UDP flow in its first two
 /// seconds, and its clock is coarse.
 const CERTAIN: Duration = SHORT_TIMEOUT.saturating_sub(Duration::from_millis(2_500));
@@ -70,14 +72,40 @@ struct Flow {
 /// Plays a history on a new cluster. A step with nothing to compare has an empty answer.
 pub(super) fn play(history: &History, kube_proxy: Option<&str>) -> Vec<String> {
     let site = Site::new(&history.settings, kube_proxy);
-    let loopback = site.cluster.switch.enter(|| UdpSocket::bind("127.0.0.1:0")).unwrap().unwrap();
+    let loopback = site
+        .cluster
+        .switch
+        .enter(|| UdpSocket::bind("127.0.0.1:0"))
+        .unwrap()
+        .unwrap();
     loopback.connect(loopback.local_addr().unwrap()).unwrap();
-    loopback.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
-    let servers = SERVERS.into_iter().map(|name| (name, serve(&site, name))).collect();
+    loopback
+        .set_read_timeout(Some(Duration::from_mins(1)))
+        .unwrap();
+    let servers = SERVERS
+        .into_iter()
+        .map(|name| (name, serve(&site, name)))
+        .collect();
     let (clients, flows, renewed, ports, unclosed, peers, marks, message) = Default::default();
-    let mut player =
-        Player { clients, flows, servers, renewed, ports, unclosed, peers, marks, loopback, message, site };
-    history.steps.iter().enumerate().map(|(number, step)| player.step(number, step)).collect()
+    let mut player = Player {
+        clients,
+        flows,
+        servers,
+        renewed,
+        ports,
+        unclosed,
+        peers,
+        marks,
+        loopback,
+        message,
+        site,
+    };
+    history
+        .steps
+        .iter()
+        .enumerate()
+        .map(|(number, step)| player.step(number, step))
+        .collect()
 }
 
 impl<'a> Player<'a> {
@@ -88,8 +116,13 @@ impl<'a> Player<'a> {
                 [verb, service] => verb == "backends" && service == key[3],
             };
         }
-        for key in self.renewed.keys().filter(|key| key[2] != "tcp" && is_rerouted(**key)) {
-            let has_subnet_address = |flow: &Flow| flow.peer.ip() == self.site.address("node1-subnet");
+        for key in self
+            .renewed
+            .keys()
+            .filter(|key| key[2] != "tcp" && is_rerouted(**key))
+        {
+            let has_subnet_address =
+                |flow: &Flow| flow.peer.ip() == self.site.address("node1-subnet");
             match words(step) {
                 ["replace", pod, _] if pod == key[0] => self.marks.insert(*key, "inherited"),
                 ["ip", "address", "del"] if self.flows.get(key).is_some_and(has_subnet_address) => {
@@ -104,37 +137,55 @@ impl<'a> Player<'a> {
             ["replace", pod, ..] => self.replace(pod),
             ["backends", service, backends, ..] => {
                 self.site.set_backends(service, backends);
-                self.flows.retain(|key, flow| key[2] == "tcp" || self.site.listed(key[3]).contains(&flow.server));
+                self.flows.retain(|key, flow| {
+                    key[2] == "tcp" || self.site.listed(key[3]).contains(&flow.server)
+                });
             }
             ["idle", seconds, ..] => {
                 let duration = Duration::from_secs(seconds.parse().unwrap());
                 std::thread::sleep(duration);
-                self.renewed.retain(|_, _| !self.site.has_short_timeouts || duration <= SHORT_TIMEOUT);
+                self.renewed
+                    .retain(|_, _| !self.site.has_short_timeouts || duration <= SHORT_TIMEOUT);
             }
             [verb, client, port, protocol, target, kind, option] => {
-                self.message = format!("{number:-<0$}", if option == "large" { 1_350 } else { 8 }).into_bytes();
-                return on_one_cpu(|| self.act(verb, [client, port, protocol, target, kind], option));
+                self.message = format!("{number:-<0$}", if option == "large" { 1_350 } else { 8 })
+                    .into_bytes();
+                return on_one_cpu(|| {
+                    self.act(verb, [client, port, protocol, target, kind], option)
+                });
             }
         }
         String::new()
     }
 
     fn replace(&mut self, pod: &str) {
-        let is_served = |key| self.flows.get(key).is_some_and(|flow: &Flow| flow.server == pod);
+        let is_served = |key| {
+            self.flows
+                .get(key)
+                .is_some_and(|flow: &Flow| flow.server == pod)
+        };
         let keys = self.clients.keys().chain(self.flows.keys());
-        let ended: Vec<_> = keys.filter(|key| key[0] == pod || is_served(*key)).copied().collect();
+        let ended: Vec<_> = keys
+            .filter(|key| key[0] == pod || is_served(*key))
+            .copied()
+            .collect();
         on_one_cpu(|| ended.into_iter().for_each(|key| self.end(key)));
-        let ((name, _), (node, at)) = (self.servers.remove_entry(pod).unwrap(), place(pod).unwrap());
+        let (name, _) = self.servers.remove_entry(pod).unwrap();
+        let (node, at) = place(pod).unwrap();
         self.site.cluster.replace_pod(node, at.unwrap()).unwrap();
         self.servers.insert(name, serve(&self.site, name));
     }
 
     fn act(&mut self, verb: &str, key: Key<'a>, option: &str) -> String {
-        let (is_tcp, is_open, began) = (key[2] == "tcp", self.flows.contains_key(&key), Instant::now());
+        let is_tcp = key[2] == "tcp";
+        let is_open = self.flows.contains_key(&key);
+        let began = Instant::now();
         let has_expired = !is_tcp && !self.renewed.contains_key(&key);
         let state = match verb {
             // The loss of a mere ACK would show at a random later step.
-            _ if verb != "send" && is_rerouted(key) && self.unclosed.get(&key) == Some(&true) => return String::new(),
+            _ if verb != "send" && is_rerouted(key) && self.unclosed.get(&key) == Some(&true) => {
+                return String::new();
+            }
             _ if is_tcp && is_open => "live",
             "send" if self.site.listed(key[3]).is_empty() => "empty",
             "send" if is_tcp => "new",
@@ -144,16 +195,26 @@ impl<'a> Player<'a> {
             _ => "live",
         };
         // A late datagram's own flow takes the port, and netfilter reuses that of a Service's flow.
-        let user = if state == "expired" || key[4] != "direct" { key[3] } else { key[0] };
+        let user = if state == "expired" || key[4] != "direct" {
+            key[3]
+        } else {
+            key[0]
+        };
         self.ports.entry(key[1]).or_default().insert(user);
         if has_expired && verb == "send" {
             self.flows.remove(&key);
         }
         let answer = match verb {
             // netfilter drops the first packet that leaves by another interface.
-            "send" if !is_tcp && is_rerouted(key) && self.site.kube_proxy.is_some() => self
-                .send(key, option)
-                .or_else(|error| if error == SILENCE { self.send(key, option) } else { Err(error) }),
+            "send" if !is_tcp && is_rerouted(key) && self.site.kube_proxy.is_some() => {
+                self.send(key, option).or_else(|error| {
+                    if error == SILENCE {
+                        self.send(key, option)
+                    } else {
+                        Err(error)
+                    }
+                })
+            }
             "send" => self.send(key, option),
             "push" => self.reply(key),
             _ => self.close(verb, key),
@@ -165,7 +226,9 @@ impl<'a> Player<'a> {
         }
         let is_outdated = is_tcp && *self.unclosed.entry(key).or_default();
         if matches!(verb, "close" | "client-reset")
-            && answer.as_ref().is_err_and(|end| end.ends_with("EOF") || end == "ECONNRESET")
+            && answer
+                .as_ref()
+                .is_err_and(|end| end.ends_with("EOF") || end == "ECONNRESET")
         {
             self.unclosed.remove(&key);
         }
@@ -182,18 +245,31 @@ impl<'a> Player<'a> {
             }
             Err(_) => {}
         }
-        let state = self.marks.get(&key).copied().filter(|_| state == "live").unwrap_or(state);
+        let state = self
+            .marks
+            .get(&key)
+            .copied()
+            .filter(|_| state == "live")
+            .unwrap_or(state);
         format!("{state} {}", answer.unwrap_or_else(|error| error))
     }
 
     /// Sends a request and its reply. Opens the flow if necessary.
     fn send(&mut self, key: Key<'a>, option: &str) -> Answer {
         let [name, port, protocol, target, kind] = key;
-        let (to, site) = (self.site.destination(target, kind), &self.site);
+        let to = self.site.destination(target, kind);
+        let site = &self.site;
         self.peers.insert((socket_key(key), to));
         self.clients.entry(socket_key(key)).or_insert_with(|| {
-            let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-            let own = SocketAddr::new(place(name).map_or(site.address(name), |_| any), port.parse().unwrap());
+            let any: IpAddr = if to.is_ipv4() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            let own = SocketAddr::new(
+                place(name).map_or(site.address(name), |_| any),
+                port.parse().unwrap(),
+            );
             Host::named(&site.cluster, name).enter(|| bind(own, protocol == "tcp"))
         });
         let client = &self.clients[&socket_key(key)];
@@ -202,8 +278,11 @@ impl<'a> Player<'a> {
             self.complete(client, client.connect(&to.into()))?;
             client.peer_addr().map_err(|_| SILENCE)?;
         }
-        let sent =
-            if protocol == "udp" { client.send_to(&self.message, &to.into()) } else { client.send(&self.message) };
+        let sent = if protocol == "udp" {
+            client.send_to(&self.message, &to.into())
+        } else {
+            client.send(&self.message)
+        };
         self.complete(client, sent)?;
         prepare(client, to, "").unwrap();
         let mut seen = "delivered".to_owned();
@@ -221,21 +300,42 @@ impl<'a> Player<'a> {
 
     /// Finds the server that has got the connection or the datagram.
     fn accept(&self, is_tcp: bool) -> Option<Flow> {
-        self.servers.iter().find_map(|(server, [listener, datagrams])| {
-            if !is_tcp {
-                return Some(Flow { server, peer: self.receive(datagrams)?, socket: datagrams.try_clone().unwrap() });
-            }
-            let (socket, peer) = listener.accept().ok()?;
-            socket.set_nonblocking(true).unwrap();
-            Some(Flow { server, socket, peer: peer.as_socket()? })
-        })
+        self.servers
+            .iter()
+            .find_map(|(server, [listener, datagrams])| {
+                if !is_tcp {
+                    return Some(Flow {
+                        server,
+                        peer: self.receive(datagrams)?,
+                        socket: datagrams.try_clone().unwrap(),
+                    });
+                }
+                let (socket, peer) = listener.accept().ok()?;
+                socket.set_nonblocking(true).unwrap();
+                Some(Flow {
+                    server,
+                    socket,
+                    peer: peer.as_socket()?,
+                })
+            })
     }
 
     fn describe(&self, key: Key<'a>, flow: &Flow) -> String {
         let [client, port, _, target, _] = key;
-        let (is_outside, address) = (place(flow.server).is_none(), flow.peer.ip());
-        let names = ["node1", "node2", "node1-alias", "node1-subnet", "node1-storage", client];
-        let source = match names.into_iter().find(|name| self.site.address(name) == address) {
+        let is_outside = place(flow.server).is_none();
+        let address = flow.peer.ip();
+        let names = [
+            "node1",
+            "node2",
+            "node1-alias",
+            "node1-subnet",
+            "node1-storage",
+            client,
+        ];
+        let source = match names
+            .into_iter()
+            .find(|name| self.site.address(name) == address)
+        {
             Some(name) if name == client => "client",
             // A pod's interface has no address, so netfilter takes any of the node's.
             Some(name) if !is_outside => name.split('-').next().unwrap(),
@@ -244,28 +344,48 @@ impl<'a> Player<'a> {
         };
         let before = self.flows.get(&key).unwrap_or(flow);
         let remarks = [
-            (!self.site.listed(target).contains(&flow.server), ", not listed"),
+            (
+                !self.site.listed(target).contains(&flow.server),
+                ", not listed",
+            ),
             (before.server != flow.server, ", backend changed"),
             (before.peer != flow.peer, ", source changed"),
             (is_outside && flow.peer.port() < 1_024, ", privileged"),
-            (is_outside && self.ports[port].len() == 1 && port.parse() != Ok(flow.peer.port()), ", port not kept"),
+            (
+                is_outside && self.ports[port].len() == 1 && port.parse() != Ok(flow.peer.port()),
+                ", port not kept",
+            ),
         ];
-        let remarks: String = remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect();
-        format!("{} sees {source}{remarks}", flow.server.trim_end_matches('2'))
+        let remarks: String = remarks
+            .into_iter()
+            .filter_map(|(applies, remark)| applies.then_some(remark))
+            .collect();
+        format!(
+            "{} sees {source}{remarks}",
+            flow.server.trim_end_matches('2')
+        )
     }
 
     fn reply(&self, key: Key<'a>) -> Answer {
-        let (client, Flow { socket, peer, .. }) = (&self.clients[&socket_key(key)], &self.flows[&key]);
+        let client = &self.clients[&socket_key(key)];
+        let Flow { socket, peer, .. } = &self.flows[&key];
         self.complete(socket, socket.send_to(&self.message, &(*peer).into()))?;
         if key[2] == "tcp" {
             return self.read(client);
         }
-        let mut siblings = self.clients.iter().filter(|(other, _)| other[..3] == key[..3]);
+        let mut siblings = self
+            .clients
+            .iter()
+            .filter(|(other, _)| other[..3] == key[..3]);
         let answer = match self.receive(client) {
             Some(from) if from == self.site.destination(key[3], key[4]) => "received",
-            Some(from) if self.peers.contains(&(socket_key(key), from)) => "received from another peer",
+            Some(from) if self.peers.contains(&(socket_key(key), from)) => {
+                "received from another peer"
+            }
             Some(_) => "received from elsewhere",
-            None if siblings.any(|(_, other)| self.receive(other).is_some()) => "received by another socket",
+            None if siblings.any(|(_, other)| self.receive(other).is_some()) => {
+                "received by another socket"
+            }
             None => return Err(SILENCE.to_owned()),
         };
         Ok(answer.to_owned())
@@ -273,9 +393,12 @@ impl<'a> Player<'a> {
 
     /// Closes one direction or the whole flow, and returns what the other end reads.
     fn close(&mut self, verb: &str, key: Key<'a>) -> Answer {
-        let (client, server) = (&self.clients[&socket_key(key)], &self.flows[&key].socket);
-        let fin =
-            |own: &Socket, other| self.complete(own, own.shutdown(Shutdown::Write)).and_then(|()| self.read(other));
+        let client = &self.clients[&socket_key(key)];
+        let server = &self.flows[&key].socket;
+        let fin = |own: &Socket, other| {
+            self.complete(own, own.shutdown(Shutdown::Write))
+                .and_then(|()| self.read(other))
+        };
         match verb {
             _ if key[2] != "tcp" => {
                 self.end(key);
@@ -283,7 +406,11 @@ impl<'a> Player<'a> {
             }
             "client-fin" => fin(client, server),
             "server-fin" => fin(server, client),
-            "close" => Err(format!("{}, {}", fin(client, server)?, fin(server, client)?)),
+            "close" => Err(format!(
+                "{}, {}",
+                fin(client, server)?,
+                fin(server, client)?
+            )),
             "client-reset" => {
                 self.clients.remove(&key);
                 Err(self.read(server)?)
@@ -300,7 +427,8 @@ impl<'a> Player<'a> {
     fn end(&mut self, key: Key<'a>) {
         self.clients.remove(&socket_key(key));
         self.settle();
-        self.flows.retain(|other, _| socket_key(*other) != socket_key(key));
+        self.flows
+            .retain(|other, _| socket_key(*other) != socket_key(key));
         while self.accept(true).is_some() {}
         self.settle();
     }
@@ -323,7 +451,8 @@ impl<'a> Player<'a> {
 
     /// The sender of this step's datagram, if the socket has it.
     fn receive(&self, socket: &Socket) -> Option<SocketAddr> {
-        let (socket, mut buffer) = (UdpSocket::from(socket.try_clone().unwrap()), [0; 2_048]);
+        let socket = UdpSocket::from(socket.try_clone().unwrap());
+        let mut buffer = [0; 2_048];
         loop {
             let (len, from) = socket.recv_from(&mut buffer).ok()?;
             if buffer[..len] == self.message {
@@ -335,8 +464,12 @@ impl<'a> Player<'a> {
     /// Waits for the packets of a system call, and returns its error or that from the network.
     fn complete<T>(&self, socket: &Socket, result: io::Result<T>) -> Result<(), String> {
         self.settle();
-        let immediate = result.err().filter(|error| error.raw_os_error() != Some(libc::EINPROGRESS));
-        immediate.or(socket.take_error().unwrap()).map_or(Ok(()), |error| Err(errno(&error)))
+        let immediate = result
+            .err()
+            .filter(|error| error.raw_os_error() != Some(libc::EINPROGRESS));
+        immediate
+            .or(socket.take_error().unwrap())
+            .map_or(Ok(()), |error| Err(errno(&error)))
     }
 
     /// Waits until no packet is on its way. Each datagram queues behind all others of this CPU.
@@ -357,11 +490,16 @@ fn is_rerouted(key: Key<'_>) -> bool {
 
 /// An unconnected socket carries the flows to all targets.
 fn socket_key(key: Key<'_>) -> Key<'_> {
-    if key[2] == "udp" { [key[0], key[1], key[2], "", ""] } else { key }
+    if key[2] == "udp" {
+        [key[0], key[1], key[2], "", ""]
+    } else {
+        key
+    }
 }
 
 fn serve(site: &Site<'_>, name: &str) -> [Socket; 2] {
-    let (host, own) = (Host::named(&site.cluster, name), site.destination(name, "direct"));
+    let host = Host::named(&site.cluster, name);
+    let own = site.destination(name, "direct");
     // Whether a socket in TIME-WAIT accepts a SYN depends on random sequence numbers.
     write_sysctl(host.netns, "net/ipv4/tcp_max_tw_buckets", "0").unwrap();
     let sockets = host.enter(|| [true, false].map(|is_tcp| bind(own, is_tcp)));
@@ -386,19 +524,24 @@ fn bind(own: SocketAddr, is_tcp: bool) -> Socket {
 
 /// Applies a step's option to a client, and makes it report all ICMP errors.
 fn prepare(socket: &Socket, to: SocketAddr, option: &str) -> io::Result<()> {
-    let ttl = option.strip_prefix("ttl").map_or(64, |ttl| ttl.parse().unwrap());
+    let ttl = option
+        .strip_prefix("ttl")
+        .map_or(64, |ttl| ttl.parse().unwrap());
     let tos = if option == "tos" { 0x10 } else { 0 };
     if to.is_ipv4() {
         setsockopt(socket, sockopt::Ipv4RecvErr, &true)?;
         socket.set_ttl_v4(ttl).and(socket.set_tos_v4(tos))
     } else {
         setsockopt(socket, sockopt::Ipv6RecvErr, &true)?;
-        socket.set_unicast_hops_v6(ttl).and(socket.set_tclass_v6(tos))
+        socket
+            .set_unicast_hops_v6(ttl)
+            .and(socket.set_tclass_v6(tos))
     }
 }
 
 fn on_one_cpu<T>(f: impl FnOnce() -> T) -> T {
-    let (thread, mut one) = (Pid::from_raw(0), CpuSet::new());
+    let thread = Pid::from_raw(0);
+    let mut one = CpuSet::new();
     let all = sched_getaffinity(thread).unwrap();
     one.set(sched_getcpu().unwrap()).unwrap();
     sched_setaffinity(thread, &one).unwrap();

@@ -18,7 +18,10 @@ use super::flow::play;
 use super::{DIFFERENCES, random};
 
 /// Histories with the answers of Linux, which `./x compare services` records anew.
-const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/netns/kube_proxy/histories.txt");
+const RECORDED: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/netns/kube_proxy/histories.txt"
+);
 
 #[derive(Clone)]
 pub(super) struct History {
@@ -50,50 +53,99 @@ fn compare_recorded() {
         for (history, answers) in &mut recorded {
             *answers = play(history, Some(&binary));
         }
-        let texts: Vec<_> = recorded.iter().map(|(history, answers)| encode(history, answers)).collect();
+        let texts: Vec<_> = recorded
+            .iter()
+            .map(|(history, answers)| encode(history, answers))
+            .collect();
         fs::write(RECORDED, texts.join("\n")).unwrap();
     }
-    let all = recorded.into_iter().map(|(history, linux)| Comparison { skep: play(&history, None), history, linux });
-    let wrong: Vec<_> = all.filter(|one| !one.differences().is_empty()).map(|one| one.report()).collect();
-    assert!(wrong.is_empty(), "unexpected answers:\n{}", wrong.join("\n"));
+    let all = recorded.into_iter().map(|(history, linux)| Comparison {
+        skep: play(&history, None),
+        history,
+        linux,
+    });
+    let wrong: Vec<_> = all
+        .filter(|one| !one.differences().is_empty())
+        .map(|one| one.report())
+        .collect();
+    assert!(
+        wrong.is_empty(),
+        "unexpected answers:\n{}",
+        wrong.join("\n")
+    );
 }
 
 fn compare_new(binary: &str) {
     let number = |name| env::var(name).unwrap().parse::<u64>().unwrap();
     let histories: Vec<_> = if let Ok(path) = env::var("SKEP_REPLAY") {
-        decode(&fs::read_to_string(&path).unwrap()).into_iter().map(|(history, _)| (path.clone(), history)).collect()
+        decode(&fs::read_to_string(&path).unwrap())
+            .into_iter()
+            .map(|(history, _)| (path.clone(), history))
+            .collect()
     } else {
-        let seeds = (0..number("SKEP_HISTORIES")).map(|offset| number("SKEP_SEED").wrapping_add(offset));
-        seeds.map(|seed| (format!("seed {seed}"), random::history(seed))).collect()
+        let seeds =
+            (0..number("SKEP_HISTORIES")).map(|offset| number("SKEP_SEED").wrapping_add(offset));
+        seeds
+            .map(|seed| (format!("seed {seed}"), random::history(seed)))
+            .collect()
     };
-    let compare = |history| Comparison { linux: play(&history, Some(binary)), skep: play(&history, None), history };
+    let compare = |history| Comparison {
+        linux: play(&history, Some(binary)),
+        skep: play(&history, None),
+        history,
+    };
     let mut failed = Vec::new();
     for (name, history) in histories {
         let whole = compare(history);
-        let (compared, wrong) = (whole.comparable().count(), whole.differences().len());
-        println!("{name} ({}): {compared} answers compared, {wrong} flows differ", whole.history.settings);
+        let compared = whole.comparable().count();
+        let wrong = whole.differences().len();
+        println!(
+            "{name} ({}): {compared} answers compared, {wrong} flows differ",
+            whole.history.settings
+        );
         if wrong > 0 {
-            println!("\n{}", shrink(whole, number("SKEP_SHRINK"), compare).report());
+            println!(
+                "\n{}",
+                shrink(whole, number("SKEP_SHRINK"), compare).report()
+            );
             failed.push(name);
         }
     }
-    assert!(failed.is_empty(), "{failed:?} differ; save a history above for `./x compare services --replay`");
+    assert!(
+        failed.is_empty(),
+        "{failed:?} differ; save a history above for `./x compare services --replay`"
+    );
 }
 
 #[test]
 fn shrinking_leaves_the_steps_that_cause_a_difference() {
-    let cause = ["idle 1", "send pod 1 udp outside direct", "push pod 2 udp outside direct"];
+    let cause = [
+        "idle 1",
+        "send pod 1 udp outside direct",
+        "push pod 2 udp outside direct",
+    ];
     let mut history = random::history(0);
     for (at, step) in [20, 90, 170].into_iter().zip(cause) {
         history.steps.insert(at, step.to_owned());
     }
     let compare = |history: History| {
-        let fails = cause.iter().all(|step| history.steps.iter().any(|other| other == step));
+        let fails = cause
+            .iter()
+            .all(|step| history.steps.iter().any(|other| other == step));
         let answer = |step: &String| format!("live {}", fails && step == cause[2]);
         let skep: Vec<_> = history.steps.iter().map(answer).collect();
-        Comparison { linux: vec!["live false".to_owned(); skep.len()], skep, history }
+        Comparison {
+            linux: vec!["live false".to_owned(); skep.len()],
+            skep,
+            history,
+        }
     };
-    assert_eq!(decode(&shrink(compare(history), 100, compare).report())[0].0.steps, cause);
+    assert_eq!(
+        decode(&shrink(compare(history), 100, compare).report())[0]
+            .0
+            .steps,
+        cause
+    );
 }
 
 /// The first words of a text, padded with empty ones.
@@ -108,8 +160,13 @@ impl Comparison {
     fn comparable(&self) -> impl Iterator<Item = usize> {
         let mut diverged = BTreeSet::new();
         (0..self.history.steps.len()).filter(move |&at| {
-            let ([linux], [skep], flow) = (words(&self.linux[at]), words(&self.skep[at]), self.flow(at));
-            if flow[2] == "tcp" && (linux != skep || (linux.is_empty() && self.history.steps[at].starts_with("send"))) {
+            let [linux] = words(&self.linux[at]);
+            let [skep] = words(&self.skep[at]);
+            let flow = self.flow(at);
+            if flow[2] == "tcp"
+                && (linux != skep
+                    || (linux.is_empty() && self.history.steps[at].starts_with("send")))
+            {
                 diverged.insert(flow);
             }
             linux == skep && !linux.is_empty() && !diverged.contains(&flow)
@@ -119,7 +176,9 @@ impl Comparison {
     /// The first step of each flow with a difference that is not listed.
     fn differences(&self) -> Vec<usize> {
         let mut flows = BTreeSet::new();
-        self.comparable().filter(|&at| !self.is_right(at) && flows.insert(self.flow(at))).collect()
+        self.comparable()
+            .filter(|&at| !self.is_right(at) && flows.insert(self.flow(at)))
+            .collect()
     }
 
     fn flow(&self, at: usize) -> [&str; 5] {
@@ -128,16 +187,32 @@ impl Comparison {
     }
 
     fn is_right(&self, at: usize) -> bool {
-        let [(state, linux), (_, skep)] = [&self.linux, &self.skep].map(|answers| answers[at].split_once(' ').unwrap());
+        let [(state, linux), (_, skep)] =
+            [&self.linux, &self.skep].map(|answers| answers[at].split_once(' ').unwrap());
         let [_, forwarding] = words(&self.history.settings);
         let [verb, client, _, protocol, target, kind, option] = words(&self.history.steps[at]);
-        let facts = [forwarding, state, verb, client, protocol, target, kind, option];
+        let facts = [
+            forwarding, state, verb, client, protocol, target, kind, option,
+        ];
         let mut right = BTreeSet::from([linux.to_owned()]);
-        for line in DIFFERENCES.lines().filter_map(|line| line.strip_prefix("~ ")) {
+        for line in DIFFERENCES
+            .lines()
+            .filter_map(|line| line.strip_prefix("~ "))
+        {
             let (pattern, change) = line.split_once(": ").unwrap();
             let (old, new) = change.split_once(" => ").unwrap();
-            if pattern.split(' ').zip(facts).all(|(word, fact)| word == "*" || word.split(',').any(|one| one == fact)) {
-                let change = |answer: &String| if old == "*" { new.to_owned() } else { answer.replace(old, new) };
+            if pattern
+                .split(' ')
+                .zip(facts)
+                .all(|(word, fact)| word == "*" || word.split(',').any(|one| one == fact))
+            {
+                let change = |answer: &String| {
+                    if old == "*" {
+                        new.to_owned()
+                    } else {
+                        answer.replace(old, new)
+                    }
+                };
                 right.append(&mut right.iter().map(change).collect());
             }
         }
@@ -154,15 +229,26 @@ impl Comparison {
 }
 
 /// Removes steps while the first difference stays the same, with at most `tries` comparisons.
-fn shrink(mut best: Comparison, mut tries: u64, compare: impl Fn(History) -> Comparison) -> Comparison {
-    let (at, whole) = (best.differences()[0], best.history.clone());
-    let (last, answers) = (&whole.steps[at], [best.linux[at].clone(), best.skep[at].clone()]);
+fn shrink(
+    mut best: Comparison,
+    mut tries: u64,
+    compare: impl Fn(History) -> Comparison,
+) -> Comparison {
+    let at = best.differences()[0];
+    let whole = best.history.clone();
+    let last = &whole.steps[at];
+    let answers = [best.linux[at].clone(), best.skep[at].clone()];
     let mut remove = |steps: &mut Vec<String>, is_removed: &dyn Fn(usize, &str) -> bool| {
-        let kept: Vec<_> =
-            (0..steps.len()).filter(|&at| !is_removed(at, &steps[at])).map(|at| steps[at].clone()).collect();
+        let kept: Vec<_> = (0..steps.len())
+            .filter(|&at| !is_removed(at, &steps[at]))
+            .map(|at| steps[at].clone())
+            .collect();
         if tries > 0 && kept.len() < steps.len() {
             tries -= 1;
-            let tried = compare(History { steps: kept.iter().chain([last]).cloned().collect(), ..whole.clone() });
+            let tried = compare(History {
+                steps: kept.iter().chain([last]).cloned().collect(),
+                ..whole.clone()
+            });
             if [&tried.linux[kept.len()], &tried.skep[kept.len()]] == answers.each_ref() {
                 (best, *steps) = (tried, kept);
             }
@@ -170,13 +256,17 @@ fn shrink(mut best: Comparison, mut tries: u64, compare: impl Fn(History) -> Com
     };
     // A comparison takes seconds, so the likely causes are tried first: no step, or those with the
     // same port or client, and some changes of the cluster.
-    let (mut steps, [_, client, port]) = (whole.steps[..at].to_vec(), words(last));
+    let mut steps = whole.steps[..at].to_vec();
+    let [_, client, port] = words(last);
     remove(&mut steps, &|_, _| true);
     remove(
         &mut steps,
         &|_, step| matches!(words(step), [_, _, other] if other != port && other.parse::<u16>().is_ok()),
     );
-    remove(&mut steps, &|_, step| matches!(words(step), [_, other, same] if other != client && same == port));
+    remove(
+        &mut steps,
+        &|_, step| matches!(words(step), [_, other, same] if other != client && same == port),
+    );
     for verb in ["idle", "restart", "replace", "backends", "ip"] {
         remove(&mut steps, &|_, step| step.starts_with(verb));
     }
@@ -190,16 +280,34 @@ fn shrink(mut best: Comparison, mut tries: u64, compare: impl Fn(History) -> Com
 }
 
 fn encode(history: &History, answers: &[String]) -> String {
-    let line =
-        |(step, answer): (&String, &String)| format!("{step}{}{answer}\n", if answer.is_empty() { "" } else { ": " });
-    format!("{}\n{}", history.settings, history.steps.iter().zip(answers).map(line).collect::<String>())
+    let line = |(step, answer): (&String, &String)| {
+        format!(
+            "{step}{}{answer}\n",
+            if answer.is_empty() { "" } else { ": " }
+        )
+    };
+    format!(
+        "{}\n{}",
+        history.settings,
+        history
+            .steps
+            .iter()
+            .zip(answers)
+            .map(line)
+            .collect::<String>()
+    )
 }
 
 fn decode(text: &str) -> Vec<(History, Vec<String>)> {
     let history = |paragraph: &str| {
-        let mut lines = paragraph.trim().lines().map(|line| line.split_once(": ").unwrap_or((line, "")));
+        let mut lines = paragraph
+            .trim()
+            .lines()
+            .map(|line| line.split_once(": ").unwrap_or((line, "")));
         let settings = lines.next()?.0.to_owned();
-        let (steps, answers) = lines.map(|(step, answer)| (step.trim().to_owned(), answer.to_owned())).unzip();
+        let (steps, answers) = lines
+            .map(|(step, answer)| (step.trim().to_owned(), answer.to_owned()))
+            .unzip();
         Some((History { settings, steps }, answers))
     };
     text.split("\n\n").filter_map(history).collect()

@@ -35,7 +35,10 @@ pub(super) struct KubeProxy {
 pub(super) fn record(binary: &OsStr) -> String {
     let binary = binary.to_str().unwrap();
     let [mut table, iptables] = ["nftables", "iptables"].map(|mode| run(binary, mode));
-    for (cell, answer) in table.iter_mut().filter(|(cell, answer)| **answer != iptables[*cell]) {
+    for (cell, answer) in table
+        .iter_mut()
+        .filter(|(cell, answer)| **answer != iptables[*cell])
+    {
         *answer = format!("{answer} | {}", iptables[cell]);
     }
     // kube-proxy does not route. Its answers are the reference for both of Skep's modes.
@@ -43,7 +46,14 @@ pub(super) fn record(binary: &OsStr) -> String {
         cell[8] = "vxlan";
         table.insert(cell, answer);
     }
-    let version = String::from_utf8(Command::new(binary).arg("--version").output().unwrap().stdout).unwrap();
+    let version = String::from_utf8(
+        Command::new(binary)
+            .arg("--version")
+            .output()
+            .unwrap()
+            .stdout,
+    )
+    .unwrap();
     format!(
         "# Written by `./x compare services` with kube-proxy of {}.\n\
          # BACKENDS TIME CLIENT ADDRESS LOCAL-POLICY PROTOCOL FAMILY SIZE ROUTING: NFTABLES [| IPTABLES]\n{}",
@@ -62,13 +72,21 @@ fn run(binary: &str, mode: &str) -> Table {
         for name in ["udp", "udp-stream"] {
             set_timeout(node, name, Duration::from_hours(1));
         }
-        KubeProxy::start(binary, mode, "", node, serve_api(&cluster, node, &stage::service_objects(), changed.clone()))
+        KubeProxy::start(
+            binary,
+            mode,
+            "",
+            node,
+            serve_api(&cluster, node, &stage::service_objects(), changed.clone()),
+        )
     };
     let proxies: Vec<KubeProxy> = cluster.nodes.iter().map(start).collect();
     proxies.iter().for_each(|proxy| proxy.settle(QUIET));
     let change = || {
         proxies.iter().for_each(KubeProxy::forget_syncs);
-        changes.send(stage::slice_objects(&cluster, "after")).unwrap();
+        changes
+            .send(stage::slice_objects(&cluster, "after"))
+            .unwrap();
         proxies.iter().for_each(|proxy| proxy.settle(QUIET));
     };
     observe(&cluster, "native", change, |_| false, QUIET_TICKS)
@@ -85,13 +103,22 @@ pub(super) fn remove_skep(node: &Member) {
 /// Sets the netfilter timeout for which Skep has this name.
 pub(super) fn set_timeout(node: &Member, name: &str, timeout: Duration) {
     let (protocol, state) = name.split_at(3);
-    let path = format!("net/netfilter/nf_conntrack_{protocol}_timeout{}", state.replace('-', "_"));
+    let path = format!(
+        "net/netfilter/nf_conntrack_{protocol}_timeout{}",
+        state.replace('-', "_")
+    );
     write_sysctl(&node.netns, &path, &timeout.as_secs().to_string()).unwrap();
 }
 
 impl KubeProxy {
     /// Only the syncs of `family`, such as `IPv4`, are waited for; all if it is empty.
-    pub(super) fn start(binary: &str, mode: &str, family: &'static str, node: &Member, api: SocketAddr) -> Self {
+    pub(super) fn start(
+        binary: &str,
+        mode: &str,
+        family: &'static str,
+        node: &Member,
+        api: SocketAddr,
+    ) -> Self {
         let mut command = node.netns.command(binary).unwrap();
         command.args([
             "--proxy-mode",
@@ -101,18 +128,29 @@ impl KubeProxy {
             "--master",
             &format!("http://{api}"),
         ]);
-        command.args(["--cluster-cidr=10.42.0.0/16,fd00:42::/32", "--v=2", "--oom-score-adj=0"]);
+        command.args([
+            "--cluster-cidr=10.42.0.0/16,fd00:42::/32",
+            "--v=2",
+            "--oom-score-adj=0",
+        ]);
         command.args(["--iptables-min-sync-period=0", "--iptables-sync-period=1h"]);
         // These settings would change the whole machine.
         command.args(
-            ["max-per-core", "tcp-timeout-established", "tcp-timeout-close-wait"]
-                .map(|flag| format!("--conntrack-{flag}=0")),
+            [
+                "max-per-core",
+                "tcp-timeout-established",
+                "tcp-timeout-close-wait",
+            ]
+            .map(|flag| format!("--conntrack-{flag}=0")),
         );
-        let mut process = Process::spawn(command.stderr(Stdio::piped()), Duration::from_secs(5)).unwrap();
-        let (log, (sender, syncs)) = (BufReader::new(process.child().stderr.take().unwrap()), mpsc::channel());
+        let mut process =
+            Process::spawn(command.stderr(Stdio::piped()), Duration::from_secs(5)).unwrap();
+        let log = BufReader::new(process.child().stderr.take().unwrap());
+        let (sender, syncs) = mpsc::channel();
         std::thread::spawn(move || {
             for line in log.lines().map_while(Result::ok) {
-                let is_sync = line.contains("tables rules\"") || line.contains("SyncProxyRules complete");
+                let is_sync =
+                    line.contains("tables rules\"") || line.contains("SyncProxyRules complete");
                 if is_sync && line.contains(family) {
                     let _ = sender.send(line.contains("Syncing"));
                 } else if !line.starts_with('I') {
@@ -120,7 +158,10 @@ impl KubeProxy {
                 }
             }
         });
-        Self { _process: process, syncs }
+        Self {
+            _process: process,
+            syncs,
+        }
     }
 
     pub(super) fn forget_syncs(&self) {
@@ -129,10 +170,15 @@ impl KubeProxy {
 
     /// Waits for a sync, and then until none has run for `quiet`.
     pub(super) fn settle(&self, quiet: Duration) {
-        let (mut begun, mut ended) = (0, 0);
+        let mut begun = 0;
+        let mut ended = 0;
         loop {
             let is_idle = begun > 0 && ended >= begun;
-            match self.syncs.recv_timeout(if is_idle { quiet } else { Duration::from_mins(2) }) {
+            match self.syncs.recv_timeout(if is_idle {
+                quiet
+            } else {
+                Duration::from_mins(2)
+            }) {
                 Ok(true) => begun += 1,
                 Ok(false) => ended += 1,
                 Err(error) => return assert!(is_idle, "kube-proxy does not sync: {error}"),
@@ -143,15 +189,32 @@ impl KubeProxy {
 
 fn map_host_port(node: &Member) {
     let pod = &node.pods[BACKEND_POD];
-    let mappings = PROTOCOLS.map(|name| json!({"hostPort": HOST_PORT, "containerPort": TARGET_PORT, "protocol": name}));
-    let ips = pod.addresses.map(|address| json!({"address": ipnet::IpNet::from(address).to_string()}));
+    let mappings = PROTOCOLS
+        .map(|name| json!({"hostPort": HOST_PORT, "containerPort": TARGET_PORT, "protocol": name}));
+    let ips = pod
+        .addresses
+        .map(|address| json!({"address": ipnet::IpNet::from(address).to_string()}));
     let config = json!({
-        "cniVersion": "1.0.0", "name": "test", "type": "portmap",
-        "runtimeConfig": {"portMappings": mappings}, "prevResult": {"cniVersion": "1.0.0", "ips": ips},
+        "cniVersion": "1.0.0",
+        "name": "test",
+        "type": "portmap",
+        "runtimeConfig": {"portMappings": mappings},
+        "prevResult": {"cniVersion": "1.0.0", "ips": ips},
     });
-    let mut command = node.netns.command(&std::env::var("SKEP_PORTMAP").unwrap()).unwrap();
-    command.envs([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", &pod.name), ("CNI_IFNAME", "eth0"), ("CNI_PATH", "/")]);
-    command.env("CNI_NETNS", pod.netns.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut command = node
+        .netns
+        .command(&std::env::var("SKEP_PORTMAP").unwrap())
+        .unwrap();
+    command.envs([
+        ("CNI_COMMAND", "ADD"),
+        ("CNI_CONTAINERID", &pod.name),
+        ("CNI_IFNAME", "eth0"),
+        ("CNI_PATH", "/"),
+    ]);
+    command
+        .env("CNI_NETNS", pod.netns.path())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
     let mut portmap = command.spawn().unwrap();
     serde_json::to_writer(portmap.stdin.take().unwrap(), &config).unwrap();
     let output = portmap.wait_with_output().unwrap();
@@ -165,30 +228,46 @@ pub(super) fn serve_api(
     services: &[Value],
     changed: watch::Receiver<Vec<Value>>,
 ) -> SocketAddr {
-    let addresses: Vec<_> = node.spec.addresses.iter().map(|ip| json!({"type": "InternalIP", "address": ip})).collect();
+    let addresses: Vec<_> = node
+        .spec
+        .addresses
+        .iter()
+        .map(|ip| json!({"type": "InternalIP", "address": ip}))
+        .collect();
     let lists = Arc::new(json!({
         "nodes": [{"metadata": {"name": node.spec.name}, "status": {"addresses": addresses}}],
         "services": services,
         "endpointslices": *changed.borrow(),
     }));
     let answer = move |uri: Uri| {
-        let (lists, changed) = (Arc::clone(&lists), changed.clone());
+        let lists = Arc::clone(&lists);
+        let changed = changed.clone();
         let resource = uri.path().rsplit('/').next().unwrap().to_owned();
         let list = json!({"metadata": {"resourceVersion": "1"}, "items": lists[&resource]});
-        let events = stream::unfold((resource == "endpointslices").then_some(changed), |changed| async {
-            let mut changed = changed?;
-            changed.changed().await.ok()?;
-            let event = |slice| json!({"type": "MODIFIED", "object": slice}).to_string();
-            let events: String = changed.borrow().iter().cloned().map(event).collect();
-            Some((Ok::<_, Infallible>(events), Some(changed)))
-        });
-        let body = match uri.query().is_some_and(|query| query.contains("watch=true")) {
+        let events = stream::unfold(
+            (resource == "endpointslices").then_some(changed),
+            |changed| async {
+                let mut changed = changed?;
+                changed.changed().await.ok()?;
+                let event = |slice| json!({"type": "MODIFIED", "object": slice}).to_string();
+                let events: String = changed.borrow().iter().cloned().map(event).collect();
+                Some((Ok::<_, Infallible>(events), Some(changed)))
+            },
+        );
+        let body = match uri
+            .query()
+            .is_some_and(|query| query.contains("watch=true"))
+        {
             true => Body::from_stream(events.chain(stream::pending())),
             false => Body::from(list.to_string()),
         };
         std::future::ready(([(CONTENT_TYPE, "application/json")], body))
     };
-    let listener = node.netns.enter(|| TcpListener::bind("127.0.0.1:0")).unwrap().unwrap();
+    let listener = node
+        .netns
+        .enter(|| TcpListener::bind("127.0.0.1:0"))
+        .unwrap()
+        .unwrap();
     let address = listener.local_addr().unwrap();
     listener.set_nonblocking(true).unwrap();
     cluster.block_on(async {

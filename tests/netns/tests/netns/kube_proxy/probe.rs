@@ -72,19 +72,29 @@ pub(super) fn observe(
 ) -> Table {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max).unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let _context = runtime.enter();
     for name in ["local", "remote", "node1", "node2"] {
         let host = Host::named(cluster, name);
         host.enter(|| {
             let _context = runtime.enter();
-            host.addresses.into_iter().for_each(|address| serve(name, SocketAddr::new(address, TARGET_PORT)));
+            host.addresses
+                .into_iter()
+                .for_each(|address| serve(name, SocketAddr::new(address, TARGET_PORT)));
         });
     }
     let probe = |(cell, port): (Cell, u16)| {
         let to = frontend(cluster, &cell);
         let own = Host::named(cluster, cell[2]).addresses[usize::from(to.is_ipv6())];
-        Probe { cell, own: SocketAddr::new(own, port), to, socket: None }
+        Probe {
+            cell,
+            own: SocketAddr::new(own, port),
+            to,
+            socket: None,
+        }
     };
     let before = cells(&format!("* before * * * * * * {routing}"));
     let mut probes: Vec<Probe> = before.into_iter().zip(FIRST_PORT..).map(probe).collect();
@@ -92,10 +102,18 @@ pub(super) fn observe(
         for client in CLIENTS {
             Host::named(cluster, client).enter(|| {
                 let _context = runtime.enter();
-                probes.iter_mut().filter(|probe| probe.cell[2] == *client).for_each(Probe::open);
+                probes
+                    .iter_mut()
+                    .filter(|probe| probe.cell[2] == *client)
+                    .for_each(Probe::open);
             });
         }
-        runtime.block_on(unconstrained(ask_all(cluster, probes, &is_due, quiet_ticks)))
+        runtime.block_on(unconstrained(ask_all(
+            cluster,
+            probes,
+            &is_due,
+            quiet_ticks,
+        )))
     };
     let mut table = round(&mut probes);
     let ports = probes.len() as u16;
@@ -111,14 +129,31 @@ pub(super) fn observe(
     table
 }
 
-async fn ask_all(cluster: &Cluster, probes: &mut [Probe], is_due: impl Fn(&Cell) -> bool, quiet_ticks: u32) -> Table {
-    let mut table: Table = probes.iter().map(|probe| (probe.cell, SILENCE.to_owned())).collect();
+async fn ask_all(
+    cluster: &Cluster,
+    probes: &mut [Probe],
+    is_due: impl Fn(&Cell) -> bool,
+    quiet_ticks: u32,
+) -> Table {
+    let mut table: Table = probes
+        .iter()
+        .map(|probe| (probe.cell, SILENCE.to_owned()))
+        .collect();
     let mut due = table.keys().filter(|cell| is_due(cell)).count();
-    let (resend, mut asked) = (Notify::new(), FuturesUnordered::new());
-    let mut waiting = probes.iter_mut().map(async |probe| (probe.cell, probe.ask(cluster, &resend).await));
+    let resend = Notify::new();
+    let mut asked = FuturesUnordered::new();
+    let mut waiting = probes
+        .iter_mut()
+        .map(async |probe| (probe.cell, probe.ask(cluster, &resend).await));
     // Counts ticks and not time, so that a stalled process loses only one.
     let mut idle_ticks = 0;
-    while idle_ticks < if due == 0 { quiet_ticks } else { PATIENCE_TICKS } {
+    while idle_ticks
+        < if due == 0 {
+            quiet_ticks
+        } else {
+            PATIENCE_TICKS
+        }
+    {
         // Starts one cell at a time, so that no queue overflows.
         let next = match waiting.next() {
             Some(probe) => {
@@ -126,11 +161,15 @@ async fn ask_all(cluster: &Cluster, probes: &mut [Probe], is_due: impl Fn(&Cell)
                 yield_now().await;
                 asked.next().now_or_never().flatten()
             }
-            None => timeout(TICK, asked.next()).await.ok().flatten().or_else(|| {
-                idle_ticks += 1;
-                resend.notify_waiters();
-                None
-            }),
+            None => timeout(TICK, asked.next())
+                .await
+                .ok()
+                .flatten()
+                .or_else(|| {
+                    idle_ticks += 1;
+                    resend.notify_waiters();
+                    None
+                }),
         };
         if let Some((cell, answer)) = next {
             table.insert(cell, answer.unwrap_or_else(|error| error));
@@ -142,7 +181,11 @@ async fn ask_all(cluster: &Cluster, probes: &mut [Probe], is_due: impl Fn(&Cell)
 
 impl Probe {
     fn open(&mut self) {
-        let any: IpAddr = if self.to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let any: IpAddr = if self.to.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
         let any = SocketAddr::new(any, self.own.port());
         self.socket.get_or_insert_with(|| match self.cell[5] {
             "tcp" => Socket::Unconnected(tcp(any)),
@@ -154,34 +197,60 @@ impl Probe {
         let [_, time, _, _, _, protocol, _, size, _] = self.cell;
         let request = format!("{time:-<0$}\n", if size == "large" { 4_000 } else { 7 });
         let (reply, mut ends) = match &self.socket {
-            Some(Socket::Datagrams(socket)) => socket.ask(self.to, protocol == "connected", &request, resend).await?,
-            _ => self.ask_stream(&request).await.map_err(|error| errno(&error))?,
+            Some(Socket::Datagrams(socket)) => {
+                socket
+                    .ask(self.to, protocol == "connected", &request, resend)
+                    .await?
+            }
+            _ => self
+                .ask_stream(&request)
+                .await
+                .map_err(|error| errno(&error))?,
         };
-        let [backend, seen, echo] = reply.splitn(3, ' ').collect::<Vec<_>>()[..] else { return Err("EOF".to_owned()) };
+        let [backend, seen, echo] = reply.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+            return Err("EOF".to_owned());
+        };
         assert!(echo == request, "{:?}: the data differs", self.cell);
         let seen: SocketAddr = seen.parse().unwrap();
-        let source = match cluster.nodes.iter().find(|node| node.spec.addresses.contains(&seen.ip())) {
+        let source = match cluster
+            .nodes
+            .iter()
+            .find(|node| node.spec.addresses.contains(&seen.ip()))
+        {
             Some(node) => node.spec.name.clone(),
             None if seen == self.own => "client".to_owned(),
             None if seen.ip() == self.own.ip() => "client:other".to_owned(),
             None => seen.ip().to_string(),
         };
-        ends.retain(|(call, end)| *end != if *call == "getsockname" { self.own } else { self.to });
-        let ends: Vec<_> = ends.iter().map(|(call, end)| format!(", {call} {}", end.ip())).collect();
+        ends.retain(|(call, end)| {
+            *end != if *call == "getsockname" {
+                self.own
+            } else {
+                self.to
+            }
+        });
+        let ends: Vec<_> = ends
+            .iter()
+            .map(|(call, end)| format!(", {call} {}", end.ip()))
+            .collect();
         Ok(format!("{backend} sees {source}{}", ends.concat()))
     }
 
     async fn ask_stream(&mut self, request: &str) -> io::Result<(String, Ends)> {
         let mut stream = match self.socket.take() {
-            Some(Socket::Unconnected(socket)) => BufReader::with_capacity(256, socket.connect(self.to).await?),
+            Some(Socket::Unconnected(socket)) => {
+                BufReader::with_capacity(256, socket.connect(self.to).await?)
+            }
             Some(Socket::Stream(stream)) => stream,
             _ => unreachable!("a TCP socket is open"),
         };
         let mut reply = String::new();
         stream.write_all(request.as_bytes()).await?;
         stream.read_line(&mut reply).await?;
-        let ends =
-            vec![("getsockname", stream.get_ref().local_addr()?), ("getpeername", stream.get_ref().peer_addr()?)];
+        let ends = vec![
+            ("getsockname", stream.get_ref().local_addr()?),
+            ("getpeername", stream.get_ref().peer_addr()?),
+        ];
         self.socket = Some(Socket::Stream(stream));
         Ok((reply, ends))
     }
@@ -192,10 +261,18 @@ type Ends = Vec<(&'static str, SocketAddr)>;
 
 impl Datagrams {
     fn bind(own: SocketAddr, is_sctp: bool) -> Self {
-        let socket = if is_sctp { sctp(own) } else { std::net::UdpSocket::bind(own).unwrap() };
+        let socket = if is_sctp {
+            sctp(own)
+        } else {
+            std::net::UdpSocket::bind(own).unwrap()
+        };
         setsockopt(&socket, RcvBufForce, &(64 << 20)).unwrap();
         socket.set_nonblocking(true).unwrap();
-        Self { socket: UdpSocket::from_std(socket).unwrap(), port: own.port(), is_sctp }
+        Self {
+            socket: UdpSocket::from_std(socket).unwrap(),
+            port: own.port(),
+            is_sctp,
+        }
     }
 
     /// Repeats a request until there is a reply or an error. Path MTU discovery is not an error.
@@ -207,14 +284,20 @@ impl Datagrams {
         resend: &Notify,
     ) -> Result<(String, Ends), String> {
         if connects && self.socket.peer_addr().is_err() {
-            self.socket.connect(to).await.map_err(|error| format!("connect {}", errno(&error)))?;
+            self.socket
+                .connect(to)
+                .await
+                .map_err(|error| format!("connect {}", errno(&error)))?;
         }
         let is_final = |error: &io::Error| error.raw_os_error() != Some(libc::EMSGSIZE);
         // An error that is left from the round before.
         let _ = self.socket.take_error();
         loop {
-            let sent =
-                if connects { self.socket.send(request.as_bytes()).await } else { self.send(INIT, request, to).await };
+            let sent = if connects {
+                self.socket.send(request.as_bytes()).await
+            } else {
+                self.send(INIT, request, to).await
+            };
             // A connected socket reports an ICMP error at whichever call comes next.
             if let Some(error) = sent.err().filter(is_final) {
                 return Err(errno(&error));
@@ -245,11 +328,17 @@ impl Datagrams {
         }
         let mut value = [&SCTP_FIELDS, message.as_bytes()].concat();
         value.resize(value.len().next_multiple_of(4), 0);
-        self.socket.send_to(&encode(self.port, to.port(), chunk, &value), (to.ip(), 0)).await
+        self.socket
+            .send_to(&encode(self.port, to.port(), chunk, &value), (to.ip(), 0))
+            .await
     }
 
     /// The next message that is wanted.
-    async fn receive(&self, chunk: u8, is_wanted: impl Fn(&str) -> bool) -> io::Result<(String, SocketAddr)> {
+    async fn receive(
+        &self,
+        chunk: u8,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> io::Result<(String, SocketAddr)> {
         let mut buffer = vec![0; 4_200];
         loop {
             let (len, mut from) = self.socket.recv_from(&mut buffer).await?;
@@ -262,7 +351,10 @@ impl Datagrams {
                 }
                 from.set_port(u16::from_be_bytes([packet[0], packet[1]]));
                 message = &packet[16 + SCTP_FIELDS.len()..];
-                assert!(packet == encode(from.port(), self.port, chunk, &packet[16..]), "wrong checksum from {from}");
+                assert!(
+                    packet == encode(from.port(), self.port, chunk, &packet[16..]),
+                    "wrong checksum from {from}"
+                );
             }
             let message = str::from_utf8(message).unwrap().trim_end_matches('\0');
             if is_wanted(message) {
@@ -278,7 +370,9 @@ fn serve(name: &'static str, own: SocketAddr) {
         tokio::spawn(async move {
             loop {
                 let (request, from) = socket.receive(INIT, |_| true).await.unwrap();
-                let _ = socket.send(INIT_ACK, &format!("{name} {from} {request}"), from).await;
+                let _ = socket
+                    .send(INIT_ACK, &format!("{name} {from} {request}"), from)
+                    .await;
             }
         });
     }
@@ -289,7 +383,10 @@ fn serve(name: &'static str, own: SocketAddr) {
             let mut lines = BufReader::with_capacity(256, stream).lines();
             tokio::spawn(async move {
                 while let Ok(Some(request)) = lines.next_line().await {
-                    let _ = lines.get_mut().write_all(format!("{name} {from} {request}\n").as_bytes()).await;
+                    let _ = lines
+                        .get_mut()
+                        .write_all(format!("{name} {from} {request}\n").as_bytes())
+                        .await;
                 }
             });
         }
@@ -297,7 +394,12 @@ fn serve(name: &'static str, own: SocketAddr) {
 }
 
 fn tcp(own: SocketAddr) -> TcpSocket {
-    let socket = if own.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.unwrap();
+    let socket = if own.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }
+    .unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind(own).unwrap();
     socket
@@ -308,16 +410,37 @@ fn sctp(own: SocketAddr) -> std::net::UdpSocket {
     use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET};
     let socket = raw_here(own.ip(), PROTO_SCTP);
     let mut filter = [
-        (BPF_LD | BPF_H | BPF_ABS, 0, if own.is_ipv4() { 22 } else { 2 }),
+        (
+            BPF_LD | BPF_H | BPF_ABS,
+            0,
+            if own.is_ipv4() { 22 } else { 2 },
+        ),
         (BPF_JMP | BPF_JEQ, 1, own.port().into()),
         (BPF_RET, 0, u32::MAX),
         (BPF_RET, 0, 0),
     ]
-    .map(|(code, jf, k)| libc::sock_filter { code: code as u16, jt: 0, jf, k });
-    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    let (value, len) = ((&raw const program).cast(), size_of_val(&program) as u32);
+    .map(|(code, jf, k)| libc::sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf,
+        k,
+    });
+    let program = libc::sock_fprog {
+        len: filter.len() as u16,
+        filter: filter.as_mut_ptr(),
+    };
+    let value = (&raw const program).cast();
+    let len = size_of_val(&program) as u32;
     // SAFETY: the program and its instructions outlive the call, which copies them.
-    let set = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, value, len) };
+    let set = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_ATTACH_FILTER,
+            value,
+            len,
+        )
+    };
     assert_eq!(set, 0);
     socket
 }

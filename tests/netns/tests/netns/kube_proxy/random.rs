@@ -34,15 +34,26 @@ const SETTINGS: [&str; 10] = [
     "address del /node1-subnet dev uplink",
 ];
 /// A Service's backends are on one node, so that the choice among them does not change the path.
-const BACKENDS: &str = "backends near,far,twin,edge none,local,local2,local+local2,remote,remote2,remote+remote2";
+const BACKENDS: &str =
+    "backends near,far,twin,edge none,local,local2,local+local2,remote,remote2,remote+remote2";
 
 /// Any 16 consecutive seeds have all combinations of settings.
 pub(super) fn history(seed: u64) -> History {
-    let choices = [["native", "vxlan"], ["snat", "dsr"], ["v4", "v6"], ["long", "short"]];
-    let settings: Vec<_> =
-        choices.iter().zip([2, 5, 1, 11]).map(|(pair, mask)| pair[(seed & mask).count_ones() as usize % 2]).collect();
+    let choices = [
+        ["native", "vxlan"],
+        ["snat", "dsr"],
+        ["v4", "v6"],
+        ["long", "short"],
+    ];
+    let settings: Vec<_> = choices
+        .iter()
+        .zip([2, 5, 1, 11])
+        .map(|(pair, mask)| pair[(seed & mask).count_ones() as usize % 2])
+        .collect();
     let random = &mut StdRng::seed_from_u64(seed);
-    let (mut steps, mut flows, mut undo) = (Vec::new(), vec![flow(random, "")], None);
+    let mut steps = Vec::new();
+    let mut flows = vec![flow(random, "")];
+    let mut undo = None;
     while steps.len() < STEPS {
         flows.drain(..flows.len().saturating_sub(ACTIVE_FLOWS));
         let old = flows.choose(random).unwrap().clone();
@@ -53,7 +64,11 @@ pub(super) fn history(seed: u64) -> History {
             7..15 => BACKENDS.to_owned(),
             15..27 => undo.take().unwrap_or_else(|| {
                 let step = format!("ip {}", choose(random, &SETTINGS));
-                let (done, undone) = if step.contains(" add ") { (" add ", " del ") } else { (" del ", " add ") };
+                let (done, undone) = if step.contains(" add ") {
+                    (" add ", " del ")
+                } else {
+                    (" del ", " add ")
+                };
                 undo = Some(step.replace(done, undone));
                 step
             }),
@@ -61,7 +76,9 @@ pub(super) fn history(seed: u64) -> History {
                 flows.push(flow(random, &old));
                 format!("send {}", flows[flows.len() - 1])
             }
-            60..90 if old.contains("tcp") => format!("client-fin,server-fin,close,client-reset,server-reset {old}"),
+            60..90 if old.contains("tcp") => {
+                format!("client-fin,server-fin,close,client-reset,server-reset {old}")
+            }
             60..65 => format!("close {old}"),
             90..115 => format!("send {old} ttl1,ttl2,ttl3,tos,large,large"),
             _ => format!("send,send,push {old}"),
@@ -70,34 +87,65 @@ pub(super) fn history(seed: u64) -> History {
         // Shows the effect of a change at once, in half of the cases.
         match words(&template) {
             _ if random.random_bool(0.5) => {}
-            ["idle" | "restart" | "replace"] => steps.extend(flows.iter().map(|flow| format!("push {flow}"))),
+            ["idle" | "restart" | "replace"] => {
+                steps.extend(flows.iter().map(|flow| format!("push {flow}")))
+            }
             ["ip"] => {
-                flows.push(choose(random, &[&format!("pod,mesh {} tcp,udp distant direct", 41_000 + steps.len())]));
-                steps.push(choose(random, &[&format!("send {} tos,large", flows[flows.len() - 1])]));
+                flows.push(choose(
+                    random,
+                    &[&format!(
+                        "pod,mesh {} tcp,udp distant direct",
+                        41_000 + steps.len()
+                    )],
+                ));
+                steps.push(choose(
+                    random,
+                    &[&format!("send {} tos,large", flows[flows.len() - 1])],
+                ));
             }
             _ => {}
         }
     }
     // A rule would route a connection's data and its ACKs differently.
-    for step in steps.iter_mut().filter(|step| step.starts_with("send") && step.contains("tcp")) {
+    for step in steps
+        .iter_mut()
+        .filter(|step| step.starts_with("send") && step.contains("tcp"))
+    {
         *step = step.replace(" tos", "");
     }
-    History { settings: settings.join(" "), steps }
+    History {
+        settings: settings.join(" "),
+        steps,
+    }
 }
 
 /// A flow that often has the port of an old one, and then often its client or its target too.
 fn flow(random: &mut StdRng, old: &str) -> String {
     let [old_client, old_port, old_protocol, old_target] = words(old);
-    let likeness = if old.is_empty() { 0 } else { random.random_range(0..4) };
+    let likeness = if old.is_empty() {
+        0
+    } else {
+        random.random_range(0..4)
+    };
     loop {
         let ends = choose(random, &FLOWS);
         let [client, target, kind] = words(&ends);
         if likeness < 2 {
             // The ports are privileged, in Skep's NAT range, or ephemeral. Each has one protocol.
             let base = choose(random, &["7,200,400"]);
-            let (digit, protocol) =
-                *[(0, "tcp"), (1, "tcp"), (2, "udp"), (3, "udp"), (4, "connected")].choose(random).unwrap();
-            return format!("{client} {base}{}{digit} {protocol} {target} {kind}", random.random_range(0..10));
+            let (digit, protocol) = *[
+                (0, "tcp"),
+                (1, "tcp"),
+                (2, "udp"),
+                (3, "udp"),
+                (4, "connected"),
+            ]
+            .choose(random)
+            .unwrap();
+            return format!(
+                "{client} {base}{}{digit} {protocol} {target} {kind}",
+                random.random_range(0..10)
+            );
         }
         if (likeness == 2 && client == old_client) || (likeness == 3 && target == old_target) {
             return format!("{client} {old_port} {old_protocol} {target} {kind}");
@@ -108,5 +156,8 @@ fn flow(random: &mut StdRng, old: &str) -> String {
 /// Fills in one of the templates.
 fn choose(random: &mut StdRng, templates: &[&str]) -> String {
     let words = templates.choose(random).unwrap().split(' ');
-    words.map(|word| *word.split(',').collect::<Vec<_>>().choose(random).unwrap()).collect::<Vec<_>>().join(" ")
+    words
+        .map(|word| *word.split(',').collect::<Vec<_>>().choose(random).unwrap())
+        .collect::<Vec<_>>()
+        .join(" ")
 }

@@ -20,7 +20,8 @@ use super::stage::{self, Host, NODE_PORTS, TARGET_PORT, place};
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(6);
 const LONG_TIMEOUT: Duration = Duration::from_hours(1);
 /// Established and half-closed connections must outlive all of these.
-const TIMEOUTS: &str = "udp udp-stream tcp-syn-sent tcp-syn-recv tcp-fin-wait tcp-last-ack tcp-time-wait tcp-close";
+const TIMEOUTS: &str =
+    "udp udp-stream tcp-syn-sent tcp-syn-recv tcp-fin-wait tcp-last-ack tcp-time-wait tcp-close";
 /// Each Service's name, the side on which its traffic policy is `Local`, and its first backends.
 const SERVICES: [[&str; 3]; 4] = [
     ["near", "neither", "local+local2"],
@@ -44,7 +45,10 @@ const WIRING: [(&str, &str); 13] = [
     ("outside", "address add @distant dev lo"),
     ("node1", "address add /node1-subnet dev uplink"),
     ("node1", "address add /node1-storage dev nic2"),
-    ("node1", "address add /node1-alias dev uplink preferred_lft 0"),
+    (
+        "node1",
+        "address add /node1-alias dev uplink preferred_lft 0",
+    ),
     ("node1", "route add default via @storage table 100"),
     ("outside", "route add @remote via @node2"),
     ("outside", "route add @remote2 via @node2"),
@@ -74,14 +78,21 @@ impl<'a> Site<'a> {
         let [routing, forwarding, family, timeouts] = words(settings);
         let has_short_timeouts = timeouts == "short";
         let (timeout, tune): (_, fn(&mut Options)) = if has_short_timeouts {
-            (SHORT_TIMEOUT, |options| set_timeouts(options, SHORT_TIMEOUT))
+            (SHORT_TIMEOUT, |options| {
+                set_timeouts(options, SHORT_TIMEOUT)
+            })
         } else {
             (LONG_TIMEOUT, |options| set_timeouts(options, LONG_TIMEOUT))
         };
-        let routing = if kube_proxy.is_some() { "native" } else { routing };
+        let routing = if kube_proxy.is_some() {
+            "native"
+        } else {
+            routing
+        };
         let service = |(number, [_, policy, _]): (u16, [&str; 3])| {
             let mut service = stage::service_object(number, policy);
-            service["metadata"]["annotations"] = json!({"service.skep.io/forwarding-mode": forwarding});
+            service["metadata"]["annotations"] =
+                json!({"service.skep.io/forwarding-mode": forwarding});
             service
         };
         let mut site = Self {
@@ -92,15 +103,32 @@ impl<'a> Site<'a> {
             backends: SERVICES.map(|[.., backends]| backends),
             family: usize::from(family == "v6"),
             has_short_timeouts,
-            cluster: stage::cluster_with(routing, Setup { pods: 4, tune, ..Setup::default() }),
+            cluster: stage::cluster_with(
+                routing,
+                Setup {
+                    pods: 4,
+                    tune,
+                    ..Setup::default()
+                },
+            ),
         };
         site.wire();
         site.publish();
         if let Some(binary) = kube_proxy {
             for node in &site.cluster.nodes {
                 remove_skep(node);
-                assert!(node.netns.command("nft").unwrap().arg(MASQUERADE).status().unwrap().success());
-                TIMEOUTS.split(' ').for_each(|name| set_timeout(node, name, timeout));
+                assert!(
+                    node.netns
+                        .command("nft")
+                        .unwrap()
+                        .arg(MASQUERADE)
+                        .status()
+                        .unwrap()
+                        .success()
+                );
+                TIMEOUTS
+                    .split(' ')
+                    .for_each(|name| set_timeout(node, name, timeout));
                 set_timeout(node, "tcp-close-wait", LONG_TIMEOUT);
             }
             site.proxies = vec![site.start(binary, 0), site.start(binary, 1)];
@@ -122,19 +150,27 @@ impl<'a> Site<'a> {
             return SocketAddr::new(self.address(target), TARGET_PORT);
         };
         match kind {
-            "cluster-ip" | "balancer" => SocketAddr::new(stage::addresses(kind, number)[self.family], 80),
+            "cluster-ip" | "balancer" => {
+                SocketAddr::new(stage::addresses(kind, number)[self.family], 80)
+            }
             node => SocketAddr::new(self.address(node), NODE_PORTS + number),
         }
     }
 
     /// The servers that may get a new flow to a target.
     pub(super) fn listed(&self, target: &'a str) -> Vec<&'a str> {
-        let names = SERVICES.iter().position(|[name, ..]| *name == target).map_or(target, |at| self.backends[at]);
+        let names = SERVICES
+            .iter()
+            .position(|[name, ..]| *name == target)
+            .map_or(target, |at| self.backends[at]);
         names.split('+').filter(|name| *name != "none").collect()
     }
 
     pub(super) fn set_backends(&mut self, service: &str, backends: &'a str) {
-        let at = SERVICES.iter().position(|[name, ..]| *name == service).unwrap();
+        let at = SERVICES
+            .iter()
+            .position(|[name, ..]| *name == service)
+            .unwrap();
         if std::mem::replace(&mut self.backends[at], backends) != backends {
             self.publish();
         }
@@ -167,32 +203,68 @@ impl<'a> Site<'a> {
         let expand = |word: &str| match word.split_at(1) {
             ("@", name) => self.address(name).to_string(),
             ("/", name) => format!("{}/{}", self.address(name), ["24", "64 nodad"][self.family]),
-            ("%", name) => self.cluster.pod(0, place(name).unwrap().1.unwrap()).attachment.host_ifname.clone(),
+            ("%", name) => self
+                .cluster
+                .pod(0, place(name).unwrap().1.unwrap())
+                .attachment
+                .host_ifname
+                .clone(),
             _ => word.to_owned(),
         };
         let expanded: Vec<_> = command.split(' ').map(expand).collect();
-        let args = [["-4", "-6"][self.family]].into_iter().chain(expanded.iter().flat_map(|text| text.split(' ')));
-        Host::named(&self.cluster, host).netns.ip(&args.collect::<Vec<_>>())
+        let args = [["-4", "-6"][self.family]]
+            .into_iter()
+            .chain(expanded.iter().flat_map(|text| text.split(' ')));
+        Host::named(&self.cluster, host)
+            .netns
+            .ip(&args.collect::<Vec<_>>())
     }
 
     fn wire(&self) {
         let outside = &self.cluster.outside;
-        self.ip("node1", &format!("link add nic2 type veth peer nic2 netns {}", outside.name())).unwrap();
+        self.ip(
+            "node1",
+            &format!("link add nic2 type veth peer nic2 netns {}", outside.name()),
+        )
+        .unwrap();
         for (host, command) in WIRING {
             self.ip(host, command).unwrap();
         }
         for conf in ["all", INTERFACE, "nic2"] {
             write_sysctl(outside, &format!("net/ipv4/conf/{conf}/rp_filter"), "0").unwrap();
-            write_sysctl(&self.cluster.nodes[0].netns, &format!("net/ipv4/conf/{conf}/send_redirects"), "0").unwrap();
+            write_sysctl(
+                &self.cluster.nodes[0].netns,
+                &format!("net/ipv4/conf/{conf}/send_redirects"),
+                "0",
+            )
+            .unwrap();
         }
         // Neighbor discovery needs a link-local address, which also shows that the carrier is up.
-        for (host, nic) in
-            [("node1", INTERFACE), ("node2", INTERFACE), ("outside", INTERFACE), ("node1", "nic2"), ("outside", "nic2")]
-        {
-            let mut show = Host::named(&self.cluster, host).netns.command("ip").unwrap();
-            show.args(["-6", "address", "show", "dev", nic, "scope", "link", "-tentative"]);
-            wait_until("a link-local address", Duration::from_mins(1), || Ok(!show.output()?.stdout.is_empty()))
+        for (host, nic) in [
+            ("node1", INTERFACE),
+            ("node2", INTERFACE),
+            ("outside", INTERFACE),
+            ("node1", "nic2"),
+            ("outside", "nic2"),
+        ] {
+            let mut show = Host::named(&self.cluster, host)
+                .netns
+                .command("ip")
                 .unwrap();
+            show.args([
+                "-6",
+                "address",
+                "show",
+                "dev",
+                nic,
+                "scope",
+                "link",
+                "-tentative",
+            ]);
+            wait_until("a link-local address", Duration::from_mins(1), || {
+                Ok(!show.output()?.stdout.is_empty())
+            })
+            .unwrap();
         }
         self.sync_interfaces();
     }
@@ -206,14 +278,24 @@ impl<'a> Site<'a> {
     /// Gives the EndpointSlices to the proxies, and waits until they are in effect.
     fn publish(&self) {
         let slice = |(number, [name, ..]): (u16, [&'a str; 3])| {
-            let hosts: Vec<_> = self.listed(name).into_iter().map(|host| (host, true)).collect();
+            let hosts: Vec<_> = self
+                .listed(name)
+                .into_iter()
+                .map(|host| (host, true))
+                .collect();
             stage::slice_object(&self.cluster, number, self.family, &hosts)
         };
         self.proxies.iter().for_each(KubeProxy::forget_syncs);
-        self.slices.send_replace((1..).zip(SERVICES).map(slice).collect());
+        self.slices
+            .send_replace((1..).zip(SERVICES).map(slice).collect());
         self.proxies.iter().for_each(|proxy| proxy.settle(QUIET));
         if self.kube_proxy.is_none() {
-            let mut models: Vec<_> = self.cluster.nodes.iter().map(|node| super::model(node, &self.services)).collect();
+            let mut models: Vec<_> = self
+                .cluster
+                .nodes
+                .iter()
+                .map(|node| super::model(node, &self.services))
+                .collect();
             super::sync(&self.cluster, &mut models, &self.slices.borrow());
         }
     }

@@ -28,14 +28,22 @@ pub(super) struct Host<'a> {
 impl<'a> Host<'a> {
     pub(super) fn named(cluster: &'a Cluster, name: &str) -> Self {
         let Some((node, pod)) = place(name) else {
-            return Self { netns: &cluster.outside, addresses: [OUTSIDE, OUTSIDE_V6], node: None };
+            return Self {
+                netns: &cluster.outside,
+                addresses: [OUTSIDE, OUTSIDE_V6],
+                node: None,
+            };
         };
         let node = &cluster.nodes[node];
         let (netns, addresses) = match pod {
             Some(pod) => (&node.pods[pod].netns, node.pods[pod].addresses),
             None => (&*node.netns, node.spec.addresses[..].try_into().unwrap()),
         };
-        Self { netns, addresses, node: Some(node) }
+        Self {
+            netns,
+            addresses,
+            node: Some(node),
+        }
     }
 
     /// Runs `f` in the host's network namespace, and in its node's cgroup.
@@ -66,26 +74,54 @@ pub(super) fn cluster(routing: &str) -> Cluster {
     // No flow may expire between the rounds.
     let tune = |options: &mut skep_bpf::Options| {
         for name in ["udp", "udp-stream"] {
-            options.timeouts = options.timeouts.with(name, std::time::Duration::from_hours(1)).unwrap();
+            options.timeouts = options
+                .timeouts
+                .with(name, std::time::Duration::from_hours(1))
+                .unwrap();
         }
     };
-    cluster_with(routing, Setup { pods: 3, tune, ..Setup::default() })
+    cluster_with(
+        routing,
+        Setup {
+            pods: 3,
+            tune,
+            ..Setup::default()
+        },
+    )
 }
 
 /// Two nodes whose default route leads to the host outside. That sends everything to the first
 /// node, and forwards nothing.
 pub(super) fn cluster_with(routing: &str, setup: Setup) -> Cluster {
-    let routing = if routing == "vxlan" { RoutingMode::Vxlan } else { RoutingMode::Native };
+    let routing = if routing == "vxlan" {
+        RoutingMode::Vxlan
+    } else {
+        RoutingMode::Native
+    };
     let annotations = vec![("network.skep.io/service-translation", "packet")];
-    let cluster = Cluster::new(&Setup { routing, annotations, ..setup });
-    for (name, router) in [("node1", "outside"), ("node2", "outside"), ("outside", "node1")] {
+    let cluster = Cluster::new(&Setup {
+        routing,
+        annotations,
+        ..setup
+    });
+    for (name, router) in [
+        ("node1", "outside"),
+        ("node2", "outside"),
+        ("outside", "node1"),
+    ] {
         let netns = Host::named(&cluster, name).netns;
         for via in Host::named(&cluster, router).addresses {
-            netns.ip(&["route", "add", "default", "via", &via.to_string()]).unwrap();
+            netns
+                .ip(&["route", "add", "default", "via", &via.to_string()])
+                .unwrap();
         }
         write_sysctl(netns, "net/ipv4/icmp_ratemask", "0").unwrap();
         write_sysctl(netns, "net/ipv6/icmp/ratemask", "\n").unwrap();
-        for conf in ["ipv4/conf/all".to_owned(), format!("ipv4/conf/{INTERFACE}"), format!("ipv6/conf/{INTERFACE}")] {
+        for conf in [
+            "ipv4/conf/all".to_owned(),
+            format!("ipv4/conf/{INTERFACE}"),
+            format!("ipv6/conf/{INTERFACE}"),
+        ] {
             write_sysctl(netns, &format!("net/{conf}/accept_redirects"), "0").unwrap();
         }
     }
@@ -94,13 +130,25 @@ pub(super) fn cluster_with(routing: &str, setup: Setup) -> Cluster {
 }
 
 /// The address that a cell's client sends to.
-pub(super) fn frontend(cluster: &Cluster, &[backends, _, _, address, policy, _, family, ..]: &Cell) -> SocketAddr {
-    let (number, _) = services().find(|(_, service)| *service == (backends, policy)).unwrap();
+pub(super) fn frontend(
+    cluster: &Cluster,
+    &[backends, _, _, address, policy, _, family, ..]: &Cell,
+) -> SocketAddr {
+    let (number, _) = services()
+        .find(|(_, service)| *service == (backends, policy))
+        .unwrap();
     let node = |name| Host::named(cluster, name).addresses;
     let (addresses, port) = match address {
         "node-port1" => (node("node1"), NODE_PORTS + number),
         "node-port2" => (node("node2"), NODE_PORTS + number),
-        "host-port" => (node(if backends.starts_with("local") { "node1" } else { "node2" }), HOST_PORT),
+        "host-port" => (
+            node(if backends.starts_with("local") {
+                "node1"
+            } else {
+                "node2"
+            }),
+            HOST_PORT,
+        ),
         kind => (addresses(kind, number), 80),
     };
     SocketAddr::new(addresses[usize::from(family == "v6")], port)
@@ -108,7 +156,11 @@ pub(super) fn frontend(cluster: &Cluster, &[backends, _, _, address, policy, _, 
 
 /// The number, backends and policy of each Service.
 fn services() -> impl Iterator<Item = (u16, (&'static str, &'static str))> {
-    (1..).zip(BACKENDS.iter().flat_map(|backends| POLICIES.iter().map(move |policy| (*backends, *policy))))
+    (1..).zip(
+        BACKENDS
+            .iter()
+            .flat_map(|backends| POLICIES.iter().map(move |policy| (*backends, *policy))),
+    )
 }
 
 pub(super) fn addresses(kind: &str, number: u16) -> [IpAddr; 2] {
@@ -121,22 +173,44 @@ pub(super) fn addresses(kind: &str, number: u16) -> [IpAddr; 2] {
 }
 
 pub(super) fn service_objects() -> Vec<Value> {
-    services().map(|(number, (_, policy))| service_object(number, policy)).collect()
+    services()
+        .map(|(number, (_, policy))| service_object(number, policy))
+        .collect()
 }
 
 pub(super) fn service_object(number: u16, policy: &str) -> Value {
     let node_port = NODE_PORTS + number;
-    let port = |name: &str| json!({"name": name, "protocol": name.to_uppercase(), "port": 80, "nodePort": node_port});
-    let policy = |side| if policy == side || policy == "both" { "Local" } else { "Cluster" };
+    let port = |name: &str| {
+        json!({
+            "name": name,
+            "protocol": name.to_uppercase(),
+            "port": 80,
+            "nodePort": node_port,
+        })
+    };
+    let policy = |side| {
+        if policy == side || policy == "both" {
+            "Local"
+        } else {
+            "Cluster"
+        }
+    };
     let cluster_ips = addresses("cluster-ip", number);
     let ingress = addresses("balancer", number).map(|ip| json!({"ip": ip, "ipMode": "VIP"}));
     json!({
         "metadata": {"namespace": "test", "name": format!("s{number}")},
         "spec": {
-            "type": "LoadBalancer", "ipFamilies": ["IPv4", "IPv6"], "ports": PROTOCOLS.map(port),
-            "clusterIP": cluster_ips[0], "clusterIPs": cluster_ips, "externalIPs": addresses("external-ip", number),
-            "internalTrafficPolicy": policy("internal"), "externalTrafficPolicy": policy("external"),
-            "healthCheckNodePort": (policy("external") == "Local").then_some(node_port + 1_000),
+            "type": "LoadBalancer",
+            "ipFamilies": ["IPv4", "IPv6"],
+            "ports": PROTOCOLS.map(port),
+            "clusterIP": cluster_ips[0],
+            "clusterIPs": cluster_ips,
+            "externalIPs": addresses("external-ip", number),
+            "internalTrafficPolicy": policy("internal"),
+            "externalTrafficPolicy": policy("external"),
+            "healthCheckNodePort": (
+                policy("external") == "Local"
+            ).then_some(node_port + 1_000),
         },
         "status": {"loadBalancer": {"ingress": ingress}},
     })
@@ -145,7 +219,11 @@ pub(super) fn service_object(number: u16, policy: &str) -> Value {
 /// The EndpointSlices `before` or `after` the change.
 pub(super) fn slice_objects(cluster: &Cluster, time: &str) -> Vec<Value> {
     let objects = |(number, (backends, _)): (u16, (&str, &str))| {
-        let endpoints = match backends.split('>').nth(usize::from(time == "after")).unwrap() {
+        let endpoints = match backends
+            .split('>')
+            .nth(usize::from(time == "after"))
+            .unwrap()
+        {
             "none" => vec![],
             "terminating" => vec![("local", false)],
             "draining" => vec![("local", false), ("remote", true)],
@@ -157,7 +235,12 @@ pub(super) fn slice_objects(cluster: &Cluster, time: &str) -> Vec<Value> {
 }
 
 /// An EndpointSlice with these hosts, which are ready or terminating.
-pub(super) fn slice_object(cluster: &Cluster, number: u16, family: usize, hosts: &[(&str, bool)]) -> Value {
+pub(super) fn slice_object(
+    cluster: &Cluster,
+    number: u16,
+    family: usize,
+    hosts: &[(&str, bool)],
+) -> Value {
     static VERSION: AtomicU32 = AtomicU32::new(1);
     let version = VERSION.fetch_add(1, Ordering::Relaxed).to_string();
     let endpoint = |&(name, is_ready): &(&str, bool)| {
@@ -167,7 +250,8 @@ pub(super) fn slice_object(cluster: &Cluster, number: u16, family: usize, hosts:
         json!({"addresses": [host.addresses[family]], "nodeName": node, "conditions": conditions})
     };
     let endpoints: Vec<_> = hosts.iter().map(endpoint).collect();
-    let ports = PROTOCOLS.map(|name| json!({"name": name, "protocol": name.to_uppercase(), "port": TARGET_PORT}));
+    let ports = PROTOCOLS
+        .map(|name| json!({"name": name, "protocol": name.to_uppercase(), "port": TARGET_PORT}));
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {

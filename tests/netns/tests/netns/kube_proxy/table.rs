@@ -28,7 +28,14 @@ const DIMENSIONS: [&[&str]; 9] = [
     BACKENDS,
     &["before", "after"],
     CLIENTS,
-    &["cluster-ip", "node-port1", "node-port2", "external-ip", "balancer", "host-port"],
+    &[
+        "cluster-ip",
+        "node-port1",
+        "node-port2",
+        "external-ip",
+        "balancer",
+        "host-port",
+    ],
     POLICIES,
     &["tcp", "udp", "connected", "sctp"],
     &["v4", "v6"],
@@ -42,13 +49,24 @@ pub(super) fn cells(pattern: &str) -> Vec<Cell> {
     assert_eq!(words.len(), DIMENSIONS.len(), "{pattern}");
     let mut cells = vec![[""; 9]];
     for (at, (word, all)) in words.into_iter().zip(DIMENSIONS).enumerate() {
-        let known = |value| *all.iter().find(|known| **known == value).unwrap_or_else(|| panic!("{value}: {pattern}"));
-        let values: Vec<&str> = if word == "*" { all.to_vec() } else { word.split(',').map(known).collect() };
+        let known = |value| {
+            *all.iter()
+                .find(|known| **known == value)
+                .unwrap_or_else(|| panic!("{value}: {pattern}"))
+        };
+        let values: Vec<&str> = if word == "*" {
+            all.to_vec()
+        } else {
+            word.split(',').map(known).collect()
+        };
         let with = |mut cell: Cell, value| {
             cell[at] = value;
             cell
         };
-        cells = cells.iter().flat_map(|cell| values.iter().map(|value| with(*cell, value))).collect();
+        cells = cells
+            .iter()
+            .flat_map(|cell| values.iter().map(|value| with(*cell, value)))
+            .collect();
     }
     cells.retain(exists);
     cells
@@ -63,7 +81,10 @@ pub(super) fn exists(&[backends, time, _, address, policy, protocol, _, size, _]
 
 /// Lines of the form `PATTERN: ANSWER`. Cells with the same answer share a line where possible.
 pub(super) fn encode(table: &Table) -> String {
-    let mut rows: Vec<_> = table.iter().map(|(cell, answer)| (cell.map(str::to_owned), answer)).collect();
+    let mut rows: Vec<_> = table
+        .iter()
+        .map(|(cell, answer)| (cell.map(str::to_owned), answer))
+        .collect();
     for at in [8, 7, 6, 5, 4, 3, 2, 1, 0] {
         let mut merged = BTreeMap::<_, BTreeSet<String>>::new();
         for (mut pattern, answer) in rows {
@@ -71,20 +92,36 @@ pub(super) fn encode(table: &Table) -> String {
             merged.entry((pattern, answer)).or_default().insert(value);
         }
         let join = |((mut pattern, answer), values): (([String; 9], _), BTreeSet<String>)| {
-            let (listed, others): (Vec<&str>, Vec<_>) = DIMENSIONS[at].iter().partition(|one| values.contains(**one));
+            let (listed, others): (Vec<&str>, Vec<_>) = DIMENSIONS[at]
+                .iter()
+                .partition(|one| values.contains(**one));
             pattern[at] = others.join(",");
             let is_all = others.is_empty() || cells(&pattern.join(" ")).is_empty();
-            pattern[at] = if is_all { "*".to_owned() } else { listed.join(",") };
+            pattern[at] = if is_all {
+                "*".to_owned()
+            } else {
+                listed.join(",")
+            };
             (pattern, answer)
         };
         rows = merged.into_iter().map(join).collect();
     }
-    let lines: BTreeSet<_> =
-        rows.iter().map(|(pattern, answer)| format!("{}: {answer}\n", pattern.join(" "))).collect();
+    let lines: BTreeSet<_> = rows
+        .iter()
+        .map(|(pattern, answer)| format!("{}: {answer}\n", pattern.join(" ")))
+        .collect();
     lines.into_iter().collect()
 }
 
 pub(super) fn decode(text: &str) -> Table {
-    let rows = text.lines().filter(|line| !line.starts_with('#')).map(|line| line.split_once(": ").unwrap());
-    rows.flat_map(|(pattern, answer)| cells(pattern).into_iter().map(|cell| (cell, answer.to_owned()))).collect()
+    let rows = text
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| line.split_once(": ").unwrap());
+    rows.flat_map(|(pattern, answer)| {
+        cells(pattern)
+            .into_iter()
+            .map(|cell| (cell, answer.to_owned()))
+    })
+    .collect()
 }

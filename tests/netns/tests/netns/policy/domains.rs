@@ -16,10 +16,13 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// All pods may only connect to two names.
 fn stage() -> (Stage, DomainRecorder) {
     let mut stage = Stage::new();
-    let names = json!({"action": "Accept", "to": [{"domainNames": ["example.com", "*.example.net"]}]});
+    let names =
+        json!({"action": "Accept", "to": [{"domainNames": ["example.com", "*.example.net"]}]});
     let rest = json!({"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]});
-    stage
-        .set_cluster_policy("names", &json!({"tier": "Admin", "subject": {"namespaces": {}}, "egress": [names, rest]}));
+    stage.set_cluster_policy(
+        "names",
+        &json!({"tier": "Admin", "subject": {"namespaces": {}}, "egress": [names, rest]}),
+    );
     stage.write();
     let recorder = DomainRecorder::open(stage.world.pin_dir()).unwrap();
     (stage, recorder)
@@ -27,7 +30,8 @@ fn stage() -> (Stage, DomainRecorder) {
 
 fn assert_denied(stage: &Stage, pod: usize) {
     let drops = || counter(&stage.world, Metric::DropEgressPolicy);
-    let (before, to) = (drops(), SocketAddr::from((CLIENT, POD_PORT)));
+    let before = drops();
+    let to = SocketAddr::from((CLIENT, POD_PORT));
     stage.world.pods[pod]
         .netns
         .enter(|| TcpStream::connect_timeout(&to, Duration::from_millis(100)))
@@ -40,18 +44,29 @@ fn assert_denied(stage: &Stage, pod: usize) {
 fn a_resolved_address_is_allowed_for_its_ttl_and_its_connections_stay() {
     let (mut stage, mut recorder) = stage();
     let _server = Server::start(&stage.world.client, "client", POD_PORT);
-    let (pod, kernel) = (IpAddr::V4(stage.world.pods[0].address), stage.world.datapath().inspect());
-    for name in ["www.example.com", "example.net", "myexample.net", "example.net.org"] {
+    let pod = IpAddr::V4(stage.world.pods[0].address);
+    let kernel = stage.world.datapath().inspect();
+    for name in [
+        "www.example.com",
+        "example.net",
+        "myexample.net",
+        "example.net.org",
+    ] {
         recorder.record(pod, name, &[(CLIENT.into(), 600)]).unwrap();
     }
     assert_eq!(kernel.resolved().unwrap(), []);
     assert_denied(&stage, 0);
 
-    recorder.record(pod, "a.b.example.net", &[(CLIENT.into(), 10)]).unwrap();
+    recorder
+        .record(pod, "a.b.example.net", &[(CLIENT.into(), 10)])
+        .unwrap();
     let mut open = call(&stage.world.pods[0].netns, CLIENT.into()).unwrap().2;
     assert_denied(&stage, 1);
     let row = || kernel.resolved().unwrap().remove(0);
-    assert_eq!((row().name.as_str(), row().patterns.concat().as_str()), ("a.b.example.net", "*.example.net"));
+    assert_eq!(
+        (row().name.as_str(), row().patterns.concat().as_str()),
+        ("a.b.example.net", "*.example.net")
+    );
 
     wait_until("the TTL's last second", WITHIN, || Ok(row().ttl_s <= 1)).unwrap();
     // Without a pause: what is shown as expired must be denied at once.
@@ -65,7 +80,9 @@ fn a_resolved_address_is_allowed_for_its_ttl_and_its_connections_stay() {
     stage.set_pod("z", "c", json!({"pod": "other"}));
     stage.write();
     there_and_back(&mut open, 1_000);
-    recorder.record(pod, "example.com", &[(CLIENT.into(), 600)]).unwrap();
+    recorder
+        .record(pod, "example.com", &[(CLIENT.into(), 600)])
+        .unwrap();
     call(&stage.world.pods[0].netns, CLIENT.into()).unwrap();
 }
 
@@ -73,13 +90,26 @@ fn a_resolved_address_is_allowed_for_its_ttl_and_its_connections_stay() {
 fn a_pod_displaces_only_its_own_addresses_also_after_a_restart() {
     let (stage, mut recorder) = stage();
     let [greedy, modest] = [0, 1].map(|pod| IpAddr::V4(stage.world.pods[pod].address));
-    let hosts =
-        |from: u32| (from..from + 1_000).map(|it| (Ipv4Addr::from(0xc612_0000 + it).into(), 60)).collect::<Vec<_>>();
-    recorder.record(modest, "example.com", &[(CLIENT.into(), 1)]).unwrap();
-    recorder.record(greedy, "example.com", &[(CLIENT.into(), 600)]).unwrap();
+    let hosts = |from: u32| {
+        (from..from + 1_000)
+            .map(|it| (Ipv4Addr::from(0xc612_0000 + it).into(), 60))
+            .collect::<Vec<_>>()
+    };
+    recorder
+        .record(modest, "example.com", &[(CLIENT.into(), 1)])
+        .unwrap();
+    recorder
+        .record(greedy, "example.com", &[(CLIENT.into(), 600)])
+        .unwrap();
     recorder.record(greedy, "a.example.net", &hosts(0)).unwrap();
-    DomainRecorder::open(stage.world.pin_dir()).unwrap().record(greedy, "b.example.net", &hosts(1_000)).unwrap();
+    DomainRecorder::open(stage.world.pin_dir())
+        .unwrap()
+        .record(greedy, "b.example.net", &hosts(1_000))
+        .unwrap();
     let rows = stage.world.datapath().inspect().resolved().unwrap();
     assert!((897..=1_025).contains(&rows.len()), "{}", rows.len());
-    assert_eq!(rows.iter().filter(|row| row.name == "example.com").count(), 2);
+    assert_eq!(
+        rows.iter().filter(|row| row.name == "example.com").count(),
+        2
+    );
 }

@@ -22,24 +22,47 @@ pub(super) fn question(one: &Try) -> Question {
 #[test]
 fn the_explanation_is_what_connections_do() {
     let mut stage = Stage::new();
-    let (a, b) = (json!({"matchLabels": {"pod": "a"}}), json!({"matchLabels": {"pod": "b"}}));
+    let a = json!({"matchLabels": {"pod": "a"}});
+    let b = json!({"matchLabels": {"pod": "b"}});
     let y = json!({"matchLabels": {"ns": "y"}});
     let cases = [
-        ("deny both", json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]})),
+        (
+            "deny both",
+            json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}),
+        ),
         (
             "by peers and ports",
-            json!({"podSelector": a, "policyTypes": ["Ingress", "Egress"],
-                "ingress": [{"from": [{"podSelector": b}, {"namespaceSelector": y}], "ports": [{"port": 80}]}],
-                "egress": [{"to": [{"podSelector": {}, "namespaceSelector": {}}], "ports": [{"port": 81, "protocol": "UDP"}]}]}),
+            json!({
+                "podSelector": a,
+                "policyTypes": ["Ingress", "Egress"],
+                "ingress": [{
+                    "from": [{"podSelector": b}, {"namespaceSelector": y}],
+                    "ports": [{"port": 80}],
+                }],
+                "egress": [{
+                    "to": [{"podSelector": {}, "namespaceSelector": {}}],
+                    "ports": [{"port": 81, "protocol": "UDP"}],
+                }],
+            }),
         ),
         (
             "by blocks",
-            json!({"podSelector": a, "policyTypes": ["Ingress"],
-                "ingress": [{"from": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.42.0.0/30"]}}]}]}),
+            json!({
+                "podSelector": a,
+                "policyTypes": ["Ingress"],
+                "ingress": [{
+                    "from": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["10.42.0.0/30"]}}],
+                }],
+            }),
         ),
     ];
     let around = ExplainContext {
-        netns: stage.world.pods.iter().map(|pod| (pod.address.into(), pod.netns.path())).collect(),
+        netns: stage
+            .world
+            .pods
+            .iter()
+            .map(|pod| (pod.address.into(), pod.netns.path()))
+            .collect(),
         policies: None,
     };
     for (what, spec) in cases {
@@ -49,7 +72,10 @@ fn the_explanation_is_what_connections_do() {
         let explained = stage.world.node.enter(|| {
             let explainer = Explainer::open(&inspector, &around).unwrap();
             let answer = |one: &Try| explainer.explain(&question(one)).unwrap();
-            reached.keys().map(|one| (*one, answer(one))).collect::<Vec<_>>()
+            reached
+                .keys()
+                .map(|one| (*one, answer(one)))
+                .collect::<Vec<_>>()
         });
         let mut denied = 0;
         for (one, answer) in explained.unwrap() {
@@ -57,7 +83,10 @@ fn the_explanation_is_what_connections_do() {
             assert_eq!(is_forwarded, reached[&one], "{what}: {one:?}: {answer:#?}");
             if !is_forwarded {
                 let reason = answer.outcome.reason.as_str();
-                assert!(matches!(reason, "ingress_policy" | "egress_policy"), "{one:?}: {answer:#?}");
+                assert!(
+                    matches!(reason, "ingress_policy" | "egress_policy"),
+                    "{one:?}: {answer:#?}"
+                );
                 denied += 1;
             }
         }

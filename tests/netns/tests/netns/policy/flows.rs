@@ -15,9 +15,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 #[test]
 fn an_open_connection_follows_the_policy() {
     let mut stage = Stage::new();
-    let from_b = json!({"podSelector": {"matchLabels": {"pod": "a"}}, "policyTypes": ["Ingress", "Egress"],
-        "ingress": [{"from": [{"podSelector": {"matchLabels": {"pod": "b"}}}]}]});
-    let nobody = json!({"podSelector": {"matchLabels": {"pod": "a"}}, "policyTypes": ["Ingress", "Egress"]});
+    let from_b = json!({
+        "podSelector": {"matchLabels": {"pod": "a"}},
+        "policyTypes": ["Ingress", "Egress"],
+        "ingress": [{"from": [{"podSelector": {"matchLabels": {"pod": "b"}}}]}],
+    });
+    let nobody =
+        json!({"podSelector": {"matchLabels": {"pod": "a"}}, "policyTypes": ["Ingress", "Egress"]});
     let to = SocketAddrV4::new(stage.address("x", "a"), 80);
     // This connection is older than any policy.
     let (_, _, mut older) = call_tcp(&stage.world.pods[1].netns, to).unwrap();
@@ -29,17 +33,25 @@ fn an_open_connection_follows_the_policy() {
     let (_, _, mut stream) = call_tcp(&stage.world.pods[1].netns, to).unwrap();
     ping(&mut stream).unwrap();
     let flows = stage.world.datapath().inspect().connections().unwrap();
-    let flow = flows.iter().find(|flow| flow.before[0].port() == stream.local_addr().unwrap().port()).unwrap();
+    let flow = flows
+        .iter()
+        .find(|flow| flow.before[0].port() == stream.local_addr().unwrap().port())
+        .unwrap();
     assert_eq!((flow.state, flow.before[1].port()), ("established", 80));
 
     stage.set_policy("x", "policy", &nobody);
     stage.write();
     let before = counter(&stage.world, Metric::DropIngressPolicy);
-    stream.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_millis(300)))
+        .unwrap();
     ping(&mut stream).unwrap_err();
     assert!(counter(&stage.world, Metric::DropIngressPolicy) > before);
     let flows = stage.world.datapath().inspect().connections().unwrap();
-    assert!(flows.iter().any(|flow| flow.verdict == "denied"), "{flows:?}");
+    assert!(
+        flows.iter().any(|flow| flow.verdict == "denied"),
+        "{flows:?}"
+    );
 
     // TCP sends lost data again.
     stage.set_policy("x", "policy", &from_b);
@@ -61,7 +73,9 @@ fn a_pod_that_floods_takes_no_flow_of_its_neighbours() {
     );
     stage.write();
     let to = SocketAddrV4::new(stage.address("x", "a"), 80);
-    let mut streams: Vec<_> = (0..5).map(|_| call_tcp(&stage.world.pods[1].netns, to).unwrap().2).collect();
+    let mut streams: Vec<_> = (0..5)
+        .map(|_| call_tcp(&stage.world.pods[1].netns, to).unwrap().2)
+        .collect();
     // Sockets send to 60,000 ports of the same pod. Each flow is allowed, and only ICMP errors
     // answer.
     let flooder = &stage.world.pods[4].netns;
@@ -81,7 +95,17 @@ fn a_pod_that_floods_takes_no_flow_of_its_neighbours() {
     assert!(sent > size, "{sent} datagrams against a table of {size}");
     streams.iter_mut().for_each(|stream| ping(stream).unwrap());
     call_tcp(&stage.world.pods[1].netns, to).unwrap();
-    assert!(stage.world.datapath().inspect().connection_counts().unwrap().open > 10_000, "the flood was tracked");
+    assert!(
+        stage
+            .world
+            .datapath()
+            .inspect()
+            .connection_counts()
+            .unwrap()
+            .open
+            > 10_000,
+        "the flood was tracked"
+    );
 }
 
 #[test]
@@ -90,8 +114,13 @@ fn fragments_and_errors_of_allowed_flows_pass() {
     stage.set_policy(
         "x",
         "a",
-        &json!({"podSelector": {"matchLabels": {"pod": "a"}}, "policyTypes": ["Ingress", "Egress"],
-        "egress": [{"ports": [{"port": 80, "protocol": "UDP"}, {"port": 4242, "protocol": "UDP"}]}]}),
+        &json!({
+            "podSelector": {"matchLabels": {"pod": "a"}},
+            "policyTypes": ["Ingress", "Egress"],
+            "egress": [{
+                "ports": [{"port": 80, "protocol": "UDP"}, {"port": 4242, "protocol": "UDP"}],
+            }],
+        }),
     );
     stage.write();
     let socket = skep_netns::udp_socket(&stage.world.pods[0].netns);
@@ -104,7 +133,10 @@ fn fragments_and_errors_of_allowed_flows_pass() {
     let socket = skep_netns::udp_socket(&stage.world.pods[0].netns);
     socket.connect((to, 4242)).unwrap();
     socket.send(b"who").unwrap();
-    assert_eq!(socket.recv(&mut [0; 64]).unwrap_err().raw_os_error(), Some(libc::ECONNREFUSED));
+    assert_eq!(
+        socket.recv(&mut [0; 64]).unwrap_err().raw_os_error(),
+        Some(libc::ECONNREFUSED)
+    );
 }
 
 fn ping(stream: &mut std::net::TcpStream) -> std::io::Result<()> {

@@ -22,32 +22,59 @@ fn hits(stage: &Stage) -> BTreeMap<String, u64> {
 #[test]
 fn rules_count_their_look_ups_and_drops_are_reported() {
     let mut stage = Stage::new();
-    let (a, b) = (json!({"matchLabels": {"pod": "a"}}), json!({"matchLabels": {"pod": "b"}}));
+    let a = json!({"matchLabels": {"pod": "a"}});
+    let b = json!({"matchLabels": {"pod": "b"}});
     let by_peer = json!({"from": [{"podSelector": b}], "ports": [{"port": 80}]});
-    stage.set_policy("x", "web", &json!({"podSelector": a, "ingress": [by_peer, {"ports": [{"port": 81}]}]}));
+    stage.set_policy(
+        "x",
+        "web",
+        &json!({"podSelector": a, "ingress": [by_peer, {"ports": [{"port": 81}]}]}),
+    );
     stage.write();
     let counts = |first, second| {
-        BTreeMap::from([("x/web ingress[0]".to_owned(), first), ("x/web ingress[1]".to_owned(), second)])
+        BTreeMap::from([
+            ("x/web ingress[0]".to_owned(), first),
+            ("x/web ingress[1]".to_owned(), second),
+        ])
     };
     assert_eq!(hits(&stage), counts(0, 0));
 
     let target = |port| SocketAddrV4::new(stage.address("x", "a"), port);
     call_tcp(&stage.world.pods[1].netns, target(80)).unwrap();
     assert_eq!(hits(&stage), counts(1, 0));
-    let followed = FlowWatch { verdicts: FLOW_DECIDED.into(), ..FlowWatch::default() };
+    let followed = FlowWatch {
+        verdicts: FLOW_DECIDED.into(),
+        ..FlowWatch::default()
+    };
     let mut events = watch(&stage.world, &[followed]);
     call_tcp(&stage.world.pods[2].netns, target(81)).unwrap();
     assert_eq!(hits(&stage), counts(1, 1));
     let event = next(&mut events, |event| event.reason == REASON_ALLOWED);
-    assert_eq!((event.src, event.dst_port.get()), (ip(stage.address("x", "c")), 81));
+    assert_eq!(
+        (event.src, event.dst_port.get()),
+        (ip(stage.address("x", "c")), 81)
+    );
 
-    let drops = FlowWatch { verdicts: FLOW_DROPPED.into(), ..FlowWatch::default() };
+    let drops = FlowWatch {
+        verdicts: FLOW_DROPPED.into(),
+        ..FlowWatch::default()
+    };
     let mut events = watch(&stage.world, &[drops]);
     let connect = || TcpStream::connect_timeout(&target(80).into(), Duration::from_millis(200));
-    stage.world.pods[2].netns.enter(connect).unwrap().unwrap_err();
+    stage.world.pods[2]
+        .netns
+        .enter(connect)
+        .unwrap()
+        .unwrap_err();
     let event = next(&mut events, |_| true);
-    assert_eq!((event.src, event.dst), (ip(stage.address("x", "c")), ip(stage.address("x", "a"))));
-    assert_eq!((event.dst_port.get(), event.reason), (80, Metric::DropIngressPolicy as u32));
+    assert_eq!(
+        (event.src, event.dst),
+        (ip(stage.address("x", "c")), ip(stage.address("x", "a")))
+    );
+    assert_eq!(
+        (event.dst_port.get(), event.reason),
+        (80, Metric::DropIngressPolicy as u32)
+    );
     assert_eq!(hits(&stage), counts(1, 1), "no rule allowed it");
 
     // The counts of a policy end with it, and its id may be used again.
@@ -63,15 +90,38 @@ fn a_policy_in_audit_mode_reports_what_it_would_deny() {
     let mut stage = Stage::new();
     let spec = json!({"podSelector": {}, "ingress": [{"ports": [{"port": 80}]}]});
     let metadata = json!({"namespace": "x", "name": "web", "annotations": {AUDIT: "true"}});
-    stage.model.upsert_policy(&skep_codec::from_value(json!({"metadata": metadata, "spec": spec})).unwrap());
+    stage.model.upsert_policy(
+        &skep_codec::from_value(json!({"metadata": metadata, "spec": spec})).unwrap(),
+    );
     stage.write();
-    let mut events = watch(&stage.world, &[FlowWatch { verdicts: FLOW_AUDITED.into(), ..FlowWatch::default() }]);
+    let mut events = watch(
+        &stage.world,
+        &[FlowWatch {
+            verdicts: FLOW_AUDITED.into(),
+            ..FlowWatch::default()
+        }],
+    );
     for port in [80, 81] {
-        call_tcp(&stage.world.pods[1].netns, SocketAddrV4::new(stage.address("x", "a"), port)).unwrap();
+        call_tcp(
+            &stage.world.pods[1].netns,
+            SocketAddrV4::new(stage.address("x", "a"), port),
+        )
+        .unwrap();
     }
     let event = next(&mut events, |_| true);
-    assert_eq!((event.dst_port.get(), event.reason), (81, Metric::DropIngressPolicy as u32));
-    assert_eq!(hits(&stage), [("x/web".to_owned(), 1), ("x/web ingress[0]".to_owned(), 1)].into());
+    assert_eq!(
+        (event.dst_port.get(), event.reason),
+        (81, Metric::DropIngressPolicy as u32)
+    );
+    assert_eq!(
+        hits(&stage),
+        [("x/web".to_owned(), 1), ("x/web ingress[0]".to_owned(), 1)].into()
+    );
     assert_eq!(counter(&stage.world, Metric::PolicyAudited), 1);
-    assert!(stage.check("the reference has no policy").values().all(|reached| *reached));
+    assert!(
+        stage
+            .check("the reference has no policy")
+            .values()
+            .all(|reached| *reached)
+    );
 }

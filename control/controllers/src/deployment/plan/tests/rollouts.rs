@@ -52,11 +52,17 @@ fn event() -> impl Strategy<Value = Event> {
 impl World {
     fn play(&mut self, event: Event) {
         match event {
-            Event::Apply { image, replicas, strategy } => {
+            Event::Apply {
+                image,
+                replicas,
+                strategy,
+            } => {
                 image.into_iter().for_each(|image| self.set_image(image));
                 let spec = &mut self.deployment.spec;
                 spec.replicas = replicas.or(spec.replicas);
-                spec.strategy = strategy.map(|strategy| from_value(strategy).unwrap()).or(spec.strategy.take());
+                spec.strategy = strategy
+                    .map(|strategy| from_value(strategy).unwrap())
+                    .or(spec.strategy.take());
             }
             Event::Pause(paused) => self.deployment.spec.paused = Some(paused),
             Event::Deployment => _ = self.step(),
@@ -88,7 +94,11 @@ fn a_rollout_whose_template_size_and_strategy_change_at_once_ends() {
     world.set_image("b");
     world.step();
     world.step_set(1);
-    world.play(Event::Apply { image: Some("c"), replicas: Some(5), strategy: Some(json!({"type": "Recreate"})) });
+    world.play(Event::Apply {
+        image: Some("c"),
+        replicas: Some(5),
+        strategy: Some(json!({"type": "Recreate"})),
+    });
     world.run();
     assert_eq!(world.sizes(), [0, 0, 5]);
 }
@@ -102,7 +112,11 @@ fn a_replica_set_whose_status_is_stale_stays_in_the_history() {
     world.step_set(0);
     world.set_image("b");
     world.step();
-    world.play(Event::Apply { image: Some("c"), replicas: None, strategy: Some(json!({"type": "Recreate"})) });
+    world.play(Event::Apply {
+        image: Some("c"),
+        replicas: None,
+        strategy: Some(json!({"type": "Recreate"})),
+    });
     world.step();
     // A paused Deployment scales up its newest ReplicaSet, and cleans up the others.
     world.deployment.spec.paused = Some(true);
@@ -120,7 +134,11 @@ fn a_replica_set_is_not_scaled_down_and_deleted_at_once() {
     world.step();
     world.step_set(0);
     world.play(Event::Pause(true));
-    world.play(Event::Apply { image: Some("b"), replicas: Some(0), strategy: None });
+    world.play(Event::Apply {
+        image: Some("b"),
+        replicas: Some(0),
+        strategy: None,
+    });
     world.step();
     assert_eq!(world.sizes(), [0]);
     world.run();

@@ -54,7 +54,13 @@ proptest! {
         let mut world = World::new(spec);
         let mut foreign = Pod::default();
         foreign.metadata.labels = world.spec().template.metadata.as_ref().unwrap().labels.clone();
-        let owner = json!([{"apiVersion": "v1", "kind": "Other", "name": "o", "uid": "o", "controller": true}]);
+        let owner = json!([{
+            "apiVersion": "v1",
+            "kind": "Other",
+            "name": "o",
+            "uid": "o",
+            "controller": true,
+        }]);
         foreign.metadata.owner_references = skep_codec::from_value(owner).unwrap();
         world.create(foreign);
         let foreign = Arc::clone(&world.pods[0]);

@@ -31,8 +31,10 @@ pub(super) struct World {
 impl World {
     /// A Job with the API's defaults.
     pub(super) fn new(spec: Value) -> Self {
-        let mut job = json!({"metadata": {"name": "j", "namespace": "n", "uid": "u"}, "spec": spec});
-        let container = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
+        let mut job =
+            json!({"metadata": {"name": "j", "namespace": "n", "uid": "u"}, "spec": spec});
+        let container =
+            json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
         job["spec"]["template"] = json!({"spec": container});
         let registry = Registry::builtin();
         let strategy = &registry.get("batch", "v1", "jobs").unwrap().strategy;
@@ -62,8 +64,14 @@ impl World {
     }
 
     pub(super) fn plan(&self) -> Plan {
-        let (job, pods) = (Arc::new(self.job.clone()), self.pods.clone());
-        plan(&Observed { job, pods, failures: self.failures, now: self.clock })
+        let job = Arc::new(self.job.clone());
+        let pods = self.pods.clone();
+        plan(&Observed {
+            job,
+            pods,
+            failures: self.failures,
+            now: self.clock,
+        })
     }
 
     /// One reconcile that stops after `writes` writes. Returns whether it changed anything.
@@ -97,12 +105,15 @@ impl World {
         }
         self.write_status(plan.status);
         self.failures = plan.failures;
-        self.events.extend(plan.events.iter().map(|(_, reason, _)| *reason));
+        self.events
+            .extend(plan.events.iter().map(|(_, reason, _)| *reason));
         total > 0 || changes
     }
 
     fn active(&self) -> impl Iterator<Item = &Arc<Pod>> {
-        self.pods.iter().filter(|pod| pod::is_active(pod) && is_controlled_by(&pod.metadata, "u"))
+        self.pods
+            .iter()
+            .filter(|pod| pod::is_active(pod) && is_controlled_by(&pod.metadata, "u"))
     }
 
     /// There are never more pods than `parallelism`, nor two new ones for an index.
@@ -112,8 +123,15 @@ impl World {
         if now <= before {
             return;
         }
-        let own = self.pods.iter().filter(|pod| is_controlled_by(&pod.metadata, "u"));
-        let running = if replaces_only_failed(spec) { own.filter(|pod| !pod::is_terminal(pod)).count() } else { now };
+        let own = self
+            .pods
+            .iter()
+            .filter(|pod| is_controlled_by(&pod.metadata, "u"));
+        let running = if replaces_only_failed(spec) {
+            own.filter(|pod| !pod::is_terminal(pod)).count()
+        } else {
+            now
+        };
         let most = usize::try_from(spec.parallelism.unwrap()).unwrap();
         assert!(running <= most, "{running} pods, at most {most}");
         if spec.completion_mode.as_deref() == Some("Indexed") {
@@ -129,7 +147,12 @@ impl World {
         let object = |job: &Job| strategy.decode(to_value(job).unwrap()).unwrap().object;
         let old = object(&self.job);
         self.job.status = Some(status);
-        assert_eq!(strategy.validate_status_update(&*object(&self.job), &*old), [], "{:?}", self.job.status);
+        assert_eq!(
+            strategy.validate_status_update(&*object(&self.job), &*old),
+            [],
+            "{:?}",
+            self.job.status
+        );
     }
 
     pub(super) fn create(&mut self, mut pod: Pod) {
@@ -142,16 +165,23 @@ impl World {
     }
 
     fn find(&mut self, uid: &str) -> Option<&mut Pod> {
-        self.pods.iter_mut().find(|pod| objects::uid(pod.as_ref()) == uid).map(Arc::make_mut)
+        self.pods
+            .iter_mut()
+            .find(|pod| objects::uid(pod.as_ref()) == uid)
+            .map(Arc::make_mut)
     }
 
     fn patch(&mut self, pod: &Pod, patch: &Value) {
         let uid = objects::uid(pod);
-        let Some(current) = self.find(uid) else { return };
+        let Some(current) = self.find(uid) else {
+            return;
+        };
         for (key, value) in patch["metadata"].as_object().unwrap() {
             match key.as_str() {
                 "finalizers" => current.metadata.finalizers = from_value(value.clone()).unwrap(),
-                "ownerReferences" => current.metadata.owner_references = from_value(value.clone()).unwrap(),
+                "ownerReferences" => {
+                    current.metadata.owner_references = from_value(value.clone()).unwrap()
+                }
                 _ => {}
             }
         }
@@ -170,10 +200,13 @@ impl World {
 
     /// Deletes a pod externally. This counts as a failure unless the pod must terminate first.
     pub(super) fn evict(&mut self, index: usize) {
-        let Some(pod) = self.pods.get(index).cloned() else { return };
+        let Some(pod) = self.pods.get(index).cloned() else {
+            return;
+        };
         let uid = objects::uid(pod.as_ref());
         let counts = self.counts(&pod) && Ending::stored(&self.status()).is_none();
-        if pod::is_active(&pod) && counts && !replaces_only_failed(self.job.spec.as_ref().unwrap()) {
+        if pod::is_active(&pod) && counts && !replaces_only_failed(self.job.spec.as_ref().unwrap())
+        {
             self.ended.1 += 1;
             self.evicted.insert(uid.to_owned());
         }
@@ -182,18 +215,45 @@ impl World {
 
     /// Terminates the containers of a pod.
     pub(super) fn end(&mut self, index: usize, succeeds: bool) {
-        let Some(pod) = self.pods.get(index).cloned().filter(|pod| !pod::is_terminal(pod)) else { return };
+        let Some(pod) = self
+            .pods
+            .get(index)
+            .cloned()
+            .filter(|pod| !pod::is_terminal(pod))
+        else {
+            return;
+        };
         let uid = objects::uid(pod.as_ref()).to_owned();
-        let uncounted = self.status().uncounted_terminated_pods.and_then(|pods| pods.failed).unwrap_or_default();
+        let uncounted = self
+            .status()
+            .uncounted_terminated_pods
+            .and_then(|pods| pods.failed)
+            .unwrap_or_default();
         if self.counts(&pod) && !uncounted.contains(&uid) {
             // The controller never saw the deletion.
             self.ended.1 -= i32::from(self.evicted.remove(&uid));
-            if succeeds { self.ended.0 += 1 } else { self.ended.1 += 1 }
+            if succeeds {
+                self.ended.0 += 1
+            } else {
+                self.ended.1 += 1
+            }
         }
-        let status = json!({"phase": if succeeds { "Succeeded" } else { "Failed" }, "containerStatuses": [{
-            "name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0,
-            "state": {"terminated": {"exitCode": i32::from(!succeeds), "finishedAt": self.clock.to_string()}},
-        }]});
+        let status = json!({
+            "phase": if succeeds { "Succeeded" } else { "Failed" },
+            "containerStatuses": [{
+                "name": "c",
+                "image": "",
+                "imageID": "",
+                "ready": false,
+                "restartCount": 0,
+                "state": {
+                    "terminated": {
+                        "exitCode": i32::from(!succeeds),
+                        "finishedAt": self.clock.to_string(),
+                    },
+                },
+            }],
+        });
         self.find(&uid).unwrap().status = from_value(status).unwrap();
         if pod.metadata.deletion_timestamp.is_some() {
             self.released.insert(uid);
@@ -208,7 +268,9 @@ impl World {
     /// Removes pods that nothing keeps.
     fn collect(&mut self) {
         let released = &self.released;
-        let kept = |pod: &Arc<Pod>| !released.contains(objects::uid(pod.as_ref())) || pod.metadata.finalizers.is_some();
+        let kept = |pod: &Arc<Pod>| {
+            !released.contains(objects::uid(pod.as_ref())) || pod.metadata.finalizers.is_some()
+        };
         self.pods.retain(kept);
     }
 
@@ -230,7 +292,11 @@ impl World {
                 return;
             }
             let own = |pod: &Pod| is_controlled_by(&pod.metadata, "u");
-            for index in (0..self.pods.len()).rev().filter(|index| own(&self.pods[*index])).collect::<Vec<_>>() {
+            for index in (0..self.pods.len())
+                .rev()
+                .filter(|index| own(&self.pods[*index]))
+                .collect::<Vec<_>>()
+            {
                 let succeeds = succeeds(&self.pods[index]);
                 self.end(index, succeeds);
             }
@@ -243,6 +309,8 @@ impl World {
 
     /// The reason of the last condition.
     pub(super) fn reason(&self) -> String {
-        finished(&self.job).and_then(|condition| condition.reason.clone()).unwrap_or_default()
+        finished(&self.job)
+            .and_then(|condition| condition.reason.clone())
+            .unwrap_or_default()
     }
 }

@@ -23,26 +23,44 @@ impl World {
         let mut set = json!({
             "metadata": {"name": "db", "namespace": "default", "uid": "s", "generation": 1},
             "spec": {
-                "replicas": 3, "serviceName": "dbs", "revisionHistoryLimit": 2, "updateStrategy": super::rolling(0, 1),
+                "replicas": 3,
+                "serviceName": "dbs",
+                "revisionHistoryLimit": 2,
+                "updateStrategy": super::rolling(0, 1),
                 "selector": {"matchLabels": {"app": "db"}},
-                "template": {"metadata": {"labels": {"app": "db"}}, "spec": {"containers": [{"name": "c", "image": "a"}]}},
-                "volumeClaimTemplates": [{"metadata": {"name": "data", "labels": {"tier": "gold"}}}],
+                "template": {
+                    "metadata": {"labels": {"app": "db"}},
+                    "spec": {"containers": [{"name": "c", "image": "a"}]},
+                },
+                "volumeClaimTemplates": [{
+                    "metadata": {"name": "data", "labels": {"tier": "gold"}},
+                }],
             },
         });
         for (field, value) in spec.as_object().unwrap() {
             set["spec"][field] = value.clone();
         }
         // Pods with the same labels and another owner.
-        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "x", "uid": "x", "controller": true});
+        let owner = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "name": "x",
+            "uid": "x",
+            "controller": true,
+        });
         let foreign = |name: &str, owners: Value| {
             let labels = json!({"app": "db"});
-            let meta = json!({"name": name, "uid": name, "labels": labels, "ownerReferences": owners});
+            let meta =
+                json!({"name": name, "uid": name, "labels": labels, "ownerReferences": owners});
             Arc::new(from_value(json!({"metadata": meta, "spec": {"containers": []}})).unwrap())
         };
         Self {
             set: from_value(set).unwrap(),
             claims: HashMap::new(),
-            pods: vec![foreign("db-x", json!([owner])), foreign("db-01", Value::Null)],
+            pods: vec![
+                foreign("db-x", json!([owner])),
+                foreign("db-01", Value::Null),
+            ],
             revisions: Vec::new(),
             clock: "2026-01-01T00:00:00Z".parse().unwrap(),
             created: 0,
@@ -60,7 +78,9 @@ impl World {
     }
 
     fn index(&self, ordinal: i32) -> Option<usize> {
-        self.pods.iter().position(|pod| name(pod.as_ref()) == format!("db-{ordinal}"))
+        self.pods
+            .iter()
+            .position(|pod| name(pod.as_ref()) == format!("db-{ordinal}"))
     }
 
     fn available(&self) -> usize {
@@ -86,42 +106,69 @@ impl World {
         }
         let mut changed = plan.history.play(&mut self.revisions);
         let changes = plan.changes;
-        changed |= !changes.create.is_empty() || !changes.delete.is_empty() || !changes.own_claims.is_empty();
+        changed |= !changes.create.is_empty()
+            || !changes.delete.is_empty()
+            || !changes.own_claims.is_empty();
         for claim in changes.create_claims {
             if is_killed() {
                 return true;
             }
-            assert!(self.claims.insert(name(&claim).to_owned(), Arc::new(claim)).is_none());
+            assert!(
+                self.claims
+                    .insert(name(&claim).to_owned(), Arc::new(claim))
+                    .is_none()
+            );
         }
         for (claim, owners) in changes.own_claims {
             if is_killed() {
                 return true;
             }
             let current = self.claims.get_mut(name(claim.as_ref())).unwrap();
-            Arc::make_mut(current).metadata.owner_references = (!owners.is_empty()).then_some(owners);
+            Arc::make_mut(current).metadata.owner_references =
+                (!owners.is_empty()).then_some(owners);
         }
         for gone in &changes.delete {
             if is_killed() {
                 return true;
             }
-            assert!(is_controlled_by(&gone.metadata, "s"), "deletes what it does not own: {gone:?}");
-            let pod = self.pods.iter_mut().find(|pod| pod.metadata.uid == gone.metadata.uid).unwrap();
+            assert!(
+                is_controlled_by(&gone.metadata, "s"),
+                "deletes what it does not own: {gone:?}"
+            );
+            let pod = self
+                .pods
+                .iter_mut()
+                .find(|pod| pod.metadata.uid == gone.metadata.uid)
+                .unwrap();
             Arc::make_mut(pod).metadata.deletion_timestamp = Some(Time(self.clock));
         }
         let is_parallel = self.set.spec.pod_management_policy.as_deref() == Some("Parallel");
-        assert!(is_parallel || changes.create.len() + changes.delete.len() <= self.max_unavailable());
+        assert!(
+            is_parallel || changes.create.len() + changes.delete.len() <= self.max_unavailable()
+        );
         for mut pod in changes.create {
             if is_killed() {
                 return true;
             }
-            assert!(self.pods.iter().all(|it| it.metadata.name != pod.metadata.name), "two pods of one ordinal");
+            assert!(
+                self.pods
+                    .iter()
+                    .all(|it| it.metadata.name != pod.metadata.name),
+                "two pods of one ordinal"
+            );
             self.created += 1;
             pod.metadata.uid = Some(self.created.to_string());
             pod.status = Some(from_value(json!({"phase": "Pending"})).unwrap());
             self.pods.push(Arc::new(pod));
         }
-        let least = wanted(&self.set).len().saturating_sub(self.max_unavailable());
-        assert!(self.available() >= available.min(least), "{} available, at least {least}", self.available());
+        let least = wanted(&self.set)
+            .len()
+            .saturating_sub(self.max_unavailable());
+        assert!(
+            self.available() >= available.min(least),
+            "{} available, at least {least}",
+            self.available()
+        );
         if is_killed() {
             return true;
         }
@@ -132,13 +179,19 @@ impl World {
 
     fn max_unavailable(&self) -> usize {
         let strategy = self.set.spec.update_strategy.as_ref().unwrap();
-        let bound = strategy.rolling_update.as_ref().and_then(|rolling| rolling.max_unavailable.as_ref());
-        usize::try_from(bound.map_or(1, |bound| crate::deployment::scaled_value(bound, 0, false))).unwrap()
+        let bound = strategy
+            .rolling_update
+            .as_ref()
+            .and_then(|rolling| rolling.max_unavailable.as_ref());
+        usize::try_from(bound.map_or(1, |bound| crate::deployment::scaled_value(bound, 0, false)))
+            .unwrap()
     }
 
     /// The kubelet starts a pod or removes it. Returns whether anything changed.
     pub(super) fn step_pod(&mut self, ordinal: i32) -> bool {
-        let Some(index) = self.index(ordinal) else { return false };
+        let Some(index) = self.index(ordinal) else {
+            return false;
+        };
         let pod = &self.pods[index];
         if is_terminating(pod) {
             self.pods.remove(index);
@@ -152,11 +205,22 @@ impl World {
 
     /// The garbage collector deletes the claims whose pod is gone. Returns whether there were any.
     pub(super) fn collect_claims(&mut self) -> bool {
-        let (claim_count, pods) = (self.claims.len(), &self.pods);
+        let claim_count = self.claims.len();
+        let pods = &self.pods;
         let is_gone = |owner: &OwnerReference| {
-            owner.kind == "Pod" && pods.iter().all(|pod| pod.metadata.uid.as_ref() != Some(&owner.uid))
+            owner.kind == "Pod"
+                && pods
+                    .iter()
+                    .all(|pod| pod.metadata.uid.as_ref() != Some(&owner.uid))
         };
-        self.claims.retain(|_, claim| !claim.metadata.owner_references.iter().flatten().any(is_gone));
+        self.claims.retain(|_, claim| {
+            !claim
+                .metadata
+                .owner_references
+                .iter()
+                .flatten()
+                .any(is_gone)
+        });
         self.claims.len() < claim_count
     }
 
@@ -175,9 +239,18 @@ impl World {
 
     /// The ordinals and images of its pods.
     pub(super) fn images(&self) -> Vec<(i32, &str)> {
-        let pods = (0..12).filter_map(|ordinal| Some((ordinal, self.pods.get(self.index(ordinal)?)?)));
-        pods.map(|(ordinal, pod)| (ordinal, pod.spec.as_ref().unwrap().containers[0].image.as_deref().unwrap()))
-            .collect()
+        let pods =
+            (0..12).filter_map(|ordinal| Some((ordinal, self.pods.get(self.index(ordinal)?)?)));
+        pods.map(|(ordinal, pod)| {
+            (
+                ordinal,
+                pod.spec.as_ref().unwrap().containers[0]
+                    .image
+                    .as_deref()
+                    .unwrap(),
+            )
+        })
+        .collect()
     }
 
     pub(super) fn pod(&self, ordinal: i32) -> &Pod {
@@ -191,20 +264,29 @@ impl World {
     /// Deletes a pod externally.
     pub(super) fn delete(&mut self, ordinal: i32) {
         if let Some(index) = self.index(ordinal) {
-            Arc::make_mut(&mut self.pods[index]).metadata.deletion_timestamp = Some(Time(self.clock));
+            Arc::make_mut(&mut self.pods[index])
+                .metadata
+                .deletion_timestamp = Some(Time(self.clock));
         }
     }
 
     pub(super) fn set_phase(&mut self, ordinal: i32, phase: &str) {
         if let Some(index) = self.index(ordinal) {
-            Arc::make_mut(&mut self.pods[index]).status = Some(from_value(json!({"phase": phase})).unwrap());
+            Arc::make_mut(&mut self.pods[index]).status =
+                Some(from_value(json!({"phase": phase})).unwrap());
         }
     }
 
     /// Sets the condition Ready of a pod that runs.
     pub(super) fn set_ready(&mut self, ordinal: i32, ready: &str) {
-        let Some(index) = self.index(ordinal).filter(|index| can_run(&self.pods[*index])) else { return };
-        let condition = json!({"type": "Ready", "status": ready, "lastTransitionTime": Time(self.clock)});
+        let Some(index) = self
+            .index(ordinal)
+            .filter(|index| can_run(&self.pods[*index]))
+        else {
+            return;
+        };
+        let condition =
+            json!({"type": "Ready", "status": ready, "lastTransitionTime": Time(self.clock)});
         let status = json!({"phase": "Running", "conditions": [condition]});
         Arc::make_mut(&mut self.pods[index]).status = Some(from_value(status).unwrap());
     }

@@ -5,24 +5,56 @@ use super::*;
 use crate::field::texts;
 
 fn claim(spec: &Value, status: &Value) -> ResourceClaim {
-    let value = json!({"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": spec}, "status": status});
+    let value = json!({
+        "metadata": {"name": "c", "namespace": "n"},
+        "spec": {"devices": spec},
+        "status": status,
+    });
     ResourceClaims::defaulted(value)
 }
 
 #[test]
 fn a_request_wants_one_device_of_a_class_by_default() {
     let good = claim(
-        &json!({"requests": [
-            {"name": "a", "exactly": {"deviceClassName": "gpu", "tolerations": [{"key": "k", "value": "v"}]}},
-            {"name": "b", "firstAvailable": [{"name": "c", "deviceClassName": "gpu", "allocationMode": "All"}]}],
-        "constraints": [{"requests": ["a", "b/c"], "matchAttribute": "gpu.example.com/numa"}]}),
+        &json!({
+            "requests": [
+                {
+                    "name": "a",
+                    "exactly": {
+                        "deviceClassName": "gpu",
+                        "tolerations": [{"key": "k", "value": "v"}],
+                    },
+                },
+                {
+                    "name": "b",
+                    "firstAvailable": [{
+                        "name": "c",
+                        "deviceClassName": "gpu",
+                        "allocationMode": "All",
+                    }],
+                },
+            ],
+            "constraints": [{
+                "requests": ["a", "b/c"],
+                "matchAttribute": "gpu.example.com/numa",
+            }],
+        }),
         &json!({}),
     );
-    assert_eq!(texts(&ResourceClaims::create_errors(&good)), Vec::<String>::new());
+    assert_eq!(
+        texts(&ResourceClaims::create_errors(&good)),
+        Vec::<String>::new()
+    );
     let requests = good.spec.unwrap().devices.unwrap().requests.unwrap();
     let exactly = requests[0].exactly.as_ref().unwrap();
-    assert_eq!((exactly.allocation_mode.as_deref(), exactly.count), (Some("ExactCount"), Some(1)));
-    assert_eq!(exactly.tolerations.as_ref().unwrap()[0].operator.as_deref(), Some("Equal"));
+    assert_eq!(
+        (exactly.allocation_mode.as_deref(), exactly.count),
+        (Some("ExactCount"), Some(1))
+    );
+    assert_eq!(
+        exactly.tolerations.as_ref().unwrap()[0].operator.as_deref(),
+        Some("Equal")
+    );
     assert_eq!(requests[1].first_available.as_ref().unwrap()[0].count, None);
 }
 
@@ -61,30 +93,50 @@ fn errors_match_upstream() {
 
 #[test]
 fn spec_is_immutable() {
-    let spec = |class: &str| json!({"requests": [{"name": "a", "exactly": {"deviceClassName": class}}]});
-    let (old, new) = (claim(&spec("a"), &json!({})), claim(&spec("b"), &json!({})));
+    let spec =
+        |class: &str| json!({"requests": [{"name": "a", "exactly": {"deviceClassName": class}}]});
+    let old = claim(&spec("a"), &json!({}));
+    let new = claim(&spec("b"), &json!({}));
     assert_eq!(ResourceClaims::update_errors(&new, &old)[0].field, "spec");
     assert!(ResourceClaims::update_errors(&old, &old).is_empty());
 }
 
 /// A claim with one request, and a status in which a pod uses its device.
 fn used(device: &str, spoken_of: &str) -> ResourceClaim {
-    let result = json!({"request": "a", "driver": "gpu.example.com", "pool": "n1", "device": device});
+    let result =
+        json!({"request": "a", "driver": "gpu.example.com", "pool": "n1", "device": device});
     let said = json!({"driver": "gpu.example.com", "pool": "n1", "device": spoken_of,
         "networkData": {"ips": ["10.9.8.7/24"]}});
     let status = json!({"allocation": {"devices": {"results": [result]}}, "devices": [said],
         "reservedFor": [{"resource": "pods", "name": "p", "uid": "u"}]});
-    claim(&json!({"requests": [{"name": "a", "exactly": {"deviceClassName": "gpu"}}]}), &status)
+    claim(
+        &json!({"requests": [{"name": "a", "exactly": {"deviceClassName": "gpu"}}]}),
+        &status,
+    )
 }
 
 #[test]
 fn only_allocated_devices_have_a_status() {
-    let pending = claim(&json!({"requests": [{"name": "a", "exactly": {"deviceClassName": "gpu"}}]}), &json!({}));
-    assert_eq!(texts(&ResourceClaims::status_update_errors(&used("d", "d"), &pending)), Vec::<String>::new());
-    let errors = texts(&ResourceClaims::status_update_errors(&used("d", "e"), &pending));
+    let pending = claim(
+        &json!({"requests": [{"name": "a", "exactly": {"deviceClassName": "gpu"}}]}),
+        &json!({}),
+    );
+    assert_eq!(
+        texts(&ResourceClaims::status_update_errors(
+            &used("d", "d"),
+            &pending
+        )),
+        Vec::<String>::new()
+    );
+    let errors = texts(&ResourceClaims::status_update_errors(
+        &used("d", "e"),
+        &pending,
+    ));
     assert_eq!(
         errors,
-        ["status.devices[0]: Invalid value: \"gpu.example.com/n1/e\": must be an allocated device in the claim"]
+        [
+            "status.devices[0]: Invalid value: \"gpu.example.com/n1/e\": must be an allocated device in the claim"
+        ]
     );
     let errors = ResourceClaims::status_update_errors(&used("e", "e"), &used("d", "d"));
     assert_eq!(errors[0].field, "status.allocation");
@@ -93,8 +145,14 @@ fn only_allocated_devices_have_a_status() {
     freed.status.as_mut().unwrap().allocation = None;
     ResourceClaims::prepare_for_status_update(&mut freed, &used("d", "d"));
     assert_eq!(freed.status.as_ref().unwrap().devices, None);
-    let errors = texts(&ResourceClaims::status_update_errors(&freed, &used("d", "d")));
-    assert_eq!(errors, ["status.reservedFor: Forbidden: may not be specified when `allocated` is not set"]);
+    let errors = texts(&ResourceClaims::status_update_errors(
+        &freed,
+        &used("d", "d"),
+    ));
+    assert_eq!(
+        errors,
+        ["status.reservedFor: Forbidden: may not be specified when `allocated` is not set"]
+    );
 }
 
 #[test]

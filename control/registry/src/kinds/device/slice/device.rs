@@ -3,7 +3,8 @@
 use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, ResourceSliceSpec};
 
 use super::super::{
-    validate_binding_conditions, validate_items, validate_qualified_name, validate_set, validate_taint,
+    validate_binding_conditions, validate_items, validate_qualified_name, validate_set,
+    validate_taint,
 };
 use super::{Nodes, capacity, validate_counters};
 use crate::field::{Errors, Path};
@@ -22,21 +23,48 @@ pub(super) fn drop_disabled_fields(spec: &mut ResourceSliceSpec) {
     spec.skip_node_operations = None;
     for device in spec.devices.iter_mut().flatten() {
         device.node_allocatable_resources = None;
-        device.consumes_counters.iter_mut().flatten().for_each(|consumed| consumed.compatibility_groups = None);
-        for attribute in device.attributes.iter_mut().flat_map(|attributes| attributes.values_mut()) {
-            let DeviceAttribute { bool, int, string, version, .. } = std::mem::take(attribute);
-            *attribute = DeviceAttribute { bool, int, string, version, ..DeviceAttribute::default() };
+        device
+            .consumes_counters
+            .iter_mut()
+            .flatten()
+            .for_each(|consumed| consumed.compatibility_groups = None);
+        for attribute in device
+            .attributes
+            .iter_mut()
+            .flat_map(|attributes| attributes.values_mut())
+        {
+            let DeviceAttribute {
+                bool,
+                int,
+                string,
+                version,
+                ..
+            } = std::mem::take(attribute);
+            *attribute = DeviceAttribute {
+                bool,
+                int,
+                string,
+                version,
+                ..DeviceAttribute::default()
+            };
         }
     }
 }
 
 /// `per_device` says whether the slice uses per-device node selection.
 pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, device: &Device, per_device: bool) {
-    errors.invalid_each(&path.child("name"), &device.name, names::dns1123_label(&device.name));
-    let (attributes, capacities) = (device.attributes.as_ref(), device.capacity.as_ref());
+    errors.invalid_each(
+        &path.child("name"),
+        &device.name,
+        names::dns1123_label(&device.name),
+    );
+    let attributes = device.attributes.as_ref();
+    let capacities = device.capacity.as_ref();
     let count = attributes.map_or(0, |list| list.len()) + capacities.map_or(0, |list| list.len());
     if count > ATTRIBUTES_MAX {
-        let detail = format!("the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}");
+        let detail = format!(
+            "the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}"
+        );
         errors.invalid(path, count, &detail);
     }
     let at = path.child("attributes");
@@ -44,13 +72,21 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, device: &Device, pe
         validate_qualified_name(errors, &at, name);
         validate_attribute(errors, &at.key(name), attribute);
     }
-    let (at, shared) = (path.child("capacity"), device.allow_multiple_allocations == Some(true));
+    let at = path.child("capacity");
+    let shared = device.allow_multiple_allocations == Some(true);
     for (name, capacity) in capacities.into_iter().flatten() {
         validate_qualified_name(errors, &at, name);
         capacity::validate(errors, &at.key(name), capacity, shared);
     }
-    validate_items(errors, &path.child("taints"), device.taints.as_ref(), TAINTS_MAX, validate_taint);
-    let (at, consumed) = (path.child("consumesCounters"), device.consumes_counters.as_ref());
+    validate_items(
+        errors,
+        &path.child("taints"),
+        device.taints.as_ref(),
+        TAINTS_MAX,
+        validate_taint,
+    );
+    let at = path.child("consumesCounters");
+    let consumed = device.consumes_counters.as_ref();
     validate_set(
         errors,
         &at,
@@ -58,7 +94,12 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, device: &Device, pe
         CONSUMED_SETS_MAX,
         |set| set.counter_set.clone(),
         |errors, path, set| {
-            validate_counters(errors, path, ("counterSet", &set.counter_set), &set.counters);
+            validate_counters(
+                errors,
+                path,
+                ("counterSet", &set.counter_set),
+                &set.counters,
+            );
         },
     );
     let nodes = Nodes {
@@ -74,19 +115,37 @@ pub(super) fn validate(errors: &mut Errors, path: &Path<'_>, device: &Device, pe
                       true in the ResourceSlice spec";
         errors.invalid(path, serde_json::Value::Null, detail);
     }
-    let (conditions, failures) = (device.binding_conditions.as_ref(), device.binding_failure_conditions.as_ref());
+    let conditions = device.binding_conditions.as_ref();
+    let failures = device.binding_failure_conditions.as_ref();
     validate_binding_conditions(errors, path, conditions, failures);
 }
 
 fn validate_attribute(errors: &mut Errors, path: &Path<'_>, attribute: &DeviceAttribute) {
-    let DeviceAttribute { bool, int, string, version, .. } = attribute;
-    let set = [bool.is_some(), int.is_some(), string.is_some(), version.is_some()];
+    let DeviceAttribute {
+        bool,
+        int,
+        string,
+        version,
+        ..
+    } = attribute;
+    let set = [
+        bool.is_some(),
+        int.is_some(),
+        string.is_some(),
+        version.is_some(),
+    ];
     for (field, text) in [("string", string), ("version", version)] {
-        if text.as_ref().is_some_and(|text| text.len() > VALUE_BYTES_MAX) {
+        if text
+            .as_ref()
+            .is_some_and(|text| text.len() > VALUE_BYTES_MAX)
+        {
             errors.too_long(&path.child(field), VALUE_BYTES_MAX);
         }
     }
-    if let Some(version) = version.as_ref().filter(|version| !is_semantic_version(version)) {
+    if let Some(version) = version
+        .as_ref()
+        .filter(|version| !is_semantic_version(version))
+    {
         let detail = "must be a string compatible with semver.org spec 2.0.0";
         errors.invalid(&path.child("version"), version.as_str(), detail);
     }
@@ -97,9 +156,15 @@ fn validate_attribute(errors: &mut Errors, path: &Path<'_>, attribute: &DeviceAt
 
 /// Whether a string is a semantic version (semver.org): `1.2.3-alpha.1+build`.
 fn is_semantic_version(text: &str) -> bool {
-    let (text, build) = text.split_once('+').map_or((text, None), |(text, build)| (text, Some(build)));
-    let (core, pre_release) = text.split_once('-').map_or((text, None), |(core, rest)| (core, Some(rest)));
-    let word = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    let (text, build) = text
+        .split_once('+')
+        .map_or((text, None), |(text, build)| (text, Some(build)));
+    let (core, pre_release) = text
+        .split_once('-')
+        .map_or((text, None), |(core, rest)| (core, Some(rest)));
+    let word = |part: &str| {
+        !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+    };
     let is_number = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let plain = |part: &str| !is_number(part) || part == "0" || !part.starts_with('0');
     let numbers: Vec<&str> = core.split('.').collect();

@@ -3,29 +3,44 @@ use serde_json::{Value, json};
 use super::*;
 
 fn slice(spec: &Value) -> ResourceSlice {
-    let mut whole = json!({"driver": "gpu.example.com", "pool": {"name": "n1", "generation": 1, "resourceSliceCount": 1},
-        "nodeName": "n1"});
+    let mut whole = json!({
+        "driver": "gpu.example.com",
+        "pool": {"name": "n1", "generation": 1, "resourceSliceCount": 1},
+        "nodeName": "n1",
+    });
     for (field, value) in spec.as_object().unwrap() {
         whole[field] = value.clone();
     }
-    crate::decode::decode(json!({"metadata": {"name": "s"}, "spec": whole})).unwrap().0
+    crate::decode::decode(json!({"metadata": {"name": "s"}, "spec": whole}))
+        .unwrap()
+        .0
 }
 
 fn text(spec: &Value) -> Vec<String> {
-    ResourceSlices::create_errors(&slice(spec)).iter().map(ToString::to_string).collect()
+    ResourceSlices::create_errors(&slice(spec))
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 #[test]
 fn devices_have_attributes_and_capacities() {
-    let policy = json!({"default": "2Gi", "validRange": {"min": "1Gi", "max": "8Gi", "step": "1Gi"}});
-    let good = json!({"devices": [{
-        "name": "gpu-0",
-        "attributes": {"model": {"string": "a"}, "gpu.example.com/driver": {"version": "1.2.3-rc.1+x"}},
-        "capacity": {"memory": {"value": "8Gi", "requestPolicy": policy}},
-        "allowMultipleAllocations": true,
-        "taints": [{"key": "broken", "effect": "NoSchedule"}],
-        "bindingConditions": ["ready"], "bindingFailureConditions": ["failed"],
-    }]});
+    let policy =
+        json!({"default": "2Gi", "validRange": {"min": "1Gi", "max": "8Gi", "step": "1Gi"}});
+    let good = json!({
+        "devices": [{
+            "name": "gpu-0",
+            "attributes": {
+                "model": {"string": "a"},
+                "gpu.example.com/driver": {"version": "1.2.3-rc.1+x"},
+            },
+            "capacity": {"memory": {"value": "8Gi", "requestPolicy": policy}},
+            "allowMultipleAllocations": true,
+            "taints": [{"key": "broken", "effect": "NoSchedule"}],
+            "bindingConditions": ["ready"],
+            "bindingFailureConditions": ["failed"],
+        }],
+    });
     assert_eq!(text(&good), Vec::<String>::new());
     let row = ResourceSlices::row(&slice(&good), Timestamp::UNIX_EPOCH);
     assert_eq!(row[1..4], ["n1", "gpu.example.com", "n1"]);
@@ -59,25 +74,42 @@ fn devices_have_attributes_and_capacities() {
 
 #[test]
 fn a_slice_is_for_one_node_or_says_for_which() {
-    assert_eq!(text(&json!({"nodeName": null})), [format!("spec: Required value: {ONE_OF}")]);
+    assert_eq!(
+        text(&json!({"nodeName": null})),
+        [format!("spec: Required value: {ONE_OF}")]
+    );
     let both = json!({"allNodes": true, "perDeviceNodeSelection": false});
     assert_eq!(
         text(&both),
         [
-            "spec.perDeviceNodeSelection: Invalid value: false: must be either unset or set to true".to_owned(),
-            format!("spec: Invalid value: \"{{`nodeName`, `allNodes`}}\": {ONE_OF}, but multiple fields are set"),
+            "spec.perDeviceNodeSelection: Invalid value: false: must be either unset or set to \
+             true"
+                .to_owned(),
+            format!(
+                "spec: Invalid value: \"{{`nodeName`, `allNodes`}}\": {ONE_OF}, but multiple \
+                 fields are set"
+            ),
         ]
     );
-    let errors = ResourceSlices::update_errors(&slice(&json!({"nodeName": "b"})), &slice(&json!({})));
+    let errors =
+        ResourceSlices::update_errors(&slice(&json!({"nodeName": "b"})), &slice(&json!({})));
     assert_eq!(errors[0].field, "spec.nodeName");
 }
 
 #[test]
 fn devices_with_taints_are_fewer() {
     let devices = |count: usize, taints: &Value| -> Vec<Value> {
-        (0..count).map(|i| json!({"name": format!("d{i}"), "taints": taints})).collect()
+        (0..count)
+            .map(|i| json!({"name": format!("d{i}"), "taints": taints}))
+            .collect()
     };
-    assert_eq!(text(&json!({"devices": devices(128, &json!([]))})), Vec::<String>::new());
+    assert_eq!(
+        text(&json!({"devices": devices(128, &json!([]))})),
+        Vec::<String>::new()
+    );
     let tainted = devices(65, &json!([{"key": "k", "effect": "NoExecute"}]));
-    assert_eq!(text(&json!({"devices": tainted})), ["spec.devices: Too many: 65: must have at most 64 items"]);
+    assert_eq!(
+        text(&json!({"devices": tainted})),
+        ["spec.devices: Too many: 65: must have at most 64 items"]
+    );
 }

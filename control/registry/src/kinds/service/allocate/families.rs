@@ -25,14 +25,23 @@ pub(super) fn init_ip_families(
     // An existing Service with `PreferDualStack` stays as it is when the cluster's families change.
     let prefers = |spec: &ServiceSpec| spec.ip_family_policy.as_deref() == Some(PREFER);
     if old.is_some_and(|old| {
-        prefers(old) && prefers(spec) && old.cluster_ips == spec.cluster_ips && old.ip_families == spec.ip_families
+        prefers(old)
+            && prefers(spec)
+            && old.cluster_ips == spec.cluster_ips
+            && old.ip_families == spec.ip_families
     }) {
         return true;
     }
     let before = errors.len();
-    let unselected = spec.selector.as_ref().is_none_or(std::collections::BTreeMap::is_empty);
+    let unselected = spec
+        .selector
+        .as_ref()
+        .is_none_or(std::collections::BTreeMap::is_empty);
     let open = is_headless(spec) && unselected;
-    let policy = match (&spec.ip_family_policy, old.and_then(|old| old.ip_family_policy.clone())) {
+    let policy = match (
+        &spec.ip_family_policy,
+        old.and_then(|old| old.ip_family_policy.clone()),
+    ) {
         (Some(policy), _) => policy.clone(),
         (None, Some(policy)) => policy,
         (None, None) => if open { REQUIRE } else { SINGLE }.to_owned(),
@@ -43,7 +52,9 @@ pub(super) fn init_ip_families(
         release_secondary(errors, &at, spec, old, &policy);
     }
     if policy == SINGLE {
-        let several = |what: &str| format!("must be '{REQUIRE}' or '{PREFER}' when multiple {what} are specified");
+        let several = |what: &str| {
+            format!("must be '{REQUIRE}' or '{PREFER}' when multiple {what} are specified")
+        };
         if len(spec.cluster_ips.as_ref()) == 2 {
             errors.invalid(&at, policy.as_str(), &several("cluster IPs"));
         }
@@ -59,11 +70,23 @@ pub(super) fn init_ip_families(
     let families = spec.ip_families.get_or_insert_default();
     if !open {
         if policy == REQUIRE && configured.len() < 2 {
-            errors.invalid(&at, policy.as_str(), "this cluster is not configured for dual-stack services");
+            errors.invalid(
+                &at,
+                policy.as_str(),
+                "this cluster is not configured for dual-stack services",
+            );
         }
-        for (i, family) in families.iter().enumerate().filter(|(_, family)| !configured.contains(&family.as_str())) {
+        for (i, family) in families
+            .iter()
+            .enumerate()
+            .filter(|(_, family)| !configured.contains(&family.as_str()))
+        {
             let path = Path::root("spec.ipFamilies");
-            errors.invalid(&path.index(i), family.as_str(), "not configured on this cluster");
+            errors.invalid(
+                &path.index(i),
+                family.as_str(),
+                "not configured on this cluster",
+            );
         }
     }
     if errors.len() > before {
@@ -82,22 +105,44 @@ pub(super) fn init_ip_families(
 
 /// Drops the second address and family if the policy became `SingleStack`. Otherwise they must
 /// stay.
-fn release_secondary(errors: &mut Errors, at: &Path<'_>, spec: &mut ServiceSpec, old: &ServiceSpec, policy: &str) {
+fn release_secondary(
+    errors: &mut Errors,
+    at: &Path<'_>,
+    spec: &mut ServiceSpec,
+    old: &ServiceSpec,
+    policy: &str,
+) {
     if policy == SINGLE {
         if spec.cluster_ips == old.cluster_ips {
             spec.cluster_ips.iter_mut().for_each(|ips| ips.truncate(1));
         }
         if spec.ip_families == old.ip_families {
-            spec.ip_families.iter_mut().for_each(|families| families.truncate(1));
+            spec.ip_families
+                .iter_mut()
+                .for_each(|families| families.truncate(1));
         }
         return;
     }
     let reduced = |new: usize, old: usize| new > 0 && new < old;
-    if reduced(len(spec.cluster_ips.as_ref()), len(old.cluster_ips.as_ref())) {
-        errors.invalid(at, policy, "must be 'SingleStack' to release the secondary cluster IP");
+    if reduced(
+        len(spec.cluster_ips.as_ref()),
+        len(old.cluster_ips.as_ref()),
+    ) {
+        errors.invalid(
+            at,
+            policy,
+            "must be 'SingleStack' to release the secondary cluster IP",
+        );
     }
-    if reduced(len(spec.ip_families.as_ref()), len(old.ip_families.as_ref())) {
-        errors.invalid(at, policy, "must be 'SingleStack' to release the secondary IP family");
+    if reduced(
+        len(spec.ip_families.as_ref()),
+        len(old.ip_families.as_ref()),
+    ) {
+        errors.invalid(
+            at,
+            policy,
+            "must be 'SingleStack' to release the secondary IP family",
+        );
     }
 }
 
@@ -107,11 +152,17 @@ fn init_families_from_addresses(errors: &mut Errors, spec: &mut ServiceSpec, con
     let families = spec.ip_families.get_or_insert_default();
     for (i, ip) in asked.iter().enumerate().skip(families.len()) {
         // Validation reports an address that does not parse.
-        let Ok(address) = ip.parse::<std::net::IpAddr>() else { return };
+        let Ok(address) = ip.parse::<std::net::IpAddr>() else {
+            return;
+        };
         let family = family(address.is_ipv4());
         if !configured.contains(&family) {
             let path = Path::root("spec.clusterIPs");
-            errors.invalid(&path.index(i), asked.clone(), &format!("{family} is not configured on this cluster"));
+            errors.invalid(
+                &path.index(i),
+                asked.clone(),
+                &format!("{family} is not configured on this cluster"),
+            );
         } else {
             families.push(family.to_owned());
         }

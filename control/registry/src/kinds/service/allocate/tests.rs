@@ -17,7 +17,11 @@ impl Pools for Fixed {
         self.used.contains(claim)
     }
     fn ip_families(&self) -> Vec<&'static str> {
-        let mut families: Vec<_> = self.cidrs.iter().map(|cidr| family(cidr.addr().is_ipv4())).collect();
+        let mut families: Vec<_> = self
+            .cidrs
+            .iter()
+            .map(|cidr| family(cidr.addr().is_ipv4()))
+            .collect();
         families.dedup();
         families
     }
@@ -37,11 +41,19 @@ fn cidrs(texts: &[&str]) -> Vec<IpNet> {
 }
 
 fn dual() -> Fixed {
-    Fixed { cidrs: cidrs(&["10.96.0.0/16", "fd00:96::/112"]), ..pools() }
+    Fixed {
+        cidrs: cidrs(&["10.96.0.0/16", "fd00:96::/112"]),
+        ..pools()
+    }
 }
 
 fn pools() -> Fixed {
-    Fixed { cidrs: cidrs(&["10.96.0.0/16"]), ports: 30_000..=32_767, used: Vec::new(), seed: 0 }
+    Fixed {
+        cidrs: cidrs(&["10.96.0.0/16"]),
+        ports: 30_000..=32_767,
+        used: Vec::new(),
+        seed: 0,
+    }
 }
 
 fn spec(value: Value) -> ServiceSpec {
@@ -51,7 +63,11 @@ fn spec(value: Value) -> ServiceSpec {
 }
 
 fn text(result: Allocated) -> Vec<String> {
-    result.unwrap_err().iter().map(ToString::to_string).collect()
+    result
+        .unwrap_err()
+        .iter()
+        .map(ToString::to_string)
+        .collect()
 }
 
 #[test]
@@ -59,8 +75,14 @@ fn automatic_address_is_above_the_static_band() {
     let mut service = spec(json!({"ports": [{"port": 80}]}));
     allocate(&mut service, None, &pools()).unwrap();
     assert_eq!(service.cluster_ip.as_deref(), Some("10.96.1.1"));
-    assert_eq!(service.cluster_ips.as_deref(), Some(&["10.96.1.1".to_owned()][..]));
-    assert_eq!(service.ip_families.as_deref(), Some(&["IPv4".to_owned()][..]));
+    assert_eq!(
+        service.cluster_ips.as_deref(),
+        Some(&["10.96.1.1".to_owned()][..])
+    );
+    assert_eq!(
+        service.ip_families.as_deref(),
+        Some(&["IPv4".to_owned()][..])
+    );
     assert_eq!(service.ip_family_policy.as_deref(), Some("SingleStack"));
     assert_eq!(claims(&service), [ip_claim("10.96.1.1")]);
 }
@@ -68,8 +90,15 @@ fn automatic_address_is_above_the_static_band() {
 #[test]
 fn crowded_range_is_searched_whole_only_if_no_other_has_room() {
     let ranges = cidrs(&["10.0.0.0/22", "10.1.0.0/28"]);
-    let used = ranges[0].hosts().map(|ip| ip.to_string()).filter(|ip| ip != "10.0.3.200");
-    let mut pools = Fixed { used: used.map(|ip| ip_claim(&ip)).collect(), cidrs: ranges, ..pools() };
+    let used = ranges[0]
+        .hosts()
+        .map(|ip| ip.to_string())
+        .filter(|ip| ip != "10.0.3.200");
+    let mut pools = Fixed {
+        used: used.map(|ip| ip_claim(&ip)).collect(),
+        cidrs: ranges,
+        ..pools()
+    };
     for expected in ["10.1.0.2", "10.0.3.200"] {
         let mut service = spec(json!({}));
         allocate(&mut service, None, &pools).unwrap();
@@ -81,14 +110,23 @@ fn crowded_range_is_searched_whole_only_if_no_other_has_room() {
 #[test]
 fn the_first_tries_get_past_a_full_range_within_a_larger_one() {
     let ranges = cidrs(&["10.0.0.0/22", "10.0.0.0/20"]);
-    let pools = Fixed { used: ranges[0].hosts().map(|ip| ip_claim(&ip.to_string())).collect(), ..pools() };
+    let pools = Fixed {
+        used: ranges[0]
+            .hosts()
+            .map(|ip| ip_claim(&ip.to_string()))
+            .collect(),
+        ..pools()
+    };
     let ip = free_address(&ranges[1], FIRST_TRIES, &pools).unwrap();
     assert!(!ranges[0].contains(&ip), "{ip}");
 }
 
 #[test]
 fn all_addresses_but_the_first_are_allocated() {
-    let mut pools = Fixed { cidrs: cidrs(&["10.0.0.0/28"]), ..pools() };
+    let mut pools = Fixed {
+        cidrs: cidrs(&["10.0.0.0/28"]),
+        ..pools()
+    };
     for seed in 0..13 {
         pools.seed = seed * 7;
         let mut service = spec(json!({}));
@@ -99,7 +137,10 @@ fn all_addresses_but_the_first_are_allocated() {
         pools.used.push(claim);
     }
     let errors = text(allocate(&mut spec(json!({})), None, &pools));
-    assert_eq!(errors, ["spec.clusterIPs: Internal error: failed to allocate a serviceIP: range is full"]);
+    assert_eq!(
+        errors,
+        ["spec.clusterIPs: Internal error: failed to allocate a serviceIP: range is full"]
+    );
     allocate(&mut spec(json!({"clusterIP": "10.0.0.1"})), None, &pools).unwrap();
 }
 
@@ -109,17 +150,24 @@ fn requested_address_is_validated() {
     let asked = |ip: &str| spec(json!({"clusterIP": ip}));
     assert_eq!(
         text(allocate(&mut asked("10.0.0.1"), None, &pools)),
-        ["spec.clusterIPs: Invalid value: [\"10.0.0.1\"]: failed to allocate IP 10.0.0.1: the provided network does \
-             not match the current range"]
+        [
+            "spec.clusterIPs: Invalid value: [\"10.0.0.1\"]: failed to allocate IP 10.0.0.1: the provided network does \
+             not match the current range"
+        ]
     );
     pools.used.push(ip_claim("10.96.0.10"));
     assert_eq!(
         text(allocate(&mut asked("10.96.0.10"), None, &pools)),
-        ["spec.clusterIPs: Invalid value: [\"10.96.0.10\"]: failed to allocate IP 10.96.0.10: provided IP is already \
-          allocated"]
+        [
+            "spec.clusterIPs: Invalid value: [\"10.96.0.10\"]: failed to allocate IP 10.96.0.10: provided IP is already \
+          allocated"
+        ]
     );
     let error = text(allocate(&mut asked("10.96.255.255"), None, &pools)).concat();
-    assert!(error.contains("does not match the current range"), "{error}");
+    assert!(
+        error.contains("does not match the current range"),
+        "{error}"
+    );
     let mut current = asked("10.96.0.10");
     current.cluster_ips = Some(vec!["10.96.0.10".to_owned()]);
     allocate(&mut current.clone(), Some(&current), &pools).unwrap();
@@ -127,7 +175,10 @@ fn requested_address_is_validated() {
 
 #[test]
 fn further_ranges_are_used_when_the_first_is_full() {
-    let mut pools = Fixed { cidrs: cidrs(&["10.0.0.0/30", "10.1.0.0/24"]), ..pools() };
+    let mut pools = Fixed {
+        cidrs: cidrs(&["10.0.0.0/30", "10.1.0.0/24"]),
+        ..pools()
+    };
     pools.used.push(ip_claim("10.0.0.2"));
     let mut service = spec(json!({}));
     allocate(&mut service, None, &pools).unwrap();
@@ -137,9 +188,10 @@ fn further_ranges_are_used_when_the_first_is_full() {
 
 #[test]
 fn headless_and_external_name_have_no_claims() {
-    for value in
-        [json!({"clusterIP": "None", "selector": {"a": "b"}}), json!({"type": "ExternalName", "externalName": "a.b"})]
-    {
+    for value in [
+        json!({"clusterIP": "None", "selector": {"a": "b"}}),
+        json!({"type": "ExternalName", "externalName": "a.b"}),
+    ] {
         let mut service = spec(value);
         allocate(&mut service, None, &pools()).unwrap();
         assert!(claims(&service).is_empty());
@@ -149,14 +201,26 @@ fn headless_and_external_name_have_no_claims() {
 #[test]
 fn node_ports_are_allocated_and_shared_between_protocols() {
     let mut pools = pools();
-    let mut service = spec(json!({"type": "NodePort", "ports": [
-        {"name": "a", "port": 53, "protocol": "UDP"}, {"name": "b", "port": 53}, {"name": "c", "port": 80}]}));
+    let mut service = spec(json!({
+        "type": "NodePort",
+        "ports": [
+            {"name": "a", "port": 53, "protocol": "UDP"},
+            {"name": "b", "port": 53},
+            {"name": "c", "port": 80},
+        ],
+    }));
     allocate(&mut service, None, &pools).unwrap();
-    let given: Vec<i32> = service.ports.iter().flatten().filter_map(|port| port.node_port).collect();
+    let given: Vec<i32> = service
+        .ports
+        .iter()
+        .flatten()
+        .filter_map(|port| port.node_port)
+        .collect();
     assert_eq!(given, [30_086, 30_086, 30_087]);
 
     pools.used.push(port_claim(30_080));
-    let asked = |port: i32| spec(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}));
+    let asked =
+        |port: i32| spec(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}));
     assert_eq!(
         text(allocate(&mut asked(30_080), None, &pools)),
         ["spec.ports[0].nodePort: Invalid value: 30080: provided port is already allocated"]
@@ -184,19 +248,27 @@ fn update_keeps_allocated_values() {
 fn change_of_type_releases_and_allocates() {
     let mut old = spec(json!({"type": "NodePort", "ports": [{"port": 80}]}));
     allocate(&mut old, None, &pools()).unwrap();
-    let mut plain = ServiceSpec { type_: Some("ClusterIP".to_owned()), ..old.clone() };
+    let mut plain = ServiceSpec {
+        type_: Some("ClusterIP".to_owned()),
+        ..old.clone()
+    };
     patch_allocated_values(&mut plain, &old);
     allocate(&mut plain, Some(&old), &pools()).unwrap();
     assert_eq!(claims(&plain), [ip_claim("10.96.1.1")]);
     assert_eq!(plain.external_traffic_policy, None);
 
-    let mut name = ServiceSpec { type_: Some("ExternalName".to_owned()), ..old.clone() };
+    let mut name = ServiceSpec {
+        type_: Some("ExternalName".to_owned()),
+        ..old.clone()
+    };
     patch_allocated_values(&mut name, &old);
     allocate(&mut name, Some(&old), &pools()).unwrap();
     assert!(claims(&name).is_empty());
     assert_eq!(name.cluster_ip, None);
 
-    let mut balanced = spec(json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}));
+    let mut balanced = spec(
+        json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]}),
+    );
     patch_allocated_values(&mut balanced, &plain);
     allocate(&mut balanced, Some(&plain), &pools()).unwrap();
     assert_eq!(claims(&balanced).len(), 3);
@@ -207,33 +279,64 @@ fn change_of_type_releases_and_allocates() {
 }
 
 fn families(spec: &ServiceSpec) -> (Vec<String>, Vec<String>) {
-    (spec.ip_families.clone().unwrap_or_default(), spec.cluster_ips.clone().unwrap_or_default())
+    (
+        spec.ip_families.clone().unwrap_or_default(),
+        spec.cluster_ips.clone().unwrap_or_default(),
+    )
 }
 
 #[test]
 fn families_follow_policy_and_cluster() {
     for (value, pools, expected) in [
         (json!({}), dual(), (vec!["IPv4"], vec!["10.96.1.1"])),
-        (json!({"ipFamilies": ["IPv6"]}), dual(), (vec!["IPv6"], vec!["fd00:96::101"])),
-        (json!({"clusterIP": "fd00:96::7"}), dual(), (vec!["IPv6"], vec!["fd00:96::7"])),
-        (json!({"ipFamilyPolicy": "PreferDualStack"}), pools(), (vec!["IPv4"], vec!["10.96.1.1"])),
+        (
+            json!({"ipFamilies": ["IPv6"]}),
+            dual(),
+            (vec!["IPv6"], vec!["fd00:96::101"]),
+        ),
+        (
+            json!({"clusterIP": "fd00:96::7"}),
+            dual(),
+            (vec!["IPv6"], vec!["fd00:96::7"]),
+        ),
+        (
+            json!({"ipFamilyPolicy": "PreferDualStack"}),
+            pools(),
+            (vec!["IPv4"], vec!["10.96.1.1"]),
+        ),
         (
             json!({"ipFamilyPolicy": "PreferDualStack", "ipFamilies": ["IPv6"]}),
             dual(),
             (vec!["IPv6", "IPv4"], vec!["fd00:96::101", "10.96.1.1"]),
         ),
         (
-            json!({"ipFamilyPolicy": "RequireDualStack", "clusterIPs": ["10.96.0.9"], "clusterIP": "10.96.0.9"}),
+            json!({
+                "ipFamilyPolicy": "RequireDualStack",
+                "clusterIPs": ["10.96.0.9"],
+                "clusterIP": "10.96.0.9",
+            }),
             dual(),
             (vec!["IPv4", "IPv6"], vec!["10.96.0.9", "fd00:96::101"]),
         ),
-        (json!({"clusterIP": "None"}), pools(), (vec!["IPv4", "IPv6"], vec!["None"])),
-        (json!({"clusterIP": "None", "selector": {"a": "b"}}), dual(), (vec!["IPv4"], vec!["None"])),
+        (
+            json!({"clusterIP": "None"}),
+            pools(),
+            (vec!["IPv4", "IPv6"], vec!["None"]),
+        ),
+        (
+            json!({"clusterIP": "None", "selector": {"a": "b"}}),
+            dual(),
+            (vec!["IPv4"], vec!["None"]),
+        ),
     ] {
         let mut service = spec(value.clone());
         allocate(&mut service, None, &pools).unwrap();
         let owned = |list: Vec<&str>| list.into_iter().map(str::to_owned).collect::<Vec<_>>();
-        assert_eq!(families(&service), (owned(expected.0), owned(expected.1)), "{value}");
+        assert_eq!(
+            families(&service),
+            (owned(expected.0), owned(expected.1)),
+            "{value}"
+        );
     }
 }
 
@@ -266,7 +369,10 @@ fn unavailable_families_are_refused() {
 fn policy_adds_and_removes_second_family() {
     let mut single = spec(json!({}));
     allocate(&mut single, None, &dual()).unwrap();
-    let mut both = ServiceSpec { ip_family_policy: Some("RequireDualStack".to_owned()), ..single.clone() };
+    let mut both = ServiceSpec {
+        ip_family_policy: Some("RequireDualStack".to_owned()),
+        ..single.clone()
+    };
     allocate(&mut both, Some(&single), &dual()).unwrap();
     assert_eq!(families(&both).1, ["10.96.1.1", "fd00:96::101"]);
     assert_eq!(claims(&both).len(), 2);
@@ -274,14 +380,30 @@ fn policy_adds_and_removes_second_family() {
     let mut fewer = both.clone();
     fewer.cluster_ips.as_mut().unwrap().truncate(1);
     let errors = text(allocate(&mut fewer, Some(&both), &dual()));
-    assert!(errors[0].ends_with("must be 'SingleStack' to release the secondary cluster IP"), "{errors:?}");
+    assert!(
+        errors[0].ends_with("must be 'SingleStack' to release the secondary cluster IP"),
+        "{errors:?}"
+    );
 
-    let mut back = ServiceSpec { ip_family_policy: Some("SingleStack".to_owned()), ..both.clone() };
+    let mut back = ServiceSpec {
+        ip_family_policy: Some("SingleStack".to_owned()),
+        ..both.clone()
+    };
     allocate(&mut back, Some(&both), &dual()).unwrap();
-    assert_eq!(families(&back), (vec!["IPv4".to_owned()], vec!["10.96.1.1".to_owned()]));
+    assert_eq!(
+        families(&back),
+        (vec!["IPv4".to_owned()], vec!["10.96.1.1".to_owned()])
+    );
 
-    let prefers = ServiceSpec { ip_family_policy: Some("PreferDualStack".to_owned()), ..single };
+    let prefers = ServiceSpec {
+        ip_family_policy: Some("PreferDualStack".to_owned()),
+        ..single
+    };
     let mut again = prefers.clone();
     allocate(&mut again, Some(&prefers), &dual()).unwrap();
-    assert_eq!(families(&again).0, ["IPv4"], "an update that asks for nothing changes nothing");
+    assert_eq!(
+        families(&again).0,
+        ["IPv4"],
+        "an update that asks for nothing changes nothing"
+    );
 }

@@ -36,7 +36,11 @@ pub(super) fn admit_to_sleeper(skb: Skb, cx: &Context) -> Lookup {
 pub fn connect_for_host(skb: Skb, cx: &mut Context) -> Step {
     cx.arrived.set(&cx.flow.tuple);
     if !restore_call(skb, cx) {
-        return if cx.conn.is(CtKind::NONE) { Err(Stop::CONSUMED) } else { Ok(()) };
+        return if cx.conn.is(CtKind::NONE) {
+            Err(Stop::CONSUMED)
+        } else {
+            Ok(())
+        };
     }
     if find_service(cx) != Lookup::Found {
         return refuse(skb, cx, Lookup::OtherPort);
@@ -76,6 +80,10 @@ fn restore_call(skb: Skb, cx: &mut Context) -> bool {
 #[global]
 fn choose_host_source(skb: Skb, cx: &mut Context) {
     let entry = &mut cx.conn.entry;
-    entry.to.src = *if is_of_stack(&entry.to.dst) { &cx.ip.dst } else { &cx.ip.src };
+    entry.to.src = *if is_of_stack(&entry.to.dst) {
+        &cx.ip.dst
+    } else {
+        &cx.ip.src
+    };
     (entry.flags, entry.ifindex) = (CT_SNAT | CT_SLEEPS, skb.ifindex());
 }

@@ -27,7 +27,8 @@ const HEADERS: [(&str, &str); 13] = [
 ];
 
 const MAIN: &str = "
-load_module /usr/lib/nginx/modules/ngx_stream_module.so; load_module /usr/lib/nginx/modules/ngx_http_js_module.so;
+load_module /usr/lib/nginx/modules/ngx_stream_module.so; load_module \
+                    /usr/lib/nginx/modules/ngx_http_js_module.so;
 daemon off; master_process off; pid pid; events {}";
 
 const HTTP: &str = "
@@ -42,55 +43,116 @@ add_header Strict-Transport-Security $hsts always;";
 
 const SCRIPT: &str = "export default {escaped: r => encodeURIComponent(r.variables.request_uri)};";
 
-pub(super) fn start(host: &Netns, dir: &Path, all: &BTreeMap<String, Application>, ports: &[u16]) -> Result<Process> {
+pub(super) fn start(
+    host: &Netns,
+    dir: &Path,
+    all: &BTreeMap<String, Application>,
+    ports: &[u16],
+) -> Result<Process> {
     let endpoints = String::from_iter(ports.iter().map(|port| format!("server {ADDRESS}:{port};")));
     let servers = String::from_iter(all.iter().map(|(name, it)| server(name, it, &endpoints)));
-    let passed = all.iter().filter(|(_, it)| it.annotations.contains_key("ssl-passthrough"));
+    let passed = all
+        .iter()
+        .filter(|(_, it)| it.annotations.contains_key("ssl-passthrough"));
     let passed = String::from_iter(passed.map(|(name, _)| format!("{name}.test app;")));
     let config = format!(
         "{MAIN} http {{ {HTTP} {servers} }}
-         stream {{ upstream app {{ {endpoints} }} map $ssl_preread_server_name $to {{ {passed} default {ADDRESS}:444; }}
+         stream {{ upstream app {{ {endpoints} }} map $ssl_preread_server_name $to {{ {passed} \
+         default {ADDRESS}:444; }}
                    server {{ listen 443; ssl_preread on; proxy_pass $to; }} }}"
     );
     let made = rcgen::generate_simple_self_signed(["nginx.test".to_owned()])?;
     let pem = made.cert.pem() + &made.signing_key.serialize_pem();
-    for (file, text) in [("nginx.conf", config.as_str()), ("tls.pem", &pem), ("users", USERS), ("uri.js", SCRIPT)] {
+    for (file, text) in [
+        ("nginx.conf", config.as_str()),
+        ("tls.pem", &pem),
+        ("users", USERS),
+        ("uri.js", SCRIPT),
+    ] {
         std::fs::write(dir.join(file), text)?;
     }
-    Process::spawn(host.command("nginx")?.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir), Duration::ZERO)
+    Process::spawn(
+        host.command("nginx")?
+            .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+            .arg(dir),
+        Duration::ZERO,
+    )
 }
 
 fn server(name: &str, application: &Application, endpoints: &str) -> String {
-    let (path, get) = (application.path(), |key: &str| application.annotations.get(key).map(String::as_str));
-    let with = |key, directive: &str| get(key).map(|value| directive.replace("VALUE", value)).unwrap_or_default();
-    let protocol = get("backend-protocol").unwrap_or("HTTP").to_ascii_lowercase();
+    let path = application.path();
+    let get = |key: &str| application.annotations.get(key).map(String::as_str);
+    let with = |key, directive: &str| {
+        get(key)
+            .map(|value| directive.replace("VALUE", value))
+            .unwrap_or_default()
+    };
+    let protocol = get("backend-protocol")
+        .unwrap_or("HTTP")
+        .to_ascii_lowercase();
     let module = if protocol == "grpc" { "grpc" } else { "proxy" };
-    let headers = HEADERS.into_iter().chain([("Host", get("upstream-vhost").unwrap_or("$http_host"))]);
-    let mut location = String::from_iter(headers.map(|(name, value)| format!("{module}_set_header {name} {value};")));
+    let headers = HEADERS
+        .into_iter()
+        .chain([("Host", get("upstream-vhost").unwrap_or("$http_host"))]);
+    let mut location = String::from_iter(
+        headers.map(|(name, value)| format!("{module}_set_header {name} {value};")),
+    );
     if get("ssl-redirect") != Some("false") {
         location += "if ($scheme = http) { return 308 https://$host$request_uri; }";
     }
     let rewrites = get("rewrite-target").is_some_and(|target| target != path);
-    location.extend(application.annotations.iter().map(|(key, value)| match key.as_str() {
-        "rewrite-target" if rewrites => format!("rewrite '(?i){path}' {value} break;"),
-        "x-forwarded-prefix" => format!("proxy_set_header X-Forwarded-Prefix {value};"),
-        "proxy-body-size" => format!("client_max_body_size {value};"),
-        "proxy-buffer-size" => format!("proxy_buffer_size {value}; proxy_buffers 4 {value};"),
-        "proxy-redirect-from" => with("proxy-redirect-to", &format!("proxy_redirect {value} VALUE;")),
-        _ if key.starts_with("proxy-") && key != "proxy-redirect-to" => format!("{} {value};", key.replace('-', "_")),
-        "auth-realm" => format!("auth_basic {value}; auth_basic_user_file users; proxy_set_header Authorization '';"),
-        "auth-url" => "auth_request /auth; error_page 401 = @sign_in;".to_owned(),
-        "auth-response-headers" => String::from_iter(value.split(',').map(|header| {
-            let name = header.replace('-', "_");
-            format!("auth_request_set $a_{name} $upstream_http_{name}; proxy_set_header {header} $a_{name};")
-        })),
-        _ => String::new(),
-    }));
-    let pattern = if rewrites || get("use-regex").is_some() { format!("~* '^{path}'") } else { path.to_owned() };
+    location.extend(
+        application
+            .annotations
+            .iter()
+            .map(|(key, value)| match key.as_str() {
+                "rewrite-target" if rewrites => format!("rewrite '(?i){path}' {value} break;"),
+                "x-forwarded-prefix" => format!("proxy_set_header X-Forwarded-Prefix {value};"),
+                "proxy-body-size" => format!("client_max_body_size {value};"),
+                "proxy-buffer-size" => {
+                    format!("proxy_buffer_size {value}; proxy_buffers 4 {value};")
+                }
+                "proxy-redirect-from" => with(
+                    "proxy-redirect-to",
+                    &format!("proxy_redirect {value} VALUE;"),
+                ),
+                _ if key.starts_with("proxy-") && key != "proxy-redirect-to" => {
+                    format!("{} {value};", key.replace('-', "_"))
+                }
+                "auth-realm" => format!(
+                    "auth_basic {value}; auth_basic_user_file users; proxy_set_header \
+                     Authorization '';"
+                ),
+                "auth-url" => "auth_request /auth; error_page 401 = @sign_in;".to_owned(),
+                "auth-response-headers" => String::from_iter(value.split(',').map(|header| {
+                    let name = header.replace('-', "_");
+                    format!(
+                        "auth_request_set $a_{name} $upstream_http_{name}; proxy_set_header \
+                         {header} $a_{name};"
+                    )
+                })),
+                _ => String::new(),
+            }),
+    );
+    let pattern = if rewrites || get("use-regex").is_some() {
+        format!("~* '^{path}'")
+    } else {
+        path.to_owned()
+    };
     let has_return = get("auth-signin").is_some_and(|url| url.contains("rd="));
-    let back = if has_return { "" } else { "&rd=$scheme://$http_host$escaped_request_uri" };
-    let sign_in = with("auth-signin", &format!("location @sign_in {{ return 302 VALUE{back}; }}"));
-    let root = with("app-root", "if ($uri = /) { return 302 $scheme://$http_hostVALUE; }");
+    let back = if has_return {
+        ""
+    } else {
+        "&rd=$scheme://$http_host$escaped_request_uri"
+    };
+    let sign_in = with(
+        "auth-signin",
+        &format!("location @sign_in {{ return 302 VALUE{back}; }}"),
+    );
+    let root = with(
+        "app-root",
+        "if ($uri = /) { return 302 $scheme://$http_hostVALUE; }",
+    );
     let hash = with("upstream-hash-by", "hash VALUE consistent;");
     format!(
         "upstream {name} {{ {hash} {endpoints} }}
